@@ -17,12 +17,12 @@ NODE_TESTS := $(patsubst %.rs,--test %,$(notdir $(wildcard \
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 .NOTPARALLEL:
-.PHONY: help demo build test deps deps-test format lint unit docs licences simulate python browser monitoring cluster package bench clean web
+.PHONY: help demo build test deps deps-demo deps-test format lint unit docs licences simulate python browser monitoring cluster package bench clean web
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 12
 
-demo: build ## Three nodes on this machine: a cluster's life in seven steps, each checked
+demo: deps-demo build ## Three nodes on this machine: a cluster's life in seven steps, each checked
 	$(BIN)/playground demo
 
 build: deps ## Build everything
@@ -33,6 +33,10 @@ test: deps-test format lint unit docs licences simulate python browser monitorin
 
 deps: ## Install or name what the build needs
 	@scripts/install-deps
+	@CARGO=$(CARGO) scripts/build-rocksdb
+
+deps-demo:
+	@scripts/install-deps demo || echo "The demo goes without its guest."
 
 deps-test: ## Install or name what the tests need
 	@scripts/install-deps test

@@ -13,7 +13,7 @@ use crate::{feed::Feed, heap};
 
 /// See the module.
 pub fn check(input: &[u8]) {
-    heap::within(1 << 20 | 64 * input.len(), || {
+    heap::within((1 << 20) + 64 * input.len(), || {
         for function in 0..8 {
             message(function, &Bytes::copy_from_slice(input));
         }

@@ -263,7 +263,9 @@ fn message_seeds(ring: &[Bytes], put: &mut impl FnMut(&'static str, Vec<u8>)) {
     put("votequorum", info.to_wire().to_vec());
     put(
         "votequorum",
-        Reconfigure { node: 2, value: 3, parameter: Parameter::ExpectedVotes }.to_wire().to_vec(),
+        Reconfigure { node: 2, value: 3, parameter: Parameter::ExpectedVotes, lifetime: 0 }
+            .to_wire()
+            .to_vec(),
     );
     let offer = membership_core::feature::Offer { level: 1, level_min: 0, features: 1 };
     let announcement = Announcement { ring: RingId { rep: 1, seq: 8 }, offer }.to_wire();

@@ -10,7 +10,7 @@ use crate::{feed::Feed, heap};
 
 /// See the module.
 pub fn check(input: &[u8]) {
-    heap::within(1 << 20 | 128 * input.len(), || {
+    heap::within((1 << 20) + 128 * input.len(), || {
         packet(&Bytes::copy_from_slice(input));
         sequence(Feed(input));
     });
