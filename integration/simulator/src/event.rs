@@ -68,7 +68,7 @@ impl<E> Queue<E> {
     pub fn pop(&mut self) -> Option<E> {
         let Reverse((at, _, slot)) = self.heap.pop()?;
         let at = SimTime::from_nanos(at);
-        debug_assert!(at >= self.now, "virtual time never goes back");
+        assert!(at >= self.now, "virtual time never goes back");
         self.now = at;
         self.free.push(slot);
         self.slots[slot].take()

@@ -93,11 +93,13 @@ impl Setup {
     pub fn healthy(count: u32) -> Self {
         let votes: BTreeMap<NodeId, u32> = node_ids(1..=count).into_iter().map(|node| (node, 1)).collect();
         let params = Params::derive(&TotemSettings::default(), votes.len());
+        let mut params = params.expect("the default settings are valid");
+        params.alone_first = 2 * params.join;
         Self {
             seed: 1,
             votes,
             levels: BTreeMap::new(),
-            params: params.expect("the default settings are valid"),
+            params,
             ring_seq: 0,
             quorum: QuorumOptions::default(),
             quality: Quality::PERFECT,
@@ -123,7 +125,8 @@ impl Setup {
         let settings =
             TotemSettings { token: Some(1000), token_coefficient: Some(125), ..TotemSettings::default() };
         let params = Params::derive(&settings, setup.votes.len());
-        Self { params: params.expect("these settings are valid"), ..setup }
+        let alone_first = setup.params.alone_first;
+        Self { params: Params { alone_first, ..params.expect("these settings are valid") }, ..setup }
     }
 
     /// The cluster of a seed; `count` fixes the number of nodes, otherwise it is 2 to 7.

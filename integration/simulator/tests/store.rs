@@ -7,6 +7,7 @@ use simulator::{
     fault::{Daemon, Fault},
     history::Outcome,
     scenario::Scenario,
+    setup::Setup,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -238,8 +239,9 @@ fn two_halves_that_both_wrote_before_the_split_agree_after_it() {
 /// much of it there is.
 #[test]
 fn a_node_that_wrote_much_alone_does_not_win_over_the_majority_that_wrote_little() {
-    // given: 1 hears the others, but they do not hear it; it orders its writes for itself
-    let mut scenario = Scenario::formed(3);
+    // given: 1 hears the others, but they do not hear it; it orders its writes for itself, all that wait when it has the
+    // token for the last time
+    let mut scenario = Scenario::formed_from(Setup { ipc_delay_max: Duration::ZERO, ..Setup::healthy(3) });
     scenario.pass(SECOND);
     scenario.block(&[1], &[2, 3]);
     let lost: Vec<_> = (0..20).map(|_| scenario.write(1)).collect();

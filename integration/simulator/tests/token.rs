@@ -358,7 +358,6 @@ fn two_nodes_that_are_lost_at_once_are_one_change_for_a_group() {
 
 /// Scenario 13: who finds its ring-sequence file damaged learns from the others what was used.
 #[test]
-#[ignore = "open: before it hears them it forms a ring of its own, whose id it had used before (docs/protocols/correctness.md)"]
 fn a_node_whose_ring_sequence_is_lost_gets_a_ring_id_above_all_that_were_used() {
     // given
     let mut scenario = Scenario::formed(3);

@@ -190,10 +190,11 @@ impl ActiveRing {
         );
         let input = Input::Reconfigure {
             members: self.config.member_ids(),
-            params: self.config.params.clone(),
+            params: Box::new(self.config.params.clone()),
             config_version: self.config.config_version,
         };
         self.feed(now, input, clients, publisher);
+        self.links_follow_token(now);
         Ok(Vec::new())
     }
 
@@ -233,11 +234,7 @@ impl ActiveRing {
                 Output::StoreRingSeq(sequence) => self.store_ring_seq(now, sequence),
                 // The core has logged it.
                 Output::StateChanged { .. } => {}
-                // A link must be given up before the token is.
-                Output::FeaturesAgreed { .. } => {
-                    let token = self.stack.status().ring.pace.token;
-                    self.transport.set_token_timeout(now, &self.config, token);
-                }
+                Output::FeaturesAgreed { .. } => self.links_follow_token(now),
                 Output::Configuration(change) => self.configuration(change, publisher),
                 Output::SyncCompleted { ring, members } => {
                     tracing::info!(%ring, members = members.len(), "ring synchronised");
@@ -264,6 +261,12 @@ impl ActiveRing {
                 }
             }
         }
+    }
+
+    /// A link must be given up before the token is.
+    fn links_follow_token(&mut self, now: Instant) {
+        let token = self.stack.status().ring.pace.token;
+        self.transport.set_token_timeout(now, &self.config, token);
     }
 
     fn store_ring_seq(&mut self, now: Instant, sequence: u64) {

@@ -5,6 +5,7 @@ use std::{
     io,
     net::{IpAddr, SocketAddr, ToSocketAddrs as _},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use corosync_conf::{ClusterConf, ConfError, ConfErrors, Interface, IpVersion, Node, Totem, Transport};
@@ -332,8 +333,14 @@ fn parse(text: &str, name: &NodeName, path: PathBuf, root: &Root) -> Result<Ring
     let member = |node: &Node| member(node, &links, version, &path);
     let members: Vec<MemberConfig> = conf.nodes.iter().map(member).collect::<Result<_, _>>()?;
     let transport = transport(&conf, me, &members, &path, root)?;
-    let params = Params::derive(&settings(&conf.totem, &transport), conf.nodes.len())
+    let mut params = Params::derive(&settings(&conf.totem, &transport), conf.nodes.len())
         .map_err(|source| ConfigError::Params { path, source })?;
+    if conf.nodes.len() > 1 {
+        // Joins of others come at once; knet's links carry them after three pings, four of which go in a token timeout.
+        let links_up =
+            if matches!(transport, TransportConfig::Knet(_)) { params.token } else { Duration::ZERO };
+        params.alone_first = links_up + 2 * params.join;
+    }
     let ports = links.iter().map(|&link| (link, conf.totem.port(link))).collect();
     Ok(RingConfig {
         me: me.id,

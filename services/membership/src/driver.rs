@@ -32,6 +32,9 @@ use crate::{
 
 /// Datagrams taken in one turn before the deadline and the clients are looked at again.
 const DATAGRAMS_PER_TURN: usize = 256;
+/// Turns in which only datagrams are taken before all else gets one: what waits at the socket may tell that the token is not
+/// lost, but a flood must not hold up timers and callers.
+const DATAGRAM_TURNS_MAX: u32 = 16;
 /// Between two attempts to bring up a ring that failed.
 const RING_RETRY: Duration = Duration::from_secs(5);
 /// Between two snapshots for the metrics.
@@ -71,6 +74,8 @@ pub fn start(state_dir: PathBuf) -> Result<(RingHandle, std::thread::JoinHandle<
                 state_dir,
                 commands: command_queue,
                 multicasts: multicast_queue,
+                unsent: None,
+                datagram_turns: 0,
                 publisher: Publisher { view, configurations, reload_wanted },
                 snapshots,
                 snapshot_due: Instant::now(),
@@ -153,6 +158,10 @@ struct Driver {
     state_dir: PathBuf,
     commands: mpsc::Receiver<Command>,
     multicasts: mpsc::Receiver<Multicast>,
+    /// The rest of a request that the ring had no room for.
+    unsent: Option<Multicast>,
+    /// How many turns in a row were for datagrams.
+    datagram_turns: u32,
     publisher: Publisher,
     snapshots: watch::Sender<Option<Arc<RingSnapshot>>>,
     snapshot_due: Instant,
@@ -182,6 +191,8 @@ enum Turn {
     Datagrams,
     Deadline,
     Retry,
+    /// Nobody waited behind the datagrams.
+    Nothing,
 }
 
 impl Driver {
@@ -193,7 +204,7 @@ impl Driver {
                 Turn::Command(None | Some(Command::Stop)) => break,
                 Turn::Command(Some(command)) => self.handle_command(now, command),
                 Turn::Multicast(Some(multicast)) => self.handle_multicasts(now, multicast),
-                Turn::Multicast(None) => {}
+                Turn::Multicast(None) | Turn::Nothing => {}
                 Turn::Datagrams => {
                     if let Some(ring) = &mut self.ring {
                         ring.receive(now, DATAGRAMS_PER_TURN, &mut self.clients, &self.publisher);
@@ -214,17 +225,21 @@ impl Driver {
 
     async fn wait(&mut self) -> Turn {
         let deadline = self.ring.as_ref().and_then(ActiveRing::next_deadline);
-        let sending = self.ring.as_ref().is_some_and(ActiveRing::takes_messages);
+        let sending = self.takes_messages();
         let retry = self.failed.as_ref().map(|failed| failed.retry);
         let transport = self.ring.as_ref().map(ActiveRing::transport);
-        tokio::select! {
+        let flooded = self.datagram_turns >= DATAGRAM_TURNS_MAX;
+        let turn = tokio::select! {
             biased;
-            () = readable(transport) => Turn::Datagrams,
+            () = readable(transport), if !flooded => Turn::Datagrams,
             () = until(deadline) => Turn::Deadline,
             () = until(retry) => Turn::Retry,
             command = self.commands.recv() => Turn::Command(command),
-            Some(multicast) = self.multicasts.recv(), if sending => Turn::Multicast(Some(multicast)),
-        }
+            Some(multicast) = next(&mut self.unsent, &mut self.multicasts), if sending => Turn::Multicast(Some(multicast)),
+            () = std::future::ready(()), if flooded => Turn::Nothing,
+        };
+        self.datagram_turns = if matches!(turn, Turn::Datagrams) { self.datagram_turns + 1 } else { 0 };
+        turn
     }
 
     fn handle_command(&mut self, now: Instant, command: Command) {
@@ -303,7 +318,7 @@ impl Driver {
     /// All that waits goes into the ring's queue at once, so that it leaves with one visit of the token.
     fn handle_multicasts(&mut self, now: Instant, first: Multicast) {
         self.handle_multicast(now, first);
-        while self.ring.as_ref().is_some_and(ActiveRing::takes_messages)
+        while self.takes_messages()
             && let Ok(multicast) = self.multicasts.try_recv()
         {
             self.handle_multicast(now, multicast);
@@ -311,12 +326,19 @@ impl Driver {
     }
 
     fn handle_multicast(&mut self, now: Instant, multicast: Multicast) {
-        let client = multicast.client;
-        for payload in multicast.payloads {
-            if self.clients.is_member(client) {
-                self.feed(now, Input::GroupMulticast { client, payload });
+        let Multicast { client, mut payloads } = multicast;
+        while self.clients.is_member(client) {
+            if !self.takes_messages() {
+                self.unsent = Some(Multicast { client, payloads });
+                return;
             }
+            let Some(payload) = payloads.pop_front() else { return };
+            self.feed(now, Input::GroupMulticast { client, payload });
         }
+    }
+
+    fn takes_messages(&self) -> bool {
+        self.ring.as_ref().is_some_and(ActiveRing::takes_messages)
     }
 
     /// Brings the ring to `config`. On an error the ring is as it was before; one that had to go for the new one is
@@ -426,6 +448,17 @@ impl Driver {
             self.clients.ring_down(why);
             self.publisher.publish(ConfigurationEvent::Down);
         }
+    }
+}
+
+/// What is left of a request goes before the next one.
+async fn next(
+    unsent: &mut Option<Multicast>,
+    multicasts: &mut mpsc::Receiver<Multicast>,
+) -> Option<Multicast> {
+    match unsent.take() {
+        Some(rest) => Some(rest),
+        None => multicasts.recv().await,
     }
 }
 

@@ -3,7 +3,7 @@
 //! Two bounded queues lead in. Commands are always read; messages to be multicast are read only
 //! while the ring's send queue has room, so a fast sender waits on its own stream.
 
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use membership_core::{
@@ -106,7 +106,7 @@ pub(crate) enum ServiceEvent {
 #[derive(Debug)]
 pub(crate) struct Multicast {
     pub(crate) client: ClientId,
-    pub(crate) payloads: Vec<Bytes>,
+    pub(crate) payloads: VecDeque<Bytes>,
 }
 
 /// The ring as the rest of the daemon sees it. Cheap to clone.
@@ -198,7 +198,10 @@ impl RingHandle {
     }
 
     pub(crate) async fn multicast(&self, client: ClientId, payloads: Vec<Bytes>) -> Result<(), Error> {
-        self.multicasts.send(Multicast { client, payloads }).await.map_err(|_| Error::Stopped)
+        self.multicasts
+            .send(Multicast { client, payloads: payloads.into() })
+            .await
+            .map_err(|_| Error::Stopped)
     }
 
     /// Asks whether the ring is still whole; the client gets the answer as an event.

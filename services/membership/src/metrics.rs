@@ -4,10 +4,11 @@
 
 use std::{borrow::Cow, sync::Arc};
 
+use membership_core::knet::LATENCY_BOUNDS_US;
 use prometheus_client::{
     collector::Collector,
-    encoding::{DescriptorEncoder, EncodeMetric as _},
-    metrics::{counter::ConstCounter, gauge::ConstGauge},
+    encoding::{DescriptorEncoder, EncodeMetric as _, NoLabelSet},
+    metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
     registry::Unit,
 };
 use quorate_daemon::Metrics;
@@ -170,6 +171,7 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
             ConstCounter::new(pick(link)).encode(family.encode_family(&labels(link))?)?;
         }
     }
+    round_trips(encoder, links)?;
     let gauges: [LinkGauge; 7] = [
         (
             "membership_link_connected",
@@ -217,6 +219,25 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
         for (link, value) in links.iter().filter_map(|link| Some((link, pick(link)?))) {
             ConstGauge::new(value).encode(family.encode_family(&labels(link))?)?;
         }
+    }
+    Ok(())
+}
+
+/// A histogram, so that whoever reads it has any quantile over any time.
+fn round_trips(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
+    let mut family = encoder.encode_descriptor(
+        "membership_link_round_trip",
+        "Times from a ping to its answer (knet); a 99th percentile far above the median means a busy path",
+        Some(&Unit::Seconds),
+        MetricType::Histogram,
+    )?;
+    for (link, pings) in links.iter().filter_map(|link| Some((link, link.pings?))) {
+        let bounds = LATENCY_BOUNDS_US.map(|bound| f64::from(bound) / 1e6).into_iter().chain([f64::MAX]);
+        let buckets: Vec<(f64, u64)> = bounds.zip(pings.ranges).collect();
+        let (sum, count) = (pings.total.as_secs_f64(), pings.ranges.iter().sum());
+        let labels = labels(link);
+        let mut metric = family.encode_family(&labels)?;
+        metric.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
     }
     Ok(())
 }

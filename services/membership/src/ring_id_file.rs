@@ -1,12 +1,14 @@
 //! The file that makes ring ids unique across restarts: `ringid_<nodeid>`, 8 bytes, little endian.
 //!
-//! Source: spec `totem.md`, 4.6. A missing, short or otherwise broken file counts as sequence 0: the
-//! join messages of the other members then raise it, so a broken disk never keeps a node out.
+//! Source: spec `totem.md`, 4.6. A missing file counts as sequence 0, which the join messages of the other members raise.
+//! A damaged one tells that there were rings: it goes on from the seconds since 1970, far above what rings can have used.
+//! So a broken disk never keeps a node out, and leads to no ring id that was used before.
 
 use std::{
     fs::{self, File},
     io::{self, Write as _},
     path::{Path, PathBuf},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use quorate_types::NodeId;
@@ -30,7 +32,7 @@ impl RingIdFile {
         &self.path
     }
 
-    /// The stored sequence; 0 if there is none or the file is damaged.
+    /// The stored sequence; 0 if there is none, the time in seconds if the file is damaged.
     ///
     /// # Errors
     /// Whatever reading fails with, other than a missing file.
@@ -39,8 +41,9 @@ impl RingIdFile {
             Ok(bytes) => match <[u8; 8]>::try_from(bytes.as_slice()) {
                 Ok(sequence) => Ok(u64::from_le_bytes(sequence)),
                 Err(_) => {
-                    tracing::warn!(path = %self.path.display(), length = bytes.len(), "ring id file is damaged, starting from 0");
-                    Ok(0)
+                    let sequence = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+                    tracing::warn!(path = %self.path.display(), length = bytes.len(), sequence, "ring id file is damaged, going on from the clock");
+                    Ok(sequence)
                 }
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
@@ -90,9 +93,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_cut_short_by_a_crash_counts_as_zero() {
+    fn after_a_file_cut_short_by_a_crash_no_sequence_is_used_again() {
         let (_dir, file) = file();
+        file.store(0x1234).expect("writable");
         fs::write(file.path(), [1, 2, 3]).expect("writable");
-        assert_eq!(file.load().expect("readable"), 0);
+        assert!(file.load().expect("readable") > 0x1234);
     }
 }

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use membership_core::srp::StateName;
+use membership_core::{knet, srp::StateName};
 use quorate_types::{NodeId, RingId};
 
 use crate::transport::LinkCounters;
@@ -107,6 +107,10 @@ pub struct PingView {
     pub latency_max: Duration,
     /// Mean difference between two answers' times in a row.
     pub jitter: Duration,
+    /// All times together.
+    pub total: Duration,
+    /// How many there were in each range of [`knet::LATENCY_BOUNDS_US`].
+    pub ranges: [u64; knet::LATENCY_BOUNDS_US.len() + 1],
     /// Pings sent since the link is known.
     pub sent: u64,
     /// Answers received; what is missing was lost on either way, or is on its way.

@@ -140,7 +140,6 @@ impl MembershipDaemon {
             DaemonInput::Leave => self.input(now, Input::Leave),
             DaemonInput::Reconfigure(params) => {
                 let members = self.stack.status().configured;
-                let params = *params;
                 self.input(now, Input::Reconfigure { members, params, config_version: 1 });
             }
             _ => {}

@@ -1,5 +1,6 @@
 //! One membership of one process group: a stream in each direction.
 
+use futures_util::{StreamExt as _, stream::BoxStream};
 use membership_core::{
     cpg::GroupName,
     srp::Guarantee,
@@ -9,15 +10,12 @@ use quorate_proto::membership::v1::{
     Delivery, GroupRequest, GroupResponse,
     group_request::{Join, Request},
 };
-use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::{RESPONSES_MAX, ResponseStream, convert};
-use crate::{
-    error::Error,
-    handle::{Events, RingHandle},
-};
+use super::convert;
+use crate::{error::Error, handle::RingHandle};
 
 /// Largest message of a group member, as in corosync's CPG library.
 const MESSAGE_MAX: usize = 1_047_552;
@@ -26,22 +24,28 @@ const MESSAGE_MAX: usize = 1_047_552;
 pub(super) async fn serve(
     ring: RingHandle,
     mut requests: Streaming<GroupRequest>,
-) -> Result<ResponseStream<GroupResponse>, Status> {
+) -> Result<BoxStream<'static, Result<GroupResponse, Status>>, Status> {
     let join = match requests.message().await?.and_then(|first| first.request) {
         Some(Request::Join(join)) => join,
         _ => return Err(Error::Protocol("the first message of a group stream must be join").into()),
     };
     let (group, delivery) = check(&join)?;
     let (client, events) = ring.join(group, join.pid, delivery).await?;
-    let (sender, receiver) = mpsc::channel(RESPONSES_MAX);
+    // Dropped with the stream of responses.
+    let (reader, reader_gone) = oneshot::channel::<()>();
     tokio::spawn(async move {
         let reason = tokio::select! {
-            () = forward(events, sender) => LeaveReason::ProcessDown,
+            _ = reader_gone => LeaveReason::ProcessDown,
             reason = take(&ring, client, requests) => reason,
         };
         ring.leave_group(client, reason).await;
     });
-    Ok(ReceiverStream::new(receiver))
+    // Straight from the ring's thread to the connection: a task in between would cost every message a wake-up.
+    let responses = ReceiverStream::new(events).map(move |batch| {
+        let _until_dropped = &reader;
+        response(batch)
+    });
+    Ok(responses.boxed())
 }
 
 fn check(join: &Join) -> Result<(GroupName, Guarantee), Error> {
@@ -56,19 +60,9 @@ fn check(join: &Join) -> Result<(GroupName, Guarantee), Error> {
     Ok((group, delivery))
 }
 
-/// Hands batches to the member, until the ring or the member ends the stream.
-async fn forward(mut events: Events<GroupEvent>, sender: mpsc::Sender<Result<GroupResponse, Status>>) {
-    while let Some(batch) = events.recv().await {
-        let ended = batch.is_err();
-        let response = batch
-            .map(|events| GroupResponse {
-                events: events.into_iter().filter_map(convert::group_event).collect(),
-            })
-            .map_err(Status::from);
-        if sender.send(response).await.is_err() || ended {
-            return;
-        }
-    }
+fn response(batch: Result<Vec<GroupEvent>, Error>) -> Result<GroupResponse, Status> {
+    let events = batch.map_err(Status::from)?;
+    Ok(GroupResponse { events: events.into_iter().filter_map(convert::group_event).collect() })
 }
 
 /// Takes messages from the member; says how it left.

@@ -5,6 +5,7 @@ mod convert;
 mod group;
 mod watch;
 
+use futures_util::stream::BoxStream;
 use quorate_proto::membership::v1::{
     AttachServiceRequest, AttachServiceResponse, CheckConfigurationRequest, CheckConfigurationResponse,
     GetStatusRequest, GetStatusResponse, GroupRequest, GroupResponse, LeaveRequest, LeaveResponse,
@@ -45,7 +46,7 @@ type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
 #[tonic::async_trait]
 impl MembershipService for Grpc {
     type WatchConfigurationsStream = ResponseStream<WatchConfigurationsResponse>;
-    type GroupStream = ResponseStream<GroupResponse>;
+    type GroupStream = BoxStream<'static, Result<GroupResponse, Status>>;
     type AttachServiceStream = ResponseStream<AttachServiceResponse>;
 
     async fn get_status(&self, _: Request<GetStatusRequest>) -> Result<Response<GetStatusResponse>, Status> {

@@ -37,6 +37,8 @@ use crate::{
 const PONG_COUNT: u8 = 2;
 /// `knet_pmtud_interval` when the file does not say. Source: corosync.conf(5).
 const PMTUD_INTERVAL: Duration = Duration::from_secs(30);
+/// Most reads without a packet for the ring before timers have their turn: the rest is a flood.
+const READS_PER_TURN: usize = 8;
 /// Most bytes of one call to the kernel: the largest UDP payload over IPv4.
 const BURST_MAX: usize = 65_507;
 
@@ -299,7 +301,7 @@ impl Knet {
     }
 
     pub(super) fn receive(&mut self, now: Instant) -> Option<(NodeId, Bytes)> {
-        loop {
+        for _ in 0..READS_PER_TURN {
             if let Some(delivered) = self.delivered.pop_front() {
                 return Some(delivered);
             }
@@ -307,6 +309,7 @@ impl Knet {
                 return None;
             }
         }
+        self.delivered.pop_front()
     }
 
     pub(super) fn send(&mut self, now: Instant, to: Destination, packet: Bytes) {
@@ -462,6 +465,8 @@ impl Knet {
                         latency: stats.latency.average,
                         latency_min: stats.latency.min,
                         latency_max: stats.latency.max,
+                        total: stats.latency.total,
+                        ranges: stats.latency.ranges,
                         jitter: stats.latency.jitter,
                         sent: tx.ping.packets,
                         answered: rx.pong.packets,

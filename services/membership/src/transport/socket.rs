@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr, time::Instant};
 
 use bytes::Bytes;
+use nix::sys::socket::{setsockopt, sockopt};
 use quorate_types::NodeId;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
@@ -11,6 +12,8 @@ use super::peers::{Peer, Peers};
 
 /// Largest datagram that is accepted, whatever our own MTU setting.
 pub(super) const DATAGRAM_MAX: usize = 65_536;
+/// Most datagrams of strangers that are passed over before timers have their turn.
+const STRANGERS_PER_TURN: usize = 64;
 /// Kernel buffers in bytes: a few rotations of full windows from many members.
 const SOCKET_BUFFER: usize = 4 << 20;
 /// Ahead of bulk traffic in the queues of this host. Source: spec `totem.md`, 7.1 (6 is the most that needs no
@@ -20,9 +23,13 @@ const PRIORITY: u32 = 6;
 /// A socket that is not bound yet, with the buffers and the priority of the ring.
 pub(super) fn unbound(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-    // The kernel may grant less (net.core.rmem_max); smaller buffers only mean more retransmissions.
-    let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
-    let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+    // Without CAP_NET_ADMIN the kernel may grant less (net.core.rmem_max): that only means more retransmissions.
+    if setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER).is_err() {
+        let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
+    }
+    if setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BUFFER).is_err() {
+        let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+    }
     let _ = socket.set_priority(PRIORITY);
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
@@ -48,7 +55,7 @@ pub(super) fn receive(
     peers: &mut Peers,
     now: Instant,
 ) -> Option<(NodeId, Bytes)> {
-    loop {
+    for _ in 0..STRANGERS_PER_TURN {
         match socket.try_recv_from(buffer) {
             Ok((length, from)) => {
                 if let Some(node) = peers.received(now, from, length) {
@@ -63,6 +70,7 @@ pub(super) fn receive(
             }
         }
     }
+    None
 }
 
 /// Sends straight to the kernel: the runtime's idea of writability lags behind. An error is a lost packet.

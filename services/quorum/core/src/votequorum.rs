@@ -154,7 +154,7 @@ impl Votequorum {
     }
 
     fn start_sync(&mut self, now: Instant, ring: RingId, members: Vec<NodeId>) {
-        debug_assert!(members.contains(&self.me), "a node is a member of its own ring");
+        assert!(members.contains(&self.me), "a node is a member of its own ring");
         let members: BTreeSet<NodeId> = members.into_iter().collect();
         // A ring that broke before it was synchronised was never a ring to compare with.
         if !matches!(self.phase, Phase::Syncing { .. }) {

@@ -5,11 +5,12 @@
 //!   adjusted timeout
 //! - no pong for the adjusted timeout takes it down
 //!
-//! The adjusted timeout is `ping_timeout · backoff + 2 · latency`. The backoff is 10 when a link is
-//! new and after it went down, and becomes less by 1 per second until it is 1, so that links do not
-//! flap while nodes start. Source: knet specification, sections 3 and 5.
+//! The adjusted timeout is `ping_timeout · backoff + 2 · latency`. The backoff is 10 after a link
+//! went down, and becomes less by 1 per second until it is 1, so that it does not flap. Source: knet
+//! specification, sections 3 and 5.
 //!
-//! Differs: the reference looks at its links every 200 ms; here each deadline is exact.
+//! Differs: the reference has the same patience with a link that is new; its loss would then be noticed
+//! only after that of the token. And it looks at its links every 200 ms; here each deadline is exact.
 
 use std::{
     net::SocketAddr,
@@ -22,7 +23,7 @@ use super::{
     stats::LinkStats,
 };
 
-/// Factor of the timeout of a new link.
+/// Factor of the timeout of a link that has just gone down.
 const BACKOFF_MAX: u32 = 10;
 /// The backoff becomes less by one after this long.
 const BACKOFF_STEP: Duration = Duration::from_secs(1);
@@ -89,6 +90,15 @@ impl Link {
         link
     }
 
+    /// Takes other settings. With shorter timers it has its time from now on: it was pinged at the old pace.
+    pub(super) fn set_settings(&mut self, now: Instant, settings: LinkSettings) {
+        if settings.ping_timeout < self.settings.ping_timeout {
+            self.last_pong = self.last_pong.map(|_| now);
+            self.next_ping = now;
+        }
+        self.settings = settings;
+    }
+
     /// Pongs arrive.
     #[must_use]
     pub(super) fn is_up(&self) -> bool {
@@ -120,6 +130,9 @@ impl Link {
     }
 
     fn backoff(&self, now: Instant) -> u32 {
+        if self.stats.down_count == 0 {
+            return 1;
+        }
         let steps = now.saturating_duration_since(self.backoff_since).as_secs() / BACKOFF_STEP.as_secs();
         BACKOFF_MAX.saturating_sub(u32::try_from(steps).unwrap_or(BACKOFF_MAX)).max(1)
     }

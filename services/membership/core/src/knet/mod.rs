@@ -68,7 +68,7 @@ pub use self::{
     config::{CheckedConfig, Config, ConfigError, FIXED_MTU_MIN, LINKS_MAX, LinkMode, LinkSettings},
     crypto::{Cipher, CryptoConfig, CryptoError, Hash, Key},
     io::{Input, LinkStatus, Output, Recipients},
-    stats::{Direction, Drop, Latency, LinkStats, Stats, Traffic},
+    stats::{Direction, Drop, LATENCY_BOUNDS_US, Latency, LinkStats, Stats, Traffic},
 };
 use self::{host::Host, link::Link, routes::Routes, slots::Slots};
 use crate::strangers::Strangers;

@@ -52,7 +52,7 @@ impl Links {
         let policy = self.config.config.mtu.map_or(MtuPolicy::Discover(interval), MtuPolicy::Fixed);
         let host = self.hosts.entry(node).or_default();
         let link = host.links.entry(number).or_insert_with(|| Link::new(now, remote, settings, policy));
-        link.settings = settings;
+        link.set_settings(now, settings);
         let begins = link.set_policy(policy);
         let probe = if begins { link.begin_discovery(now) } else { None };
         self.send_probe(node, number, probe);

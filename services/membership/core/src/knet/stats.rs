@@ -165,6 +165,10 @@ pub struct Direction {
     pub pmtud: Traffic,
 }
 
+/// Upper ends of the ranges in which [`Latency`] counts, in microseconds; what is longer has a range of its own.
+pub const LATENCY_BOUNDS_US: [u32; 12] =
+    [50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 1_000_000];
+
 /// Differences that the jitter is taken over.
 const JITTER_SAMPLES: u32 = 16;
 
@@ -183,6 +187,10 @@ pub struct Latency {
     pub last: Duration,
     /// How many the average is taken over.
     pub samples: u32,
+    /// All of them together.
+    pub total: Duration,
+    /// How many there were in each range of [`LATENCY_BOUNDS_US`].
+    pub ranges: [u64; LATENCY_BOUNDS_US.len() + 1],
 }
 
 impl Latency {
@@ -192,6 +200,9 @@ impl Latency {
                 self.jitter - self.jitter / JITTER_SAMPLES + latency.abs_diff(self.last) / JITTER_SAMPLES;
         }
         self.last = latency;
+        self.total += latency;
+        let bounds = LATENCY_BOUNDS_US.map(|bound| Duration::from_micros(bound.into()));
+        self.ranges[bounds.partition_point(|bound| *bound < latency)] += 1;
         self.min = if self.samples == 0 { latency } else { self.min.min(latency) };
         self.max = self.max.max(latency);
         self.samples = self.samples.saturating_add(1).min(precision.max(1));
@@ -253,6 +264,8 @@ mod tests {
             latency.add(millis(sample), 100);
         }
         assert_eq!((latency.min, latency.average, latency.max), (millis(10), millis(20), millis(30)));
+        assert_eq!((latency.ranges[7], latency.ranges[8], latency.ranges[9]), (1, 1, 1));
+        assert_eq!((latency.total, latency.ranges.iter().sum()), (millis(60), 3));
         for _ in 0..1000 {
             latency.add(millis(50), 10);
         }

@@ -122,7 +122,7 @@ impl Packer {
         put_header(&mut out, fragmented, self.continuation, plan.lengths.iter().copied());
         let guarantee = self.copy_pieces(&mut out, &plan.lengths);
         self.continuation = fragmented;
-        debug_assert!(out.len() <= self.payload_max, "a packet never exceeds its limit");
+        assert!(out.len() <= self.payload_max, "a packet never exceeds its limit");
         Some((out.freeze(), guarantee))
     }
 

@@ -174,6 +174,11 @@ impl Ring {
         if !self.is_agreed() {
             return;
         }
+        // Differs: corosync forms its first ring at once, with an id that it may have used before its file was lost.
+        // The next of its own joins comes here again.
+        if self.candidates().eq([self.me]) && self.not_alone_until.is_some_and(|until| self.now() < until) {
+            return;
+        }
         if self.failed_to_recv {
             self.failed_to_recv = false;
             self.proc_list = BTreeSet::from([self.me]);

@@ -105,6 +105,8 @@ pub struct Ring {
     /// This node cuts itself off at the next consensus.
     failed_to_recv: bool,
     joins_ignored_until: Option<Instant>,
+    /// Until then this node forms no ring of its own: it knows of no ring id, and may have used some.
+    not_alone_until: Option<Instant>,
 
     /// Messages of the installed ring; in recovery those of the new ring.
     order: Order,
@@ -176,6 +178,7 @@ impl Ring {
             fast_members: BTreeSet::new(),
             failed_to_recv: false,
             joins_ignored_until: None,
+            not_alone_until: None,
             order: Order::new(ring_id, params.initial_seq),
             rotation: Rotation::new(params.initial_seq),
             questions: Questions::default(),
@@ -286,6 +289,7 @@ impl Ring {
         self.token_ring_id_seq = seq;
         self.order = Order::new(self.ring_id, self.params.initial_seq);
         self.set_timer(Timer::Pause, self.pace.token / 5);
+        self.not_alone_until = (stored_ring_seq == 0).then(|| self.now() + self.params.alone_first);
         self.enter_gather(Reason::Started);
     }
 

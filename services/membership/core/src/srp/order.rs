@@ -128,7 +128,7 @@ impl Order {
         while self.get(self.aru.wrapping_add(1)).is_some() {
             self.aru = self.aru.wrapping_add(1);
         }
-        debug_assert!(seq_le(self.aru, self.high_seq_received), "what is contiguous was received");
+        assert!(seq_le(self.aru, self.high_seq_received), "what is contiguous was received");
         Ok(())
     }
 

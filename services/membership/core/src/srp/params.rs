@@ -105,6 +105,9 @@ pub struct Params {
     pub block_unlisted_ips: bool,
     /// The largest mcast payload in bytes.
     pub net_mtu: u32,
+    /// A node that has stored no ring sequence may have used some all the same: it waits this long for others, who know
+    /// of a higher one, before it forms a ring of its own. Zero here; whoever knows of others and the links says more.
+    pub alone_first: Duration,
     /// This node agrees to the fast timers; they are in force while all members do. See [`Pace`](super::Pace).
     pub fast_detection: bool,
     /// Where message and token sequence numbers of a ring begin: 0 on the wire of corosync. Tests
@@ -194,6 +197,7 @@ impl Params {
             cancel_token_hold_on_retransmit: s.cancel_token_hold_on_retransmit.unwrap_or(false),
             block_unlisted_ips: s.block_unlisted_ips.unwrap_or(true),
             net_mtu: net_mtu(s.net_mtu.unwrap_or(1410))?,
+            alone_first: Duration::ZERO,
             fast_detection: s.quorate_fast_detection.unwrap_or(true),
             initial_seq: 0,
         })

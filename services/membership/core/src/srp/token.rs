@@ -198,6 +198,11 @@ impl Ring {
         }
         let sent = self.send_queued(token, allowed);
         self.flow.settle(token, retransmitted + sent);
+        if sent > 0 {
+            // The others are to say soon whether they have it.
+            self.rotation.token_held = false;
+            keep = false;
+        }
         keep
     }
 
@@ -395,6 +400,11 @@ impl Ring {
             // It comes with the next timer anyway.
             Whereabouts::Own(_) => self.rotation.turn_on(),
             Whereabouts::Unknown => {}
+            // Nobody else keeps it.
+            Whereabouts::Passed { .. } if self.is_representative() => {
+                self.rotation.token_held = false;
+                self.rotation.turn_on();
+            }
             Whereabouts::Passed { .. } => {
                 self.rotation.token_held = false;
                 self.stats.token_hold_cancel.tx += 1;

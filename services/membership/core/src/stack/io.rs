@@ -54,7 +54,7 @@ pub enum Input {
         /// The configured nodes.
         members: BTreeSet<NodeId>,
         /// Parameters of the ring.
-        params: Params,
+        params: Box<Params>,
         /// `totem.config_version`, announced to the others when it differs.
         config_version: u64,
     },

@@ -90,6 +90,7 @@ use crate::{
 /// Offset of the packet type in a datagram, and the type of the token.
 const DATAGRAM_TYPE: usize = 3;
 const TYPE_ORF_TOKEN: u8 = 0;
+const TYPE_HOLD_CANCEL: u8 = 5;
 
 /// The membership of one node.
 #[derive(Debug)]
@@ -157,7 +158,7 @@ impl Stack {
                 if let Some(announcement) = self.features.set_fast_detection(params.fast_detection) {
                     self.stage(Phase::Normal, announcement, Bytes::new(), Guarantee::Agreed);
                 }
-                self.ring_input(now, srp::Input::SetParams(params));
+                self.ring_input(now, srp::Input::SetParams(*params));
                 if self.cmap.set_version(config_version) {
                     let announcement = self.cmap.announcement(cmap::Reason::NewConfigVersion);
                     self.stage(Phase::Normal, announcement, Bytes::new(), Guarantee::Agreed);
@@ -262,8 +263,11 @@ impl Stack {
     }
 
     fn handle_datagram(&mut self, now: Instant, datagram: Bytes) {
-        if datagram.get(DATAGRAM_TYPE) == Some(&TYPE_ORF_TOKEN) {
-            self.flush(now);
+        // The token comes, or goes on from here.
+        match datagram.get(DATAGRAM_TYPE) {
+            Some(&TYPE_ORF_TOKEN) => self.flush(now),
+            Some(&TYPE_HOLD_CANCEL) if self.ring.has_token() => self.flush(now),
+            _ => {}
         }
         self.ring_input(now, srp::Input::Datagram(datagram));
     }

@@ -172,12 +172,10 @@ impl Stack {
         self.outbox.normal.next_packet(fill)
     }
 
-    /// Tells the ring that something waits, until nothing new was staged in answer to that.
+    /// Tells the ring that something waits, until nothing new was staged in answer to that. A token that rests here goes
+    /// on with the next timer: until then all that is staged is packed together.
     pub(super) fn announce_staged(&mut self, now: Instant) {
         while std::mem::take(&mut self.outbox.touched) {
-            if self.ring.has_token() {
-                self.flush(now);
-            }
             self.ring_input(now, srp::Input::NewMessage);
         }
     }

@@ -39,6 +39,19 @@ fn round_trip(clear: &Bytes, kinds: &mut BTreeMap<&'static str, usize>) {
     *kinds.entry(kind).or_default() += 1;
 }
 
+#[test]
+fn packets_of_rings_without_knet_are_written_back_to_the_byte() {
+    let recorded: Vec<Recorded> = pcap::UDP.into_iter().flat_map(pcap::read).collect();
+
+    for Recorded { datagram, from, seconds, .. } in &recorded {
+        let packet =
+            message::decode(datagram).unwrap_or_else(|error| panic!("{from} at {seconds}: {error:?}"));
+        assert_eq!(message::encode(&packet), datagram, "{from} at {seconds}");
+    }
+
+    assert_eq!(recorded.len(), 3708);
+}
+
 fn counts(
     data: usize,
     ping: usize,

@@ -68,12 +68,32 @@ fn silence_for_the_timeout_takes_an_old_link_down() {
 }
 
 #[test]
-fn a_new_link_is_given_ten_times_as_long() {
+fn shorter_timers_take_no_link_down_that_was_pinged_at_the_old_pace() {
     let start = Instant::now();
-    let mut link = link(start);
+    let mut link = up(start);
+    let now = start + 700 * MS;
+
+    link.set_settings(now, LinkSettings { ping_timeout: 300 * MS, ..LinkSettings::default() });
+
+    assert!(!link.take_silence(now) && link.take_ping_due(now));
+    assert!(link.take_silence(now + 303 * MS));
+}
+
+/// A link that went down and came up again at once, and when.
+fn back_up() -> (Link, Instant) {
+    let begin = Instant::now();
+    let mut link = up(begin);
+    let start = begin + 1502 * MS;
+    assert!(link.take_silence(start) && link.take_ping_due(start));
     for _ in 0..3 {
         link.take_pong(start, MS);
     }
+    (link, start)
+}
+
+#[test]
+fn a_link_that_went_down_is_given_ten_times_as_long() {
+    let (mut link, start) = back_up();
     assert_eq!(link.adjusted_timeout(start), 15_002 * MS);
     assert_eq!(link.adjusted_timeout(start + 8500 * MS), 3002 * MS);
     assert_eq!(link.adjusted_timeout(start + 60_000 * MS), 1502 * MS);
@@ -84,11 +104,7 @@ fn a_new_link_is_given_ten_times_as_long() {
 
 #[test]
 fn the_deadline_never_misses_the_end_of_a_link() {
-    let start = Instant::now();
-    let mut link = link(start);
-    for _ in 0..3 {
-        link.take_pong(start, MS);
-    }
+    let (mut link, start) = back_up();
     let mut now = start;
     while !link.take_silence(now) {
         let next = link.deadline(now);
