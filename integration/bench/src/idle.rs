@@ -9,9 +9,11 @@ const DAEMONS: [&str; 5] = ["quorate-node", "membershipd", "quorumd", "configd",
 /// Clock ticks per second of /proc/PID/stat: fixed by Linux for user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-struct Usage {
-    ticks: u64,
-    resident_kib: u64,
+/// What a process has used.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Usage {
+    pub(crate) cpu: Duration,
+    pub(crate) resident_mib: f64,
 }
 
 pub(crate) async fn run(playground: &Playground, time: Duration) -> anyhow::Result<()> {
@@ -26,18 +28,13 @@ pub(crate) async fn run(playground: &Playground, time: Duration) -> anyhow::Resu
     tokio::time::sleep(time).await;
     for (node, daemon, pid, before) in before {
         let now = usage(pid)?;
-        let cpu = (now.ticks - before.ticks) as f64 / TICKS_PER_SECOND / time.as_secs_f64() * 100.0;
-        println!("{node} {daemon}: {cpu:.2} % CPU, {:.1} MiB resident", now.resident_kib as f64 / 1024.0);
+        let cpu = (now.cpu - before.cpu).div_duration_f64(time) * 100.0;
+        println!("{node} {daemon}: {cpu:.2} % CPU, {:.1} MiB resident", now.resident_mib);
     }
     Ok(())
 }
 
-/// CPU time that a process has used.
-pub(crate) fn cpu(pid: i32) -> anyhow::Result<Duration> {
-    Ok(Duration::from_secs_f64(usage(pid)?.ticks as f64 / TICKS_PER_SECOND))
-}
-
-fn usage(pid: i32) -> anyhow::Result<Usage> {
+pub(crate) fn usage(pid: i32) -> anyhow::Result<Usage> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .with_context(|| format!("process {pid} is gone"))?;
     // Fields after the name, which may hold spaces: utime and stime are 12 and 13 from there.
@@ -46,7 +43,8 @@ fn usage(pid: i32) -> anyhow::Result<Usage> {
         |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok()).unwrap_or_default();
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or("0");
-    let resident_kib =
+    let resident_kib: f64 =
         resident.split_whitespace().next().and_then(|kib| kib.parse().ok()).unwrap_or_default();
-    Ok(Usage { ticks: tick(11) + tick(12), resident_kib })
+    let cpu = Duration::from_secs_f64((tick(11) + tick(12)) as f64 / TICKS_PER_SECOND);
+    Ok(Usage { cpu, resident_mib: resident_kib / 1024.0 })
 }

@@ -1,4 +1,4 @@
-//! `bench`: measures a cluster that runs on the playground, through the same sockets as any client.
+//! `bench`: measures a cluster that runs on the playground, through the same sockets as any client; and a ring of its own.
 //!
 //! Figures are latencies as one caller sees them, in microseconds: p50, p99 and the longest. Compare runs on the same
 //! machine only.
@@ -11,9 +11,10 @@ mod migration;
 mod multicast;
 mod reads;
 mod report;
+mod ring;
 mod writes;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
@@ -106,6 +107,16 @@ enum What {
         #[arg(long, default_value_t = 256)]
         memory: u64,
     },
+    /// Group messages and idle daemons beside corosync (Debian's), as root: a ring of three nodes of each, in network
+    /// namespaces of their own, in turns. Medians and their ratios, as a table. It needs no playground.
+    Ring {
+        /// How often each is measured.
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
+        /// How packets travel; knet with aes256 and sha256.
+        #[arg(long, value_enum, default_value_t = ring::Transport::Knet)]
+        transport: ring::Transport,
+    },
     /// CPU time and memory of every daemon while nobody calls.
     Idle {
         /// For how long, in seconds.
@@ -117,24 +128,30 @@ enum What {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    let playground = Playground::open(&args.dir).context("is the playground up?")?;
+    let playground = || Playground::open(&args.dir).context("is the playground up?");
     match args.what {
+        What::Ring { rounds, transport } => ring::run(rounds, transport).await,
         What::Writes { count, callers, size, node } => {
-            writes::run(&playground, &node, writes::Load { count, callers, size }).await
+            writes::run(&playground()?, &node, writes::Load { count, callers, size }).await
         }
         What::Multicast { count, window, size, node } => {
-            multicast::run(&playground, &node, multicast::Load { count, window, size }).await
+            multicast::run(
+                &playground()?,
+                &node,
+                multicast::Load { count, window, size, pause: Duration::ZERO },
+            )
+            .await
         }
-        What::Reads { count, callers, node } => reads::run(&playground, &node, count, callers).await,
+        What::Reads { count, callers, node } => reads::run(&playground()?, &node, count, callers).await,
         What::Files { count, writers, size, node } => {
-            files::run(&playground, &node, files::Load { count, writers, size })
+            files::run(&playground()?, &node, files::Load { count, writers, size })
         }
         What::Compare { rounds, seconds } => {
-            compare::run(&playground, rounds, std::time::Duration::from_secs(seconds)).await
+            compare::run(&playground()?, rounds, Duration::from_secs(seconds)).await
         }
         What::Migration { rounds, memory } => {
-            migration::run(&playground, migration::Load { rounds, memory }).await
+            migration::run(&playground()?, migration::Load { rounds, memory }).await
         }
-        What::Idle { seconds } => idle::run(&playground, std::time::Duration::from_secs(seconds)).await,
+        What::Idle { seconds } => idle::run(&playground()?, Duration::from_secs(seconds)).await,
     }
 }

@@ -30,19 +30,23 @@ impl Latencies {
 
     /// In microseconds.
     pub(crate) fn median(&self) -> u64 {
-        self.0.value_at_quantile(0.5)
+        self.at(0.5)
+    }
+
+    /// The latency that this part of all did not exceed, in microseconds.
+    pub(crate) fn at(&self, quantile: f64) -> u64 {
+        self.0.value_at_quantile(quantile)
     }
 
     /// Prints what was measured in `took`.
     pub(crate) fn print(&self, what: &str, took: Duration) {
         let rate = self.0.len() as f64 / took.as_secs_f64();
-        let at = |quantile| self.0.value_at_quantile(quantile);
         println!(
             "{what}: {} in {:.2} s, {rate:.0}/s; p50 {} us, p99 {} us, max {} us",
             self.0.len(),
             took.as_secs_f64(),
-            at(0.5),
-            at(0.99),
+            self.at(0.5),
+            self.at(0.99),
             self.0.max()
         );
     }

@@ -7,9 +7,12 @@
  *       The end of the input leaves the group.
  *   cpg-client drain GROUP
  *       the same, but it prints nothing
- *   cpg-client round-trip GROUP MEMBERS COUNT WINDOW SIZE
- *       joins, waits for MEMBERS processes, sends COUNT messages with at most WINDOW of them under way, and
- *       prints how long each took until it came back.
+ *   cpg-client pace GROUP SIZE RATE
+ *       joins and sends RATE messages of SIZE bytes a second, until its input ends
+ *   cpg-client round-trip GROUP MEMBERS COUNT WINDOW SIZE PAUSE
+ *       joins, waits for MEMBERS processes, sends COUNT messages with at most WINDOW of them under way and PAUSE
+ *       microseconds before each, and prints the seconds of all together, and the median and 99th percentile, in
+ *       microseconds, of the times until one's own message came back.
  *
  * Events: "local NODE PID", "members NODE:PID...", "message NODE PID LENGTH HASH".
  * The bytes of a message and its hash are those of src/payload.rs.
@@ -187,6 +190,21 @@ static void follow(void)
 	}
 }
 
+static void pace(size_t size, double rate)
+{
+	struct pollfd wait[2] = { { .fd = descriptor(), .events = POLLIN }, { .fd = 0, .events = POLLIN } };
+	uint8_t *bytes = calloc(1, size);
+	uint64_t start = now_ns(), sent = 0;
+
+	while (!wait[1].revents) {
+		while (sent < (now_ns() - start) / 1e9 * rate && try_send(bytes, size))
+			sent++;
+		poll(wait, 2, 1);
+		dispatch();
+	}
+	free(bytes);
+}
+
 static int by_value(const void *left, const void *right)
 {
 	uint64_t a = *(const uint64_t *)left, b = *(const uint64_t *)right;
@@ -194,14 +212,14 @@ static int by_value(const void *left, const void *right)
 	return (a > b) - (a < b);
 }
 
-static void round_trip(size_t members, size_t count, size_t window, size_t size)
+static void round_trip(size_t members, size_t count, size_t window, size_t size, long pause_us)
 {
 	struct pollfd wait = { .fd = descriptor(), .events = POLLIN };
+	struct timespec pause = { .tv_sec = pause_us / 1000000, .tv_nsec = pause_us % 1000000 * 1000 };
 	uint64_t *begun = malloc(count * sizeof *begun), start;
 	uint8_t *bytes = calloc(1, size);
 	size_t sent = 0, seen = 0;
 
-	quiet = 1;
 	while (group_size < members) {
 		poll(&wait, 1, 100);
 		dispatch();
@@ -211,6 +229,8 @@ static void round_trip(size_t members, size_t count, size_t window, size_t size)
 		int refused = 0;
 
 		while (sent < count && sent - own_returned < window && !refused) {
+			if (pause_us)
+				nanosleep(&pause, NULL);
 			begun[sent] = now_ns();
 			if (try_send(bytes, size))
 				sent++;
@@ -224,9 +244,9 @@ static void round_trip(size_t members, size_t count, size_t window, size_t size)
 	}
 	double seconds = (now_ns() - start) / 1e9;
 	qsort(begun, count, sizeof *begun, by_value);
-	printf("%zu messages of %zu bytes, %zu under way: %.0f/s, p50 %.0f us, p99 %.0f us, max %.0f us\n", count, size,
-	       window, count / seconds, begun[count / 2] / 1e3, begun[count * 99 / 100] / 1e3,
-	       begun[count - 1] / 1e3);
+	printf("%f %f %f\n", seconds, begun[count / 2] / 1e3, begun[count * 99 / 100] / 1e3);
+	free(begun);
+	free(bytes);
 }
 
 int main(int argc, char **argv)
@@ -238,11 +258,17 @@ int main(int argc, char **argv)
 		quiet = 1;
 		join(argv[2]);
 		follow();
-	} else if (argc == 7 && !strcmp(argv[1], "round-trip")) {
+	} else if (argc == 5 && !strcmp(argv[1], "pace")) {
+		quiet = 1;
 		join(argv[2]);
-		round_trip(atol(argv[3]), atol(argv[4]), atol(argv[5]), atol(argv[6]));
+		pace(atol(argv[3]), atof(argv[4]));
+	} else if (argc == 8 && !strcmp(argv[1], "round-trip")) {
+		quiet = 1;
+		join(argv[2]);
+		round_trip(atol(argv[3]), atol(argv[4]), atol(argv[5]), atol(argv[6]), atol(argv[7]));
 	} else {
-		fprintf(stderr, "usage: cpg-client follow GROUP | drain GROUP | round-trip GROUP MEMBERS COUNT WINDOW SIZE\n");
+		fprintf(stderr, "usage: cpg-client follow GROUP | drain GROUP | pace GROUP SIZE RATE |\n"
+				"                  round-trip GROUP MEMBERS COUNT WINDOW SIZE PAUSE\n");
 		return 2;
 	}
 	cpg_finalize(cpg);

@@ -238,6 +238,11 @@ impl Node {
         self.processes.values().try_for_each(|process| process.signal(signal))
     }
 
+    /// Its programs, by name and process id.
+    pub fn pids(&self) -> impl Iterator<Item = (&'static str, u32)> {
+        self.processes.iter().map(|(name, process)| (*name, process.pid()))
+    }
+
     /// Names of the programs that have ended although nobody asked them to.
     pub(crate) fn ended(&mut self) -> Vec<&'static str> {
         let ended = |(name, process): (&&'static str, &mut Process)| (!process.is_running()).then_some(*name);

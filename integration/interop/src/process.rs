@@ -32,9 +32,13 @@ impl Process {
         Ok(Self { child })
     }
 
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Sends a signal. The process is known to be there until it is waited for.
     pub(crate) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        let pid = i32::try_from(self.child.id())?;
+        let pid = i32::try_from(self.pid())?;
         kill(Pid::from_raw(pid), signal).with_context(|| format!("cannot signal process {pid}"))
     }
 
@@ -53,7 +57,7 @@ impl Process {
     /// Asks it to end and waits until it has.
     pub(crate) async fn stop(mut self, within: Duration) -> anyhow::Result<()> {
         self.signal(Signal::SIGTERM)?;
-        let what = format!("the end of process {}", self.child.id());
+        let what = format!("the end of process {}", self.pid());
         until(&what, within, || {
             let ended = if self.is_running() { Err("it runs".to_owned()) } else { Ok(()) };
             async { ended }

@@ -15,7 +15,7 @@ use interop_tests::{
     Kind::{self, Corosync, Quorate},
     Ring, Timers,
     Wire::{self, Knet, Udpu},
-    group::{Message, Record},
+    group::{Message, Process, Record},
     payload::{hash, payload},
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
@@ -49,7 +49,7 @@ struct Chaos {
     states: BTreeMap<u32, State>,
     members: BTreeMap<u32, GroupMember>,
     /// What members saw that are gone, and on which node.
-    past: Vec<(u32, Record)>,
+    past: Vec<(Process, Record)>,
     sent: u64,
     events: Vec<String>,
 }
@@ -136,7 +136,7 @@ impl Chaos {
 
     fn forget(&mut self, id: u32) {
         if let Some(member) = self.members.remove(&id) {
-            self.past.push((id, member.record()));
+            self.past.push(((id, member.pid()), member.record()));
         }
     }
 
@@ -202,16 +202,20 @@ impl Chaos {
         Ok(())
     }
 
-    /// No two members were delivered the same two messages in different orders, and none anything twice.
+    /// No two members were delivered the same two messages in different orders, none anything twice, and no message is
+    /// missing.
     fn check(&self) -> anyhow::Result<()> {
-        let present = self.members.iter().map(|(id, member)| (*id, member.record()));
-        let records: Vec<(u32, Record)> = present.chain(self.past.iter().cloned()).collect();
+        let present = self.members.iter().map(|(id, member)| ((*id, member.pid()), member.record()));
+        let records: Vec<(Process, Record)> = present.chain(self.past.iter().cloned()).collect();
         let sets: Vec<BTreeSet<u64>> = records
             .iter()
             .map(|(_, record)| record.messages.iter().map(|message| message.hash).collect())
             .collect();
         for (index, (id, record)) in records.iter().enumerate() {
-            ensure!(sets[index].len() == record.messages.len(), "node {id} was delivered a message twice");
+            ensure!(
+                sets[index].len() == record.messages.len(),
+                "process {id:?} was delivered a message twice"
+            );
             for other in 0..index {
                 let both: BTreeSet<u64> = sets[index].intersection(&sets[other]).copied().collect();
                 let common = |record: &Record| -> Vec<Message> {
@@ -221,14 +225,47 @@ impl Chaos {
                 let differs = one.iter().zip(&two).position(|(one, two)| one != two);
                 ensure!(
                     differs.is_none(),
-                    "nodes {id} and {} differ in the order of {} messages, from {differs:?}",
+                    "processes {id:?} and {:?} differ in the order of {} messages, from {differs:?}",
                     records[other].0,
                     both.len()
                 );
+                nothing_missing((*id, record), (records[other].0, &records[other].1))?;
             }
         }
         Ok(())
     }
+}
+
+/// Between two changes of the group that both saw, two members were delivered the same messages, from the first that both have
+/// to the last. Changes themselves may differ: corosync tells a node that was cut off for a short time of none.
+fn nothing_missing(one: (Process, &Record), two: (Process, &Record)) -> anyhow::Result<()> {
+    let stretches: Vec<&[Message]> = two.1.stretches().collect();
+    let places: BTreeMap<u64, (usize, usize)> = stretches
+        .iter()
+        .enumerate()
+        .flat_map(|(index, messages)| {
+            messages.iter().enumerate().map(move |(at, message)| (message.hash, (index, at)))
+        })
+        .collect();
+    for messages in one.1.stretches() {
+        // By stretch of the other one: the first and last place of a common message, here and there.
+        let mut common: BTreeMap<usize, [(usize, usize); 2]> = BTreeMap::new();
+        for (here, message) in messages.iter().enumerate() {
+            if let Some((index, there)) = places.get(&message.hash) {
+                common.entry(*index).or_insert([(here, *there); 2])[1] = (here, *there);
+            }
+        }
+        for (index, [first, last]) in common {
+            let (ours, theirs) = (&messages[first.0..=last.0], stretches[index].get(first.1..=last.1));
+            ensure!(
+                Some(ours) == theirs,
+                "{:?} and {:?}: {ours:?} or {theirs:?} lacks a message",
+                one.0,
+                two.0
+            );
+        }
+    }
+    Ok(())
 }
 
 fn setting(name: &str, otherwise: u64) -> anyhow::Result<u64> {

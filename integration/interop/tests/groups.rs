@@ -1,10 +1,15 @@
 //! Process groups across the boundary: every member is delivered the same messages in the same order.
 
+use anyhow::Context as _;
 use interop_tests::{
     GroupMember,
     Kind::{Corosync, Quorate},
     Node, PATIENCE, Ring, Timers,
-    group::{join_all, same_sequence},
+    group::{
+        join_all,
+        quorate::{join, multicast, senders},
+        same_sequence,
+    },
     payload::{hash, payload},
     until,
 };
@@ -108,6 +113,27 @@ async fn mixed_sizes_are_delivered_in_one_order() -> anyhow::Result<()> {
     }
 
     same_sequence(&mut members, 5 * 4 * sizes.len() * 3).await?;
+    Ok(())
+}
+
+/// More than may wait to be sent: what there is no room for stays in the request.
+#[tokio::test]
+async fn a_request_with_eight_megabytes_of_messages_is_delivered_whole() -> anyhow::Result<()> {
+    let Some(ring) = Ring::formed(&[Quorate, Corosync], Timers::PATIENT).await? else { return Ok(()) };
+    let mut theirs = ring[2].join_group("interop").await?;
+    let (requests, mut responses) = join(ring[1].channel("membershipd"), "interop", 5_000_000).await?;
+    let payloads: Vec<_> = (0..8).map(|seed| payload(1_000_000, seed)).collect();
+    let sent: Vec<u64> = payloads.iter().map(|payload| hash(payload)).collect();
+
+    requests.send(multicast(payloads)).await?;
+    theirs.wait_messages(sent.len()).await?;
+
+    let delivered: Vec<u64> = theirs.record().messages.iter().map(|message| message.hash).collect();
+    assert_eq!(delivered, sent);
+    let mut own = 0;
+    while own < sent.len() {
+        own += senders(&responses.message().await?.context("the stream ended")?).count();
+    }
     Ok(())
 }
 

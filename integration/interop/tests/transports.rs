@@ -1,6 +1,7 @@
 //! One ring of both kinds on every transport: it forms from either side, carries messages of all sizes, loses nodes and
 //! packets, is divided and healed.
 
+use anyhow::ensure;
 use interop_tests::{
     Kind::{self, Corosync, Quorate},
     Node, PATIENCE, Ring, Timers,
@@ -84,6 +85,16 @@ async fn two_of_ours_join_a_ring_of_knet_in_clear() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn three_of_ours_and_two_of_theirs_share_a_ring_of_multicast() -> anyhow::Result<()> {
+    lives(&THREE_TWO, Udp, &[4, 1, 2, 5, 3]).await
+}
+
+#[tokio::test]
+async fn three_of_ours_and_two_of_theirs_share_a_ring_of_knet_in_clear() -> anyhow::Result<()> {
+    lives(&THREE_TWO, KnetPlain, &[1, 4, 2, 5, 3]).await
+}
+
+#[tokio::test]
 async fn one_of_ours_starts_an_encrypted_ring() -> anyhow::Result<()> {
     lives(&ONE_TWO, Knet, &[1, 2, 3]).await
 }
@@ -155,6 +166,23 @@ async fn corosync_shows_link(node: &Node, link: u32, up: bool) -> anyhow::Result
     .await
 }
 
+/// Waits until corosync has measured a link so often that it gives it up in time for the token: for nine seconds after
+/// a link came up it is more patient (knet specification, 3).
+async fn trusts_link(node: &Node, link: u32) -> anyhow::Result<()> {
+    const SAMPLES: u32 = 12;
+    let own = format!("stats.knet.node{}.", node.id());
+    until(&format!("{SAMPLES} measurements of link {link}"), PATIENCE, || async {
+        let shown = node.run("corosync-cmapctl", &["-m", "stats"]).map_err(|error| error.to_string())?;
+        let name = format!(".link{link}.latency_samples");
+        let of_link: Vec<&str> =
+            shown.lines().filter(|line| line.contains(&name) && !line.starts_with(&own)).collect();
+        let samples = |line: &str| line.rsplit(' ').next().and_then(|value| value.parse::<u32>().ok());
+        let enough = |line: &&str| samples(line).is_some_and(|samples| samples >= SAMPLES);
+        if !of_link.is_empty() && of_link.iter().all(enough) { Ok(()) } else { Err(of_link.join("\n")) }
+    })
+    .await
+}
+
 #[tokio::test]
 async fn a_link_that_fails_is_replaced_by_the_other_and_shown_by_both_kinds() -> anyhow::Result<()> {
     let kinds = [Quorate, Corosync, Quorate, Corosync];
@@ -164,18 +192,18 @@ async fn a_link_that_fails_is_replaced_by_the_other_and_shown_by_both_kinds() ->
     for link in [0, 1] {
         shows_link(&ring[1], link, true).await?;
         corosync_shows_link(&ring[2], link, true).await?;
+        trusts_link(&ring[2], link).await?;
     }
 
-    // A link that has just come up is given up late (knet specification, 3), so the ring may form anew meanwhile; but
-    // it is whole again over the other link.
+    let whole = ring.agree(&[1, 2, 3, 4]).await?.ring;
     for link in [0, 1] {
         for node in ring.nodes() {
             node.set_link(link, false)?;
         }
         shows_link(&ring[1], link, false).await?;
         corosync_shows_link(&ring[2], link, false).await?;
-        ring.agree(&[1, 2, 3, 4]).await?;
         exchange(&ring, &[1, 2, 3, 4], &format!("without{link}")).await?;
+        ensure!(ring.agree(&[1, 2, 3, 4]).await?.ring == whole, "the loss of link {link} changed the ring");
         for node in ring.nodes() {
             node.set_link(link, true)?;
         }

@@ -51,7 +51,7 @@ pub(super) async fn migrate(
     limit: Option<u64>,
 ) -> anyhow::Result<Measure> {
     let carrier = from.pid("migrationd").context("there is no migrationd")?;
-    let before = crate::idle::cpu(carrier)?;
+    let before = crate::idle::usage(carrier)?.cpu;
     let request = MigrateRequest {
         vmid: VMID,
         target: to.name().to_owned(),
@@ -80,7 +80,7 @@ pub(super) async fn migrate(
                     stopped: Duration::from_millis(ended.downtime_ms),
                     bytes: ended.memory_transferred,
                     told: steady,
-                    carrier: crate::idle::cpu(carrier)?.saturating_sub(before),
+                    carrier: crate::idle::usage(carrier)?.cpu.saturating_sub(before),
                 });
             }
             _ => {}

@@ -72,7 +72,10 @@ impl Qemu {
     }
 
     pub(super) async fn execute(&mut self, name: &str, arguments: Value) -> anyhow::Result<Value> {
-        let command = json!({ "execute": name, "arguments": arguments });
+        let mut command = json!({ "execute": name });
+        if !arguments.is_null() {
+            command["arguments"] = arguments;
+        }
         self.commands.write_all(format!("{command}\n").as_bytes()).await?;
         loop {
             let mut said = self.read().await?;

@@ -33,7 +33,7 @@ impl Tunnel {
     /// CPU time that the client has used.
     pub(super) fn cpu(&self) -> anyhow::Result<Duration> {
         let pid = self.client.id().context("ssh has ended")?;
-        crate::idle::cpu(pid.try_into()?)
+        Ok(crate::idle::usage(pid.try_into()?)?.cpu)
     }
 }
 

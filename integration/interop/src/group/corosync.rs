@@ -56,7 +56,7 @@ async fn follow(stdout: BufReader<ChildStdout>, record: &watch::Sender<Record>) 
                     Ok((node.parse()?, pid.parse()?))
                 };
                 let members = words.map(process).collect::<anyhow::Result<_>>()?;
-                record.send_modify(|record| record.memberships.push(members));
+                record.send_modify(|record| record.change(members));
             }
             Some("message") => {
                 let mut word = || words.next().context("a message has four fields");

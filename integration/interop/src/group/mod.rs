@@ -23,13 +23,18 @@ pub struct Message {
     pub hash: u64,
 }
 
+/// A process of a group: its node and its number there.
+pub type Process = (u32, u32);
+
 /// All that a member saw.
 #[derive(Debug, Clone, Default)]
 pub struct Record {
     /// Messages, in the order of their delivery.
     pub messages: Vec<Message>,
     /// Each membership of the group, as (node, process), in the order of their delivery.
-    pub memberships: Vec<BTreeSet<(u32, u32)>>,
+    pub memberships: Vec<BTreeSet<Process>>,
+    /// How many messages came before each membership.
+    changes: Vec<usize>,
     /// Whether the member is gone: its daemon ended the connection.
     pub ended: bool,
 }
@@ -44,6 +49,19 @@ impl Record {
             .map(|Message { node, pid, length, hash }| format!("{node} {pid} {length} {hash:016x}\n"))
             .collect();
         hash(lines.as_bytes())
+    }
+
+    fn change(&mut self, members: BTreeSet<Process>) {
+        self.memberships.push(members);
+        self.changes.push(self.messages.len());
+    }
+
+    /// The messages between two memberships each.
+    pub fn stretches(&self) -> impl Iterator<Item = &[Message]> {
+        (0..self.changes.len()).map(|index| {
+            let end = self.changes.get(index + 1).copied().unwrap_or(self.messages.len());
+            &self.messages[self.changes[index]..end]
+        })
     }
 
     /// Nodes of the present membership.

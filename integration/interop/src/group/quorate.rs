@@ -2,6 +2,7 @@
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use quorate_daemon::client::DaemonChannel;
 use quorate_proto::membership::v1::{
     Delivery, GroupRequest, GroupResponse, group_event::Event, group_request,
     membership_service_client::MembershipServiceClient,
@@ -23,19 +24,20 @@ const RESPONSE_MAX: usize = 64 << 20;
 /// Added to the node's id to make a process id that no test process has.
 const PIDS: u32 = 5_000_000;
 
-/// Joins a group: what is sent to it and what comes from it. It is left when the requests end.
+/// Joins a group of the ring of this membershipd, as process `pid`: what is sent to it and what comes from it. It is
+/// left when the requests end.
 ///
 /// # Errors
 /// membershipd refuses.
 pub async fn join(
-    node: &Node,
+    membershipd: DaemonChannel,
     group: &str,
+    pid: u32,
 ) -> anyhow::Result<(mpsc::Sender<GroupRequest>, Streaming<GroupResponse>)> {
     let (requests, stream) = mpsc::channel(REQUESTS_MAX);
-    let join =
-        group_request::Join { group: group.to_owned(), pid: pid(node), delivery: Delivery::Agreed.into() };
+    let join = group_request::Join { group: group.to_owned(), pid, delivery: Delivery::Agreed.into() };
     requests.send(GroupRequest { request: Some(group_request::Request::Join(join)) }).await?;
-    let client = MembershipServiceClient::new(node.channel("membershipd"));
+    let client = MembershipServiceClient::new(membershipd);
     let mut client = client.max_decoding_message_size(RESPONSE_MAX);
     let responses = client.group(ReceiverStream::new(stream)).await?.into_inner();
     Ok((requests, responses))
@@ -48,10 +50,21 @@ pub fn multicast(payloads: Vec<Bytes>) -> GroupRequest {
     GroupRequest { request: Some(group_request::Request::Multicast(multicast)) }
 }
 
-/// How many messages were delivered at once.
+/// Process ids of the senders of the messages in a response.
+pub fn senders(response: &GroupResponse) -> impl Iterator<Item = u32> {
+    response.events.iter().filter_map(|event| match &event.event {
+        Some(Event::Message(message)) => Some(message.sender.unwrap_or_default().pid),
+        _ => None,
+    })
+}
+
+/// How many processes the group has, if the response tells of a change.
 #[must_use]
-pub fn messages(response: &GroupResponse) -> usize {
-    response.events.iter().filter(|event| matches!(event.event, Some(Event::Message(_)))).count()
+pub fn members(response: &GroupResponse) -> Option<usize> {
+    response.events.iter().rev().find_map(|event| match &event.event {
+        Some(Event::Members(members)) => Some(members.members.len()),
+        _ => None,
+    })
 }
 
 fn pid(node: &Node) -> u32 {
@@ -69,7 +82,7 @@ impl Client {
         group: &str,
         record: watch::Sender<Record>,
     ) -> anyhow::Result<(Self, u32)> {
-        let (requests, responses) = join(node, group).await?;
+        let (requests, responses) = join(node.channel("membershipd"), group, pid(node)).await?;
         tokio::spawn(async move {
             if let Err(error) = follow(responses, &record).await {
                 eprintln!("group stream: {error:#}");
@@ -107,7 +120,7 @@ async fn follow(
                     }
                     Event::Members(members) => {
                         let members = members.members.iter().map(|process| (process.node_id, process.pid));
-                        record.memberships.push(members.collect());
+                        record.change(members.collect());
                     }
                     Event::Configuration(_) | Event::Confirmed(_) => {}
                 }
