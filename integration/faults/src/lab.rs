@@ -18,6 +18,27 @@ const DISK: &str = "size=128m,mode=0700";
 /// Programs that faults are made with.
 const PROGRAMS: [&str; 4] = ["ip", "nft", "mount", "umount"];
 
+/// In the root of a node: by how many seconds its clock is ahead.
+const CLOCK: &str = "clock";
+
+/// What lets the clock of a process jump.
+fn faketime() -> Option<PathBuf> {
+    let libraries = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
+    libraries.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).find(|library| library.exists())
+}
+
+/// Sets by how much the clock of a node's processes is ahead; they look once a second.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn set_clock(node: &Node, seconds: i32) -> anyhow::Result<()> {
+    let path = node.root().as_path().join(CLOCK);
+    let staged = path.with_extension("new");
+    fs::write(&staged, format!("{seconds:+}\n"))
+        .and_then(|()| fs::rename(&staged, &path))
+        .with_context(|| format!("cannot write {}", path.display()))
+}
+
 /// Why a run is not possible here; `None` if it is.
 #[must_use]
 pub fn missing() -> Option<String> {
@@ -29,6 +50,9 @@ pub fn missing() -> Option<String> {
         let directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
         directories.map(|directory: PathBuf| directory.join(name)).any(|file| file.exists())
     };
+    if faketime().is_none() {
+        return Some("there is no libfaketime; scripts/install-deps test installs it".to_owned());
+    }
     let absent = PROGRAMS.iter().find(|name| !is_there(name))?;
     Some(format!("there is no program '{absent}'; scripts/install-deps test installs it"))
 }
@@ -47,7 +71,16 @@ impl Lab {
     /// What playground, mounting or joining end with; all that was made is removed.
     pub async fn up(nodes: u8) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("quorate-faults-").tempdir()?.keep();
-        let setup = Setup { nodes, mode: Mode::Netns, ..Setup::default() };
+        let library = faketime().context("there is no libfaketime")?;
+        let environment = [
+            ("LD_PRELOAD", library.display().to_string()),
+            ("FAKETIME_TIMESTAMP_FILE", format!("{{root}}/{CLOCK}")),
+            ("FAKETIME_CACHE_DURATION", "1".to_owned()),
+            // Deadlines are no dates: only the clock of the day jumps.
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+        ];
+        let environment = environment.map(|(key, value)| (key.to_owned(), value)).into();
+        let setup = Setup { nodes, mode: Mode::Netns, environment, ..Setup::default() };
         let playground = Playground::up(&dir, &setup).await?;
         let mut lab = Self { playground, disks: Vec::new(), keep: false };
         lab.mount_disks().await?;

@@ -217,7 +217,8 @@ fn operation_reason(error: &OperationError) -> &'static str {
         OperationError::Changed { .. } => "VERSION_MISMATCH",
         OperationError::FileTooLarge { .. } => "FILE_TOO_LARGE",
         OperationError::TreeFull { .. } => "TREE_FULL",
-        OperationError::TooManyEntries => "TOO_MANY_ENTRIES",
+        OperationError::TooManyEntries { .. } => "TOO_MANY_ENTRIES",
+        OperationError::Limits(_) => "LIMITS_INVALID",
         OperationError::GuestExists { .. } => "GUEST_EXISTS",
         OperationError::LockHeld { .. } => "LOCK_HELD",
         OperationError::InTransaction { source, .. } => operation_reason(source),
@@ -235,7 +236,8 @@ fn operation_code(error: &OperationError) -> Code {
         OperationError::Changed { .. } | OperationError::LockHeld { .. } => Code::Aborted,
         OperationError::FileTooLarge { .. }
         | OperationError::TreeFull { .. }
-        | OperationError::TooManyEntries => Code::ResourceExhausted,
+        | OperationError::TooManyEntries { .. } => Code::ResourceExhausted,
+        OperationError::Limits(_) => Code::InvalidArgument,
         OperationError::InTransaction { source, .. } => operation_code(source),
     }
 }

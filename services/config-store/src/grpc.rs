@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use config_store_core::{ConfigPath, Expect, FILE_MAX, Operation, OperationError, RequestId};
+use config_store_core::{ConfigPath, Expect, Operation, OperationError, RequestId};
 use quorate_daemon::{
     caller,
     timeout::{self, GRPC_TIMEOUT},
@@ -146,9 +146,11 @@ impl ConfigService for Grpc {
         let request = request.into_inner();
         let path = access.path(&request.path)?;
         let id = request_id(&request.request_id)?;
-        if request.content.len() > FILE_MAX {
-            let size = request.content.len();
-            return Err(Error::Entry(OperationError::FileTooLarge { path, size }).into());
+        // Before missing directories are made for it. One that is there may shrink, however large it is.
+        let (size, max) = (request.content.len(), self.view.tree().limits().file);
+        let is_there = |size| self.view.tree().get(&path).is_some_and(|entry| entry.content().len() >= size);
+        if size > max && !is_there(size) {
+            return Err(Error::Entry(OperationError::FileTooLarge { path, size, max }).into());
         }
         let parent = path.parent();
         let operation = Operation::Put {

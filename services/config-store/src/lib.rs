@@ -90,7 +90,7 @@ use view::View;
 pub(crate) const SERVICE: &str = SERVICE_NAME;
 /// The service that answers from memory, quorate or not.
 const STATUS_SERVICE: &str = status_service_server::SERVICE_NAME;
-/// Largest gRPC message: a file of 1 MiB and its attributes, or a page of a long list.
+/// Largest gRPC message: the largest file and its attributes, or a page of a long list.
 const MESSAGE_MAX: usize = 8 << 20;
 /// Largest answer of the status service: properties of all guests.
 const LIST_MAX: usize = 64 << 20;

@@ -176,7 +176,7 @@ fn node(entry: impl Read, kind: EntryType, path: &str, line: &Line) -> Result<No
             let mut content = Vec::new();
             entry.take(FILE_MAX as u64 + 1).read_to_end(&mut content)?;
             if content.len() > FILE_MAX {
-                return Err(damaged("it has more than 1 MiB"));
+                return Err(damaged("it has more than 4 MiB"));
             }
             if hex(&Sha256::digest(&content)) != *digest {
                 return Err(damaged("its content is not what the manifest says"));

@@ -11,12 +11,12 @@ use quorate_proto::config::v1::{
 
 use crate::{client::Client, error::Error};
 
-/// Largest file of a tree. Source: pmxcfs specification, section 3.
-pub(super) const FILE_MAX: usize = 1 << 20;
-/// Most bytes of all files. Source: pmxcfs specification, section 3.
-pub(super) const BYTES_MAX: usize = 128 << 20;
-/// Most files and directories. Source: pmxcfs specification, section 3.
-pub(super) const ENTRIES_MAX: usize = 262_144;
+/// Largest file that a tree can be made to allow, in its `limits.cfg`.
+pub(super) const FILE_MAX: usize = 4 << 20;
+/// Most bytes that are taken for a tree: a copy is held in memory.
+pub(super) const BYTES_MAX: usize = 8 << 30;
+/// Most files and directories that are taken for a tree.
+pub(super) const ENTRIES_MAX: usize = 10_000_000;
 /// Time to receive a whole tree.
 const WITHIN: std::time::Duration = std::time::Duration::from_secs(120);
 

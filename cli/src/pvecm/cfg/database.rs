@@ -126,7 +126,7 @@ fn path_of(inode: i64, rows: &BTreeMap<i64, Row>) -> Result<String, String> {
 fn node(path: &str, row: &Row) -> Result<Node, String> {
     match row.kind {
         TYPE_DIRECTORY => Ok(Node::Directory),
-        TYPE_FILE if row.data.len() > FILE_MAX => Err(format!("'{path}' has more than 1 MiB")),
+        TYPE_FILE if row.data.len() > FILE_MAX => Err(format!("'{path}' has more than 4 MiB")),
         TYPE_FILE => Ok(Node::File(Bytes::copy_from_slice(&row.data))),
         other => Err(format!("'{path}' is neither file nor directory, but of type {other}")),
     }

@@ -110,7 +110,7 @@ impl Plan {
                     plan.conflict(path, "is a directory in the tree, and a file here");
                 }
                 (Node::File(new), Some((Node::File(old), _))) if new == old => plan.unchanged += 1,
-                (Node::File(new), _) if new.len() > FILE_MAX => plan.conflict(path, "has more than 1 MiB"),
+                (Node::File(new), _) if new.len() > FILE_MAX => plan.conflict(path, "has more than 4 MiB"),
                 (Node::File(new), Some((_, version))) => plan.add(Step::Changed, path, new, version),
                 (Node::File(new), None) => {
                     let owner = vmid(path).and_then(|vmid| Some((vmid, guests.insert(vmid, path)?)));
@@ -124,6 +124,8 @@ impl Plan {
                 }
             }
         }
+        // What follows may need the room that it gives.
+        plan.changes.sort_by_key(|change| change.path != "limits.cfg");
         let alone = |(path, there): &(&String, &super::copy::Copied)| {
             matches!(there.node, Node::File(_)) && choice.has(path) && !copy.contains_key(*path)
         };
@@ -251,6 +253,13 @@ mod tests {
         assert_eq!((plan.unchanged, plan.only_in_the_tree, plan.conflicts.len()), (1, 1, 0));
         assert_eq!(plan.changes[0].replaces, 7, "nobody else's write is lost");
         assert_eq!(Plan::of(&tree, &tree, &Choice::default()).changes, []);
+    }
+
+    #[test]
+    fn what_the_tree_may_hold_comes_first() {
+        let wanted = copy(&[("a", Some("much")), ("limits.cfg", Some("file: 4M"))]);
+        let plan = Plan::of(&wanted, &Copy::new(), &Choice::default());
+        assert_eq!(steps(&plan), [(Step::New, "limits.cfg"), (Step::New, "a")]);
     }
 
     #[test]

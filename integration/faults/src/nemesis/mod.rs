@@ -1,8 +1,7 @@
 //! What goes wrong: drawn from a seed, done to processes, networks and disks, and undone.
 //!
-//! Not among it: jumps of the clock. Time namespaces shift only the monotonic clock and not while a process runs, and
-//! setting the machine's clock would be felt by everything else on it. Nothing in the tree is ordered or judged by
-//! the clock of the day: it stamps files, and no more.
+//! The clock of the day jumps for one node's processes alone, by libfaketime: time namespaces shift only the monotonic clock,
+//! and setting the machine's would be felt by everything else on it.
 
 mod strike;
 
@@ -36,6 +35,8 @@ pub enum Fault {
     Deaf(usize),
     /// The disk of a node's store is full.
     DiskFull(usize),
+    /// The clock of a node is so many seconds ahead, or behind.
+    ClockJump(usize, i32),
 }
 
 impl fmt::Display for Fault {
@@ -53,6 +54,7 @@ impl fmt::Display for Fault {
             Self::Mute(node) => write!(f, "nobody hears {}", name(node)),
             Self::Deaf(node) => write!(f, "{} hears nobody", name(node)),
             Self::DiskFull(node) => write!(f, "the disk of {} is full", name(node)),
+            Self::ClockJump(node, seconds) => write!(f, "the clock of {} jumps by {seconds} s", name(node)),
         }
     }
 }
@@ -127,11 +129,14 @@ impl Nemesis {
     }
 
     fn of_surroundings(&mut self) -> Fault {
-        match self.random.random_range(0..10) {
+        match self.random.random_range(0..12) {
             0..=2 => Fault::Partition(self.some()),
             3..=4 => Fault::Loss(*[1, 5, 15, 30].choose(&mut self.random).unwrap_or(&5)),
             5..=7 => Fault::Mute(self.node()),
             8 => Fault::Deaf(self.node()),
+            9..=10 => {
+                Fault::ClockJump(self.node(), *[-3600, -5, 5, 86_400].choose(&mut self.random).unwrap_or(&5))
+            }
             _ => Fault::DiskFull(self.node()),
         }
     }
@@ -161,7 +166,7 @@ mod tests {
             .iter()
             .map(|fault| format!("{fault:?}").split('(').next().unwrap_or_default().to_owned())
             .collect();
-        assert_eq!(kinds.len(), 10, "{kinds:?}");
+        assert_eq!(kinds.len(), 11, "{kinds:?}");
         for fault in faults {
             if let Fault::Partition(nodes) = fault {
                 assert!((1..3).contains(&nodes.len()));

@@ -15,7 +15,7 @@ use nix::{
 use playground::{Error, Groups, Node};
 
 use super::Fault;
-use crate::lab::Lab;
+use crate::lab::{Lab, set_clock};
 
 /// The file that fills a disk.
 const BALLAST: &str = "ballast";
@@ -63,6 +63,7 @@ impl Fault {
             Self::Mute(number) => lab.filter(node(number), "", "oifname \"eth0\" drop;").await?,
             Self::Deaf(number) => lab.filter(node(number), "iifname \"eth0\" drop;", "").await?,
             Self::DiskFull(number) => fill(&node(number).root().state_dir("configd"))?,
+            Self::ClockJump(number, seconds) => set_clock(node(number), *seconds)?,
         }
         for process in &paused {
             signal(*process, Signal::SIGSTOP)?;
@@ -96,6 +97,7 @@ impl Struck {
                 }
             }
             Fault::Mute(number) | Fault::Deaf(number) => lab.filter(node(number), "", "").await?,
+            Fault::ClockJump(number, _) => set_clock(node(number), 0)?,
             Fault::DiskFull(number) => {
                 let ballast = ballast(&node(number).root().state_dir("configd"));
                 fs::remove_file(&ballast).with_context(|| format!("cannot remove {}", ballast.display()))?;

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     path::NAME_MAX,
-    tree::FILE_MAX,
+    tree::FILE_CEILING,
     wire::{Put, Reader, WireError},
 };
 
@@ -211,8 +211,8 @@ fn decode_head(reader: &mut Reader) -> Result<(Head, usize, [u8; 32]), WireError
         value => return Err(WireError::Unknown { what: "entry kind", value: value.into() }),
     };
     let length = reader.u32()? as usize;
-    if length > FILE_MAX {
-        return Err(WireError::TooLong { what: "file", length, max: FILE_MAX });
+    if length > FILE_CEILING {
+        return Err(WireError::TooLong { what: "file", length, max: FILE_CEILING });
     }
     let digest = reader.array()?;
     let name = reader.text("entry name")?;

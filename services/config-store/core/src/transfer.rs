@@ -15,12 +15,12 @@ use crate::{
     epoch::{Epoch, Epochs},
     log::{ChainHash, Log, Record},
     message::{BUCKETS, PIECE_MAX, StreamKind, epochs, put_epochs},
-    tree::{FILE_MAX, Root, Tree},
+    tree::{FILE_CEILING, Root, Tree},
     wire::{Put, Reader, WireError},
 };
 
 /// Largest encoded item: an entry of a full file, with its fields.
-const ITEM_MAX: usize = FILE_MAX + 4096;
+const ITEM_MAX: usize = FILE_CEILING + 4096;
 
 /// The bucket of an inode.
 #[must_use]

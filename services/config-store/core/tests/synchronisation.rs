@@ -201,6 +201,33 @@ fn a_stopped_process_is_left_out_and_taken_in_again_when_it_wakes_up() {
 }
 
 #[test]
+fn a_disk_that_hangs_stops_nobody_but_its_own_node() {
+    // given: the disk of node 2 finishes nothing any more, and the group changes
+    let mut world = synced(5);
+    world.machines.get_mut(&node(2)).unwrap().disk_hangs = true;
+    write(&mut world, 1, 1, 10);
+    let others = |world: &World| [1, 3, 4].iter().all(|id| world.replica(node(*id)).state() == State::Synced);
+    for (change, seconds) in [(World::kill_process as fn(&mut World, _), 8), (World::start_process, 8)] {
+        change(&mut world, node(5));
+
+        // when: time passes, and the node would ask again and again
+        world.run_until("the others go on", seconds, others);
+        for _ in 0..30 {
+            world.pass(Duration::from_secs(1));
+            world.drain();
+
+            // then
+            assert!(others(&world));
+        }
+        let handle = world.put(node(1), "f", b"x");
+        world.drain();
+        assert!(world.checks.reply_of(handle).unwrap().is_ok());
+    }
+    world.machines.get_mut(&node(2)).unwrap().disk_hangs = false;
+    world.run_until("all in sync", 20, |world| world.all_synced() && world.same_trees());
+}
+
+#[test]
 fn a_node_that_was_upgraded_to_an_incompatible_version_stays_behind_and_the_others_go_on() {
     // given: node 3 comes back with a program that speaks another format
     let mut world = synced(3);

@@ -1,5 +1,6 @@
 //! Requests that change names: making, removing, renaming. Each becomes one operation of the cluster, and is answered
-//! when that is durable on a majority. Only a new ordinary file waits until something was written to it (`flush.rs`).
+//! when that is durable on a majority. Only a new ordinary file waits until something was written to it, and one with a
+//! temporary name until it gets its own (`flush.rs`).
 
 use std::{ffi::OsStr, sync::Arc};
 
@@ -10,7 +11,8 @@ use tracing::Instrument as _;
 
 use super::{
     errno::Refused,
-    files::Home,
+    files::{Clash, Home},
+    flush::is_temporary,
     inodes::Key,
     notices::Job,
     reading::{Opened, has},
@@ -74,7 +76,8 @@ impl Shared {
     }
 
     /// Opens a file that the kernel takes for a new one. Whether the name is free is the cluster's to decide if it must
-    /// be, or if the name is a guest's; else the file is this mount's own until it is written.
+    /// be, or if the name is a guest's; else, or with a temporary name, which nobody but its program uses, the file is this
+    /// mount's own until it is written.
     pub(super) fn create(
         self: &Arc<Self>,
         parent: u64,
@@ -91,12 +94,18 @@ impl Shared {
         if present.is_none() || empties {
             self.must_be_writable()?;
         }
+        let clash = match (exclusive, empties) {
+            (true, _) => Clash::Refused,
+            (false, true) => Clash::Replaces,
+            (false, false) => Clash::Joins,
+        };
+        let is_asked = GuestConfig::of(&place.path).is_some() || (exclusive && !is_temporary(&place.key.1));
         let ino = match present {
             Some(ino) => ino,
-            None if exclusive || GuestConfig::of(&place.path).is_some() => return Ok(Created::Asked(place)),
+            None if is_asked => return Ok(Created::Asked(place)),
             None => {
                 let ino = table.inodes.make();
-                table.files.make(ino, place.key.clone(), empties, now_seconds());
+                table.files.make(ino, place.key.clone(), clash, now_seconds());
                 ino
             }
         };
@@ -222,7 +231,6 @@ impl Shared {
         let mut change = Change::of(self, &[&from.key, &to.key]);
         let source = change.names[0].1.ok_or(Refused::NotFound)?;
         self.must_hold_nothing_unsent(source)?;
-        self.flush_all(source).await?;
         let replaced = change.names[1].1.filter(|ino| *ino != source);
         // Who writes to the file that is replaced must not come after the rename with it.
         let turn = replaced.and_then(|ino| self.table().files.get(ino).map(|file| Arc::clone(&file.turn)));
@@ -233,8 +241,11 @@ impl Shared {
         if no_replace && replaced.is_some() {
             return Err(Refused::Exists);
         }
-        let (from, to) = (from.path.clone(), to.path.clone());
-        self.commit(Operation::Rename { from, to, expect: Expect::Any, no_replace }).await?;
+        if !self.flush_renamed(source, to, no_replace).await? {
+            self.flush_all(source).await?;
+            let (from, to) = (from.path.clone(), to.path.clone());
+            self.commit(Operation::Rename { from, to, expect: Expect::Any, no_replace }).await?;
+        }
         if let Some(replaced) = replaced {
             let mut table = self.table();
             table.files.lose(replaced, true);

@@ -3,7 +3,7 @@
 //! Source: pmxcfs specification, section 3. Differs: writing to a directory is `EISDIR`; what was surely not done
 //! because the replicas are synchronising, or too much waits, is told from what may have been done (`EBUSY`).
 
-use config_store_core::{FILE_MAX, NAME_MAX, OperationError, PathError, RequestError};
+use config_store_core::{NAME_MAX, OperationError, PathError, RequestError};
 use fuser::Errno;
 use quorate_daemon::telemetry::chain;
 
@@ -46,7 +46,7 @@ pub(super) enum Refused {
     #[error("the directory is not empty")]
     NotEmpty,
     /// Larger than a file may be.
-    #[error("a file has at most {FILE_MAX} bytes")]
+    #[error("it would be larger than a file may be, see limits.cfg")]
     TooLarge,
     /// Modes and owners follow from the path.
     #[error("modes and owners follow from the path and cannot be changed")]
@@ -150,7 +150,8 @@ fn of_operation(error: &OperationError) -> Errno {
         OperationError::IsRoot | OperationError::LockHeld { .. } => Errno::EACCES,
         OperationError::Changed { .. } => Errno::ESTALE,
         OperationError::FileTooLarge { .. } => Errno::EFBIG,
-        OperationError::TreeFull { .. } | OperationError::TooManyEntries => Errno::ENOSPC,
+        OperationError::TreeFull { .. } | OperationError::TooManyEntries { .. } => Errno::ENOSPC,
+        OperationError::Limits(_) => Errno::EPERM,
     }
 }
 
@@ -209,9 +210,9 @@ mod tests {
             (OperationError::NotEmpty { path: path() }, Errno::ENOTEMPTY),
             (OperationError::IntoItself { path: path() }, Errno::EINVAL),
             (OperationError::IsRoot, Errno::EACCES),
-            (OperationError::FileTooLarge { path: path(), size: 9 }, Errno::EFBIG),
-            (OperationError::TreeFull { size: 9 }, Errno::ENOSPC),
-            (OperationError::TooManyEntries, Errno::ENOSPC),
+            (OperationError::FileTooLarge { path: path(), size: 9, max: 8 }, Errno::EFBIG),
+            (OperationError::TreeFull { size: 9, max: 8 }, Errno::ENOSPC),
+            (OperationError::TooManyEntries { max: 8 }, Errno::ENOSPC),
             (OperationError::GuestExists { vmid: 100, path: path() }, Errno::EEXIST),
             (OperationError::LockHeld { path: path(), holder: 1, mtime: 2 }, Errno::EACCES),
         ] {

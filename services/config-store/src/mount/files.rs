@@ -13,6 +13,17 @@ use tokio::sync::Mutex as Turn;
 
 use super::{inodes::Key, pending::Pending};
 
+/// What becomes of a file that only this mount sees when another node was faster with one of the same name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Clash {
+    /// It is written into the other one, as if that had been there when it was opened.
+    Joins,
+    /// It takes its place: whoever made it wanted it empty (`O_TRUNC`).
+    Replaces,
+    /// It is refused: whoever made it wanted the name for itself (`O_EXCL`).
+    Refused,
+}
+
 /// Where an open file is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Home {
@@ -21,8 +32,8 @@ pub(super) enum Home {
     /// Made here and not sent yet: only this mount sees it.
     Unsent {
         at: Key,
-        /// Whether whoever made it wanted it empty (`O_TRUNC`), should another node make one of the same name.
-        emptied: bool,
+        /// Should another node make one of the same name.
+        clash: Clash,
     },
     /// Nowhere: removed, replaced, or refused.
     Lost,
@@ -105,6 +116,17 @@ impl File {
             Some(sent) => self.pending.over(&sent.over(&self.last)),
             None => self.pending.over(&self.last),
         }
+    }
+
+    /// What was under way was not done, and nobody waits for it who could be told: it is to be sent again.
+    fn take_back(&mut self) {
+        let content = self.content();
+        let sent = self.in_flight.take().unwrap_or_default();
+        let mtime = self.pending.mtime.or(sent.mtime);
+        self.pending = Pending::default();
+        self.pending.set_size(0);
+        self.pending.write(0, &content);
+        self.pending.mtime = mtime;
     }
 
     /// It is nowhere any more; what was written can still be read here.
@@ -194,9 +216,9 @@ impl Files {
     }
 
     /// A new file that nobody else sees yet.
-    pub(super) fn make(&mut self, ino: u64, at: Key, emptied: bool, mtime: u32) {
+    pub(super) fn make(&mut self, ino: u64, at: Key, clash: Clash, mtime: u32) {
         self.unsent.insert(at.clone(), ino);
-        self.files.insert(ino, File::new(Home::Unsent { at, emptied }, mtime));
+        self.files.insert(ino, File::new(Home::Unsent { at, clash }, mtime));
     }
 
     /// The file of this name that nobody else sees yet.
@@ -216,6 +238,15 @@ impl Files {
         if let Home::Unsent { at, .. } = &file.home {
             self.unsent.remove(at);
             file.home = Home::Tree(inode);
+        }
+    }
+
+    /// A new file could not be sent: it stays as it is, for another attempt. Its program has its name already.
+    pub(super) fn take_back(&mut self, ino: u64) {
+        let Some(file) = self.files.get_mut(&ino) else { return };
+        file.take_back();
+        if let Home::Unsent { clash, .. } = &mut file.home {
+            *clash = Clash::Replaces;
         }
     }
 
@@ -352,13 +383,30 @@ mod tests {
     fn a_new_file_is_known_by_name_until_it_is_sent_or_lost() {
         let key: Key = (ROOT, Arc::from("new"));
         let mut files = Files::default();
-        files.make(1 << 62, key.clone(), false, 7);
+        files.make(1 << 62, key.clone(), Clash::Joins, 7);
         assert_eq!(files.unsent(&key), Some(1 << 62));
         files.entered(1 << 62, 9);
         assert_eq!((files.unsent(&key), &files.get(1 << 62).expect("kept").home), (None, &Home::Tree(9)));
-        files.make(2, key.clone(), false, 7);
+        files.make(2, key.clone(), Clash::Joins, 7);
         files.lose(2, true);
         assert_eq!(files.unsent(&key), None);
+    }
+
+    #[test]
+    fn what_could_not_be_sent_waits_again_with_what_came_later() {
+        let key: Key = (ROOT, Arc::from("new.tmp"));
+        let mut files = Files::default();
+        files.make(1 << 62, key.clone(), Clash::Refused, 7);
+        let file = files.get_mut(1 << 62).expect("made");
+        file.pending.write(0, b"first");
+        file.pending.mtime = Some(9);
+        file.in_flight = Some(std::mem::take(&mut file.pending));
+        file.pending.write(5, b", second");
+        files.take_back(1 << 62);
+        let file = files.get(1 << 62).expect("kept");
+        assert_eq!((file.content(), file.pending.mtime), (Bytes::from_static(b"first, second"), Some(9)));
+        assert_eq!(file.home, Home::Unsent { at: key, clash: Clash::Replaces });
+        assert!(file.in_flight.is_none() && !file.pending.is_empty());
     }
 
     #[test]

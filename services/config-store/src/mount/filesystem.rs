@@ -3,12 +3,13 @@
 
 use std::{ffi::OsStr, future::Future, io, path::Path, sync::Arc, time::SystemTime};
 
-use config_store_core::{ENTRIES_MAX, NAME_MAX, TREE_BYTES_MAX};
+use config_store_core::NAME_MAX;
 use fuser::{
     BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig,
     LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
     ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
+use quorate_daemon::caller;
 
 use super::{
     attributes::{BLOCK, Facts},
@@ -16,8 +17,9 @@ use super::{
     errno::Refused,
     files::{Handle, Listed},
     fixed::Fixed,
+    flush::RENAMED_WITHIN,
     inodes::ROOT_INO,
-    shared::{LONG, Shared, Told},
+    shared::{CALLER, LONG, Shared, Told},
     writing::{Left, Wanted},
 };
 
@@ -45,8 +47,11 @@ impl Pve {
         reply.entry(&LONG, &nothing.attr(self.0.gid), Generation(0));
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.0.runtime.spawn(task);
+    /// Handles a request of a process.
+    fn spawn(&self, request: &Request, task: impl Future<Output = ()> + Send + 'static) {
+        // A process outside of configd's own namespace of processes has the number 0.
+        let pid = i32::try_from(request.pid()).ok().filter(|pid| *pid > 0);
+        self.0.runtime.spawn(CALLER.scope(caller::local(request.uid(), pid), task));
     }
 
     fn refuse(&self, operation: &str, what: impl std::fmt::Display, refused: &Refused) -> Errno {
@@ -54,10 +59,10 @@ impl Pve {
     }
 
     /// Answers when everything that was written through a handle is durable, and says what came of it.
-    fn settle(&self, operation: &'static str, ino: u64, handle: u64, reply: ReplyEmpty) {
+    fn settle(&self, request: &Request, operation: &'static str, ino: u64, handle: u64, reply: ReplyEmpty) {
         let Some(file) = self.0.unsettled(handle) else { return reply.ok() };
         let shared = Arc::clone(&self.0);
-        self.spawn(async move {
+        self.spawn(request, async move {
             shared.flush(file).await;
             match shared.outcome(handle) {
                 Ok(()) => reply.ok(),
@@ -66,7 +71,7 @@ impl Pve {
         });
     }
 
-    fn remove(&self, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
+    fn remove(&self, request: &Request, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
         let operation = if directory { "rmdir" } else { "unlink" };
         let place = match self.0.writable_place(parent.0, name) {
             Ok(place) => place,
@@ -75,7 +80,7 @@ impl Pve {
             }
         };
         let shared = Arc::clone(&self.0);
-        self.spawn(async move {
+        self.spawn(request, async move {
             let path = place.path.clone();
             match shared.remove(place, directory).await {
                 Ok(()) => reply.ok(),
@@ -122,7 +127,7 @@ impl Filesystem for Pve {
 
     fn setattr(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         mode: Option<u32>,
         uid: Option<u32>,
@@ -146,7 +151,7 @@ impl Filesystem for Pve {
         };
         match shared.set_attributes(ino, wanted) {
             Ok(Left::Nothing) => answer(&shared, shared.attributes(ino, wanted.handle), reply),
-            Ok(left) => self.spawn(async move {
+            Ok(left) => self.spawn(request, async move {
                 let told = shared.finish(ino, left).await;
                 answer(&shared, told, reply);
             }),
@@ -173,7 +178,7 @@ impl Filesystem for Pve {
         reply.error(self.refuse("link", self.0.name_text(at.0, name), &Refused::NotSupported));
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, _: u32, _: u32, reply: ReplyEntry) {
+    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, _: u32, _: u32, reply: ReplyEntry) {
         let place = match self.0.writable_place(parent.0, name) {
             Ok(place) => place,
             Err(refused) => {
@@ -181,7 +186,7 @@ impl Filesystem for Pve {
             }
         };
         let pve = Self(Arc::clone(&self.0));
-        self.spawn(async move {
+        self.spawn(request, async move {
             let path = place.path.clone();
             match pve.0.mkdir(place).await {
                 Ok(told) => pve.entry(reply, told),
@@ -190,17 +195,17 @@ impl Filesystem for Pve {
         });
     }
 
-    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.remove(parent, name, false, reply);
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.remove(request, parent, name, false, reply);
     }
 
-    fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.remove(parent, name, true, reply);
+    fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.remove(request, parent, name, true, reply);
     }
 
     fn rename(
         &self,
-        _: &Request,
+        request: &Request,
         parent: INodeNo,
         name: &OsStr,
         new_parent: INodeNo,
@@ -217,7 +222,7 @@ impl Filesystem for Pve {
             }
         };
         let shared = Arc::clone(&self.0);
-        self.spawn(async move {
+        self.spawn(request, async move {
             let path = to.path.clone();
             match shared.rename(from, to, flags).await {
                 Ok(()) => reply.ok(),
@@ -228,7 +233,7 @@ impl Filesystem for Pve {
 
     fn create(
         &self,
-        _: &Request,
+        request: &Request,
         parent: INodeNo,
         name: &OsStr,
         _: u32,
@@ -244,7 +249,7 @@ impl Filesystem for Pve {
             };
         match pve.0.create(parent.0, name, OpenFlags(flags)) {
             Ok(Created::Open(told, opened)) => created(&pve, told, opened, reply),
-            Ok(Created::Asked(place)) => self.spawn(async move {
+            Ok(Created::Asked(place)) => self.spawn(request, async move {
                 let path = place.path.clone();
                 match pve.0.create_asked(place, OpenFlags(flags)).await {
                     Ok((told, opened)) => created(&pve, told, opened, reply),
@@ -281,7 +286,7 @@ impl Filesystem for Pve {
 
     fn write(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         handle: FileHandle,
         offset: u64,
@@ -296,7 +301,7 @@ impl Filesystem for Pve {
             Ok(None) => reply.written(length),
             Ok(Some(file)) => {
                 let shared = Arc::clone(&self.0);
-                self.spawn(async move {
+                self.spawn(request, async move {
                     shared.flush(file).await;
                     match shared.outcome(handle.0) {
                         Ok(()) => reply.written(length),
@@ -308,17 +313,20 @@ impl Filesystem for Pve {
         }
     }
 
-    fn flush(&self, _: &Request, ino: INodeNo, handle: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        self.settle("close", ino.0, handle.0, reply);
+    fn flush(&self, request: &Request, ino: INodeNo, handle: FileHandle, _: LockOwner, reply: ReplyEmpty) {
+        if self.0.may_wait(ino.0) {
+            return reply.ok();
+        }
+        self.settle(request, "close", ino.0, handle.0, reply);
     }
 
-    fn fsync(&self, _: &Request, ino: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.settle("fsync", ino.0, handle.0, reply);
+    fn fsync(&self, request: &Request, ino: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
+        self.settle(request, "fsync", ino.0, handle.0, reply);
     }
 
     fn release(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         handle: FileHandle,
         _: OpenFlags,
@@ -326,13 +334,18 @@ impl Filesystem for Pve {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        // Written after the last close, as through a mapping: nobody waits for it.
-        let waits = self.0.unsettled(handle.0).is_some();
+        // Written after the last close, as through a mapping, or soon to be renamed: nobody waits for it.
+        let wait = self.0.unsettled(handle.0).map(|file| self.0.may_wait(file));
         self.0.table().files.close(handle.0);
         reply.ok();
-        if waits {
+        if let Some(is_renamed_soon) = wait {
             let (shared, ino) = (Arc::clone(&self.0), ino.0);
-            self.spawn(async move { shared.flush(ino).await });
+            self.spawn(request, async move {
+                if is_renamed_soon {
+                    tokio::time::sleep(RENAMED_WITHIN).await;
+                }
+                shared.flush(ino).await;
+            });
         }
     }
 
@@ -373,13 +386,13 @@ impl Filesystem for Pve {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let (bytes, entries) = {
+        let (limits, bytes, entries) = {
             let tree = self.0.view.tree();
-            (tree.byte_count() as u64, tree.entry_count() as u64)
+            (tree.limits(), tree.byte_count() as u64, tree.entry_count() as u64)
         };
-        let blocks = TREE_BYTES_MAX as u64 / u64::from(BLOCK);
+        let blocks = limits.total as u64 / u64::from(BLOCK);
         let free = blocks.saturating_sub(bytes.div_ceil(BLOCK.into()));
-        let files = ENTRIES_MAX as u64;
+        let files = limits.entries as u64;
         let names = NAME_MAX as u32;
         reply.statfs(blocks, free, free, files, files.saturating_sub(entries), BLOCK, names, BLOCK);
     }

@@ -2,6 +2,10 @@
 //!
 //! Usually it is one operation. Where it must be more than one, it is one all the same as long as nobody else changed
 //! the file: the whole content, on condition that its version is still the one it was written on.
+//!
+//! A new file that is given another name before it was sent goes with that name, as one transaction. So that this happens
+//! to files that are replaced as programs do it (write `storage.cfg.tmp.4711`, rename it), nobody waits for one with such a
+//! name when it is closed: it is sent with its new name, with `fsync`, or a moment later.
 
 use std::{
     sync::Arc,
@@ -15,16 +19,24 @@ use tracing::Instrument as _;
 
 use super::{
     errno::Refused,
-    files::{Due, File, Handle, Home},
+    files::{Clash, Due, File, Handle, Home},
     inodes::Key,
     notices::Job,
     pending::Pending,
-    shared::{Shared, Table, path_of, span},
+    shared::{Place, Shared, Table, path_of, span},
 };
 use crate::{conf_guard::COROSYNC_CONF, error::Error};
 
 /// How long what was written may wait while the file stays open.
 const HOLD: Duration = Duration::from_secs(1);
+
+/// How long a closed file with a temporary name waits for its new one.
+pub(super) const RENAMED_WITHIN: Duration = Duration::from_millis(50);
+
+/// Whether a name is that of a file which is about to get another one, as Proxmox VE's tools and many others write it.
+pub(super) fn is_temporary(name: &str) -> bool {
+    name.ends_with(".tmp") || name.contains(".tmp.")
+}
 
 /// What is sent of one file.
 #[derive(Debug)]
@@ -38,7 +50,7 @@ struct Batch {
 #[derive(Debug)]
 enum Kind {
     /// A file that is not in the tree yet.
-    New { at: Key, emptied: bool },
+    New { at: Key, clash: Clash },
     /// A file of the tree with the version that it has.
     Old { version: u64 },
 }
@@ -79,7 +91,9 @@ impl Shared {
             Ok(Some(batch)) => {
                 let span = span("write", &batch.path);
                 let sent = self.send(&batch).instrument(span).await;
-                self.sent(ino, &batch, sent);
+                // Who has closed the file is told nothing any more.
+                let keep = self.table().files.get(ino).is_some_and(|file| file.handles == 0);
+                self.sent(ino, &batch, sent, After { renamed: false, keep });
             }
             Err(refused) => {
                 let errno = self.refuse("write", self.path_text(ino), &refused);
@@ -105,9 +119,64 @@ impl Shared {
         (file.is_dirty() || file.failures > *told).then_some(*ino)
     }
 
+    /// Whether nobody waits for a file when it is closed: it is new, its name says that it will have another one, and the
+    /// tree would take it as it is.
+    pub(super) fn may_wait(&self, ino: u64) -> bool {
+        let table = self.table();
+        let tree = self.view.tree();
+        let Some(file) = table.files.get(ino).filter(|file| file.timer) else { return false };
+        let is_temporary = matches!(&file.home, Home::Unsent { at: (_, name), .. } if is_temporary(name));
+        let takes = |path: ConfigPath| {
+            tree.allows(&Operation::Put { path, expect: Expect::Absent, content: file.content() })
+        };
+        is_temporary && self.view.writable() && path_of(&file.home, &tree).is_some_and(takes)
+    }
+
+    /// Sends a file that nobody else has seen, and gives it another name in the same step. False if that cannot be one
+    /// step, and the file has still to be renamed.
+    pub(super) async fn flush_renamed(
+        self: &Arc<Self>,
+        ino: u64,
+        to: &Place,
+        no_replace: bool,
+    ) -> Result<bool, Refused> {
+        let Some(turn) = self.table().files.get(ino).map(|file| Arc::clone(&file.turn)) else {
+            return Ok(false);
+        };
+        let _turn = turn.lock().await;
+        let batch = {
+            let mut table = self.table();
+            let is_new = table.files.get(ino).is_some_and(|file| matches!(file.home, Home::Unsent { .. }));
+            if !is_new {
+                return Ok(false);
+            }
+            take(&mut table, &self.view.tree(), ino)?
+        };
+        let Some(batch) = batch else { return Ok(false) };
+        let mut operations = vec![batch.put(Expect::Absent)];
+        operations
+            .extend(batch.pending.mtime.map(|mtime| Operation::SetMtime { path: batch.path.clone(), mtime }));
+        let (from, to_path) = (batch.path.clone(), to.path.clone());
+        operations.push(Operation::Rename { from, to: to_path, expect: Expect::Any, no_replace });
+        let (sent, renamed) = match self.transact(operations).await {
+            Ok(applied) => (Ok(Some(applied.inode)), true),
+            // The two steps alone say what is wrong with which of them.
+            Err(refused) if is_final(&refused) => (self.send(&batch).await, false),
+            Err(refused) => (Err(refused), false),
+        };
+        let failed = sent.as_ref().err().map(Refused::errno);
+        // The file keeps its old name when it does not get the new one.
+        self.sent(ino, &batch, sent, After { renamed, keep: true });
+        self.table().files.tidy(ino);
+        match failed {
+            Some(errno) => Err(Refused::Earlier(errno)),
+            None => Ok(renamed),
+        }
+    }
+
     async fn send(&self, batch: &Batch) -> Result<Option<u64>, Refused> {
         let applied = match &batch.kind {
-            Kind::New { emptied, .. } => Some(self.send_new(batch, *emptied).await?),
+            Kind::New { clash, .. } => Some(self.send_new(batch, *clash).await?),
             Kind::Old { version } => self.send_old(batch, *version).await?,
         };
         if let Some(mtime) = batch.pending.mtime {
@@ -116,20 +185,19 @@ impl Shared {
         Ok(applied.map(|applied| applied.inode))
     }
 
-    async fn send_new(&self, batch: &Batch, emptied: bool) -> Result<Applied, Refused> {
-        match self.commit(batch.put(Expect::Absent)).await {
-            // Another node was faster: as if it had been there when it was opened.
-            Err(Refused::Write(Error::Entry(OperationError::AlreadyExists { .. }))) if emptied => {
+    async fn send_new(&self, batch: &Batch, clash: Clash) -> Result<Applied, Refused> {
+        match (self.commit(batch.put(Expect::Absent)).await, clash) {
+            (Err(Refused::Write(Error::Entry(OperationError::AlreadyExists { .. }))), Clash::Replaces) => {
                 self.commit(batch.put(Expect::Any)).await
             }
-            Err(Refused::Write(Error::Entry(OperationError::AlreadyExists { path }))) => {
+            (Err(Refused::Write(Error::Entry(OperationError::AlreadyExists { path }))), Clash::Joins) => {
                 let size = self.view.tree().get(&path).map_or(0, |entry| entry.content().len());
                 let mut pending = batch.pending.clone();
                 pending.rebase(size);
                 let exists = || Refused::Write(Error::Entry(OperationError::AlreadyExists { path }));
                 self.send_pieces(&batch.path, &pending).await?.ok_or_else(exists)
             }
-            committed => committed,
+            (committed, _) => committed,
         }
     }
 
@@ -162,23 +230,35 @@ impl Shared {
     }
 
     /// Books what became of it.
-    fn sent(&self, ino: u64, batch: &Batch, sent: Result<Option<u64>, Refused>) {
+    fn sent(self: &Arc<Self>, ino: u64, batch: &Batch, sent: Result<Option<u64>, Refused>, after: After) {
         let mut jobs = Vec::new();
         let failed = sent.as_ref().err().map(|refused| self.refuse("write", &batch.path, refused));
         {
             let mut table = self.table();
             let tree = self.view.tree();
-            if let Some(file) = table.files.get_mut(ino) {
-                file.in_flight = None;
+            let again = after.keep && sent.as_ref().is_err_and(|refused| !is_final(refused));
+            match table.files.get_mut(ino) {
+                Some(file) if again && matches!(file.home, Home::Unsent { .. }) => {
+                    table.files.take_back(ino);
+                    if let Some(file) = table.files.get_mut(ino) {
+                        self.arm(ino, file);
+                    }
+                }
+                Some(file) => file.in_flight = None,
+                None => {}
             }
             match (&batch.kind, sent) {
                 (Kind::New { at, .. }, Ok(Some(inode))) => {
                     table.inodes.entered(ino, inode);
                     table.files.entered(ino, inode);
-                    jobs.extend(table.settle(&tree, at, Some(ino)).map(Job::Entry));
+                    jobs.extend(
+                        table.settle(&tree, at, Some(ino).filter(|_| !after.renamed)).map(Job::Entry),
+                    );
                 }
                 (Kind::New { at, .. }, _) => {
-                    table.files.lose(ino, false);
+                    if !again {
+                        table.files.lose(ino, false);
+                    }
                     jobs.extend(table.settle(&tree, at, Some(ino)).map(Job::Entry));
                 }
                 (Kind::Old { .. }, _) => {}
@@ -194,6 +274,20 @@ impl Shared {
         }
         self.jobs.push(jobs);
     }
+}
+
+/// What holds after a file was sent, or could not be.
+#[derive(Debug, Clone, Copy)]
+struct After {
+    /// It has another name now: its old one belongs to nobody.
+    renamed: bool,
+    /// If it is new and was not sent for a reason that may pass, it stays and is sent later.
+    keep: bool,
+}
+
+/// Whether what was refused once would be refused again.
+fn is_final(refused: &Refused) -> bool {
+    matches!(refused, Refused::Write(Error::Entry(_) | Error::ConfRefused(_) | Error::ConfNotRunnable(_)))
 }
 
 impl Batch {
@@ -214,7 +308,7 @@ fn take(table: &mut Table, tree: &Tree, ino: u64) -> Result<Option<Batch>, Refus
     let Some(file) = table.files.get_mut(ino).filter(|file| file.is_dirty()) else { return Ok(None) };
     file.refresh(tree);
     let kind = match &file.home {
-        Home::Unsent { at, emptied } => Some(Kind::New { at: at.clone(), emptied: *emptied }),
+        Home::Unsent { at, clash } => Some(Kind::New { at: at.clone(), clash: *clash }),
         Home::Tree(inode) => tree.entry(*inode).map(|entry| Kind::Old { version: entry.head().version }),
         Home::Lost => None,
     };

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use config_store_core::FILE_MAX;
 
 /// Parts that lie apart, after which they are sent: nobody writes configuration like that.
 const EXTENTS_MAX: usize = 64;
@@ -51,11 +50,11 @@ impl Pending {
             && self.tail.as_ref().is_some_and(|tail| tail.at == 0 && tail.bytes.is_empty())
     }
 
-    /// Whether so much waits that it must be sent before more is taken.
-    pub(super) fn is_full(&self) -> bool {
+    /// Whether so much waits that it must be sent before more is taken: as much as a file may hold.
+    pub(super) fn is_full(&self, file_max: usize) -> bool {
         let tail = self.tail.as_ref().map_or(0, |tail| tail.bytes.len());
         let bytes: usize = self.extents.values().map(Vec::len).sum();
-        bytes + tail >= FILE_MAX || self.extents.len() > EXTENTS_MAX
+        bytes + tail >= file_max || self.extents.len() > EXTENTS_MAX
     }
 
     /// Bytes at the end of a file that has this size, with what waits, at present.
@@ -75,7 +74,7 @@ impl Pending {
         self.appended_to = Some(size);
     }
 
-    /// Bytes at an offset. The caller has checked that they lie within [`FILE_MAX`].
+    /// Bytes at an offset. The caller has checked that the file may be so large.
     pub(super) fn write(&mut self, offset: usize, data: &[u8]) {
         if data.is_empty() {
             return;
@@ -179,6 +178,7 @@ impl Pending {
 
 #[cfg(test)]
 mod tests {
+    use config_store_core::FILE_MAX;
     use proptest::prelude::*;
 
     use super::*;
@@ -243,12 +243,12 @@ mod tests {
     #[test]
     fn much_and_scattered_is_full() {
         let mut pending = Pending::default();
-        assert!(pending.is_empty() && !pending.is_full());
+        assert!(pending.is_empty() && !pending.is_full(FILE_MAX));
         (0..=EXTENTS_MAX).for_each(|at| pending.write(at * 2, b"x"));
-        assert!(pending.is_full());
+        assert!(pending.is_full(FILE_MAX));
         let mut pending = Pending::default();
         pending.write(0, &vec![1; FILE_MAX]);
-        assert!(pending.is_full());
+        assert!(pending.is_full(FILE_MAX));
     }
 
     #[derive(Debug, Clone)]

@@ -69,8 +69,10 @@ impl Shared {
     }
 
     pub(super) fn open_directory(&self, ino: u64) -> Result<Opened, Refused> {
-        let entries = Arc::new(self.list(ino)?);
-        let handle = self.table().files.add(Handle::Directory { entries });
+        let mut table = self.table();
+        table.directory(&self.view.tree(), ino)?;
+        // It is listed when its reading begins.
+        let handle = table.files.add(Handle::Directory { entries: Arc::default() });
         Ok((handle, FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE))
     }
 

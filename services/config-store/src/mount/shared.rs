@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use config_store_core::{Applied, ConfigPath, Operation, ROOT, RequestId, Tree};
+use config_store_core::{Applied, ConfigPath, Operation, ROOT, RequestId, Transaction, Tree};
 use fuser::{Errno, FileType};
 use quorate_types::NodeName;
 use tokio::{runtime::Handle as Runtime, time::timeout_at};
@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     commit::{Ask, Committer},
+    error::Error,
     generated::Generated,
     view::View,
 };
@@ -36,11 +37,16 @@ pub(super) const LONG: Duration = Duration::from_secs(3600);
 const DEADLINE: Duration = Duration::from_secs(30);
 /// How much longer the replica may take to say that it was not.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Who changed something through the mount, for the history.
-const CALLER: &str = "mount";
+/// Who changed something through the mount if no process did it at that moment, for the history.
+const MOUNT: &str = "mount";
 /// Refusals that are logged within [`WINDOW`].
 const LOGGED_MAX: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(10);
+
+tokio::task_local! {
+    /// The process for which a request is handled, for the history.
+    pub(super) static CALLER: String;
+}
 
 /// What the kernel knows and has open.
 #[derive(Debug, Default)]
@@ -105,10 +111,22 @@ impl Shared {
 
     /// Performs one operation; it is durable on a majority when this returns.
     pub(super) async fn commit(&self, operation: Operation) -> Result<Applied, Refused> {
-        let deadline = Instant::now() + DEADLINE;
-        let ask = Ask { id: RequestId(rand::random()), deadline, caller: CALLER };
+        let caller = caller();
+        let ask = ask(&caller);
         let committed = self.committer.commit(operation, ask);
-        let answered = timeout_at((deadline + PATIENCE).into(), committed).await;
+        let answered = timeout_at((ask.deadline + PATIENCE).into(), committed).await;
+        let (applied, _) = answered.map_err(|_| Refused::NoAnswer)??;
+        Ok(applied)
+    }
+
+    /// Performs several operations, or none of them; they are durable on a majority when this returns.
+    /// Tells of the last.
+    pub(super) async fn transact(&self, operations: Vec<Operation>) -> Result<Applied, Refused> {
+        let transaction = Transaction::new(operations).map_err(Error::Transaction)?;
+        let caller = caller();
+        let ask = ask(&caller);
+        let committed = self.committer.transact(Operation::Transaction(transaction), ask);
+        let answered = timeout_at((ask.deadline + PATIENCE).into(), committed).await;
         let (applied, _) = answered.map_err(|_| Refused::NoAnswer)??;
         Ok(applied)
     }
@@ -198,6 +216,16 @@ impl Shared {
         table.inodes.told(ino, entry.head().version);
         Ok((Facts { ino, kind, perm, size, mtime, linked: true }, LONG))
     }
+}
+
+/// How the mount asks for a write.
+fn ask(caller: &str) -> Ask<'_> {
+    Ask { id: RequestId(rand::random()), deadline: Instant::now() + DEADLINE, caller }
+}
+
+/// The process whose request this is; of what is sent later by itself only the mount is known.
+fn caller() -> String {
+    CALLER.try_with(Clone::clone).unwrap_or_else(|_| MOUNT.to_owned())
 }
 
 /// Where a file is now.

@@ -5,7 +5,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use config_store_core::{ConfigPath, FILE_MAX, Operation};
+use config_store_core::{ConfigPath, Operation};
 use fuser::{FileType, OpenFlags, TimeOrNow};
 use nix::fcntl::OFlag;
 use tracing::Instrument as _;
@@ -64,7 +64,8 @@ impl Shared {
         let appends = has(flags, OFlag::O_APPEND);
         let offset =
             if appends { file.size() } else { usize::try_from(offset).map_err(|_| Refused::TooLarge)? };
-        if offset.saturating_add(data.len()) > FILE_MAX {
+        let file_max = self.view.tree().limits().file;
+        if offset.saturating_add(data.len()) > file_max {
             return Err(Refused::TooLarge);
         }
         match appends {
@@ -72,7 +73,7 @@ impl Shared {
             false => file.pending.write(offset, data),
         }
         let others_read = file.handles > 1;
-        let at_once = file.pending.is_full() || has(flags, OFlag::O_SYNC | OFlag::O_DSYNC);
+        let at_once = file.pending.is_full(file_max) || has(flags, OFlag::O_SYNC | OFlag::O_DSYNC);
         if !at_once {
             self.arm(ino, file);
         }
@@ -159,7 +160,8 @@ impl Shared {
         if kind == FileType::Directory {
             return Err(Refused::IsADirectory);
         }
-        let size = usize::try_from(size).ok().filter(|size| *size <= FILE_MAX).ok_or(Refused::TooLarge)?;
+        let max = self.view.tree().limits().file;
+        let size = usize::try_from(size).ok().filter(|size| *size <= max).ok_or(Refused::TooLarge)?;
         let mut table = self.table();
         if table.files.get(ino).is_none() {
             let inode = table.inodes.entry_of(ino).ok_or(Refused::Stale)?;

@@ -300,7 +300,7 @@ impl ConfChange {
     fn activate(&mut self, now: Instant) {
         let Some(offer) = self.offer.take() else { return };
         let together: BTreeSet<NodeId> = self.counting(&offer).collect();
-        let is_watched = offer.is_risky && together.len() > 1 && self.local.is_some();
+        let is_watched = offer.is_risky && self.local.is_some();
         self.trial = is_watched.then(|| Trial {
             conf: offer.conf,
             together,

@@ -188,10 +188,10 @@ fn a_ring_that_does_not_form_again_brings_the_old_file_back_on_all_sides() {
 
 #[test]
 fn votes_that_cost_the_quorum_bring_the_old_file_back_and_a_ring_that_works_is_confirmed() {
-    for quorate in [false, true] {
-        let mut group = Group::of(&[1, 2]);
-        group.offer(5, &[1, 2], true);
-        (0..2).for_each(|at| group.prepared(at, 5, Ok(())));
+    for (nodes, quorate) in [(&[1, 2][..], false), (&[1, 2], true), (&[1], false), (&[1], true)] {
+        let mut group = Group::of(nodes);
+        group.offer(5, nodes, true);
+        (0..nodes.len()).for_each(|at| group.prepared(at, 5, Ok(())));
         group.deliver();
         group.all(&ConfInput::Quorate(quorate));
         group.pass_the_bound();

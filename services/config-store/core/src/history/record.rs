@@ -8,7 +8,7 @@ use crate::{
     entry::Entry,
     log::ChangeKind,
     path::ConfigPath,
-    tree::FILE_MAX,
+    tree::FILE_CEILING,
     wire::{Put, Reader, WireError},
 };
 
@@ -179,8 +179,8 @@ impl FileVersion {
 fn content(reader: &mut Reader) -> Result<KeptContent, WireError> {
     let stored = reader.u64()?;
     let size = reader.u32()? as usize;
-    if size > FILE_MAX {
-        return Err(WireError::TooLong { what: "file", length: size, max: FILE_MAX });
+    if size > FILE_CEILING {
+        return Err(WireError::TooLong { what: "file", length: size, max: FILE_CEILING });
     }
     Ok(KeptContent { stored, size, digest: reader.array()? })
 }
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     fn records() -> impl Strategy<Value = FileVersion> {
-        let content = (any::<u64>(), 0..=FILE_MAX, any::<[u8; 32]>())
+        let content = (any::<u64>(), 0..=FILE_CEILING, any::<[u8; 32]>())
             .prop_map(|(stored, size, digest)| KeptContent { stored, size, digest });
         let numbers = (any::<u64>(), any::<u64>(), any::<u32>(), any::<u32>(), 1..=6_u8);
         let other = proptest::option::of("[a-z]{1,9}");

@@ -71,9 +71,9 @@ pub struct Settings {
     /// should have done. Default 500 ms.
     pub step: Duration,
     /// How long the members of a round may be silent before it starts anew, without those that did not
-    /// say what they have. Must be well above the group's delivery time. Default 3 s.
+    /// say what they have. Must be well above the group's delivery time. Default 2 s.
     pub exchange_timeout: Duration,
-    /// How long nothing may happen while members catch up, storing included. Default 15 s.
+    /// How long nothing may happen while members catch up, storing included. Default 4 s.
     pub update_timeout: Duration,
     /// How long a member that was left out waits before it asks to be taken in again. Default 5 s.
     pub rejoin_delay: Duration,
@@ -92,8 +92,8 @@ impl Settings {
             node,
             incarnation,
             step: Duration::from_millis(500),
-            exchange_timeout: Duration::from_secs(3),
-            update_timeout: Duration::from_secs(15),
+            exchange_timeout: Duration::from_secs(2),
+            update_timeout: Duration::from_secs(4),
             rejoin_delay: Duration::from_secs(5),
             history: HistoryLimits::default(),
             disk_forgot: false,

@@ -52,6 +52,9 @@ pub(super) struct Exchange {
     pub(super) round: RoundId,
     pub(super) participants: BTreeSet<NodeId>,
     pub(super) states: BTreeMap<NodeId, MemberState>,
+    /// The batch under way when the round began: this replica says what it has when it is stored, so that the others
+    /// go on without one whose disk hangs.
+    pub(super) waits_for: Option<BatchId>,
     /// Somebody asked to be taken in: another round must follow.
     pub(super) again: bool,
 }

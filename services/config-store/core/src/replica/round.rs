@@ -3,7 +3,7 @@
 //! A round is started by whoever sees the ring quorate, the lowest node first and the others when it
 //! stays silent; the last start delivered counts, and its place in the order is the same for all. So one
 //! node's missing quorum service holds nobody up. A participant that does not answer in time (a stopped
-//! process in a healthy ring) is left out of the next start, as long as the rest has the votes; it asks
+//! process in a healthy ring, or a disk that hangs) is left out of the next start, as long as the rest has the votes; it asks
 //! to be taken in when it wakes up. In a partition that is not quorate nothing starts, and every replica
 //! stays as it is.
 
@@ -17,6 +17,7 @@ use quorate_types::{NodeId, RingId};
 use super::{
     Replica, Settings,
     phase::{Exchange, Group, Phase},
+    storing::InFlight,
 };
 use crate::{
     io::Reason,
@@ -77,6 +78,10 @@ impl Replica {
             return;
         }
         if matches!(self.phase, Phase::Excluded) {
+            // With a disk that does not answer it would only hold the others up.
+            if self.in_flight.is_some() {
+                return self.arm(now, self.settings.rejoin_delay);
+            }
             self.send_control(Message::SyncRequest);
             self.phase = Phase::Waiting;
         } else {
@@ -127,9 +132,12 @@ impl Replica {
             return self.arm(now, self.settings.rejoin_delay);
         }
         let states = BTreeMap::new();
-        self.enter(Phase::Exchange(Exchange { round, participants, states, again }), Reason::RoundStarted);
-        let state = self.own_state();
-        self.send_control(Message::State { round, state });
+        let waits_for = self.in_flight.as_ref().map(InFlight::id);
+        let exchange = Exchange { round, participants, states, waits_for, again };
+        self.enter(Phase::Exchange(exchange), Reason::RoundStarted);
+        if waits_for.is_none() {
+            self.say_state(round);
+        }
         self.arm(now, self.settings.exchange_timeout);
     }
 
@@ -139,6 +147,11 @@ impl Replica {
             Phase::Update(update) => update.again,
             _ => false,
         }
+    }
+
+    pub(super) fn say_state(&mut self, round: RoundId) {
+        let state = self.own_state();
+        self.send_control(Message::State { round, state });
     }
 
     fn own_state(&self) -> MemberState {

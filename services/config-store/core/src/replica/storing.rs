@@ -30,6 +30,12 @@ pub(super) struct Mark {
     checksum: Checksum,
 }
 
+impl InFlight {
+    pub(super) fn id(&self) -> BatchId {
+        self.id
+    }
+}
+
 impl Replica {
     /// Stores what changed, unless a batch is under way: then its end does.
     pub(super) fn flush(&mut self) {
@@ -77,6 +83,12 @@ impl Replica {
         {
             let (round, epoch, checksum) = (update.round, update.epoch, self.tree.checksum());
             self.send_control(Message::Ready { round, epoch, checksum });
+        }
+        if let Phase::Exchange(exchange) = &mut self.phase
+            && exchange.waits_for.take_if(|waits_for| *waits_for == batch).is_some()
+        {
+            let round = exchange.round;
+            self.say_state(round);
         }
         if let Some(mark) = in_flight.mark
             && !self.builder.is_clean()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use super::{ENTRIES_MAX, FILE_MAX, LOCK_DIRECTORY, OperationError, TREE_BYTES_MAX, Tree};
+use super::{LIMITS_PATH, LOCK_DIRECTORY, Limits, OperationError, Tree};
 use crate::{
     entry::{Entry, Kind, ROOT},
     guest::GuestConfig,
@@ -38,6 +38,25 @@ type Checked<T = Plan> = Result<T, OperationError>;
 
 impl Tree {
     pub(super) fn check(&self, origin: u32, operation: &Operation) -> Checked {
+        let plan = self.check_rules(origin, operation)?;
+        self.check_limits(&plan)?;
+        Ok(plan)
+    }
+
+    /// What says how much the tree may hold must make sense.
+    fn check_limits(&self, plan: &Plan) -> Checked<()> {
+        let of = |inode: u64| self.entry(inode).map(Entry::content);
+        let own = || self.child(ROOT, LIMITS_PATH).map(Entry::inode);
+        let content = match plan {
+            Plan::Insert { parent: ROOT, name, content, .. } if **name == *LIMITS_PATH => Some(content),
+            Plan::Replace { inode, content } if Some(*inode) == own() => Some(content),
+            Plan::Move { inode, parent: ROOT, name, .. } if **name == *LIMITS_PATH => of(*inode),
+            _ => None,
+        };
+        content.map_or(Ok(()), |content| Limits::parse(content).map(drop).map_err(OperationError::Limits))
+    }
+
+    fn check_rules(&self, origin: u32, operation: &Operation) -> Checked {
         match operation {
             Operation::Create { path } => self.check_new(path, Kind::File),
             Operation::Mkdir { path } => self.check_new(path, Kind::Directory),
@@ -94,8 +113,9 @@ impl Tree {
     }
 
     fn insert(&self, slot: Slot, kind: Kind, content: Bytes) -> Checked {
-        if self.entries.len() >= ENTRIES_MAX {
-            return Err(OperationError::TooManyEntries);
+        let max = self.limits().entries;
+        if self.entries.len() >= max {
+            return Err(OperationError::TooManyEntries { max });
         }
         Ok(Plan::Insert { parent: slot.parent, name: slot.name, kind, content })
     }
@@ -139,12 +159,17 @@ impl Tree {
     }
 
     fn check_size(&self, path: &ConfigPath, old: usize, new: usize) -> Checked<()> {
-        if new > FILE_MAX {
-            return Err(OperationError::FileTooLarge { path: path.clone(), size: new });
+        // Too low a limit can be mended.
+        if path.as_str() == LIMITS_PATH {
+            return Ok(());
+        }
+        let Limits { file, total, .. } = self.limits();
+        if new > old && new > file {
+            return Err(OperationError::FileTooLarge { path: path.clone(), size: new, max: file });
         }
         let size = self.bytes - old + new;
-        if new > old && size > TREE_BYTES_MAX {
-            return Err(OperationError::TreeFull { size });
+        if new > old && size > total {
+            return Err(OperationError::TreeFull { size, max: total });
         }
         Ok(())
     }
@@ -237,7 +262,7 @@ fn lock_held(path: &ConfigPath, entry: &Entry) -> OperationError {
 }
 
 fn check_expect(path: &ConfigPath, entry: &Entry, expect: Expect) -> Checked<()> {
-    debug_assert_ne!(entry.inode(), ROOT);
+    assert_ne!(entry.inode(), ROOT);
     let version = entry.head().version;
     let met = match expect {
         Expect::Any | Expect::Present => true,

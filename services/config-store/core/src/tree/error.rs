@@ -1,6 +1,6 @@
 //! Why an operation was refused: the same answer on every replica.
 
-use super::{ENTRIES_MAX, FILE_MAX, TREE_BYTES_MAX};
+use super::LimitsError;
 use crate::path::ConfigPath;
 
 /// Why an operation was refused. The tree is untouched.
@@ -54,22 +54,32 @@ pub enum OperationError {
         version: u64,
     },
     /// The file would be larger than the limit. (`EFBIG`)
-    #[error("the file '{path}' would have {size} bytes, at most {FILE_MAX} are allowed")]
+    #[error("the file '{path}' would have {size} bytes, at most {max} are allowed")]
     FileTooLarge {
         /// The file.
         path: ConfigPath,
         /// Its size after the operation.
         size: usize,
+        /// What it may have.
+        max: usize,
     },
     /// All files together would be larger than the limit. (`ENOSPC`)
-    #[error("all files together would have {size} bytes, at most {TREE_BYTES_MAX} are allowed")]
+    #[error("all files together would have {size} bytes, at most {max} are allowed")]
     TreeFull {
         /// Their size after the operation.
         size: usize,
+        /// What they may have.
+        max: usize,
     },
     /// There are as many entries as there may be. (`ENOSPC`)
-    #[error("there are {ENTRIES_MAX} entries, no more are allowed")]
-    TooManyEntries,
+    #[error("there are {max} entries, no more are allowed")]
+    TooManyEntries {
+        /// How many there may be.
+        max: usize,
+    },
+    /// What was to become `limits.cfg` makes no sense. (`EPERM`)
+    #[error("limits.cfg stays as it is")]
+    Limits(#[source] LimitsError),
     /// The VMID belongs to another guest. (`EEXIST`)
     #[error("VMID {vmid} is in use by '{path}'")]
     GuestExists {

@@ -12,6 +12,7 @@
 mod check;
 mod error;
 mod follow;
+mod limits;
 mod perform;
 mod replace;
 mod transact;
@@ -20,6 +21,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 pub use error::OperationError;
 pub use follow::{Place, Touch};
+pub use limits::{FILE_CEILING, LIMITS_PATH, Limits, LimitsError};
 pub use perform::{Effect, Touched};
 pub use replace::{ReplaceError, Replacement};
 pub use transact::Step;
@@ -33,11 +35,11 @@ use crate::{
 
 /// Version of an empty tree. Source: pmxcfs specification, section 3.3.
 pub const EMPTY_VERSION: u64 = 1;
-/// Largest file in bytes. Source: pmxcfs specification, section 3.
+/// Largest file in bytes, unless the tree has other [`Limits`]. Source: pmxcfs specification, section 3.
 pub const FILE_MAX: usize = 1024 * 1024;
-/// Most bytes in all files together. Source: pmxcfs specification, section 3.
+/// Most bytes in all files together, unless the tree has other [`Limits`]. Source: pmxcfs specification, section 3.
 pub const TREE_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Most entries, the root not counted. Source: pmxcfs specification, section 3.
+/// Most entries, the root not counted, unless the tree has other [`Limits`]. Source: pmxcfs specification, section 3.
 pub const ENTRIES_MAX: usize = 262_144;
 /// The directory whose subdirectories are locks.
 pub const LOCK_DIRECTORY: &str = "priv/lock";
@@ -106,6 +108,14 @@ impl Tree {
     #[must_use]
     pub fn byte_count(&self) -> usize {
         self.bytes
+    }
+
+    /// How much it may hold.
+    #[must_use]
+    pub fn limits(&self) -> Limits {
+        let file = self.child(ROOT, LIMITS_PATH);
+        // None that makes no sense gets into the tree.
+        file.and_then(|file| Limits::parse(file.content()).ok()).unwrap_or_default()
     }
 
     /// The sum of all entries' hashes and the root's: equal on replicas of the same history.

@@ -189,7 +189,7 @@ fn writes_extend_with_zeros_and_truncate() {
 #[test]
 fn a_file_of_exactly_one_mebibyte_is_the_largest() {
     let mut tree = tree(&[put("f", &vec![1; FILE_MAX])]);
-    let too_large = OperationError::FileTooLarge { path: path("f"), size: FILE_MAX + 1 };
+    let too_large = OperationError::FileTooLarge { path: path("f"), size: FILE_MAX + 1, max: FILE_MAX };
     assert_eq!(refused(&mut tree, &put("f", &vec![1; FILE_MAX + 1])), too_large);
     assert_eq!(refused(&mut tree, &write("f", FILE_MAX as u32, false, b"x")), too_large);
     let far = refused(&mut tree, &write("f", u32::MAX, false, b"x"));
@@ -203,10 +203,39 @@ fn the_whole_tree_has_a_limit_that_shrinking_never_meets() {
     for index in 0..128 {
         tree.apply(1, 1, &put(&format!("f{index}"), &content)).unwrap();
     }
-    let full = OperationError::TreeFull { size: TREE_BYTES_MAX + 1 };
+    let full = OperationError::TreeFull { size: TREE_BYTES_MAX + 1, max: TREE_BYTES_MAX };
     assert_eq!(refused(&mut tree, &put("g", b"x")), full);
     tree.apply(1, 1, &put("f0", b"x")).unwrap();
     tree.apply(1, 1, &put("g", b"x")).unwrap();
+}
+
+#[test]
+fn a_tree_says_itself_how_much_it_may_hold() {
+    let mut tree = tree(&[put("limits.cfg", b"file: 2M\ntotal: 3M\nentries: 3\n")]);
+    tree.apply(1, 1, &put("f", &vec![1; 2 << 20])).unwrap();
+    let too_large = OperationError::FileTooLarge { path: path("f"), size: (2 << 20) + 1, max: 2 << 20 };
+    assert_eq!(refused(&mut tree, &put("f", &vec![1; (2 << 20) + 1])), too_large);
+    assert!(matches!(refused(&mut tree, &put("g", &vec![1; 1 << 20])), OperationError::TreeFull { .. }));
+    tree.apply(1, 1, &put("g", b"x")).unwrap();
+    assert_eq!(refused(&mut tree, &create("h")), OperationError::TooManyEntries { max: 3 });
+
+    // Whichever way it comes, one that makes no sense is refused.
+    let limits = |error: OperationError| matches!(error, OperationError::Limits(_));
+    assert!(limits(refused(&mut tree, &put("limits.cfg", b"file: much"))));
+    assert!(limits(refused(&mut tree, &write("limits.cfg", 0, false, b"f-"))));
+    tree.apply(1, 1, &put("g", b"total: 1T")).unwrap();
+    assert!(limits(refused(&mut tree, &rename("g", "limits.cfg"))));
+
+    // Too low a limit can be mended.
+    tree.apply(1, 1, &put("limits.cfg", b"total: 1\n")).unwrap();
+    assert!(matches!(refused(&mut tree, &put("g", b"total: 10T")), OperationError::TreeFull { .. }));
+    tree.apply(1, 1, &put("limits.cfg", b"total: 128M\n")).unwrap();
+
+    // What is there stays when a limit falls below it, and can shrink.
+    tree.apply(1, 1, &put("limits.cfg", b"file: 1M\n")).unwrap();
+    tree.apply(1, 1, &put("f", &vec![2; 2 << 20])).unwrap();
+    tree.apply(1, 1, &put("f", &vec![2; 3 << 19])).unwrap();
+    assert!(matches!(refused(&mut tree, &put("f", &vec![2; 2 << 20])), OperationError::FileTooLarge { .. }));
 }
 
 #[test]
@@ -215,7 +244,7 @@ fn the_number_of_entries_has_a_limit() {
     for index in 0..ENTRIES_MAX {
         tree.apply(1, 1, &create(&index.to_string())).unwrap();
     }
-    assert_eq!(refused(&mut tree, &create("one-more")), OperationError::TooManyEntries);
+    assert_eq!(refused(&mut tree, &create("one-more")), OperationError::TooManyEntries { max: ENTRIES_MAX });
     tree.apply(1, 1, &delete("0")).unwrap();
     tree.apply(1, 1, &mkdir("one-more")).unwrap();
 }

@@ -55,6 +55,12 @@ impl Tree {
         Ok(steps)
     }
 
+    /// Whether a single operation would be performed if it came next; of locks it is not told whose they are.
+    #[must_use]
+    pub fn allows(&self, operation: &Operation) -> bool {
+        !matches!(operation, Operation::Transaction(_)) && self.check(0, operation).is_ok()
+    }
+
     /// Performs an operation; the effect is that of its last change. A check has none but on the root, with the present
     /// version.
     ///

@@ -27,6 +27,8 @@ pub struct Machine {
     pub view: Option<QuorumView>,
     /// The process is stopped (`SIGSTOP`): it takes nothing, but the ring keeps its place.
     pub stopped: bool,
+    /// Its disk finishes nothing.
+    pub disk_hangs: bool,
     /// Its program is of a version that speaks another format.
     pub upgraded: bool,
 }

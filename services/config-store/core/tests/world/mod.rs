@@ -412,7 +412,8 @@ impl World {
                 }
                 busy |= self.deliver(id, usize::MAX / 2);
                 busy |= self.consume(id, usize::MAX);
-                busy |= !self.machines[&id].stopped && !held(self, id) && self.store(id);
+                let machine = &self.machines[&id];
+                busy |= !machine.stopped && !machine.disk_hangs && !held(self, id) && self.store(id);
             }
             if !busy {
                 return;
