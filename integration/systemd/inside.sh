@@ -50,6 +50,8 @@ has "$(systemctl --no-pager status pve-cluster)" 'active (running)'
 step "journalctl -b -u corosync has the log of the ring, as under its own name"
 has "$(journalctl --no-pager -b -u corosync)" 'membershipd'
 has "$(journalctl --no-pager -b -u pve-cluster)" 'configd'
+has "$(journalctl --no-pager -b -u pve-manager)" 'guestd'
+has "$(journalctl --no-pager -b -u pve-ha-crm)" 'had'
 has "$(journalctl --no-pager -b -u quorate-membershipd)" 'membershipd'
 
 step "the bundle of pvecm doctor has the end of the journal of every daemon"
@@ -163,5 +165,17 @@ dpkg --purge quorate
 for path in /var/lib/quorate /etc/quorate /etc/default/quorate /etc/corosync /run/quorate /etc/systemd/system/corosync.service; do
     [ ! -e $path ] && [ ! -L $path ] || fail "$path is still there"
 done
+
+step "installed once more, for the end of the machine: guestd must notice that it is no end of guestd alone"
+dpkg --install /quorate.deb >/dev/null
+printf 'name = "hp1"\naddress = "192.0.2.11"\n' >/etc/quorate/node.toml
+mkdir -p /etc/systemd/system/quorate-guestd.service.d
+printf '[Service]\nStandardOutput=append:/guestd.log\nStandardError=append:/guestd.log\n' \
+    >/etc/systemd/system/quorate-guestd.service.d/log.conf
+systemctl daemon-reload
+systemctl start quorate.target
+until_true pvecm create lab
+until_true pvecm status
+systemctl restart quorate-guestd
+! grep 'the host goes down' /guestd.log || fail "it was stopped alone"
 touch /passed
-step "passed"

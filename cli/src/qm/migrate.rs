@@ -92,7 +92,9 @@ pub(crate) async fn carry_out(
     }
     // What has been sent is taken back, and how that ends is waited for.
     let cancel = client.request(CancelRequest { vmid });
-    client.migrations().cancel(cancel).await.map_err(client.failure())?;
+    if let Err(status) = client.migrations().cancel(cancel).await {
+        output::remark("note", &format!("it cannot be taken back: {}", status.message()));
+    }
     followed.await
 }
 

@@ -2,13 +2,13 @@
 
 use std::{fs::Permissions, os::unix::fs::PermissionsExt as _};
 
-use cluster_tests::{Lab, cli, wait};
+use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{
     containers::{
         TEMPLATE, counted, create, first_process, has_lxc, has_users, image, install_template, lives,
         monitor, pct, refused, status_is,
     },
-    done, run_refused,
+    done, run, run_ok, run_refused,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -195,6 +195,43 @@ async fn the_root_of_an_unprivileged_container_is_an_ordinary_user_of_the_node()
     assert!(status.expect("it runs").contains("Uid:\t100000\t100000"));
     pct(node, &["shutdown", "101"]).await;
     assert_eq!(lives(node, "101"), 1);
+}
+
+/// Waits until a container's address answers over the bridge of this node.
+async fn answers(node: &Node) {
+    wait::until("an answer of the container", async || {
+        let said = run(node, "busybox", &["ping", "-c", "1", "-W", "1", "10.0.0.5"]).await;
+        if said.ok { Ok(()) } else { Err(said.out) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_containers_card_is_on_the_bridge_of_each_node_that_it_runs_on() {
+    if !has_lxc() || !networks::possible() {
+        return;
+    }
+    let lab = Lab::cluster_apart(2).await;
+    let (first, second) = (lab.node(1), lab.node(2));
+    for node in [first, second] {
+        for line in ["link add vmbr0 type bridge", "address add 10.0.0.1/24 dev vmbr0", "link set vmbr0 up"] {
+            run_ok(node, "ip", &line.split(' ').collect::<Vec<_>>()).await;
+        }
+    }
+    create(first, "101", &["--net0", "name=eth0,bridge=vmbr0,ip=10.0.0.5/24,gw=10.0.0.1"]).await;
+    pct(first, &["start", "101"]).await;
+    answers(first).await;
+    let own = std::fs::read_to_string(format!("/proc/{}/net/route", first_process(first, "101").await));
+    let own = own.expect("it runs");
+    assert!(own.contains("eth0\t00000000\t0100000A"), "its way out is the gateway: {own}");
+
+    pct(first, &["migrate", "101", "hp2", "--restart"]).await;
+    answers(second).await;
+    pct(second, &["stop", "101"]).await;
+    for node in [first, second] {
+        let cards = run_ok(node, "ip", &["link", "show", "master", "vmbr0"]).await;
+        assert_eq!(cards, "", "nothing is left on the bridge");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

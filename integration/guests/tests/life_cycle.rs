@@ -1,6 +1,6 @@
 //! One node, real QEMU: from `qm create` to `qm destroy`, and through the ends of guestd and of QEMU.
 
-use std::time::Instant;
+use std::{collections::BTreeMap, os::unix::fs::PermissionsExt as _, path::Path, time::Instant};
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{counted, counts, create, done, has_qemu, pid, qm, refused, status, status_is};
@@ -99,4 +99,60 @@ async fn a_guest_outlives_its_daemon_and_its_own_end_is_told() {
     done(node, &["start", "100"]).await;
     assert_eq!(status(node, "100").await, "running");
     assert!(!done(node, &["status", "100"]).await.contains("failure"), "that was the last one");
+}
+
+/// Puts a `systemctl` first into the path of a node, that says what the file `jobs` beside it does.
+fn service_manager(directory: &Path) -> BTreeMap<String, String> {
+    let program = directory.join("systemctl");
+    std::fs::write(&program, format!("#!/bin/sh\ncat '{}/jobs'\n", directory.display()))
+        .expect("it can be written");
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).expect("it is ours");
+    let path = std::env::var("PATH").unwrap_or_default();
+    let path = format!("{}:{path}", directory.display());
+    BTreeMap::from([("PATH".to_owned(), path), ("QUORATE_LOG".to_owned(), "info,guestd=debug".to_owned())])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn when_the_host_reboots_its_guests_are_shut_down_in_reverse_order_and_not_when_only_daemons_stop() {
+    if !has_qemu() {
+        return;
+    }
+    let manager = tempfile::tempdir().expect("a directory");
+    let lab = Lab::nodes_with(1, service_manager(manager.path())).await;
+    lab.form().await;
+    let node = lab.node(1);
+    for (vmid, startup) in [("100", "order=1,down=1"), ("101", "order=2,down=1"), ("102", "down=1")] {
+        create(node, vmid, &["--startup", startup]).await;
+        done(node, &["start", vmid]).await;
+    }
+    let pids = [pid(node, "100").await, pid(node, "101").await, pid(node, "102").await];
+
+    node.stop().await.expect("the daemons stop");
+    node.start().await.expect("the daemons start");
+    for (vmid, before) in ["100", "101", "102"].into_iter().zip(pids) {
+        status_is(node, vmid, "running").await;
+        assert_eq!(pid(node, vmid).await, before, "it was left alone");
+    }
+
+    std::fs::write(manager.path().join("jobs"), "12 reboot.target start waiting\n")
+        .expect("it can be written");
+    node.stop().await.expect("the daemons stop");
+    for pid in pids {
+        // Whoever inherited it may not have taken note of its end yet.
+        let state = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        assert!(state.is_empty() || state.contains(") Z "), "it runs on: {state}");
+    }
+    let log = std::fs::read_to_string(node.log("guestd")).expect("guestd has a log");
+    let end_of = |vmid: &str| {
+        let ended = |line: &&str| line.contains("was ended") && line.contains(vmid);
+        log.lines().position(|line| ended(&line)).unwrap_or_else(|| panic!("no end of {vmid}: {log}"))
+    };
+    assert!(end_of("102") < end_of("101") && end_of("101") < end_of("100"), "{log}");
+    assert_eq!(log.matches("POWERDOWN").count(), 3, "each was asked: {log}");
+
+    std::fs::remove_file(manager.path().join("jobs")).expect("it is there");
+    node.start().await.expect("the host is back");
+    status_is(node, "100", "stopped").await;
+    assert!(!done(node, &["status", "100"]).await.contains("failure"), "nothing went wrong");
+    done(node, &["start", "100"]).await;
 }

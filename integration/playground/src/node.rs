@@ -86,13 +86,15 @@ impl Node {
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut command = network::command(&self.plan, &self.own, program);
-        command.envs(&self.plan.environment);
+        let root = self.root.as_path().to_string_lossy();
+        command.envs(self.plan.environment.iter().map(|(key, value)| (key, value.replace("{root}", &root))));
         command.env("QUORATE_ROOT", self.root.as_path()).env("PATH", self.path_variable());
         command
     }
 
     fn path_variable(&self) -> OsString {
-        let before = env::var_os("PATH").unwrap_or_default();
+        let wanted = self.plan.environment.get("PATH").map(OsString::from);
+        let before = wanted.or_else(|| env::var_os("PATH")).unwrap_or_default();
         let dirs = std::iter::once(self.bin_dir.clone()).chain(env::split_paths(&before));
         env::join_paths(dirs).unwrap_or(before)
     }

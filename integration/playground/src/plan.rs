@@ -49,7 +49,7 @@ pub struct Setup {
     /// The first three numbers of the addresses in each network, such as `127.0.0`; those of networks that are not named
     /// are chosen, in loopback mode by the directory.
     pub subnets: Vec<String>,
-    /// Environment variables of all nodes, and of the commands that run where they are.
+    /// Environment variables of all nodes, and of the commands that run where they are; `{root}` in a value is the node's root.
     pub environment: BTreeMap<String, String>,
 }
 

@@ -35,6 +35,8 @@
 //! | `caller.rs` | [`caller::of`]: who calls, in words for the history of the tree |
 //! | `sign_of_life.rs` | [`sign_of_life::SignOfLife`]: whether a daemon still answers |
 //! | `service_manager.rs` | [`ServiceManager`]: readiness, status and signs of life for systemd |
+//! | `interfaces.rs` | the addresses that this machine has |
+//! | `host_power.rs` | [`host_power::planned`]: whether the whole machine is about to go down |
 //! | `backoff.rs` | [`backoff::Backoff`]: pauses between attempts |
 //! | `mended.rs` | waiting for a corosync.conf that can be used |
 //! | `ownership.rs` | whose data lies below the root |
@@ -55,6 +57,8 @@ pub mod client;
 pub mod clock;
 mod export;
 pub mod health;
+pub mod host_power;
+pub mod interfaces;
 pub mod listen;
 mod mended;
 pub mod metrics;
@@ -75,6 +79,7 @@ pub mod timeout;
 pub mod trace_context;
 
 pub use health::Health;
+pub use host_power::HostPower;
 pub use metrics::Metrics;
 pub use node::NodeConfig;
 pub use paths::Root;

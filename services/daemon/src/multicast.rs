@@ -2,8 +2,10 @@
 
 use std::{io, net::IpAddr};
 
-use nix::{ifaddrs::getifaddrs, net::if_::if_nametoindex};
+use nix::net::if_::if_nametoindex;
 use socket2::Socket;
+
+use crate::interfaces;
 
 /// Has the interface with the address `local` receive what is sent to a group. Does nothing for an address that is no group.
 ///
@@ -41,13 +43,7 @@ pub fn send_from(socket: &Socket, local: IpAddr, ttl: u8, loopback: bool) -> io:
 
 /// The number of the interface that has an address: IPv6 names interfaces, not addresses.
 fn interface_of(local: IpAddr) -> io::Result<u32> {
-    let has_it = |interface: &nix::ifaddrs::InterfaceAddress| {
-        let address = interface.address.as_ref()?;
-        let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
-        let v6 = || address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip()));
-        v4.or_else(v6).filter(|address| *address == local)
-    };
-    let found = getifaddrs()?.find(|interface| has_it(interface).is_some());
-    let interface = found.ok_or_else(|| io::Error::from(io::ErrorKind::AddrNotAvailable))?;
-    Ok(if_nametoindex(interface.interface_name.as_str())?)
+    let found = interfaces::configured()?.into_iter().find(|configured| configured.address == local);
+    let configured = found.ok_or_else(|| io::Error::from(io::ErrorKind::AddrNotAvailable))?;
+    Ok(if_nametoindex(configured.interface.as_str())?)
 }

@@ -189,14 +189,8 @@ impl NodeConfig {
         if let Some(address) = self.address.filter(IpAddr::is_loopback) {
             return [address].into_iter().chain(self.further_addresses.iter().copied()).collect();
         }
-        let Ok(all) = nix::ifaddrs::getifaddrs() else { return Vec::new() };
-        let up = all.filter(|interface| interface.flags.contains(nix::net::if_::InterfaceFlags::IFF_UP));
-        up.filter_map(|interface| {
-            let address = interface.address?;
-            let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-            v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
-        })
-        .collect()
+        let all = crate::interfaces::configured().unwrap_or_default();
+        all.into_iter().filter(|configured| configured.is_up).map(|configured| configured.address).collect()
     }
 
     fn parse(text: &str, path: &Path, host_name: impl FnOnce() -> String) -> Result<Self, NodeConfigError> {

@@ -78,6 +78,11 @@ impl ServiceManager {
         self.tell(&format!("STATUS={}", line.replace('\n', " ")));
     }
 
+    /// Whoever stops needs that much more time, from now on.
+    pub fn needs_time(&self, time: Duration) {
+        self.tell(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()));
+    }
+
     /// Until `shutdown`, passes on signs of life if the manager wants any: each time the daemon answers a question for its
     /// health. Then says that the daemon stops.
     pub(crate) async fn keep_informed(&self, mut daemon: SignOfLife, shutdown: CancellationToken) {
@@ -149,7 +154,9 @@ mod tests {
         let manager = of(&variables).unwrap();
         manager.ready();
         manager.status("two\nlines");
-        assert_eq!([next(&socket).await, next(&socket).await], ["READY=1", "STATUS=two lines"]);
+        manager.needs_time(Duration::from_secs(3));
+        let told = [next(&socket).await, next(&socket).await, next(&socket).await];
+        assert_eq!(told, ["READY=1", "STATUS=two lines", "EXTEND_TIMEOUT_USEC=3000000"]);
     }
 
     #[tokio::test]

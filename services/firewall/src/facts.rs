@@ -9,7 +9,7 @@ use std::{
 
 use corosync_conf::{ClusterConf, Transport};
 use firewall_core::{Addresses, Facts, facts::Member, service::Ports};
-use quorate_daemon::{NodeConfig, Root};
+use quorate_daemon::{NodeConfig, Root, interfaces::Configured};
 
 use crate::tree::Files;
 
@@ -150,18 +150,9 @@ fn port(conf: &ClusterConf, link: u8) -> (u16, u16) {
 
 /// The network of each address that an interface of this node has.
 fn networks() -> BTreeMap<IpAddr, Addresses> {
-    let Ok(all) = nix::ifaddrs::getifaddrs() else { return BTreeMap::new() };
-    let network = |interface: nix::ifaddrs::InterfaceAddress| {
-        let (address, mask) = (interface.address?, interface.netmask?);
-        let (address, length): (IpAddr, u32) = if let Some(v4) = address.as_sockaddr_in() {
-            (v4.ip().into(), u32::from(mask.as_sockaddr_in()?.ip()).count_ones())
-        } else {
-            let v6 = address.as_sockaddr_in6()?;
-            (v6.ip().into(), u128::from(mask.as_sockaddr_in6()?.ip()).count_ones())
-        };
-        Some((address, Addresses::network(address, length)))
-    };
-    all.filter_map(network).collect()
+    let all = quorate_daemon::interfaces::configured().unwrap_or_default();
+    let network = |it: Configured| (it.address, Addresses::network(it.address, it.prefix));
+    all.into_iter().map(network).collect()
 }
 
 #[cfg(test)]

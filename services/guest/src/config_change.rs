@@ -317,6 +317,16 @@ fn remove(config: &mut VmConfig, key: &str, runs: bool) {
     keep(config, replaced);
 }
 
+/// Puts pending changes into effect; says whether there were any.
+pub(crate) fn apply_pending(config: &mut VmConfig) -> bool {
+    let slots: Vec<String> =
+        config.values().filter(|(key, _)| Slot::of(key).is_some()).map(|(key, _)| key.to_owned()).collect();
+    let before: Vec<Option<VolumeId>> = slots.iter().map(|key| volume_at(config, key)).collect();
+    let any = config.apply_pending();
+    before.into_iter().for_each(|volume| keep(config, volume));
+    any
+}
+
 /// The volume of a disk; `None` for other keys and ISO images.
 fn volume_at(config: &VmConfig, key: &str) -> Option<VolumeId> {
     let drive = Slot::of(key).and_then(|slot| Drive::parse(slot, config.get(key)?).ok())?;
@@ -354,6 +364,19 @@ mod tests {
         assert_eq!(config.to_string(), "virtio0: local:100/a.raw,shared=1\n");
         set(&mut config, "virtio0", "local:100/b.raw", false);
         assert_eq!(config.to_string(), "unused0: local:100/a.raw\nvirtio0: local:100/b.raw\n");
+    }
+
+    #[test]
+    fn a_disk_that_was_taken_from_a_running_guest_is_unused_from_its_next_start_on() {
+        let mut config = config("virtio0: local:100/a.raw\nvirtio1: local:100/b.raw\n");
+        remove(&mut config, "virtio1", true);
+        set(&mut config, "virtio0", "local:100/c.raw", true);
+        assert!(apply_pending(&mut config));
+        assert_eq!(
+            config.to_string(),
+            "unused0: local:100/a.raw\nunused1: local:100/b.raw\nvirtio0: local:100/c.raw\n"
+        );
+        assert!(!apply_pending(&mut config));
     }
 
     #[test]

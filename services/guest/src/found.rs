@@ -35,6 +35,16 @@ pub(crate) struct Hung {
 }
 
 impl Hung {
+    /// Whether a guard stands beside it, and does not stand still.
+    pub(crate) fn is_guarded(&self) -> bool {
+        crate::guard::find(&self.directory).as_ref().is_some_and(Process::is_awake)
+    }
+
+    /// Its number.
+    pub(crate) fn pid(&self) -> u32 {
+        self.process.pid()
+    }
+
     /// Kills it, and waits for its end.
     ///
     /// # Errors
@@ -94,13 +104,34 @@ async fn started(directory: &Path) {
 async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
     let Some(process) = process_in(directory) else {
         if has_number(directory) {
-            // It died while nobody looked.
+            if machine::load(directory).incoming.is_none() {
+                let said = machine::stderr(directory).lines().last().map(|line| format!(": {line}"));
+                let said = said.unwrap_or_default();
+                guests.set_failure(vmid, Some(format!("QEMU ended while guestd was not running{said}")));
+            }
             clear(directory);
         }
         return true;
     };
     let pid = process.pid();
-    match Machine::attach(vmid, directory.to_owned(), process, machine::load(directory)).await {
+    let facts = machine::load(directory);
+    if facts.starting {
+        tracing::warn!(
+            vmid = vmid.get(),
+            pid,
+            "its start was interrupted: it ends before anything has run in it"
+        );
+        match process.kill() {
+            Ok(()) => process.ended().await,
+            Err(error) => tracing::error!(vmid = vmid.get(), pid, %error, "cannot be killed"),
+        }
+        if facts.incoming.is_none() {
+            lease::give_back(guests, vmid).await;
+        }
+        clear(directory);
+        return true;
+    }
+    match Machine::attach(vmid, directory.to_owned(), process, facts).await {
         Ok(machine) => {
             tracing::info!(vmid = vmid.get(), pid, "found again");
             let machine = Arc::new(machine);

@@ -4,7 +4,13 @@
 //! beside its QEMU from before its first instruction, and ends it with the lease. Here guards are started, and replaced when they
 //! are gone or stand still; and as guestd is there anyway, it ends guests whose time is over, too.
 
-use std::{fs, path::PathBuf, process::Stdio, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Stdio,
+    sync::Arc,
+    time::Duration,
+};
 
 use guest_core::Vmid;
 use ha_core::{LocalLease, Sid, resources};
@@ -120,14 +126,14 @@ pub(crate) async fn arm(guests: &Guests, machine: &Machine, epoch: u64) -> Resul
         let said = fs::read_to_string(&log_path).unwrap_or_default();
         return Err(failed(said.lines().last().unwrap_or("it does not stand within 10 s").to_owned()));
     }
-    machine.set_guard(find(machine));
+    machine.set_guard(find(&machine.directory));
     tracing::info!(vmid, pid, "under guard");
     Ok(())
 }
 
 /// The guard that an earlier guestd has put beside a process, or this one.
-pub(crate) fn find(machine: &Machine) -> Option<Process> {
-    Process::of_file(&machine.directory.join("guard.pid"), &machine.directory.to_string_lossy())
+pub(crate) fn find(directory: &Path) -> Option<Process> {
+    Process::of_file(&directory.join("guard.pid"), &directory.to_string_lossy())
 }
 
 /// Looks after all guards, until shutdown.

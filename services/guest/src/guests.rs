@@ -23,6 +23,8 @@ use crate::{
 
 /// Changes that a slow watcher may be behind.
 const CHANGES_MAX: usize = 1024;
+/// The guest, or somebody at its controls, has switched it off: QEMU ends.
+const SHUTDOWN: &str = "SHUTDOWN";
 /// Events after which QEMU is asked what it does.
 const TELLING: [&str; 11] = [
     "STOP",
@@ -324,13 +326,19 @@ async fn keep(guests: Arc<Guests>, machine: Arc<Machine>) {
             },
         }
     }
+    // The news of its end may overtake its last words.
+    machine.qmp.closed().await;
+    while let Ok(event) = events.try_recv() {
+        if event.name == SHUTDOWN {
+            machine.is_asked_to_end();
+        }
+    }
     guests.ended(&machine).await;
 }
 
 async fn told(guests: &Guests, machine: &Machine, event: &guest_core::qmp::Event) {
     tracing::debug!(vmid = machine.vmid.get(), event = event.name, data = %event.data, "QEMU");
-    if event.name == "SHUTDOWN" {
-        // The guest, or somebody at its controls, has switched it off: QEMU ends.
+    if event.name == SHUTDOWN {
         machine.is_asked_to_end();
     }
     if TELLING.contains(&event.name.as_str()) {

@@ -57,7 +57,8 @@ pub(crate) fn has_kvm() -> bool {
     Path::new("/dev/kvm").exists() && flags.split_whitespace().any(|flag| flag == "vmx" || flag == "svm")
 }
 
-/// Starts QEMU; the guest does not run yet.
+/// Starts QEMU; the guest does not run yet. Whoever lets it run, or leaves it so, says with [`Machine::has_started`] that its
+/// start is complete.
 ///
 /// # Errors
 /// [`Error`]; nothing is left of the process then.
@@ -74,7 +75,7 @@ pub(crate) async fn launch(guests: &Arc<Guests>, what: Launch<'_>) -> Result<Arc
     };
     let arguments = command_line::arguments(what.config, &around)?;
     prepare(&directory)?;
-    let facts = Facts { started: now(), incoming: what.incoming, ..Facts::default() };
+    let facts = Facts { started: now(), incoming: what.incoming, starting: true, ..Facts::default() };
     machine::store(&directory, &facts)?;
     let started = start(what.vmid, &directory, &arguments, facts).await;
     let started = match started {
@@ -87,6 +88,9 @@ pub(crate) async fn launch(guests: &Arc<Guests>, what: Launch<'_>) -> Result<Arc
     };
     match started {
         Ok(machine) => {
+            if machine.facts().incoming.is_some() {
+                machine.has_started()?;
+            }
             let machine = Arc::new(machine);
             guests.follow(machine.clone());
             Ok(machine)
@@ -145,6 +149,7 @@ async fn kill_left(directory: &Path) {
         }
         process.ended().await;
     }
+    crate::guests::clear(directory);
 }
 
 /// The drives with the files behind their volumes.

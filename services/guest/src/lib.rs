@@ -17,7 +17,8 @@
 //! | `life_cycle.rs`, `config_change.rs`, `status.rs` | what `qm` asks for |
 //! | `container/` | containers: the same rules, with LXC in place of QEMU |
 //! | `guard.rs` | guests under high availability: their guards, and who may start them |
-//! | `lease.rs`, `cold_start.rs` | leases in the tree; what starts by itself after a boot |
+//! | `lease.rs` | leases in the tree |
+//! | `cold_start.rs`, `host_shutdown.rs` | what starts by itself after a boot; what is shut down before the host is |
 //! | `storage.rs`, `transfer.rs` | volumes; their bytes |
 //! | `migration.rs`, `owner.rs` | what a migration needs of a node; who owns a guest |
 //! | `task.rs` | what works on a guest for long: watched, taken back, undone after a crash |
@@ -39,6 +40,7 @@ mod grpc;
 mod guard;
 pub mod guests;
 mod host;
+mod host_shutdown;
 mod launch;
 mod lease;
 mod life_cycle;
@@ -67,6 +69,8 @@ use quorate_proto::guest::v1::{
     storage_service_server::StorageServiceServer,
 };
 
+use tokio_util::sync::CancellationToken;
+
 use crate::guests::Guests;
 
 /// Name of the daemon.
@@ -80,17 +84,18 @@ const SERVICES: [&str; 4] = [
     "quorate.guest.v1.StorageService",
 ];
 
-/// Runs until shutdown. Guests go on without it.
+/// Runs until shutdown. Guests go on without it, unless the whole machine goes down: then they are shut down first.
 ///
 /// # Errors
 /// [`Failure::Run`] if the socket cannot be bound or a task ends early.
 pub async fn run(daemon: Daemon) -> Result<(), Failure> {
-    let shutdown = daemon.shutdown.clone();
+    // The tasks go on for a while when the daemon is to stop: guests may come first.
+    let ended = CancellationToken::new();
     let guests = Arc::new(Guests::new(&daemon));
     let server = Server::new(&daemon);
     let health = server.health();
     let server = server
-        .service(GuestServiceServer::new(grpc::guest::Service::new(guests.clone(), shutdown.clone())))
+        .service(GuestServiceServer::new(grpc::guest::Service::new(guests.clone(), ended.clone())))
         .service(BackupServiceServer::new(grpc::backup::Service::new(guests.clone())))
         .service(MigrationSupportServiceServer::new(grpc::migration::Service::new(guests.clone())))
         .service(StorageServiceServer::new(grpc::storage::Service::new(guests.clone())))
@@ -101,11 +106,21 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     for service in SERVICES {
         health.set(service, true).await;
     }
-    let mut tasks = Tasks::new(shutdown.clone());
-    tasks.spawn("grpc", server.serve(shutdown.clone()));
-    tasks.spawn("leases", lease::keep_clean(guests.clone(), shutdown.clone()));
-    tasks.spawn("guards", guard::keep(guests.clone(), shutdown.clone()));
-    tasks.spawn("clear-up", task::clear_up(guests.clone(), shutdown.clone()));
-    tasks.spawn("cold-start", cold_start::run(guests, shutdown));
+    let mut tasks = Tasks::new(ended.clone());
+    tasks.spawn("grpc", server.serve(ended.clone()));
+    tasks.spawn("leases", lease::keep_clean(guests.clone(), ended.clone()));
+    tasks.spawn("guards", guard::keep(guests.clone(), ended.clone()));
+    tasks.spawn("clear-up", task::clear_up(guests.clone(), ended.clone()));
+    tasks.spawn("host", from_boot_to_shutdown(daemon, guests, ended));
     Ok(tasks.run().await?)
+}
+
+/// Starts guests after a boot and, when this daemon is to stop, shuts them down if the host is; then cancels `ended`.
+async fn from_boot_to_shutdown(daemon: Daemon, guests: Arc<Guests>, ended: CancellationToken) {
+    let life = async {
+        cold_start::run(guests.clone(), daemon.shutdown.clone()).await;
+        host_shutdown::run(&guests, &daemon.manager).await;
+    };
+    ended.run_until_cancelled(life).await;
+    ended.cancel();
 }

@@ -7,13 +7,16 @@ use std::{
 
 use guest_core::{Kind, VmConfig, Vmid};
 use serde_json::{Value, json};
+use tokio::sync::OwnedMutexGuard;
 
 use crate::{
+    config_change::apply_pending,
     error::Error,
     guests::Guests,
     launch::{Launch, launch},
     lease,
     machine::Machine,
+    migration,
     tree::INFO,
 };
 
@@ -61,7 +64,11 @@ impl Guests {
             self.started(vmid, pid, began);
             return Ok(());
         }
-        let changed = read.config.apply_pending().then(|| read.config.to_string());
+        // Its disks are being copied: with them changing, the copy would be worth nothing.
+        if let Some(lock) = read.config.lock().filter(|_| read.config.get(migration::ID).is_some()) {
+            return Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() });
+        }
+        let changed = apply_pending(&mut read.config).then(|| read.config.to_string());
         lease::take(self, vmid, &read, changed, &how.node_is_off, ha).await?;
         let (config, guarded_in) = (&read.config, ha.guarded_in());
         let what = Launch { vmid, config, machine: how.machine, incoming: None, guarded_in };
@@ -76,6 +83,7 @@ impl Guests {
             machine.execute("cont", Value::Null).await?;
             machine.ask_status().await.map_err(Error::qmp(vmid))?;
         }
+        machine.has_started()?;
         self.started(vmid, machine.process.pid(), began);
         Ok(())
     }
@@ -100,17 +108,25 @@ impl Guests {
         self.check_ha(vmid, for_ha).await?;
         let turn = self.turn(vmid).await;
         check_lock(vmid, &self.read_any(vmid).await?.config, skip_lock)?;
+        self.switch_off(vmid, turn, within, force).await
+    }
+
+    /// The same without any question, for whoever has the turn: it is given back as soon as the guest was asked.
+    pub(crate) async fn switch_off(
+        &self,
+        vmid: Vmid,
+        turn: OwnedMutexGuard<()>,
+        within: Duration,
+        force: bool,
+    ) -> Result<bool, Error> {
         if let Some(container) = self.containers.get(vmid) {
             container.ask_to_shut_down(within).await?;
             drop(turn);
             return container.shut_down(within, force).await;
         }
-        let machine = {
-            let _turn = turn;
-            let Some(machine) = self.machine(vmid) else { return Ok(false) };
-            machine.execute("system_powerdown", Value::Null).await?;
-            machine
-        };
+        let Some(machine) = self.machine(vmid) else { return Ok(false) };
+        machine.execute("system_powerdown", Value::Null).await?;
+        drop(turn);
         if tokio::time::timeout(within, machine.gone.cancelled()).await.is_ok() {
             return Ok(false);
         }
@@ -142,7 +158,20 @@ impl Guests {
 
     async fn check_stop(&self, vmid: Vmid, skip_lock: bool, for_ha: bool) -> Result<(), Error> {
         // Its agent also ends what has lost its right to be here: the configuration may be another node's by now.
-        if for_ha { Ok(()) } else { check_lock(vmid, &self.read_any(vmid).await?.config, skip_lock) }
+        if for_ha {
+            return Ok(());
+        }
+        match self.read_any(vmid).await {
+            Ok(read) => check_lock(vmid, &read.config, skip_lock),
+            // What waits here for a guest that another node has is nobody's.
+            Err(Error::Elsewhere { .. }) if skip_lock || self.waits(vmid) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn waits(&self, vmid: Vmid) -> bool {
+        let hung = self.hung(vmid).is_some_and(|hung| hung.facts.incoming.is_some());
+        hung || self.machine(vmid).is_some_and(|machine| machine.facts().incoming.is_some())
     }
 
     /// Presses the reset button.

@@ -32,6 +32,9 @@ pub(crate) struct Facts {
     pub(crate) started: u64,
     /// It waits for this migration, or has received it and may not run yet.
     pub(crate) incoming: Option<String>,
+    /// Its start is not complete, and nothing has run in it: whoever finds it so ends it.
+    #[serde(default)]
+    pub(crate) starting: bool,
     /// It stands still for some milliseconds, which this daemon wanted: whoever finds it so lets it go on.
     #[serde(default)]
     pub(crate) stands_still_for_us: bool,
@@ -92,7 +95,7 @@ impl Machine {
             asked_to_end: AtomicBool::new(false),
             directory,
         };
-        machine.set_guard(crate::guard::find(&machine));
+        machine.set_guard(crate::guard::find(&machine.directory));
         machine.ask_status().await?;
         Ok(machine)
     }
@@ -147,6 +150,16 @@ impl Machine {
     pub(crate) fn arrived(&self) -> Result<(), Error> {
         let mut facts = lock(&self.facts);
         facts.incoming = None;
+        store(&self.directory, &facts)
+    }
+
+    /// Writes down that its start is complete.
+    ///
+    /// # Errors
+    /// [`Error::File`].
+    pub(crate) fn has_started(&self) -> Result<(), Error> {
+        let mut facts = lock(&self.facts);
+        facts.starting = false;
         store(&self.directory, &facts)
     }
 

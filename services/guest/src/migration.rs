@@ -3,7 +3,9 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use guest_core::{Drive, Kind, Lease, VmConfig, Vmid, command_line, container::Root, drive::Slot, lease};
+use guest_core::{
+    Drive, Kind, Lease, VmConfig, Vmid, VolumeId, command_line, container::Root, drive::Slot, lease,
+};
 use migration_core::{Record, State};
 use quorate_proto::{
     config::v1::transact_operation::{Operation, Put, Rename},
@@ -106,12 +108,16 @@ impl Guests {
         let drives = command_line::drives(config)?.into_iter();
         let used =
             drives.filter_map(|drive| Some((drive.slot.to_string(), drive.volume()?.clone(), Some(drive))));
-        let unused = config.values().filter(|(key, _)| key.starts_with("unused"));
-        let unused = unused.filter_map(|(key, value)| Some((key.to_owned(), value.parse().ok()?, None)));
+        let mut found: Vec<(String, VolumeId, Option<Drive>)> = used.collect();
+        // What is unused, waits for the next start, or belongs to a snapshot alone: no process has it open.
+        for (key, volume) in loose_volumes(config) {
+            if !found.iter().any(|(_, known, _)| *known == volume) {
+                found.push((key, volume, None));
+            }
+        }
         let mut volumes = Vec::new();
-        for (key, volume, drive) in used.chain(unused) {
+        for (key, volume, drive) in found {
             let facts = self.volume(&volume).await?;
-            let drive: Option<Drive> = drive;
             volumes.push(GuestVolume {
                 key,
                 volume_id: facts.volume_id,
@@ -384,16 +390,45 @@ async fn has_left(machine: Option<&Machine>) -> bool {
     machine.ask_status().await.is_ok() && machine.status() == "postmigrate"
 }
 
+fn is_state(key: &str) -> bool {
+    ["efidisk0", "tpmstate0"].contains(&key)
+}
+
+/// Volumes that a configuration names beside its drives, each with a name of its own.
+fn loose_volumes(config: &VmConfig) -> Vec<(String, VolumeId)> {
+    let snapshots = config.snapshots().map(|(name, then)| (format!("{name}."), then));
+    let all = [(String::new(), config.clone()), ("pending.".to_owned(), config.pending())];
+    let mut found = Vec::new();
+    for (prefix, config) in all.into_iter().chain(snapshots) {
+        let volumes = config.values().filter_map(|(key, value)| {
+            let volume = match Slot::of(key) {
+                Some(slot) => Drive::parse(slot, value).ok()?.volume()?.clone(),
+                // The state of a machine's firmware and of its TPM: a volume, and options.
+                None if is_state(key) => value.split(',').next()?.parse().ok()?,
+                None if key.starts_with("unused") || key == "vmstate" => value.parse().ok()?,
+                None => return None,
+            };
+            (!volume.is_iso()).then(|| (format!("{prefix}{key}"), volume))
+        });
+        found.extend(volumes);
+    }
+    found
+}
+
 /// Gives volumes the names that they have on another node.
 fn map_volumes(config: &mut VmConfig, names: &HashMap<String, String>) -> Result<(), Error> {
-    let known = volumes_of(config);
+    let mut known = volumes_of(config);
+    known.extend(loose_volumes(config).into_iter().map(|(_, volume)| volume));
     for (from, to) in names {
-        to.parse::<guest_core::VolumeId>()?;
+        to.parse::<VolumeId>()?;
         if !known.iter().any(|volume| volume.to_string() == *from) {
             return Err(Error::VolumeUnknown(from.clone()));
         }
     }
     rename_volumes(config, names)?;
+    let mut next = config.pending();
+    rename_volumes(&mut next, names)?;
+    next.values().for_each(|(key, value)| config.set_pending(key, value));
     let snapshots: Vec<(String, VmConfig)> =
         config.snapshots().map(|(name, then)| (name.to_owned(), then)).collect();
     for (name, mut then) in snapshots {
@@ -414,6 +449,11 @@ fn rename_volumes(config: &mut VmConfig, names: &HashMap<String, String>) -> Res
             if let Some(new) = new {
                 let new = new.parse()?;
                 config.set(&key, &drive.with_volume(new, None).to_string());
+            }
+        } else if is_state(&key) {
+            let (volume, options) = value.split_at(value.find(',').unwrap_or(value.len()));
+            if let Some(new) = names.get(volume) {
+                config.set(&key, &format!("{new}{options}"));
             }
         } else if let Some((root, new)) = (key == "rootfs").then(|| moved_root(&value, names)).flatten() {
             config.set(&key, &root.on(new.parse()?, None).to_string());
@@ -464,6 +504,19 @@ mod tests {
             "unused0: fast:100/d.raw\nvirtio0: fast:100/c.raw,cache=none,size=1G\n"
         );
         assert!(map_volumes(&mut config, &names).is_err(), "a volume that the guest has not");
+    }
+
+    #[test]
+    fn volumes_of_pending_changes_and_snapshots_go_with_the_guest() {
+        let text = "efidisk0: local:100/e.raw,efitype=4m\nvirtio0: local:100/a.raw\n\n[PENDING]\nvirtio1: local:100/b.raw\n\n[old]\nvirtio2: local:100/c.raw\n";
+        let mut config = VmConfig::parse(text.as_bytes()).unwrap();
+        let found = loose_volumes(&config);
+        let found: Vec<&str> = found.iter().map(|(key, _)| key.as_str()).collect();
+        assert_eq!(found, ["efidisk0", "virtio0", "pending.virtio1", "old.virtio2"]);
+        let names = ["a", "b", "c", "e"]
+            .map(|name| (format!("local:100/{name}.raw"), format!("fast:100/{name}.raw")));
+        map_volumes(&mut config, &names.into()).unwrap();
+        assert_eq!(config.to_string(), text.replace("local", "fast"));
     }
 
     #[test]

@@ -34,10 +34,20 @@ impl Guests {
                 Ok(status) => statuses.push(status),
                 // It was removed or moved meanwhile.
                 Err(Error::Unknown(_) | Error::Elsewhere { .. }) => {}
-                Err(error) => return Err(error),
+                Err(error @ Error::Tree(_)) => return Err(error),
+                // One that cannot be read hides none of the others.
+                Err(error) => statuses.push(self.unreadable(vmid, &error)),
             }
         }
         Ok(statuses)
+    }
+
+    /// What is known of a guest whose configuration cannot be read.
+    pub(crate) fn unreadable(&self, vmid: Vmid, error: &Error) -> GuestStatus {
+        GuestStatus {
+            failure: quorate_daemon::telemetry::chain(error),
+            ..self.compose(vmid, &VmConfig::default())
+        }
     }
 
     /// The guests of both kinds whose configurations lie with this node.
@@ -77,21 +87,31 @@ impl Guests {
         let drives = command_line::drives(config).unwrap_or_default();
         let first_disk = drives.iter().find(|drive| !drive.is_cdrom);
         let size = first_disk.and_then(|drive| property::size(drive.options.get("size")?));
+        let hung = self.hung(vmid);
+        let pid =
+            machine.as_ref().map(|machine| machine.process.pid()).or(hung.as_ref().map(|hung| hung.pid()));
+        let failure = match (&machine, &hung) {
+            (Some(_), _) => String::new(),
+            (None, Some(_)) => "its QEMU runs and does not answer; 'qm stop' ends it".to_owned(),
+            (None, None) => self.failure(vmid),
+        };
+        let without_answer = if hung.is_some() { GuestState::Paused } else { GuestState::Stopped };
         let migration = facts.incoming.as_deref().or(config.get("migrationid")).unwrap_or_default();
         GuestStatus {
             vmid: vmid.get(),
             name: config.get("name").map_or_else(|| format!("VM {vmid}"), str::to_owned),
             node: self.node.clone(),
-            state: machine.as_deref().map_or(GuestState::Stopped, state).into(),
+            state: machine.as_deref().map_or(without_answer, state).into(),
             qmp_status: machine.as_ref().map(|machine| machine.status()).unwrap_or_default(),
-            pid: machine.as_ref().map_or(0, |machine| machine.process.pid()),
+            pid: pid.unwrap_or_default(),
             started: machine.as_ref().map(|_| timestamp(facts.started)),
             memory_mib: config.number("memory", command_line::MEMORY_DEFAULT).min(u64::MAX / MIB),
             boot_disk_bytes: size.unwrap_or(0),
             lock: config.lock().unwrap_or_default().to_owned(),
-            failure: if machine.is_some() { String::new() } else { self.failure(vmid) },
+            failure,
             migration_id: migration.to_owned(),
-            guarded: machine.as_ref().is_some_and(|machine| machine.is_guarded()),
+            guarded: machine.as_ref().is_some_and(|machine| machine.is_guarded())
+                || hung.as_ref().is_some_and(|hung| hung.is_guarded()),
             r#type: GuestType::VirtualMachine.into(),
         }
     }

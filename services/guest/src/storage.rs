@@ -253,14 +253,17 @@ impl Guests {
     }
 }
 
-/// The volumes that a configuration names, unused ones included, ISO images left out.
+/// The volumes that a configuration names, unused ones and those of pending changes included, ISO images left out.
 pub(crate) fn volumes_of(config: &VmConfig) -> Vec<VolumeId> {
     let drives = command_line::drives(config).unwrap_or_default().into_iter();
     let drives = drives.filter_map(|drive| drive.volume().cloned());
     let unused = config.values().filter(|(key, _)| key.starts_with("unused"));
     let unused = unused.filter_map(|(_, value)| value.parse().ok());
+    let next = config.pending();
+    let next = command_line::drives(&next).unwrap_or_default().into_iter();
+    let next = next.filter_map(|drive| drive.volume().cloned());
     let root = Root::of(config).ok().and_then(|root| root.volume().cloned());
-    drives.chain(unused).chain(root).filter(|volume| !volume.is_iso()).collect()
+    drives.chain(unused).chain(next).chain(root).filter(|volume| !volume.is_iso()).collect()
 }
 
 fn names(directory: &Path) -> Vec<String> {

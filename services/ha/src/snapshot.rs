@@ -1,5 +1,5 @@
-//! What this node sees: files of the tree, who is in the ring, and how fast the ring is. Looked at with every change of the tree, and
-//! once a second.
+//! What this node sees: files of the tree, who is in the ring, and how fast the ring is. Looked at with every change of these files,
+//! and once a second.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,7 @@ use tonic::Status;
 
 use crate::{
     mistakes::Mistakes,
-    tree::{STORAGES, Tree},
+    tree::{self, STORAGES, Tree},
 };
 
 /// How often is looked without a change.
@@ -101,10 +101,14 @@ pub(crate) async fn keep_looking(
             if changes.is_none() {
                 changes = tree.watch().await.ok();
             }
+            // Others write far more often, and each look is a dozen questions.
             let change = async {
-                match &mut changes {
-                    Some(stream) => stream.message().await,
-                    None => std::future::pending().await,
+                let Some(stream) = &mut changes else { return std::future::pending().await };
+                loop {
+                    match stream.message().await {
+                        Ok(Some(told)) if !told.changes.iter().any(tree::concerns) => {}
+                        told => return told,
+                    }
                 }
             };
             if let Ok(Ok(None) | Err(_)) = tokio::time::timeout(EVERY, change).await {

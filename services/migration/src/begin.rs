@@ -15,7 +15,7 @@ use quorate_proto::{
     config::v1::GetRequest,
     guest::v1::{
         BeginMigrationRequest, BeginMigrationResponse, EndMigrationRequest, GetHostRequest, GuestState,
-        GuestType, GuestVolume, ListStoragesRequest,
+        GuestStatus, GuestType, GuestVolume, ListStoragesRequest,
     },
     migration::v1::{IncomingVolume, InspectRequest, InspectResponse, MigrateRequest, MigrationType},
 };
@@ -224,10 +224,13 @@ async fn lock_and_check(
     if !obstacles.is_empty() {
         return Err(error::preflight(vmid, &obstacles));
     }
-    record.disks = local.iter().map(|volume| volume.key.clone()).collect();
+    // What the running guest has not open is copied as files.
+    let loose = |volume: &&&GuestVolume| record.online && volume.block_node.is_empty();
+    let has_loose = local.iter().any(|volume| loose(&volume));
+    record.disks = local.iter().filter(|volume| !loose(volume)).map(|volume| volume.key.clone()).collect();
     record.free_volumes = local.iter().map(|volume| volume.volume_id.clone()).collect();
     let limit = limit(node, request, &volumes, &bwlimit).await?;
-    let plan = plan(node, request, record, id, &facts, limit)?;
+    let plan = Plan { loose: has_loose, ..plan(node, request, record, id, &facts, limit)? };
     Ok(Begun { plan, kept, facts, volumes, network, kind, shut_down })
 }
 
@@ -291,7 +294,9 @@ async fn inspect(
     for shared in facts.volumes.iter().filter(|volume| volume.shared) {
         storages.entry(storage_name(&shared.volume_id).to_owned()).or_default();
     }
-    let memory_mib = facts.status.as_ref().map(|status| status.memory_mib).unwrap_or_default();
+    // One that is off needs none yet.
+    let runs = |status: &&GuestStatus| matches!(status.state(), GuestState::Running | GuestState::Paused);
+    let memory_mib = facts.status.as_ref().filter(runs).map(|status| status.memory_mib).unwrap_or_default();
     let there = facts.volumes.iter().filter(|volume| volume.shared || volume.read_only);
     let ask = InspectRequest {
         migration_network: network.to_owned(),
@@ -354,6 +359,7 @@ fn plan(
         online: record.online,
         paused: record.paused,
         disks: record.disks.iter().map(disk).collect(),
+        loose: false,
         speed,
         downtime,
         downtime_max: downtime.max(DOWNTIME_MAX),
@@ -389,6 +395,7 @@ pub(crate) fn plan_of(record: &Record) -> Option<Plan> {
         online: record.online,
         paused: record.paused,
         disks: record.disks.iter().map(disk).collect(),
+        loose: false,
         speed: None,
         downtime: DOWNTIME,
         downtime_max: DOWNTIME_MAX,

@@ -99,9 +99,13 @@ impl MigrationService for Service {
         if let Some(migration_id) = self.node.running.cancel(vmid).await {
             return Ok(Response::new(CancelResponse { migration_id }));
         }
-        match self.elsewhere(&request, vmid).await? {
-            Some(owner) => {
-                let mut peer = self.node.peers.service(&owner).await?;
+        // After the commit the guest is the target's, and its source still at work.
+        let record = records::of(&self.node.local, vmid).await?;
+        let leader = record.map(|record| record.source).filter(|source| *source != self.node.name);
+        let is_passed_on = caller::of(&request).starts_with("node:");
+        match leader.filter(|_| !is_passed_on) {
+            Some(leader) => {
+                let mut peer = self.node.peers.service(&leader).await?;
                 peer.cancel(deadline(request.into_inner(), READ)).await
             }
             None => Err(error::unknown(vmid)),

@@ -90,7 +90,7 @@ fn process(name: &str, wanted: &InspectRequest, host: &GetHostResponse) -> Vec<S
     if host.processes.contains(&wanted.vmid) {
         let (vmid, command) = (wanted.vmid, if wanted.container { "pct" } else { "qm" });
         obstacles.push(format!(
-            "node '{name}' still has a process of guest {vmid}; '{command} stop {vmid}' there ends it"
+            "node '{name}' still has a process of guest {vmid}; '{command} --at {name} stop {vmid}' ends it"
         ));
     }
     obstacles
@@ -128,7 +128,8 @@ impl MigrationPeerService for Service {
         let host = self.node.local.support().get_host(deadline(GetHostRequest {}, READ)).await?;
         obstacles.extend(process(&self.node.name, &wanted, &host.into_inner()));
         let needed = wanted.memory_mib + SPARE_MEMORY_MIB;
-        if let Some(available) = available_mib().filter(|available| *available < needed) {
+        let has_too_little = |available: &u64| wanted.memory_mib > 0 && *available < needed;
+        if let Some(available) = available_mib().filter(has_too_little) {
             let name = &self.node.name;
             obstacles
                 .push(format!("node '{name}' has {available} MiB of memory left, {needed} MiB are needed"));

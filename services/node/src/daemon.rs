@@ -12,7 +12,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use quorate_daemon::{EXIT_CONFIGURATION, Root, shutdown::SUPERVISED};
+use quorate_daemon::{EXIT_CONFIGURATION, HostPower, Root, host_power, shutdown::SUPERVISED};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +20,8 @@ use crate::{Settings, files, probe::Probe, restart::Restarts};
 
 /// How long a daemon may take to stop: more than it gives its own calls and tasks.
 const GRACE: Duration = Duration::from_secs(15);
+/// The same when the host goes down, and guests are shut down before: the service manager has patience for half an hour.
+const GRACE_OF_GUESTS: Duration = Duration::from_secs(1800);
 
 /// One daemon of the node.
 #[derive(Debug)]
@@ -136,10 +138,15 @@ impl Daemon {
         if let Err(error) = kill(Pid::from_raw(pid), Signal::SIGTERM) {
             tracing::warn!(daemon = self.name, %error, "cannot be told to stop");
         }
-        match tokio::time::timeout(GRACE, child.wait()).await {
+        let has_guests = self.name == "guestd";
+        let grace = match host_power::planned().await {
+            HostPower::Reboots | HostPower::GoesOff if has_guests => GRACE_OF_GUESTS,
+            _ => GRACE,
+        };
+        match tokio::time::timeout(grace, child.wait()).await {
             Ok(_) => tracing::info!(daemon = self.name, "stopped"),
             Err(_) => {
-                tracing::warn!(daemon = self.name, after = ?GRACE, "did not stop in time and is killed");
+                tracing::warn!(daemon = self.name, after = ?grace, "did not stop in time and is killed");
                 let _ = child.kill().await;
             }
         }

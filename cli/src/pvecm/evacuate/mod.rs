@@ -20,6 +20,7 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
+    ha,
     output::{Output, remark},
 };
 use moving::{How, Told};
@@ -205,6 +206,8 @@ async fn would(placed: Vec<Placed>, how: &How, client: &Client, out: &mut Output
         let request = client.request(CheckRequest { migrate: Some(how.request(vmid, target)) });
         let obstacles = match client.migrations().check(request).await {
             Ok(answer) => answer.into_inner().obstacles,
+            // It is asked to move the guest, and makes its own checks.
+            Err(status) if ha::is_managed(&status) => Vec::new(),
             Err(status) => vec![status.message().to_owned()],
         };
         if !obstacles.is_empty() {

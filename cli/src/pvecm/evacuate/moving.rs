@@ -1,16 +1,30 @@
 //! One guest on its way: to the first node that takes it.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
 };
 
-use quorate_proto::migration::v1::{MigrateRequest, MigrateResponse, Progress, migrate_response::Event};
+use quorate_proto::{
+    ha::v1::{
+        CommandRequest, GetStatusRequest,
+        command_request::{Command, Move},
+    },
+    migration::v1::{MigrateRequest, MigrateResponse, Progress, migrate_response::Event},
+};
 use tokio::sync::mpsc;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::place::Placed;
-use crate::client::Client;
+use crate::{client::Client, ha};
+
+/// Between two looks at what high availability does.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How long high availability has to take up a request: its manager looks several times within it.
+const UNSEEN: Duration = Duration::from_secs(30);
 
 /// What happens to a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,6 +37,14 @@ pub(super) enum Told {
     Moved { target: String, downtime_ms: u64, duration_ms: u64, problems: Vec<String> },
     /// No node takes it; why, one sentence each.
     Left { reasons: Vec<String> },
+}
+
+/// Why a guest has not arrived.
+enum Why {
+    /// It stays where it is, and may go to another node.
+    Refused(String),
+    /// It may still be on its way.
+    Unknown(String),
 }
 
 /// How guests are moved.
@@ -60,12 +82,16 @@ pub(super) async fn go(client: Client, how: How, placed: Placed, told: mpsc::Sen
             break;
         }
         let _ = told.send((placed.vmid, Told::Going { target: target.clone() })).await;
-        match to(&client, how.request(placed.vmid, target), &told).await {
+        match to(&client, how.request(placed.vmid, target), &told, &how.stop).await {
             Ok(moved) => {
                 let _ = told.send((placed.vmid, moved)).await;
                 return;
             }
-            Err(reason) => reasons.push(reason),
+            Err(Why::Refused(reason)) => reasons.push(reason),
+            Err(Why::Unknown(reason)) => {
+                reasons.push(reason);
+                break;
+            }
         }
     }
     // What stands in the way here stands in the way of every target.
@@ -80,14 +106,25 @@ async fn to(
     client: &Client,
     request: MigrateRequest,
     told: &mpsc::Sender<(u32, Told)>,
-) -> Result<Told, String> {
+    stop: &AtomicBool,
+) -> Result<Told, Why> {
     let (vmid, target) = (request.vmid, request.target.clone());
-    let answers = client.migrations().migrate(Request::new(request)).await;
-    let mut answers = answers.map_err(|status| sentence(&status))?.into_inner();
+    let mut answers = match client.migrations().migrate(Request::new(request)).await {
+        Ok(answers) => answers.into_inner(),
+        Err(status) if ha::is_managed(&status) => return through_ha(client, vmid, target, stop).await,
+        Err(status) => return Err(Why::Refused(sentence(&status))),
+    };
     let mut last = (String::new(), 0);
-    while let Some(MigrateResponse { event, .. }) =
-        answers.message().await.map_err(|status| sentence(&status))?
-    {
+    loop {
+        let event = match answers.message().await {
+            Ok(Some(MigrateResponse { event, .. })) => event,
+            // Somebody on the way ended the connection.
+            Err(status) if matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) => {
+                break;
+            }
+            Err(status) => return Err(Why::Refused(sentence(&status))),
+            Ok(None) => break,
+        };
         match event {
             Some(Event::Progress(progress)) => {
                 let now = far(&progress);
@@ -101,11 +138,38 @@ async fn to(
                 let (downtime_ms, duration_ms) = (ended.downtime_ms, ended.duration_ms);
                 return Ok(Told::Moved { target, downtime_ms, duration_ms, problems: ended.problems });
             }
-            Some(Event::Ended(ended)) => return Err(ended.message),
+            Some(Event::Ended(ended)) => return Err(Why::Refused(ended.message)),
             Some(Event::Message(_)) | None => {}
         }
     }
-    Err("the connection to the migration was lost; 'qm migrations' shows whether it goes on".to_owned())
+    let lost = "the connection to the migration was lost; 'qm migrations' shows whether it goes on";
+    Err(Why::Unknown(lost.to_owned()))
+}
+
+/// High availability decides about the guest: it is asked for the move, and watched.
+async fn through_ha(client: &Client, vmid: u32, target: String, stop: &AtomicBool) -> Result<Told, Why> {
+    let (began, sid) = (Instant::now(), format!("vm:{vmid}"));
+    let refused = |status: Status| Why::Refused(sentence(&status));
+    let wanted = Command::Migrate(Move { sid: sid.clone(), node: target.clone() });
+    client.ha().command(Request::new(CommandRequest { command: Some(wanted) })).await.map_err(refused)?;
+    let mut is_going = false;
+    while !stop.load(Ordering::Relaxed) {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let status = client.ha().get_status(Request::new(GetStatusRequest {})).await;
+        let services = status.map_err(|status| Why::Unknown(sentence(&status)))?.into_inner().services;
+        let Some(service) = services.into_iter().find(|service| service.sid == sid) else {
+            return Err(Why::Unknown("it is not under high availability any more".to_owned()));
+        };
+        if service.node == target {
+            let duration_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+            return Ok(Told::Moved { target, downtime_ms: 0, duration_ms, problems: Vec::new() });
+        }
+        is_going |= !service.target.is_empty();
+        if service.target.is_empty() && (is_going || began.elapsed() > UNSEEN) {
+            return Err(Why::Refused(format!("high availability has not moved it: {}", service.reason)));
+        }
+    }
+    Err(Why::Unknown("high availability was asked to move it, which goes on".to_owned()))
 }
 
 /// The state, and percent of the bytes that are copied in it.

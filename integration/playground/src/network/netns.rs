@@ -7,7 +7,12 @@
 //! What runs in a node's namespace finds the names of all nodes in its `/etc/hosts`, with their addresses in the first network:
 //! `ip netns exec` puts files below `/etc/netns` there.
 
-use std::{fmt::Write as _, fs, io, path::PathBuf, process::Command};
+use std::{
+    fmt::Write as _,
+    fs, io,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use super::{is_root, run};
 use crate::{
@@ -17,6 +22,17 @@ use crate::{
 
 /// Where ip comes from.
 const HINT: &str = "network namespaces are made with iproute2 (Debian: apt install iproute2)";
+
+/// Runs a program with the control groups of the machine, which `ip netns exec` covers with a new `/sys`. Containers need
+/// them; where they cannot be mounted, only those are missing.
+const WITH_CGROUPS: &str = r#"
+while read -r _ at type options _; do
+    case "$type $at" in
+        "tmpfs /sys/fs/cgroup") mount -t tmpfs cgroup "$at" ;;
+        "cgroup /"* | "cgroup2 /"*) mkdir -p "$at" && mount -t "$type" -o "$options" "$type" "$at" ;;
+    esac
+done </proc/1/mounts 2>/dev/null
+exec "$@""#;
 
 fn switch(plan: &Plan) -> String {
     format!("quorate-{:08x}-switch", plan.id)
@@ -146,6 +162,11 @@ pub(super) fn heal(plan: &Plan) -> Result<(), Error> {
 
 pub(super) fn command(plan: &Plan, node: &NodePlan, program: &str) -> Command {
     let mut command = Command::new("ip");
-    command.args(["netns", "exec", &namespace(plan, node), program]);
+    command.args(["netns", "exec", &namespace(plan, node)]);
+    // Only the daemons start containers.
+    if Path::new(program).ends_with(quorate_node::NAME) {
+        command.args(["sh", "-c", WITH_CGROUPS, "sh"]);
+    }
+    command.arg(program);
     command
 }

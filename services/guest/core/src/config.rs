@@ -217,6 +217,12 @@ impl VmConfig {
         self.pending.keys().cloned().chain(self.pending_delete.iter().cloned()).collect()
     }
 
+    /// What pending changes set, and nothing else.
+    #[must_use]
+    pub fn pending(&self) -> Self {
+        Self { values: self.pending.clone(), ..Self::default() }
+    }
+
     /// Puts pending changes into effect; says whether there were any.
     pub fn apply_pending(&mut self) -> bool {
         let any = !self.pending.is_empty() || !self.pending_delete.is_empty();

@@ -1,7 +1,7 @@
 //! In which order guests start after a cold start: `startup: order=1,up=30,down=60`.
 //!
 //! Guests with an order come first, the smallest order before the others, then those without; equal ones by number.
-//! After each the next one waits for the seconds that `up` gives.
+//! After each the next one waits for the seconds that `up` gives. When the host goes down it is the other way round.
 
 use std::time::Duration;
 
@@ -75,6 +75,19 @@ pub fn plan(mut guests: Vec<(Vmid, Startup)>) -> Vec<Step> {
     guests.into_iter().map(|(vmid, startup)| Step { vmid, then_wait: startup.up }).collect()
 }
 
+/// How long a guest may take to switch itself off if its `startup` does not say.
+pub const DOWN: Duration = Duration::from_secs(180);
+
+/// Of guests that run, those that are shut down first, together, and how long each may take: what has no order, else what has
+/// the largest one.
+#[must_use]
+pub fn first_down(running: &[(Vmid, Startup)]) -> Vec<(Vmid, Duration)> {
+    let place = |startup: &Startup| (startup.order.is_none(), startup.order);
+    let last = running.iter().map(|(_, startup)| place(startup)).max();
+    let first = running.iter().filter(|(_, startup)| Some(place(startup)) == last);
+    first.map(|(vmid, startup)| (*vmid, startup.down.unwrap_or(DOWN))).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -92,6 +105,24 @@ mod tests {
         let order: Vec<(u32, u64)> =
             steps.iter().map(|step| (step.vmid.get(), step.then_wait.as_secs())).collect();
         assert_eq!(order, [(103, 0), (101, 5), (100, 0), (102, 1)]);
+    }
+
+    #[test]
+    fn guests_go_down_in_the_reverse_order_those_of_one_place_together() {
+        let mut running = vec![
+            guest(100, ""),
+            guest(101, "order=2,down=5"),
+            guest(102, "up=1"),
+            guest(103, "1"),
+            guest(104, "2"),
+        ];
+        let mut order = Vec::new();
+        while !running.is_empty() {
+            let first = first_down(&running);
+            running.retain(|(vmid, _)| first.iter().all(|(down, _)| down != vmid));
+            order.push(first.iter().map(|(vmid, within)| (vmid.get(), within.as_secs())).collect::<Vec<_>>());
+        }
+        assert_eq!(order, [vec![(100, 180), (102, 180)], vec![(101, 5), (104, 180)], vec![(103, 180)]]);
     }
 
     #[test]

@@ -46,21 +46,28 @@ impl Guests {
             let text = read.config.to_string();
             self.write(vmid, &read, text).await?;
         }
-        let stays = format!(
-            "container {vmid} runs, and cannot move while it does: --restart shuts it down and starts it on the target"
-        );
+        let stays = (runs && !restart).then(|| {
+            format!(
+                "container {vmid} runs, and cannot move while it does: --restart shuts it down and starts it on the target"
+            )
+        });
+        let is_mount_point =
+            |key: &str| key.strip_prefix("mp").is_some_and(|number| number.parse::<u16>().is_ok());
+        let mount_points = read.config.values().filter(|(key, _)| is_mount_point(key));
+        let left_behind: Vec<String> =
+            mount_points.map(|(key, value)| format!("{key} ({value}) is not moved yet")).collect();
         Ok(BeginMigrationResponse {
             status: Some(self.status(vmid).await?),
             config: read.config.to_string().into_bytes().into(),
             volumes,
             machine: String::new(),
-            obstacles: if runs && !restart { vec![stays] } else { Vec::new() },
+            obstacles: stays.into_iter().chain(left_behind).collect(),
         })
     }
 
     /// The volume of a container, as a migration wants to know it.
     async fn root_of(&self, read: &Read) -> Result<Vec<GuestVolume>, Error> {
-        debug_assert_eq!(read.kind, Kind::Container);
+        assert_eq!(read.kind, Kind::Container);
         let Some((root, volume)) =
             Root::of(&read.config).ok().and_then(|root| Some((root.clone(), root.volume()?.clone())))
         else {

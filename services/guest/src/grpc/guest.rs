@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{Answers, finish};
 use crate::{
-    config_change::{check_caller, check_caller_of_container, digest},
+    config_change::{apply_pending, check_caller, check_caller_of_container, digest},
     error::Error,
     guests::Guests,
     life_cycle::{self, Start},
@@ -75,7 +75,7 @@ impl GuestService for Service {
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         let mut read = self.guests.read_any(vmid).await?;
         if !request.current {
-            read.config.apply_pending();
+            apply_pending(&mut read.config);
         }
         let entries = read.config.entries().into_iter().map(|(key, value)| api::ConfigEntry { key, value });
         Ok(Response::new(api::GetConfigResponse {
@@ -389,7 +389,8 @@ async fn tell(
                 Err(Error::Unknown(_) | Error::Elsewhere { .. }) => {
                     api::GuestStatus { vmid: vmid.get(), node: guests.node.clone(), ..Default::default() }
                 }
-                Err(error) => return Err(error.into()),
+                Err(error @ Error::Tree(_)) => return Err(error.into()),
+                Err(error) => guests.unreadable(vmid, &error),
             };
             if answers
                 .send(Ok(api::WatchResponse { status: Some(status), initial_done: false }))

@@ -70,6 +70,8 @@ pub struct Plan {
     pub paused: bool,
     /// Disks that are copied: while the guest runs if it is online, else as files.
     pub disks: Vec<Disk>,
+    /// The guest runs and has volumes that it has not open: their files are copied first.
+    pub loose: bool,
     /// Bytes per second for memory and all disks together, to which the driver keeps; `None`: as fast as it goes.
     pub speed: Option<u64>,
     /// How long the guest may be stopped: raised step by step up to `downtime_max` if the memory changes too fast.

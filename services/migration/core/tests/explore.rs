@@ -13,6 +13,7 @@ struct Kind {
     disks: usize,
     guest: Guest,
     slow_commit: bool,
+    loose: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -24,7 +25,12 @@ enum Guest {
 
 impl Kind {
     const fn new(disks: usize, guest: Guest) -> Self {
-        Self { disks, guest, slow_commit: false }
+        Self { disks, guest, slow_commit: false, loose: false }
+    }
+
+    /// It has a volume that it has not open, too.
+    const fn loose(self) -> Self {
+        Self { loose: true, ..self }
     }
 
     const fn slow(self) -> Self {
@@ -33,17 +39,18 @@ impl Kind {
 
     fn world(self, mutation: Option<Mutation>) -> World {
         let paused = self.guest == Guest::IsPaused;
-        let plan = Plan { paused, ..plan(self.disks, self.guest != Guest::IsOff) };
+        let plan = Plan { paused, loose: self.loose, ..plan(self.disks, self.guest != Guest::IsOff) };
         let mut world = World::new(plan, mutation);
         world.slow_commit = self.slow_commit;
         world
     }
 }
 
-const KINDS: [Kind; 7] = [
+const KINDS: [Kind; 8] = [
     Kind::new(0, Guest::Runs),
     Kind::new(0, Guest::Runs).slow(),
     Kind::new(2, Guest::Runs),
+    Kind::new(1, Guest::Runs).loose(),
     Kind::new(1, Guest::IsPaused),
     Kind::new(0, Guest::IsOff),
     Kind::new(1, Guest::IsOff),

@@ -23,6 +23,7 @@ fn plan(disks: usize) -> Plan {
         online: true,
         paused: false,
         disks: (0..disks).map(disk).collect(),
+        loose: false,
         speed: None,
         downtime: Duration::from_millis(100),
         downtime_max: Duration::from_millis(400),
@@ -142,7 +143,7 @@ fn each_connection_is_broken_by_a_command_of_its_own_as_qemu_breaks_none_if_one_
     let now = Instant::now();
     let mut machine = under_way(now, 0);
     answer(&mut machine, now, Command::QueryMigrate, json!({ "status": "pre-switchover" }));
-    machine.handle_timeout(now + Timings::default().switching);
+    machine.handle_timeout(now + Timings::default().switching + plan(0).downtime_max);
     let yanked = outputs(&mut machine).into_iter().filter_map(|output| match output {
         Output::Qmp { command: command @ Command::Yank { .. }, .. } => command.arguments(),
         _ => None,

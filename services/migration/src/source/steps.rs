@@ -417,9 +417,18 @@ impl Shared {
         Ok(())
     }
 
-    /// Copies the files of all disks, one after the other.
+    /// Copies the files of all disks that no process has open, one after the other.
     async fn copy(&self) -> Result<(), Status> {
-        let volumes = self.record.lock().await.record.volumes.clone();
+        let mut volumes = self.record.lock().await.record.volumes.clone();
+        if self.online {
+            // QEMU copies what it has open.
+            let facts = self.begun.iter().flat_map(|begun| &begun.facts.volumes);
+            let open: Vec<&str> = facts
+                .filter(|volume| !volume.block_node.is_empty())
+                .map(|volume| &*volume.volume_id)
+                .collect();
+            volumes.retain(|volume, _| !open.contains(&volume.as_str()));
+        }
         let way = self.lines().way.clone().ok_or_else(|| self.no_tunnel("the target has opened none"))?;
         let facts = self.begun.iter().flat_map(|begun| &begun.facts.volumes);
         let copied = facts.filter(|volume| volumes.contains_key(&volume.volume_id));

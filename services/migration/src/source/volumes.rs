@@ -104,6 +104,8 @@ impl<'a> Copy<'a> {
         }
         let _ = sender.send(WriteVolumeRequest { complete: true, ..first }).await;
         drop(sender);
+        let stored = Input::Copying { done: self.done, total: self.total.max(self.done), storing: true };
+        let _ = self.inputs.send(stored).await;
         finish(written).await
     }
 
@@ -113,7 +115,8 @@ impl<'a> Copy<'a> {
         self.total = self.total.max(self.done);
         if self.told.is_none_or(|told| told.elapsed() >= LOOK_EVERY) {
             self.told = Some(Instant::now());
-            let _ = self.inputs.try_send(Input::Copying { done: self.done, total: self.total });
+            let _ =
+                self.inputs.try_send(Input::Copying { done: self.done, total: self.total, storing: false });
         }
     }
 }

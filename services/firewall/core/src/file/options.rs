@@ -222,7 +222,7 @@ impl Options {
     }
 
     fn value(&self, key: &str) -> Option<&str> {
-        debug_assert!(self.table().iter().any(|(name, _)| *name == key), "{key} is no option");
+        assert!(self.table().iter().any(|(name, _)| *name == key), "{key} is no option");
         self.values.get(key).map(|(_, value)| value.as_str())
     }
 

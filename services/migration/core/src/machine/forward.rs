@@ -23,11 +23,12 @@ impl Migration {
         match input {
             Input::Prepared(Ok(ready)) => self.prepared(ready),
             Input::Prepared(Err(failure)) | Input::Copied(Err(failure)) => self.fail(failure),
-            Input::Copying { done, total } => {
+            Input::Copying { done, total, storing } => {
                 (self.disk_done, self.disk_total) = (done, total);
+                self.target_stores = storing;
                 self.tell();
             }
-            Input::Copied(Ok(())) => self.output(Output::Write(State::Switching)),
+            Input::Copied(Ok(())) => self.take_next_step(),
             Input::Wrote(state, Ok(())) => self.step(state),
             Input::Wrote(_, Err(why)) => self.fail(Failure::not_written(&why)),
             Input::Reply { side, command, result } => {
@@ -55,13 +56,17 @@ impl Migration {
                 disk.target_node.clone_from(node);
             }
         }
-        let moves_disks = !self.plan.disks.is_empty();
-        if !self.plan.online && moves_disks {
+        if self.plan.loose || (!self.plan.online && !self.plan.disks.is_empty()) {
             self.enter(Phase::Copying);
             self.set(Timer::Stall, self.timings.stall);
             return self.output(Output::Copy);
         }
-        let next = match (self.plan.online, moves_disks) {
+        self.take_next_step();
+    }
+
+    /// All files are there.
+    fn take_next_step(&mut self) {
+        let next = match (self.plan.online, !self.plan.disks.is_empty()) {
             (false, _) => State::Switching,
             (true, true) => State::Mirroring,
             (true, false) => State::Precopy,
@@ -144,8 +149,8 @@ impl Migration {
     /// Nothing was moved since the last look: the network is cut, or the other end hangs.
     pub(super) fn look_for_stall(&mut self) {
         let moved = self.ram.transferred + self.disk_done;
-        // When all was sent, the target's disk may take its time.
-        let copied = matches!(self.phase, Phase::Copying) && self.disk_done == self.disk_total;
+        // When all of a file was sent, the target's disk may take its time.
+        let copied = matches!(self.phase, Phase::Copying) && self.target_stores;
         if moved == self.moved && !copied {
             let message = format!(
                 "nothing was transferred for {} s; is the migration network cut?",

@@ -131,6 +131,8 @@ pub enum Input {
         done: u64,
         /// Bytes in all.
         total: u64,
+        /// All of a file was sent, and the target's disk has its time for it.
+        storing: bool,
     },
     /// Answer to [`Output::Copy`].
     Copied(Result<(), Failure>),
@@ -345,6 +347,8 @@ pub struct Migration {
     ram: Ram,
     disk_done: u64,
     disk_total: u64,
+    /// All of a file was sent, and the target stores it.
+    target_stores: bool,
     meter: Meter,
     expected_downtime_ms: u64,
     /// When the guest was stopped.
@@ -398,6 +402,7 @@ impl Migration {
             ram: Ram::default(),
             disk_done: 0,
             disk_total: 0,
+            target_stores: false,
             meter: Meter::new(),
             expected_downtime_ms: 0,
             stopped: None,

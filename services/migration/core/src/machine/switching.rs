@@ -27,7 +27,7 @@ pub(super) struct Switching {
 
 impl Migration {
     pub(super) fn start_switching(&mut self) {
-        self.set(Timer::Limit, self.timings.switching);
+        self.set(Timer::Limit, self.timings.switching + self.plan.downtime_max);
         self.set(Timer::Poll, self.timings.poll_switching);
         let disks = self.plan.disks.len();
         if disks == 0 {
@@ -227,7 +227,7 @@ impl Migration {
         self.yank();
         let message = format!(
             "the guest was stopped for {} s and not everything had arrived; is the migration network cut?",
-            self.timings.switching.as_secs()
+            (self.timings.switching + self.plan.downtime_max).as_secs()
         );
         self.fail(Failure::new("SWITCHOVER_TIMEOUT", message));
     }

@@ -164,6 +164,7 @@ pub(crate) fn plan(disks: usize, online: bool) -> Plan {
         online,
         paused: false,
         disks: (0..disks).map(disk).collect(),
+        loose: false,
         speed: None,
         downtime: Duration::from_millis(100),
         downtime_max: Duration::from_secs(1),
