@@ -5,80 +5,168 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ffi::OsString,
+    ffi::{OsStr, OsString},
 };
 
-/// Words that count as a boolean after a flag. Source: spec 1.
-const BOOLEANS: [&str; 8] = ["0", "1", "yes", "no", "on", "off", "true", "false"];
+/// What switches a flag on. Source: spec 1.
+const ON: [&str; 4] = ["1", "yes", "on", "true"];
+/// What leaves a flag off. Source: spec 1.
+const OFF: [&str; 4] = ["0", "no", "off", "false"];
 
-/// The long options that a command line may contain.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// What clap lets follow a long option.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Takes {
+    /// A value, after `=` or as the next argument.
+    Value,
+    /// A boolean, after `=` only.
+    Boolean,
+    /// Nothing.
+    Nothing,
+}
+
+/// The options that a command line may contain.
+#[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Every spelling without dashes, with `-` between words, and the spelling that clap knows.
-    spellings: BTreeMap<String, String>,
-    /// Those (as clap knows them) that stand alone or take a boolean.
-    flags: BTreeSet<String>,
+    /// Every spelling without dashes, with `-` between words; the spelling that clap knows, and what it takes.
+    spellings: BTreeMap<String, (String, Takes)>,
+    /// The short options whose value is the next argument.
+    shorts: BTreeSet<char>,
+    /// How many plain words the command needs.
+    required: usize,
+    /// Whether it takes more of them than can be told.
+    takes_more: bool,
+    /// The commands below this one, by every name.
+    commands: BTreeMap<String, Self>,
 }
 
 impl Options {
-    /// Collects the options of a command and all commands below it.
+    /// Collects the options of a command and of all commands below it.
+    ///
+    /// Options that are given to a command for those below it are known there after [`clap::Command::build`].
     #[must_use]
     pub fn of(command: &clap::Command) -> Self {
         let mut options = Self::default();
-        options.collect(command);
-        options
-    }
-
-    fn collect(&mut self, command: &clap::Command) {
         for argument in command.get_arguments() {
+            let takes = if argument.is_require_equals_set() {
+                Takes::Boolean
+            } else if argument.get_action().takes_values() {
+                Takes::Value
+            } else {
+                Takes::Nothing
+            };
+            if argument.is_positional() {
+                options.required += usize::from(argument.is_required_set());
+                options.takes_more |= argument.get_num_args().is_some_and(|count| count.max_values() > 1);
+            }
+            options.shorts.extend(argument.get_short().filter(|_| takes == Takes::Value));
             let Some(name) = argument.get_long() else { continue };
             for spelling in argument.get_all_aliases().unwrap_or_default().into_iter().chain([name]) {
-                self.spellings.insert(hyphenated(spelling), name.to_owned());
-            }
-            let takes_boolean = argument.is_require_equals_set();
-            if takes_boolean {
-                self.flags.insert(name.to_owned());
+                options.spellings.insert(hyphenated(spelling), (name.to_owned(), takes));
             }
         }
-        for sub in command.get_subcommands() {
-            self.collect(sub);
+        for command in command.get_subcommands() {
+            for name in command.get_all_aliases().chain([command.get_name()]) {
+                options.commands.insert(name.to_owned(), Self::of(command));
+            }
         }
+        options
     }
 
     /// The arguments in clap's spelling. What is no known option is left alone, and so is all after `--`.
     #[must_use]
     pub fn normalise(&self, arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
         let mut arguments = arguments.into_iter().peekable();
-        let mut normalised: Vec<OsString> = arguments.next().into_iter().collect();
+        let mut line = Line { arguments: arguments.next().into_iter().collect(), ..Line::default() };
+        let mut command = self;
         while let Some(argument) = arguments.next() {
             if argument == "--" {
-                normalised.push(argument);
-                normalised.extend(arguments);
+                line.arguments.push(argument);
+                let before = line.arguments.len();
+                line.arguments.extend(arguments);
+                line.words += line.arguments.len() - before;
                 break;
             }
-            let Some(mut option) = argument.to_str().and_then(|text| self.option(text)) else {
-                normalised.push(argument);
+            let text = argument.to_str().unwrap_or_default();
+            let Some((name, takes, value)) = command.option(text) else {
+                if let Some(below) = command.commands.get(text).filter(|_| line.words == 0) {
+                    line.settle(0);
+                    command = below;
+                } else if !is_option(&argument) {
+                    line.words += 1;
+                }
+                let has_value = command.is_short_with_value(text);
+                line.arguments.push(argument);
+                line.arguments.extend(arguments.next_if(|next| has_value && !is_option(next)));
                 continue;
             };
-            if self.flags.contains(&option[2..])
-                && let Some(value) = arguments.next_if(is_boolean)
-            {
-                option = format!("{option}={}", value.to_string_lossy());
+            match (takes, value) {
+                (Takes::Nothing, Some(value)) if OFF.contains(&value) => {}
+                (Takes::Nothing, Some(value)) if ON.contains(&value) => line.arguments.push(name.into()),
+                (_, Some(value)) => line.arguments.push(format!("{name}={value}").into()),
+                (Takes::Value, None) => {
+                    line.arguments.push(name.into());
+                    line.arguments.extend(arguments.next_if(|next| !is_option(next)));
+                }
+                (Takes::Boolean, None) => {
+                    let value = arguments.next_if(|next| is_boolean(next));
+                    let value = value.map(|value| format!("={}", value.to_string_lossy()));
+                    line.arguments.push((name + &value.unwrap_or_default()).into());
+                }
+                (Takes::Nothing, None) => {
+                    line.arguments.push(name.into());
+                    if let Some(boolean) = arguments.next_if(|next| is_boolean(next)) {
+                        line.doubts.push(line.arguments.len());
+                        line.arguments.push(boolean);
+                    }
+                }
             }
-            normalised.push(option.into());
         }
-        normalised
+        line.settle(if command.takes_more { usize::MAX } else { command.required });
+        line.arguments
     }
 
-    /// The option in clap's spelling, dashes and attached value included; `None` if it is none that we know.
-    fn option(&self, text: &str) -> Option<String> {
+    /// The option in clap's spelling, what it takes, and the value attached to it; `None` if it is none that we
+    /// know.
+    fn option<'a>(&self, text: &'a str) -> Option<(String, Takes, Option<&'a str>)> {
         let bare = text.strip_prefix("--").or_else(|| text.strip_prefix('-'))?;
         let (name, value) = match bare.split_once('=') {
             Some((name, value)) => (name, Some(value)),
             None => (bare, None),
         };
-        let known = self.spellings.get(&hyphenated(name))?;
-        Some(value.map_or_else(|| format!("--{known}"), |value| format!("--{known}={value}")))
+        let (known, takes) = self.spellings.get(&hyphenated(name))?;
+        Some((format!("--{known}"), *takes, value))
+    }
+
+    fn is_short_with_value(&self, text: &str) -> bool {
+        let mut letters = text.chars();
+        letters.next() == Some('-')
+            && letters.next().is_some_and(|letter| self.shorts.contains(&letter))
+            && letters.next().is_none()
+    }
+}
+
+/// A command line while it is rewritten.
+#[derive(Debug, Default)]
+struct Line {
+    arguments: Vec<OsString>,
+    /// Plain words since the name of the command.
+    words: usize,
+    /// Places of booleans after a flag that takes none: they belong to the flag, or are words of their own.
+    doubts: Vec<usize>,
+}
+
+impl Line {
+    /// Decides about the booleans in doubt: words that the command needs and that are missing otherwise
+    /// (`expected --yes 1`) stay; the others belong to their flags.
+    fn settle(&mut self, required: usize) {
+        let words = required.saturating_sub(self.words).min(self.doubts.len());
+        for place in self.doubts.split_off(words).into_iter().rev() {
+            let boolean = self.arguments.remove(place);
+            if boolean.to_str().is_some_and(|text| OFF.contains(&text)) {
+                self.arguments.remove(place - 1);
+            }
+        }
+        self.doubts.clear();
     }
 }
 
@@ -86,8 +174,13 @@ fn hyphenated(name: &str) -> String {
     name.replace('_', "-")
 }
 
-fn is_boolean(argument: &OsString) -> bool {
-    argument.to_str().is_some_and(|text| BOOLEANS.contains(&text))
+/// A lone `-` is a word: it names standard input.
+fn is_option(argument: &OsStr) -> bool {
+    argument.len() > 1 && argument.as_encoded_bytes().starts_with(b"-")
+}
+
+fn is_boolean(argument: &OsStr) -> bool {
+    argument.to_str().is_some_and(|text| ON.contains(&text) || OFF.contains(&text))
 }
 
 #[cfg(test)]
@@ -100,6 +193,7 @@ mod tests {
     fn options() -> Options {
         let flag = Arg::new("force").long("force").num_args(0..=1).require_equals(true);
         let create = Command::new("create")
+            .arg(Arg::new("name").required(true))
             .arg(Arg::new("votes").long("votes"))
             .arg(Arg::new("ring0").long("ring0_addr"))
             .arg(Arg::new("output").short('o').long("output"))
@@ -151,12 +245,58 @@ mod tests {
         assert_eq!(normalise("pvecm create -- -votes --force 1"), "pvecm create -- -votes --force 1");
     }
 
+    #[test]
+    fn a_flag_that_takes_no_value_takes_a_boolean_all_the_same() {
+        assert_eq!(normalise("pvecm create lab --quiet 1"), "pvecm create lab --quiet");
+        assert_eq!(normalise("pvecm create lab -quiet 0"), "pvecm create lab");
+        assert_eq!(normalise("pvecm create lab --quiet=on"), "pvecm create lab --quiet");
+        assert_eq!(normalise("pvecm create lab --quiet=no"), "pvecm create lab");
+        assert_eq!(normalise("pvecm create --quiet on lab"), "pvecm create --quiet lab");
+        assert_eq!(normalise("pvecm create --quiet no -o json lab"), "pvecm create -o json lab");
+    }
+
+    #[test]
+    fn a_boolean_that_is_the_only_word_for_a_needed_argument_is_that_argument() {
+        assert_eq!(normalise("pvecm create --quiet 1"), "pvecm create --quiet 1");
+        assert_eq!(normalise("pvecm create --quiet 1 --votes 1"), "pvecm create --quiet 1 --votes 1");
+        assert_eq!(normalise("pvecm create --quiet 1 -o json"), "pvecm create --quiet 1 -o json");
+    }
+
+    #[test]
+    fn a_boolean_stays_a_word_where_any_number_of_words_may_follow() {
+        let set = Command::new("set")
+            .arg(Arg::new("link").required(true))
+            .arg(Arg::new("addresses").required(true).num_args(1..))
+            .arg(Arg::new("dry-run").long("dry-run").action(ArgAction::SetTrue));
+        let options = Options::of(&Command::new("link").subcommand(set));
+        let line = ["link", "set", "--dry-run", "1", "hp1=A", "hp2=B"];
+        assert_eq!(options.normalise(line.map(OsString::from)), line);
+    }
+
+    #[test]
+    fn what_is_no_boolean_is_left_for_clap_to_complain_about() {
+        assert_eq!(normalise("pvecm create lab --quiet=2"), "pvecm create lab --quiet=2");
+    }
+
     proptest! {
         #[test]
-        fn normalising_twice_changes_nothing_more(words in prop::collection::vec("[-a-z0-9_=]{0,12}", 0..6)) {
-            let once = options().normalise(words.into_iter().map(OsString::from));
-            let twice = options().normalise(once.clone());
-            prop_assert_eq!(once, twice);
+        fn every_word_stays_and_in_its_order(
+            line in prop::collection::vec(
+                prop_oneof![
+                    "[a-z]{2,8}",
+                    prop::sample::select(vec!["create", "-votes", "--force", "--quiet", "-quiet=0", "-o", "--", "1", "no", "-"])
+                        .prop_map(str::to_owned),
+                    "[-a-z0-9_=]{0,12}",
+                ],
+                0..8,
+            )
+        ) {
+            let words = |line: &[OsString]| -> Vec<OsString> {
+                line.iter().skip(1).filter(|word| !is_option(word) && !is_boolean(word)).cloned().collect()
+            };
+            let line: Vec<OsString> = line.into_iter().map(OsString::from).collect();
+            let normalised = options().normalise(line.clone());
+            prop_assert_eq!(words(&normalised), words(&line));
         }
     }
 }

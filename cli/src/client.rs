@@ -35,6 +35,8 @@ use crate::{error::Error, exit::Exit, pvecm::Global};
 
 /// Time for a call when that of its command is used up: enough for an answer that is there already.
 const LAST: Duration = Duration::from_millis(1);
+/// Largest answer: the largest file with its attributes, or a page of a long list.
+const MESSAGE_MAX: usize = 8 << 20;
 /// The daemon that passes all calls on.
 const GATEWAY: &str = "gatewayd";
 
@@ -92,7 +94,7 @@ impl Client {
     /// The replicated tree.
     #[must_use]
     pub fn config(&self) -> ConfigServiceClient<DaemonChannel> {
-        ConfigServiceClient::new(self.channel.clone())
+        ConfigServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
     /// What nodes tell each other beside the tree.
@@ -104,7 +106,7 @@ impl Client {
     /// What the replicated tree was before.
     #[must_use]
     pub fn history(&self) -> HistoryServiceClient<DaemonChannel> {
-        HistoryServiceClient::new(self.channel.clone())
+        HistoryServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
     /// The virtual machines of this node.

@@ -72,7 +72,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The file to be sent is longer than anything that can be sent.
-    #[error("{} is longer than {max} bytes, far more than a file of the tree may have (1 MiB); nothing was changed", path.display())]
+    #[error("{} is longer than {max} bytes, far more than a file of the tree may ever have; nothing was changed", path.display())]
     InputTooLong {
         /// Which file.
         path: PathBuf,

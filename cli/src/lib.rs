@@ -13,6 +13,7 @@
 //! - `output.rs`: standard output, text or JSON; a closed pipe is not an error
 //! - `error.rs`, `exit.rs`: what went wrong, as `error[REASON]: message` and as an exit status
 //! - `time.rs`, `number.rs`: how times, durations and numbers are read and printed
+//! - `usage.rs`: all that is wrong with the arguments
 //! - `program.rs`: from arguments to exit status, for all but `pvecm`
 //! - `pvecm/`: one file per command, named as it is typed
 //! - `qm/`, `pct/`: virtual machines; containers
@@ -36,3 +37,4 @@ mod program;
 pub mod pvecm;
 pub mod qm;
 pub mod time;
+mod usage;

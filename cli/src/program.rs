@@ -14,6 +14,7 @@ use crate::{
     exit::Exit,
     output::Output,
     pvecm::Global,
+    usage,
 };
 
 /// A program whose commands are calls to the daemons.
@@ -32,13 +33,10 @@ pub(crate) trait Program: Parser {
 
 /// Runs a program with these arguments, its name first.
 pub(crate) fn main<P: Program>(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let (name, program) = match parse::<P>(arguments) {
+    let arguments: Vec<OsString> = arguments.into_iter().collect();
+    let (name, program) = match parse::<P>(&arguments) {
         Ok(parsed) => parsed,
-        Err(error) => {
-            // Help goes to standard output, complaints to standard error.
-            let _ = error.print();
-            return if error.use_stderr() { Exit::Failed } else { Exit::Success }.into();
-        }
+        Err(error) => return usage::complain(&P::command(), &arguments, &error).into(),
     };
     let (global, changes) = (program.global().clone(), program.may_change());
     let mut stdout = io::stdout().lock();
@@ -55,7 +53,7 @@ pub(crate) fn main<P: Program>(arguments: impl IntoIterator<Item = OsString>) ->
 }
 
 /// The program, and the command as the user knows it: the name of its trace.
-fn parse<P: Program>(arguments: impl IntoIterator<Item = OsString>) -> Result<(String, P), clap::Error> {
+fn parse<P: Program>(arguments: &[OsString]) -> Result<(String, P), clap::Error> {
     let command = P::command();
     let mut name = command.get_name().to_owned();
     let matches = command.try_get_matches_from(arguments)?;
@@ -71,7 +69,7 @@ mod tests {
     use crate::{firewall, ha, qm};
 
     fn named<P: Program>(line: &str) -> (String, bool) {
-        let (name, program) = parse::<P>(line.split(' ').map(OsString::from)).unwrap();
+        let (name, program) = parse::<P>(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).unwrap();
         (name, program.may_change())
     }
 

@@ -6,6 +6,8 @@ mod restore;
 
 use std::{ffi::OsString, process::ExitCode};
 
+use clap::CommandFactory as _;
+
 pub(crate) use follow::follow;
 
 use crate::{
@@ -16,6 +18,11 @@ use crate::{
     program::{self, Program},
     pvecm::Global,
 };
+
+/// The definitions of both programs' arguments.
+pub(crate) fn commands() -> [clap::Command; 2] {
+    [dump::Cli::command(), restore::Cli::command()]
+}
 
 /// Runs `vzdump` with these arguments, the program's name first.
 pub fn vzdump(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {

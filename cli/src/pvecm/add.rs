@@ -12,7 +12,11 @@ use quorate_proto::gateway::v1::{JoinClusterRequest, JoinClusterResponse};
 use serde::Serialize;
 use tonic::{Request, Status};
 
-use super::{cfg, links::LinkOptions, ssh_keys};
+use super::{
+    cfg,
+    links::{LinkOptions, Links},
+    ssh_keys,
+};
 use crate::{
     client::Client,
     error::Error,
@@ -106,8 +110,7 @@ impl From<JoinClusterResponse> for Step {
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let links = args.links.links()?;
-    let fingerprint = args.fingerprint.as_deref().map(checked_fingerprint).transpose()?.unwrap_or_default();
+    let (links, fingerprint) = checked(&args)?;
     links.notes.iter().for_each(|note| remark("note", note));
     if args.use_ssh {
         remark("note", "use_ssh has no effect: a node joins with a token over TLS, never over SSH");
@@ -168,14 +171,27 @@ async fn join(
     Err(Error::Incomplete("joining"))
 }
 
+/// The links and the fingerprint, or all that is wrong with either.
+fn checked(args: &Args) -> Result<(Links, String), Error> {
+    let fingerprint = args.fingerprint.as_deref().map_or_else(|| Ok(String::new()), checked_fingerprint);
+    match (args.links.links(), fingerprint) {
+        (Err(Error::Parameters(mut problems)), Err(problem)) => {
+            problems.push(problem);
+            Err(Error::Parameters(problems))
+        }
+        (links, Err(problem)) => links.and(Err(Error::Parameters(vec![problem]))),
+        (links, Ok(fingerprint)) => Ok((links?, fingerprint)),
+    }
+}
+
 /// 32 hex pairs joined by colons, in lower case. Source: spec 1, formats.
-fn checked_fingerprint(text: &str) -> Result<String, Error> {
+fn checked_fingerprint(text: &str) -> Result<String, String> {
     let pairs: Vec<&str> = text.split(':').collect();
     let is_pair = |pair: &&str| pair.len() == 2 && pair.bytes().all(|byte| byte.is_ascii_hexdigit());
     if pairs.len() == 32 && pairs.iter().all(is_pair) {
         Ok(text.to_ascii_lowercase())
     } else {
-        Err(Error::Parameters(vec![format!("fingerprint: '{text}' is not 32 hex pairs joined by ':'")]))
+        Err(format!("fingerprint: '{text}' is not 32 hex pairs joined by ':'"))
     }
 }
 
@@ -196,6 +212,23 @@ fn ask_for_token() -> Result<String, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[derive(Debug, clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    #[test]
+    fn bad_links_and_a_bad_fingerprint_are_told_together() {
+        let line = "x hp1 --link1 10.0.0.1 --fingerprint ab";
+        let line = <Line as clap::Parser>::try_parse_from(line.split(' ')).unwrap();
+        let Err(Error::Parameters(problems)) = checked(&line.args) else { panic!("taken") };
+        assert_eq!(
+            problems,
+            ["link0: missing, because link1 is given", "fingerprint: 'ab' is not 32 hex pairs joined by ':'"]
+        );
+    }
 
     #[test]
     fn a_fingerprint_is_32_hex_pairs_in_any_case() {

@@ -5,6 +5,8 @@
 
 use std::{net::IpAddr, str::FromStr};
 
+use quorate_daemon::interfaces::address_in_network_of;
+
 use crate::error::Error;
 
 /// Addresses of this node, one per link, for `create` and `add`.
@@ -41,7 +43,7 @@ pub(super) struct LinkOptions {
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Links")]
 pub(super) struct LegacyOptions {
-    /// Accepted: the ring is bound to its address
+    /// Without --ring0_addr: the same as --ring0_addr with this node's address in that network
     #[arg(long = "bindnet0_addr", value_name = "ADDR")]
     bindnet0: Option<Address>,
     /// Accepted with --ring1_addr: the ring is bound to its address
@@ -179,8 +181,12 @@ impl LinkOptions {
             active = legacy.rrp_mode == Some(RrpMode::Active) && rings[1].is_some();
             legacy.check(rings, &mut problems, &mut notes);
         }
+        let bound = match (rings[0], &legacy.bindnet0) {
+            (None, Some(network)) => Some(own_address(network, &mut problems, &mut notes)),
+            _ => None,
+        };
         let given = if is_legacy {
-            rings.to_vec()
+            vec![rings[0].or(bound.as_ref()), rings[1]]
         } else {
             links.map(|link| link.map(|link| &link.address)).to_vec()
         };
@@ -239,8 +245,34 @@ impl LegacyOptions {
             }
             _ => {}
         }
-        if self.bindnet0.is_some() || self.bindnet1.is_some() {
+        if self.bindnet0.is_some() && rings[0].is_some() || self.bindnet1.is_some() {
             notes.push("bindnet addresses have no effect: a ring is bound to its address".into());
+        }
+    }
+}
+
+/// This node's address in the network that corosync 2 would have bound ring 0 to; the address as it was given if
+/// there is none.
+fn own_address(network: &Address, problems: &mut Vec<String>, notes: &mut Vec<String>) -> Address {
+    let Some(ip) = network.ip() else {
+        problems.push(format!("bindnet0_addr: '{}' is no IP address", network.0));
+        return network.clone();
+    };
+    match address_in_network_of(ip) {
+        Ok(Some(own)) => {
+            notes.push(format!("ring 0 has this node's address in the network of {ip}: {own}"));
+            Address(own.to_string())
+        }
+        Ok(None) => {
+            problems.push(format!(
+                "bindnet0_addr: this node has no address in the network of {ip}; give ring0_addr"
+            ));
+            network.clone()
+        }
+        Err(error) => {
+            problems
+                .push(format!("bindnet0_addr: this node's addresses are unknown ({error}); give ring0_addr"));
+            network.clone()
         }
     }
 }
@@ -334,6 +366,20 @@ mod tests {
                 "ring and bindnet addresses: IPv4 and IPv6 cannot be mixed",
             ]
         );
+    }
+
+    #[test]
+    fn a_network_without_a_ring_address_stands_for_the_nodes_address_in_it() {
+        let bound = links("--bindnet0_addr 127.0.0.0").unwrap();
+        assert_eq!(bound.addresses, ["127.0.0.1"]);
+        assert_eq!(bound.notes, ["ring 0 has this node's address in the network of 127.0.0.0: 127.0.0.1"]);
+        let both = links("--bindnet0_addr 127.0.0.0 --ring0_addr 10.0.0.1").unwrap();
+        assert_eq!(both.addresses, ["10.0.0.1"]);
+        assert_eq!(
+            links("--bindnet0_addr 198.51.100.0 --ring1_addr 10.0.0.1").unwrap_err(),
+            ["bindnet0_addr: this node has no address in the network of 198.51.100.0; give ring0_addr"]
+        );
+        assert_eq!(links("--bindnet0_addr hp1").unwrap_err(), ["bindnet0_addr: 'hp1' is no IP address"]);
     }
 
     #[test]

@@ -6,9 +6,9 @@ use clap::CommandFactory as _;
 use clap_mangen::Man;
 
 use super::Cli;
-use crate::{error::Error, exit::Exit, output::Output};
+use crate::{archive, error::Error, exit::Exit, firewall, ha, output::Output, pct, qm};
 
-/// Prints the manual page of pvecm, or writes the pages of all commands to a directory.
+/// Prints the manual page of pvecm, or writes the pages of all commands of all programs (qm, pct, ...) to a directory.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -19,7 +19,7 @@ pub(crate) struct Args {
     /// Which page
     #[arg(value_enum, value_name = "PAGE", default_value = "pvecm", conflicts_with = "dir")]
     page: Page,
-    /// Write pvecm.1, pvecm-create.1 and so on to this directory
+    /// Write pvecm.1, pvecm-create.1, qm.1 and so on to this directory
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -37,7 +37,12 @@ enum Page {
 pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
     match &args.dir {
         None if args.page == Page::CorosyncConf => out.raw(corosync_conf::manual::man_page().as_bytes())?,
-        Some(dir) => clap_mangen::generate_to(Cli::command(), dir)?,
+        Some(dir) => {
+            let programs = [Cli::command(), qm::Cli::command(), pct::Cli::command(), ha::Cli::command()];
+            for program in programs.into_iter().chain([firewall::Cli::command()]).chain(archive::commands()) {
+                clap_mangen::generate_to(program, dir)?;
+            }
+        }
         None => {
             let mut page = Vec::new();
             Man::new(Cli::command()).render(&mut page)?;
@@ -45,4 +50,31 @@ pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
         }
     }
     Ok(Exit::Success)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::Format;
+
+    #[test]
+    fn every_command_of_every_program_has_a_page() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut nowhere = Vec::new();
+        let args = Args { page: Page::Pvecm, dir: Some(dir.path().to_owned()) };
+        run(&args, &mut Output::new(Format::Text, &mut nowhere)).unwrap();
+        for page in [
+            "pvecm-create",
+            "qm-migrate",
+            "pct-start",
+            "ha-manager-add",
+            "pve-firewall",
+            "vzdump",
+            "qmrestore",
+        ] {
+            assert!(dir.path().join(format!("{page}.1")).exists(), "{page}");
+        }
+        let migrate = std::fs::read_to_string(dir.path().join("qm-migrate.1")).unwrap();
+        assert!(migrate.contains("migration_network"), "{migrate}");
+    }
 }

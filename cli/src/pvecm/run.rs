@@ -6,7 +6,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::{CommandFactory as _, Parser as _};
 
 use super::{
     Cli, Command, add, apiver, cfg, completion, create, delnode, doctor, evacuate, expected, guests, help,
@@ -18,17 +18,15 @@ use crate::{
     error::Error,
     exit::Exit,
     output::Output,
+    usage,
 };
 
 /// Runs `pvecm` with these arguments, the program's name first.
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli = match parse(arguments) {
+    let arguments = normalised(arguments);
+    let cli = match Cli::try_parse_from(&arguments) {
         Ok(cli) => cli,
-        Err(error) => {
-            // Help goes to standard output, complaints to standard error.
-            let _ = error.print();
-            return exit_on_usage(&error).into();
-        }
+        Err(error) => return usage::complain(&Cli::command(), &arguments, &error).into(),
     };
     let on_failure = exit_on_failure(&cli.command);
     let changes = may_change(&cli.command);
@@ -44,18 +42,12 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     exit.into()
 }
 
-/// Reads the arguments in any of the spellings that are understood.
-fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
+/// The arguments, from any of the spellings that are understood, as clap knows them.
+fn normalised(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut command = Cli::command();
+    // Only then does every command have the options of all.
     command.build();
-    let arguments = Options::of(&command).normalise(arguments);
-    let matches = Cli::command().try_get_matches_from(arguments)?;
-    Cli::from_arg_matches(&matches)
-}
-
-/// Asking for help is no failure.
-fn exit_on_usage(error: &clap::Error) -> Exit {
-    if error.use_stderr() { Exit::Failed } else { Exit::Success }
+    Options::of(&command).normalise(arguments)
 }
 
 /// How this command says that it failed. Source: spec 1.
@@ -163,7 +155,7 @@ mod tests {
     use super::*;
 
     fn parsed(line: &str) -> Result<Cli, clap::Error> {
-        parse(line.split(' ').map(OsString::from))
+        Cli::try_parse_from(normalised(line.split(' ').map(OsString::from)))
     }
 
     #[test]
@@ -182,6 +174,10 @@ mod tests {
             "pvecm add hp1 --use_ssh --force --fingerprint 00",
             "pvecm delnode hp4 --force 0",
             "pvecm expected 1",
+            "pvecm expected --yes 1",
+            "pvecm expected 1 --yes 1",
+            "pvecm separate --force 1",
+            "pvecm create lab --dry-run 1",
             "pvecm status --output-format json",
             "pvecm status --output_format json",
         ] {
@@ -202,10 +198,10 @@ mod tests {
 
     #[test]
     fn wrong_usage_ends_with_255_and_asking_for_help_with_0() {
-        assert_eq!(exit_on_usage(&parsed("pvecm create").unwrap_err()), Exit::Failed);
-        assert_eq!(exit_on_usage(&parsed("pvecm frobnicate").unwrap_err()), Exit::Failed);
-        assert_eq!(exit_on_usage(&parsed("pvecm status --help").unwrap_err()), Exit::Success);
-        assert_eq!(exit_on_usage(&parsed("pvecm -version").unwrap_err()), Exit::Success);
+        assert_eq!(usage::exit(&parsed("pvecm create").unwrap_err()), Exit::Failed);
+        assert_eq!(usage::exit(&parsed("pvecm frobnicate").unwrap_err()), Exit::Failed);
+        assert_eq!(usage::exit(&parsed("pvecm status --help").unwrap_err()), Exit::Success);
+        assert_eq!(usage::exit(&parsed("pvecm -version").unwrap_err()), Exit::Success);
     }
 
     #[test]

@@ -13,7 +13,6 @@ use quorate_proto::{
     types::v1::RingId,
 };
 use serde::Serialize;
-use tonic::Code;
 
 use super::{
     notices::{self, Transmitting},
@@ -119,20 +118,27 @@ struct OverrideBlock {
     expires: Option<String>,
 }
 
+impl Args {
+    /// Fails; but the text still tells which cluster this is, as the original's does.
+    fn fail(&self, cluster: Option<ClusterBlock>, error: Error, out: &mut Output<'_>) -> Result<Exit, Error> {
+        if let Some(cluster) = cluster.filter(|_| !out.is_json() && self.layout == Layout::Current) {
+            out.raw(cluster_text(&cluster).as_bytes())?;
+        }
+        Err(error)
+    }
+}
+
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let ring = ring_status(client).await?;
+    let ring = match ring_status(client).await {
+        Ok(ring) => ring,
+        Err((cluster, error)) => return args.fail(cluster, error, out),
+    };
     if ring.node_id == 0 {
         return Err(view::no_ring(client, ring.down_reason).await);
     }
     let votes = match view::quorum_status(client).await {
         Ok(votes) => votes,
-        Err(error) => {
-            // The original still tells which cluster this is.
-            if !out.is_json() && args.layout == Layout::Current {
-                out.raw(cluster_text(&ClusterBlock::new(&ring)).as_bytes())?;
-            }
-            return Err(error);
-        }
+        Err(error) => return args.fail(Some(ClusterBlock::new(&ring)), error, out),
     };
     let overridden = notices::of_override(&votes);
     let mut status = Status::new(&ring, votes, &ZonedDateTime::now());
@@ -153,20 +159,20 @@ async fn configuration_notes(client: &Client) {
     }
 }
 
-/// Asks membershipd for the ring; if it does not answer, the gateway can still tell whether there is a cluster.
-async fn ring_status(client: &Client) -> Result<Ring, Error> {
+/// Asks membershipd for the ring; if it does not answer, the gateway can still tell which cluster there is.
+async fn ring_status(client: &Client) -> Result<Ring, (Option<ClusterBlock>, Error)> {
     let failure = match client.membership().get_status(client.request(GetStatusRequest {})).await {
         Ok(answer) => return Ok(answer.into_inner()),
-        // No time is left, and who does not answer is known.
-        Err(status) if status.code() == Code::DeadlineExceeded => return Err(client.failure()(status)),
         Err(status) => client.failure()(status),
     };
+    // One that hangs has used the time up.
+    let client = client.with_new_deadline();
     let cluster = client.cluster().get_cluster(client.request(GetClusterRequest {})).await;
     match cluster {
-        Ok(cluster) if cluster.get_ref().cluster_name.is_empty() => Err(Error::NotClustered),
-        Ok(_) => Err(failure),
+        Ok(cluster) if cluster.get_ref().cluster_name.is_empty() => Err((None, Error::NotClustered)),
+        Ok(cluster) => Err((Some(ClusterBlock::configured(cluster.into_inner())), failure)),
         // It knows better why membershipd is not there, such as a corosync.conf with mistakes.
-        Err(status) => Err(client.failure()(status)),
+        Err(status) => Err((None, client.failure()(status))),
     }
 }
 
@@ -221,7 +227,7 @@ impl Status {
         let ring = RingId { rep: quorum.ring_id.rep, seq: quorum.ring_id.seq };
         let ring = match layout {
             Layout::Current => quorate_types::RingId::from(ring).to_string(),
-            Layout::Legacy => format!("{}/{}", ring.rep, ring.seq),
+            Layout::Legacy => ring.seq.to_string(),
         };
         let mut text = heading("Quorum information");
         field(&mut text, "Date:", &quorum.date);
@@ -328,10 +334,13 @@ mod tests {
     }
 
     #[test]
-    fn the_legacy_layout_has_no_cluster_block_and_a_decimal_ring_id() {
-        let text = status(&samples::ring(), samples::four_nodes()).text(Layout::Legacy);
-        assert!(text.starts_with("Quorum information\n------------------\n"));
-        assert!(text.contains("Ring ID:          1/756\n"));
+    fn the_legacy_layout_has_no_cluster_block_and_a_decimal_ring_sequence() {
+        let text = |layout| status(&samples::ring(), samples::four_nodes()).text(layout);
+        let current = text(Layout::Current);
+        let (_, rest) = current.split_once("\n\nQuorum information\n").unwrap();
+        let expected = rest.replace("Ring ID:          1.2f4\n", "Ring ID:          756\n");
+        assert_ne!(rest, expected);
+        assert_eq!(text(Layout::Legacy), format!("Quorum information\n{expected}"));
     }
 
     #[test]

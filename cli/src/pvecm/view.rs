@@ -4,7 +4,7 @@
 //! RFC 3339 in UTC, durations are in milliseconds; both are `null` when unknown.
 
 use quorate_proto::{
-    gateway::v1::GetClusterRequest,
+    gateway::v1::{GetClusterRequest, GetClusterResponse},
     membership::v1::{GetStatusResponse as Ring, RingState},
     quorum::v1::{
         GetStatusRequest, QuorumDevice, QuorumNode, QuorumStatus, quorum_device::Vote, quorum_node::State,
@@ -145,6 +145,16 @@ impl ClusterBlock {
             config_version: ring.config_version,
             transport: ring.transport.clone(),
             secure_auth: ring.secure,
+        }
+    }
+
+    /// As it is configured: for a node whose ring is unknown.
+    pub(super) fn configured(cluster: GetClusterResponse) -> Self {
+        Self {
+            name: cluster.cluster_name,
+            config_version: cluster.config_version,
+            transport: cluster.transport,
+            secure_auth: cluster.secure,
         }
     }
 }

@@ -27,7 +27,7 @@ async fn refused(node: &Node, arguments: &[&str], reason: &str, words: &[&str]) 
 fn is_refusal(said: &Said, code: i32, reason: &str, words: &[&str], arguments: &[&str]) {
     let err = &said.err;
     assert_eq!(said.code, Some(code), "pvecm {arguments:?} printed {err:?}");
-    let starts = if reason.is_empty() { "error: ".to_owned() } else { format!("error[{reason}]: ") };
+    let starts = format!("error[{reason}]: ");
     assert!(err.contains(&starts), "pvecm {arguments:?}: {reason} in {err:?}");
     for word in words {
         assert!(err.contains(word), "pvecm {arguments:?}: '{word}' in {err:?}");
@@ -106,8 +106,8 @@ async fn a_join_that_is_refused_changes_nothing_on_either_side_and_uses_no_token
         (&[at, "--token", &token, "--link0", &taken], "ADDRESS_TAKEN", &["'hp2'", "--link0"]),
         (&[at, "--token", &token, "--link0", "nohost.invalid"], "ADDRESS_UNRESOLVABLE", &["give an IP"]),
         (&[at, "--token", &token, "--link0", "192.0.2.9"], "ADDRESS_NOT_LOCAL", &["192.0.2.9"]),
-        (&[at, "--token", &token, "--nodeid", "0"], "", &["no whole number from 1"]),
-        (&[at, "--token", &token, "--votes", "-1"], "", &["no whole number from 0"]),
+        (&[at, "--token", &token, "--nodeid", "0"], "INVALID_PARAMETERS", &["no whole number from 1"]),
+        (&[at, "--token", &token, "--votes", "-1"], "INVALID_PARAMETERS", &["no whole number from 0"]),
     ];
     for (arguments, reason, words) in cases {
         refused(joining, &[&["add"], arguments].concat(), reason, words).await;
@@ -174,7 +174,7 @@ async fn files_that_cannot_be_are_refused_with_the_reason_and_leave_nothing_behi
         is_refusal(&said, 1, reason, &["give fewer"], &["expected", votes]);
     }
     let said = cli::pvecm(node, &["expected", "0"]).await;
-    is_refusal(&said, 255, "", &["no whole number from 1"], &["expected", "0"]);
+    is_refusal(&said, 255, "INVALID_PARAMETERS", &["no whole number from 1"], &["expected", "0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -19,7 +19,7 @@ fn is_in_no_cluster(node: &Node) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_is_taken_once_on_a_network_and_a_dry_run_makes_all_checks_and_changes_nothing() {
-    let lab = Lab::nodes(2).await;
+    let lab = Lab::nodes_apart(2).await;
     let (first, second) = (lab.node(1), lab.node(2));
     let plan = cli::done(first, &["create", "lab", "--dry-run", "--token-coefficient", "300"]).await;
     assert!(plan.contains("nothing was changed") && plan.contains("node 'hp1': id 1, votes 1"), "{plan}");
@@ -42,7 +42,7 @@ async fn a_name_is_taken_once_on_a_network_and_a_dry_run_makes_all_checks_and_ch
     cli::put(second, "nodes/hp2/qemu-server/100.conf", "cores: 1\n").await;
     let arguments = ["add", &member, "--token", &token, "--nodeid", "1", "--link0", &member, "--dry-run"];
     let refused = cli::pvecm(second, &arguments).await;
-    assert_eq!(failed(&refused), ["GUESTS_PRESENT", "ADDRESS_TAKEN", "NODE_ID_TAKEN"]);
+    assert_eq!(failed(&refused), ["GUESTS_PRESENT", "ADDRESS_NOT_LOCAL", "ADDRESS_TAKEN", "NODE_ID_TAKEN"]);
 
     let plan = cli::done(second, &["add", &member, "--token", &token, "--force", "--dry-run"]).await;
     assert!(

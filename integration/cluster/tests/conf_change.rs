@@ -105,13 +105,15 @@ async fn a_port_that_another_program_has_is_found_before_the_ring_needs_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn votes_that_would_cost_the_quorum_are_taken_back() {
-    let lab = Lab::cluster(2).await;
-    let conf = cli::done(lab.node(1), &["cfg", "get", "corosync.conf"]).await;
-    let bad = with_version(&conf, 100).replace("provider:", "expected_votes: 9\n  provider:");
-    cli::put(lab.node(1), "corosync.conf", &bad).await;
+    for nodes in [1, 2] {
+        let lab = Lab::cluster(nodes).await;
+        let conf = cli::done(lab.node(1), &["cfg", "get", "corosync.conf"]).await;
+        let bad = with_version(&conf, 100).replace("provider:", "expected_votes: 9\n  provider:");
+        cli::put(lab.node(1), "corosync.conf", &bad).await;
 
-    all_use(&lab, 101).await;
-    lab.settled(&lab.all()).await;
+        all_use(&lab, 101).await;
+        lab.settled(&lab.all()).await;
+    }
 }
 
 /// What the shell says to `mv corosync.conf.new corosync.conf` in the tree; nothing if it worked.

@@ -1,7 +1,7 @@
 //! The commands of the handbook do what it says: each page is typed on nodes of its own, and prints what it shows.
 //!
 //! A page with `console` blocks says in a comment which nodes it needs: `<!-- run: 4 nodes -->`, `<!-- run: a cluster of 4 -->`. Shown and
-//! printed lines are compared by their words; numbers stand for any number, `...` for whatever is left out. What follows
+//! printed lines are compared by their words; numbers stand for any number, but those of votes for themselves, `...` for whatever is left out. What follows
 //! `<!-- as root from here on -->` is typed only where nodes can mount, and what follows `<!-- with QEMU from here on -->` only where guests can
 //! run.
 
@@ -142,6 +142,9 @@ impl Walk<'_> {
 
 /// A line as words, with `#` for each number: decimal, hexadecimal, or the id of a ring.
 fn words(line: &str) -> Vec<String> {
+    if ["Expected votes:", "Total votes:", "Quorum:"].iter().any(|label| line.starts_with(label)) {
+        return line.split_whitespace().map(str::to_owned).collect();
+    }
     let is_number = |word: &str| {
         let digits = word.trim_start_matches("0x");
         let is_digit = |c: char| c.is_ascii_hexdigit() || c == '.';

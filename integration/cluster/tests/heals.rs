@@ -7,6 +7,10 @@ use cluster_tests::{
     Lab, PATIENCE, cli, wait,
     writer::{self, Writer},
 };
+use nix::{
+    sys::signal::{self, Signal},
+    unistd::Pid,
+};
 use playground::{Node, votes::members};
 use quorate_node::DAEMONS;
 
@@ -64,6 +68,24 @@ async fn quorumd_is_not_quorate_at_once_when_its_membershipd_dies_and_recovers()
         status.quorate && members(status) == [1, 2, 3] && status.ring_present
     });
     recovered.await.expect("the same stream tells the recovery");
+    lab.settled(&lab.all()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_the_cluster_while_membershipd_does_not_answer() {
+    let lab = Lab::cluster(2).await;
+    let node = lab.node(2);
+    let membershipd = Pid::from_raw(node.pid("membershipd").expect("it runs"));
+
+    signal::kill(membershipd, Signal::SIGSTOP).expect("it runs");
+    let said = cli::pvecm(node, &["status"]).await;
+    // Its supervisor may have killed it by now.
+    let _ = signal::kill(membershipd, Signal::SIGCONT);
+
+    assert_eq!(said.code, Some(1), "{said:?}");
+    assert!(said.out.starts_with("Cluster information\n-------------------\nName:"), "{said:?}");
+    assert_eq!(said.value("Config Version"), Some("3"), "{said:?}");
+    assert!(!said.out.contains("Quorum information") && said.err.contains("membershipd"), "{said:?}");
     lab.settled(&lab.all()).await;
 }
 

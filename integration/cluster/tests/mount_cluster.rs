@@ -110,6 +110,41 @@ async fn a_reader_sees_the_old_or_the_new_content_and_nothing_between() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_temporary_file_comes_with_its_new_name_or_a_moment_later() {
+    let Some((lab, at)) = three().await else { return };
+    let (one, two) = (&at[0], &at[1]);
+    let versions = async || replicas::status(lab.node(1)).await.expect("configd answers").version;
+    overwrite(&one.join("f"), b"old").expect("writable");
+    let before = versions().await;
+    let temporary = one.join("f.tmp.4711");
+    overwrite(&temporary, b"new").expect("writable");
+    assert_eq!(fs::read(&temporary).expect("it is there, here"), b"new");
+    fs::rename(&temporary, one.join("f")).expect("renamed");
+    assert_eq!(fs::read(one.join("f")).expect("readable"), b"new");
+    assert_eq!(errno(fs::metadata(&temporary)), Some(Errno::ENOENT));
+    assert_eq!(versions().await, before + 2, "written and renamed, nothing else");
+    mount::has(&two.join("f"), "new").await;
+
+    // What cannot be renamed stays, and can be written again and removed.
+    fs::create_dir(one.join("d")).expect("writable");
+    overwrite(&one.join("d/g"), b"").expect("writable");
+    overwrite(&temporary, b"for nothing").expect("writable");
+    assert_eq!(errno(fs::rename(&temporary, one.join("d"))), Some(Errno::EISDIR));
+    mount::has(&two.join("f.tmp.4711"), "for nothing").await;
+    fs::remove_file(&temporary).expect("removable");
+    mount::gone(&two.join("f.tmp.4711")).await;
+
+    // Nobody renames it: it comes all the same, at once if somebody wants that.
+    overwrite(&one.join("left.tmp"), b"behind").expect("writable");
+    mount::has(&two.join("left.tmp"), "behind").await;
+    let mut synced = File::create(one.join("synced.tmp")).expect("writable");
+    synced.write_all(b"now").expect("writable");
+    synced.sync_all().expect("durable");
+    assert_eq!(cli::done(lab.node(1), &["cfg", "get", "synced.tmp"]).await, "now");
+    lab.settled(&lab.all()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_that_append_in_turn_lose_nothing() {
     let Some((_lab, at)) = three().await else { return };
     let open = |number: usize| {

@@ -178,6 +178,8 @@ async fn what_a_node_wrote_that_nobody_heard_is_kept_aside_and_counted() {
         for writer in writers {
             records.push(writer.stop().await);
         }
+        // What the old ring still had for it was delivered before.
+        replicas::is(minority, State::ReadOnly).await;
         let only_there = writer::paths(minority).await.difference(&writer::paths(first).await).count();
         println!("round {round}: the minority has {only_there} files that the majority has not");
 

@@ -138,5 +138,14 @@ async fn the_last_of_three_goes_on_and_nodes_come_and_go_without_taking_the_arbi
         wait::votes_until(node, "3 votes and 2 of the device", |status| status.expected_votes == 5).await;
         until(node, &[1, 2, 3], Vote::Granted).await;
     }
+
+    // The removed node still has the arbiter's address and certificate.
+    fourth.start().await.expect("it starts");
+    wait::until("hp4 does not turn to the arbiter", async || {
+        let log = fs::read_to_string(fourth.log("quorumd")).unwrap_or_default();
+        if log.contains("this node was removed from the cluster") { Ok(()) } else { Err(log.len()) }
+    })
+    .await;
     first_goes_on_alone(&lab, &three, &[1, 2, 3]).await;
+    wait::votes_until(fourth, "hp4 has no quorum", |status| !status.quorate).await;
 }

@@ -113,6 +113,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 ("ListRemovedNodes", Read),
                 ("GetCluster", AnyAuthenticated),
                 ("GetNode", Read),
+                ("VerifyMembership", Local),
             ],
         ),
         ("quorate.gateway.v1.DiagnosticsService", &[("ExamineNode", Read), ("ExamineCluster", Read)]),

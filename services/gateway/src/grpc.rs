@@ -13,7 +13,8 @@ use quorate_proto::gateway::v1::{
     ListTokensRequest, ListTokensResponse, OverrideVotesRequest, OverrideVotesResponse, ProbeLinksRequest,
     ProbeLinksResponse, RemoveNodeRequest, RemoveNodeResponse, RevokeTokenRequest, RevokeTokenResponse,
     SeparateNodeRequest, SeparateNodeResponse, UpdateCertificatesRequest, UpdateCertificatesResponse,
-    WithdrawNodeRequest, WithdrawNodeResponse, cluster_service_server::ClusterService,
+    VerifyMembershipRequest, VerifyMembershipResponse, WithdrawNodeRequest, WithdrawNodeResponse,
+    cluster_service_server::ClusterService,
 };
 use quorate_types::NodeName;
 use tokio::sync::mpsc;
@@ -27,7 +28,7 @@ use crate::{
     health::NodeHealth,
     life_cycle::{
         ThisNode, admit, confirm, create, expected, join, probe, progress::Progress, remove, removed,
-        separate, token, view, withdraw,
+        separate, standing, token, view, withdraw,
     },
     roster::Roster,
     upkeep,
@@ -237,5 +238,12 @@ impl ClusterService for Cluster {
 
     async fn get_node(&self, _request: Request<GetNodeRequest>) -> Result<Response<GetNodeResponse>, Status> {
         Ok(Response::new(view::node(&self.node, &self.health).await))
+    }
+
+    async fn verify_membership(
+        &self,
+        _request: Request<VerifyMembershipRequest>,
+    ) -> Result<Response<VerifyMembershipResponse>, Status> {
+        Ok(Response::new(standing::verify(&self.node, &self.roster).await))
     }
 }

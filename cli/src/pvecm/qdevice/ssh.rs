@@ -64,6 +64,32 @@ mod tests {
         assert_eq!(parse("!\n== cluster ==\nY2VydA==\n"), None);
     }
 
+    /// With a stand-in for the arbiter's own program: the request comes back as the certificate.
+    #[test]
+    fn the_script_has_the_request_signed_and_makes_an_authority_only_once() {
+        use std::os::unix::fs::PermissionsExt as _;
+
+        let dir = tempfile::tempdir().unwrap();
+        let at = dir.path().display().to_string();
+        let certutil = dir.path().join("corosync-qnetd-certutil");
+        let text = format!(
+            "#!/bin/sh -e\ncd {at}\necho made >&2\n\
+             if [ $1 = -i ]; then [ ! -e cert9.db ]; echo ca > qnetd-cacert.crt; touch cert9.db; exit; fi\n\
+             [ \"$1 $2 $4 $5\" = '-s -c -n lab' ]; cp \"$3\" cluster-lab.crt\n"
+        );
+        std::fs::write(&certutil, text).unwrap();
+        std::fs::set_permissions(&certutil, std::fs::Permissions::from_mode(0o755)).unwrap();
+
+        let script = SCRIPT.replace("NAME", "lab").replace("/etc/corosync/qnetd/nssdb", &at);
+        let path = format!("{at}:{}", std::env::var("PATH").unwrap_or_default());
+        for request in ["one", "two"] {
+            let script = format!("echo {} | {{ {script}; }}", STANDARD.encode(request));
+            let output = Command::new("sh").args(["-c", &script]).env("PATH", &path).output().unwrap();
+            let said = String::from_utf8(output.stdout).unwrap();
+            assert_eq!(parse(&said), Some((b"ca\n".to_vec(), request.into())), "{:?}", output.stderr);
+        }
+    }
+
     #[test]
     fn nothing_that_a_shell_would_read_reaches_it() {
         for (address, cluster) in [("-oProxyCommand=x", "lab"), ("10.0.0.9", "a;b"), ("10.0.0.9", "$(x)")] {

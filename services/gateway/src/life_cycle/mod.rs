@@ -48,6 +48,7 @@ pub mod removed;
 pub mod separate;
 pub mod space;
 mod ssh_keys;
+pub mod standing;
 pub mod token;
 pub mod view;
 pub mod withdraw;

@@ -51,6 +51,8 @@ pub async fn cluster(node: &ThisNode, roster: &Roster) -> Result<GetClusterRespo
         config_version: conf.totem.config_version,
         nodes,
         ca_fingerprint: ca_fingerprint.map(|f| f.to_string()).unwrap_or_default(),
+        transport: conf.totem.transport.to_string(),
+        secure: conf.totem.is_protected(),
     })
 }
 

@@ -3,13 +3,19 @@
 use std::io;
 
 use bytes::{Bytes, BytesMut};
-use quorate_daemon::{Root, telemetry::chain};
+use quorate_daemon::{
+    Root,
+    client::{DEADLINE, daemon_channel, deadline},
+    telemetry::chain,
+};
+use quorate_proto::gateway::v1::{VerifyMembershipRequest, cluster_service_client::ClusterServiceClient};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpStream,
     sync::mpsc,
     task::AbortHandle,
 };
+use tonic::Status;
 
 use super::tls;
 
@@ -19,6 +25,8 @@ const COMMANDS_MAX: usize = 64;
 const EVENTS_MAX: usize = 16;
 /// Bytes read at a time: an answer has less than 200.
 const READ_SIZE: usize = 4096;
+
+const GATEWAY: &str = "gatewayd";
 
 /// What is to be done.
 #[derive(Debug)]
@@ -54,6 +62,10 @@ enum ConnectionError {
     Certificates(#[from] tls::TlsError),
     #[error("no encrypted connection with the quorum device")]
     Handshake(#[source] io::Error),
+    #[error("gatewayd does not say whether this node is still a member")]
+    Standing(#[source] Status),
+    #[error("node '{by}' says that this node was removed from the cluster")]
+    Removed { by: String },
     #[error("nobody uses the connection any more")]
     Unused,
 }
@@ -101,6 +113,7 @@ async fn run(
     commands: &mut mpsc::Receiver<Command>,
     events: &mpsc::Sender<Event>,
 ) -> Result<std::convert::Infallible, ConnectionError> {
+    must_be_member(root).await?;
     let connected = TcpStream::connect((host.as_str(), port)).await;
     let stream = connected.map_err(|source| ConnectionError::Connect { host, port, source })?;
     // Small messages must not wait for each other; a failure costs time only.
@@ -113,6 +126,19 @@ async fn run(
     // TLS within TLS is asked for by nobody.
     converse(stream, commands, events).await?;
     Err(ConnectionError::Unused)
+}
+
+/// A node that was removed while it was off still has what the arbiter knows the cluster by: with its vote this node would take
+/// itself for the cluster, and the members would lack it.
+async fn must_be_member(root: &Root) -> Result<(), ConnectionError> {
+    // Without a gateway there was nothing that this node could have been removed from.
+    if !root.state_dir(GATEWAY).exists() {
+        return Ok(());
+    }
+    let mut gateway = ClusterServiceClient::new(daemon_channel(root, GATEWAY));
+    let answer = gateway.verify_membership(deadline(VerifyMembershipRequest {}, DEADLINE)).await;
+    let by = answer.map_err(ConnectionError::Standing)?.into_inner().denied_by;
+    if by.is_empty() { Ok(()) } else { Err(ConnectionError::Removed { by }) }
 }
 
 async fn tell(events: &mpsc::Sender<Event>, event: Event) -> Result<(), ConnectionError> {
