@@ -23,14 +23,14 @@ use opentelemetry_sdk::{
 use tracing::{Level, Metadata, Subscriber};
 use tracing_subscriber::{
     EnvFilter, Layer,
-    filter::{LevelFilter, filter_fn},
+    filter::{LevelFilter, dynamic_filter_fn},
     layer::SubscriberExt as _,
     registry::LookupSpan,
     reload,
     util::SubscriberInitExt as _,
 };
 
-use crate::{export::Export, node::NodeConfig};
+use crate::{export::Export, node::NodeConfig, trace_context::is_traced};
 
 /// The longest that the last spans may take to be exported at the end.
 const FLUSH: Duration = Duration::from_secs(3);
@@ -163,7 +163,7 @@ where
         .with_tracked_inactivity(false)
         .with_context_activation(false)
         .with_tracer(provider.tracer(service))
-        .with_filter(filter_fn(is_exported))
+        .with_filter(dynamic_filter_fn(|span, _| is_traced() && is_exported(span)))
         .with_filter(LevelFilter::INFO)
 }
 

@@ -25,8 +25,21 @@ pub const TRACEPARENT_LEN: usize = 55;
 /// Whether this process exports spans: only then is its decision not to sample worth passing on.
 static EXPORTING: AtomicBool = AtomicBool::new(false);
 
+/// Whether spans need a trace context. Not in a process that exports none and was never called with one: it is spared their cost.
+static TRACED: AtomicBool = AtomicBool::new(true);
+
 pub(crate) fn set_exporting(exporting: bool) {
     EXPORTING.store(exporting, Ordering::Relaxed);
+    TRACED.store(exporting, Ordering::Relaxed);
+}
+
+/// A caller has a trace: spans that begin from now on can pass it on.
+pub(crate) fn set_traced() {
+    TRACED.store(true, Ordering::Relaxed);
+}
+
+pub(crate) fn is_traced() -> bool {
+    TRACED.load(Ordering::Relaxed)
 }
 
 /// The traceparent of the current span.
@@ -41,7 +54,7 @@ pub fn current() -> Option<String> {
 /// The traceparent of a span, see [`current`].
 #[must_use]
 pub fn of(span: &Span) -> Option<String> {
-    let context = span.context();
+    let context = is_traced().then(|| span.context())?;
     let context = context.span().span_context().clone();
     let wanted = context.is_sampled() || EXPORTING.load(Ordering::Relaxed);
     (context.is_valid() && wanted).then(|| format(&context))

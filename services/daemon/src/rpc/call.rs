@@ -9,7 +9,7 @@ use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
 use super::{metrics::RpcMetrics, names};
-use crate::status::code_name;
+use crate::{status::code_name, trace_context::is_traced};
 
 /// Which end of the call this is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,8 +52,10 @@ impl Call {
         headers: &HeaderMap,
         metrics: Option<RpcMetrics>,
     ) -> Self {
-        span.set_attribute(names::SYSTEM, "grpc");
-        span.set_attribute(names::METHOD, method);
+        if is_traced() {
+            span.set_attribute(names::SYSTEM, "grpc");
+            span.set_attribute(names::METHOD, method);
+        }
         let timeout = headers.get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?));
         Self { span, side, method, started: Instant::now(), timeout, metrics, finished: false }
     }

@@ -65,7 +65,10 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let method = names::method_of(request.uri().path());
-        let span = tracing::info_span!("rpc", otel.name = method, otel.kind = "client");
+        let span = match trace_context::is_traced() {
+            true => tracing::info_span!("rpc", otel.name = method, otel.kind = "client"),
+            false => Span::none(),
+        };
         inject(&span, &mut request);
         if let Some(node) = &self.node {
             request.headers_mut().insert(NODE_HEADER, node.clone());

@@ -72,8 +72,12 @@ where
 }
 
 fn span_of<B>(method: &'static str, request: &Request<B>) -> Span {
+    let parent = request.headers().get(TRACEPARENT).and_then(|value| value.to_str().ok());
+    if parent.is_some() {
+        trace_context::set_traced();
+    }
     let span = tracing::info_span!(parent: None, "rpc", otel.name = method, otel.kind = "server");
-    if let Some(parent) = request.headers().get(TRACEPARENT).and_then(|value| value.to_str().ok()) {
+    if let Some(parent) = parent {
         trace_context::set_remote_parent(&span, parent);
     }
     span
