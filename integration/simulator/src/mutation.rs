@@ -65,11 +65,17 @@ pub enum Mutation {
     ReadAtOnce,
     /// configd sends only the first operation of a transaction.
     TearTransaction,
+    /// configd gives a request that is repeated an id of its own.
+    ForgetRequestId,
+    /// What loses against the cluster's history is in no conflict copy.
+    DropConflictCopy,
+    /// Now and then watchers are not told of changes.
+    SkipWatchers,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 32] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -99,5 +105,8 @@ impl Mutation {
         Self::AcknowledgeAtOnce,
         Self::ReadAtOnce,
         Self::TearTransaction,
+        Self::ForgetRequestId,
+        Self::DropConflictCopy,
+        Self::SkipWatchers,
     ];
 }

@@ -204,3 +204,18 @@ fn an_acknowledgement_at_once_is_noticed() {
 fn a_transaction_that_happens_in_part_is_noticed() {
     is_caught(Mutation::TearTransaction, "store", &["P11 a transaction happens as a whole or not at all"]);
 }
+
+#[test]
+fn a_repetition_that_is_taken_for_a_new_request_is_noticed() {
+    is_caught(Mutation::ForgetRequestId, "store", &["a repeated request is applied once"]);
+}
+
+#[test]
+fn a_write_that_loses_without_a_conflict_copy_is_noticed() {
+    is_caught(Mutation::DropConflictCopy, "store", &["nothing is dropped silently"]);
+}
+
+#[test]
+fn a_change_that_watchers_are_not_told_is_noticed() {
+    is_caught(Mutation::SkipWatchers, "store", &["watchers see each version once, in order"]);
+}

@@ -3,7 +3,7 @@
 //!
 //! A stolen session then has no key of the cluster, of a node or of the sessions themselves. The gateway says who such a caller is.
 
-use config_store_core::{ConfigPath, Entry, Operation, Tree};
+use config_store_core::{ConfigPath, Entry, LIMITS_PATH, Operation, Tree};
 use corosync_conf::{ClusterConf, Protection};
 use guest_core::{VmConfig, keys};
 use quorate_daemon::caller;
@@ -92,7 +92,15 @@ impl Access {
 /// a key gets all of the tree.
 fn check_reach(operation: &Operation, tree: &Tree) -> Result<(), Error> {
     let refused = |path: &ConfigPath, what: String| Err(Error::OperatorOnly { path: path.clone(), what });
+    // A directory of that name would be in its way.
+    let is_limits = |path: &ConfigPath| path.names().next() == Some(LIMITS_PATH);
+    let limits = |path: &ConfigPath| {
+        refused(path, "it says how much of each node's memory the tree may take".to_owned())
+    };
     match operation {
+        Operation::Check { .. } => Ok(()),
+        Operation::Rename { to, .. } if is_limits(to) => limits(to),
+        _ if is_limits(operation.path()) => limits(operation.path()),
         Operation::Put { path, content, .. } => {
             let there = tree.get(path).map(Entry::content);
             let before = there.map(|content| &content[..]).unwrap_or_default();
@@ -217,6 +225,10 @@ mod tests {
             (put(CONTAINER, "unprivileged: 1\n\n[old]\nmemory: 64\n"), false),
             (put("nodes/hp1/lxc/103.conf", "memory: 64\n"), false),
             (rename(CONF, "nodes/hp1/lxc/100.conf"), false),
+            (put(LIMITS_PATH, "total: 99G\n"), false),
+            (put("notes/limits.cfg", "total: 99G\n"), true),
+            (rename("notes/limits.cfg", LIMITS_PATH), false),
+            (Operation::Delete { path: path(LIMITS_PATH), expect: Expect::Any }, false),
             (rename("notes/100.conf", CONF), false),
             (put(COROSYNC_CONF, &conf("secauth: on\n token: 2000")), true),
             (put(COROSYNC_CONF, &conf("secauth: off")), false),

@@ -217,8 +217,9 @@ impl Driver {
                 let handle = self.next_handle(Waiting::Barrier(answer));
                 self.feed(Input::Barrier { handle, id: RequestId(rand::random()), deadline });
             }
-            Command::Watch { prefix, after, answer } => {
-                let _ = answer.send(self.watchers.add(&self.replica, &self.parts.view.tree(), prefix, after));
+            Command::Watch { prefixes, after, answer } => {
+                let _ =
+                    answer.send(self.watchers.add(&self.replica, &self.parts.view.tree(), prefixes, after));
             }
             Command::Versions { path, before, limit, answer } => {
                 let _ = answer.send(self.versions(&path, before, limit));
@@ -635,7 +636,10 @@ fn now_seconds() -> u32 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_secs() as u32)
 }
 
-/// Whether [`Driver::open`] failed for a damaged store: to start again would not help.
-pub(crate) fn is_damage(error: &Error) -> bool {
-    matches!(error, Error::Store(StoreError::Damaged { .. }))
+/// Whether [`Driver::open`] failed for a store that is damaged or too new: to start again would not help.
+pub(crate) fn would_fail_again(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Store(StoreError::Damaged { .. } | StoreError::Lost { .. } | StoreError::Newer { .. })
+    )
 }

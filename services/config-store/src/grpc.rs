@@ -22,6 +22,7 @@ use crate::{
     access::Access,
     commit::{Ask, Committer},
     conf_change::ConfNotes,
+    convert,
     error::Error,
     handle::{Burst, ReplicaHandle, Watch},
     mount::Mounted,
@@ -38,6 +39,8 @@ const WRITE_DEADLINE: Duration = Duration::from_secs(30);
 const WATCH_SIGN_OF_LIFE: Duration = Duration::from_secs(30);
 /// Answers of a watch that wait in the connection.
 const WATCH_ANSWERS_MAX: usize = 16;
+/// Further prefixes of a watch: every change is held against each.
+const MORE_PREFIXES_MAX: usize = 64;
 
 /// The service. Cheap to clone.
 #[derive(Clone)]
@@ -87,9 +90,10 @@ impl Grpc {
     }
 
     fn entry_of(&self, path: &ConfigPath) -> Result<Entry, Error> {
-        let Some(parent) = path.parent() else { return Err(Error::Entry(OperationError::IsRoot)) };
-        let siblings = read::list(&self.view.tree(), &parent, false, "", usize::MAX)?;
-        let found = siblings.into_iter().find(|entry| entry.path == path.as_str());
+        if path.name().is_none() {
+            return Err(Error::Entry(OperationError::IsRoot));
+        }
+        let found = self.view.tree().get(path).map(|entry| convert::entry(path, entry));
         found.ok_or_else(|| Error::Entry(OperationError::NotFound { path: path.clone() }))
     }
 }
@@ -146,10 +150,9 @@ impl ConfigService for Grpc {
         let request = request.into_inner();
         let path = access.path(&request.path)?;
         let id = request_id(&request.request_id)?;
-        // Before missing directories are made for it. One that is there may shrink, however large it is.
-        let (size, max) = (request.content.len(), self.view.tree().limits().file);
-        let is_there = |size| self.view.tree().get(&path).is_some_and(|entry| entry.content().len() >= size);
-        if size > max && !is_there(size) {
+        // Before missing directories are made for it.
+        let (size, max) = (request.content.len(), self.view.tree().file_max(&path));
+        if size > max {
             return Err(Error::Entry(OperationError::FileTooLarge { path, size, max }).into());
         }
         let parent = path.parent();
@@ -195,6 +198,7 @@ impl ConfigService for Grpc {
         let (access, deadline, caller) = (Access::of(&request), deadline(&request), caller::of(&request));
         let request = request.into_inner();
         let path = access.path(&request.path)?;
+        access.check_all(&Operation::Mkdir { path: path.clone() }, &self.view.tree())?;
         let entry = if request.parents {
             self.make_directories(&path, deadline, &caller).await?
         } else {
@@ -226,6 +230,7 @@ impl ConfigService for Grpc {
             path: access.path(&request.path)?,
             expect: request.expected_version.map_or(Expect::Any, Expect::Version),
         };
+        access.check_all(&operation, &self.view.tree())?;
         let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
         let (version, _) = self.commit(operation, ask).await?;
         Ok(Response::new(DeleteResponse { version }))
@@ -246,7 +251,21 @@ impl ConfigService for Grpc {
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let request = request.into_inner();
-        let watch = self.replica.watch(parse(&request.prefix)?, request.after_version).await?;
+        let count = request.more_prefixes.len();
+        if count > MORE_PREFIXES_MAX {
+            let message = format!(
+                "more_prefixes has {count} paths, {MORE_PREFIXES_MAX} are allowed; watch a directory above them"
+            );
+            return Err(quorate_daemon::status::error(
+                tonic::Code::InvalidArgument,
+                "TOO_MANY_PREFIXES",
+                message,
+                [("limit", MORE_PREFIXES_MAX)],
+            ));
+        }
+        let prefixes = std::iter::once(&request.prefix).chain(&request.more_prefixes);
+        let prefixes = prefixes.map(|prefix| parse(prefix)).collect::<Result<_, _>>()?;
+        let watch = self.replica.watch(prefixes, request.after_version).await?;
         let (sender, receiver) = mpsc::channel(WATCH_ANSWERS_MAX);
         tokio::spawn(forward(watch, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))

@@ -48,7 +48,7 @@ pub(crate) enum Command {
         answer: Answer<()>,
     },
     Watch {
-        prefix: ConfigPath,
+        prefixes: Vec<ConfigPath>,
         after: Option<u64>,
         answer: Answer<Watch>,
     },
@@ -116,8 +116,8 @@ impl ReplicaHandle {
         self.ask(|answer| Command::Barrier { deadline, answer }).await?
     }
 
-    pub(crate) async fn watch(&self, prefix: ConfigPath, after: Option<u64>) -> Result<Watch, Error> {
-        self.ask(|answer| Command::Watch { prefix, after, answer }).await?
+    pub(crate) async fn watch(&self, prefixes: Vec<ConfigPath>, after: Option<u64>) -> Result<Watch, Error> {
+        self.ask(|answer| Command::Watch { prefixes, after, answer }).await?
     }
 
     /// Certain versions of a path below `before`, the newest first.

@@ -73,6 +73,7 @@ use quorate_proto::config::v1::{
     status_service_server::{self, StatusServiceServer},
 };
 use tokio::sync::{Notify, mpsc, watch};
+use tokio_util::sync::CancellationToken;
 
 use commit::Committer;
 use conf_change::{ConfMetrics, ConfNotes};
@@ -145,6 +146,8 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let rejoin = Arc::new(Notify::new());
     let store_path = daemon.state_dir().join("tree");
     let was_lost = lost_conf::restore(&identities, &store_path);
+    // What a write needs ends only when the mount has sent what it still has.
+    let flushed = CancellationToken::new();
     let parts = Parts {
         store_path,
         identities: identities.clone(),
@@ -157,11 +160,11 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         conf,
         health: health.clone(),
         metrics: StoreMetrics::register(&daemon.metrics),
-        shutdown: daemon.shutdown.clone(),
+        shutdown: flushed.clone(),
     };
     let driver = Driver::open(parts).map_err(|error| match error {
         error::Error::Conf { .. } => Failure::corosync_conf(error),
-        error if driver::is_damage(&error) => Failure::configuration(error),
+        error if driver::would_fail_again(&error) => Failure::configuration(error),
         error => error.into(),
     })?;
 
@@ -183,14 +186,15 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     tasks.spawn("status", in_group);
     if flags.local {
         let unused = (group_inputs, status_inputs, quorum_inputs, words);
-        tasks.spawn("local-mode", local_mode::stay(unused, mounted.clone(), view.clone(), shutdown()));
+        tasks.spawn("local-mode", local_mode::stay(unused, mounted.clone(), view.clone(), flushed.clone()));
     } else {
-        let join =
-            |name, inputs, rejoin| group::keep_joined(name, membership.clone(), inputs, rejoin, shutdown());
+        let join = |name, inputs, rejoin| {
+            group::keep_joined(name, membership.clone(), inputs, rejoin, flushed.clone())
+        };
         tasks.spawn("group", join(group::CONFIG_GROUP, group_inputs, rejoin));
         tasks.spawn("status-group", join(group::STATUS_GROUP, status_inputs, status_rejoin));
         let votes = daemon_channel(&daemon.root, "quorumd");
-        tasks.spawn("votes", quorum::keep_watching(votes.clone(), quorum_inputs, shutdown()));
+        tasks.spawn("votes", quorum::keep_watching(votes.clone(), quorum_inputs, flushed.clone()));
         if was_lost {
             // They have started without it.
             let readers = Readers { membership: membership.clone(), quorum: votes.clone() };
@@ -212,7 +216,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     }
     health.set(STATUS_SERVICE, true).await;
     let mount = mount::Settings::new(&daemon, mounted, view, committer, generated);
-    tasks.spawn("mount", mount::keep_mounted(mount, shutdown()));
+    tasks.spawn("mount", mount::keep_mounted(mount, shutdown(), flushed.drop_guard()));
     tasks.spawn("grpc", server.serve(shutdown()));
     Ok(tasks.run().await?)
 }

@@ -104,6 +104,8 @@ fn load(store: &Store, path: &Path, identity: &Identity) -> Result<(Replica, u64
 
 #[cfg(test)]
 mod tests {
+    use config_store_core::{Batch, META_FORMAT, META_KEY, Space, Write};
+
     use super::*;
 
     #[tokio::test]
@@ -147,5 +149,24 @@ mod tests {
         let opened = open(Place { path: &path, repair: true }, &member).expect("a store in its place");
         let kept = opened.damaged.as_deref().expect("the damaged one is kept");
         assert!(kept.join("CURRENT").exists() && aside::is_forgotten(&path), "{kept:?}");
+    }
+
+    #[test]
+    fn a_store_of_a_newer_format_is_refused_and_stays() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let member = Identity { node: NodeId::new(1).ok(), cluster: "lab".to_owned() };
+        let path = dir.path().join("tree");
+        let meta =
+            Write { space: Space::Meta, key: META_KEY.into(), value: Some(vec![META_FORMAT + 1].into()) };
+        Store::open(&path)
+            .expect("a new store")
+            .write(&Batch { id: 1, writes: vec![meta] })
+            .expect("written");
+
+        let refused =
+            open_or_read(Place { path: &path, repair: true }, &member).map(drop).expect_err("newer");
+
+        assert!(matches!(refused, Error::Store(StoreError::Newer { .. })), "{refused:?}");
+        assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 1, "nothing is set aside");
     }
 }

@@ -1,7 +1,7 @@
 //! Reading the tree: one file, or the entries of a directory in pages.
 
 use bytes::Bytes;
-use config_store_core::{ConfigPath, Entry, OperationError, Tree};
+use config_store_core::{ConfigPath, OperationError, Tree};
 use quorate_proto::config::v1 as proto;
 
 use crate::{convert, error::Error};
@@ -27,33 +27,40 @@ pub(crate) fn list(
     if tree.entry(inode).is_some_and(|entry| !entry.is_directory()) {
         return Err(Error::Entry(OperationError::NotADirectory { path: path.clone() }));
     }
-    let mut page = Page { tree, recursive, after, limit, entries: Vec::new() };
-    page.collect(inode, path);
+    let mut page = Page { tree, recursive, limit, entries: Vec::new() };
+    let (own, after) = (order(path.as_str()), order(after));
+    if after.starts_with(&own) {
+        page.collect(inode, path, &after[own.len()..]);
+    } else if after < own {
+        page.collect(inode, path, &[]);
+    }
     Ok(page.entries)
 }
 
 struct Page<'a> {
     tree: &'a Tree,
     recursive: bool,
-    after: &'a str,
     limit: usize,
     entries: Vec<proto::Entry>,
 }
 
 impl Page<'_> {
     /// Children by name, each directory before what is in it: the order that page tokens refer to.
-    fn collect(&mut self, directory: u64, path: &ConfigPath) {
-        let children: Vec<&Entry> = self.tree.children(directory).collect();
-        for child in children {
+    /// `after` is the way from this directory to the last entry that is not wanted.
+    fn collect(&mut self, directory: u64, path: &ConfigPath, after: &[&str]) {
+        let tree = self.tree;
+        let first = after.first().copied().unwrap_or_default();
+        for child in tree.children_from(directory, first) {
             if self.entries.len() == self.limit {
                 return;
             }
             let Ok(child_path) = path.join(&child.head().name) else { continue };
-            if self.after.is_empty() || order(child_path.as_str()) > order(self.after) {
+            let is_on_the_way = *child.head().name == *first;
+            if !is_on_the_way {
                 self.entries.push(convert::entry(&child_path, child));
             }
             if self.recursive && child.is_directory() {
-                self.collect(child.inode(), &child_path);
+                self.collect(child.inode(), &child_path, if is_on_the_way { &after[1..] } else { &[] });
             }
         }
     }
@@ -61,7 +68,7 @@ impl Page<'_> {
 
 /// Compares paths name by name, so that `a/b` comes before `a-b`, as the walk does.
 fn order(path: &str) -> Vec<&str> {
-    path.split('/').collect()
+    path.split('/').filter(|name| !name.is_empty()).collect()
 }
 
 #[cfg(test)]
@@ -119,5 +126,21 @@ mod tests {
         assert!(matches!(get(&tree(), &path("no")), Err(Error::Entry(OperationError::NotFound { .. }))));
         let listed = list(&tree(), &path("z"), false, "", 9);
         assert!(matches!(listed, Err(Error::Entry(OperationError::NotADirectory { .. }))));
+    }
+
+    #[test]
+    fn a_page_begins_after_its_token_even_if_that_is_gone_or_elsewhere() {
+        let tree = tree();
+        for (directory, recursive) in
+            [(ConfigPath::root(), true), (ConfigPath::root(), false), (path("a"), true)]
+        {
+            let whole = list(&tree, &directory, recursive, "", 100).expect("a directory");
+            for after in ["0", "a", "a/gone/x", "a/sub", "a/sub/y", "a/x/below", "a-b", "m", "zz"] {
+                let mut rest = names(&whole);
+                rest.retain(|name| order(name) > order(after));
+                let page = list(&tree, &directory, recursive, after, 100).expect("a directory");
+                assert_eq!(names(&page), rest, "{directory} after {after}");
+            }
+        }
     }
 }

@@ -3,13 +3,22 @@
 //! One column family per key space of the core. A batch is one atomic write, synced before it is
 //! reported; batches arrive one after the other, each already holding everything that one burst of the
 //! ring delivered.
+//!
+//! RocksDB reads its write-ahead log up to the first bad record. That is right for a batch that a power failure tore, and
+//! loses acknowledged ones if the record went bad later; none of its modes of recovery tells the two apart. So after each
+//! sync the file `SYNCED` notes how far the store has come. It is never synced itself: it may lag, but is never ahead, and
+//! a store that has less than it says is damaged.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{self, File},
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+};
 
 use bytes::Bytes;
 use config_store_core::{
-    Batch, ConflictHeader, ConflictItem, Image, KeptContent, LoadError, Loader, Space, conflict_key,
-    conflict_removal, content_key,
+    Batch, ConflictHeader, ConflictItem, Image, KeptContent, LoadError, Loader, META_FORMAT, META_KEY, Space,
+    conflict_key, conflict_removal, content_key,
 };
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind, IteratorMode, Options, WriteBatch,
@@ -25,6 +34,8 @@ const WAL_BYTES_MAX: u64 = 32 << 20;
 const CONFLICT_READ_BYTES: usize = 1 << 20;
 /// RocksDB's own log files that are kept.
 const LOG_FILES_KEPT: usize = 3;
+/// The file with RocksDB's sequence number of the last synced write, and its complement as a check.
+const SYNCED: &str = "SYNCED";
 
 /// Why the store cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +69,28 @@ pub enum StoreError {
         #[source]
         source: LoadError,
     },
+    /// Writes that were synced are not there any more.
+    #[error(
+        "the write-ahead log (*.log) of the store in {path} is damaged: it ends at write {found} of {synced}; restore a backup, or remove the file {SYNCED} there to go on without the rest"
+    )]
+    Lost {
+        /// Its directory.
+        path: PathBuf,
+        /// RocksDB's sequence number of the last write that is there.
+        found: u64,
+        /// That of the last one that is known to have been synced.
+        synced: u64,
+    },
+    /// A later version of this program wrote it.
+    #[error(
+        "the store in {path} was written by a newer version of Quorate ({what} is not known here); install that version again"
+    )]
+    Newer {
+        /// Its directory.
+        path: PathBuf,
+        /// What shows it.
+        what: String,
+    },
     /// Writing failed: a full disk, or a broken one.
     #[error("cannot write the store in {path}")]
     Write {
@@ -74,9 +107,9 @@ impl StoreError {
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
-            Self::Damaged { .. } => true,
+            Self::Damaged { .. } | Self::Lost { .. } => true,
             Self::Open { source, .. } | Self::Read { source, .. } => source.kind() == ErrorKind::Corruption,
-            Self::Write { .. } => false,
+            Self::Newer { .. } | Self::Write { .. } => false,
         }
     }
 }
@@ -85,14 +118,24 @@ impl StoreError {
 pub struct Store {
     db: DB,
     path: PathBuf,
+    /// The file [`SYNCED`], if it can be written.
+    synced: Option<File>,
 }
 
 impl Store {
     /// Opens the store, making it if there is none.
     ///
     /// # Errors
-    /// [`StoreError::Open`], also when another process has it open.
+    /// [`StoreError::Open`], also when another process has it open; [`StoreError::Read`], [`StoreError::Lost`],
+    /// [`StoreError::Newer`].
     pub fn open(path: &Path) -> Result<Self, StoreError> {
+        // Opening for writing makes tables of the log and removes it: what is refused must stay as it is.
+        if path.join("CURRENT").exists()
+            && let Err(error @ (StoreError::Lost { .. } | StoreError::Newer { .. })) =
+                Self::open_read_only(path)
+        {
+            return Err(error);
+        }
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
@@ -102,17 +145,39 @@ impl Store {
         options.set_max_background_jobs(2);
         let db = DB::open_cf_descriptors(&options, path, families())
             .map_err(|source| StoreError::Open { path: path.to_owned(), source })?;
-        Ok(Self { db, path: path.to_owned() })
+        let synced = File::options().write(true).create(true).truncate(false).open(path.join(SYNCED));
+        let synced = synced.inspect_err(|error| tracing::warn!(%error, "cannot note what is synced")).ok();
+        Self { db, path: path.to_owned(), synced }.checked()
     }
 
     /// Opens a store that there is, for reading only: nothing is written to its disk.
     ///
     /// # Errors
-    /// [`StoreError::Open`], also when there is no store.
+    /// [`StoreError::Open`], also when there is no store; the others as [`Store::open`].
     pub fn open_read_only(path: &Path) -> Result<Self, StoreError> {
+        let is_known = |name: &str| name == "default" || Space::ALL.iter().any(|space| space.name() == name);
+        let names = DB::list_cf(&Options::default(), path).unwrap_or_default();
+        if let Some(name) = names.iter().find(|name| !is_known(name.as_str())) {
+            return Err(StoreError::Newer { path: path.to_owned(), what: format!("key space '{name}'") });
+        }
         let db = DB::open_cf_descriptors_read_only(&Options::default(), path, families(), false)
             .map_err(|source| StoreError::Open { path: path.to_owned(), source })?;
-        Ok(Self { db, path: path.to_owned() })
+        Self { db, path: path.to_owned(), synced: None }.checked()
+    }
+
+    /// The store, if its format is known and it has all that was synced.
+    fn checked(self) -> Result<Self, StoreError> {
+        let meta =
+            self.db.get_cf(self.family(Space::Meta), META_KEY).map_err(|source| self.unread(source))?;
+        let format = meta.and_then(|meta| meta.first().copied()).unwrap_or(META_FORMAT);
+        if format > META_FORMAT {
+            return Err(StoreError::Newer { path: self.path, what: format!("format {format}") });
+        }
+        let found = self.db.latest_sequence_number();
+        match last_synced(&self.path) {
+            Some(synced) if synced > found => Err(StoreError::Lost { path: self.path, found, synced }),
+            _ => Ok(self),
+        }
     }
 
     /// Reads everything that a replica starts from.
@@ -152,7 +217,13 @@ impl Store {
         options.set_sync(true);
         self.db
             .write_opt(writes, &options)
-            .map_err(|source| StoreError::Write { path: self.path.clone(), source })
+            .map_err(|source| StoreError::Write { path: self.path.clone(), source })?;
+        if let Some(file) = &self.synced {
+            let number = self.db.latest_sequence_number();
+            // The batch is durable all the same, and the note may lag.
+            let _ = file.write_all_at([number, !number].map(u64::to_le_bytes).as_flattened(), 0);
+        }
+        Ok(())
     }
 
     /// A content that the history knows of; `None` if it is not there, or not what was written.
@@ -267,6 +338,14 @@ impl Store {
     }
 }
 
+/// What [`SYNCED`] says; `None` if it is missing or torn.
+fn last_synced(store: &Path) -> Option<u64> {
+    let bytes = fs::read(store.join(SYNCED)).ok()?;
+    let (number, check) =
+        (u64::from_le_bytes(*bytes.first_chunk::<8>()?), u64::from_le_bytes(*bytes.last_chunk::<8>()?));
+    (number == !check).then_some(number)
+}
+
 /// The index in the key of an item of a conflict copy.
 fn index_of(key: &[u8]) -> u32 {
     key.last_chunk().map_or(u32::MAX, |index| u32::from_be_bytes(*index))
@@ -284,7 +363,7 @@ fn families() -> [ColumnFamilyDescriptor; Space::ALL.len()] {
 mod tests {
     use config_store_core::{
         ConfigPath, Expect, Extensions, Input, Operation, OperationRequest, Output, Replica, RequestId,
-        Settings,
+        Settings, Write,
     };
     use quorate_types::NodeId;
     use std::time::{Duration, Instant};
@@ -415,5 +494,84 @@ mod tests {
         let key = content_key(found.inode, kept.stored);
         store.db.put_cf(store.family(Space::Content), key, b"odd").expect("written");
         assert_eq!(store.content(found.inode, kept).expect("readable"), None);
+    }
+
+    fn content(version: u64, value: Option<Bytes>) -> Write {
+        Write { space: Space::Content, key: content_key(2, version), value }
+    }
+
+    fn files(store: &Path) -> Vec<PathBuf> {
+        fs::read_dir(store).expect("a directory").map(|entry| entry.expect("an entry").path()).collect()
+    }
+
+    /// A store whose power failed while the last of three batches was synced, and whose log this happened to.
+    fn after_power_failure(harm: impl FnOnce(&mut Vec<u8>)) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let store = Store::open(dir.path()).expect("a new store");
+        for id in 1..=2 {
+            let writes = vec![content(id, Some(Bytes::from(vec![7; 1000])))];
+            store.write(&Batch { id, writes }).expect("written");
+        }
+        store.db.put_cf(store.family(Space::Content), content_key(2, 3), [7_u8; 1000]).expect("written");
+        drop(store);
+        let is_log = |path: &PathBuf| path.extension().is_some_and(|ending| ending == "log");
+        let log = files(dir.path()).into_iter().filter(is_log).max().expect("a log");
+        let mut bytes = fs::read(&log).expect("readable");
+        harm(&mut bytes);
+        fs::write(&log, bytes).expect("writable");
+        dir
+    }
+
+    #[test]
+    fn a_bad_record_among_those_that_were_synced_is_damage() {
+        let dir = after_power_failure(|log| log[1500] ^= 1);
+        for _ in 0..2 {
+            let error = Store::open(dir.path()).map(drop).expect_err("damaged, however often it is tried");
+            assert!(matches!(error, StoreError::Lost { .. }) && error.is_damage(), "{error}");
+        }
+        fs::remove_file(dir.path().join(SYNCED)).expect("it is there");
+        Store::open(dir.path()).expect("the way out");
+    }
+
+    #[test]
+    fn a_last_batch_that_is_torn_is_no_damage() {
+        for dir in [
+            after_power_failure(|log| log.truncate(2500)),
+            after_power_failure(|log| log[2500] ^= 1),
+            after_power_failure(|log| log[2500..].fill(0)),
+        ] {
+            for _ in 0..2 {
+                let store = Store::open(dir.path()).expect("it opens");
+                assert_eq!(
+                    store.db.iterator_cf(store.family(Space::Content), IteratorMode::Start).count(),
+                    2
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_key_space_that_is_not_known_is_of_a_newer_version() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let mut store = Store::open(dir.path()).expect("a new store");
+        store.db.create_cf("later", &Options::default()).expect("made");
+        drop(store);
+        assert!(matches!(Store::open(dir.path()), Err(StoreError::Newer { .. })));
+    }
+
+    #[test]
+    fn the_room_of_what_is_removed_comes_back_by_itself() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let store = Store::open(dir.path()).expect("a new store");
+        let noise: Bytes = std::iter::repeat_with(rand::random::<u8>).take(512 << 10).collect();
+        // 64 MiB, of which the last four are kept, as the history does it.
+        for id in 9..137 {
+            let writes = vec![content(id, Some(noise.clone())), content(id - 8, None)];
+            store.write(&Batch { id, writes }).expect("written");
+        }
+        store.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).expect("it comes to rest");
+        drop(store);
+        let bytes: u64 = files(dir.path()).iter().map(|path| path.metadata().expect("there").len()).sum();
+        assert!(bytes < 40 << 20, "{bytes}");
     }
 }

@@ -1,4 +1,4 @@
-//! Who watches the tree: each gets what it missed, then every burst of changes below its prefix.
+//! Who watches the tree: each gets what it missed, then every burst of changes below its prefixes.
 
 use config_store_core::{Change, ConfigPath, Replica, Tree};
 use prost::Message as _;
@@ -17,7 +17,7 @@ const BURST_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 struct Watcher {
-    prefix: ConfigPath,
+    prefixes: Vec<ConfigPath>,
     /// It knows everything up to this version: it said so when it resumed, or was told.
     knows: u64,
     bursts: mpsc::Sender<Result<Burst, Error>>,
@@ -35,7 +35,7 @@ impl Watchers {
         &mut self,
         replica: &Replica,
         tree: &Tree,
-        prefix: ConfigPath,
+        prefixes: Vec<ConfigPath>,
         after: Option<u64>,
     ) -> Result<Watch, Error> {
         let version = replica.committed();
@@ -46,10 +46,10 @@ impl Watchers {
             None => Vec::new(),
         };
         let knows = version.max(after.unwrap_or_default());
-        let backlog = bursts(&missed, &prefix, tree, knows);
+        let backlog = bursts(&missed, &prefixes, tree, knows);
         // One place is kept for the error that ends the stream of a slow reader.
         let (sender, bursts) = mpsc::channel(BURSTS_MAX + 1);
-        self.0.push(Watcher { prefix, knows, bursts: sender });
+        self.0.push(Watcher { prefixes, knows, bursts: sender });
         Ok(Watch { backlog, bursts })
     }
 
@@ -59,7 +59,7 @@ impl Watchers {
         self.0.retain_mut(|watcher| {
             let known = changes.partition_point(|change| change.version <= watcher.knows);
             watcher.knows = version.max(watcher.knows);
-            let bursts = bursts(&changes[known..], &watcher.prefix, tree, watcher.knows);
+            let bursts = bursts(&changes[known..], &watcher.prefixes, tree, watcher.knows);
             bursts.into_iter().all(|burst| watcher.send(burst))
         });
     }
@@ -87,9 +87,10 @@ impl Watcher {
     }
 }
 
-/// The changes below a prefix; what is told with the last of them is everything up to `version`.
-fn bursts(changes: &[Change], prefix: &ConfigPath, tree: &Tree, version: u64) -> Vec<Burst> {
-    let wanted = changes.iter().filter(|change| convert::concerns(change, prefix));
+/// The changes below any of the prefixes; what is told with the last of them is everything up to `version`.
+fn bursts(changes: &[Change], prefixes: &[ConfigPath], tree: &Tree, version: u64) -> Vec<Burst> {
+    let wanted =
+        changes.iter().filter(|change| prefixes.iter().any(|prefix| convert::concerns(change, prefix)));
     split(wanted.map(|change| convert::change(change, tree)), version)
 }
 
@@ -143,7 +144,7 @@ mod tests {
             Replica::load(config_store_core::Settings::new(node, 1), config_store_core::Image::default());
         let (mut watchers, tree) = (Watchers::default(), Tree::new());
         let Watch { backlog, mut bursts } =
-            watchers.add(&replica, &tree, ConfigPath::root(), Some(7)).expect("nothing is missing");
+            watchers.add(&replica, &tree, vec![ConfigPath::root()], Some(7)).expect("nothing is missing");
         assert_eq!(
             backlog.iter().map(|burst| (burst.changes.len(), burst.version)).collect::<Vec<_>>(),
             [(0, 7)]
@@ -165,7 +166,7 @@ mod tests {
             Replica::load(config_store_core::Settings::new(node, 1), config_store_core::Image::default());
         let (mut watchers, tree) = (Watchers::default(), Tree::new());
         let mut watch =
-            watchers.add(&replica, &tree, ConfigPath::root(), Some(7)).expect("nothing is missing");
+            watchers.add(&replica, &tree, vec![ConfigPath::root()], Some(7)).expect("nothing is missing");
 
         watchers.reset(4);
         watchers.tell(&[written(5)], &tree);
@@ -175,6 +176,17 @@ mod tests {
             versions.push(burst.version);
         }
         assert_eq!(versions, [4, 5]);
+    }
+
+    #[test]
+    fn a_change_is_told_once_if_any_prefix_has_it() {
+        let path = |text: &str| text.parse::<ConfigPath>().expect("a path");
+        let changes = [(1, "ha/groups.cfg"), (2, "hardware"), (3, "storage.cfg")];
+        let changes = changes.map(|(version, name)| Change { path: path(name), ..written(version) });
+
+        let told = bursts(&changes, &["storage.cfg", "ha", "ha/groups.cfg"].map(path), &Tree::new(), 3);
+
+        assert_eq!(told[0].changes.iter().map(|change| change.version).collect::<Vec<_>>(), [1, 3]);
     }
 
     #[test]

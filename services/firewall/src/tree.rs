@@ -100,17 +100,9 @@ impl Tree {
     /// Reads from this node's replica what changed since the last time.
     pub(crate) async fn read(&mut self) -> Result<Files, Status> {
         let mut there = BTreeMap::new();
-        let mut page_token = String::new();
-        loop {
-            let list = ListRequest { path: String::new(), recursive: true, page_size: PAGE, page_token };
-            let page = self.config.list(deadline(list, DEADLINE)).await?.into_inner();
-            let files = page.entries.into_iter().filter(|entry| entry.kind() == EntryKind::File);
-            let files = files.filter(|entry| is_relevant(&self.node, &entry.path));
-            there.extend(files.map(|entry| (entry.path, entry.version)));
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                break;
-            }
+        // Not all of it: a tree may be large.
+        for (directory, recursive) in [("", false), ("firewall", true), ("nodes", true)] {
+            there.extend(self.versions(directory, recursive).await?);
         }
         self.known.retain(|path, _| there.contains_key(path));
         for (path, version) in there {
@@ -119,6 +111,28 @@ impl Tree {
             }
         }
         Ok(self.files())
+    }
+
+    /// The files of a directory that matter, with their versions; none if there is no such directory.
+    async fn versions(&mut self, directory: &str, recursive: bool) -> Result<Vec<(String, u64)>, Status> {
+        let is_file = |status: &Status| {
+            quorate_daemon::status::reason(status).is_some_and(|told| told.reason == "NOT_A_DIRECTORY")
+        };
+        let (mut versions, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let list = ListRequest { path: directory.to_owned(), recursive, page_size: PAGE, page_token };
+            let page = match self.config.list(deadline(list, DEADLINE)).await {
+                Err(status) if status.code() == Code::NotFound || is_file(&status) => return Ok(Vec::new()),
+                page => page?.into_inner(),
+            };
+            let files = page.entries.into_iter().filter(|entry| entry.kind() == EntryKind::File);
+            let files = files.filter(|entry| is_relevant(&self.node, &entry.path));
+            versions.extend(files.map(|entry| (entry.path, entry.version)));
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(versions);
+            }
+        }
     }
 
     async fn read_file(&mut self, path: String) -> Result<(), Status> {
@@ -184,7 +198,8 @@ pub(crate) async fn watch(root: Root, signals: Signals, shutdown: CancellationTo
     let mut backoff = Backoff::new();
     loop {
         let follow = async {
-            let request = WatchRequest { prefix: String::new(), after_version: None };
+            let more_prefixes = ["nodes", COROSYNC_CONF, DATACENTER_CFG].map(String::from).into();
+            let request = WatchRequest { prefix: "firewall".into(), more_prefixes, after_version: None };
             let mut changes = client.watch(request).await?.into_inner();
             // The first answer says that from now on nothing is missed.
             let mut is_first = true;

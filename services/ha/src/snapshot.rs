@@ -23,7 +23,7 @@ use tonic::Status;
 
 use crate::{
     mistakes::Mistakes,
-    tree::{self, STORAGES, Tree},
+    tree::{STORAGES, Tree},
 };
 
 /// How often is looked without a change.
@@ -101,12 +101,12 @@ pub(crate) async fn keep_looking(
             if changes.is_none() {
                 changes = tree.watch().await.ok();
             }
-            // Others write far more often, and each look is a dozen questions.
+            // Not for signs of life: each look is a dozen questions.
             let change = async {
                 let Some(stream) = &mut changes else { return std::future::pending().await };
                 loop {
                     match stream.message().await {
-                        Ok(Some(told)) if !told.changes.iter().any(tree::concerns) => {}
+                        Ok(Some(told)) if told.changes.is_empty() => {}
                         told => return told,
                     }
                 }

@@ -11,9 +11,9 @@ use quorate_daemon::{
     status,
 };
 use quorate_proto::config::v1::{
-    AppendLogRequest, Change, EntryKind, FileVersion, GetRequest, GetStatusRequest, GetVersionRequest,
+    AppendLogRequest, EntryKind, FileVersion, GetRequest, GetStatusRequest, GetVersionRequest,
     ListGuestsRequest, ListRequest, ListVersionsRequest, MkdirRequest, TransactOperation, TransactRequest,
-    WatchRequest, WatchResponse, change,
+    WatchRequest, WatchResponse,
     config_service_client::ConfigServiceClient,
     file_version::Kind,
     get_status_response::State,
@@ -35,15 +35,6 @@ const PAGE: u32 = 10_000;
 const EARLIER: u32 = 20;
 /// Where storages are described.
 pub(crate) const STORAGES: &str = "storage.cfg";
-
-/// Whether a change may be one of the files that [`Tree::files`] gives.
-pub(crate) fn concerns(change: &Change) -> bool {
-    let is_ours = |path: &str| {
-        ["ha", "nodes", lease::DIRECTORY].iter().any(|top| path.starts_with(top)) || path == STORAGES
-    };
-    let is_there = change.entry.as_ref().is_some_and(|entry| is_ours(&entry.path));
-    is_there || is_ours(&change.old_path) || change.kind() == change::Kind::Reloaded
-}
 
 /// The tree behind this node's configd.
 #[derive(Clone)]
@@ -172,9 +163,10 @@ impl Tree {
         Ok((status.version, writable))
     }
 
-    /// Every change from now on.
+    /// From now on, the changes where [`Tree::files`] looks.
     pub(crate) async fn watch(&self) -> Result<Streaming<WatchResponse>, Status> {
-        let request = WatchRequest { prefix: String::new(), after_version: None };
+        let more_prefixes = ["nodes", lease::DIRECTORY, STORAGES].map(String::from).into();
+        let request = WatchRequest { prefix: "ha".into(), more_prefixes, after_version: None };
         Ok(self.config.clone().watch(request).await?.into_inner())
     }
 
@@ -245,24 +237,4 @@ fn operation(edit: &Edit) -> Operation {
 pub(crate) fn is_refusal(status: &Status) -> bool {
     let reason = status::reason(status).map(|reason| reason.reason).unwrap_or_default();
     ["VERSION_MISMATCH", "NOT_FOUND", "ALREADY_EXISTS"].contains(&reason.as_str())
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_proto::config::v1::Entry;
-
-    use super::*;
-
-    #[test]
-    fn what_others_write_concerns_nobody_here() {
-        let change = |path: &str, old_path: &str| Change {
-            entry: Some(Entry { path: path.to_owned(), ..Entry::default() }),
-            old_path: old_path.to_owned(),
-            ..Change::default()
-        };
-        assert!(!concerns(&change("user.cfg", "")));
-        assert!(concerns(&change("ha/resources.cfg", "")));
-        assert!(concerns(&change("elsewhere", "nodes/hp1/qemu-server/100.conf")));
-        assert!(concerns(&Change { kind: change::Kind::Reloaded.into(), ..Change::default() }));
-    }
 }

@@ -18,6 +18,10 @@ use crate::{client::Client, error::Error, output::printable};
 
 /// The members of the cluster: never touched unless that is asked for.
 const COROSYNC_CONF: &str = "corosync.conf";
+/// How much the tree may hold.
+const LIMITS: &str = "limits.cfg";
+/// Its keys, each with what holds without it. Source: pmxcfs specification, section 3.
+const LIMITS_DEFAULT: [(&str, u64); 3] = [("file", 1 << 20), ("total", 128 << 20), ("entries", 262_144)];
 /// Locks belong to whoever holds them, not to a copy.
 const LOCKS: &str = "priv/lock/";
 /// Operations and bytes of one transaction: within the bounds of the service, with room for names.
@@ -124,8 +128,11 @@ impl Plan {
                 }
             }
         }
-        // What follows may need the room that it gives.
-        plan.changes.sort_by_key(|change| change.path != "limits.cfg");
+        // The other files may need the room that it gives, or that it takes away.
+        let gives_room = LIMITS_DEFAULT
+            .into_iter()
+            .any(|(key, default)| limit(copy, key).unwrap_or(default) > limit(tree, key).unwrap_or(default));
+        plan.changes.sort_by_key(|change| (change.path == LIMITS) != gives_room);
         let alone = |(path, there): &(&String, &super::copy::Copied)| {
             matches!(there.node, Node::File(_)) && choice.has(path) && !copy.contains_key(*path)
         };
@@ -195,6 +202,15 @@ impl Plan {
     }
 }
 
+/// What the limits.cfg of a tree says for a key. Whether the file makes sense is judged by configd.
+fn limit(tree: &Copy, key: &str) -> Option<u64> {
+    let Node::File(content) = &tree.get(LIMITS)?.node else { return None };
+    let mut lines = std::str::from_utf8(content).ok()?.lines().filter_map(|line| line.split_once(':'));
+    let value = lines.rfind(|(name, _)| name.trim() == key)?.1.trim();
+    let mut units = [("K", 1_u64 << 10), ("M", 1 << 20), ("G", 1 << 30), ("", 1)].into_iter();
+    units.find_map(|(unit, factor)| value.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor))
+}
+
 fn partly(error: Error, done: usize, all: usize) -> Error {
     if done > 0 {
         let text =
@@ -260,6 +276,13 @@ mod tests {
         let wanted = copy(&[("a", Some("much")), ("limits.cfg", Some("file: 4M"))]);
         let plan = Plan::of(&wanted, &Copy::new(), &Choice::default());
         assert_eq!(steps(&plan), [(Step::New, "limits.cfg"), (Step::New, "a")]);
+    }
+
+    #[test]
+    fn limits_that_are_lowered_come_last() {
+        let wanted = copy(&[("limits.cfg", Some("file: 2048K")), ("z", Some("much"))]);
+        let plan = Plan::of(&wanted, &copy(&[("limits.cfg", Some("file: 4M"))]), &Choice::default());
+        assert_eq!(steps(&plan), [(Step::New, "z"), (Step::Changed, "limits.cfg")]);
     }
 
     #[test]

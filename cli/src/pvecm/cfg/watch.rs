@@ -92,7 +92,11 @@ async fn watch(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit
     let mut after = args.after;
     let mut pause = None;
     loop {
-        let request = Request::new(WatchRequest { prefix: args.prefix.clone(), after_version: after });
+        let request = Request::new(WatchRequest {
+            prefix: args.prefix.clone(),
+            after_version: after,
+            ..WatchRequest::default()
+        });
         let broke = match client.config().watch(request).await {
             Ok(answers) => follow(answers.into_inner(), &mut after, &mut pause, out).await?,
             Err(status) => status,

@@ -61,7 +61,7 @@ struct Watcher {
 impl Watcher {
     /// Follows one stream to its end.
     async fn follow(&mut self) -> Result<(), Status> {
-        let request = WatchRequest { prefix: String::new(), after_version: self.after };
+        let request = WatchRequest { after_version: self.after, ..WatchRequest::default() };
         let mut stream = self.service.watch(request).await?.into_inner();
         while let Some(WatchResponse { changes, version }) = stream.message().await? {
             // A sign of life before anything was told says nothing.

@@ -207,8 +207,12 @@ impl ConfigDaemon {
                 self.waiting.insert(handle, Waiting::Write { write, attempt });
                 let lasting = matches!(change, Change::Own { .. } | Change::Together { .. });
                 self.observe(Event::Submitted { write, attempt, lasting });
+                let mut id = request_id(1, write);
+                if self.mutation == Some(Mutation::ForgetRequestId) {
+                    id.0[12..].copy_from_slice(&attempt.to_be_bytes());
+                }
                 let request = OperationRequest {
-                    id: request_id(1, write),
+                    id,
                     mtime: write as u32,
                     trace: None,
                     extensions: Extensions::default(),
@@ -275,6 +279,7 @@ impl ConfigDaemon {
                     self.observe_tree();
                 }
             }
+            Output::ConflictKept { .. } if self.mutation == Some(Mutation::DropConflictCopy) => {}
             Output::ConflictKept { header, paths } => {
                 self.note(format!("conflict copy {header:?} of {} entries", paths.len()));
                 let writes = paths.iter().filter_map(|path| own_write(path.as_str())).collect();
@@ -284,6 +289,8 @@ impl ConfigDaemon {
                 self.observe(Event::Divergence { with: node, version });
             }
             Output::WatchReset { version } => self.observe(Event::WatchReset(version)),
+            Output::Changed(_)
+                if self.mutation == Some(Mutation::SkipWatchers) && self.rng.chance(STRIKE) => {}
             Output::Changed(changes) => {
                 if let Some(cut) = changes.last().filter(|change| change.more) {
                     self.observe(Event::Torn(own_write(cut.path.as_str()).into_iter().collect()));

@@ -31,9 +31,11 @@ use crate::{
 /// Number of a batch; batches are numbered from 1 in the order in which they must be written.
 pub type BatchId = u64;
 
-pub(crate) const META_KEY: &[u8] = b"replica";
+/// Key of [`Meta`] in [`Space::Meta`].
+pub const META_KEY: &[u8] = b"replica";
 pub(crate) const EPOCHS_KEY: &[u8] = b"epochs";
-const META_FORMAT: u8 = 1;
+/// The format of all that is stored: the first byte of the value at [`META_KEY`], in every version.
+pub const META_FORMAT: u8 = 1;
 
 /// A space of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -105,7 +105,7 @@ mod transfer;
 mod tree;
 mod wire;
 
-pub use batch::{Batch, BatchId, Meta, Space, Write, content_key};
+pub use batch::{Batch, BatchId, META_FORMAT, META_KEY, Meta, Space, Write, content_key};
 pub use checksum::Checksum;
 pub use conflict::{ConflictHeader, ConflictItem, conflict_key, removal as conflict_removal};
 pub use entry::{Entry, Head, Kind, ROOT};

@@ -517,3 +517,29 @@ fn damaged_messages_never_end_a_replica() {
         world.run_until("all the same", 90, |world| world.all_synced() && world.same_trees());
     }
 }
+
+#[test]
+fn disks_that_are_slower_than_a_round_is_patient_get_into_an_epoch() {
+    for slow in [vec![node(1), node(2), node(3)], vec![node(3)]] {
+        // given: a new ring
+        let mut world = synced(3);
+        apart(&mut world, &[&[1, 2, 3]]);
+
+        // when: for two minutes each batch takes these disks seven seconds
+        let mut tenths = [0_u32; 3];
+        for _ in 0..1200 {
+            world.drain_but(|_, id| slow.contains(&id));
+            world.pass(Duration::from_millis(100));
+            for (id, busy) in slow.iter().zip(&mut tenths) {
+                *busy += u32::from(!world.machines[id].storing.is_empty());
+                if *busy == 70 {
+                    *busy = 0;
+                    world.store(*id);
+                }
+            }
+        }
+
+        // then
+        assert!(world.all_synced(), "{slow:?}");
+    }
+}

@@ -12,7 +12,6 @@ use tracing::Instrument as _;
 use super::{
     errno::Refused,
     files::{Clash, Home},
-    flush::is_temporary,
     inodes::Key,
     notices::Job,
     reading::{Opened, has},
@@ -76,8 +75,7 @@ impl Shared {
     }
 
     /// Opens a file that the kernel takes for a new one. Whether the name is free is the cluster's to decide if it must
-    /// be, or if the name is a guest's; else, or with a temporary name, which nobody but its program uses, the file is this
-    /// mount's own until it is written.
+    /// be, or if the name is a guest's; else the file is this mount's own until it is written.
     pub(super) fn create(
         self: &Arc<Self>,
         parent: u64,
@@ -94,12 +92,8 @@ impl Shared {
         if present.is_none() || empties {
             self.must_be_writable()?;
         }
-        let clash = match (exclusive, empties) {
-            (true, _) => Clash::Refused,
-            (false, true) => Clash::Replaces,
-            (false, false) => Clash::Joins,
-        };
-        let is_asked = GuestConfig::of(&place.path).is_some() || (exclusive && !is_temporary(&place.key.1));
+        let clash = if empties { Clash::Replaces } else { Clash::Joins };
+        let is_asked = exclusive || GuestConfig::of(&place.path).is_some();
         let ino = match present {
             Some(ino) => ino,
             None if is_asked => return Ok(Created::Asked(place)),
@@ -258,6 +252,20 @@ impl Shared {
 
     /// Sends what waits of a file, whoever wrote it, and says what came of it.
     pub(super) async fn flush_all(self: &Arc<Self>, ino: u64) -> Result<(), Refused> {
+        self.flush_told(ino, false).await
+    }
+
+    /// Sends the files that only this mount sees, of one directory of the tree or of all, up to the first that fails.
+    pub(super) async fn flush_unsent(self: &Arc<Self>, directory: Option<u64>) -> Result<(), Refused> {
+        let unsent = self.table().files.all_unsent(directory);
+        for ino in unsent {
+            // They may be those of other programs, which would not learn that they are lost.
+            self.flush_told(ino, true).await?;
+        }
+        Ok(())
+    }
+
+    async fn flush_told(self: &Arc<Self>, ino: u64, keep: bool) -> Result<(), Refused> {
         let handle = {
             let mut table = self.table();
             match table.files.get(ino).filter(|file| file.is_dirty()) {
@@ -265,7 +273,7 @@ impl Shared {
                 None => return Ok(()),
             }
         };
-        self.flush(ino).await;
+        self.flush_or_keep(ino, keep).await;
         let outcome = self.outcome(handle);
         self.table().files.close(handle);
         outcome

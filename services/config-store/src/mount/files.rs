@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use config_store_core::Tree;
+use config_store_core::{RequestId, Tree};
 use fuser::{Errno, FileType};
 use tokio::sync::Mutex as Turn;
 
@@ -20,8 +20,6 @@ pub(super) enum Clash {
     Joins,
     /// It takes its place: whoever made it wanted it empty (`O_TRUNC`).
     Replaces,
-    /// It is refused: whoever made it wanted the name for itself (`O_EXCL`).
-    Refused,
 }
 
 /// Where an open file is.
@@ -52,6 +50,8 @@ pub(super) struct File {
     pub(super) pending: Pending,
     /// What is on its way to the cluster.
     pub(super) in_flight: Option<Pending>,
+    /// The request as which that is to be sent again: it failed, or nobody knows whether it did.
+    pub(super) again: Option<RequestId>,
     /// How often a write that had been accepted failed, and how the last one did.
     pub(super) failures: u64,
     pub(super) failure: Errno,
@@ -73,6 +73,7 @@ impl File {
             mtime,
             pending: Pending::default(),
             in_flight: None,
+            again: None,
             failures: 0,
             failure: Errno::EIO,
             timer: false,
@@ -118,21 +119,21 @@ impl File {
         }
     }
 
-    /// What was under way was not done, and nobody waits for it who could be told: it is to be sent again.
-    fn take_back(&mut self) {
-        let content = self.content();
-        let sent = self.in_flight.take().unwrap_or_default();
-        let mtime = self.pending.mtime.or(sent.mtime);
-        self.pending = Pending::default();
-        self.pending.set_size(0);
-        self.pending.write(0, &content);
-        self.pending.mtime = mtime;
+    /// What is under way from now on, the content that it makes, and its request if it was tried before. What was written
+    /// since such an attempt goes on waiting, as the request may turn out to be done.
+    pub(super) fn take(&mut self) -> (Pending, Bytes, Option<RequestId>) {
+        self.since = None;
+        let sent = self.in_flight.get_or_insert_with(|| std::mem::take(&mut self.pending));
+        (sent.clone(), sent.over(&self.last), self.again.take())
     }
 
     /// It is nowhere any more; what was written can still be read here.
     pub(super) fn lose(&mut self, removed_here: bool) {
         self.last = self.content();
         self.pending = Pending::default();
+        if self.again.take().is_some() {
+            self.in_flight = None;
+        }
         self.home = Home::Lost;
         self.removed_here = removed_here;
     }
@@ -232,21 +233,20 @@ impl Files {
         own.map(|((_, name), ino)| (name, *ino))
     }
 
+    /// The files that nobody else sees yet, of one directory or of all.
+    pub(super) fn all_unsent(&self, directory: Option<u64>) -> Vec<u64> {
+        match directory {
+            Some(directory) => self.unsent_in(directory).map(|(_, ino)| ino).collect(),
+            None => self.unsent.values().copied().collect(),
+        }
+    }
+
     /// The file is in the tree now.
     pub(super) fn entered(&mut self, ino: u64, inode: u64) {
         let Some(file) = self.files.get_mut(&ino) else { return };
         if let Home::Unsent { at, .. } = &file.home {
             self.unsent.remove(at);
             file.home = Home::Tree(inode);
-        }
-    }
-
-    /// A new file could not be sent: it stays as it is, for another attempt. Its program has its name already.
-    pub(super) fn take_back(&mut self, ino: u64) {
-        let Some(file) = self.files.get_mut(&ino) else { return };
-        file.take_back();
-        if let Home::Unsent { clash, .. } = &mut file.home {
-            *clash = Clash::Replaces;
         }
     }
 
@@ -393,20 +393,18 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_sent_waits_again_with_what_came_later() {
-        let key: Key = (ROOT, Arc::from("new.tmp"));
-        let mut files = Files::default();
-        files.make(1 << 62, key.clone(), Clash::Refused, 7);
-        let file = files.get_mut(1 << 62).expect("made");
+    fn what_could_not_be_sent_is_sent_again_as_it_was_before_what_came_later() {
+        let home = Home::Unsent { at: (ROOT, Arc::from("new.tmp")), clash: Clash::Joins };
+        let (mut file, id) = (File::new(home.clone(), 7), Some(RequestId([1; 16])));
         file.pending.write(0, b"first");
-        file.pending.mtime = Some(9);
-        file.in_flight = Some(std::mem::take(&mut file.pending));
+        let (first, ..) = file.take();
         file.pending.write(5, b", second");
-        files.take_back(1 << 62);
-        let file = files.get(1 << 62).expect("kept");
-        assert_eq!((file.content(), file.pending.mtime), (Bytes::from_static(b"first, second"), Some(9)));
-        assert_eq!(file.home, Home::Unsent { at: key, clash: Clash::Replaces });
-        assert!(file.in_flight.is_none() && !file.pending.is_empty());
+        file.again = id;
+        assert_eq!(file.take(), (first, Bytes::from_static(b"first"), id));
+        assert_eq!((file.content(), &file.home), (Bytes::from_static(b"first, second"), &home));
+        file.again = id;
+        file.lose(true);
+        assert!(!file.is_dirty(), "what is removed is not tried again");
     }
 
     #[test]

@@ -358,7 +358,10 @@ impl Filesystem for Pve {
 
     fn readdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let entries = match self.0.handle(handle.0) {
-            Some(Handle::Directory { .. }) if offset == 0 => self.0.relist(ino.0, handle.0),
+            // The kernel may have had the beginning in its cache. No list is empty: it has `.` and `..`.
+            Some(Handle::Directory { entries }) if offset == 0 || entries.is_empty() => {
+                self.0.relist(ino.0, handle.0)
+            }
             Some(Handle::Directory { entries }) => Ok(entries),
             _ => Err(Refused::Handle),
         };
@@ -380,9 +383,16 @@ impl Filesystem for Pve {
         reply.ok();
     }
 
-    fn fsyncdir(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        // Names are durable when the request that made them was answered.
-        reply.ok();
+    fn fsyncdir(&self, request: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        // All names but those of new files are durable when the request that made them was answered.
+        let Some(directory) = self.0.table().inodes.entry_of(ino.0) else { return reply.ok() };
+        let shared = Arc::clone(&self.0);
+        self.spawn(request, async move {
+            match shared.flush_unsent(Some(directory)).await {
+                Ok(()) => reply.ok(),
+                Err(refused) => reply.error(shared.refuse("fsync", shared.path_text(ino.0), &refused)),
+            }
+        });
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {

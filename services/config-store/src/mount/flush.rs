@@ -6,14 +6,16 @@
 //! A new file that is given another name before it was sent goes with that name, as one transaction. So that this happens
 //! to files that are replaced as programs do it (write `storage.cfg.tmp.4711`, rename it), nobody waits for one with such a
 //! name when it is closed: it is sent with its new name, with `fsync`, or a moment later.
+//!
+//! A new file that is sent again keeps its request id: of all the ways in which it may get into the tree, one is performed.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use config_store_core::{Applied, ConfigPath, Expect, Operation, OperationError, Tree};
+use config_store_core::{Applied, ConfigPath, Expect, Operation, OperationError, RequestId, Tree};
 use fuser::Errno;
 use tracing::Instrument as _;
 
@@ -23,7 +25,7 @@ use super::{
     inodes::Key,
     notices::Job,
     pending::Pending,
-    shared::{Place, Shared, Table, path_of, span},
+    shared::{Place, Shared, Table, fresh_id, path_of, span},
 };
 use crate::{conf_guard::COROSYNC_CONF, error::Error};
 
@@ -45,6 +47,9 @@ struct Batch {
     pending: Pending,
     content: Bytes,
     kind: Kind,
+    id: RequestId,
+    /// Whether it was tried before, and may be done.
+    is_repeated: bool,
 }
 
 #[derive(Debug)]
@@ -79,8 +84,27 @@ impl Shared {
 
     /// Sends all that waits of a file. What comes of it, its handles are told: see [`Self::outcome`].
     pub(super) async fn flush(self: &Arc<Self>, ino: u64) {
+        self.flush_or_keep(ino, false).await;
+    }
+
+    /// The same; with `keep` a new file that cannot be sent now stays for later even if it is open.
+    pub(super) async fn flush_or_keep(self: &Arc<Self>, ino: u64, keep: bool) {
         let Some(turn) = self.table().files.get(ino).map(|file| Arc::clone(&file.turn)) else { return };
         let _turn = turn.lock().await;
+        if self.is_to_be_repeated(ino) {
+            self.flush_batch(ino, true).await;
+        }
+        if !self.is_to_be_repeated(ino) {
+            self.flush_batch(ino, keep).await;
+        }
+        self.table().files.tidy(ino);
+    }
+
+    fn is_to_be_repeated(&self, ino: u64) -> bool {
+        self.table().files.get(ino).is_some_and(|file| file.again.is_some())
+    }
+
+    async fn flush_batch(self: &Arc<Self>, ino: u64, keep: bool) {
         let batch = {
             let mut table = self.table();
             let tree = self.view.tree();
@@ -92,7 +116,7 @@ impl Shared {
                 let span = span("write", &batch.path);
                 let sent = self.send(&batch).instrument(span).await;
                 // Who has closed the file is told nothing any more.
-                let keep = self.table().files.get(ino).is_some_and(|file| file.handles == 0);
+                let keep = keep || self.table().files.get(ino).is_some_and(|file| file.handles == 0);
                 self.sent(ino, &batch, sent, After { renamed: false, keep });
             }
             Err(refused) => {
@@ -100,7 +124,6 @@ impl Shared {
                 fail(&mut self.table(), ino, errno);
             }
         }
-        self.table().files.tidy(ino);
     }
 
     /// Whether what was written through a handle has become part of the tree.
@@ -125,6 +148,9 @@ impl Shared {
         let table = self.table();
         let tree = self.view.tree();
         let Some(file) = table.files.get(ino).filter(|file| file.timer) else { return false };
+        if file.in_flight.is_some() || self.is_ending.load(Ordering::SeqCst) {
+            return false;
+        }
         let is_temporary = matches!(&file.home, Home::Unsent { at: (_, name), .. } if is_temporary(name));
         let takes = |path: ConfigPath| {
             tree.allows(&Operation::Put { path, expect: Expect::Absent, content: file.content() })
@@ -144,6 +170,9 @@ impl Shared {
             return Ok(false);
         };
         let _turn = turn.lock().await;
+        if self.is_to_be_repeated(ino) {
+            return Ok(false);
+        }
         let batch = {
             let mut table = self.table();
             let is_new = table.files.get(ino).is_some_and(|file| matches!(file.home, Home::Unsent { .. }));
@@ -158,7 +187,7 @@ impl Shared {
             .extend(batch.pending.mtime.map(|mtime| Operation::SetMtime { path: batch.path.clone(), mtime }));
         let (from, to_path) = (batch.path.clone(), to.path.clone());
         operations.push(Operation::Rename { from, to: to_path, expect: Expect::Any, no_replace });
-        let (sent, renamed) = match self.transact(operations).await {
+        let (sent, renamed) = match self.transact(batch.id, operations).await {
             Ok(applied) => (Ok(Some(applied.inode)), true),
             // The two steps alone say what is wrong with which of them.
             Err(refused) if is_final(&refused) => (self.send(&batch).await, false),
@@ -179,23 +208,28 @@ impl Shared {
             Kind::New { clash, .. } => Some(self.send_new(batch, *clash).await?),
             Kind::Old { version } => self.send_old(batch, *version).await?,
         };
+        let inode = applied.map(|applied| applied.inode);
+        // The rename was done after all: what is written under the old name must not reach the file with the new one.
+        if batch.is_repeated && self.view.tree().resolve(&batch.path).ok() != inode {
+            return Err(Refused::NotFound);
+        }
         if let Some(mtime) = batch.pending.mtime {
             self.commit(Operation::SetMtime { path: batch.path.clone(), mtime }).await?;
         }
-        Ok(applied.map(|applied| applied.inode))
+        Ok(inode)
     }
 
     async fn send_new(&self, batch: &Batch, clash: Clash) -> Result<Applied, Refused> {
-        match (self.commit(batch.put(Expect::Absent)).await, clash) {
+        match (self.commit_as(batch.id, batch.put(Expect::Absent)).await, clash) {
             (Err(Refused::Write(Error::Entry(OperationError::AlreadyExists { .. }))), Clash::Replaces) => {
-                self.commit(batch.put(Expect::Any)).await
+                self.commit_as(batch.id, batch.put(Expect::Any)).await
             }
             (Err(Refused::Write(Error::Entry(OperationError::AlreadyExists { path }))), Clash::Joins) => {
                 let size = self.view.tree().get(&path).map_or(0, |entry| entry.content().len());
                 let mut pending = batch.pending.clone();
                 pending.rebase(size);
                 let exists = || Refused::Write(Error::Entry(OperationError::AlreadyExists { path }));
-                self.send_pieces(&batch.path, &pending).await?.ok_or_else(exists)
+                self.send_pieces(batch, &pending).await?.ok_or_else(exists)
             }
             (committed, _) => committed,
         }
@@ -212,19 +246,23 @@ impl Shared {
                 committed => return committed.map(Some),
             }
         }
-        self.send_pieces(&batch.path, &batch.pending).await
+        self.send_pieces(batch, &batch.pending).await
     }
 
-    async fn send_pieces(&self, path: &ConfigPath, pending: &Pending) -> Result<Option<Applied>, Refused> {
+    async fn send_pieces(&self, batch: &Batch, pending: &Pending) -> Result<Option<Applied>, Refused> {
         let mut last = None;
-        for piece in pending.pieces() {
+        let pieces = pending.pieces();
+        let count = pieces.len();
+        for (at, piece) in pieces.into_iter().enumerate() {
+            // The batch is done when its last piece is.
+            let id = if at + 1 == count { batch.id } else { fresh_id() };
             let operation = Operation::Write {
-                path: path.clone(),
+                path: batch.path.clone(),
                 offset: u32::try_from(piece.offset).map_err(|_| Refused::TooLarge)?,
                 truncate: piece.truncate,
                 content: piece.content,
             };
-            last = Some(self.commit(operation).await?);
+            last = Some(self.commit_as(id, operation).await?);
         }
         Ok(last)
     }
@@ -239,10 +277,8 @@ impl Shared {
             let again = after.keep && sent.as_ref().is_err_and(|refused| !is_final(refused));
             match table.files.get_mut(ino) {
                 Some(file) if again && matches!(file.home, Home::Unsent { .. }) => {
-                    table.files.take_back(ino);
-                    if let Some(file) = table.files.get_mut(ino) {
-                        self.arm(ino, file);
-                    }
+                    file.again = Some(batch.id);
+                    self.arm(ino, file);
                 }
                 Some(file) => file.in_flight = None,
                 None => {}
@@ -287,7 +323,13 @@ struct After {
 
 /// Whether what was refused once would be refused again.
 fn is_final(refused: &Refused) -> bool {
-    matches!(refused, Refused::Write(Error::Entry(_) | Error::ConfRefused(_) | Error::ConfNotRunnable(_)))
+    matches!(
+        refused,
+        Refused::NotFound
+            | Refused::Write(
+                Error::Entry(_) | Error::Transaction(_) | Error::ConfRefused(_) | Error::ConfNotRunnable(_)
+            )
+    )
 }
 
 impl Batch {
@@ -317,12 +359,16 @@ fn take(table: &mut Table, tree: &Tree, ino: u64) -> Result<Option<Batch>, Refus
         table.files.lose(ino, is_nobodys);
         return if is_nobodys { Ok(None) } else { Err(Refused::Gone) };
     };
-    let content = file.content();
-    let pending = std::mem::take(&mut file.pending);
-    file.since = None;
-    file.in_flight = Some(pending.clone());
+    let (pending, content, again) = file.take();
     if let Kind::New { at, .. } = &kind {
         table.inodes.enter(at);
     }
-    Ok(Some(Batch { path, pending, content, kind }))
+    Ok(Some(Batch {
+        path,
+        pending,
+        content,
+        kind,
+        id: again.unwrap_or_else(fresh_id),
+        is_repeated: again.is_some(),
+    }))
 }

@@ -33,7 +33,13 @@ mod reading;
 mod shared;
 mod writing;
 
-use std::{fmt, io, path::PathBuf, sync::Arc, thread, time::Duration};
+use std::{
+    fmt, io,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+    thread,
+    time::Duration,
+};
 
 use fuser::{Config, MountOption, Session, SessionACL};
 use nix::unistd::{Group, geteuid};
@@ -44,7 +50,7 @@ use tokio::{
     task::JoinError,
     time::timeout,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub(crate) use attributes::is_private;
 
@@ -57,6 +63,8 @@ const GROUP: &str = "www-data";
 const GROUP_DEFAULT: u32 = 33;
 /// Threads that take requests: one may be busy with a large write.
 const THREADS: usize = 2;
+/// How long new files may take to be sent at shutdown.
+const LAST_FLUSH: Duration = Duration::from_secs(3);
 /// How long a session may take to end after it was unmounted.
 const END: Duration = Duration::from_secs(1);
 
@@ -138,8 +146,8 @@ impl Settings {
     }
 }
 
-/// Mounts the tree, and unmounts it at shutdown.
-pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken) {
+/// Mounts the tree, and unmounts it at shutdown; drops `writing` when it has nothing more to send.
+pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken, writing: DropGuard) {
     let mounted = settings.mounted.clone();
     let running = match mount(settings).await {
         Ok(running) => running,
@@ -163,6 +171,11 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
         }
         () = shutdown.cancelled() => {}
     }
+    shared.is_ending.store(true, Ordering::SeqCst);
+    if !matches!(timeout(LAST_FLUSH, shared.flush_unsent(None)).await, Ok(Ok(()))) {
+        tracing::warn!("new files that only this node has could not be sent before the end");
+    }
+    drop(writing);
     shared.jobs.close();
     if let Err(error) = point::detach(&at) {
         tracing::warn!(at = %at.display(), %error, "the tree cannot be unmounted");

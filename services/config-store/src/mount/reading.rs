@@ -76,7 +76,7 @@ impl Shared {
         Ok((handle, FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE))
     }
 
-    /// The entries of a directory that is being read from its beginning (again).
+    /// The entries of a directory that is being read for the first time, or from its beginning again.
     pub(super) fn relist(&self, ino: u64, handle: u64) -> Result<Arc<Vec<Listed>>, Refused> {
         let entries = Arc::new(self.list(ino)?);
         if let Some(Handle::Directory { entries: old }) = self.table().files.handle_mut(handle) {

@@ -6,7 +6,7 @@
 
 use std::{
     ffi::OsStr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
     time::{Duration, Instant, SystemTime},
 };
 
@@ -75,6 +75,8 @@ pub(super) struct Shared {
     pub(super) gid: u32,
     pub(super) runtime: Runtime,
     pub(super) jobs: Jobs,
+    /// Whether configd is stopping: nothing is left for later any more.
+    pub(super) is_ending: AtomicBool,
     table: Mutex<Table>,
     logged: Mutex<(Option<Instant>, u32)>,
 }
@@ -95,6 +97,7 @@ impl Shared {
             gid,
             runtime: Runtime::current(),
             jobs: Jobs::default(),
+            is_ending: AtomicBool::new(false),
             table: Mutex::default(),
             logged: Mutex::default(),
         })
@@ -111,8 +114,13 @@ impl Shared {
 
     /// Performs one operation; it is durable on a majority when this returns.
     pub(super) async fn commit(&self, operation: Operation) -> Result<Applied, Refused> {
+        self.commit_as(fresh_id(), operation).await
+    }
+
+    /// The same, unless a request with this id was performed: then it tells of that.
+    pub(super) async fn commit_as(&self, id: RequestId, operation: Operation) -> Result<Applied, Refused> {
         let caller = caller();
-        let ask = ask(&caller);
+        let ask = ask(id, &caller);
         let committed = self.committer.commit(operation, ask);
         let answered = timeout_at((ask.deadline + PATIENCE).into(), committed).await;
         let (applied, _) = answered.map_err(|_| Refused::NoAnswer)??;
@@ -121,10 +129,14 @@ impl Shared {
 
     /// Performs several operations, or none of them; they are durable on a majority when this returns.
     /// Tells of the last.
-    pub(super) async fn transact(&self, operations: Vec<Operation>) -> Result<Applied, Refused> {
+    pub(super) async fn transact(
+        &self,
+        id: RequestId,
+        operations: Vec<Operation>,
+    ) -> Result<Applied, Refused> {
         let transaction = Transaction::new(operations).map_err(Error::Transaction)?;
         let caller = caller();
-        let ask = ask(&caller);
+        let ask = ask(id, &caller);
         let committed = self.committer.transact(Operation::Transaction(transaction), ask);
         let answered = timeout_at((ask.deadline + PATIENCE).into(), committed).await;
         let (applied, _) = answered.map_err(|_| Refused::NoAnswer)??;
@@ -218,9 +230,14 @@ impl Shared {
     }
 }
 
+/// An id that no request had.
+pub(super) fn fresh_id() -> RequestId {
+    RequestId(rand::random())
+}
+
 /// How the mount asks for a write.
-fn ask(caller: &str) -> Ask<'_> {
-    Ask { id: RequestId(rand::random()), deadline: Instant::now() + DEADLINE, caller }
+fn ask(id: RequestId, caller: &str) -> Ask<'_> {
+    Ask { id, deadline: Instant::now() + DEADLINE, caller }
 }
 
 /// The process whose request this is; of what is sent later by itself only the mount is known.

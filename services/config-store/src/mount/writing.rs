@@ -17,7 +17,7 @@ use super::{
     fixed::Fixed,
     notices::Job,
     reading::has,
-    shared::{Shared, Told, now_seconds, span},
+    shared::{Shared, Told, now_seconds, path_of, span},
 };
 use crate::generated::GeneratedFile;
 
@@ -64,7 +64,7 @@ impl Shared {
         let appends = has(flags, OFlag::O_APPEND);
         let offset =
             if appends { file.size() } else { usize::try_from(offset).map_err(|_| Refused::TooLarge)? };
-        let file_max = self.view.tree().limits().file;
+        let file_max = self.file_max(&file.home);
         if offset.saturating_add(data.len()) > file_max {
             return Err(Refused::TooLarge);
         }
@@ -82,6 +82,12 @@ impl Shared {
             self.jobs.push(vec![Job::Data(ino)]);
         }
         Ok(at_once.then_some(ino))
+    }
+
+    /// How many bytes a file may have.
+    fn file_max(&self, home: &Home) -> usize {
+        let tree = self.view.tree();
+        path_of(home, &tree).map_or_else(|| tree.limits().file, |path| tree.file_max(&path))
     }
 
     fn write_debug(&self, offset: u64, data: &[u8]) -> Result<(), Refused> {
@@ -137,7 +143,7 @@ impl Shared {
         let tree = self.view.tree();
         let (facts, _) = self.facts(&mut table, &tree, ino)?;
         let path = match table.files.get(ino) {
-            Some(file) => super::shared::path_of(&file.home, &tree),
+            Some(file) => path_of(&file.home, &tree),
             None => table.inodes.entry_of(ino).and_then(|inode| tree.path_of(inode)),
         };
         Ok((facts.kind, path))
@@ -160,8 +166,6 @@ impl Shared {
         if kind == FileType::Directory {
             return Err(Refused::IsADirectory);
         }
-        let max = self.view.tree().limits().file;
-        let size = usize::try_from(size).ok().filter(|size| *size <= max).ok_or(Refused::TooLarge)?;
         let mut table = self.table();
         if table.files.get(ino).is_none() {
             let inode = table.inodes.entry_of(ino).ok_or(Refused::Stale)?;
@@ -169,6 +173,11 @@ impl Shared {
         }
         let file = table.files.get_mut(ino).ok_or(Refused::Stale)?;
         self.must_be_there(file)?;
+        let max = self.file_max(&file.home);
+        let Some(size) = usize::try_from(size).ok().filter(|size| *size <= max) else {
+            table.files.tidy(ino);
+            return Err(Refused::TooLarge);
+        };
         file.pending.set_size(size);
         self.arm(ino, file);
         Ok(())

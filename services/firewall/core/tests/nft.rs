@@ -2,6 +2,9 @@
 
 mod support;
 
+#[path = "../../../../integration/playground/src/skip.rs"]
+pub mod skip;
+
 use std::{
     io::Write as _,
     process::{Command, Stdio},
@@ -35,7 +38,7 @@ fn nft(text: &str) -> Result<(), String> {
 #[test]
 fn the_kernel_takes_a_ruleset_with_everything_in_it() {
     if let Err(why) = nft("table inet check\n") {
-        println!("skipped: needs root, nftables and unshare: {}", why.trim());
+        skip::not_tested(format!("needs root, nftables and unshare: {}", why.trim()));
         return;
     }
     let texts =

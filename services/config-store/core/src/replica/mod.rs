@@ -73,7 +73,8 @@ pub struct Settings {
     /// How long the members of a round may be silent before it starts anew, without those that did not
     /// say what they have. Must be well above the group's delivery time. Default 2 s.
     pub exchange_timeout: Duration,
-    /// How long nothing may happen while members catch up, storing included. Default 4 s.
+    /// How long nothing may happen while members catch up, storing included; twice as long after each round that
+    /// was given up at that step, up to 16 times as long. Default 4 s.
     pub update_timeout: Duration,
     /// How long a member that was left out waits before it asks to be taken in again. Default 5 s.
     pub rejoin_delay: Duration,
@@ -121,6 +122,8 @@ pub struct Replica {
     /// The last view in which this replica could write.
     quorate_view: Option<QuorumView>,
     rounds: u64,
+    /// How often the time for catching up was doubled since all members last began an epoch.
+    update_doublings: u32,
     start_at: Option<Instant>,
     /// Replicas with a new disk for whose sake the last round did not go on.
     forgot: BTreeSet<NodeId>,
@@ -163,6 +166,7 @@ impl Replica {
             view: None,
             quorate_view: None,
             rounds: 0,
+            update_doublings: 0,
             start_at: None,
             forgot: BTreeSet::new(),
             incompatible: BTreeMap::new(),

@@ -24,6 +24,9 @@ use crate::{
     message::{MemberState, Message, RoundId},
 };
 
+/// How often the time for catching up is doubled at most.
+const UPDATE_DOUBLINGS_MAX: u32 = 4;
+
 impl Replica {
     pub(super) fn group_changed(&mut self, now: Instant, ring: RingId, mut members: Vec<NodeId>) {
         if matches!(self.phase, Phase::Failed | Phase::Local(_)) {
@@ -71,6 +74,11 @@ impl Replica {
         let rank = members.iter().position(|member| *member == self.settings.node).unwrap_or_default();
         let rank = u32::try_from(rank).expect("a group has far fewer than 2^32 members");
         self.start_at = Some(now + wait + self.settings.step * rank);
+    }
+
+    /// How long nothing may happen while members catch up.
+    pub(super) fn update_timeout(&self) -> Duration {
+        self.settings.update_timeout * 2_u32.pow(self.update_doublings)
     }
 
     pub(super) fn act_on_timer(&mut self, now: Instant) {
@@ -123,6 +131,10 @@ impl Replica {
             return;
         }
         self.stats.rounds_started += 1;
+        // Here and not at the timer, which runs out at one member only: all must become more patient.
+        if matches!(self.phase, Phase::Update(_)) {
+            self.update_doublings = (self.update_doublings + 1).min(UPDATE_DOUBLINGS_MAX);
+        }
         let again = participants.len() < group.members.len() && self.another_round_wanted();
         let participants: BTreeSet<NodeId> = participants.into_iter().collect();
         if !participants.contains(&self.settings.node) {

@@ -68,7 +68,7 @@ impl Replica {
             ready_batch: None,
         }));
         self.begin_catch_up();
-        self.arm(now, self.settings.update_timeout);
+        self.arm(now, self.update_timeout());
     }
 
     /// One delta for all losers that are a prefix of this history.
@@ -128,7 +128,7 @@ impl Replica {
             self.stats.messages_out_of_place += 1;
             return;
         }
-        self.arm(now, self.settings.update_timeout);
+        self.arm(now, self.update_timeout());
         match message {
             Message::IndexRequest { sums, .. } => self.index_requested(from, &sums),
             Message::Want { last, inodes, .. } => self.wanted(from, last, inodes),
@@ -254,6 +254,10 @@ impl Replica {
         assert!(update.done, "everybody is ready only after this replica said so");
         self.epoch = update.epoch;
         self.builder.touch_meta();
+        // Who was left out for its slow disk needs the time when it comes back.
+        if update.participants.len() == self.members().len() {
+            self.update_doublings = 0;
+        }
         self.stats.epochs_begun += 1;
         self.reason = Reason::EpochBegan(update.epoch);
         self.phase = Phase::Active(Active {

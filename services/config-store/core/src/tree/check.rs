@@ -114,7 +114,8 @@ impl Tree {
 
     fn insert(&self, slot: Slot, kind: Kind, content: Bytes) -> Checked {
         let max = self.limits().entries;
-        if self.entries.len() >= max {
+        let is_limits = kind == Kind::File && slot.parent == ROOT && *slot.name == *LIMITS_PATH;
+        if self.entries.len() >= max && !is_limits {
             return Err(OperationError::TooManyEntries { max });
         }
         Ok(Plan::Insert { parent: slot.parent, name: slot.name, kind, content })
@@ -159,16 +160,16 @@ impl Tree {
     }
 
     fn check_size(&self, path: &ConfigPath, old: usize, new: usize) -> Checked<()> {
-        // Too low a limit can be mended.
-        if path.as_str() == LIMITS_PATH {
+        if new <= old {
             return Ok(());
         }
-        let Limits { file, total, .. } = self.limits();
-        if new > old && new > file {
-            return Err(OperationError::FileTooLarge { path: path.clone(), size: new, max: file });
+        let max = self.file_max(path);
+        if new > max {
+            return Err(OperationError::FileTooLarge { path: path.clone(), size: new, max });
         }
-        let size = self.bytes - old + new;
-        if new > old && size > total {
+        let (size, total) = (self.bytes - old + new, self.limits().total);
+        // Too low a limit can be mended.
+        if size > total && path.as_str() != LIMITS_PATH {
             return Err(OperationError::TreeFull { size, max: total });
         }
         Ok(())

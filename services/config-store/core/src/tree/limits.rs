@@ -16,7 +16,7 @@ pub const LIMITS_PATH: &str = "limits.cfg";
 /// Largest file that a tree may allow: what one operation carries.
 pub const FILE_CEILING: usize = TRANSACTION_BYTES_MAX;
 /// Longest `limits.cfg`, as it is read with every operation that lets the tree grow.
-const TEXT_MAX: usize = 4096;
+pub(super) const TEXT_MAX: usize = 4096;
 
 /// How much a tree may hold. What is there already stays when a limit falls below it; it can only shrink then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,7 @@ mod perform;
 mod replace;
 mod transact;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 pub use error::OperationError;
 pub use follow::{Place, Touch};
@@ -118,6 +118,16 @@ impl Tree {
         file.and_then(|file| Limits::parse(file.content()).ok()).unwrap_or_default()
     }
 
+    /// How many bytes the file at this path may have. One that is above the limit may stay as large as it is, and
+    /// `limits.cfg` has a limit of its own, so that too low a one can be mended.
+    #[must_use]
+    pub fn file_max(&self, path: &ConfigPath) -> usize {
+        if path.as_str() == LIMITS_PATH {
+            return limits::TEXT_MAX;
+        }
+        self.limits().file.max(self.get(path).map_or(0, |entry| entry.content().len()))
+    }
+
     /// The sum of all entries' hashes and the root's: equal on replicas of the same history.
     #[must_use]
     pub fn checksum(&self) -> Checksum {
@@ -184,6 +194,13 @@ impl Tree {
     pub fn children(&self, directory: u64) -> impl Iterator<Item = &Entry> {
         let inodes = self.children.get(&directory).into_iter().flat_map(BTreeMap::values);
         inodes.filter_map(|inode| self.entry(*inode))
+    }
+
+    /// The same from a name on, which need not be there.
+    pub fn children_from(&self, directory: u64, first: &str) -> impl Iterator<Item = &Entry> {
+        let from = (Bound::Included(first), Bound::Unbounded);
+        let names = self.children.get(&directory).map(|names| names.range::<str, _>(from));
+        names.into_iter().flatten().filter_map(|(_, inode)| self.entry(*inode))
     }
 
     /// All entries, by inode.

@@ -226,6 +226,9 @@ fn a_tree_says_itself_how_much_it_may_hold() {
     tree.apply(1, 1, &put("g", b"total: 1T")).unwrap();
     assert!(limits(refused(&mut tree, &rename("g", "limits.cfg"))));
 
+    let far = write("limits.cfg", u32::MAX, false, b"x");
+    assert!(matches!(refused(&mut tree, &far), OperationError::FileTooLarge { max: 4096, .. }));
+
     // Too low a limit can be mended.
     tree.apply(1, 1, &put("limits.cfg", b"total: 1\n")).unwrap();
     assert!(matches!(refused(&mut tree, &put("g", b"total: 10T")), OperationError::TreeFull { .. }));
@@ -247,6 +250,8 @@ fn the_number_of_entries_has_a_limit() {
     assert_eq!(refused(&mut tree, &create("one-more")), OperationError::TooManyEntries { max: ENTRIES_MAX });
     tree.apply(1, 1, &delete("0")).unwrap();
     tree.apply(1, 1, &mkdir("one-more")).unwrap();
+    tree.apply(1, 1, &put("limits.cfg", b"entries: 1000000")).unwrap();
+    tree.apply(1, 1, &create("0")).unwrap();
 }
 
 fn guests() -> Tree {
