@@ -79,9 +79,20 @@ pub(crate) async fn carry_out(
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
     let (vmid, target) = (request.vmid, request.target.clone());
+    let has_options = !request.migration_network.is_empty()
+        || request.migration_type() != MigrationType::Unspecified
+        || request.bytes_per_second.is_some();
     let answers = match client.migrations().migrate(Request::new(request)).await {
         Ok(answers) => answers.into_inner(),
-        Err(status) if ha::is_managed(&status) => return ha::migrate_for_qm(vmid, &target, client).await,
+        Err(status) if ha::is_managed(&status) => {
+            if has_options {
+                output::remark(
+                    "note",
+                    "high availability moves it: network, type and limit are those of datacenter.cfg",
+                );
+            }
+            return ha::migrate_for_qm(vmid, &target, client).await;
+        }
         Err(status) => return Err(client.failure()(status)),
     };
     let followed = follow(client, vmid, Heard::First(answers), out);
@@ -91,11 +102,23 @@ pub(crate) async fn carry_out(
         _ = tokio::signal::ctrl_c() => {}
     }
     // What has been sent is taken back, and how that ends is waited for.
-    let cancel = client.request(CancelRequest { vmid });
-    if let Err(status) = client.migrations().cancel(cancel).await {
-        output::remark("note", &format!("it cannot be taken back: {}", status.message()));
+    let taken_back = async {
+        let client = client.with_new_deadline();
+        let cancel = client.request(CancelRequest { vmid });
+        if let Err(status) = client.migrations().cancel(cancel).await {
+            output::remark("note", &format!("it cannot be taken back: {}", status.message()));
+        }
+        followed.await
+    };
+    // Once it was listened for, the signal no longer ends the process by itself.
+    tokio::select! {
+        ended = taken_back => return ended,
+        _ = tokio::signal::ctrl_c() => {}
     }
-    followed.await
+    let left =
+        format!("the migration may go on: see 'qm migrate-watch {vmid}' and 'qm migrate-cancel {vmid}'");
+    output::remark("note", &left);
+    Ok(Exit::Failed)
 }
 
 fn wanted(args: MigrateArgs) -> MigrateRequest {

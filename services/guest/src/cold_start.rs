@@ -21,9 +21,22 @@ const AGAIN: Duration = Duration::from_millis(300);
 /// How long it may take to undo what had a guest locked before that stays off.
 const UNDONE: Duration = Duration::from_secs(60);
 
+/// Name of the mark.
+const MARK: &str = "started";
+
+/// Removes the mark when the host goes down: `systemctl soft-reboot` does not empty `run/`.
+pub(crate) fn forget(guests: &Guests) {
+    let mark = guests.run_dir().join(MARK);
+    if let Err(error) = std::fs::remove_file(&mark)
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, path = %mark.display(), "no guest will start after a soft reboot");
+    }
+}
+
 /// Runs until shutdown.
 pub(crate) async fn run(guests: Arc<Guests>, shutdown: CancellationToken) {
-    let mark = guests.run_dir().join("started");
+    let mark = guests.run_dir().join(MARK);
     if !mark.exists() {
         let work = async {
             start_all(&guests).await;

@@ -100,6 +100,16 @@ async fn started(directory: &Path) {
     }
 }
 
+/// Removes the sockets of migrations. A QEMU that ends in good order takes its number with it and leaves them; whatever else lies
+/// there may be a container's.
+fn clear_tunnels(directory: &Path) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with("mig-") {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
 /// False if there is a process that does not answer.
 async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
     let Some(process) = process_in(directory) else {
@@ -110,6 +120,8 @@ async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
                 guests.set_failure(vmid, Some(format!("QEMU ended while guestd was not running{said}")));
             }
             clear(directory);
+        } else {
+            clear_tunnels(directory);
         }
         return true;
     };
@@ -222,6 +234,18 @@ mod tests {
         assert!(stopped.expect("it waits for no answer").unwrap());
         assert_eq!(configd.text("priv/lease/100"), None, "it may start elsewhere");
         assert!(!Files(&guests.directory(vmid)).pid().exists());
+    }
+
+    #[tokio::test]
+    async fn sockets_of_a_migration_are_removed_if_their_qemu_has_ended_meanwhile() {
+        let (_root, guests) = guests("hp1", &Configd::default());
+        let directory = guests.directory(Vmid::try_from(100).unwrap());
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(directory.join("mig-memory"), "").unwrap();
+
+        find_again(&guests).await;
+
+        assert!(!directory.join("mig-memory").exists());
     }
 
     #[tokio::test]

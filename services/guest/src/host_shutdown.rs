@@ -12,7 +12,7 @@ use guest_core::{
 use quorate_daemon::{HostPower, ServiceManager, host_power};
 use tokio::task::JoinSet;
 
-use crate::{error::Error, guests::Guests};
+use crate::{cold_start, error::Error, guests::Guests};
 
 /// What more than its own time a guest may take: to be ended, and to be cleared away.
 const MARGIN: Duration = Duration::from_secs(30);
@@ -28,6 +28,7 @@ pub(crate) async fn run(guests: &Arc<Guests>, manager: &ServiceManager) {
         guests = guests.running_vmids().len(),
         "the host goes down: shutting down its guests"
     );
+    cold_start::forget(guests);
     let mut told = BTreeSet::new();
     loop {
         let first = startup::first_down(&running(guests, &told).await);

@@ -89,7 +89,7 @@ pub(crate) async fn launch(guests: &Arc<Guests>, what: Launch<'_>) -> Result<Arc
     match started {
         Ok(machine) => {
             if machine.facts().incoming.is_some() {
-                machine.has_started()?;
+                machine.has_started(false)?;
             }
             let machine = Arc::new(machine);
             guests.follow(machine.clone());

@@ -79,11 +79,16 @@ impl Guests {
                 return Err(error);
             }
         };
+        // Written down first: the next guestd ends what is still starting, and lets go what stands still for this one.
+        if let Err(error) = machine.has_started(!how.paused) {
+            machine.end().await?;
+            return Err(error);
+        }
         if !how.paused {
             machine.execute("cont", Value::Null).await?;
+            machine.stands_still_for_us(false)?;
             machine.ask_status().await.map_err(Error::qmp(vmid))?;
         }
-        machine.has_started()?;
         self.started(vmid, machine.process.pid(), began);
         Ok(())
     }
@@ -165,6 +170,8 @@ impl Guests {
             Ok(read) => check_lock(vmid, &read.config, skip_lock),
             // What waits here for a guest that another node has is nobody's.
             Err(Error::Elsewhere { .. }) if skip_lock || self.waits(vmid) => Ok(()),
+            // It is read for its lock alone.
+            Err(Error::Config { .. }) if skip_lock => Ok(()),
             Err(error) => Err(error),
         }
     }

@@ -153,13 +153,14 @@ impl Machine {
         store(&self.directory, &facts)
     }
 
-    /// Writes down that its start is complete.
+    /// Writes down that its start is complete, before anything runs in it. `is_to_run`: it stands still for this daemon only.
     ///
     /// # Errors
     /// [`Error::File`].
-    pub(crate) fn has_started(&self) -> Result<(), Error> {
+    pub(crate) fn has_started(&self, is_to_run: bool) -> Result<(), Error> {
         let mut facts = lock(&self.facts);
         facts.starting = false;
+        facts.stands_still_for_us = is_to_run;
         store(&self.directory, &facts)
     }
 

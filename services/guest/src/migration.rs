@@ -70,7 +70,10 @@ impl Guests {
         let _turn = self.turn(vmid).await;
         let mut read = self.read_any_newest(vmid).await?;
         if read.kind == Kind::Container {
-            return self.begin_with_container(vmid, id, restart, read).await;
+            let mut begun = self.begin_with_container(vmid, id, restart, read).await?;
+            let of_others = self.not_its_alone(vmid, &begun.volumes).await?;
+            begun.obstacles.extend(of_others);
+            return Ok(begun);
         }
         // A guest whose disks cannot be found is not locked.
         let volumes = self.guest_volumes(&read.config).await?;
@@ -87,6 +90,7 @@ impl Guests {
             None => String::new(),
         };
         let mut obstacles = obstacles(&read.config);
+        obstacles.extend(self.not_its_alone(vmid, &volumes).await?);
         // A disk that is copied while its guest runs arrives as it is now.
         if self.machine(vmid).is_some()
             && read.config.snapshots().next().is_some()
@@ -104,30 +108,51 @@ impl Guests {
         })
     }
 
-    async fn guest_volumes(&self, config: &VmConfig) -> Result<Vec<GuestVolume>, Error> {
-        let drives = command_line::drives(config)?.into_iter();
-        let used =
-            drives.filter_map(|drive| Some((drive.slot.to_string(), drive.volume()?.clone(), Some(drive))));
-        let mut found: Vec<(String, VolumeId, Option<Drive>)> = used.collect();
-        // What is unused, waits for the next start, or belongs to a snapshot alone: no process has it open.
-        for (key, volume) in loose_volumes(config) {
-            if !found.iter().any(|(_, known, _)| *known == volume) {
-                found.push((key, volume, None));
+    /// An obstacle for each volume that would be deleted here after its copy, and that another guest owns or names.
+    async fn not_its_alone(&self, vmid: Vmid, volumes: &[GuestVolume]) -> Result<Vec<String>, Error> {
+        let moved: Vec<&GuestVolume> =
+            volumes.iter().filter(|volume| !volume.shared && !volume.read_only).collect();
+        if moved.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut users: HashMap<VolumeId, Vmid> = HashMap::new();
+        let mut others = self.own_vmids().await?;
+        others.retain(|other| *other != vmid);
+        for other in others {
+            match self.read_any(other).await {
+                Ok(read) => users.extend(all_volumes(&read.config).into_iter().map(|volume| (volume, other))),
+                Err(error @ Error::Tree(_)) => return Err(error),
+                // It has left meanwhile, or nobody can tell what it names.
+                Err(_) => {}
             }
         }
+        let mut obstacles = Vec::new();
+        for GuestVolume { key, volume_id, .. } in moved {
+            let volume: VolumeId = volume_id.parse()?;
+            let whose = match (volume.owner().filter(|owner| *owner != vmid), users.get(&volume)) {
+                (Some(owner), _) => format!("belongs to guest {owner}"),
+                (None, Some(user)) => format!("is also used by guest {user}"),
+                (None, None) => continue,
+            };
+            obstacles.push(format!(
+                "disk {key} ({volume}) {whose} and would be deleted here; remove it, or use a shared storage"
+            ));
+        }
+        Ok(obstacles)
+    }
+
+    async fn guest_volumes(&self, config: &VmConfig) -> Result<Vec<GuestVolume>, Error> {
         let mut volumes = Vec::new();
-        for (key, volume, drive) in found {
+        for (volume, named) in named_volumes(config)? {
             let facts = self.volume(&volume).await?;
             volumes.push(GuestVolume {
-                key,
                 volume_id: facts.volume_id,
                 virtual_bytes: facts.virtual_bytes,
                 file_bytes: facts.file_bytes,
                 allocated_bytes: facts.allocated_bytes,
                 format: facts.format,
-                shared: facts.shared || drive.as_ref().is_some_and(|drive| drive.is_shared),
-                read_only: drive.as_ref().is_some_and(|drive| drive.is_read_only),
-                block_node: drive.map(|drive| drive.block_node()).unwrap_or_default(),
+                shared: facts.shared || named.shared,
+                ..named
             });
         }
         Ok(volumes)
@@ -394,21 +419,60 @@ fn is_state(key: &str) -> bool {
     ["efidisk0", "tpmstate0"].contains(&key)
 }
 
-/// Volumes that a configuration names beside its drives, each with a name of its own.
-fn loose_volumes(config: &VmConfig) -> Vec<(String, VolumeId)> {
+/// The volumes of a machine, with what its configuration says of each.
+fn named_volumes(config: &VmConfig) -> Result<Vec<(VolumeId, GuestVolume)>, Error> {
+    let named = |key: String, drive: Option<&Drive>| GuestVolume {
+        key,
+        shared: drive.is_some_and(|drive| drive.is_shared),
+        read_only: drive.is_some_and(|drive| drive.is_read_only),
+        ..GuestVolume::default()
+    };
+    let mut found: Vec<(VolumeId, GuestVolume)> = Vec::new();
+    for drive in command_line::drives(config)? {
+        let Some(volume) = drive.volume() else { continue };
+        let open =
+            GuestVolume { block_node: drive.block_node(), ..named(drive.slot.to_string(), Some(&drive)) };
+        found.push((volume.clone(), open));
+    }
+    // What is unused, waits for the next start, or belongs to a snapshot alone: no process has it open.
+    for (key, volume, drive) in loose_volumes(config) {
+        let loose = named(key, drive.as_ref());
+        match found.iter_mut().find(|(known, _)| *known == volume) {
+            // `unusedN` has no options: a snapshot may still know that it is shared.
+            Some((_, known)) if known.block_node.is_empty() => {
+                known.shared |= loose.shared;
+                known.read_only &= loose.read_only;
+            }
+            Some(_) => {}
+            None => found.push((volume, loose)),
+        }
+    }
+    Ok(found)
+}
+
+/// Every volume that a configuration of either kind names, in any of its sections.
+fn all_volumes(config: &VmConfig) -> Vec<VolumeId> {
+    let mut all = volumes_of(config);
+    all.extend(loose_volumes(config).into_iter().map(|(_, volume, _)| volume));
+    all
+}
+
+/// Volumes that a configuration names beside its drives, each with a name of its own, and its line if that is a drive's.
+fn loose_volumes(config: &VmConfig) -> Vec<(String, VolumeId, Option<Drive>)> {
     let snapshots = config.snapshots().map(|(name, then)| (format!("{name}."), then));
     let all = [(String::new(), config.clone()), ("pending.".to_owned(), config.pending())];
     let mut found = Vec::new();
     for (prefix, config) in all.into_iter().chain(snapshots) {
         let volumes = config.values().filter_map(|(key, value)| {
-            let volume = match Slot::of(key) {
-                Some(slot) => Drive::parse(slot, value).ok()?.volume()?.clone(),
+            let drive = Slot::of(key).and_then(|slot| Drive::parse(slot, value).ok());
+            let volume = match &drive {
+                Some(drive) => drive.volume()?.clone(),
                 // The state of a machine's firmware and of its TPM: a volume, and options.
                 None if is_state(key) => value.split(',').next()?.parse().ok()?,
                 None if key.starts_with("unused") || key == "vmstate" => value.parse().ok()?,
                 None => return None,
             };
-            (!volume.is_iso()).then(|| (format!("{prefix}{key}"), volume))
+            (!volume.is_iso()).then(|| (format!("{prefix}{key}"), volume, drive))
         });
         found.extend(volumes);
     }
@@ -417,8 +481,7 @@ fn loose_volumes(config: &VmConfig) -> Vec<(String, VolumeId)> {
 
 /// Gives volumes the names that they have on another node.
 fn map_volumes(config: &mut VmConfig, names: &HashMap<String, String>) -> Result<(), Error> {
-    let mut known = volumes_of(config);
-    known.extend(loose_volumes(config).into_iter().map(|(_, volume)| volume));
+    let known = all_volumes(config);
     for (from, to) in names {
         to.parse::<VolumeId>()?;
         if !known.iter().any(|volume| volume.to_string() == *from) {
@@ -511,12 +574,22 @@ mod tests {
         let text = "efidisk0: local:100/e.raw,efitype=4m\nvirtio0: local:100/a.raw\n\n[PENDING]\nvirtio1: local:100/b.raw\n\n[old]\nvirtio2: local:100/c.raw\n";
         let mut config = VmConfig::parse(text.as_bytes()).unwrap();
         let found = loose_volumes(&config);
-        let found: Vec<&str> = found.iter().map(|(key, _)| key.as_str()).collect();
+        let found: Vec<&str> = found.iter().map(|(key, ..)| key.as_str()).collect();
         assert_eq!(found, ["efidisk0", "virtio0", "pending.virtio1", "old.virtio2"]);
         let names = ["a", "b", "c", "e"]
             .map(|name| (format!("local:100/{name}.raw"), format!("fast:100/{name}.raw")));
         map_volumes(&mut config, &names.into()).unwrap();
         assert_eq!(config.to_string(), text.replace("local", "fast"));
+    }
+
+    #[test]
+    fn disks_that_no_process_has_open_are_still_shared_or_read_only() {
+        let text = "unused0: local:100/a.raw\n\n[PENDING]\nvirtio1: local:100/b.raw,ro=1\n\n[old]\nvirtio0: local:100/a.raw,shared=1\n";
+        let found = named_volumes(&VmConfig::parse(text.as_bytes()).unwrap()).unwrap();
+        assert!(found.iter().all(|(_, named)| named.block_node.is_empty()));
+        let found: Vec<_> =
+            found.iter().map(|(_, named)| (named.key.as_str(), named.shared, named.read_only)).collect();
+        assert_eq!(found, [("unused0", true, false), ("pending.virtio1", false, true)]);
     }
 
     #[test]

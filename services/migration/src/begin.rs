@@ -2,12 +2,13 @@
 //! and told at once.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use migration_core::{
     Disk, MigrationId, Plan, Record, State, bandwidth,
+    host::{self, Processor},
     network::{Kind, Settings, datacenter_setting},
 };
 use quorate_daemon::{client::deadline, status, trace_context};
@@ -25,7 +26,7 @@ use crate::{
     Node,
     error::{self, reason},
     local::{READ, WRITE},
-    receive,
+    peer_grpc, receive,
     records::Kept,
 };
 
@@ -217,7 +218,16 @@ async fn lock_and_check(
         facts.volumes.iter().filter(|volume| !volume.shared && !volume.read_only).collect();
     let volumes: Vec<IncomingVolume> = local.iter().map(|volume| incoming_volume(volume, request)).collect();
     match inspect(node, request, &facts, &volumes, &network).await {
-        Ok(there) => obstacles.extend(there.obstacles),
+        Ok(there) => {
+            obstacles.extend(there.obstacles);
+            let (theirs, ours) = (there.software_version, env!("CARGO_PKG_VERSION"));
+            if record.online && host::is_earlier_release(&theirs, ours) {
+                obstacles.push(format!(
+                    "node '{}' has Quorate {theirs}, the guest runs under {ours}; upgrade it first",
+                    request.target
+                ));
+            }
+        }
         Err(status) if reason(&status) == "PEER_UNREACHABLE" => obstacles.push(status.message().to_owned()),
         Err(status) => obstacles.push(format!("node '{}': {}", request.target, status.message())),
     }
@@ -298,6 +308,11 @@ async fn inspect(
     let runs = |status: &&GuestStatus| matches!(status.state(), GuestState::Running | GuestState::Paused);
     let memory_mib = facts.status.as_ref().filter(runs).map(|status| status.memory_mib).unwrap_or_default();
     let there = facts.volumes.iter().filter(|volume| volume.shared || volume.read_only);
+    let config = String::from_utf8_lossy(&facts.config);
+    let kvm_refused = refuses_kvm(&config);
+    let kvm = !facts.machine.is_empty() && !kvm_refused && has_kvm(node).await?;
+    let seen = if kvm && sees_processor(&config) { peer_grpc::processor() } else { Processor::default() };
+    let is_on = facts.status.as_ref().is_some_and(|status| runs(&status));
     let ask = InspectRequest {
         migration_network: network.to_owned(),
         storages,
@@ -305,7 +320,11 @@ async fn inspect(
         vmid: request.vmid,
         volumes: there.map(|volume| volume.volume_id.clone()).collect(),
         machine: facts.machine.clone(),
-        kvm: uses_kvm(node, facts).await?,
+        kvm,
+        kvm_refused,
+        cpu_vendor: seen.vendor,
+        cpu_flags: seen.flags,
+        bridges: if is_on { bridges(&config) } else { Vec::new() },
         container: is_container(facts),
     };
     node.peers.member(&request.target).await?;
@@ -317,15 +336,29 @@ async fn inspect(
     Ok(peer.inspect(deadline(ask, WRITE)).await?.into_inner())
 }
 
-/// Whether the guest's process uses KVM: where there is some it does, unless its configuration says otherwise.
-async fn uses_kvm(node: &Node, facts: &BeginMigrationResponse) -> Result<bool, Status> {
-    if facts.machine.is_empty() {
-        return Ok(false);
-    }
-    let host = node.local.support().get_host(deadline(GetHostRequest {}, READ)).await?.into_inner();
-    let config = String::from_utf8_lossy(&facts.config);
-    let refused = text_value(&config, "kvm").is_some_and(|text| ["0", "no", "off", "false"].contains(&text));
-    Ok(host.kvm && !refused)
+/// Whether guests run with KVM on this node, unless their configuration says otherwise.
+async fn has_kvm(node: &Node) -> Result<bool, Status> {
+    Ok(node.local.support().get_host(deadline(GetHostRequest {}, READ)).await?.into_inner().kvm)
+}
+
+fn refuses_kvm(config: &str) -> bool {
+    let text = text_value(config, "kvm").unwrap_or_default().to_ascii_lowercase();
+    matches!(text.as_str(), "0" | "no" | "off" | "false")
+}
+
+/// Whether KVM shows the guest its node's processor as it is.
+fn sees_processor(config: &str) -> bool {
+    let mut settings = text_value(config, "cpu").unwrap_or_default().split(',');
+    settings.any(|setting| matches!(setting.trim().trim_start_matches("cputype="), "host" | "max"))
+}
+
+/// The bridges of the cards of a machine or container, each once.
+fn bridges(config: &str) -> Vec<String> {
+    let cards = current(config).filter(|(key, _)| key.starts_with("net"));
+    let settings = cards.flat_map(|(_, value)| value.split(','));
+    let names: BTreeSet<&str> =
+        settings.filter_map(|setting| setting.trim().strip_prefix("bridge=")).collect();
+    names.into_iter().map(str::to_owned).collect()
 }
 
 fn plan(
@@ -372,11 +405,15 @@ fn value(config: &str, key: &str) -> Option<f64> {
     (0.0..=2000.0).contains(&number).then_some(number)
 }
 
-/// A value of the current configuration, which ends where that of the first snapshot begins.
+/// A value of the current configuration.
 fn text_value<'a>(config: &'a str, key: &str) -> Option<&'a str> {
-    let current = config.lines().take_while(|line| !line.starts_with('['));
-    let mut values = current.filter_map(|line| line.split_once(':')).filter(|(found, _)| found.trim() == key);
-    values.next().map(|(_, value)| value.trim())
+    current(config).find(|(found, _)| *found == key).map(|(_, value)| value)
+}
+
+/// Keys and values of the current configuration, which ends where that of the first snapshot begins.
+fn current(config: &str) -> impl Iterator<Item = (&str, &str)> {
+    let lines = config.lines().take_while(|line| !line.starts_with('['));
+    lines.filter_map(|line| line.split_once(':')).map(|(key, value)| (key.trim(), value.trim()))
 }
 
 /// The plan of a migration that a daemon before this one left.
@@ -412,6 +449,16 @@ mod tests {
         assert_eq!(value(config, "migrate_downtime"), Some(0.3));
         assert_eq!(value(config, "migrate_speed"), None);
         assert_eq!(value("migrate_downtime: NaN\n", "migrate_downtime"), None);
+    }
+
+    #[test]
+    fn the_configuration_says_what_a_guest_needs_of_a_node() {
+        let cards =
+            "net0: virtio,bridge=a\nnet1: e1000\nnet2: e1000,bridge=a\n[old]\nnet3: virtio,bridge=b\n";
+        assert_eq!(bridges(cards), ["a"]);
+        assert!(sees_processor("cpu: host,hidden=1\n") && sees_processor("cpu: cputype=max\n"));
+        assert!(!sees_processor("cpu: kvm64\n") && !sees_processor(""));
+        assert!(refuses_kvm("kvm: Off\n") && !refuses_kvm(""));
     }
 
     #[test]

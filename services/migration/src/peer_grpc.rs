@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use migration_core::host;
+use migration_core::host::{self, Processor};
 use quorate_daemon::{client::deadline, status};
 use quorate_proto::{
     guest::v1::{
@@ -79,7 +79,8 @@ fn process(name: &str, wanted: &InspectRequest, host: &GetHostResponse) -> Vec<S
     if !wanted.machine.is_empty() {
         let too_old = host::too_old(&host.qemu_version, &wanted.machine);
         obstacles.extend(too_old.map(|why| format!("node '{name}' {why}")));
-        if host.kvm != wanted.kvm {
+        let would_use_kvm = host.kvm && !wanted.kvm_refused;
+        if would_use_kvm != wanted.kvm {
             let (has, needs) = if host.kvm { ("runs guests with", "without") } else { ("has no", "with") };
             obstacles.push(format!("node '{name}' {has} KVM, and the guest runs {needs} it"));
         }
@@ -92,6 +93,30 @@ fn process(name: &str, wanted: &InspectRequest, host: &GetHostResponse) -> Vec<S
         obstacles.push(format!(
             "node '{name}' still has a process of guest {vmid}; '{command} --at {name} stop {vmid}' ends it"
         ));
+    }
+    obstacles
+}
+
+/// This node's processor.
+pub(crate) fn processor() -> Processor {
+    Processor::parse(&std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default())
+}
+
+/// What this node's processor and bridges have against the guest.
+fn hardware(name: &str, wanted: &InspectRequest) -> Vec<String> {
+    let mut obstacles = Vec::new();
+    let seen = Processor { vendor: wanted.cpu_vendor.clone(), flags: wanted.cpu_flags.clone() };
+    if let Some(why) = processor().cannot_replace(&seen) {
+        obstacles.push(format!(
+            "node '{name}' {why}; move it while it is off, or start it with a 'cpu' that both nodes have"
+        ));
+    }
+    // Unlike /sys it always shows the network namespace of this process.
+    if let Ok(table) = std::fs::read_to_string("/proc/net/dev") {
+        let known: Vec<&str> =
+            table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim())).collect();
+        let missing = wanted.bridges.iter().filter(|bridge| !known.contains(&bridge.as_str()));
+        obstacles.extend(missing.map(|bridge| format!("node '{name}' has no bridge '{bridge}'")));
     }
     obstacles
 }
@@ -127,6 +152,7 @@ impl MigrationPeerService for Service {
         }
         let host = self.node.local.support().get_host(deadline(GetHostRequest {}, READ)).await?;
         obstacles.extend(process(&self.node.name, &wanted, &host.into_inner()));
+        obstacles.extend(hardware(&self.node.name, &wanted));
         let needed = wanted.memory_mib + SPARE_MEMORY_MIB;
         let has_too_little = |available: &u64| wanted.memory_mib > 0 && *available < needed;
         if let Some(available) = available_mib().filter(has_too_little) {
@@ -206,5 +232,24 @@ impl MigrationPeerService for Service {
         let ResumeRequest { migration_id, vmid, stay_paused, offline } = request.into_inner();
         let alive = incoming::resume(&self.node, &migration_id, vmid, stay_paused, offline).await?;
         Ok(Response::new(ResumeResponse { alive }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_goes_where_it_is_run_as_before_with_or_without_kvm() {
+        let fits = |has_kvm: bool, kvm: bool, kvm_refused: bool| {
+            let host =
+                GetHostResponse { qemu_version: "7.2.0".into(), kvm: has_kvm, ..GetHostResponse::default() };
+            let wanted =
+                InspectRequest { machine: "pc".into(), kvm, kvm_refused, ..InspectRequest::default() };
+            process("hp2", &wanted, &host).is_empty()
+        };
+        assert!(fits(true, false, true) && fits(false, false, true), "'kvm: 0' runs anywhere");
+        assert!(fits(true, true, false) && fits(false, false, false));
+        assert!(!fits(false, true, false) && !fits(true, false, false));
     }
 }

@@ -22,6 +22,8 @@ use crate::{Settings, files, probe::Probe, restart::Restarts};
 const GRACE: Duration = Duration::from_secs(15);
 /// The same when the host goes down, and guests are shut down before: the service manager has patience for half an hour.
 const GRACE_OF_GUESTS: Duration = Duration::from_secs(1800);
+/// The same for had, which gives its guests 100 s. Source: `TimeoutStopSec` of quorate-had.service.
+const GRACE_OF_HA: Duration = Duration::from_secs(120);
 
 /// One daemon of the node.
 #[derive(Debug)]
@@ -138,9 +140,9 @@ impl Daemon {
         if let Err(error) = kill(Pid::from_raw(pid), Signal::SIGTERM) {
             tracing::warn!(daemon = self.name, %error, "cannot be told to stop");
         }
-        let has_guests = self.name == "guestd";
-        let grace = match host_power::planned().await {
-            HostPower::Reboots | HostPower::GoesOff if has_guests => GRACE_OF_GUESTS,
+        let grace = match (host_power::planned().await, self.name) {
+            (HostPower::Reboots | HostPower::GoesOff, "guestd") => GRACE_OF_GUESTS,
+            (HostPower::Reboots | HostPower::GoesOff, "had") => GRACE_OF_HA,
             _ => GRACE,
         };
         match tokio::time::timeout(grace, child.wait()).await {

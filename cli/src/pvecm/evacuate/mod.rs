@@ -96,7 +96,7 @@ enum Line<'a> {
     Moved {
         vmid: u32,
         target: &'a str,
-        downtime_ms: u64,
+        downtime_ms: Option<u64>,
         duration_ms: u64,
         problems: &'a [String],
     },
@@ -248,8 +248,11 @@ async fn carry_out(
     while !under_way.is_empty() {
         let (vmid, what) = tokio::select! {
             Some(told) = told.recv() => told,
-            _ = tokio::signal::ctrl_c(), if !how.stop.load(Ordering::Relaxed) => {
-                how.stop.store(true, Ordering::Relaxed);
+            _ = tokio::signal::ctrl_c() => {
+                if how.stop.swap(true, Ordering::Relaxed) {
+                    left.extend(under_way.iter().map(|vmid| format!("{vmid}: not waited for; see 'qm migrations'")));
+                    break;
+                }
                 remark("note", "what is under way is taken back; what is committed goes on");
                 cancel(&under_way, client).await;
                 continue;
@@ -286,7 +289,8 @@ fn tell(vmid: u32, what: &Told, out: &mut Output<'_>) -> Result<(), Error> {
             problems.iter().for_each(|problem| remark("warning", &format!("{vmid}: {problem}")));
             let line =
                 Line::Moved { vmid, target, downtime_ms: *downtime_ms, duration_ms: *duration_ms, problems };
-            (line, format!("{vmid}: is on {target} after {duration_ms} ms, stood still {downtime_ms} ms"))
+            let still = downtime_ms.map(|ms| format!(", stood still {ms} ms")).unwrap_or_default();
+            (line, format!("{vmid}: is on {target} after {duration_ms} ms{still}"))
         }
         Told::Left { reasons } => (Line::Left { vmid, reasons }, format!("{vmid}: stays")),
     };

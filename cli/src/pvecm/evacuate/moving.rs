@@ -19,12 +19,15 @@ use tokio::sync::mpsc;
 use tonic::{Code, Request, Status};
 
 use super::place::Placed;
-use crate::{client::Client, ha};
+use crate::{client::Client, ha, output::remark};
 
 /// Between two looks at what high availability does.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How long high availability has to take up a request: its manager looks several times within it.
 const UNSEEN: Duration = Duration::from_secs(30);
+/// A request to high availability names a guest and a node, and nothing else.
+const NOT_FOR_HA: &str =
+    "high availability moves it as datacenter.cfg says: --migration_network and --bwlimit do not count";
 
 /// What happens to a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,8 +36,8 @@ pub(super) enum Told {
     Going { target: String },
     /// How far it is: a state of the migration, and percent of what is copied in it.
     Progress { state: String, percent: u64 },
-    /// It has arrived.
-    Moved { target: String, downtime_ms: u64, duration_ms: u64, problems: Vec<String> },
+    /// It has arrived. High availability does not tell for how long it stood still.
+    Moved { target: String, downtime_ms: Option<u64>, duration_ms: u64, problems: Vec<String> },
     /// No node takes it; why, one sentence each.
     Left { reasons: Vec<String> },
 }
@@ -109,9 +112,15 @@ async fn to(
     stop: &AtomicBool,
 ) -> Result<Told, Why> {
     let (vmid, target) = (request.vmid, request.target.clone());
+    let has_options = !request.migration_network.is_empty() || request.bytes_per_second.is_some();
     let mut answers = match client.migrations().migrate(Request::new(request)).await {
         Ok(answers) => answers.into_inner(),
-        Err(status) if ha::is_managed(&status) => return through_ha(client, vmid, target, stop).await,
+        Err(status) if ha::is_managed(&status) => {
+            if has_options {
+                remark("warning", &format!("{vmid}: {NOT_FOR_HA}"));
+            }
+            return through_ha(client, vmid, target, stop).await;
+        }
         Err(status) => return Err(Why::Refused(sentence(&status))),
     };
     let mut last = (String::new(), 0);
@@ -135,7 +144,7 @@ async fn to(
                 }
             }
             Some(Event::Ended(ended)) if ended.moved => {
-                let (downtime_ms, duration_ms) = (ended.downtime_ms, ended.duration_ms);
+                let (downtime_ms, duration_ms) = (Some(ended.downtime_ms), ended.duration_ms);
                 return Ok(Told::Moved { target, downtime_ms, duration_ms, problems: ended.problems });
             }
             Some(Event::Ended(ended)) => return Err(Why::Refused(ended.message)),
@@ -162,7 +171,7 @@ async fn through_ha(client: &Client, vmid: u32, target: String, stop: &AtomicBoo
         };
         if service.node == target {
             let duration_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-            return Ok(Told::Moved { target, downtime_ms: 0, duration_ms, problems: Vec::new() });
+            return Ok(Told::Moved { target, downtime_ms: None, duration_ms, problems: Vec::new() });
         }
         is_going |= !service.target.is_empty();
         if service.target.is_empty() && (is_going || began.elapsed() > UNSEEN) {
