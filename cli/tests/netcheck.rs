@@ -1,5 +1,8 @@
 //! `pvecm netcheck` over real sockets: three processes on the loopback, and two in network namespaces that lose packets.
 
+#[path = "../../integration/playground/src/skip.rs"]
+pub mod skip;
+
 use std::{
     io::{BufRead as _, BufReader},
     process::{Child, Command, Output, Stdio},
@@ -126,7 +129,7 @@ fn lossy_pair() -> Option<[Namespace; 2]> {
 #[test]
 fn a_network_that_loses_5_percent_fails_with_2() {
     let Some(namespaces) = lossy_pair() else {
-        eprintln!("skipped: needs root, unshare, ip and nft");
+        skip::not_tested("needs root, unshare, ip and nft");
         return;
     };
     let arguments =

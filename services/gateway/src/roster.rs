@@ -41,7 +41,8 @@ impl Roster {
     /// The node that shows this certificate, which the cluster's CA has signed.
     ///
     /// # Errors
-    /// PERMISSION_DENIED, reason `NODE_REMOVED` or `CERTIFICATE_SUPERSEDED`.
+    /// PERMISSION_DENIED, reason `NODE_REMOVED` or `CERTIFICATE_SUPERSEDED`, with the `config_version` that this node judges
+    /// by: 0 if it has none.
     pub async fn node_of(&self, certificate: &[u8]) -> Result<NodeName, Status> {
         let name = CertificateFacts::from_der(certificate)
             .ok()
@@ -50,17 +51,19 @@ impl Roster {
                 let message = "the client certificate names no node";
                 status::error(Code::PermissionDenied, "CERTIFICATE_UNUSABLE", message, [("", ""); 0])
             })?;
-        let known = self.conf().await.is_some_and(|conf| conf.node_named(name.as_str()).is_some());
+        let conf = self.conf().await;
+        let version = conf.as_ref().map_or(0, |conf| conf.totem.config_version);
+        let metadata = [("node", name.to_string()), ("config_version", version.to_string())];
+        let known = conf.is_some_and(|conf| conf.node_named(name.as_str()).is_some());
         if !known {
             let message = format!(
                 "the certificate of node '{name}' is worthless: the node is not (or no longer) in this \
                  cluster's corosync.conf"
             );
-            return Err(status::error(Code::PermissionDenied, "NODE_REMOVED", message, [("node", &name)]));
+            return Err(status::error(Code::PermissionDenied, "NODE_REMOVED", message, metadata));
         }
         if self.is_superseded(&name, certificate).await {
             let message = format!("node '{name}' has a newer certificate than the one shown");
-            let metadata = [("node", &name)];
             return Err(status::error(Code::PermissionDenied, "CERTIFICATE_SUPERSEDED", message, metadata));
         }
         Ok(name)

@@ -8,6 +8,15 @@ pub fn of(entries: &[Entry]) -> Vec<String> {
     entries.iter().filter(|entry| entry.kind() == EntryKind::File).filter_map(|e| guest(&e.path)).collect()
 }
 
+/// The file of the first of these guests, below the directory of its node: `lxc/100.conf`.
+#[must_use]
+pub fn first_file(entries: &[Entry]) -> Option<String> {
+    let first =
+        entries.iter().find(|entry| entry.kind() == EntryKind::File && guest(&entry.path).is_some())?;
+    let (_node, file) = first.path.strip_prefix("nodes/")?.split_once('/')?;
+    Some(file.to_owned())
+}
+
 fn guest(path: &str) -> Option<String> {
     let parts: Vec<&str> = path.split('/').collect();
     let ["nodes", node, "qemu-server" | "lxc", file] = parts[..] else { return None };
@@ -33,5 +42,6 @@ mod tests {
             entry("qemu-server/102.conf"),
         ];
         assert_eq!(of(&entries), ["100 (n1)", "101 (n2)"]);
+        assert_eq!(first_file(&entries[1..]).as_deref(), Some("lxc/101.conf"));
     }
 }

@@ -8,6 +8,7 @@
 //! | `admit.rs`, `confirm.rs`, `withdraw.rs` | what a member does for a joining node |
 //! | `remove.rs`, `remove/*.rs` | a member removes another one |
 //! | `removed.rs` | whether nodes that were removed still send |
+//! | `standing.rs` | whether this node was removed itself |
 //! | `separate.rs`, `separate/*.rs` | this node leaves its cluster and goes on alone |
 //! | `ssh_keys.rs` | lines of a node in the files of SSH keys |
 //! | `rekey.rs` | a new key for the ring |

@@ -8,13 +8,14 @@
 pub mod record;
 mod traces;
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use corosync_conf::{ClusterConf, Node};
+use futures_util::future::join_all;
 use quorate_daemon::status;
 use quorate_proto::{
     gateway::v1::{RemoveNodeRequest, RemoveNodeResponse},
-    quorum::v1::{QuorumStatus, quorum_node::State},
+    quorum::v1::{QuorumStatus, quorum_device::Vote, quorum_node::State},
 };
 use tonic::{Code, Status};
 
@@ -23,7 +24,7 @@ use self::{
     traces::Traces,
 };
 use super::{
-    ThisNode,
+    ThisNode, address,
     conf::{self, Present},
     counted, journal, online,
     rekey::{self, NotNow},
@@ -36,6 +37,9 @@ use crate::{
     token::unix_seconds,
     tree,
 };
+
+/// How long a resolver may hold a removal up.
+const LOOKUP: Duration = Duration::from_secs(2);
 
 /// Everything decided before anything is written.
 struct Plan {
@@ -101,7 +105,7 @@ async fn make(node: &ThisNode, what: &str, request: &RemoveNodeRequest) -> Resul
     let record = Removed {
         name: name.to_owned(),
         node_id: target.id.get(),
-        addresses,
+        addresses: with_resolved(addresses).await,
         config_version: present.next_version(),
         removed: unix_seconds(SystemTime::now()),
         removed_by: node.name.to_string(),
@@ -112,6 +116,20 @@ async fn make(node: &ThisNode, what: &str, request: &RemoveNodeRequest) -> Resul
     let directories =
         ["priv", DIRECTORY].into_iter().filter(|needed| !there.iter().any(|path| path == needed));
     Ok(Plan { target, is_online, record, traces, key, directories: directories.collect(), present })
+}
+
+/// Adds what the host names among the addresses stand for: packets bear no names, and later a name may be gone.
+async fn with_resolved(mut addresses: Vec<String>) -> Vec<String> {
+    let lookups: Vec<_> =
+        addresses.iter().map(|name| tokio::time::timeout(LOOKUP, address::of_name(name))).collect();
+    let answers = join_all(lookups).await;
+    for found in answers.into_iter().flatten().flatten() {
+        let found = found.to_string();
+        if !addresses.iter().any(|known| same_address(known, &found)) {
+            addresses.push(found);
+        }
+    }
+    addresses
 }
 
 /// Everything that speaks against removing the node.
@@ -134,22 +152,32 @@ fn check(
                    network), or use --force";
         checks.fail("NODE_ONLINE", name, why);
     }
-    let stay = |known: &&Node| known.id != target.id;
-    let expected: u32 = conf.nodes.iter().filter(stay).map(|known| known.votes).sum();
+    let (present, expected) = votes_without(conf, target, votes);
+    if is_online && present < expected / 2 + 1 {
+        let why = format!(
+            "without it {expected} votes are expected, of which {present} are present, {} would be needed: the cluster would \
+             lose its quorum; bring members back first, or remove those that are off before this one",
+            expected / 2 + 1
+        );
+        checks.fail("QUORUM_WOULD_BE_LOST", name, why);
+    }
+}
+
+/// The votes that are present and expected once the node is out, with those that an arbiter has then.
+fn votes_without(conf: &ClusterConf, target: &Node, votes: &QuorumStatus) -> (u32, u32) {
+    let mut rest = conf.clone();
+    rest.nodes.retain(|known| known.id != target.id);
+    let of_arbiter = rest.device_votes().unwrap_or(0);
+    let is_granted = votes.device.as_ref().is_some_and(|device| device.vote() == Vote::Granted);
+    let granted = if is_granted { of_arbiter } else { 0 };
+    let expected: u32 = rest.nodes.iter().map(|known| known.votes).sum();
     let present: u32 = votes
         .nodes
         .iter()
         .filter(|known| known.state() == State::Member && known.node_id != target.id.get())
         .map(|known| known.votes)
         .sum();
-    if is_online && present < expected / 2 + 1 {
-        let why = format!(
-            "the nodes that stay have {expected} votes, of which {present} are present, {} would be needed: the cluster would \
-             lose its quorum; bring members back first, or remove those that are off before this one",
-            expected / 2 + 1
-        );
-        checks.fail("QUORUM_WOULD_BE_LOST", name, why);
-    }
+    (present.saturating_add(granted), expected.saturating_add(of_arbiter))
 }
 
 async fn certificate(node: &ThisNode, name: &str) -> Result<String, Status> {
@@ -232,11 +260,10 @@ impl Plan {
         if !key_changed && let Err(not_now) = &self.key {
             hints.push(not_now.describe());
         }
-        if let Some(first) = self.traces.guests.first() {
-            let vmid = first.split(' ').next().unwrap_or_default();
+        if let Some(file) = &self.traces.guest_file {
             hints.push(format!(
                 "{} guest(s) were configured on '{name}': {}; their files are below {archive}/node, and come back with 'pvecm cfg \
-                 mv {archive}/node/qemu-server/{vmid}.conf nodes/NODE/qemu-server/{vmid}.conf'",
+                 mv {archive}/node/{file} nodes/NODE/{file}'",
                 self.traces.guests.len(),
                 self.traces.guests.join(", ")
             ));
@@ -283,11 +310,33 @@ fn same_address(one: &str, other: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use quorate_proto::quorum::v1::{QuorumDevice, QuorumNode};
+
     use super::*;
 
     const CONF: &str = "totem {\n version: 2\n cluster_name: demo\n config_version: 2\n}\nnodelist {\n node {\n \
         name: n1\n nodeid: 1\n ring0_addr: 10.0.0.1\n }\n node {\n name: n2\n nodeid: 2\n ring0_addr: fd00::2\n }\n}\n\
         quorum {\n provider: corosync_votequorum\n}\n";
+
+    #[test]
+    fn the_votes_of_an_arbiter_are_expected_and_present_while_it_grants_them() {
+        let mut conf = ClusterConf::parse(CONF).unwrap();
+        conf.quorum.device = Some(corosync_conf::Device { votes: Some(1), ..Default::default() });
+        let member =
+            |node_id| QuorumNode { node_id, votes: 1, state: State::Member.into(), ..QuorumNode::default() };
+        for (vote, present) in [(Vote::Granted, 2), (Vote::Unreachable, 1)] {
+            let device = Some(QuorumDevice { vote: vote.into(), ..QuorumDevice::default() });
+            let votes = QuorumStatus { nodes: vec![member(1), member(2)], device, ..QuorumStatus::default() };
+            assert_eq!(votes_without(&conf, &conf.nodes[1], &votes), (present, 2));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_host_name_is_recorded_with_its_addresses_and_an_address_once() {
+        let recorded = with_resolved(vec!["localhost".into()]).await;
+        assert!(recorded[0] == "localhost" && recorded.contains(&"127.0.0.1".to_owned()), "{recorded:?}");
+        assert_eq!(with_resolved(vec!["fd00:0::2".into()]).await, ["fd00:0::2"]);
+    }
 
     #[test]
     fn a_node_is_found_by_name_and_by_any_spelling_of_an_address() {

@@ -155,6 +155,8 @@ async fn an_older_certificate_of_a_node_is_worthless_once_there_is_a_newer_one()
     let status = older.get_cluster(GetClusterRequest {}).await.unwrap_err();
 
     assert_eq!(reason(&status), "CERTIFICATE_SUPERSEDED");
+    let metadata = quorate_daemon::status::reason(&status).unwrap().metadata;
+    assert_eq!(metadata["config_version"], world.conf().totem.config_version.to_string());
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! One connection to the arbiter. It ends when it is dropped.
 
-use std::io;
+use std::{convert::Infallible, io, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use quorate_daemon::{
@@ -25,6 +25,8 @@ const COMMANDS_MAX: usize = 64;
 const EVENTS_MAX: usize = 16;
 /// Bytes read at a time: an answer has less than 200.
 const READ_SIZE: usize = 4096;
+/// How often a connected node asks whether it is still a member.
+const VERIFY_EVERY: Duration = Duration::from_secs(10);
 
 const GATEWAY: &str = "gatewayd";
 
@@ -112,8 +114,31 @@ async fn run(
     root: &Root,
     commands: &mut mpsc::Receiver<Command>,
     events: &mpsc::Sender<Event>,
-) -> Result<std::convert::Infallible, ConnectionError> {
+) -> Result<Infallible, ConnectionError> {
     must_be_member(root).await?;
+    tokio::select! {
+        ended = connect(host, port, root, commands, events) => ended,
+        removed = until_removed(root) => Err(removed),
+    }
+}
+
+/// The members may have been out of reach at first. A gateway that does not answer costs no vote that this node has.
+async fn until_removed(root: &Root) -> ConnectionError {
+    loop {
+        tokio::time::sleep(VERIFY_EVERY).await;
+        if let Err(removed @ ConnectionError::Removed { .. }) = must_be_member(root).await {
+            return removed;
+        }
+    }
+}
+
+async fn connect(
+    host: String,
+    port: u16,
+    root: &Root,
+    commands: &mut mpsc::Receiver<Command>,
+    events: &mpsc::Sender<Event>,
+) -> Result<Infallible, ConnectionError> {
     let connected = TcpStream::connect((host.as_str(), port)).await;
     let stream = connected.map_err(|source| ConnectionError::Connect { host, port, source })?;
     // Small messages must not wait for each other; a failure costs time only.

@@ -17,7 +17,7 @@ pub struct Removed {
     pub name: String,
     /// Its id.
     pub node_id: u32,
-    /// Its addresses, by which it is known if it still sends.
+    /// Its addresses, by which it is known if it still sends: those of corosync.conf, and what names among them resolved to.
     pub addresses: Vec<String>,
     /// `totem.config_version` without it.
     pub config_version: u64,

@@ -33,6 +33,8 @@ pub(super) struct Traces {
     pub(super) steps: Vec<String>,
     /// Its guests, as `100 (n4)`.
     pub(super) guests: Vec<String>,
+    /// The file of the first of them, as `lxc/100.conf`.
+    pub(super) guest_file: Option<String>,
     /// Files that name it and are left alone.
     pub(super) named_in: Vec<String>,
 }
@@ -48,7 +50,11 @@ pub(super) async fn of(
     archive: &str,
 ) -> Result<Traces, Status> {
     let entries = tree.list(&format!("nodes/{name}")).await?;
-    let mut traces = Traces { guests: guests::of(&entries), ..Traces::default() };
+    let mut traces = Traces {
+        guests: guests::of(&entries),
+        guest_file: guests::first_file(&entries),
+        ..Traces::default()
+    };
     if !entries.is_empty() {
         traces.moves = moves(&entries, &format!("nodes/{name}"), &format!("{archive}/node"));
     }
