@@ -17,7 +17,7 @@ NODE_TESTS := $(patsubst %.rs,--test %,$(notdir $(wildcard \
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 .NOTPARALLEL:
-.PHONY: help demo build test deps deps-demo deps-test format lint unit docs licences simulate python browser monitoring cluster package bench clean web
+.PHONY: help demo build test deps deps-demo deps-test format lint unit docs licences simulate python browser monitoring cluster package bench bench-short clean web
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 12
@@ -28,7 +28,7 @@ demo: deps-demo build ## Three nodes on this machine: a cluster's life in seven 
 build: deps ## Build everything
 	$(CARGO) build $(FLAGS)
 
-test: deps-test format lint unit docs licences simulate python browser monitoring cluster package ## Everything that a change must pass
+test: deps-test format lint unit docs licences simulate python browser monitoring cluster package bench-short ## Everything that a change must pass
 	$(BIN)/playground demo
 
 deps: ## Install or name what the build needs
@@ -91,8 +91,11 @@ cluster: build deps-test ## Real daemons, on the playground and in a ring with c
 package: build deps-test ## Make the Debian package, ask lintian, and run it under a real systemd
 	integration/systemd/run-tests "$$(scripts/package)"
 
-bench: build ## Measure a cluster of three nodes on this machine
-	integration/bench/run $(BIN)
+bench: build deps-test ## Measure three nodes beside corosync, etcd and QEMU alone, as root: make bench PARTS=migration
+	integration/bench/run $(PARTS)
+
+bench-short: build deps-test
+	if [ "$$(id -u)" = 0 ]; then integration/bench/run --short store recovery migration; fi
 
 clean: ## Remove what was built
 	$(CARGO) clean

@@ -10,13 +10,13 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use playground::Playground;
 
-use crate::report::Latencies;
+use crate::report::{Latencies, median};
 
-/// How many files of which size, by how many writers; which node shows them.
+/// How many files of which size, and how often.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Load {
     pub(crate) count: usize,
-    pub(crate) writers: usize,
+    pub(crate) rounds: usize,
     pub(crate) size: usize,
 }
 
@@ -30,34 +30,60 @@ pub(crate) fn run(playground: &Playground, node: &str, load: Load) -> anyhow::Re
         "{} is not mounted: the benchmark of the mount needs root and /dev/fuse",
         mount.display()
     );
-    replace(&mount, load)?;
-    read(&mount.join("bench-0"), load)?;
-    list(&mount.join("bench-0"), load)?;
+    let Load { count, rounds, size } = load;
+    for writers in [1, 8] {
+        let what = format!("replacing a file of {size} bytes, {writers} writers");
+        medians(&what, rounds, |_| replace(&mount, load, writers))?;
+    }
+    let directory = mount.join("bench-0");
+    medians(&format!("open, read and close of {size} bytes"), rounds, |_| read(&directory, load))?;
+    medians(&format!("listing {} entries", count.min(100)), rounds, |_| list(&directory, load))?;
     if let Some(other) = playground.nodes().iter().find(|other| other.name() != node) {
-        see(&mount, &other.root().mount_point(), load.count.min(200))?;
+        let what = "from the beginning of a write until another node shows the file";
+        medians(what, rounds, |round| see(&mount, &other.root().mount_point(), round, count.min(200)))?;
     }
     Ok(())
 }
 
+/// Prints the medians of all rounds.
+fn medians(
+    what: &str,
+    rounds: usize,
+    round: impl Fn(usize) -> anyhow::Result<Latencies>,
+) -> anyhow::Result<()> {
+    let mut all = [const { Vec::new() }; 3];
+    for number in 0..rounds {
+        let begun = Instant::now();
+        let seen = round(number)?;
+        let rate = seen.count() as f64 / begun.elapsed().as_secs_f64();
+        all.iter_mut()
+            .zip([rate, seen.median() as f64, seen.at(0.99) as f64])
+            .for_each(|(all, one)| all.push(one));
+    }
+    let [rate, p50, p99] = all.map(median);
+    println!("{what}: {rate:.0}/s; p50 {p50} us, p99 {p99} us");
+    Ok(())
+}
+
 /// Each writer replaces files in a directory of its own: a temporary file, written, closed, and renamed.
-fn replace(mount: &Path, load: Load) -> anyhow::Result<()> {
+fn replace(mount: &Path, load: Load, writers: usize) -> anyhow::Result<Latencies> {
     let directories: Vec<PathBuf> =
-        (0..load.writers).map(|writer| mount.join(format!("bench-{writer}"))).collect();
+        (0..writers).map(|writer| mount.join(format!("bench-{writer}"))).collect();
     for directory in &directories {
         fs::create_dir_all(directory).with_context(|| format!("cannot make {}", directory.display()))?;
     }
-    let begun = Instant::now();
     let writers: Vec<_> = directories
         .into_iter()
-        .map(|directory| thread::spawn(move || replace_in(&directory, load.count / load.writers, load.size)))
+        .map(|directory| {
+            thread::spawn(move || replace_in(&directory, load.count.div_ceil(writers), load.size))
+        })
         .collect();
     let mut all = Latencies::new();
     for writer in writers {
         let Ok(latencies) = writer.join() else { bail!("a writer panicked") };
         all.add(&latencies?);
     }
-    all.print(&format!("replacing a file of {} bytes, {} writers", load.size, load.writers), begun.elapsed());
-    Ok(())
+    Ok(all)
 }
 
 fn replace_in(directory: &Path, count: usize, size: usize) -> anyhow::Result<Latencies> {
@@ -73,45 +99,39 @@ fn replace_in(directory: &Path, count: usize, size: usize) -> anyhow::Result<Lat
     Ok(latencies)
 }
 
-fn read(directory: &Path, load: Load) -> anyhow::Result<()> {
-    let files = (load.count / load.writers).clamp(1, 100);
-    let (begun, mut latencies) = (Instant::now(), Latencies::new());
+fn read(directory: &Path, load: Load) -> anyhow::Result<Latencies> {
+    let mut latencies = Latencies::new();
     for number in 0..load.count {
-        let file = directory.join(format!("file-{}", number % files));
+        let file = directory.join(format!("file-{}", number % 100));
         let begun = Instant::now();
         ensure!(fs::read(&file)?.len() == load.size, "{} has another size", file.display());
         latencies.record(begun.elapsed());
     }
-    latencies.print(&format!("open, read and close of {} bytes", load.size), begun.elapsed());
-    Ok(())
+    Ok(latencies)
 }
 
-fn list(directory: &Path, load: Load) -> anyhow::Result<()> {
-    let (begun, mut latencies) = (Instant::now(), Latencies::new());
-    let mut entries = 0;
+fn list(directory: &Path, load: Load) -> anyhow::Result<Latencies> {
+    let mut latencies = Latencies::new();
     for _ in 0..load.count {
         let begun = Instant::now();
-        entries = fs::read_dir(directory)?.count();
+        ensure!(fs::read_dir(directory)?.count() >= load.count.min(100), "files are missing");
         latencies.record(begun.elapsed());
     }
-    latencies.print(&format!("listing {entries} entries"), begun.elapsed());
-    Ok(())
+    Ok(latencies)
 }
 
-/// From the return of the writer's `close` until another node's mount shows the file; a file that was there before the
-/// writer knew counts as 0.
-fn see(mount: &Path, other: &Path, count: usize) -> anyhow::Result<()> {
-    let (begun, mut latencies) = (Instant::now(), Latencies::new());
+/// The other mount is looked at once the writer's `close` has returned: it may have had the file before.
+fn see(mount: &Path, other: &Path, round: usize, count: usize) -> anyhow::Result<Latencies> {
+    let mut latencies = Latencies::new();
     for number in 0..count {
-        let name = format!("bench-0/seen-{number}");
+        let name = format!("bench-1/seen-{}-{round}-{number}", std::process::id());
+        let begun = Instant::now();
         fs::write(mount.join(&name), b"x")?;
-        let written = Instant::now();
         let seen = other.join(&name);
         while !seen.exists() {
-            ensure!(written.elapsed() < SEEN_WITHIN, "{} does not appear", seen.display());
+            ensure!(begun.elapsed() < SEEN_WITHIN, "{} does not appear", seen.display());
         }
-        latencies.record(written.elapsed());
+        latencies.record(begun.elapsed());
     }
-    latencies.print("until another node shows a file that was written", begun.elapsed());
-    Ok(())
+    Ok(latencies)
 }

@@ -10,6 +10,7 @@ mod idle;
 mod migration;
 mod multicast;
 mod reads;
+mod recovery;
 mod report;
 mod ring;
 mod writes;
@@ -79,9 +80,9 @@ enum What {
         /// Files in all.
         #[arg(long, default_value_t = 1000)]
         count: usize,
-        /// Writers at a time, each in a directory of its own.
-        #[arg(long, default_value_t = 1)]
-        writers: usize,
+        /// How often each is measured.
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
         /// Bytes of each file.
         #[arg(long, default_value_t = 1024)]
         size: usize,
@@ -97,6 +98,18 @@ enum What {
         /// For how long each time, in seconds.
         #[arg(long, default_value_t = 2)]
         seconds: u64,
+    },
+    /// A fresh cluster is filled: bytes to disk, memory, latency; then nodes are stopped, lose their disk, are killed.
+    Recovery {
+        /// Files in all.
+        #[arg(long, default_value_t = 2000)]
+        files: usize,
+        /// Bytes of each file.
+        #[arg(long, default_value_t = 1024)]
+        size: usize,
+        /// How often each time is measured.
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
     },
     /// A running guest moves between two nodes: by QEMU alone, through an ssh tunnel, and by Quorate.
     Migration {
@@ -143,14 +156,17 @@ async fn main() -> anyhow::Result<()> {
             .await
         }
         What::Reads { count, callers, node } => reads::run(&playground()?, &node, count, callers).await,
-        What::Files { count, writers, size, node } => {
-            files::run(&playground()?, &node, files::Load { count, writers, size })
+        What::Files { count, rounds, size, node } => {
+            files::run(&playground()?, &node, files::Load { count, rounds, size })
         }
         What::Compare { rounds, seconds } => {
             compare::run(&playground()?, rounds, Duration::from_secs(seconds)).await
         }
         What::Migration { rounds, memory } => {
             migration::run(&playground()?, migration::Load { rounds, memory }).await
+        }
+        What::Recovery { files, size, rounds } => {
+            recovery::run(&playground()?, recovery::Load { files, size, rounds }).await
         }
         What::Idle { seconds } => idle::run(&playground()?, Duration::from_secs(seconds)).await,
     }

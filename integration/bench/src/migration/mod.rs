@@ -5,6 +5,7 @@
 mod ours;
 mod qemu;
 mod ssh;
+mod witness;
 
 use std::{
     fs,
@@ -17,7 +18,7 @@ use anyhow::{Context as _, ensure};
 use playground::{Node, Playground};
 use quorate_proto::migration::v1::MigrationType;
 
-use self::qemu::Qemu;
+use self::{qemu::Qemu, witness::Witness};
 
 /// Number of the guest.
 const VMID: u32 = 900;
@@ -29,7 +30,7 @@ const PAGES: u64 = 8;
 const REST: u64 = 4;
 /// How long a guest may take until it has filled its memory.
 const FILLED: Duration = Duration::from_secs(120);
-/// How long a migration with a limit takes: longer than that over which its speed is measured.
+/// How long a migration with a limit takes.
 const LIMITED: Duration = Duration::from_secs(6);
 
 /// How much is measured.
@@ -46,14 +47,12 @@ pub(crate) struct Load {
 struct Measure {
     /// From the call until it is over.
     total: Duration,
-    /// From the first byte of memory until the guest belongs to the target.
+    /// From the first byte of memory until the guest runs at the target.
     copying: Duration,
     /// For how long the guest was stopped.
     stopped: Duration,
     /// Bytes of memory that were sent.
     bytes: u64,
-    /// Bytes per second while the guest ran, as its migration told them last; 0: it told none.
-    told: u64,
     /// CPU time of the process that carried them at the source; 0: there was none but QEMU.
     carrier: Duration,
 }
@@ -157,6 +156,7 @@ struct Bench<'a> {
     second: &'a Node,
     directory: PathBuf,
     load: Load,
+    witness: Witness,
 }
 
 impl Bench<'_> {
@@ -191,9 +191,11 @@ impl Bench<'_> {
         let start = ours::start(self.first).await?;
         let serial = |node: &Node| node.root().run_dir().join(format!("guests/{VMID}/serial.log"));
         counts(&serial(self.first)).await?;
-        let insecure = ours::migrate(self.first, self.second, MigrationType::Insecure, None).await?;
+        let insecure =
+            ours::migrate(&self.witness, self.first, self.second, MigrationType::Insecure, None).await?;
         counts(&serial(self.second)).await?;
-        let secure = ours::migrate(self.second, self.first, MigrationType::Secure, None).await?;
+        let secure =
+            ours::migrate(&self.witness, self.second, self.first, MigrationType::Secure, None).await?;
         ours::stop(self.first).await?;
         Ok((insecure, secure, start))
     }
@@ -204,11 +206,11 @@ impl Bench<'_> {
         counts(&self.first.root().run_dir().join(format!("guests/{VMID}/serial.log"))).await?;
         let limit = (self.load.memory << 20) / LIMITED.as_secs();
         let kind = MigrationType::Secure;
-        let measure = ours::migrate(self.first, self.second, kind, Some(limit)).await?;
+        let measure = ours::migrate(&self.witness, self.first, self.second, kind, Some(limit)).await?;
         // Back to where the next round begins.
-        ours::migrate(self.second, self.first, kind, None).await?;
+        ours::migrate(&self.witness, self.second, self.first, kind, None).await?;
         ours::stop(self.first).await?;
-        Ok(measure.told as f64 / limit as f64)
+        Ok(measure.rate() * 1e6 / limit as f64)
     }
 }
 
@@ -217,8 +219,10 @@ pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<(
     let directory = playground.dir().join("bench-migration");
     disk(&directory.join(format!("shared/images/{VMID}/vm-{VMID}-disk-0.raw")), load.memory)?;
     share(playground, &directory.join("shared")).await?;
-    ours::create(first, load.memory).await?;
-    let bench = Bench { first, second, directory, load };
+    let socket = directory.join("witness.sock");
+    let witness = Witness::listen(&socket)?;
+    ours::create(first, load.memory, &socket).await?;
+    let bench = Bench { first, second, directory, load, witness };
     let mut plain = Kind::new("QEMU alone over TCP");
     let mut tunnel = Kind::new("QEMU through an ssh tunnel");
     let mut insecure = Kind::new("Quorate, insecure");
@@ -251,11 +255,14 @@ pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<(
         );
     }
     println!("with a limit: {:.1} % of it are sent (wanted: 95 to 105)", limited * 100.0);
-    println!("own overhead: {:.0} ms (wanted: 300)", insecure.total() - plain.total());
-    println!(
-        "stopped for {:.0} ms more than by QEMU alone (wanted: 20)",
-        insecure.stopped() - plain.stopped()
-    );
+    for kind in [&insecure, &secure] {
+        println!(
+            "{}: {:.0} ms besides QEMU's copying (wanted: 300); stopped for {:.0} ms more than by QEMU alone (wanted: 20)",
+            kind.name,
+            kind.millis(|measure| measure.total.saturating_sub(measure.copying)),
+            kind.stopped() - plain.stopped()
+        );
+    }
     let millis =
         |starts: Vec<Duration>| median(starts.into_iter()).unwrap_or_default().as_secs_f64() * 1000.0;
     let (ours, alone) = (millis(our_starts), millis(starts));

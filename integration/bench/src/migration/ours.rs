@@ -1,11 +1,14 @@
 //! The same guest under guestd and migrationd, through the same calls as `qm`.
 
-use std::time::{Duration, Instant};
+use std::{
+    path::Path,
+    time::{Duration, Instant, UNIX_EPOCH},
+};
 
 use anyhow::{Context as _, bail, ensure};
 use playground::Node;
 use quorate_proto::{
-    guest::v1::{StartRequest, StopRequest, guest_service_client::GuestServiceClient},
+    guest::v1::{StopRequest, guest_service_client::GuestServiceClient},
     migration::v1::{
         MigrateRequest, MigrationType, migrate_response::Event,
         migration_service_client::MigrationServiceClient,
@@ -13,25 +16,27 @@ use quorate_proto::{
 };
 use tokio::process::Command;
 
-use super::{Measure, VMID};
+use super::{Measure, VMID, witness::Witness};
 
-/// Makes the guest on a node; `disk` lies on a storage that all nodes see.
-pub(super) async fn create(node: &Node, memory: u64) -> anyhow::Result<()> {
+/// Makes the guest on a node; its disk lies on a storage that all nodes see.
+pub(super) async fn create(node: &Node, memory: u64, witness: &Path) -> anyhow::Result<()> {
     let vmid = VMID.to_string();
     let disk = format!("shared:{vmid}/vm-{vmid}-disk-0.raw");
     let mut command = Command::from(node.command("qm"));
     command.args(["create", &vmid, "--memory", &memory.to_string(), "--vga", "none", "--kvm", "0"]);
-    command.args(["--virtio0", &disk, "--args", "-chardev file,id=t,path=serial.log -serial chardev:t"]);
+    let args =
+        format!("-chardev file,id=t,path=serial.log -serial chardev:t -qmp unix:{}", witness.display());
+    command.args(["--virtio0", &disk, "--args", &args]);
     let said = command.output().await.context("cannot run qm")?;
     ensure!(said.status.success(), "qm create: {}", String::from_utf8_lossy(&said.stderr));
     Ok(())
 }
 
-/// Starts the guest; how long the call took.
+/// Starts the guest; how long `qm start` took.
 pub(super) async fn start(node: &Node) -> anyhow::Result<Duration> {
-    let mut guests = GuestServiceClient::new(node.gateway());
     let begun = Instant::now();
-    guests.start(StartRequest { vmid: VMID, ..StartRequest::default() }).await?;
+    let said = playground::shell::run_program(node, "qm", &["start", &VMID.to_string()], "").await;
+    ensure!(said.code == Some(0), "qm start: {}", said.err);
     Ok(begun.elapsed())
 }
 
@@ -45,6 +50,7 @@ pub(super) async fn stop(node: &Node) -> anyhow::Result<()> {
 
 /// Moves the guest while it runs.
 pub(super) async fn migrate(
+    witness: &Witness,
     from: &Node,
     to: &Node,
     kind: MigrationType,
@@ -60,31 +66,19 @@ pub(super) async fn migrate(
         bytes_per_second: limit,
         ..MigrateRequest::default()
     };
-    let begun = Instant::now();
+    let (begun, asked) = (Instant::now(), UNIX_EPOCH.elapsed()?);
     let mut told = MigrationServiceClient::new(from.gateway()).migrate(request).await?.into_inner();
-    let (mut copying, mut committed, mut steady) = (None, 0, 0);
     while let Some(answer) = told.message().await? {
-        match answer.event {
-            Some(Event::Progress(progress)) if progress.state == "precopy" => {
-                copying.get_or_insert(progress.elapsed_ms);
-                steady = progress.bytes_per_second;
-            }
-            Some(Event::Progress(progress)) if progress.state == "committed" => {
-                committed = progress.elapsed_ms
-            }
-            Some(Event::Ended(ended)) => {
-                ensure!(ended.moved, "{}: {}", ended.reason, ended.message);
-                return Ok(Measure {
-                    total: begun.elapsed(),
-                    copying: Duration::from_millis(committed.saturating_sub(copying.unwrap_or_default())),
-                    stopped: Duration::from_millis(ended.downtime_ms),
-                    bytes: ended.memory_transferred,
-                    told: steady,
-                    carrier: crate::idle::usage(carrier)?.cpu.saturating_sub(before),
-                });
-            }
-            _ => {}
-        }
+        let Some(Event::Ended(ended)) = answer.event else { continue };
+        ensure!(ended.moved, "{}: {}", ended.reason, ended.message);
+        let (total, times) = (begun.elapsed(), witness.migration(asked).await?);
+        return Ok(Measure {
+            total,
+            copying: times.resumed - times.begun,
+            stopped: times.resumed - times.stopped,
+            bytes: ended.memory_transferred,
+            carrier: crate::idle::usage(carrier)?.cpu.saturating_sub(before),
+        });
     }
     bail!("the stream of the migration ended early")
 }

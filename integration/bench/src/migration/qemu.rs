@@ -21,7 +21,7 @@ use tokio::{
 use super::Measure;
 
 /// How long anything may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A process with its control socket.
 pub(super) struct Qemu {
@@ -93,10 +93,7 @@ impl Qemu {
     async fn when(&mut self, event: &str) -> anyhow::Result<Duration> {
         loop {
             if let Some(found) = self.events.iter().find(|found| found["event"] == event) {
-                let number = |name: &str| found["timestamp"][name].as_u64().unwrap_or_default();
-                return Ok(
-                    Duration::from_secs(number("seconds")) + Duration::from_micros(number("microseconds"))
-                );
+                return Ok(timestamp(found));
             }
             let said = self.read().await?;
             self.events.push(said);
@@ -109,6 +106,12 @@ impl Qemu {
         let _ = self.execute("quit", json!({})).await;
         while self.read().await.is_ok() {}
     }
+}
+
+/// When an event happened, since 1970.
+pub(super) fn timestamp(event: &Value) -> Duration {
+    let number = |name: &str| event["timestamp"][name].as_u64().unwrap_or_default();
+    Duration::from_secs(number("seconds")) + Duration::from_micros(number("microseconds"))
 }
 
 /// Moves a guest; `listen` and `connect` are addresses as QEMU writes them.
