@@ -23,17 +23,30 @@ use crate::wait;
 pub fn possible() -> bool {
     let possible = geteuid().is_root() && Path::new("/dev/fuse").exists();
     if !possible {
-        println!("skipped: a mount needs root and /dev/fuse");
+        playground::skip::not_tested("a mount needs root and /dev/fuse");
     }
     possible
 }
 
-/// Ends the node's `pmxcfs -l`, as `killall pmxcfs` does where it is the only one.
-pub fn end_local_mode(node: &Node) {
+/// The process of the node's `pmxcfs -l`, if that was the last to have the tree.
+fn local_mode(node: &Node) -> Option<i32> {
     let lock = node.root().run_dir().join("configd.lock");
     let holder = fs::read_to_string(&lock).unwrap_or_else(|error| panic!("{}: {error}", lock.display()));
-    let pid = holder.trim_end().strip_prefix("pmxcfs process ").and_then(|pid| pid.parse().ok());
-    let pid = pid.unwrap_or_else(|| panic!("'{holder}' is no pmxcfs"));
+    holder.trim_end().strip_prefix("pmxcfs process ")?.parse().ok()
+}
+
+/// A program that sees the tree of a node in a namespace of its own: it runs among the mounts of its configd or `pmxcfs -l`.
+#[must_use]
+pub fn command_inside(node: &Node, program: &str) -> Command {
+    let pid = node.pid("configd").or_else(|| local_mode(node)).expect("somebody has mounted the tree");
+    let mut command = node.command("nsenter");
+    command.args(["--mount", "--target", &pid.to_string(), program]);
+    command
+}
+
+/// Ends the node's `pmxcfs -l`, as `killall pmxcfs` does where it is the only one.
+pub fn end_local_mode(node: &Node) {
+    let pid = local_mode(node).expect("pmxcfs has the tree");
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     assert_eq!(name, "pmxcfs\n", "killall would not find it");
     kill(Pid::from_raw(pid), Signal::SIGTERM).expect("it runs");

@@ -15,7 +15,7 @@ pub fn possible() -> bool {
     let has_ip = Command::new("ip").arg("-V").output().is_ok();
     let possible = nix::unistd::geteuid().is_root() && has_ip;
     if !possible {
-        println!("skipped: network namespaces need root and iproute2");
+        playground::skip::not_tested("network namespaces need root and iproute2");
     }
     possible
 }

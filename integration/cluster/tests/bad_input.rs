@@ -220,7 +220,7 @@ async fn a_corosync_conf_that_cannot_work_never_gets_into_the_tree() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_a_broken_corosync_conf_or_the_data_of_another_node_says_so_and_starts_when_it_is_corrected()
  {
-    let lab = Lab::cluster(2).await;
+    let lab = Lab::cluster_apart(2).await;
     let (other, node) = (lab.node(1), lab.node(2));
     let path = node.root().corosync_conf();
     let good = fs::read_to_string(&path).expect("readable");
@@ -369,7 +369,7 @@ async fn a_full_disk_refuses_writes_goes_on_reading_and_heals_when_there_is_room
     let [first, node] = [1, 3].map(|number| lab.node(number));
     kill(node).await;
     let Some(disk) = SmallDisk::mount(node) else {
-        println!("skipped: mounting a small disk needs root");
+        playground::skip::not_tested("mounting a small disk needs root");
         return;
     };
     node.start().await.expect("the node starts");

@@ -24,8 +24,12 @@ async fn a_name_is_taken_once_on_a_network_and_a_dry_run_makes_all_checks_and_ch
     let plan = cli::done(first, &["create", "lab", "--dry-run", "--token-coefficient", "300"]).await;
     assert!(plan.contains("nothing was changed") && plan.contains("node 'hp1': id 1, votes 1"), "{plan}");
     assert!(is_in_no_cluster(first));
-    cli::done(first, &["create", "lab", "--token-coefficient", "300"]).await;
-    assert!(cli::done(first, &["cfg", "get", "corosync.conf"]).await.contains("token_coefficient: 300"));
+    cli::done(first, &["keygen", &first.root().authkey().display().to_string()]).await;
+    let key = std::fs::read(first.root().authkey()).expect("keygen has made it");
+    let link = format!("address={},priority=20", first.address());
+    cli::done(first, &["create", "lab", "--token-coefficient", "300", "--link0", &link]).await;
+    let conf = cli::done(first, &["cfg", "get", "corosync.conf"]).await;
+    assert!(conf.contains("token_coefficient: 300") && conf.contains("knet_link_priority: 20"), "{conf}");
 
     let taken = wait::until("the name is taken", async || {
         let said = cli::pvecm(second, &["create", "lab", "--dry-run"]).await;
@@ -52,6 +56,9 @@ async fn a_name_is_taken_once_on_a_network_and_a_dry_run_makes_all_checks_and_ch
     assert!(is_in_no_cluster(second));
     let joined = cli::pvecm(second, &["add", &member, "--token", &token, "--force"]).await;
     lab.settled(&lab.all()).await;
+    let guest = cli::pvecm(second, &["cfg", "get", "nodes/hp2/qemu-server/100.conf"]).await;
+    assert!(guest.err.contains("NOT_FOUND"), "its tree is replaced: {guest:?}");
+    assert_eq!(std::fs::read(second.root().authkey()).expect("a member has one"), key, "the key of keygen");
 
     let copy =
         joined.err.split_whitespace().find(|word| word.ends_with(".tar")).expect("what it had is kept");
@@ -75,6 +82,25 @@ async fn a_new_certificate_is_taken_by_all_members_at_once() {
         let said = cli::pvecm(node, &["doctor"]).await;
         assert!(!said.out.contains("NODE_UNREACHABLE") && !said.out.contains("CERTIFICATE_"), "{said:?}");
     }
+    ssh_keys_are_merged(lab.node(1), node).await;
+}
+
+/// `updatecerts` adds the keys of a node to those of the others, in place of the ones that it had before.
+async fn ssh_keys_are_merged(first: &Node, second: &Node) {
+    for (node, key) in [(second, "AAAAold"), (first, "AAAAone"), (second, "AAAAtwo")] {
+        for (directory, file) in [("root/.ssh", "id_rsa.pub"), ("etc/ssh", "ssh_host_rsa_key.pub")] {
+            let directory = node.root().as_path().join(directory);
+            std::fs::create_dir_all(&directory).expect("writable");
+            std::fs::write(directory.join(file), format!("ssh-rsa {key} root@{}\n", node.name()))
+                .expect("writable");
+        }
+        cli::done(node, &["updatecerts"]).await;
+    }
+    let keys = cli::done(second, &["cfg", "get", "priv/authorized_keys"]).await;
+    assert_eq!(keys, "ssh-rsa AAAAone root@hp1\nssh-rsa AAAAtwo root@hp2\n");
+    let hosts = cli::done(second, &["cfg", "get", "priv/known_hosts"]).await;
+    let (one, two) = (first.address(), second.address());
+    assert_eq!(hosts, format!("hp1,{one} ssh-rsa AAAAone\nhp2,{two} ssh-rsa AAAAtwo\n"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -138,8 +138,14 @@ async fn the_file_is_edited_as_the_document_walks_through_it_and_every_slip_has_
 
     edit("s/debug: off/debug: on/");
     assert!(activate(&at).contains("Operation not permitted"), "the version was forgotten");
-    edit("s/config_version: .*/config_version: 50/; s/ring0_addr: .*/ring0_addr: nohost.invalid/");
-    assert!(activate(&at).contains("Operation not permitted"), "two nodes with one name that nobody knows");
+    let second = lab.node(2).address();
+    edit(&format!(
+        "s/config_version: .*/config_version: 50/; s/ring0_addr: {second}$/ring0_addr: nohost.invalid/"
+    ));
+    assert!(activate(&at).contains("Operation not permitted"), "a name that nobody knows");
+    let unknown = fs::read_to_string(at.join("corosync.conf.new")).expect("it stays");
+    let refused = cli::pipe(lab.node(1), &unknown, &["cfg", "put", "corosync.conf"]).await;
+    assert!(refused.err.contains("'nohost.invalid' of node 'hp2' does not resolve"), "{refused:?}");
     edit("s/config_version: .*/config_version: 50/; s/debug: off/debug: on/");
     assert_eq!(activate(&at), "");
     all_use(&lab, 50).await;

@@ -34,7 +34,15 @@ async fn faults_of_other_nodes_are_found_from_any_node_and_nothing_where_nothing
     fs::write(&conf, text.replace("quorum_votes: 1", "quorum_votes: 2")).expect("a file of the test");
     let differs = [("CONF_DIFFERS", "hp2"), ("CONF_DIFFERS_BETWEEN_NODES", "")];
     assert_eq!(findings(third).await, differs.map(|(id, node)| (id.to_owned(), node.to_owned())));
-    fs::write(&conf, text).expect("a file of the test");
+    fs::write(&conf, &text).expect("a file of the test");
+
+    // A file that is only proposed: hp2 alone can know that it lacks this address.
+    let proposed = lab.playground().dir().join("corosync.conf.new");
+    fs::write(&proposed, text.replace(&second.address().to_string(), "192.0.2.1"))
+        .expect("a file of the test");
+    let said = cli::pvecm(first, &["doctor", "--conf", &proposed.display().to_string()]).await;
+    assert_eq!(said.code, Some(2), "{said:?}");
+    assert!(said.out.contains("ADDRESS_DIFFERS hp2: corosync.conf gives it 192.0.2.1"), "{said:?}");
 
     third.kill(None).await.expect("the node runs");
     let found = findings(first).await;

@@ -22,7 +22,7 @@ const CONNECT: u64 = 1;
 fn possible() -> bool {
     let has_nft = Command::new("nft").arg("--version").output().is_ok();
     if !has_nft {
-        println!("skipped: the firewall needs nftables");
+        playground::skip::not_tested("the firewall needs nftables");
     }
     networks::possible() && has_nft
 }

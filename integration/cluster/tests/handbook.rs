@@ -3,7 +3,7 @@
 //! A page with `console` blocks says in a comment which nodes it needs: `<!-- run: 4 nodes -->`, `<!-- run: a cluster of 4 -->`. Shown and
 //! printed lines are compared by their words; numbers stand for any number, but those of votes for themselves, `...` for whatever is left out. What follows
 //! `<!-- as root from here on -->` is typed only where nodes can mount, and what follows `<!-- with QEMU from here on -->` only where guests can
-//! run.
+//! run. With `<!-- in separate networks -->` the nodes of a cluster have network namespaces of their own.
 
 use std::{fs, path::PathBuf, process::Stdio, time::Duration};
 
@@ -20,6 +20,8 @@ const LOOKS: [&str; 6] = ["pvecm status", "pvecm nodes", "pvecm guests", "pvecm 
 const AS_ROOT: &str = "<!-- as root from here on -->";
 /// What begins the part of a page that needs guests.
 const WITH_QEMU: &str = "<!-- with QEMU from here on -->";
+/// What a page says whose nodes are apart.
+const APART: &str = "<!-- in separate networks -->";
 /// Pause between two looks.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -34,6 +36,7 @@ async fn lab(page: &str) -> Lab {
     let number = |text: &str| text.parse().expect("a number of nodes");
     match (needs.strip_suffix(" nodes"), needs.strip_prefix("a cluster of ")) {
         (Some(count), _) => Lab::nodes(number(count)).await,
+        (_, Some(count)) if page.contains(APART) => Lab::cluster_apart(number(count)).await,
         (_, Some(count)) => Lab::cluster(number(count)).await,
         _ => panic!("'{needs}' are no nodes"),
     }
@@ -42,6 +45,7 @@ async fn lab(page: &str) -> Lab {
 /// Where the test is: what was printed as a token last.
 struct Walk<'a> {
     lab: &'a Lab,
+    is_apart: bool,
     token: String,
 }
 
@@ -106,7 +110,8 @@ impl Walk<'_> {
     }
 
     fn addressed(&self, text: &str) -> String {
-        (0..).zip(SUBNETS).fold(text.to_owned(), |text, (network, subnet)| {
+        let named = (0..).zip(SUBNETS).filter(|(_, subnet)| text.contains(*subnet));
+        named.fold(text.to_owned(), |text, (network, subnet)| {
             let address = self.lab.node(1).address_in(network).to_string();
             text.replace(subnet, address.strip_suffix('1').expect("the first node has the number 1"))
         })
@@ -118,7 +123,12 @@ impl Walk<'_> {
         let line = ["etc", "var"].iter().fold(line, |line, top| {
             line.replace(&format!(" /{top}/"), &format!(" \"$QUORATE_ROOT\"/{top}/"))
         });
-        let mut command = Command::from(node.command("bash"));
+        let needs_mount = self.is_apart && step.command.contains("/etc/pve");
+        let mut command = Command::from(if needs_mount {
+            mount::command_inside(node, "bash")
+        } else {
+            node.command("bash")
+        });
         command.args(["-c", &format!("{{ {line}; }} 2>&1")]).current_dir(self.lab.playground().dir());
         let ended = command.stdin(Stdio::null()).kill_on_drop(true).output().await.expect("bash runs");
         (ended.status.code(), String::from_utf8_lossy(&ended.stdout).into_owned())
@@ -182,17 +192,25 @@ fn is_line(shown: &str, said: &str) -> bool {
     }
 }
 
+fn has_qemu() -> bool {
+    let found = counter::has_qemu();
+    if !found {
+        playground::skip::not_tested("the guests of the handbook need QEMU");
+    }
+    found
+}
+
 async fn walk(name: &str) {
     let mut page = page(name);
     let end = |mark: &str, is_possible: fn() -> bool| page.find(mark).filter(|_| !is_possible());
-    let ends = [end(AS_ROOT, mount::possible), end(WITH_QEMU, counter::has_qemu)];
+    let ends = [end(AS_ROOT, mount::possible), end(WITH_QEMU, has_qemu)];
     if let Some(at) = ends.into_iter().flatten().min() {
         page.truncate(at);
     }
     let steps = steps(&page);
     assert!(!steps.is_empty(), "{name} has no commands");
     let lab = lab(&page).await;
-    let mut walk = Walk { lab: &lab, token: String::new() };
+    let mut walk = Walk { lab: &lab, is_apart: page.contains(APART), token: String::new() };
     for step in &steps {
         walk.take(step).await;
     }
@@ -225,7 +243,7 @@ async fn editing_corosync_conf() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guests_and_their_migration() {
-    if counter::has_qemu() {
+    if has_qemu() {
         walk("migration.md").await;
     }
 }

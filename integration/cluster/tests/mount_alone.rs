@@ -204,6 +204,11 @@ async fn programs_edit_files_in_their_own_ways() {
         shell(&at, "vim -Nu NONE -n -es '+%s/nano/vim/' +wq f </dev/null");
         assert_eq!(read("f"), "by vim\n");
     }
+    if Path::new("/usr/bin/rsync").exists() {
+        shell(&at, "mkdir -p from/d; echo one > from/d/f; rsync -rt from/ to; diff -r from to");
+        shell(&at, "echo two >> from/d/f; rsync -rt --inplace from/ to; diff -r from to");
+        shell(&at, "mv from/d/f from/g; rsync -rt --delete from/ to; diff -r from to");
+    }
     shell(&at, "touch -d @1234567890 f; truncate -s 3 f; mkdir -p deep/er; rm -r deep z h");
     assert_eq!(read("f"), "by ");
     assert!(!names(&at).iter().any(|name| name.contains(".fuse_hidden")), "{:?}", names(&at));
@@ -359,4 +364,39 @@ async fn files_in_the_way_are_not_hidden_and_configd_works_without_a_mount() {
     .await;
     assert!(told.starts_with("off, because") && told.contains("somebody's"), "{told}");
     assert_eq!(fs::read_to_string(at.join("somebody's")).expect("not hidden"), "own");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listing_that_began_in_the_kernels_cache_goes_on_without_it() {
+    let Some((_lab, at)) = alone().await else { return };
+    directories(&at, &["d"]);
+    let at = at.join("d");
+    // More than the C library asks for at once.
+    for number in 0..200 {
+        overwrite(&at.join(format!("{number:0200}")), b"").expect("writable");
+    }
+    assert_eq!(names(&at).len(), 200);
+    let mut cached = fs::read_dir(&at).expect("a directory");
+    assert!(cached.next().is_some());
+    // Who begins after a change makes the kernel drop what it has.
+    overwrite(&at.join("z"), b"").expect("writable");
+    assert!(fs::read_dir(&at).expect("a directory").next().is_some());
+    assert!(cached.count() >= 199);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_temporary_file_is_sent_when_its_directory_is_synced_and_at_an_orderly_end() {
+    let Some((lab, at)) = alone().await else { return };
+    let node = lab.node(1);
+    overwrite(&at.join("synced.tmp"), b"one").expect("writable");
+    File::open(&at).expect("the root").sync_all().expect("durable");
+    node.kill(None).await.expect("it runs");
+    node.start().await.expect("it starts");
+    mount::has(&at.join("synced.tmp"), "one").await;
+
+    mount::writable(&at, true).await;
+    overwrite(&at.join("last.tmp"), b"two").expect("writable");
+    node.stop().await.expect("an orderly end");
+    node.start().await.expect("it starts");
+    mount::has(&at.join("last.tmp"), "two").await;
 }

@@ -134,6 +134,11 @@ async fn a_temporary_file_comes_with_its_new_name_or_a_moment_later() {
     fs::remove_file(&temporary).expect("removable");
     mount::gone(&two.join("f.tmp.4711")).await;
 
+    // Who wants the name for itself has it in the whole cluster.
+    let own = File::create_new(one.join("own.tmp")).expect("the name is free");
+    assert_eq!(errno(File::create_new(two.join("own.tmp"))), Some(Errno::EEXIST));
+    drop(own);
+
     // Nobody renames it: it comes all the same, at once if somebody wants that.
     overwrite(&one.join("left.tmp"), b"behind").expect("writable");
     mount::has(&two.join("left.tmp"), "behind").await;
@@ -406,4 +411,64 @@ async fn many_changes_at_once_through_all_mounts_leave_equal_trees() {
         if seen.iter().all(|files| *files == seen[0]) { Ok(()) } else { Err(format!("{seen:?}")) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn limits_are_raised_and_lowered_for_all_nodes() {
+    let Some((lab, at)) = three().await else { return };
+    let large = "x".repeat(4 << 20);
+    overwrite(&at[0].join("limits.cfg"), b"file: 4M\n").expect("writable");
+    mount::has(&at[1].join("limits.cfg"), "file: 4M\n").await;
+    overwrite(&at[1].join("f.tmp"), large.as_bytes()).expect("within the limit");
+    fs::rename(at[1].join("f.tmp"), at[1].join("f")).expect("renamed");
+    mount::has(&at[2].join("f"), &large).await;
+
+    // What is there can be written again, and too low a limit can be mended.
+    overwrite(&at[2].join("limits.cfg"), b"file: 1\n").expect("writable");
+    assert_eq!(errno(overwrite(&at[2].join("g"), b"new")), Some(Errno::EFBIG));
+    overwrite(&at[2].join("f"), b"smaller").expect("it does not grow");
+    overwrite(&at[2].join("limits.cfg"), b"file: 02\n").expect("writable");
+    cli::put(lab.node(3), "limits.cfg", "file: 1024K\n").await;
+    mount::has(&at[0].join("f"), "smaller").await;
+}
+
+/// Makes the `config.db` of a Proxmox node with one file.
+const MAKE_DATABASE: &str = r#"python3 -c "
+import sqlite3
+db = sqlite3.connect('config.db')
+db.execute('CREATE TABLE tree (inode INTEGER PRIMARY KEY, parent, version, writer, mtime, type, name, data)')
+rows = [(0, 0, 8, '__version__', None), (2, 0, 4, 'old', None), (3, 2, 8, 'f', b'imported')]
+db.executemany('INSERT INTO tree VALUES (?, ?, 3, 1, 1700000000, ?, ?, ?)', rows)
+db.commit()
+""#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_come_back_from_the_history_a_backup_and_a_proxmox_database() {
+    let Some((lab, at)) = three().await else { return };
+    let node = lab.node(1);
+    let outside = tempfile::tempdir().expect("temporary directory");
+    let [archive, database] =
+        ["tree.tar", "config.db"].map(|name| outside.path().join(name).display().to_string());
+    cli::put(node, "d/f", "first\n").await;
+    cli::put(node, "d/f", "second\n").await;
+    cli::put(node, "d/g", "kept\n").await;
+    cli::done(node, &["cfg", "backup", &archive]).await;
+
+    let history = cli::done(node, &["cfg", "history", "d/f"]).await;
+    let versions: Vec<&str> =
+        history.lines().skip(1).filter_map(|line| line.split_whitespace().next()).collect();
+    assert_eq!(versions.len(), 2, "{history}");
+    let diff = cli::done(node, &["cfg", "diff", "d/f", versions[1]]).await;
+    assert!(diff.contains("-first\n+second\n"), "{diff}");
+    cli::done(node, &["cfg", "rollback", "d/f", versions[1]]).await;
+    mount::has(&at[2].join("d/f"), "first\n").await;
+
+    fs::remove_file(at[2].join("d/g")).expect("removable");
+    cli::done(lab.node(3), &["cfg", "restore", &archive, "--prefix", "d", "--force"]).await;
+    mount::has(&at[0].join("d/f"), "second\n").await;
+    mount::has(&at[0].join("d/g"), "kept\n").await;
+
+    mount::shell(outside.path(), MAKE_DATABASE);
+    cli::done(node, &["cfg", "import", &database, "--force"]).await;
+    mount::has(&at[1].join("old/f"), "imported").await;
 }

@@ -38,7 +38,7 @@ async fn cut_off_the_third(lab: &Lab) -> bool {
     match lab.playground().partition(&groups) {
         Ok(()) => {}
         Err(error @ (Error::NeedsRoot(_) | Error::Program { .. })) => {
-            println!("skipped: {error}");
+            playground::skip::not_tested(error);
             return false;
         }
         Err(error) => panic!("no partition: {error}"),

@@ -29,7 +29,7 @@ async fn apart(lab: &Lab, made: Result<(), Error>) -> bool {
     match made {
         Ok(()) => {}
         Err(error @ (Error::NeedsRoot(_) | Error::Program { .. })) => {
-            println!("skipped: {error}");
+            playground::skip::not_tested(error);
             return false;
         }
         Err(error) => panic!("no partition: {error}"),
@@ -47,7 +47,7 @@ async fn copies(node: &Node) -> u64 {
 
 fn possible() -> bool {
     if !geteuid().is_root() {
-        println!("skipped: a partition in loopback mode needs root (it uses nftables)");
+        playground::skip::not_tested("a partition in loopback mode needs root (it uses nftables)");
     }
     geteuid().is_root()
 }
@@ -57,7 +57,7 @@ async fn the_majority_writes_the_minority_reads_and_both_are_equal_afterwards() 
     if !possible() {
         return;
     }
-    let lab = Lab::cluster(3).await;
+    let lab = Lab::cluster_apart(3).await;
     let (first, second, minority) = (lab.node(1), lab.node(2), lab.node(3));
     cli::put(first, "common", "known to all\n").await;
     lab.settled(&lab.all()).await;

@@ -148,4 +148,16 @@ async fn the_last_of_three_goes_on_and_nodes_come_and_go_without_taking_the_arbi
     .await;
     first_goes_on_alone(&lab, &three, &[1, 2, 3]).await;
     wait::votes_until(fourth, "hp4 has no quorum", |status| !status.quorate).await;
+
+    // Nobody is left to tell it again, and the arbiter would give its votes to whoever comes.
+    for node in lab.all() {
+        node.kill(None).await.expect("the node runs");
+    }
+    fourth.start().await.expect("it starts");
+    let status = wait::votes_until(fourth, "hp4 remembers that it was removed", |status| {
+        status.ring_present
+            && status.device.as_ref().is_some_and(|device| device.error.contains("was removed"))
+    })
+    .await;
+    assert_eq!((status.quorate, status.total_votes), (false, 1), "{status:?}");
 }

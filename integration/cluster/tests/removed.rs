@@ -3,8 +3,11 @@
 
 use std::{fs, time::Duration};
 
-use cluster_tests::{Lab, cli, wait};
-use playground::Node;
+use cluster_tests::{Lab, PATIENCE, cli, wait};
+use playground::{
+    Node,
+    shell::{self, Said},
+};
 use quorate_proto::membership::v1::{
     GetStatusRequest, GetStatusResponse, membership_service_client::MembershipServiceClient,
 };
@@ -38,6 +41,27 @@ async fn all_have_a_new_key(nodes: &[&Node], old: &[u8]) {
     }
     let keys: Vec<_> = nodes.iter().map(|node| fs::read(node.root().authkey()).expect("a key")).collect();
     assert!(keys.windows(2).all(|pair| pair[0] == pair[1]), "the members have one key");
+}
+
+/// Waits until the metrics of a node say that hp4 sends. They are read on the node: its network is not the test's.
+async fn metric_names_hp4(node: &Node) {
+    let address = node.address();
+    let get =
+        format!(r"exec 3<>/dev/tcp/{address}/9100; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; cat <&3");
+    wait::until("the metric of the removed node", async || {
+        let page = shell::run_program(node, "bash", &["-c", &get], "").await;
+        let sample = page.out.lines().find(|line| line.starts_with("gateway_removed_node_transmitting{"));
+        let is_named = sample.is_some_and(|line| line.contains("removed=\"hp4\"") && line.ends_with(" 1"));
+        if is_named { Ok(()) } else { Err(format!("{sample:?} {}", page.err)) }
+    })
+    .await;
+}
+
+/// Runs a command on a terminal, and types an answer.
+async fn on_a_terminal(node: &Node, command: &str, typed: &str) -> Said {
+    let arguments = ["-qec", command, "/dev/null"];
+    let said = tokio::time::timeout(PATIENCE, shell::run_program(node, "script", &arguments, typed)).await;
+    said.expect("the command ends")
 }
 
 /// What the document shows of a cluster of four.
@@ -100,6 +124,7 @@ async fn a_removed_node_that_starts_again_changes_nothing() {
     let said = cli::pvecm(rest[0], &["status"]).await;
     assert!(said.err.contains("removed node transmitting: 'hp4'"), "{}", said.err);
     assert!(said.out.contains("Nodes:            3\n"), "{}", said.out);
+    metric_names_hp4(rest[0]).await;
 
     let after = ring(rest[0]).await;
     assert_eq!(after.ring, present.ring, "no new ring was formed");
@@ -128,7 +153,7 @@ async fn a_node_that_is_removed_while_it_runs_is_out_and_never_reads_the_new_key
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_quorum_nothing_is_removed_until_the_votes_are_overridden_which_ends_by_itself() {
-    let lab = Lab::cluster(2).await;
+    let lab = Lab::cluster_apart(2).await;
     let (survivor, gone) = (lab.node(1), lab.node(2));
     gone.kill(None).await.expect("it runs");
     wait::votes_until(survivor, "hp2 is missed", |votes| votes.ring_present && !votes.quorate).await;
@@ -137,7 +162,10 @@ async fn without_quorum_nothing_is_removed_until_the_votes_are_overridden_which_
     let dry = cli::done(survivor, &["expected", "1", "--dry-run"]).await;
     assert!(dry.contains("this part would be quorate\nmissing: hp2\n"), "{dry}");
 
-    cli::done(survivor, &["expected", "1", "--for", "4s"]).await;
+    let unsure = on_a_terminal(survivor, "pvecm expected 1", "yes\n").await;
+    assert!(unsure.code != Some(0) && unsure.out.contains("not confirmed"), "{unsure:?}");
+    let sure = on_a_terminal(survivor, "pvecm expected 1 --for 4s", "hp2\n").await;
+    assert!(sure.code == Some(0) && sure.out.contains("These nodes are missing: hp2."), "{sure:?}");
     let shown = cli::pvecm(survivor, &["status"]).await;
     assert!(shown.code != Some(0) || shown.err.contains("overridden to 1 until"), "{}", shown.err);
     wait::votes_until(survivor, "the override has expired", |votes| {

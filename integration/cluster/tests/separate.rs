@@ -121,7 +121,7 @@ async fn a_separated_node_goes_on_alone_and_joins_another_cluster_with_nothing_o
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_separation_that_is_interrupted_completes_itself() {
-    let lab = Lab::cluster(2).await;
+    let lab = Lab::cluster_apart(2).await;
     let (stays, gone) = (lab.node(1), lab.node(2));
     // As much as several transactions take away.
     for vmid in 100..110 {

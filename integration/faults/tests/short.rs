@@ -12,7 +12,7 @@ const WRITES_MIN: usize = 100;
 #[tokio::test(flavor = "multi_thread")]
 async fn what_clients_of_nodes_under_faults_saw_has_an_order() -> anyhow::Result<()> {
     if let Some(why) = lab::missing() {
-        println!("skipped: {why}");
+        playground::skip::not_tested(why);
         return Ok(());
     }
     let dir = tempfile::tempdir()?;

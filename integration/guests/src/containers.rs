@@ -40,8 +40,8 @@ pub fn has_lxc() -> bool {
     let is_root = nix::unistd::geteuid().is_root();
     let found = is_root && has("lxc-start") && has("debugfs") && busybox().is_some() && has_loop;
     if !found {
-        eprintln!(
-            "SKIPPED: root, loop devices, lxc and busybox-static are needed: scripts/install-deps test"
+        playground::skip::not_tested(
+            "root, loop devices, lxc and busybox-static are needed: scripts/install-deps test",
         );
     }
     found
@@ -56,7 +56,7 @@ pub fn has_users() -> bool {
     let found =
         !PathBuf::from("/usr/bin/newuidmap").exists() || has_line("/etc/subuid") && has_line("/etc/subgid");
     if !found {
-        eprintln!("SKIPPED: /etc/subuid and /etc/subgid need a line root:100000:65536");
+        playground::skip::not_tested("/etc/subuid and /etc/subgid need a line root:100000:65536");
     }
     found
 }

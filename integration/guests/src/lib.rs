@@ -141,7 +141,7 @@ pub async fn counted(node: &Node, vmid: &str, more: usize) -> usize {
 pub fn has_qemu() -> bool {
     let found = counter::has_qemu();
     if !found {
-        eprintln!("SKIPPED: qemu-system-x86_64 and qemu-img are needed: scripts/install-deps test");
+        playground::skip::not_tested("qemu-system-x86_64 and qemu-img are needed: scripts/install-deps test");
     }
     found
 }

@@ -94,11 +94,20 @@ async fn a_guest_survives_the_loss_of_its_node_and_never_runs_twice() {
     // Its node loses its power.
     let began = Instant::now();
     first.kill(None).await.expect("the node runs");
-    comes_back(&lab, first, began).await;
+    let has_it = comes_back(&lab, first, began).await;
     first.start().await.expect("the node starts");
     lab.settled(&lab.all()).await;
     let own = done(first, &["list"]).await;
     assert!(!own.contains("100"), "it is no longer its guest: {own}");
+
+    // Its new node is emptied: high availability is asked to do that.
+    let other = lab.node(if has_it.name() == "hp1" { 2 } else { 1 });
+    let said =
+        cli::pvecm(other, &["evacuate", has_it.name(), "--target", other.name(), "--bwlimit", "0"]).await;
+    assert_eq!(said.code, Some(0), "{said:?}");
+    assert!(said.out.contains("1 guest(s) moved") && !said.out.contains("stood still"), "{said:?}");
+    assert!(said.err.contains("--bwlimit do not count"), "{said:?}");
+    counted_on(other).await;
 }
 
 /// Only the guard is left.
@@ -132,7 +141,7 @@ async fn a_guest_whose_daemons_stand_still_is_ended_by_its_guard_and_runs_elsewh
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_cut_off_ends_its_guest_before_another_starts_it() {
     if !has_qemu() || !geteuid().is_root() {
-        println!("skipped without root: a partition needs nftables");
+        playground::skip::not_tested("a guest in a partition needs QEMU, root and nftables");
         return;
     }
     let lab = cluster().await;

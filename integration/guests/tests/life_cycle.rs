@@ -1,13 +1,30 @@
 //! One node, real QEMU: from `qm create` to `qm destroy`, and through the ends of guestd and of QEMU.
 
-use std::{collections::BTreeMap, os::unix::fs::PermissionsExt as _, path::Path, time::Instant};
+use std::{
+    collections::BTreeMap,
+    os::unix::fs::{FileExt as _, PermissionsExt as _},
+    path::Path,
+    time::Instant,
+};
 
 use cluster_tests::{Lab, cli, wait};
-use guest_tests::{counted, counts, create, done, has_qemu, pid, qm, refused, status, status_is};
+use guest_tests::{counted, counts, create, done, has_qemu, pid, printed, qm, refused, status, status_is};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+
+/// Code of a boot sector that obeys the power button, which the guest that counts does not. ACPI's registers are at port 0x600.
+const OBEYS: [&[u8]; 4] = [
+    // Enables the button: 0x100 to PM1_EN.
+    &[0xba, 0x02, 0x06, 0xb8, 0x00, 0x01, 0xef],
+    // Prints `R`.
+    &[0xba, 0xf8, 0x03, 0xb0, b'R', 0xee],
+    // Halts until PM1_STS has 0x100.
+    &[0xba, 0x00, 0x06, 0xfb, 0xf4, 0xed, 0xf6, 0xc4, 0x01, 0x74, 0xf8],
+    // Switches off: 0x2000 to PM1_CNT.
+    &[0xba, 0x04, 0x06, 0xb8, 0x00, 0x20, 0xef, 0xeb, 0xfe],
+];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_guest_is_made_started_changed_stopped_and_removed() {
@@ -55,7 +72,18 @@ async fn a_guest_is_made_started_changed_stopped_and_removed() {
     done(node, &["stop", "100"]).await;
 
     let disk = node.root().as_path().join("var/lib/vz/images/100/vm-100-disk-0.raw");
-    assert!(disk.exists());
+    let file = std::fs::OpenOptions::new().write(true).open(&disk).expect("a disk");
+    file.write_all_at(&OBEYS.concat(), 0).expect("it can be written");
+    done(node, &["start", "100"]).await;
+    wait::until("the guest looks at its power button", async || {
+        let said = printed(node, "100");
+        if said.contains('R') { Ok(()) } else { Err(said) }
+    })
+    .await;
+    done(node, &["shutdown", "100"]).await;
+    let told = done(node, &["status", "100"]).await;
+    assert!(told.starts_with("status: stopped") && !told.contains("failure"), "{told}");
+
     assert_eq!(done(node, &["destroy", "100"]).await, "deleted local:100/vm-100-disk-0.raw\n");
     assert!(!disk.exists());
     assert_eq!(done(node, &["list"]).await, "");
@@ -134,6 +162,7 @@ async fn when_the_host_reboots_its_guests_are_shut_down_in_reverse_order_and_not
         assert_eq!(pid(node, vmid).await, before, "it was left alone");
     }
 
+    done(node, &["set", "101", "--onboot", "1"]).await;
     std::fs::write(manager.path().join("jobs"), "12 reboot.target start waiting\n")
         .expect("it can be written");
     node.stop().await.expect("the daemons stop");
@@ -152,6 +181,8 @@ async fn when_the_host_reboots_its_guests_are_shut_down_in_reverse_order_and_not
 
     std::fs::remove_file(manager.path().join("jobs")).expect("it is there");
     node.start().await.expect("the host is back");
+    // As after a soft reboot, nobody has emptied `run/`.
+    status_is(node, "101", "running").await;
     status_is(node, "100", "stopped").await;
     assert!(!done(node, &["status", "100"]).await.contains("failure"), "nothing went wrong");
     done(node, &["start", "100"]).await;

@@ -2,8 +2,10 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use cluster_tests::{Lab, wait};
-use guest_tests::{counted, counts_in, create, done, has_qemu, pid, printed, qm, refused, status, status_is};
+use cluster_tests::{Lab, cli, wait};
+use guest_tests::{
+    counted, counts_in, create, create_qcow2, done, has_qemu, pid, printed, qm, refused, status, status_is,
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -112,6 +114,29 @@ async fn disks_move_with_a_guest_that_is_off_and_with_one_that_runs() {
     counted(first, "100", 5).await;
     one_row(&printed(second, "100"), first, "100");
     assert!(disk(first).exists() && !disk(second).exists(), "the disk lies where the guest runs");
+    done(first, &["stop", "100"]).await;
+
+    // To another storage: a qcow2 disk is mirrored, and the raw one from which it was made, unused now, is copied.
+    let storages = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\ndir: fast\n\tpath /var/lib/fast\n\tcontent images\n";
+    cli::put(first, "storage.cfg", storages).await;
+    create_qcow2(first, "101").await;
+    done(first, &["start", "101"]).await;
+    counted(first, "101", 2).await;
+    done(first, &["migrate", "101", "hp2", "--online", "--with-local-disks", "--targetstorage", "fast"])
+        .await;
+    counted(second, "101", 3).await;
+    one_row(&printed(first, "101"), second, "101");
+    let config = done(second, &["config", "101"]).await;
+    for line in ["virtio0: fast:101/vm-101-disk-0.qcow2", "unused0: fast:101/vm-101-disk-1.raw"] {
+        assert!(config.contains(line), "{config}");
+    }
+    let images = second.root().as_path().join("var/lib/fast/images/101");
+    assert!(std::fs::read(images.join("vm-101-disk-1.raw")).expect("a disk") == content, "the copy differs");
+    done(second, &["stop", "101"]).await;
+    let mut compare = tokio::process::Command::new("qemu-img");
+    compare.args(["compare", "-q", "vm-101-disk-0.qcow2", "vm-101-disk-1.raw"]).current_dir(&images);
+    assert!(compare.status().await.expect("qemu-img is there").success(), "the mirror differs");
+    assert!(!first.root().as_path().join("var/lib/vz/images/101").exists(), "the source has let go of both");
 }
 
 #[tokio::test(flavor = "multi_thread")]

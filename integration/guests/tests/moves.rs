@@ -12,7 +12,7 @@ const LASTS: Duration = Duration::from_secs(100);
 #[tokio::test(flavor = "multi_thread")]
 async fn guests_that_migrate_under_faults_are_whole_in_one_place() -> anyhow::Result<()> {
     if let Some(why) = lab::missing() {
-        println!("SKIPPED: {why}");
+        playground::skip::not_tested(why);
         return Ok(());
     }
     let dir = tempfile::tempdir()?;

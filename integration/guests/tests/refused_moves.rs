@@ -2,12 +2,12 @@
 
 use std::{
     fs::{self, OpenOptions},
-    os::unix::fs::FileExt as _,
+    os::unix::fs::{FileExt as _, symlink},
     path::Path,
 };
 
 use cluster_tests::{Lab, cli, wait};
-use guest_tests::{counted, create, done, has_qemu, pid, refused};
+use guest_tests::{counted, create, done, has_qemu, pid, qm, refused};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use playground::Node;
 
@@ -52,6 +52,20 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
         let why = refused(first, &arguments, "PREFLIGHT_FAILED").await;
         assert!(why.contains(told), "{why}");
     }
+
+    // A node that has no part in a migration takes it back.
+    let slow = online("hp2", &["--bwlimit", "50"]);
+    let cancel = async {
+        wait::until("the guest is on its way", async || {
+            let listed = done(third, &["migrations"]).await;
+            if listed.contains("mirroring") || listed.contains("precopy") { Ok(()) } else { Err(listed) }
+        })
+        .await;
+        done(third, &["migrate-cancel", "100"]).await;
+    };
+    let (why, ()) = tokio::join!(refused(first, &slow, "MIGRATION_CANCELLED"), cancel);
+    assert!(why.contains("stays where it was"), "{why}");
+
     third.kill(None).await.expect("it runs");
     wait::quorate_with(&[first], &[1, 2]).await;
     let why = refused(first, &online("hp3", &[]), "PREFLIGHT_FAILED").await;
@@ -60,6 +74,16 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
 
     let path = "nodes/hp1/qemu-server/100.conf";
     let config = cli::done(first, &["cfg", "get", path]).await;
+    create(first, "102", &["--virtio1", "local:100/vm-100-disk-0.raw"]).await;
+    let why = refused(first, &["migrate", "102", "hp2"], "PREFLIGHT_FAILED").await;
+    assert!(why.contains("virtio1 (local:100/vm-100-disk-0.raw) belongs to guest 100"), "{why}");
+    let greedy = config.replace("memory: 16\n", "memory: 4194304\nnet0: virtio,bridge=nowhere0\n");
+    cli::put(first, path, &greedy).await;
+    let why = refused(first, &online("hp2", &[]), "PREFLIGHT_FAILED").await;
+    for told in ["MiB of memory left", "node 'hp2' has no bridge 'nowhere0'", "is also used by guest 102"] {
+        assert!(why.contains(told), "{why}");
+    }
+
     cli::put(first, path, &format!("lock: backup\n{config}")).await;
     let why = refused(first, &online("hp2", &[]), "GUEST_LOCKED").await;
     assert!(why.contains("backup"), "{why}");
@@ -72,6 +96,42 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
     assert!(why.contains("line 3: the section [old] stands twice"), "{why}");
     assert_eq!(cli::done(first, &["cfg", "get", "nodes/hp1/qemu-server/101.conf"]).await, broken);
     is_unharmed(first, process).await;
+
+    // Nobody can tell whether such a guest is locked; who does not care can end it.
+    cli::put(first, path, broken).await;
+    refused(first, &["stop", "100"], "CONFIG_MALFORMED").await;
+    done(first, &["stop", "100", "--skiplock"]).await;
+    assert!(!first.root().run_dir().join("guests/100/pid").exists(), "it has ended");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_qemu_says_what_to_install_and_takes_no_running_guest() {
+    if !has_qemu() {
+        return;
+    }
+    // All programs of this machine, where one of them can be taken away. Of two with one name the first counts.
+    let programs = tempfile::tempdir().expect("a directory");
+    for directory in std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()) {
+        for program in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let _ = symlink(program.path(), programs.path().join(program.file_name()));
+        }
+    }
+    let lab = Lab::nodes_with(2, [("PATH".to_owned(), programs.path().display().to_string())].into()).await;
+    lab.form().await;
+    let first = lab.node(1);
+    create(first, "100", &[]).await;
+    done(first, &["start", "100"]).await;
+    let process = pid(first, "100").await;
+    fs::remove_file(programs.path().join("qemu-system-x86_64")).expect("it was there");
+
+    let arguments = ["migrate", "100", "hp2", "--online", "--with-local-disks"];
+    let why = refused(first, &arguments, "PREFLIGHT_FAILED").await;
+    assert!(why.contains("node 'hp2' has no QEMU; install qemu-system-x86"), "{why}");
+    is_unharmed(first, process).await;
+
+    done(first, &["stop", "100"]).await;
+    let said = qm(first, &["start", "100"]).await;
+    assert!(!said.ok && said.err.contains("is the package qemu-system-x86 installed?"), "{said:?}");
 }
 
 /// A small disk in the place of a node's storage, for a while.
@@ -111,7 +171,7 @@ async fn a_target_whose_disk_is_full_midway_gives_back_all_of_it_and_the_guest_s
         return;
     }
     if !nix::unistd::geteuid().is_root() {
-        return println!("SKIPPED: a small disk is mounted as root");
+        return playground::skip::not_tested("a small disk is mounted as root");
     }
     let lab = Lab::cluster(2).await;
     let (first, second) = (lab.node(1), lab.node(2));

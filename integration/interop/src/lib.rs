@@ -6,7 +6,7 @@
 //! process group were delivered on either side.
 //!
 //! They need root, corosync, libcpg-dev, a C compiler, nftables and iproute2 (`scripts/install-deps test`); without
-//! them each test says what is missing and passes.
+//! them each test says what is missing and passes, unless `QUORATE_NO_SKIP=1`.
 //!
 //! | file | holds |
 //! |---|---|
@@ -29,6 +29,8 @@ pub mod payload;
 mod process;
 mod requirements;
 mod ring;
+#[path = "../../playground/src/skip.rs"]
+pub mod skip;
 pub mod votes;
 mod wait;
 

@@ -33,7 +33,7 @@ impl Ring {
     /// A namespace or a file that cannot be made.
     pub fn new(kinds: &[Kind], setup: impl Into<Setup>) -> anyhow::Result<Option<Self>> {
         if let Some(reason) = requirements::missing() {
-            eprintln!("skipped: {reason}");
+            crate::skip::not_tested(reason);
             return Ok(None);
         }
         let directory = tempfile::Builder::new().prefix("interop").tempdir()?;

@@ -34,6 +34,7 @@
 //! | `plan.rs` | names and addresses, kept in `DIR/playground.json` |
 //! | `network/` | the two modes |
 //! | `shell.rs` | running `pvecm` on a node |
+//! | `skip.rs` | tests that cannot run on this machine |
 //! | `counter.rs` | a guest that counts |
 //! | `votes.rs` | following a node's votes |
 //! | `report.rs` | what `playground status` prints |
@@ -50,6 +51,7 @@ mod playground;
 mod process;
 mod report;
 pub mod shell;
+pub mod skip;
 pub mod votes;
 
 pub use error::Error;

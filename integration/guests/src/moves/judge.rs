@@ -158,7 +158,7 @@ mod tests {
             plan: Move { guest: Guest::Shared, second: false, secure: true, limit: 0, blow },
             source: "hp1".to_owned(),
             target: "hp2".to_owned(),
-            told: Told { states: Vec::new(), answer },
+            told: Told { states: Vec::new(), answer, struck_in_flight: false },
             without: Vec::new(),
             seen: vec![seen],
             settled_ms: 0,

@@ -39,6 +39,9 @@ pub struct Told {
     pub states: Vec<(u64, String)>,
     /// The end.
     pub answer: Answer,
+    /// The fault was begun before the end was told; false in records that do not say.
+    #[serde(default)]
+    pub struck_in_flight: bool,
 }
 
 /// Moves a guest while something goes wrong; everything is mended then, but for a node that is lost.
@@ -50,17 +53,20 @@ pub async fn migrate(way: Way<'_>, plan: &Move) -> anyhow::Result<Told> {
     let follow = follow(way, plan, reached);
     let Some(blow) = &plan.blow else { return Ok(follow.await) };
     let (told, struck) = tokio::join!(follow, strike(way, blow, state));
-    struck.map(|()| told)
+    struck.map(|struck_in_flight| Told { struck_in_flight, ..told })
 }
 
-async fn strike(way: Way<'_>, blow: &Blow, mut state: watch::Receiver<usize>) -> anyhow::Result<()> {
+/// Says whether the migration was still under way.
+async fn strike(way: Way<'_>, blow: &Blow, mut state: watch::Receiver<usize>) -> anyhow::Result<bool> {
     let wanted = STATES.iter().position(|state| *state == blow.state).unwrap_or_default() + 1;
     // Who tells it has gone: then it is over, and the fault comes afterwards.
     let _ = state.wait_for(|state| *state >= wanted).await;
     tokio::time::sleep(blow.after).await;
+    let in_flight = state.has_changed().is_ok();
     way.strike(&blow.fault).await?;
     tokio::time::sleep(blow.lasts).await;
-    way.mend(&blow.fault).await
+    way.mend(&blow.fault).await?;
+    Ok(in_flight)
 }
 
 async fn follow(way: Way<'_>, plan: &Move, reached: watch::Sender<usize>) -> Told {
@@ -76,7 +82,7 @@ async fn follow(way: Way<'_>, plan: &Move, reached: watch::Sender<usize>) -> Tol
     };
     let answer = tokio::time::timeout(PATIENCE, listen(way, plan, &mut tell)).await;
     let answer = answer.unwrap_or_else(|_| Answer::Unknown(format!("no end within {PATIENCE:?}")));
-    Told { states, answer }
+    Told { states, answer, struck_in_flight: false }
 }
 
 async fn listen(way: Way<'_>, plan: &Move, tell: &mut impl FnMut(&str)) -> Answer {

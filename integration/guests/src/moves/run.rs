@@ -53,6 +53,8 @@ pub struct Verdict {
     pub settled_ms: u64,
     /// What went wrong, by how often.
     pub faults: BTreeMap<String, usize>,
+    /// Those of them that came while their migration was in flight, and not after its end.
+    pub in_flight: BTreeMap<String, usize>,
     /// What must not be, with the number of its migration.
     pub problems: Vec<String>,
 }
@@ -71,7 +73,11 @@ impl fmt::Display for Verdict {
         )?;
         let faults: Vec<String> =
             self.faults.iter().map(|(fault, count)| format!("{count} x {fault}")).collect();
-        write!(f, "{}", faults.join(", "))
+        writeln!(f, "{}", faults.join(", "))?;
+        let landed: Vec<String> =
+            self.in_flight.iter().map(|(fault, count)| format!("{count} x {fault}")).collect();
+        let count: usize = self.in_flight.values().sum();
+        write!(f, "{count} faults landed while the migration was in flight: {}", landed.join(", "))
     }
 }
 
@@ -85,6 +91,9 @@ pub fn judge(all: &[Moved]) -> Verdict {
         }
         verdict.settled_ms = verdict.settled_ms.max(moved.settled_ms);
         let fault = moved.plan.blow.as_ref().map_or("nothing".to_owned(), |blow| blow.fault.to_string());
+        if moved.plan.blow.is_some() {
+            *verdict.in_flight.entry(fault.clone()).or_default() += usize::from(moved.told.struck_in_flight);
+        }
         *verdict.faults.entry(fault).or_default() += 1;
         let problems = moved.problems().into_iter();
         verdict.problems.extend(problems.map(|what| format!("migration {}: {what}", moved.number)));

@@ -1,0 +1,7 @@
+# For scripts what playground/src/skip.rs is for tests in Rust.
+
+# not_tested PART WHY: says so; with QUORATE_NO_SKIP=1 the script fails.
+not_tested() {
+    echo "$1: NOT TESTED, $2" >&2
+    [ "${QUORATE_NO_SKIP:-}" != 1 ] || { echo "$1: QUORATE_NO_SKIP=1 forbids that" >&2; exit 1; }
+}
