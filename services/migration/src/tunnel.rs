@@ -16,7 +16,10 @@ use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::ServerName;
 use socket2::TcpKeepalive;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy_bidirectional_with_sizes},
+    io::{
+        AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+        copy_bidirectional_with_sizes,
+    },
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream, server};
@@ -112,6 +115,7 @@ impl Way {
         let stream = self.dial(Protection::Tls).await?;
         let connector = TlsConnector::from(self.tls.clone());
         let mut stream = limit(connector.connect(self.target.clone(), stream)).await?;
+        stream.get_mut().1.set_buffer_limit(Some(2 * BUFFER));
         stream.write_all(self.purpose(channel).as_bytes()).await?;
         Ok(stream)
     }
@@ -195,7 +199,8 @@ async fn incoming(entrance: Entrance, mut stream: TcpStream) -> io::Result<()> {
         }
         Protection::Tls => {
             let acceptor = TlsAcceptor::from(entrance.tls.clone());
-            let mut stream = limit(acceptor.accept(stream)).await?;
+            // By itself rustls asks the kernel for 4 KiB at a time.
+            let mut stream = limit(acceptor.accept(BufReader::with_capacity(BUFFER, stream))).await?;
             let purpose = limit(line(&mut stream)).await?;
             match admit(&entrance, &purpose, Protection::Tls)? {
                 Goal::Qemu(socket) => carry(UnixStream::connect(socket).await?, stream, BUFFER).await,
@@ -206,14 +211,19 @@ async fn incoming(entrance: Entrance, mut stream: TcpStream) -> io::Result<()> {
 }
 
 /// Serves one connection.
-async fn take_volumes(routes: Routes, stream: server::TlsStream<TcpStream>) -> io::Result<()> {
+async fn take_volumes(routes: Routes, stream: server::TlsStream<BufReader<TcpStream>>) -> io::Result<()> {
+    // tonic serves only the kinds of streams that it knows.
+    let (served, pipe) = tokio::io::duplex(BUFFER);
     let server = tonic::transport::Server::builder()
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(WINDOW)
         .add_routes(routes);
     // Served until this is dropped, when the source has left: a server whose connections end would refuse calls at once.
-    let connection = tokio_stream::once(Ok::<_, io::Error>(stream)).chain(tokio_stream::pending());
-    server.serve_with_incoming_shutdown(connection, std::future::pending()).await.map_err(io::Error::other)
+    let connection = tokio_stream::once(Ok::<_, io::Error>(served)).chain(tokio_stream::pending());
+    tokio::select! {
+        ended = server.serve_with_incoming_shutdown(connection, std::future::pending()) => ended.map_err(io::Error::other),
+        ended = carry(pipe, stream, BUFFER) => ended,
+    }
 }
 
 fn refused() -> io::Error {

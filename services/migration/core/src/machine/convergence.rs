@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 use crate::qmp::MigrateInfo;
 
+/// For how long a guest may be stopped at first, in milliseconds. QEMU uses all the time that it is given, also for memory that it
+/// could as well send while the guest runs; most guests need far less than they accept.
+const AT_FIRST_MS: u64 = 5;
 /// The first pass that can be compared: the one after everything was sent once.
 const COMPARED: u64 = 3;
 /// Without any gain for so many passes and so long the guest may be stopped for as long as it needs.
@@ -24,6 +27,8 @@ pub(super) struct Convergence {
     stuck: Option<(u32, Instant)>,
     /// For how long the guest may be stopped, in milliseconds.
     downtime_ms: u64,
+    /// What its configuration allows, in milliseconds: it gets that if two passes were not enough.
+    allowed_ms: u64,
 }
 
 /// What to do.
@@ -38,8 +43,13 @@ pub(super) enum Advice {
 }
 
 impl Convergence {
-    pub(super) fn new(downtime_ms: u64) -> Self {
-        Self { pass: 0, left: 0, stuck: None, downtime_ms }
+    pub(super) fn new(allowed_ms: u64) -> Self {
+        Self { pass: 0, left: 0, stuck: None, downtime_ms: allowed_ms.min(AT_FIRST_MS), allowed_ms }
+    }
+
+    /// For how long the guest may be stopped by now.
+    pub(super) fn downtime_ms(&self) -> u64 {
+        self.downtime_ms
     }
 
     /// One look. `most`: the longest stop that is accepted, in milliseconds.
@@ -49,6 +59,10 @@ impl Convergence {
         }
         let before = std::mem::replace(&mut self.left, info.ram.remaining);
         self.pass = info.ram.dirty_sync_count;
+        if self.pass >= COMPARED && self.downtime_ms < self.allowed_ms {
+            self.downtime_ms = self.allowed_ms;
+            return Advice::StopFor(self.allowed_ms);
+        }
         // A tenth less is a gain: the passes become shorter and shorter.
         if self.pass < COMPARED || self.left < before - before / 10 {
             self.stuck = None;
@@ -75,7 +89,7 @@ mod tests {
 
     const MOST: u64 = 2000;
 
-    /// One pass each half second; gives what is advised.
+    /// One pass each half second; gives what is advised once the guest has the time that it allows.
     fn passes(left: impl Fn(u64) -> u64, expected_downtime: u64) -> Vec<Advice> {
         let (begun, mut convergence) = (Instant::now(), Convergence::new(100));
         let look = |pass: u64| {
@@ -87,7 +101,15 @@ mod tests {
             assert_eq!(convergence.look(now, &info, MOST), Advice::Wait);
             advice
         };
-        (1..40).map(look).filter(|advice| *advice != Advice::Wait).collect()
+        let mut advised = (1..40).map(look);
+        let at_first: Vec<_> = advised.by_ref().take(3).collect();
+        assert_eq!(at_first, [Advice::Wait, Advice::Wait, Advice::StopFor(100)]);
+        advised.filter(|advice| *advice != Advice::Wait).collect()
+    }
+
+    #[test]
+    fn a_short_stop_is_tried_first_and_never_a_longer_one_than_is_allowed() {
+        assert_eq!([100, 2].map(|allowed| Convergence::new(allowed).downtime_ms()), [5, 2]);
     }
 
     #[test]

@@ -107,8 +107,9 @@ impl Migration {
     }
 
     fn begin_precopy(&mut self) {
-        let downtime_ms = millis(self.plan.downtime);
-        self.enter(Phase::Precopy(Convergence::new(downtime_ms)));
+        let convergence = Convergence::new(millis(self.plan.downtime));
+        let downtime_ms = convergence.downtime_ms();
+        self.enter(Phase::Precopy(convergence));
         self.migrating = true;
         let incoming = Command::Incoming { socket: self.sockets.target_memory.clone() };
         let migrate = Command::Migrate { socket: self.sockets.source_memory.clone() };
