@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use playground::Playground;
+use playground::{Node, Playground};
 
 use crate::report::{Latencies, median};
 
@@ -24,7 +24,7 @@ pub(crate) struct Load {
 const SEEN_WITHIN: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(playground: &Playground, node: &str, load: Load) -> anyhow::Result<()> {
-    let mount = playground.node(node)?.root().mount_point();
+    let mount = mount_of(playground.node(node)?)?;
     ensure!(
         mount.join("local").is_symlink(),
         "{} is not mounted: the benchmark of the mount needs root and /dev/fuse",
@@ -40,9 +40,15 @@ pub(crate) fn run(playground: &Playground, node: &str, load: Load) -> anyhow::Re
     medians(&format!("listing {} entries", count.min(100)), rounds, |_| list(&directory, load))?;
     if let Some(other) = playground.nodes().iter().find(|other| other.name() != node) {
         let what = "from the beginning of a write until another node shows the file";
-        medians(what, rounds, |round| see(&mount, &other.root().mount_point(), round, count.min(200)))?;
+        medians(what, rounds, |round| see(&mount, &mount_of(other)?, round, count.min(200)))?;
     }
     Ok(())
+}
+
+/// A node in a network namespace has mounts of its own, which are reached through one of its processes.
+fn mount_of(node: &Node) -> anyhow::Result<PathBuf> {
+    let configd = node.pid("configd").with_context(|| format!("{} has no configd", node.name()))?;
+    Ok(format!("/proc/{configd}/root{}", node.root().mount_point().display()).into())
 }
 
 /// Prints the medians of all rounds.
