@@ -20,7 +20,7 @@
 //! | `lease.rs` | leases in the tree |
 //! | `cold_start.rs`, `host_shutdown.rs` | what starts by itself after a boot; what is shut down before the host is |
 //! | `storage.rs`, `transfer.rs` | volumes; their bytes |
-//! | `migration.rs`, `owner.rs` | what a migration needs of a node; who owns a guest |
+//! | `migration.rs`, `owner.rs`, `borrowed.rs` | what a migration needs of a node; who owns a guest; a connection for QEMU |
 //! | `task.rs` | what works on a guest for long: watched, taken back, undone after a crash |
 //! | `archive/` | archives of guests, guests from archives, copies of guests |
 //! | `disks/` | the bytes of disks, also while their guest changes them |
@@ -30,6 +30,7 @@
 //! | `grpc/`, `error.rs`, `metrics.rs` | the services, their errors, the numbers |
 
 mod archive;
+mod borrowed;
 mod cold_start;
 mod config_change;
 mod container;

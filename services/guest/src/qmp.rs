@@ -5,6 +5,8 @@
 
 use std::{
     collections::BTreeMap,
+    io::{self, IoSlice},
+    os::fd::{AsRawFd as _, RawFd},
     path::Path,
     sync::{
         Arc, Mutex, PoisonError,
@@ -14,9 +16,10 @@ use std::{
 };
 
 use guest_core::qmp::{Event, Message, Refusal, command};
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use serde_json::{Value, json};
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Interest},
     net::{
         UnixStream,
         unix::{OwnedReadHalf, OwnedWriteHalf},
@@ -130,13 +133,25 @@ impl Qmp {
         oob: bool,
         within: Duration,
     ) -> Result<Value, QmpError> {
+        self.execute_with(None, name, arguments, oob, within).await
+    }
+
+    /// The same with a descriptor for QEMU, as `getfd` takes one.
+    pub(crate) async fn execute_with(
+        &self,
+        descriptor: Option<RawFd>,
+        name: &str,
+        arguments: Value,
+        oob: bool,
+        within: Duration,
+    ) -> Result<Value, QmpError> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
         let _given_up = Forget { waiting: &self.waiting, id };
         self.lock().insert(id, answer);
         let sent = async {
             let line = command(id, name, &arguments, oob);
-            self.writer.lock().await.write_all(&line).await.map_err(|_| QmpError::Closed)?;
+            self.write(&line, descriptor).await.map_err(|_| QmpError::Closed)?;
             tokio::select! {
                 result = answered => result.map_err(|_| QmpError::Closed),
                 () = self.closed.cancelled() => Err(QmpError::Closed),
@@ -145,6 +160,26 @@ impl Qmp {
         let timed_out = |_| QmpError::TimedOut { command: name.to_owned(), within };
         let result = tokio::time::timeout(within, sent).await.map_err(timed_out)??;
         result.map_err(|source| QmpError::Refused { command: name.to_owned(), source })
+    }
+
+    async fn write(&self, line: &[u8], descriptor: Option<RawFd>) -> io::Result<()> {
+        let mut writer = self.writer.lock().await;
+        let mut sent = 0;
+        if let Some(descriptor) = descriptor {
+            let socket: &UnixStream = writer.as_ref();
+            let send = || {
+                let rights = [ControlMessage::ScmRights(&[descriptor])];
+                Ok(sendmsg::<()>(
+                    socket.as_raw_fd(),
+                    &[IoSlice::new(line)],
+                    &rights,
+                    MsgFlags::MSG_NOSIGNAL,
+                    None,
+                )?)
+            };
+            sent = socket.async_io(Interest::WRITABLE, send).await?;
+        }
+        writer.write_all(&line[sent..]).await
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, oneshot::Sender<Result<Value, Refusal>>>> {

@@ -13,7 +13,7 @@
 //! | `left_behind.rs` | migrations whose daemon was killed, or whose source is gone |
 //! | `begin.rs` | checks and the lock, before a migration has its driver |
 //! | `incoming.rs`, `receive.rs` | the target: what waits here, and whose word lets it go on or ends it |
-//! | `tunnel.rs`, `throttle.rs` | the connections between the nodes, both ends; how much may go through them |
+//! | `tunnel.rs`, `throttle.rs`, `lend.rs` | the connections between the nodes, both ends; how much may go through them; one that QEMU has to itself |
 //! | `tls.rs`, `peer.rs` | certificates of the cluster; the way to another node's migrationd |
 //! | `local.rs`, `records.rs` | this node's daemons; the records in the tree |
 //! | `told.rs` | what is told to who follows a migration |
@@ -24,6 +24,7 @@ mod error;
 mod grpc;
 mod incoming;
 mod left_behind;
+mod lend;
 mod local;
 mod metrics;
 mod peer;

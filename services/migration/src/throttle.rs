@@ -37,6 +37,11 @@ impl Throttle {
         }))
     }
 
+    /// Whether somebody must count the bytes.
+    pub(crate) fn has_limit(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// No limit from now on: a guest that is stopped is not kept waiting.
     pub(crate) fn lift(&self) {
         if let Some(limit) = &self.0 {

@@ -4,7 +4,8 @@ use std::{fs, path::Path, sync::Arc};
 
 use quorate_daemon::Root;
 use rustls::{
-    ClientConfig, RootCertStore, ServerConfig, crypto::ring::default_provider, server::WebPkiClientVerifier,
+    CipherSuite, ClientConfig, RootCertStore, ServerConfig, crypto::ring::default_provider,
+    server::WebPkiClientVerifier,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 
@@ -36,7 +37,12 @@ pub(crate) fn server(root: &Root) -> Result<Arc<ServerConfig>, Error> {
 /// What this node demands of the node that it calls and shows it. `protocols` as in ALPN.
 pub(crate) fn client(root: &Root, protocols: &[&[u8]]) -> Result<Arc<ClientConfig>, Error> {
     with_identity(root, |identity| {
-        let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        // The cipher is the largest part of what a migration costs; this one is as strong as the exchange of keys before it.
+        let mut provider = default_provider();
+        provider
+            .cipher_suites
+            .sort_by_key(|offered| offered.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(identity.roots)
             .with_client_auth_cert(identity.chain, identity.key)?;

@@ -1,7 +1,8 @@
 //! The connections that carry memory and disks: from a socket of the source's QEMU to one of the target's.
 //!
-//! QEMU talks to sockets of its own node only. Each of its connections is one between the nodes, which says first what it
+//! QEMU connects to sockets of its own node only. Each of its connections is one between the nodes, which says first what it
 //! carries (`migration_core::greeting`). Closing the tunnel is a cancel that always works, even when QEMU answers nothing.
+//! Memory in clear and without a limit needs nobody between: that connection is lent to QEMU (`lend.rs`).
 
 use std::{
     io,
@@ -20,14 +21,17 @@ use tokio::{
         AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
         copy_bidirectional_with_sizes,
     },
-    net::{TcpListener, TcpStream, UnixListener, UnixStream},
+    net::{TcpListener, TcpStream, UnixStream},
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream, server};
 use tokio_stream::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use crate::throttle::{Throttle, Throttled};
+use crate::{
+    lend::{GuestSocket, lend},
+    throttle::{Throttle, Throttled},
+};
 
 /// Ports of the data, one for each guest that arrives: firewalls know them. Source: Proxmox VE's range.
 const PORTS: std::ops::RangeInclusive<u16> = 60_000..=60_050;
@@ -37,6 +41,8 @@ const BUFFER: usize = 256 * 1024;
 pub(crate) const WINDOW: u32 = 8 << 20;
 /// The channel for the bytes of volumes.
 pub(crate) const VOLUMES: &str = "volumes";
+/// The channel for memory whose connection both QEMUs get. The target answers with an empty line when its own can fetch it.
+pub(crate) const LENT: &str = "memory-lent";
 /// How long a connection may take until it carries data.
 const GREETING: Duration = Duration::from_secs(10);
 /// Sent data that nobody acknowledges for so long ends the connection.
@@ -65,11 +71,9 @@ pub(crate) fn listen(
     closed: CancellationToken,
     broken: impl Fn(String) + Clone + Send + 'static,
 ) -> io::Result<()> {
-    let _ = std::fs::remove_file(socket);
-    let listener = UnixListener::bind(socket)?;
-    let path = socket.to_owned();
+    let listener = GuestSocket::bind(socket)?;
     tokio::spawn(async move {
-        while let Some(Ok((qemu, _))) = closed.run_until_cancelled(listener.accept()).await {
+        while let Some(Ok(qemu)) = closed.run_until_cancelled(listener.accept()).await {
             let (way, closed, broken) = (way.clone(), closed.clone(), broken.clone());
             tokio::spawn(async move {
                 let carried = closed.run_until_cancelled(outgoing(way, channel, protection, qemu)).await;
@@ -78,22 +82,24 @@ pub(crate) fn listen(
                 }
             });
         }
-        // The guest may stay here, and its directory with it.
-        let _ = std::fs::remove_file(path);
     });
     Ok(())
 }
 
 async fn outgoing(way: Way, channel: &str, protection: Protection, qemu: UnixStream) -> io::Result<()> {
     let part = way.throttle.part(BUFFER);
-    let qemu = Throttled::new(qemu, way.throttle.clone());
+    let throttled = |qemu| Throttled::new(qemu, way.throttle.clone());
     match protection {
         Protection::Plain => {
             let mut stream = way.dial(protection).await?;
             stream.write_all(way.purpose(channel).as_bytes()).await?;
-            carry(qemu, stream, part).await
+            if channel == LENT {
+                limit(line(&mut stream)).await?;
+                return lend(stream, qemu).await;
+            }
+            carry(throttled(qemu), stream, part).await
         }
-        Protection::Tls => carry(qemu, way.secured(channel).await?, part).await,
+        Protection::Tls => carry(throttled(qemu), way.secured(channel).await?, part).await,
     }
 }
 
@@ -149,6 +155,8 @@ pub(crate) struct Sockets {
 enum Goal<'a> {
     /// To a socket of QEMU.
     Qemu(&'a Path),
+    /// To QEMU itself, for which it is fetched at a socket.
+    Lent(&'a Path),
     /// To this daemon, which writes volumes.
     Volumes,
 }
@@ -193,7 +201,14 @@ async fn incoming(entrance: Entrance, mut stream: TcpStream) -> io::Result<()> {
         Protection::Plain => {
             let purpose = limit(line(&mut stream)).await?;
             match admit(&entrance, &purpose, Protection::Plain)? {
-                Goal::Qemu(socket) => carry(UnixStream::connect(socket).await?, stream, BUFFER).await,
+                Goal::Qemu(socket) => carry(to_qemu(socket).await?, stream, BUFFER).await,
+                Goal::Lent(socket) => {
+                    let socket = GuestSocket::bind(socket)?;
+                    stream.write_all(b"\n").await?;
+                    let guestd = limit(socket.accept()).await?;
+                    drop(socket);
+                    lend(stream, guestd).await
+                }
                 Goal::Volumes => Err(refused()),
             }
         }
@@ -203,11 +218,19 @@ async fn incoming(entrance: Entrance, mut stream: TcpStream) -> io::Result<()> {
             let mut stream = limit(acceptor.accept(BufReader::with_capacity(BUFFER, stream))).await?;
             let purpose = limit(line(&mut stream)).await?;
             match admit(&entrance, &purpose, Protection::Tls)? {
-                Goal::Qemu(socket) => carry(UnixStream::connect(socket).await?, stream, BUFFER).await,
+                Goal::Qemu(socket) => carry(to_qemu(socket).await?, stream, BUFFER).await,
+                Goal::Lent(_) => Err(refused()),
                 Goal::Volumes => take_volumes(entrance.volumes.clone(), stream).await,
             }
         }
     }
+}
+
+async fn to_qemu(socket: &Path) -> io::Result<UnixStream> {
+    let qemu = UnixStream::connect(socket).await?;
+    // With less, each piece is written in parts, and each part wakes QEMU.
+    socket2::SockRef::from(&qemu).set_send_buffer_size(2 * BUFFER)?;
+    Ok(qemu)
 }
 
 /// Serves one connection.
@@ -239,6 +262,7 @@ fn admit<'a>(entrance: &'a Entrance, purpose: &[u8], protection: Protection) -> 
     match (purpose.channel.as_str(), protection, &entrance.qemu) {
         ("memory", Protection::Tls, Some(qemu)) => Ok(Goal::Qemu(&qemu.memory)),
         ("memory", Protection::Plain, Some(qemu)) if entrance.plain_memory => Ok(Goal::Qemu(&qemu.memory)),
+        (LENT, Protection::Plain, Some(qemu)) if entrance.plain_memory => Ok(Goal::Lent(&qemu.memory)),
         ("disks", Protection::Tls, Some(qemu)) => Ok(Goal::Qemu(&qemu.disks)),
         (VOLUMES, Protection::Tls, _) => Ok(Goal::Volumes),
         _ => Err(refused()),
@@ -319,6 +343,7 @@ mod tests {
             assert!(!admits(insecure, &line(VOLUMES, SECRET), Protection::Plain));
             assert!(admits(insecure, &line("memory", SECRET), Protection::Tls));
             assert_eq!(admits(insecure, &line("memory", SECRET), Protection::Plain), insecure);
+            assert_eq!(admits(insecure, &line(LENT, SECRET), Protection::Plain), insecure);
         }
     }
 

@@ -1,8 +1,11 @@
 //! QMP of a guest under its migration, as a stream.
 
-use std::{sync::Arc, time::Duration};
+use std::{os::fd::AsRawFd as _, sync::Arc, time::Duration};
 
-use guest_core::{Vmid, qmp::Event};
+use guest_core::{
+    Vmid,
+    qmp::{Event, Refusal},
+};
 use prost_types::Timestamp;
 use quorate_proto::guest::v1::{
     QmpRequest, QmpResponse,
@@ -16,6 +19,7 @@ use tonic::{Status, Streaming};
 
 use super::Answers;
 use crate::{
+    borrowed::Borrowed,
     error::Error,
     guests::Guests,
     machine::Machine,
@@ -26,6 +30,8 @@ use crate::{
 const AHEAD: usize = 64;
 /// How long a process may take to end after it has closed its control socket.
 const DEATH: Duration = Duration::from_secs(5);
+/// The command with which QEMU takes a descriptor.
+const GETFD: &str = "getfd";
 
 type Sender = mpsc::Sender<Result<QmpResponse, Status>>;
 
@@ -120,12 +126,33 @@ fn told(event: Event) -> answer::Event {
     answer::Event { name: event.name, data, time: Some(Timestamp { seconds: event.seconds, nanos }) }
 }
 
+/// No descriptor passes through gRPC: it is fetched at the socket that has the name which QEMU is to know it by.
+async fn give_connection(machine: &Machine, arguments: Value, within: Duration) -> Result<Value, QmpError> {
+    let name = arguments["fdname"].as_str().unwrap_or_default();
+    let fetched = tokio::time::timeout(within, Borrowed::fetch(&machine.directory, name)).await;
+    let borrowed = fetched.unwrap_or_else(|late| Err(late.into())).map_err(|error| {
+        let source = Refusal { class: "GenericError".into(), description: format!("{name}: {error}") };
+        QmpError::Refused { command: GETFD.into(), source }
+    })?;
+    let qmp = machine.qmp.clone();
+    let answer = qmp.execute_with(Some(borrowed.as_raw_fd()), GETFD, arguments, false, within).await?;
+    tokio::spawn(async move {
+        // The other node learns of QEMU's death only when nobody else has the connection.
+        tokio::select! {
+            () = borrowed.keep() => {}
+            () = qmp.closed() => {}
+        }
+    });
+    Ok(answer)
+}
+
 async fn execute(machine: Arc<Machine>, command: Command, answers: Sender) {
     let Command { id, execute, arguments, oob, timeout_ms } = command;
     let within = if timeout_ms == 0 { PATIENCE } else { Duration::from_millis(timeout_ms) };
     let arguments = if arguments.is_empty() { Ok(Value::Null) } else { serde_json::from_str(&arguments) };
     let connection = if oob { &machine.oob } else { &machine.qmp };
     let result = match arguments {
+        Ok(arguments) if execute == GETFD => give_connection(&machine, arguments, within).await,
         Ok(arguments) => connection.execute(&execute, arguments, oob, within).await,
         Err(_) => {
             return drop(

@@ -20,15 +20,20 @@ pub enum Command {
         /// Milliseconds.
         downtime_ms: u64,
     },
+    /// Takes the connection that is lent at a socket of the guest's directory.
+    GetFd {
+        /// Name of the socket, and from now on of the connection.
+        name: String,
+    },
     /// The target listens.
     Incoming {
-        /// Path of the socket.
-        socket: String,
+        /// `unix:PATH` or `fd:NAME`.
+        uri: String,
     },
     /// The source sends.
     Migrate {
-        /// Path of the socket.
-        socket: String,
+        /// `unix:PATH` or `fd:NAME`.
+        uri: String,
     },
     /// Goes on after `pre-switchover`.
     Continue,
@@ -106,6 +111,7 @@ impl Command {
         match self {
             Self::SetCapabilities => "migrate-set-capabilities",
             Self::SetParameters { .. } => "migrate-set-parameters",
+            Self::GetFd { .. } => "getfd",
             Self::Incoming { .. } => "migrate-incoming",
             Self::Migrate { .. } => "migrate",
             Self::Continue => "migrate-continue",
@@ -157,9 +163,8 @@ impl Command {
             Self::SetParameters { downtime_ms } => {
                 Some(json!({ "max-bandwidth": UNLIMITED, "downtime-limit": downtime_ms }))
             }
-            Self::Incoming { socket } | Self::Migrate { socket } => {
-                Some(json!({ "uri": format!("unix:{socket}") }))
-            }
+            Self::GetFd { name } => Some(json!({ "fdname": name })),
+            Self::Incoming { uri } | Self::Migrate { uri } => Some(json!({ "uri": uri })),
             Self::Continue => Some(json!({ "state": "pre-switchover" })),
             Self::NbdStart { socket } => {
                 Some(json!({ "addr": { "type": "unix", "data": { "path": socket } } }))
@@ -202,7 +207,8 @@ impl Command {
 /// What the migrating source may send to the target's QEMU through the target's daemon. `cont` is not among it.
 #[must_use]
 pub fn allowed_at_target(name: &str) -> bool {
-    const ALLOWED: [&str; 7] = [
+    const ALLOWED: [&str; 8] = [
+        "getfd",
         "migrate-set-capabilities",
         "migrate-incoming",
         "nbd-server-start",

@@ -375,7 +375,8 @@ impl Shared {
         }
         let (own, attached) = Own::attach(&self.node, self.vmid, &self.id, self.inputs.clone()).await?;
         self.lines().own = Some(own);
-        let sockets = sockets(&attached.socket_directory, &ready.socket_directory);
+        let is_lent = begun.kind == Kind::Insecure && !self.throttle.has_limit();
+        let sockets = sockets(&attached.socket_directory, &ready.socket_directory, is_lent);
         self.open_tunnel(&sockets, begun.kind)?;
         Ok(Ready { sockets, nodes: ready.block_nodes.into_iter().collect() })
     }
@@ -402,8 +403,9 @@ impl Shared {
     fn open_tunnel(&self, sockets: &Sockets, kind: Kind) -> Result<(), Status> {
         let way = self.lines().way.clone().ok_or_else(|| self.no_tunnel("the target has opened none"))?;
         let memory = if kind == Kind::Insecure { Protection::Plain } else { Protection::Tls };
+        let purpose = if sockets.lent.is_some() { tunnel::LENT } else { "memory" };
         let channels = [
-            (Channel::Memory, "memory", memory, &sockets.source_memory),
+            (Channel::Memory, purpose, memory, &sockets.source_memory),
             // Disks hold more than memory does, and for longer: never in clear.
             (Channel::Disks, "disks", Protection::Tls, &sockets.source_disks),
         ];
@@ -478,12 +480,13 @@ fn remove_sockets(directory: &Path) {
     }
 }
 
-fn sockets(source: &str, target: &str) -> Sockets {
+fn sockets(source: &str, target: &str, is_lent: bool) -> Sockets {
     Sockets {
         source_memory: format!("{source}/{MEMORY}"),
         source_disks: format!("{source}/{DISKS}"),
         target_memory: format!("{target}/{MEMORY}"),
         target_disks: format!("{target}/{DISKS}"),
+        lent: is_lent.then(|| MEMORY.to_owned()),
     }
 }
 

@@ -111,15 +111,21 @@ impl Migration {
         let downtime_ms = convergence.downtime_ms();
         self.enter(Phase::Precopy(convergence));
         self.migrating = true;
-        let incoming = Command::Incoming { socket: self.sockets.target_memory.clone() };
-        let migrate = Command::Migrate { socket: self.sockets.source_memory.clone() };
-        self.run([
+        let lent = self.sockets.lent.clone();
+        let uri = |socket: &str| lent.as_ref().map_or(format!("unix:{socket}"), |name| format!("fd:{name}"));
+        let incoming = Command::Incoming { uri: uri(&self.sockets.target_memory) };
+        let migrate = Command::Migrate { uri: uri(&self.sockets.source_memory) };
+        // The source first: the connection is made when it asks.
+        let take = |name: &String| {
+            [Side::Source, Side::Target].map(|side| (side, Command::GetFd { name: name.clone() }))
+        };
+        self.run(lent.iter().flat_map(take).chain([
             (Side::Target, Command::SetCapabilities),
             (Side::Source, Command::SetCapabilities),
             (Side::Target, incoming),
             (Side::Source, Command::SetParameters { downtime_ms }),
             (Side::Source, migrate),
-        ]);
+        ]));
         self.watch();
     }
 

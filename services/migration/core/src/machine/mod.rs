@@ -98,6 +98,8 @@ pub struct Sockets {
     pub target_memory: String,
     /// Where the target's QEMU serves its disks.
     pub target_disks: String,
+    /// If the memory's sockets carry nothing, but lend both QEMUs the connection between the nodes: their name.
+    pub lent: Option<String>,
 }
 
 /// The target is ready.

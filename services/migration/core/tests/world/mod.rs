@@ -11,7 +11,7 @@ use std::{
 };
 
 use migration_core::{
-    Disk, Failure, Input, Migration, Outcome, Output, Plan, Ready, Resumed, Side, State, Timings,
+    Disk, Failure, Input, Migration, Outcome, Output, Plan, Ready, Resumed, Side, Sockets, State, Timings,
     qmp::{Command, Event},
 };
 pub(crate) use qemu::{Qemu, Run};
@@ -323,7 +323,9 @@ impl World {
         }
         self.b = self.plan.online.then(Qemu::incoming);
         let nodes = self.plan.disks.iter().map(|disk| (disk.key.clone(), disk.source_node.clone())).collect();
-        self.tell(Input::Prepared(Ok(Ready { nodes, ..Ready::default() })));
+        // A lent connection takes all the steps of a carried one, and two more.
+        let sockets = Sockets { lent: Some("mig-memory".into()), ..Sockets::default() };
+        self.tell(Input::Prepared(Ok(Ready { sockets, nodes })));
     }
 
     fn release_source(&mut self, with_disks: bool) {

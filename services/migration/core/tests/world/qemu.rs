@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use migration_core::{
     Input, Side,
-    qmp::{Command, Event},
+    qmp::{Command, Event, allowed_at_target},
 };
 use serde_json::{Value, json};
 
@@ -100,6 +100,7 @@ pub(super) fn command(world: &mut World, side: Side, command: Command) {
 }
 
 fn at_target(world: &mut World, command: Command) {
+    assert!(allowed_at_target(command.name()), "the target's daemon would refuse {command:?}");
     let Some(b) = &mut world.b else { return };
     let answer = match &command {
         Command::ExportAdd { .. } => {
