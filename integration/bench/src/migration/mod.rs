@@ -47,7 +47,7 @@ pub(crate) struct Load {
 struct Measure {
     /// From the call until it is over.
     total: Duration,
-    /// From the first byte of memory until the guest runs at the target.
+    /// From the first byte of memory until the target has all of it.
     copying: Duration,
     /// For how long the guest was stopped.
     stopped: Duration,
@@ -105,8 +105,10 @@ impl Kind {
     fn print(&self) {
         if !self.measures.is_empty() {
             let Self { name, .. } = self;
+            let rates = || self.measures.iter().map(Measure::rate);
+            let (slowest, fastest) = (rates().fold(f64::MAX, f64::min), rates().fold(0.0, f64::max));
             println!(
-                "{name}: {:.0} ms, {:.0} MB/s, stopped for {:.0} ms, {:.0} ms CPU per GB to carry it",
+                "{name}: {:.0} ms, {:.0} MB/s ({slowest:.0} to {fastest:.0}), stopped for {:.0} ms, {:.0} ms CPU per GB to carry it",
                 self.total(),
                 self.rate(),
                 self.stopped(),
@@ -114,6 +116,17 @@ impl Kind {
             );
         }
     }
+}
+
+/// Uses free memory once. On a virtual machine the first use of a page takes several times as long as copying it, and chance
+/// would decide which migration has to pay for that.
+async fn warm_memory(node: &Node) -> anyhow::Result<()> {
+    // By a QEMU, so that they are the huge pages which the next one gets.
+    let arguments =
+        ["-nodefaults", "-display", "none", "-S", "-m", "512", "-mem-prealloc", "-monitor", "stdio"];
+    let said = playground::shell::run_program(node, "qemu-system-x86_64", &arguments, "quit\n").await;
+    ensure!(said.code == Some(0), "QEMU does not start: {}", said.err);
+    Ok(())
 }
 
 /// A disk that boots the guest, which fills its memory first.
@@ -175,10 +188,12 @@ impl Bench<'_> {
             let open = ssh::open(self.first, self.second, &self.directory, &far).await?;
             let (listen, connect) =
                 (format!("unix:{}", far.display()), format!("unix:{}", open.near.display()));
+            warm_memory(self.second).await?;
             let measure = qemu::migrate(&mut source, &mut target, &listen, &connect).await?;
             Measure { carrier: open.cpu()?, ..measure }
         } else {
             let at = format!("tcp:{}:60099", self.second.address());
+            warm_memory(self.second).await?;
             qemu::migrate(&mut source, &mut target, &at, &at).await?
         };
         source.quit().await;

@@ -56,6 +56,7 @@ pub(super) async fn migrate(
     kind: MigrationType,
     limit: Option<u64>,
 ) -> anyhow::Result<Measure> {
+    super::warm_memory(to).await?;
     let carrier = from.pid("migrationd").context("there is no migrationd")?;
     let before = crate::idle::usage(carrier)?.cpu;
     let request = MigrateRequest {
@@ -74,7 +75,7 @@ pub(super) async fn migrate(
         let (total, times) = (begun.elapsed(), witness.migration(asked).await?);
         return Ok(Measure {
             total,
-            copying: times.resumed - times.begun,
+            copying: times.arrived - times.begun,
             stopped: times.resumed - times.stopped,
             bytes: ended.memory_transferred,
             carrier: crate::idle::usage(carrier)?.cpu.saturating_sub(before),

@@ -18,6 +18,8 @@ use super::qemu::{PATIENCE, timestamp};
 pub(super) struct Times {
     pub(super) begun: Duration,
     pub(super) stopped: Duration,
+    /// The target has all memory.
+    pub(super) arrived: Duration,
     pub(super) resumed: Duration,
 }
 
@@ -39,7 +41,8 @@ impl Witness {
     /// The times of the migration that was asked for at `asked`, since 1970.
     pub(super) async fn migration(&self, asked: Duration) -> anyhow::Result<Times> {
         let mut seen = self.0.clone();
-        let whole = seen.wait_for(|times| [asked, times.begun, times.stopped, times.resumed].is_sorted());
+        let whole = seen
+            .wait_for(|times| [asked, times.begun, times.stopped, times.arrived, times.resumed].is_sorted());
         Ok(*tokio::time::timeout(PATIENCE, whole).await.context("QEMU has told of no migration")??)
     }
 }
@@ -47,6 +50,7 @@ impl Witness {
 async fn hear(mut qemu: UnixStream, times: watch::Sender<Times>) -> anyhow::Result<()> {
     qemu.write_all(b"{\"execute\": \"qmp_capabilities\"}\n").await?;
     let mut lines = BufReader::new(qemu).lines();
+    let mut completed = Duration::ZERO;
     while let Some(line) = lines.next_line().await? {
         let said: Value = serde_json::from_str(&line)?;
         let at = timestamp(&said);
@@ -54,7 +58,8 @@ async fn hear(mut qemu: UnixStream, times: watch::Sender<Times>) -> anyhow::Resu
             // The target says so when it listens, the source after that.
             Some("MIGRATION") if said["data"]["status"] == "setup" => times.begun = times.begun.max(at),
             Some("STOP") => times.stopped = at,
-            Some("RESUME") => times.resumed = at,
+            Some("MIGRATION") if said["data"]["status"] == "completed" => completed = at,
+            Some("RESUME") => (times.arrived, times.resumed) = (completed, at),
             _ => {}
         });
     }
