@@ -91,6 +91,14 @@ fn a_guest_that_changes_its_memory_too_fast_is_given_up_with_numbers() {
 }
 
 #[test]
+fn qemu_is_not_asked_how_far_it_is_before_it_has_begun() {
+    let now = Instant::now();
+    let mut machine = under_way(now, 0);
+    machine.handle_timeout(now + Timings::default().poll);
+    assert_eq!(outputs(&mut machine), []);
+}
+
+#[test]
 fn a_guest_that_was_stopped_is_seen_by_who_asks_although_the_event_was_missed() {
     let now = Instant::now();
     let mut machine = under_way(now, 0);

@@ -146,6 +146,10 @@ impl Migration {
 
     pub(super) fn poll_forward(&mut self) {
         self.set(Timer::Poll, self.timings.poll);
+        // Until it is told to begin, QEMU tells how the migration before this one ended.
+        if !self.script.is_empty() {
+            return;
+        }
         let query = match self.phase {
             Phase::Mirroring { .. } => Command::QueryJobs,
             _ => Command::QueryMigrate,

@@ -323,8 +323,9 @@ impl World {
         }
         self.b = self.plan.online.then(Qemu::incoming);
         let nodes = self.plan.disks.iter().map(|disk| (disk.key.clone(), disk.source_node.clone())).collect();
-        // A lent connection takes all the steps of a carried one, and two more.
-        let sockets = Sockets { lent: Some("mig-memory".into()), ..Sockets::default() };
+        // Some plans with a lent connection, the others with a carried one.
+        let sockets =
+            Sockets { lent: self.plan.disks.is_empty().then(|| "mig-memory".into()), ..Sockets::default() };
         self.tell(Input::Prepared(Ok(Ready { sockets, nodes })));
     }
 
