@@ -169,14 +169,14 @@ async fn who_joins_sees_the_clusters_tree_and_no_longer_its_own() {
     if !mount::possible() {
         return;
     }
-    let lab = Lab::nodes(2).await;
-    let at = mount::of(lab.node(2)).await;
+    let lab = Lab::nodes_apart(2).await;
+    let at = mount::inside(lab.node(2)).await;
     mount::writable(&at, true).await;
     directories(&at, &["own"]);
     overwrite(&at.join("own/file"), b"before").expect("writable");
     overwrite(&at.join("both"), b"before").expect("writable");
     let mut open = File::open(at.join("own/file")).expect("readable");
-    let member = mount::of(lab.node(1)).await;
+    let member = mount::inside(lab.node(1)).await;
     mount::writable(&member, true).await;
     overwrite(&member.join("both"), b"the cluster's").expect("writable");
 

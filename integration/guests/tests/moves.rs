@@ -7,7 +7,7 @@ use std::time::Duration;
 use guest_tests::moves::{lab, plan, run::Run};
 
 /// On a machine that is busy with other tests the rest is left out.
-const LASTS: Duration = Duration::from_secs(100);
+const LASTS: Duration = Duration::from_secs(130);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guests_that_migrate_under_faults_are_whole_in_one_place() -> anyhow::Result<()> {

@@ -79,7 +79,9 @@ async fn a_migration_is_followed_from_any_node_also_after_its_daemon_was_out_of_
         // Whoever began it has heard of it by then, and looks for it.
         let copy = second.root().as_path().join("var/lib/vz/images/100/vm-100-disk-0.raw");
         wait::until("the copy has begun", async || {
-            if copy.exists() { Ok(()) } else { Err(format!("no {}", copy.display())) }
+            // The file itself is there before anybody is told.
+            let bytes = copy.metadata().map_or(0, |file| std::os::unix::fs::MetadataExt::blocks(&file) * 512);
+            if bytes >= 2 << 20 { Ok(()) } else { Err(format!("{bytes} bytes in {}", copy.display())) }
         })
         .await;
         let watched = tokio::spawn({

@@ -220,7 +220,12 @@ pub fn chosen() -> Vec<Move> {
         let secure = guest == Guest::Local;
         Move { guest, second: false, secure, limit, blow: Some(blow(state, fault)) }
     });
-    std::iter::once(undisturbed).chain(disturbed).collect()
+    // In clear and without a limit QEMU has the connection itself.
+    let lent = ["migrationd", "guestd"].map(|name| {
+        let blow = Some(blow("precopy", daemon(Side::Source, name)));
+        Move { guest: Guest::Shared, second: false, secure: false, limit: 0, blow }
+    });
+    std::iter::once(undisturbed).chain(lent).chain(disturbed).collect()
 }
 
 #[cfg(test)]
