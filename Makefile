@@ -95,7 +95,11 @@ bench: build deps-test ## Measure three nodes beside corosync, etcd and QEMU alo
 	integration/bench/run $(PARTS)
 
 bench-short: build deps-test
-	if [ "$$(id -u)" = 0 ]; then integration/bench/run --short store recovery migration; fi
+	if unshare --net true 2>/dev/null; then \
+	    integration/bench/run --short store recovery migration; \
+	else \
+	    . integration/skip.sh && not_tested bench "network namespaces need root"; \
+	fi
 
 clean: ## Remove what was built
 	$(CARGO) clean
