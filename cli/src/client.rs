@@ -202,7 +202,7 @@ where
     let start = |error: Box<dyn StdError + Send + Sync>| Error::Start(error);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| start(error.into()))?;
-    runtime.block_on(async {
+    let result = runtime.block_on(async {
         let telemetry = Telemetry::start_command("pvecm").map_err(|error| start(error.into()))?;
         let span = tracing::info_span!("command", otel.name = name, otel.kind = "client", error.type = tracing::field::Empty);
         let client = Client::new(global);
@@ -213,7 +213,10 @@ where
         drop((span, client));
         telemetry.stop().await;
         result
-    })
+    });
+    // The name of a collector may still be looked up, which cannot be cancelled, and for which nobody is to wait.
+    runtime.shutdown_background();
+    result
 }
 
 #[cfg(test)]
