@@ -183,8 +183,12 @@ impl Peer {
         let (commands, to_peer) = mpsc::channel(COMMANDS_MAX);
         let _ = commands.send(ReceiveRequest { request: Some(Asked::Begin(begin)) }).await;
         let mut peer = node.peers.migration(target).await?;
-        let mut said = peer.receive(ReceiverStream::new(to_peer)).await?.into_inner();
-        let first = said.next().await.transpose()?.and_then(|said| said.response);
+        // What has no reason is the connection's word, which names nobody.
+        let named = |status: Status| {
+            if error::reason(&status).is_empty() { error::peer(target, status.message()) } else { status }
+        };
+        let mut said = peer.receive(ReceiverStream::new(to_peer)).await.map_err(named)?.into_inner();
+        let first = said.next().await.transpose().map_err(named)?.and_then(|said| said.response);
         let Some(Told::Ready(ready)) = first else {
             return Err(error::peer(target, "it did not say that it is ready"));
         };
