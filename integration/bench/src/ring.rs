@@ -23,8 +23,6 @@ use crate::{
 const NODES: usize = 3;
 /// For how long the daemons are left alone.
 const IDLE: Duration = Duration::from_secs(20);
-/// How many messages of 1 KB the other two nodes send a second, together: half of what a ring of corosync can carry.
-const HALF_LOAD: u32 = 15_000;
 
 /// How packets travel.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -68,22 +66,25 @@ const THROUGHPUT: [(&str, Load); 4] = [
     ("64 KB", load(65_536, 16, 600)),
 ];
 
-const ROUND_TRIPS: [(&str, Traffic); 4] = [
-    ("64 B", Traffic { load: load(64, 1, 5000), senders: 1, others: 0 }),
-    ("1 KB", Traffic { load: load(1024, 1, 5000), senders: 1, others: 0 }),
-    (
-        "1 KB while the others send 15,000 messages/s",
-        Traffic { load: load(1024, 1, 5000), senders: 1, others: HALF_LOAD },
-    ),
-    (
-        "1 KB on a ring that was idle for 250 ms",
-        Traffic {
-            load: Load { count: 20, window: 1, size: 1024, pause: Duration::from_millis(250) },
-            senders: 1,
-            others: 0,
-        },
-    ),
-];
+/// `half_load`: half of the messages of 1 KB that corosync's ring carries in a second on this machine.
+fn round_trips(half_load: u32) -> [(&'static str, Traffic); 4] {
+    [
+        ("64 B", Traffic { load: load(64, 1, 2000), senders: 1, others: 0 }),
+        ("1 KB", Traffic { load: load(1024, 1, 2000), senders: 1, others: 0 }),
+        (
+            "1 KB at half of corosync's full load",
+            Traffic { load: load(1024, 1, 1000), senders: 1, others: half_load },
+        ),
+        (
+            "1 KB on a ring that was idle for 250 ms",
+            Traffic {
+                load: Load { count: 20, window: 1, size: 1024, pause: Duration::from_millis(250) },
+                senders: 1,
+                others: 0,
+            },
+        ),
+    ]
+}
 
 /// What one sender saw.
 #[derive(Debug, Clone, Copy)]
@@ -224,12 +225,7 @@ pub(crate) async fn run(rounds: usize, transport: Transport) -> anyhow::Result<(
     let [[cpu, memory], [their_cpu, their_memory]] = idle(&parties.rings).await?;
     row("CPU of an idle node", "%", [cpu, their_cpu]);
     row("memory of an idle node", "MiB", [memory, their_memory]);
-    for (name, traffic) in ROUND_TRIPS {
-        let times = |seen: &[Seen]| [seen[0].p50, seen[0].p99];
-        let [[p50, p99], [their_p50, their_p99]] = parties.measure(rounds, traffic, times).await?;
-        row(&format!("round trip of {name}, p50"), "us", [p50, their_p50]);
-        row(&format!("round trip of {name}, p99"), "us", [p99, their_p99]);
-    }
+    let mut half_load = 0;
     for senders in [1, NODES] {
         for (name, mut load) in THROUGHPUT {
             load.count /= senders;
@@ -240,7 +236,16 @@ pub(crate) async fn run(rounds: usize, transport: Transport) -> anyhow::Result<(
             let traffic = Traffic { load, senders, others: 0 };
             let [[ours], [theirs]] = parties.measure(rounds, traffic, rate).await?;
             row(&format!("messages of {name}, {senders} sending"), "/s", [ours, theirs]);
+            if (senders, load.size) == (NODES, 1024) {
+                half_load = (theirs / 2.0) as u32;
+            }
         }
+    }
+    for (name, traffic) in round_trips(half_load) {
+        let times = |seen: &[Seen]| [seen[0].p50, seen[0].p99];
+        let [[p50, p99], [their_p50, their_p99]] = parties.measure(rounds, traffic, times).await?;
+        row(&format!("round trip of {name}, p50"), "us", [p50, their_p50]);
+        row(&format!("round trip of {name}, p99"), "us", [p99, their_p99]);
     }
     let [[_, memory], [_, their_memory]] = idle(&parties.rings).await?;
     row("memory of a node after all of it", "MiB", [memory, their_memory]);
