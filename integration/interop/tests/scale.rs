@@ -1,4 +1,4 @@
-//! Rings of thirty-two nodes. Too much for every run of the tests: `docs/protocols/scale.md` has the command and what was
+//! Rings of thirty-two nodes. The mixed one is too much for every run: `docs/protocols/scale.md` has the command and what was
 //! measured.
 
 use std::time::Instant;
@@ -50,7 +50,6 @@ async fn lives(kinds: &[Kind]) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "64 processes for some minutes"]
 async fn thirty_two_of_ours_form_a_quorate_ring_and_survive_kills() -> anyhow::Result<()> {
     lives(&[Quorate; NODES as usize]).await
 }
