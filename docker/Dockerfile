@@ -1,6 +1,6 @@
 # The image of a node: the daemons, their supervisor, and pvecm. The build context is the top of the repository.
 #
-#   docker build -f docker/Dockerfile -t quorate .                       compiles inside of the builder, some ten minutes
+#   docker build -f docker/Dockerfile -t quorate .                       compiles inside of the builder, up to half an hour
 #   docker build -f docker/Dockerfile -t quorate --target prebuilt .     packs target/debug of this host, seconds
 #
 # Without a registry, or with one of your own: --build-arg BASE=IMAGE, --build-arg BUILDER=IMAGE. A base out of nothing but Debian's
