@@ -69,6 +69,12 @@ def rotel_program():
     return program if program and os.access(program, os.X_OK) else None
 
 
+def orphans(traces):
+    """The spans whose parent has not arrived: every daemon exports at its own time, so a child may come first."""
+    known = {span["span"] for trace in traces for span in trace}
+    return [span for trace in traces for span in trace if span["parent"] and span["parent"] not in known]
+
+
 class Traced:
     """Nodes that export to a collector, as do pvecm and qm there."""
 
@@ -86,7 +92,7 @@ class Traced:
         return cls.sink.address
 
     def traces(self, command):
-        """The spans of each trace that began with this command."""
+        """The spans that have arrived of each trace that began with this command."""
         spans = self.sink.spans()
         roots = [span for span in spans if span["service"] == "pvecm" and span["name"] == command]
         return [[span for span in spans if span["trace"] == root["trace"]] for root in roots]
@@ -111,7 +117,7 @@ class OneTrace(Traced):
             applied = {span["node"] for trace in traces for span in trace if span["name"] == "config.apply"}
             names = {(span["service"], span["name"]) for trace in traces for span in trace}
             whole = {("gatewayd", PUT), ("configd", PUT), ("configd", "config.commit")}
-            return traces if applied == NODES and names >= whole else None
+            return traces if applied == NODES and names >= whole and not orphans(traces) else None
 
         traces = self.wait_for("an apply on hp1, hp2 and hp3", "pvecm cfg put", complete)
         self.assertEqual(len(traces), 1)
@@ -173,12 +179,9 @@ class TraceOfAMigration(Traced, unittest.TestCase):
             traces = self.traces("qm migrate")
             seen = {(span["node"], span["service"], span["name"]) for trace in traces for span in trace}
             wanted = {(node, *span) for node, spans in self.WANTED.items() for span in spans}
-            return traces if wanted <= seen else None
+            return traces if wanted <= seen and not orphans(traces) else None
 
-        (trace,) = self.wait_for("the spans of both nodes", "qm migrate", complete)
-        by_id = {span["span"]: span for span in trace}
-        orphans = {span["name"] for span in trace if span["parent"] and span["parent"] not in by_id}
-        self.assertEqual(orphans, set())
+        (trace,) = self.wait_for("the spans of both nodes, each with its parent", "qm migrate", complete)
         (whole,) = [span for span in trace if span["name"] == "migration"]
         phases = sorted((span for span in trace if span["name"].startswith("migration.")), key=lambda span: span["start"])
         order = [span["name"].removeprefix("migration.") for span in phases]
