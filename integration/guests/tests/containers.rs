@@ -229,8 +229,12 @@ async fn a_containers_card_is_on_the_bridge_of_each_node_that_it_runs_on() {
     answers(second).await;
     pct(second, &["stop", "101"]).await;
     for node in [first, second] {
-        let cards = run_ok(node, "ip", &["link", "show", "master", "vmbr0"]).await;
-        assert_eq!(cards, "", "nothing is left on the bridge");
+        // The kernel clears a network namespace away some time after its last process.
+        wait::until("nothing is left on the bridge", async || {
+            let cards = run_ok(node, "ip", &["link", "show", "master", "vmbr0"]).await;
+            if cards.is_empty() { Ok(()) } else { Err(cards) }
+        })
+        .await;
     }
 }
 

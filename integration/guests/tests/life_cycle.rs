@@ -173,7 +173,7 @@ async fn when_the_host_reboots_its_guests_are_shut_down_in_reverse_order_and_not
     }
     let log = std::fs::read_to_string(node.log("guestd")).expect("guestd has a log");
     let end_of = |vmid: &str| {
-        let ended = |line: &&str| line.contains("was ended") && line.contains(vmid);
+        let ended = |line: &&str| line.contains("was ended") && line.contains(&format!("vmid={vmid}"));
         log.lines().position(|line| ended(&line)).unwrap_or_else(|| panic!("no end of {vmid}: {log}"))
     };
     assert!(end_of("102") < end_of("101") && end_of("101") < end_of("100"), "{log}");

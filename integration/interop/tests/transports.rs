@@ -190,9 +190,11 @@ async fn a_link_that_fails_is_replaced_by_the_other_and_shown_by_both_kinds() ->
         return Ok(());
     };
     for link in [0, 1] {
-        shows_link(&ring[1], link, true).await?;
-        corosync_shows_link(&ring[2], link, true).await?;
-        trusts_link(&ring[2], link).await?;
+        for (ours, theirs) in [(1, 2), (3, 4)] {
+            shows_link(&ring[ours], link, true).await?;
+            corosync_shows_link(&ring[theirs], link, true).await?;
+            trusts_link(&ring[theirs], link).await?;
+        }
     }
 
     let whole = ring.agree(&[1, 2, 3, 4]).await?.ring;
@@ -207,8 +209,11 @@ async fn a_link_that_fails_is_replaced_by_the_other_and_shown_by_both_kinds() ->
         for node in ring.nodes() {
             node.set_link(link, true)?;
         }
-        shows_link(&ring[1], link, true).await?;
-        corosync_shows_link(&ring[2], link, true).await?;
+        // All have it back before they lose the other one.
+        for (ours, theirs) in [(1, 2), (3, 4)] {
+            shows_link(&ring[ours], link, true).await?;
+            corosync_shows_link(&ring[theirs], link, true).await?;
+        }
     }
     Ok(())
 }
