@@ -139,7 +139,6 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 ("Mkdir", Manage),
                 ("Rename", Manage),
                 ("Delete", Manage),
-                ("Touch", Manage),
                 ("Transact", Manage),
                 ("Watch", Read),
                 ("GetStatus", Read),
@@ -157,7 +156,6 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 ("GetGuestProperties", LocalOrNodeCertificate),
                 ("VerifyToken", LocalOrNodeCertificate),
                 ("GetGenerated", LocalOrNodeCertificate),
-                ("SetDebug", Local),
             ],
         ),
         (
@@ -468,9 +466,8 @@ mod tests {
     fn what_an_auditor_may_call_changes_nothing() {
         let changing =
             ["Put", "Delete", "Rename", "Mkdir", "Transact", "Set", "Create", "Start", "Stop", "Shutdown"];
-        let changing = changing
-            .into_iter()
-            .chain(["Reset", "Destroy", "Unlock", "Migrate", "Cancel", "Revoke", "Touch"]);
+        let changing =
+            changing.into_iter().chain(["Reset", "Destroy", "Unlock", "Migrate", "Cancel", "Revoke"]);
         let changing: Vec<&str> =
             changing.chain(["Remove", "End", "Reload", "Publish", "Append", "Monitor", "Check"]).collect();
         let auditor = user(Role::Auditor, true);

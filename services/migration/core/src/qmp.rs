@@ -14,10 +14,7 @@ const UNLIMITED: u64 = 16 << 30;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
     /// Sets what both sides must agree on before anything else.
-    SetCapabilities {
-        /// Pages go over two more connections, straight from one guest's memory into the other's.
-        multifd: bool,
-    },
+    SetCapabilities,
     /// As fast as it goes; and how long the guest may be stopped.
     SetParameters {
         /// Milliseconds.
@@ -112,7 +109,7 @@ impl Command {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            Self::SetCapabilities { .. } => "migrate-set-capabilities",
+            Self::SetCapabilities => "migrate-set-capabilities",
             Self::SetParameters { .. } => "migrate-set-parameters",
             Self::GetFd { .. } => "getfd",
             Self::Incoming { .. } => "migrate-incoming",
@@ -157,13 +154,11 @@ impl Command {
     #[must_use]
     pub fn arguments(&self) -> Option<Value> {
         match self {
-            Self::SetCapabilities { multifd } => {
+            Self::SetCapabilities => {
                 let on = ["events", "return-path", "pause-before-switchover"];
-                // Off is said, too: a QEMU keeps what its last migration has set.
-                let all = on.into_iter().map(|name| (name, true)).chain([("multifd", *multifd)]);
-                let all: Vec<Value> =
-                    all.map(|(name, state)| json!({ "capability": name, "state": state })).collect();
-                Some(json!({ "capabilities": all }))
+                let on: Vec<Value> =
+                    on.iter().map(|name| json!({ "capability": name, "state": true })).collect();
+                Some(json!({ "capabilities": on }))
             }
             Self::SetParameters { downtime_ms } => {
                 Some(json!({ "max-bandwidth": UNLIMITED, "downtime-limit": downtime_ms }))
@@ -329,7 +324,7 @@ mod tests {
 
     #[test]
     fn both_sides_get_the_capabilities_without_which_nothing_is_safe() {
-        let arguments = Command::SetCapabilities { multifd: false }.arguments().unwrap().to_string();
+        let arguments = Command::SetCapabilities.arguments().unwrap().to_string();
         for needed in ["return-path", "pause-before-switchover", "events"] {
             assert!(arguments.contains(needed), "{needed}");
         }

@@ -4,7 +4,6 @@
 
 mod bench;
 mod gathering;
-mod lingering;
 mod operation;
 mod pacing;
 mod recovering;
