@@ -6,15 +6,14 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use bytes::Bytes;
 use playground::Playground;
-use quorate_daemon::client::{DaemonChannel, deadline};
 use quorate_proto::config::v1::{GetRequest, PutRequest, config_service_client::ConfigServiceClient};
+use tonic::transport::{Channel, Endpoint};
 
 use crate::{
     etcd,
     report::{Latencies, median},
 };
 
-const DEADLINE: Duration = Duration::from_secs(30);
 /// Bytes of a value.
 const SIZE: usize = 1024;
 /// Keys of each caller.
@@ -35,7 +34,7 @@ const LOADS: [(&str, Kind, usize); 4] = [
 ];
 
 enum Client {
-    Quorate(ConfigServiceClient<DaemonChannel>),
+    Quorate(ConfigServiceClient<Channel>),
     Etcd(etcd::Client),
 }
 
@@ -45,11 +44,11 @@ impl Client {
             (Self::Quorate(client), Kind::Write) => {
                 let put =
                     PutRequest { path: key.to_owned(), content: value.clone(), ..PutRequest::default() };
-                client.put(deadline(put, DEADLINE)).await.context("a write failed").map(drop)
+                client.put(put).await.context("a write failed").map(drop)
             }
             (Self::Quorate(client), Kind::Read) => {
                 let get = GetRequest { path: key.to_owned(), linearizable: true };
-                client.get(deadline(get, DEADLINE)).await.context("a read failed").map(drop)
+                client.get(get).await.context("a read failed").map(drop)
             }
             (Self::Etcd(client), Kind::Write) => client.put(key, value.clone()).await,
             (Self::Etcd(client), Kind::Read) => client.get(key).await,
@@ -69,15 +68,25 @@ impl Parties<'_> {
             return Ok(Client::Etcd(self.etcd.connect(caller).await?));
         }
         let nodes = self.playground.nodes();
-        Ok(Client::Quorate(ConfigServiceClient::new(nodes[caller % nodes.len()].gateway())))
+        // A plain client, as etcd has: without what our own channels add.
+        let socket = nodes[caller % nodes.len()].root().socket("gatewayd");
+        let channel = Endpoint::try_from(format!("unix://{}", socket.display()))?.connect().await?;
+        Ok(Client::Quorate(ConfigServiceClient::new(channel)))
     }
 
-    /// Calls a second, and the median latency in microseconds.
-    async fn measure(&self, quorate: bool, load: (Kind, usize), time: Duration) -> anyhow::Result<[f64; 2]> {
+    /// Calls a second, and the median latency in microseconds. The first caller is at another node in each round: a leader, or
+    /// a ring's representative, may be faster than the others.
+    async fn measure(
+        &self,
+        quorate: bool,
+        round: usize,
+        load: (Kind, usize),
+        time: Duration,
+    ) -> anyhow::Result<[f64; 2]> {
         let (kind, callers) = load;
         let mut clients = Vec::new();
         for caller in 0..callers {
-            let mut client = self.connect(quorate, caller).await?;
+            let mut client = self.connect(quorate, round + caller).await?;
             client.call(Kind::Write, &key(caller, 0), &value()).await?;
             clients.push(client);
         }
@@ -121,9 +130,9 @@ pub(crate) async fn run(playground: &Playground, rounds: usize, time: Duration) 
     println!("|---|---|---|---|---|");
     for (name, kind, callers) in LOADS {
         let mut seen = [[Vec::new(), Vec::new()], [Vec::new(), Vec::new()]];
-        for _ in 0..rounds {
+        for round in 0..rounds {
             for (party, quorate) in [true, false].into_iter().enumerate() {
-                let figures = parties.measure(quorate, (kind, callers), time).await?;
+                let figures = parties.measure(quorate, round, (kind, callers), time).await?;
                 for (all, figure) in seen[party].iter_mut().zip(figures) {
                     all.push(figure);
                 }

@@ -27,6 +27,11 @@ use nix::{
     sys::stat::{Mode, SFlag, mknod},
     unistd::Group,
 };
+use quorate_proto::config::v1::{
+    SetDebugRequest, TouchRequest, config_service_client::ConfigServiceClient,
+    status_service_client::StatusServiceClient,
+};
+use tonic::Code;
 
 /// Largest file.
 const FILE_MAX: usize = 1 << 20;
@@ -44,6 +49,18 @@ async fn alone() -> Option<(Lab, PathBuf)> {
 fn names(at: &Path) -> BTreeSet<String> {
     let entries = fs::read_dir(at).expect("a directory").map(|entry| entry.expect("an entry").file_name());
     entries.map(|name| name.to_string_lossy().into_owned()).collect()
+}
+
+/// Runs nano, with its lock file. The keys wait in a terminal that is raw already, so it does not matter when it reads them.
+fn nano(at: &Path, file: &str, keys: &str) {
+    const TYPIST: &str = "
+import os, subprocess, sys, tty
+keyboard, terminal = os.openpty()
+tty.setraw(terminal)
+os.write(keyboard, sys.argv[1].encode())
+subprocess.run(sys.argv[2:], stdin=terminal, timeout=60, check=True)
+";
+    shell(at, &format!("TERM=vt100 python3 -c '{TYPIST}' '{keys}' nano --ignorercfiles --locking {file}"));
 }
 
 /// Numbers 1 and 2.
@@ -187,23 +204,25 @@ async fn programs_edit_files_in_their_own_ways() {
     assert_eq!(read("f"), "one\ntwo\nthree\n");
     shell(&at, "sed -i s/two/2/ f");
     assert_eq!(read("f"), "one\n2\nthree\n");
-    // Like vim with 'backupcopy=no': the old file becomes the backup, the new one is written under its name.
-    shell(&at, "mv f f~; printf 'new\\n' > f; rm f~");
-    assert_eq!(read("f"), "new\n");
-    // Like nano: empty, write, close.
-    let mut file = OpenOptions::new().write(true).truncate(true).open(at.join("f")).expect("writable");
-    file.write_all(b"by nano\n").expect("writable");
-    close(file).expect("durable");
+    // Cut three lines, type one, write, leave.
+    nano(&at, "f", "\x0b\x0b\x0bby nano\x0f\r\x18");
     assert_eq!(read("f"), "by nano\n");
     shell(
         &at,
         "cp f g; mv g h; cp h f; cmp f h; dd if=/dev/zero of=z bs=1000 count=30 status=none; tail -c1 z >/dev/null",
     );
     assert_eq!(fs::metadata(at.join("z")).expect("there").len(), 30_000);
-    if Path::new("/usr/bin/vim").exists() {
-        shell(&at, "vim -Nu NONE -n -es '+%s/nano/vim/' +wq f </dev/null");
-        assert_eq!(read("f"), "by vim\n");
+    // In place, as a new file while the old one is the backup, and as vim sees fit.
+    for copy in ["yes", "no", "auto"] {
+        let set = format!("set updatecount=200 directory=. backupdir=. backupskip= backupcopy={copy}");
+        let swaps = r#"+preserve '+if !filereadable(".f.swp") | cquit | endif'"#;
+        shell(
+            &at,
+            &format!("vim -Nu NONE -i NONE -es --cmd '{set}' '+%s/by .*/by vim {copy}/' {swaps} +wq f"),
+        );
+        assert_eq!(read("f"), format!("by vim {copy}\n"));
     }
+    assert!(!names(&at).iter().any(|name| name.starts_with(".f.") || name == "f~"), "{:?}", names(&at));
     if Path::new("/usr/bin/rsync").exists() {
         shell(&at, "mkdir -p from/d; echo one > from/d/f; rsync -rt from/ to; diff -r from to");
         shell(&at, "echo two >> from/d/f; rsync -rt --inplace from/ to; diff -r from to");
@@ -277,6 +296,36 @@ async fn what_is_being_written_is_seen_here_before_it_is_closed() {
     assert_eq!(fs::metadata(&path).expect("there").len(), 0);
     again.sync_all().expect("durable");
     assert_eq!(version().await, before + 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn times_locks_and_debug_messages_are_set_through_grpc_too() {
+    let Some((lab, at)) = alone().await else { return };
+    let touch = async |path: &str, time: Option<SystemTime>| {
+        let request =
+            TouchRequest { path: path.to_owned(), modified: time.map(Into::into), ..TouchRequest::default() };
+        let answer = ConfigServiceClient::new(lab.node(1).gateway()).touch(request).await;
+        answer.map(drop).map_err(|status| status.code())
+    };
+    let second = |seconds| Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+    overwrite(&at.join("f"), b"x").expect("writable");
+    assert_eq!(touch("f", second(1234)).await, Ok(()));
+    wait::until("the time in the mount", async || {
+        let mtime = fs::metadata(at.join("f")).expect("there").mtime();
+        if mtime == 1234 { Ok(()) } else { Err(mtime.to_string()) }
+    })
+    .await;
+    assert_eq!(touch("f", second(1 << 32)).await, Err(Code::InvalidArgument));
+    assert_eq!(touch("none", None).await, Err(Code::NotFound));
+    directories(&at, &["priv/lock/held"]);
+    assert_eq!(touch("priv/lock/held", second(0)).await, Err(Code::Aborted), "too young to be broken");
+    assert_eq!(touch("priv/lock/held", None).await, Ok(()), "the holder refreshes it");
+
+    let mut status = StatusServiceClient::new(lab.node(1).gateway());
+    for (enabled, text) in [(true, "1\n"), (false, "0\n")] {
+        status.set_debug(SetDebugRequest { enabled }).await.expect("the operator may");
+        mount::has(&at.join(".debug"), text).await;
+    }
 }
 
 /// The part of number 8 that needs no waiting.

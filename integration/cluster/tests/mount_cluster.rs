@@ -14,7 +14,7 @@ use std::{
 
 use cluster_tests::{
     Lab, cli, mount,
-    mount::{create_new, directories, errno, mode, overwrite},
+    mount::{create_new, directories, errno, mode, overwrite, shell},
     replicas, wait,
 };
 use nix::errno::Errno;
@@ -361,6 +361,33 @@ async fn corosync_conf_is_judged_whichever_way_it_comes() {
         if text == with(100) { Ok(()) } else { Err("an older one".to_owned()) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shells_redirection_does_not_empty_the_file_for_others_first() {
+    let Some((lab, at)) = three().await else { return };
+    overwrite(&at[0].join("f"), b"old content").expect("writable");
+    let version = async || replicas::status(lab.node(1)).await.expect("configd answers").version;
+    let before = version().await;
+    shell(&at[0], "echo first > f; echo new > f");
+    assert_eq!(version().await, before + 2, "one operation each");
+    mount::has(&at[1].join("f"), "new\n").await;
+    shell(&at[0], ": > f; test ! -s f");
+    assert_eq!(fs::read(at[0].join("f")).expect("readable"), b"");
+    mount::has(&at[1].join("f"), "").await;
+
+    // An empty one would be refused, and the shorter one keep the end of the longer.
+    let present = fs::read_to_string(at[0].join("corosync.conf")).expect("it is in the tree");
+    let line = present.lines().find(|line| line.contains("config_version")).expect("it has a version");
+    for (version, end) in [(100, "# the old end\n"), (101, "")] {
+        let new = present.replace(line, &format!("  config_version: {version}")) + end;
+        overwrite(&at[0].join("draft"), new.as_bytes()).expect("writable");
+        shell(&at[0], "cat draft > corosync.conf");
+        mount::has(&at[1].join("corosync.conf"), &new).await;
+        for node in lab.all() {
+            mount::has(&node.root().corosync_conf(), &new).await;
+        }
+    }
 }
 
 /// Number 14, through the mounts.

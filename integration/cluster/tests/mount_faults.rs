@@ -72,10 +72,11 @@ async fn a_minority_is_read_only_and_equal_again_when_it_is_healed() {
     mount::writable(&at[2], true).await;
 }
 
-/// Number 10: a minority that was overruled with `expected 1` writes, loses against the majority that wrote more, and what it
-/// wrote is kept and reported.
+/// Number 10: a minority that was overruled with `expected 1` writes, and so does the majority. The later epoch wins, which
+/// may be either side's (in pmxcfs: the higher version); what the other side wrote is kept and reported.
+/// `docs/protocols/replication.md`, "After an override".
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_overruled_minority_wrote_is_replaced_kept_and_reported() {
+async fn after_an_override_what_one_side_wrote_is_replaced_kept_and_reported() {
     let Some((lab, at)) = three().await else { return };
     overwrite(&at[0].join("f"), b"before").expect("writable");
     lab.settled(&lab.all()).await;
@@ -96,9 +97,13 @@ async fn what_an_overruled_minority_wrote_is_replaced_kept_and_reported() {
     for at in &at {
         mount::has(&at.join("f"), &kept).await;
     }
+    assert!(matches!(kept.as_str(), "overruled" | "majority 4"), "the last write of one side: {kept:?}");
     let loser = if kept == "overruled" { 1 } else { 3 };
     let conflicts = cli::done(lab.node(loser), &["cfg", "conflicts"]).await;
-    assert!(!conflicts.trim().is_empty(), "what was replaced is kept on hp{loser}, the winner has {kept:?}");
+    assert!(
+        conflicts.contains("REPLACED BY"),
+        "what was replaced is kept on hp{loser}, the winner has {kept:?}"
+    );
     let log = cli::done(lab.node(1), &["log"]).await;
     assert!(log.contains("kept as a conflict copy"), "{log}");
 }

@@ -16,6 +16,10 @@ async fn a_guest_is_held_kept_taken_back_copied_and_enlarged_from_another_node()
     create_qcow2(there, "100").await;
     assert_eq!(done(here, &["list"]).await, "");
     done(here, &["start", "100"]).await;
+    // What migrations leave set in its QEMU must be in the way of nothing.
+    for (from, to) in [(there, here), (here, there)] {
+        run_ok(from, "qm", &["migrate", "100", to.name(), "--online", "--with-local-disks"]).await;
+    }
     counted(there, "100", 5).await;
 
     done(here, &["suspend", "100"]).await;

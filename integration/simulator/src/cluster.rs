@@ -145,7 +145,7 @@ impl Cluster {
         });
         let machines = machines.collect();
         let mut cluster = Self {
-            checkers: Checkers::new(&setup.votes, setup.quorum.rule(), setup.store_rule()),
+            checkers: Checkers::new(&setup.votes, setup.quorum_rule(), setup.store_rule()),
             connections: Connections::new(rng.fork(2), setup.ipc_delay_max),
             callers: Callers::new(rng.fork(3), &setup.workload),
             base: Instant::now(),

@@ -3,6 +3,7 @@
 //! A checker that never fails proves nothing. Each mutation breaks one promise at the place where a core
 //! meets the world; `tests/mutations.rs` runs seeds with each and expects the matching
 //! checker to speak up. They are ordinary values, so the very code that passes the seeds is tested.
+//! Those that need a certain story to show are run with it in `tests/store.rs`.
 
 /// One deliberate bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, clap::ValueEnum)]
@@ -71,11 +72,15 @@ pub enum Mutation {
     DropConflictCopy,
     /// Now and then watchers are not told of changes.
     SkipWatchers,
+    /// The highest version wins a round, whatever its epoch.
+    VersionWins,
+    /// A replica with a new disk counts as one that remembers.
+    TrustBlank,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 34] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -108,5 +113,7 @@ impl Mutation {
         Self::ForgetRequestId,
         Self::DropConflictCopy,
         Self::SkipWatchers,
+        Self::VersionWins,
+        Self::TrustBlank,
     ];
 }

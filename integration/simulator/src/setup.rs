@@ -44,6 +44,15 @@ impl QuorumOptions {
     }
 }
 
+/// Where the operator lowers the expected votes: checkers ask only for what is promised then.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Override {
+    /// At nodes that have everything, while the others are down: one history, on fewer disks.
+    Survivors,
+    /// In one part while another one goes on: two histories.
+    Split,
+}
+
 /// Everything that is fixed before a run begins.
 #[derive(Debug, Clone)]
 pub struct Setup {
@@ -60,6 +69,8 @@ pub struct Setup {
     pub ring_seq: u64,
     /// Options of votequorum.
     pub quorum: QuorumOptions,
+    /// Whether the scenario is going to lower the expected votes.
+    pub overridden: Option<Override>,
     /// Links at the start.
     pub quality: Quality,
     /// Disks at the start.
@@ -102,6 +113,7 @@ impl Setup {
             params,
             ring_seq: 0,
             quorum: QuorumOptions::default(),
+            overridden: None,
             quality: Quality::PERFECT,
             disk: DiskSpeed::FAST,
             ipc_delay_max: Duration::from_micros(500),
@@ -154,6 +166,7 @@ impl Setup {
             levels: levels(&mut programs, &nodes),
             ring_seq,
             quorum,
+            overridden: None,
             quality: profile.base,
             disk: DiskSpeed::FAST,
             ipc_delay_max: rng.span(Duration::from_micros(50), Duration::from_millis(20)),
@@ -168,16 +181,24 @@ impl Setup {
         }
     }
 
+    /// What is promised about quorate rings.
+    #[must_use]
+    pub fn quorum_rule(&self) -> QuorumRule {
+        if self.overridden.is_some() { QuorumRule::SameExpectedVotes } else { self.quorum.rule() }
+    }
+
     /// What the options promise about writes.
     #[must_use]
     pub fn store_rule(&self) -> StoreRule {
         let all: u32 = self.votes.values().sum();
         let votes_needed = match self.quorum {
+            _ if self.overridden.is_some() => 1,
             QuorumOptions { two_node: true, .. } | QuorumOptions { last_man_standing: true, .. } => 1,
             QuorumOptions { auto_tie_breaker: true, .. } => all.div_ceil(2),
             _ => all / 2 + 1,
         };
-        StoreRule { votes_needed, single_history: !self.quorum.two_node }
+        let single_history = !self.quorum.two_node && self.overridden != Some(Override::Split);
+        StoreRule { votes_needed, single_history }
     }
 
     /// The feature level of a node's membershipd; `None` if it takes no part.

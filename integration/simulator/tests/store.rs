@@ -5,9 +5,10 @@ use std::time::Duration;
 use simulator::{
     disk::DiskSpeed,
     fault::{Daemon, Fault},
-    history::Outcome,
+    history::{Event, Outcome},
+    mutation::Mutation,
     scenario::Scenario,
-    setup::Setup,
+    setup::{Override, Setup},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -239,9 +240,20 @@ fn two_halves_that_both_wrote_before_the_split_agree_after_it() {
 /// much of it there is.
 #[test]
 fn a_node_that_wrote_much_alone_does_not_win_over_the_majority_that_wrote_little() {
+    one_writes_much_alone(None);
+}
+
+#[test]
+#[should_panic(expected = "store: P11 no acknowledged write is lost")]
+fn a_winner_by_version_alone_is_noticed() {
+    one_writes_much_alone(Some(Mutation::VersionWins));
+}
+
+fn one_writes_much_alone(mutation: Option<Mutation>) {
     // given: 1 hears the others, but they do not hear it; it orders its writes for itself, all that wait when it has the
     // token for the last time
-    let mut scenario = Scenario::formed_from(Setup { ipc_delay_max: Duration::ZERO, ..Setup::healthy(3) });
+    let mut scenario =
+        Scenario::formed_from(Setup { ipc_delay_max: Duration::ZERO, mutation, ..Setup::healthy(3) });
     scenario.pass(SECOND);
     scenario.block(&[1], &[2, 3]);
     let lost: Vec<_> = (0..20).map(|_| scenario.write(1)).collect();
@@ -318,8 +330,18 @@ fn a_rolling_replacement_of_all_disks_loses_nothing() {
 /// one that never had the write are a majority, and yet must not go on without the only copy.
 #[test]
 fn a_disk_that_forgets_does_not_help_to_lose_what_only_one_other_has() {
+    one_of_two_disks_forgets(None);
+}
+
+#[test]
+#[should_panic(expected = "store: P11 no acknowledged write is lost")]
+fn a_new_disk_that_is_trusted_is_noticed() {
+    one_of_two_disks_forgets(Some(Mutation::TrustBlank));
+}
+
+fn one_of_two_disks_forgets(mutation: Option<Mutation>) {
     // given
-    let mut scenario = Scenario::formed(3);
+    let mut scenario = Scenario::formed_from(Setup { mutation, ..Setup::healthy(3) });
     scenario.partition(&[&[1, 2], &[3]]);
     scenario.expect(30 * SECOND, "apart", |now| now.share_a_ring(&[1, 2]) && now.is_writable(1));
     let write = scenario.write(1);
@@ -356,5 +378,91 @@ fn a_store_that_stood_still_serves_no_stale_linearizable_read_when_it_goes_on() 
     scenario.pass(40 * SECOND);
     // then: the store's checker has judged what they saw
     assert!(scenario.answer(read).is_some() && scenario.answer(late).is_some());
+    scenario.ends_well();
+}
+
+/// `pvecm expected 1` at a node, once it is alone.
+fn overrule(scenario: &mut Scenario, id: u32) {
+    scenario.expect(30 * SECOND, "alone", |now| now.share_a_ring(&[id]));
+    scenario.pass(5 * SECOND);
+    assert!(!scenario.now().is_writable(id));
+    scenario.cluster().set_expected(id.try_into().expect("nodes are counted from 1"), 1);
+    scenario.expect(30 * SECOND, "writable by order", |now| now.is_writable(id));
+}
+
+/// The writes in the conflict copies of a node, ascending.
+fn put_aside(scenario: &Scenario, id: u32) -> Vec<u64> {
+    let copies = scenario.history().iter().filter_map(|observation| match &observation.event {
+        Event::ConflictKept(writes) if observation.node.get() == id => Some(writes),
+        _ => None,
+    });
+    let mut writes: Vec<u64> = copies.flatten().copied().collect();
+    writes.sort_unstable();
+    writes.dedup();
+    writes
+}
+
+#[test]
+fn what_a_lone_survivor_wrote_stays_when_the_others_come_back_one_by_one() {
+    // given
+    let mut scenario =
+        Scenario::formed_from(Setup { overridden: Some(Override::Survivors), ..Setup::healthy(3) });
+    let before = scenario.write(1);
+    scenario.pass(SECOND);
+    (1..=2).for_each(|id| scenario.crash(id));
+    overrule(&mut scenario, 3);
+    let alone = scenario.write(3);
+    scenario.pass(SECOND);
+    assert!(is_acknowledged(&scenario, before) && is_acknowledged(&scenario, alone));
+    // when
+    scenario.boot(1);
+    scenario.expect(30 * SECOND, "one is back", |now| now.is_writable(1) && now.hold_the_same(&[1, 3]));
+    scenario.boot(2);
+    // then: the store's checker misses no acknowledged write
+    scenario.expect(30 * SECOND, "together again", |now| now.all_writable() && now.hold_the_same(&[1, 2, 3]));
+    assert!((1..=3).all(|id| put_aside(&scenario, id).is_empty()));
+    scenario.ends_well();
+}
+
+#[test]
+fn of_two_sides_that_wrote_the_later_epoch_wins_and_the_other_is_kept_aside() {
+    both_sides_write(3, [1, 2], None);
+    both_sides_write(1, [2, 3], None);
+}
+
+#[test]
+#[should_panic(expected = "store: nothing is dropped silently")]
+fn a_side_that_loses_without_a_conflict_copy_is_noticed() {
+    both_sides_write(3, [1, 2], Some(Mutation::DropConflictCopy));
+}
+
+fn both_sides_write(lone: u32, majority: [u32; 2], mutation: Option<Mutation>) {
+    // given
+    let mut scenario =
+        Scenario::formed_from(Setup { overridden: Some(Override::Split), mutation, ..Setup::healthy(3) });
+    scenario.write(lone);
+    scenario.pass(SECOND);
+    scenario.partition(&[&majority, &[lone]]);
+    overrule(&mut scenario, lone);
+    scenario.expect(30 * SECOND, "the others go on", |now| {
+        now.share_a_ring(&majority) && now.is_writable(majority[0])
+    });
+    let few = vec![scenario.write(lone)];
+    let many: Vec<_> = (0..5).map(|_| scenario.write(majority[0])).collect();
+    scenario.pass(SECOND);
+    let epoch = |write: &u64| match scenario.outcome(*write) {
+        Some(Outcome::Acknowledged { epoch, .. }) => epoch,
+        other => panic!("write {write} ended as {other:?}"),
+    };
+    let lone_wins = few.iter().map(epoch).max() > many.iter().map(epoch).max();
+    // when
+    scenario.join_again();
+    // then
+    scenario.expect(30 * SECOND, "together again", |now| now.all_writable() && now.hold_the_same(&[1, 2, 3]));
+    let (at_lone, at_majority) = if lone_wins { (Vec::new(), many) } else { (few, Vec::new()) };
+    assert_eq!(put_aside(&scenario, lone), at_lone);
+    for id in majority {
+        assert_eq!(put_aside(&scenario, id), at_majority);
+    }
     scenario.ends_well();
 }

@@ -86,6 +86,9 @@ pub enum Error {
     /// A request id has the wrong length.
     #[error("a request id has 16 bytes, this one has {0}")]
     RequestId(usize),
+    /// A modification time that the tree cannot hold, in seconds since 1970.
+    #[error("the tree cannot hold the time {0}, nothing was changed; give one between 1970 and 2106")]
+    Time(i64),
     /// Operations make no transaction.
     #[error("this is no transaction, nothing was changed")]
     Transaction(#[source] TransactionError),
@@ -160,6 +163,7 @@ impl Error {
             Self::OperatorOnly { .. } => "OPERATOR_ONLY",
             Self::Entry(error) => operation_reason(error),
             Self::RequestId(_) => "REQUEST_ID_INVALID",
+            Self::Time(_) => "TIME_INVALID",
             Self::Transaction(_) | Self::TransactionOperation { .. } => "TRANSACTION_INVALID",
             Self::NoHistory { .. } => "HISTORY_NOT_FOUND",
             Self::VersionNotKept { .. } => "VERSION_NOT_KEPT",
@@ -181,6 +185,7 @@ impl Error {
             Self::Private { .. } | Self::OperatorOnly { .. } => Code::PermissionDenied,
             Self::Path { .. }
             | Self::RequestId(_)
+            | Self::Time(_)
             | Self::Transaction(_)
             | Self::TransactionOperation { .. }
             | Self::PageToken => Code::InvalidArgument,
@@ -195,6 +200,7 @@ impl Error {
     fn metadata(&self) -> Vec<(&'static str, String)> {
         match self {
             Self::Request { metadata, .. } => metadata.clone(),
+            Self::Time(seconds) => vec![("seconds", seconds.to_string())],
             Self::Compacted { oldest } => vec![("oldest_version", oldest.to_string())],
             Self::Entry(OperationError::InTransaction { index, path, .. }) => {
                 vec![("index", index.to_string()), ("path", path.to_string())]

@@ -1,6 +1,6 @@
 //! `ConfigService`: checks and converts requests, asks the driver through its handle, converts answers.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use config_store_core::{ConfigPath, Expect, Operation, OperationError, RequestId};
@@ -11,8 +11,8 @@ use quorate_daemon::{
 use quorate_proto::config::v1::{
     DeleteRequest, DeleteResponse, Entry, EntryKind, GetRequest, GetResponse, GetStatusRequest,
     GetStatusResponse, ListRequest, ListResponse, MkdirRequest, MkdirResponse, PutRequest, PutResponse,
-    ReloadRequest, ReloadResponse, RenameRequest, RenameResponse, TransactRequest, TransactResponse,
-    WatchRequest, WatchResponse, config_service_server::ConfigService,
+    ReloadRequest, ReloadResponse, RenameRequest, RenameResponse, TouchRequest, TouchResponse,
+    TransactRequest, TransactResponse, WatchRequest, WatchResponse, config_service_server::ConfigService,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -234,6 +234,19 @@ impl ConfigService for Grpc {
         let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
         let (version, _) = self.commit(operation, ask).await?;
         Ok(Response::new(DeleteResponse { version }))
+    }
+
+    async fn touch(&self, request: Request<TouchRequest>) -> Result<Response<TouchResponse>, Status> {
+        let (access, deadline, caller) = (Access::of(&request), deadline(&request), caller::of(&request));
+        let request = request.into_inner();
+        let seconds = request.modified.unwrap_or_else(|| SystemTime::now().into()).seconds;
+        let mtime = u32::try_from(seconds).map_err(|_| Error::Time(seconds))?;
+        // Alone: as part of a transaction it would break no lock.
+        let operation = Operation::SetMtime { path: access.path(&request.path)?, mtime };
+        access.check_all(&operation, &self.view.tree())?;
+        let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
+        let (version, _) = self.commit(operation, ask).await?;
+        Ok(Response::new(TouchResponse { version }))
     }
 
     async fn transact(

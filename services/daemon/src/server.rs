@@ -5,6 +5,7 @@ use std::{
     fs, io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    pin::Pin,
     time::Duration,
 };
 
@@ -147,10 +148,12 @@ impl BoundServer {
                 health.set_none_serving().await;
             }
         };
-        let served = tonic::transport::Server::builder()
-            .accept_http1(true)
-            .add_routes(Routes::from(router))
-            .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stopping);
+        let served = serve_socket(
+            tonic::transport::Server::builder().accept_http1(true),
+            router,
+            listener,
+            Box::pin(stopping),
+        );
         let drained = async {
             shutdown.cancelled().await;
             tokio::time::sleep(DRAIN).await;
@@ -162,6 +165,21 @@ impl BoundServer {
         drop(socket);
         Ok(())
     }
+}
+
+/// A future of any type.
+pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// Answers calls at a Unix socket until `stopping`, and those that run then to their end.
+// Neither generic nor `async`: so HTTP/2 is compiled here, once and optimised, and not in every daemon.
+pub fn serve_socket(
+    mut settings: tonic::transport::Server,
+    router: Router,
+    listener: UnixListener,
+    stopping: Boxed<()>,
+) -> Boxed<Result<(), tonic::transport::Error>> {
+    let connections = UnixListenerStream::new(listener);
+    Box::pin(settings.add_routes(Routes::from(router)).serve_with_incoming_shutdown(connections, stopping))
 }
 
 /// Removes the socket at the end, unless another daemon has meanwhile put its own there.

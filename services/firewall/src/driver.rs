@@ -33,6 +33,8 @@ use crate::{
 const LOOK: Duration = Duration::from_secs(10);
 /// Calls that wait for the loop.
 const CALLS: usize = 16;
+/// Changes of guests that wait for the loop; with more of them it looks at everything.
+const GUEST_CHANGES: usize = 16;
 
 /// What the tasks that watch tell the loop.
 #[derive(Clone)]
@@ -41,6 +43,8 @@ pub(crate) struct Signals {
     pub(crate) node: Arc<str>,
     /// Something changed in the tree.
     pub(crate) changed: Arc<Notify>,
+    /// Only the configuration of a guest did, at this path.
+    pub(crate) guest_changed: mpsc::Sender<String>,
     /// Whether this node has quorum; `None`: not known.
     pub(crate) quorate: watch::Sender<Option<bool>>,
 }
@@ -116,6 +120,7 @@ enum InForce {
 pub struct Driver {
     signals: Signals,
     calls: mpsc::Receiver<Call>,
+    changed_guests: mpsc::Receiver<String>,
     tree: Tree,
     surroundings: Surroundings,
     keeper: Keeper,
@@ -139,7 +144,9 @@ impl Driver {
         let (sender, calls) = mpsc::channel(CALLS);
         let state = State::new(daemon);
         let memory = state.memory();
+        let (guest_changed, changed_guests) = mpsc::channel(GUEST_CHANGES);
         let signals = Signals {
+            guest_changed,
             node: node.as_str().into(),
             changed: Arc::new(Notify::new()),
             quorate: watch::Sender::new(None),
@@ -151,6 +158,7 @@ impl Driver {
         let driver = Self {
             signals,
             calls,
+            changed_guests,
             tree: Tree::new(&daemon.root, &node),
             surroundings: Surroundings::new(&daemon.root, &daemon.node),
             keeper: Keeper::new(&node, &memory),
@@ -188,6 +196,11 @@ impl Driver {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = changed.notified() => drop(self.look(false).await),
+                Some(path) = self.changed_guests.recv() => {
+                    if self.tree.has_other_cards(path).await {
+                        self.look(false).await;
+                    }
+                }
                 Ok(()) = quorate.changed() => {
                     if let Some(is_quorate) = *quorate.borrow_and_update() {
                         self.keeper.quorate(is_quorate, Instant::now());

@@ -113,6 +113,14 @@ impl Tree {
         Ok(self.files())
     }
 
+    /// Reads one guest's configuration anew; whether its rules may be others now. Most changes, such as the locks of a
+    /// migration, are no reason for every node to list all guests.
+    pub(crate) async fn has_other_cards(&mut self, path: String) -> bool {
+        let cards = |tree: &Self| tree.known.get(&path).map(|known| known.cards.clone()).unwrap_or_default();
+        let before = cards(self);
+        self.read_file(path.clone()).await.is_err() || cards(self) != before
+    }
+
     /// The files of a directory that matter, with their versions; none if there is no such directory.
     async fn versions(&mut self, directory: &str, recursive: bool) -> Result<Vec<(String, u64)>, Status> {
         let is_file = |status: &Status| {
@@ -206,7 +214,10 @@ pub(crate) async fn watch(root: Root, signals: Signals, shutdown: CancellationTo
             while let Some(answer) = changes.message().await? {
                 let concerns = |change: &Change| {
                     let path = change.entry.as_ref().map_or("", |entry| entry.path.as_str());
-                    let is_mine = |path: &str| is_relevant(&signals.node, path);
+                    let is_told = |path: &str| {
+                        guest_of(path).is_some() && signals.guest_changed.try_send(path.to_owned()).is_ok()
+                    };
+                    let is_mine = |path: &str| is_relevant(&signals.node, path) && !is_told(path);
                     // A directory takes what is in it along.
                     let is_above = |path: &str| path.starts_with("nodes") || path == "firewall";
                     change.kind() == Kind::Reloaded

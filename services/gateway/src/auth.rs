@@ -139,6 +139,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 ("Mkdir", Manage),
                 ("Rename", Manage),
                 ("Delete", Manage),
+                ("Touch", Manage),
                 ("Transact", Manage),
                 ("Watch", Read),
                 ("GetStatus", Read),
@@ -156,6 +157,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 ("GetGuestProperties", LocalOrNodeCertificate),
                 ("VerifyToken", LocalOrNodeCertificate),
                 ("GetGenerated", LocalOrNodeCertificate),
+                ("SetDebug", Local),
             ],
         ),
         (
@@ -466,8 +468,9 @@ mod tests {
     fn what_an_auditor_may_call_changes_nothing() {
         let changing =
             ["Put", "Delete", "Rename", "Mkdir", "Transact", "Set", "Create", "Start", "Stop", "Shutdown"];
-        let changing =
-            changing.into_iter().chain(["Reset", "Destroy", "Unlock", "Migrate", "Cancel", "Revoke"]);
+        let changing = changing
+            .into_iter()
+            .chain(["Reset", "Destroy", "Unlock", "Migrate", "Cancel", "Revoke", "Touch"]);
         let changing: Vec<&str> =
             changing.chain(["Remove", "End", "Reload", "Publish", "Append", "Monitor", "Check"]).collect();
         let auditor = user(Role::Auditor, true);

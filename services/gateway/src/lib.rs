@@ -84,7 +84,7 @@ use tokio::{
     net::{TcpListener, UnixListener},
     sync::watch,
 };
-use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
@@ -200,7 +200,7 @@ impl Gateway {
         let router = self.router.clone().layer(axum::middleware::from_fn(strangers::note));
         let remote = serve::calls(router, ReceiverStream::new(connections), shutdown.clone());
         tasks.spawn("tls-calls", remote);
-        let local = serve::calls(self.router, UnixListenerStream::new(self.socket), shutdown.clone());
+        let local = serve::local_calls(self.router, self.socket, shutdown.clone());
         tasks.spawn("socket-calls", local);
         if let Some(port) = self.metrics_port {
             tasks.spawn("metrics", serve::metrics(self.metrics, port, shutdown.clone()));

@@ -3,9 +3,10 @@
 use std::{io, time::Duration};
 
 use axum::Router;
+use quorate_daemon::server::serve_socket;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpListener,
+    net::{TcpListener, UnixListener},
 };
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
@@ -48,14 +49,38 @@ where
     I: Stream<Item = io::Result<C>> + Send + 'static,
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    let served = Server::builder()
+    let served = settings()
+        .add_routes(Routes::from(router))
+        .serve_with_incoming_shutdown(connections, shutdown.clone().cancelled_owned());
+    until_drained(served, shutdown).await
+}
+
+/// The same at a Unix socket.
+///
+/// # Errors
+/// [`ServeError::Calls`].
+pub async fn local_calls(
+    router: Router,
+    socket: UnixListener,
+    shutdown: CancellationToken,
+) -> Result<(), ServeError> {
+    let served = serve_socket(settings(), router, socket, Box::pin(shutdown.clone().cancelled_owned()));
+    until_drained(served, shutdown).await
+}
+
+fn settings() -> Server {
+    Server::builder()
         .accept_http1(true)
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE_ANSWER))
         .max_concurrent_streams(STREAMS_MAX)
         .http2_max_header_list_size(HEADERS_MAX)
-        .add_routes(Routes::from(router))
-        .serve_with_incoming_shutdown(connections, shutdown.clone().cancelled_owned());
+}
+
+async fn until_drained(
+    served: impl Future<Output = Result<(), tonic::transport::Error>>,
+    shutdown: CancellationToken,
+) -> Result<(), ServeError> {
     tokio::select! {
         ended = served => ended.map_err(ServeError::Calls),
         () = drained(shutdown) => Ok(()),

@@ -229,6 +229,9 @@ async fn delete_running(machine: &Machine, disks: &[Drive], name: &str) -> Resul
 async fn job(machine: &Machine, what: &str, name: &str, disks: &[Drive]) -> Result<(), Error> {
     let nodes: Vec<String> = disks.iter().map(Drive::block_node).collect();
     let arguments = json!({ "job-id": what, "tag": name, "vmstate": nodes.first(), "devices": nodes });
+    // A migration leaves it switched on, and QEMU has no snapshots with it.
+    let off = json!({ "capabilities": [{ "capability": "multifd", "state": false }] });
+    machine.execute("migrate-set-capabilities", off).await?;
     machine.execute(what, arguments).await?;
     let ended = loop {
         let jobs = machine.execute("query-jobs", Value::Null).await?;

@@ -161,6 +161,10 @@ impl config::ConfigService for Configd {
         Ok(Response::new(api::ListResponse { entries, ..api::ListResponse::default() }))
     }
 
+    async fn touch(&self, _: Request<api::TouchRequest>) -> Answer<api::TouchResponse> {
+        not_pretended()
+    }
+
     async fn mkdir(&self, _: Request<api::MkdirRequest>) -> Answer<api::MkdirResponse> {
         Ok(Response::new(api::MkdirResponse::default()))
     }
@@ -238,6 +242,10 @@ impl nodes::StatusService for Configd {
     }
 
     async fn verify_token(&self, _: Request<api::VerifyTokenRequest>) -> Answer<api::VerifyTokenResponse> {
+        not_pretended()
+    }
+
+    async fn set_debug(&self, _: Request<api::SetDebugRequest>) -> Answer<api::SetDebugResponse> {
         not_pretended()
     }
 

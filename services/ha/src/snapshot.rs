@@ -14,6 +14,7 @@ use quorate_daemon::{
     client::{DaemonChannel, daemon_channel, deadline},
 };
 use quorate_proto::{
+    config::v1::Change,
     membership::v1::{self as membership, membership_service_client::MembershipServiceClient},
     quorum::v1::{self as quorum, quorum_node::State, quorum_service_client::QuorumServiceClient},
 };
@@ -101,12 +102,17 @@ pub(crate) async fn keep_looking(
             if changes.is_none() {
                 changes = tree.watch().await.ok();
             }
-            // Not for signs of life: each look is a dozen questions.
+            // Not for signs of life, nor for guests while none is under its care: each look is a dozen questions.
+            let has_guests = !eyes.last.files.resources().all().is_empty();
+            let matters = |change: &Change| {
+                let is_own = |path: &str| path.starts_with("ha") || path.ends_with("/lrm_status");
+                has_guests || change.entry.as_ref().is_none_or(|entry| is_own(&entry.path))
+            };
             let change = async {
                 let Some(stream) = &mut changes else { return std::future::pending().await };
                 loop {
                     match stream.message().await {
-                        Ok(Some(told)) if told.changes.is_empty() => {}
+                        Ok(Some(told)) if !told.changes.iter().any(matters) => {}
                         told => return told,
                     }
                 }

@@ -37,6 +37,8 @@ use crate::{
 const PORTS: std::ops::RangeInclusive<u16> = 60_000..=60_050;
 /// Bytes that are read at a time.
 const BUFFER: usize = 256 * 1024;
+/// Bytes that may wait for the network, besides those that are on their way.
+const UNSENT: u32 = 512 * 1024;
 /// Bytes of a volume that may be under way.
 pub(crate) const WINDOW: u32 = 8 << 20;
 /// The channel for the bytes of volumes.
@@ -119,6 +121,8 @@ impl Way {
     /// An encrypted connection for a channel.
     pub(crate) async fn secured(&self, channel: &str) -> io::Result<TlsStream<TcpStream>> {
         let stream = self.dial(Protection::Tls).await?;
+        // Megabytes that wait in the kernel fall out of the CPU's cache, and QEMU takes them for sent when it stops the guest.
+        socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT)?;
         let connector = TlsConnector::from(self.tls.clone());
         let mut stream = limit(connector.connect(self.target.clone(), stream)).await?;
         stream.get_mut().1.set_buffer_limit(Some(2 * BUFFER));

@@ -27,6 +27,16 @@ pub(super) enum Node {
     File(Bytes),
 }
 
+impl Node {
+    /// Bytes of its content.
+    pub(super) fn size(&self) -> usize {
+        match self {
+            Self::Directory => 0,
+            Self::File(content) => content.len(),
+        }
+    }
+}
+
 /// An entry of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Copied {
@@ -77,6 +87,11 @@ pub(super) fn vmid(path: &str) -> Option<u32> {
     let digits = file.strip_suffix(".conf")?;
     let plain = digits.bytes().all(|byte| byte.is_ascii_digit()) && !digits.starts_with('0');
     if plain { digits.parse().ok() } else { None }
+}
+
+/// Whether a path is `prefix` or below it.
+pub(super) fn is_below(path: &str, prefix: &str) -> bool {
+    path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Why a path is none of a tree.

@@ -134,12 +134,15 @@ fn node(path: &str, row: &Row) -> Result<Node, String> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::{prelude::*, sample::Index};
+
     use super::*;
 
     type Made<'a> = (i64, i64, i64, &'a str, Option<&'a [u8]>);
 
     fn database(path: &Path, rows: &[Made<'_>]) {
         let database = Connection::open(path).unwrap();
+        database.pragma_update(None, "synchronous", "OFF").unwrap();
         let table = "CREATE TABLE tree (inode INTEGER PRIMARY KEY NOT NULL, parent INTEGER NOT NULL, version INTEGER NOT NULL, writer INTEGER NOT NULL, mtime INTEGER NOT NULL, type INTEGER NOT NULL, name TEXT NOT NULL, data BLOB)";
         database.execute(table, ()).unwrap();
         for (inode, parent, kind, name, data) in rows {
@@ -223,5 +226,51 @@ mod tests {
         )
         .unwrap();
         assert!(matches!(read(&path), Err(DatabaseError::Sqlite(_))));
+    }
+
+    fn is_a_tree(copy: &Copy) -> bool {
+        let is_directory = |path: &str| copy.get(path).is_some_and(|entry| entry.node == Node::Directory);
+        copy.keys().all(|path| {
+            path_problem(path).is_none()
+                && path.rsplit_once('/').is_none_or(|(parent, _)| is_directory(parent))
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn any_rows_make_a_tree_or_are_refused(
+            rows in prop::collection::vec(
+                (0..3_i64, prop::sample::select(vec![4_i64, 4, 4, 8, 8, 10]), "[a-c]|[a./\\x00]{0,2}"),
+                0..5,
+            ),
+        ) {
+            let made: Vec<Made<'_>> = (1_i64..)
+                .zip(&rows)
+                .map(|(inode, (parent, kind, name))| (inode, *parent, *kind, name.as_str(), None))
+                .collect();
+            if let Ok(copy) = imported(&made) {
+                prop_assert!(is_a_tree(&copy));
+                prop_assert_eq!(copy.len(), rows.len());
+            }
+        }
+
+        #[test]
+        fn a_damaged_database_makes_a_tree_or_is_refused(
+            damage in prop::collection::vec(any::<(Index, u8)>(), 1..4),
+        ) {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("config.db");
+            database(&path, &[VERSION, (2, 0, 4, "nodes", None), (3, 2, 8, "a", Some(b"content"))]);
+            let mut bytes = std::fs::read(&path).unwrap();
+            // Most of a page is empty, and never read.
+            let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+            for (at, byte) in damage {
+                bytes[*at.get(&used)] = byte;
+            }
+            std::fs::write(&path, bytes).unwrap();
+            if let Ok(copy) = read(&path) {
+                prop_assert!(is_a_tree(&copy));
+            }
+        }
     }
 }

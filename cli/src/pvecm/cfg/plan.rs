@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
+use corosync_conf::{DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
 use quorate_daemon::client::deadline;
 use quorate_proto::config::v1::{
     TransactOperation, TransactRequest,
@@ -12,16 +13,14 @@ use serde::Serialize;
 
 use super::{
     super::ask::ask,
-    copy::{Copy, FILE_MAX, Node, vmid},
+    copy::{Copy, FILE_MAX, Node, is_below, vmid},
+    identity,
+    room::{LIMITS, Room},
 };
 use crate::{client::Client, error::Error, output::printable};
 
 /// The members of the cluster: never touched unless that is asked for.
 const COROSYNC_CONF: &str = "corosync.conf";
-/// How much the tree may hold.
-const LIMITS: &str = "limits.cfg";
-/// Its keys, each with what holds without it. Source: pmxcfs specification, section 3.
-const LIMITS_DEFAULT: [(&str, u64); 3] = [("file", 1 << 20), ("total", 128 << 20), ("entries", 262_144)];
 /// Locks belong to whoever holds them, not to a copy.
 const LOCKS: &str = "priv/lock/";
 /// Operations and bytes of one transaction: within the bounds of the service, with room for names.
@@ -35,17 +34,16 @@ const WITHIN: Duration = Duration::from_secs(30);
 pub(super) struct Choice {
     /// Only this path and what is below.
     pub(super) prefix: Option<String>,
-    /// Also corosync.conf.
+    /// Also corosync.conf, and the keys that go with it.
     pub(super) corosync_conf: bool,
 }
 
 impl Choice {
     fn has(&self, path: &str) -> bool {
-        let below = |prefix: &String| {
-            path.strip_prefix(prefix.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        };
-        let wanted = self.prefix.as_ref().is_none_or(below);
-        wanted && (self.corosync_conf || path != COROSYNC_CONF) && !path.starts_with(LOCKS)
+        let wanted = self.prefix.as_ref().is_none_or(|prefix| is_below(path, prefix));
+        // An earlier key of the ring is one that removed nodes have.
+        let is_the_rings = [COROSYNC_CONF, RING_KEY_PATH, DEVICE_CREDENTIALS_PATH].contains(&path);
+        wanted && (self.corosync_conf || !is_the_rings) && !path.starts_with(LOCKS)
     }
 }
 
@@ -59,6 +57,8 @@ pub(super) enum Step {
     New,
     /// A file gets other content.
     Changed,
+    /// limits.cfg gives room for the other changes, until the last one replaces it.
+    Interim,
 }
 
 /// A change, as it is printed.
@@ -83,6 +83,8 @@ pub(super) struct Plan {
     pub(super) unchanged: usize,
     /// Files of the tree that the copy has not; they stay.
     pub(super) only_in_the_tree: usize,
+    /// Files of another cluster's identity, which are not brought in.
+    pub(super) spared: Vec<String>,
     /// Why nothing can be done, one sentence each.
     pub(super) conflicts: Vec<String>,
 }
@@ -94,7 +96,14 @@ impl Plan {
         let mut guests: BTreeMap<u32, &str> =
             tree.keys().filter_map(|path| Some((vmid(path)?, &**path))).collect();
         let mut paths: BTreeMap<&str, &Node> = BTreeMap::new();
+        let is_foreign = identity::differs(copy, tree);
         for (path, copied) in copy.iter().filter(|(path, _)| choice.has(path)) {
+            if is_foreign && identity::has(path) {
+                if matches!(copied.node, Node::File(_)) {
+                    plan.spared.push(path.clone());
+                }
+                continue;
+            }
             // The way to it is made, whatever the copy says of it.
             let parents = path.match_indices('/').map(|(at, _)| &path[..at]);
             for parent in parents {
@@ -128,16 +137,56 @@ impl Plan {
                 }
             }
         }
-        // The other files may need the room that it gives, or that it takes away.
-        let gives_room = LIMITS_DEFAULT
-            .into_iter()
-            .any(|(key, default)| limit(copy, key).unwrap_or(default) > limit(tree, key).unwrap_or(default));
-        plan.changes.sort_by_key(|change| (change.path == LIMITS) != gives_room);
+        plan.make_room(copy, tree, choice);
         let alone = |(path, there): &(&String, &super::copy::Copied)| {
             matches!(there.node, Node::File(_)) && choice.has(path) && !copy.contains_key(*path)
         };
         plan.only_in_the_tree = tree.iter().filter(alone).count();
         plan
+    }
+
+    /// Sees to it that no limit stops the changes halfway: what shrinks comes first, the copy's limits last.
+    fn make_room(&mut self, copy: &Copy, tree: &Copy, choice: &Choice) {
+        self.changes.sort_by_key(|change| (change.path == LIMITS, change.size >= size(tree, &change.path)));
+        let (given, needed) = (Room::given_by(tree), self.needs(tree));
+        let lacking = given.lacks(&needed);
+        if lacking.is_empty() {
+            return;
+        }
+        let limits = copy.get(LIMITS).filter(|_| choice.has(LIMITS)).map(|limits| &limits.node);
+        let Some(Node::File(last)) = limits else {
+            self.conflicts.extend(lacking);
+            return;
+        };
+        // A copy may hold more than its own limits allow: they were lowered afterwards.
+        let allowed = given.at_least(&Room::given_by(copy)).at_least(&Room::taken_by(copy));
+        self.conflicts.extend(allowed.lacks(&needed));
+        let version = tree.get(LIMITS).map_or(0, |there| there.version);
+        if self.changes.last().is_none_or(|change| change.path != LIMITS) {
+            self.unchanged = self.unchanged.saturating_sub(1);
+            self.add(Step::Changed, LIMITS, last, version);
+        }
+        let interim = Bytes::from(allowed.at_least(&needed.ample()).text());
+        self.add(Step::Interim, LIMITS, &interim, version);
+        self.changes.rotate_right(1);
+    }
+
+    /// The lowest limits that let the changes pass in their order. Only what grows is held against them, and limits.cfg never.
+    fn needs(&self, tree: &Copy) -> Room {
+        let (mut taken, mut needed) = (Room::taken_by(tree), Room::default());
+        for change in self.changes.iter().filter(|change| change.path != LIMITS) {
+            let old = size(tree, &change.path);
+            taken.total = taken.total - old + change.size;
+            if change.size > old {
+                needed.file = needed.file.max(change.size);
+                needed.total = needed.total.max(taken.total);
+            }
+            if change.step != Step::Changed {
+                taken.entries += 1;
+                needed.entries = taken.entries;
+            }
+        }
+        needed
     }
 
     fn add(&mut self, step: Step, path: &str, content: &Bytes, replaces: u64) {
@@ -155,8 +204,11 @@ impl Plan {
             Step::Directory => format!("directory  {}/\n", printable(&change.path)),
             Step::New => format!("new        {}  {} bytes\n", printable(&change.path), change.size),
             Step::Changed => format!("changed    {}  {} bytes\n", printable(&change.path), change.size),
+            Step::Interim => format!("interim    {LIMITS}  raised until the last change\n"),
         };
         let mut text: String = self.changes.iter().map(line).collect();
+        let why = "the copy has not this cluster's CA";
+        text.extend(self.spared.iter().map(|path| format!("spared     {}  {why}\n", printable(path))));
         text.extend(self.conflicts.iter().map(|conflict| format!("conflict   {conflict}\n")));
         text + &format!(
             "{} to change, {} unchanged, {} only in the tree (they stay), {} conflicts\n",
@@ -172,14 +224,18 @@ impl Plan {
         if !self.conflicts.is_empty() {
             return Err(Error::Conflicts(self.conflicts.clone()));
         }
-        let (mut version, mut done) = (0, 0);
+        let (mut version, mut done, mut interim) = (0, 0, None);
         for batch in self.batches() {
-            let operations: Vec<TransactOperation> = batch.iter().map(operation).collect();
+            let operations: Vec<TransactOperation> =
+                batch.iter().map(|change| operation(change, interim)).collect();
             let request = TransactRequest { operations, request_id: Bytes::new() };
             let request = deadline(request, client.timeout_or(WITHIN));
             let answer = client.config().transact(request).await.map_err(client.failure());
             let answer = answer.map_err(|error| partly(error, done, self.changes.len()))?;
             version = answer.into_inner().version;
+            if matches!(batch, [Change { step: Step::Interim, .. }]) {
+                interim = Some(version);
+            }
             done += batch.len();
         }
         Ok(version)
@@ -189,7 +245,9 @@ impl Plan {
         let mut batches = Vec::new();
         let (mut begin, mut bytes) = (0, 0);
         for (at, change) in self.changes.iter().enumerate() {
-            if at > begin && (at - begin == OPERATIONS || bytes + change.size > BYTES) {
+            // Interim limits go alone, so that their version is that of their transaction.
+            let alone = self.changes[begin].step == Step::Interim;
+            if at > begin && (alone || at - begin == OPERATIONS || bytes + change.size > BYTES) {
                 batches.push(&self.changes[begin..at]);
                 (begin, bytes) = (at, 0);
             }
@@ -202,13 +260,8 @@ impl Plan {
     }
 }
 
-/// What the limits.cfg of a tree says for a key. Whether the file makes sense is judged by configd.
-fn limit(tree: &Copy, key: &str) -> Option<u64> {
-    let Node::File(content) = &tree.get(LIMITS)?.node else { return None };
-    let mut lines = std::str::from_utf8(content).ok()?.lines().filter_map(|line| line.split_once(':'));
-    let value = lines.rfind(|(name, _)| name.trim() == key)?.1.trim();
-    let mut units = [("K", 1_u64 << 10), ("M", 1 << 20), ("G", 1 << 30), ("", 1)].into_iter();
-    units.find_map(|(unit, factor)| value.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor))
+fn size(tree: &Copy, path: &str) -> usize {
+    tree.get(path).map_or(0, |there| there.node.size())
 }
 
 fn partly(error: Error, done: usize, all: usize) -> Error {
@@ -220,12 +273,13 @@ fn partly(error: Error, done: usize, all: usize) -> Error {
     error
 }
 
-fn operation(change: &Change) -> TransactOperation {
+/// `interim` is the version of the interim limits, once they are written.
+fn operation(change: &Change, interim: Option<u64>) -> TransactOperation {
     let path = change.path.clone();
     let operation = match change.step {
         Step::Directory => Operation::Mkdir(Mkdir { path }),
-        Step::New | Step::Changed => {
-            let expected_version = Some(change.replaces);
+        Step::New | Step::Changed | Step::Interim => {
+            let expected_version = Some(interim.filter(|_| path == LIMITS).unwrap_or(change.replaces));
             Operation::Put(Put { path, content: change.content.clone(), expected_version })
         }
     };
@@ -272,10 +326,65 @@ mod tests {
     }
 
     #[test]
-    fn what_the_tree_may_hold_comes_first() {
-        let wanted = copy(&[("a", Some("much")), ("limits.cfg", Some("file: 4M"))]);
-        let plan = Plan::of(&wanted, &Copy::new(), &Choice::default());
-        assert_eq!(steps(&plan), [(Step::New, "limits.cfg"), (Step::New, "a")]);
+    fn one_limit_is_raised_before_and_another_lowered_after_the_files() {
+        let wanted = copy(&[("a", Some("much")), (LIMITS, Some("file: 4\nentries: 1"))]);
+        let plan = Plan::of(&wanted, &copy(&[(LIMITS, Some("file: 1"))]), &Choice::default());
+        assert_eq!(steps(&plan), [(Step::Interim, LIMITS), (Step::New, "a"), (Step::Changed, LIMITS)]);
+        assert_eq!(plan.changes[0].content, "file: 18\ntotal: 134217728\nentries: 262144\n");
+        assert_eq!((plan.batches()[0].len(), plan.conflicts.len()), (1, 0));
+        let expected = |at: usize, interim| match operation(&plan.changes[at], interim).operation {
+            Some(Operation::Put(put)) => put.expected_version,
+            _ => None,
+        };
+        assert_eq!(
+            [expected(0, None), expected(1, Some(8)), expected(2, Some(8))],
+            [Some(7), Some(0), Some(8)]
+        );
+    }
+
+    #[test]
+    fn a_file_above_the_limit_of_its_own_backup_comes_back() {
+        let limits = (LIMITS, Some("file: 1"));
+        let plan = Plan::of(&copy(&[limits, ("z", Some("much"))]), &copy(&[limits]), &Choice::default());
+        assert_eq!(steps(&plan), [(Step::Interim, LIMITS), (Step::New, "z"), (Step::Changed, LIMITS)]);
+        assert_eq!(plan.changes[2].content, "file: 1");
+        assert_eq!((plan.unchanged, plan.conflicts.len()), (0, 0));
+    }
+
+    #[test]
+    fn files_shrink_before_others_grow_and_what_cannot_fit_is_not_begun() {
+        let tree = copy(&[(LIMITS, Some("total: 14")), ("z", Some("much"))]);
+        let wanted = copy(&[("a", Some("much")), (LIMITS, Some("total: 14")), ("z", Some("1"))]);
+        let plan = Plan::of(&wanted, &tree, &Choice::default());
+        assert_eq!(steps(&plan), [(Step::Changed, "z"), (Step::New, "a")]);
+        assert!(plan.conflicts.is_empty());
+        let plan = Plan::of(&wanted, &tree, &Choice { prefix: Some("a".to_owned()), ..Choice::default() });
+        assert_eq!(plan.conflicts, ["'limits.cfg' must first allow 'total: 17' or more"]);
+    }
+
+    #[test]
+    fn the_identity_of_another_cluster_is_spared_and_the_own_restored() {
+        let paths = [
+            "nodes/a/pve-ssl.pem",
+            "priv/corosync.key",
+            "priv/pve-root-ca.key",
+            "priv/qdevice.pem",
+            "priv/removed/b/removed.json",
+            "pve-root-ca.pem",
+            "user.cfg",
+        ];
+        let wanted = copy(&paths.map(|path| (path, Some("one"))));
+        let tree = |authority| copy(&[("pve-root-ca.pem", Some(authority))]);
+        let plan = Plan::of(&wanted, &tree("other"), &Choice { corosync_conf: true, prefix: None });
+        assert_eq!(steps(&plan), [(Step::New, "user.cfg")]);
+        assert_eq!(plan.spared, paths[..6]);
+        assert!(plan.text().contains("spared     priv/pve-root-ca.key"));
+        for tree in [tree("one"), Copy::new()] {
+            let plan = Plan::of(&wanted, &tree, &Choice::default());
+            assert!(plan.spared.is_empty());
+            assert!(steps(&plan).contains(&(Step::New, "priv/pve-root-ca.key")));
+            assert!(!steps(&plan).contains(&(Step::New, RING_KEY_PATH)), "only with corosync.conf");
+        }
     }
 
     #[test]

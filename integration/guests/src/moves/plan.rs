@@ -225,7 +225,10 @@ pub fn chosen() -> Vec<Move> {
         let blow = Some(blow("precopy", daemon(Side::Source, name)));
         Move { guest: Guest::Shared, second: false, secure: false, limit: 0, blow }
     });
-    std::iter::once(undisturbed).chain(lent).chain(disturbed).collect()
+    // Encrypted and without a limit it has several.
+    let multifd = [Side::Source, Side::Target]
+        .map(|side| Move { blow: Some(blow("precopy", daemon(side, "migrationd"))), ..undisturbed.clone() });
+    std::iter::once(undisturbed).chain(lent).chain(multifd).chain(disturbed).collect()
 }
 
 #[cfg(test)]

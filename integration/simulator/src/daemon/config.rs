@@ -7,8 +7,8 @@ use std::{
 
 use bytes::Bytes;
 use config_store_core::{
-    Expect, Extensions, Image, Input, Operation, OperationRequest, Output, Replica, Reply, RequestError,
-    RequestId, Settings, State, Transaction,
+    Epoch, Expect, Extensions, Image, Input, Operation, OperationRequest, Output, Replica, Reply,
+    RequestError, RequestId, Settings, Signed, State, Transaction,
 };
 use membership_core::{
     cpg::GroupName,
@@ -188,7 +188,9 @@ impl ConfigDaemon {
                 {
                     continue;
                 }
-                GroupEvent::Message { origin, payload, .. } => Input::Message { from: origin, payload },
+                GroupEvent::Message { origin, payload, .. } => {
+                    Input::Message { from: origin, payload: self.forged(payload) }
+                }
                 GroupEvent::Confirmed { ring, question } => Input::Confirmed { ring, question },
                 GroupEvent::Joined { .. } | GroupEvent::Configuration { .. } => continue,
             };
@@ -196,6 +198,22 @@ impl ConfigDaemon {
             self.look();
         }
         self.input(now, Input::EndOfBatch);
+    }
+
+    /// What [`Mutation::VersionWins`] and [`Mutation::TrustBlank`] make of a message: the same at every replica.
+    fn forged(&self, payload: Bytes) -> Bytes {
+        let Some(mutation @ (Mutation::VersionWins | Mutation::TrustBlank)) = self.mutation else {
+            return payload;
+        };
+        let Ok(mut signed) = Signed::decode(payload.clone()) else { return payload };
+        let config_store_core::Message::State { state, .. } = &mut signed.message else { return payload };
+        if mutation == Mutation::VersionWins {
+            // The promise stays, so nobody looks blank and the next epoch is still a new one.
+            state.epoch = Epoch::LOCAL;
+        } else if state.promised == Epoch::LOCAL {
+            state.promised.round = 1;
+        }
+        signed.encode()
     }
 
     fn act(&mut self, now: Instant, action: Action) {

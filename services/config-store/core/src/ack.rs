@@ -8,6 +8,8 @@ use crate::{checksum::Checksum, quorum::QuorumView};
 
 /// How many positions back a replica can compare its checksum with another's report.
 const CHECKPOINTS_MAX: usize = 4096;
+/// So many positions are worth a batch at any time.
+const FEW: u64 = 64;
 
 /// What this replica was at a position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +71,11 @@ impl Ledger {
     pub(crate) fn is_certain_without(&self, me: NodeId, position: u64, view: &QuorumView) -> bool {
         let others = self.durable.iter().filter(|(node, at)| **node != me && **at >= position);
         others.map(|(node, _)| view.votes_of([node])).sum::<u32>() >= view.votes_needed()
+    }
+
+    /// Whether a member has stored more than is certain, and only a few positions have come since.
+    pub(crate) fn is_ahead(&self, member: NodeId) -> bool {
+        self.durable.get(&member).is_some_and(|at| Some(*at) > self.committed && self.position - at < FEW)
     }
 
     /// Up to which position members with enough votes have stored everything. Never goes back.

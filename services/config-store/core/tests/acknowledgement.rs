@@ -61,6 +61,23 @@ fn an_acknowledged_write_survives_the_crash_of_any_minority_and_a_restart_of_all
 }
 
 #[test]
+fn what_comes_while_a_batch_is_not_certain_is_stored_as_one_and_needs_no_slow_minority() {
+    let mut world = synced(3);
+    let batches = |world: &World| world.replica(node(1)).stats().batches;
+    let before = batches(&world);
+    let handles = ["a", "b", "c", "d"].map(|path| {
+        let handle = world.put(node(1), path, b"x");
+        world.drain_but(|_, id| id != node(1));
+        handle
+    });
+
+    world.drain_but(|_, id| id == node(3));
+
+    assert_eq!(batches(&world) - before, 2);
+    assert!(handles.iter().all(|handle| world.checks.reply_of(*handle).is_some_and(Result::is_ok)));
+}
+
+#[test]
 fn a_refusal_too_waits_until_it_is_certain() {
     let mut world = synced(3);
     let made = world.put(node(1), "f", b"x");

@@ -48,6 +48,8 @@ pub(super) struct File {
     /// Its modification time at that time, whole UTC seconds.
     pub(super) mtime: u32,
     pub(super) pending: Pending,
+    /// The open handle whose `O_TRUNC` was the last to set its size.
+    pub(super) emptied_by: Option<u64>,
     /// What is on its way to the cluster.
     pub(super) in_flight: Option<Pending>,
     /// The request as which that is to be sent again: it failed, or nobody knows whether it did.
@@ -72,6 +74,7 @@ impl File {
             last: Bytes::new(),
             mtime,
             pending: Pending::default(),
+            emptied_by: None,
             in_flight: None,
             again: None,
             failures: 0,
@@ -201,6 +204,12 @@ impl Files {
         if is_known && has_writer && file.pending.only_empties() { Due::Never } else { Due::Now }
     }
 
+    /// The handle that emptied a file of the tree by opening it, as long as nothing else was done to the file.
+    pub(super) fn about_to_write(&self, ino: u64) -> Option<u64> {
+        let file = self.files.get(&ino).filter(|file| matches!(file.home, Home::Tree(_)))?;
+        file.emptied_by.filter(|_| file.pending.only_empties() && file.pending.mtime.is_none())
+    }
+
     pub(super) fn get(&self, ino: u64) -> Option<&File> {
         self.files.get(&ino)
     }
@@ -288,6 +297,7 @@ impl Files {
         if let Some(Handle::File { ino, .. }) = self.handles.remove(&handle) {
             if let Some(file) = self.files.get_mut(&ino) {
                 file.handles -= 1;
+                file.emptied_by = file.emptied_by.filter(|by| *by != handle);
             }
             self.tidy(ino);
         }

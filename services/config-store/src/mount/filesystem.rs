@@ -314,7 +314,9 @@ impl Filesystem for Pve {
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, handle: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        if self.0.may_wait(ino.0) {
+        // A shell's `>` opens, duplicates and closes before anything is written. Only the release tells the last close.
+        let only_emptied = self.0.table().files.about_to_write(ino.0) == Some(handle.0);
+        if only_emptied || self.0.may_wait(ino.0) {
             return reply.ok();
         }
         self.settle(request, "close", ino.0, handle.0, reply);
@@ -334,7 +336,7 @@ impl Filesystem for Pve {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        // Written after the last close, as through a mapping, or soon to be renamed: nobody waits for it.
+        // Written after the last close, as through a mapping, only emptied, or soon to be renamed: nobody waits for it.
         let wait = self.0.unsettled(handle.0).map(|file| self.0.may_wait(file));
         self.0.table().files.close(handle.0);
         reply.ok();
@@ -344,7 +346,11 @@ impl Filesystem for Pve {
                 if is_renamed_soon {
                     tokio::time::sleep(RENAMED_WITHIN).await;
                 }
-                shared.flush(ino).await;
+                // A release may come after the next writer's open, which is that one's to send.
+                let is_anothers = shared.table().files.about_to_write(ino).is_some();
+                if !is_anothers {
+                    shared.flush(ino).await;
+                }
             });
         }
     }

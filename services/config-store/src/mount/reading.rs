@@ -147,6 +147,7 @@ impl Shared {
         file.refresh(&tree);
         if empties {
             file.pending.set_size(0);
+            file.emptied_by = Some(handle);
             self.arm(ino, file);
         }
         if writes(flags) || empties {

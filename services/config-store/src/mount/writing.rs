@@ -130,7 +130,11 @@ impl Shared {
         if let Some(mtime) = wanted.mtime.map(seconds) {
             let mut table = self.table();
             match (table.files.get_mut(ino).filter(|file| file.is_dirty()), path) {
-                (Some(file), _) => file.pending.mtime = Some(mtime),
+                (Some(file), _) => {
+                    file.pending.mtime = Some(mtime);
+                    // The rest may be under way already, with nobody left to close the file.
+                    self.arm(ino, file);
+                }
                 (None, Some(path)) => left = Left::Mtime(path, mtime),
                 (None, None) => {}
             }
@@ -179,6 +183,7 @@ impl Shared {
             return Err(Refused::TooLarge);
         };
         file.pending.set_size(size);
+        file.emptied_by = None;
         self.arm(ino, file);
         Ok(())
     }

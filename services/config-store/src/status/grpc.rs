@@ -5,7 +5,8 @@ use quorate_proto::config::v1::{
     self as proto, AppendLogRequest, AppendLogResponse, FetchRequest, FetchResponse, GetGeneratedRequest,
     GetGeneratedResponse, GetGuestPropertiesRequest, GetGuestPropertiesResponse, Guest, GuestProperties,
     ListGuestsRequest, ListGuestsResponse, PublishRequest, PublishResponse, ReadLogRequest, ReadLogResponse,
-    VerifyTokenRequest, VerifyTokenResponse, status_service_server::StatusService,
+    SetDebugRequest, SetDebugResponse, VerifyTokenRequest, VerifyTokenResponse,
+    status_service_server::StatusService,
 };
 use tonic::{Request, Response, Status as GrpcStatus};
 
@@ -101,6 +102,11 @@ impl StatusService for Grpc {
         let request = request.into_inner();
         token_file::verify(&self.view.tree(), &request.user_id, &request.secret)?;
         Ok(Response::new(VerifyTokenResponse {}))
+    }
+
+    async fn set_debug(&self, request: Request<SetDebugRequest>) -> Answer<SetDebugResponse> {
+        self.status.set_debug(request.into_inner().enabled);
+        Ok(Response::new(SetDebugResponse {}))
     }
 
     async fn get_generated(&self, request: Request<GetGeneratedRequest>) -> Answer<GetGeneratedResponse> {

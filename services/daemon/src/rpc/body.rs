@@ -43,8 +43,10 @@ impl http_body::Body for CallBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
         let this = &mut *self;
-        let span = this.call.span().clone();
-        let polled = ready!(span.in_scope(|| Pin::new(&mut this.inner).poll_frame(cx)));
+        // To enter a span costs more than most messages of a stream do.
+        let entered = crate::trace_context::is_traced().then(|| this.call.span().enter());
+        let polled = ready!(Pin::new(&mut this.inner).poll_frame(cx));
+        drop(entered);
         match &polled {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref()

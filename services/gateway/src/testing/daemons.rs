@@ -207,6 +207,10 @@ impl config_server::ConfigService for Fake {
         Ok(Response::new(config::ListResponse { entries, next_page_token: String::new() }))
     }
 
+    async fn touch(&self, _: Request<config::TouchRequest>) -> Answer<config::TouchResponse> {
+        Err(Status::unimplemented("not pretended"))
+    }
+
     async fn mkdir(&self, request: Request<config::MkdirRequest>) -> Answer<config::MkdirResponse> {
         let tree = self.tree();
         lock(&tree).put(&request.into_inner().path, None);

@@ -74,6 +74,13 @@ pub fn too_old(qemu_version: &str, machine: &str) -> Option<String> {
         .then(|| format!("has QEMU {qemu_version}, the guest's machine '{machine}' needs {needed} or later"))
 }
 
+/// Whether memory may go over several connections. Only of QEMU 10 is it known that a target never completes when one of them
+/// has broken; the machine type tells that both processes are as new, whatever was installed since they started.
+#[must_use]
+pub fn takes_multifd(machine: &str) -> bool {
+    machine.rsplit_once('-').and_then(|(_, version)| numbers(version)) >= Some((10, 0))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -102,6 +109,12 @@ mod tests {
         assert!(old.cannot_replace(&new).unwrap().contains("without avx2, which"));
         assert!(of("AuthenticAMD", "sse2").cannot_replace(&old).unwrap().contains("AuthenticAMD"));
         assert_eq!(old.cannot_replace(&Processor::default()), None);
+    }
+
+    #[test]
+    fn only_a_machine_that_needs_qemu_10_gets_several_connections() {
+        let machines = ["pc-q35-10.0", "pc-i440fx-11.1", "pc-q35-9.2", "pc"];
+        assert_eq!(machines.map(takes_multifd), [true, true, false, false]);
     }
 
     #[test]

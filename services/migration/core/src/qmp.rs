@@ -14,7 +14,10 @@ const UNLIMITED: u64 = 16 << 30;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
     /// Sets what both sides must agree on before anything else.
-    SetCapabilities,
+    SetCapabilities {
+        /// Pages go over two more connections, straight from one guest's memory into the other's.
+        multifd: bool,
+    },
     /// As fast as it goes; and how long the guest may be stopped.
     SetParameters {
         /// Milliseconds.
@@ -109,7 +112,7 @@ impl Command {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            Self::SetCapabilities => "migrate-set-capabilities",
+            Self::SetCapabilities { .. } => "migrate-set-capabilities",
             Self::SetParameters { .. } => "migrate-set-parameters",
             Self::GetFd { .. } => "getfd",
             Self::Incoming { .. } => "migrate-incoming",
@@ -154,11 +157,13 @@ impl Command {
     #[must_use]
     pub fn arguments(&self) -> Option<Value> {
         match self {
-            Self::SetCapabilities => {
+            Self::SetCapabilities { multifd } => {
                 let on = ["events", "return-path", "pause-before-switchover"];
-                let on: Vec<Value> =
-                    on.iter().map(|name| json!({ "capability": name, "state": true })).collect();
-                Some(json!({ "capabilities": on }))
+                // Off is said, too: a QEMU keeps what its last migration has set.
+                let all = on.into_iter().map(|name| (name, true)).chain([("multifd", *multifd)]);
+                let all: Vec<Value> =
+                    all.map(|(name, state)| json!({ "capability": name, "state": state })).collect();
+                Some(json!({ "capabilities": all }))
             }
             Self::SetParameters { downtime_ms } => {
                 Some(json!({ "max-bandwidth": UNLIMITED, "downtime-limit": downtime_ms }))
@@ -324,7 +329,7 @@ mod tests {
 
     #[test]
     fn both_sides_get_the_capabilities_without_which_nothing_is_safe() {
-        let arguments = Command::SetCapabilities.arguments().unwrap().to_string();
+        let arguments = Command::SetCapabilities { multifd: false }.arguments().unwrap().to_string();
         for needed in ["return-path", "pause-before-switchover", "events"] {
             assert!(arguments.contains(needed), "{needed}");
         }

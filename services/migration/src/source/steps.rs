@@ -376,7 +376,12 @@ impl Shared {
         let (own, attached) = Own::attach(&self.node, self.vmid, &self.id, self.inputs.clone()).await?;
         self.lines().own = Some(own);
         let is_lent = begun.kind == Kind::Insecure && !self.throttle.has_limit();
-        let sockets = sockets(&attached.socket_directory, &ready.socket_directory, is_lent);
+        // It saves both QEMUs a copy; under a limit that gains nothing.
+        let multifd = !is_lent
+            && !self.throttle.has_limit()
+            && migration_core::host::takes_multifd(&begun.facts.machine);
+        let sockets =
+            Sockets { multifd, ..sockets(&attached.socket_directory, &ready.socket_directory, is_lent) };
         self.open_tunnel(&sockets, begun.kind)?;
         Ok(Ready { sockets, nodes: ready.block_nodes.into_iter().collect() })
     }
@@ -487,6 +492,7 @@ fn sockets(source: &str, target: &str, is_lent: bool) -> Sockets {
         target_memory: format!("{target}/{MEMORY}"),
         target_disks: format!("{target}/{DISKS}"),
         lent: is_lent.then(|| MEMORY.to_owned()),
+        multifd: false,
     }
 }
 

@@ -107,8 +107,8 @@ impl History {
 
     /// The newest record of a path below a version.
     fn latest(&self, path: &ConfigPath, before: u64) -> Option<&Item> {
-        let mut range = self.items.range((path.clone(), 0)..(path.clone(), before));
-        range.next_back().map(|(_, item)| item)
+        let ((of, _), item) = self.items.range(..(path.clone(), before)).next_back()?;
+        (of == path).then_some(item)
     }
 
     /// Changes the bounds; the next change is the first to keep them.
@@ -188,13 +188,12 @@ impl History {
     fn add(&mut self, builder: &mut BatchBuilder, record: FileVersion) {
         let (path, version) = (record.path.clone(), record.version);
         // Nothing that comes later in a history that was left stays above it.
-        while let Some(above) =
-            self.latest(&path, u64::MAX).map(|item| item.record.version).filter(|v| *v >= version)
-        {
-            self.remove(builder, &path, above);
-        }
-        if let Some(before) = self.latest(&path, version).map(|item| item.record.version) {
-            self.end(&path, before, version);
+        while let Some(latest) = self.latest(&path, u64::MAX).map(|item| item.record.version) {
+            if latest < version {
+                self.end(&path, latest, version);
+                break;
+            }
+            self.remove(builder, &path, latest);
         }
         if let Some(content) = &record.content
             && content.size > 0

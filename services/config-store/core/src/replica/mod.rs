@@ -134,6 +134,8 @@ pub struct Replica {
     outbox: Outbox,
     builder: BatchBuilder,
     in_flight: Option<InFlight>,
+    /// The next batch waits until the last one is certain.
+    batch_waits: bool,
     last_batch: BatchId,
     outputs: VecDeque<Output>,
     state: State,
@@ -175,6 +177,7 @@ impl Replica {
             outbox: Outbox::new(settings.incarnation),
             builder,
             in_flight: None,
+            batch_waits: false,
             last_batch: 0,
             outputs: VecDeque::new(),
             state: State::Alone,
@@ -185,6 +188,8 @@ impl Replica {
 
     /// Takes one input.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
+        // What comes in one burst is stored together, at its end.
+        let in_burst = matches!(input, Input::Message { .. });
         match input {
             Input::Members { ring, members } => self.group_changed(now, ring, members),
             Input::Transitional => self.transitional(),
@@ -203,6 +208,9 @@ impl Replica {
             Input::Separated => self.separated(),
         }
         self.settle(now);
+        if !in_burst {
+            self.flush_waiting();
+        }
     }
 
     /// The next thing to do, until there is none.

@@ -49,6 +49,10 @@ impl Replica {
             }
             return;
         }
+        if self.is_ahead() {
+            self.batch_waits = true;
+            return;
+        }
         self.last_batch += 1;
         let id = self.last_batch;
         if let Phase::Update(update) = &mut self.phase
@@ -63,6 +67,19 @@ impl Replica {
         self.stats.batch_bytes += size(&batch);
         self.in_flight = Some(InFlight { id, mark });
         self.outputs.push_back(Output::Store(batch));
+    }
+
+    /// The last batch is not certain yet, so that nobody could be answered for the next: it may as well grow. Each batch costs a sync,
+    /// and every member a report. Among members with enough votes, the one that has stored least is never ahead.
+    fn is_ahead(&self) -> bool {
+        matches!(&self.phase, Phase::Active(active) if active.ledger.is_ahead(self.settings.node))
+    }
+
+    /// Stores the batch that has waited, if its time has come.
+    pub(super) fn flush_waiting(&mut self) {
+        if std::mem::take(&mut self.batch_waits) {
+            self.flush();
+        }
     }
 
     fn mark(&self) -> Option<Mark> {

@@ -220,7 +220,7 @@ impl Tree {
 
     fn guest_at(&self, inode: u64) -> Option<GuestConfig> {
         let entry = self.entry(inode)?;
-        if entry.head().kind != Kind::File {
+        if entry.head().kind != Kind::File || !entry.head().name.ends_with(".conf") {
             return None;
         }
         GuestConfig::of(&self.path_of(inode)?)

@@ -17,6 +17,12 @@ pub(super) struct Questions {
     answered: u64,
 }
 
+impl Questions {
+    pub(super) fn are_open(&self) -> bool {
+        self.asked > self.answered
+    }
+}
+
 /// A rotation that answers questions.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Confirming {
@@ -45,14 +51,11 @@ impl Ring {
             self.outputs.push_back(Output::Confirmed { ring: self.ring_id, seq, questions });
         }
         self.begin_to_confirm(seq);
-        if self.rotation.confirming.is_some() {
-            self.cancel_token_hold();
-        }
     }
 
     /// The token leaves after questions were asked.
     pub(super) fn begin_to_confirm(&mut self, seq: u32) {
-        if self.rotation.confirming.is_none() && self.questions.asked > self.questions.answered {
+        if self.rotation.confirming.is_none() && self.questions.are_open() {
             self.rotation.confirming = Some(Confirming { questions: self.questions.asked, seq });
         }
     }

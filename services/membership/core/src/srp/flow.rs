@@ -40,6 +40,23 @@ impl Flow {
         self.sent = sent;
         self.previous_backlog = self.current_backlog;
     }
+
+    /// How many more messages may be sent on a visit that is settled and goes on.
+    pub(super) fn still_allowed(&self, token: &OrfToken, params: &Params) -> u32 {
+        params.max_messages.saturating_sub(self.sent).min(params.window_size.saturating_sub(token.fcc))
+    }
+
+    /// Enters more messages of the same visit.
+    pub(super) fn add(&mut self, token: &mut OrfToken, sent: u32) {
+        token.fcc = token.fcc.wrapping_add(sent);
+        self.sent += sent;
+    }
+
+    /// Enters another backlog, in place of that which the visit began with.
+    pub(super) fn leave_backlog(&mut self, token: &mut OrfToken, left: u32) {
+        self.current_backlog = left;
+        self.settle(token, self.sent);
+    }
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@
 //! - `commit.rs` the commit token collects what each member has
 //! - `recovery.rs` messages of the old ring are exchanged on the new ring
 //! - `token.rs` the token visit, the same in recovery and operational; holding the token
+//! - `linger.rs` the token stays where it was used
 //! - `confirm.rs` whether the ring is still whole, which a rotation of the token tells
 //! - `order.rs`, `flow.rs`, `timer.rs` the window of messages, flow control, the timer table
 //! - `pace.rs` how soon a loss is noticed: the configured timers and the fast ones
@@ -32,6 +33,7 @@ mod confirm;
 mod flow;
 mod gather;
 mod io;
+mod linger;
 pub mod message;
 mod operational;
 mod order;
@@ -337,7 +339,7 @@ impl Ring {
             }
             Packet::TokenHoldCancel(cancel) => {
                 self.stats.token_hold_cancel.rx += 1;
-                self.handle_hold_cancel(cancel.ring_id);
+                self.handle_hold_cancel(cancel.nodeid, cancel.ring_id);
             }
         }
     }
@@ -349,7 +351,7 @@ impl Ring {
             match copy {
                 OwnCopy::Join(join) if matches!(self.state, State::Gather(_)) => self.handle_join(&join),
                 OwnCopy::Join(_) => {}
-                OwnCopy::HoldCancel(ring_id) => self.handle_hold_cancel(ring_id),
+                OwnCopy::HoldCancel(ring_id) => self.handle_hold_cancel(self.me, ring_id),
                 OwnCopy::CommitToken(token) => self.handle_commit_token(token),
             }
         }
@@ -363,7 +365,7 @@ impl Ring {
                 Timer::Token | Timer::Heartbeat => self.handle_token_loss(),
                 Timer::TokenWarning => warn!(me = %self.me, ring = %self.ring_id, "no token for long"),
                 Timer::TokenRetransmit => self.retransmit_token(),
-                Timer::TokenHold => self.let_token_go(),
+                Timer::TokenHold => self.resume_visit(),
                 Timer::OwnToken => {
                     self.take_own_token();
                     // One rotation per input, so that a ring of one never keeps its driver.

@@ -88,6 +88,7 @@ impl Ring {
             return;
         }
         self.stats.delivered += 1;
+        self.rotation.demand.delivered(mcast.nodeid, mcast.guarantee());
         self.outputs.push_back(Output::Deliver(Delivery {
             ring: mcast.ring_id,
             seq: mcast.seq,

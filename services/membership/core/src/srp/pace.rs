@@ -11,6 +11,7 @@
 //! | hold | 0.8 of token retransmit - 10 ms | at least 14 ms |
 //! | join | a sixth of the fast consensus | at least 30 ms |
 //! | idle rotations before the token is held | 2, once everybody has everything | up to 8 nodes |
+//! | linger | an eighth of hold | at most 5 ms; up to 8 nodes |
 //!
 //! None is ever longer than the configured one. Eight tries are why a shorter token timeout raises no false alarm:
 //! where one packet in a hundred is lost, four tries in a row fail a hundred million times as often.
@@ -50,6 +51,8 @@ const FAST_QUIET_ROTATIONS: u32 = 2;
 /// In clusters of up to so many nodes. In a larger one all that have something to send would wake those that hold tokens at once,
 /// each with a datagram to everybody, and there would be no room for tokens in anybody's buffer.
 const FEW_NODES: usize = 8;
+/// Longest that a token lingers: what the loss of a last message, or of a token hold cancel, costs.
+const LINGER_MAX: Duration = Duration::from_millis(5);
 
 /// The timers that depend on what the members of a ring have agreed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +76,8 @@ pub struct Pace {
     /// After so many rotations without a new message, and with nothing missing anywhere, the representative keeps the
     /// token. A ring that turns for nothing takes time from those who are about to send: a message that waits wakes it.
     pub quiet_rotations: u32,
+    /// A member that has used the token keeps it for this long, unless another one wants it; `None` = it goes on at once.
+    pub linger: Option<Duration>,
 }
 
 impl Pace {
@@ -89,6 +94,7 @@ impl Pace {
             consensus: params.consensus,
             heartbeat: params.heartbeat,
             quiet_rotations: params.seqno_unchanged_const,
+            linger: None,
         }
     }
 
@@ -116,6 +122,8 @@ impl Pace {
                 ..=FEW_NODES => FAST_QUIET_ROTATIONS.min(params.seqno_unchanged_const),
                 _ => params.seqno_unchanged_const,
             },
+            linger: (params.nodes <= FEW_NODES)
+                .then(|| (hold.min(params.hold) / FEW_NODES as u32).min(LINGER_MAX)),
         }
     }
 

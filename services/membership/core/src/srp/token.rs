@@ -1,6 +1,6 @@
 //! The token visit, the same in recovery and operational, and the token of an idle ring.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
@@ -8,6 +8,7 @@ use quorate_types::{NodeId, RingId};
 use super::{
     Destination, Drop, Output, OwnCopy, Reason, Ring, State, StateName,
     confirm::Confirming,
+    linger::Demand,
     message::{Mcast, OrfToken, TokenHoldCancel},
     order::{Stored, seq_le, seq_lt, seq_min},
     params::WINDOW_SEQS,
@@ -29,7 +30,9 @@ pub(super) struct Rotation {
     /// Idle visits of a token that says that nothing is missing anywhere.
     quiet_visits: u32,
     aru_unchanged: u32,
-    token_held: bool,
+    /// The token may be kept somewhere: who has something to send must say so.
+    pub(super) token_held: bool,
+    pub(super) demand: Demand,
     visited: bool,
     /// The rotation under way answers questions.
     pub(super) confirming: Option<Confirming>,
@@ -43,8 +46,8 @@ enum Whereabouts {
     Unknown,
     /// Sent on; the copy is sent again if no later token comes.
     Passed { to: NodeId, packet: Bytes },
-    /// Kept, as the representative of an idle ring.
-    Kept(OrfToken),
+    /// Kept until then at most: by the representative of an idle ring, or by who has just used it.
+    Kept(OrfToken, Instant),
     /// On the way to ourselves, the only member.
     Own(OrfToken),
 }
@@ -60,6 +63,7 @@ impl Rotation {
             quiet_visits: 0,
             aru_unchanged: 0,
             token_held: false,
+            demand: Demand::default(),
             visited: false,
             confirming: None,
             whereabouts: Whereabouts::Unknown,
@@ -68,7 +72,7 @@ impl Rotation {
 
     /// The token is here.
     pub(super) fn has_token(&self) -> bool {
-        matches!(self.whereabouts, Whereabouts::Kept(_) | Whereabouts::Own(_))
+        matches!(self.whereabouts, Whereabouts::Kept(..) | Whereabouts::Own(_))
     }
 
     /// The ring is idle: the representative keeps the token between rotations.
@@ -95,7 +99,7 @@ impl Rotation {
 
     fn take_token(&mut self) -> Option<OrfToken> {
         match std::mem::replace(&mut self.whereabouts, Whereabouts::Unknown) {
-            Whereabouts::Kept(token) | Whereabouts::Own(token) => Some(token),
+            Whereabouts::Kept(token, _) | Whereabouts::Own(token) => Some(token),
             other => {
                 self.whereabouts = other;
                 None
@@ -129,18 +133,33 @@ impl Ring {
         token.token_seq = token.token_seq.wrapping_add(1);
         self.recover_on_visit(&mut token);
         token.nodeid = self.me;
-        if keep {
-            self.keep_token(token);
+        let safe = seq_min(token_aru, last_aru);
+        if let Some(until) = self.linger_until() {
+            let used = token.seq != token_seq || self.questions.are_open();
+            self.deliver_on_visit(safe, token_seq);
+            self.linger_or_pass_on(token, used.then_some(until), keep);
         } else {
-            self.pass_on(token);
+            if keep {
+                self.keep_token(token);
+            } else {
+                self.pass_on(token);
+            }
+            self.deliver_on_visit(safe, token_seq);
+            if self.rotation.confirming.is_some() {
+                self.cancel_token_hold();
+            }
         }
         self.restart_token_timers();
+        self.outputs.push_back(Output::TokenSent);
+    }
+
+    /// Hands upward what a token that came with `seq` has told.
+    fn deliver_on_visit(&mut self, safe: u32, seq: u32) {
         if matches!(self.state, State::Operational) {
             self.deliver_contiguous();
-            self.announce_safe(seq_min(token_aru, last_aru));
-            self.confirm_on_visit(token_seq);
+            self.announce_safe(safe);
+            self.confirm_on_visit(seq);
         }
-        self.outputs.push_back(Output::TokenSent);
     }
 
     fn check_token(&self, token: &OrfToken) -> Result<(), Drop> {
@@ -222,7 +241,7 @@ impl Ring {
         count
     }
 
-    fn backlog(&self) -> u32 {
+    pub(super) fn backlog(&self) -> u32 {
         let packets = match &self.state {
             State::Recovery(recovery) => recovery.backlog(),
             _ if self.waiting_trans_ack => self.transitional_queue.len(),
@@ -310,6 +329,7 @@ impl Ring {
     /// Sends the token to the next member; on a ring of one it comes back with the next timer.
     pub(super) fn pass_on(&mut self, mut token: OrfToken) {
         self.stats.orf_token.tx += 1;
+        self.rotation.demand.passed();
         let to = match &self.state {
             State::Recovery(recovery) => self.next_in(&recovery.commit_token.members),
             _ => self.next_member(),
@@ -333,36 +353,42 @@ impl Ring {
 
     /// Differs: while messages are missing an idle token is held for a tenth of the time, so that
     /// they arrive soon and the token still does not spin.
-    fn keep_token(&mut self, token: OrfToken) {
+    pub(super) fn keep_token(&mut self, token: OrfToken) {
         let hold = if token.rtr.is_empty() {
             self.pace.hold
         } else {
             (self.pace.hold / 10).max(HOLD_FOR_RETRANSMIT_MIN)
         };
-        self.rotation.whereabouts = Whereabouts::Kept(token);
-        self.set_timer(Timer::TokenHold, hold);
+        self.keep_token_until(token, self.now() + hold);
     }
 
-    /// The hold is over: send what came up meanwhile, and pass the token on.
+    pub(super) fn keep_token_until(&mut self, token: OrfToken, until: Instant) {
+        self.rotation.whereabouts = Whereabouts::Kept(token, until);
+        self.timers.set(Timer::TokenHold, until);
+    }
+
+    /// The hold is over, or somebody has something to send: send what came up meanwhile, and pass the token on unless it
+    /// lingers.
     ///
     /// Differs: corosync passes it on as it was, so that a message of the representative waits for
     /// one more rotation. Nobody else has seen this token, so the visit may as well go on.
-    pub(super) fn let_token_go(&mut self) {
+    pub(super) fn resume_visit(&mut self) {
+        let Whereabouts::Kept(_, kept_until) = self.rotation.whereabouts else { return };
         let Some(mut token) = self.rotation.take_token() else { return };
         self.timers.cancel(Timer::TokenHold);
         if matches!(self.state, State::Operational) {
             self.begin_to_confirm(token.seq);
-            let backlog = self.backlog();
-            if backlog > 0 {
-                let allowed = self.flow.allowed(&token, backlog, &self.params);
+            if self.backlog() > 0 {
+                let allowed = self.flow.still_allowed(&token, &self.params);
                 let sent = self.send_queued(&mut token, allowed);
-                self.flow.settle(&mut token, sent);
+                self.flow.add(&mut token, sent);
                 self.lower_aru(&mut token);
             }
-        }
-        self.pass_on(token);
-        if matches!(self.state, State::Operational) {
             self.deliver_contiguous();
+        }
+        match self.linger_until() {
+            Some(until) => self.linger_or_pass_on(token, Some(until.min(kept_until)), false),
+            None => self.pass_on(token),
         }
     }
 
@@ -383,7 +409,7 @@ impl Ring {
                 self.stats.token_retx += 1;
                 self.send(to, packet);
             }
-            (State::Recovery(_) | State::Operational, Whereabouts::Kept(_)) => self.let_token_go(),
+            (State::Recovery(_) | State::Operational, Whereabouts::Kept(..)) => self.resume_visit(),
             _ => return,
         }
         self.set_timer(Timer::TokenRetransmit, self.pace.token_retransmit);
@@ -396,12 +422,12 @@ impl Ring {
         }
         match &self.rotation.whereabouts {
             // With the next timer, so that all that is queued now leaves together.
-            Whereabouts::Kept(_) => self.set_timer(Timer::TokenHold, Duration::ZERO),
+            Whereabouts::Kept(..) => self.set_timer(Timer::TokenHold, Duration::ZERO),
             // It comes with the next timer anyway.
             Whereabouts::Own(_) => self.rotation.turn_on(),
             Whereabouts::Unknown => {}
             // Nobody else keeps it.
-            Whereabouts::Passed { .. } if self.is_representative() => {
+            Whereabouts::Passed { .. } if self.is_representative() && self.linger_until().is_none() => {
                 self.rotation.token_held = false;
                 self.rotation.turn_on();
             }
@@ -418,14 +444,15 @@ impl Ring {
     /// Somebody has something to send.
     ///
     /// Differs: a representative that does not keep the token does not send a second copy of it.
-    pub(super) fn handle_hold_cancel(&mut self, ring_id: RingId) {
+    pub(super) fn handle_hold_cancel(&mut self, from: NodeId, ring_id: RingId) {
         if !matches!(self.state, State::Operational | State::Recovery(_)) || ring_id != self.ring_id {
             return self.drop_packet(Drop::ForeignRing);
         }
         self.rotation.turn_on();
-        if matches!(self.rotation.whereabouts, Whereabouts::Kept(_)) {
-            self.let_token_go();
+        if from != self.me && self.members.contains(&from) {
+            self.rotation.demand.asked(from);
         }
+        self.resume_visit();
     }
 
     /// A token or commit token was accepted: the ring is alive.

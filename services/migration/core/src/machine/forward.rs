@@ -111,7 +111,7 @@ impl Migration {
         let downtime_ms = convergence.downtime_ms();
         self.enter(Phase::Precopy(convergence));
         self.migrating = true;
-        let lent = self.sockets.lent.clone();
+        let (lent, multifd) = (self.sockets.lent.clone(), self.sockets.multifd);
         let uri = |socket: &str| lent.as_ref().map_or(format!("unix:{socket}"), |name| format!("fd:{name}"));
         let incoming = Command::Incoming { uri: uri(&self.sockets.target_memory) };
         let migrate = Command::Migrate { uri: uri(&self.sockets.source_memory) };
@@ -120,8 +120,8 @@ impl Migration {
             [Side::Source, Side::Target].map(|side| (side, Command::GetFd { name: name.clone() }))
         };
         self.run(lent.iter().flat_map(take).chain([
-            (Side::Target, Command::SetCapabilities),
-            (Side::Source, Command::SetCapabilities),
+            (Side::Target, Command::SetCapabilities { multifd }),
+            (Side::Source, Command::SetCapabilities { multifd }),
             (Side::Target, incoming),
             (Side::Source, Command::SetParameters { downtime_ms }),
             (Side::Source, migrate),

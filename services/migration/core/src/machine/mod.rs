@@ -100,6 +100,8 @@ pub struct Sockets {
     pub target_disks: String,
     /// If the memory's sockets carry nothing, but lend both QEMUs the connection between the nodes: their name.
     pub lent: Option<String>,
+    /// QEMU makes several connections for the memory. Never with a lent one.
+    pub multifd: bool,
 }
 
 /// The target is ready.

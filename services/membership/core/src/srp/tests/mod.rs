@@ -4,6 +4,7 @@
 
 mod bench;
 mod gathering;
+mod lingering;
 mod operation;
 mod pacing;
 mod recovering;

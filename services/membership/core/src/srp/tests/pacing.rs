@@ -16,7 +16,7 @@ fn configured() -> Pace {
 }
 
 /// A ring whose members have agreed to the fast timers.
-fn fast_ring(nodes: &[u32]) -> Bench {
+pub(super) fn fast_ring(nodes: &[u32]) -> Bench {
     let mut bench = Bench::operational(nodes);
     for node in nodes {
         let ring = bench.ring_id(*node);

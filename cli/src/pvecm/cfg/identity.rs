@@ -1,0 +1,43 @@
+//! What in a tree makes the cluster this one: by it the nodes know each other, so another cluster's must not replace it.
+
+use corosync_conf::{DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
+
+use super::copy::{Copy, is_below};
+
+const CA_CERTIFICATE: &str = "pve-root-ca.pem";
+/// Files and directories of the whole cluster.
+const OF_THE_CLUSTER: [&str; 14] = [
+    CA_CERTIFICATE,
+    "priv/pve-root-ca.key",
+    "priv/pve-root-ca.srl",
+    RING_KEY_PATH,
+    DEVICE_CREDENTIALS_PATH,
+    "priv/qdevice.key",
+    // Nodes that are refused.
+    "priv/removed",
+    // Join tokens, sessions, notes of overrides.
+    "priv/quorate",
+    "priv/authorized_keys",
+    "priv/known_hosts",
+    // What Proxmox VE signs its tickets with.
+    "priv/authkey.key",
+    "authkey.pub",
+    "authkey.pub.old",
+    "pve-www.key",
+];
+/// Files in `nodes/NODE`.
+const OF_A_NODE: [&str; 4] = ["pve-ssl.pem", "pve-ssl.key", "gateway", "joining"];
+
+/// Whether the tree has a CA, and the copy another one or none.
+pub(super) fn differs(copy: &Copy, tree: &Copy) -> bool {
+    let other = copy.get(CA_CERTIFICATE).map(|other| &other.node);
+    tree.get(CA_CERTIFICATE).is_some_and(|own| other != Some(&own.node))
+}
+
+/// Whether a path is part of it.
+pub(super) fn has(path: &str) -> bool {
+    match path.strip_prefix("nodes/").and_then(|rest| rest.split_once('/')) {
+        Some((_, rest)) => OF_A_NODE.iter().any(|own| is_below(rest, own)),
+        None => OF_THE_CLUSTER.iter().any(|own| is_below(path, own)),
+    }
+}

@@ -1,0 +1,118 @@
+//! The token stays where it was used, and nobody waits for it. No time passes here unless a test says so.
+
+use bytes::Bytes;
+
+use super::{
+    super::{Guarantee, Input, Output, Phase, message::Packet},
+    bench::{Bench, ms},
+    pacing::fast_ring,
+};
+
+/// Three nodes, of which the second has just sent a message.
+fn used_by_2() -> Bench {
+    let mut bench = fast_ring(&[1, 2, 3]);
+    bench.multicast(2, "first");
+    bench.settle();
+    assert!(bench.rings[&2].has_token());
+    bench.wire.clear();
+    bench.outputs.clear();
+    bench
+}
+
+fn count(bench: &Bench, which: impl Fn(&Output) -> bool) -> [usize; 3] {
+    [1, 2, 3].map(|node| bench.outputs.get(&node).into_iter().flatten().filter(|it| which(it)).count())
+}
+
+fn delivered(bench: &Bench) -> [usize; 3] {
+    count(bench, |output| matches!(output, Output::Deliver(_)))
+}
+
+#[test]
+fn the_next_message_of_the_same_node_is_one_packet() {
+    let mut bench = used_by_2();
+    bench.multicast(2, "second");
+    bench.settle();
+    assert!(matches!(bench.sent()[..], [Packet::Mcast(_)]));
+    assert_eq!(delivered(&bench), [1; 3]);
+}
+
+#[test]
+fn all_others_that_want_the_token_get_it_at_once_and_as_often_as_they_need() {
+    let mut bench = used_by_2();
+    for _ in 0..40 {
+        bench.multicast(1, "of the representative");
+        bench.multicast(3, "of another");
+    }
+    bench.settle();
+    assert_eq!(delivered(&bench), [80; 3]);
+}
+
+#[test]
+fn a_node_that_goes_on_sending_does_not_starve_one_whose_wish_was_lost() {
+    let mut bench = used_by_2();
+    bench.multicast(3, "unheard");
+    bench.lose();
+    for _ in 0..5 {
+        assert_eq!(bench.rings[&3].status().backlog, 1);
+        bench.multicast(2, "more");
+        bench.pass(ms(1));
+        bench.settle();
+    }
+    assert_eq!(delivered(&bench), [6; 3]);
+}
+
+#[test]
+fn a_long_visit_has_no_more_messages_than_a_short_one() {
+    let mut bench = used_by_2();
+    for _ in 0..20 {
+        bench.multicast(2, "more");
+        bench.settle();
+    }
+    assert_eq!(bench.sent().iter().position(|packet| matches!(packet, Packet::OrfToken(_))), Some(17 - 1));
+}
+
+#[test]
+fn a_last_message_that_is_lost_is_sent_again_and_the_token_comes_to_rest() {
+    let mut bench = used_by_2();
+    bench.multicast(2, "lost");
+    bench.pass(ms(0));
+    bench.lose();
+    bench.pass(ms(5));
+    bench.settle();
+    assert_eq!(delivered(&bench), [1; 3]);
+    assert!(bench.rings[&1].has_token());
+}
+
+#[test]
+fn to_have_the_token_answers_no_question_but_one_rotation_does() {
+    let answers = |bench: &Bench| count(bench, |output| matches!(output, Output::Confirmed { .. }));
+    let mut bench = used_by_2();
+    bench.input(2, Input::Confirm);
+    bench.pass(ms(0));
+    assert_eq!(answers(&bench), [0; 3]);
+    bench.settle();
+    assert_eq!((answers(&bench), bench.sent().len()), ([0, 1, 0], 3));
+}
+
+#[test]
+fn a_safe_message_keeps_the_token_going_until_it_is_safe_everywhere() {
+    let mut bench = used_by_2();
+    bench.input(
+        2,
+        Input::Multicast { payload: Bytes::new(), phase: Phase::Normal, guarantee: Guarantee::Safe },
+    );
+    bench.settle();
+    let last = bench.rings[&2].status().aru;
+    assert_eq!(
+        count(&bench, |output| matches!(output, Output::SafeUpTo { seq, .. } if *seq == last)),
+        [1; 3]
+    );
+}
+
+#[test]
+fn a_ring_that_has_not_agreed_keeps_its_token_at_the_representative_only() {
+    let mut bench = Bench::operational(&[1, 2, 3]);
+    bench.multicast(2, "first");
+    bench.settle();
+    assert!(bench.rings[&1].has_token());
+}
