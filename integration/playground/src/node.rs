@@ -197,7 +197,8 @@ impl Node {
     /// Kills what runs, and says how much that was.
     fn kill_all(&self) -> Result<usize, Error> {
         let processes = Process::all_of(self.root.as_path())?;
-        // Daemons are younger than their supervisor: it is the last, as they would notice its end.
+        // All stand still before the first one ends: a guestd that sees its guest die gives back the lease.
+        processes.iter().try_for_each(|process| process.signal(Signal::SIGSTOP))?;
         processes.iter().rev().try_for_each(|process| process.signal(Signal::SIGKILL))?;
         Ok(processes.len())
     }
