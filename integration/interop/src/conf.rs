@@ -9,15 +9,17 @@ pub struct Timers {
     pub token: u32,
     /// `token_retransmits_before_loss_const`.
     pub retransmits: u32,
+    /// knet pings so often within `token`, and gives up a link if none is answered; `None`: its defaults, by which two are enough.
+    pub pings: Option<u32>,
 }
 
 impl Timers {
     /// Short, so that a test that waits for a token loss is short, too.
-    pub const SHORT: Self = Self { token: 1000, retransmits: 4 };
-    /// With many retransmissions of the token, for networks that lose packets.
-    pub const LOSSY: Self = Self { token: 2000, retransmits: 20 };
+    pub const SHORT: Self = Self { token: 1000, retransmits: 4, pings: None };
+    /// With many retransmissions of the token and many pings, for networks that lose packets.
+    pub const LOSSY: Self = Self { token: 2000, retransmits: 20, pings: Some(20) };
     /// Long enough that a busy machine loses no token.
-    pub const PATIENT: Self = Self { token: 3000, retransmits: 4 };
+    pub const PATIENT: Self = Self { token: 3000, retransmits: 4, pings: None };
 }
 
 /// How the nodes' packets travel.
@@ -104,8 +106,14 @@ const JOINS_AT_ONCE_MAX: u32 = 8;
 
 /// A file for nodes 1 to `nodes`, with one vote each.
 pub(crate) fn corosync_conf(nodes: u32, setup: Setup) -> String {
-    let Timers { token, retransmits } = setup.timers;
+    let Timers { token, retransmits, pings } = setup.timers;
     let wire = setup.wire.lines();
+    let interface = |link| {
+        let every = token / pings.filter(|_| wire.contains("knet"))?;
+        let timers = format!("    knet_ping_interval: {every}\n    knet_ping_timeout: {token}\n");
+        Some(format!("  interface {{\n    linknumber: {link}\n{timers}  }}\n"))
+    };
+    let interfaces: String = (0..setup.wire.links()).filter_map(interface).collect();
     let node = |id| {
         let addresses: String = (0..setup.wire.links())
             .map(|link| format!("    ring{link}_addr: {}\n", address(setup.wire.family(), link, id)))
@@ -123,7 +131,7 @@ pub(crate) fn corosync_conf(nodes: u32, setup: Setup) -> String {
 {wire}{spread}  token: {token}
   token_coefficient: 0
   token_retransmits_before_loss_const: {retransmits}
-}}
+{interfaces}}}
 nodelist {{
 {list}}}
 quorum {{

@@ -11,7 +11,7 @@ use interop_tests::{
 
 const MIX: [Kind; 4] = [Corosync, Quorate, Quorate, Corosync];
 /// Token timeout that no leave may wait for, long against everything else that happens.
-const SLOW: Timers = Timers { token: 10_000, retransmits: 4 };
+const SLOW: Timers = Timers { token: 10_000, ..Timers::SHORT };
 
 /// All nodes but one.
 fn others(of: u32) -> Vec<u32> {
