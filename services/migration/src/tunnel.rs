@@ -21,7 +21,7 @@ use tokio::{
         AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
         copy_bidirectional_with_sizes,
     },
-    net::{TcpListener, TcpStream, UnixStream},
+    net::{TcpListener, TcpSocket, TcpStream, UnixStream},
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream, server};
 use tokio_stream::StreamExt as _;
@@ -107,7 +107,7 @@ async fn outgoing(way: Way, channel: &str, protection: Protection, qemu: UnixStr
 
 impl Way {
     async fn dial(&self, protection: Protection) -> io::Result<TcpStream> {
-        let mut stream = limit(TcpStream::connect(&self.endpoint)).await?;
+        let mut stream = limit(connect(self.endpoint.parse().map_err(io::Error::other)?)).await?;
         tune(&stream)?;
         stream.write_all(greeting::opening(protection).as_bytes()).await?;
         Ok(stream)
@@ -287,6 +287,19 @@ async fn line(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
 
 async fn limit<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(GREETING, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
+/// Connects with the host's congestion control, unless that is BBR. On a fast network its pacing costs a seventh of the speed, and
+/// every ten seconds it nearly stops for 200 ms to measure the round trip: also while the guest stands still.
+async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let options = socket2::SockRef::from(&socket);
+    if options.tcp_congestion()?.starts_with(b"bbr")
+        && let Err(error) = options.set_tcp_congestion(b"cubic")
+    {
+        tracing::debug!(%error, "the migration goes with BBR");
+    }
+    socket.connect(address).await
 }
 
 fn tune(stream: &TcpStream) -> io::Result<()> {
