@@ -121,6 +121,11 @@ impl KnetConfig {
 }
 
 fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Result<CheckedConfig, Error> {
+    // By the fast timers one lost ping takes a link down, and the token with it if there is no other.
+    let settings = |link| LinkSettings {
+        last_link_timeout: knet.link(link, config.params.token).ping_timeout,
+        ..knet.link(link, token)
+    };
     let links = knet::Config {
         link_mode: match knet.link_mode {
             LinkMode::Passive => knet::LinkMode::Passive,
@@ -129,7 +134,7 @@ fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Resu
         },
         hosts: config.peers().collect(),
         local: config.local_addresses(),
-        links: config.ports.keys().map(|&link| (link, knet.link(link, token))).collect(),
+        links: config.ports.keys().map(|&link| (link, settings(link))).collect(),
         mtu: knet.mtu,
         pmtud_interval: knet.pmtud_interval,
         block_unlisted_ips: knet.block_unlisted_ips,

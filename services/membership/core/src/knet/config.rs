@@ -34,6 +34,8 @@ pub struct LinkSettings {
     pub ping_interval: Duration,
     /// `knet_ping_timeout`: without a pong for this long, and a little for the latency, it is down.
     pub ping_timeout: Duration,
+    /// The last usable link to a host is kept for at least this long without a pong: there is nothing to fail over to.
+    pub last_link_timeout: Duration,
     /// `knet_ping_precision`, default 2048: samples that the average latency is taken over.
     pub ping_precision: u32,
     /// `knet_pong_count`, default 2: good pongs before the one that brings the link up.
@@ -52,6 +54,7 @@ impl LinkSettings {
             priority: 1,
             ping_interval: share(2 * u64::from(pong_count)),
             ping_timeout: share(u64::from(pong_count)),
+            last_link_timeout: Duration::ZERO,
             ping_precision: 2048,
             pong_count,
         }

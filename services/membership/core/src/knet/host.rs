@@ -37,6 +37,14 @@ impl Host {
         }
     }
 
+    /// Tells each link whether it is the only usable one.
+    pub(super) fn mark_last_link(&mut self) {
+        let usable = self.links.values().filter(|link| link.is_usable()).count();
+        for link in self.links.values_mut() {
+            link.is_last = usable == 1 && link.is_usable();
+        }
+    }
+
     /// The link that this source address and port belong to; `preferred` is tried first.
     #[must_use]
     pub(super) fn link_of(&self, from: SocketAddr, preferred: u8) -> Option<u8> {

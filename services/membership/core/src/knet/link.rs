@@ -48,6 +48,8 @@ pub(super) struct Link {
     pub(super) settings: LinkSettings,
     /// Counters.
     pub(super) stats: LinkStats,
+    /// No other link to its host is usable.
+    pub(super) is_last: bool,
     policy: MtuPolicy,
     up: bool,
     /// `false` after a discovery in which not even the least size passed.
@@ -76,6 +78,7 @@ impl Link {
             remote,
             settings,
             stats: LinkStats::default(),
+            is_last: false,
             policy,
             up: false,
             mtu_valid: true,
@@ -126,7 +129,8 @@ impl Link {
     /// Without a pong for this long the link is down.
     #[must_use]
     pub(super) fn adjusted_timeout(&self, now: Instant) -> Duration {
-        self.settings.ping_timeout * self.backoff(now) + 2 * self.stats.latency.average
+        let least = if self.is_last { self.settings.last_link_timeout } else { Duration::ZERO };
+        (self.settings.ping_timeout * self.backoff(now)).max(least) + 2 * self.stats.latency.average
     }
 
     fn backoff(&self, now: Instant) -> u32 {

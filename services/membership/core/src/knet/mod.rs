@@ -262,9 +262,10 @@ impl Links {
         let due: Vec<(NodeId, u8)> = due.map(|(node, number, _)| (node, number)).collect();
         let mut has_changed = false;
         for (node, number) in due {
-            let Some(link) = self.hosts.get_mut(&node).and_then(|host| host.links.get_mut(&number)) else {
-                continue;
-            };
+            let Some(host) = self.hosts.get_mut(&node) else { continue };
+            // Its other link may have gone down just now.
+            host.mark_last_link();
+            let Some(link) = host.links.get_mut(&number) else { continue };
             let before = (link.is_usable(), link.assumed_mtu());
             let went_down = link.take_silence(now);
             let probe = link.take_probe_due(now);
@@ -318,6 +319,7 @@ impl Links {
     /// size of pieces.
     fn refresh(&mut self) {
         for (&node, host) in &mut self.hosts {
+            host.mark_last_link();
             let reachable = host.links.values().any(Link::is_usable);
             if std::mem::replace(&mut host.reachable, reachable) != reachable {
                 if !reachable {

@@ -13,8 +13,8 @@
 //! | idle rotations before the token is held | 2, once everybody has everything | up to 8 nodes |
 //! | linger | an eighth of hold | at most 5 ms; up to 8 nodes |
 //!
-//! None is ever longer than the configured one. Eight tries are why a shorter token timeout raises no false alarm:
-//! where one packet in a hundred is lost, four tries in a row fail a hundred million times as often.
+//! None is ever longer than the configured one. The fifth try makes up for a token that turns more often:
+//! where one packet in a hundred is lost, four tries in a row fail a hundred times as often.
 //!
 //! While a new ring forms, the members store its id one after another, and how long a disk takes for that does not
 //! depend on what they have agreed to. So whoever waits for the commit token does so for the configured token timeout.

@@ -111,6 +111,26 @@ fn passive_moves_to_the_other_link_and_back() {
 }
 
 #[test]
+fn the_last_link_to_a_host_outlasts_lost_pings_and_the_others_do_not() {
+    let ms = Duration::from_millis;
+    let fast = LinkSettings { last_link_timeout: ms(562), ..LinkSettings::derive(ms(337), 2) };
+    let settings = [(0, fast), (1, fast)].into();
+    let mut network = Network::new(Template { settings, ..two_links(LinkMode::Passive) });
+    network.settle();
+    let up = |network: &Network| (0..2).filter(|link| network.status(1, 2, *link).connected).count();
+
+    network.cut_link(1, 2, 0);
+    network.cut_link(1, 2, 1);
+
+    network.run(180);
+    assert_eq!(up(&network), 1, "one is given up before the token is");
+    network.run(280);
+    assert_eq!(up(&network), 1, "five pings are lost");
+    network.run(120);
+    assert_eq!(up(&network), 0);
+}
+
+#[test]
 fn passive_prefers_the_link_of_the_higher_priority() {
     let settings = [(1, LinkSettings { priority: 9, ..LinkSettings::default() })].into();
     let mut network = Network::new(Template { settings, ..two_links(LinkMode::Passive) });
