@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use corosync_conf::{ClusterConf, ConfError, ConfErrors, Interface, IpVersion, Node, Totem, Transport};
+use corosync_conf::{ClusterConf, ConfError, ConfErrors, Interface, IpVersion, Node, Totem, Transport, Tree};
 use membership_core::srp::{Params, ParamsError, TotemSettings};
 use quorate_daemon::{Daemon, Root};
 use quorate_types::{NodeId, NodeName};
@@ -83,6 +83,14 @@ pub enum ConfigError {
         path: PathBuf,
         /// What it says.
         value: String,
+    },
+    /// knet would send in clear, and the file does not say that it shall.
+    #[error(
+        "{path} does not say how the ring is protected; write 'secauth: on' in the totem section, or 'secauth: off' if anybody on the network may read and forge its packets"
+    )]
+    ProtectionNotChosen {
+        /// The file.
+        path: PathBuf,
     },
     /// The key of the ring cannot be read.
     #[error(
@@ -318,6 +326,12 @@ impl ConfigSource {
     }
 }
 
+/// corosync takes silence for "none"; a line that was lost in an edit must not open the ring.
+fn chooses_protection(text: &str) -> bool {
+    Tree::parse(text)
+        .is_ok_and(|tree| tree.value("totem.secauth").or(tree.value("totem.crypto_hash")).is_some())
+}
+
 fn parse(text: &str, name: &NodeName, path: PathBuf, root: &Root) -> Result<RingConfig, ConfigError> {
     let conf =
         ClusterConf::parse(text).map_err(|source| ConfigError::Mistakes { path: path.clone(), source })?;
@@ -333,6 +347,9 @@ fn parse(text: &str, name: &NodeName, path: PathBuf, root: &Root) -> Result<Ring
     let member = |node: &Node| member(node, &links, version, &path);
     let members: Vec<MemberConfig> = conf.nodes.iter().map(member).collect::<Result<_, _>>()?;
     let transport = transport(&conf, me, &members, &path, root)?;
+    if conf.totem.transport == Transport::Knet && !chooses_protection(text) {
+        return Err(ConfigError::ProtectionNotChosen { path });
+    }
     let mut params = Params::derive(&settings(&conf.totem, &transport), conf.nodes.len())
         .map_err(|source| ConfigError::Params { path, source })?;
     if conf.nodes.len() > 1 {
@@ -549,7 +566,7 @@ mod tests {
     #[test]
     fn knet_has_a_port_for_each_link_and_needs_an_address_on_each() {
         let text = TWO_NODES
-            .replace("udpu", "knet")
+            .replace("udpu", "knet\n secauth: off")
             .replace("127.0.0.1", "127.0.0.1\n ring1_addr: 127.0.1.1")
             .replace("127.0.0.2", "127.0.0.2\n ring1_addr: 127.0.1.2");
         let config = load(&text, "hp2").expect("valid");
@@ -567,6 +584,13 @@ mod tests {
         let text = TWO_NODES.replace("transport: udpu", "secauth: on");
         let error = load(&text, "hp1").expect_err("no key");
         assert!(error.to_string().contains("etc/corosync/authkey, the key of the ring"), "{error}");
+    }
+
+    #[test]
+    fn knet_sends_in_clear_only_if_the_file_says_so() {
+        let with = |line| load(&TWO_NODES.replace("transport: udpu", line), "hp1");
+        assert!(matches!(with(""), Err(ConfigError::ProtectionNotChosen { .. })));
+        assert!(with("secauth: off").is_ok() && with("crypto_hash: none").is_ok());
     }
 
     #[test]
