@@ -37,6 +37,8 @@ pub enum Wire {
     KnetTwoLinks,
     /// The same, both links at once.
     KnetActive,
+    /// The same, the links in turns.
+    KnetRoundRobin,
     /// As `Udpu`, with IPv6 addresses.
     UdpuV6,
     /// As `Udp`, with IPv6 addresses.
@@ -57,12 +59,13 @@ impl Wire {
                 "  transport: knet\n  secauth: on\n  link_mode: passive\n"
             }
             Self::KnetActive => "  transport: knet\n  secauth: on\n  link_mode: active\n",
+            Self::KnetRoundRobin => "  transport: knet\n  secauth: on\n  link_mode: rr\n",
         }
     }
 
     fn links(self) -> u32 {
         match self {
-            Self::KnetTwoLinks | Self::KnetActive | Self::KnetV6 => LINKS,
+            Self::KnetTwoLinks | Self::KnetActive | Self::KnetRoundRobin | Self::KnetV6 => LINKS,
             Self::Udpu | Self::UdpuV6 | Self::Udp | Self::UdpV6 | Self::Knet | Self::KnetPlain => 1,
         }
     }
@@ -70,9 +73,13 @@ impl Wire {
     fn family(self) -> Family {
         match self {
             Self::UdpuV6 | Self::UdpV6 | Self::KnetV6 => Family::V6,
-            Self::Udpu | Self::Udp | Self::Knet | Self::KnetPlain | Self::KnetTwoLinks | Self::KnetActive => {
-                Family::V4
-            }
+            Self::Udpu
+            | Self::Udp
+            | Self::Knet
+            | Self::KnetPlain
+            | Self::KnetTwoLinks
+            | Self::KnetActive
+            | Self::KnetRoundRobin => Family::V4,
         }
     }
 }

@@ -68,12 +68,8 @@ impl Node {
         let node =
             Self { id, kind, processes: BTreeMap::new(), directory: directory.to_owned(), root, namespace };
         node.write_conf(conf)?;
-        let (root, namespace) = (&node.root, &node.namespace);
-        let key = match kind {
-            Kind::Quorate => root.authkey(),
-            Kind::Corosync => namespace.corosync_file("/etc/corosync/authkey"),
-        };
-        fs::write(key, KEY)?;
+        node.write_key(&KEY)?;
+        let root = &node.root;
         fs::create_dir_all(root.config_dir())?;
         let settings = format!("name = \"node{id}\"\naddress = \"{}\"\n", address(Family::V4, 0, id));
         fs::write(root.node_toml(), settings)?;
@@ -91,6 +87,18 @@ impl Node {
         };
         fs::create_dir_all(path.parent().context("a file lies in a directory")?)?;
         Ok(fs::write(path, text)?)
+    }
+
+    /// Puts another key of the ring in the place of its own; it is not told.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn write_key(&self, key: &[u8]) -> anyhow::Result<()> {
+        let path = match self.kind {
+            Kind::Quorate => self.root.authkey(),
+            Kind::Corosync => self.namespace.corosync_file("/etc/corosync/authkey"),
+        };
+        Ok(fs::write(path, key)?)
     }
 
     /// Its id.

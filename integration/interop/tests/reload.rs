@@ -6,6 +6,7 @@ use interop_tests::{
     Kind::{Corosync, Quorate},
     Node, PATIENCE, Ring, Timers, Votes,
     Wire::{self, Knet, Udpu},
+    group::join_all,
     until,
 };
 use quorate_proto::membership::v1::{GetStatusRequest, membership_service_client::MembershipServiceClient};
@@ -99,6 +100,31 @@ async fn votes_and_timers_of_the_new_file_are_in_force_on_both_sides_after_a_rel
     let theirs = ring[2].run("corosync-cmapctl", &["-g", "runtime.config.totem.token"])?;
     assert!(theirs.trim_end().ends_with("= 1500"), "{theirs}");
     Ok(())
+}
+
+#[tokio::test]
+async fn both_kinds_change_their_key_without_a_new_ring() -> anyhow::Result<()> {
+    let kinds = [Quorate, Corosync, Quorate];
+    let Some(mut ring) = Ring::formed(&kinds, Timers::PATIENT.over(Knet)).await? else { return Ok(()) };
+    let before = ring.agree(&[1, 2, 3]).await?;
+    ring.nodes().iter().try_for_each(|node| node.write_key(&[0xa5; 256]))?;
+    ring.write_conf(&changed(ring.conf(), 2, "secauth: on", "secauth: on"))?;
+
+    ring[2].run("corosync-cfgtool", &["-R"])?;
+
+    for id in [1, 3] {
+        until("membershipd sends with the new key", PATIENCE, || async {
+            let text = fs::read_to_string(ring[id].log("membershipd")).map_err(|error| error.to_string())?;
+            if text.contains("knet crypto switched") { Ok(()) } else { Err(text) }
+        })
+        .await?;
+    }
+    join_all(&ring.nodes().iter().collect::<Vec<_>>(), "new-key").await?;
+    assert_eq!(ring.agree(&[1, 2, 3]).await?, before);
+    // Started anew, it knows no other key.
+    ring[3].kill()?;
+    ring[3].start().await?;
+    ring.agree(&[1, 2, 3]).await.map(drop)
 }
 
 #[tokio::test]

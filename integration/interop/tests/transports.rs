@@ -5,7 +5,7 @@ use anyhow::ensure;
 use interop_tests::{
     Kind::{self, Corosync, Quorate},
     Node, PATIENCE, Ring, Timers,
-    Wire::{self, Knet, KnetActive, KnetPlain, KnetTwoLinks, KnetV6, Udp, UdpV6, UdpuV6},
+    Wire::{self, Knet, KnetActive, KnetPlain, KnetRoundRobin, KnetTwoLinks, KnetV6, Udp, UdpV6, UdpuV6},
     group::{join_all, same_sequence},
     until,
 };
@@ -120,6 +120,11 @@ async fn both_kinds_use_two_links_at_once() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn both_kinds_use_two_links_in_turns() -> anyhow::Result<()> {
+    lives(&TWO_ONE, KnetRoundRobin, &[1, 2, 3]).await
+}
+
+#[tokio::test]
 async fn both_kinds_share_a_ring_with_ipv6_addresses() -> anyhow::Result<()> {
     lives(&TWO_ONE, UdpuV6, &[2, 3, 1]).await
 }
@@ -219,9 +224,9 @@ async fn a_link_that_fails_is_replaced_by_the_other_and_shown_by_both_kinds() ->
 }
 
 /// Packets get lost below knet's fragments, too. All nodes send these messages at a time, so many times over.
-async fn lossy(percent: u32, sizes: &[(usize, u64)], rounds: u64) -> anyhow::Result<()> {
+async fn lossy(wire: Wire, percent: u32, sizes: &[(usize, u64)], rounds: u64) -> anyhow::Result<()> {
     let kinds = [Quorate, Corosync, Corosync, Quorate];
-    let Some(mut ring) = Ring::formed(&kinds, Timers::LOSSY.over(Knet)).await? else { return Ok(()) };
+    let Some(mut ring) = Ring::formed(&kinds, Timers::LOSSY.over(wire)).await? else { return Ok(()) };
     ring.lose(percent)?;
     let nodes: Vec<&Node> = ring.nodes().iter().collect();
     let mut members = join_all(&nodes, "lossy").await?;
@@ -241,11 +246,17 @@ async fn lossy(percent: u32, sizes: &[(usize, u64)], rounds: u64) -> anyhow::Res
 
 #[tokio::test]
 async fn one_percent_of_loss_on_an_encrypted_ring_loses_no_message() -> anyhow::Result<()> {
-    lossy(1, &[(100, 60), (3000, 20), (20_000, 2)], 3).await
+    lossy(Knet, 1, &[(100, 60), (3000, 20), (20_000, 2)], 3).await
 }
 
 /// A packet of 64 KB has 47 fragments, of which each must arrive: one in 140 does. So what is packed together stays small.
 #[tokio::test]
 async fn ten_percent_of_loss_on_an_encrypted_ring_lose_no_message() -> anyhow::Result<()> {
-    lossy(10, &[(100, 4), (1200, 2)], 10).await
+    lossy(Knet, 10, &[(100, 4), (1200, 2)], 10).await
+}
+
+#[tokio::test]
+async fn ten_percent_of_loss_lose_no_message_of_multicast_or_of_knet_in_clear() -> anyhow::Result<()> {
+    lossy(Udp, 10, &[(100, 4), (20_000, 2)], 3).await?;
+    lossy(KnetPlain, 10, &[(100, 4), (1200, 2)], 3).await
 }

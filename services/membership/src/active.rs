@@ -54,8 +54,7 @@ pub(crate) struct ActiveRing {
     key_change: Option<Instant>,
 }
 
-/// How long the use of a new key waits for members that do not say which configuration they have, as corosync says
-/// it only when a ring forms.
+/// How long the use of a new key waits for members that do not say which configuration they have.
 const KEY_CHANGE_WAIT: Duration = Duration::from_secs(5);
 
 impl ActiveRing {
@@ -163,6 +162,15 @@ impl ActiveRing {
             }
             self.key_change = None;
             self.feed(now, Input::CryptoReconfig { phase: 1 }, clients, publisher);
+        }
+    }
+
+    /// Sends with a new key at once, if one waits. After `corosync-cfgtool -R` corosync refuses the old one within two rotations,
+    /// sooner than the file is read here: then no token comes with which anything could be agreed. Source: spec `knet.md`, 7.5.
+    pub(crate) fn hurry_key_change(&mut self, now: Instant, clients: &mut Clients, publisher: &Publisher) {
+        if self.key_change.take().is_some() {
+            self.transport.crypto_phase(now, 1);
+            self.feed(now, Input::CryptoReconfig { phase: 2 }, clients, publisher);
         }
     }
 
