@@ -9,8 +9,8 @@ use super::summary::Summary;
 /// Work of one node while it has the token, in milliseconds: 17 messages (`max_messages`) of one frame each, sent and
 /// delivered. An assumption, and a careful one.
 const PROCESSING_MS: f64 = 1.0;
-/// Interval after which a token is sent again, in milliseconds: 3000 / 4.2, corosync's defaults for two nodes.
-const TOKEN_RETRANSMIT_MS: f64 = 714.0;
+/// Longest interval after which a token is sent again, in milliseconds: 3000 / 4.2, corosync's defaults for two nodes.
+const TOKEN_RETRANSMIT_MAX_MS: f64 = 714.0;
 /// The part of that interval which a rotation may take.
 const SHARE: f64 = 0.5;
 /// The most nodes that the protocol allows. Source: corosync totemsrp.h, PROCESSOR_COUNT_MAX.
@@ -94,26 +94,26 @@ pub(super) struct Capacity {
 
 impl Capacity {
     /// From the worst ways between any two nodes.
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "a number of nodes between 0 and the limit of the protocol"
-    )]
     pub(super) fn of<'a>(ways: impl Iterator<Item = &'a Summary> + Clone) -> Option<Self> {
         let latency_ms = ways.clone().map(|way| milliseconds(way.rtt_p99) / 2.0).reduce(f64::max)?;
         let token_loss_percent = ways.map(|way| way.loss_percent() / 2.0).reduce(f64::max)?;
-        let hop_ms = latency_ms + PROCESSING_MS + token_loss_percent / 100.0 * TOKEN_RETRANSMIT_MS;
-        let rotation_max_ms = TOKEN_RETRANSMIT_MS * SHARE;
-        let nodes = (rotation_max_ms / hop_ms).floor().min(f64::from(NODES_MAX)) as u32;
-        Some(Self {
+        let with = |nodes| Self {
             nodes,
-            hop_ms,
+            hop_ms: latency_ms + PROCESSING_MS + token_loss_percent / 100.0 * token_retransmit_ms(nodes),
             latency_ms,
             processing_ms: PROCESSING_MS,
             token_loss_percent,
-            rotation_max_ms,
-        })
+            rotation_max_ms: token_retransmit_ms(nodes) * SHARE,
+        };
+        let fits = |ring: &Self| f64::from(ring.nodes) * ring.hop_ms <= ring.rotation_max_ms;
+        (0..=NODES_MAX).map(with).take_while(fits).last()
     }
+}
+
+/// The fast timer of a cluster that `pvecm create` has made. Source: docs/protocols/feature-levels.md.
+fn token_retransmit_ms(nodes: u32) -> f64 {
+    let token = 1000.0 + 125.0 * f64::from(nodes.saturating_sub(2));
+    (0.3 * token / 5.2).min(TOKEN_RETRANSMIT_MAX_MS)
 }
 
 #[cfg(test)]
@@ -142,7 +142,8 @@ mod tests {
     fn latency_and_loss_take_away_nodes() {
         let nodes = |way: Summary| Capacity::of([way].iter()).unwrap().nodes;
         assert_eq!(nodes(way(1000, 100, 200)), 324);
-        assert_eq!(nodes(way(1000, 100, 20_000)), 32);
+        assert_eq!(nodes(way(1000, 100, 20_000)), 2);
+        assert_eq!(nodes(way(1000, 100, 7000)), 24);
         assert!(nodes(way(990, 100, 200)) < 100);
         assert!(Capacity::of([].iter()).is_none());
     }
