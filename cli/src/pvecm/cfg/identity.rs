@@ -2,9 +2,12 @@
 
 use corosync_conf::{DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
 
-use super::copy::{Copy, is_below};
+use super::copy::{Copy, Node, is_below};
 
 const CA_CERTIFICATE: &str = "pve-root-ca.pem";
+const AUTHORIZED_KEYS: &str = "priv/authorized_keys";
+/// What is used up or revoked must stay so.
+const REVOCABLE: [&str; 2] = ["priv/quorate/tokens", "priv/quorate/sessions"];
 /// Files and directories of the whole cluster.
 const OF_THE_CLUSTER: [&str; 14] = [
     CA_CERTIFICATE,
@@ -17,7 +20,7 @@ const OF_THE_CLUSTER: [&str; 14] = [
     "priv/removed",
     // Join tokens, sessions, notes of overrides.
     "priv/quorate",
-    "priv/authorized_keys",
+    AUTHORIZED_KEYS,
     "priv/known_hosts",
     // What Proxmox VE signs its tickets with.
     "priv/authkey.key",
@@ -26,7 +29,8 @@ const OF_THE_CLUSTER: [&str; 14] = [
     "pve-www.key",
 ];
 /// Files in `nodes/NODE`.
-const OF_A_NODE: [&str; 4] = ["pve-ssl.pem", "pve-ssl.key", "gateway", "joining"];
+const OF_A_NODE: [&str; 6] =
+    ["pve-ssl.pem", "pve-ssl.key", "pveproxy-ssl.pem", "pveproxy-ssl.key", "gateway", "joining"];
 
 /// Whether the tree has a CA, and the copy another one or none.
 pub(super) fn differs(copy: &Copy, tree: &Copy) -> bool {
@@ -40,4 +44,11 @@ pub(super) fn has(path: &str) -> bool {
         Some((_, rest)) => OF_A_NODE.iter().any(|own| is_below(rest, own)),
         None => OF_THE_CLUSTER.iter().any(|own| is_below(path, own)),
     }
+}
+
+/// Whether even the cluster's own copy of a path would bring back credentials that were replaced or revoked.
+pub(super) fn is_rolled_back(path: &str, copied: &Node, tree: &Copy) -> bool {
+    let is_revocable = REVOCABLE.iter().any(|own| is_below(path, own));
+    let is_renewed = path == AUTHORIZED_KEYS || (path.starts_with("nodes/") && has(path));
+    tree.get(path).map_or(is_revocable, |there| (is_revocable || is_renewed) && there.node != *copied)
 }

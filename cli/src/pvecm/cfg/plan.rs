@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use corosync_conf::{DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
+use corosync_conf::{ClusterConf, DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
 use quorate_daemon::client::deadline;
 use quorate_proto::config::v1::{
     TransactOperation, TransactRequest,
@@ -21,8 +21,10 @@ use crate::{client::Client, error::Error, output::printable};
 
 /// The members of the cluster: never touched unless that is asked for.
 const COROSYNC_CONF: &str = "corosync.conf";
-/// Locks belong to whoever holds them, not to a copy.
-const LOCKS: &str = "priv/lock/";
+/// Locks and leases belong to whoever holds them, not to a copy.
+const HELD: [&str; 2] = ["priv/lock/", "priv/lease/"];
+/// What the manager of high availability is doing, and is asked to do.
+const OF_THE_MANAGER: [&str; 2] = ["ha/manager_status", "ha/crm_commands"];
 /// Operations and bytes of one transaction: within the bounds of the service, with room for names.
 const OPERATIONS: usize = 200;
 const BYTES: usize = 2 << 20;
@@ -36,6 +38,8 @@ pub(super) struct Choice {
     pub(super) prefix: Option<String>,
     /// Also corosync.conf, and the keys that go with it.
     pub(super) corosync_conf: bool,
+    /// Into a node without a cluster, or in local mode: it takes any corosync.conf that can be read.
+    pub(super) alone: bool,
 }
 
 impl Choice {
@@ -43,8 +47,16 @@ impl Choice {
         let wanted = self.prefix.as_ref().is_none_or(|prefix| is_below(path, prefix));
         // An earlier key of the ring is one that removed nodes have.
         let is_the_rings = [COROSYNC_CONF, RING_KEY_PATH, DEVICE_CREDENTIALS_PATH].contains(&path);
-        wanted && (self.corosync_conf || !is_the_rings) && !path.starts_with(LOCKS)
+        wanted && (self.corosync_conf || !is_the_rings) && !is_runtime_state(path)
     }
+}
+
+/// Whether a path tells what goes on at present, which no copy knows.
+fn is_runtime_state(path: &str) -> bool {
+    let of_a_node = path.strip_prefix("nodes/").and_then(|rest| rest.split_once('/'));
+    HELD.iter().any(|held| path.starts_with(held))
+        || OF_THE_MANAGER.contains(&path)
+        || matches!(of_a_node, Some((_, "lrm_status")))
 }
 
 /// What happens to a path.
@@ -83,7 +95,7 @@ pub(super) struct Plan {
     pub(super) unchanged: usize,
     /// Files of the tree that the copy has not; they stay.
     pub(super) only_in_the_tree: usize,
-    /// Files of another cluster's identity, which are not brought in.
+    /// Files of another cluster's identity, and earlier credentials of this one, which are not brought in.
     pub(super) spared: Vec<String>,
     /// Why nothing can be done, one sentence each.
     pub(super) conflicts: Vec<String>,
@@ -98,7 +110,7 @@ impl Plan {
         let mut paths: BTreeMap<&str, &Node> = BTreeMap::new();
         let is_foreign = identity::differs(copy, tree);
         for (path, copied) in copy.iter().filter(|(path, _)| choice.has(path)) {
-            if is_foreign && identity::has(path) {
+            if (is_foreign && identity::has(path)) || identity::is_rolled_back(path, &copied.node, tree) {
                 if matches!(copied.node, Node::File(_)) {
                     plan.spared.push(path.clone());
                 }
@@ -137,12 +149,35 @@ impl Plan {
                 }
             }
         }
+        plan.judge_conf(tree, choice);
         plan.make_room(copy, tree, choice);
         let alone = |(path, there): &(&String, &super::copy::Copied)| {
             matches!(there.node, Node::File(_)) && choice.has(path) && !copy.contains_key(*path)
         };
         plan.only_in_the_tree = tree.iter().filter(alone).count();
         plan
+    }
+
+    /// Sees to it that configd does not stop the changes halfway for what corosync.conf says.
+    fn judge_conf(&mut self, tree: &Copy, choice: &Choice) {
+        let read = |content: &Bytes| ClusterConf::parse(std::str::from_utf8(content).ok()?).ok();
+        let Some(change) = self.changes.iter().find(|change| change.path == COROSYNC_CONF) else { return };
+        let present = match tree.get(COROSYNC_CONF).map(|there| &there.node) {
+            Some(Node::File(content)) if !choice.alone => read(content).map(|conf| conf.totem),
+            _ => None,
+        };
+        let why = match (read(&change.content).map(|conf| conf.totem), present) {
+            (None, _) => "has mistakes".to_owned(),
+            (Some(new), Some(present)) if new.cluster_name != present.cluster_name => {
+                format!("is that of another cluster, '{}'", printable(&new.cluster_name))
+            }
+            (Some(new), Some(present)) if new.config_version <= present.config_version => {
+                let (new, present) = (new.config_version, present.config_version);
+                format!("has config_version {new}, which must be higher than {present}")
+            }
+            _ => return,
+        };
+        self.conflict(COROSYNC_CONF, &why);
     }
 
     /// Sees to it that no limit stops the changes halfway: what shrinks comes first, the copy's limits last.
@@ -207,7 +242,7 @@ impl Plan {
             Step::Interim => format!("interim    {LIMITS}  raised until the last change\n"),
         };
         let mut text: String = self.changes.iter().map(line).collect();
-        let why = "the copy has not this cluster's CA";
+        let why = "the cluster keeps its present identity and credentials";
         text.extend(self.spared.iter().map(|path| format!("spared     {}  {why}\n", printable(path))));
         text.extend(self.conflicts.iter().map(|conflict| format!("conflict   {conflict}\n")));
         text + &format!(
@@ -375,7 +410,8 @@ mod tests {
         ];
         let wanted = copy(&paths.map(|path| (path, Some("one"))));
         let tree = |authority| copy(&[("pve-root-ca.pem", Some(authority))]);
-        let plan = Plan::of(&wanted, &tree("other"), &Choice { corosync_conf: true, prefix: None });
+        let plan =
+            Plan::of(&wanted, &tree("other"), &Choice { corosync_conf: true, alone: false, prefix: None });
         assert_eq!(steps(&plan), [(Step::New, "user.cfg")]);
         assert_eq!(plan.spared, paths[..6]);
         assert!(plan.text().contains("spared     priv/pve-root-ca.key"));
@@ -384,6 +420,63 @@ mod tests {
             assert!(plan.spared.is_empty());
             assert!(steps(&plan).contains(&(Step::New, "priv/pve-root-ca.key")));
             assert!(!steps(&plan).contains(&(Step::New, RING_KEY_PATH)), "only with corosync.conf");
+        }
+    }
+
+    #[test]
+    fn the_own_backup_fills_in_credentials_and_rolls_none_back() {
+        let paths =
+            ["nodes/a/pve-ssl.pem", "priv/authorized_keys", "priv/quorate/sessions", "priv/quorate/tokens/1"];
+        let all = |content| copy(&paths.map(|path| (path, Some(content))));
+        let plan = |tree: &Copy| Plan::of(&all("old"), tree, &Choice::default());
+        assert_eq!(plan(&all("new")).spared, paths);
+        assert_eq!(plan(&all("new")).changes, []);
+        assert_eq!(plan(&Copy::new()).spared, paths[2..]);
+        assert_eq!(plan(&all("old")).unchanged, 4);
+    }
+
+    #[test]
+    fn another_clusters_certificate_for_browsers_is_spared() {
+        let paths = ["nodes/a/pveproxy-ssl.key", "nodes/a/pveproxy-ssl.pem"];
+        let wanted = copy(&paths.map(|path| (path, Some("theirs"))));
+        let tree = copy(&[("pve-root-ca.pem", Some("ours")), (paths[1], Some("ours"))]);
+        assert_eq!(Plan::of(&wanted, &tree, &Choice::default()).spared, paths);
+    }
+
+    #[test]
+    fn runtime_state_is_never_brought_in() {
+        let paths =
+            ["ha/crm_commands", "ha/groups.cfg", "ha/manager_status", "nodes/a/lrm_status", "priv/lease/100"];
+        let plan = Plan::of(&copy(&paths.map(|path| (path, Some("x")))), &Copy::new(), &Choice::default());
+        assert_eq!(steps(&plan), [(Step::Directory, "ha"), (Step::New, "ha/groups.cfg")]);
+    }
+
+    #[test]
+    fn a_corosync_conf_that_would_be_refused_is_a_conflict() {
+        let conf = |cluster: &str, version: u64, node: &str| {
+            let text = format!(
+                "totem {{\n version: 2\n cluster_name: {cluster}\n config_version: {version}\n transport: udpu\n}}\n\
+                 nodelist {{\n node {{\n name: {node}\n nodeid: 1\n ring0_addr: 127.0.0.1\n }}\n}}\n\
+                 quorum {{\n provider: corosync_votequorum\n}}\n"
+            );
+            let copied = Copied { node: Node::File(text.into()), version: 7, modified: 0 };
+            Copy::from([(COROSYNC_CONF.to_owned(), copied)])
+        };
+        let tree = conf("lab", 5, "a");
+        let alone = Choice { corosync_conf: true, alone: true, prefix: None };
+        assert!(Plan::of(&conf("lab", 4, "a"), &tree, &alone).conflicts.is_empty());
+        for (wanted, conflicts) in [
+            (conf("lab", 4, "a"), 1),
+            (conf("lab", 5, "b"), 1),
+            (conf("other", 6, "a"), 1),
+            (copy(&[(COROSYNC_CONF, Some("x"))]), 1),
+            (conf("lab", 5, "a"), 0),
+            (conf("lab", 6, "a"), 0),
+        ] {
+            let plan = Plan::of(&wanted, &tree, &Choice { corosync_conf: true, alone: false, prefix: None });
+            assert_eq!(plan.conflicts.len(), conflicts, "{plan:?}");
+            let elsewhere = Choice { corosync_conf: true, alone: false, prefix: Some("priv".to_owned()) };
+            assert!(Plan::of(&wanted, &tree, &elsewhere).conflicts.is_empty());
         }
     }
 
@@ -399,7 +492,7 @@ mod tests {
         let wanted = copy(&[("corosync.conf", Some("x")), ("priv/lock/ha", None), ("priv/key", Some("k"))]);
         let plan = |choice: &Choice| Plan::of(&wanted, &Copy::new(), choice);
         assert_eq!(steps(&plan(&Choice::default())), [(Step::Directory, "priv"), (Step::New, "priv/key")]);
-        let with = Choice { corosync_conf: true, prefix: Some("corosync.conf".to_owned()) };
+        let with = Choice { corosync_conf: true, alone: false, prefix: Some("corosync.conf".to_owned()) };
         assert_eq!(steps(&plan(&with)), [(Step::New, "corosync.conf")]);
     }
 

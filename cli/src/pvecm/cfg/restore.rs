@@ -6,6 +6,8 @@ use std::{
     path::PathBuf,
 };
 
+use quorate_proto::config::v1::{GetStatusRequest, get_status_response::State};
+
 use super::{
     archive,
     copy::{self, Copy},
@@ -84,7 +86,9 @@ impl How {
         out: &mut Output<'_>,
     ) -> Result<Exit, Error> {
         let prefix = self.prefix.map(|prefix| prefix.trim_end_matches('/').to_owned());
-        let choice = Choice { prefix, corosync_conf: self.with_corosync_conf };
+        let status = client.config().get_status(client.request(GetStatusRequest {})).await;
+        let alone = status.map_err(client.failure())?.into_inner().state() == State::Standalone;
+        let choice = Choice { prefix, corosync_conf: self.with_corosync_conf, alone };
         let plan = Plan::of(wanted, tree, &choice);
         out.answer(&plan, || plan.text())?;
         carry_out(&plan, client, self.dry_run, self.force).await
