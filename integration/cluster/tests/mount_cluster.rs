@@ -8,6 +8,7 @@ use std::{
     fs::{self, File},
     io::{Read as _, Write as _},
     path::{Path, PathBuf},
+    process::{Command, Stdio},
     sync::atomic::{AtomicBool, Ordering},
     thread,
 };
@@ -390,6 +391,54 @@ async fn a_shells_redirection_does_not_empty_the_file_for_others_first() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_emptying_that_is_sent_late_spares_what_was_written_after_its_close() {
+    // A descriptor that lies in a socket keeps the file from being released, and goes without another close.
+    const LATE: &str = r#"
+import socket, sys
+one, other = socket.socketpair()
+with open("f", "w") as here:
+    socket.send_fds(one, [b"x"], [here.fileno()])
+with open(sys.argv[1], "w") as there:
+    there.write("later")
+"#;
+    let Some((_lab, at)) = three().await else { return };
+    overwrite(&at[0].join("f"), b"old content").expect("writable");
+    mount::has(&at[1].join("f"), "old content").await;
+    shell(&at[0], &format!("python3 -c '{LATE}' '{}'", at[1].join("f").display()));
+    for at in &at {
+        mount::has(&at.join("f"), "later").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_orderly_end_loses_no_emptying_whose_close_succeeded() {
+    // The closes go on through the end. Not in this process, whose children would close them too, and get their errors.
+    const CLOSER: &str = r#"
+import contextlib, time
+files = [open(f"f{number}", "w") for number in range(100)]
+print(end=" ", flush=True)
+for file in files:
+    with contextlib.suppress(OSError):
+        file.close()
+        print(file.name)
+    time.sleep(0.03)
+"#;
+    let Some((lab, at)) = three().await else { return };
+    for number in 0..100 {
+        overwrite(&at[0].join(format!("f{number}")), b"old").expect("writable");
+    }
+    let mut python = Command::new("python3");
+    python.args(["-Ic", CLOSER]).current_dir(&at[0]).stdout(Stdio::piped());
+    let mut child = python.spawn().expect("there is python");
+    child.stdout.as_mut().expect("piped").read_exact(&mut [0]).expect("all are open");
+    lab.node(1).stop().await.expect("an orderly end");
+    let said = child.wait_with_output().expect("it ends");
+    for name in String::from_utf8_lossy(&said.stdout).lines() {
+        mount::has(&at[1].join(name), "").await;
+    }
+}
+
 /// Number 14, through the mounts.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_changes_at_once_through_all_mounts_leave_equal_trees() {
@@ -498,4 +547,60 @@ async fn files_come_back_from_the_history_a_backup_and_a_proxmox_database() {
     mount::shell(outside.path(), MAKE_DATABASE);
     cli::done(node, &["cfg", "import", &database, "--force"]).await;
     mount::has(&at[1].join("old/f"), "imported").await;
+}
+
+/// Makes the backup of a cluster that is gone afterwards, with the same names as any other lab's.
+async fn backup_of_another_cluster(archive: &str) {
+    let other = Lab::cluster(3).await;
+    let rest = [other.node(1), other.node(2)];
+    // The ring's key is in the tree from the first removal on; and hp3 is a node that this cluster refuses.
+    other.node(3).kill(None).await.expect("the node runs");
+    other.settled(&rest).await;
+    cli::done(rest[0], &["delnode", "hp3"]).await;
+    other.settled(&rest).await;
+    cli::put(rest[0], "d/f", "theirs\n").await;
+    cli::put(rest[0], "priv/g", "private\n").await;
+    cli::done(rest[0], &["cfg", "backup", archive]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_clusters_backup_brings_its_files_and_not_its_identity() {
+    const IDENTITY: [&str; 4] =
+        ["pve-root-ca.pem", "priv/pve-root-ca.key", "nodes/hp1/pve-ssl.pem", "nodes/hp2/pve-ssl.pem"];
+    const RING_KEY: &str = "priv/corosync.key";
+    let outside = tempfile::tempdir().expect("temporary directory");
+    let archive = outside.path().join("tree.tar").display().to_string();
+    backup_of_another_cluster(&archive).await;
+
+    let lab = Lab::nodes(3).await;
+    let (first, second) = (lab.node(1), lab.node(2));
+    cli::done(first, &["create", "lab"]).await;
+    lab.join(second).await;
+    lab.settled(&[first, second]).await;
+    cli::put(first, "d/f", "ours\n").await;
+    let key = fs::read(first.root().authkey()).expect("a member has one");
+    let mut expected = vec![("d/f", "theirs\n".to_owned()), ("priv/g", "private\n".to_owned())];
+    for path in IDENTITY {
+        expected.push((path, cli::done(first, &["cfg", "get", path]).await));
+    }
+
+    let mut said = cli::done(first, &["cfg", "restore", &archive, "--force"]).await;
+    // Only with this option is the ring's key looked at.
+    let with_key = ["cfg", "restore", &archive, "--prefix", "priv", "--with-corosync-conf", "--force"];
+    said.push_str(&cli::done(first, &with_key).await);
+    for path in IDENTITY.into_iter().chain([RING_KEY]) {
+        assert!(said.contains(&format!("spared     {path} ")), "{path}: {said}");
+    }
+
+    lab.join(lab.node(3)).await;
+    lab.settled(&lab.all()).await;
+    for node in lab.all() {
+        let name = node.name();
+        for (path, content) in &expected {
+            assert_eq!(cli::done(node, &["cfg", "get", path]).await, *content, "{path} on {name}");
+        }
+        assert_eq!(fs::read(node.root().authkey()).expect("a member has one"), key, "{name}");
+        let private = cli::done(node, &["cfg", "ls", "priv"]).await;
+        assert!(!private.contains("corosync.key") && !private.contains("removed"), "{name}: {private}");
+    }
 }

@@ -50,6 +50,8 @@ pub(super) struct File {
     pub(super) pending: Pending,
     /// The open handle whose `O_TRUNC` was the last to set its size.
     pub(super) emptied_by: Option<u64>,
+    /// Its version at the last close that left its emptying for later: a later version is not to be emptied.
+    pub(super) closed_at: Option<u64>,
     /// What is on its way to the cluster.
     pub(super) in_flight: Option<Pending>,
     /// The request as which that is to be sent again: it failed, or nobody knows whether it did.
@@ -75,6 +77,7 @@ impl File {
             mtime,
             pending: Pending::default(),
             emptied_by: None,
+            closed_at: None,
             in_flight: None,
             again: None,
             failures: 0,
@@ -208,6 +211,15 @@ impl Files {
     pub(super) fn about_to_write(&self, ino: u64) -> Option<u64> {
         let file = self.files.get(&ino).filter(|file| matches!(file.home, Home::Tree(_)))?;
         file.emptied_by.filter(|_| file.pending.only_empties() && file.pending.mtime.is_none())
+    }
+
+    /// The files whose emptying is under way, or was left for later by a close.
+    pub(super) fn all_emptied(&self) -> Vec<u64> {
+        let is_emptied = |file: &File| {
+            (file.closed_at.is_some() && file.pending.only_empties())
+                || file.in_flight.as_ref().is_some_and(Pending::only_empties)
+        };
+        self.all().filter(|(_, file)| is_emptied(file)).map(|(ino, _)| ino).collect()
     }
 
     pub(super) fn get(&self, ino: u64) -> Option<&File> {

@@ -61,6 +61,10 @@ impl Pve {
     /// Answers when everything that was written through a handle is durable, and says what came of it.
     fn settle(&self, request: &Request, operation: &'static str, ino: u64, handle: u64, reply: ReplyEmpty) {
         let Some(file) = self.0.unsettled(handle) else { return reply.ok() };
+        // Who waits for the emptying gets it, whatever was written since an earlier close.
+        if let Some(own) = self.0.table().files.get_mut(file).filter(|own| own.emptied_by == Some(handle)) {
+            own.closed_at = None;
+        }
         let shared = Arc::clone(&self.0);
         self.spawn(request, async move {
             shared.flush(file).await;
@@ -315,8 +319,7 @@ impl Filesystem for Pve {
 
     fn flush(&self, request: &Request, ino: INodeNo, handle: FileHandle, _: LockOwner, reply: ReplyEmpty) {
         // A shell's `>` opens, duplicates and closes before anything is written. Only the release tells the last close.
-        let only_emptied = self.0.table().files.about_to_write(ino.0) == Some(handle.0);
-        if only_emptied || self.0.may_wait(ino.0) {
+        if self.0.defer_emptying(ino.0, handle.0) || self.0.may_wait(ino.0) {
             return reply.ok();
         }
         self.settle(request, "close", ino.0, handle.0, reply);

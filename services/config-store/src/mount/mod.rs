@@ -63,7 +63,7 @@ const GROUP: &str = "www-data";
 const GROUP_DEFAULT: u32 = 33;
 /// Threads that take requests: one may be busy with a large write.
 const THREADS: usize = 2;
-/// How long new files may take to be sent at shutdown.
+/// How long new and emptied files may take to be sent at shutdown.
 const LAST_FLUSH: Duration = Duration::from_secs(3);
 /// How long a session may take to end after it was unmounted.
 const END: Duration = Duration::from_secs(1);
@@ -172,8 +172,9 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
         () = shutdown.cancelled() => {}
     }
     shared.is_ending.store(true, Ordering::SeqCst);
-    if !matches!(timeout(LAST_FLUSH, shared.flush_unsent(None)).await, Ok(Ok(()))) {
-        tracing::warn!("new files that only this node has could not be sent before the end");
+    let last = async { tokio::join!(shared.flush_unsent(None), shared.flush_emptied()) };
+    if !matches!(timeout(LAST_FLUSH, last).await, Ok((Ok(()), ()))) {
+        tracing::warn!("changes that only this node has could not be sent before the end");
     }
     drop(writing);
     shared.jobs.close();

@@ -183,7 +183,7 @@ impl Shared {
             return Err(Refused::TooLarge);
         };
         file.pending.set_size(size);
-        file.emptied_by = None;
+        (file.emptied_by, file.closed_at) = (None, None);
         self.arm(ino, file);
         Ok(())
     }
