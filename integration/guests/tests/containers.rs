@@ -172,6 +172,20 @@ async fn a_container_that_runs_is_moved_with_a_restart() {
     status_is(first, "101", "stopped").await;
     assert_eq!(lives(first, "101"), 2);
 
+    // None leaves without its volumes.
+    let path = "nodes/hp1/lxc/101.conf";
+    let config = cli::done(first, &["cfg", "get", path]).await;
+    cli::put(first, path, &config.replace(".raw", ".raw,ro=maybe")).await;
+    let why = refused(first, &["migrate", "101", "hp2"], "CONFIG_MALFORMED").await;
+    assert!(why.contains("rootfs"), "{why}");
+    std::fs::write(image(first, "101").with_file_name("vm-101-disk-7.raw"), "x").expect("written");
+    let volume = "local:101/vm-101-disk-7.raw";
+    cli::put(first, path, &format!("{config}unused0: {volume}\n[old]\nrootfs: {volume}\nsnaptime: 1\n"))
+        .await;
+    let why = refused(first, &["migrate", "101", "hp2"], "PREFLIGHT_FAILED").await;
+    assert!(why.contains("unused0 (") && why.contains("old.rootfs ("), "{why}");
+    cli::put(first, path, &config).await;
+
     pct(first, &["start", "101"]).await;
     println!("{}", cli::done(first, &["evacuate", "hp1"]).await);
     runs_again(second).await;

@@ -29,6 +29,11 @@ async fn after_a_cold_start_guests_wait_for_quorum_and_then_start_in_their_order
     create(first, "101", &["--onboot", "1", "--startup", "order=1,up=1"]).await;
     create(first, "102", &[]).await;
     create(third, "103", &["--onboot", "1"]).await;
+    // The last one is waited for as long as it has this lock.
+    create(first, "104", &["--onboot", "1"]).await;
+    let path = "nodes/hp1/qemu-server/104.conf";
+    let unlocked = cli::done(first, &["cfg", "get", path]).await;
+    cli::put(first, path, &format!("lock: migrate\n{unlocked}")).await;
     power_failure(&lab).await;
 
     first.start().await.expect("the node starts");
@@ -49,6 +54,19 @@ async fn after_a_cold_start_guests_wait_for_quorum_and_then_start_in_their_order
     let log = std::fs::read_to_string(first.log("guestd")).expect("it has a log");
     assert!(started(&log, "101").expect("101") < started(&log, "100").expect("100"), "{log}");
     assert_eq!(status(first, "102").await, "stopped");
+
+    // The quorum is lost before all have started: the rest follows when it is back.
+    second.kill(None).await.expect("the node runs");
+    let waits = |log: &str| log.matches("no guest is started before this node has quorum").count();
+    wait::until("guestd waits for quorum again", async || {
+        let now = std::fs::read_to_string(first.log("guestd")).unwrap_or_default();
+        if waits(&now) > waits(&log) { Ok(()) } else { Err("not yet") }
+    })
+    .await;
+    second.start().await.expect("the node starts");
+    lab.settled(&[first, second]).await;
+    cli::put(first, path, &unlocked).await;
+    status_is(first, "104", "running").await;
 
     third.start().await.expect("the node starts, later than the others");
     status_is(third, "103", "running").await;

@@ -20,6 +20,8 @@ use crate::{error::Error, guests::Guests, life_cycle::Start, tree::ERROR};
 const AGAIN: Duration = Duration::from_millis(300);
 /// How long it may take to undo what had a guest locked before that stays off.
 const UNDONE: Duration = Duration::from_secs(60);
+/// How often a start is tried again that the tree refuses although it can be written: the quorum may just have come back.
+const RETRIES: u32 = 10;
 
 /// Name of the mark.
 const MARK: &str = "started";
@@ -52,7 +54,8 @@ pub(crate) async fn run(guests: Arc<Guests>, shutdown: CancellationToken) {
     shutdown.cancelled().await;
 }
 
-async fn start_all(guests: &Arc<Guests>) {
+/// Waits until the tree can be written; says whether it had to.
+async fn wait_for_quorum(guests: &Guests) -> bool {
     let mut waits = false;
     while !guests.tree.is_writable().await {
         if !std::mem::replace(&mut waits, true) {
@@ -60,6 +63,11 @@ async fn start_all(guests: &Arc<Guests>) {
         }
         tokio::time::sleep(AGAIN).await;
     }
+    waits
+}
+
+async fn start_all(guests: &Arc<Guests>) {
+    wait_for_quorum(guests).await;
     let chosen = loop {
         match chosen(guests).await {
             Ok(chosen) => break chosen,
@@ -86,7 +94,7 @@ async fn start_all(guests: &Arc<Guests>) {
 
 /// Starts a guest. One that was being moved or saved when the power failed is locked until that is undone.
 async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
-    let until = Instant::now() + UNDONE;
+    let (mut until, mut retries) = (Instant::now() + UNDONE, 0);
     loop {
         // Asked before: it may be undone between a refusal and the question.
         let is_being_undone = guests.tasks.is_busy(vmid);
@@ -95,6 +103,17 @@ async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
                 if (is_being_undone || lock == "migrate") && Instant::now() < until =>
             {
                 tokio::time::sleep(AGAIN).await;
+            }
+            Err(error @ Error::Tree(_)) => {
+                if wait_for_quorum(guests).await {
+                    // Nothing could be undone meanwhile.
+                    until = Instant::now() + UNDONE;
+                } else if retries == RETRIES {
+                    return Err(error);
+                } else {
+                    retries += 1;
+                    tokio::time::sleep(AGAIN).await;
+                }
             }
             started => return started,
         }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use guest_core::Vmid;
+use migration_core::host::{is_earlier_release, too_old};
 use quorate_proto::guest::v1::GetHostResponse;
 use tokio::{process::Command, sync::Mutex};
 
@@ -19,6 +20,8 @@ use crate::{
 const ANSWER: Duration = Duration::from_secs(3);
 /// How long a version counts: the package may be upgraded.
 const KNOWN: Duration = Duration::from_secs(60);
+/// The oldest QEMU that is known to work.
+const OLDEST_QEMU: &str = "7.2";
 
 /// The versions of what is installed, asked for now and then.
 #[derive(Debug, Default)]
@@ -59,6 +62,18 @@ impl Known {
         *known = said.clone().map(|version| (Instant::now(), version));
         said.unwrap_or_default()
     }
+}
+
+/// Why the QEMU that is installed now is too old, at all or for this machine type; `None`: it is not, or nobody knows.
+pub(crate) async fn outdated(machine: &str) -> Option<String> {
+    let version = Known::default().version(QEMU, version_in).await;
+    if version.is_empty() {
+        return None;
+    }
+    let at_all = is_earlier_release(&version, OLDEST_QEMU)
+        .then(|| format!("has QEMU {version}, Quorate needs {OLDEST_QEMU} or later"));
+    let why = at_all.or_else(|| too_old(&version, machine))?;
+    Some(format!("it is too old: this node {why}; upgrade qemu-system-x86"))
 }
 
 /// The version in `QEMU emulator version 7.2.22 (Debian ...)`.

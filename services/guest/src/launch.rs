@@ -21,6 +21,7 @@ use crate::{
     error::Error,
     guard,
     guests::Guests,
+    host,
     machine::{self, Facts, Machine},
     process::Process,
 };
@@ -130,7 +131,14 @@ async fn start(vmid: Vmid, directory: &Path, arguments: &[String], facts: Facts)
         Err(_) => return Err(failed(format!("no sign of life within {} s", START.as_secs()))),
     };
     if !status.success() {
-        return Err(failed(machine::stderr(directory)));
+        let said = machine::stderr(directory);
+        // Asked only now: a start that succeeds does not wait for it.
+        let option = arguments.iter().position(|word| word == "-machine");
+        let machine_type = option.and_then(|at| arguments.get(at + 1)).map_or("", String::as_str);
+        return Err(failed(match host::outdated(machine_type).await {
+            Some(why) => format!("{why} ({})", said.lines().next().unwrap_or("it said nothing")),
+            None => said,
+        }));
     }
     let process = Process::of_file(&files.pid(), &files.mark());
     let process =

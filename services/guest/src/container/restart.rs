@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use guest_core::{Kind, Vmid, container::Root};
+use guest_core::{Kind, VmConfig, Vmid, container::Root};
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
 
 use super::is_over;
@@ -32,7 +32,8 @@ impl Guests {
         restart: bool,
         mut read: Read,
     ) -> Result<BeginMigrationResponse, Error> {
-        let volumes = self.root_of(&read).await?;
+        let volumes = self.root_of(vmid, &read).await?;
+        let loose = self.loose_obstacles(&read.config, &volumes).await?;
         let runs = self.containers.get(vmid).is_some();
         if read.config.get(ID) != Some(id) {
             check_lock(vmid, &read.config, false)?;
@@ -51,9 +52,7 @@ impl Guests {
                 "container {vmid} runs, and cannot move while it does: --restart shuts it down and starts it on the target"
             )
         });
-        let is_mount_point =
-            |key: &str| key.strip_prefix("mp").is_some_and(|number| number.parse::<u16>().is_ok());
-        let mount_points = read.config.values().filter(|(key, _)| is_mount_point(key));
+        let mount_points = read.config.values().filter(|(key, _)| is_numbered(key, "mp"));
         let left_behind: Vec<String> =
             mount_points.map(|(key, value)| format!("{key} ({value}) is not moved yet")).collect();
         Ok(BeginMigrationResponse {
@@ -61,19 +60,41 @@ impl Guests {
             config: read.config.to_string().into_bytes().into(),
             volumes,
             machine: String::new(),
-            obstacles: stays.into_iter().chain(left_behind).collect(),
+            obstacles: stays.into_iter().chain(left_behind).chain(loose).collect(),
         })
     }
 
+    /// An obstacle for each volume, unused or of a snapshot, that would stay behind on this node.
+    async fn loose_obstacles(&self, config: &VmConfig, moved: &[GuestVolume]) -> Result<Vec<String>, Error> {
+        let mut obstacles = Vec::new();
+        for (key, value) in loose_lines(config) {
+            if self.stays_behind(&value, moved).await? {
+                obstacles
+                    .push(format!("{key} ({value}) is not moved yet; remove it, or use a shared storage"));
+            }
+        }
+        Ok(obstacles)
+    }
+
+    /// Whether the volume of a line is only here and does not move, or nobody can tell.
+    async fn stays_behind(&self, line: &str, moved: &[GuestVolume]) -> Result<bool, Error> {
+        let Ok(named) = Root::parse(line) else { return Ok(true) };
+        let Some(volume) = named.volume().filter(|_| !named.is_shared) else { return Ok(false) };
+        match self.volume(volume).await {
+            Ok(facts) => Ok(!facts.shared && moved.iter().all(|one| one.volume_id != facts.volume_id)),
+            Err(Error::VolumeUnknown(_)) => Ok(false),
+            Err(error @ Error::Tree(_)) => Err(error),
+            Err(_) => Ok(true),
+        }
+    }
+
     /// The volume of a container, as a migration wants to know it.
-    async fn root_of(&self, read: &Read) -> Result<Vec<GuestVolume>, Error> {
+    async fn root_of(&self, vmid: Vmid, read: &Read) -> Result<Vec<GuestVolume>, Error> {
         assert_eq!(read.kind, Kind::Container);
-        let Some((root, volume)) =
-            Root::of(&read.config).ok().and_then(|root| Some((root.clone(), root.volume()?.clone())))
-        else {
-            return Ok(Vec::new());
-        };
-        let facts = self.volume(&volume).await?;
+        let bad = |reason: String| Error::Container { vmid: vmid.get(), key: "rootfs".to_owned(), reason };
+        let root = Root::of(&read.config).map_err(bad)?;
+        let volume = root.volume().ok_or_else(|| bad("it was never made".to_owned()))?;
+        let facts = self.volume(volume).await?;
         Ok(vec![GuestVolume {
             key: "rootfs".to_owned(),
             volume_id: facts.volume_id,
@@ -138,4 +159,20 @@ impl Guests {
             Ok(()) => Ok(()),
         }
     }
+}
+
+/// Whether a key is this word and a number.
+fn is_numbered(key: &str, word: &str) -> bool {
+    key.strip_prefix(word).is_some_and(|number| number.parse::<u16>().is_ok())
+}
+
+/// The lines that name unused volumes and those of snapshots.
+fn loose_lines(config: &VmConfig) -> Vec<(String, String)> {
+    let unused = config.values().filter(|(key, _)| is_numbered(key, "unused"));
+    let mut lines: Vec<_> = unused.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+    for (name, then) in config.snapshots() {
+        let volumes = then.values().filter(|(key, _)| *key == "rootfs" || is_numbered(key, "mp"));
+        lines.extend(volumes.map(|(key, value)| (format!("{name}.{key}"), value.to_owned())));
+    }
+    lines
 }
