@@ -10,11 +10,26 @@ async fn a_node_is_emptied_and_removed_with_two_commands() {
     }
     let lab = Lab::cluster(3).await;
     let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
-    for vmid in ["100", "101", "102"] {
-        create(third, vmid, &[]).await;
-    }
+    create(third, "100", &[]).await;
     done(third, &["start", "100"]).await;
     counted(third, "100", 3).await;
+
+    // What somebody takes back is not tried with the next node.
+    let slow = ["evacuate", "hp3", "--bwlimit", "50"];
+    let cancel = async {
+        wait::until("the guest is on its way", async || {
+            let listed = done(third, &["migrations"]).await;
+            if listed.contains("mirroring") || listed.contains("precopy") { Ok(()) } else { Err(listed) }
+        })
+        .await;
+        done(third, &["migrate-cancel", "100"]).await;
+    };
+    let (said, ()) = tokio::join!(cli::pvecm(first, &slow), cancel);
+    assert!(said.err.contains("cancelled") && said.out.matches("100: to hp").count() == 1, "{said:?}");
+
+    for vmid in ["101", "102"] {
+        create(third, vmid, &[]).await;
+    }
     let path = "nodes/hp3/qemu-server/102.conf";
     let conf = cli::done(third, &["cfg", "get", path]).await;
     cli::put(third, path, &format!("lock: backup\n{conf}")).await;

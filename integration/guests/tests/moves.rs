@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use guest_tests::moves::{lab, plan, run::Run};
 
-/// On a machine that is busy with other tests the rest is left out.
-const LASTS: Duration = Duration::from_secs(130);
+/// No more are begun after so long: the test fails with its verdict before nextest ends it, at 600 s.
+const LASTS: Duration = Duration::from_secs(540);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guests_that_migrate_under_faults_are_whole_in_one_place() -> anyhow::Result<()> {
@@ -22,6 +22,6 @@ async fn guests_that_migrate_under_faults_are_whole_in_one_place() -> anyhow::Re
 
     println!("{verdict}");
     assert!(verdict.problems.is_empty(), "{}", verdict.problems.join("\n"));
-    assert!(verdict.count >= 2, "nothing was moved while something broke");
+    assert_eq!(verdict.count, plan::chosen().len(), "not all were begun within {LASTS:?}");
     Ok(())
 }

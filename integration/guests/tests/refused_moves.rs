@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, OpenOptions},
-    os::unix::fs::{FileExt as _, symlink},
+    os::unix::fs::{FileExt as _, PermissionsExt as _, symlink},
     path::Path,
 };
 
@@ -61,6 +61,7 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
             if listed.contains("mirroring") || listed.contains("precopy") { Ok(()) } else { Err(listed) }
         })
         .await;
+        refused(first, &online("hp3", &[]), "MIGRATION_RUNNING").await;
         done(third, &["migrate-cancel", "100"]).await;
     };
     let (why, ()) = tokio::join!(refused(first, &slow, "MIGRATION_CANCELLED"), cancel);
@@ -122,16 +123,61 @@ async fn a_node_without_qemu_says_what_to_install_and_takes_no_running_guest() {
     create(first, "100", &[]).await;
     done(first, &["start", "100"]).await;
     let process = pid(first, "100").await;
-    fs::remove_file(programs.path().join("qemu-system-x86_64")).expect("it was there");
+    create(first, "101", &[]).await;
+    done(first, &["set", "101", "--machine", "pc-i440fx-99.0"]).await;
+    let why = refused(first, &["start", "101"], "QEMU_FAILED").await;
+    assert!(why.contains("too old") && why.contains("needs 99.0 or later"), "{why}");
+    let qemu = programs.path().join("qemu-system-x86_64");
+    fs::remove_file(&qemu).expect("it was there");
 
     let arguments = ["migrate", "100", "hp2", "--online", "--with-local-disks"];
     let why = refused(first, &arguments, "PREFLIGHT_FAILED").await;
     assert!(why.contains("node 'hp2' has no QEMU; install qemu-system-x86"), "{why}");
     is_unharmed(first, process).await;
 
+    // One that is too old is no better.
+    let old = "#!/bin/sh\n[ \"$1\" = --version ] && echo 'QEMU emulator version 2.5.0'\n";
+    fs::write(&qemu, old).expect("written");
+    fs::set_permissions(&qemu, fs::Permissions::from_mode(0o755)).expect("it is ours");
+    let why = refused(first, &arguments, "PREFLIGHT_FAILED").await;
+    assert!(why.contains("node 'hp2' has QEMU 2.5.0"), "{why}");
+    is_unharmed(first, process).await;
     done(first, &["stop", "100"]).await;
+    let why = refused(first, &["start", "100"], "QEMU_FAILED").await;
+    assert!(why.contains("has QEMU 2.5.0, Quorate needs 7.2 or later"), "{why}");
+
+    fs::remove_file(&qemu).expect("it was there");
     let said = qm(first, &["start", "100"]).await;
     assert!(!said.ok && said.err.contains("is the package qemu-system-x86 installed?"), "{said:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_moves_over_a_network_without_a_type_or_without_quorum() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(3).await;
+    let first = lab.node(1);
+    create(first, "100", &[]).await;
+    done(first, &["start", "100"]).await;
+    let process = pid(first, "100").await;
+    let arguments = ["migrate", "100", "hp2", "--online", "--with-local-disks"];
+
+    cli::put(first, "datacenter.cfg", "migration: network=10.1.2.0/24\n").await;
+    let why = refused(first, &arguments, "DATACENTER_CFG_INVALID").await;
+    assert!(why.contains("needs the type in front"), "{why}");
+    cli::put(first, "datacenter.cfg", "migration: secure\n").await;
+
+    for number in [2, 3] {
+        lab.node(number).kill(None).await.expect("it runs");
+    }
+    wait::until("the tree knows that the quorum is lost", async || {
+        let said = cli::pipe(first, "x", &["cfg", "put", "probe"]).await;
+        if said.err.starts_with("error[NOT_QUORATE]") { Ok(()) } else { Err(said.err) }
+    })
+    .await;
+    refused(first, &arguments, "NOT_QUORATE").await;
+    is_unharmed(first, process).await;
 }
 
 /// A small disk in the place of a node's storage, for a while.

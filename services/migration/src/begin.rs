@@ -118,7 +118,7 @@ fn storage_name(volume_id: &str) -> &str {
 }
 
 /// An id that was never used: when, where, and chance.
-fn new_id(vmid: u32) -> MigrationId {
+pub(crate) fn new_id(vmid: u32) -> MigrationId {
     let text = format!("m{vmid}-{:x}-{:08x}", seconds(), rand::random::<u32>());
     text.parse().expect("digits and small letters")
 }
@@ -130,14 +130,18 @@ fn seconds() -> u64 {
 /// Makes the record and the lock, and checks. With anything in the way both are taken back.
 ///
 /// `check`: takes them back in any case and gives the obstacles.
-pub(crate) async fn begin(node: &Node, request: &MigrateRequest, check: bool) -> Result<Begun, Status> {
+pub(crate) async fn begin(
+    node: &Node,
+    request: &MigrateRequest,
+    id: MigrationId,
+    check: bool,
+) -> Result<Begun, Status> {
     let vmid = request.vmid;
     if request.target == node.name {
         let why = format!("guest {vmid} is on node '{}' already", node.name);
         return Err(status::error(Code::FailedPrecondition, "TARGET_IS_SOURCE", why, [("vmid", vmid)]));
     }
     let wanted = settings(node, request).await?;
-    let id = new_id(vmid);
     // Whether the guest runs counts once it is locked: until then anybody may start or stop it.
     let record = Record {
         id: id.to_string(),
@@ -167,7 +171,7 @@ pub(crate) async fn begin(node: &Node, request: &MigrateRequest, check: bool) ->
 }
 
 /// Takes back the lock, which may be there although nobody has said so, and then the record.
-async fn take_back(node: &Node, mut kept: Kept) {
+pub(crate) async fn take_back(node: &Node, mut kept: Kept) {
     let (vmid, migration_id) = (kept.record.vmid, kept.record.id.clone());
     let end = EndMigrationRequest { vmid, migration_id, ..EndMigrationRequest::default() };
     let unlocked = node.local.support().end_migration(deadline(end, WRITE)).await;

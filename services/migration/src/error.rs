@@ -52,6 +52,12 @@ pub(crate) fn busy(vmid: u32) -> Status {
     status::error(Code::FailedPrecondition, "MIGRATION_RUNNING", message, [("vmid", vmid)])
 }
 
+/// A migration that was asked to end while it was being checked.
+pub(crate) fn cancelled(vmid: u32) -> Status {
+    let message = format!("the migration was cancelled; guest {vmid} stays where it was");
+    status::error(Code::Aborted, "MIGRATION_CANCELLED", message, [("vmid", vmid)])
+}
+
 /// The other node does not answer, or refuses.
 pub(crate) fn peer(node: &str, why: &str) -> Status {
     let message = format!("node '{node}' cannot be reached for a migration: {why}");

@@ -68,9 +68,20 @@ impl MigrationService for Service {
             let stream = peer.migrate(request.into_inner()).await?.into_inner();
             return Ok(Response::new(Box::pin(stream)));
         }
-        let beginning = self.node.running.begin(vmid).ok_or_else(|| error::busy(vmid))?;
-        let begun = begin::begin(&self.node, request.get_ref(), false).await?;
-        let told = source::start(self.node.clone(), begun);
+        let id = begin::new_id(vmid);
+        let beginning = self.node.running.begin(vmid, &id).ok_or_else(|| error::busy(vmid))?;
+        let begun = begin::begin(&self.node, request.get_ref(), id, false).await;
+        if beginning.is_cancelled() {
+            if let Ok(begun) = begun {
+                begin::take_back(&self.node, begun.kept).await;
+            }
+            return Err(error::cancelled(vmid));
+        }
+        let told = source::start(self.node.clone(), begun?);
+        // Between that look and the start of the driver.
+        if beginning.is_cancelled() {
+            self.node.running.cancel(vmid).await;
+        }
         drop(beginning);
         Ok(Response::new(told))
     }
@@ -83,8 +94,9 @@ impl MigrationService for Service {
             let mut peer = self.node.peers.service(&owner).await?;
             return peer.check(deadline(request.into_inner(), SLOW)).await;
         }
-        let _beginning = self.node.running.begin(wanted.vmid).ok_or_else(|| error::busy(wanted.vmid))?;
-        let obstacles = match begin::begin(&self.node, &wanted, true).await {
+        let id = begin::new_id(wanted.vmid);
+        let _beginning = self.node.running.begin(wanted.vmid, &id).ok_or_else(|| error::busy(wanted.vmid))?;
+        let obstacles = match begin::begin(&self.node, &wanted, id, true).await {
             Ok(_) => Vec::new(),
             Err(status) if reason(&status) == "PREFLIGHT_FAILED" => {
                 status.message().lines().skip(1).map(|line| line.trim().to_owned()).collect()

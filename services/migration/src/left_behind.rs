@@ -1,6 +1,10 @@
 //! Migrations whose daemon was killed, or whose source is gone for good.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use migration_core::{Record, State};
 use quorate_daemon::client::deadline;
@@ -32,6 +36,7 @@ pub(crate) async fn look_after(node: Arc<Node>, shutdown: CancellationToken) {
         node.metrics.under_way(count, node.incoming.count(), idle);
         let Ok(records) = records::all(&node.local).await else { continue };
         pause = EVERY;
+        missing.next_round(|name| records.iter().any(|record| record.source == name));
         for record in records {
             let (vmid, source) = (record.vmid, record.source.clone());
             let done = if source == node.name {
@@ -72,17 +77,29 @@ async fn take_up(node: &Arc<Node>, record: Record) -> Result<(), Status> {
 
 /// Nodes that are not in the ring, and how often in a row they were missed.
 #[derive(Debug, Default)]
-struct Missing(BTreeMap<String, u32>);
+struct Missing {
+    rounds: BTreeMap<String, u32>,
+    /// Those that were missed in this round: it counts once, however many migrations they have.
+    counted: BTreeSet<String>,
+}
 
 impl Missing {
+    /// Begins a round. A node that is no source any more is forgotten: nobody would see it come back.
+    fn next_round(&mut self, is_source: impl Fn(&str) -> bool) {
+        self.rounds.retain(|node, _| is_source(node));
+        self.counted.clear();
+    }
+
     /// Whether a node has been away for long enough to be given up.
     fn look(&mut self, node: &str, is_present: bool) -> bool {
         if is_present {
-            self.0.remove(node);
+            self.rounds.remove(node);
             return false;
         }
-        let looks = self.0.entry(node.to_owned()).or_default();
-        *looks = looks.saturating_add(1);
+        let looks = self.rounds.entry(node.to_owned()).or_default();
+        if self.counted.insert(node.to_owned()) {
+            *looks = looks.saturating_add(1);
+        }
         *looks >= MISSED
     }
 }
@@ -147,9 +164,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_earlier_absence_does_not_count_for_later_migrations() {
+        let mut missing = Missing { rounds: [("hp1".to_owned(), MISSED)].into(), ..Missing::default() };
+        missing.next_round(|_| false);
+        assert!(!missing.look("hp1", false));
+    }
+
+    #[test]
     fn a_node_that_is_away_for_a_moment_is_not_given_up() {
         let mut missing = Missing::default();
-        let mut away = |looks: u32| (0..looks).any(|_| missing.look("hp1", false));
+        let mut away = |looks: u32| {
+            (0..looks).any(|_| {
+                missing.next_round(|_| true);
+                // It is the source of three migrations.
+                (0..3).any(|_| missing.look("hp1", false))
+            })
+        };
         assert!(!away(MISSED - 1));
         assert!(away(1));
         assert!(!missing.look("hp1", true));

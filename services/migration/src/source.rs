@@ -5,13 +5,13 @@ mod steps;
 mod volumes;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use migration_core::{
-    Input, Migration, Outcome, Output, Record, Side, State, Timings,
+    Input, Migration, MigrationId, Outcome, Output, Record, Side, State, Timings,
     qmp::{self, Command},
 };
 use quorate_daemon::trace_context;
@@ -37,17 +37,31 @@ struct Handle {
     inputs: mpsc::Sender<Input>,
 }
 
+/// One that is being checked.
+struct Checked {
+    id: String,
+    is_cancelled: bool,
+}
+
 /// Those that are under way, by guest.
 #[derive(Default)]
 pub(crate) struct Running {
     handles: Mutex<BTreeMap<u32, Handle>>,
     /// Guests whose migration is being checked: there is a record already, and no driver yet.
-    beginning: Mutex<BTreeSet<u32>>,
+    beginning: Mutex<BTreeMap<u32, Checked>>,
     ends: Ends,
 }
 
 /// A guest whose migration is being checked, until this is dropped.
 pub(crate) struct Beginning<'a>(&'a Running, u32);
+
+impl Beginning<'_> {
+    /// Whether it was asked to end while it had no driver.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        let beginning = self.0.beginning.lock().unwrap_or_else(PoisonError::into_inner);
+        beginning.get(&self.1).is_some_and(|checked| checked.is_cancelled)
+    }
+}
 
 impl Drop for Beginning<'_> {
     fn drop(&mut self) {
@@ -61,15 +75,26 @@ impl Running {
     }
 
     /// Takes a guest for a migration that begins; `None` if it has one.
-    pub(crate) fn begin(&self, vmid: u32) -> Option<Beginning<'_>> {
+    pub(crate) fn begin(&self, vmid: u32, id: &MigrationId) -> Option<Beginning<'_>> {
         let mut beginning = self.beginning.lock().unwrap_or_else(PoisonError::into_inner);
-        let free = !self.lock().contains_key(&vmid) && beginning.insert(vmid);
-        free.then_some(Beginning(self, vmid))
+        if self.lock().contains_key(&vmid) || beginning.contains_key(&vmid) {
+            return None;
+        }
+        beginning.insert(vmid, Checked { id: id.to_string(), is_cancelled: false });
+        Some(Beginning(self, vmid))
     }
 
     /// Asks one to end; gives its id.
     pub(crate) async fn cancel(&self, vmid: u32) -> Option<String> {
-        let handle = self.lock().get(&vmid).cloned()?;
+        let handle = {
+            let mut beginning = self.beginning.lock().unwrap_or_else(PoisonError::into_inner);
+            let Some(handle) = self.lock().get(&vmid).cloned() else {
+                let checked = beginning.get_mut(&vmid)?;
+                checked.is_cancelled = true;
+                return Some(checked.id.clone());
+            };
+            handle
+        };
         let _ = handle.inputs.send(Input::Cancel).await;
         Some(handle.voice.id)
     }
@@ -95,7 +120,7 @@ impl Running {
     /// Whether this daemon has one under way for the guest.
     pub(crate) fn has(&self, vmid: u32) -> bool {
         let beginning = self.beginning.lock().unwrap_or_else(PoisonError::into_inner);
-        beginning.contains(&vmid) || self.lock().contains_key(&vmid)
+        beginning.contains_key(&vmid) || self.lock().contains_key(&vmid)
     }
 }
 
@@ -289,4 +314,22 @@ pub(crate) fn recover(node: &Arc<Node>, record: Record) -> bool {
 /// Reads an event of QEMU.
 fn event(name: &str, data: &str) -> Option<qmp::Event> {
     qmp::Event::read(name, &serde_json::from_str(data).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn one_that_is_being_checked_keeps_out_a_second_and_can_be_cancelled() {
+        let (running, id) = (Running::default(), begin::new_id(100));
+        let first = running.begin(100, &id).unwrap();
+        assert!(running.begin(100, &begin::new_id(100)).is_none());
+        assert!(running.has(100) && !first.is_cancelled());
+        assert_eq!(running.cancel(100).await, Some(id.to_string()));
+        assert!(first.is_cancelled());
+        drop(first);
+        assert_eq!(running.cancel(100).await, None);
+        assert!(!running.begin(100, &id).unwrap().is_cancelled());
+    }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use quorate_proto::{
     config::v1::{GetGuestPropertiesRequest, ListGuestsRequest},
-    migration::v1::{CancelRequest, CheckRequest},
+    migration::v1::CheckRequest,
     quorum::v1::{GetStatusRequest, quorum_node::State},
 };
 use serde::Serialize;
@@ -254,7 +254,9 @@ async fn carry_out(
                     break;
                 }
                 remark("note", "what is under way is taken back; what is committed goes on");
-                cancel(&under_way, client).await;
+                for vmid in &under_way {
+                    moving::cancel(*vmid, client).await;
+                }
                 continue;
             }
         };
@@ -268,14 +270,6 @@ async fn carry_out(
         begin(&mut going, &mut under_way);
     }
     Ok((moved, left))
-}
-
-async fn cancel(under_way: &BTreeSet<u32>, client: &Client) {
-    for vmid in under_way {
-        let client = client.with_new_deadline();
-        // One that is not there yet, or not any more, needs no end.
-        let _ = client.migrations().cancel(client.request(CancelRequest { vmid: *vmid })).await;
-    }
 }
 
 fn tell(vmid: u32, what: &Told, out: &mut Output<'_>) -> Result<(), Error> {

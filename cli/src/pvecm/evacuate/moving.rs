@@ -13,7 +13,7 @@ use quorate_proto::{
         CommandRequest, GetStatusRequest,
         command_request::{Command, Move},
     },
-    migration::v1::{MigrateRequest, MigrateResponse, Progress, migrate_response::Event},
+    migration::v1::{CancelRequest, MigrateRequest, MigrateResponse, Progress, migrate_response::Event},
 };
 use tokio::sync::mpsc;
 use tonic::{Code, Request, Status};
@@ -28,6 +28,8 @@ const UNSEEN: Duration = Duration::from_secs(30);
 /// A request to high availability names a guest and a node, and nothing else.
 const NOT_FOR_HA: &str =
     "high availability moves it as datacenter.cfg says: --migration_network and --bwlimit do not count";
+/// The reason of a migration that somebody took back.
+const CANCELLED: &str = "MIGRATION_CANCELLED";
 
 /// What happens to a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,6 +48,8 @@ pub(super) enum Told {
 enum Why {
     /// It stays where it is, and may go to another node.
     Refused(String),
+    /// Somebody wants it to stay where it is.
+    Cancelled(String),
     /// It may still be on its way.
     Unknown(String),
 }
@@ -91,7 +95,7 @@ pub(super) async fn go(client: Client, how: How, placed: Placed, told: mpsc::Sen
                 return;
             }
             Err(Why::Refused(reason)) => reasons.push(reason),
-            Err(Why::Unknown(reason)) => {
+            Err(Why::Cancelled(reason) | Why::Unknown(reason)) => {
                 reasons.push(reason);
                 break;
             }
@@ -121,8 +125,13 @@ async fn to(
             }
             return through_ha(client, vmid, target, stop).await;
         }
+        Err(status) if is_cancelled(&status) => return Err(Why::Cancelled(sentence(&status))),
         Err(status) => return Err(Why::Refused(sentence(&status))),
     };
+    // Ctrl-C may have come before its node knew of it.
+    if stop.load(Ordering::Relaxed) {
+        cancel(vmid, client).await;
+    }
     let mut last = (String::new(), 0);
     loop {
         let event = match answers.message().await {
@@ -147,12 +156,25 @@ async fn to(
                 let (downtime_ms, duration_ms) = (Some(ended.downtime_ms), ended.duration_ms);
                 return Ok(Told::Moved { target, downtime_ms, duration_ms, problems: ended.problems });
             }
+            Some(Event::Ended(ended)) if ended.reason == CANCELLED => {
+                return Err(Why::Cancelled(ended.message));
+            }
             Some(Event::Ended(ended)) => return Err(Why::Refused(ended.message)),
             Some(Event::Message(_)) | None => {}
         }
     }
     let lost = "the connection to the migration was lost; 'qm migrations' shows whether it goes on";
     Err(Why::Unknown(lost.to_owned()))
+}
+
+/// Takes a migration back. One that is over needs no end; one that is not there yet gets it when it has begun.
+pub(super) async fn cancel(vmid: u32, client: &Client) {
+    let client = client.with_new_deadline();
+    let _ = client.migrations().cancel(client.request(CancelRequest { vmid })).await;
+}
+
+fn is_cancelled(status: &Status) -> bool {
+    quorate_daemon::status::reason(status).is_some_and(|reason| reason.reason == CANCELLED)
 }
 
 /// High availability decides about the guest: it is asked for the move, and watched.

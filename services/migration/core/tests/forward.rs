@@ -90,6 +90,38 @@ fn a_guest_that_changes_its_memory_too_fast_is_given_up_with_numbers() {
     }
 }
 
+/// Sends 10 MiB of a disk between two looks, at each of which so many MiB are left; gives why that was given up.
+fn mirror(left: impl Iterator<Item = u64>) -> Option<Failure> {
+    let mut now = Instant::now();
+    let mut machine = under_way(now, 1);
+    for (look, left) in (1_u64..).zip(left) {
+        let (done, total) = ((look * 10) << 20, (look * 10 + left) << 20);
+        let job =
+            json!({ "id": "mig0", "status": "running", "current-progress": done, "total-progress": total });
+        answer(&mut machine, now, Command::QueryJobs, json!([job]));
+        now += Timings::default().stall;
+        machine.handle_timeout(now);
+        if machine.state() != State::Mirroring {
+            return Some(reason(&mut machine, now));
+        }
+    }
+    None
+}
+
+#[test]
+fn a_guest_that_rewrites_its_disk_too_fast_is_given_up() {
+    for left in [[50, 50], [50, 55]] {
+        let failure = mirror(left.into_iter().cycle().take(30)).expect("it is given up");
+        assert_eq!(failure.reason, "NOT_CONVERGING");
+    }
+}
+
+#[test]
+fn a_slow_copy_that_gains_goes_on_although_what_is_left_grew_at_first() {
+    let growing = (0..20).map(|look| look * 50);
+    assert_eq!(mirror(growing.chain((0..1000).rev())), None);
+}
+
 #[test]
 fn qemu_is_not_asked_how_far_it_is_before_it_has_begun() {
     let now = Instant::now();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{
     Failure, Input, Migration, Output, Phase, Ready, Side, Timer,
+    backlog::Backlog,
     convergence::{Advice, Convergence},
     job, remote,
     switching::Switching,
@@ -86,7 +87,7 @@ impl Migration {
     }
 
     fn begin_mirroring(&mut self) {
-        self.enter(Phase::Mirroring { ready: false });
+        self.enter(Phase::Mirroring { ready: false, backlog: Backlog::default() });
         self.migrating = true;
         let mut script =
             vec![(Side::Target, Command::NbdStart { socket: self.sockets.target_disks.clone() })];
@@ -169,6 +170,16 @@ impl Migration {
             );
             return self.fail(Failure::new("MIGRATION_STALLED", message));
         }
+        if let Phase::Mirroring { ready: false, backlog } = &mut self.phase
+            && backlog.look(self.disk_done, self.disk_total)
+        {
+            let (sent, left) = (self.disk_done >> 20, self.disk_total.saturating_sub(self.disk_done) >> 20);
+            let message = format!(
+                "the guest writes to its disks faster than they can be sent: {left} MiB are left after {sent} MiB; \
+                 give it more bandwidth, or move it when it writes less"
+            );
+            return self.fail(Failure::new("NOT_CONVERGING", message));
+        }
         self.moved = moved;
         self.set(Timer::Stall, self.timings.stall);
     }
@@ -205,7 +216,7 @@ impl Migration {
         }
         self.tell();
         let all = jobs.len() == self.plan.disks.len() && jobs.iter().all(|job| job.status == "ready");
-        if let Phase::Mirroring { ready } = &mut self.phase
+        if let Phase::Mirroring { ready, .. } = &mut self.phase
             && all
             && !std::mem::replace(ready, true)
         {

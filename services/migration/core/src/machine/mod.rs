@@ -1,8 +1,9 @@
 //! The machine: inputs in, outputs out, one phase at a time.
 //!
-//! `forward.rs` leads to the moment at which the guest stops, if `convergence.rs` sees it coming; `switching.rs` from there to
-//! the commit, `committed.rs` to the end; `rollback.rs` undoes everything that came before a commit.
+//! `forward.rs` leads to the moment at which the guest stops, if `backlog.rs` and `convergence.rs` see it coming; `switching.rs`
+//! from there to the commit, `committed.rs` to the end; `rollback.rs` undoes everything that came before a commit.
 
+mod backlog;
 mod committed;
 mod convergence;
 mod forward;
@@ -16,7 +17,10 @@ use std::{
 
 use serde_json::Value;
 
-use self::{committed::Committed, convergence::Convergence, rollback::RollingBack, switching::Switching};
+use self::{
+    backlog::Backlog, committed::Committed, convergence::Convergence, rollback::RollingBack,
+    switching::Switching,
+};
 use crate::{
     plan::Plan,
     qmp::{Command, Event, Ram},
@@ -317,6 +321,7 @@ enum Phase {
     Mirroring {
         /// All copies are complete, and the tree is being told.
         ready: bool,
+        backlog: Backlog,
     },
     Precopy(Convergence),
     Switching(Switching),
