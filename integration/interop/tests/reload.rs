@@ -113,9 +113,9 @@ async fn both_kinds_change_their_key_without_a_new_ring() -> anyhow::Result<()> 
     ring[2].run("corosync-cfgtool", &["-R"])?;
 
     for id in [1, 3] {
-        until("membershipd sends with the new key", PATIENCE, || async {
+        until("membershipd has only the new key", PATIENCE, || async {
             let text = fs::read_to_string(ring[id].log("membershipd")).map_err(|error| error.to_string())?;
-            if text.contains("knet crypto switched") { Ok(()) } else { Err(text) }
+            if text.contains("packets with the old key are refused") { Ok(()) } else { Err(text) }
         })
         .await?;
     }

@@ -52,6 +52,8 @@ pub(crate) struct ActiveRing {
     installed: Option<SystemTime>,
     /// A new key is loaded; until then its use waits for the others to have it, too.
     key_change: Option<Instant>,
+    /// A new key is used without any agreement: the old one is accepted until then.
+    old_key_until: Option<Instant>,
 }
 
 /// How long the use of a new key waits for members that do not say which configuration they have.
@@ -91,6 +93,7 @@ impl ActiveRing {
             said_good_bye: BTreeSet::new(),
             installed: None,
             key_change: None,
+            old_key_until: None,
         })
     }
 
@@ -126,7 +129,7 @@ impl ActiveRing {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        [self.stack.next_deadline(), self.transport.next_deadline(), self.key_change]
+        [self.stack.next_deadline(), self.transport.next_deadline(), self.key_change, self.old_key_until]
             .into_iter()
             .flatten()
             .min()
@@ -139,6 +142,9 @@ impl ActiveRing {
         }
         if self.stack.next_deadline().is_some_and(|due| due <= now) {
             self.feed(now, Input::Timer, clients, publisher);
+        }
+        if self.old_key_until.take_if(|until| *until <= now).is_some() {
+            self.transport.crypto_phase(now, 2);
         }
         self.advance_key_change(now, clients, publisher);
     }
@@ -166,11 +172,12 @@ impl ActiveRing {
     }
 
     /// Sends with a new key at once, if one waits. After `corosync-cfgtool -R` corosync refuses the old one within two rotations,
-    /// sooner than the file is read here: then no token comes with which anything could be agreed. Source: spec `knet.md`, 7.5.
-    pub(crate) fn hurry_key_change(&mut self, now: Instant, clients: &mut Clients, publisher: &Publisher) {
+    /// maybe sooner than the file is read here: then no token comes with which anything could be agreed. Source: spec `knet.md`, 7.5.
+    pub(crate) fn hurry_key_change(&mut self, now: Instant) {
         if self.key_change.take().is_some() {
             self.transport.crypto_phase(now, 1);
-            self.feed(now, Input::CryptoReconfig { phase: 2 }, clients, publisher);
+            // Where corosync is the slower one, it needs some rotations with the old key.
+            self.old_key_until = Some(now + KEY_CHANGE_WAIT);
         }
     }
 
@@ -189,6 +196,7 @@ impl ActiveRing {
     ) -> Result<Vec<String>, Error> {
         if self.transport.reconfigure(now, &config)? {
             self.key_change = Some(now + KEY_CHANGE_WAIT);
+            self.old_key_until = None;
         }
         self.config = Arc::new(config);
         tracing::info!(

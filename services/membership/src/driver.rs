@@ -379,7 +379,7 @@ impl Driver {
         }
         let config_version = config.config_version;
         ring.reconfigure(now, config, &mut self.clients, &self.publisher)?;
-        ring.hurry_key_change(now, &mut self.clients, &self.publisher);
+        ring.hurry_key_change(now);
         self.clients.configuration_reloaded(config_version);
         Ok(true)
     }
