@@ -113,7 +113,8 @@ impl Capacity {
 /// The fast timer of a cluster that `pvecm create` has made. Source: docs/protocols/feature-levels.md.
 fn token_retransmit_ms(nodes: u32) -> f64 {
     let token = 1000.0 + 125.0 * f64::from(nodes.saturating_sub(2));
-    (0.3 * token / 5.2).min(TOKEN_RETRANSMIT_MAX_MS)
+    let tries = 5.2 + f64::from((nodes / 2).max(1).ilog2());
+    (0.3 * token / tries).min(TOKEN_RETRANSMIT_MAX_MS)
 }
 
 #[cfg(test)]
@@ -143,7 +144,7 @@ mod tests {
         let nodes = |way: Summary| Capacity::of([way].iter()).unwrap().nodes;
         assert_eq!(nodes(way(1000, 100, 200)), 324);
         assert_eq!(nodes(way(1000, 100, 20_000)), 2);
-        assert_eq!(nodes(way(1000, 100, 7000)), 24);
+        assert_eq!(nodes(way(1000, 100, 7000)), 8);
         assert!(nodes(way(990, 100, 200)) < 100);
         assert!(Capacity::of([].iter()).is_none());
     }

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | token | 0.3 of the configured one | at least 150 ms |
 //! | consensus | 0.6 of the fast token | at least 4 configured join intervals |
-//! | token retransmit | token / 5.2: 5 tries before the token counts as lost | at least 30 ms |
+//! | token retransmit | token / 5.2: 5 tries before the token counts as lost; one more from 4, 8, 16, ... nodes on | at least 30 ms |
 //! | hold | 0.8 of token retransmit - 10 ms | at least 14 ms |
 //! | join | a sixth of the fast consensus | at least 30 ms |
 //! | idle rotations before the token is held | 2, once everybody has everything | up to 8 nodes |
@@ -104,7 +104,9 @@ impl Pace {
         let token = percent(params.token, TOKEN_PERCENT).max(TOKEN_MIN).min(params.token);
         let consensus = percent(token, CONSENSUS_PERCENT).max(params.join * JOINS_PER_CONSENSUS);
         let consensus = consensus.min(params.consensus);
-        let retransmit = milliseconds(token * 10 / RETRANSMITS_TENTHS);
+        // The losses of all hops of one rotation add up: with five tries, 32 nodes that lose 1 % lose their token nine times a day.
+        let more = (params.nodes / 2).max(1).ilog2();
+        let retransmit = milliseconds(token * 10 / (RETRANSMITS_TENTHS + 10 * more));
         let token_retransmit = retransmit.max(TIMER_MIN).min(params.token_retransmit);
         let hold = percent(token_retransmit, 80).saturating_sub(Duration::from_millis(10)).max(HOLD_MIN);
         let join = milliseconds(consensus / FAST_JOINS_PER_CONSENSUS).max(TIMER_MIN).min(params.join);
@@ -217,8 +219,8 @@ mod tests {
     fn a_created_cluster_notices_a_loss_within_a_second_at_3_nodes_and_three_at_32() {
         assert_eq!(in_ms(Pace::fast(&created(3))), [337, 202, 64, 41, 33]);
         assert_eq!(Pace::fast(&created(3)).detection_worst_case(), Duration::from_millis(636));
-        assert_eq!(in_ms(Pace::fast(&created(32))), [1425, 855, 274, 209, 50]);
-        assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2604));
+        assert_eq!(in_ms(Pace::fast(&created(32))), [1425, 855, 154, 113, 50]);
+        assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2484));
     }
 
     #[test]
