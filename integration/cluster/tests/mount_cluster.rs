@@ -373,6 +373,20 @@ async fn a_shells_redirection_does_not_empty_the_file_for_others_first() {
     shell(&at[0], "echo first > f; echo new > f");
     assert_eq!(version().await, before + 2, "one operation each");
     mount::has(&at[1].join("f"), "new\n").await;
+    for command in [
+        "/bin/echo x > f",
+        "{ /bin/true; echo x; } > f",
+        "bash -c '{ /bin/true; echo x; } > f'",
+        "unshare --mount --pid --fork sh -c 'echo x > f'",
+        // Only a child has it when the opener closes.
+        r#"python3 -Ic 'from subprocess import *
+with open("f", "w") as f: cat = Popen("cat", stdin=PIPE, stdout=f)
+cat.communicate(b"x")'"#,
+    ] {
+        let before = version().await;
+        shell(&at[0], command);
+        assert_eq!(version().await, before + 1, "{command}");
+    }
     shell(&at[0], ": > f; test ! -s f");
     assert_eq!(fs::read(at[0].join("f")).expect("readable"), b"");
     mount::has(&at[1].join("f"), "").await;
@@ -392,22 +406,62 @@ async fn a_shells_redirection_does_not_empty_the_file_for_others_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_emptying_that_is_sent_late_spares_what_was_written_after_its_close() {
-    // A descriptor that lies in a socket keeps the file from being released, and goes without another close.
-    const LATE: &str = r#"
-import socket, sys
+async fn an_emptying_that_was_closed_survives_configd() {
+    // A descriptor that lies in a socket keeps the file from being released: only the close can have sent it.
+    const KILLER: &str = r#"
+import os, signal, socket, sys
 one, other = socket.socketpair()
-with open("f", "w") as here:
-    socket.send_fds(one, [b"x"], [here.fileno()])
-with open(sys.argv[1], "w") as there:
-    there.write("later")
+with open("f", "w") as file:
+    socket.send_fds(one, [b"x"], [file.fileno()])
+os.kill(int(sys.argv[1]), signal.SIGKILL)
 "#;
-    let Some((_lab, at)) = three().await else { return };
+    let Some((lab, at)) = three().await else { return };
     overwrite(&at[0].join("f"), b"old content").expect("writable");
     mount::has(&at[1].join("f"), "old content").await;
-    shell(&at[0], &format!("python3 -c '{LATE}' '{}'", at[1].join("f").display()));
-    for at in &at {
-        mount::has(&at.join("f"), "later").await;
+    let configd = lab.node(1).pid("configd").expect("it runs");
+    shell(&at[0], &format!("python3 -Ic '{KILLER}' {configd}"));
+    mount::has(&at[1].join("f"), "").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_close_tells_that_an_emptying_is_refused() {
+    const CLOSER: &str = r#"
+import os, socket, sys, unittest
+def refused(file):
+    unittest.TestCase().assertRaises(PermissionError, os.close, file)
+
+# Neither a reader counts, nor the same number on another mount.
+reader, elsewhere = open("corosync.conf"), open(sys.argv[1], "a")
+file = os.open("corosync.conf", os.O_WRONLY | os.O_TRUNC)
+os.close(os.dup(file))
+refused(file)
+
+# A descriptor that could not be seen still writes into an empty file.
+one, other = socket.socketpair()
+file = os.open("corosync.conf", os.O_WRONLY | os.O_TRUNC)
+socket.send_fds(one, [b"x"], [file])
+refused(file)
+with open(socket.recv_fds(other, 1, 1)[1][0], "w") as file:
+    file.write(open("draft").read())
+"#;
+    let Some((_lab, at)) = three().await else { return };
+    let (here, there) = (at[0].join("corosync.conf"), at[1].join("corosync.conf"));
+    let present = fs::read_to_string(&here).expect("it is in the tree");
+    let line = present.lines().find(|line| line.contains("config_version")).expect("it has a version");
+    let with = |version: u64| present.replace(line, &format!("  config_version: {version}"));
+    overwrite(&here, (with(100) + "# the old end\n").as_bytes()).expect("a newer one");
+    overwrite(&at[0].join("draft"), with(101).as_bytes()).expect("writable");
+    shell(&at[0], &format!("python3 -Ic '{CLOSER}' '{}'", there.display()));
+    mount::has(&there, &with(101)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_emptying_is_sent_when_an_exit_or_an_exec_closes_the_file() {
+    let Some((lab, at)) = three().await else { return };
+    for end in ["os._exit(0)", r#"os.execlp("true", "true")"#] {
+        overwrite(&at[0].join("f"), b"old content").expect("writable");
+        shell(&at[0], &format!(r#"python3 -Ic 'import os; file = open("f", "w"); {end}'"#));
+        assert_eq!(cli::done(lab.node(1), &["cfg", "get", "f"]).await, "", "{end}");
     }
 }
 

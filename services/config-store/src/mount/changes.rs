@@ -81,6 +81,7 @@ impl Shared {
         parent: u64,
         name: &OsStr,
         flags: OpenFlags,
+        pid: u32,
     ) -> Result<Created, Refused> {
         let mut table = self.table();
         let place = table.place(&self.view.tree(), parent, name)?;
@@ -103,7 +104,7 @@ impl Shared {
                 ino
             }
         };
-        let (handle, _) = self.open_known(&mut table, ino, flags, empties && present.is_some())?;
+        let (handle, _) = self.open_known(&mut table, ino, flags, empties && present.is_some(), pid)?;
         if let Some(file) = table.files.get_mut(ino).filter(|file| matches!(file.home, Home::Unsent { .. })) {
             self.arm(ino, file);
         }
@@ -117,6 +118,7 @@ impl Shared {
         self: &Arc<Self>,
         place: Place,
         flags: OpenFlags,
+        pid: u32,
     ) -> Result<(Told, Opened), Refused> {
         let span = span("create", &place.path);
         async {
@@ -130,7 +132,7 @@ impl Shared {
             let mut table = self.table();
             let ino = table.truth(&self.view.tree(), &place.key).ok_or(Refused::NotFound)?;
             let empties = has(flags, OFlag::O_TRUNC);
-            let (handle, _) = self.open_known(&mut table, ino, flags, empties)?;
+            let (handle, _) = self.open_known(&mut table, ino, flags, empties, pid)?;
             let told = self.facts(&mut table, &self.view.tree(), ino)?;
             table.inodes.tell(ino, Some(place.key.clone()));
             change.believed(0, Some(ino));

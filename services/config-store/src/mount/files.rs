@@ -37,6 +37,13 @@ pub(super) enum Home {
     Lost,
 }
 
+/// Who opened a file with `O_TRUNC`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Emptier {
+    pub(super) handle: u64,
+    pub(super) pid: u32,
+}
+
 /// An open file.
 #[derive(Debug)]
 pub(super) struct File {
@@ -48,10 +55,8 @@ pub(super) struct File {
     /// Its modification time at that time, whole UTC seconds.
     pub(super) mtime: u32,
     pub(super) pending: Pending,
-    /// The open handle whose `O_TRUNC` was the last to set its size.
-    pub(super) emptied_by: Option<u64>,
-    /// Its version at the last close that left its emptying for later: a later version is not to be emptied.
-    pub(super) closed_at: Option<u64>,
+    /// Who emptied it and has it open, until the cluster has taken that or the content is changed again.
+    pub(super) emptied_by: Option<Emptier>,
     /// What is on its way to the cluster.
     pub(super) in_flight: Option<Pending>,
     /// The request as which that is to be sent again: it failed, or nobody knows whether it did.
@@ -77,7 +82,6 @@ impl File {
             mtime,
             pending: Pending::default(),
             emptied_by: None,
-            closed_at: None,
             in_flight: None,
             again: None,
             failures: 0,
@@ -207,19 +211,10 @@ impl Files {
         if is_known && has_writer && file.pending.only_empties() { Due::Never } else { Due::Now }
     }
 
-    /// The handle that emptied a file of the tree by opening it, as long as nothing else was done to the file.
-    pub(super) fn about_to_write(&self, ino: u64) -> Option<u64> {
+    /// Who emptied a file of the tree by opening it, as long as nothing else was done to the file.
+    pub(super) fn about_to_write(&self, ino: u64) -> Option<Emptier> {
         let file = self.files.get(&ino).filter(|file| matches!(file.home, Home::Tree(_)))?;
         file.emptied_by.filter(|_| file.pending.only_empties() && file.pending.mtime.is_none())
-    }
-
-    /// The files whose emptying is under way, or was left for later by a close.
-    pub(super) fn all_emptied(&self) -> Vec<u64> {
-        let is_emptied = |file: &File| {
-            (file.closed_at.is_some() && file.pending.only_empties())
-                || file.in_flight.as_ref().is_some_and(Pending::only_empties)
-        };
-        self.all().filter(|(_, file)| is_emptied(file)).map(|(ino, _)| ino).collect()
     }
 
     pub(super) fn get(&self, ino: u64) -> Option<&File> {
@@ -309,7 +304,7 @@ impl Files {
         if let Some(Handle::File { ino, .. }) = self.handles.remove(&handle) {
             if let Some(file) = self.files.get_mut(&ino) {
                 file.handles -= 1;
-                file.emptied_by = file.emptied_by.filter(|by| *by != handle);
+                file.emptied_by = file.emptied_by.filter(|by| by.handle != handle);
             }
             self.tidy(ino);
         }

@@ -59,14 +59,14 @@ impl Pve {
     }
 
     /// Answers when everything that was written through a handle is durable, and says what came of it.
-    fn settle(&self, request: &Request, operation: &'static str, ino: u64, handle: u64, reply: ReplyEmpty) {
+    fn settle(&self, request: &Request, closes: bool, ino: u64, handle: u64, reply: ReplyEmpty) {
         let Some(file) = self.0.unsettled(handle) else { return reply.ok() };
-        // Who waits for the emptying gets it, whatever was written since an earlier close.
-        if let Some(own) = self.0.table().files.get_mut(file).filter(|own| own.emptied_by == Some(handle)) {
-            own.closed_at = None;
-        }
-        let shared = Arc::clone(&self.0);
+        let operation = if closes { "close" } else { "fsync" };
+        let (shared, pid) = (Arc::clone(&self.0), request.pid());
         self.spawn(request, async move {
+            if closes && shared.is_closed_later(file, handle, pid).await {
+                return reply.ok();
+            }
             shared.flush(file).await;
             match shared.outcome(handle) {
                 Ok(()) => reply.ok(),
@@ -251,11 +251,12 @@ impl Filesystem for Pve {
                 let generation = pve.generation(facts.ino);
                 reply.created(&ttl, &facts.attr(pve.0.gid), generation, FileHandle(handle), flags);
             };
-        match pve.0.create(parent.0, name, OpenFlags(flags)) {
+        let pid = request.pid();
+        match pve.0.create(parent.0, name, OpenFlags(flags), pid) {
             Ok(Created::Open(told, opened)) => created(&pve, told, opened, reply),
             Ok(Created::Asked(place)) => self.spawn(request, async move {
                 let path = place.path.clone();
-                match pve.0.create_asked(place, OpenFlags(flags)).await {
+                match pve.0.create_asked(place, OpenFlags(flags), pid).await {
                     Ok((told, opened)) => created(&pve, told, opened, reply),
                     Err(refused) => reply.error(pve.refuse("create", path, &refused)),
                 }
@@ -264,8 +265,8 @@ impl Filesystem for Pve {
         }
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        match self.0.open(ino.0, flags) {
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        match self.0.open(ino.0, flags, request.pid()) {
             Ok((handle, flags)) => reply.opened(FileHandle(handle), flags),
             Err(refused) => reply.error(self.refuse("open", self.0.path_text(ino.0), &refused)),
         }
@@ -318,15 +319,14 @@ impl Filesystem for Pve {
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, handle: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        // A shell's `>` opens, duplicates and closes before anything is written. Only the release tells the last close.
-        if self.0.defer_emptying(ino.0, handle.0) || self.0.may_wait(ino.0) {
+        if self.0.may_wait(ino.0) {
             return reply.ok();
         }
-        self.settle(request, "close", ino.0, handle.0, reply);
+        self.settle(request, true, ino.0, handle.0, reply);
     }
 
     fn fsync(&self, request: &Request, ino: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.settle(request, "fsync", ino.0, handle.0, reply);
+        self.settle(request, false, ino.0, handle.0, reply);
     }
 
     fn release(
@@ -339,7 +339,8 @@ impl Filesystem for Pve {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        // Written after the last close, as through a mapping, only emptied, or soon to be renamed: nobody waits for it.
+        // Written after the last close, as through a mapping, emptied while another handle is open, or soon to be
+        // renamed: nobody waits for it.
         let wait = self.0.unsettled(handle.0).map(|file| self.0.may_wait(file));
         self.0.table().files.close(handle.0);
         reply.ok();

@@ -22,6 +22,7 @@ use tracing::Instrument as _;
 use super::{
     errno::Refused,
     files::{Clash, Due, File, Handle, Home},
+    holders,
     inodes::Key,
     notices::Job,
     pending::Pending,
@@ -34,9 +35,6 @@ const HOLD: Duration = Duration::from_secs(1);
 
 /// How long a closed file with a temporary name waits for its new one.
 pub(super) const RENAMED_WITHIN: Duration = Duration::from_millis(50);
-
-/// How long the kernel may take from the last close of a file to its release.
-const RELEASED_WITHIN: Duration = Duration::from_millis(200);
 
 /// Whether a name is that of a file which is about to get another one, as Proxmox VE's tools and many others write it.
 pub(super) fn is_temporary(name: &str) -> bool {
@@ -61,8 +59,6 @@ enum Kind {
     New { at: Key, clash: Clash },
     /// A file of the tree with the version that it has.
     Old { version: u64 },
-    /// A file of the tree that was only emptied, with the version that it had when it was closed.
-    Emptied { version: u64 },
 }
 
 impl Shared {
@@ -147,31 +143,13 @@ impl Shared {
         (file.is_dirty() || file.failures > *told).then_some(*ino)
     }
 
-    /// Leaves a file that this handle has only emptied for its release. False if the close has to send it.
-    pub(super) fn defer_emptying(&self, ino: u64, handle: u64) -> bool {
-        // Under the lock, so that either the close sees the end, or the end sees the close.
-        let mut table = self.table();
-        if table.files.about_to_write(ino) != Some(handle) || self.is_ending.load(Ordering::SeqCst) {
-            return false;
-        }
-        if let Some(file) = table.files.get_mut(ino) {
-            file.closed_at = file.version(&self.view.tree());
-        }
-        true
-    }
-
-    /// Sends what was left so, at the end. A file that stays open keeps its content: the new one could not follow.
-    pub(super) async fn flush_emptied(self: &Arc<Self>) {
-        let emptied = self.table().files.all_emptied();
-        let is_open = |ino: u64| self.table().files.about_to_write(ino).is_some();
-        if emptied.iter().copied().any(is_open) {
-            tokio::time::sleep(RELEASED_WITHIN).await;
-        }
-        for ino in emptied {
-            if !is_open(ino) {
-                self.flush(ino).await;
-            }
-        }
+    /// Whether a close leaves the file to a later one: its handle has only emptied it, and another descriptor is open.
+    /// A shell's `>` opens, duplicates and closes before anything is written.
+    pub(super) async fn is_closed_later(&self, ino: u64, handle: u64, pid: u32) -> bool {
+        let emptier = self.table().files.about_to_write(ino).filter(|by| by.handle == handle);
+        let (Some(emptier), Some(device)) = (emptier, self.device.get()) else { return false };
+        // The opener first: who closes may be its child, in the middle of `execve`.
+        holders::is_held(device.clone(), ino, [emptier.pid, pid]).await
     }
 
     /// Whether nobody waits for a file when it is closed: it is new, its name says that it will have another one, and the
@@ -239,11 +217,6 @@ impl Shared {
         let applied = match &batch.kind {
             Kind::New { clash, .. } => Some(self.send_new(batch, *clash).await?),
             Kind::Old { version } => self.send_old(batch, *version).await?,
-            Kind::Emptied { version } => match self.commit(batch.put(Expect::Version(*version))).await {
-                // Somebody wrote after the close, and that stands.
-                Err(Refused::Write(Error::Entry(OperationError::Changed { .. }))) => None,
-                committed => Some(committed?),
-            },
         };
         let inode = applied.map(|applied| applied.inode);
         // The rename was done after all: what is written under the old name must not reach the file with the new one.
@@ -334,18 +307,13 @@ impl Shared {
                     }
                     jobs.extend(table.settle(&tree, at, Some(ino)).map(Job::Entry));
                 }
-                // The kernel takes it for empty.
-                (Kind::Emptied { .. }, Ok(None)) => jobs.push(Job::Data(ino)),
-                (_, Ok(_)) => {
-                    // What was under way at a close came before it.
-                    if let Some(file) = table.files.get_mut(ino).filter(|file| file.closed_at.is_some()) {
-                        file.closed_at = file.version(&tree);
-                    }
-                }
-                (_, Err(_)) => {}
+                (Kind::Old { .. }, _) => {}
             }
             if let Some(file) = table.files.get_mut(ino) {
                 file.refresh(&tree);
+                if failed.is_none() && !file.pending.only_empties() {
+                    file.emptied_by = None;
+                }
             }
             if let Some(errno) = failed {
                 fail(&mut table, ino, errno);
@@ -394,13 +362,9 @@ fn fail(table: &mut Table, ino: u64, errno: Errno) {
 fn take(table: &mut Table, tree: &Tree, ino: u64) -> Result<Option<Batch>, Refused> {
     let Some(file) = table.files.get_mut(ino).filter(|file| file.is_dirty()) else { return Ok(None) };
     file.refresh(tree);
-    let closed_at = file.closed_at.take().filter(|_| file.pending.only_empties());
     let kind = match &file.home {
         Home::Unsent { at, clash } => Some(Kind::New { at: at.clone(), clash: *clash }),
-        Home::Tree(inode) => tree.entry(*inode).map(|entry| match closed_at {
-            Some(version) => Kind::Emptied { version },
-            None => Kind::Old { version: entry.head().version },
-        }),
+        Home::Tree(inode) => tree.entry(*inode).map(|entry| Kind::Old { version: entry.head().version }),
         Home::Lost => None,
     };
     let (Some(kind), Some(path)) = (kind, path_of(&file.home, tree)) else {

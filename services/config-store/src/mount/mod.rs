@@ -11,6 +11,7 @@
 //! | `shared.rs` | what they share |
 //! | `reading.rs` | those that are answered at once |
 //! | `changes.rs`, `writing.rs`, `flush.rs` | those that change something |
+//! | `holders.rs` | whether a close is the last of its file |
 //! | `notices.rs` | what the kernel is told of changes that it did not ask for |
 //! | `inodes.rs`, `files.rs`, `pending.rs` | what the kernel knows, has open, and has written |
 //! | `attributes.rs`, `fixed.rs`, `errno.rs` | modes, made-up entries, errors |
@@ -25,6 +26,7 @@ mod files;
 mod filesystem;
 mod fixed;
 mod flush;
+mod holders;
 mod inodes;
 mod notices;
 mod pending;
@@ -63,7 +65,7 @@ const GROUP: &str = "www-data";
 const GROUP_DEFAULT: u32 = 33;
 /// Threads that take requests: one may be busy with a large write.
 const THREADS: usize = 2;
-/// How long new and emptied files may take to be sent at shutdown.
+/// How long new files may take to be sent at shutdown.
 const LAST_FLUSH: Duration = Duration::from_secs(3);
 /// How long a session may take to end after it was unmounted.
 const END: Duration = Duration::from_secs(1);
@@ -172,8 +174,7 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
         () = shutdown.cancelled() => {}
     }
     shared.is_ending.store(true, Ordering::SeqCst);
-    let last = async { tokio::join!(shared.flush_unsent(None), shared.flush_emptied()) };
-    if !matches!(timeout(LAST_FLUSH, last).await, Ok((Ok(()), ()))) {
+    if !matches!(timeout(LAST_FLUSH, shared.flush_unsent(None)).await, Ok(Ok(()))) {
         tracing::warn!("changes that only this node has could not be sent before the end");
     }
     drop(writing);
@@ -236,6 +237,9 @@ fn start(
     config.acl = SessionACL::All;
     config.n_threads = Some(THREADS);
     let session = Session::new(Pve(Arc::clone(&shared)), &at, &config).map_err(MountError::Session)?;
+    if let Some(device) = point::device_at(&at) {
+        shared.device.get_or_init(|| device);
+    }
     let notifier = session.notifier();
     let (end, ended) = oneshot::channel();
     let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {

@@ -66,6 +66,21 @@ pub(super) fn detach(path: &Path) -> nix::Result<()> {
     umount2(path, MntFlags::MNT_DETACH)
 }
 
+/// The device, as `major:minor`, of what is mounted here.
+pub(super) fn device_at(path: &Path) -> Option<String> {
+    device("self", |mount| mount.at == path)
+}
+
+/// The device of a mount that a process uses: each namespace and each bind mount has another id for the same one.
+pub(super) fn device_of(pid: u32, id: u64) -> Option<String> {
+    device("self", |mount| mount.id == id).or_else(|| device(&pid.to_string(), |mount| mount.id == id))
+}
+
+fn device(process: &str, wanted: impl Fn(&Mounted) -> bool) -> Option<String> {
+    let mounts = fs::read(format!("/proc/{process}/mountinfo")).ok()?;
+    String::from_utf8_lossy(&mounts).lines().rev().filter_map(parse).find(wanted).map(|mount| mount.device)
+}
+
 fn take_over(path: &Path) -> Result<(), PointError> {
     for _ in 0..LAYERS_MAX {
         let mounts = fs::read_to_string("/proc/self/mountinfo")
@@ -95,6 +110,8 @@ fn refuse_files(path: &Path) -> Result<(), PointError> {
 
 #[derive(Debug, PartialEq, Eq)]
 struct Mounted {
+    id: u64,
+    device: String,
     at: PathBuf,
     source: String,
 }
@@ -104,7 +121,9 @@ fn parse(line: &str) -> Option<Mounted> {
     let (head, tail) = line.split_once(" - ")?;
     let at = unescape(head.split(' ').nth(4)?);
     let source = unescape(tail.split(' ').nth(1)?);
-    Some(Mounted { at: at.into(), source })
+    let id = head.split(' ').next()?.parse().ok()?;
+    let device = head.split(' ').nth(2)?.to_owned();
+    Some(Mounted { id, device, at: at.into(), source })
 }
 
 /// Blanks, newlines and backslashes stand as `\` and three octal digits.
@@ -137,7 +156,12 @@ mod tests {
     #[test]
     fn a_line_of_the_list_of_mounts_is_read() {
         let line = "61 28 0:45 / /tmp/a\\040b/etc/pve rw,nosuid - fuse quorate rw,user_id=0,group_id=0";
-        let mounted = Mounted { at: "/tmp/a b/etc/pve".into(), source: "quorate".to_owned() };
+        let mounted = Mounted {
+            id: 61,
+            device: "0:45".to_owned(),
+            at: "/tmp/a b/etc/pve".into(),
+            source: "quorate".to_owned(),
+        };
         assert_eq!(parse(line), Some(mounted));
         assert_eq!(parse("61 28 0:45 /"), None);
     }

@@ -9,7 +9,7 @@ use nix::fcntl::OFlag;
 
 use super::{
     errno::{self, Refused},
-    files::{Handle, Listed},
+    files::{Emptier, Handle, Listed},
     fixed::Fixed,
     inodes::{Cached, ROOT_INO},
     shared::{Shared, Table, Told},
@@ -113,7 +113,7 @@ impl Shared {
     }
 
     /// Opens an existing file.
-    pub(super) fn open(self: &Arc<Self>, ino: u64, flags: OpenFlags) -> Result<Opened, Refused> {
+    pub(super) fn open(self: &Arc<Self>, ino: u64, flags: OpenFlags, pid: u32) -> Result<Opened, Refused> {
         if let Some(fixed) = Fixed::of(ino) {
             return self.open_fixed(fixed, flags);
         }
@@ -122,7 +122,7 @@ impl Shared {
             self.must_be_writable()?;
         }
         let mut table = self.table();
-        self.open_known(&mut table, ino, flags, empties)
+        self.open_known(&mut table, ino, flags, empties, pid)
     }
 
     /// Opens an existing file, and perhaps empties it: nobody else sees that before it is written or closed.
@@ -132,6 +132,7 @@ impl Shared {
         ino: u64,
         flags: OpenFlags,
         empties: bool,
+        pid: u32,
     ) -> Result<Opened, Refused> {
         let tree = self.view.tree();
         if table.files.get(ino).is_none() {
@@ -147,7 +148,7 @@ impl Shared {
         file.refresh(&tree);
         if empties {
             file.pending.set_size(0);
-            file.emptied_by = Some(handle);
+            file.emptied_by = Some(Emptier { handle, pid });
             self.arm(ino, file);
         }
         if writes(flags) || empties {

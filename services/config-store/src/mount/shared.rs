@@ -6,7 +6,7 @@
 
 use std::{
     ffi::OsStr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::AtomicBool},
     time::{Duration, Instant, SystemTime},
 };
 
@@ -77,6 +77,8 @@ pub(super) struct Shared {
     pub(super) jobs: Jobs,
     /// Whether configd is stopping: nothing is left for later any more.
     pub(super) is_ending: AtomicBool,
+    /// The device of the mount, as `major:minor`.
+    pub(super) device: OnceLock<String>,
     table: Mutex<Table>,
     logged: Mutex<(Option<Instant>, u32)>,
 }
@@ -98,6 +100,7 @@ impl Shared {
             runtime: Runtime::current(),
             jobs: Jobs::default(),
             is_ending: AtomicBool::new(false),
+            device: OnceLock::new(),
             table: Mutex::default(),
             logged: Mutex::default(),
         })

@@ -60,6 +60,10 @@ impl Shared {
         let mut table = self.table();
         let file = table.files.get_mut(ino).ok_or(Refused::Handle)?;
         self.must_be_there(file)?;
+        // The emptying may have gone alone, at a close that seemed the last, and be refused: the old end must not stay.
+        if file.emptied_by.take().is_some_and(|by| by.handle == handle) {
+            file.pending.set_size(0);
+        }
         // Where the end is, is known here and not in the kernel: another node may have written, too.
         let appends = has(flags, OFlag::O_APPEND);
         let offset =
@@ -183,7 +187,7 @@ impl Shared {
             return Err(Refused::TooLarge);
         };
         file.pending.set_size(size);
-        (file.emptied_by, file.closed_at) = (None, None);
+        file.emptied_by = None;
         self.arm(ino, file);
         Ok(())
     }

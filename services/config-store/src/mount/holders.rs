@@ -1,0 +1,79 @@
+//! Whether a close is not the last of its file. FUSE tells that only with the release, for which no program waits.
+//!
+//! The kernel takes a descriptor from its process before it asks for the flush. So one that `/proc` still shows has its own
+//! flush to come, and of several closes at once at least one finds none. What cannot be seen counts as not there.
+//! Nothing here goes through the mount.
+//!
+//! Sources: proc_pid_fdinfo(5), proc_tid_children(5); Linux, fs/file.c.
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use nix::fcntl::OFlag;
+use tokio::{task::spawn_blocking, time::timeout};
+
+use super::point;
+
+/// Processes that are looked at for one close.
+const PROCESSES_MAX: usize = 64;
+/// Descriptors, and threads, that are looked at of one process.
+const ENTRIES_MAX: usize = 256;
+/// How long that may take. A process that closes in `execve` may keep its part of `/proc` locked until it is answered.
+const WITHIN: Duration = Duration::from_secs(1);
+
+/// Whether one of these processes or of their descendants is seen to have a file of this device open for writing.
+pub(super) async fn is_held(device: String, ino: u64, processes: [u32; 2]) -> bool {
+    let found = spawn_blocking(move || search(&device, ino, processes));
+    matches!(timeout(WITHIN, found).await, Ok(Ok(true)))
+}
+
+fn search(device: &str, ino: u64, first: [u32; 2]) -> bool {
+    // A process outside of configd's namespace has the number 0, of which /proc has nothing.
+    let mut processes = first.to_vec();
+    processes.dedup();
+    for next in 0..PROCESSES_MAX {
+        let Some(&pid) = processes.get(next) else { break };
+        if holds(pid, device, ino) {
+            return true;
+        }
+        for thread in entries(pid, "task") {
+            let children = fs::read_to_string(thread.join("children")).unwrap_or_default();
+            processes.extend(children.split_whitespace().filter_map(|child| child.parse::<u32>().ok()));
+        }
+    }
+    false
+}
+
+fn holds(pid: u32, device: &str, ino: u64) -> bool {
+    entries(pid, "fdinfo")
+        .into_iter()
+        .filter_map(|path| mount_of_writer(&fs::read_to_string(path).ok()?, ino))
+        .any(|mount| point::device_of(pid, mount).as_deref() == Some(device))
+}
+
+fn entries(pid: u32, directory: &str) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(format!("/proc/{pid}/{directory}")) else { return Vec::new() };
+    entries.take(ENTRIES_MAX).flatten().map(|entry| entry.path()).collect()
+}
+
+/// The id of a descriptor's mount, if it can write a file of this number.
+fn mount_of_writer(fdinfo: &str, ino: u64) -> Option<u64> {
+    let field = |name: &str| fdinfo.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+    let flags = i32::from_str_radix(field("flags:")?, 8).ok()?;
+    let writes = OFlag::from_bits_truncate(flags).intersects(OFlag::O_WRONLY | OFlag::O_RDWR);
+    if writes && field("ino:")?.parse::<u64>().ok()? == ino { field("mnt_id:")?.parse().ok() } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_descriptor_that_writes_this_file_counts() {
+        let fdinfo = |flags: &str| format!("pos:\t0\nflags:\t{flags}\nmnt_id:\t32\nino:\t300\n");
+        assert_eq!(mount_of_writer(&fdinfo("0100001"), 300), Some(32));
+        assert_eq!(mount_of_writer(&fdinfo("02100002"), 300), Some(32));
+        assert_eq!(mount_of_writer(&fdinfo("0100000"), 300), None);
+        assert_eq!(mount_of_writer(&fdinfo("0100001"), 30), None);
+        assert_eq!(mount_of_writer("pos:\t0\nflags:\t01\nmnt_id:\t32\n", 300), None, "before Linux 5.14");
+    }
+}
