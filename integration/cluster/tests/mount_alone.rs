@@ -449,3 +449,33 @@ async fn a_temporary_file_is_sent_when_its_directory_is_synced_and_at_an_orderly
     node.start().await.expect("it starts");
     mount::has(&at.join("last.tmp"), "two").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_temporary_file_that_lost_its_beginning_is_not_renamed() {
+    let Some((_lab, at)) = alone().await else { return };
+    let (path, temporary, limits) = (at.join("f"), at.join("f.tmp"), at.join("limits.cfg"));
+    overwrite(&path, b"old").expect("writable");
+    wait::until("a refusal after the close", async || {
+        let mut file = File::create(&temporary).expect("writable");
+        file.write_all(b"beginning").expect("writable");
+        close(file.try_clone().expect("a descriptor")).expect("nothing is wrong yet");
+        overwrite(&limits, b"file: 1\n").expect("writable");
+        let sent = file.sync_all();
+        overwrite(&limits, b"file: 1024K\n").expect("writable");
+        if sent.is_err() {
+            return Ok(());
+        }
+        fs::remove_file(&temporary).expect("removable");
+        Err("it was sent before the limit")
+    })
+    .await;
+    mount::gone(&temporary).await;
+    assert_eq!(errno(fs::rename(&temporary, &path)), Some(Errno::ENOENT));
+    shell(&at, "echo end >> f.tmp");
+    assert_eq!(errno(fs::rename(&temporary, &path)), Some(Errno::EIO));
+    assert_eq!(fs::read(&path).expect("readable"), b"old");
+
+    overwrite(&temporary, b"whole").expect("writable");
+    fs::rename(&temporary, &path).expect("it was begun anew");
+    assert_eq!(fs::read(&path).expect("readable"), b"whole");
+}

@@ -93,6 +93,9 @@ impl Shared {
         if present.is_none() || empties {
             self.must_be_writable()?;
         }
+        if empties || exclusive {
+            table.files.begin_anew(&place.key);
+        }
         let clash = if empties { Clash::Replaces } else { Clash::Joins };
         let is_asked = exclusive || GuestConfig::of(&place.path).is_some();
         let ino = match present {
@@ -184,6 +187,7 @@ impl Shared {
                 self.table().files.lose(ino, true);
             }
             change.believed(0, None);
+            self.table().files.begin_anew(&place.key);
             self.table().files.tidy(ino);
             Ok(())
         }
@@ -207,6 +211,10 @@ impl Shared {
         let holds =
             table.inodes.entry_of(ino).is_some_and(|inode| table.files.unsent_in(inode).next().is_some());
         if holds { Err(Refused::NotEmpty) } else { Ok(()) }
+    }
+
+    fn must_not_be_spoilt(&self, place: &Place) -> Result<(), Refused> {
+        if self.table().files.is_spoilt(&place.key) { Err(Refused::Spoilt) } else { Ok(()) }
     }
 
     pub(super) async fn rename(
@@ -237,11 +245,15 @@ impl Shared {
         if no_replace && replaced.is_some() {
             return Err(Refused::Exists);
         }
+        self.must_not_be_spoilt(from)?;
         if !self.flush_renamed(source, to, no_replace).await? {
             self.flush_all(source).await?;
+            // It may have been under way, and refused just now.
+            self.must_not_be_spoilt(from)?;
             let (from, to) = (from.path.clone(), to.path.clone());
             self.commit(Operation::Rename { from, to, expect: Expect::Any, no_replace }).await?;
         }
+        self.table().files.begin_anew(&to.key);
         if let Some(replaced) = replaced {
             let mut table = self.table();
             table.files.lose(replaced, true);

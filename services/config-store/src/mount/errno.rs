@@ -33,6 +33,11 @@ pub(super) enum Refused {
     /// Another node removed the file while it was open.
     #[error("another node removed the file while it was open; what was written is lost")]
     Gone,
+    /// A temporary file of this name was refused after its close.
+    #[error(
+        "what was written under the temporary name was lost after its close; remove the file and write it again"
+    )]
+    Spoilt,
     /// The name is taken.
     #[error("it exists already")]
     Exists,
@@ -92,7 +97,7 @@ impl Refused {
             Self::TooLarge => Errno::EFBIG,
             Self::Implied | Self::NotSupported => Errno::EPERM,
             Self::Flags => Errno::EINVAL,
-            Self::Debug => Errno::EIO,
+            Self::Debug | Self::Spoilt => Errno::EIO,
             Self::Handle => Errno::EBADF,
             Self::Earlier(errno) => *errno,
             Self::NoAnswer => Errno::EBUSY,

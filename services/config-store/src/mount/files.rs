@@ -1,7 +1,7 @@
 //! Open files: what waits to be sent of each, and what was seen of it last, so that a file can be read after it is gone.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -12,6 +12,9 @@ use fuser::{Errno, FileType};
 use tokio::sync::Mutex as Turn;
 
 use super::{inodes::Key, pending::Pending};
+
+/// Names of lost temporary files that are remembered.
+const SPOILT_MAX: usize = 1024;
 
 /// What becomes of a file that only this mount sees when another node was faster with one of the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +60,8 @@ pub(super) struct File {
     pub(super) pending: Pending,
     /// Who emptied it and has it open, until the cluster has taken that or the content is changed again.
     pub(super) emptied_by: Option<Emptier>,
+    /// Whether a close did not wait for it, because its rename will.
+    pub(super) awaits_rename: bool,
     /// What is on its way to the cluster.
     pub(super) in_flight: Option<Pending>,
     /// The request as which that is to be sent again: it failed, or nobody knows whether it did.
@@ -82,6 +87,7 @@ impl File {
             mtime,
             pending: Pending::default(),
             emptied_by: None,
+            awaits_rename: false,
             in_flight: None,
             again: None,
             failures: 0,
@@ -177,6 +183,8 @@ pub(super) enum Handle {
 pub(super) struct Files {
     files: HashMap<u64, File>,
     unsent: HashMap<Key, u64>,
+    /// Names whose file was lost after a close that did not wait, the oldest first.
+    spoilt: VecDeque<Key>,
     handles: HashMap<u64, Handle>,
     last_handle: u64,
 }
@@ -271,8 +279,24 @@ impl Files {
         let Some(file) = self.files.get_mut(&ino) else { return };
         if let Home::Unsent { at, .. } = &file.home {
             self.unsent.remove(at);
+            if file.awaits_rename && !removed_here {
+                if self.spoilt.len() == SPOILT_MAX {
+                    self.spoilt.pop_front();
+                }
+                self.spoilt.push_back(at.clone());
+            }
         }
         file.lose(removed_here);
+    }
+
+    /// Whether a file of this name lacks what was written under it and closed: it is another node's, or a later part.
+    pub(super) fn is_spoilt(&self, key: &Key) -> bool {
+        self.spoilt.contains(key)
+    }
+
+    /// Nobody wants any more what was written under this name.
+    pub(super) fn begin_anew(&mut self, key: &Key) {
+        self.spoilt.retain(|spoilt| spoilt != key);
     }
 
     /// A handle for a file that exists here.

@@ -153,11 +153,11 @@ impl Shared {
     }
 
     /// Whether nobody waits for a file when it is closed: it is new, its name says that it will have another one, and the
-    /// tree would take it as it is.
+    /// tree would take it as it is. The file remembers that.
     pub(super) fn may_wait(&self, ino: u64) -> bool {
-        let table = self.table();
+        let mut table = self.table();
         let tree = self.view.tree();
-        let Some(file) = table.files.get(ino).filter(|file| file.timer) else { return false };
+        let Some(file) = table.files.get_mut(ino).filter(|file| file.timer) else { return false };
         if file.in_flight.is_some() || self.is_ending.load(Ordering::SeqCst) {
             return false;
         }
@@ -165,7 +165,9 @@ impl Shared {
         let takes = |path: ConfigPath| {
             tree.allows(&Operation::Put { path, expect: Expect::Absent, content: file.content() })
         };
-        is_temporary && self.view.writable() && path_of(&file.home, &tree).is_some_and(takes)
+        let may_wait = is_temporary && self.view.writable() && path_of(&file.home, &tree).is_some_and(takes);
+        file.awaits_rename |= may_wait;
+        may_wait
     }
 
     /// Sends a file that nobody else has seen, and gives it another name in the same step. False if that cannot be one

@@ -122,6 +122,9 @@ impl Shared {
             self.must_be_writable()?;
         }
         let mut table = self.table();
+        if empties && let Some(key) = table.inodes.place(ino).cloned() {
+            table.files.begin_anew(&key);
+        }
         self.open_known(&mut table, ino, flags, empties, pid)
     }
 
