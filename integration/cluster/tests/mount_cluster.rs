@@ -11,10 +11,11 @@ use std::{
     process::{Command, Stdio},
     sync::atomic::{AtomicBool, Ordering},
     thread,
+    time::{Duration, Instant, SystemTime},
 };
 
 use cluster_tests::{
-    Lab, cli, mount,
+    Lab, PATIENCE, cli, mount,
     mount::{create_new, directories, errno, mode, overwrite, shell},
     replicas, wait,
 };
@@ -265,6 +266,46 @@ async fn a_guest_moves_between_nodes_and_is_never_gone() {
         .await;
     }
     lab.settled(&lab.all()).await;
+}
+
+/// Number 8, by the real clock: two minutes, mostly idle.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_is_broken_after_two_minutes_unless_its_holder_refreshes_it() {
+    const LIFETIME: Duration = Duration::from_secs(120);
+    const KEPT: &str = "priv/lock/kept";
+    const LEFT: &str = "priv/lock/left";
+    let Some((lab, at)) = three().await else { return };
+    let (holder, other) = (&at[0], &at[1]);
+    let touch =
+        |lock: PathBuf, time: SystemTime| errno(File::open(lock).and_then(|lock| lock.set_modified(time)));
+    directories(holder, &[KEPT]);
+    let taken = Instant::now();
+    directories(holder, &[LEFT]);
+    wait::until("the locks on the other node", async || fs::metadata(other.join(LEFT))).await;
+    assert_eq!(errno(fs::create_dir(other.join(LEFT))), Some(Errno::EEXIST));
+    assert_eq!(
+        touch(other.join(LEFT), SystemTime::now()),
+        Some(Errno::EACCES),
+        "only its holder refreshes it"
+    );
+
+    // As tools wait for a lock.
+    let mut every = tokio::time::interval(Duration::from_secs(1));
+    while let Some(refused) = errno(fs::create_dir(other.join(LEFT))) {
+        assert_eq!(refused, Errno::EEXIST);
+        assert!(taken.elapsed() < LIFETIME + PATIENCE, "it is never broken");
+        assert_eq!(touch(holder.join(KEPT), SystemTime::now()), None);
+        assert_eq!(touch(other.join(KEPT), SystemTime::UNIX_EPOCH), Some(Errno::EACCES));
+        let asked = touch(other.join(LEFT), SystemTime::UNIX_EPOCH);
+        assert!(asked == Some(Errno::EACCES) || taken.elapsed() > LIFETIME, "{asked:?}");
+        every.tick().await;
+    }
+    assert!(taken.elapsed() > LIFETIME, "broken after {:?}", taken.elapsed());
+
+    lab.settled(&lab.all()).await;
+    assert_eq!(touch(holder.join(KEPT), SystemTime::now()), None, "older, but refreshed");
+    assert_eq!(touch(other.join(LEFT), SystemTime::now()), None, "it has a new holder");
+    assert!(touch(holder.join(LEFT), SystemTime::now()).is_some(), "the old one has lost it");
 }
 
 /// Numbers 1, 2 and 3.
