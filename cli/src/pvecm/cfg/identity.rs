@@ -29,8 +29,8 @@ const OF_THE_CLUSTER: [&str; 14] = [
     "pve-www.key",
 ];
 /// Files in `nodes/NODE`.
-const OF_A_NODE: [&str; 6] =
-    ["pve-ssl.pem", "pve-ssl.key", "pveproxy-ssl.pem", "pveproxy-ssl.key", "gateway", "joining"];
+const OF_A_NODE: [&str; 5] =
+    ["pve-ssl.pem", "pve-ssl.key", "pveproxy-ssl.pem", "pveproxy-ssl.key", "gateway"];
 
 /// Whether the tree has a CA, and the copy another one or none.
 pub(super) fn differs(copy: &Copy, tree: &Copy) -> bool {

@@ -56,7 +56,7 @@ fn is_runtime_state(path: &str) -> bool {
     let of_a_node = path.strip_prefix("nodes/").and_then(|rest| rest.split_once('/'));
     HELD.iter().any(|held| path.starts_with(held))
         || OF_THE_MANAGER.contains(&path)
-        || matches!(of_a_node, Some((_, "lrm_status")))
+        || matches!(of_a_node, Some((_, "lrm_status" | "joining")))
 }
 
 /// What happens to a path.
@@ -445,8 +445,14 @@ mod tests {
 
     #[test]
     fn runtime_state_is_never_brought_in() {
-        let paths =
-            ["ha/crm_commands", "ha/groups.cfg", "ha/manager_status", "nodes/a/lrm_status", "priv/lease/100"];
+        let paths = [
+            "ha/crm_commands",
+            "ha/groups.cfg",
+            "ha/manager_status",
+            "nodes/a/joining",
+            "nodes/a/lrm_status",
+            "priv/lease/100",
+        ];
         let plan = Plan::of(&copy(&paths.map(|path| (path, Some("x")))), &Copy::new(), &Choice::default());
         assert_eq!(steps(&plan), [(Step::Directory, "ha"), (Step::New, "ha/groups.cfg")]);
     }
