@@ -9,7 +9,11 @@ use guest_core::{VmConfig, keys};
 use quorate_daemon::caller;
 use tonic::Request;
 
-use crate::{conf_guard::COROSYNC_CONF, error::Error, mount::is_private};
+use crate::{
+    conf_guard::COROSYNC_CONF,
+    error::Error,
+    mount::{is_private, is_shadowed},
+};
 
 /// What one caller may touch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,9 +87,20 @@ impl Access {
             if let Operation::Rename { to, .. } = one {
                 self.check(to)?;
             }
+            check_visible(one)?;
             if self == Self::Full { Ok(()) } else { check_reach(one, tree) }
         })
     }
+}
+
+/// Nobody makes what no mount would show. What is there already can be moved away or removed.
+fn check_visible(operation: &Operation) -> Result<(), Error> {
+    let path = match operation {
+        Operation::Check { .. } | Operation::Delete { .. } => return Ok(()),
+        Operation::Rename { to, .. } => to,
+        other => other.path(),
+    };
+    if is_shadowed(path) { Err(Error::Shadowed { path: path.clone() }) } else { Ok(()) }
 }
 
 /// Refuses what would open more to a session than it may see: what QEMU may open, its guest can read; and who may join a ring without
@@ -238,6 +253,26 @@ mod tests {
             assert_eq!(refused.is_ok(), is_allowed, "{operation:?}: {refused:?}");
             assert!(is_allowed || matches!(refused, Err(Error::OperatorOnly { .. })));
             assert!(Access::Full.check_all(&operation, &tree).is_ok());
+        }
+    }
+
+    #[test]
+    fn nothing_is_made_where_the_mount_would_hide_it() {
+        let judged = |operation: &Operation| Access::Full.check_all(operation, &Tree::new());
+        let together = Transaction::new(vec![put("a", "x"), rename("a", ".members")]).expect("a few");
+        for hidden in [
+            put("qemu-server/100.conf", "x"),
+            Operation::Mkdir { path: path("local") },
+            Operation::Transaction(together),
+        ] {
+            assert!(matches!(judged(&hidden), Err(Error::Shadowed { .. })), "{hidden:?}");
+        }
+        for fine in [
+            put("nodes/hp1/qemu-server/100.conf", "x"),
+            rename("local", "found"),
+            Operation::Delete { path: path("lxc"), expect: Expect::Any },
+        ] {
+            assert!(judged(&fine).is_ok(), "{fine:?}");
         }
     }
 }

@@ -56,6 +56,14 @@ pub enum Error {
         #[source]
         source: PathError,
     },
+    /// The mount has a link or a generated file there.
+    #[error(
+        "'{path}' would be hidden by a link or generated file of /etc/pve, nothing was changed; a node's files are below nodes/NODE"
+    )]
+    Shadowed {
+        /// What was to be written.
+        path: ConfigPath,
+    },
     /// A session of a browser asks for keys or passwords.
     #[error(
         "'{path}' is private: no browser session reads or writes it, whatever its role; use 'pvecm cfg' on a node"
@@ -158,7 +166,7 @@ impl Error {
             Self::ConfRefused(_) | Self::ConfNotRunnable(_) => "CONFIGURATION_INVALID",
             Self::SetAside { .. } => "TREE_NOT_SET_ASIDE",
             Self::Stopped => "STOPPED",
-            Self::Path { .. } => "PATH_INVALID",
+            Self::Path { .. } | Self::Shadowed { .. } => "PATH_INVALID",
             Self::Private { .. } => "PRIVATE",
             Self::OperatorOnly { .. } => "OPERATOR_ONLY",
             Self::Entry(error) => operation_reason(error),
@@ -184,6 +192,7 @@ impl Error {
             Self::Stopped => Code::Unavailable,
             Self::Private { .. } | Self::OperatorOnly { .. } => Code::PermissionDenied,
             Self::Path { .. }
+            | Self::Shadowed { .. }
             | Self::RequestId(_)
             | Self::Time(_)
             | Self::Transaction(_)

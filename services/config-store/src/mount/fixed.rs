@@ -3,6 +3,7 @@
 //! They shadow entries of the tree of the same name, and cannot be written over, renamed or removed. Source: pmxcfs
 //! specification, section 2.1.
 
+use config_store_core::ConfigPath;
 use fuser::FileType;
 use quorate_types::NodeName;
 
@@ -67,6 +68,11 @@ impl Fixed {
             Self::Generated(_) => String::new(),
         }
     }
+}
+
+/// Whether no mount would show what the tree has at this path.
+pub(crate) fn is_shadowed(path: &ConfigPath) -> bool {
+    path.names().next().and_then(Fixed::named).is_some()
 }
 
 /// The modes of a generated file, which do not depend on quorum.
