@@ -143,4 +143,31 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn the_deepest_tree_is_made_and_listed() {
+        let (mut tree, mut deepest) = (Tree::new(), ConfigPath::root());
+        while let Ok(below) = deepest.join("d") {
+            tree.apply(0, 1, &Operation::Mkdir { path: below.clone() }).expect("made");
+            deepest = below;
+        }
+        let entries = list(&tree, &ConfigPath::root(), true, "", 10_000).expect("the root");
+        assert_eq!(entries.len(), 2048);
+        assert_eq!(entries[2047].path, deepest.as_str());
+    }
+
+    #[test]
+    fn a_hundred_thousand_entries_of_one_directory_come_in_pages() {
+        let mut tree = Tree::new();
+        let made: Vec<String> = (0..100_000).map(|number| format!("{number:06}")).collect();
+        for name in &made {
+            tree.apply(0, 1, &Operation::Create { path: path(name) }).expect("made");
+        }
+        let mut after = "";
+        for wanted in made.chunks(1000) {
+            let page = list(&tree, &ConfigPath::root(), false, after, 1000).expect("the root");
+            assert!(page.iter().map(|entry| &entry.path).eq(wanted), "after '{after}'");
+            after = wanted[999].as_str();
+        }
+    }
 }

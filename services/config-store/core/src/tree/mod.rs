@@ -165,13 +165,15 @@ impl Tree {
     /// or no directory.
     pub fn resolve(&self, path: &ConfigPath) -> Result<u64, OperationError> {
         let mut inode = ROOT;
-        let mut walked = ConfigPath::root();
-        for name in path.names() {
+        let first = |count: usize| -> ConfigPath {
+            let names: Vec<&str> = path.names().take(count).collect();
+            names.join("/").parse().expect("the beginning of a valid path")
+        };
+        for (depth, name) in path.names().enumerate() {
             let Some(children) = self.children.get(&inode) else {
-                return Err(OperationError::NotADirectory { path: walked });
+                return Err(OperationError::NotADirectory { path: first(depth) });
             };
-            walked = walked.join(name).expect("a name of a valid path");
-            inode = *children.get(name).ok_or_else(|| OperationError::NotFound { path: walked.clone() })?;
+            inode = *children.get(name).ok_or_else(|| OperationError::NotFound { path: first(depth + 1) })?;
         }
         Ok(inode)
     }
