@@ -75,9 +75,10 @@ pub(crate) fn check(
     match operation {
         Operation::Transaction(_) => check_transaction(operation, tree, identity, name),
         Operation::Put { path, expect, content } if is_conf(path) => {
-            // One that is refused for its version anyway is told so, in the usual way.
+            // One that is refused for its version anyway is told so, in the usual way. A version that this node
+            // has not reached may be the right one by the time the write is ordered.
             let stale = matches!(expect, Expect::Version(version)
-                if present.is_none_or(|present| present.head().version != *version));
+                if *version <= tree.version() && present.is_none_or(|present| present.head().version != *version));
             if stale { Ok(()) } else { content_fits(content, present, identity, name) }
         }
         Operation::Rename { from, .. } if is_conf(from) && in_cluster && present.is_some() => {
@@ -281,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_write_that_expects_another_version_is_left_to_the_tree() {
-        assert_eq!(judged(&put("corosync.conf", Expect::Version(999), &text("lab", 3, "hp2"))), Ok(()));
+        assert_eq!(judged(&put("corosync.conf", Expect::Version(1), &text("lab", 3, "hp2"))), Ok(()));
     }
 
     #[test]
@@ -300,5 +301,11 @@ mod tests {
         assert_eq!(judge(&put("corosync.conf", Expect::Any, &text("new", 1, "hp9"))), Ok(()));
         assert_eq!(judge(&Operation::Delete { path: path("corosync.conf"), expect: Expect::Any }), Ok(()));
         assert!(judge(&put("corosync.conf", Expect::Any, "junk")).is_err());
+    }
+
+    #[test]
+    fn a_write_that_expects_a_version_still_to_come_is_judged() {
+        let why = judged(&put("corosync.conf", Expect::Version(4), &text("lab", 5, "hp2"))).unwrap_err();
+        assert!(why.contains("does not list this node"), "{why}");
     }
 }
