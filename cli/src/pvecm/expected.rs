@@ -21,7 +21,7 @@ use crate::{
 
 /// What the operator takes upon himself.
 const WARNING: &str = "the expected votes are overridden on all members of this part of the cluster; if the missing nodes still run elsewhere, both parts may act, and what one of \
-    them writes is set aside when they meet";
+    them writes is set aside when they meet, be it the majority (see 'pvecm cfg conflicts')";
 
 /// Overrides the number of expected votes at run time.
 ///
@@ -29,6 +29,10 @@ const WARNING: &str = "the expected votes are overridden on all members of this 
 /// number makes their votes a majority. Nothing is written to the configuration. Not less than the votes that are
 /// present. It ends by itself after 30 minutes, or as --for says; with a restart or a change of the configuration, such
 /// as 'pvecm delnode'; and when the missing nodes return.
+///
+/// If the missing nodes are quorate by themselves meanwhile, the files of one part win when they meet, whatever its votes
+/// and however much it wrote. Acknowledged writes of the other part are then only in 'pvecm cfg conflicts' on its nodes.
+/// So bring the missing nodes back one by one.
 ///
 /// On a terminal, with nodes missing, their names must be typed. Scripts are not asked.
 #[derive(Debug, clap::Args)]

@@ -98,12 +98,14 @@ async fn after_an_override_what_one_side_wrote_is_replaced_kept_and_reported() {
         mount::has(&at.join("f"), &kept).await;
     }
     assert!(matches!(kept.as_str(), "overruled" | "majority 4"), "the last write of one side: {kept:?}");
-    let loser = if kept == "overruled" { 1 } else { 3 };
-    let conflicts = cli::done(lab.node(loser), &["cfg", "conflicts"]).await;
-    assert!(
-        conflicts.contains("REPLACED BY"),
-        "what was replaced is kept on hp{loser}, the winner has {kept:?}"
-    );
+    let (losers, lost) = if kept == "overruled" { (1..=2, "majority 4") } else { (3..=3, "overruled") };
+    for loser in losers {
+        let conflicts = cli::done(lab.node(loser), &["cfg", "conflicts"]).await;
+        assert!(conflicts.contains("REPLACED BY"), "hp{loser} has no copy, the winner has {kept:?}");
+        let newest = conflicts.lines().next_back().and_then(|line| line.split_whitespace().next());
+        let show = ["cfg", "conflicts", "show", newest.expect("its number"), "f"];
+        assert_eq!(cli::done(lab.node(loser), &show).await, lost);
+    }
     let log = cli::done(lab.node(1), &["log"]).await;
     assert!(log.contains("kept as a conflict copy"), "{log}");
 }

@@ -127,4 +127,20 @@ mod tests {
         assert_eq!(catch_up(&best, &state(4, 7, &[(4, 2)])), CatchUp::Index { common: 7 });
         assert_eq!(catch_up(&best, &state(0, 1, &[])), CatchUp::Index { common: 1 });
     }
+
+    #[test]
+    fn after_an_override_the_ring_decides_and_neither_votes_nor_versions() {
+        let side = |seq, rep, version| MemberState {
+            epoch: Epoch { seq, rep, round: 0 },
+            ..state(seq, version, &[])
+        };
+        let table = [
+            (vec![(1, side(8, 1, 90)), (2, side(8, 1, 90)), (3, side(8, 3, 10))], 3),
+            (vec![(1, side(8, 1, 90)), (2, side(8, 2, 10)), (3, side(8, 2, 10))], 2),
+            (vec![(1, side(12, 1, 10)), (2, side(12, 1, 10)), (3, side(8, 3, 90))], 1),
+        ];
+        for (list, expected) in table {
+            assert_eq!(winner(&states(list.clone())), node(expected), "{list:?}");
+        }
+    }
 }

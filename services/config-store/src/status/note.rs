@@ -98,7 +98,7 @@ impl fmt::Display for Notable {
             Self::ConflictKept { entries } => {
                 write!(
                     f,
-                    "{entries} entries that were written without the cluster are kept as a conflict copy"
+                    "{entries} entries of a history that lost are kept as a conflict copy: see 'pvecm cfg conflicts' on this node"
                 )
             }
         }
