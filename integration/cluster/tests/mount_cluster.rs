@@ -224,6 +224,7 @@ fn owner(at: &Path) -> Option<String> {
     let text = fs::read_to_string(at.join(".vmlist")).expect("always there");
     let list: serde_json::Value =
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
+    assert!(text.matches("\"100\":").count() <= 1, "the parser would hide the second one: {text}");
     list["ids"]["100"]["node"].as_str().map(str::to_owned)
 }
 
@@ -379,7 +380,9 @@ async fn corosync_conf_is_judged_whichever_way_it_comes() {
     let with = |version: u64| present.replace(line, &format!("  config_version: {version}"));
 
     overwrite(&new, with(1).as_bytes()).expect("an ordinary file");
-    assert_eq!(errno(fs::rename(&new, &conf)), Some(Errno::EPERM), "its version is not higher");
+    assert_eq!(errno(fs::rename(&new, &conf)), Some(Errno::EPERM), "its version is lower");
+    overwrite(&new, format!("{present}\n").as_bytes()).expect("an ordinary file");
+    assert_eq!(errno(fs::rename(&new, &conf)), Some(Errno::EPERM), "the same version with other bytes");
     overwrite(&new, b"nonsense").expect("an ordinary file");
     assert_eq!(errno(fs::rename(&new, &conf)), Some(Errno::EPERM));
     assert_eq!(

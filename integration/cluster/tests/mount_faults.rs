@@ -175,16 +175,30 @@ async fn a_killed_configd_loads_its_store_and_no_guest_exists_twice() {
     }
     let mut made = Vec::new();
     for round in 0..6_u32 {
-        for number in 0..5 {
-            let name = format!("{}.conf", 100 + round * 5 + number);
-            if create_new(&folder("hp1").join(&name), b"memory: 512\n").is_ok() {
-                made.push(name.clone());
-                let _ = fs::rename(folder("hp1").join(&name), folder("hp2").join(&name));
+        let (from, to) = (folder("hp1"), folder("hp2"));
+        let (progress, mut steps) = tokio::sync::mpsc::unbounded_channel();
+        let writer = tokio::task::spawn_blocking(move || {
+            let mut made = Vec::new();
+            for number in 0..1000 {
+                let name = format!("{}.conf", 100 + round * 1000 + number);
+                if create_new(&from.join(&name), b"memory: 512\n").is_ok() {
+                    let _ = fs::rename(from.join(&name), to.join(&name));
+                    made.push(name);
+                }
+                if progress.send(()).is_err() {
+                    break;
+                }
             }
+            made
+        });
+        for _ in 0..5 {
+            steps.recv().await.expect("the writer goes on");
         }
         let victim = lab.node(1 + round as usize % 3);
         let before = victim.pid("configd");
         victim.kill(Some("configd")).await.expect("it runs");
+        drop(steps);
+        made.extend(writer.await.expect("no panic"));
         wait::until("another configd", async || match victim.pid("configd") {
             Some(pid) if Some(pid) != before => Ok(()),
             other => Err(format!("{other:?}")),
@@ -195,6 +209,10 @@ async fn a_killed_configd_loads_its_store_and_no_guest_exists_twice() {
     }
     assert!(made.len() >= 20, "most rounds write: {made:?}");
     for node in lab.all() {
+        // A store that does not load would be filled again by the others.
+        for entry in fs::read_dir(node.root().state_dir("configd")).expect("a directory").flatten() {
+            assert!(!entry.file_name().to_string_lossy().starts_with("tree.damaged"), "{entry:?}");
+        }
         let at = mount::of(node).await;
         wait::until("each guest once", async || {
             let seen = guests(&at);

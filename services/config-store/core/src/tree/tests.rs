@@ -1,9 +1,11 @@
 //! The rules of single operations, each with its answer.
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
+use sha2::{Digest as _, Sha256};
 
 use super::*;
 use crate::{
+    entry::Head,
     log::ChangeKind,
     operation::{Expect, Operation},
 };
@@ -72,6 +74,39 @@ fn versions_and_inodes_count_as_the_reference_does() {
     assert_eq!(tree.version(), 201);
     assert_eq!(tree.entries().next_back().unwrap().inode(), 200);
     assert_eq!(tree.byte_count(), 100 * 32768);
+    let index = reference_index(&tree);
+    let digest: Vec<String> = Sha256::digest(&index).iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(index.len(), 4072);
+    assert_eq!(digest.concat(), "913fd95015af9d93f10dd51ba2a7bb11351bcfe040be21e95fcba834adc3ec10");
+}
+
+/// The index that pmxcfs would send of a tree (specification, section 8.5): it covers every field of every entry.
+fn reference_index(tree: &Tree) -> Vec<u8> {
+    let Root { version, writer, mtime } = tree.root();
+    let head =
+        Head { inode: ROOT, parent: ROOT, name: "".into(), kind: Kind::Directory, version, writer, mtime };
+    let root = Entry::new(head, Bytes::new());
+    let count = tree.entry_count() as u32 + 1;
+    let mut index: Vec<u8> = Vec::new();
+    index.put_u64_le(version);
+    index.put_u64_le(tree.entries().next_back().unwrap().inode());
+    for field in [writer, mtime, count, 32 + 40 * count] {
+        index.put_u32_le(field);
+    }
+    for entry in std::iter::once(&root).chain(tree.entries()) {
+        let head = entry.head();
+        let mut hashed = head.version.to_le_bytes().to_vec();
+        for field in [head.writer, head.mtime, entry.content().len() as u32] {
+            hashed.put_u32_le(field);
+        }
+        hashed.put_u8(if entry.is_directory() { 4 } else { 8 });
+        hashed.put_u64_le(head.parent);
+        hashed.put_slice(head.name.as_bytes());
+        hashed.put_slice(entry.content());
+        index.put_u64_le(head.inode);
+        index.put_slice(&Sha256::digest(&hashed));
+    }
+    index
 }
 
 #[test]
