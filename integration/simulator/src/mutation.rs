@@ -3,7 +3,7 @@
 //! A checker that never fails proves nothing. Each mutation breaks one promise at the place where a core
 //! meets the world; `tests/mutations.rs` runs seeds with each and expects the matching
 //! checker to speak up. They are ordinary values, so the very code that passes the seeds is tested.
-//! Those that need a certain story to show are run with it in `tests/store.rs`.
+//! Those that need a certain story to show are run with it, most in `tests/store.rs`.
 
 /// One deliberate bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, clap::ValueEnum)]
@@ -42,6 +42,8 @@ pub enum Mutation {
     IgnoreJoins,
     /// Safe delivery is no more than agreed delivery.
     SafeIsAgreed,
+    /// While a new ring synchronises, a safe message goes straight back to its sender.
+    SafeBeforeInstalled,
     /// membershipd always finds an empty ring-sequence file.
     ReuseRingSeq,
     /// The ring sequence is reported as stored before it is.
@@ -80,7 +82,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 35] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -98,6 +100,7 @@ impl Mutation {
         Self::ForgetFailed,
         Self::IgnoreJoins,
         Self::SafeIsAgreed,
+        Self::SafeBeforeInstalled,
         Self::ReuseRingSeq,
         Self::RingSeqBeforeDurable,
         Self::LevelOfOneself,

@@ -1,8 +1,14 @@
 //! The checkers catch bugs: each deliberate one is found within a few seeds, by the right checker, for the right
 //! reason. A property is proven to be checked when a mutation breaks it and its number is what is reported.
 
+use std::time::Duration;
+
+use membership_core::srp::StateName;
 use simulator::{
+    history::Probe,
     mutation::Mutation,
+    scenario::Scenario,
+    setup::Setup,
     simulation::{Options, run_caught},
 };
 
@@ -96,10 +102,39 @@ fn a_message_that_never_comes_back_to_its_sender_is_noticed() {
     is_caught(Mutation::LoseOwn, "self delivery", &["P3 self delivery"]);
 }
 
-/// P7.1, P7.2.
+/// P7.1.
 #[test]
 fn agreed_delivery_is_not_safe_delivery() {
     is_caught(Mutation::SafeIsAgreed, "safe delivery", &["P7.1 safe means all"]);
+}
+
+/// The first member that installs a ring sends a safe message; the others lose their power before they install it.
+fn only_one_installs(mutation: Option<Mutation>) {
+    let mut scenario = Scenario::formed_from(Setup { mutation, ..Setup::created(4) });
+    scenario.pass(Duration::from_secs(1));
+    scenario.crash(4);
+    scenario.expect_state(1, StateName::Recovery);
+    // In steps far shorter than the token's way to the next member.
+    let first = (0..100_000).find_map(|_| {
+        scenario.pass(Duration::from_micros(10));
+        (1..=3).find(|id| scenario.now().ring_state(*id) == Some(StateName::Operational))
+    });
+    let first = first.expect("a member installs the ring within a second");
+    (1..=3).filter(|id| *id != first).for_each(|id| scenario.crash(id));
+    scenario.send_by(first, Probe::Safe, 100);
+    scenario.ends_well();
+}
+
+#[test]
+fn a_safe_message_is_not_delivered_in_a_ring_that_others_never_install() {
+    only_one_installs(None);
+}
+
+/// P7.2. `SafeIsAgreed` does not break it: agreed messages, too, wait until all members have synchronised.
+#[test]
+#[should_panic(expected = "P7.2 all members had installed the ring")]
+fn a_safe_delivery_in_a_ring_that_others_never_install_is_noticed() {
+    only_one_installs(Some(Mutation::SafeBeforeInstalled));
 }
 
 /// P8.

@@ -8,7 +8,7 @@ use std::{
 use bytes::{BufMut, Bytes, BytesMut};
 use membership_core::{
     cpg::GroupName,
-    srp::{ConfigurationChange, Guarantee},
+    srp::{ConfigurationChange, Guarantee, RingProgress},
     stack::{
         ClientId, ConfigurationKind, GroupEvent, Input, LeaveReason, Output, Stack, StackConfig, StackStatus,
     },
@@ -181,6 +181,14 @@ impl MembershipDaemon {
         self.effects.push_back(Effect::Observe(Event::Sent { probe, message, size }));
         if self.mutation == Some(Mutation::LoseOwn) && self.strikes() {
             return;
+        }
+        if self.mutation == Some(Mutation::SafeBeforeInstalled)
+            && probe == Probe::Safe
+            && !self.stack.status().synchronised
+        {
+            let RingProgress { ring, aru: seq, .. } = self.stack.progress();
+            let (message, origin) = (Some(message), self.me);
+            return self.observe(Event::Delivered { probe, message, origin, ring, seq, spans_change: false });
         }
         let at = self.effects.len();
         self.input(now, Input::GroupMulticast { client: probe_client(probe), payload });
