@@ -148,7 +148,7 @@ pub struct Overhead {
     pub block: usize,
 }
 
-/// One key, ready for use.
+/// One key, ready for use. Wiped from memory on drop.
 #[derive(Clone)]
 pub struct Protection {
     cipher: Option<Aes>,
@@ -162,13 +162,14 @@ enum Aes {
     Aes256(Box<Aes256>),
 }
 
+/// The state is as good as the key to a forger. Boxed, so that a move leaves no copy behind.
 #[derive(Clone)]
 enum Mac {
-    Md5(Hmac<Md5>),
-    Sha1(Hmac<Sha1>),
-    Sha256(Hmac<Sha256>),
-    Sha384(Hmac<Sha384>),
-    Sha512(Hmac<Sha512>),
+    Md5(Box<Hmac<Md5>>),
+    Sha1(Box<Hmac<Sha1>>),
+    Sha256(Box<Hmac<Sha256>>),
+    Sha384(Box<Hmac<Sha384>>),
+    Sha512(Box<Hmac<Sha512>>),
 }
 
 impl fmt::Debug for Protection {
@@ -310,6 +311,17 @@ macro_rules! with_mac {
     };
 }
 
+impl Drop for Mac {
+    fn drop(&mut self) {
+        // `hmac` wipes nothing and hides its fields: the state of a key of zeros takes their place.
+        fn wipe<M: KeyInit>(mac: &mut M) {
+            *mac = M::new(&Default::default());
+            zeroize::optimization_barrier(&*mac);
+        }
+        with_mac!(self, mac => wipe(&mut **mac));
+    }
+}
+
 impl Mac {
     fn new(config: &CryptoConfig) -> Result<Option<Self>, CryptoError> {
         let key = &config.key.0[..];
@@ -327,11 +339,11 @@ impl Mac {
         let refused = |_| CryptoError::KeyLength { length };
         Ok(Some(match config.hash {
             Hash::None => return Ok(None),
-            Hash::Md5 => Self::Md5(KeyInit::new_from_slice(key).map_err(refused)?),
-            Hash::Sha1 => Self::Sha1(KeyInit::new_from_slice(key).map_err(refused)?),
-            Hash::Sha256 => Self::Sha256(KeyInit::new_from_slice(key).map_err(refused)?),
-            Hash::Sha384 => Self::Sha384(KeyInit::new_from_slice(key).map_err(refused)?),
-            Hash::Sha512 => Self::Sha512(KeyInit::new_from_slice(key).map_err(refused)?),
+            Hash::Md5 => Self::Md5(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
+            Hash::Sha1 => Self::Sha1(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
+            Hash::Sha256 => Self::Sha256(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
+            Hash::Sha384 => Self::Sha384(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
+            Hash::Sha512 => Self::Sha512(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
         }))
     }
 
@@ -348,7 +360,7 @@ impl Mac {
     /// Appends the HMAC of what is there.
     fn append(&self, out: &mut BytesMut) {
         with_mac!(self, mac => {
-            let mut mac = mac.clone();
+            let mut mac = (**mac).clone();
             mac.update(out);
             out.put_slice(&mac.finalize().into_bytes());
         });
@@ -357,7 +369,7 @@ impl Mac {
     /// Whether `digest` is the HMAC of `covered`. Takes the same time for every digest.
     fn is_of(&self, covered: &[u8], digest: &[u8]) -> bool {
         with_mac!(self, mac => {
-            let mut mac = mac.clone();
+            let mut mac = (**mac).clone();
             mac.update(covered);
             mac.verify_slice(digest).is_ok()
         })

@@ -1,5 +1,7 @@
 //! Sealing and opening: round trips, damage, and the rules for settings.
 
+use std::{fs::File, hint::black_box, os::unix::fs::FileExt as _, ptr};
+
 use proptest::prelude::*;
 
 use super::*;
@@ -30,6 +32,40 @@ fn settings_that_do_not_hold_are_refused_by_name() {
     for length in [128, 4096] {
         let key = Key::from(vec![1; length]);
         assert!(Protection::new(&CryptoConfig { cipher: Cipher::Aes256, hash: Hash::Sha1, key }).is_ok());
+    }
+}
+
+#[test]
+fn cve_2026_15811_the_state_of_the_hmac_is_not_left_in_freed_memory() {
+    // As long as the shortest state, and longer than any padding.
+    const PIECE: usize = 16;
+    let memory = File::open("/proc/self/mem").unwrap();
+    let look = |protection: &Protection| {
+        let (address, size) = with_mac!(&protection.mac, mac => {
+            (black_box(ptr::from_ref(&**mac)).expose_provenance() as u64, size_of_val(&**mac))
+        });
+        let mut bytes = vec![0_u8; size];
+        memory.read_exact_at(&mut bytes, address).unwrap();
+        (address, bytes)
+    };
+    for hash in HASHES {
+        let [one, other] =
+            [1, 2].map(|fill| Protection::new(&config(Cipher::None, hash, fill)).unwrap().unwrap());
+        let ((address, before), (_, of_other)) = (look(&one), look(&other));
+        let secrets: Vec<&[u8]> = before
+            .windows(PIECE)
+            .zip(of_other.windows(PIECE))
+            .filter(|(own, other)| own.iter().zip(other.iter()).all(|(a, b)| a != b))
+            .map(|(own, _)| own)
+            .collect();
+        assert!(!secrets.is_empty(), "{hash:?}: the state depends on the key");
+        // Allocated first, or it would take the place that is looked at.
+        let mut after = black_box(vec![0_u8; before.len()]);
+
+        drop(one);
+
+        memory.read_exact_at(&mut after, address).unwrap();
+        assert!(!after.windows(PIECE).any(|piece| secrets.contains(&piece)), "{hash:?}");
     }
 }
 
