@@ -32,9 +32,6 @@ const MESSAGE_INTERVAL: Duration = Duration::from_millis(1);
 const MESSAGE_SIZE: usize = 1000;
 /// After the formation, for stores and agreed timers to settle.
 const SETTLE: Duration = Duration::from_secs(5);
-/// More nodes than these spread their joins over `send_join`, and this is the value. Source: corosync.conf(5).
-const JOINS_AT_ONCE_MAX: u32 = 32;
-const SEND_JOIN: Duration = Duration::from_millis(80);
 
 /// What was measured with one number of nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,13 +50,11 @@ pub struct Times {
     pub formation_datagrams: u64,
 }
 
-/// The setup that is measured: timers as `pvecm create` writes them; and `send_join`, by default as corosync.conf(5)
-/// recommends it for so many nodes.
+/// The setup that is measured: timers as `pvecm create` writes them, and `send_join` if it is given.
 #[must_use]
 pub fn setup(nodes: u32, send_join: Option<Duration>) -> Setup {
     let setup = Setup::created(nodes);
-    let recommended = if nodes > JOINS_AT_ONCE_MAX { SEND_JOIN } else { Duration::ZERO };
-    let send_join = send_join.unwrap_or(recommended);
+    let send_join = send_join.unwrap_or(setup.params.send_join);
     let params = Params { send_join, ..setup.params.clone() };
     Setup { params, ..setup }
 }

@@ -17,6 +17,11 @@ fn assert_bounds(nodes: u32, formation_max: Duration) {
 }
 
 #[test]
+fn sixteen_nodes_form_one_ring_without_a_timeout_and_survive_the_loss_of_one() {
+    assert_bounds(16, Duration::from_secs(1));
+}
+
+#[test]
 fn sixty_four_nodes_form_one_ring_without_a_timeout_and_survive_the_loss_of_one() {
     assert_bounds(64, Duration::from_secs(1));
 }

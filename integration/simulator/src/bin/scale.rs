@@ -18,7 +18,7 @@ struct Arguments {
     #[arg(long, value_delimiter = ',', default_values_t = [2, 3, 5, 8, 16, 32, 64, 128],
         value_parser = clap::value_parser!(u32).range(2..=128))]
     nodes: Vec<u32>,
-    /// Milliseconds over which joins are spread; by default as corosync.conf(5) recommends it.
+    /// Milliseconds over which joins are spread; by default what follows from the number of nodes.
     #[arg(long)]
     send_join: Option<u64>,
     /// Where to write the picture.

@@ -8,6 +8,10 @@ use std::time::Duration;
 const TIMEOUT_MIN: u32 = 30;
 /// Least value of the hold timeout, in milliseconds.
 const HOLD_MIN: u32 = 14;
+/// Nodes that may send their joins all at once; with more, a formation can end in a consensus timeout.
+const JOINS_AT_ONCE_MAX: usize = 8;
+/// Default of `send_join` for more nodes, in milliseconds. Differs: corosync.conf(5) only recommends it.
+const SEND_JOIN: u64 = 80;
 /// Bytes of packets that one send queue may hold.
 const SEND_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Sequence numbers that a message window covers.
@@ -32,7 +36,7 @@ pub struct TotemSettings {
     pub hold: Option<u32>,
     /// `join`, default 50.
     pub join: Option<u32>,
-    /// `send_join`, default 0: most random delay before a join.
+    /// `send_join`, default 0, and 80 with more than 8 nodes: most random delay before a join.
     pub send_join: Option<u32>,
     /// `consensus`, default `1.2 * token`.
     pub consensus: Option<u32>,
@@ -165,6 +169,7 @@ impl Params {
         let hold = s.hold.map_or((token_retransmit * 8).saturating_sub(100) / 10, u64::from);
         let join = u64::from(s.join.unwrap_or(50));
         let consensus = s.consensus.map_or(token * 12 / 10, u64::from);
+        let send_join = if nodes > JOINS_AT_ONCE_MAX { SEND_JOIN.min(consensus / 4) } else { 0 };
         let merge = u64::from(s.merge.unwrap_or(200));
         let downcheck = u64::from(s.downcheck.unwrap_or(1000));
         check_timeout("token", token, TIMEOUT_MIN)?;
@@ -184,7 +189,7 @@ impl Params {
             token_retransmit: Duration::from_millis(token_retransmit),
             hold: Duration::from_millis(hold),
             join: Duration::from_millis(join),
-            send_join: Duration::from_millis(u64::from(s.send_join.unwrap_or(0))),
+            send_join: Duration::from_millis(s.send_join.map_or(send_join, u64::from)),
             consensus: Duration::from_millis(consensus),
             merge: Duration::from_millis(merge),
             downcheck: Duration::from_millis(downcheck),
@@ -290,6 +295,19 @@ mod tests {
         assert_eq!(millis(params.token_retransmit), 869);
         assert_eq!(millis(params.hold), 685);
         assert_eq!(millis(params.consensus), 4380);
+    }
+
+    #[test]
+    fn many_nodes_spread_their_joins_unless_the_file_says_otherwise() {
+        let spread = |nodes, send_join, consensus| {
+            let settings = TotemSettings { send_join, consensus, ..TotemSettings::default() };
+            millis(Params::derive(&settings, nodes).unwrap().send_join)
+        };
+
+        assert_eq!(spread(8, None, None), 0);
+        assert_eq!(spread(9, None, None), 80);
+        assert_eq!(spread(9, Some(0), None), 0);
+        assert_eq!(spread(9, None, Some(100)), 25);
     }
 
     #[test]
