@@ -1,5 +1,8 @@
 //! The corosync.conf that all nodes of a ring read.
 
+use corosync_conf::{NewNode, Tree};
+use quorate_types::NodeId;
+
 use crate::namespace::{Family, LINKS, address};
 
 /// Timers of the ring, in milliseconds, as in corosync.conf(5).
@@ -128,7 +131,7 @@ pub(crate) fn corosync_conf(nodes: u32, setup: Setup) -> String {
         format!("  node {{\n    name: node{id}\n    nodeid: {id}\n    quorum_votes: 1\n{addresses}  }}\n")
     };
     let list: String = (1..=nodes).map(node).collect();
-    // Otherwise the joins of many nodes at once take a consensus timeout: docs/protocols/scale.md.
+    // corosync's nodes do not spread their joins by themselves: docs/protocols/scale.md.
     let spread = if nodes > JOINS_AT_ONCE_MAX { "  send_join: 80\n" } else { "" };
     format!(
         "totem {{
@@ -154,4 +157,18 @@ logging {{
 }}
 "
     )
+}
+
+/// The file of node 1 after nodes 2 to `nodes` were added, by the two edits of `pvecm add`.
+pub(crate) fn grown(created: &str, nodes: u32) -> anyhow::Result<String> {
+    let mut tree = Tree::parse(created)?;
+    for id in 2..=nodes {
+        let name = format!("node{id}");
+        let addresses = [(0, address(Family::V4, 0, id))].into();
+        tree.add_node(&NewNode { name: name.parse()?, id: NodeId::new(id)?, votes: 0, addresses })?;
+        tree.bump_version()?;
+        tree.set_votes(&name, 1)?;
+        tree.bump_version()?;
+    }
+    Ok(tree.print())
 }

@@ -159,6 +159,23 @@ impl Node {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
+    /// The corosync.conf that `pvecm create` would write on a Quorate node that does not run. It is left without one.
+    pub(crate) async fn created_conf(&mut self) -> anyhow::Result<String> {
+        fs::remove_file(self.root.corosync_conf())?;
+        for daemon in DAEMONS.into_iter().chain(["configd", "gatewayd"]) {
+            self.start_daemon(daemon).await?;
+        }
+        let link = address(Family::V4, 0, self.id);
+        let arguments = ["create", "interop", "--link0", &link, "--dry-run", "-o", "json"];
+        let said = until("a cluster can be created", PATIENCE, || async {
+            self.pvecm(&arguments).map_err(|error| error.to_string())
+        })
+        .await?;
+        self.stop().await?;
+        let answer: serde_json::Value = serde_json::from_str(&said)?;
+        Ok(answer["corosync_conf"].as_str().context("an answer without corosync.conf")?.to_owned())
+    }
+
     /// Starts all of it.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::{
     Kind, Node, PATIENCE, Votes,
-    conf::{Setup, corosync_conf},
+    conf::{Setup, Timers, corosync_conf, grown},
     namespace::{Family, Namespace, Switch, address},
     requirements, until,
 };
@@ -65,6 +65,19 @@ impl Ring {
         }
         let all: Vec<u32> = ring.nodes.iter().map(Node::id).collect();
         ring.agree(&all).await?;
+        Ok(Some(ring))
+    }
+
+    /// Sets up nodes of ours with the corosync.conf of `pvecm create` and `pvecm add`; none is started.
+    ///
+    /// # Errors
+    /// As [`Ring::new`], or `pvecm create` refuses.
+    pub async fn created(nodes: u32) -> anyhow::Result<Option<Self>> {
+        let kinds = vec![Kind::Quorate; nodes as usize];
+        let Some(mut ring) = Self::new(&kinds, Timers::SHORT)? else { return Ok(None) };
+        let created = ring[1].created_conf().await?;
+        ring.conf = grown(&created, nodes)?;
+        ring.write_conf(&ring.conf)?;
         Ok(Some(ring))
     }
 

@@ -1,13 +1,15 @@
-//! Rings of thirty-two nodes. The mixed one is too much for every run: `docs/protocols/scale.md` has the command and what was
-//! measured.
+//! Rings of thirty-two nodes. The mixed one and the measurement are too much for every run:
+//! `docs/protocols/scale.md` has the commands and what was measured.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use interop_tests::{
     Kind::{self, Corosync, Quorate},
-    Ring, Timers,
+    PATIENCE, Ring, Timers, Votes,
     Wire::Knet,
 };
+use quorate_proto::quorum::v1::{WatchRequest, quorum_service_client::QuorumServiceClient};
 
 const NODES: u32 = 32;
 
@@ -16,8 +18,7 @@ const FEW: [u32; 6] = [1, 2, 9, 17, 18, 32];
 /// Half of all: nobody is quorate any more.
 const HALF: std::ops::RangeInclusive<u32> = 1..=16;
 
-async fn lives(kinds: &[Kind]) -> anyhow::Result<()> {
-    let Some(mut ring) = Ring::new(kinds, Timers::PATIENT.over(Knet))? else { return Ok(()) };
+async fn lives(mut ring: Ring) -> anyhow::Result<()> {
     let all: Vec<u32> = (1..=NODES).collect();
     let begun = Instant::now();
     for id in &all {
@@ -51,12 +52,60 @@ async fn lives(kinds: &[Kind]) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn thirty_two_of_ours_form_a_quorate_ring_and_survive_kills() -> anyhow::Result<()> {
-    lives(&[Quorate; NODES as usize]).await
+    let Some(ring) = Ring::created(NODES).await? else { return Ok(()) };
+    lives(ring).await
 }
 
 #[tokio::test]
 #[ignore = "48 processes for some minutes"]
 async fn sixteen_of_ours_and_sixteen_of_theirs_form_a_quorate_ring_and_survive_kills() -> anyhow::Result<()> {
     let kinds: Vec<Kind> = (0..NODES).map(|index| if index % 2 == 0 { Quorate } else { Corosync }).collect();
-    lives(&kinds).await
+    let Some(ring) = Ring::new(&kinds, Timers::PATIENT.over(Knet))? else { return Ok(()) };
+    lives(ring).await
+}
+
+/// From SIGKILL until the last of the others has told its watchers that they are quorate without the victim.
+async fn time_of_loss(ring: &mut Ring, victim: u32, rest: &[u32]) -> anyhow::Result<Duration> {
+    // Asking again and again would take the time of the nodes that are measured.
+    let mut watches = Vec::new();
+    for id in rest {
+        let mut client = QuorumServiceClient::new(ring[*id].channel("quorumd"));
+        watches.push(client.watch(WatchRequest {}).await?.into_inner());
+    }
+    let begun = Instant::now();
+    ring[victim].kill()?;
+    for watch in &mut watches {
+        loop {
+            let told = watch.message().await?.and_then(|told| told.status);
+            let votes = Votes::of(&told.context("quorumd ended the watch")?);
+            if votes.quorate && votes.members.keys().eq(rest) {
+                break;
+            }
+        }
+    }
+    Ok(begun.elapsed())
+}
+
+#[tokio::test]
+#[ignore = "a measurement, for an idle machine"]
+async fn time_from_sigkill_to_the_next_quorate_membership() -> anyhow::Result<()> {
+    for (nodes, wanted_seconds) in [(3, 1), (NODES, 3)] {
+        let Some(mut ring) = Ring::created(nodes).await? else { return Ok(()) };
+        let all: Vec<u32> = (1..=nodes).collect();
+        for id in &all {
+            ring[*id].start().await?;
+        }
+        let mut times = Vec::new();
+        for victim in [1, 2, nodes / 2 + 1, nodes, 1] {
+            ring.agree(&all).await?;
+            let rest: Vec<u32> = all.iter().copied().filter(|id| *id != victim).collect();
+            let time = tokio::time::timeout(PATIENCE, time_of_loss(&mut ring, victim, &rest)).await;
+            times.push(time.with_context(|| format!("no membership without node {victim}"))??.as_millis());
+            ring.agree(&rest).await?;
+            ring[victim].start().await?;
+        }
+        times.sort_unstable();
+        println!("{nodes} nodes: {times:?} ms; wanted: under {wanted_seconds} s");
+    }
+    Ok(())
 }
