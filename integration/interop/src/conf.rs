@@ -34,6 +34,8 @@ pub enum Wire {
     Udp,
     /// knet with aes256 and sha256, as `pvecm create` writes it.
     Knet,
+    /// The same, with OpenSSL in the place of NSS on corosync's nodes.
+    KnetOpenssl,
     /// knet without protection.
     KnetPlain,
     /// knet with aes256 and sha256 over two links, one at a time.
@@ -61,6 +63,7 @@ impl Wire {
             Self::Knet | Self::KnetTwoLinks | Self::KnetV6 => {
                 "  transport: knet\n  secauth: on\n  link_mode: passive\n"
             }
+            Self::KnetOpenssl => "  transport: knet\n  secauth: on\n  crypto_model: openssl\n",
             Self::KnetActive => "  transport: knet\n  secauth: on\n  link_mode: active\n",
             Self::KnetRoundRobin => "  transport: knet\n  secauth: on\n  link_mode: rr\n",
         }
@@ -69,7 +72,13 @@ impl Wire {
     fn links(self) -> u32 {
         match self {
             Self::KnetTwoLinks | Self::KnetActive | Self::KnetRoundRobin | Self::KnetV6 => LINKS,
-            Self::Udpu | Self::UdpuV6 | Self::Udp | Self::UdpV6 | Self::Knet | Self::KnetPlain => 1,
+            Self::Udpu
+            | Self::UdpuV6
+            | Self::Udp
+            | Self::UdpV6
+            | Self::Knet
+            | Self::KnetOpenssl
+            | Self::KnetPlain => 1,
         }
     }
 
@@ -79,6 +88,7 @@ impl Wire {
             Self::Udpu
             | Self::Udp
             | Self::Knet
+            | Self::KnetOpenssl
             | Self::KnetPlain
             | Self::KnetTwoLinks
             | Self::KnetActive

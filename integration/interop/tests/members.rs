@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use interop_tests::{
     Kind::{self, Corosync, Quorate},
     Node, Ring, Timers,
-    Wire::{self, Knet, Udpu},
+    Wire::{self, Knet, KnetPlain, Udp, Udpu},
     group::{join_all, same_sequence},
 };
 
@@ -56,6 +56,16 @@ async fn a_node_that_says_good_bye_to_an_encrypted_ring_is_not_waited_for() -> a
 }
 
 #[tokio::test]
+async fn a_node_that_says_good_bye_by_multicast_is_not_waited_for() -> anyhow::Result<()> {
+    good_byes(Udp).await
+}
+
+#[tokio::test]
+async fn a_node_that_says_good_bye_over_knet_in_clear_is_not_waited_for() -> anyhow::Result<()> {
+    good_byes(KnetPlain).await
+}
+
+#[tokio::test]
 async fn a_killed_node_is_lost_and_comes_back() -> anyhow::Result<()> {
     let Some(mut ring) = Ring::formed(&MIX, Timers::SHORT).await? else { return Ok(()) };
 
@@ -90,6 +100,16 @@ async fn a_node_that_stood_still_is_taken_back() -> anyhow::Result<()> {
 #[tokio::test]
 async fn a_node_that_stood_still_is_taken_back_into_an_encrypted_ring() -> anyhow::Result<()> {
     pauses(Knet).await
+}
+
+#[tokio::test]
+async fn a_node_that_stood_still_is_taken_back_into_a_ring_of_multicast() -> anyhow::Result<()> {
+    pauses(Udp).await
+}
+
+#[tokio::test]
+async fn a_node_that_stood_still_is_taken_back_into_a_ring_of_knet_in_clear() -> anyhow::Result<()> {
+    pauses(KnetPlain).await
 }
 
 #[tokio::test]

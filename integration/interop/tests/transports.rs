@@ -5,7 +5,10 @@ use anyhow::ensure;
 use interop_tests::{
     Kind::{self, Corosync, Quorate},
     Node, PATIENCE, Ring, Timers,
-    Wire::{self, Knet, KnetActive, KnetPlain, KnetRoundRobin, KnetTwoLinks, KnetV6, Udp, UdpV6, UdpuV6},
+    Wire::{
+        self, Knet, KnetActive, KnetOpenssl, KnetPlain, KnetRoundRobin, KnetTwoLinks, KnetV6, Udp, UdpV6,
+        Udpu, UdpuV6,
+    },
     group::{join_all, same_sequence},
     until,
 };
@@ -34,7 +37,8 @@ async fn exchange(ring: &Ring, ids: &[u32], group: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Started one after the other in this order, killed and started again, divided and healed.
+/// Started one after the other in this order, killed and started again, divided and healed; then either kind
+/// changes the expected votes.
 async fn lives(kinds: &[Kind], wire: Wire, order: &[u32]) -> anyhow::Result<()> {
     let Some(mut ring) = Ring::new(kinds, Timers::SHORT.over(wire))? else { return Ok(()) };
     let mut members = Vec::new();
@@ -61,7 +65,25 @@ async fn lives(kinds: &[Kind], wire: Wire, order: &[u32]) -> anyhow::Result<()> 
     ring.agree(&members[1..]).await?;
     ring.heal()?;
     ring.agree(&members).await?;
-    exchange(&ring, &members, "healed").await
+    exchange(&ring, &members, "healed").await?;
+
+    // Nodes 1 and 2 are of different kinds in every mix.
+    let votes = u32::try_from(members.len())?;
+    for (id, expected) in [(1, votes + 2), (2, votes + 1)] {
+        ring[id].set_expected(expected).await?;
+        ring.agree_with_expected(&members, expected).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn one_of_ours_starts_a_ring_of_unicast() -> anyhow::Result<()> {
+    lives(&ONE_TWO, Udpu, &[1, 2, 3]).await
+}
+
+#[tokio::test]
+async fn three_of_ours_and_two_of_theirs_share_a_ring_of_unicast() -> anyhow::Result<()> {
+    lives(&THREE_TWO, Udpu, &[4, 1, 2, 5, 3]).await
 }
 
 #[tokio::test]
@@ -112,6 +134,12 @@ async fn two_of_ours_join_an_encrypted_ring() -> anyhow::Result<()> {
 #[tokio::test]
 async fn three_of_ours_and_two_of_theirs_share_an_encrypted_ring() -> anyhow::Result<()> {
     lives(&THREE_TWO, Knet, &[2, 1, 4, 3, 5]).await
+}
+
+#[tokio::test]
+async fn theirs_may_encrypt_with_openssl() -> anyhow::Result<()> {
+    let Some(ring) = Ring::formed(&ONE_TWO, Timers::SHORT.over(KnetOpenssl)).await? else { return Ok(()) };
+    exchange(&ring, &[1, 2, 3], "openssl").await
 }
 
 #[tokio::test]
@@ -253,6 +281,14 @@ async fn one_percent_of_loss_on_an_encrypted_ring_loses_no_message() -> anyhow::
 #[tokio::test]
 async fn ten_percent_of_loss_on_an_encrypted_ring_lose_no_message() -> anyhow::Result<()> {
     lossy(Knet, 10, &[(100, 4), (1200, 2)], 10).await
+}
+
+#[tokio::test]
+async fn one_percent_of_loss_loses_no_message_of_multicast_or_of_knet_in_clear() -> anyhow::Result<()> {
+    for wire in [Udp, KnetPlain] {
+        lossy(wire, 1, &[(100, 60), (3000, 20), (20_000, 2)], 1).await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
