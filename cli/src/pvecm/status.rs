@@ -1,9 +1,12 @@
 //! `pvecm status`: the cluster, its votes and its members. Source: spec 4.6.
 //!
 //! The text is byte for byte what the original prints, for the parsers that read it. What the original does not
-//! have (since when, who is missing, how fast a loss is noticed) is in JSON only.
+//! have (since when, who is missing) is in JSON; how fast a loss is noticed also in a note, on a terminal.
 
-use std::fmt::Write as _;
+use std::{
+    fmt::Write as _,
+    io::{self, IsTerminal as _},
+};
 
 use jiff::ZonedDateTime;
 use quorate_proto::{
@@ -30,7 +33,7 @@ use crate::{
 ///
 /// Works without quorum. The exit status says whether this node may act: 0 quorate, 2 not quorate, 1 unknown because
 /// a daemon cannot be reached. JSON also tells who is missing since when, and the longest time in which the silent
-/// death of a node is noticed.
+/// death of a node is noticed; on a terminal a note tells that time, too.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -144,6 +147,13 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let mut status = Status::new(&ring, votes, &ZonedDateTime::now());
     status.removed_transmitting = notices::transmitting(client, &ring).await;
     out.answer(&status, || status.text(args.layout))?;
+    // Only for a person: cron mails whatever is on standard error, and scripts join it to the text.
+    if !out.is_json()
+        && io::stdout().is_terminal()
+        && let Some(worst) = status.ring.detection_worst_case_ms
+    {
+        remark("note", &format!("a node that dies silently is noticed within {worst} ms"));
+    }
     overridden.iter().for_each(|notice| remark("note", notice));
     status.removed_transmitting.iter().for_each(|node| remark("warning", &node.text()));
     configuration_notes(client).await;

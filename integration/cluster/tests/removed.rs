@@ -75,6 +75,11 @@ async fn all_four_are_shown(node: &Node) {
     {
         assert!(status.contains(line), "{line} is not in {status}");
     }
+    let note = "note: a node that dies silently is noticed within ";
+    let seen = on_a_terminal(node, "pvecm status", "").await;
+    assert!(seen.out.contains(note), "{seen:?}");
+    let piped = on_a_terminal(node, "pvecm status | cat", "").await;
+    assert!(piped.out.contains("Quorate:") && !piped.out.contains(note), "{piped:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
