@@ -33,6 +33,17 @@ const LOADS: [(&str, Kind, usize); 4] = [
     ("linearizable read, 32 callers", Kind::Read, 32),
 ];
 
+/// Whom the callers call.
+#[derive(Debug, Clone, Copy)]
+enum Party {
+    /// The socket of this daemon.
+    Quorate(&'static str),
+    Etcd,
+}
+
+/// Users come through the gateway; the node's other daemons call configd itself.
+const PARTIES: [Party; 3] = [Party::Quorate("gatewayd"), Party::Quorate("configd"), Party::Etcd];
+
 enum Client {
     Quorate(ConfigServiceClient<Channel>),
     Etcd(etcd::Client),
@@ -63,13 +74,13 @@ struct Parties<'a> {
 
 impl Parties<'_> {
     /// A connection of its own for each caller, spread over the nodes.
-    async fn connect(&self, quorate: bool, caller: usize) -> anyhow::Result<Client> {
-        if !quorate {
+    async fn connect(&self, party: Party, caller: usize) -> anyhow::Result<Client> {
+        let Party::Quorate(daemon) = party else {
             return Ok(Client::Etcd(self.etcd.connect(caller).await?));
-        }
+        };
         let nodes = self.playground.nodes();
         // A plain client, as etcd has: without what our own channels add.
-        let socket = nodes[caller % nodes.len()].root().socket("gatewayd");
+        let socket = nodes[caller % nodes.len()].root().socket(daemon);
         let channel = Endpoint::try_from(format!("unix://{}", socket.display()))?.connect().await?;
         Ok(Client::Quorate(ConfigServiceClient::new(channel)))
     }
@@ -78,7 +89,7 @@ impl Parties<'_> {
     /// a ring's representative, may be faster than the others.
     async fn measure(
         &self,
-        quorate: bool,
+        party: Party,
         round: usize,
         load: (Kind, usize),
         time: Duration,
@@ -86,7 +97,7 @@ impl Parties<'_> {
         let (kind, callers) = load;
         let mut clients = Vec::new();
         for caller in 0..callers {
-            let mut client = self.connect(quorate, round + caller).await?;
+            let mut client = self.connect(party, round + caller).await?;
             client.call(Kind::Write, &key(caller, 0), &value()).await?;
             clients.push(client);
         }
@@ -126,24 +137,22 @@ fn value() -> Bytes {
 pub(crate) async fn run(playground: &Playground, rounds: usize, time: Duration) -> anyhow::Result<()> {
     let data = playground.dir().join("etcd");
     let parties = Parties { playground, etcd: etcd::Cluster::start(playground, &data).await? };
-    println!("| what | Quorate | etcd | rate | latency |");
-    println!("|---|---|---|---|---|");
+    println!("| what | etcd | through the gateway | rate | at configd | rate |");
+    println!("|---|---|---|---|---|---|");
     for (name, kind, callers) in LOADS {
-        let mut seen = [[Vec::new(), Vec::new()], [Vec::new(), Vec::new()]];
+        let mut seen = PARTIES.map(|_| [Vec::new(), Vec::new()]);
         for round in 0..rounds {
-            for (party, quorate) in [true, false].into_iter().enumerate() {
-                let figures = parties.measure(quorate, round, (kind, callers), time).await?;
-                for (all, figure) in seen[party].iter_mut().zip(figures) {
+            for (party, seen) in PARTIES.into_iter().zip(&mut seen) {
+                let figures = parties.measure(party, round, (kind, callers), time).await?;
+                for (all, figure) in seen.iter_mut().zip(figures) {
                     all.push(figure);
                 }
             }
         }
-        let [[rate, p50], [their_rate, their_p50]] = seen.map(|party| party.map(median));
-        println!(
-            "| {name} | {rate:.0}/s, p50 {p50:.0} us | {their_rate:.0}/s, p50 {their_p50:.0} us | {:.2}x | {:.2}x |",
-            rate / their_rate,
-            p50 / their_p50,
-        );
+        let [gateway, direct, etcd] = seen.map(|party| party.map(median));
+        let cell = |[rate, p50]: [f64; 2]| format!("{rate:.0}/s, p50 {p50:.0} us");
+        let with_ratio = |ours: [f64; 2]| format!("{} | {:.2}x", cell(ours), ours[0] / etcd[0]);
+        println!("| {name} | {} | {} | {} |", cell(etcd), with_ratio(gateway), with_ratio(direct));
     }
     drop(parties);
     std::fs::remove_dir_all(&data).with_context(|| format!("cannot remove {}", data.display()))
