@@ -98,6 +98,14 @@ pub enum Error {
         /// Why.
         source: DatabaseError,
     },
+    /// A database cannot be written.
+    #[error("cannot export to {}", path.display())]
+    Export {
+        /// The database.
+        path: PathBuf,
+        /// Why.
+        source: io::Error,
+    },
     /// Files cannot be brought into the tree as it is; one sentence for each.
     #[error("what stands in the tree is in the way, {} times; nothing was changed", .0.len())]
     Conflicts(Vec<String>),
@@ -250,7 +258,7 @@ impl Error {
                 report
             }
             Self::Archive { .. } => report("ARCHIVE", causes(self)),
-            Self::Database { .. } => report("DATABASE", causes(self)),
+            Self::Database { .. } | Self::Export { .. } => report("DATABASE", causes(self)),
             Self::Conflicts(conflicts) => report("CONFLICTS", conflicts.clone()),
             Self::LinkNotUp { apart, .. } => report("LINK_NOT_UP", link_details(apart)),
             Self::GuestsLeft { node, left } => {

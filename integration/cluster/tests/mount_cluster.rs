@@ -645,6 +645,12 @@ async fn files_come_back_from_the_history_a_backup_and_a_proxmox_database() {
     mount::shell(outside.path(), MAKE_DATABASE);
     cli::done(node, &["cfg", "import", &database, "--force"]).await;
     mount::has(&at[1].join("old/f"), "imported").await;
+
+    fs::remove_file(&database).expect("removable");
+    cli::done(node, &["cfg", "export", &database]).await;
+    cli::done(node, &["cfg", "rm", "old/f"]).await;
+    cli::done(node, &["cfg", "import", &database, "--prefix", "old", "--force"]).await;
+    assert_eq!(cli::done(node, &["cfg", "get", "old/f"]).await, "imported");
 }
 
 /// Makes the backup of a cluster that is gone afterwards, with the same names as any other lab's.

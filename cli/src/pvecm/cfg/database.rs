@@ -1,4 +1,4 @@
-//! Reading the database of a Proxmox node: `/var/lib/pve-cluster/config.db`.
+//! Reading and writing the database of a Proxmox node: `/var/lib/pve-cluster/config.db`.
 //!
 //! Source: pmxcfs specification, 7.1: one table `tree` of inode, parent, version, writer, mtime, type (8 a file, 4 a
 //! directory), name and data; inode 0 holds the tree's own version and is at the same time the parent of what is at the
@@ -6,6 +6,9 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs::OpenOptions,
+    io,
+    os::unix::fs::OpenOptionsExt as _,
     path::Path,
 };
 
@@ -15,6 +18,8 @@ use rusqlite::{Connection, OpenFlags};
 use super::copy::{BYTES_MAX, Copied, Copy, ENTRIES_MAX, FILE_MAX, Node, path_problem, vmid};
 
 const ROOT: i64 = 0;
+/// An inode is the version that made it, and an empty tree has version 1.
+const FIRST_INODE: i64 = 2;
 const TYPE_DIRECTORY: i64 = 4;
 const TYPE_FILE: i64 = 8;
 
@@ -132,8 +137,56 @@ fn node(path: &str, row: &Row) -> Result<Node, String> {
     }
 }
 
+/// Writes a tree at `version` to a file that does not exist yet; leaves none if that fails.
+pub(super) fn write(path: &Path, version: u64, copy: &Copy) -> io::Result<()> {
+    // To SQLite some relative names are no files: `:memory:`, `file:x`.
+    let path = std::path::absolute(path)?;
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+    let written = fill(&path, version, copy).map_err(io::Error::other);
+    if written.is_err() {
+        let _ = std::fs::remove_file(&path);
+    }
+    written
+}
+
+fn fill(path: &Path, version: u64, copy: &Copy) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let mut database = Connection::open(path)?;
+    let transaction = database.transaction()?;
+    let numbers = ["parent", "version", "writer", "mtime", "type"]
+        .map(|name| format!("{name} INTEGER NOT NULL CHECK(typeof({name}) = 'integer')"))
+        .join(", ");
+    let columns = format!("inode INTEGER PRIMARY KEY NOT NULL, {numbers}, name TEXT NOT NULL, data BLOB");
+    transaction.execute(&format!("CREATE TABLE tree ({columns})"), ())?;
+    let mut insert = transaction.prepare("INSERT INTO tree VALUES (?1, ?2, ?3, 0, ?4, ?5, ?6, ?7)")?;
+    let mut directories = BTreeMap::from([("", ROOT)]);
+    let (mut version, mut newest) = (i64::try_from(version)?, 0_i64);
+    // By path: a directory comes before what is in it.
+    for (inode, (path, copied)) in (FIRST_INODE..).zip(copy) {
+        let (above, name) = path.rsplit_once('/').unwrap_or(("", path.as_str()));
+        let parent = *directories.get(above).ok_or_else(|| format!("'{path}' has no directory"))?;
+        let (kind, data) = match &copied.node {
+            Node::File(content) => (TYPE_FILE, Some(&content[..])),
+            Node::Directory => {
+                directories.insert(path.as_str(), inode);
+                (TYPE_DIRECTORY, None)
+            }
+        };
+        let (changed, mtime) = (i64::try_from(copied.version)?, i64::try_from(copied.modified)?);
+        insert.execute((inode, parent, changed, mtime, kind, name, data))?;
+        // pmxcfs takes the next version for the next inode: that must be free.
+        version = version.max(inode);
+        newest = newest.max(mtime);
+    }
+    insert.execute((ROOT, ROOT, version, newest, TYPE_FILE, "__version__", None::<&[u8]>))?;
+    drop(insert);
+    transaction.commit()?;
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
     use proptest::{prelude::*, sample::Index};
 
     use super::*;
@@ -226,6 +279,48 @@ mod tests {
         )
         .unwrap();
         assert!(matches!(read(&path), Err(DatabaseError::Sqlite(_))));
+    }
+
+    fn tree() -> Copy {
+        let entries = [
+            ("a", Node::Directory),
+            ("a-b", Node::File(Bytes::new())),
+            ("a/empty", Node::Directory),
+            ("a/it's ä", Node::File(Bytes::from_static(b"\0\xff\n"))),
+        ];
+        let numbered = (2_u64..).zip(entries);
+        numbered
+            .map(|(version, (path, node))| {
+                (path.to_owned(), Copied { node, version, modified: 100 + version })
+            })
+            .collect()
+    }
+
+    #[test]
+    fn what_is_exported_is_imported_as_it_was_and_the_next_inode_is_free() {
+        for (version, stored) in [(40, 40), (1, 5)] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("config.db");
+            write(&path, version, &tree()).unwrap();
+            assert_eq!(read(&path).unwrap(), tree());
+            assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+            let database = Connection::open(&path).unwrap();
+            let select = "SELECT version FROM tree WHERE inode = 0 AND name = '__version__' AND type = 8";
+            assert_eq!(database.query_row(select, (), |row| row.get::<_, i64>(0)).unwrap(), stored);
+        }
+    }
+
+    #[test]
+    fn an_export_leaves_no_part_of_a_database_and_replaces_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.db");
+        let mut orphans = tree();
+        orphans.remove("a");
+        assert!(write(&path, 9, &orphans).is_err());
+        assert!(!path.exists());
+        std::fs::write(&path, "precious").unwrap();
+        assert_eq!(write(&path, 9, &tree()).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
     }
 
     fn is_a_tree(copy: &Copy) -> bool {

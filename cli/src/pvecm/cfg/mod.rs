@@ -7,6 +7,7 @@ mod copy;
 pub(crate) mod database;
 mod diff;
 mod entry;
+mod export;
 mod get;
 mod history;
 mod identity;
@@ -62,6 +63,7 @@ enum Action {
     Backup(backup::Args),
     Restore(restore::Args),
     Import(import::Args),
+    Export(export::Args),
     Conflicts(conflicts::Args),
 }
 
@@ -83,6 +85,7 @@ impl Args {
             Action::Backup(_) => "pvecm cfg backup",
             Action::Restore(_) => "pvecm cfg restore",
             Action::Import(_) => "pvecm cfg import",
+            Action::Export(_) => "pvecm cfg export",
             Action::Conflicts(_) => "pvecm cfg conflicts",
         }
     }
@@ -115,6 +118,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         Action::Backup(args) => backup::run(args, client, out).await,
         Action::Restore(args) => restore::run(args, client, out).await,
         Action::Import(args) => import::run(args, client, out).await,
+        Action::Export(args) => export::run(args, client, out).await,
         Action::Conflicts(args) => conflicts::run(args, client, out).await,
     }
 }

@@ -65,7 +65,7 @@ impl Choice {
 }
 
 /// Whether a path tells what goes on at present, which no copy knows.
-fn is_runtime_state(path: &str) -> bool {
+pub(super) fn is_runtime_state(path: &str) -> bool {
     let of_a_node = path.strip_prefix("nodes/").and_then(|rest| rest.split_once('/'));
     HELD.iter().any(|held| path.starts_with(held))
         || OF_THE_MANAGER.contains(&path)
