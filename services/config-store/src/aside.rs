@@ -11,6 +11,9 @@ use std::{
 
 use crate::error::Error;
 
+/// Stores of before a join that are kept. Source: pmxcfs specification, section 7.3.
+const BEFORE_JOIN_MAX: usize = 10;
+
 /// Why a store is moved away: the middle of its new name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Why {
@@ -29,7 +32,7 @@ impl Why {
     }
 }
 
-/// Moves a store away and says where it lies now.
+/// Moves a store away and says where it lies now. Of those of before a join only the newest stay.
 ///
 /// # Errors
 /// [`Error::SetAside`].
@@ -39,7 +42,36 @@ pub(crate) fn set_aside(store: &Path, why: Why) -> Result<PathBuf, Error> {
     let backup = names.map(|name| store.with_file_name(name)).find(|path| !path.exists());
     let backup = backup.expect("an endless list of names has one that is free");
     std::fs::rename(store, &backup).map_err(|source| Error::SetAside { path: backup.clone(), source })?;
+    if why == Why::BeforeJoin
+        && let Err(error) = prune(&backup)
+    {
+        tracing::warn!(%error, "old stores of before a join cannot be removed");
+    }
     Ok(backup)
+}
+
+/// Removes the oldest stores of before a join; never `newest`, whatever the clock said.
+fn prune(newest: &Path) -> io::Result<()> {
+    let Some(directory) = newest.parent() else { return Ok(()) };
+    let paths = std::fs::read_dir(directory)?.flatten().map(|entry| entry.path());
+    let mut others: Vec<_> = paths
+        .filter(|path| path.as_path() != newest)
+        .filter_map(|path| Some((joined_at(&path)?, path)))
+        .collect();
+    others.sort();
+    for (_, path) in others.iter().rev().skip(BEFORE_JOIN_MAX - 1) {
+        std::fs::remove_dir_all(path)?;
+        tracing::info!(path = %path.display(), "an old store of before a join is removed");
+    }
+    Ok(())
+}
+
+/// The second, and the number within it, of a store of before a join; `None` for any other name.
+fn joined_at(path: &Path) -> Option<(u64, u64)> {
+    let prefix = format!("tree.{}.", Why::BeforeJoin.name());
+    let rest = path.file_name()?.to_str()?.strip_prefix(prefix.as_str())?;
+    let (second, number) = rest.split_once('.').unwrap_or((rest, "1"));
+    Some((second.parse().ok()?, number.parse().ok()?))
 }
 
 /// Notes that the store is given up, before it is.
@@ -103,5 +135,22 @@ mod tests {
         remembered(&store);
         assert!(!is_forgotten(&store));
         remembered(&store);
+    }
+
+    #[test]
+    fn ten_stores_of_before_a_join_stay_even_if_the_clock_was_set_back() {
+        for first in [5, now_seconds() + 1000] {
+            let dir = tempfile::tempdir().expect("temporary directory");
+            let make = |name: &str| {
+                std::fs::create_dir_all(dir.path().join(name).join("content")).expect("made");
+                dir.path().join(name)
+            };
+            let old: Vec<PathBuf> =
+                (first..first + 11).map(|second| make(&format!("tree.before-join.{second}"))).collect();
+            let others = [make("tree.damaged.1"), make("tree.before-join.1.keep")];
+            let newest = set_aside(&make("tree"), Why::BeforeJoin).expect("moved");
+            assert!(!old[0].exists() && !old[1].exists());
+            assert!(newest.exists() && old[2..].iter().chain(&others).all(|path| path.exists()));
+        }
     }
 }
