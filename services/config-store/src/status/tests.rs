@@ -127,7 +127,7 @@ async fn what_one_node_tells_the_other_shows() {
     }
     relay(&mut nodes, logs_are_equal).await;
     nodes[0].status.publish("tasklist", Bytes::from_static(b"[]")).expect("allowed");
-    nodes[0].status.publish("rrd/pve2-node/n1", Bytes::from_static(b"1:2:3\0")).expect("allowed");
+    nodes[0].status.publish("rrd/pve2-storage/n1/a", Bytes::from_static(b"1:2:3\0")).expect("allowed");
     nodes[1].status.set_quorate(true);
     let draft =
         LogDraft { ident: "a@pam".into(), tag: "t".into(), pid: 1, priority: 6, message: "hello".into() };
@@ -136,7 +136,7 @@ async fn what_one_node_tells_the_other_shows() {
     relay(&mut nodes, |nodes| {
         let two = &nodes[1];
         let addresses = two.text(GeneratedFile::Members).contains("127.0.0.1");
-        logs_are_equal(nodes) && addresses && two.text(GeneratedFile::Rrd) == "pve2-node/n1:1:2:3\n"
+        logs_are_equal(nodes) && addresses && two.text(GeneratedFile::Rrd) == "pve2-storage/n1/a:1:2:3\n"
     })
     .await;
 
