@@ -144,7 +144,7 @@ async fn files_that_cannot_be_are_refused_with_the_reason_and_leave_nothing_behi
     let before = cli::done(node, &["cfg", "ls", "-r"]).await;
 
     let cases: [(&[&str], &str, &[&str]); 16] = [
-        (&["put", "-p", "qemu-server/100.conf"], "PATH_INVALID", &["hidden", "nodes/NODE"]),
+        (&["put", "-p", "qemu-server"], "PATH_INVALID", &["hidden", "nodes/NODE"]),
         (&["put", "../x"], "PATH_INVALID", &["'..'"]),
         (&["put", "/x"], "PATH_INVALID", &["leading"]),
         (&["put", ""], "IS_ROOT", &["root"]),

@@ -17,7 +17,7 @@ use std::{
 };
 
 use cluster_tests::{
-    Lab, mount,
+    Lab, cli, mount,
     mount::{close, create_new, directories, errno, mode, open_with, overwrite, shell},
     replicas, wait,
 };
@@ -478,4 +478,20 @@ async fn a_temporary_file_that_lost_its_beginning_is_not_renamed() {
     overwrite(&temporary, b"whole").expect("writable");
     fs::rename(&temporary, &path).expect("it was begun anew");
     assert_eq!(fs::read(&path).expect("readable"), b"whole");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn links_and_generated_files_are_the_same_without_the_mount() {
+    let Some((lab, at)) = alone().await else { return };
+    let node = lab.node(1);
+    cli::put(node, "openvz/a", "one\n").await;
+    cli::done(node, &["cfg", "mv", "openvz/a", "local/openvz/b"]).await;
+    mount::has(&at.join("openvz/b"), "one\n").await;
+    assert_eq!(cli::done(node, &["cfg", "get", "openvz/b"]).await, "one\n");
+    assert_eq!(cli::done(node, &["cfg", "ls", "openvz"]).await, "nodes/hp1/openvz/b\n");
+    cli::done(node, &["cfg", "history", "openvz/b"]).await;
+    cli::done(node, &["cfg", "rm", "openvz/b"]).await;
+    assert_ne!(cli::pvecm(node, &["cfg", "rm", "openvz"]).await.code, Some(0), "a link is not its directory");
+    let guests = cli::done(node, &["cfg", "get", ".vmlist"]).await;
+    assert_eq!(guests, fs::read_to_string(at.join(".vmlist")).expect("readable"));
 }

@@ -25,7 +25,7 @@ use crate::{
     convert,
     error::Error,
     handle::{Burst, ReplicaHandle, Watch},
-    mount::Mounted,
+    mount::{Links, Mounted},
     read, transact,
     view::View,
 };
@@ -50,6 +50,7 @@ pub(crate) struct Grpc {
     committer: Committer,
     mount: Mounted,
     notes: ConfNotes,
+    links: Links,
 }
 
 impl Grpc {
@@ -59,8 +60,9 @@ impl Grpc {
         committer: Committer,
         mount: Mounted,
         notes: ConfNotes,
+        links: Links,
     ) -> Self {
-        Self { replica, view, committer, mount, notes }
+        Self { replica, view, committer, mount, notes, links }
     }
 
     async fn commit(&self, operation: Operation, ask: Ask<'_>) -> Result<(u64, Option<Entry>), Error> {
@@ -137,7 +139,7 @@ impl ConfigService for Grpc {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let (access, deadline) = (Access::of(&request), deadline(&request));
         let request = request.into_inner();
-        let path = access.path(&request.path)?;
+        let path = access.path(&self.links.follow(&request.path))?;
         if request.linearizable {
             self.replica.barrier(deadline).await?;
         }
@@ -148,7 +150,7 @@ impl ConfigService for Grpc {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let (access, deadline, caller) = (Access::of(&request), deadline(&request), caller::of(&request));
         let request = request.into_inner();
-        let path = access.path(&request.path)?;
+        let path = access.path(&self.links.through(&request.path))?;
         let id = request_id(&request.request_id)?;
         // Before missing directories are made for it.
         let (size, max) = (request.content.len(), self.view.tree().file_max(&path));
@@ -176,7 +178,7 @@ impl ConfigService for Grpc {
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let request = request.into_inner();
-        let path = parse(&request.path)?;
+        let path = parse(&self.links.follow(&request.path))?;
         if !request.page_token.is_empty() && request.page_token.parse::<ConfigPath>().is_err() {
             return Err(Error::PageToken.into());
         }
@@ -197,7 +199,7 @@ impl ConfigService for Grpc {
     async fn mkdir(&self, request: Request<MkdirRequest>) -> Result<Response<MkdirResponse>, Status> {
         let (access, deadline, caller) = (Access::of(&request), deadline(&request), caller::of(&request));
         let request = request.into_inner();
-        let path = access.path(&request.path)?;
+        let path = access.path(&self.links.follow(&request.path))?;
         access.check_all(&Operation::Mkdir { path: path.clone() }, &self.view.tree())?;
         let entry = if request.parents {
             self.make_directories(&path, deadline, &caller).await?
@@ -215,7 +217,10 @@ impl ConfigService for Grpc {
     async fn rename(&self, request: Request<RenameRequest>) -> Result<Response<RenameResponse>, Status> {
         let (access, deadline, caller) = (Access::of(&request), deadline(&request), caller::of(&request));
         let request = request.into_inner();
-        let (from, to) = (access.path(&request.from)?, access.path(&request.to)?);
+        let (from, to) = (
+            access.path(&self.links.through(&request.from))?,
+            access.path(&self.links.through(&request.to))?,
+        );
         let operation = Operation::Rename { from, to, expect: Expect::Any, no_replace: false };
         access.check_all(&operation, &self.view.tree())?;
         let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
@@ -227,7 +232,7 @@ impl ConfigService for Grpc {
         let (access, deadline, caller) = (Access::of(&request), deadline(&request), caller::of(&request));
         let request = request.into_inner();
         let operation = Operation::Delete {
-            path: access.path(&request.path)?,
+            path: access.path(&self.links.through(&request.path))?,
             expect: request.expected_version.map_or(Expect::Any, Expect::Version),
         };
         access.check_all(&operation, &self.view.tree())?;
@@ -242,7 +247,7 @@ impl ConfigService for Grpc {
         let seconds = request.modified.unwrap_or_else(|| SystemTime::now().into()).seconds;
         let mtime = u32::try_from(seconds).map_err(|_| Error::Time(seconds))?;
         // Alone: as part of a transaction it would break no lock.
-        let operation = Operation::SetMtime { path: access.path(&request.path)?, mtime };
+        let operation = Operation::SetMtime { path: access.path(&self.links.follow(&request.path))?, mtime };
         access.check_all(&operation, &self.view.tree())?;
         let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
         let (version, _) = self.commit(operation, ask).await?;
@@ -256,7 +261,7 @@ impl ConfigService for Grpc {
         let (access, deadline, caller) = (Access::of(&request), deadline(&request), caller::of(&request));
         let request = request.into_inner();
         let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
-        let operation = transact::operation(request.operations)?;
+        let operation = transact::operation(request.operations, &self.links)?;
         access.check_all(&operation, &self.view.tree())?;
         let (applied, changes) = self.committer.transact(operation, ask).await?;
         Ok(Response::new(TransactResponse { version: applied.version, changes }))
@@ -277,7 +282,7 @@ impl ConfigService for Grpc {
             ));
         }
         let prefixes = std::iter::once(&request.prefix).chain(&request.more_prefixes);
-        let prefixes = prefixes.map(|prefix| parse(prefix)).collect::<Result<_, _>>()?;
+        let prefixes = prefixes.map(|prefix| parse(&self.links.follow(prefix))).collect::<Result<_, _>>()?;
         let watch = self.replica.watch(prefixes, request.after_version).await?;
         let (sender, receiver) = mpsc::channel(WATCH_ANSWERS_MAX);
         tokio::spawn(forward(watch, sender));
@@ -353,5 +358,45 @@ mod tests {
         assert!(request_id(&Bytes::new()).is_ok());
         assert_eq!(request_id(&Bytes::from_static(&[7; 16])).ok(), Some(RequestId([7; 16])));
         assert!(matches!(request_id(&Bytes::from_static(b"short")), Err(Error::RequestId(5))));
+    }
+
+    fn of_a_session<T>(message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.metadata_mut().insert(caller::ACCESS_HEADER, caller::PUBLIC.parse().expect("ASCII"));
+        request
+    }
+
+    #[tokio::test]
+    async fn a_link_opens_nothing_to_a_session() {
+        use quorate_proto::config::v1::{TransactOperation, transact_operation as wire};
+
+        let (commands, _) = mpsc::channel(1);
+        let (replica, view) = (ReplicaHandle { commands }, View::new(config_store_core::Tree::new()));
+        let nobody = quorate_daemon::client::socket_channel("/nonexistent".into());
+        let committer = Committer::new(replica.clone(), view.clone(), nobody);
+        let links = Links("hp1".parse().expect("a name"));
+        let grpc = Grpc::new(replica, view, committer, Mounted::default(), ConfNotes::default(), links);
+
+        let secret = || "local/priv/a".to_owned();
+        let get = GetRequest { path: secret(), linearizable: false };
+        let rename = RenameRequest { from: secret(), to: "a".into(), ..RenameRequest::default() };
+        let put = PutRequest {
+            path: "qemu-server/100.conf".into(),
+            content: "args: -S\n".into(),
+            ..PutRequest::default()
+        };
+        let operation = Some(wire::Operation::Mkdir(wire::Mkdir { path: secret() }));
+        let together = TransactRequest {
+            operations: vec![TransactOperation { operation }],
+            ..TransactRequest::default()
+        };
+        for refused in [
+            grpc.get(of_a_session(get)).await.unwrap_err(),
+            grpc.rename(of_a_session(rename)).await.unwrap_err(),
+            grpc.put(of_a_session(put)).await.unwrap_err(),
+            grpc.transact(of_a_session(together)).await.unwrap_err(),
+        ] {
+            assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused:?}");
+        }
     }
 }

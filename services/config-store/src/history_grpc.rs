@@ -9,12 +9,14 @@ use quorate_proto::config::v1::{
     ListVersionsRequest, ListVersionsResponse, backup_response as backup, get_conflict_response as conflict,
     history_service_server::HistoryService,
 };
+use quorate_types::NodeName;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    access::Access, conf_guard::COROSYNC_CONF, convert, error::Error, handle::ReplicaHandle, view::View,
+    access::Access, conf_guard::COROSYNC_CONF, convert, error::Error, handle::ReplicaHandle, mount::Links,
+    view::View,
 };
 
 /// Versions of an answer unless asked otherwise, and at most.
@@ -30,11 +32,12 @@ pub(crate) struct HistoryGrpc {
     view: View,
     /// This node's name.
     node: String,
+    links: Links,
 }
 
 impl HistoryGrpc {
-    pub(crate) fn new(replica: ReplicaHandle, view: View, node: String) -> Self {
-        Self { replica, view, node }
+    pub(crate) fn new(replica: ReplicaHandle, view: View, node: NodeName) -> Self {
+        Self { replica, view, node: node.to_string(), links: Links(node) }
     }
 
     fn header(&self, tree: &Tree) -> backup::Header {
@@ -71,7 +74,7 @@ impl HistoryService for HistoryGrpc {
             Err(_) => VERSIONS_MAX,
         };
         let before = if request.before == 0 { u64::MAX } else { request.before };
-        let path = access.path(&request.path)?;
+        let path = access.path(&self.links.follow(&request.path))?;
         let versions = self.replica.versions(path.clone(), before, limit).await?;
         if versions.is_empty() && before == u64::MAX {
             return Err(Error::NoHistory { path }.into());
@@ -85,7 +88,7 @@ impl HistoryService for HistoryGrpc {
     ) -> Result<Response<GetVersionResponse>, Status> {
         let access = Access::of(&request);
         let GetVersionRequest { path, version } = request.into_inner();
-        let path = access.path(&path)?;
+        let path = access.path(&self.links.follow(&path))?;
         let found = self.replica.versions(path.clone(), version.saturating_add(1), 1).await?;
         let Some(found) = found.into_iter().next() else {
             return Err(Error::VersionNotKept { path, version }.into());

@@ -83,7 +83,7 @@ use identity::IdentitySource;
 use local_conf::Readers;
 use lock::{Lock, Who};
 use metrics::StoreMetrics;
-use mount::Mounted;
+use mount::{Links, Mounted};
 use status::Status;
 use view::View;
 
@@ -119,13 +119,15 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
     let view = View::new(Tree::new());
     let replica = ReplicaHandle { commands };
-    let history = history_grpc::HistoryGrpc::new(replica.clone(), view.clone(), daemon.node.name.to_string());
+    let history = history_grpc::HistoryGrpc::new(replica.clone(), view.clone(), daemon.node.name.clone());
     let history = HistoryServiceServer::new(history).max_encoding_message_size(MESSAGE_MAX);
     let membership = daemon_channel(&daemon.root, "membershipd");
     let committer = Committer::new(replica.clone(), view.clone(), membership.clone());
     let mounted = Mounted::default();
     let notes = ConfNotes::default();
-    let grpc = grpc::Grpc::new(replica, view.clone(), committer.clone(), mounted.clone(), notes.clone());
+    let links = Links(daemon.node.name.clone());
+    let grpc =
+        grpc::Grpc::new(replica, view.clone(), committer.clone(), mounted.clone(), notes.clone(), links);
     let service = ConfigServiceServer::new(grpc)
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(MESSAGE_MAX);

@@ -4,41 +4,41 @@ use bytes::Bytes;
 use config_store_core::{ConfigPath, Expect, Operation, Transaction};
 use quorate_proto::config::v1::{TransactOperation, transact_operation as wire};
 
-use crate::error::Error;
+use crate::{error::Error, mount::Links};
 
 /// The transaction that a caller asks for.
 ///
 /// # Errors
 /// An operation that is none, or bounds that are not kept.
-pub(crate) fn operation(operations: Vec<TransactOperation>) -> Result<Operation, Error> {
+pub(crate) fn operation(operations: Vec<TransactOperation>, links: &Links) -> Result<Operation, Error> {
     let operations = operations.into_iter().enumerate().map(|(index, one)| {
         let problem = |problem: String| Error::TransactionOperation { index, problem };
-        single(one).map_err(problem)
+        single(one, links).map_err(problem)
     });
     let transaction = Transaction::new(operations.collect::<Result<_, _>>()?).map_err(Error::Transaction)?;
     Ok(Operation::Transaction(transaction))
 }
 
-fn single(one: TransactOperation) -> Result<Operation, String> {
+fn single(one: TransactOperation, links: &Links) -> Result<Operation, String> {
     Ok(match one.operation.ok_or("it is empty")? {
         wire::Operation::Put(put) => {
             let expect = expect(put.expected_version);
-            Operation::Put { path: path(&put.path)?, expect, content: put.content }
+            Operation::Put { path: path(&links.through(&put.path))?, expect, content: put.content }
         }
-        wire::Operation::Mkdir(mkdir) => Operation::Mkdir { path: path(&mkdir.path)? },
+        wire::Operation::Mkdir(mkdir) => Operation::Mkdir { path: path(&links.follow(&mkdir.path))? },
         wire::Operation::Rename(rename) => Operation::Rename {
-            from: path(&rename.from)?,
-            to: path(&rename.to)?,
+            from: path(&links.through(&rename.from))?,
+            to: path(&links.through(&rename.to))?,
             expect: rename.expected_version.map_or(Expect::Any, Expect::Version),
             no_replace: rename.no_replace,
         },
         wire::Operation::Delete(delete) => Operation::Delete {
-            path: path(&delete.path)?,
+            path: path(&links.through(&delete.path))?,
             expect: delete.expected_version.map_or(Expect::Any, Expect::Version),
         },
         wire::Operation::Check(check) => {
             let expect = check_expect(check.expected_version, &check.expected_sha256)?;
-            Operation::Check { path: path(&check.path)?, expect }
+            Operation::Check { path: path(&links.follow(&check.path))?, expect }
         }
     })
 }
@@ -78,8 +78,12 @@ mod tests {
         TransactOperation { operation: Some(wire::Operation::Check(check)) }
     }
 
+    fn links() -> Links {
+        Links("hp1".parse().expect("a name"))
+    }
+
     fn expected(one: TransactOperation) -> Result<Expect, String> {
-        match single(one)? {
+        match single(one, &links())? {
             Operation::Check { expect, .. } => Ok(expect),
             other => panic!("{other:?}"),
         }
@@ -104,7 +108,7 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_told_with_its_place() {
-        let told = |operations| operation(operations).unwrap_err().to_string();
+        let told = |operations| operation(operations, &links()).unwrap_err().to_string();
         assert!(told(vec![]).contains("no transaction"));
         let empty = TransactOperation { operation: None };
         assert!(told(vec![check(None, b""), empty]).contains("operation 1 of the transaction is not valid"));

@@ -1,15 +1,19 @@
 //! `pvecm cfg get`: print a file.
 
-use quorate_proto::config::v1::GetRequest;
+use quorate_proto::config::v1::{GetGeneratedRequest, GetRequest};
 use serde::Serialize;
 
-use super::entry::Entry;
+use super::{entry::Entry, plan::GENERATED};
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
+
+/// Largest generated file that configd sends.
+const GENERATED_MAX: usize = 64 << 20;
 
 /// Prints a file of the shared tree.
 ///
 /// The answer is this node's replica, which may lie a moment behind; it works without quorum. JSON has the
-/// attributes and the content, as "content" if it is text and as bytes in "content_bytes" otherwise.
+/// attributes and the content, as "content" if it is text and as bytes in "content_bytes" otherwise. A generated
+/// file, such as .members, is always this node's view, and has only "path" and "content".
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -38,6 +42,9 @@ struct File {
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    if GENERATED.contains(&args.path.as_str()) {
+        return generated(&args.path, client, out).await;
+    }
     let request = client.request(GetRequest { path: args.path, linearizable: args.linearizable });
     let answer = client.config().get(request).await.map_err(client.failure())?.into_inner();
     if !out.is_json() {
@@ -50,5 +57,15 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     };
     let file = File { entry: Entry::of(answer.entry)?, content, content_bytes };
     out.answer(&file, String::new)?;
+    Ok(Exit::Success)
+}
+
+async fn generated(name: &str, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let request = client.request(GetGeneratedRequest { name: name.to_owned() });
+    let mut status = client.status().max_decoding_message_size(GENERATED_MAX);
+    let answer = status.get_generated(request).await.map_err(client.failure())?.into_inner();
+    let content = String::from_utf8_lossy(&answer.content).into_owned();
+    let document = serde_json::json!({ "path": name, "content": content });
+    out.answer(&document, || content)?;
     Ok(Exit::Success)
 }

@@ -26,18 +26,8 @@ const HELD: [&str; 2] = ["priv/lock/", "priv/lease/"];
 /// What the manager of high availability is doing, and is asked to do.
 const OF_THE_MANAGER: [&str; 2] = ["ha/manager_status", "ha/crm_commands"];
 /// Links and generated files of the mount: configd takes nothing that they would hide.
-const OF_THE_MOUNT: [&str; 10] = [
-    "local",
-    "qemu-server",
-    "lxc",
-    "openvz",
-    ".version",
-    ".members",
-    ".vmlist",
-    ".clusterlog",
-    ".rrd",
-    ".debug",
-];
+const LINKS: [&str; 4] = ["local", "qemu-server", "lxc", "openvz"];
+pub(super) const GENERATED: [&str; 6] = [".version", ".members", ".vmlist", ".clusterlog", ".rrd", ".debug"];
 /// Operations and bytes of one transaction: within the bounds of the service, with room for names.
 const OPERATIONS: usize = 200;
 const BYTES: usize = 2 << 20;
@@ -69,7 +59,7 @@ pub(super) fn is_runtime_state(path: &str) -> bool {
     let of_a_node = path.strip_prefix("nodes/").and_then(|rest| rest.split_once('/'));
     HELD.iter().any(|held| path.starts_with(held))
         || OF_THE_MANAGER.contains(&path)
-        || OF_THE_MOUNT.iter().any(|name| is_below(path, name))
+        || LINKS.iter().chain(&GENERATED).any(|name| is_below(path, name))
         || matches!(of_a_node, Some((_, "lrm_status" | "joining")))
 }
 

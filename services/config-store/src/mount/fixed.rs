@@ -3,6 +3,8 @@
 //! They shadow entries of the tree of the same name, and cannot be written over, renamed or removed. Source: pmxcfs
 //! specification, section 2.1.
 
+use std::borrow::Cow;
+
 use config_store_core::ConfigPath;
 use fuser::FileType;
 use quorate_types::NodeName;
@@ -70,6 +72,26 @@ impl Fixed {
     }
 }
 
+/// The links of one node, for callers whose paths no kernel resolves. Access is judged by where a path leads.
+#[derive(Debug, Clone)]
+pub(crate) struct Links(pub(crate) NodeName);
+
+impl Links {
+    /// Where a path leads.
+    pub(crate) fn follow<'a>(&self, path: &'a str) -> Cow<'a, str> {
+        let (first, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
+        match Fixed::named(first) {
+            Some((_, link @ Fixed::Link { .. })) => Cow::Owned(link.target(&self.0) + rest),
+            _ => Cow::Borrowed(path),
+        }
+    }
+
+    /// The same, but a link itself stays: who removes, renames or replaces it does not mean its directory.
+    pub(crate) fn through<'a>(&self, path: &'a str) -> Cow<'a, str> {
+        if path.contains('/') { self.follow(path) } else { Cow::Borrowed(path) }
+    }
+}
+
 /// Whether no mount would show what the tree has at this path.
 pub(crate) fn is_shadowed(path: &ConfigPath) -> bool {
     path.names().next().and_then(Fixed::named).is_some()
@@ -100,5 +122,16 @@ mod tests {
         let target = |name| Fixed::named(name).expect("known").1.target(&node);
         assert_eq!(target("local"), "nodes/hp1");
         assert_eq!(target("lxc"), "nodes/hp1/lxc");
+    }
+
+    #[test]
+    fn only_a_whole_first_name_is_followed() {
+        let links = Links("hp1".parse().expect("a name"));
+        assert_eq!(links.follow("local"), "nodes/hp1");
+        assert_eq!(links.through("local"), "local");
+        assert_eq!(links.through("lxc/100.conf"), "nodes/hp1/lxc/100.conf");
+        for other in ["", "/local", "locale/a", "a/local", ".members"] {
+            assert_eq!(links.follow(other), other);
+        }
     }
 }

@@ -55,7 +55,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub(crate) use attributes::is_private;
-pub(crate) use fixed::is_shadowed;
+pub(crate) use fixed::{Links, is_shadowed};
 
 use crate::{commit::Committer, generated::Generated, view::View};
 use filesystem::Pve;
