@@ -495,3 +495,20 @@ async fn links_and_generated_files_are_the_same_without_the_mount() {
     let guests = cli::done(node, &["cfg", "get", ".vmlist"]).await;
     assert_eq!(guests, fs::read_to_string(at.join(".vmlist")).expect("readable"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_removes_entries_while_listing_them_misses_none() {
+    const FILES: usize = 300;
+    let Some((_lab, at)) = alone().await else { return };
+    let directory = at.join("many");
+    fs::create_dir(&directory).expect("made");
+    // Long names: the list takes several calls.
+    for number in 0..FILES {
+        fs::write(directory.join(format!("{number:0200}")), "x").expect("written");
+    }
+    assert_eq!(names(&directory).len(), FILES);
+    for entry in fs::read_dir(&directory).expect("a directory") {
+        fs::remove_file(entry.expect("an entry").path()).expect("listed once");
+    }
+    assert_eq!(names(&directory).len(), 0);
+}

@@ -368,7 +368,7 @@ impl Filesystem for Pve {
 
     fn readdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let entries = match self.0.handle(handle.0) {
-            // The kernel may have had the beginning in its cache. No list is empty: it has `.` and `..`.
+            // A reader may seek before it reads. No list is empty: it has `.` and `..`.
             Some(Handle::Directory { entries }) if offset == 0 || entries.is_empty() => {
                 self.0.relist(ino.0, handle.0)
             }

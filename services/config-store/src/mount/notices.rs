@@ -34,7 +34,7 @@ const NOBODY: &str = "\u{1}";
 pub(super) enum Job {
     /// This name may stand for something else.
     Entry(Key),
-    /// Content and attributes of this number may be others; for a directory, its list.
+    /// Content and attributes of this number may be others.
     Data(u64),
     /// Attributes of this number may be others.
     Attributes(u64),
@@ -141,11 +141,9 @@ fn jobs_of(table: &mut Table, tree: &Tree, touch: &Touch, jobs: &mut Vec<Job>) {
         return;
     }
     let ino = table.inodes.of_entry(touch.inode);
-    for place in [&touch.before, &touch.after].into_iter().flatten() {
-        let parent = table.inodes.of_entry(place.parent);
-        if table.inodes.knows(parent) {
-            jobs.push(Job::Data(parent));
-        }
+    // Of all directories only the root has a time that follows its entries.
+    if [&touch.before, &touch.after].into_iter().flatten().any(|place| place.parent == ROOT) {
+        jobs.push(Job::Data(ROOT_INO));
     }
     if let Some(before) = touch.before.as_ref().map(key)
         && !table.inodes.is_busy(&before)

@@ -73,7 +73,8 @@ impl Shared {
         table.directory(&self.view.tree(), ino)?;
         // It is listed when its reading begins.
         let handle = table.files.add(Handle::Directory { entries: Arc::default() });
-        Ok((handle, FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE))
+        // Not from the kernel's cache: if that is dropped half-way, the reader goes on at its offset in another list.
+        Ok((handle, FopenFlags::empty()))
     }
 
     /// The entries of a directory that is being read for the first time, or from its beginning again.
