@@ -169,7 +169,8 @@ impl TreeIndex {
         }
         self.list_version += 1;
         self.guest_changes += 1;
-        if let Some(vmid) = before {
+        // Another file may have taken the number in the same step, and be counted already.
+        if let Some(vmid) = before.filter(|vmid| !tree.guests().contains_key(vmid)) {
             self.guest_versions.remove(&vmid);
         }
         if let Some(vmid) = after {
@@ -314,5 +315,23 @@ mod tests {
         let deleted = path("nodes/a/qemu-server/101.conf");
         world.apply(&Operation::Delete { path: deleted, expect: Expect::Any });
         assert_eq!(world.guests(), (5, vec![(100, "b".into(), 3)]));
+    }
+
+    #[test]
+    fn a_guest_whose_file_is_exchanged_in_one_step_has_a_new_version() {
+        const CONF: &str = "nodes/a/qemu-server/100.conf";
+        let mut world = World::new();
+        world.put("next", "2");
+        world.put(CONF, "1");
+        assert_eq!(world.guests().1[0].2, 1);
+        let mut entries = Vec::new();
+        for (from, to) in [(CONF, "former"), ("next", CONF)] {
+            let rename =
+                Operation::Rename { from: path(from), to: path(to), expect: Expect::Any, no_replace: false };
+            let effect = world.leader.apply(1, 7, &rename).expect("allowed");
+            entries.extend(world.leader.entry(effect.inode).cloned());
+        }
+        world.view.follow(vec![Replacement { root: world.leader.root(), entries, removed: Vec::new() }]);
+        assert_eq!(world.guests().1[0].2, 2);
     }
 }
