@@ -181,6 +181,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 ("GetStatus", Read),
                 ("ListMembers", Read),
                 ("ListLinks", Read),
+                ("ListGroups", Read),
                 ("WatchConfigurations", Read),
                 ("Group", Local),
                 ("AttachService", Local),

@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use membership_core::{
+    cpg::ProcessTable,
     feature,
     srp::{
         ConfigurationChange,
@@ -349,6 +350,10 @@ impl ActiveRing {
             dropped,
             strangers: self.strangers(now),
         }
+    }
+
+    pub(crate) fn groups(&self) -> &ProcessTable {
+        self.stack.groups()
     }
 
     fn strangers(&self, now: Instant) -> Vec<StrangerView> {

@@ -260,6 +260,9 @@ impl Driver {
             Command::Snapshot { answer } => {
                 let _ = answer.send(self.snapshot(now));
             }
+            Command::Groups { answer } => {
+                let _ = answer.send(self.ring.as_ref().map(ActiveRing::groups).cloned().unwrap_or_default());
+            }
             Command::LeaveRing { answer } => {
                 self.take_down("it has left the ring");
                 let _ = answer.send(());

@@ -7,7 +7,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use membership_core::{
-    cpg::GroupName,
+    cpg::{GroupName, ProcessTable},
     srp::Guarantee,
     stack::{ClientId, LeaveReason},
 };
@@ -48,6 +48,9 @@ pub(crate) enum Command {
     },
     Snapshot {
         answer: oneshot::Sender<RingSnapshot>,
+    },
+    Groups {
+        answer: oneshot::Sender<ProcessTable>,
     },
     Join {
         group: GroupName,
@@ -165,6 +168,11 @@ impl RingHandle {
     /// [`Error::Stopped`].
     pub async fn snapshot(&self) -> Result<RingSnapshot, Error> {
         self.ask(|answer| Command::Snapshot { answer }).await
+    }
+
+    /// Who is in which process group; nobody without a ring.
+    pub(crate) async fn groups(&self) -> Result<ProcessTable, Error> {
+        self.ask(|answer| Command::Groups { answer }).await
     }
 
     /// The present configuration, and each one after it.

@@ -328,6 +328,13 @@ impl membership_server::MembershipService for Fake {
         Ok(Response::new(membership::ListMembersResponse::default()))
     }
 
+    async fn list_groups(
+        &self,
+        _request: Request<membership::ListGroupsRequest>,
+    ) -> Answer<membership::ListGroupsResponse> {
+        Ok(Response::new(membership::ListGroupsResponse::default()))
+    }
+
     async fn list_links(
         &self,
         _request: Request<membership::ListLinksRequest>,

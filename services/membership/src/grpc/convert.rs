@@ -121,6 +121,16 @@ fn process(member: cpg::Member) -> GroupProcess {
     GroupProcess { node_id: member.node.get(), pid: member.pid }
 }
 
+pub(super) fn groups(table: &cpg::ProcessTable) -> Vec<proto::ProcessGroup> {
+    table
+        .groups()
+        .map(|(name, members)| proto::ProcessGroup {
+            name: name.as_bytes().to_vec().into(),
+            processes: members.iter().copied().map(process).collect(),
+        })
+        .collect()
+}
+
 /// An event of a group; `None` for the join itself, which the first `Members` tells as well.
 pub(super) fn group_event(event: stack::GroupEvent) -> Option<proto::GroupEvent> {
     let event = match event {

@@ -9,9 +9,9 @@ use futures_util::stream::BoxStream;
 use quorate_proto::membership::v1::{
     AttachServiceRequest, AttachServiceResponse, CheckConfigurationRequest, CheckConfigurationResponse,
     GetStatusRequest, GetStatusResponse, GroupRequest, GroupResponse, LeaveRequest, LeaveResponse,
-    ListLinksRequest, ListLinksResponse, ListMembersRequest, ListMembersResponse, ReloadRequest,
-    ReloadResponse, WatchConfigurationsRequest, WatchConfigurationsResponse,
-    membership_service_server::MembershipService,
+    ListGroupsRequest, ListGroupsResponse, ListLinksRequest, ListLinksResponse, ListMembersRequest,
+    ListMembersResponse, ReloadRequest, ReloadResponse, WatchConfigurationsRequest,
+    WatchConfigurationsResponse, membership_service_server::MembershipService,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -61,6 +61,14 @@ impl MembershipService for Grpc {
         let snapshot = self.ring.snapshot().await?;
         let members = snapshot.up.map_or_else(Vec::new, convert::members);
         Ok(Response::new(ListMembersResponse { members }))
+    }
+
+    async fn list_groups(
+        &self,
+        _: Request<ListGroupsRequest>,
+    ) -> Result<Response<ListGroupsResponse>, Status> {
+        let groups = convert::groups(&self.ring.groups().await?);
+        Ok(Response::new(ListGroupsResponse { groups }))
     }
 
     async fn list_links(&self, _: Request<ListLinksRequest>) -> Result<Response<ListLinksResponse>, Status> {

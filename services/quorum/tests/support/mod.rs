@@ -21,8 +21,9 @@ use quorate_proto::{
     membership::v1::{
         AttachServiceRequest, AttachServiceResponse, CheckConfigurationRequest, CheckConfigurationResponse,
         GetStatusRequest, GetStatusResponse, GroupRequest, GroupResponse, LeaveRequest, LeaveResponse,
-        ListLinksRequest, ListLinksResponse, ListMembersRequest, ListMembersResponse, Member, ReloadRequest,
-        ReloadResponse, ServiceEvent, WatchConfigurationsRequest, WatchConfigurationsResponse,
+        ListGroupsRequest, ListGroupsResponse, ListLinksRequest, ListLinksResponse, ListMembersRequest,
+        ListMembersResponse, Member, ReloadRequest, ReloadResponse, ServiceEvent, WatchConfigurationsRequest,
+        WatchConfigurationsResponse,
         attach_service_request::Request as Asked,
         membership_service_server::{MembershipService, MembershipServiceServer},
         service_event::{ConfigurationReloaded, Event, Message, RingDown, SyncActivated, SyncStarted},
@@ -317,6 +318,13 @@ impl MembershipService for Scripted {
     }
 
     async fn get_status(&self, _: Request<GetStatusRequest>) -> Result<Response<GetStatusResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
+    async fn list_groups(
+        &self,
+        _: Request<ListGroupsRequest>,
+    ) -> Result<Response<ListGroupsResponse>, Status> {
         Err(Status::unimplemented("not scripted"))
     }
 
