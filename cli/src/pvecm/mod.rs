@@ -14,6 +14,7 @@ mod doctor;
 mod evacuate;
 mod expected;
 mod global;
+mod groups;
 mod guests;
 mod help;
 mod keygen;
@@ -92,6 +93,7 @@ pub(crate) enum Command {
     Doctor(doctor::Args),
     Qdevice(qdevice::Args),
     Link(link::Args),
+    Groups(groups::Args),
     Netcheck(netcheck::Args),
     Token(token::Args),
     Web(web::Args),

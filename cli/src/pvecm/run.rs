@@ -9,8 +9,8 @@ use std::{
 use clap::{CommandFactory as _, Parser as _};
 
 use super::{
-    Cli, Command, add, apiver, cfg, completion, create, delnode, doctor, evacuate, expected, guests, help,
-    keygen, link, log, man, netcheck, nodes, qdevice, separate, status, token, updatecerts, user, web,
+    Cli, Command, add, apiver, cfg, completion, create, delnode, doctor, evacuate, expected, groups, guests,
+    help, keygen, link, log, man, netcheck, nodes, qdevice, separate, status, token, updatecerts, user, web,
 };
 use crate::{
     args::Options,
@@ -111,6 +111,7 @@ const fn name(command: &Command) -> &'static str {
         Command::Qdevice(args) => args.name(),
         Command::Link(args) => args.name(),
         Command::Cfg(args) => args.name(),
+        Command::Groups(_) => "pvecm groups",
         Command::Guests(_) => "pvecm guests",
         Command::Log(_) => "pvecm log",
         Command::Netcheck(_) => "pvecm netcheck",
@@ -138,6 +139,7 @@ async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result
         Command::Qdevice(args) => qdevice::run(args, client, out).await,
         Command::Link(args) => link::run(args, client, out).await,
         Command::Cfg(args) => cfg::run(args, client, out).await,
+        Command::Groups(args) => groups::run(&args, client, out).await,
         Command::Guests(args) => guests::run(&args, client, out).await,
         Command::Log(args) => log::run(args, client, out).await,
         Command::Updatecerts(args) => updatecerts::run(&args, client, out).await,
@@ -215,6 +217,8 @@ mod tests {
             "pvecm log",
             "pvecm qdevice status",
             "pvecm link list",
+            "pvecm link status",
+            "pvecm groups",
             "pvecm guests",
             "pvecm doctor",
         ] {

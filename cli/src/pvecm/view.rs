@@ -3,9 +3,11 @@
 //! The structs here are the documents of `-o json`. Fields are only added, never renamed or removed. Times are
 //! RFC 3339 in UTC, durations are in milliseconds; both are `null` when unknown.
 
+use std::collections::BTreeMap;
+
 use quorate_proto::{
     gateway::v1::{GetClusterRequest, GetClusterResponse},
-    membership::v1::{GetStatusResponse as Ring, RingState},
+    membership::v1::{self as membership, GetStatusResponse as Ring, RingState},
     quorum::v1::{
         GetStatusRequest, QuorumDevice, QuorumNode, QuorumStatus, quorum_device::Vote, quorum_node::State,
     },
@@ -193,6 +195,22 @@ pub(super) async fn quorum_status(client: &Client) -> Result<QuorumStatus, Error
     let answer = client.quorum().get_status(request).await.map_err(client.failure())?;
     let status = answer.into_inner().status.ok_or(Error::Incomplete("the answer"))?;
     if status.node_id == 0 { Err(no_ring(client, status.reason).await) } else { Ok(status) }
+}
+
+/// The names of the configured nodes by id, as the ring knows them: this needs neither votes nor the tree.
+///
+/// # Errors
+/// What the calls say; for a node without a ring, why it has none.
+pub(super) async fn node_names(client: &Client) -> Result<BTreeMap<u32, String>, Error> {
+    let request = client.request(membership::ListMembersRequest {});
+    let members =
+        client.membership().list_members(request).await.map_err(client.failure())?.into_inner().members;
+    if members.is_empty() {
+        let request = client.request(membership::GetStatusRequest {});
+        let ring = client.membership().get_status(request).await.map_err(client.failure())?.into_inner();
+        return Err(no_ring(client, ring.down_reason).await);
+    }
+    Ok(members.into_iter().map(|member| (member.node_id, member.name)).collect())
 }
 
 /// Why this node has no ring: because it is in no cluster, or for this reason.

@@ -8,6 +8,7 @@ use interop_tests::{
     Wire::{Knet, KnetTwoLinks},
     until,
 };
+use serde_json::{Value, json};
 
 const MIX: [Kind; 4] = [Corosync, Quorate, Quorate, Corosync];
 const ALL: [u32; 4] = [1, 2, 3, 4];
@@ -176,4 +177,62 @@ async fn pvecm_on_our_node_shows_theirs_as_its_own() -> anyhow::Result<()> {
     assert_eq!(said, wanted.trim().lines().collect::<Vec<_>>());
     assert_eq!(ring[2].pvecm(&["nodes"])?.trim(), members(&[1, 2, 3], 2).trim());
     Ok(())
+}
+
+/// Waits until the list that `pvecm` prints as JSON, cut down by `pick`, is this.
+async fn pvecm_lists(
+    node: &Node,
+    command: &[&str],
+    pick: fn(&Value) -> Option<Value>,
+    wanted: &[Value],
+) -> anyhow::Result<()> {
+    let mut arguments = command.to_vec();
+    arguments.extend(["-o", "json"]);
+    until(&format!("pvecm {command:?} lists {wanted:?}"), PATIENCE, || async {
+        let said = node.pvecm(&arguments).map_err(|error| error.to_string())?;
+        let all: Vec<Value> = serde_json::from_str(&said).map_err(|error| error.to_string())?;
+        let picked: Vec<Value> = all.iter().filter_map(pick).collect();
+        if picked == wanted { Ok(()) } else { Err(said) }
+    })
+    .await
+}
+
+/// Node 2 shows these members in the group, and links that reach their nodes and no other.
+async fn pvecm_shows(ring: &Ring, joined: &[GroupMember]) -> anyhow::Result<()> {
+    let process = |member: &GroupMember| {
+        let id = member.node();
+        json!({"node_id": id, "node": format!("node{id}"), "pid": member.pid()})
+    };
+    let processes = Value::Array(joined.iter().map(process).collect());
+    let of_group = |group: &Value| (group["name"] == "shown").then(|| group["processes"].clone());
+    pvecm_lists(&ring[2], &["groups"], of_group, &[processes]).await?;
+
+    let mut wanted = Vec::new();
+    for id in [1, 3, 4] {
+        let up = joined.iter().any(|member| member.node() == id);
+        for link in [0, 1] {
+            let address = format!("10.77.{link}.{id}:{}", 5405 + link);
+            wanted.push(json!([format!("node{id}"), link, address, up]));
+        }
+    }
+    let of_link =
+        |link: &Value| Some(json!([link["node"], link["link"], link["remote_address"], link["connected"]]));
+    pvecm_lists(&ring[2], &["link", "status"], of_link, &wanted).await
+}
+
+#[tokio::test]
+async fn pvecm_shows_the_links_and_processes_of_their_nodes_and_that_one_is_gone() -> anyhow::Result<()> {
+    let Some(mut ring) = Ring::formed(&MIX, Timers::SHORT.over(KnetTwoLinks)).await? else { return Ok(()) };
+    for daemon in ["configd", "gatewayd"] {
+        ring[2].start_daemon(daemon).await?;
+    }
+    let mut joined = Vec::new();
+    for node in ring.nodes() {
+        joined.push(node.join_group("shown").await?);
+    }
+    pvecm_shows(&ring, &joined).await?;
+
+    ring[4].kill()?;
+
+    pvecm_shows(&ring, &joined[..3]).await
 }

@@ -3,8 +3,10 @@
 mod carry_out;
 mod plan;
 mod seen;
+mod status;
 
 use clap::Subcommand;
+use corosync_conf::ClusterConf;
 use serde::Serialize;
 
 use super::conf::{Present, present};
@@ -25,6 +27,7 @@ use plan::{Addresses, Edit};
 #[command(after_long_help = "\
 Examples:
   pvecm link list
+  pvecm link status                                      which nodes each link reaches from here
   pvecm link add hp1=10.10.20.1 hp2=10.10.20.2           a second network
   pvecm link set 0 hp1=10.10.10.1 hp2=10.10.10.2         the first one moves to another network
   pvecm link set 0 hp2=10.10.10.9                        one node gets another address
@@ -39,6 +42,8 @@ pub(crate) struct Args {
 enum Action {
     /// Show the links with the nodes' addresses
     List,
+    /// Show this node's links to each other node: connected or not, latency, MTU
+    Status,
     /// Add a link
     Add {
         /// The address of each node
@@ -111,6 +116,7 @@ impl Args {
     pub(super) const fn name(&self) -> &'static str {
         match self.action {
             Action::List => "pvecm link list",
+            Action::Status => "pvecm link status",
             Action::Add { .. } => "pvecm link add",
             Action::Set { .. } => "pvecm link set",
             Action::Remove { .. } => "pvecm link remove",
@@ -119,23 +125,34 @@ impl Args {
 
     /// Whether it may change something.
     pub(super) const fn may_change(&self) -> bool {
-        !matches!(self.action, Action::List)
+        !matches!(self.action, Action::List | Action::Status)
     }
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let present = present(client).await?;
-    let (plan, how) = match args.action {
-        Action::List => return list(&present, out),
+    match args.action {
+        Action::List => list(&present(client).await?, out),
+        Action::Status => status::run(client, out).await,
         Action::Add { addresses, priority, how } => {
-            (plan::add(&present.conf, &by_node(addresses)?, priority), how)
+            let addresses = by_node(addresses)?;
+            change(client, out, how, |conf| plan::add(conf, &addresses, priority)).await
         }
         Action::Set { link, addresses, how } => {
-            (plan::set_addresses(&present.conf, link, &by_node(addresses)?), how)
+            let addresses = by_node(addresses)?;
+            change(client, out, how, |conf| plan::set_addresses(conf, link, &addresses)).await
         }
-        Action::Remove { link, how } => (plan::remove(&present.conf, link), how),
-    };
-    let plan = plan.map_err(Error::Parameters)?;
+        Action::Remove { link, how } => change(client, out, how, |conf| plan::remove(conf, link)).await,
+    }
+}
+
+async fn change(
+    client: &Client,
+    out: &mut Output<'_>,
+    how: How,
+    plan: impl FnOnce(&ClusterConf) -> Result<Vec<Edit>, Vec<String>>,
+) -> Result<Exit, Error> {
+    let present = present(client).await?;
+    let plan = plan(&present.conf).map_err(Error::Parameters)?;
     carry_out::judge(client, &present, &plan).await?;
     let steps: Vec<String> = plan.iter().map(Edit::to_string).collect();
     let unchanged = present.conf.totem.config_version;
