@@ -186,6 +186,13 @@ tests:
       - {series: 'quorate_clock_seconds{cluster="lab", node="hp1"}', values: "60+15x40"}
       - {series: 'quorate_clock_seconds{cluster="lab", node="hp2"}', values: "60.5+15x40"}
       - {series: 'quorate_clock_seconds{cluster="lab", node="hp3"}', values: "64.5+15x40"}
+    promql_expr_test:
+      - expr: quorate_clock_skew_seconds
+        eval_time: 8m
+        exp_samples:
+          - {labels: 'quorate_clock_skew_seconds{cluster="lab", node="hp1"}', value: -0.5}
+          - {labels: 'quorate_clock_skew_seconds{cluster="lab", node="hp2"}', value: 0}
+          - {labels: 'quorate_clock_skew_seconds{cluster="lab", node="hp3"}', value: 4}
     alert_rule_test:
       - eval_time: 8m
         alertname: QuorateClockSkew

@@ -225,9 +225,12 @@ groups:
 
   - name: processes
     rules:
-      # Beside the clock of Prometheus, which cancels out.
+      # How far a clock is ahead of the cluster's median. Beside the clock of Prometheus, which cancels out.
+      - record: quorate_clock_skew_seconds
+        expr: (quorate_clock_seconds - timestamp(quorate_clock_seconds)) - on (cluster) group_left () quantile by (cluster) (0.5, quorate_clock_seconds - timestamp(quorate_clock_seconds))
+
       - alert: QuorateClockSkew
-        expr: abs((quorate_clock_seconds - timestamp(quorate_clock_seconds)) - on (cluster) group_left () quantile by (cluster) (0.5, quorate_clock_seconds - timestamp(quorate_clock_seconds))) > 1
+        expr: abs(quorate_clock_skew_seconds) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
