@@ -167,6 +167,33 @@ async fn both_kinds_share_an_encrypted_ring_with_ipv6_addresses_on_two_links() -
     lives(&TWO_ONE, KnetV6, &[1, 2, 3]).await
 }
 
+/// Fails unless the ring's port is bound to the node's address on link 0, and to no other.
+fn is_bound_to_its_address(node: &Node) -> anyhow::Result<()> {
+    let sockets = node.run("ss", &["-Huan"])?;
+    let bound: Vec<&str> = sockets.split_whitespace().filter(|word| word.ends_with(":5405")).collect();
+    let own = format!("10.77.0.{}:5405", node.id());
+    ensure!(!bound.is_empty() && bound.iter().all(|address| *address == own), "not at {own}: {sockets}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn both_kinds_put_the_nodelist_before_bindnetaddr_and_say_so() -> anyhow::Result<()> {
+    let Some(mut ring) = Ring::new(&[Quorate, Corosync], Timers::SHORT.over(Knet))? else { return Ok(()) };
+    // The nodes have addresses in this network, too.
+    let interface = "totem {\n  interface {\n    ringnumber: 0\n    bindnetaddr: 10.77.1.0\n  }\n";
+    ring.write_conf(&ring.conf().replace("totem {\n", interface))?;
+    for id in [1, 2] {
+        ring[id].start().await?;
+    }
+    ring.agree(&[1, 2]).await?;
+    for (id, program) in [(1, "membershipd"), (2, "corosync")] {
+        is_bound_to_its_address(&ring[id])?;
+        let log = std::fs::read_to_string(ring[id].log(program))?;
+        ensure!(log.contains("bindnetaddr"), "{program} does not warn: {log}");
+    }
+    Ok(())
+}
+
 async fn links(node: &Node) -> anyhow::Result<Vec<Link>> {
     let mut client = MembershipServiceClient::new(node.channel("membershipd"));
     Ok(client.list_links(ListLinksRequest {}).await?.into_inner().links)

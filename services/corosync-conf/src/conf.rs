@@ -52,7 +52,8 @@ impl ClusterConf {
             check::links(totem, &nodes, &mut mistakes);
         }
         let sched_rr = Scope::all(tree, "system").word_switch(&mut mistakes, "sched_rr").unwrap_or(true);
-        let warnings = check::warnings(&quorum, &quorum_scope, &nodes);
+        let mut warnings = check::warnings(&quorum, &quorum_scope, &nodes);
+        warnings.extend(check::bind_addresses(tree));
         mistakes.into_result(totem.map(|totem| Self { totem, nodes, quorum, sched_rr, warnings }))
     }
 

@@ -149,6 +149,9 @@ pub enum Reason {
         /// How many nodes the nodelist has.
         nodes: usize,
     },
+    /// `bindnetaddr`, which the nodelist overrules.
+    #[error("is ignored: a link is bound to the node's ringX_addr in the nodelist")]
+    BoundByNodelist,
     /// The sum of votes does not fit its number.
     #[error("the votes of all nodes add up to more than {}", u32::MAX)]
     VotesOverflow,

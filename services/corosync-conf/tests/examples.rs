@@ -69,6 +69,13 @@ fn the_example_with_two_rings_reads_as_meant() {
 }
 
 #[test]
+fn each_bindnetaddr_is_a_warning() {
+    let warnings = ClusterConf::parse(SEED_165).unwrap().warnings;
+    let told: Vec<_> = warnings.into_iter().map(|warning| (warning.line, warning.reason)).collect();
+    assert_eq!(told, [(9, Reason::BoundByNodelist), (13, Reason::BoundByNodelist)]);
+}
+
+#[test]
 fn a_file_of_today_is_printed_as_it_was_read() {
     assert_eq!(Tree::parse(TODAY).unwrap().print(), TODAY);
     let conf = ClusterConf::parse(TODAY).unwrap();
