@@ -75,7 +75,7 @@ fn the_loss_of_one_of_32_nodes_costs_less_than_three_seconds() {
 
 #[test]
 fn the_loss_is_noticed_within_the_time_that_the_status_states() {
-    for count in [2, 3, 8] {
+    for count in [2, 3, 8, 9, 16] {
         let mut scenario = Scenario::formed_from(Setup::created(count));
         scenario.pass(5 * SECOND);
         let stated = scenario.now().pace(1).unwrap().detection_worst_case();

@@ -131,10 +131,11 @@ impl Pace {
 
     /// Longest time from the silent death of a member to the next regular configuration, in a quiet network:
     /// the token is missed, the dead node is waited for until consensus fails, and one token and one join may be
-    /// lost while the new ring forms.
+    /// lost while the new ring forms. The join that names the dead node is delayed by up to `send_join`, and so are
+    /// those that answer it.
     #[must_use]
     pub fn detection_worst_case(&self) -> Duration {
-        self.token + self.consensus + self.token_retransmit + self.join
+        self.token + self.consensus + self.token_retransmit + self.join + 2 * self.send_join
     }
 }
 
@@ -220,7 +221,7 @@ mod tests {
         assert_eq!(in_ms(Pace::fast(&created(3))), [337, 202, 64, 41, 33]);
         assert_eq!(Pace::fast(&created(3)).detection_worst_case(), Duration::from_millis(636));
         assert_eq!(in_ms(Pace::fast(&created(32))), [1425, 855, 154, 113, 50]);
-        assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2484));
+        assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2584));
     }
 
     #[test]
