@@ -38,6 +38,8 @@ pub enum Wire {
     KnetOpenssl,
     /// knet without protection.
     KnetPlain,
+    /// The same over two links, both at once.
+    KnetPlainActive,
     /// knet with aes256 and sha256 over two links, one at a time.
     KnetTwoLinks,
     /// The same, both links at once.
@@ -63,6 +65,7 @@ impl Wire {
             Self::Knet | Self::KnetTwoLinks | Self::KnetV6 => {
                 "  transport: knet\n  secauth: on\n  link_mode: passive\n"
             }
+            Self::KnetPlainActive => "  transport: knet\n  secauth: off\n  link_mode: active\n",
             Self::KnetOpenssl => "  transport: knet\n  secauth: on\n  crypto_model: openssl\n",
             Self::KnetActive => "  transport: knet\n  secauth: on\n  link_mode: active\n",
             Self::KnetRoundRobin => "  transport: knet\n  secauth: on\n  link_mode: rr\n",
@@ -71,7 +74,11 @@ impl Wire {
 
     fn links(self) -> u32 {
         match self {
-            Self::KnetTwoLinks | Self::KnetActive | Self::KnetRoundRobin | Self::KnetV6 => LINKS,
+            Self::KnetTwoLinks
+            | Self::KnetActive
+            | Self::KnetRoundRobin
+            | Self::KnetV6
+            | Self::KnetPlainActive => LINKS,
             Self::Udpu
             | Self::UdpuV6
             | Self::Udp
@@ -90,6 +97,7 @@ impl Wire {
             | Self::Knet
             | Self::KnetOpenssl
             | Self::KnetPlain
+            | Self::KnetPlainActive
             | Self::KnetTwoLinks
             | Self::KnetActive
             | Self::KnetRoundRobin => Family::V4,

@@ -6,8 +6,8 @@ use interop_tests::{
     Kind::{self, Corosync, Quorate},
     Node, PATIENCE, Ring, Timers,
     Wire::{
-        self, Knet, KnetActive, KnetOpenssl, KnetPlain, KnetRoundRobin, KnetTwoLinks, KnetV6, Udp, UdpV6,
-        Udpu, UdpuV6,
+        self, Knet, KnetActive, KnetOpenssl, KnetPlain, KnetPlainActive, KnetRoundRobin, KnetTwoLinks,
+        KnetV6, Udp, UdpV6, Udpu, UdpuV6,
     },
     group::{join_all, same_sequence},
     until,
@@ -245,8 +245,18 @@ async fn trusts_link(node: &Node, link: u32) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn a_link_that_fails_is_replaced_by_the_other_and_shown_by_both_kinds() -> anyhow::Result<()> {
+    each_link_fails(KnetTwoLinks).await
+}
+
+#[tokio::test]
+async fn either_of_two_active_links_in_clear_may_fail() -> anyhow::Result<()> {
+    each_link_fails(KnetPlainActive).await
+}
+
+/// One link after the other fails and comes back; the ring stays as it is.
+async fn each_link_fails(wire: Wire) -> anyhow::Result<()> {
     let kinds = [Quorate, Corosync, Quorate, Corosync];
-    let Some(mut ring) = Ring::formed(&kinds, Timers::PATIENT.over(KnetTwoLinks)).await? else {
+    let Some(mut ring) = Ring::formed(&kinds, Timers::PATIENT.over(wire)).await? else {
         return Ok(());
     };
     for link in [0, 1] {
