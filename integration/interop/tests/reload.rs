@@ -1,6 +1,9 @@
 //! `corosync-cfgtool -R` on one node: nodes of both kinds read corosync.conf again.
 
-use std::fs;
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 use interop_tests::{
     Kind::{Corosync, Quorate},
@@ -127,6 +130,46 @@ async fn both_kinds_change_their_key_without_a_new_ring() -> anyhow::Result<()> 
     ring.agree(&[1, 2, 3]).await.map(drop)
 }
 
+/// Has node 2 say reload with another token timeout, and waits until node 1 has it.
+async fn reload_token(ring: &Ring, token: i64) -> anyhow::Result<()> {
+    ring.write_conf(&changed(ring.conf(), 2, "token: 1000", &format!("token: {token}")))?;
+    ring[2].run("corosync-cfgtool", &["-R"])?;
+    until("the new token timeout is in force", PATIENCE, || async {
+        let seen = version_and_token(&ring[1]).await.map_err(|error| error.to_string())?;
+        if seen == (2, token) { Ok(()) } else { Err(format!("{seen:?}")) }
+    })
+    .await
+}
+
+/// Waits until corosync has had at least so many pings from node 1; tells how many.
+async fn pings(node: &Node, least: u64) -> anyhow::Result<u64> {
+    let arguments = ["-m", "stats", "-g", "stats.knet.node1.link0.rx_ping_packets"];
+    until(&format!("{least} pings of node 1"), PATIENCE, || async {
+        let said = node.run("corosync-cmapctl", &arguments).map_err(|error| error.to_string())?;
+        let count = said.split_whitespace().next_back().and_then(|word| word.parse::<u64>().ok());
+        count.filter(|count| *count >= least).ok_or(said)
+    })
+    .await
+}
+
+/// Scenario 17: corosync derived them from the token timeout before the reload.
+#[tokio::test]
+async fn the_timers_of_links_follow_the_token_timeout_of_the_new_file() -> anyhow::Result<()> {
+    let Some(ring) = Ring::formed(&[Quorate, Corosync], Timers::SHORT.over(Knet)).await? else {
+        return Ok(());
+    };
+
+    reload_token(&ring, 4000).await?;
+
+    let begun = Instant::now();
+    let before = pings(&ring[2], 1).await?;
+    pings(&ring[2], before + 5).await?;
+    // A second apart now, a quarter of it before; the first may have been on its way.
+    assert!(begun.elapsed() > Duration::from_millis(2500), "five pings in {:?}", begun.elapsed());
+    Ok(())
+}
+
+/// Scenario 17: reloads that fail one after the other, and then one that does not.
 #[tokio::test]
 async fn a_file_that_cannot_be_used_leaves_our_node_as_it_is() -> anyhow::Result<()> {
     let Some(mut ring) = Ring::formed(&[Quorate, Corosync, Corosync], Timers::SHORT).await? else {
@@ -151,5 +194,5 @@ async fn a_file_that_cannot_be_used_leaves_our_node_as_it_is() -> anyhow::Result
         .await?;
         assert_eq!(ring.agree(&[1, 2, 3]).await?, before);
     }
-    Ok(())
+    reload_token(&ring, 1500).await
 }

@@ -194,6 +194,21 @@ async fn both_kinds_put_the_nodelist_before_bindnetaddr_and_say_so() -> anyhow::
     Ok(())
 }
 
+/// Scenario 24: corosync bound to the loopback address then, which split the cluster.
+#[tokio::test]
+async fn a_node_whose_interface_is_down_keeps_its_address_and_is_not_quorate() -> anyhow::Result<()> {
+    for wire in [Udpu, Knet] {
+        let Some(mut ring) = Ring::formed(&ONE_TWO, Timers::SHORT.over(wire)).await? else { return Ok(()) };
+        ring[1].set_links(false)?;
+        assert!(ring.agree(&[2, 3]).await?.quorate);
+        assert!(!ring.agree(&[1]).await?.quorate);
+        is_bound_to_its_address(&ring[1])?;
+        ring[1].set_links(true)?;
+        ring.agree(&[1, 2, 3]).await?;
+    }
+    Ok(())
+}
+
 async fn links(node: &Node) -> anyhow::Result<Vec<Link>> {
     let mut client = MembershipServiceClient::new(node.channel("membershipd"));
     Ok(client.list_links(ListLinksRequest {}).await?.into_inner().links)

@@ -317,6 +317,24 @@ fn a_receiver_of_ten_thousand_packets_a_second_catches_up_or_leaves() {
     scenario.ends_well();
 }
 
+/// Scenario 7 for the whole hour, in bursts: no lag adds up.
+#[test]
+fn a_receiver_of_ten_thousand_packets_a_second_is_not_left_behind_in_an_hour() {
+    let mut scenario = Scenario::formed(3);
+    scenario.fault(Fault::Receiver(3.try_into().unwrap(), Some(Duration::from_micros(100))));
+    for minute in 0..60 {
+        let mut last = 0;
+        for _ in 0..6 {
+            for message in 0..120 {
+                last = scenario.send(1 + message % 2, 1300);
+            }
+            scenario.pass(10 * SECOND);
+        }
+        assert_eq!(scenario.delivered(last), [1, 2, 3], "minute {minute}");
+    }
+    scenario.ends_well();
+}
+
 /// Scenario 14 in every run: half of the seeds begin close to the end of all numbers, and get there.
 #[test]
 fn numbers_go_past_their_end_in_many_seeds() {

@@ -1,7 +1,7 @@
 //! Discovery of the MTU through networks that are narrower than they look.
 
 use membership_core::{
-    knet::{Cipher, CryptoConfig, Hash},
+    knet::{Cipher, CryptoConfig, Hash, Input},
     srp::Destination,
 };
 
@@ -97,6 +97,42 @@ fn a_fixed_mtu_is_used_without_probes() {
     delivers(&mut network, 20_000);
 }
 
+/// Scenario 16: what was found out before it left does not count.
+#[test]
+fn a_node_that_joins_behind_a_black_hole_gets_long_packets_at_once() {
+    let mut network = Network::new(Template::default());
+    network.settle();
+    network.nodes.remove(&2);
+    network.run(5000);
+
+    network.path_mtu.insert(0, 1200);
+    network.start(2);
+    network.run(3000);
+
+    delivers(&mut network, 20_000);
+}
+
+/// Scenario 16: by a reload, and by the loss of the first link.
+#[test]
+fn a_discovery_that_is_interrupted_skips_no_link() {
+    let mut network = Network::new(Template { links: 2, ..Template::default() });
+    network.path_mtu.extend([(0, 1300), (1, 1200)]);
+    let found = |network: &Network| [0, 1].map(|link| network.status(1, 2, link).mtu);
+    network.run(1600);
+    assert!(found(&network).iter().all(|mtu| *mtu < Some(1200)), "both are still searched");
+
+    let config = Box::new(network.config.checked(1));
+    network.input(1, Input::Reconfigure(config));
+    network.cut_link(1, 2, 0);
+    network.run(5000);
+    assert!(!network.status(1, 2, 0).connected);
+    network.cut.clear();
+    network.run(60_000);
+
+    assert_eq!(found(&network), [Some(1300), Some(1200)]);
+}
+
+/// Scenario 16: a link that is up and has no valid MTU does not stay so.
 #[test]
 fn a_host_that_does_not_answer_probes_becomes_unreachable() {
     // given a path that carries pings but nothing longer

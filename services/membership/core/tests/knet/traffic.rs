@@ -6,7 +6,7 @@ use membership_core::{
     srp::Destination,
 };
 
-use crate::network::{Network, Template, id, packet, to};
+use crate::network::{Network, Template, address, id, packet, to};
 
 fn crypto(fill: u8) -> CryptoConfig {
     CryptoConfig { cipher: Cipher::Aes256, hash: Hash::Sha256, key: vec![fill; 256].into() }
@@ -119,6 +119,37 @@ fn what_is_lost_is_lost_and_everything_else_arrives_whole() {
     assert!((150..200).contains(&delivered.len()), "{}", delivered.len());
     assert!(delivered.iter().all(|(_, p)| (0..200).any(|mark| *p == to(0, &packet(6000, mark)))));
     assert!(network.nodes[&2].stats().incomplete >= 1);
+}
+
+/// Scenario 14: knet's own numbers have 16 bits.
+#[test]
+fn fragments_on_both_sides_of_the_last_number_give_each_packet_once() {
+    // given a sender with five numbers left
+    let mut network = Network::new(Template::default());
+    network.settle();
+    for _ in 0..u16::MAX - 5 {
+        network.send(1, Destination::All, &packet(20, 1));
+        network.run(1);
+        assert_eq!(network.take_delivered(2).len(), 1);
+    }
+    let sender = network.nodes.get_mut(&1).unwrap();
+    for mark in 0..20 {
+        sender.handle_input(network.now, Input::Send { to: Destination::All, packet: packet(3000, mark) });
+    }
+    let mut fragments = Vec::new();
+    while let Some(Output::Send { datagram, .. }) = sender.poll_output() {
+        fragments.push(datagram);
+    }
+    assert_eq!(fragments.len(), 20 * 3);
+    // when twenty packets are incomplete at a time, and everything comes once more
+    for piece in [2, 0, 1, 0, 1, 2] {
+        for datagram in fragments.iter().skip(piece).step_by(3).cloned() {
+            network.input(2, Input::Datagram { link: 0, from: address(1, 0), datagram });
+        }
+    }
+    // then
+    let expected: Vec<(u32, Bytes)> = (0..20).map(|mark| (1, to(0, &packet(3000, mark)))).collect();
+    assert_eq!(network.take_delivered(2), expected);
 }
 
 #[test]
