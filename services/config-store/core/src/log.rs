@@ -6,7 +6,7 @@
 //! recognised.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, VecDeque, btree_map},
     sync::Arc,
 };
 
@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use crate::{
     entry::Kind,
     epoch::Epoch,
-    operation::{Envelope, RequestId},
+    operation::{Envelope, Operation, RequestId},
     path::ConfigPath,
     tree::{EMPTY_VERSION, Step},
     wire::{Put, Reader, WireError},
@@ -90,7 +90,7 @@ impl Record {
         head: &[u8],
         steps: &[Step],
     ) -> Vec<Self> {
-        let digests = Digests::of(head, &envelope.operation.content());
+        let digests = Digests::of(head, &envelope.operation, steps);
         let caller = envelope.extensions.caller();
         let mut chain = *previous;
         let record = |(index, step): (usize, &Step)| {
@@ -204,8 +204,13 @@ struct Digests {
 }
 
 impl Digests {
-    fn of(head: &[u8], content: &[u8]) -> Self {
-        Self { head: Sha256::digest(head).into(), content: Sha256::digest(content).into() }
+    fn of(head: &[u8], operation: &Operation, steps: &[Step]) -> Self {
+        let content: [u8; 32] = match (operation, steps) {
+            // The tree has hashed it already.
+            (Operation::Put { .. }, [Step { after: Some(entry), .. }]) => *entry.digest(),
+            _ => Sha256::digest(operation.content()).into(),
+        };
+        Self { head: Sha256::digest(head).into(), content }
     }
 
     fn chain(&self, previous: &ChainHash, epoch: Epoch, version: u64) -> ChainHash {
@@ -265,8 +270,10 @@ impl Log {
             return None;
         }
         let old = self.records.pop_front()?;
-        if self.requests.get(&old.request) == Some(&old.version()) {
-            self.requests.remove(&old.request);
+        if let btree_map::Entry::Occupied(last) = self.requests.entry(old.request)
+            && *last.get() == old.version()
+        {
+            last.remove();
         }
         Some(old.version())
     }

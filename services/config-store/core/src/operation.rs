@@ -36,8 +36,22 @@ pub const CALLER_TAG: u16 = 1;
 pub const CALLER_MAX: usize = 255;
 
 /// Identifies a request across retries, nodes and restarts: 16 bytes from the client or its daemon.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RequestId(pub [u8; 16]);
+
+/// The order of the bytes, without a call of `memcmp` for each key of a search.
+impl Ord for RequestId {
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
+    }
+}
+
+impl PartialOrd for RequestId {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl fmt::Display for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

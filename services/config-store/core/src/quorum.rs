@@ -41,6 +41,10 @@ impl QuorumView {
     /// # Errors
     /// [`Shortfall`] when the ring is not quorate, or too few of its members run a replica.
     pub fn check(&self, replicas: &[NodeId]) -> Result<(), Shortfall> {
+        // Asked several times for each input; as a rule every member runs a replica.
+        if self.quorate && self.votes.keys().eq(replicas) && self.votes.values().any(|votes| *votes > 0) {
+            return Ok(());
+        }
         let votes_present = self.votes_of(replicas);
         let votes_needed = self.votes_needed().max(if self.quorate { 1 } else { self.quorum });
         if self.quorate && votes_present >= votes_needed {

@@ -19,8 +19,12 @@ pub(super) struct Uncertain(VecDeque<Replacement>);
 impl Uncertain {
     /// An operation was performed, in these steps: `tree` is the result. Readers go from before it to after it.
     pub(super) fn performed(&mut self, tree: &Tree, steps: &[Step]) {
-        let inodes: BTreeSet<u64> = steps.iter().map(|step| step.effect.inode).collect();
-        let entries = inodes.iter().filter_map(|inode| tree.entry(*inode).cloned()).collect();
+        let entries = if let [step] = steps {
+            step.after.iter().cloned().collect()
+        } else {
+            let inodes: BTreeSet<u64> = steps.iter().map(|step| step.effect.inode).collect();
+            inodes.iter().filter_map(|inode| tree.entry(*inode).cloned()).collect()
+        };
         let removed = steps.iter().filter_map(|step| step.effect.removed).collect();
         self.0.push_back(Replacement { root: tree.root(), entries, removed });
     }

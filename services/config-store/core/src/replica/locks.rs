@@ -56,7 +56,7 @@ impl LockAges {
 }
 
 fn is_lock(path: &ConfigPath) -> bool {
-    path.parent().is_some_and(|parent| parent.as_str() == LOCK_DIRECTORY)
+    path.as_str().rsplit_once('/').is_some_and(|(parent, _)| parent == LOCK_DIRECTORY)
 }
 
 impl Replica {

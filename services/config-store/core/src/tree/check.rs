@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use super::{LIMITS_PATH, LOCK_DIRECTORY, Limits, OperationError, Tree};
+use super::{LIMITS_PATH, LOCK_DIRECTORY, Limits, OperationError, Tree, limits::TEXT_MAX};
 use crate::{
     entry::{Entry, Kind, ROOT},
     guest::GuestConfig,
@@ -28,9 +28,9 @@ pub(super) enum Plan {
 }
 
 /// Where a path points: its directory, its name, and what is there now.
-struct Slot {
+struct Slot<'a> {
     parent: u64,
-    name: Arc<str>,
+    name: &'a str,
     inode: Option<u64>,
 }
 
@@ -46,10 +46,10 @@ impl Tree {
     /// What says how much the tree may hold must make sense.
     fn check_limits(&self, plan: &Plan) -> Checked<()> {
         let of = |inode: u64| self.entry(inode).map(Entry::content);
-        let own = || self.child(ROOT, LIMITS_PATH).map(Entry::inode);
+        let is_own = |entry: &Entry| entry.head().parent == ROOT && *entry.head().name == *LIMITS_PATH;
         let content = match plan {
             Plan::Insert { parent: ROOT, name, content, .. } if **name == *LIMITS_PATH => Some(content),
-            Plan::Replace { inode, content } if Some(*inode) == own() => Some(content),
+            Plan::Replace { inode, content } if self.entry(*inode).is_some_and(is_own) => Some(content),
             Plan::Move { inode, parent: ROOT, name, .. } if **name == *LIMITS_PATH => of(*inode),
             _ => None,
         };
@@ -84,7 +84,7 @@ impl Tree {
         Ok(Plan::Nothing)
     }
 
-    fn slot(&self, path: &ConfigPath) -> Checked<Slot> {
+    fn slot<'a>(&self, path: &'a ConfigPath) -> Checked<Slot<'a>> {
         let (Some(directory), Some(name)) = (path.parent(), path.name()) else {
             return Err(OperationError::IsRoot);
         };
@@ -92,7 +92,7 @@ impl Tree {
         let Some(children) = self.children.get(&parent) else {
             return Err(OperationError::NotADirectory { path: directory });
         };
-        Ok(Slot { parent, name: Arc::from(name), inode: children.get(name).copied() })
+        Ok(Slot { parent, name, inode: children.get(name).copied() })
     }
 
     fn existing(&self, path: &ConfigPath) -> Checked<&Entry> {
@@ -112,13 +112,13 @@ impl Tree {
         self.insert(slot, kind, Bytes::new())
     }
 
-    fn insert(&self, slot: Slot, kind: Kind, content: Bytes) -> Checked {
+    fn insert(&self, slot: Slot<'_>, kind: Kind, content: Bytes) -> Checked {
         let max = self.limits().entries;
-        let is_limits = kind == Kind::File && slot.parent == ROOT && *slot.name == *LIMITS_PATH;
+        let is_limits = kind == Kind::File && slot.parent == ROOT && slot.name == LIMITS_PATH;
         if self.entries.len() >= max && !is_limits {
             return Err(OperationError::TooManyEntries { max });
         }
-        Ok(Plan::Insert { parent: slot.parent, name: slot.name, kind, content })
+        Ok(Plan::Insert { parent: slot.parent, name: Arc::from(slot.name), kind, content })
     }
 
     fn check_put(&self, path: &ConfigPath, expect: Expect, content: &Bytes) -> Checked {
@@ -163,11 +163,13 @@ impl Tree {
         if new <= old {
             return Ok(());
         }
-        let max = self.file_max(path);
+        let limits = self.limits();
+        // `Tree::file_max`, without looking the file up again.
+        let max = if path.as_str() == LIMITS_PATH { TEXT_MAX } else { limits.file.max(old) };
         if new > max {
             return Err(OperationError::FileTooLarge { path: path.clone(), size: new, max });
         }
-        let (size, total) = (self.bytes - old + new, self.limits().total);
+        let (size, total) = (self.bytes - old + new, limits.total);
         // Too low a limit can be mended.
         if size > total && path.as_str() != LIMITS_PATH {
             return Err(OperationError::TreeFull { size, max: total });
@@ -207,7 +209,7 @@ impl Tree {
             }
             self.check_replaceable(entry, to, target)?;
         }
-        Ok(Plan::Move { inode: entry.inode(), parent: slot.parent, name: slot.name, over })
+        Ok(Plan::Move { inode: entry.inode(), parent: slot.parent, name: Arc::from(slot.name), over })
     }
 
     fn check_movable_directory(&self, path: &ConfigPath, entry: &Entry) -> Checked<()> {

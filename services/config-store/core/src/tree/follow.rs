@@ -30,7 +30,14 @@ pub struct Touch {
 impl Tree {
     /// Takes a step that another tree took: its entries replace those of this tree. Nothing is checked; whoever took
     /// the step has done that.
-    pub fn follow(&mut self, step: Replacement) -> Vec<Touch> {
+    pub fn follow(&mut self, mut step: Replacement) -> Vec<Touch> {
+        if let Some(touch) = self.touch_in_place(&step)
+            && let Some(entry) = step.entries.pop()
+        {
+            self.alter(touch.inode, |_| entry);
+            self.root = step.root;
+            return vec![touch];
+        }
         let new: BTreeSet<u64> = step.entries.iter().map(Entry::inode).collect();
         let gone = step.removed.into_iter().filter(|inode| !new.contains(inode));
         let gone: Vec<Entry> = gone.filter_map(|inode| self.remove_entry(inode)).collect();
@@ -63,6 +70,16 @@ impl Tree {
         }
         self.root = step.root;
         touches
+    }
+
+    /// What a step does if it is the usual one: a single entry changes and stays where it is.
+    fn touch_in_place(&self, step: &Replacement) -> Option<Touch> {
+        let ([new], []) = (step.entries.as_slice(), step.removed.as_slice()) else { return None };
+        let old = self.entry(new.inode())?;
+        let (before, after) = (Some(place(old)), Some(place(new)));
+        let stays = before == after && old.head().kind == new.head().kind;
+        let touch = Touch { inode: new.inode(), before, after, content: old.digest() != new.digest() };
+        stays.then_some(touch)
     }
 
     fn remove_entry(&mut self, inode: u64) -> Option<Entry> {

@@ -221,12 +221,16 @@ impl Tree {
     }
 
     fn guest_at(&self, inode: u64) -> Option<GuestConfig> {
-        let entry = self.entry(inode)?;
-        if entry.head().kind != Kind::File || !entry.head().name.ends_with(".conf") {
+        if !may_be_guest(self.entry(inode)?) {
             return None;
         }
         GuestConfig::of(&self.path_of(inode)?)
     }
+}
+
+/// What can be told without the entry's path.
+fn may_be_guest(entry: &Entry) -> bool {
+    entry.head().kind == Kind::File && entry.head().name.ends_with(".conf")
 }
 
 #[cfg(test)]

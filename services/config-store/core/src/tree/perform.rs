@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Root, Tree, check::Plan};
+use super::{Root, Tree, check::Plan, may_be_guest};
 use crate::{
     entry::{Entry, Head, Kind},
     log::ChangeKind,
@@ -54,14 +54,11 @@ impl Tree {
                 effect(version, ChangeKind::Created(kind), Touched::Content)
             }
             Plan::Replace { inode, content } => {
-                let old = self.take(inode);
-                self.insert_entry(Entry::new(stamp(old.head().clone()), content));
+                self.alter(inode, |old| Entry::new(stamp(old.head().clone()), content));
                 effect(inode, ChangeKind::Written, Touched::Content)
             }
             Plan::Touch { inode, mtime } => {
-                let old = self.take(inode);
-                let head = Head { version, writer, mtime, ..old.head().clone() };
-                self.insert_entry(old.with_head(head));
+                self.alter(inode, |old| old.with_head(Head { version, writer, mtime, ..old.head().clone() }));
                 effect(inode, ChangeKind::Touched, Touched::Head)
             }
             Plan::Move { inode, parent, name, over } => {
@@ -93,6 +90,16 @@ impl Tree {
         self.insert_entry(old.with_head(head));
     }
 
+    /// Replaces an entry by one of the same place and kind, so that no index changes.
+    pub(super) fn alter(&mut self, inode: u64, new: impl FnOnce(&Entry) -> Entry) {
+        let entry = self.entries.get_mut(&inode).expect("the caller has looked it up");
+        self.bytes -= entry.content().len();
+        self.sum.subtract(entry.hash());
+        *entry = new(entry);
+        self.bytes += entry.content().len();
+        self.sum.add(entry.hash());
+    }
+
     /// Adds an entry to all indexes.
     pub(super) fn insert_entry(&mut self, entry: Entry) {
         let head = entry.head();
@@ -103,8 +110,9 @@ impl Tree {
         self.children.entry(parent).or_default().insert(name, inode);
         self.bytes += entry.content().len();
         self.sum.add(entry.hash());
+        let may_be_guest = may_be_guest(&entry);
         self.entries.insert(inode, entry);
-        if let Some(guest) = self.guest_at(inode) {
+        if may_be_guest && let Some(guest) = self.guest_at(inode) {
             self.guests.insert(guest.vmid, inode);
         }
     }
