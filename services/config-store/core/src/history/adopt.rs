@@ -60,17 +60,17 @@ impl History {
 
     /// Removes records above a version; returns their paths, whose records before are the present ones again.
     fn forget_after(&mut self, builder: &mut BatchBuilder, version: u64) -> BTreeSet<ConfigPath> {
-        let above = self.items.keys().filter(|(_, of)| *of > version).cloned();
-        let above: Vec<(ConfigPath, u64)> = above.collect();
+        let above = self.records().filter(|record| record.version > version);
+        let above: Vec<(ConfigPath, u64)> =
+            above.map(|record| (record.path.clone(), record.version)).collect();
         above.iter().for_each(|(path, version)| self.remove(builder, path, *version));
         let paths: BTreeSet<ConfigPath> = above.into_iter().map(|(path, _)| path).collect();
         for path in &paths {
-            let Some(last) = self.latest(path, u64::MAX).map(|item| item.record.version) else { continue };
-            if let Some(item) = self.items.get_mut(&(path.clone(), last))
+            if let Some(item) = self.items.get_mut(path).and_then(|items| items.back_mut())
                 && !item.record.kind.is_end()
                 && let Some(ended) = item.ended.take()
             {
-                self.past.remove(&(ended, last, path.clone()));
+                self.past.remove(&(ended, item.record.version, path.clone()));
             }
         }
         paths

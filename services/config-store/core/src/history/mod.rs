@@ -21,7 +21,7 @@ mod adopt;
 mod load;
 mod record;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 
 pub(crate) use self::adopt::Adopted;
 pub use self::record::{FileVersion, KeptContent, VersionKind};
@@ -57,6 +57,16 @@ struct Item {
     ended: Option<u64>,
 }
 
+impl Item {
+    /// It is past from this version on, unless it is already.
+    fn end(&mut self, ended: u64, past: &mut BTreeSet<(u64, u64, ConfigPath)>) {
+        if self.ended.is_none() {
+            self.ended = Some(ended);
+            past.insert((ended, self.record.version, self.record.path.clone()));
+        }
+    }
+}
+
 /// A content on disk: who refers to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Stored {
@@ -70,7 +80,8 @@ struct Stored {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History {
     limits: HistoryLimits,
-    items: BTreeMap<(ConfigPath, u64), Item>,
+    /// Of each path at least one, the oldest first.
+    items: BTreeMap<ConfigPath, VecDeque<Item>>,
     /// By the version that ended them: the first goes first.
     past: BTreeSet<(u64, u64, ConfigPath)>,
     /// By inode and the version that wrote it. Empty contents are not stored.
@@ -107,8 +118,12 @@ impl History {
 
     /// The newest record of a path below a version.
     fn latest(&self, path: &ConfigPath, before: u64) -> Option<&Item> {
-        let ((of, _), item) = self.items.range(..(path.clone(), before)).next_back()?;
-        (of == path).then_some(item)
+        self.items.get(path)?.iter().rfind(|item| item.record.version < before)
+    }
+
+    /// All records, by path and version.
+    fn records(&self) -> impl Iterator<Item = &FileVersion> {
+        self.items.values().flatten().map(|item| &item.record)
     }
 
     /// Changes the bounds; the next change is the first to keep them.
@@ -118,8 +133,8 @@ impl History {
 
     /// Forgets all that was at paths where nothing is any more.
     pub(crate) fn forget_gone(&mut self, builder: &mut BatchBuilder, tree: &Tree) {
-        let gone = self.items.keys().filter(|(path, _)| tree.get(path).is_none());
-        let gone: Vec<(ConfigPath, u64)> = gone.cloned().collect();
+        let gone = self.records().filter(|record| tree.get(&record.path).is_none());
+        let gone: Vec<(ConfigPath, u64)> = gone.map(|record| (record.path.clone(), record.version)).collect();
         gone.iter().for_each(|(path, version)| self.remove(builder, path, *version));
     }
 
@@ -188,11 +203,9 @@ impl History {
     fn add(&mut self, builder: &mut BatchBuilder, record: FileVersion) {
         let (path, version) = (record.path.clone(), record.version);
         // Nothing that comes later in a history that was left stays above it.
-        while let Some(latest) = self.latest(&path, u64::MAX).map(|item| item.record.version) {
-            if latest < version {
-                self.end(&path, latest, version);
-                break;
-            }
+        while let Some(latest) = self.latest(&path, u64::MAX).map(|item| item.record.version)
+            && latest >= version
+        {
             self.remove(builder, &path, latest);
         }
         if let Some(content) = &record.content
@@ -202,29 +215,46 @@ impl History {
             stored.records += 1;
         }
         builder.put(Space::History, record.key(), record.encode());
-        let is_end = record.kind.is_end();
-        self.items.insert((path.clone(), version), Item { record, ended: None });
-        if is_end {
-            self.end(&path, version, version);
-        }
-        let of_path = self.items.range((path.clone(), 0)..=(path.clone(), u64::MAX));
-        if of_path.clone().count() > self.limits.versions_of_path {
-            let oldest = of_path.map(|((_, version), _)| *version).next();
-            oldest.into_iter().for_each(|version| self.remove(builder, &path, version));
+        let most = self.limits.versions_of_path;
+        let items = self.append(record);
+        if items.len() > most {
+            let oldest = items[0].record.version;
+            self.remove(builder, &path, oldest);
         }
     }
 
-    fn end(&mut self, path: &ConfigPath, version: u64, ended: u64) {
-        if let Some(item) = self.items.get_mut(&(path.clone(), version))
-            && item.ended.is_none()
-        {
-            item.ended = Some(ended);
-            self.past.insert((ended, version, path.clone()));
+    /// Takes the newest record of a path and gives all that it has. Each is past since the next one; one that says that
+    /// there is no file is so at once.
+    fn append(&mut self, record: FileVersion) -> &VecDeque<Item> {
+        let version = record.version;
+        let items = self.items.entry(record.path.clone()).or_insert_with(|| VecDeque::with_capacity(1));
+        if let Some(latest) = items.back_mut() {
+            latest.end(version, &mut self.past);
         }
+        let mut item = Item { record, ended: None };
+        if item.record.kind.is_end() {
+            item.end(version, &mut self.past);
+        }
+        items.push_back(item);
+        items
+    }
+
+    fn take_item(&mut self, path: &ConfigPath, version: u64) -> Option<Item> {
+        let btree_map::Entry::Occupied(mut of_path) = self.items.entry(path.clone()) else { return None };
+        let items = of_path.get_mut();
+        // As a rule it is the first.
+        let index = items.iter().position(|item| item.record.version == version)?;
+        let item = items.remove(index);
+        if items.is_empty() {
+            of_path.remove();
+        } else if items.len() * 4 <= items.capacity() {
+            items.shrink_to_fit();
+        }
+        item
     }
 
     fn remove(&mut self, builder: &mut BatchBuilder, path: &ConfigPath, version: u64) {
-        let Some(item) = self.items.remove(&(path.clone(), version)) else { return };
+        let Some(item) = self.take_item(path, version) else { return };
         if let Some(ended) = item.ended {
             self.past.remove(&(ended, version, path.clone()));
         }
@@ -256,7 +286,9 @@ impl History {
             Some(stored) if stored.live => {
                 stored.live = false;
                 self.bytes += stored.size;
-                self.drop_unused(builder, place);
+                if stored.records == 0 {
+                    self.drop_unused(builder, place);
+                }
             }
             _ => {}
         }

@@ -106,7 +106,7 @@ impl Node {
             let newest = self.history.versions(&path, u64::MAX).next().unwrap();
             assert_eq!(newest.content, Some(KeptContent::of(entry)), "{path}");
         }
-        for item in self.history.items.values() {
+        for item in self.history.items.values().flatten() {
             let size = item.record.content.map(|content| content.size);
             assert_eq!(self.content(&item.record).map(|content| content.len()), size, "{:?}", item.record);
         }
