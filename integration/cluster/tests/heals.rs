@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use cluster_tests::{
-    Lab, PATIENCE, cli, wait,
+    Lab, PATIENCE, cli, replicas, wait,
     writer::{self, Writer},
 };
 use nix::{
@@ -169,4 +169,64 @@ async fn a_store_that_is_damaged_is_filled_again_by_the_other_nodes() {
     let log = cli::done(lab.node(1), &["log"]).await;
     assert!(log.contains("the store was damaged, is kept as"), "{log}");
     cli::put(victim, "after", "written by who was damaged\n").await;
+}
+
+/// Kills configd and waits until the next one has loaded its store, and made table files of the write-ahead log.
+async fn reload_store(node: &Node) {
+    kill(node, "configd").await;
+    wait::until("an answer of configd", async || replicas::status(node).await).await;
+}
+
+fn hang_up(node: &Node) {
+    let supervisor = node.pid(quorate_node::NAME).expect("the node runs");
+    signal::kill(Pid::from_raw(supervisor), Signal::SIGHUP).expect("it runs");
+}
+
+/// Waits for the repair of a running node's store, which must have named the file.
+async fn rewritten(node: &Node) {
+    let log = wait::until("a new store", async || {
+        let log = cli::pvecm(node, &["log"]).await.out;
+        if log.contains("the store was written anew") { Ok(log) } else { Err(log) }
+    })
+    .await;
+    assert!(log.lines().any(|line| line.contains("the store is damaged") && line.contains(".sst")), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scrub_repairs_the_store_of_a_running_member() {
+    let lab = Lab::cluster(3).await;
+    let victim = lab.node(2);
+    reload_store(victim).await;
+    lab.settled(&lab.all()).await;
+
+    damage_store(victim);
+    hang_up(victim);
+
+    rewritten(victim).await;
+    // Without the third, this write needs the new store; and a replica that forgot could not go on.
+    lab.node(3).kill(None).await.expect("the node runs");
+    let two = [lab.node(1), victim];
+    lab.settled(&two).await;
+    cli::put(victim, "after", "kept\n").await;
+    reload_store(victim).await;
+    lab.settled(&two).await;
+    assert_eq!(cli::done(victim, &["cfg", "get", "after"]).await, "kept\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scrub_saves_the_tree_of_a_node_without_peers() {
+    let lab = Lab::nodes(1).await;
+    let node = lab.node(1);
+    cli::put(node, "before", "kept\n").await;
+    reload_store(node).await;
+
+    damage_store(node);
+    hang_up(node);
+
+    rewritten(node).await;
+    cli::put(node, "after", "kept\n").await;
+    reload_store(node).await;
+    for path in ["before", "after"] {
+        assert_eq!(cli::done(node, &["cfg", "get", path]).await, "kept\n");
+    }
 }

@@ -38,7 +38,7 @@ use crate::{
     refusal,
     rocks::StoreError,
     status::{Notable, Status},
-    store_thread::{StoreThread, Written},
+    store_thread::{Report, StoreThread},
     view::View,
     votes,
     watchers::Watchers,
@@ -95,7 +95,7 @@ pub(crate) struct Driver {
     replica: Replica,
     identity: Identity,
     store: StoreThread,
-    written: mpsc::UnboundedReceiver<Written>,
+    written: mpsc::UnboundedReceiver<Report>,
     outgoing: Option<mpsc::UnboundedSender<Outgoing>>,
     multicasts: Vec<Bytes>,
     votes: Option<QuorumStatus>,
@@ -115,7 +115,7 @@ enum Turn {
     Command(Option<Command>),
     Group(Option<GroupInput>),
     Quorum(Option<Option<QuorumStatus>>),
-    Written(Written),
+    Store(Report),
     Deadline,
     Stop,
 }
@@ -166,7 +166,7 @@ impl Driver {
                 Turn::Command(Some(command)) => self.commands(command).await,
                 Turn::Group(Some(input)) => self.group(input),
                 Turn::Quorum(Some(status)) => self.quorum(status),
-                Turn::Written(written) => self.written(written),
+                Turn::Store(report) => self.report(report),
                 Turn::Deadline => self.deadline().await,
             }
             self.drain().await;
@@ -182,7 +182,7 @@ impl Driver {
             biased;
             () = self.parts.shutdown.cancelled() => Turn::Stop,
             // No thread, no completions: while the store is closed there is nothing to wait for here.
-            Some(written) = self.written.recv() => Turn::Written(written),
+            Some(report) = self.written.recv() => Turn::Store(report),
             status = self.parts.quorum.recv() => Turn::Quorum(status),
             input = self.parts.group.recv() => Turn::Group(input),
             () = until(deadline) => Turn::Deadline,
@@ -225,6 +225,7 @@ impl Driver {
                 let _ = answer.send(self.versions(&path, before, limit));
             }
             Command::ReadStore { read } => self.store.read(read),
+            Command::Scrub => self.store.scrub(),
             Command::ConflictDropped { entries } => {
                 self.conflict_entries = self.conflict_entries.saturating_sub(entries);
             }
@@ -303,14 +304,40 @@ impl Driver {
         self.feed(input);
     }
 
-    fn written(&mut self, (batch, result): Written) {
+    fn report(&mut self, report: Report) {
+        match report {
+            Report::Written(batch, result) => self.written(batch, result),
+            Report::Damaged(damage) => self.repair(damage),
+            Report::Rewritten { kept, conflict_entries } => {
+                tracing::warn!(kept = %kept.display(), "the store was written anew");
+                self.conflict_entries = conflict_entries;
+                self.parts.status.note(&Notable::StoreRewritten { kept });
+            }
+            Report::Closed(error) => self.store_failed(Some(NO_BATCH), &error),
+        }
+    }
+
+    /// Only at the beginning of a turn: every batch that was cut must have reached the store's thread.
+    fn repair(&self, damage: String) {
+        tracing::error!(damage, "the store is damaged: a new one is written from memory");
+        self.parts.status.note(&Notable::DamageFound { damage });
+        self.store.rewrite(self.replica.whole(), self.replica.file_history().past_contents());
+    }
+
+    fn written(&mut self, batch: BatchId, result: Result<(), StoreError>) {
         if let Some(started) = self.batch_started.take() {
             self.parts.metrics.batch_written(started.elapsed());
         }
         self.applying.clear();
         match result {
             Ok(()) => self.feed(Input::Stored { batch }),
-            Err(error) => self.store_failed(Some(batch), &error.into()),
+            Err(error) => {
+                // A compaction has met it before a scrub.
+                if error.is_damage() {
+                    self.repair(quorate_daemon::telemetry::chain(&error));
+                }
+                self.store_failed(Some(batch), &error.into());
+            }
         }
     }
 
@@ -399,6 +426,7 @@ impl Driver {
     async fn reload(&mut self, discard_tree: bool) -> Result<String, Error> {
         let identity = self.parts.identities.read()?;
         if !discard_tree && identity == self.identity {
+            self.store.scrub();
             return Ok(String::new());
         }
         self.stop_store().await;

@@ -62,6 +62,8 @@ pub(crate) enum Command {
     ReadStore {
         read: Box<dyn FnOnce(&Store) + Send>,
     },
+    /// A read of the store failed: it may be damaged.
+    Scrub,
     /// Entries of a conflict copy are gone.
     ConflictDropped {
         entries: u64,
@@ -137,7 +139,11 @@ impl ReplicaHandle {
         let (answer, answered) = oneshot::channel();
         let read = Box::new(move |store: &Store| drop(answer.send(read(store))));
         self.commands.send(Command::ReadStore { read }).await.map_err(|_| Error::Stopped)?;
-        Ok(answered.await.map_err(|_| Error::Stopped)??)
+        let read: Result<T, StoreError> = answered.await.map_err(|_| Error::Stopped)?;
+        if read.is_err() {
+            let _ = self.commands.send(Command::Scrub).await;
+        }
+        Ok(read?)
     }
 
     /// A content of the history; `None` if it is not there any more.

@@ -12,6 +12,7 @@
 //! | `driver.rs` | the one task that owns the replica |
 //! | `view.rs` | the tree as readers see it |
 //! | `rocks.rs`, `store_thread.rs`, `opening.rs` | RocksDB, the thread that writes to it, and how it is opened |
+//! | `scrub.rs` | damage of a store that is in use |
 //! | `group.rs`, `group_events.rs` | the process groups of all replicas and of all status stores |
 //! | `quorum.rs`, `votes.rs` | the votes |
 //! | `identity.rs` | which node of which cluster this is |
@@ -55,6 +56,7 @@ mod quorum;
 mod read;
 mod refusal;
 pub mod rocks;
+mod scrub;
 mod status;
 mod store_thread;
 mod token_file;

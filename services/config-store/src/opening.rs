@@ -2,7 +2,6 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::Arc,
     time::Instant,
 };
 
@@ -15,7 +14,7 @@ use crate::{
     error::Error,
     identity::Identity,
     rocks::{Store, StoreError},
-    store_thread::{StoreThread, Written},
+    store_thread::{Report, StoreThread},
 };
 
 /// Stands for this node while it is in no cluster; never leaves the process.
@@ -28,8 +27,8 @@ const STANDALONE_NODE: NodeId = match NodeId::new(1) {
 pub(crate) struct Opened {
     pub(crate) replica: Replica,
     pub(crate) store: StoreThread,
-    /// What became of the batches that the store was given.
-    pub(crate) written: mpsc::UnboundedReceiver<Written>,
+    /// What became of the batches that the store was given, and of the store.
+    pub(crate) written: mpsc::UnboundedReceiver<Report>,
     pub(crate) conflict_entries: u64,
     /// Where the store lies that was damaged and given up for this one.
     pub(crate) damaged: Option<PathBuf>,
@@ -65,7 +64,7 @@ fn open_as_it_is(path: &Path, identity: &Identity) -> Result<Opened, Error> {
     let store = Store::open(path)?;
     let (replica, conflict_entries) = load(&store, path, identity)?;
     let (completions, written) = mpsc::unbounded_channel();
-    let store = StoreThread::start(Arc::new(store), completions)?;
+    let store = StoreThread::start(store, completions)?;
     Ok(Opened { replica, store, written, conflict_entries, damaged: None })
 }
 

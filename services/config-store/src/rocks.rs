@@ -18,11 +18,11 @@ use std::{
 use bytes::Bytes;
 use config_store_core::{
     Batch, ConflictHeader, ConflictItem, Image, KeptContent, LoadError, Loader, META_FORMAT, META_KEY, Space,
-    conflict_key, conflict_removal, content_key,
+    Write, conflict_key, conflict_removal, content_key,
 };
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind, IteratorMode, Options, WriteBatch,
-    WriteOptions,
+    ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind, IteratorMode, Options, ReadOptions,
+    WriteBatch, WriteOptions,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -32,6 +32,8 @@ const WRITE_BUFFER_BYTES: usize = 4 << 20;
 const WAL_BYTES_MAX: u64 = 32 << 20;
 /// Bytes of a conflict copy that are read at once: a file more fits into memory at any time.
 const CONFLICT_READ_BYTES: usize = 1 << 20;
+/// Bytes that a scrub reads between two pauses.
+const SCRUB_BYTES: usize = 1 << 20;
 /// RocksDB's own log files that are kept.
 const LOG_FILES_KEPT: usize = 3;
 /// The file with RocksDB's sequence number of the last synced write, and its complement as a check.
@@ -108,8 +110,10 @@ impl StoreError {
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Damaged { .. } | Self::Lost { .. } => true,
-            Self::Open { source, .. } | Self::Read { source, .. } => source.kind() == ErrorKind::Corruption,
-            Self::Newer { .. } | Self::Write { .. } => false,
+            Self::Open { source, .. } | Self::Read { source, .. } | Self::Write { source, .. } => {
+                source.kind() == ErrorKind::Corruption
+            }
+            Self::Newer { .. } => false,
         }
     }
 }
@@ -147,7 +151,7 @@ impl Store {
             .map_err(|source| StoreError::Open { path: path.to_owned(), source })?;
         let synced = File::options().write(true).create(true).truncate(false).open(path.join(SYNCED));
         let synced = synced.inspect_err(|error| tracing::warn!(%error, "cannot note what is synced")).ok();
-        Self { db, path: path.to_owned(), synced }.checked()
+        Self { db, path: path.to_owned(), synced }.checked(last_synced(path))
     }
 
     /// Opens a store that there is, for reading only: nothing is written to its disk.
@@ -160,13 +164,15 @@ impl Store {
         if let Some(name) = names.iter().find(|name| !is_known(name.as_str())) {
             return Err(StoreError::Newer { path: path.to_owned(), what: format!("key space '{name}'") });
         }
+        // First: the store may be written meanwhile.
+        let synced = last_synced(path);
         let db = DB::open_cf_descriptors_read_only(&Options::default(), path, families(), false)
             .map_err(|source| StoreError::Open { path: path.to_owned(), source })?;
-        Self { db, path: path.to_owned(), synced: None }.checked()
+        Self { db, path: path.to_owned(), synced: None }.checked(synced)
     }
 
     /// The store, if its format is known and it has all that was synced.
-    fn checked(self) -> Result<Self, StoreError> {
+    fn checked(self, synced: Option<u64>) -> Result<Self, StoreError> {
         let meta =
             self.db.get_cf(self.family(Space::Meta), META_KEY).map_err(|source| self.unread(source))?;
         let format = meta.and_then(|meta| meta.first().copied()).unwrap_or(META_FORMAT);
@@ -174,7 +180,7 @@ impl Store {
             return Err(StoreError::Newer { path: self.path, what: format!("format {format}") });
         }
         let found = self.db.latest_sequence_number();
-        match last_synced(&self.path) {
+        match synced {
             Some(synced) if synced > found => Err(StoreError::Lost { path: self.path, found, synced }),
             _ => Ok(self),
         }
@@ -194,6 +200,62 @@ impl Store {
             }
         }
         loader.finish().map_err(|source| self.damaged(source))
+    }
+
+    /// Its directory.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Reads the files as the next start would, beside the writes: through a second instance, which has nothing cached.
+    /// `go_on` is asked now and then, and may take its time.
+    pub(crate) fn scrub(&self, mut go_on: impl FnMut() -> bool) -> Result<(), StoreError> {
+        // Once it is open, it holds all its files.
+        self.db.disable_file_deletions().map_err(|source| self.unread(source))?;
+        let second = Self::open_read_only(&self.path);
+        self.db.enable_file_deletions().map_err(|source| self.unread(source))?;
+        let second = second?;
+        let mut bytes = 0;
+        for space in Space::ALL {
+            let mut options = ReadOptions::default();
+            options.fill_cache(false);
+            for item in second.db.iterator_cf_opt(second.family(space), options, IteratorMode::Start) {
+                let (key, value) = item.map_err(|source| self.unread(source))?;
+                bytes += key.len() + value.len();
+                if bytes >= SCRUB_BYTES {
+                    bytes = 0;
+                    if !go_on() {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fills a new store with `whole`, and with what can still be read here of these contents and of the conflict copies.
+    pub(crate) fn rewrite(&self, new: &Self, whole: Batch, contents: Vec<Bytes>) -> Result<(), StoreError> {
+        let contents = contents.into_iter().filter_map(|key| {
+            let value = self.db.get_cf(self.family(Space::Content), &key).ok()??;
+            Some(Write { space: Space::Content, key, value: Some(value.into()) })
+        });
+        let conflicts = self.db.iterator_cf(self.family(Space::Conflict), IteratorMode::Start);
+        let conflicts = conflicts.map_while(Result::ok).map(|(key, value)| Write {
+            space: Space::Conflict,
+            key: key.into(),
+            value: Some(value.into()),
+        });
+        let (mut part, mut bytes) = (Batch { id: whole.id, writes: Vec::new() }, 0);
+        for write in contents.chain(conflicts).chain(whole.writes) {
+            bytes += write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
+            part.writes.push(write);
+            if bytes >= WRITE_BUFFER_BYTES {
+                new.write(&part)?;
+                part.writes.clear();
+                bytes = 0;
+            }
+        }
+        new.write(&part)
     }
 
     fn damaged(&self, source: LoadError) -> StoreError {
@@ -363,7 +425,7 @@ fn families() -> [ColumnFamilyDescriptor; Space::ALL.len()] {
 mod tests {
     use config_store_core::{
         ConfigPath, Expect, Extensions, Input, Operation, OperationRequest, Output, Replica, RequestId,
-        Settings, Write,
+        Settings,
     };
     use quorate_types::NodeId;
     use std::time::{Duration, Instant};
@@ -394,7 +456,7 @@ mod tests {
             content: Bytes::from_static(content.as_bytes()),
         };
         let request = OperationRequest {
-            id: RequestId([9; 16]),
+            id: RequestId(rand::random()),
             mtime: 5,
             trace: None,
             extensions: Extensions::default(),
@@ -573,5 +635,80 @@ mod tests {
         drop(store);
         let bytes: u64 = files(dir.path()).iter().map(|path| path.metadata().expect("there").len()).sum();
         assert!(bytes < 40 << 20, "{bytes}");
+    }
+
+    /// Changes a byte of the newest file with this ending; gives its name.
+    fn harm(store: &Path, ending: &str) -> String {
+        let is_meant = |path: &PathBuf| path.extension().is_some_and(|own| own == ending);
+        let path = files(store).into_iter().filter(is_meant).max().expect("such a file");
+        let byte = fs::read(&path).expect("readable")[10];
+        File::options()
+            .write(true)
+            .open(&path)
+            .expect("writable")
+            .write_all_at(&[!byte], 10)
+            .expect("written");
+        path.file_name().expect("a name").to_string_lossy().into_owned()
+    }
+
+    #[test]
+    fn a_scrub_names_a_damaged_table_that_the_cache_hides() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let store = Store::open(dir.path()).expect("a new store");
+        store
+            .write(&Batch { id: 1, writes: vec![content(1, Some(Bytes::from(vec![7; 1000])))] })
+            .expect("written");
+        store.db.flush_cf(store.family(Space::Content)).expect("a table");
+        let read = || store.db.get_cf(store.family(Space::Content), content_key(2, 1));
+        read().expect("undamaged");
+        store.scrub(|| true).expect("undamaged");
+
+        let name = harm(dir.path(), "sst");
+
+        read().expect("cached");
+        let error = store.scrub(|| true).expect_err("damaged");
+        assert!(error.is_damage() && format!("{error:?}").contains(&name), "{error:?}");
+    }
+
+    #[test]
+    fn a_scrub_beside_writes_and_compactions_finds_nothing() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let store = Store::open(dir.path()).expect("a new store");
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                for id in 1..200 {
+                    let writes = vec![content(id % 8, Some(Bytes::from(vec![7; 200_000])))];
+                    store.write(&Batch { id, writes }).expect("written");
+                }
+            });
+            while !writer.is_finished() {
+                store.scrub(|| true).expect("undamaged");
+            }
+        });
+    }
+
+    #[test]
+    fn a_store_with_a_damaged_log_is_rewritten_with_its_past_and_takes_the_next_batch() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let [old, new] = ["old", "new"].map(|name| Store::open(&dir.path().join(name)).expect("a new store"));
+        let mut replica = Replica::load(settings(), old.load().expect("empty"));
+        replica.handle_input(Instant::now(), Input::LocalMode(true));
+        for (path, content) in [("a", "past"), ("a", "present"), ("b", "untouched")] {
+            put(&mut replica, path, content);
+        }
+        drain(&mut replica, &old);
+        old.db.put_cf(old.family(Space::Conflict), conflict_key(0, 1), b"an entry").expect("written");
+        harm(old.path(), "log");
+        assert!(old.scrub(|| true).expect_err("damaged").is_damage());
+
+        old.rewrite(&new, replica.whole(), replica.file_history().past_contents()).expect("written");
+        put(&mut replica, "a", "next");
+        drain(&mut replica, &new);
+
+        let loaded = Replica::load(settings(), new.load().expect("undamaged"));
+        assert_eq!(loaded.tree().checksum(), replica.tree().checksum());
+        assert_eq!(loaded.file_history(), replica.file_history());
+        assert!(loaded.log().after(0).eq(replica.log().after(0)));
+        assert_eq!(new.conflict_entries().expect("readable"), 1);
     }
 }

@@ -3,23 +3,37 @@
 //! A synced write takes as long as the disk takes; meanwhile the replica goes on taking messages, and
 //! everything that arrives in that time forms the next batch.
 
-use std::{sync::Arc, thread::JoinHandle};
+use std::{path::PathBuf, sync::Arc, thread::JoinHandle};
 
+use bytes::Bytes;
 use config_store_core::{Batch, BatchId};
 use tokio::sync::mpsc;
 
 use crate::{
+    aside::{self, Why},
     error::Error,
     rocks::{Store, StoreError},
+    scrub::{self, Scrubber},
 };
 
-/// A batch that was written, or not.
-pub(crate) type Written = (BatchId, Result<(), StoreError>);
+/// What the thread tells.
+pub(crate) enum Report {
+    /// A batch was written, or not.
+    Written(BatchId, Result<(), StoreError>),
+    /// A scrub found this.
+    Damaged(String),
+    /// A new store is in use; the damaged one is kept there.
+    Rewritten { kept: PathBuf, conflict_entries: u64 },
+    /// The store is closed, and the thread has ended.
+    Closed(Error),
+}
 
 /// What the thread is asked to do.
 enum Job {
     Write(Batch),
     Read(Box<dyn FnOnce(&Store) + Send>),
+    Scrub,
+    Rewrite(Batch, Vec<Bytes>),
 }
 
 /// The way to the thread. Dropping it waits until the thread has written what it was given and has closed the store:
@@ -30,23 +44,15 @@ pub(crate) struct StoreThread {
 }
 
 impl StoreThread {
-    /// Starts a thread for an open store; completions go to `written`.
-    pub(crate) fn start(store: Arc<Store>, written: mpsc::UnboundedSender<Written>) -> Result<Self, Error> {
+    /// Starts a thread for an open store; completions go to `reports`.
+    pub(crate) fn start(store: Store, reports: mpsc::UnboundedSender<Report>) -> Result<Self, Error> {
         // Unbounded, but the replica has never more than one batch under way, and whoever reads waits for the answer.
-        let (jobs, mut queue) = mpsc::unbounded_channel::<Job>();
+        let (jobs, queue) = mpsc::unbounded_channel::<Job>();
         let thread = std::thread::Builder::new()
             .name("store".to_owned())
             .spawn(move || {
-                while let Some(job) = queue.blocking_recv() {
-                    match job {
-                        Job::Read(read) => read(&store),
-                        Job::Write(batch) => {
-                            let result = store.write(&batch);
-                            if written.send((batch.id, result)).is_err() {
-                                return;
-                            }
-                        }
-                    }
+                if let Err(error) = work(store, queue, &reports) {
+                    let _ = reports.send(Report::Closed(error));
                 }
             })
             .map_err(Error::Thread)?;
@@ -70,6 +76,16 @@ impl StoreThread {
         let _ = self.jobs.send(Job::Read(Box::new(read)));
     }
 
+    /// Has the files checked without waiting for their time.
+    pub(crate) fn scrub(&self) {
+        let _ = self.jobs.send(Job::Scrub);
+    }
+
+    /// Replaces the store between two batches: see [`Store::rewrite`].
+    pub(crate) fn rewrite(&self, whole: Batch, contents: Vec<Bytes>) {
+        let _ = self.jobs.send(Job::Rewrite(whole, contents));
+    }
+
     /// Waits until everything is written and the store is closed, without blocking the caller's thread.
     pub(crate) async fn close(self) {
         let _ = tokio::task::spawn_blocking(move || drop(self)).await;
@@ -84,4 +100,40 @@ impl Drop for StoreThread {
             let _ = thread.join();
         }
     }
+}
+
+fn work(
+    store: Store,
+    mut queue: mpsc::UnboundedReceiver<Job>,
+    reports: &mpsc::UnboundedSender<Report>,
+) -> Result<(), Error> {
+    let scrubbed = |store: Store| {
+        let (store, reports) = (Arc::new(store), reports.clone());
+        let found = move |damage| drop(reports.send(Report::Damaged(damage)));
+        Scrubber::start(Arc::clone(&store), found).map(|scrubber| (store, scrubber))
+    };
+    let (mut store, mut scrubber) = scrubbed(store)?;
+    while let Some(job) = queue.blocking_recv() {
+        match job {
+            Job::Read(read) => read(&store),
+            Job::Write(batch) => drop(reports.send(Report::Written(batch.id, store.write(&batch)))),
+            Job::Scrub => scrubber.wake(),
+            Job::Rewrite(whole, contents) => match scrub::write_beside(&store, whole, contents) {
+                Ok(beside) => {
+                    let path = store.path().to_owned();
+                    drop((scrubber, store));
+                    scrub::exchange(&path, &beside)?;
+                    let kept = aside::set_aside(&beside, Why::Damaged)?;
+                    (store, scrubber) = scrubbed(Store::open(&path)?)?;
+                    let _ =
+                        reports.send(Report::Rewritten { kept, conflict_entries: store.conflict_entries()? });
+                }
+                Err(error) => {
+                    let error = quorate_daemon::telemetry::chain(&error);
+                    tracing::error!(error, "no new store can be written: the damaged one stays in use");
+                }
+            },
+        }
+    }
+    Ok(())
 }

@@ -161,7 +161,7 @@ pub(crate) fn root(reader: &mut Reader) -> Result<Root, WireError> {
 }
 
 /// Collects writes until a batch is cut; a later write of a key replaces an earlier one.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct BatchBuilder {
     writes: BTreeMap<(Space, Bytes), Option<Bytes>>,
     meta: bool,

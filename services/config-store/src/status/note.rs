@@ -37,6 +37,16 @@ pub(crate) enum Notable {
         /// Where the damaged one lies.
         path: PathBuf,
     },
+    /// The store that is in use is damaged.
+    DamageFound {
+        /// Which file, and how.
+        damage: String,
+    },
+    /// It was replaced by what this node has in memory.
+    StoreRewritten {
+        /// Where the damaged one lies.
+        kept: PathBuf,
+    },
     /// What this node wrote without the cluster was put aside.
     ConflictKept {
         /// How many entries.
@@ -55,8 +65,8 @@ impl Notable {
     /// Syslog's priority: notice for what somebody should look at, else information.
     fn priority(&self) -> u32 {
         match self {
-            Self::StoreDamaged { .. } => 3,
-            Self::ConflictKept { .. } | Self::ConfTakenBack { .. } => 4,
+            Self::StoreDamaged { .. } | Self::DamageFound { .. } => 3,
+            Self::ConflictKept { .. } | Self::ConfTakenBack { .. } | Self::StoreRewritten { .. } => 4,
             Self::QuorumLost => 5,
             Self::NodesChanged { left, .. } if !left.is_empty() => 5,
             _ => 6,
@@ -87,6 +97,10 @@ impl fmt::Display for Notable {
                     "the store was damaged, is kept as {}, and is filled anew from the cluster",
                     path.display()
                 )
+            }
+            Self::DamageFound { damage } => write!(f, "the store is damaged: {damage}"),
+            Self::StoreRewritten { kept } => {
+                write!(f, "the store was written anew; the damaged one is kept as {}", kept.display())
             }
             Self::ConfTakenBack { version, reason } => {
                 let back = version.saturating_add(1);

@@ -126,6 +126,18 @@ impl History {
         self.items.values().flatten().map(|item| &item.record)
     }
 
+    /// Stores all records again.
+    pub(crate) fn put_all(&self, builder: &mut BatchBuilder) {
+        self.records().for_each(|record| builder.put(Space::History, record.key(), record.encode()));
+    }
+
+    /// Keys of the contents that no file has any more: only storage has those.
+    #[must_use]
+    pub fn past_contents(&self) -> Vec<bytes::Bytes> {
+        let past = self.contents.iter().filter(|(_, stored)| !stored.live);
+        past.map(|((inode, version), _)| content_key(*inode, *version)).collect()
+    }
+
     /// Changes the bounds; the next change is the first to keep them.
     pub(crate) fn set_limits(&mut self, limits: HistoryLimits) {
         self.limits = limits;

@@ -12,6 +12,7 @@ use crate::{
     io::{Output, Reason},
     message::Message,
     request::RequestError,
+    tree::Touched,
 };
 
 /// The batch under way, and up to where in which epoch it has everything.
@@ -37,6 +38,18 @@ impl InFlight {
 }
 
 impl Replica {
+    /// All that the replica has in memory, for an empty store that takes the place of a damaged one after the batch under
+    /// way; the next batch fits on it. Conflict copies and past contents that were stored before are not in it.
+    #[must_use]
+    pub fn whole(&self) -> Batch {
+        let mut builder = self.builder.clone();
+        self.tree.entries().for_each(|entry| builder.put_entry(entry, Touched::Content));
+        self.log.after(0).for_each(|record| builder.put_record(record));
+        self.history.put_all(&mut builder);
+        builder.put_epochs(&self.epochs);
+        builder.cut(self.last_batch, &self.meta())
+    }
+
     /// Stores what changed, unless a batch is under way: then its end does.
     pub(super) fn flush(&mut self) {
         if self.in_flight.is_some() || matches!(self.phase, Phase::Failed) {
