@@ -372,7 +372,8 @@ impl Driver {
     async fn restart(&mut self) -> Result<(), Error> {
         let identity = self.parts.identities.read()?;
         self.stop_store().await;
-        self.install(identity)
+        let resumes = identity == self.identity && identity.node.is_some();
+        self.install(identity, resumes)
     }
 
     /// Ends the store's thread, so that the store may be opened again.
@@ -386,12 +387,18 @@ impl Driver {
         ended.close().await;
     }
 
-    fn install(&mut self, identity: Identity) -> Result<(), Error> {
+    /// `resumes`: as the same member of the same cluster.
+    fn install(&mut self, identity: Identity, resumes: bool) -> Result<(), Error> {
         let place = Place { path: &self.parts.store_path, repair: self.parts.identities.has_peers() };
         let opened = opening::open(place, &identity)?;
         note_repair(&self.parts.status, opened.damaged.as_deref());
         self.replica = opened.replica;
-        self.parts.view.reset(self.replica.tree().clone());
+        let tree = self.replica.tree().clone();
+        if resumes {
+            self.parts.view.resume(tree);
+        } else {
+            self.parts.view.reset(tree);
+        }
         self.store = opened.store;
         self.written = opened.written;
         self.conflict_entries = opened.conflict_entries;
@@ -445,7 +452,7 @@ impl Driver {
             true => aside::set_aside(&self.parts.store_path, Why::BeforeJoin)?,
             false => PathBuf::new(),
         };
-        self.install(identity)?;
+        self.install(identity, false)?;
         Ok(backup)
     }
 
@@ -489,6 +496,9 @@ impl Driver {
                     }
                     self.parts.health.set(crate::SERVICE, matches!(to, State::Local | State::Synced)).await;
                     if to == State::Synced {
+                        if self.parts.view.in_sync(self.replica.tree()) {
+                            self.watchers.reset(self.replica.tree().version());
+                        }
                         self.follow_conf();
                     }
                 }

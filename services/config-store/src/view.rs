@@ -1,11 +1,11 @@
 //! The tree as readers see it: what can no longer be lost, behind a lock that is held for moments only.
 //!
 //! The driver follows the replica's certain steps here before it answers the writes that made them. Readers (gRPC
-//! calls, the mount, the generated files) never wait for the driver, and none of them sees the tree go back unless an
-//! operator overrides the quorum.
+//! calls, the mount, the generated files) never wait for the driver, and none of them sees what is certain go back while
+//! the process lives, unless an operator overrides the quorum.
 
 use std::sync::{
-    Arc, PoisonError, RwLock, RwLockReadGuard,
+    Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard,
     atomic::{AtomicBool, Ordering},
 };
 
@@ -34,6 +34,8 @@ pub(crate) struct View(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     tree: RwLock<Tree>,
+    /// A tree that was loaded anew and is older than what readers have seen: the next steps start from it.
+    behind: Mutex<Option<Tree>>,
     writable: AtomicBool,
     notices: broadcast::Sender<Notice>,
 }
@@ -42,7 +44,12 @@ impl View {
     /// A view of a tree that is not writable yet.
     pub(crate) fn new(tree: Tree) -> Self {
         let (notices, _) = broadcast::channel(NOTICES_MAX);
-        Self(Arc::new(Inner { tree: RwLock::new(tree), writable: AtomicBool::new(false), notices }))
+        Self(Arc::new(Inner {
+            tree: RwLock::new(tree),
+            behind: Mutex::new(None),
+            writable: AtomicBool::new(false),
+            notices,
+        }))
     }
 
     /// The tree. Keep the guard for a moment only: the driver waits for it.
@@ -62,6 +69,14 @@ impl View {
 
     /// Takes steps that have become certain.
     pub(crate) fn follow(&self, steps: Vec<Replacement>) {
+        let behind = self.behind().take();
+        if let Some(mut tree) = behind {
+            // The first step is the one that catches up with the cluster.
+            for step in steps {
+                tree.follow(step);
+            }
+            return self.reset(tree);
+        }
         let mut touches = Vec::with_capacity(steps.len());
         {
             let mut tree = self.0.tree.write().unwrap_or_else(PoisonError::into_inner);
@@ -74,8 +89,33 @@ impl View {
 
     /// Takes another tree.
     pub(crate) fn reset(&self, tree: Tree) {
+        *self.behind() = None;
         *self.0.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
         self.tell(Notice::Reset);
+    }
+
+    /// Takes the tree of the same replica, loaded anew. Its disk may lack what was certain by those of others: then readers
+    /// keep what they have until it has caught up.
+    pub(crate) fn resume(&self, tree: Tree) {
+        let shown = self.tree().version();
+        if tree.version() < shown {
+            *self.behind() = Some(tree);
+        } else {
+            self.reset(tree);
+        }
+    }
+
+    /// The replica is in sync with this tree. True if readers had to go back to it: after an override of the quorum there may
+    /// be nothing to catch up with.
+    pub(crate) fn in_sync(&self, tree: &Tree) -> bool {
+        let behind = self.behind().take_if(|behind| behind.checksum() == tree.checksum());
+        let Some(tree) = behind else { return false };
+        self.reset(tree);
+        true
+    }
+
+    fn behind(&self) -> MutexGuard<'_, Option<Tree>> {
+        self.0.behind.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Says whether the tree may be written.
@@ -127,5 +167,35 @@ mod tests {
         view.set_writable(true);
         assert!(matches!(notices.try_recv(), Ok(Notice::Writable(true))));
         assert!(notices.try_recv().is_err());
+    }
+
+    fn tree_of(names: &[&str]) -> Tree {
+        let mut tree = Tree::new();
+        for name in names {
+            tree.apply(1, 7, &Operation::Mkdir { path: name.parse().expect("a path") }).expect("allowed");
+        }
+        tree
+    }
+
+    #[test]
+    fn readers_do_not_go_back_with_a_store_that_is_opened_again() {
+        let (shown, cluster) = (tree_of(&["a"]), tree_of(&["a", "b"]));
+        let view = View::new(shown.clone());
+
+        view.resume(Tree::new());
+        assert!(!view.in_sync(&cluster));
+        assert_eq!(view.tree().checksum(), shown.checksum());
+
+        let entries = cluster.entries().cloned().collect();
+        view.follow(vec![Replacement { root: cluster.root(), entries, removed: Vec::new() }]);
+        assert_eq!(view.tree().checksum(), cluster.checksum());
+    }
+
+    #[test]
+    fn readers_go_back_if_the_cluster_does() {
+        let view = View::new(tree_of(&["a"]));
+        view.resume(Tree::new());
+        assert!(view.in_sync(&Tree::new()));
+        assert_eq!(view.tree().entry_count(), 0);
     }
 }
