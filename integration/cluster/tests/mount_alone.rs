@@ -28,8 +28,9 @@ use nix::{
     unistd::Group,
 };
 use quorate_proto::config::v1::{
-    SetDebugRequest, TouchRequest, config_service_client::ConfigServiceClient,
-    status_service_client::StatusServiceClient,
+    SetDebugRequest, TouchRequest, TransactOperation, TransactRequest,
+    config_service_client::ConfigServiceClient, status_service_client::StatusServiceClient,
+    transact_operation,
 };
 use tonic::Code;
 
@@ -511,4 +512,42 @@ async fn who_removes_entries_while_listing_them_misses_none() {
         fs::remove_file(entry.expect("an entry").path()).expect("listed once");
     }
     assert_eq!(names(&directory).len(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_of_100_000_entries_lists_each_once_and_finds_them() {
+    let Some((lab, at)) = alone().await else { return };
+    let many = at.join("many");
+    fs::create_dir(&many).expect("made");
+    let all: Vec<String> = (0..100_000).map(|number| format!("{number:06}")).collect();
+    let put = |name: &String| {
+        let put = transact_operation::Put {
+            path: format!("many/{name}"),
+            content: name.clone().into(),
+            expected_version: Some(0),
+        };
+        TransactOperation { operation: Some(transact_operation::Operation::Put(put)) }
+    };
+    let mut client = ConfigServiceClient::new(lab.node(1).gateway());
+    for part in all.chunks(256) {
+        let request =
+            TransactRequest { operations: part.iter().map(put).collect(), ..TransactRequest::default() };
+        client.transact(request).await.expect("there is room");
+    }
+    let lists = |wanted: &[String]| {
+        let entries =
+            fs::read_dir(&many).expect("a directory").map(|entry| entry.expect("an entry").file_name());
+        let mut listed: Vec<String> = entries.map(|name| name.to_string_lossy().into_owned()).collect();
+        listed.sort_unstable();
+        assert_eq!(listed.len(), wanted.len());
+        assert_eq!(listed.iter().zip(wanted).find(|(listed, wanted)| listed != wanted), None);
+    };
+
+    lists(&all);
+    for name in all.iter().step_by(97).chain(all.last()) {
+        assert_eq!(fs::read_to_string(many.join(name)).expect("it is found"), *name);
+    }
+    assert_eq!(errno(fs::metadata(many.join("100000"))), Some(Errno::ENOENT));
+    fs::remove_file(many.join(&all[0])).expect("removed");
+    lists(&all[1..]);
 }
