@@ -352,20 +352,13 @@ impl Knet {
                 return false;
             }
         };
-        let mut datagrams = Vec::new();
         for (buffer, meta) in self.buffers.iter().zip(&meta[..count]) {
             let whole = &buffer[..meta.len.min(buffer.len())];
-            if whole.is_empty() {
-                datagrams.push((meta.addr, Bytes::new()));
+            // An empty datagram has no chunk, and is counted all the same.
+            for datagram in whole.chunks(meta.stride.max(1)).chain(whole.is_empty().then_some(whole)) {
+                let datagram = Bytes::copy_from_slice(datagram);
+                self.links.handle_input(now, Input::Datagram { link, from: meta.addr, datagram });
             }
-            datagrams.extend(
-                whole
-                    .chunks(meta.stride.max(1))
-                    .map(|datagram| (meta.addr, Bytes::copy_from_slice(datagram))),
-            );
-        }
-        for (from, datagram) in datagrams {
-            self.links.handle_input(now, Input::Datagram { link, from, datagram });
         }
         self.drain(now);
         count > 0

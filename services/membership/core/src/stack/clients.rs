@@ -58,6 +58,23 @@ struct Client {
     questions: Questions,
 }
 
+impl Client {
+    fn tell(
+        &mut self,
+        client: ClientId,
+        at: Position,
+        is_safe: bool,
+        event: GroupEvent,
+        out: &mut VecDeque<Output>,
+    ) {
+        if self.delivery == Guarantee::Agreed || (is_safe && self.held.is_empty()) {
+            out.push_back(Output::Group { client, event });
+        } else {
+            self.held.push_back((at, event));
+        }
+    }
+}
+
 /// What a client has asked and was not answered: at most two questions, as one that comes later takes in those that wait
 /// behind the first. So a client that asks and asks needs no memory, and still gets an answer with every rotation.
 #[derive(Debug, Default)]
@@ -184,7 +201,7 @@ impl Clients {
                 let Position { ring, seq } = at;
                 let (origin, pid) = (from.node, from.pid);
                 let event = GroupEvent::Message { ring, seq, origin, pid, payload, spans_change };
-                self.tell_group(&group, at, &event, out);
+                self.tell_group(&group, at, event, out);
             }
             cpg::Event::Membership(change) => self.deliver_membership(at, change, out),
         }
@@ -201,7 +218,7 @@ impl Clients {
             .filter_map(|process| take_first(&mut self.leaves, &process))
             .collect();
         let Membership { group, members, joined, left } = change;
-        self.tell_group(&group, at, &GroupEvent::Members { ring, seq, members, joined, left }, out);
+        self.tell_group(&group, at, GroupEvent::Members { ring, seq, members, joined, left }, out);
         for client in leaving {
             self.release_all(client, out);
             self.forget(client);
@@ -223,7 +240,7 @@ impl Clients {
             let members = table.members(&group);
             let (joined, left) = (Vec::new(), Vec::new());
             let event = GroupEvent::Members { ring: at.ring, seq: at.seq, members, joined, left };
-            self.tell_group(&group, at, &event, out);
+            self.tell_group(&group, at, event, out);
         }
     }
 
@@ -277,31 +294,26 @@ impl Clients {
         told
     }
 
-    fn tell_group(
-        &mut self,
-        group: &GroupName,
-        at: Position,
-        event: &GroupEvent,
-        out: &mut VecDeque<Output>,
-    ) {
-        let clients: Vec<_> = self.by_group.get(group).into_iter().flatten().copied().collect();
-        for client in clients {
-            if self.clients.get(&client).is_some_and(|entry| entry.is_member) {
-                self.tell(client, at, event.clone(), out);
+    fn tell_group(&mut self, group: &GroupName, at: Position, event: GroupEvent, out: &mut VecDeque<Output>) {
+        let is_safe = self.is_safe(at);
+        let Some(clients) = self.by_group.get(group) else { return };
+        // The last client, mostly the only one, gets the event itself.
+        for (client, event) in clients.iter().zip(std::iter::repeat_n(event, clients.len())) {
+            if let Some(entry) = self.clients.get_mut(client).filter(|entry| entry.is_member) {
+                entry.tell(*client, at, is_safe, event, out);
             }
         }
     }
 
     fn tell(&mut self, client: ClientId, at: Position, event: GroupEvent, out: &mut VecDeque<Output>) {
-        let Some(entry) = self.clients.get_mut(&client) else {
-            return;
-        };
-        let is_safe = self.in_transition || self.safe.is_some_and(|safe| covers(safe, at));
-        if entry.delivery == Guarantee::Agreed || (is_safe && entry.held.is_empty()) {
-            out.push_back(Output::Group { client, event });
-        } else {
-            entry.held.push_back((at, event));
+        let is_safe = self.is_safe(at);
+        if let Some(entry) = self.clients.get_mut(&client) {
+            entry.tell(client, at, is_safe, event, out);
         }
+    }
+
+    fn is_safe(&self, at: Position) -> bool {
+        self.in_transition || self.safe.is_some_and(|safe| covers(safe, at))
     }
 
     fn release_all(&mut self, client: ClientId, out: &mut VecDeque<Output>) {
