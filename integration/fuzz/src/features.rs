@@ -3,6 +3,7 @@
 use membership_core::{
     feature::{Announcement, Features, LEVEL},
     service::ServiceMessage,
+    srp::Params,
 };
 use quorate_types::{NodeId, RingId};
 
@@ -21,7 +22,7 @@ pub fn check(input: &[u8]) {
 fn sequence(mut feed: Feed<'_>) {
     let ring = RingId { rep: 1, seq: 8 };
     let members: Vec<NodeId> = (1..=3).filter_map(|n| NodeId::new(n).ok()).collect();
-    let mut features = Features::new(Some(LEVEL), true);
+    let mut features = Features::new(Some(LEVEL), &Params::default());
     features.start_sync(ring, &members);
     let mut is_active = false;
     while !feed.is_empty() {
@@ -35,7 +36,7 @@ fn sequence(mut feed: Feed<'_>) {
                 features.activate();
                 is_active = true;
             }
-            2 => drop(features.set_fast_detection(op & 16 == 0)),
+            2 => drop(features.set_params(&Params { fast_detection: op & 16 == 0, ..Params::default() })),
             _ => {
                 let from = feed.node(4);
                 let payload = feed.piece();

@@ -267,7 +267,7 @@ fn message_seeds(ring: &[Bytes], put: &mut impl FnMut(&'static str, Vec<u8>)) {
             .to_wire()
             .to_vec(),
     );
-    let offer = membership_core::feature::Offer { level: 1, level_min: 0, features: 1 };
+    let offer = membership_core::feature::Offer { level: 1, level_min: 0, features: 0b1111, buffer: 1 << 20 };
     let announcement = Announcement { ring: RingId { rep: 1, seq: 8 }, offer }.to_wire();
     put("features", announcement.to_vec());
     let mut seed = vec![];

@@ -59,7 +59,7 @@ impl<'a, 'b> Harness<'a, 'b> {
         let stack = Stack::new(StackConfig {
             me: id(ME),
             members: (1..=u32::from(NODES)).map(id).collect(),
-            params: Params { initial_seq, ..Params::default() },
+            params: Params { initial_seq, socket_buffer: 1 << 20, ..Params::default() },
             config_version: u64::from(bits >> 1 & 1),
             feature_level: (bits & 4 == 0).then_some(feature::LEVEL),
             seed: 7,

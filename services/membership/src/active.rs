@@ -12,8 +12,8 @@ use membership_core::{
     cpg::ProcessTable,
     feature,
     srp::{
-        ConfigurationChange,
-        message::{Packet, decode},
+        ConfigurationChange, Params,
+        message::{Packet, TYPE_MCAST, TYPE_OFFSET, decode},
     },
     stack::{Input, Output, Stack, StackConfig, StackStatus},
     strangers::Stranger,
@@ -68,7 +68,7 @@ impl ActiveRing {
         let stack = Stack::new(StackConfig {
             me: config.me,
             members: config.member_ids(),
-            params: config.params.clone(),
+            params: params(&config, &transport),
             config_version: config.config_version,
             feature_level: Some(feature::LEVEL),
             seed: seed(config.me),
@@ -207,7 +207,7 @@ impl ActiveRing {
         );
         let input = Input::Reconfigure {
             members: self.config.member_ids(),
-            params: Box::new(self.config.params.clone()),
+            params: Box::new(params(&self.config, &self.transport)),
             config_version: self.config.config_version,
         };
         self.feed(now, input, clients, publisher);
@@ -216,13 +216,21 @@ impl ActiveRing {
     }
 
     /// Takes up to `max` waiting datagrams.
-    pub(crate) fn receive(&mut self, now: Instant, max: usize, clients: &mut Clients, publisher: &Publisher) {
+    pub(crate) fn receive(
+        &mut self,
+        mut now: Instant,
+        max: usize,
+        clients: &mut Clients,
+        publisher: &Publisher,
+    ) {
         for _ in 0..max {
             let Some((from, datagram)) = self.transport.receive(now) else { break };
             if is_leave(&datagram) {
                 self.said_good_bye.insert(from);
             }
             self.feed(now, Input::Datagram(datagram), clients, publisher);
+            // Under load a turn lasts for several rotations, and windows follow their length.
+            now = Instant::now();
         }
         self.advance_key_change(now, clients, publisher);
     }
@@ -346,6 +354,7 @@ impl ActiveRing {
             links: self.transport.links(now, status.ring.pace.token),
             token_rotation_max: self.stack.ring_stats().token_rotation_max,
             backlog: self.stack.ring_stats().backlog,
+            visit_max: self.stack.visit_max(),
             counters: counters::counters(self.stack.ring_stats()),
             dropped,
             strangers: self.strangers(now),
@@ -379,9 +388,15 @@ impl ActiveRing {
     }
 }
 
+/// The configured parameters, with what only the sockets know.
+fn params(config: &RingConfig, transport: &Transport) -> Params {
+    Params { socket_buffer: transport.buffer(), ..config.params.clone() }
+}
+
 /// Whether a datagram says good-bye: only for display, so a forged one does no harm.
 fn is_leave(datagram: &Bytes) -> bool {
-    matches!(decode(datagram), Ok(Packet::MembJoin(join)) if join.is_leave())
+    datagram.get(TYPE_OFFSET) != Some(&TYPE_MCAST)
+        && matches!(decode(datagram), Ok(Packet::MembJoin(join)) if join.is_leave())
 }
 
 /// Different for each node and start: the ring's random join delays must not coincide.

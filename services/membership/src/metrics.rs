@@ -124,6 +124,13 @@ impl Collector for RingCollector {
         )?;
         gauge(
             encoder,
+            "membership_visit_window",
+            "Most packets that this node sends on one token visit; above max_messages while an adaptive window is open",
+            None,
+            up.visit_max.into(),
+        )?;
+        gauge(
+            encoder,
             "membership_backlog",
             "Messages that wait at all members together; a lasting high value means more is sent than the ring takes",
             None,

@@ -169,6 +169,8 @@ pub struct UpSnapshot {
     pub token_rotation_max: Duration,
     /// Messages that wait at all members together, as the last token told.
     pub backlog: u32,
+    /// Most packets that this node sends on its next token visit.
+    pub visit_max: u32,
     /// Counters by corosync's names.
     pub counters: BTreeMap<String, u64>,
     /// Dropped packets by reason.

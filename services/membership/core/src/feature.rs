@@ -15,26 +15,36 @@
 //! | 40 | u32 level |
 //! | 44 | u32 lowest level that the sender still works with |
 //! | 48 | u64 features switched on, one bit each |
-//! | 56 | more, skipped: the header states the size |
+//! | 56 | u32 bytes that the sender's sockets hold; 0 if the message ends before |
+//! | 64 | more, skipped: the header states the size |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 
-use crate::service::{self, FEATURES, MessageError, put, put_ring, put_u32, read_ring, read_u32, read_u64};
+use crate::{
+    service::{self, FEATURES, MessageError, put, put_ring, put_u32, read_ring, read_u32, read_u64},
+    srp::{Extensions, Params},
+};
 
-/// The level that this program has. Level 1: fast failure detection.
+/// The level that this program has. Level 1: features by their bits.
 pub const LEVEL: u32 = 1;
 /// Feature bit: the timers of [`Pace::fast`](crate::srp::Pace::fast) while the ring has the level for it.
 const FAST_DETECTION: u64 = 1;
-/// The level from which on [`FAST_DETECTION`] has a meaning.
-const FAST_DETECTION_LEVEL: u32 = 1;
+/// Feature bit: [`Extensions::lingering`].
+const LINGERING: u64 = 1 << 1;
+/// Feature bit: [`Extensions::accelerated_token`].
+const ACCELERATED_TOKEN: u64 = 1 << 2;
+/// Feature bit: [`Extensions::window_bytes`].
+const ADAPTIVE_WINDOWS: u64 = 1 << 3;
+/// The level from which on these bits have a meaning.
+const BITS_LEVEL: u32 = 1;
 
 const FUNCTION_ANNOUNCE: u16 = 0;
 const MAGIC: u32 = u32::from_le_bytes(*b"QLVL");
 const LAYOUT: u32 = 1;
-const SIZE: usize = 56;
+const SIZE: usize = 64;
 
 /// What a node can do and has switched on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,11 +55,17 @@ pub struct Offer {
     pub level_min: u32,
     /// Features that its configuration allows, one bit each.
     pub features: u64,
+    /// Bytes of packets that its sockets hold.
+    pub buffer: u32,
 }
 
 impl Offer {
-    fn new(level: u32, fast_detection: bool) -> Self {
-        Self { level, level_min: 0, features: if fast_detection { FAST_DETECTION } else { 0 } }
+    fn new(level: u32, params: &Params) -> Self {
+        let bits = |on: bool, bits: u64| if on { bits } else { 0 };
+        let features = bits(params.fast_detection, FAST_DETECTION | LINGERING)
+            | bits(params.accelerated_token, ACCELERATED_TOKEN)
+            | bits(params.adaptive_windows, ADAPTIVE_WINDOWS);
+        Self { level, level_min: 0, features, buffer: params.socket_buffer }
     }
 }
 
@@ -60,13 +76,29 @@ pub struct Agreed {
     pub level: u32,
     /// Features that all have switched on, one bit each.
     pub features: u64,
+    /// The smallest [`Offer::buffer`].
+    pub buffer: u32,
 }
 
 impl Agreed {
     /// Whether the ring runs with the fast timers.
     #[must_use]
     pub fn has_fast_detection(self) -> bool {
-        self.level >= FAST_DETECTION_LEVEL && self.features & FAST_DETECTION != 0
+        self.has(FAST_DETECTION)
+    }
+
+    /// How the ring's token visits differ from corosync's.
+    #[must_use]
+    pub fn extensions(self) -> Extensions {
+        Extensions {
+            lingering: self.has(LINGERING),
+            accelerated_token: self.has(ACCELERATED_TOKEN),
+            window_bytes: self.has(ADAPTIVE_WINDOWS).then_some(self.buffer),
+        }
+    }
+
+    fn has(self, feature: u64) -> bool {
+        self.level >= BITS_LEVEL && self.features & feature != 0
     }
 }
 
@@ -90,6 +122,7 @@ impl Announcement {
         put_u32(&mut out, 40, self.offer.level);
         put_u32(&mut out, 44, self.offer.level_min);
         put(&mut out, 48, &self.offer.features.to_le_bytes());
+        put_u32(&mut out, 56, self.offer.buffer);
         out.into()
     }
 
@@ -109,7 +142,8 @@ impl Announcement {
         if level_min > level {
             return Err(MessageError::BadField { field: "level_min", value: level_min.into() });
         }
-        Ok(Self { ring, offer: Offer { level, level_min, features } })
+        let buffer = read_u32(bytes, 56).unwrap_or(0);
+        Ok(Self { ring, offer: Offer { level, level_min, features, buffer } })
     }
 }
 
@@ -130,9 +164,9 @@ pub struct Features {
 impl Features {
     /// A node of this level; without one it takes no part.
     #[must_use]
-    pub fn new(level: Option<u32>, fast_detection: bool) -> Self {
+    pub fn new(level: Option<u32>, params: &Params) -> Self {
         Self {
-            own: level.map(|level| Offer::new(level, fast_detection)),
+            own: level.map(|level| Offer::new(level, params)),
             ring: RingId::default(),
             members: BTreeSet::new(),
             offers: BTreeMap::new(),
@@ -161,10 +195,10 @@ impl Features {
         self.own.map(|offer| Announcement { ring: self.ring, offer }.to_wire())
     }
 
-    /// Fast detection is switched on or off. Returns the announcement if that is news.
-    pub fn set_fast_detection(&mut self, on: bool) -> Option<Bytes> {
+    /// The node has other parameters. Returns the announcement if that is news.
+    pub fn set_params(&mut self, params: &Params) -> Option<Bytes> {
         let own = self.own.as_mut()?;
-        let offer = Offer::new(own.level, on);
+        let offer = Offer::new(own.level, params);
         let before = std::mem::replace(own, offer);
         (before != offer).then(|| self.announcement()).flatten()
     }
@@ -196,11 +230,18 @@ impl Features {
 
     /// All members have passed the barrier: what they have in common.
     pub fn activate(&mut self) -> Agreed {
-        let common =
-            |a: Agreed, b: Agreed| Agreed { level: a.level.min(b.level), features: a.features & b.features };
+        let common = |a: Agreed, b: Agreed| Agreed {
+            level: a.level.min(b.level),
+            features: a.features & b.features,
+            buffer: a.buffer.min(b.buffer),
+        };
         let offers = self.members.iter().map(|member| {
             let offer = self.offers.get(member);
-            offer.map_or_else(Agreed::default, |o| Agreed { level: o.level, features: o.features })
+            offer.map_or_else(Agreed::default, |o| Agreed {
+                level: o.level,
+                features: o.features,
+                buffer: o.buffer,
+            })
         });
         let agreed = offers.reduce(common).unwrap_or_default();
         self.agreed = Some(agreed);

@@ -45,6 +45,7 @@ const UNPROTECTED: &str = "packets of the ring are neither authenticated nor enc
 pub(crate) struct Transport {
     wire: Wire,
     local: SocketAddr,
+    buffer: u32,
 }
 
 enum Wire {
@@ -77,7 +78,12 @@ impl Transport {
         if !config.transport.is_protected() {
             tracing::warn!(transport = config.transport.name(), UNPROTECTED);
         }
-        Ok(Self { wire, local })
+        Ok(Self { wire, local, buffer: socket::buffer(local).map_err(failed)? })
+    }
+
+    /// Bytes of packets that each socket holds.
+    pub(crate) fn buffer(&self) -> u32 {
+        self.buffer
     }
 
     /// Whether a ring that is bound to `present` could open the sockets of another configuration: an address that this

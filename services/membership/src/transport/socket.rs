@@ -38,6 +38,14 @@ pub(super) fn unbound(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
+/// Bytes of packets that the buffers of such a socket hold: half of what the kernel grants is for its bookkeeping.
+/// Source: socket(7).
+pub(super) fn buffer(address: SocketAddr) -> io::Result<u32> {
+    let socket = unbound(address)?;
+    let granted = socket.recv_buffer_size()?.min(socket.send_buffer_size()?);
+    Ok(u32::try_from(granted / 2).unwrap_or(u32::MAX))
+}
+
 /// Binds a socket to one address and port.
 ///
 /// # Errors

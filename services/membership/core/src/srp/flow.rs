@@ -52,6 +52,11 @@ impl Flow {
         self.sent += sent;
     }
 
+    /// Whether the token tells of more backlog than this node has entered.
+    pub(super) fn others_have_backlog(&self, token: &OrfToken) -> bool {
+        token.backlog != self.previous_backlog
+    }
+
     /// Enters another backlog, in place of that which the visit began with.
     pub(super) fn leave_backlog(&mut self, token: &mut OrfToken, left: u32) {
         self.current_backlog = left;

@@ -52,8 +52,26 @@ pub enum Input {
         /// They have.
         on: bool,
     },
+    /// What the members of a ring have agreed to from now on. Without effect unless that ring is operational; ends with it.
+    SetExtensions {
+        /// The ring.
+        ring: RingId,
+        /// What is on.
+        extensions: Extensions,
+    },
     /// Leave the ring with a leave message. Afterwards the ring is silent for good.
     Leave,
+}
+
+/// How a token visit differs from corosync's. By default it does not.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Extensions {
+    /// The token stays where it was used, as long as [`Pace::linger`] says.
+    pub lingering: bool,
+    /// The token leaves before the last packets of a long visit.
+    pub accelerated_token: bool,
+    /// Windows grow until a rotation has so many bytes; `None` = they are as configured.
+    pub window_bytes: Option<u32>,
 }
 
 /// What must be done, in this order.

@@ -31,6 +31,10 @@ impl Demand {
         self.waiting.insert(member);
     }
 
+    pub(super) fn is_asked_for(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// A message shows that its origin has had the token.
     pub(super) fn delivered(&mut self, origin: NodeId, guarantee: Guarantee) {
         self.waiting.remove(&origin);
@@ -50,7 +54,8 @@ impl Ring {
     /// Until when a token that is used now may stay; `None` on a ring whose token does not linger.
     pub(super) fn linger_until(&self) -> Option<Instant> {
         let is_settled = matches!(self.state, State::Operational) && !self.waiting_trans_ack;
-        self.pace.linger.filter(|_| is_settled && self.members.len() > 1).map(|linger| self.now() + linger)
+        let lingers = self.rotation.extensions.lingering && is_settled && self.members.len() > 1;
+        self.pace.linger.filter(|_| lingers).map(|linger| self.now() + linger)
     }
 
     /// Ends a visit, or a part of one. The token stays `until` then at most; `rests`: the ring is idle, and this node its
@@ -62,7 +67,7 @@ impl Ring {
         let is_wanted = token.backlog > 0 || !waiting.is_empty() || *visits_owed > 0;
         let may_linger = token.aru == token.seq
             && token.rtr.is_empty()
-            && self.flow.still_allowed(&token, &self.params) > 0;
+            && self.flow.still_allowed(&token, &self.params) + self.rotation.window.unused > 0;
         // A message that never arrives fills the window: then a backlog is no reason for the token to spin.
         let rests = rests && (!is_wanted || !token.rtr.is_empty());
         // Wherever it is from now on, it comes by itself only if it knows that it is needed here.

@@ -19,6 +19,7 @@
 //! - `recovery.rs` messages of the old ring are exchanged on the new ring
 //! - `token.rs` the token visit, the same in recovery and operational; holding the token
 //! - `linger.rs` the token stays where it was used
+//! - `accelerate.rs`, `window.rs` under load the token leaves early, and visits grow
 //! - `confirm.rs` whether the ring is still whole, which a rotation of the token tells
 //! - `order.rs`, `flow.rs`, `timer.rs` the window of messages, flow control, the timer table
 //! - `pace.rs` how soon a loss is noticed: the configured timers and the fast ones
@@ -28,6 +29,7 @@
 //! membership protocol*, ACM TOCS 13(4), 1995. Where the ring differs from corosync, a line that
 //! starts with `Differs:` says so.
 
+mod accelerate;
 mod commit;
 mod confirm;
 mod flow;
@@ -43,6 +45,7 @@ mod recovery;
 mod stats;
 mod timer;
 mod token;
+mod window;
 
 #[cfg(test)]
 mod tests;
@@ -70,13 +73,14 @@ use self::{
 };
 pub use self::{
     io::{
-        ConfigurationChange, Delivery, Destination, Guarantee, Input, Output, Phase, Reason, RingProgress,
-        RingStatus, StateName,
+        ConfigurationChange, Delivery, Destination, Extensions, Guarantee, Input, Output, Phase, Reason,
+        RingProgress, RingStatus, StateName,
     },
     order::{seq_le, seq_lt, seq_min},
     pace::Pace,
     params::{Params, ParamsError, TotemSettings},
     stats::{Drop, StateCount, Stats, Traffic},
+    window::EXTRA_MAX,
 };
 
 /// One node's view of the ring: one input, then drain all outputs, in order.
@@ -211,6 +215,11 @@ impl Ring {
                 self.keep_pace();
             }
             Input::SetFast { ring, on } => self.set_fast(ring, on),
+            Input::SetExtensions { ring, extensions } => {
+                if ring == self.ring_id && matches!(self.state, State::Operational) {
+                    self.rotation.extensions = extensions;
+                }
+            }
             Input::Leave => self.leave(),
         }
         self.handle_own_copies();

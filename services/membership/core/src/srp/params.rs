@@ -114,6 +114,12 @@ pub struct Params {
     pub alone_first: Duration,
     /// This node agrees to the fast timers; they are in force while all members do. See [`Pace`](super::Pace).
     pub fast_detection: bool,
+    /// This node agrees to the accelerated token.
+    pub accelerated_token: bool,
+    /// This node agrees to adaptive windows: neither `window_size` nor `max_messages` is configured.
+    pub adaptive_windows: bool,
+    /// Bytes of packets that this node's sockets hold. Zero here, with which no window grows; who has the sockets says more.
+    pub socket_buffer: u32,
     /// Where message and token sequence numbers of a ring begin: 0 on the wire of corosync. Tests
     /// begin shortly before the wrap; all members must use the same.
     pub initial_seq: u32,
@@ -204,6 +210,9 @@ impl Params {
             net_mtu: net_mtu(s.net_mtu.unwrap_or(1410))?,
             alone_first: Duration::ZERO,
             fast_detection: s.quorate_fast_detection.unwrap_or(true),
+            accelerated_token: true,
+            adaptive_windows: s.window_size.is_none() && s.max_messages.is_none(),
+            socket_buffer: 0,
             initial_seq: 0,
         })
     }

@@ -129,6 +129,12 @@ pub struct Stats {
     pub token_hold_cancel: Traffic,
     /// Tokens sent again because no later one came in time.
     pub token_retx: u64,
+    /// Tokens that left before the last messages of their visit.
+    pub token_accelerated: u64,
+    /// Messages that an adaptive window allowed beyond `max_messages` and `window_size`.
+    pub mcast_extra: u64,
+    /// How often a loss or a long rotation made that window smaller.
+    pub window_shrunk: u64,
     /// Operational state.
     pub operational: StateCount,
     /// Gather state.

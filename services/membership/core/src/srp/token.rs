@@ -6,13 +6,14 @@ use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 
 use super::{
-    Destination, Drop, Output, OwnCopy, Reason, Ring, State, StateName,
+    Destination, Drop, Extensions, Output, OwnCopy, Reason, Ring, State, StateName,
     confirm::Confirming,
     linger::Demand,
     message::{Mcast, OrfToken, TokenHoldCancel},
     order::{Stored, seq_le, seq_lt, seq_min},
     params::WINDOW_SEQS,
     timer::Timer,
+    window::Window,
 };
 
 /// The least time that an idle token is held while retransmissions are asked for.
@@ -33,6 +34,9 @@ pub(super) struct Rotation {
     /// The token may be kept somewhere: who has something to send must say so.
     pub(super) token_held: bool,
     pub(super) demand: Demand,
+    /// What the members have agreed to; nothing in recovery, with which all of this begins anew.
+    pub(super) extensions: Extensions,
+    pub(super) window: Window,
     visited: bool,
     /// The rotation under way answers questions.
     pub(super) confirming: Option<Confirming>,
@@ -64,6 +68,8 @@ impl Rotation {
             aru_unchanged: 0,
             token_held: false,
             demand: Demand::default(),
+            extensions: Extensions::default(),
+            window: Window::new(initial_seq),
             visited: false,
             confirming: None,
             whereabouts: Whereabouts::Unknown,
@@ -123,6 +129,7 @@ impl Ring {
             self.order.release(token_aru, last_aru);
         }
         let keep = self.send_on_visit(&mut token, keep);
+        let early = self.early_place(&token, token.seq.wrapping_sub(token_seq));
         self.lower_aru(&mut token);
         if self.has_failed_to_receive(&token, last_aru) {
             self.failed_list.insert(self.me);
@@ -149,6 +156,7 @@ impl Ring {
                 self.cancel_token_hold();
             }
         }
+        self.send_token_early(early);
         self.restart_token_timers();
         self.outputs.push_back(Output::TokenSent);
     }
@@ -205,18 +213,19 @@ impl Ring {
     fn send_on_visit(&mut self, token: &mut OrfToken, keep: bool) -> bool {
         let backlog = self.backlog();
         self.stats.backlog = token.backlog;
+        self.open_window(token);
         let mut allowed = self.flow.allowed(token, backlog, &self.params);
         let retransmitted = self.serve_requests(token, allowed);
         allowed -= retransmitted;
         let window_end = token.seq;
-        self.order.request_missing(window_end, self.params.miss_count_const, &mut token.rtr);
+        self.order.request_missing(window_end, self.misses_before_request(), &mut token.rtr);
         let mut keep = keep;
         if self.params.cancel_token_hold_on_retransmit && (retransmitted > 0 || !token.rtr.is_empty()) {
             self.rotation.token_held = false;
             keep = false;
         }
         let sent = self.send_queued(token, allowed);
-        self.flow.settle(token, retransmitted + sent);
+        self.flow.settle(token, retransmitted + sent.min(allowed));
         if sent > 0 {
             // The others are to say soon whether they have it.
             self.rotation.token_held = false;
@@ -250,8 +259,9 @@ impl Ring {
         u32::try_from(packets).unwrap_or(u32::MAX)
     }
 
-    /// Gives numbers to waiting messages and sends them.
-    fn send_queued(&mut self, token: &mut OrfToken, allowed: u32) -> u32 {
+    /// Gives numbers to waiting messages and sends them: `plain` as flow control allows, and the window's extra ones.
+    fn send_queued(&mut self, token: &mut OrfToken, plain: u32) -> u32 {
+        let allowed = plain + self.rotation.window.unused;
         let room = WINDOW_SEQS.wrapping_sub(allowed).wrapping_sub(self.params.window_size);
         if seq_lt(self.order.last_released.wrapping_add(room), token.seq) {
             return 0;
@@ -269,6 +279,7 @@ impl Ring {
             self.send(Destination::All, raw);
             sent += 1;
         }
+        self.use_window(sent.saturating_sub(plain));
         sent
     }
 
@@ -376,12 +387,14 @@ impl Ring {
         let Whereabouts::Kept(_, kept_until) = self.rotation.whereabouts else { return };
         let Some(mut token) = self.rotation.take_token() else { return };
         self.timers.cancel(Timer::TokenHold);
+        let mut early = None;
         if matches!(self.state, State::Operational) {
             self.begin_to_confirm(token.seq);
             if self.backlog() > 0 {
                 let allowed = self.flow.still_allowed(&token, &self.params);
                 let sent = self.send_queued(&mut token, allowed);
-                self.flow.add(&mut token, sent);
+                self.flow.add(&mut token, sent.min(allowed));
+                early = self.early_place(&token, sent);
                 self.lower_aru(&mut token);
             }
             self.deliver_contiguous();
@@ -390,6 +403,7 @@ impl Ring {
             Some(until) => self.linger_or_pass_on(token, Some(until.min(kept_until)), false),
             None => self.pass_on(token),
         }
+        self.send_token_early(early);
     }
 
     /// The token of a ring of one has come round.

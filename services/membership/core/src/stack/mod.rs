@@ -126,7 +126,7 @@ impl Stack {
             me,
             configured: members,
             outbox: Outbox::new(&params),
-            features: Features::new(feature_level, params.fast_detection),
+            features: Features::new(feature_level, &params),
             ring: Ring::new(me, params, seed),
             from_ring: VecDeque::new(),
             outputs: VecDeque::new(),
@@ -155,7 +155,7 @@ impl Stack {
             Input::Reconfigure { members, params, config_version } => {
                 self.configured = members;
                 self.outbox.set_params(&params);
-                if let Some(announcement) = self.features.set_fast_detection(params.fast_detection) {
+                if let Some(announcement) = self.features.set_params(&params) {
                     self.stage(Phase::Normal, announcement, Bytes::new(), Guarantee::Agreed);
                 }
                 self.ring_input(now, srp::Input::SetParams(*params));
@@ -241,6 +241,12 @@ impl Stack {
     #[must_use]
     pub fn progress(&self) -> RingProgress {
         self.ring.progress()
+    }
+
+    /// Most packets that this node sends on its next token visit.
+    #[must_use]
+    pub fn visit_max(&self) -> u32 {
+        self.ring.visit_max()
     }
 
     /// Counters of the layers above the ring.

@@ -170,10 +170,11 @@ impl Stack {
 
     /// All members have this in common from here on.
     fn take_up(&mut self, now: Instant, ring: RingId, agreed: Agreed) {
-        let on = agreed.has_fast_detection();
-        tracing::info!(%ring, level = agreed.level, fast_detection = on, "features of the ring");
+        let (on, extensions) = (agreed.has_fast_detection(), agreed.extensions());
+        tracing::info!(%ring, level = agreed.level, fast_detection = on, ?extensions, "features of the ring");
         self.outputs.push_back(Output::FeaturesAgreed { ring, agreed });
         self.ring.handle_input(now, srp::Input::SetFast { ring, on });
+        self.ring.handle_input(now, srp::Input::SetExtensions { ring, extensions });
     }
 
     /// The synchronisation is complete: ordinary messages flow again.

@@ -43,8 +43,6 @@ pub(super) struct Outbox {
     packet_max: usize,
     /// Packets that an empty queue of the ring has room for.
     ring_queue_max: usize,
-    /// Packets that leave in one token visit at most.
-    visit_max: usize,
 }
 
 impl Outbox {
@@ -57,7 +55,6 @@ impl Outbox {
             flow_open: true,
             packet_max,
             ring_queue_max: params.send_queue_packets_max(),
-            visit_max: params.max_messages as usize,
         }
     }
 
@@ -66,7 +63,6 @@ impl Outbox {
         self.normal.set_payload_max(self.packet_max);
         self.transitional.set_payload_max(self.packet_max);
         self.ring_queue_max = params.send_queue_packets_max();
-        self.visit_max = params.max_messages as usize;
     }
 
     /// A configuration is installed: what an earlier synchronisation staged is void, and the rest
@@ -168,7 +164,7 @@ impl Stack {
         if queued >= RING_BACKLOG_MAX {
             return None;
         }
-        let fill = if queued < self.outbox.visit_max { Fill::Any } else { Fill::Full };
+        let fill = if queued < self.ring.visit_max() as usize { Fill::Any } else { Fill::Full };
         self.outbox.normal.next_packet(fill)
     }
 

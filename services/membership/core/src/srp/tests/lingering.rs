@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{
-    super::{Guarantee, Input, Output, Phase, message::Packet},
+    super::{Extensions, Guarantee, Input, Output, Phase, message::Packet},
     bench::{Bench, ms},
     pacing::fast_ring,
 };
@@ -114,5 +114,20 @@ fn a_ring_that_has_not_agreed_keeps_its_token_at_the_representative_only() {
     let mut bench = Bench::operational(&[1, 2, 3]);
     bench.multicast(2, "first");
     bench.settle();
+    assert!(bench.rings[&1].has_token());
+}
+
+#[test]
+fn the_fast_timers_alone_do_not_make_the_token_linger() {
+    let mut bench = used_by_2();
+    for node in 1..=3 {
+        bench.input(
+            node,
+            Input::SetExtensions { ring: bench.ring_id(node), extensions: Extensions::default() },
+        );
+    }
+    bench.multicast(2, "second");
+    bench.settle();
+    assert_eq!(delivered(&bench), [1; 3]);
     assert!(bench.rings[&1].has_token());
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod bench;
+mod bursting;
 mod gathering;
 mod lingering;
 mod operation;

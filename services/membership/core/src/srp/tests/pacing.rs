@@ -3,7 +3,7 @@
 use quorate_types::RingId;
 
 use super::{
-    super::{Input, Pace, Params, StateName},
+    super::{Extensions, Input, Pace, Params, StateName},
     bench::{Bench, ids, join, ms},
 };
 
@@ -15,12 +15,14 @@ fn configured() -> Pace {
     Pace::configured(&Params::default())
 }
 
-/// A ring whose members have agreed to the fast timers.
+/// A ring whose members have agreed to the fast timers, and to lingering.
 pub(super) fn fast_ring(nodes: &[u32]) -> Bench {
     let mut bench = Bench::operational(nodes);
     for node in nodes {
         let ring = bench.ring_id(*node);
         bench.input(*node, Input::SetFast { ring, on: true });
+        let extensions = Extensions { lingering: true, ..Extensions::default() };
+        bench.input(*node, Input::SetExtensions { ring, extensions });
     }
     bench.settle();
     bench
