@@ -29,7 +29,7 @@ use quorum_core::QuorumConfig;
 use wraps::Wraps;
 
 use crate::{
-    checker::{Checkers, NodeState, Violation},
+    checker::{Checkers, FlowChecker, NodeState, Violation, Visits},
     daemon::{ConnectionId, Core, DaemonInput, Link, Message, position},
     event::{Queue, SimTime},
     fault::{Daemon, Fault},
@@ -89,6 +89,8 @@ pub struct Tally {
     pub token_wraps: u64,
     /// Rings whose sequence needs more than 32 bits where the one before did not.
     pub ring_wraps: u64,
+    /// How the token was used.
+    pub visits: Visits,
 }
 
 impl Tally {
@@ -119,6 +121,8 @@ pub struct Cluster {
     connections: Connections,
     callers: Callers,
     checkers: Checkers,
+    /// Apart from the others, as it reads the packets themselves.
+    flow: FlowChecker,
     trace: Trace,
     healed: bool,
     /// Everything observed, if it is kept.
@@ -138,7 +142,7 @@ impl Cluster {
     #[must_use]
     pub fn new(setup: Setup, lines: Lines) -> Self {
         let mut rng = Rng::new(setup.seed);
-        let network = Network::new(rng.fork(1), setup.quality);
+        let network = Network::new(rng.fork(1), setup.quality).with_bandwidth(setup.bandwidth);
         let machines = setup.nodes().into_iter().map(|node| {
             let disks = rng.fork(u64::from(node.get()) << 8);
             (node, Machine::new(disks, &setup))
@@ -146,6 +150,7 @@ impl Cluster {
         let machines = machines.collect();
         let mut cluster = Self {
             checkers: Checkers::new(&setup.votes, setup.quorum_rule(), setup.store_rule()),
+            flow: FlowChecker::new(setup.params.clone()),
             connections: Connections::new(rng.fork(2), setup.ipc_delay_max),
             callers: Callers::new(rng.fork(3), &setup.workload),
             base: Instant::now(),
@@ -214,7 +219,7 @@ impl Cluster {
     /// How much was observed.
     #[must_use]
     pub fn tally(&self) -> Tally {
-        let mut tally = self.tally;
+        let mut tally = Tally { visits: self.flow.visits(), ..self.tally };
         self.wraps.add_to(&mut tally);
         tally
     }
@@ -249,8 +254,12 @@ impl Cluster {
 
     /// membershipd of a node reads another `quorate_fast_detection`.
     pub fn set_fast_detection(&mut self, node: NodeId, on: bool) {
-        let params = Box::new(Params { fast_detection: on, ..self.setup.params.clone() });
-        self.input(node, Daemon::Membership, DaemonInput::Reconfigure(params));
+        self.set_params(node, Params { fast_detection: on, ..self.setup.params.clone() });
+    }
+
+    /// membershipd of a node reads other parameters.
+    pub fn set_params(&mut self, node: NodeId, params: Params) {
+        self.input(node, Daemon::Membership, DaemonInput::Reconfigure(Box::new(params)));
     }
 
     /// What membershipd of a node says of itself; `None` while it is down.

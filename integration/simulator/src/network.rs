@@ -113,6 +113,9 @@ pub struct Network {
     last_arrival: BTreeMap<(NodeId, NodeId), SimTime>,
     service_time: BTreeMap<NodeId, Duration>,
     busy_until: BTreeMap<NodeId, SimTime>,
+    /// Bytes per second that a node can send, and until when each is sending.
+    bandwidth: Option<u32>,
+    sending_until: BTreeMap<NodeId, SimTime>,
     stats: NetworkStats,
 }
 
@@ -128,8 +131,16 @@ impl Network {
             last_arrival: BTreeMap::new(),
             service_time: BTreeMap::new(),
             busy_until: BTreeMap::new(),
+            bandwidth: None,
+            sending_until: BTreeMap::new(),
             stats: NetworkStats::default(),
         }
+    }
+
+    /// Each node sends so many bytes per second at most, one datagram after the other; `None`: sending takes no time.
+    #[must_use]
+    pub fn with_bandwidth(self, bandwidth: Option<u32>) -> Self {
+        Self { bandwidth, ..self }
     }
 
     /// Sets the quality of every link that has none of its own.
@@ -188,6 +199,7 @@ impl Network {
     /// Decides the fate of one datagram of so many bytes sent now.
     pub fn carry(&mut self, now: SimTime, from: NodeId, to: NodeId, bytes: usize) -> Arrivals {
         self.stats.sent += 1;
+        let now = self.departure(now, from, bytes);
         let mut arrivals = Arrivals::default();
         if self.blocked.contains_key(&(from, to)) {
             self.stats.lost += 1;
@@ -216,6 +228,13 @@ impl Network {
             self.receive(to, at, &mut arrivals);
         }
         arrivals
+    }
+
+    fn departure(&mut self, now: SimTime, from: NodeId, bytes: usize) -> SimTime {
+        let Some(bandwidth) = self.bandwidth else { return now };
+        let until = self.sending_until.entry(from).or_default();
+        *until = now.max(*until) + Duration::from_secs(bytes as u64) / bandwidth;
+        *until
     }
 
     fn first_arrival(&mut self, now: SimTime, link: (NodeId, NodeId), quality: Quality) -> SimTime {

@@ -73,6 +73,8 @@ pub struct Setup {
     pub overridden: Option<Override>,
     /// Links at the start.
     pub quality: Quality,
+    /// Bytes per second that each node can send; `None`: sending takes no time.
+    pub bandwidth: Option<u32>,
     /// Disks at the start.
     pub disk: DiskSpeed,
     /// Longest way of a message between two daemons of a node.
@@ -91,6 +93,13 @@ pub struct Setup {
     pub mutation: Option<Mutation>,
 }
 
+/// 1 Gbit/s in bytes per second.
+pub const GIGABIT: u32 = 125_000_000;
+/// Bytes that the sockets of a node hold.
+const SOCKET_BUFFER: u32 = 1 << 20;
+
+/// So many faults of a seed strike under full load.
+const FLOODS: usize = 3;
 /// Nodes get this long to find each other before anything goes wrong; less than that now and then.
 const WARM_UP_MAX: Duration = Duration::from_secs(15);
 
@@ -106,6 +115,7 @@ impl Setup {
         let params = Params::derive(&TotemSettings::default(), votes.len());
         let mut params = params.expect("the default settings are valid");
         params.alone_first = 2 * params.join;
+        params.socket_buffer = SOCKET_BUFFER;
         Self {
             seed: 1,
             votes,
@@ -115,6 +125,7 @@ impl Setup {
             quorum: QuorumOptions::default(),
             overridden: None,
             quality: Quality::PERFECT,
+            bandwidth: None,
             disk: DiskSpeed::FAST,
             ipc_delay_max: Duration::from_micros(500),
             clock_ppm: BTreeMap::new(),
@@ -137,8 +148,11 @@ impl Setup {
         let settings =
             TotemSettings { token: Some(1000), token_coefficient: Some(125), ..TotemSettings::default() };
         let params = Params::derive(&settings, setup.votes.len());
-        let alone_first = setup.params.alone_first;
-        Self { params: Params { alone_first, ..params.expect("these settings are valid") }, ..setup }
+        let Params { alone_first, socket_buffer, .. } = setup.params;
+        Self {
+            params: Params { alone_first, socket_buffer, ..params.expect("these settings are valid") },
+            ..setup
+        }
     }
 
     /// The cluster of a seed; `count` fixes the number of nodes, otherwise it is 2 to 7.
@@ -161,13 +175,19 @@ impl Setup {
         let fast_detection = !programs.chance(MILLION / 8);
         let mut params = params(&mut rng, nodes.len());
         let ring_seq = if rng.chance(MILLION / 2) { begin_near_wrap(&mut rng, &mut params) } else { 0 };
-        Self {
+        let levels = levels(&mut programs, &nodes);
+        params.accelerated_token = !programs.chance(MILLION / 8);
+        // Also on top of windows that were drawn: small ones are full more often.
+        params.adaptive_windows = !programs.chance(MILLION / 4);
+        params.socket_buffer = *programs.pick(&[SOCKET_BUFFER / 5, SOCKET_BUFFER, 4 * SOCKET_BUFFER]);
+        let mut setup = Self {
             params: Params { fast_detection, ..params },
-            levels: levels(&mut programs, &nodes),
+            levels,
             ring_seq,
             quorum,
             overridden: None,
             quality: profile.base,
+            bandwidth: *programs.pick(&[None, None, Some(10 * GIGABIT)]),
             disk: DiskSpeed::FAST,
             ipc_delay_max: rng.span(Duration::from_micros(50), Duration::from_millis(20)),
             clock_ppm: clocks(&mut rng, &nodes),
@@ -178,7 +198,14 @@ impl Setup {
             seed: rng.next_u64(),
             mutation: None,
             votes,
+        };
+        let size = (70 * setup.params.net_mtu as usize).min(100_000);
+        let faults: Vec<_> = setup.plan.faults.iter().map(|(at, _)| end.min(*at)).chain([end]).collect();
+        for _ in 0..FLOODS {
+            let fault = *programs.pick(&faults);
+            setup.workload.flood(&mut programs, &nodes, fault, size);
         }
+        setup
     }
 
     /// What is promised about quorate rings.

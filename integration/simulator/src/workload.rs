@@ -163,6 +163,16 @@ impl Workload {
         number(&mut actions);
         Self { actions }
     }
+
+    /// Two messages of `size` bytes leave just before this moment, so that what happens then meets long token visits.
+    pub fn flood(&mut self, rng: &mut Rng, nodes: &[NodeId], before: SimTime, size: usize) {
+        let at = before.saturating_sub(rng.span(Duration::from_micros(100), Duration::from_millis(3)));
+        for probe in Probe::ALL {
+            self.actions.push((at, *rng.pick(nodes), Action::Multicast { probe, message: 0, size }));
+        }
+        self.actions.sort_by_key(|(at, ..)| *at);
+        number(&mut self.actions);
+    }
 }
 
 fn burst(

@@ -86,6 +86,8 @@ struct Totals {
     rings: AtomicU64,
     /// Seeds in which the numbers of messages, of tokens and of rings went past their end.
     wrapped: [AtomicU64; 3],
+    /// Visits with an accelerated token and with a wider window: in how many seeds, and how many.
+    visits: [[AtomicU64; 2]; 2],
     healed_ms_max: AtomicU64,
 }
 
@@ -98,9 +100,13 @@ impl Totals {
         self.acknowledged.fetch_add(report.tally.acknowledged, Ordering::Relaxed);
         self.delivered.fetch_add(report.tally.delivered, Ordering::Relaxed);
         self.rings.fetch_add(report.tally.rings, Ordering::Relaxed);
-        let Tally { message_wraps, token_wraps, ring_wraps, .. } = report.tally;
+        let Tally { message_wraps, token_wraps, ring_wraps, visits, .. } = report.tally;
         for (counter, wraps) in self.wrapped.iter().zip([message_wraps, token_wraps, ring_wraps]) {
             counter.fetch_add(u64::from(wraps > 0), Ordering::Relaxed);
+        }
+        for ([seeds, all], count) in self.visits.iter().zip([visits.accelerated, visits.widened]) {
+            seeds.fetch_add(u64::from(count > 0), Ordering::Relaxed);
+            all.fetch_add(count, Ordering::Relaxed);
         }
         let healed = report.healed_after.map_or(0, millis);
         self.healed_ms_max.fetch_max(healed, Ordering::Relaxed);
@@ -134,6 +140,9 @@ impl Totals {
             read(&self.acknowledged),
             read(&self.healed_ms_max) as f64 / 1000.0,
         );
+        for (what, [seeds, all]) in ["an accelerated token", "a wider window"].iter().zip(&self.visits) {
+            println!("{} visits with {what} in {} seeds", read(all), read(seeds));
+        }
         let [messages, tokens, rings] = self.wrapped.each_ref().map(read);
         println!(
             "past their end went the numbers of messages in {messages} seeds, tokens {tokens}, rings {rings}"

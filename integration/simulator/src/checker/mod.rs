@@ -11,6 +11,7 @@
 //! | `self_delivery.rs` | P3: what one sends one receives |
 //! | `safe.rs` | P7: safe delivery |
 //! | `token.rs` | P8: one token, always forward, true about what the members have |
+//! | `flow.rs` | long visits and early tokens only by agreement, and within the buffers |
 //! | `gather.rs` | P9: gathering comes to an end |
 //! | `groups.rs` | process groups: the same members at the same place |
 //! | `features.rs` | feature levels: one and the same on all members, that of the lowest |
@@ -19,6 +20,7 @@
 //! | `liveness.rs` | P9, P2.3: after healing, one ring, quorate, in sync |
 
 mod features;
+mod flow;
 mod gather;
 mod groups;
 mod last_man_standing;
@@ -38,6 +40,7 @@ use std::{collections::BTreeMap, fmt};
 use quorate_types::NodeId;
 
 pub use features::FeatureChecker;
+pub use flow::{FlowChecker, Visits};
 pub use gather::GatherChecker;
 pub use groups::GroupChecker;
 pub use liveness::{Expectation, LivenessChecker, NodeState};

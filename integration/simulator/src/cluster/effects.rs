@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use membership_core::srp::Destination;
+use membership_core::srp::{Destination, message::decode};
 use quorate_types::NodeId;
 
 use super::{AMBUSH_DELAY_MAX, BOOT_MAX, Cluster, Event};
@@ -15,6 +15,12 @@ use crate::{
 
 impl Cluster {
     pub(super) fn carry_out(&mut self, node: NodeId, daemon: Daemon, effect: Effect) {
+        if let Effect::Send { packet, .. } = &effect
+            && let Ok(packet) = decode(packet)
+            && let Err(violation) = self.flow.sent(node, &packet)
+        {
+            self.report(violation);
+        }
         match effect {
             Effect::Send { to: Destination::Node(to), packet } => {
                 self.send(node, to, &packet.into());
@@ -108,6 +114,7 @@ impl Cluster {
         let at = self.now();
         self.trace.note(at, Some(node), &event);
         self.tally.count(&event);
+        self.flow.observe(node, &event);
         self.wraps.observe(&event);
         if matches!(event, Observed::Submitted { .. }) {
             self.ambush(node);
