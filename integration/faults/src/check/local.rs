@@ -1,4 +1,4 @@
-//! What a replica shows never goes back behind what was acknowledged, as long as its process lives.
+//! What a replica shows never goes back behind what was acknowledged, not even when its process is killed.
 //!
 //! A replica may show a write before it is acknowledged, and take it back when its side of a split turns out to be
 //! the lesser one: that is counted, and no problem.
@@ -8,25 +8,25 @@ use std::collections::BTreeMap;
 use super::{Files, Problem};
 use crate::{
     linear::Answer,
-    record::{Called, Event, Local},
+    record::{Called, Event},
 };
 
 /// Judges all reads of replicas; also counts what was shown and taken back.
 #[must_use]
 pub fn check(events: &[Event], files: &Files) -> (Vec<Problem>, usize) {
-    let mut reads: BTreeMap<(&str, i32, &str, &str), Vec<&Called>> = BTreeMap::new();
+    let mut reads: BTreeMap<(&str, &str, &str), Vec<&Called>> = BTreeMap::new();
     for event in events {
         if let Event::Called(called) = event
-            && let Some(Local { process: Some(process) }) = called.local
+            && called.local.is_some()
         {
             // Calls of one client follow each other; those of two may overlap and say nothing about order.
-            let key = (called.node.as_str(), process, called.path.as_str(), called.client.as_str());
+            let key = (called.node.as_str(), called.path.as_str(), called.client.as_str());
             reads.entry(key).or_default().push(called);
         }
     }
     let mut problems = Vec::new();
     let mut rolled_back = 0;
-    for ((node, process, path, _), reads) in reads {
+    for ((node, path, _), reads) in reads {
         let mut newest: Option<(u64, u64)> = None;
         for read in reads {
             let Answer::Found { value, version: Some(version) } = read.answer else { continue };
@@ -45,7 +45,7 @@ pub fn check(events: &[Event], files: &Files) -> (Vec<Problem>, usize) {
                 files.at(known).is_some_and(|write| write.path == path && write.value == Some(known_value));
             if is_certain {
                 let what = format!(
-                    "{node} (process {process}) showed {path} at version {known}, which is certain, and then at \
+                    "{node} showed {path} at version {known}, which is certain, and then at \
                      {version} (operation {})",
                     read.id
                 );
@@ -62,7 +62,10 @@ pub fn check(events: &[Event], files: &Files) -> (Vec<Problem>, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::linear::{Call, Expect};
+    use crate::{
+        linear::{Call, Expect},
+        record::Local,
+    };
 
     fn read(id: u64, process: i32, version: u64) -> Event {
         called(id, Call::Get, Answer::Found { value: version, version: Some(version) }, Some(process))
@@ -95,8 +98,8 @@ mod tests {
     }
 
     #[test]
-    fn another_process_begins_anew() {
-        assert_eq!(judge(&[written(5), read(1, 7, 5), read(2, 8, 4)]), (0, 0));
+    fn a_restart_is_no_excuse() {
+        assert_eq!(judge(&[written(5), read(1, 7, 5), read(2, 8, 4)]), (1, 0));
     }
 
     #[test]

@@ -78,18 +78,24 @@ impl Ledger {
         self.durable.get(&member).is_some_and(|at| Some(*at) > self.committed && self.position - at < FEW)
     }
 
-    /// Up to which position members with enough votes have stored everything. Never goes back.
-    pub(crate) fn commit(&mut self, view: &QuorumView) -> Option<u64> {
-        if self.durable.values().max().copied() <= self.committed {
-            return self.committed;
-        }
+    /// Up to which position members with enough votes have stored everything, and `also` has. Never goes back.
+    pub(crate) fn commit(&mut self, view: &QuorumView, also: Option<NodeId>) -> Option<u64> {
+        let most = match also {
+            Some(member) => self.durable.get(&member),
+            None => self.durable.values().max(),
+        };
+        let Some(&most) = most.filter(|most| Some(**most) > self.committed) else { return self.committed };
         let mut reports: Vec<(u64, NodeId)> = self.durable.iter().map(|(node, at)| (*at, *node)).collect();
         reports.sort_unstable_by(|a, b| b.cmp(a));
         let mut votes = 0;
         for (position, node) in reports {
             votes += view.votes_of([&node]);
             if votes >= view.votes_needed() {
-                self.commit_to(position.min(self.position));
+                let position = position.min(most).min(self.position);
+                // Without its version it could be answered, and not shown. A later one can.
+                if self.at(position).is_some() {
+                    self.commit_to(position);
+                }
                 break;
             }
         }
@@ -137,11 +143,11 @@ mod tests {
         let view = view(3, 2, &[1, 2, 3]);
         let mut ledger = ledger(5);
         ledger.report(node(1), 5);
-        assert_eq!(ledger.commit(&view), None);
+        assert_eq!(ledger.commit(&view, None), None);
         ledger.report(node(2), 3);
-        assert_eq!((ledger.commit(&view), ledger.committed_version()), (Some(3), Some(103)));
+        assert_eq!((ledger.commit(&view, None), ledger.committed_version()), (Some(3), Some(103)));
         ledger.report(node(3), 4);
-        assert_eq!(ledger.commit(&view), Some(4));
+        assert_eq!(ledger.commit(&view, None), Some(4));
     }
 
     #[test]
@@ -150,9 +156,9 @@ mod tests {
         let mut ledger = ledger(5);
         ledger.report(node(1), 5);
         ledger.report(node(2), 5);
-        ledger.commit(&view);
+        ledger.commit(&view, None);
         ledger.report(node(2), 1);
-        assert_eq!(ledger.commit(&view), Some(5));
+        assert_eq!(ledger.commit(&view, None), Some(5));
     }
 
     #[test]
@@ -174,16 +180,16 @@ mod tests {
         let mut ledger = ledger(2);
         ledger.report(node(9), 2);
         ledger.report(node(2), 2);
-        assert_eq!(ledger.commit(&view), None);
+        assert_eq!(ledger.commit(&view, None), None);
         ledger.report(node(1), 1);
-        assert_eq!(ledger.commit(&view), Some(1));
+        assert_eq!(ledger.commit(&view, None), Some(1));
     }
 
     #[test]
     fn nothing_beyond_what_was_done_here_becomes_certain() {
         let mut ledger = ledger(1);
         ledger.report(node(1), 40);
-        assert_eq!(ledger.commit(&view(1, 1, &[1])), Some(1));
+        assert_eq!(ledger.commit(&view(1, 1, &[1]), None), Some(1));
     }
 
     #[test]

@@ -47,7 +47,7 @@ fn a_write_is_acknowledged_only_when_a_majority_has_stored_it() {
 fn an_acknowledged_write_survives_the_crash_of_any_minority_and_a_restart_of_all() {
     for lost in 1..=5 {
         let mut world = synced(5);
-        let handle = world.put(node(1), "f", b"x");
+        let handle = world.put(node((lost + 1) % 5 + 1), "f", b"x");
         world.drain_but(|_, id| id.get() == lost || id.get() == lost % 5 + 1);
         assert!(world.checks.reply_of(handle).unwrap().is_ok());
         for id in world.ids() {
@@ -75,6 +75,26 @@ fn what_comes_while_a_batch_is_not_certain_is_stored_as_one_and_needs_no_slow_mi
 
     assert_eq!(batches(&world) - before, 2);
     assert!(handles.iter().all(|handle| world.checks.reply_of(*handle).is_some_and(Result::is_ok)));
+}
+
+#[test]
+fn a_node_shows_and_answers_what_its_own_disk_has_unless_that_hangs() {
+    for hangs in [false, true] {
+        let mut world = synced(3);
+        let shown = |world: &World| [1, 2].map(|id| world.replica(node(id)).committed());
+        let handle = world.put(node(1), "f", b"x");
+        world.drain_but(|_, id| id == node(1));
+        assert_eq!((shown(&world), world.checks.reply_of(handle)), ([1, 2], None));
+
+        if hangs {
+            world.pass(Duration::from_secs(1));
+        } else {
+            world.store(node(1));
+        }
+
+        assert_eq!(shown(&world), [2, 2]);
+        assert!(world.checks.reply_of(handle).unwrap().is_ok());
+    }
 }
 
 #[test]

@@ -246,13 +246,14 @@ impl Replica {
     /// quorate again: the first votes of a new node, by which those who have it already count.
     pub(super) fn commit(&mut self) {
         let quorate = self.may_start();
+        let also = (!self.disk_hangs()).then_some(self.settings.node);
         let ring = self.group.as_ref().filter(|group| group.settled).map(|group| group.ring);
         let view = if quorate { &self.view } else { &self.quorate_view };
         let view = view.as_ref().filter(|view| Some(view.ring) == ring);
         let (ledger, answers) = match (&mut self.phase, view) {
             (Phase::Local(ledger), _) => (ledger, true),
             (Phase::Active(active), Some(view)) => {
-                active.ledger.commit(view);
+                active.ledger.commit(view, also);
                 (&mut active.ledger, quorate)
             }
             _ => return,

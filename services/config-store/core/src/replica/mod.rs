@@ -207,10 +207,12 @@ impl Replica {
             Input::LocalMode(local) => self.local_mode(local),
             Input::Separated => self.separated(),
         }
+        self.time_disk(now);
         self.settle(now);
         if !in_burst {
             self.flush_waiting();
         }
+        self.time_disk(now);
     }
 
     /// The next thing to do, until there is none.
@@ -222,7 +224,7 @@ impl Replica {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         let start = self.start_at.filter(|_| self.may_act_on_timer());
-        [start, self.requests.next_deadline()].into_iter().flatten().min()
+        [start, self.disk_deadline(), self.requests.next_deadline()].into_iter().flatten().min()
     }
 
     /// The tree as far as it was applied here: a prefix of the history, not all of it certain.

@@ -1,6 +1,8 @@
 //! Storing: one batch under way, everything since in the next one, and what becomes true when it is
 //! on disk.
 
+use std::time::{Duration, Instant};
+
 use super::{
     Replica,
     phase::{Active, Phase},
@@ -15,11 +17,18 @@ use crate::{
     tree::Touched,
 };
 
+/// How long readers and answers wait for a batch on this node's own disk, so that a restart takes nothing back from them.
+/// After that the other members' disks are enough: one that hangs must not cost the node its leases.
+const OWN_DISK_WITHIN: Duration = Duration::from_secs(1);
+
 /// The batch under way, and up to where in which epoch it has everything.
 #[derive(Debug)]
 pub(super) struct InFlight {
     id: BatchId,
     mark: Option<Mark>,
+    /// Until when it is waited for, from the end of the input that made it.
+    due: Option<Instant>,
+    is_overdue: bool,
 }
 
 /// A position with what the tree was there.
@@ -78,7 +87,7 @@ impl Replica {
         let batch = self.builder.cut(id, &meta);
         self.stats.batches += 1;
         self.stats.batch_bytes += size(&batch);
-        self.in_flight = Some(InFlight { id, mark });
+        self.in_flight = Some(InFlight { id, mark, due: None, is_overdue: false });
         self.outputs.push_back(Output::Store(batch));
     }
 
@@ -93,6 +102,22 @@ impl Replica {
         if std::mem::take(&mut self.batch_waits) {
             self.flush();
         }
+    }
+
+    /// Keeps the time of the batch under way.
+    pub(super) fn time_disk(&mut self, now: Instant) {
+        if let Some(batch) = &mut self.in_flight {
+            batch.is_overdue = *batch.due.get_or_insert(now + OWN_DISK_WITHIN) <= now;
+        }
+    }
+
+    /// When the batch under way is no longer waited for.
+    pub(super) fn disk_deadline(&self) -> Option<Instant> {
+        self.in_flight.as_ref().filter(|batch| !batch.is_overdue)?.due
+    }
+
+    pub(super) fn disk_hangs(&self) -> bool {
+        self.in_flight.as_ref().is_some_and(|batch| batch.is_overdue)
     }
 
     fn mark(&self) -> Option<Mark> {
