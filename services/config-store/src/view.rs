@@ -78,19 +78,19 @@ impl View {
             return self.reset(tree);
         }
         let mut touches = Vec::with_capacity(steps.len());
-        {
-            let mut tree = self.0.tree.write().unwrap_or_else(PoisonError::into_inner);
-            for step in steps {
-                touches.extend(tree.follow(step));
-            }
+        let mut tree = self.0.tree.write().unwrap_or_else(PoisonError::into_inner);
+        for step in steps {
+            touches.extend(tree.follow(step));
         }
+        // Under the lock: whoever has seen a change finds its notice.
         self.tell(Notice::Touched(Arc::new(touches)));
     }
 
     /// Takes another tree.
     pub(crate) fn reset(&self, tree: Tree) {
         *self.behind() = None;
-        *self.0.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
+        let mut own = self.0.tree.write().unwrap_or_else(PoisonError::into_inner);
+        *own = tree;
         self.tell(Notice::Reset);
     }
 

@@ -22,9 +22,15 @@ use super::{
     shared::{CALLER, LONG, Shared, Told},
     writing::{Left, Wanted},
 };
+use crate::generated::GeneratedFile;
 
 /// Largest write of the kernel: a whole file.
 const WRITE_MAX: u32 = 1 << 20;
+
+/// Whether this file counts changes of the tree.
+fn has_counters(ino: u64) -> bool {
+    matches!(Fixed::of(ino), Some(Fixed::Generated(GeneratedFile::Version | GeneratedFile::Vmlist)))
+}
 
 /// The file system.
 pub(super) struct Pve(pub(super) Arc<Shared>);
@@ -267,6 +273,14 @@ impl Filesystem for Pve {
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         match self.0.open(ino.0, flags, request.pid()) {
+            // The content is fixed by now. Who caches by its counters must not read something older afterwards.
+            Ok((handle, flags)) if has_counters(ino.0) => {
+                let shared = Arc::clone(&self.0);
+                self.0.runtime.spawn(async move {
+                    shared.jobs.caught_up().await;
+                    reply.opened(FileHandle(handle), flags);
+                });
+            }
             Ok((handle, flags)) => reply.opened(FileHandle(handle), flags),
             Err(refused) => reply.error(self.refuse("open", self.0.path_text(ino.0), &refused)),
         }

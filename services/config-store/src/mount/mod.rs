@@ -33,6 +33,8 @@ mod pending;
 mod point;
 mod reading;
 mod shared;
+#[cfg(test)]
+mod tests;
 mod writing;
 
 use std::{

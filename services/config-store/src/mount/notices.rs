@@ -1,7 +1,8 @@
 //! Telling the kernel what it must look at again.
 //!
 //! A thread of its own does it: to drop a name the kernel takes the lock of the directory, which a request that waits
-//! for its answer may hold. So nothing that answers requests ever waits for this thread.
+//! for its answer may hold. So nothing that answers requests waits for this thread, but for who opens a file
+//! of counters: that holds no such lock, and waits for a bounded time.
 //!
 //! A name that a request of this mount is changing is left alone: the kernel learns from the answer what becomes of it,
 //! and to drop the name of a directory into which somebody has just changed would take its path from him. When the
@@ -11,11 +12,22 @@ use std::{
     collections::VecDeque,
     ffi::OsStr,
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use config_store_core::{Place, ROOT, Touch, Tree};
 use fuser::{INodeNo, Notifier};
-use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::{
+    sync::{
+        Notify,
+        broadcast::{
+            Receiver,
+            error::{RecvError, TryRecvError},
+        },
+        oneshot, watch,
+    },
+    time::timeout,
+};
 
 use super::{
     files::Home,
@@ -26,6 +38,8 @@ use crate::view::Notice;
 
 /// Jobs that may wait, for a kernel that holds a directory's lock for long; with more of them, all is looked at again.
 const JOBS_MAX: usize = 65_536;
+/// How long a reader of counters waits for the kernel: a write that is stuck holds its directory's lock for much longer.
+const TOLD_WITHIN: Duration = Duration::from_secs(1);
 /// A name that no directory has: to drop it takes and leaves the directory's lock.
 const NOBODY: &str = "\u{1}";
 
@@ -46,7 +60,12 @@ pub(super) enum Job {
 
 #[derive(Debug, Default)]
 struct Queue {
-    jobs: VecDeque<Job>,
+    /// Each with its number.
+    jobs: VecDeque<(u64, Job)>,
+    /// The number of the newest job.
+    last: u64,
+    /// Who wants to know that number once all notices so far have become jobs.
+    askers: Vec<oneshot::Sender<u64>>,
     closed: bool,
 }
 
@@ -55,6 +74,9 @@ struct Queue {
 pub(super) struct Jobs {
     queue: Mutex<Queue>,
     filled: Condvar,
+    asked: Notify,
+    /// The number of the job that was done last.
+    done: watch::Sender<u64>,
 }
 
 impl Jobs {
@@ -62,18 +84,34 @@ impl Jobs {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn push(&self, jobs: Vec<Job>) {
+    pub(super) fn push(&self, mut jobs: Vec<Job>) {
         if jobs.is_empty() {
             return;
         }
         let mut queue = self.lock();
         if queue.jobs.len() + jobs.len() > JOBS_MAX {
             queue.jobs.clear();
-            queue.jobs.push_back(Job::Everything);
-        } else {
-            queue.jobs.extend(jobs);
+            jobs = vec![Job::Everything];
         }
+        let first = queue.last + 1;
+        queue.last += jobs.len() as u64;
+        queue.jobs.extend((first..).zip(jobs));
         self.filled.notify_one();
+    }
+
+    /// Waits until the kernel was told of all that the tree has now, or for [`TOLD_WITHIN`].
+    pub(super) async fn caught_up(&self) {
+        let (asker, answer) = oneshot::channel();
+        self.lock().askers.push(asker);
+        self.asked.notify_one();
+        let mut done = self.done.subscribe();
+        let told = async move {
+            let Ok(last) = answer.await else { return false };
+            done.wait_for(|done| *done >= last).await.is_ok()
+        };
+        if !matches!(timeout(TOLD_WITHIN, told).await, Ok(true)) {
+            tracing::debug!("counters are shown before the kernel was told of all that they count");
+        }
     }
 
     /// No more is told.
@@ -83,7 +121,7 @@ impl Jobs {
     }
 
     /// Waits for the next one; `None` when no more is told.
-    fn next(&self) -> Option<Job> {
+    fn next(&self) -> Option<(u64, Job)> {
         let mut queue = self.lock();
         loop {
             if queue.closed {
@@ -100,17 +138,44 @@ impl Jobs {
 /// Turns what happens to the tree into jobs, until the view is gone.
 pub(super) async fn follow(shared: Arc<Shared>, mut notices: Receiver<Notice>) {
     loop {
-        let jobs = match notices.recv().await {
-            Ok(Notice::Touched(touches)) => touched(&shared, &touches),
-            Ok(Notice::Writable(writable)) => {
-                tracing::debug!(writable, "all modes change");
-                shared.table().inodes.all().map(Job::Attributes).collect()
-            }
-            Ok(Notice::Reset) | Err(RecvError::Lagged(_)) => vec![Job::Everything],
-            Err(RecvError::Closed) => return,
-        };
-        shared.jobs.push(jobs);
+        tokio::select! {
+            notice = notices.recv() => match notice {
+                Ok(notice) => take(&shared, notice),
+                Err(RecvError::Lagged(_)) => take(&shared, Notice::Reset),
+                Err(RecvError::Closed) => return,
+            },
+            () = shared.jobs.asked.notified() => answer(&shared, &mut notices),
+        }
     }
+}
+
+/// Tells those who have asked which job they must wait for.
+fn answer(shared: &Shared, notices: &mut Receiver<Notice>) {
+    let askers = std::mem::take(&mut shared.jobs.lock().askers);
+    for _ in 0..notices.len() {
+        match notices.try_recv() {
+            Ok(notice) => take(shared, notice),
+            Err(TryRecvError::Lagged(_)) => take(shared, Notice::Reset),
+            Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+        }
+    }
+    let last = shared.jobs.lock().last;
+    for asker in askers {
+        // It may have given up.
+        let _ = asker.send(last);
+    }
+}
+
+fn take(shared: &Shared, notice: Notice) {
+    let jobs = match notice {
+        Notice::Touched(touches) => touched(shared, &touches),
+        Notice::Writable(writable) => {
+            tracing::debug!(writable, "all modes change");
+            shared.table().inodes.all().map(Job::Attributes).collect()
+        }
+        Notice::Reset => vec![Job::Everything],
+    };
+    shared.jobs.push(jobs);
 }
 
 fn touched(shared: &Shared, touches: &[Touch]) -> Vec<Job> {
@@ -167,7 +232,7 @@ fn key(place: &Place) -> Key {
 
 /// Does the jobs until no more is told.
 pub(super) fn run(shared: &Shared, notifier: &Notifier) {
-    while let Some(job) = shared.jobs.next() {
+    while let Some((number, job)) = shared.jobs.next() {
         match job {
             Job::Everything => {
                 tracing::info!("everything that the kernel has cached of the tree is dropped");
@@ -175,6 +240,7 @@ pub(super) fn run(shared: &Shared, notifier: &Notifier) {
             }
             job => tell(shared, notifier, &job),
         }
+        shared.jobs.done.send_replace(number);
     }
 }
 
@@ -344,7 +410,7 @@ mod tests {
         let jobs = Jobs::default();
         jobs.push(vec![Job::Data(1); JOBS_MAX]);
         jobs.push(vec![Job::Data(2)]);
-        assert_eq!(jobs.next(), Some(Job::Everything));
+        assert_eq!(jobs.next(), Some((JOBS_MAX as u64 + 1, Job::Everything)));
         jobs.close();
         assert_eq!(jobs.next(), None);
     }

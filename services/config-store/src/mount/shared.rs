@@ -1,7 +1,7 @@
 //! What all requests share: the readers' tree, what the kernel knows, the open files, and the way to write.
 //!
 //! Two locks, always taken in this order and for moments only: the table's, then the tree's. Nothing that waits is done
-//! under them, generated files are not made up under them, and whoever answers the kernel never waits for the thread
+//! under them, generated files are not made up under them, and no thread that takes requests waits for the one
 //! that sends notices to it (`notices.rs`).
 
 use std::{

@@ -1,0 +1,98 @@
+//! A real mount of a view that the test changes itself, faster than a cluster could.
+//!
+//! Needs root and /dev/fuse; says so and passes where they are missing.
+
+use std::fs;
+
+use bytes::Bytes;
+use config_store_core::{Expect, Operation, Replacement, Tree};
+
+use super::*;
+use crate::{generated::GeneratedFile, handle::ReplicaHandle};
+
+/// Every generated file is the version of the tree.
+struct Counter(View);
+
+impl Generated for Counter {
+    fn content(&self, _: GeneratedFile) -> Bytes {
+        self.0.tree().version().to_string().into()
+    }
+
+    fn set_debug(&self, _: bool) {}
+}
+
+struct World {
+    leader: Tree,
+    view: View,
+    running: Running,
+    _directory: tempfile::TempDir,
+}
+
+impl World {
+    async fn mounted() -> Option<(Self, PathBuf)> {
+        let directory = tempfile::tempdir().expect("a directory");
+        let view = View::new(Tree::new());
+        let (commands, _) = tokio::sync::mpsc::channel(1);
+        let nobody = quorate_daemon::client::socket_channel("/nonexistent".into());
+        let settings = Settings {
+            at: directory.path().to_owned(),
+            wanted: true,
+            node: "hp1".parse().expect("a name"),
+            mounted: Mounted::default(),
+            view: view.clone(),
+            committer: Committer::new(ReplicaHandle { commands }, view.clone(), nobody),
+            generated: Arc::new(Counter(view.clone())),
+        };
+        let running = match mount(settings).await {
+            Err(why @ (MountError::NotRoot | MountError::NoFuse)) => {
+                eprintln!("NOT TESTED: {why}");
+                return None;
+            }
+            running => running.expect("mounted"),
+        };
+        let at = running.at.clone();
+        Some((Self { leader: Tree::new(), view, running, _directory: directory }, at))
+    }
+
+    /// Changes the leader alone.
+    fn step(&mut self, operation: &Operation) -> Replacement {
+        let effect = self.leader.apply(1, 1, operation).expect("allowed");
+        let entries = self.leader.entry(effect.inode).cloned().into_iter().collect();
+        Replacement { root: self.leader.root(), entries, removed: effect.removed.into_iter().collect() }
+    }
+
+    /// Changes the view, too, in one step.
+    fn perform(&mut self, operations: &[Operation]) {
+        let steps = operations.iter().map(|operation| self.step(operation)).collect();
+        self.view.follow(steps);
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        self.running.shared.jobs.close();
+        let _ = point::detach(&self.running.at);
+    }
+}
+
+fn put(path: &str, content: &'static str) -> Operation {
+    Operation::Put { path: path.parse().expect("a path"), expect: Expect::Any, content: content.into() }
+}
+
+fn text(path: PathBuf) -> String {
+    fs::read_to_string(path).expect("readable")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_the_counters_count_can_be_read() {
+    let Some((mut world, at)) = World::mounted().await else { return };
+    for (round, counters) in [".version", ".vmlist"].repeat(5).into_iter().enumerate() {
+        // The kernel remembers that it is missing, and hears of it last.
+        let last = at.join(format!("{round}-999"));
+        assert!(!last.exists());
+        let puts: Vec<_> = (0..1000).map(|file| put(&format!("{round}-{file}"), "new")).collect();
+        world.perform(&puts);
+        assert_eq!(text(at.join(counters)), world.leader.version().to_string());
+        assert_eq!(text(last), "new");
+    }
+}
