@@ -18,7 +18,6 @@ use super::{
     files::{Handle, Listed},
     fixed::Fixed,
     flush::RENAMED_WITHIN,
-    inodes::ROOT_INO,
     shared::{CALLER, LONG, Shared, Told},
     writing::{Left, Wanted},
 };
@@ -37,8 +36,7 @@ pub(super) struct Pve(pub(super) Arc<Shared>);
 
 impl Pve {
     fn generation(&self, ino: u64) -> Generation {
-        // The root is always the same.
-        if ino == ROOT_INO { Generation(0) } else { Generation(self.0.table().inodes.generation()) }
+        Generation(self.0.table().inodes.generation(ino))
     }
 
     fn entry(&self, reply: ReplyEntry, (facts, ttl): Told) {

@@ -7,10 +7,13 @@
 //! | from 0x100 | entries of the tree: their inode and 0x100 |
 //! | from 2^62 | files that were made here and were not in the tree at that time |
 //!
-//! A number means the same until the kernel forgets it. When the whole tree was replaced, a new generation begins:
-//! the kernel then takes the same number for another file.
+//! A number means the same until the kernel forgets it. When the whole tree was replaced, numbers that do not mean what
+//! they did get a new generation: the kernel then takes them for other files, and fails who holds the old ones.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use config_store_core::ROOT;
 
@@ -32,6 +35,17 @@ struct Known {
     told: u64,
     /// Version of the entry that the kernel's pages may hold.
     pages: u64,
+    /// Where it was before: the notice of that may be among those that were given up.
+    left: HashSet<Key>,
+    generation: u64,
+}
+
+impl Known {
+    fn move_to(&mut self, place: Option<Key>) {
+        if self.place != place {
+            self.left.extend(std::mem::replace(&mut self.place, place));
+        }
+    }
 }
 
 /// What the kernel has of a file at the moment when it is opened.
@@ -48,7 +62,6 @@ pub(super) enum Cached {
 /// What the kernel knows.
 #[derive(Debug, Default)]
 pub(super) struct Inodes {
-    generation: u64,
     known: HashMap<u64, Known>,
     /// Inodes in the tree of files that were made here, by number.
     entered: HashMap<u64, u64>,
@@ -60,9 +73,9 @@ pub(super) struct Inodes {
 }
 
 impl Inodes {
-    /// The generation of all numbers.
-    pub(super) fn generation(&self) -> u64 {
-        self.generation
+    /// The generation of a number.
+    pub(super) fn generation(&self, ino: u64) -> u64 {
+        self.known.get(&ino).map_or(0, |known| known.generation)
     }
 
     /// The number of an entry of the tree.
@@ -105,7 +118,7 @@ impl Inodes {
     pub(super) fn tell(&mut self, ino: u64, place: Option<Key>) {
         let known = self.known.entry(ino).or_default();
         known.lookups += 1;
-        known.place = place;
+        known.move_to(place);
     }
 
     /// The kernel is told the attributes of an entry at this version; 0 if they are none of the tree.
@@ -126,7 +139,7 @@ impl Inodes {
     /// The kernel has moved an entry itself, or removed it.
     pub(super) fn moved(&mut self, ino: u64, place: Option<Key>) {
         if let Some(known) = self.known.get_mut(&ino) {
-            known.place = place;
+            known.move_to(place);
         }
     }
 
@@ -160,10 +173,9 @@ impl Inodes {
         self.known.keys().copied()
     }
 
-    /// All names of a directory that the kernel may know.
-    pub(super) fn names_in(&self, directory: u64) -> impl Iterator<Item = Arc<str>> {
-        let places = self.known.values().filter_map(|known| known.place.as_ref());
-        places.filter(move |(parent, _)| *parent == directory).map(|(_, name)| Arc::clone(name))
+    /// All names by which the kernel may know an entry.
+    pub(super) fn names(&self) -> impl Iterator<Item = &Key> {
+        self.known.values().flat_map(|known| known.place.iter().chain(&known.left))
     }
 
     /// A request changes a name until [`Self::leave`].
@@ -186,13 +198,17 @@ impl Inodes {
         self.busy.contains_key(key)
     }
 
-    /// The whole tree is another one: numbers may mean other entries.
-    pub(super) fn renew(&mut self) {
-        self.generation += 1;
-        self.entered.clear();
-        self.numbers.clear();
-        for known in self.known.values_mut() {
-            *known = Known { lookups: known.lookups, ..Known::default() };
+    /// The whole tree is another one: all numbers but those that are kept may mean other entries.
+    pub(super) fn renew(&mut self, kept: &HashSet<u64>) {
+        self.entered.retain(|ino, _| kept.contains(ino));
+        self.numbers.retain(|_, ino| kept.contains(&*ino));
+        for (ino, known) in &mut self.known {
+            (known.told, known.pages) = (0, 0);
+            known.left.clear();
+            if *ino >= TREE && !kept.contains(ino) {
+                known.place = None;
+                known.generation += 1;
+            }
         }
     }
 }
@@ -260,7 +276,9 @@ mod tests {
         let mut inodes = Inodes::default();
         let ino = inodes.of_entry(3);
         inodes.tell(ino, Some(key("a")));
-        inodes.renew();
-        assert_eq!((inodes.generation(), inodes.place(ino), inodes.knows(ino)), (1, None, true));
+        inodes.renew(&HashSet::from([ino]));
+        assert_eq!((inodes.generation(ino), inodes.place(ino)), (0, Some(&key("a"))));
+        inodes.renew(&HashSet::new());
+        assert_eq!((inodes.generation(ino), inodes.place(ino), inodes.knows(ino)), (1, None, true));
     }
 }

@@ -9,7 +9,7 @@
 //! request is done, its names are compared with the tree.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashSet, VecDeque},
     ffi::OsStr,
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -260,15 +260,12 @@ fn tell(shared: &Shared, notifier: &Notifier, job: &Job) {
     }
 }
 
-/// The tree is another one: numbers may mean other entries, so all names below the root are dropped, and open files are
-/// kept only where the same file is still there.
+/// The tree may be another one, and numbers may mean other entries. What is still where the kernel knows it keeps its
+/// generation and its name, for those who have it open or work in it; all other names are dropped.
 fn everything(shared: &Shared) -> Vec<Job> {
     let mut table = shared.table();
     let tree = shared.view.tree();
-    let mut jobs: Vec<Job> = table.inodes.names_in(ROOT).map(|name| Job::Entry((ROOT, name))).collect();
-    jobs.extend(tree.children(ROOT).map(|entry| Job::Entry((ROOT, Arc::clone(&entry.head().name)))));
-    jobs.extend(table.inodes.all().map(Job::Data));
-    jobs.push(Job::Data(ROOT_INO));
+    let mut kept: HashSet<u64> = table.inodes.all().filter(|ino| is_in_place(&table, &tree, *ino)).collect();
     let is_same = |table: &Table, ino: u64, inode: u64| {
         let head = tree.entry(inode).filter(|entry| !entry.is_directory()).map(|entry| entry.head());
         let place = table.inodes.place(ino);
@@ -277,24 +274,40 @@ fn everything(shared: &Shared) -> Vec<Job> {
         })
     };
     let open: Vec<(u64, Home)> = table.files.all().map(|(ino, file)| (ino, file.home.clone())).collect();
-    let mut kept = Vec::new();
     for (ino, home) in open {
         match home {
-            Home::Tree(inode) if is_same(&table, ino, inode) => kept.push((ino, inode)),
-            Home::Tree(_) => table.files.lose(ino, false),
-            Home::Unsent { .. } | Home::Lost => {}
+            Home::Tree(inode) if !is_same(&table, ino, inode) => table.files.lose(ino, false),
+            Home::Tree(_) | Home::Unsent { .. } => {
+                kept.insert(ino);
+            }
+            Home::Lost => {}
         }
     }
-    table.inodes.renew();
-    // A number of the tree still leads to its entry; one of ours must be told again.
-    for (ino, inode) in kept.into_iter().filter(|(ino, inode)| table_number(*inode) != *ino) {
-        table.inodes.entered(ino, inode);
+    let mut names: HashSet<Key> = table.inodes.names().cloned().collect();
+    table.inodes.renew(&kept);
+    let numbers: Vec<u64> = table.inodes.all().chain([ROOT_INO]).collect();
+    let mut jobs = Vec::new();
+    for &ino in &numbers {
+        let Ok(directory) = table.directory(&tree, ino) else { continue };
+        jobs.push(Job::Barrier(ino));
+        // Any of them may have been looked up in vain.
+        names.extend(tree.children(directory).map(|entry| (directory, Arc::clone(&entry.head().name))));
     }
+    names.retain(|name| table.truth(&tree, name).is_none_or(|ino| table.inodes.place(ino) != Some(name)));
+    jobs.extend(names.into_iter().map(Job::Entry));
+    jobs.extend(numbers.into_iter().map(Job::Data));
     jobs
 }
 
-fn table_number(inode: u64) -> u64 {
-    super::inodes::Inodes::default().of_entry(inode)
+/// Whether the path by which the kernel knows a number still leads to it.
+fn is_in_place(table: &Table, tree: &Tree, mut ino: u64) -> bool {
+    while ino != ROOT_INO {
+        match table.inodes.place(ino) {
+            Some(place) if table.truth(tree, place) == Some(ino) => ino = table.inodes.of_entry(place.0),
+            _ => return false,
+        }
+    }
+    true
 }
 
 #[cfg(test)]

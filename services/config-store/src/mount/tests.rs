@@ -2,7 +2,7 @@
 //!
 //! Needs root and /dev/fuse; says so and passes where they are missing.
 
-use std::fs;
+use std::{fs, os::fd::AsRawFd as _};
 
 use bytes::Bytes;
 use config_store_core::{Expect, Operation, Replacement, Tree};
@@ -95,4 +95,34 @@ async fn what_the_counters_count_can_be_read() {
         assert_eq!(text(at.join(counters)), world.leader.version().to_string());
         assert_eq!(text(last), "new");
     }
+}
+
+fn rename(from: &str, to: &str) -> Operation {
+    let (from, to) = (from.parse().expect("a path"), to.parse().expect("a path"));
+    Operation::Rename { from, to, expect: Expect::Any, no_replace: false }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_files_and_directories_outlast_a_reload_and_show_what_it_changed() {
+    let Some((mut world, at)) = World::mounted().await else { return };
+    let mkdir = Operation::Mkdir { path: "d".parse().expect("a path") };
+    world.perform(&[mkdir, put("d/open", "before"), put("d/old", "moved")]);
+    world.running.shared.jobs.caught_up().await;
+    let file = fs::File::open(at.join("d/open")).expect("a file");
+    let directory = fs::File::open(at.join("d")).expect("a directory");
+    // Held as a working directory is.
+    let held = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+    assert!(held.join("old").exists() && !held.join("new").exists());
+
+    world.step(&rename("d/old", "d/new"));
+    world.step(&put("d/open", "afterwards"));
+    world.view.reset(world.leader.clone());
+    world.running.shared.jobs.caught_up().await;
+
+    assert_eq!(fs::read_link(&held).expect("a link"), at.join("d"));
+    // A look-up is what would show the kernel another generation.
+    assert_eq!(text(at.join("d/open")), "afterwards");
+    assert_eq!(io::read_to_string(file).expect("still open"), "afterwards");
+    assert!(!held.join("old").exists());
+    assert_eq!(text(held.join("new")), "moved");
 }
