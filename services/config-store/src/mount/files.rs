@@ -240,6 +240,11 @@ impl Files {
         file
     }
 
+    /// A file that left the tree while it was being opened.
+    pub(super) fn revive(&mut self, ino: u64, last: Bytes, mtime: u32) {
+        self.files.insert(ino, File { last, ..File::new(Home::Lost, mtime) });
+    }
+
     /// A new file that nobody else sees yet.
     pub(super) fn make(&mut self, ino: u64, at: Key, clash: Clash, mtime: u32) {
         self.unsent.insert(at.clone(), ino);

@@ -114,8 +114,8 @@ impl Filesystem for Pve {
         Ok(())
     }
 
-    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        match self.0.lookup(parent.0, name) {
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        match self.0.lookup(parent.0, name, request.pid()) {
             Ok(Some(told)) => self.entry(reply, told),
             Ok(None) => self.nothing(reply),
             Err(refused) => reply.error(refused.errno()),
@@ -126,8 +126,8 @@ impl Filesystem for Pve {
         self.0.table().inodes.forget(ino.0, times);
     }
 
-    fn getattr(&self, _: &Request, ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
-        match self.0.attributes(ino.0, handle.map(|handle| handle.0)) {
+    fn getattr(&self, request: &Request, ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
+        match self.0.attributes_for(ino.0, handle.map(|handle| handle.0), request.pid()) {
             Ok((facts, ttl)) => reply.attr(&ttl, &facts.attr(self.0.gid)),
             Err(refused) => reply.error(refused.errno()),
         }

@@ -11,6 +11,7 @@
 //! | `shared.rs` | what they share |
 //! | `reading.rs` | those that are answered at once |
 //! | `changes.rs`, `writing.rs`, `flush.rs` | those that change something |
+//! | `retries.rs` | files that are replaced while they are being opened |
 //! | `holders.rs` | whether a close is the last of its file |
 //! | `notices.rs` | what the kernel is told of changes that it did not ask for |
 //! | `inodes.rs`, `files.rs`, `pending.rs` | what the kernel knows, has open, and has written |
@@ -32,6 +33,7 @@ mod notices;
 mod pending;
 mod point;
 mod reading;
+mod retries;
 mod shared;
 #[cfg(test)]
 mod tests;

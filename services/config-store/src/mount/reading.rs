@@ -31,7 +31,7 @@ pub(super) fn writes(flags: OpenFlags) -> bool {
 
 impl Shared {
     /// What a name stands for; `None` if there is no such name.
-    pub(super) fn lookup(&self, parent: u64, name: &OsStr) -> Result<Option<Told>, Refused> {
+    pub(super) fn lookup(&self, parent: u64, name: &OsStr, pid: u32) -> Result<Option<Told>, Refused> {
         let name = match errno::name(name) {
             // There is none, so it is not found.
             Err(Refused::NotText) => return Ok(None),
@@ -47,6 +47,9 @@ impl Shared {
         let key = (table.directory(&tree, parent)?, Arc::from(name));
         let Some(ino) = table.truth(&tree, &key) else { return Ok(None) };
         let told = self.facts(&mut table, &tree, ino)?;
+        if let Some(entry) = tree.child(key.0, &key.1).filter(|entry| !entry.is_directory()) {
+            table.retries.found(pid, told.0, entry.content());
+        }
         table.inodes.tell(ino, Some(key));
         Ok(Some(told))
     }
@@ -62,6 +65,16 @@ impl Shared {
             facts.size = content.len();
         }
         Ok((facts, Duration::ZERO))
+    }
+
+    /// The same for a thread that may be opening the file: the kernel asks in order to check its permissions.
+    pub(super) fn attributes_for(&self, ino: u64, handle: Option<u64>, pid: u32) -> Result<Told, Refused> {
+        match self.attributes(ino, handle) {
+            Err(Refused::Stale) => {
+                self.table().retries.gone(pid, ino).map(|(facts, _)| (facts, Duration::ZERO))
+            }
+            told => told,
+        }
     }
 
     pub(super) fn handle(&self, handle: u64) -> Option<Handle> {
@@ -140,13 +153,18 @@ impl Shared {
     ) -> Result<Opened, Refused> {
         let tree = self.view.tree();
         if table.files.get(ino).is_none() {
-            let inode = table.inodes.entry_of(ino).ok_or(Refused::Stale)?;
-            let entry = tree.entry(inode).ok_or(Refused::Stale)?;
-            if entry.is_directory() {
-                return Err(Refused::IsADirectory);
+            match table.inodes.entry_of(ino).and_then(|inode| tree.entry(inode)) {
+                Some(entry) if entry.is_directory() => return Err(Refused::IsADirectory),
+                Some(entry) => {
+                    table.files.of_tree(ino, entry.inode(), &tree);
+                }
+                None => {
+                    let (facts, content) = table.retries.gone(pid, ino)?;
+                    table.files.revive(ino, content, facts.mtime);
+                }
             }
-            table.files.of_tree(ino, inode, &tree);
         }
+        table.retries.end(pid);
         let handle = table.files.open(ino, writes(flags) || empties);
         let file = table.files.get_mut(ino).ok_or(Refused::Stale)?;
         file.refresh(&tree);

@@ -23,6 +23,7 @@ use super::{
     fixed::{self, Fixed},
     inodes::{Inodes, Key, ROOT_INO},
     notices::Jobs,
+    retries::Retries,
 };
 use crate::{
     commit::{Ask, Committer},
@@ -53,6 +54,7 @@ tokio::task_local! {
 pub(super) struct Table {
     pub(super) inodes: Inodes,
     pub(super) files: Files,
+    pub(super) retries: Retries,
 }
 
 /// A name in a directory that exists.

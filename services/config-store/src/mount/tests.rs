@@ -126,3 +126,20 @@ async fn open_files_and_directories_outlast_a_reload_and_show_what_it_changed() 
     assert!(!held.join("old").exists());
     assert_eq!(text(held.join("new")), "moved");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_is_replaced_all_the_time_always_opens() {
+    let Some((mut world, at)) = World::mounted().await else { return };
+    let replace = [put("a.tmp", "whole"), rename("a.tmp", "a")];
+    world.perform(&replace);
+    let reader = thread::spawn(move || {
+        for _ in 0..1000 {
+            assert_eq!(text(at.join("a")), "whole");
+        }
+    });
+    while !reader.is_finished() {
+        world.perform(&replace);
+        thread::yield_now();
+    }
+    reader.join().expect("it always opened");
+}
