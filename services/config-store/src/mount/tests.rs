@@ -2,6 +2,10 @@
 //!
 //! Needs root and /dev/fuse; says so and passes where they are missing.
 
+#[allow(unreachable_pub, reason = "it is public in the playground")]
+#[path = "../../../../integration/playground/src/skip.rs"]
+mod skip;
+
 use std::{fs, os::fd::AsRawFd as _};
 
 use bytes::Bytes;
@@ -45,7 +49,7 @@ impl World {
         };
         let running = match mount(settings).await {
             Err(why @ (MountError::NotRoot | MountError::NoFuse)) => {
-                eprintln!("NOT TESTED: {why}");
+                skip::not_tested(why);
                 return None;
             }
             running => running.expect("mounted"),
