@@ -30,6 +30,8 @@ pub(crate) struct Ledger {
     committed_version: u64,
     durable: BTreeMap<NodeId, u64>,
     checkpoints: VecDeque<Checkpoint>,
+    /// Position and version that this replica's disk has: a slow one may always be further back than the checkpoints.
+    stored: Option<(u64, u64)>,
 }
 
 impl Ledger {
@@ -59,6 +61,19 @@ impl Ledger {
         let first = self.checkpoints.front()?.position;
         let index = usize::try_from(position.checked_sub(first)?).ok()?;
         self.checkpoints.get(index).map(|checkpoint| (checkpoint.version, checkpoint.checksum))
+    }
+
+    fn version_at(&self, position: u64) -> Option<u64> {
+        match self.stored {
+            Some((at, version)) if at == position => Some(version),
+            _ => self.at(position).map(|(version, _)| version),
+        }
+    }
+
+    /// This replica has stored everything up to a position, where its tree had this version.
+    pub(crate) fn report_own(&mut self, me: NodeId, position: u64, version: u64) {
+        self.stored = Some((position, version));
+        self.report(me, position);
     }
 
     /// A member says that it has stored everything up to a position.
@@ -93,7 +108,7 @@ impl Ledger {
             if votes >= view.votes_needed() {
                 let position = position.min(most).min(self.position);
                 // Without its version it could be answered, and not shown. A later one can.
-                if self.at(position).is_some() {
+                if self.version_at(position).is_some() {
                     self.commit_to(position);
                 }
                 break;
@@ -109,7 +124,7 @@ impl Ledger {
         }
         self.committed = Some(position);
         // A checkpoint that is no longer kept raises nothing: a later position will.
-        if let Some((version, _)) = self.at(position) {
+        if let Some(version) = self.version_at(position) {
             self.committed_version = version;
         }
     }
@@ -190,6 +205,17 @@ mod tests {
         let mut ledger = ledger(1);
         ledger.report(node(1), 40);
         assert_eq!(ledger.commit(&view(1, 1, &[1]), None), Some(1));
+    }
+
+    #[test]
+    fn a_disk_that_is_further_back_than_the_checkpoints_still_gets_on() {
+        let last = CHECKPOINTS_MAX as u64 + 10;
+        let mut ledger = ledger(last);
+        ledger.report(node(2), last);
+        ledger.report(node(3), last);
+        ledger.report_own(node(1), 5, 105);
+        assert_eq!(ledger.commit(&view(3, 2, &[1, 2, 3]), Some(node(1))), Some(5));
+        assert_eq!(ledger.committed_version(), Some(105));
     }
 
     #[test]

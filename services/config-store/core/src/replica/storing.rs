@@ -163,7 +163,7 @@ impl Replica {
         match &mut self.phase {
             Phase::Active(active) if active.epoch == mark.epoch && is_news(active, mark.position) => {
                 // This replica need not wait until its own word comes back.
-                active.ledger.report(me, mark.position);
+                active.ledger.report_own(me, mark.position, mark.version);
                 let view = self.view.as_ref().filter(|view| Some(view.ring) == ring);
                 if view.is_some_and(|view| active.ledger.is_certain_without(me, mark.position, view)) {
                     active.unreported = Some(mark);
