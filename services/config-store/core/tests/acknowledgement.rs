@@ -98,6 +98,15 @@ fn a_node_shows_and_answers_what_its_own_disk_has_unless_that_hangs() {
 }
 
 #[test]
+fn what_is_certain_when_the_ring_ends_does_not_wait_for_the_own_disk() {
+    let mut world = synced(3);
+    world.put(node(2), "f", b"x");
+    world.drain_but(|_, id| id == node(1));
+    world.input(node(1), config_store_core::Input::Transitional);
+    assert_eq!(world.replica(node(1)).committed(), 2);
+}
+
+#[test]
 fn a_refusal_too_waits_until_it_is_certain() {
     let mut world = synced(3);
     let made = world.put(node(1), "f", b"x");

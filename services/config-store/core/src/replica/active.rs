@@ -245,8 +245,17 @@ impl Replica {
     /// votes that counted when they were asked to, and is shown. It may be the very configuration that makes the ring
     /// quorate again: the first votes of a new node, by which those who have it already count.
     pub(super) fn commit(&mut self) {
+        self.commit_with((!self.disk_hangs()).then_some(self.settings.node));
+    }
+
+    /// The group changes, and there may be no next epoch for this node: what is certain is shown without waiting for its own
+    /// disk. It may be the configuration that removes it.
+    pub(super) fn commit_at_last(&mut self) {
+        self.commit_with(None);
+    }
+
+    fn commit_with(&mut self, also: Option<NodeId>) {
         let quorate = self.may_start();
-        let also = (!self.disk_hangs()).then_some(self.settings.node);
         let ring = self.group.as_ref().filter(|group| group.settled).map(|group| group.ring);
         let view = if quorate { &self.view } else { &self.quorate_view };
         let view = view.as_ref().filter(|view| Some(view.ring) == ring);

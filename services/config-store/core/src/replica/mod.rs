@@ -190,6 +190,9 @@ impl Replica {
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         // What comes in one burst is stored together, at its end.
         let in_burst = matches!(input, Input::Message { .. });
+        if matches!(input, Input::Members { .. } | Input::Transitional) {
+            self.commit_at_last();
+        }
         match input {
             Input::Members { ring, members } => self.group_changed(now, ring, members),
             Input::Transitional => self.transitional(),
