@@ -5,7 +5,7 @@
 //! | 1 | the root |
 //! | 2 to 11 | what exists in the root alone (`fixed.rs`) |
 //! | from 0x100 | entries of the tree: their inode and 0x100 |
-//! | from 2^62 | files that were made here and were not in the tree at that time |
+//! | from 2^62 | files that were made here and were not in the tree at that time; entries whose number a lost file has kept |
 //!
 //! A number means the same until the kernel forgets it. When the whole tree was replaced, numbers that do not mean what
 //! they did get a new generation: the kernel then takes them for other files, and fails who holds the old ones.
@@ -67,6 +67,10 @@ pub(super) struct Inodes {
     entered: HashMap<u64, u64>,
     /// The reverse.
     numbers: HashMap<u64, u64>,
+    /// Numbers in place of those that lost files have kept, by inode. They stay when the kernel forgets them.
+    substitutes: HashMap<u64, u64>,
+    /// The reverse.
+    substituted: HashMap<u64, u64>,
     made: u64,
     /// Names that requests under way are changing: the kernel learns from their answers what becomes of them.
     busy: HashMap<Key, usize>,
@@ -80,24 +84,37 @@ impl Inodes {
 
     /// The number of an entry of the tree.
     pub(super) fn of_entry(&self, inode: u64) -> u64 {
+        self.numbers.get(&inode).copied().unwrap_or_else(|| self.own(inode))
+    }
+
+    /// The number of an entry that was not made here.
+    fn own(&self, inode: u64) -> u64 {
         if inode == ROOT {
             return ROOT_INO;
         }
-        self.numbers.get(&inode).copied().unwrap_or(TREE + inode)
+        self.substitutes.get(&inode).copied().unwrap_or(TREE + inode)
+    }
+
+    /// A lost file keeps this number: an entry that has its inode, now or later, gets another one.
+    pub(super) fn retire(&mut self, ino: u64) {
+        let Some(inode) = self.entry_of(ino).filter(|inode| self.own(*inode) == ino) else { return };
+        let substitute = self.make();
+        self.substituted.remove(&ino);
+        self.substituted.insert(substitute, inode);
+        self.substitutes.insert(inode, substitute);
     }
 
     /// All numbers by which the kernel may know an entry: a file that was made here may have two.
     pub(super) fn all_of_entry(&self, inode: u64) -> impl Iterator<Item = u64> {
-        let own = if inode == ROOT { ROOT_INO } else { TREE + inode };
-        [Some(own), self.numbers.get(&inode).copied()].into_iter().flatten()
+        [Some(self.own(inode)), self.numbers.get(&inode).copied()].into_iter().flatten()
     }
 
     /// The entry of the tree that has this number.
     pub(super) fn entry_of(&self, ino: u64) -> Option<u64> {
         match ino {
             ROOT_INO => Some(ROOT),
-            OURS.. => self.entered.get(&ino).copied(),
-            TREE.. => Some(ino - TREE),
+            OURS.. => self.entered.get(&ino).or_else(|| self.substituted.get(&ino)).copied(),
+            TREE.. if !self.substitutes.contains_key(&(ino - TREE)) => Some(ino - TREE),
             _ => None,
         }
     }

@@ -32,6 +32,7 @@ use tokio::{
 use super::{
     files::Home,
     inodes::{Key, ROOT_INO},
+    retries::Retries,
     shared::{Shared, Table},
 };
 use crate::view::Notice;
@@ -266,23 +267,17 @@ fn everything(shared: &Shared) -> Vec<Job> {
     let mut table = shared.table();
     let tree = shared.view.tree();
     let mut kept: HashSet<u64> = table.inodes.all().filter(|ino| is_in_place(&table, &tree, *ino)).collect();
-    let is_same = |table: &Table, ino: u64, inode: u64| {
-        let head = tree.entry(inode).filter(|entry| !entry.is_directory()).map(|entry| entry.head());
-        let place = table.inodes.place(ino);
-        head.is_some_and(|head| {
-            place.is_none_or(|(parent, name)| (*parent, name) == (head.parent, &head.name))
-        })
-    };
-    let open: Vec<(u64, Home)> = table.files.all().map(|(ino, file)| (ino, file.home.clone())).collect();
-    for (ino, home) in open {
-        match home {
-            Home::Tree(inode) if !is_same(&table, ino, inode) => table.files.lose(ino, false),
-            Home::Tree(_) | Home::Unsent { .. } => {
-                kept.insert(ino);
-            }
-            Home::Lost => {}
+    let open: Vec<u64> = table.files.all().map(|(ino, _)| ino).collect();
+    for ino in open {
+        if outlasts(&table, &tree, ino) {
+            kept.insert(ino);
+        } else {
+            kept.remove(&ino);
+            give_up(&mut table, ino);
         }
     }
+    // What was found in the old tree must not come back under a number of the new one.
+    table.retries = Retries::default();
     let mut names: HashSet<Key> = table.inodes.names().cloned().collect();
     table.inodes.renew(&kept);
     let numbers: Vec<u64> = table.inodes.all().chain([ROOT_INO]).collect();
@@ -297,6 +292,27 @@ fn everything(shared: &Shared) -> Vec<Job> {
     jobs.extend(names.into_iter().map(Job::Entry));
     jobs.extend(numbers.into_iter().map(Job::Data));
     jobs
+}
+
+/// Whether an open file is still there, in a tree that may be another one.
+fn outlasts(table: &Table, tree: &Tree, ino: u64) -> bool {
+    let Some(file) = table.files.get(ino) else { return false };
+    let Home::Tree(inode) = file.home else { return file.home != Home::Lost };
+    let Some(entry) = tree.entry(inode).filter(|entry| !entry.is_directory()) else { return false };
+    let head = entry.head();
+    match table.inodes.place(ino) {
+        Some((parent, name)) => (*parent, name) == (head.parent, &head.name),
+        // Another node renamed or removed it: the inode alone may be a stranger's.
+        None => head.mtime == file.mtime && *entry.content() == file.last,
+    }
+}
+
+/// Leaves a file and its number to those who have it open.
+fn give_up(table: &mut Table, ino: u64) {
+    if table.files.get(ino).is_some_and(|file| file.home != Home::Lost) {
+        table.files.lose(ino, false);
+    }
+    table.inodes.retire(ino);
 }
 
 /// Whether the path by which the kernel knows a number still leads to it.

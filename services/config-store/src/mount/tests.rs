@@ -147,3 +147,33 @@ async fn a_file_that_is_replaced_all_the_time_always_opens() {
     }
     reader.join().expect("it always opened");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_file_and_the_entry_that_gets_its_inode_stay_apart() {
+    let Some((mut world, at)) = World::mounted().await else { return };
+    let mut held = Vec::new();
+    // Each is the first entry of a tree, so all have one inode. It comes with the tree, or after it as in a join.
+    for (name, comes_later, is_removed) in
+        [("a", false, false), ("b", true, false), ("c", false, true), ("d", false, false)]
+    {
+        world.leader = Tree::new();
+        let step = world.step(&put(name, name));
+        if comes_later {
+            world.view.reset(Tree::new());
+            world.running.shared.jobs.caught_up().await;
+            world.view.follow(vec![step]);
+        } else {
+            world.view.reset(world.leader.clone());
+        }
+        world.running.shared.jobs.caught_up().await;
+        assert_eq!(text(at.join(name)), name);
+        held.push((name, fs::File::open(at.join(name)).expect("a file")));
+        if is_removed {
+            world.perform(&[Operation::Delete { path: name.parse().expect("a path"), expect: Expect::Any }]);
+            world.running.shared.jobs.caught_up().await;
+        }
+    }
+    for (name, file) in held {
+        assert_eq!(io::read_to_string(file).expect("still open"), name);
+    }
+}
