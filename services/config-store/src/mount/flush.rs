@@ -353,7 +353,8 @@ impl Batch {
     }
 }
 
-fn fail(table: &mut Table, ino: u64, errno: Errno) {
+/// Every handle of the file is told of this.
+pub(super) fn fail(table: &mut Table, ino: u64, errno: Errno) {
     if let Some(file) = table.files.get_mut(ino) {
         file.failures += 1;
         file.failure = errno;

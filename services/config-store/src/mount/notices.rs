@@ -30,7 +30,9 @@ use tokio::{
 };
 
 use super::{
+    errno::Refused,
     files::Home,
+    flush::fail,
     inodes::{Key, ROOT_INO},
     retries::Retries,
     shared::{Shared, Table},
@@ -309,7 +311,10 @@ fn outlasts(table: &Table, tree: &Tree, ino: u64) -> bool {
 
 /// Leaves a file and its number to those who have it open.
 fn give_up(table: &mut Table, ino: u64) {
-    if table.files.get(ino).is_some_and(|file| file.home != Home::Lost) {
+    if let Some(file) = table.files.get(ino).filter(|file| file.home != Home::Lost) {
+        if !file.pending.is_empty() {
+            fail(table, ino, Refused::Gone.errno());
+        }
         table.files.lose(ino, false);
     }
     table.inodes.retire(ino);
@@ -442,5 +447,16 @@ mod tests {
         assert_eq!(jobs.next(), Some((JOBS_MAX as u64 + 1, Job::Everything)));
         jobs.close();
         assert_eq!(jobs.next(), None);
+    }
+
+    #[test]
+    fn who_wrote_to_a_file_that_a_reload_took_away_is_told() {
+        let mut world = World::new();
+        let (inode, _) = world.put("a", "1");
+        let ino = world.look_up(inode, "a");
+        world.table.files.of_tree(ino, inode, &world.tree).pending.write(0, b"2");
+        let handle = world.table.files.open(ino, true);
+        give_up(&mut world.table, ino);
+        assert_eq!(world.table.files.failure(handle), Some(Refused::Gone.errno()));
     }
 }
