@@ -204,6 +204,9 @@ fn jobs_of(table: &mut Table, tree: &Tree, touch: &Touch, jobs: &mut Vec<Job>) {
         if let Some(file) = table.files.get_mut(ino) {
             file.refresh(tree);
         }
+        if let Some(entry) = tree.entry(touch.inode) {
+            table.retries.changed(ino, entry.content(), entry.head().mtime);
+        }
     }
     if touch.before == touch.after {
         return;
@@ -336,6 +339,7 @@ mod tests {
     use config_store_core::{Expect, Operation, Replacement};
 
     use super::*;
+    use crate::mount::attributes::Facts;
 
     struct World {
         table: Table,
@@ -458,5 +462,19 @@ mod tests {
         let handle = world.table.files.open(ino, true);
         give_up(&mut world.table, ino);
         assert_eq!(world.table.files.failure(handle), Some(Refused::Gone.errno()));
+    }
+
+    #[test]
+    fn what_is_kept_for_a_second_attempt_follows_the_file() {
+        let mut world = World::new();
+        let (inode, _) = world.put("a", "1");
+        let ino = world.look_up(inode, "a");
+        assert!(world.table.retries.gone(7, ino + 1).is_err());
+        let facts =
+            Facts { ino, kind: fuser::FileType::RegularFile, perm: 0, size: 1, mtime: 1, linked: true };
+        world.table.retries.found(7, facts, &bytes::Bytes::from_static(b"1"));
+        world.put("a", "newer");
+        let (facts, content) = world.table.retries.gone(7, ino).expect("kept");
+        assert_eq!((facts.size, content), (5, bytes::Bytes::from_static(b"newer")));
     }
 }

@@ -12,7 +12,7 @@ use super::{attributes::Facts, errno::Refused};
 /// Threads that are remembered: not every one comes back to open something.
 const THREADS_MAX: usize = 256;
 
-/// A file as it was when it was looked up.
+/// A file that was looked up, as it was seen last.
 type Found = (Facts, Bytes);
 
 /// Threads that were told `ESTALE` and have opened nothing since, the oldest first.
@@ -24,6 +24,16 @@ impl Retries {
     pub(super) fn found(&mut self, pid: u32, facts: Facts, content: &Bytes) {
         if let Some((_, found)) = self.0.iter_mut().find(|(of, _)| *of == pid) {
             *found = Some((facts, content.clone()));
+        }
+    }
+
+    /// A file has changed. A thread that only asked for attributes may open it much later, and must not go back in time.
+    pub(super) fn changed(&mut self, ino: u64, content: &Bytes, mtime: u32) {
+        for (facts, kept) in self.0.iter_mut().filter_map(|(_, found)| found.as_mut()) {
+            if facts.ino == ino {
+                (facts.size, facts.mtime) = (content.len(), mtime);
+                kept.clone_from(content);
+            }
         }
     }
 
