@@ -11,8 +11,8 @@ use std::{
 
 use crate::error::Error;
 
-/// Stores of before a join that are kept. Source: pmxcfs specification, section 7.3.
-const BEFORE_JOIN_MAX: usize = 10;
+/// Stores of each kind that are kept. Source, for those of before a join: pmxcfs specification, section 7.3.
+const KEPT_MAX: usize = 10;
 
 /// Why a store is moved away: the middle of its new name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,7 @@ impl Why {
     }
 }
 
-/// Moves a store away and says where it lies now. Of those of before a join only the newest stay.
+/// Moves a store away and says where it lies now. Of its kind only the newest stay.
 ///
 /// # Errors
 /// [`Error::SetAside`].
@@ -42,43 +42,50 @@ pub(crate) fn set_aside(store: &Path, why: Why) -> Result<PathBuf, Error> {
     let backup = names.map(|name| store.with_file_name(name)).find(|path| !path.exists());
     let backup = backup.expect("an endless list of names has one that is free");
     std::fs::rename(store, &backup).map_err(|source| Error::SetAside { path: backup.clone(), source })?;
-    if why == Why::BeforeJoin
-        && let Err(error) = prune(&backup)
-    {
-        tracing::warn!(%error, "old stores of before a join cannot be removed");
-    }
+    prune(&backup, why);
     Ok(backup)
 }
 
-/// Removes the oldest stores of before a join; never `newest`, whatever the clock said.
-fn prune(newest: &Path) -> io::Result<()> {
+/// Removes the oldest stores of a kind; never `newest`, whatever the clock said.
+fn prune(newest: &Path, why: Why) {
+    // Until the replica is in sync, a damaged store may have writes that no other node has.
+    if why == Why::Damaged && is_forgotten(newest) {
+        return;
+    }
+    if let Err(error) = remove_oldest(newest, why) {
+        tracing::warn!(%error, kind = why.name(), "old stores cannot be removed");
+    }
+}
+
+fn remove_oldest(newest: &Path, why: Why) -> io::Result<()> {
     let Some(directory) = newest.parent() else { return Ok(()) };
     let paths = std::fs::read_dir(directory)?.flatten().map(|entry| entry.path());
     let mut others: Vec<_> = paths
         .filter(|path| path.as_path() != newest)
-        .filter_map(|path| Some((joined_at(&path)?, path)))
+        .filter_map(|path| Some((set_aside_at(&path, why)?, path)))
         .collect();
     others.sort();
-    for (_, path) in others.iter().rev().skip(BEFORE_JOIN_MAX - 1) {
+    for (_, path) in others.iter().rev().skip(KEPT_MAX - 1) {
         std::fs::remove_dir_all(path)?;
-        tracing::info!(path = %path.display(), "an old store of before a join is removed");
+        tracing::info!(path = %path.display(), "an old store is removed");
     }
     Ok(())
 }
 
-/// The second, and the number within it, of a store of before a join; `None` for any other name.
-fn joined_at(path: &Path) -> Option<(u64, u64)> {
-    let prefix = format!("tree.{}.", Why::BeforeJoin.name());
+/// The second, and the number within it, of a store of this kind; `None` for any other name.
+fn set_aside_at(path: &Path, why: Why) -> Option<(u64, u64)> {
+    let prefix = format!("tree.{}.", why.name());
     let rest = path.file_name()?.to_str()?.strip_prefix(prefix.as_str())?;
     let (second, number) = rest.split_once('.').unwrap_or((rest, "1"));
     Some((second.parse().ok()?, number.parse().ok()?))
 }
 
-/// Notes that the store is given up, before it is.
+/// Notes that the store is given up, before it is, and makes room for it among the damaged ones.
 ///
 /// # Errors
 /// [`Error::SetAside`] when the note cannot be written.
 pub(crate) fn note_forgotten(store: &Path) -> Result<(), Error> {
+    prune(store, Why::Damaged);
     let path = note(store);
     let written = std::fs::File::create(&path).and_then(|file| file.sync_all());
     written.map_err(|source| Error::SetAside { path, source })
@@ -152,5 +159,28 @@ mod tests {
             assert!(!old[0].exists() && !old[1].exists());
             assert!(newest.exists() && old[2..].iter().chain(&others).all(|path| path.exists()));
         }
+    }
+
+    #[test]
+    fn ten_damaged_stores_stay_and_none_goes_before_the_replica_is_in_sync() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let make = |name: &str| {
+            std::fs::create_dir(dir.path().join(name)).expect("made");
+            dir.path().join(name)
+        };
+        let joined = make("tree.before-join.0");
+        let old: Vec<PathBuf> = (1..=10).map(|second| make(&format!("tree.damaged.{second}"))).collect();
+        let oldest = || old.iter().position(|path| path.exists());
+        for _ in 0..3 {
+            let store = make("tree");
+            note_forgotten(&store).expect("written");
+            set_aside(&store, Why::Damaged).expect("moved");
+            assert_eq!(oldest(), Some(1));
+        }
+        let store = make("tree");
+        remembered(&store);
+        let newest = set_aside(&store, Why::Damaged).expect("moved");
+        assert_eq!(oldest(), Some(4));
+        assert!(newest.exists() && joined.exists());
     }
 }
