@@ -167,7 +167,10 @@ fn a_join_that_is_lost_is_sent_again() {
     // when
     scenario.block(&[3], &[1, 2]);
     scenario.boot(3);
-    scenario.expect(5 * SECOND, "it is up, alone", |now| now.share_a_ring(&[3]));
+    scenario.expect_state(3, StateName::Operational);
+    // It hears of the others, and asks them in vain.
+    scenario.expect_state(3, StateName::Gather);
+    scenario.pass(SECOND);
     scenario.join_again();
     // then
     scenario.expect(3 * SECOND, "it is taken in", |now| now.share_a_ring(&[1, 2, 3]));

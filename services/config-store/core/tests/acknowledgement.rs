@@ -356,11 +356,10 @@ fn a_failed_store_ends_all_requests_and_lets_no_new_ones_in() {
     let sent = world.put(node(1), "f", b"x");
     world.drain_but(|_, id| id == node(1));
     let batch = world.machines[&node(1)].storing[0].id;
-    let reply = world.checks.reply_of(sent).cloned();
-    assert!(reply.is_some_and(|reply| reply.is_ok()), "two others have it");
     let open = world.put(node(1), "g", b"y");
     world.input(node(1), config_store_core::Input::StoreFailed { batch });
     let refused = world.put(node(1), "h", b"z");
+    assert_eq!(world.checks.reply_of(sent), Some(&Err(RequestError::OutcomeUnknown)), "two others have it");
     assert_eq!(world.checks.reply_of(open), Some(&Err(RequestError::OutcomeUnknown)));
     assert_eq!(world.checks.reply_of(refused), Some(&Err(RequestError::StoreFailed)));
     assert_eq!(world.replica(node(1)).state(), State::Failed);
