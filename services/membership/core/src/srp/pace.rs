@@ -13,7 +13,7 @@
 //! | idle rotations before the token is held | 2, once everybody has everything | up to 8 nodes |
 //! | linger | an eighth of hold | at most 5 ms; up to 8 nodes |
 //!
-//! None is ever longer than in the configured pace. The fifth try makes up for a token that turns more often:
+//! None is ever longer than the configured one. The fifth try makes up for a token that turns more often:
 //! where one packet in a hundred is lost, four tries in a row fail a hundred times as often.
 //!
 //! While a new ring forms, the members store its id one after another, and how long a disk takes for that does not
@@ -51,8 +51,6 @@ const FAST_QUIET_ROTATIONS: u32 = 2;
 /// In clusters of up to so many nodes. In a larger one all that have something to send would wake those that hold tokens at once,
 /// each with a datagram to everybody, and there would be no room for tokens in anybody's buffer.
 const FEW_NODES: usize = 8;
-/// Least time between two equal joins, for each node beyond those.
-const JOIN_PER_NODE: Duration = Duration::from_millis(10);
 /// Longest that a token lingers: what the loss of a last message, or of a token hold cancel, costs.
 const LINGER_MAX: Duration = Duration::from_millis(5);
 
@@ -91,7 +89,7 @@ impl Pace {
             token_warning: params.token_warning,
             token_retransmit: params.token_retransmit,
             hold: params.hold,
-            join: spaced(params.join, params.consensus, params.nodes),
+            join: params.join,
             send_join: params.send_join,
             consensus: params.consensus,
             heartbeat: params.heartbeat,
@@ -118,7 +116,7 @@ impl Pace {
             token_warning: params.token_warning.map(of_token),
             token_retransmit,
             hold: hold.min(params.hold),
-            join: spaced(join, consensus, params.nodes),
+            join,
             send_join: params.send_join.min(join),
             consensus,
             heartbeat: params.heartbeat.filter(|timeout| *timeout < token),
@@ -190,13 +188,6 @@ impl Ring {
     }
 }
 
-/// Differs: in a large cluster an unchanged join is repeated less often. Every node sends it to every other: at 50 ms that is
-/// 20,000 datagrams a second among 32, behind which those wait that have news.
-fn spaced(join: Duration, consensus: Duration, nodes: usize) -> Duration {
-    let beyond_few = u32::try_from(nodes.saturating_sub(FEW_NODES)).unwrap_or(u32::MAX);
-    join.max((JOIN_PER_NODE * beyond_few).min(milliseconds(consensus / FAST_JOINS_PER_CONSENSUS)))
-}
-
 fn percent(timer: Duration, percent: u32) -> Duration {
     milliseconds(timer * percent / 100)
 }
@@ -229,8 +220,8 @@ mod tests {
     fn a_created_cluster_notices_a_loss_within_a_second_at_3_nodes_and_three_at_32() {
         assert_eq!(in_ms(Pace::fast(&created(3))), [337, 202, 64, 41, 33]);
         assert_eq!(Pace::fast(&created(3)).detection_worst_case(), Duration::from_millis(636));
-        assert_eq!(in_ms(Pace::fast(&created(32))), [1425, 855, 154, 113, 142]);
-        assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2676));
+        assert_eq!(in_ms(Pace::fast(&created(32))), [1425, 855, 154, 113, 50]);
+        assert_eq!(Pace::fast(&created(32)).detection_worst_case(), Duration::from_millis(2584));
     }
 
     #[test]
