@@ -22,7 +22,7 @@ use super::{
     Checker, Violation,
     last_man_standing::{Electorate, Electorates, Saying, needs_fencing},
 };
-use crate::history::{Event, Observation};
+use crate::history::{Change, Event, Observation};
 
 /// What the options of votequorum promise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -209,6 +209,12 @@ impl Checker for QuorumChecker {
                 self.electorates.forget(node);
                 Ok(())
             }
+            // A quorate member's votes end the waiting when they arrive, as in corosync: also in a ring that breaks before it
+            // is synchronised, of which quorumd says nothing.
+            Event::Ring(Change::Regular { members, .. }) if members.len() > 1 => {
+                self.has_seen_others.insert(node, true);
+                Ok(())
+            }
             Event::Quorum { quorate, ring, members, expected_votes } => {
                 *self.has_seen_others.entry(node).or_default() |= members.len() > 1;
                 let (quorate, ring, expected_votes) = (*quorate, *ring, *expected_votes);
@@ -277,6 +283,15 @@ mod tests {
         assert_eq!(verdict(QuorumRule::TwoNode, 2, &alone), Err("P10 wait_for_all"));
         let after = [(1, Event::QuorumStarted), quorum(1, true, 5, &[1, 2], 2), quorum(1, true, 9, &[1], 2)];
         assert_eq!(verdict(QuorumRule::TwoNode, 2, &after), Ok(()));
+    }
+
+    #[test]
+    fn a_ring_that_was_never_synchronised_counts_as_having_seen_its_members() {
+        for (members, wanted) in [(&[1, 2][..], Ok(())), (&[1], Err("P10 wait_for_all"))] {
+            let ring = Event::Ring(Change::Regular { ring: RingId::default(), members: nodes(members) });
+            let events = [(1, Event::QuorumStarted), (1, ring), quorum(1, true, 9, &[1], 2)];
+            assert_eq!(verdict(QuorumRule::TwoNode, 2, &events), wanted);
+        }
     }
 
     /// {1,2,3,4} becomes {1,2,3}, and after a window these three are all that is expected.
