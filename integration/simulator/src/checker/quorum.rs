@@ -211,7 +211,9 @@ impl Checker for QuorumChecker {
             }
             // A quorate member's votes end the waiting when they arrive, as in corosync: also in a ring that breaks before it
             // is synchronised, of which quorumd says nothing.
-            Event::Ring(Change::Regular { members, .. }) if members.len() > 1 => {
+            Event::Ring(Change::Regular { members, .. })
+                if members.iter().any(|other| *other != node && self.standing.contains_key(other)) =>
+            {
                 self.has_seen_others.insert(node, true);
                 Ok(())
             }
@@ -286,10 +288,11 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_that_was_never_synchronised_counts_as_having_seen_its_members() {
-        for (members, wanted) in [(&[1, 2][..], Ok(())), (&[1], Err("P10 wait_for_all"))] {
-            let ring = Event::Ring(Change::Regular { ring: RingId::default(), members: nodes(members) });
-            let events = [(1, Event::QuorumStarted), (1, ring), quorum(1, true, 9, &[1], 2)];
+    fn a_ring_that_was_never_synchronised_ends_the_waiting_only_with_a_quorate_member() {
+        for (quorate, wanted) in [(true, Ok(())), (false, Err("P10 wait_for_all"))] {
+            let ring = Event::Ring(Change::Regular { ring: RingId::default(), members: nodes(&[1, 2]) });
+            let before = quorum(2, quorate, 5, &[1, 2], 2);
+            let events = [before, (1, Event::QuorumStarted), (1, ring), quorum(1, true, 9, &[1], 2)];
             assert_eq!(verdict(QuorumRule::TwoNode, 2, &events), wanted);
         }
     }
