@@ -21,6 +21,12 @@ fn sixteen_nodes_form_one_ring_without_a_timeout_and_survive_the_loss_of_one() {
     assert_bounds(16, Duration::from_secs(1));
 }
 
+/// Here a late node's join makes a member refuse the commit token that others have passed on.
+#[test]
+fn thirty_two_nodes_form_one_ring_without_a_timeout_and_survive_the_loss_of_one() {
+    assert_bounds(32, Duration::from_secs(1));
+}
+
 #[test]
 fn sixty_four_nodes_form_one_ring_without_a_timeout_and_survive_the_loss_of_one() {
     assert_bounds(64, Duration::from_secs(1));

@@ -52,6 +52,11 @@ impl Ring {
                 if mine && agreed && token.ring_id.seq > self.ring_id.seq {
                     self.enter_commit(token, Reason::CommitTokenReceived);
                 } else {
+                    // Differs: those who have passed it on heed only joins with its sequence. corosync's have the old one, so
+                    // that all wait for the token timeout. The paper's join has the highest sequence that its sender knows.
+                    if mine && !agreed {
+                        self.refused_ring_seq = self.refused_ring_seq.max(token.ring_id.seq);
+                    }
                     self.drop_packet(Drop::UnexpectedCommitToken);
                 }
             }
@@ -89,6 +94,7 @@ impl Ring {
         token.token_seq = token.token_seq.wrapping_add(1);
         self.ring_id = token.ring_id;
         self.token_ring_id_seq = token.ring_id.seq;
+        self.refused_ring_seq = 0;
         self.flow = Flow::default();
         self.cancel_timers(&[Timer::Join, Timer::SendJoin, Timer::Consensus]);
         self.change_state(State::Commit(Box::new(Commit { token, stored: false })), reason);

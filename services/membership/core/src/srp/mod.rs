@@ -102,6 +102,8 @@ pub struct Ring {
     ring_id: RingId,
     /// The highest ring sequence that any node told of.
     token_ring_id_seq: u64,
+    /// The highest ring sequence whose commit token ended here, since the last one that went on; 0 if none did.
+    refused_ring_seq: u64,
     proc_list: BTreeSet<NodeId>,
     failed_list: BTreeSet<NodeId>,
     /// Members of the installed ring (my_memb_list).
@@ -178,6 +180,7 @@ impl Ring {
             state: State::Stopped,
             ring_id,
             token_ring_id_seq: 0,
+            refused_ring_seq: 0,
             proc_list: BTreeSet::new(),
             failed_list: BTreeSet::new(),
             members: BTreeSet::new(),
