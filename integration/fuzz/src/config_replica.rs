@@ -219,7 +219,7 @@ impl<'a, 'b> Harness<'a, 'b> {
             while let Some(output) = self.replica.poll_output() {
                 outputs += 1;
                 match output {
-                    Output::Multicast(payload) => {
+                    Output::Multicast(payload) | Output::Hint(payload) => {
                         let Ok(signed) = Signed::decode(payload.clone()) else { panic!("it cannot be read") };
                         if let Message::SyncStart { round, .. } = signed.message {
                             self.round = Some(round);

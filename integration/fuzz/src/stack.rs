@@ -363,7 +363,8 @@ impl<'a, 'b> Harness<'a, 'b> {
                 let delivery = if op & 128 == 0 { Guarantee::Agreed } else { Guarantee::Safe };
                 Input::GroupJoin { client, pid: 7 + client as u32, group, delivery }
             }
-            4..=7 => {
+            7 => Input::GroupHint { client, payload: vec![op; usize::from(self.feed.short())].into() },
+            4..=6 => {
                 Input::GroupMulticast { client, payload: vec![op; usize::from(self.feed.short())].into() }
             }
             15 => Input::GroupConfirm { client, question: u64::from(op) },

@@ -78,11 +78,21 @@ pub enum Mutation {
     VersionWins,
     /// A replica with a new disk counts as one that remembers.
     TrustBlank,
+    /// Now and then a write that happened is answered as refused.
+    RefuseDone,
+    /// Now and then a write is answered twice.
+    AnswerTwice,
+    /// Now and then an answer names the version before the write's own.
+    EarlierVersion,
+    /// Now and then a report of what is on disk names another tree.
+    ReportOtherTree,
+    /// A hint of one member counts as one of each.
+    HintOfAll,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 40] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -118,5 +128,10 @@ impl Mutation {
         Self::SkipWatchers,
         Self::VersionWins,
         Self::TrustBlank,
+        Self::RefuseDone,
+        Self::AnswerTwice,
+        Self::EarlierVersion,
+        Self::ReportOtherTree,
+        Self::HintOfAll,
     ];
 }

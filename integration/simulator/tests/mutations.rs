@@ -204,6 +204,27 @@ fn writes_that_never_reach_the_disk_are_noticed() {
     is_caught(Mutation::SkipStore, "store", &["acknowledged means on the disks of a majority"]);
 }
 
+/// P11.
+#[test]
+fn a_hint_that_counts_for_others_too_is_noticed() {
+    is_caught(Mutation::HintOfAll, "store", &["acknowledged means on the disks of a majority"]);
+}
+
+/// P11.
+#[test]
+fn answers_that_are_not_true_are_noticed() {
+    is_caught(Mutation::RefuseDone, "store", &["a refused write has no effect"]);
+    is_caught(Mutation::AnswerTwice, "store", &["an attempt is answered once"]);
+    let versions = ["versions follow real time", "acknowledged versions are unique"];
+    is_caught(Mutation::EarlierVersion, "store", &versions);
+}
+
+/// P11.
+#[test]
+fn a_replica_that_reports_another_tree_is_noticed() {
+    is_caught(Mutation::ReportOtherTree, "store", &["P11 replicas never diverge"]);
+}
+
 /// P11: the loader compares the checksum.
 #[test]
 fn a_batch_that_is_torn_by_a_crash_is_noticed_when_it_is_loaded() {

@@ -461,11 +461,8 @@ impl Driver {
         while let Some(output) = self.replica.poll_output() {
             match output {
                 Output::Multicast(message) => self.multicasts.push(message),
-                Output::Confirm { question } => {
-                    if let Some(outgoing) = &self.outgoing {
-                        let _ = outgoing.send(Outgoing::Confirm(question));
-                    }
-                }
+                Output::Hint(payload) => self.send(Outgoing::Hint(payload)),
+                Output::Confirm { question } => self.send(Outgoing::Confirm(question)),
                 Output::Store(batch) => {
                     self.batch_started = Some(Instant::now());
                     self.store.write(batch);
@@ -517,9 +514,15 @@ impl Driver {
             }
         }
         let multicasts = std::mem::take(&mut self.multicasts);
-        if let Some(outgoing) = self.outgoing.as_ref().filter(|_| !multicasts.is_empty()) {
+        if !multicasts.is_empty() {
+            self.send(Outgoing::Multicast(multicasts));
+        }
+    }
+
+    fn send(&self, what: Outgoing) {
+        if let Some(outgoing) = &self.outgoing {
             // A stream that has ended is reported through its own input.
-            let _ = outgoing.send(Outgoing::Multicast(multicasts));
+            let _ = outgoing.send(what);
         }
     }
 

@@ -30,6 +30,8 @@ const RESPONSE_MAX: usize = 64 << 20;
 pub(crate) enum Outgoing {
     /// Messages, in order.
     Multicast(Vec<Bytes>),
+    /// What needs no order, and may be lost.
+    Hint(Bytes),
     /// Whether the ring is still whole: a question with a number that rises.
     Confirm(u64),
 }
@@ -126,6 +128,7 @@ fn in_requests(outgoing: Outgoing) -> Vec<group_request::Request> {
         Outgoing::Confirm(question) => {
             vec![group_request::Request::Confirm(group_request::Confirm { question })]
         }
+        Outgoing::Hint(payload) => vec![group_request::Request::Hint(payload)],
         Outgoing::Multicast(messages) => {
             let parts = messages.chunks(MESSAGES_PER_REQUEST);
             let multicasts = parts.map(|part| group_request::Multicast { payloads: part.to_vec() });

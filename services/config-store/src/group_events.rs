@@ -10,6 +10,8 @@ use quorate_types::{NodeId, RingId};
 pub(crate) enum Happened {
     /// A message was delivered.
     Message { from: NodeId, payload: Bytes },
+    /// A hint has come.
+    Hint { from: NodeId, payload: Bytes },
     /// The group has these members, each node once.
     Members { ring: RingId, members: Vec<NodeId> },
     /// The ring is changing.
@@ -24,6 +26,9 @@ pub(crate) fn happened(event: GroupEvent) -> Option<Happened> {
         Event::Message(message) => {
             let from = NodeId::new(message.sender?.node_id).ok()?;
             Some(Happened::Message { from, payload: message.payload })
+        }
+        Event::Hint(hint) => {
+            Some(Happened::Hint { from: NodeId::new(hint.sender?.node_id).ok()?, payload: hint.payload })
         }
         Event::Members(members) => {
             let mut nodes: Vec<_> =
@@ -45,6 +50,7 @@ impl From<Happened> for Input {
     fn from(happened: Happened) -> Self {
         match happened {
             Happened::Message { from, payload } => Self::Message { from, payload },
+            Happened::Hint { from, payload } => Self::Hint { from, payload },
             Happened::Members { ring, members } => Self::Members { ring, members },
             Happened::Transitional => Self::Transitional,
             Happened::Confirmed { ring, question } => Self::Confirmed { ring, question },
@@ -59,7 +65,7 @@ impl Happened {
             Self::Message { from, payload } => StatusInput::Message { from, payload },
             Self::Members { members, .. } => StatusInput::Members(members),
             Self::Transitional => StatusInput::Transitional,
-            Self::Confirmed { .. } => return None,
+            Self::Hint { .. } | Self::Confirmed { .. } => return None,
         })
     }
 }

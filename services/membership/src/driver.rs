@@ -329,14 +329,18 @@ impl Driver {
     }
 
     fn handle_multicast(&mut self, now: Instant, multicast: Multicast) {
-        let Multicast { client, mut payloads } = multicast;
+        let Multicast { client, mut payloads, are_hints } = multicast;
         while self.clients.is_member(client) {
             if !self.takes_messages() {
-                self.unsent = Some(Multicast { client, payloads });
+                self.unsent = Some(Multicast { client, payloads, are_hints });
                 return;
             }
             let Some(payload) = payloads.pop_front() else { return };
-            self.feed(now, Input::GroupMulticast { client, payload });
+            let input = match are_hints {
+                true => Input::GroupHint { client, payload },
+                false => Input::GroupMulticast { client, payload },
+            };
+            self.feed(now, input);
         }
     }
 

@@ -110,6 +110,8 @@ pub(crate) enum ServiceEvent {
 pub(crate) struct Multicast {
     pub(crate) client: ClientId,
     pub(crate) payloads: VecDeque<Bytes>,
+    /// They need no order. They wait for room like the others, as the ring may have no hints.
+    pub(crate) are_hints: bool,
 }
 
 /// The ring as the rest of the daemon sees it. Cheap to clone.
@@ -205,11 +207,8 @@ impl RingHandle {
         Ok((client, receiver))
     }
 
-    pub(crate) async fn multicast(&self, client: ClientId, payloads: Vec<Bytes>) -> Result<(), Error> {
-        self.multicasts
-            .send(Multicast { client, payloads: payloads.into() })
-            .await
-            .map_err(|_| Error::Stopped)
+    pub(crate) async fn multicast(&self, multicast: Multicast) -> Result<(), Error> {
+        self.multicasts.send(multicast).await.map_err(|_| Error::Stopped)
     }
 
     /// Asks whether the ring is still whole; the client gets the answer as an event.

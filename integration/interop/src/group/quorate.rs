@@ -122,7 +122,7 @@ async fn follow(
                         let members = members.members.iter().map(|process| (process.node_id, process.pid));
                         record.change(members.collect());
                     }
-                    Event::Configuration(_) | Event::Confirmed(_) => {}
+                    Event::Configuration(_) | Event::Confirmed(_) | Event::Hint(_) => {}
                 }
             }
         });

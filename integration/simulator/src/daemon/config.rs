@@ -191,6 +191,13 @@ impl ConfigDaemon {
                 GroupEvent::Message { origin, payload, .. } => {
                     Input::Message { from: origin, payload: self.forged(payload) }
                 }
+                GroupEvent::Hint { payload, .. } if self.mutation == Some(Mutation::HintOfAll) => {
+                    for from in self.replica.members().to_vec() {
+                        self.input(now, Input::Hint { from, payload: payload.clone() });
+                    }
+                    continue;
+                }
+                GroupEvent::Hint { origin, payload, .. } => Input::Hint { from: origin, payload },
                 GroupEvent::Confirmed { ring, question } => Input::Confirmed { ring, question },
                 GroupEvent::Joined { .. } | GroupEvent::Configuration { .. } => continue,
             };
@@ -214,6 +221,19 @@ impl ConfigDaemon {
             state.promised.round = 1;
         }
         signed.encode()
+    }
+
+    /// What [`Mutation::ReportOtherTree`] makes of a message.
+    fn misreported(&mut self, payload: Bytes) -> Bytes {
+        if self.mutation == Some(Mutation::ReportOtherTree)
+            && self.rng.chance(STRIKE)
+            && let Ok(mut signed) = Signed::decode(payload.clone())
+            && let config_store_core::Message::Durable { checksum, .. } = &mut signed.message
+        {
+            *checksum = Default::default();
+            return signed.encode();
+        }
+        payload
     }
 
     fn act(&mut self, now: Instant, action: Action) {
@@ -277,12 +297,12 @@ impl ConfigDaemon {
 
     fn output(&mut self, output: Output) {
         match output {
-            Output::Multicast(payload) => self.multicast(payload),
-            Output::Confirm { question } => {
-                if let Some(connection) = self.membership {
-                    self.effects.push_back(Effect::Tell(connection, Message::GroupConfirm(question)));
-                }
+            Output::Multicast(payload) => {
+                let payload = self.misreported(payload);
+                self.send(Message::GroupMulticast(payload));
             }
+            Output::Hint(payload) => self.send(Message::GroupHint(payload)),
+            Output::Confirm { question } => self.send(Message::GroupConfirm(question)),
             Output::Store(batch) => {
                 let position = position(&self.replica);
                 self.effects.push_back(Effect::Write(DiskWrite::Store(batch, position)));
@@ -325,9 +345,9 @@ impl ConfigDaemon {
         }
     }
 
-    fn multicast(&mut self, payload: Bytes) {
+    fn send(&mut self, message: Message) {
         if let Some(connection) = self.membership {
-            self.effects.push_back(Effect::Tell(connection, Message::GroupMulticast(payload)));
+            self.effects.push_back(Effect::Tell(connection, message));
         }
     }
 
@@ -340,7 +360,19 @@ impl ConfigDaemon {
         };
         match waiting {
             Waiting::Write { write, attempt } => {
-                let outcome = outcome(&reply);
+                let mut outcome = outcome(&reply);
+                match (self.mutation, &mut outcome) {
+                    (Some(Mutation::RefuseDone), _) if self.rng.chance(STRIKE) => outcome = Outcome::Refused,
+                    (Some(Mutation::AnswerTwice), _) if self.rng.chance(STRIKE) => {
+                        self.observe(Event::Replied { write, attempt, outcome });
+                    }
+                    (Some(Mutation::EarlierVersion), Outcome::Acknowledged { version, .. })
+                        if self.rng.chance(STRIKE) =>
+                    {
+                        *version -= 1;
+                    }
+                    _ => {}
+                }
                 if let Err(error) = &reply {
                     self.note(format!("write {write}: {error}"));
                 }

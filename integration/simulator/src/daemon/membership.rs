@@ -55,7 +55,7 @@ pub struct MembershipDaemon {
     /// A packet of its own that a mutation hands back to the stack.
     pub(super) returned: Option<Bytes>,
     /// Messages of configd that wait while the send queue is nearly full.
-    pending: VecDeque<(ConnectionId, Bytes)>,
+    pending: VecDeque<(ConnectionId, Input)>,
     flow_open: bool,
     /// What the present input has delivered to configd.
     batch: Vec<GroupEvent>,
@@ -219,7 +219,12 @@ impl MembershipDaemon {
                 let (client, pid) = (connection, 1000 + connection as u32);
                 self.input(now, Input::GroupJoin { client, pid, group, delivery: Guarantee::Agreed });
             }
-            Message::GroupMulticast(payload) => self.pending.push_back((connection, payload)),
+            Message::GroupMulticast(payload) => {
+                self.pending.push_back((connection, Input::GroupMulticast { client: connection, payload }));
+            }
+            Message::GroupHint(payload) => {
+                self.pending.push_back((connection, Input::GroupHint { client: connection, payload }));
+            }
             Message::GroupConfirm(question) => {
                 self.input(now, Input::GroupConfirm { client: connection, question });
             }
@@ -239,9 +244,9 @@ impl MembershipDaemon {
     /// Hands over what configd sends, as long as the send queue has room.
     fn send_pending(&mut self, now: Instant) {
         while self.flow_open
-            && let Some((client, payload)) = self.pending.pop_front()
+            && let Some((_, input)) = self.pending.pop_front()
         {
-            self.input(now, Input::GroupMulticast { client, payload });
+            self.input(now, input);
         }
     }
 
@@ -382,8 +387,8 @@ impl MembershipDaemon {
 
     fn probe_event(&mut self, probe: Probe, event: GroupEvent) {
         let event = match event {
-            // Probes ask nothing.
-            GroupEvent::Confirmed { .. } => return,
+            // Probes ask and hint nothing.
+            GroupEvent::Confirmed { .. } | GroupEvent::Hint { .. } => return,
             GroupEvent::Joined { .. } => Event::ProbeJoined(probe),
             GroupEvent::Members { ring, seq, members, .. } => {
                 let members: Vec<NodeId> = members.into_iter().map(|member| member.node).collect();

@@ -186,6 +186,8 @@ pub enum Message {
     GroupJoin(GroupName),
     /// configd to membershipd.
     GroupMulticast(Bytes),
+    /// configd gives a hint.
+    GroupHint(Bytes),
     /// configd to membershipd: is the ring whole?
     GroupConfirm(u64),
     /// membershipd to quorumd.

@@ -34,6 +34,17 @@ pub(crate) struct Ledger {
     stored: Option<(u64, u64)>,
 }
 
+/// Whether the members other than `me` that have reported a position or a later one have enough votes.
+pub(crate) fn others_suffice(
+    reports: &BTreeMap<NodeId, u64>,
+    me: NodeId,
+    position: u64,
+    view: &QuorumView,
+) -> bool {
+    let others = reports.iter().filter(|(node, at)| **node != me && **at >= position);
+    others.map(|(node, _)| view.votes_of([node])).sum::<u32>() >= view.votes_needed()
+}
+
 impl Ledger {
     /// A ledger at position 0 of a tree.
     pub(crate) fn new(version: u64, checksum: Checksum) -> Self {
@@ -70,6 +81,11 @@ impl Ledger {
         }
     }
 
+    /// Whether a position is beyond what this replica had stored so far.
+    pub(crate) fn is_news(&self, position: u64) -> bool {
+        self.stored.is_none_or(|(stored, _)| stored < position)
+    }
+
     /// This replica has stored everything up to a position, where its tree had this version.
     pub(crate) fn report_own(&mut self, me: NodeId, position: u64, version: u64) {
         self.stored = Some((position, version));
@@ -84,8 +100,7 @@ impl Ledger {
 
     /// Whether a position is certain by what the others have said: then nobody needs this replica's word.
     pub(crate) fn is_certain_without(&self, me: NodeId, position: u64, view: &QuorumView) -> bool {
-        let others = self.durable.iter().filter(|(node, at)| **node != me && **at >= position);
-        others.map(|(node, _)| view.votes_of([node])).sum::<u32>() >= view.votes_needed()
+        others_suffice(&self.durable, me, position, view)
     }
 
     /// Whether a member has stored more than is certain, and only a few positions have come since.

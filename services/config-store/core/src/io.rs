@@ -37,6 +37,13 @@ pub enum Input {
         /// Its bytes.
         payload: Bytes,
     },
+    /// What another member gave as [`Output::Hint`]: at any time, twice, or never. Part of a batch, as a message is.
+    Hint {
+        /// Who gave it, as the group tells.
+        from: NodeId,
+        /// Its bytes.
+        payload: Bytes,
+    },
     /// Answer to [`Output::Confirm`], in order with the messages: all members of the ring were in it after the question, and
     /// what any of them had sent to the group before it has been handed in.
     Confirmed {
@@ -97,6 +104,8 @@ pub enum Input {
 pub enum Output {
     /// Send to the group, in this order; if the group takes no more at the moment, keep and send later.
     Multicast(Bytes),
+    /// Tell the other members as soon as possible: as [`Input::Hint`], or like any other message. It may be lost.
+    Hint(Bytes),
     /// Ask the group whether the ring is still whole, then hand in [`Input::Confirmed`]. Lost with the group.
     Confirm {
         /// Names the question; rises.

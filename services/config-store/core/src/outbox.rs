@@ -73,6 +73,11 @@ impl Outbox {
         Signed { incarnation: self.incarnation, serial: self.serial, message }.encode()
     }
 
+    /// Encodes a hint. It has no serial, as it says nothing of what was sent before it.
+    pub(crate) fn hint(&self, message: Message) -> Bytes {
+        Signed { incarnation: self.incarnation, serial: 0, message }.encode()
+    }
+
     /// Encodes a bulk message and counts it as being on the way.
     pub(crate) fn bulk(&mut self, message: Message) -> Bytes {
         let bytes = self.control(message);

@@ -7,9 +7,9 @@ mod world;
 use std::time::Duration;
 
 use bytes::Bytes;
-use config_store_core::{Expect, Operation, Transaction};
+use config_store_core::{Expect, Operation, REPORT_IN_ORDER_WITHIN, Transaction};
 use quorate_types::NodeId;
-use world::World;
+use world::{Hints, World};
 
 const PATHS: [&str; 8] = ["a", "b", "d", "d/x", "d/y", "e", "e/x", "storage.cfg"];
 
@@ -133,6 +133,9 @@ fn step(world: &mut World, used: &mut Vec<([u8; 16], Operation)>) {
 /// Runs a seed to its calm end. Returns (acknowledged, unknown, conflicts).
 fn run(seed: u64, steps: usize) -> (usize, usize, usize) {
     let mut world = World::new(seed, 1 + (seed % 5) as u32);
+    if !seed.is_multiple_of(3) {
+        world.hints = Hints::Direct { lost: 20 };
+    }
     let mut used = Vec::new();
     for _ in 0..steps {
         step(&mut world, &mut used);
@@ -149,6 +152,8 @@ fn run(seed: u64, steps: usize) -> (usize, usize, usize) {
         let replicas = world.machines.values().filter_map(|machine| machine.replica.as_ref());
         world.all_synced() && world.same_trees() && replicas.map(|r| r.pending_requests()).sum::<usize>() == 0
     });
+    world.pass(REPORT_IN_ORDER_WITHIN);
+    world.drain();
     for (id, machine) in &world.machines {
         let replica = machine.replica.as_ref().unwrap();
         world.checks.nothing_lost(replica);

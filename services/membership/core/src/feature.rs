@@ -38,6 +38,8 @@ const LINGERING: u64 = 1 << 1;
 const ACCELERATED_TOKEN: u64 = 1 << 2;
 /// Feature bit: [`Extensions::window_bytes`].
 const ADAPTIVE_WINDOWS: u64 = 1 << 3;
+/// Feature bit: [`Input::GroupHint`](crate::stack::Input::GroupHint) needs no token.
+const HINTS: u64 = 1 << 4;
 /// The level from which on these bits have a meaning.
 const BITS_LEVEL: u32 = 1;
 
@@ -62,7 +64,7 @@ pub struct Offer {
 impl Offer {
     fn new(level: u32, params: &Params) -> Self {
         let bits = |on: bool, bits: u64| if on { bits } else { 0 };
-        let features = bits(params.fast_detection, FAST_DETECTION | LINGERING)
+        let features = bits(params.fast_detection, FAST_DETECTION | LINGERING | HINTS)
             | bits(params.accelerated_token, ACCELERATED_TOKEN)
             | bits(params.adaptive_windows, ADAPTIVE_WINDOWS);
         Self { level, level_min: 0, features, buffer: params.socket_buffer }
@@ -85,6 +87,12 @@ impl Agreed {
     #[must_use]
     pub fn has_fast_detection(self) -> bool {
         self.has(FAST_DETECTION)
+    }
+
+    /// Whether all members take hints.
+    #[must_use]
+    pub fn has_hints(self) -> bool {
+        self.has(HINTS)
     }
 
     /// How the ring's token visits differ from corosync's.

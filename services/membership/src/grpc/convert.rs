@@ -144,6 +144,10 @@ pub(super) fn group_event(event: stack::GroupEvent) -> Option<proto::GroupEvent>
                 sequence: seq,
             })
         }
+        stack::GroupEvent::Hint { origin, pid, payload } => {
+            let sender = Some(GroupProcess { node_id: origin.get(), pid });
+            group_event::Event::Hint(group_event::Hint { sender, payload })
+        }
         stack::GroupEvent::Members { ring, members, joined, left, .. } => {
             group_event::Event::Members(group_event::Members {
                 members: members.into_iter().map(process).collect(),

@@ -15,7 +15,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::convert;
-use crate::{error::Error, handle::RingHandle};
+use crate::{
+    error::Error,
+    handle::{Multicast, RingHandle},
+};
 
 /// Largest message of a group member, as in corosync's CPG library.
 const MESSAGE_MAX: usize = 1_047_552;
@@ -68,27 +71,26 @@ fn response(batch: Result<Vec<GroupEvent>, Error>) -> Result<GroupResponse, Stat
 /// Takes messages from the member; says how it left.
 async fn take(ring: &RingHandle, client: ClientId, mut requests: Streaming<GroupRequest>) -> LeaveReason {
     loop {
-        match requests.message().await {
-            Ok(Some(GroupRequest { request: Some(Request::Multicast(multicast)) })) => {
-                if let Some(long) = multicast.payloads.iter().find(|payload| payload.len() > MESSAGE_MAX) {
-                    tracing::warn!(
-                        length = long.len(),
-                        max = MESSAGE_MAX,
-                        "a group member sent a message that is too long"
-                    );
-                    return LeaveReason::ProcessDown;
-                }
-                if ring.multicast(client, multicast.payloads).await.is_err() {
-                    return LeaveReason::ProcessDown;
-                }
-            }
-            Ok(Some(GroupRequest { request: Some(Request::Confirm(confirm)) })) => {
+        let (payloads, are_hints) = match requests.message().await.map(|next| next.map(|it| it.request)) {
+            Ok(Some(Some(Request::Multicast(multicast)))) => (multicast.payloads, false),
+            Ok(Some(Some(Request::Hint(payload)))) => (vec![payload], true),
+            Ok(Some(Some(Request::Confirm(confirm)))) => {
                 ring.confirm(client, confirm.question).await;
+                continue;
             }
             // A second join or an empty request changes nothing.
-            Ok(Some(_)) => {}
+            Ok(Some(_)) => continue,
             Ok(None) => return LeaveReason::Leave,
             Err(_) => return LeaveReason::ProcessDown,
+        };
+        if let Some(length) =
+            payloads.iter().map(|payload| payload.len()).find(|length| *length > MESSAGE_MAX)
+        {
+            tracing::warn!(length, max = MESSAGE_MAX, "a group member sent a message that is too long");
+            return LeaveReason::ProcessDown;
+        }
+        if ring.multicast(Multicast { client, payloads: payloads.into(), are_hints }).await.is_err() {
+            return LeaveReason::ProcessDown;
         }
     }
 }

@@ -11,9 +11,9 @@ use quorate_types::NodeId;
 use super::{
     Replica,
     phase::{Active, Parts, Phase},
+    reports::Mark,
 };
 use crate::{
-    checksum::Checksum,
     epoch::Epoch,
     io::{Output, Reason, State},
     log::Record,
@@ -47,7 +47,7 @@ impl Replica {
                 }
             }
             Message::Durable { epoch, position, version, checksum } if epoch == current => {
-                self.member_durable(from, position, version, checksum);
+                self.member_durable(from, Mark { epoch, position, version, checksum });
             }
             // Others are in an epoch whose beginning this replica missed.
             Message::Durable { epoch, version, .. } if epoch > current => self.diverged(from, version),
@@ -55,7 +55,7 @@ impl Replica {
         }
     }
 
-    fn active(&mut self) -> &mut Active {
+    pub(super) fn active(&mut self) -> &mut Active {
         match &mut self.phase {
             Phase::Active(active) => active,
             phase => unreachable!("messages of an epoch are handled while it lasts, not in {phase:?}"),
@@ -91,6 +91,7 @@ impl Replica {
         if mine {
             self.requests.answer(request, position, result);
         }
+        self.count_early_hints();
     }
 
     /// Performs an operation as the next version of the history, unless its request was performed before.
@@ -150,21 +151,8 @@ impl Replica {
         Ok(applied)
     }
 
-    /// A report counts only if it is about the same tree: who diverged vouches for nothing. (A report
-    /// older than all checkpoints is passed over; the next one counts.)
-    fn member_durable(&mut self, from: NodeId, position: u64, version: u64, checksum: Checksum) {
-        let active = self.active();
-        match active.ledger.at(position) {
-            Some(ours) if ours == (version, checksum) => return active.ledger.report(from, position),
-            None if position <= active.ledger.position() => return,
-            // Another tree at this position, or a position that this replica missed.
-            _ => {}
-        }
-        self.diverged(from, version);
-    }
-
     /// Asks for a round, once per epoch.
-    fn diverged(&mut self, from: NodeId, version: u64) {
+    pub(super) fn diverged(&mut self, from: NodeId, version: u64) {
         let first = !std::mem::replace(&mut self.active().sync_requested, true);
         if first {
             tracing::error!(node = %self.settings.node, other = %from, version, "replicas diverged");

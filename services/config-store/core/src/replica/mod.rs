@@ -10,8 +10,8 @@
 //! ```
 //!
 //! Rounds are in `round.rs`, catching up in `update.rs`, the work of a synchronised replica in
-//! `active.rs`, linearizable reads in `barriers.rs`, storing in `storing.rs`, phases in `phase.rs`, the end of a membership
-//! in `separated.rs`.
+//! `active.rs`, linearizable reads in `barriers.rs`, storing in `storing.rs`, who has stored what in `reports.rs`,
+//! phases in `phase.rs`, the end of a membership in `separated.rs`.
 
 mod active;
 mod adopt;
@@ -20,12 +20,14 @@ mod certain;
 mod forgotten;
 mod locks;
 mod phase;
+mod reports;
 mod round;
 mod separated;
 mod storing;
 mod update;
 
 pub use locks::LOCK_LIFETIME;
+pub use reports::REPORT_IN_ORDER_WITHIN;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -189,7 +191,7 @@ impl Replica {
     /// Takes one input.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         // What comes in one burst is stored together, at its end.
-        let in_burst = matches!(input, Input::Message { .. });
+        let in_burst = matches!(input, Input::Message { .. } | Input::Hint { .. });
         if matches!(input, Input::Members { .. } | Input::Transitional) {
             self.commit_at_last();
         }
@@ -197,6 +199,7 @@ impl Replica {
             Input::Members { ring, members } => self.group_changed(now, ring, members),
             Input::Transitional => self.transitional(),
             Input::Message { from, payload } => self.message(now, from, payload),
+            Input::Hint { from, payload } => self.hint(from, payload),
             Input::Confirmed { ring, question } => self.confirmed(ring, question),
             Input::EndOfBatch => self.flush(),
             Input::GroupLost => self.detach(Reason::GroupLost),
@@ -215,6 +218,7 @@ impl Replica {
         if !in_burst {
             self.flush_waiting();
         }
+        self.report_in_order(now);
         self.time_disk(now);
     }
 
@@ -227,7 +231,10 @@ impl Replica {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         let start = self.start_at.filter(|_| self.may_act_on_timer());
-        [start, self.disk_deadline(), self.requests.next_deadline()].into_iter().flatten().min()
+        [start, self.disk_deadline(), self.report_deadline(), self.requests.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// The tree as far as it was applied here: a prefix of the history, not all of it certain.
@@ -391,7 +398,6 @@ impl Replica {
             self.quorate_view = before;
         }
         self.reason = Reason::QuorumChanged;
-        self.report_after_all();
         if !could && self.may_start() && self.start_at.is_some() {
             self.arm(now, Duration::ZERO);
         }

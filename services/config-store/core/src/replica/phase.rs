@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{Bytes, BytesMut};
 use quorate_types::{NodeId, RingId};
 
-use super::{Replica, storing::Mark};
+use super::{Replica, reports::Reports};
 use crate::{
     ack::Ledger,
     batch::BatchId,
@@ -91,10 +91,7 @@ pub(super) struct Update {
 pub(super) struct Active {
     pub(super) epoch: Epoch,
     pub(super) ledger: Ledger,
-    /// The position that was last reported as durable.
-    pub(super) reported: Option<u64>,
-    /// A later one, which nobody needed to hear of.
-    pub(super) unreported: Option<Mark>,
+    pub(super) reports: Reports,
     /// Contents on their way, one per sender.
     pub(super) parts: BTreeMap<NodeId, Parts>,
     /// A divergence was found and a round asked for.

@@ -3,13 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::{
-    Replica,
-    phase::{Active, Phase},
-};
+use super::{Replica, phase::Phase, reports::Mark};
 use crate::{
     batch::{Batch, BatchId},
-    checksum::Checksum,
     epoch::Epoch,
     io::{Output, Reason},
     message::Message,
@@ -29,15 +25,6 @@ pub(super) struct InFlight {
     /// Until when it is waited for, from the end of the input that made it.
     due: Option<Instant>,
     is_overdue: bool,
-}
-
-/// A position with what the tree was there.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Mark {
-    epoch: Epoch,
-    position: u64,
-    version: u64,
-    checksum: Checksum,
 }
 
 impl InFlight {
@@ -153,46 +140,6 @@ impl Replica {
         self.flush();
     }
 
-    /// Everything up to the mark is on disk here: tells the group, if it is about its present epoch.
-    ///
-    /// Who stores last says nothing: all have heard from the others what makes the position certain. That holds for the
-    /// votes as they are; when they change, it is said after all.
-    fn durable(&mut self, mark: Mark) {
-        let me = self.settings.node;
-        let ring = self.group.as_ref().filter(|group| group.settled).map(|group| group.ring);
-        match &mut self.phase {
-            Phase::Active(active) if active.epoch == mark.epoch && is_news(active, mark.position) => {
-                // This replica need not wait until its own word comes back.
-                active.ledger.report_own(me, mark.position, mark.version);
-                let view = self.view.as_ref().filter(|view| Some(view.ring) == ring);
-                if view.is_some_and(|view| active.ledger.is_certain_without(me, mark.position, view)) {
-                    active.unreported = Some(mark);
-                } else {
-                    self.report(mark);
-                }
-            }
-            Phase::Local(ledger) if mark.epoch == Epoch::LOCAL => ledger.commit_to(mark.position),
-            _ => {}
-        }
-    }
-
-    fn report(&mut self, mark: Mark) {
-        let Phase::Active(active) = &mut self.phase else { return };
-        active.reported = Some(mark.position);
-        active.unreported = None;
-        let Mark { epoch, position, version, checksum } = mark;
-        self.send_control(Message::Durable { epoch, position, version, checksum });
-    }
-
-    /// The votes changed: what was enough before may not be now.
-    pub(super) fn report_after_all(&mut self) {
-        if let Phase::Active(active) = &mut self.phase
-            && let Some(mark) = active.unreported.take()
-        {
-            self.report(mark);
-        }
-    }
-
     pub(super) fn store_failed(&mut self, batch: BatchId) {
         tracing::error!(node = %self.settings.node, batch, "a batch could not be stored");
         self.enter(Phase::Failed, Reason::StoreFailed);
@@ -201,10 +148,6 @@ impl Replica {
         let replies = self.requests.end_all(&RequestError::StoreFailed);
         self.reply_all(replies);
     }
-}
-
-fn is_news(active: &Active, position: u64) -> bool {
-    active.reported.is_none_or(|reported| reported < position)
 }
 
 fn size(batch: &Batch) -> u64 {

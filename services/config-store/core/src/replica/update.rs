@@ -18,6 +18,7 @@ use super::{
     Replica,
     adopt::AdoptError,
     phase::{Active, Phase, Update},
+    reports::Reports,
 };
 use crate::{
     ack::Ledger,
@@ -263,8 +264,7 @@ impl Replica {
         self.phase = Phase::Active(Active {
             epoch: update.epoch,
             ledger: Ledger::new(self.tree.version(), self.tree.checksum()),
-            reported: None,
-            unreported: None,
+            reports: Reports::default(),
             parts: BTreeMap::new(),
             sync_requested: false,
         });

@@ -33,6 +33,7 @@ pub enum Event {
     Members { ring: RingId, members: Vec<NodeId> },
     Transitional,
     Message { from: NodeId, payload: Bytes },
+    Hint { from: NodeId, payload: Bytes },
     Confirmed { ring: RingId, question: u64 },
 }
 
@@ -47,6 +48,15 @@ pub struct Component {
     pub asked: Vec<(NodeId, usize, u64)>,
 }
 
+/// What becomes of hints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hints {
+    /// The ring has none: they are messages.
+    Ordered,
+    /// They overtake all that was not delivered yet; so many in a hundred are lost.
+    Direct { lost: usize },
+}
+
 pub struct World {
     pub now: Instant,
     pub chance: Chance,
@@ -55,6 +65,7 @@ pub struct World {
     pub checks: Checks,
     /// A ring that breaks delivers nothing more than what was delivered.
     pub cut_off: bool,
+    pub hints: Hints,
     next_seq: u64,
     next_handle: u64,
     next_incarnation: u64,
@@ -72,6 +83,7 @@ impl World {
             components: Vec::new(),
             checks: Checks::default(),
             cut_off: false,
+            hints: Hints::Ordered,
             next_seq: 4,
             next_handle: 1,
             next_incarnation: 1,
@@ -229,6 +241,7 @@ impl World {
             let machine = self.machines.get_mut(&id).unwrap();
             match output {
                 Output::Multicast(payload) => machine.outgoing.push_back(payload),
+                Output::Hint(payload) => self.hint(id, payload),
                 Output::Store(batch) => machine.storing.push_back(batch),
                 Output::Confirm { question } => machine.questions.push_back(question),
                 _ => {}
@@ -236,6 +249,19 @@ impl World {
         }
         let machine = &self.machines[&id];
         self.checks.observe(id, machine.replica.as_ref().unwrap());
+    }
+
+    fn hint(&mut self, from: NodeId, payload: Bytes) {
+        let Hints::Direct { lost } = self.hints else {
+            return self.machines.get_mut(&from).unwrap().outgoing.push_back(payload);
+        };
+        let group = self.component_of(from).map(|component| component.group.clone()).unwrap_or_default();
+        for id in group {
+            if id != from && self.chance.below(100) >= lost {
+                let payload = payload.clone();
+                self.machines.get_mut(&id).unwrap().inbox.push_back(Event::Hint { from, payload });
+            }
+        }
     }
 
     /// The ring takes a message of this member into its order.
@@ -291,6 +317,7 @@ impl World {
                 Event::Message { from, payload } => {
                     Input::Message { from, payload: self.as_read_by(id, from, payload) }
                 }
+                Event::Hint { from, payload } => Input::Hint { from, payload },
                 Event::Confirmed { ring, question } => Input::Confirmed { ring, question },
             };
             self.input(id, input);

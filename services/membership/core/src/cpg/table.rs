@@ -33,6 +33,12 @@ impl ProcessTable {
         self.groups.get(group).into_iter().flatten().copied().collect()
     }
 
+    /// Whether a process is in a group.
+    #[must_use]
+    pub fn has(&self, group: &GroupName, member: Member) -> bool {
+        self.groups.get(group).is_some_and(|members| members.contains(&member))
+    }
+
     /// Whether a node has a process in a group.
     #[must_use]
     pub fn has_node(&self, group: &GroupName, node: NodeId) -> bool {

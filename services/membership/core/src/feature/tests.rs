@@ -46,7 +46,7 @@ fn the_bytes_of_an_announcement_are_fixed() {
     expected[24] = 1; // ring: representative
     expected[28] = 9; // ring: sequence
     expected[40] = 1; // level
-    expected[48] = 0b1111; // features
+    expected[48] = 0b1_1111; // features
     expected[56] = 7; // buffer
     assert_eq!(sent.to_wire(), expected[..]);
 }

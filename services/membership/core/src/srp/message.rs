@@ -34,8 +34,8 @@ pub const TYPE_ORF_TOKEN: u8 = 0;
 /// Packet type of a message.
 pub const TYPE_MCAST: u8 = 1;
 
-const MAGIC: [u8; 2] = [0x70, 0xc0];
-const VERSION: u8 = 3;
+pub(crate) const MAGIC: [u8; 2] = [0x70, 0xc0];
+pub(crate) const VERSION: u8 = 3;
 const TYPE_MERGE_DETECT: u8 = 2;
 const TYPE_JOIN: u8 = 3;
 const TYPE_COMMIT_TOKEN: u8 = 4;

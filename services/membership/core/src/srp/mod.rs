@@ -60,6 +60,7 @@ use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 use tracing::{debug, info, trace, warn};
 
+pub(crate) use self::pace::FEW_NODES;
 use self::{
     commit::Commit,
     confirm::Questions,

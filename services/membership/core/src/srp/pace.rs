@@ -50,7 +50,7 @@ const HOLD_MIN: Duration = Duration::from_millis(14);
 const FAST_QUIET_ROTATIONS: u32 = 2;
 /// In clusters of up to so many nodes. In a larger one all that have something to send would wake those that hold tokens at once,
 /// each with a datagram to everybody, and there would be no room for tokens in anybody's buffer.
-const FEW_NODES: usize = 8;
+pub(crate) const FEW_NODES: usize = 8;
 /// Longest that a token lingers: what the loss of a last message, or of a token hold cancel, costs.
 const LINGER_MAX: Duration = Duration::from_millis(5);
 

@@ -207,6 +207,13 @@ impl Clients {
         }
     }
 
+    /// Tells the clients of a group what has no place in the order: it is held back for nobody.
+    pub(super) fn tell_at_once(&self, group: &GroupName, event: &GroupEvent, out: &mut VecDeque<Output>) {
+        let clients = self.by_group.get(group).into_iter().flatten();
+        let members = clients.filter(|client| self.clients.get(client).is_some_and(|entry| entry.is_member));
+        out.extend(members.map(|&client| Output::Group { client, event: event.clone() }));
+    }
+
     fn deliver_membership(&mut self, at: Position, change: Membership, out: &mut VecDeque<Output>) {
         let Position { ring, seq } = at;
         for process in own(self.me, &change.joined, &change.group) {

@@ -80,6 +80,14 @@ pub enum Input {
         /// What it sends.
         payload: Bytes,
     },
+    /// A client tells its group something that needs no order and may be lost: [`GroupEvent::Hint`] at the other nodes, or an
+    /// ordinary message at all of them.
+    GroupHint {
+        /// The client.
+        client: ClientId,
+        /// What it tells.
+        payload: Bytes,
+    },
     /// A client asks whether the ring is still whole: answered by [`GroupEvent::Confirmed`], in order with the messages.
     GroupConfirm {
         /// The client.
@@ -230,7 +238,7 @@ pub enum Output {
     },
 }
 
-/// Something for a client of a group. All clients of a group on all nodes see the same order.
+/// Something for a client of a group. All clients of a group on all nodes see the same order, but for hints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupEvent {
     /// The client's join came back: from here on it sees everything.
@@ -252,6 +260,15 @@ pub enum GroupEvent {
         joined: Vec<(Member, ChangeReason)>,
         /// Who left.
         left: Vec<(Member, ChangeReason)>,
+    },
+    /// A hint of a member on another node. It has no place in the order, and may come twice or never.
+    Hint {
+        /// The sender's node.
+        origin: NodeId,
+        /// Its process id there.
+        pid: u32,
+        /// What it tells.
+        payload: Bytes,
     },
     /// A message.
     Message {

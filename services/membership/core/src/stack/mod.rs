@@ -7,7 +7,7 @@
 //! - `io`: inputs, outputs and events; `status`: what it looks like
 //! - `sending`: what is staged, and when it goes into the ring
 //! - `round`: configuration changes and synchronisation
-//! - `clients`: local clients of groups, safe delivery
+//! - `clients`: local clients of groups, safe delivery; `hint`: what they tell each other outside the order
 //! - `external`, `replay`: services in other processes
 //!
 //! ```
@@ -50,6 +50,7 @@
 
 mod clients;
 mod external;
+mod hint;
 mod io;
 mod replay;
 mod round;
@@ -68,6 +69,8 @@ pub use clients::CLIENTS_MAX;
 use clients::{Clients, Position};
 pub use external::EXTERNAL_SYNC_WAIT;
 use external::Externals;
+pub use hint::HINT_MAX;
+use hint::TYPE_HINT;
 pub use io::{
     ClientId, ConfigurationKind, GroupEvent, Input, LeaveReason, Output, RefuseReason, ServiceEvent,
     StackConfig,
@@ -273,6 +276,7 @@ impl Stack {
         match datagram.get(DATAGRAM_TYPE) {
             Some(&TYPE_ORF_TOKEN) => self.flush(now),
             Some(&TYPE_HOLD_CANCEL) if self.ring.has_token() => self.flush(now),
+            Some(&TYPE_HINT) if self.features.takes_part() => return self.handle_hint(&datagram),
             _ => {}
         }
         self.ring_input(now, srp::Input::Datagram(datagram));
@@ -392,6 +396,7 @@ impl Stack {
                 (client, self.group_join(client, pid, group, delivery))
             }
             Input::GroupMulticast { client, payload } => (client, self.group_multicast(client, payload)),
+            Input::GroupHint { client, payload } => (client, self.group_hint(client, payload)),
             Input::GroupLeave { client, reason } => (client, self.group_leave(client, reason)),
             _ => return,
         };

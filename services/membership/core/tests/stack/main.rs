@@ -3,6 +3,7 @@
 
 mod confirm;
 mod external;
+mod hint;
 mod network;
 mod random;
 

@@ -209,7 +209,8 @@ fn by_configuration(node: &Node, vanished: &BTreeSet<ClientId>) -> Vec<Part> {
                 GroupEvent::Members { left, .. } => {
                     part.is_whole &= left.iter().all(|(_, reason)| *reason == ChangeReason::NodeDown);
                 }
-                GroupEvent::Confirmed { .. } | GroupEvent::Configuration { .. } => {}
+                GroupEvent::Confirmed { .. } | GroupEvent::Hint { .. } | GroupEvent::Configuration { .. } => {
+                }
             },
             _ => {}
         }

@@ -43,6 +43,7 @@ fn drain(out: &mut VecDeque<Output>) -> Vec<(ClientId, String)> {
         GroupEvent::Joined { .. } => "joined".to_owned(),
         GroupEvent::Members { .. } => "members".to_owned(),
         GroupEvent::Message { payload, .. } => String::from_utf8_lossy(&payload).into_owned(),
+        GroupEvent::Hint { .. } => "hint".to_owned(),
         GroupEvent::Confirmed { question, .. } => format!("confirmed {question}"),
         GroupEvent::Configuration { kind, .. } => format!("{kind:?}"),
     };

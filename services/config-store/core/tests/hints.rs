@@ -1,0 +1,109 @@
+//! Reports that travel outside the order: they spare the ring's messages, and nothing depends on their arrival.
+
+#![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
+
+mod world;
+
+use config_store_core::{Input, REPORT_IN_ORDER_WITHIN};
+use world::{Event, Hints, World, node};
+
+fn synced(hints: Hints) -> World {
+    let mut world = World::new(7, 3);
+    world.run_until("all in sync", 5, World::all_synced);
+    world.hints = hints;
+    world
+}
+
+fn is_acknowledged(world: &World, handle: u64) -> bool {
+    world.checks.reply_of(handle).is_some_and(Result::is_ok)
+}
+
+fn ordered(world: &World) -> usize {
+    world.components[0].order.len()
+}
+
+#[test]
+fn ten_writes_are_ten_messages_and_later_one_report_of_each_member() {
+    let mut world = synced(Hints::Direct { lost: 0 });
+    let before = ordered(&world);
+    for _ in 0..10 {
+        let handle = world.put(node(1), "f", b"x");
+        world.drain();
+        assert!(is_acknowledged(&world, handle));
+    }
+    assert_eq!(ordered(&world) - before, 10);
+    assert_eq!([1, 2, 3].map(|id| world.replica(node(id)).committed()), [11; 3]);
+
+    for _ in 0..3 {
+        world.pass(REPORT_IN_ORDER_WITHIN);
+        world.drain();
+    }
+    assert_eq!(ordered(&world) - before, 13);
+}
+
+#[test]
+fn a_write_whose_hints_are_all_lost_is_acknowledged_a_moment_later() {
+    let mut world = synced(Hints::Direct { lost: 100 });
+    let handle = world.put(node(1), "f", b"x");
+    world.drain();
+    assert!(!is_acknowledged(&world, handle));
+
+    world.pass(REPORT_IN_ORDER_WITHIN);
+    world.drain();
+
+    assert!(is_acknowledged(&world, handle));
+}
+
+#[test]
+fn a_hint_that_became_a_message_is_not_said_again() {
+    let mut world = synced(Hints::Ordered);
+    world.put(node(1), "f", b"x");
+    world.drain();
+    let before = ordered(&world);
+
+    world.pass(REPORT_IN_ORDER_WITHIN);
+    world.drain();
+
+    assert_eq!(ordered(&world), before);
+}
+
+#[test]
+fn a_hint_that_overtakes_its_operation_counts_when_that_has_come() {
+    let mut world = synced(Hints::Direct { lost: 0 });
+    world.put(node(1), "f", b"x");
+    world.drain_alone(node(1));
+    assert!(world.consume(node(2), 1), "the hint alone");
+
+    world.drain_alone(node(2));
+
+    assert_eq!(world.replica(node(2)).committed(), 2);
+    assert_eq!(world.replica(node(2)).stats().divergences, 0);
+}
+
+#[test]
+fn a_hint_of_an_earlier_epoch_or_of_a_stranger_vouches_for_nothing() {
+    let mut world = synced(Hints::Direct { lost: 0 });
+    let hint_of_2 = |world: &mut World| {
+        let handle = world.put(node(1), "f", b"x");
+        world.send(node(1));
+        world.drain_alone(node(2));
+        let hint = world.machines.get_mut(&node(1)).unwrap().inbox.pop_back();
+        let Some(Event::Hint { payload, .. }) = hint else { panic!("{hint:?}") };
+        world.drain_alone(node(1));
+        (handle, payload)
+    };
+    let (_, old) = hint_of_2(&mut world);
+    world.partition(&[world.ids()]);
+    world.run_until("all in sync", 5, |world| world.all_synced() && world.same_trees());
+    world.pass(REPORT_IN_ORDER_WITHIN);
+    world.drain();
+    let (handle, new) = hint_of_2(&mut world);
+
+    world.input(node(1), Input::Hint { from: node(2), payload: old });
+    world.input(node(1), Input::Hint { from: node(9), payload: new.clone() });
+    assert!(!is_acknowledged(&world, handle));
+    assert_eq!(world.replica(node(1)).stats().divergences, 0);
+
+    world.input(node(1), Input::Hint { from: node(2), payload: new });
+    assert!(is_acknowledged(&world, handle));
+}
