@@ -117,10 +117,12 @@ pub(crate) async fn run(playground: &Playground, node: &str, load: Load) -> anyh
     let sender = playground.node(node)?;
     let mut receivers = Vec::new();
     for other in playground.nodes().iter().filter(|other| other.name() != node) {
-        let mut member = Member::join(daemon_channel(other.root(), "membershipd"), GROUP, 1).await?;
+        let mut member =
+            Member::join(daemon_channel(other.root(), quorate_daemon::client::GROUPS), GROUP, 1).await?;
         receivers.push(tokio::spawn(async move { member.receive(load.count).await }));
     }
-    let mut member = Member::join(daemon_channel(sender.root(), "membershipd"), GROUP, 1).await?;
+    let mut member =
+        Member::join(daemon_channel(sender.root(), quorate_daemon::client::GROUPS), GROUP, 1).await?;
     let begun = Instant::now();
     let latencies = member.send(load).await?;
     latencies.print(&format!("multicast of {} bytes, {} under way", load.size, load.window), begun.elapsed());

@@ -130,7 +130,7 @@ async fn quorate(ring: &Ring, traffic: Traffic, group: &str) -> anyhow::Result<V
     let (senders, others) = ring.nodes().split_at(traffic.senders);
     let mut receivers = JoinSet::new();
     for node in others {
-        let mut member = Member::join(node.channel("membershipd"), group, 1).await?;
+        let mut member = Member::join(node.channel(quorate_daemon::client::GROUPS), group, 1).await?;
         let rate = traffic.others / u32::try_from(others.len())?;
         receivers.spawn(async move {
             if rate > 0 { member.pace(1024, rate).await } else { member.receive(usize::MAX).await }
@@ -138,7 +138,7 @@ async fn quorate(ring: &Ring, traffic: Traffic, group: &str) -> anyhow::Result<V
     }
     let mut tasks = JoinSet::new();
     for node in senders {
-        let (channel, group) = (node.channel("membershipd"), group.to_owned());
+        let (channel, group) = (node.channel(quorate_daemon::client::GROUPS), group.to_owned());
         tasks.spawn(async move {
             let mut member = Member::join(channel, &group, NODES).await?;
             let begun = Instant::now();

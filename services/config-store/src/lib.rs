@@ -68,7 +68,10 @@ mod watchers;
 use std::sync::Arc;
 
 use config_store_core::Tree;
-use quorate_daemon::{Daemon, Failure, Server, Tasks, client::daemon_channel};
+use quorate_daemon::{
+    Daemon, Failure, Server, Tasks,
+    client::{GROUPS, daemon_channel},
+};
 use quorate_proto::config::v1::{
     config_service_server::{ConfigServiceServer, SERVICE_NAME},
     history_service_server::{HistoryServiceServer, SERVICE_NAME as HISTORY_SERVICE},
@@ -192,9 +195,9 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         let unused = (group_inputs, status_inputs, quorum_inputs, words);
         tasks.spawn("local-mode", local_mode::stay(unused, mounted.clone(), view.clone(), flushed.clone()));
     } else {
-        let join = |name, inputs, rejoin| {
-            group::keep_joined(name, membership.clone(), inputs, rejoin, flushed.clone())
-        };
+        let groups = daemon_channel(&daemon.root, GROUPS);
+        let join =
+            |name, inputs, rejoin| group::keep_joined(name, groups.clone(), inputs, rejoin, flushed.clone());
         tasks.spawn("group", join(group::CONFIG_GROUP, group_inputs, rejoin));
         tasks.spawn("status-group", join(group::STATUS_GROUP, status_inputs, status_rejoin));
         let votes = daemon_channel(&daemon.root, "quorumd");

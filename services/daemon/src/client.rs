@@ -21,6 +21,9 @@ use crate::{
 /// Deadline of calls that only read the other daemon's memory.
 pub const DEADLINE: Duration = Duration::from_secs(5);
 
+/// Where membershipd serves `Group` from the ring's own thread: a name for [`daemon_channel`] and [`Root::socket`].
+pub const GROUPS: &str = "groups";
+
 /// How long a connection may take to be established.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

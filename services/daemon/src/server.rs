@@ -131,6 +131,28 @@ pub struct BoundServer {
 }
 
 impl BoundServer {
+    /// A further socket of a daemon, at which one method of a service is served and nothing else; by the runtime in which this is
+    /// called. `method` is its path, `/package.Service/Method`.
+    ///
+    /// # Errors
+    /// [`ListenError`].
+    pub fn of_method<S>(daemon: &Daemon, socket: &Path, method: &str, service: S) -> Result<Self, ListenError>
+    where
+        S: tower::Service<HttpRequest<axum::body::Body>, Error = Infallible, Future: Send + 'static>
+            + Clone
+            + Send
+            + Sync
+            + 'static,
+        S::Response: axum::response::IntoResponse,
+    {
+        let router = Routes::default().into_axum_router().route_service(method, service);
+        let router = router.layer(ServerLayer::new(daemon.metrics.rpc().clone()));
+        // Whether the daemon is ready and well, its first socket says.
+        let manager = ServiceManager::default();
+        let (listener, health) = (listen(socket)?, Health::new(manager.clone()));
+        Ok(Self { listener, socket: BoundSocket::new(socket), health, manager, router })
+    }
+
     /// Answers calls until `shutdown`; then reports all services as not serving, refuses new calls and
     /// lets running ones end, for a few seconds at most. The socket is removed at the end.
     ///

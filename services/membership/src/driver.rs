@@ -1,9 +1,10 @@
 //! The ring's thread: one task that owns the stack and the socket, and waits for nobody.
 //!
-//! It runs on a thread and a runtime of its own, so that neither a busy RPC nor a slow client ever
-//! delays the token. Each turn takes what is waiting (datagrams, a deadline, commands, messages),
-//! feeds it to the stack and carries out the outputs. Clients receive one batch per turn; one that
-//! does not read loses its stream, not the ring its pace.
+//! It runs on a thread and a runtime of its own, so that neither a busy RPC nor a slow client ever delays the token. Only
+//! the streams of the groups' socket share it: for them a second thread would double the wake-ups of every message.
+//!
+//! Each turn takes what is waiting (datagrams, a deadline, commands, messages), feeds it to the stack and carries out the
+//! outputs. Clients receive one batch per turn; one that does not read loses its stream, not the ring its pace.
 
 use std::{
     io,
@@ -14,11 +15,13 @@ use std::{
 
 use membership_core::stack::{Input, LeaveReason};
 use nix::sys::resource::Resource;
+use quorate_daemon::{listen::ListenError, server::BoundServer};
 use thread_priority::{
     NormalThreadSchedulePolicy, RealtimeThreadSchedulePolicy, ThreadPriority, ThreadPriorityValue,
     ThreadSchedulePolicy, set_thread_priority_and_policy, thread_native_id,
 };
 use tokio::sync::{Notify, broadcast, mpsc, watch};
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     active::ActiveRing,
@@ -45,11 +48,14 @@ const RING_PRIORITY: u8 = 10;
 /// Configurations that a watcher may lag behind.
 const CONFIGURATIONS_KEPT: usize = 256;
 
-/// Starts the ring's thread. The ring itself comes up with [`RingHandle::configure`].
+/// Starts the ring's thread. The ring itself comes up with [`RingHandle::configure`]. `bind` makes the server that runs on it, too.
 ///
 /// # Errors
-/// [`Error::Thread`] if the operating system refuses a thread.
-pub fn start(state_dir: PathBuf) -> Result<(RingHandle, std::thread::JoinHandle<()>), Error> {
+/// [`Error::Thread`] if the operating system refuses a thread; [`Error::GroupsSocket`].
+pub fn start(
+    state_dir: PathBuf,
+    bind: impl FnOnce(RingHandle) -> Result<BoundServer, ListenError>,
+) -> Result<(RingHandle, std::thread::JoinHandle<()>), Error> {
     let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
     let (multicasts, multicast_queue) = mpsc::channel(MULTICASTS_MAX);
     let (view, view_receiver) = watch::channel(RingView::default());
@@ -66,6 +72,17 @@ pub fn start(state_dir: PathBuf) -> Result<(RingHandle, std::thread::JoinHandle<
     };
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::Thread)?;
+    let bound = {
+        let _in_it = runtime.enter();
+        bind(handle.clone())
+    };
+    let server = match bound {
+        Ok(server) => server,
+        Err(error) => {
+            runtime.shutdown_background();
+            return Err(Error::GroupsSocket(error));
+        }
+    };
     let thread = std::thread::Builder::new()
         .name("ring".to_owned())
         .spawn(move || {
@@ -85,10 +102,25 @@ pub fn start(state_dir: PathBuf) -> Result<(RingHandle, std::thread::JoinHandle<
                 failed: None,
                 in_real_time: false,
             };
-            runtime.block_on(driver.run());
+            runtime.block_on(run_with(driver, server));
         })
         .map_err(Error::Thread)?;
     Ok((handle, thread))
+}
+
+/// Serves until the ring has stopped and its streams have said so.
+async fn run_with(driver: Driver, server: BoundServer) {
+    let stopped = CancellationToken::new();
+    let serving = tokio::spawn(server.serve(stopped.clone()));
+    // As a task it has its turn among those of the streams, and not after them.
+    let ended = tokio::spawn(driver.run()).await;
+    stopped.cancel();
+    if let Ok(Err(error)) = serving.await {
+        tracing::error!(error = quorate_daemon::telemetry::chain(&error), "the groups' socket failed");
+    }
+    if let Err(Ok(panic)) = ended.map_err(tokio::task::JoinError::try_into_panic) {
+        std::panic::resume_unwind(panic);
+    }
 }
 
 /// Lets this thread, the ring's, run before all ordinary ones, or like any other again. Needs CAP_SYS_NICE or

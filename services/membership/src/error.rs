@@ -56,6 +56,9 @@ pub enum Error {
     /// The ring's thread cannot be started.
     #[error("cannot start the ring's thread")]
     Thread(#[source] io::Error),
+    /// The socket that the ring's thread serves cannot be made.
+    #[error(transparent)]
+    GroupsSocket(quorate_daemon::listen::ListenError),
     /// The ring's thread has ended.
     #[error("the ring has stopped")]
     Stopped,
@@ -101,7 +104,7 @@ impl Error {
             Self::Crypto(_) => "KEY_NOT_USABLE",
             Self::RingId { .. } => "RING_ID_NOT_STORED",
             Self::StateDir { .. } => "STATE_DIRECTORY_NOT_USABLE",
-            Self::Thread(_) => "THREAD_NOT_STARTED",
+            Self::Thread(_) | Self::GroupsSocket(_) => "THREAD_NOT_STARTED",
             Self::Stopped => "STOPPED",
             Self::NoRing(_) => "NO_RING",
             Self::GroupName(_) => "GROUP_NAME_INVALID",
@@ -119,7 +122,9 @@ impl Error {
             Self::Config { .. } | Self::Bind { .. } | Self::Links(_) | Self::Crypto(_) => {
                 Code::FailedPrecondition
             }
-            Self::RingId { .. } | Self::StateDir { .. } | Self::Thread(_) => Code::Internal,
+            Self::RingId { .. } | Self::StateDir { .. } | Self::Thread(_) | Self::GroupsSocket(_) => {
+                Code::Internal
+            }
             Self::Stopped | Self::NoRing(_) => Code::Unavailable,
             Self::GroupName(_) | Self::MessageTooLong { .. } | Self::Protocol(_) | Self::NotAttachable(_) => {
                 Code::InvalidArgument

@@ -4,7 +4,7 @@
 //! no votes and reads no file of the replicated tree. It calls nobody; quorumd, configd and gatewayd call it.
 //!
 //! The ring runs on a thread of its own ([`driver`]): the token waits for nobody. What the rest of the daemon
-//! wants of it goes through [`handle::RingHandle`], in bounded queues.
+//! wants of it goes through [`handle::RingHandle`], in bounded queues. That thread serves one call itself, `Group`, at a second socket.
 //!
 //! # Map
 //!
@@ -42,7 +42,7 @@ pub mod view;
 use config::ConfigSource;
 use error::Error;
 use handle::RingHandle;
-use quorate_daemon::{Daemon, Failure, Health, Server, Tasks};
+use quorate_daemon::{Daemon, Failure, Health, Server, Tasks, client::GROUPS, server::BoundServer};
 use quorate_proto::membership::v1::membership_service_server::{MembershipServiceServer, SERVICE_NAME};
 use tokio_util::sync::CancellationToken;
 
@@ -59,12 +59,16 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let state_dir = daemon.state_dir();
     std::fs::create_dir_all(&state_dir)
         .map_err(|source| Error::StateDir { path: state_dir.clone(), source })?;
-    let (ring, thread) = driver::start(state_dir)?;
+    let service = |ring| {
+        MembershipServiceServer::new(grpc::Grpc::new(ring, source.clone()))
+            .max_decoding_message_size(MESSAGE_MAX)
+            .max_encoding_message_size(MESSAGE_MAX)
+    };
+    let (socket, group) = (daemon.root.socket(GROUPS), format!("/{SERVICE_NAME}/Group"));
+    let (ring, thread) =
+        driver::start(state_dir, |ring| BoundServer::of_method(&daemon, &socket, &group, service(ring)))?;
 
-    let service = MembershipServiceServer::new(grpc::Grpc::new(ring.clone(), source.clone()))
-        .max_decoding_message_size(MESSAGE_MAX)
-        .max_encoding_message_size(MESSAGE_MAX);
-    let server = Server::new(&daemon).service(service);
+    let server = Server::new(&daemon).service(service(ring.clone()));
     let health = server.health();
     let server = server.bind(&daemon.socket())?;
     metrics::register(&daemon.metrics, &ring);

@@ -82,7 +82,8 @@ impl Client {
         group: &str,
         record: watch::Sender<Record>,
     ) -> anyhow::Result<(Self, u32)> {
-        let (requests, responses) = join(node.channel("membershipd"), group, pid(node)).await?;
+        let (requests, responses) =
+            join(node.channel(quorate_daemon::client::GROUPS), group, pid(node)).await?;
         tokio::spawn(async move {
             if let Err(error) = follow(responses, &record).await {
                 eprintln!("group stream: {error:#}");
