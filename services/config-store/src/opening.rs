@@ -150,6 +150,21 @@ mod tests {
         assert!(kept.join("CURRENT").exists() && aside::is_forgotten(&path), "{kept:?}");
     }
 
+    #[tokio::test]
+    async fn a_store_that_has_lost_its_manifest_is_damaged() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let member = Identity { node: NodeId::new(1).ok(), cluster: "lab".to_owned() };
+        let path = dir.path().join("tree");
+        let place = Place { path: &path, repair: true };
+        open(place, &member).expect("a new store").store.close().await;
+        let manifest = std::fs::read_to_string(path.join("CURRENT")).expect("readable");
+        std::fs::remove_file(path.join(manifest.trim_end())).expect("it is there");
+
+        let opened = open(place, &member).expect("a store in its place");
+
+        assert!(opened.damaged.is_some() && aside::is_forgotten(&path));
+    }
+
     #[test]
     fn a_store_of_a_newer_format_is_refused_and_stays() {
         let dir = tempfile::tempdir().expect("temporary directory");

@@ -110,12 +110,28 @@ impl StoreError {
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Damaged { .. } | Self::Lost { .. } => true,
-            Self::Open { source, .. } | Self::Read { source, .. } | Self::Write { source, .. } => {
-                source.kind() == ErrorKind::Corruption
+            Self::Open { source, .. } | Self::Read { source, .. } | Self::Write { source, .. }
+                if source.kind() == ErrorKind::Corruption =>
+            {
+                true
             }
+            Self::Open { path, source } => is_bad_sector(source) || lacks_manifest(path),
+            Self::Read { source, .. } => is_bad_sector(source),
+            Self::Write { .. } => false,
             Self::Newer { .. } => false,
         }
     }
+}
+
+/// RocksDB gives the errno as text only.
+fn is_bad_sector(error: &rocksdb::Error) -> bool {
+    error.as_ref().contains("Input/output error")
+}
+
+/// Whether the file that `CURRENT` names, the list of all other files, is gone.
+fn lacks_manifest(store: &Path) -> bool {
+    let current = fs::read_to_string(store.join("CURRENT"));
+    current.is_ok_and(|name| matches!(store.join(name.trim_end()).try_exists(), Ok(false)))
 }
 
 /// An open store.

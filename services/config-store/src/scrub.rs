@@ -87,8 +87,7 @@ fn damage(error: &StoreError) -> Option<String> {
         return Some(format!("{}/*.log ends at write {found} of {synced}", path.display()));
     }
     let text = quorate_daemon::telemetry::chain(error);
-    // A bad sector: RocksDB gives the errno as text only.
-    if error.is_damage() || text.contains("Input/output error") {
+    if error.is_damage() {
         return Some(text);
     }
     tracing::warn!(error = text, "the store could not be scrubbed");
