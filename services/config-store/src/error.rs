@@ -130,6 +130,11 @@ pub enum Error {
         /// Its number.
         number: u64,
     },
+    /// The store was given up, and the others have not filled the new one yet.
+    #[error(
+        "this node has given up a damaged store and has not got the tree from the others yet; wait until 'pvecm cfg status' shows it in sync, or ask another node"
+    )]
+    Blank,
     /// A page token is not one of ours.
     #[error("the page token is not from an answer of this service")]
     PageToken,
@@ -176,6 +181,7 @@ impl Error {
             Self::NoHistory { .. } => "HISTORY_NOT_FOUND",
             Self::VersionNotKept { .. } => "VERSION_NOT_KEPT",
             Self::NoConflict { .. } => "CONFLICT_NOT_FOUND",
+            Self::Blank => "NOT_SYNCHRONISED",
             Self::PageToken => "PAGE_TOKEN_INVALID",
             Self::Request { error, .. } => request_reason(error),
             Self::Compacted { .. } => "COMPACTED",
@@ -189,7 +195,7 @@ impl Error {
             Self::ReadConf { .. } | Self::Conf { .. } | Self::ConfRefused(_) | Self::ConfNotRunnable(_) => {
                 Code::FailedPrecondition
             }
-            Self::Stopped => Code::Unavailable,
+            Self::Stopped | Self::Blank => Code::Unavailable,
             Self::Private { .. } | Self::OperatorOnly { .. } => Code::PermissionDenied,
             Self::Path { .. }
             | Self::Shadowed { .. }

@@ -1,5 +1,7 @@
 //! `HistoryService`: what files were before, copies of the tree, and conflict copies.
 
+use std::path::PathBuf;
+
 use bytes::Bytes;
 use config_store_core::{ConfigPath, ConflictItem, Entry, OperationError, Tree};
 use corosync_conf::ClusterConf;
@@ -15,8 +17,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    access::Access, conf_guard::COROSYNC_CONF, convert, error::Error, handle::ReplicaHandle, mount::Links,
-    view::View,
+    access::Access, aside, conf_guard::COROSYNC_CONF, convert, error::Error, handle::ReplicaHandle,
+    mount::Links, view::View,
 };
 
 /// Versions of an answer unless asked otherwise, and at most.
@@ -33,11 +35,12 @@ pub(crate) struct HistoryGrpc {
     /// This node's name.
     node: String,
     links: Links,
+    store: PathBuf,
 }
 
 impl HistoryGrpc {
-    pub(crate) fn new(replica: ReplicaHandle, view: View, node: NodeName) -> Self {
-        Self { replica, view, node: node.to_string(), links: Links(node) }
+    pub(crate) fn new(replica: ReplicaHandle, view: View, node: NodeName, store: PathBuf) -> Self {
+        Self { replica, view, node: node.to_string(), links: Links(node), store }
     }
 
     fn header(&self, tree: &Tree) -> backup::Header {
@@ -107,6 +110,9 @@ impl HistoryService for HistoryGrpc {
     }
 
     async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+        if aside::is_forgotten(&self.store) {
+            return Err(Error::Blank.into());
+        }
         let tree = self.view.tree().clone();
         let header = self.header(&tree);
         let (sender, receiver) = mpsc::channel(ANSWERS_MAX);
