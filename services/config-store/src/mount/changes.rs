@@ -46,15 +46,13 @@ impl Change {
 
 impl Drop for Change {
     fn drop(&mut self) {
-        let mut jobs = Vec::new();
-        {
-            let mut table = self.shared.table();
-            let tree = self.shared.view.tree();
-            for (key, believed) in &self.names {
-                jobs.extend(table.settle(&tree, key, *believed).map(Job::Entry));
+        let mut table = self.shared.table();
+        let tree = self.shared.view.tree();
+        for (key, believed) in &self.names {
+            if let Some(name) = table.settle(&tree, key, *believed) {
+                self.shared.jobs_in(&tree, key.0).push(vec![Job::Entry(name)]);
             }
         }
-        self.shared.jobs.push(jobs);
     }
 }
 
@@ -155,6 +153,10 @@ impl Shared {
                 return Err(Refused::Exists);
             }
             let applied = self.commit(Operation::Mkdir { path: place.path.clone() }).await?;
+            // Who has a lock must see what its last holder wrote, and not what the kernel has kept of before.
+            if Self::holds_locks(&self.view.tree(), place.key.0) {
+                self.jobs.caught_up().await;
+            }
             let mut table = self.table();
             let ino = table.inodes.of_entry(applied.inode);
             let told = self.facts(&mut table, &self.view.tree(), ino).map_err(|_| Refused::NotFound)?;

@@ -168,7 +168,7 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
     let Running { at, shared, mut ended } = running;
     tokio::select! {
         ended = &mut ended => {
-            shared.jobs.close();
+            shared.end_notices();
             let why = match ended {
                 Ok(Err(error)) => format!("its session failed: {error}"),
                 Ok(Ok(())) | Err(_) => "it was unmounted by hand; restart configd to mount it".to_owned(),
@@ -183,7 +183,7 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
         tracing::warn!("changes that only this node has could not be sent before the end");
     }
     drop(writing);
-    shared.jobs.close();
+    shared.end_notices();
     if let Err(error) = point::detach(&at) {
         tracing::warn!(at = %at.display(), %error, "the tree cannot be unmounted");
     }
@@ -245,12 +245,13 @@ fn start(
     if let Some(device) = point::device_at(&at) {
         shared.device.get_or_init(|| device);
     }
-    let notifier = session.notifier();
+    let (notifier, lock_notifier, own) = (session.notifier(), session.notifier(), Arc::clone(&shared));
     let (end, ended) = oneshot::channel();
     let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
         thread::Builder::new().name(name.to_owned()).spawn(work).map(drop).map_err(MountError::Session)
     };
-    spawn("mount-notices", Box::new(move || notices::run(&shared, &notifier)))?;
+    spawn("mount-notices", Box::new(move || notices::run(&shared, &shared.jobs, &notifier)))?;
+    spawn("mount-locks", Box::new(move || notices::run(&own, &own.lock_jobs, &lock_notifier)))?;
     spawn("mount-session", Box::new(move || drop(end.send(session.run()))))?;
     Ok((at, ended))
 }

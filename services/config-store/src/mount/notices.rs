@@ -2,7 +2,8 @@
 //!
 //! A thread of its own does it: to drop a name the kernel takes the lock of the directory, which a request that waits
 //! for its answer may hold. So nothing that answers requests waits for this thread, but for who opens a file
-//! of counters: that holds no such lock, and waits for a bounded time.
+//! of counters, and who takes a lock below `priv/lock`. Both wait for a bounded time. The first holds no directory's lock; for
+//! the one that the second holds there is a second thread.
 //!
 //! A name that a request of this mount is changing is left alone: the kernel learns from the answer what becomes of it,
 //! and to drop the name of a directory into which somebody has just changed would take its path from him. When the
@@ -41,7 +42,7 @@ use crate::view::Notice;
 
 /// Jobs that may wait, for a kernel that holds a directory's lock for long; with more of them, all is looked at again.
 const JOBS_MAX: usize = 65_536;
-/// How long a reader of counters waits for the kernel: a write that is stuck holds its directory's lock for much longer.
+/// How long a reader of counters, or the new holder of a lock, waits for the kernel: a write that is stuck holds its directory's lock for much longer.
 const TOLD_WITHIN: Duration = Duration::from_secs(1);
 /// A name that no directory has: to drop it takes and leaves the directory's lock.
 const NOBODY: &str = "\u{1}";
@@ -113,7 +114,7 @@ impl Jobs {
             done.wait_for(|done| *done >= last).await.is_ok()
         };
         if !matches!(timeout(TOLD_WITHIN, told).await, Ok(true)) {
-            tracing::debug!("counters are shown before the kernel was told of all that they count");
+            tracing::debug!("a request is answered before the kernel was told of all that came before it");
         }
     }
 
@@ -171,7 +172,7 @@ fn answer(shared: &Shared, notices: &mut Receiver<Notice>) {
 
 fn take(shared: &Shared, notice: Notice) {
     let jobs = match notice {
-        Notice::Touched(touches) => touched(shared, &touches),
+        Notice::Touched(touches) => return touched(shared, &touches),
         Notice::Writable(writable) => {
             tracing::debug!(writable, "all modes change");
             shared.table().inodes.all().map(Job::Attributes).collect()
@@ -181,14 +182,19 @@ fn take(shared: &Shared, notice: Notice) {
     shared.jobs.push(jobs);
 }
 
-fn touched(shared: &Shared, touches: &[Touch]) -> Vec<Job> {
-    let mut jobs = Vec::new();
-    let mut table = shared.table();
-    let tree = shared.view.tree();
-    for touch in touches {
-        jobs_of(&mut table, &tree, touch, &mut jobs);
+fn touched(shared: &Shared, touches: &[Touch]) {
+    let (mut jobs, mut lock_jobs) = (Vec::new(), Vec::new());
+    {
+        let mut table = shared.table();
+        let tree = shared.view.tree();
+        for touch in touches {
+            let mut places = [&touch.before, &touch.after].into_iter().flatten();
+            let is_lock = places.any(|place| Shared::holds_locks(&tree, place.parent));
+            jobs_of(&mut table, &tree, touch, if is_lock { &mut lock_jobs } else { &mut jobs });
+        }
     }
-    jobs
+    shared.jobs.push(jobs);
+    shared.lock_jobs.push(lock_jobs);
 }
 
 /// What the kernel must be told of one touched entry.
@@ -237,8 +243,8 @@ fn key(place: &Place) -> Key {
 }
 
 /// Does the jobs until no more is told.
-pub(super) fn run(shared: &Shared, notifier: &Notifier) {
-    while let Some((number, job)) = shared.jobs.next() {
+pub(super) fn run(shared: &Shared, jobs: &Jobs, notifier: &Notifier) {
+    while let Some((number, job)) = jobs.next() {
         match job {
             Job::Everything => {
                 tracing::info!("everything that the kernel has cached of the tree is dropped");
@@ -246,7 +252,7 @@ pub(super) fn run(shared: &Shared, notifier: &Notifier) {
             }
             job => tell(shared, notifier, &job),
         }
-        shared.jobs.done.send_replace(number);
+        jobs.done.send_replace(number);
     }
 }
 

@@ -6,11 +6,11 @@
 
 use std::{
     ffi::OsStr,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::AtomicBool},
+    sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, atomic::AtomicBool},
     time::{Duration, Instant, SystemTime},
 };
 
-use config_store_core::{Applied, ConfigPath, Operation, ROOT, RequestId, Transaction, Tree};
+use config_store_core::{Applied, ConfigPath, LOCK_DIRECTORY, Operation, ROOT, RequestId, Transaction, Tree};
 use fuser::{Errno, FileType};
 use quorate_types::NodeName;
 use tokio::{runtime::Handle as Runtime, time::timeout_at};
@@ -76,7 +76,10 @@ pub(super) struct Shared {
     /// Group of all entries.
     pub(super) gid: u32,
     pub(super) runtime: Runtime,
+    /// What the kernel must be told, but for names of locks.
     pub(super) jobs: Jobs,
+    /// The same for names of locks. They wait for a `mkdir` there, which in turn waits for `jobs`.
+    pub(super) lock_jobs: Jobs,
     /// Whether configd is stopping: nothing is left for later any more.
     pub(super) is_ending: AtomicBool,
     /// The device of the mount, as `major:minor`.
@@ -101,6 +104,7 @@ impl Shared {
             gid,
             runtime: Runtime::current(),
             jobs: Jobs::default(),
+            lock_jobs: Jobs::default(),
             is_ending: AtomicBool::new(false),
             device: OnceLock::new(),
             table: Mutex::default(),
@@ -110,6 +114,23 @@ impl Shared {
 
     pub(super) fn table(&self) -> MutexGuard<'_, Table> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this entry of the tree is the directory of locks.
+    pub(super) fn holds_locks(tree: &Tree, directory: u64) -> bool {
+        static PATH: LazyLock<ConfigPath> = LazyLock::new(|| LOCK_DIRECTORY.parse().expect("a plain path"));
+        tree.get(&PATH).is_some_and(|entry| entry.inode() == directory)
+    }
+
+    /// Where jobs wait that concern a name in this directory of the tree.
+    pub(super) fn jobs_in(&self, tree: &Tree, directory: u64) -> &Jobs {
+        if Self::holds_locks(tree, directory) { &self.lock_jobs } else { &self.jobs }
+    }
+
+    /// The kernel is told nothing more.
+    pub(super) fn end_notices(&self) {
+        self.jobs.close();
+        self.lock_jobs.close();
     }
 
     /// Whether something may be written now.

@@ -9,10 +9,14 @@ mod skip;
 use std::{fs, os::fd::AsRawFd as _};
 
 use bytes::Bytes;
-use config_store_core::{Expect, Operation, Replacement, Tree};
+use config_store_core::{Applied, Epoch, Expect, Operation, Replacement, Tree};
+use tokio::sync::mpsc;
 
 use super::*;
-use crate::{generated::GeneratedFile, handle::ReplicaHandle};
+use crate::{
+    generated::GeneratedFile,
+    handle::{Command, ReplicaHandle},
+};
 
 /// Every generated file is the version of the tree.
 struct Counter(View);
@@ -29,6 +33,8 @@ struct World {
     leader: Tree,
     view: View,
     running: Running,
+    /// What the mount asks of the driver.
+    commands: mpsc::Receiver<Command>,
     _directory: tempfile::TempDir,
 }
 
@@ -36,7 +42,7 @@ impl World {
     async fn mounted() -> Option<(Self, PathBuf)> {
         let directory = tempfile::tempdir().expect("a directory");
         let view = View::new(Tree::new());
-        let (commands, _) = tokio::sync::mpsc::channel(1);
+        let (to_driver, commands) = mpsc::channel(1);
         let nobody = quorate_daemon::client::socket_channel("/nonexistent".into());
         let settings = Settings {
             at: directory.path().to_owned(),
@@ -44,7 +50,7 @@ impl World {
             node: "hp1".parse().expect("a name"),
             mounted: Mounted::default(),
             view: view.clone(),
-            committer: Committer::new(ReplicaHandle { commands }, view.clone(), nobody),
+            committer: Committer::new(ReplicaHandle { commands: to_driver }, view.clone(), nobody),
             generated: Arc::new(Counter(view.clone())),
         };
         let running = match mount(settings).await {
@@ -55,7 +61,7 @@ impl World {
             running => running.expect("mounted"),
         };
         let at = running.at.clone();
-        Some((Self { leader: Tree::new(), view, running, _directory: directory }, at))
+        Some((Self { leader: Tree::new(), view, running, commands, _directory: directory }, at))
     }
 
     /// Changes the leader alone.
@@ -74,7 +80,7 @@ impl World {
 
 impl Drop for World {
     fn drop(&mut self) {
-        self.running.shared.jobs.close();
+        self.running.shared.end_notices();
         let _ = point::detach(&self.running.at);
     }
 }
@@ -98,6 +104,31 @@ async fn what_the_counters_count_can_be_read() {
         world.perform(&puts);
         assert_eq!(text(at.join(counters)), world.leader.version().to_string());
         assert_eq!(text(last), "new");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_has_a_lock_sees_what_its_last_holder_wrote() {
+    let Some((mut world, at)) = World::mounted().await else { return };
+    let mkdir = |path: &str| Operation::Mkdir { path: path.parse().expect("a path") };
+    let rmdir = |path: &str| Operation::Delete { path: path.parse().expect("a path"), expect: Expect::Any };
+    world.perform(&[mkdir("priv"), mkdir("priv/lock")]);
+    world.view.set_writable(true);
+    for round in 0..10 {
+        let (last, lock) = (at.join(format!("{round}-999")), at.join(format!("priv/lock/{round}")));
+        assert!(!last.exists());
+        let locked = tokio::task::spawn_blocking(move || fs::create_dir(lock).map(|()| last.exists()));
+        let Some(Command::Write { write, answer }) = world.commands.recv().await else { panic!("no mkdir") };
+
+        // A node that lags gets it all in one step: the other's lock, its work, the release, and the own lock.
+        let mut steps = vec![mkdir("priv/lock/other")];
+        steps.extend((0..1000).map(|file| put(&format!("{round}-{file}"), "new")));
+        steps.extend([rmdir("priv/lock/other"), write.operation]);
+        world.perform(&steps);
+        let version = world.leader.version();
+        answer.send(Ok((Applied { version, epoch: Epoch::LOCAL, inode: version }, None))).expect("it waits");
+
+        assert!(locked.await.expect("no panic").expect("the lock is free"), "round {round}");
     }
 }
 
