@@ -102,6 +102,8 @@ pub(crate) struct Driver {
     waiting: BTreeMap<Handle, Waiting>,
     last_handle: Handle,
     watchers: Watchers,
+    /// Readers see writes that the cluster went on without; the next certain step takes them back.
+    shows_lost_writes: bool,
     /// Spans of operations whose batch is not on disk yet.
     applying: Vec<Span>,
     ring: RingId,
@@ -143,6 +145,7 @@ impl Driver {
             waiting: BTreeMap::new(),
             last_handle: 0,
             watchers: Watchers::default(),
+            shows_lost_writes: false,
             applying: Vec::new(),
             ring: RingId::default(),
             store_failure: None,
@@ -469,9 +472,15 @@ impl Driver {
                 }
                 Output::Reply { handle, reply } => self.reply(handle, reply),
                 Output::Performed { envelope, result, .. } => self.performed(&envelope, result.is_ok()),
-                Output::Certain(steps) => self.parts.view.follow(steps),
+                Output::Certain(steps) => {
+                    self.parts.view.follow(steps);
+                    if std::mem::take(&mut self.shows_lost_writes) {
+                        self.watchers.reset(self.parts.view.tree().version());
+                    }
+                }
                 Output::Changed(changes) => self.changed(&changes),
                 Output::WatchReset { version } => {
+                    self.shows_lost_writes = false;
                     self.watchers.reset(version);
                     self.follow_conf();
                 }
@@ -496,10 +505,12 @@ impl Driver {
                         if self.parts.view.in_sync(self.replica.tree()) {
                             self.watchers.reset(self.replica.tree().version());
                         }
+                        self.watchers.in_sync(&self.replica);
                         self.follow_conf();
                     }
                 }
-                Output::ConflictKept { paths, .. } => {
+                Output::ConflictKept { header, paths } => {
+                    self.shows_lost_writes = self.parts.view.tree().version() > header.common;
                     self.conflict_entries += paths.len() as u64;
                     tracing::warn!(
                         entries = paths.len(),
@@ -586,7 +597,7 @@ impl Driver {
     }
 
     fn changed(&mut self, changes: &[Change]) {
-        self.watchers.tell(changes, &self.parts.view.tree());
+        self.watchers.tell(changes, &self.parts.view.tree(), self.replica.log());
         let touches_conf =
             |path: &ConfigPath| [COROSYNC_CONF, DEVICE_CREDENTIALS_PATH].contains(&path.as_str());
         // Without quorum, too: it is certain, and may be what brings the quorum back.

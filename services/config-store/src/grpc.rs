@@ -24,7 +24,7 @@ use crate::{
     conf_change::ConfNotes,
     convert,
     error::Error,
-    handle::{Burst, ReplicaHandle, Watch},
+    handle::{Burst, ReplicaHandle, Resume, Watch},
     mount::{Links, Mounted},
     read, transact,
     view::View,
@@ -37,6 +37,8 @@ const PAGE_SIZE_MAX: usize = 10_000;
 const WRITE_DEADLINE: Duration = Duration::from_secs(30);
 /// Between two signs of life of a quiet watch.
 const WATCH_SIGN_OF_LIFE: Duration = Duration::from_secs(30);
+/// How long a watch that resumes at a version of the future waits for it.
+const CATCH_UP: Duration = Duration::from_secs(2);
 /// Answers of a watch that wait in the connection.
 const WATCH_ANSWERS_MAX: usize = 16;
 /// Further prefixes of a watch: every change is held against each.
@@ -177,6 +179,7 @@ impl ConfigService for Grpc {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+        let deadline = deadline(&request);
         let request = request.into_inner();
         let path = parse(&self.links.follow(&request.path))?;
         if !request.page_token.is_empty() && request.page_token.parse::<ConfigPath>().is_err() {
@@ -187,6 +190,9 @@ impl ConfigService for Grpc {
             Ok(size) => size.min(PAGE_SIZE_MAX),
             Err(_) => PAGE_SIZE_MAX,
         };
+        if request.linearizable {
+            self.replica.barrier(deadline).await?;
+        }
         let mut entries =
             read::list(&self.view.tree(), &path, request.recursive, &request.page_token, limit + 1)?;
         let more = entries.len() > limit;
@@ -283,7 +289,12 @@ impl ConfigService for Grpc {
         }
         let prefixes = std::iter::once(&request.prefix).chain(&request.more_prefixes);
         let prefixes = prefixes.map(|prefix| parse(&self.links.follow(prefix))).collect::<Result<_, _>>()?;
-        let watch = self.replica.watch(prefixes, request.after_version).await?;
+        let after = request.after_version.map(|version| Resume { version, history: request.after_history });
+        if after.is_some_and(|after| after.version > self.view.tree().version()) {
+            // Another node may be a moment ahead. Without an answer the watcher is at worst told to read again.
+            let _ = self.replica.barrier(Instant::now() + CATCH_UP).await;
+        }
+        let watch = self.replica.watch(prefixes, after).await?;
         let (sender, receiver) = mpsc::channel(WATCH_ANSWERS_MAX);
         tokio::spawn(forward(watch, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -306,11 +317,11 @@ impl ConfigService for Grpc {
 
 /// First what was missed, then each burst, and a sign of life now and then.
 async fn forward(watch: Watch, sender: mpsc::Sender<Result<WatchResponse, Status>>) {
-    let answer = |burst: Burst| WatchResponse { changes: burst.changes, version: burst.version };
+    let answer = |Burst { changes, version, history }| WatchResponse { changes, version, history };
     let Watch { backlog, mut bursts } = watch;
-    let mut version = 0;
+    let (mut version, mut history) = (0, 0);
     for missed in backlog {
-        version = missed.version;
+        (version, history) = (missed.version, missed.history);
         if sender.send(Ok(answer(missed))).await.is_err() {
             return;
         }
@@ -318,12 +329,12 @@ async fn forward(watch: Watch, sender: mpsc::Sender<Result<WatchResponse, Status
     loop {
         let next = tokio::select! {
             next = bursts.recv() => next,
-            () = tokio::time::sleep(WATCH_SIGN_OF_LIFE) => Some(Ok(Burst { changes: Vec::new(), version })),
+            () = tokio::time::sleep(WATCH_SIGN_OF_LIFE) => Some(Ok(Burst { changes: Vec::new(), version, history })),
             () = sender.closed() => return,
         };
         let Some(next) = next else { return };
         if let Ok(burst) = &next {
-            version = burst.version;
+            (version, history) = (burst.version, burst.history);
         }
         let ended = next.is_err();
         if sender.send(next.map(answer).map_err(Status::from)).await.is_err() || ended {

@@ -49,7 +49,7 @@ pub(crate) enum Command {
     },
     Watch {
         prefixes: Vec<ConfigPath>,
-        after: Option<u64>,
+        after: Option<Resume>,
         answer: Answer<Watch>,
     },
     Versions {
@@ -78,10 +78,19 @@ pub(crate) enum Command {
 }
 
 /// A burst of changes, and the version up to which everything has been told.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Burst {
     pub(crate) changes: Vec<Change>,
     pub(crate) version: u64,
+    /// Stands for all that led to the version; 0 if it is not known.
+    pub(crate) history: u64,
+}
+
+/// Where a watch goes on: what its last burst said.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Resume {
+    pub(crate) version: u64,
+    pub(crate) history: u64,
 }
 
 /// A watch: what it missed, then what comes.
@@ -118,7 +127,11 @@ impl ReplicaHandle {
         self.ask(|answer| Command::Barrier { deadline, answer }).await?
     }
 
-    pub(crate) async fn watch(&self, prefixes: Vec<ConfigPath>, after: Option<u64>) -> Result<Watch, Error> {
+    pub(crate) async fn watch(
+        &self,
+        prefixes: Vec<ConfigPath>,
+        after: Option<Resume>,
+    ) -> Result<Watch, Error> {
         self.ask(|answer| Command::Watch { prefixes, after, answer }).await?
     }
 

@@ -1,6 +1,6 @@
 //! Who watches the tree: each gets what it missed, then every burst of changes below its prefixes.
 
-use config_store_core::{Change, ConfigPath, Replica, Tree};
+use config_store_core::{Change, ConfigPath, Log, Replica, State, Tree};
 use prost::Message as _;
 use quorate_proto::config::v1 as proto;
 use tokio::sync::mpsc::{self, error::TrySendError};
@@ -8,7 +8,7 @@ use tokio::sync::mpsc::{self, error::TrySendError};
 use crate::{
     convert,
     error::Error,
-    handle::{BURSTS_MAX, Burst, Watch},
+    handle::{BURSTS_MAX, Burst, Resume, Watch},
 };
 
 /// Bytes of changes after which a new burst begins: a message of 4 MiB is the most that a gRPC client takes unless it is
@@ -20,6 +20,8 @@ struct Watcher {
     prefixes: Vec<ConfigPath>,
     /// It knows everything up to this version: it said so when it resumed, or was told.
     knows: u64,
+    /// Where it resumed, until that is known to lie in this replica's history.
+    resumed: Option<Resume>,
     bursts: mpsc::Sender<Result<Burst, Error>>,
 }
 
@@ -30,50 +32,91 @@ pub(crate) struct Watchers(Vec<Watcher>);
 impl Watchers {
     /// Adds a watcher and collects what happened since `after`. That may be ahead of what is certain here: after a start
     /// a replica learns only from the others how far its own tree is certain, and the watcher may come from another
-    /// node. It is then told what follows `after`, and nothing twice.
+    /// node. It is then told what follows `after`, and nothing twice. One that comes from another history reads again.
     pub(crate) fn add(
         &mut self,
         replica: &Replica,
         tree: &Tree,
         prefixes: Vec<ConfigPath>,
-        after: Option<u64>,
+        after: Option<Resume>,
     ) -> Result<Watch, Error> {
-        let version = replica.committed();
-        let missed = match after {
-            Some(after) => replica
-                .changes_since(after)
-                .map_err(|compacted| Error::Compacted { oldest: compacted.oldest })?,
-            None => Vec::new(),
+        let (version, log) = (replica.committed(), replica.log());
+        let (knows, backlog, resumed) = match after.map(|after| (after, after.fits(replica))) {
+            None => (version, bursts(&[], &prefixes, tree, version, log), None),
+            Some((_, Some(false))) => (version, vec![reloaded(version)], None),
+            Some((after, fits)) => {
+                let missed = replica
+                    .changes_since(after.version)
+                    .map_err(|compacted| Error::Compacted { oldest: compacted.oldest })?;
+                let knows = version.max(after.version);
+                let mut backlog = bursts(&missed, &prefixes, tree, knows, log);
+                // What it knew is handed back as it came: it may resume again before this replica is in sync.
+                for burst in
+                    backlog.iter_mut().filter(|burst| burst.version == after.version && fits.is_none())
+                {
+                    burst.history = after.history;
+                }
+                (knows, backlog, fits.is_none().then_some(after))
+            }
         };
-        let knows = version.max(after.unwrap_or_default());
-        let backlog = bursts(&missed, &prefixes, tree, knows);
         // One place is kept for the error that ends the stream of a slow reader.
         let (sender, bursts) = mpsc::channel(BURSTS_MAX + 1);
-        self.0.push(Watcher { prefixes, knows, bursts: sender });
+        self.0.push(Watcher { prefixes, knows, resumed, bursts: sender });
         Ok(Watch { backlog, bursts })
     }
 
+    /// The replica has the cluster's history: who resumed in another one reads again.
+    pub(crate) fn in_sync(&mut self, replica: &Replica) {
+        self.0.retain_mut(|watcher| {
+            let is_lost = watcher.resumed.take().is_some_and(|after| after.fits(replica) == Some(false));
+            !is_lost || watcher.reset(replica.committed())
+        });
+    }
+
     /// Tells everybody what changed.
-    pub(crate) fn tell(&mut self, changes: &[Change], tree: &Tree) {
+    pub(crate) fn tell(&mut self, changes: &[Change], tree: &Tree, log: &Log) {
         let Some(version) = changes.last().map(|change| change.version) else { return };
         self.0.retain_mut(|watcher| {
             let known = changes.partition_point(|change| change.version <= watcher.knows);
             watcher.knows = version.max(watcher.knows);
-            let bursts = bursts(&changes[known..], &watcher.prefixes, tree, watcher.knows);
+            let bursts = bursts(&changes[known..], &watcher.prefixes, tree, watcher.knows, log);
             bursts.into_iter().all(|burst| watcher.send(burst))
         });
     }
 
     /// Tells everybody to read again.
     pub(crate) fn reset(&mut self, version: u64) {
-        self.0.retain_mut(|watcher| {
-            watcher.knows = version;
-            watcher.send(Burst { changes: vec![convert::reloaded(version)], version })
-        });
+        self.0.retain_mut(|watcher| watcher.reset(version));
     }
 }
 
+impl Resume {
+    /// Whether the replica's history leads through this place; `None` while it is behind and not in sync.
+    fn fits(self, replica: &Replica) -> Option<bool> {
+        if self.version > replica.log().tip() {
+            return matches!(replica.state(), State::Synced | State::Local).then_some(false);
+        }
+        let own = history_at(replica.log(), self.version);
+        Some(own == self.history || own == 0 || self.history == 0)
+    }
+}
+
+/// Stands for the history up to a version; 0 if the log does not have it.
+fn history_at(log: &Log, version: u64) -> u64 {
+    let start = log.get(version).and_then(|record| record.chain.first_chunk());
+    start.map_or(0, |start| u64::from_le_bytes(*start))
+}
+
+fn reloaded(version: u64) -> Burst {
+    Burst { changes: vec![convert::reloaded(version)], version, history: 0 }
+}
+
 impl Watcher {
+    fn reset(&mut self, version: u64) -> bool {
+        (self.knows, self.resumed) = (version, None);
+        self.send(reloaded(version))
+    }
+
     /// False if the watcher is gone or too slow.
     fn send(&self, burst: Burst) -> bool {
         if burst.changes.is_empty() {
@@ -88,22 +131,24 @@ impl Watcher {
 }
 
 /// The changes below any of the prefixes; what is told with the last of them is everything up to `version`.
-fn bursts(changes: &[Change], prefixes: &[ConfigPath], tree: &Tree, version: u64) -> Vec<Burst> {
+fn bursts(changes: &[Change], prefixes: &[ConfigPath], tree: &Tree, version: u64, log: &Log) -> Vec<Burst> {
     let wanted =
         changes.iter().filter(|change| prefixes.iter().any(|prefix| convert::concerns(change, prefix)));
-    split(wanted.map(|change| convert::change(change, tree)), version)
+    let mut bursts = split(wanted.map(|change| convert::change(change, tree)), version);
+    bursts.iter_mut().for_each(|burst| burst.history = history_at(log, burst.version));
+    bursts
 }
 
 /// At least one burst, each with so many changes as fit into one message. Changes of one version, and those of one
 /// transaction, stay together: whoever goes on after the version of a burst misses nothing and gets nothing twice.
 fn split(changes: impl Iterator<Item = proto::Change>, version: u64) -> Vec<Burst> {
     let mut bursts = Vec::new();
-    let (mut open, mut bytes) = (Burst { changes: Vec::new(), version }, 0);
+    let (mut open, mut bytes) = (Burst { version, ..Burst::default() }, 0);
     for change in changes {
         let last = open.changes.last().filter(|last| !last.more).map(|last| last.version);
         if bytes >= BURST_BYTES && last.is_some_and(|last| last < change.version) {
             open.version = last.unwrap_or(version);
-            bursts.push(std::mem::replace(&mut open, Burst { changes: Vec::new(), version }));
+            bursts.push(std::mem::replace(&mut open, Burst { version, ..Burst::default() }));
             bytes = 0;
         }
         bytes += change.encoded_len();
@@ -115,6 +160,8 @@ fn split(changes: impl Iterator<Item = proto::Change>, version: u64) -> Vec<Burs
 
 #[cfg(test)]
 mod tests {
+    use quorate_proto::config::v1::change::Kind;
+
     use super::*;
 
     fn change(version: u64) -> proto::Change {
@@ -143,15 +190,16 @@ mod tests {
         let replica =
             Replica::load(config_store_core::Settings::new(node, 1), config_store_core::Image::default());
         let (mut watchers, tree) = (Watchers::default(), Tree::new());
-        let Watch { backlog, mut bursts } =
-            watchers.add(&replica, &tree, vec![ConfigPath::root()], Some(7)).expect("nothing is missing");
+        let Watch { backlog, mut bursts } = watchers
+            .add(&replica, &tree, vec![ConfigPath::root()], Some(Resume { version: 7, history: 0 }))
+            .expect("nothing is missing");
         assert_eq!(
             backlog.iter().map(|burst| (burst.changes.len(), burst.version)).collect::<Vec<_>>(),
             [(0, 7)]
         );
 
-        watchers.tell(&[written(5), written(6)], &tree);
-        watchers.tell(&[written(7), written(8)], &tree);
+        watchers.tell(&[written(5), written(6)], &tree, replica.log());
+        watchers.tell(&[written(7), written(8)], &tree, replica.log());
 
         let told = bursts.try_recv().expect("a burst").expect("no error");
         assert_eq!(told.changes.iter().map(|change| change.version).collect::<Vec<_>>(), [8]);
@@ -165,11 +213,12 @@ mod tests {
         let replica =
             Replica::load(config_store_core::Settings::new(node, 1), config_store_core::Image::default());
         let (mut watchers, tree) = (Watchers::default(), Tree::new());
-        let mut watch =
-            watchers.add(&replica, &tree, vec![ConfigPath::root()], Some(7)).expect("nothing is missing");
+        let mut watch = watchers
+            .add(&replica, &tree, vec![ConfigPath::root()], Some(Resume { version: 7, history: 0 }))
+            .expect("nothing is missing");
 
         watchers.reset(4);
-        watchers.tell(&[written(5)], &tree);
+        watchers.tell(&[written(5)], &tree, replica.log());
 
         let mut versions = Vec::new();
         while let Ok(Ok(burst)) = watch.bursts.try_recv() {
@@ -178,13 +227,80 @@ mod tests {
         assert_eq!(versions, [4, 5]);
     }
 
+    /// A replica in no cluster that has made these directories.
+    fn alone_with(names: &[&str]) -> Replica {
+        use config_store_core::{Image, Input, Operation, OperationRequest, Output, RequestId, Settings};
+        let now = std::time::Instant::now();
+        let node = quorate_types::NodeId::new(1).expect("not 0");
+        let mut replica = Replica::load(Settings::new(node, 1), Image::default());
+        replica.handle_input(now, Input::LocalMode(true));
+        for (handle, name) in (1..).zip(names) {
+            let operation = Operation::Mkdir { path: name.parse().expect("a path") };
+            let (id, extensions) = (RequestId([handle as u8; 16]), Default::default());
+            let request = OperationRequest { id, mtime: 0, trace: None, extensions, operation };
+            let deadline = now + std::time::Duration::from_secs(1);
+            replica.handle_input(now, Input::Request { handle, request, deadline });
+            while let Some(output) = replica.poll_output() {
+                if let Output::Store(batch) = output {
+                    replica.handle_input(now, Input::Stored { batch: batch.id });
+                }
+            }
+        }
+        replica
+    }
+
+    fn kinds(bursts: &[Burst]) -> Vec<Kind> {
+        bursts.iter().flat_map(|burst| &burst.changes).map(proto::Change::kind).collect()
+    }
+
+    fn watch(watchers: &mut Watchers, replica: &Replica, after: Option<Resume>) -> Watch {
+        watchers.add(replica, replica.tree(), vec![ConfigPath::root()], after).expect("nothing is missing")
+    }
+
+    #[test]
+    fn who_resumes_in_another_history_or_beyond_the_end_reads_again() {
+        let mut watchers = Watchers::default();
+        let first = watch(&mut watchers, &alone_with(&["a", "b"]), None).backlog.remove(0);
+        let after = Some(Resume { version: first.version, history: first.history });
+        let mut told = |names| kinds(&watch(&mut watchers, &alone_with(names), after).backlog);
+
+        assert_eq!(told(&["a", "b", "c"]), [Kind::Put]);
+        assert_eq!(told(&["x", "b", "c"]), [Kind::Reloaded]);
+        assert_eq!(told(&["a"]), [Kind::Reloaded]);
+    }
+
+    #[test]
+    fn who_resumed_ahead_of_a_replica_that_was_not_in_sync_is_judged_when_it_is() {
+        let history = history_at(alone_with(&["a", "b"]).log(), 3);
+        for (names, expected) in [(["a", "b"], None), (["x", "b"], Some(vec![Kind::Reloaded]))] {
+            let node = quorate_types::NodeId::new(1).expect("not 0");
+            let empty = Replica::load(config_store_core::Settings::new(node, 1), Default::default());
+            let mut watchers = Watchers::default();
+            let mut watch = watch(&mut watchers, &empty, Some(Resume { version: 3, history }));
+            assert_eq!((kinds(&watch.backlog), watch.backlog[0].history), (vec![], history));
+
+            watchers.in_sync(&alone_with(&names));
+
+            assert_eq!(
+                watch.bursts.try_recv().ok().map(|burst| kinds(&[burst.expect("no error")])),
+                expected
+            );
+        }
+    }
+
     #[test]
     fn a_change_is_told_once_if_any_prefix_has_it() {
         let path = |text: &str| text.parse::<ConfigPath>().expect("a path");
         let changes = [(1, "ha/groups.cfg"), (2, "hardware"), (3, "storage.cfg")];
         let changes = changes.map(|(version, name)| Change { path: path(name), ..written(version) });
 
-        let told = bursts(&changes, &["storage.cfg", "ha", "ha/groups.cfg"].map(path), &Tree::new(), 3);
+        let told = bursts(
+            &changes,
+            &["storage.cfg", "ha", "ha/groups.cfg"].map(path),
+            &Tree::new(),
+            3,
+            &Log::default(),
+        );
 
         assert_eq!(told[0].changes.iter().map(|change| change.version).collect::<Vec<_>>(), [1, 3]);
     }

@@ -128,7 +128,13 @@ impl Tree {
         };
         let (mut versions, mut page_token) = (Vec::new(), String::new());
         loop {
-            let list = ListRequest { path: directory.to_owned(), recursive, page_size: PAGE, page_token };
+            let list = ListRequest {
+                path: directory.to_owned(),
+                recursive,
+                page_size: PAGE,
+                page_token,
+                linearizable: false,
+            };
             let page = match self.config.list(deadline(list, DEADLINE)).await {
                 Err(status) if status.code() == Code::NotFound || is_file(&status) => return Ok(Vec::new()),
                 page => page?.into_inner(),
@@ -207,7 +213,8 @@ pub(crate) async fn watch(root: Root, signals: Signals, shutdown: CancellationTo
     loop {
         let follow = async {
             let more_prefixes = ["nodes", COROSYNC_CONF, DATACENTER_CFG].map(String::from).into();
-            let request = WatchRequest { prefix: "firewall".into(), more_prefixes, after_version: None };
+            let request =
+                WatchRequest { prefix: "firewall".into(), more_prefixes, ..WatchRequest::default() };
             let mut changes = client.watch(request).await?.into_inner();
             // The first answer says that from now on nothing is missed.
             let mut is_first = true;

@@ -78,6 +78,7 @@ impl Tree {
                 recursive: true,
                 page_size: PAGE,
                 page_token: page_token.clone(),
+                linearizable: false,
             };
             let page = match self.config.clone().list(deadline(request, READ)).await {
                 Ok(page) => page.into_inner(),
@@ -166,7 +167,7 @@ impl Tree {
     /// From now on, the changes where [`Tree::files`] looks.
     pub(crate) async fn watch(&self) -> Result<Streaming<WatchResponse>, Status> {
         let more_prefixes = ["nodes", lease::DIRECTORY, STORAGES].map(String::from).into();
-        let request = WatchRequest { prefix: "ha".into(), more_prefixes, after_version: None };
+        let request = WatchRequest { prefix: "ha".into(), more_prefixes, ..WatchRequest::default() };
         Ok(self.config.clone().watch(request).await?.into_inner())
     }
 

@@ -26,6 +26,9 @@ pub(super) struct Args {
     /// All that is below, not only the direct entries
     #[arg(long, short)]
     recursive: bool,
+    /// Ask the cluster for the newest state first: needs quorum
+    #[arg(long)]
+    linearizable: bool,
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
@@ -44,6 +47,7 @@ async fn entries(args: &Args, client: &Client) -> Result<Vec<Entry>, Error> {
             recursive: args.recursive,
             page_size: 0,
             page_token,
+            linearizable: args.linearizable,
         });
         let page = client.config().list(request).await.map_err(client.failure())?.into_inner();
         entries.extend(page.entries.into_iter().map(Entry::from));

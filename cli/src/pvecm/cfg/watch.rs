@@ -22,7 +22,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 ///
 /// A line has the version of the tree after the change, the kind of change, and the path. JSON prints one document per
 /// line. When a daemon is started again it goes on by itself where it was; to go on after an end of its own without missing
-/// anything, give the last version that was seen to --after. With --timeout it ends by itself, and that is no failure.
+/// anything, give the last version that was seen to --after. A line 'reloaded' says that the tree is another one than
+/// the watch knew: read again what you need. With --timeout it ends by itself, and that is no failure.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -89,12 +90,13 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 }
 
 async fn watch(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let mut after = args.after;
+    let mut after = args.after.map(|version| (version, 0));
     let mut pause = None;
     loop {
         let request = Request::new(WatchRequest {
             prefix: args.prefix.clone(),
-            after_version: after,
+            after_version: after.map(|(version, _)| version),
+            after_history: after.map_or(0, |(_, history)| history),
             ..WatchRequest::default()
         });
         let broke = match client.config().watch(request).await {
@@ -112,7 +114,7 @@ async fn watch(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit
 /// Prints changes until the stream ends; says why it did.
 async fn follow(
     mut answers: Streaming<WatchResponse>,
-    after: &mut Option<u64>,
+    after: &mut Option<(u64, u64)>,
     pause: &mut Option<Duration>,
     out: &mut Output<'_>,
 ) -> Result<Status, Error> {
@@ -126,7 +128,7 @@ async fn follow(
             let change = Changed::from(change);
             out.line(&change, || change.text())?;
         }
-        *after = Some(answer.version);
+        *after = Some((answer.version, answer.history));
         *pause = Some(PAUSE_MIN);
     }
 }

@@ -28,6 +28,7 @@ pub(super) async fn work(node: Node, recorder: Recorder, told: Arc<AtomicU64>, s
         node: node.name().to_owned(),
         session: recorder.number(),
         after: None,
+        history: 0,
         recorder,
         told,
     };
@@ -54,6 +55,7 @@ struct Watcher {
     node: String,
     session: u64,
     after: Option<u64>,
+    history: u64,
     recorder: Recorder,
     told: Arc<AtomicU64>,
 }
@@ -61,9 +63,13 @@ struct Watcher {
 impl Watcher {
     /// Follows one stream to its end.
     async fn follow(&mut self) -> Result<(), Status> {
-        let request = WatchRequest { after_version: self.after, ..WatchRequest::default() };
+        let request = WatchRequest {
+            after_version: self.after,
+            after_history: self.history,
+            ..WatchRequest::default()
+        };
         let mut stream = self.service.watch(request).await?.into_inner();
-        while let Some(WatchResponse { changes, version }) = stream.message().await? {
+        while let Some(WatchResponse { changes, version, history }) = stream.message().await? {
             // A sign of life before anything was told says nothing.
             if changes.is_empty() && version == 0 {
                 continue;
@@ -72,7 +78,7 @@ impl Watcher {
             let at = self.recorder.now();
             let (node, session) = (self.node.clone(), self.session);
             self.recorder.record(&Event::Watched(Watched { node, session, at, version, changes }));
-            self.after = Some(version);
+            (self.after, self.history) = (Some(version), history);
             self.told.store(version, Ordering::Relaxed);
         }
         Ok(())
