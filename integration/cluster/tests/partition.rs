@@ -3,30 +3,21 @@
 //!
 //! Needs root and nftables; says so and passes where they are missing.
 
-use cluster_tests::{
-    Lab, cli, replicas, wait,
-    writer::{self, Writer},
+use cluster_tests::{Lab, PATIENCE, cli, replicas, wait, writer};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::{Pid, geteuid},
 };
-use nix::unistd::geteuid;
 use playground::{Error, Groups, Node};
-use quorate_proto::config::v1::get_status_response::State;
-
-/// How often a node is made mute to catch a write on its way: every other time does.
-const ROUNDS: usize = 4;
+use quorate_proto::config::v1::{
+    PutRequest, WatchRequest, change::Kind, config_service_client::ConfigServiceClient,
+    get_status_response::State,
+};
 
 /// Splits hp1 and hp2 from hp3, and waits until both sides know. False if that is not possible here.
 async fn split(lab: &Lab) -> bool {
     let groups: Groups = "hp1,hp2/hp3".parse().expect("a partition");
-    apart(lab, lab.playground().partition(&groups)).await
-}
-
-/// The same, but hp3 goes on hearing the others: what it sends with the last token that reaches it, only it has.
-async fn mute(lab: &Lab) -> bool {
-    apart(lab, lab.playground().mute("hp3")).await
-}
-
-async fn apart(lab: &Lab, made: Result<(), Error>) -> bool {
-    match made {
+    match lab.playground().partition(&groups) {
         Ok(()) => {}
         Err(error @ (Error::NeedsRoot(_) | Error::Program { .. })) => {
             playground::skip::not_tested(error);
@@ -162,42 +153,61 @@ async fn what_a_node_wrote_that_nobody_heard_is_kept_aside_and_counted() {
         return;
     }
     let lab = Lab::cluster(3).await;
-    let (first, minority) = (lab.node(1), lab.node(3));
-    let mut kept = 0;
-    for round in 1..=ROUNDS {
-        let directory = |number| format!("round-{round}-{number}");
-        let mut writers: Vec<Writer> =
-            (0..4).map(|number| Writer::start(minority, &directory(number))).collect();
-        for writer in &mut writers {
-            writer.progress(3).await;
-        }
-        if !mute(&lab).await {
-            return;
-        }
-        let mut records = Vec::new();
-        for writer in writers {
-            records.push(writer.stop().await);
-        }
-        // What the old ring still had for it was delivered before.
-        replicas::is(minority, State::ReadOnly).await;
-        let only_there = writer::paths(minority).await.difference(&writer::paths(first).await).count();
-        println!("round {round}: the minority has {only_there} files that the majority has not");
+    let (majority, minority) = ([lab.node(1), lab.node(2)], lab.node(3));
+    cli::put(minority, "common", "known to all\n").await;
+    let before = lab.settled(&lab.all()).await.version;
 
-        lab.playground().heal().expect("the partition ends");
-        lab.settled(&lab.all()).await;
+    // given: a write that only hp3 has stored, as the others' replicas stood still and were killed
+    for node in majority {
+        kill(Pid::from_raw(node.pid("configd").expect("it runs")), Signal::SIGSTOP).expect("it runs");
+    }
+    let put = PutRequest { path: "unheard".into(), content: "x".into(), ..PutRequest::default() };
+    let mut config = ConfigServiceClient::new(minority.gateway());
+    let mut writer = config.clone();
+    let written = tokio::spawn(async move { writer.put(put).await });
+    wait::until("the write at hp3", async || match replicas::status(minority).await? {
+        status if status.version > before => Ok(()),
+        status => Err(format!("version {}", status.version)),
+    })
+    .await;
+    if !split(&lab).await {
+        return;
+    }
+    for node in majority {
+        // Its supervisor may be ahead of us.
+        let _ = node.kill(Some("configd")).await;
+    }
+    for node in majority {
+        replicas::is(node, State::Synchronised).await;
+    }
+    cli::put(majority[0], "majority", "two of three\n").await;
 
-        kept += only_there as u64;
-        assert_eq!(copies(minority).await, kept);
-        for node in [first, lab.node(2)] {
-            assert_eq!(copies(node).await, 0, "{}", node.name());
-        }
-        for node in lab.all() {
-            for record in &records {
-                writer::check(node, record).await;
+    // then: nobody sees it, until hp3 starts from its disk
+    assert!(!writer::paths(minority).await.contains("unheard"));
+    minority.kill(Some("configd")).await.expect("configd runs");
+    assert!(written.await.expect("no panic").is_err());
+    replicas::is(minority, State::ReadOnly).await;
+    let watch = async || config.watch(WatchRequest::default()).await;
+    let mut changes = wait::until("a watch at hp3", watch).await.into_inner();
+    assert!(writer::paths(minority).await.contains("unheard"));
+
+    // when
+    lab.playground().heal().expect("the partition ends");
+    lab.settled(&lab.all()).await;
+
+    // then: it goes aside, and who saw it is told
+    let reloaded = async {
+        while let Some(answer) = changes.message().await.expect("the watch goes on") {
+            if answer.changes.iter().any(|change| change.kind() == Kind::Reloaded) {
+                return;
             }
         }
-        if kept > 0 {
-            return;
-        }
+        panic!("the watch has ended");
+    };
+    tokio::time::timeout(PATIENCE, reloaded).await.expect("the watcher is told to read again");
+    for (node, kept) in lab.all().into_iter().zip([0, 0, 1]) {
+        let listed = cli::done(node, &["cfg", "ls", "--linearizable"]).await;
+        assert!(listed.contains("majority") && !listed.contains("unheard"), "{}: {listed}", node.name());
+        assert_eq!(copies(node).await, kept, "{}", node.name());
     }
 }

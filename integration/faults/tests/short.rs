@@ -17,7 +17,7 @@ async fn what_clients_of_nodes_under_faults_saw_has_an_order() -> anyhow::Result
     }
     let dir = tempfile::tempdir()?;
     let record = dir.path().join("record.jsonl");
-    let run = Run { seed: 4, nodes: 3, lasts: Duration::from_secs(60), record, mounts: false };
+    let run = Run { seed: 4, nodes: 3, lasts: Duration::from_secs(60), record, mounts: true };
 
     let verdict = run.run(|what| println!("{what}")).await?;
 

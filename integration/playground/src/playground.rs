@@ -165,17 +165,7 @@ impl Playground {
         self.partition_network(network, &Groups::each(&self.plan.nodes))
     }
 
-    /// Drops what a node sends to the others' rings; it goes on hearing them. An earlier partition is replaced.
-    ///
-    /// # Errors
-    /// [`Error::NoSuchNode`], [`Error::LoopbackOnly`], [`Error::NeedsRoot`], [`Error::Program`], [`Error::Command`].
-    pub fn mute(&self, node: &str) -> Result<(), Error> {
-        let name = self.node(node)?.name();
-        let own = self.plan.nodes.iter().find(|own| own.name == name);
-        network::mute(&self.plan, own.expect("every node is in the plan"))
-    }
-
-    /// Ends the partitions of all networks, or a node's silence.
+    /// Ends the partitions of all networks.
     ///
     /// # Errors
     /// [`Error::Program`], [`Error::Command`].

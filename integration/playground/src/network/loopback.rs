@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::{is_root, run};
 use crate::{
     Error,
-    plan::{NETWORKS, NodePlan, Plan},
+    plan::{NETWORKS, Plan},
 };
 
 /// Where nft comes from.
@@ -20,16 +20,6 @@ pub(super) fn partition(plan: &Plan, network: u8, groups: &[Vec<String>]) -> Res
         return Err(Error::NeedsRoot("a partition in loopback mode (it uses nftables)"));
     }
     run("nft", &["-f", "-"], &rules(plan, network, groups), HINT)
-}
-
-/// Drops all packets of the ring that a node sends to others; it goes on hearing them.
-pub(super) fn mute(plan: &Plan, node: &NodePlan) -> Result<(), Error> {
-    if !is_root() {
-        return Err(Error::NeedsRoot("a mute node in loopback mode (it uses nftables)"));
-    }
-    let rule = |address| format!("    ip saddr {address} ip daddr != {address} meta l4proto udp drop\n");
-    let tables = (0..).zip(node.addresses()).map(|(network, own)| table_with(plan, network, &rule(own)));
-    run("nft", &["-f", "-"], &tables.collect::<String>(), HINT)
 }
 
 pub(super) fn remove(plan: &Plan) -> Result<(), Error> {
