@@ -8,14 +8,12 @@
 //! node must be listed).
 
 use bytes::Bytes;
+pub(crate) use config_store_core::COROSYNC_CONF;
 use config_store_core::{ConfigPath, Entry, Expect, Operation, Tree};
 use corosync_conf::{ClusterConf, ConfErrors};
 use quorate_types::{NodeId, NodeName};
 
 use crate::identity::Identity;
-
-/// Path of the cluster's corosync.conf in the tree.
-pub(crate) const COROSYNC_CONF: &str = "corosync.conf";
 
 /// Why something may not become the cluster's corosync.conf.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

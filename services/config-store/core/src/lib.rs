@@ -127,8 +127,8 @@ pub use stats::Stats;
 pub use sync::{CatchUp, catch_up, next_epoch, winner};
 pub use transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX, Transaction, TransactionError};
 pub use tree::{
-    EMPTY_VERSION, ENTRIES_MAX, Effect, FILE_CEILING, FILE_MAX, LIMITS_PATH, LOCK_DIRECTORY, Limits,
-    LimitsError, OperationError, Place, ReplaceError, Replacement, Root, Step, TREE_BYTES_MAX, Touch,
+    COROSYNC_CONF, EMPTY_VERSION, ENTRIES_MAX, Effect, FILE_CEILING, FILE_MAX, LIMITS_PATH, LOCK_DIRECTORY,
+    Limits, LimitsError, OperationError, Place, ReplaceError, Replacement, Root, Step, TREE_BYTES_MAX, Touch,
     Touched, Tree,
 };
 pub use wire::WireError;

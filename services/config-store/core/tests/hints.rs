@@ -55,6 +55,14 @@ fn a_write_whose_hints_are_all_lost_is_acknowledged_a_moment_later() {
 }
 
 #[test]
+fn a_change_of_the_configuration_is_certain_everywhere_without_any_hint() {
+    let mut world = synced(Hints::Direct { lost: 100 });
+    world.put(node(1), "corosync.conf", b"without node 3");
+    world.drain();
+    assert_eq!([1, 2, 3].map(|id| world.replica(node(id)).committed()), [2; 3]);
+}
+
+#[test]
 fn a_hint_that_became_a_message_is_not_said_again() {
     let mut world = synced(Hints::Ordered);
     world.put(node(1), "f", b"x");

@@ -21,7 +21,7 @@ use crate::{
     operation::{Envelope, RequestId},
     request::{Applied, Wish},
     transaction::ENCODED_MAX,
-    tree::OperationError,
+    tree::{COROSYNC_CONF, OperationError},
 };
 
 impl Replica {
@@ -134,6 +134,9 @@ impl Replica {
         let Some(applied) = records.last().map(Applied::of) else {
             return Ok(Applied { version: self.tree.version(), epoch: self.epoch, inode: 0 });
         };
+        if records.iter().any(|record| record.change.path.as_str() == COROSYNC_CONF) {
+            self.report_next_in_order();
+        }
         self.uncertain.performed(&self.tree, &steps);
         self.epoch = epoch;
         if self.epochs.note(epoch, records[0].version()) {

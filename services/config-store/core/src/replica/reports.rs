@@ -48,6 +48,8 @@ pub(super) struct Reports {
     due: Option<Instant>,
     /// The positions that members have reported in order: all have heard of these.
     ordered: BTreeMap<NodeId, u64>,
+    /// Reports go in order at once, until one has this position.
+    in_order: Option<u64>,
     /// The first hint of each member that overtook its operation.
     early: BTreeMap<NodeId, Mark>,
 }
@@ -59,6 +61,14 @@ impl Replica {
         self.view.as_ref().filter(|view| view.ring == ring)
     }
 
+    /// The operation that is being performed changes the cluster's configuration. What follows from that may end the group
+    /// for a member, which must have heard by then what the others have.
+    pub(super) fn report_next_in_order(&mut self) {
+        if let Phase::Active(active) = &mut self.phase {
+            active.reports.in_order = Some(active.ledger.position() + 1);
+        }
+    }
+
     /// Everything up to the mark is on disk here: tells the group, if it is about its present epoch.
     ///
     /// Who stores last gives no hint: the others have said what makes the position certain.
@@ -67,12 +77,18 @@ impl Replica {
         match &self.phase {
             Phase::Active(active) if active.epoch == mark.epoch && active.ledger.is_news(mark.position) => {
                 let is_last = |view| active.ledger.is_certain_without(me, mark.position, view);
-                if !self.present_view().is_some_and(is_last) {
-                    self.outputs.push_back(Output::Hint(self.outbox.hint(mark.into())));
-                }
+                let is_last = self.present_view().is_some_and(is_last);
                 let active = self.active();
                 active.ledger.report_own(me, mark.position, mark.version);
+                if let Some(position) = active.reports.in_order {
+                    active.reports.in_order = (position > mark.position).then_some(position);
+                    active.reports.unordered = None;
+                    return self.send_control(mark.into());
+                }
                 active.reports.unordered = Some(mark);
+                if !is_last {
+                    self.outputs.push_back(Output::Hint(self.outbox.hint(mark.into())));
+                }
             }
             _ => {
                 if let (Phase::Local(ledger), Epoch::LOCAL) = (&mut self.phase, mark.epoch) {

@@ -43,6 +43,8 @@ pub const TREE_BYTES_MAX: usize = 128 * 1024 * 1024;
 pub const ENTRIES_MAX: usize = 262_144;
 /// The directory whose subdirectories are locks.
 pub const LOCK_DIRECTORY: &str = "priv/lock";
+/// Where the tree has the configuration of the cluster.
+pub const COROSYNC_CONF: &str = "corosync.conf";
 
 /// Version, writer and mtime of the last operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
