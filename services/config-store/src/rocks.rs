@@ -115,7 +115,8 @@ impl StoreError {
             {
                 true
             }
-            Self::Open { path, source } => is_bad_sector(source) || lacks_manifest(path),
+            // Opening also writes: a disk that fails at that may still have everything.
+            Self::Open { path, .. } => lacks_manifest(path),
             Self::Read { source, .. } => is_bad_sector(source),
             Self::Write { .. } => false,
             Self::Newer { .. } => false,
@@ -151,7 +152,7 @@ impl Store {
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         // Opening for writing makes tables of the log and removes it: what is refused must stay as it is.
         if path.join("CURRENT").exists()
-            && let Err(error @ (StoreError::Lost { .. } | StoreError::Newer { .. })) =
+            && let Err(error @ (StoreError::Lost { .. } | StoreError::Newer { .. } | StoreError::Read { .. })) =
                 Self::open_read_only(path)
         {
             return Err(error);
@@ -182,8 +183,12 @@ impl Store {
         }
         // First: the store may be written meanwhile.
         let synced = last_synced(path);
-        let db = DB::open_cf_descriptors_read_only(&Options::default(), path, families(), false)
-            .map_err(|source| StoreError::Open { path: path.to_owned(), source })?;
+        let db = DB::open_cf_descriptors_read_only(&Options::default(), path, families(), false).map_err(
+            |source| match is_bad_sector(&source) {
+                true => StoreError::Read { path: path.to_owned(), source },
+                false => StoreError::Open { path: path.to_owned(), source },
+            },
+        )?;
         Self { db, path: path.to_owned(), synced: None }.checked(synced)
     }
 
