@@ -114,7 +114,7 @@ impl Jobs {
             done.wait_for(|done| *done >= last).await.is_ok()
         };
         if !matches!(timeout(TOLD_WITHIN, told).await, Ok(true)) {
-            tracing::debug!("a request is answered before the kernel was told of all that came before it");
+            tracing::warn!("a request is answered before the kernel was told of all that came before it");
         }
     }
 
@@ -248,12 +248,29 @@ pub(super) fn run(shared: &Shared, jobs: &Jobs, notifier: &Notifier) {
         match job {
             Job::Everything => {
                 tracing::info!("everything that the kernel has cached of the tree is dropped");
-                everything(shared).iter().for_each(|job| tell(shared, notifier, job));
+                let (of_locks, others): (Vec<_>, _) =
+                    everything(shared).into_iter().partition(|job| needs_locks(shared, job));
+                if std::ptr::eq(jobs, &shared.lock_jobs) {
+                    of_locks.iter().for_each(|job| tell(shared, notifier, job));
+                } else {
+                    shared.lock_jobs.push(of_locks);
+                }
+                others.iter().for_each(|job| tell(shared, notifier, job));
             }
             job => tell(shared, notifier, &job),
         }
         jobs.done.send_replace(number);
     }
+}
+
+/// Whether a job waits for a `mkdir` of a lock.
+fn needs_locks(shared: &Shared, job: &Job) -> bool {
+    let directory = match job {
+        Job::Entry((parent, _)) => Some(*parent),
+        Job::Barrier(ino) => shared.table().inodes.entry_of(*ino),
+        Job::Data(_) | Job::Attributes(_) | Job::Everything => None,
+    };
+    directory.is_some_and(|directory| Shared::holds_locks(&shared.view.tree(), directory))
 }
 
 fn tell(shared: &Shared, notifier: &Notifier, job: &Job) {

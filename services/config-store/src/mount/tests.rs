@@ -125,6 +125,9 @@ async fn who_has_a_lock_sees_what_its_last_holder_wrote() {
         steps.extend((0..1000).map(|file| put(&format!("{round}-{file}"), "new")));
         steps.extend([rmdir("priv/lock/other"), write.operation]);
         world.perform(&steps);
+        if round % 2 == 1 {
+            world.view.reset(world.leader.clone());
+        }
         let version = world.leader.version();
         answer.send(Ok((Applied { version, epoch: Epoch::LOCAL, inode: version }, None))).expect("it waits");
 
