@@ -407,7 +407,7 @@ impl Driver {
         self.conflict_entries = opened.conflict_entries;
         self.identity = identity;
         self.store_failure = None;
-        self.watchers.reset(self.replica.tree().version());
+        self.watchers.reset(self.replica.tree().version(), self.replica.log());
         if let Some(view) = self.votes.as_ref().and_then(votes::view) {
             self.feed(Input::Quorum(view));
         }
@@ -475,13 +475,13 @@ impl Driver {
                 Output::Certain(steps) => {
                     self.parts.view.follow(steps);
                     if std::mem::take(&mut self.shows_lost_writes) {
-                        self.watchers.reset(self.parts.view.tree().version());
+                        self.watchers.reset(self.parts.view.tree().version(), self.replica.log());
                     }
                 }
                 Output::Changed(changes) => self.changed(&changes),
                 Output::WatchReset { version } => {
                     self.shows_lost_writes = false;
-                    self.watchers.reset(version);
+                    self.watchers.reset(version, self.replica.log());
                     self.follow_conf();
                 }
                 Output::Adopted { from, version, changed, removed } => {
@@ -503,14 +503,14 @@ impl Driver {
                     self.parts.health.set(crate::SERVICE, matches!(to, State::Local | State::Synced)).await;
                     if to == State::Synced {
                         if self.parts.view.in_sync(self.replica.tree()) {
-                            self.watchers.reset(self.replica.tree().version());
+                            self.watchers.reset(self.replica.tree().version(), self.replica.log());
                         }
                         self.watchers.in_sync(&self.replica);
                         self.follow_conf();
                     }
                 }
                 Output::ConflictKept { header, paths } => {
-                    self.shows_lost_writes = self.parts.view.tree().version() > header.common;
+                    self.shows_lost_writes |= self.parts.view.tree().version() > header.common;
                     self.conflict_entries += paths.len() as u64;
                     tracing::warn!(
                         entries = paths.len(),

@@ -43,7 +43,7 @@ impl Watchers {
         let (version, log) = (replica.committed(), replica.log());
         let (knows, backlog, resumed) = match after.map(|after| (after, after.fits(replica))) {
             None => (version, bursts(&[], &prefixes, tree, version, log), None),
-            Some((_, Some(false))) => (version, vec![reloaded(version)], None),
+            Some((_, Some(false))) => (version, vec![reloaded(version, log)], None),
             Some((after, fits)) => {
                 let missed = replica
                     .changes_since(after.version)
@@ -68,8 +68,12 @@ impl Watchers {
     /// The replica has the cluster's history: who resumed in another one reads again.
     pub(crate) fn in_sync(&mut self, replica: &Replica) {
         self.0.retain_mut(|watcher| {
-            let is_lost = watcher.resumed.take().is_some_and(|after| after.fits(replica) == Some(false));
-            !is_lost || watcher.reset(replica.committed())
+            match watcher.resumed.and_then(|after| after.fits(replica)) {
+                Some(false) => return watcher.reset(replica.committed(), replica.log()),
+                Some(true) => watcher.resumed = None,
+                None => {}
+            }
+            true
         });
     }
 
@@ -85,8 +89,8 @@ impl Watchers {
     }
 
     /// Tells everybody to read again.
-    pub(crate) fn reset(&mut self, version: u64) {
-        self.0.retain_mut(|watcher| watcher.reset(version));
+    pub(crate) fn reset(&mut self, version: u64, log: &Log) {
+        self.0.retain_mut(|watcher| watcher.reset(version, log));
     }
 }
 
@@ -107,14 +111,14 @@ fn history_at(log: &Log, version: u64) -> u64 {
     start.map_or(0, |start| u64::from_le_bytes(*start))
 }
 
-fn reloaded(version: u64) -> Burst {
-    Burst { changes: vec![convert::reloaded(version)], version, history: 0 }
+fn reloaded(version: u64, log: &Log) -> Burst {
+    Burst { changes: vec![convert::reloaded(version)], version, history: history_at(log, version) }
 }
 
 impl Watcher {
-    fn reset(&mut self, version: u64) -> bool {
+    fn reset(&mut self, version: u64, log: &Log) -> bool {
         (self.knows, self.resumed) = (version, None);
-        self.send(reloaded(version))
+        self.send(reloaded(version, log))
     }
 
     /// False if the watcher is gone or too slow.
@@ -217,7 +221,7 @@ mod tests {
             .add(&replica, &tree, vec![ConfigPath::root()], Some(Resume { version: 7, history: 0 }))
             .expect("nothing is missing");
 
-        watchers.reset(4);
+        watchers.reset(4, replica.log());
         watchers.tell(&[written(5)], &tree, replica.log());
 
         let mut versions = Vec::new();
