@@ -13,6 +13,7 @@ use nix::{
 };
 use playground::{Node, votes::members};
 use quorate_node::DAEMONS;
+use quorate_proto::config::v1::get_status_response::State;
 
 /// How soon quorumd must say that membershipd is gone: far less than the second that a token may be late.
 const AT_ONCE: Duration = Duration::from_millis(500);
@@ -169,6 +170,31 @@ async fn a_store_that_is_damaged_is_filled_again_by_the_other_nodes() {
     let log = cli::done(lab.node(1), &["log"]).await;
     assert!(log.contains("the store was damaged, is kept as"), "{log}");
     cli::put(victim, "after", "written by who was damaged\n").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_store_was_damaged_makes_no_backup_until_it_is_filled() {
+    let lab = Lab::cluster(2).await;
+    let (other, victim) = (lab.node(1), lab.node(2));
+    reload_store(victim).await;
+    lab.settled(&lab.all()).await;
+    for node in lab.all() {
+        node.kill(None).await.expect("the node runs");
+    }
+    damage_store(victim);
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("backup.tar");
+    let backup = ["cfg", "backup", file.to_str().expect("UTF-8")];
+
+    victim.start().await.expect("the node starts");
+    replicas::is(victim, State::ReadOnly).await;
+    let refused = cli::pvecm(victim, &backup).await;
+    assert!(refused.err.starts_with("error[NOT_SYNCHRONISED]") && !file.exists(), "{refused:?}");
+
+    other.start().await.expect("the node starts");
+    lab.settled(&lab.all()).await;
+    cli::put(victim, "after", "certain, and all before it\n").await;
+    cli::done(victim, &backup).await;
 }
 
 /// Kills configd and waits until the next one has loaded its store, and made table files of the write-ahead log.

@@ -130,9 +130,9 @@ pub enum Error {
         /// Its number.
         number: u64,
     },
-    /// The store was given up, and the others have not filled the new one yet.
+    /// The store is new, or was given up, and the others have not filled it yet.
     #[error(
-        "this node has given up a damaged store and has not got the tree from the others yet; wait until 'pvecm cfg status' shows it in sync, or ask another node"
+        "this node has an empty store and has not got the tree from the others yet; wait until 'pvecm cfg status' shows it in sync, or ask another node"
     )]
     Blank,
     /// A page token is not one of ours.

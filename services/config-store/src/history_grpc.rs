@@ -1,9 +1,7 @@
 //! `HistoryService`: what files were before, copies of the tree, and conflict copies.
 
-use std::path::PathBuf;
-
 use bytes::Bytes;
-use config_store_core::{ConfigPath, ConflictItem, Entry, OperationError, Tree};
+use config_store_core::{ConfigPath, ConflictItem, EMPTY_VERSION, Entry, OperationError, Tree};
 use corosync_conf::ClusterConf;
 use quorate_proto::config::v1::{
     BackupRequest, BackupResponse, DropConflictRequest, DropConflictResponse, GetConflictRequest,
@@ -17,8 +15,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    access::Access, aside, conf_guard::COROSYNC_CONF, convert, error::Error, handle::ReplicaHandle,
-    mount::Links, view::View,
+    access::Access, conf_guard::COROSYNC_CONF, convert, error::Error, handle::ReplicaHandle,
+    identity::IdentitySource, mount::Links, view::View,
 };
 
 /// Versions of an answer unless asked otherwise, and at most.
@@ -35,12 +33,17 @@ pub(crate) struct HistoryGrpc {
     /// This node's name.
     node: String,
     links: Links,
-    store: PathBuf,
+    identities: IdentitySource,
 }
 
 impl HistoryGrpc {
-    pub(crate) fn new(replica: ReplicaHandle, view: View, node: NodeName, store: PathBuf) -> Self {
-        Self { replica, view, node: node.to_string(), links: Links(node), store }
+    pub(crate) fn new(
+        replica: ReplicaHandle,
+        view: View,
+        node: NodeName,
+        identities: IdentitySource,
+    ) -> Self {
+        Self { replica, view, node: node.to_string(), links: Links(node), identities }
     }
 
     fn header(&self, tree: &Tree) -> backup::Header {
@@ -110,10 +113,11 @@ impl HistoryService for HistoryGrpc {
     }
 
     async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
-        if aside::is_forgotten(&self.store) {
+        let tree = self.view.tree().clone();
+        // The tree of a cluster has at least its corosync.conf.
+        if tree.version() == EMPTY_VERSION && self.identities.has_peers() {
             return Err(Error::Blank.into());
         }
-        let tree = self.view.tree().clone();
         let header = self.header(&tree);
         let (sender, receiver) = mpsc::channel(ANSWERS_MAX);
         tokio::spawn(async move {

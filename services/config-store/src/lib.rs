@@ -124,12 +124,12 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
     let view = View::new(Tree::new());
     let replica = ReplicaHandle { commands };
-    let store_path = daemon.state_dir().join("tree");
+    let identities = IdentitySource::new(&daemon, flags.local);
     let history = history_grpc::HistoryGrpc::new(
         replica.clone(),
         view.clone(),
         daemon.node.name.clone(),
-        store_path.clone(),
+        identities.clone(),
     );
     let history = HistoryServiceServer::new(history).max_encoding_message_size(MESSAGE_MAX);
     let membership = daemon_channel(&daemon.root, "membershipd");
@@ -142,7 +142,6 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let service = ConfigServiceServer::new(grpc)
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(MESSAGE_MAX);
-    let identities = IdentitySource::new(&daemon, flags.local);
     let status = Status::new(view.clone(), identities.clone());
     let status_service = StatusServiceServer::new(status::Grpc::new(status.clone(), view.clone()))
         .max_decoding_message_size(MESSAGE_MAX)
@@ -157,6 +156,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let (quorum_inputs, quorum) = mpsc::channel(INPUTS_MAX);
     let (conf, conf_changes) = watch::channel(None);
     let rejoin = Arc::new(Notify::new());
+    let store_path = daemon.state_dir().join("tree");
     let was_lost = lost_conf::restore(&identities, &store_path);
     // What a write needs ends only when the mount has sent what it still has.
     let flushed = CancellationToken::new();
