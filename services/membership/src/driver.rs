@@ -38,6 +38,8 @@ const DATAGRAMS_PER_TURN: usize = 256;
 /// Turns in which only datagrams are taken before all else gets one: what waits at the socket may tell that the token is not
 /// lost, but a flood must not hold up timers and callers.
 const DATAGRAM_TURNS_MAX: u32 = 16;
+/// Tasks that run before the sockets are looked at again: the token is not to wait behind busy streams.
+const TASKS_PER_LOOK: u32 = 12;
 /// Between two attempts to bring up a ring that failed.
 const RING_RETRY: Duration = Duration::from_secs(5);
 /// Between two snapshots for the metrics.
@@ -70,8 +72,11 @@ pub fn start(
         published,
         reload_wanted: Arc::clone(&reload_wanted),
     };
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::Thread)?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .event_interval(TASKS_PER_LOOK)
+        .enable_all()
+        .build()
+        .map_err(Error::Thread)?;
     let bound = {
         let _in_it = runtime.enter();
         bind(handle.clone())
