@@ -27,6 +27,7 @@ impl Ring {
             // The new ring was never installed here: go on from the old one, with what was recovered. Others
             // may have installed it and delivered these messages, counting on this node to do so, too.
             // Differs: corosync forgets them.
+            self.obligations.extend(recovery.obligations());
             let mut old = recovery.old;
             self.unpack_recovered(&mut old);
             self.order = old;

@@ -105,6 +105,9 @@ pub struct Ring {
     token_ring_id_seq: u64,
     /// The highest ring sequence whose commit token ended here, since the last one that went on; 0 if none did.
     refused_ring_seq: u64,
+    /// Members of the installed ring whose messages this node has all of, by a recovery that broke when others may have
+    /// completed it. Source: the obligation set of Moser et al., Extended virtual synchrony.
+    obligations: BTreeSet<NodeId>,
     proc_list: BTreeSet<NodeId>,
     failed_list: BTreeSet<NodeId>,
     /// Members of the installed ring (my_memb_list).
@@ -182,6 +185,7 @@ impl Ring {
             ring_id,
             token_ring_id_seq: 0,
             refused_ring_seq: 0,
+            obligations: BTreeSet::new(),
             proc_list: BTreeSet::new(),
             failed_list: BTreeSet::new(),
             members: BTreeSet::new(),

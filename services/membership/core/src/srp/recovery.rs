@@ -59,6 +59,12 @@ impl Recovery {
         self.transitional.contains(&node)
     }
 
+    /// Whose messages a member that has installed the new ring counts on this node to deliver. Nobody installs it before
+    /// all have had a complete rotation.
+    pub(super) fn obligations(&self) -> impl Iterator<Item = NodeId> {
+        self.transitional.iter().copied().filter(|_| self.complete_rotations > 0)
+    }
+
     /// Counts one token visit; true when the ring is to be installed.
     /// Source: Totem specification 5.2.
     fn count_visit(&mut self, token: &mut OrfToken) -> bool {
@@ -179,9 +185,15 @@ impl Ring {
         });
         self.waiting_trans_ack = true;
         // 7. Beyond the gaps only messages of those who came along are certain to be with all.
+        // Obligations are met only alone: several must deliver the same, and no packet tells which each of them has.
+        let mut senders = std::mem::take(&mut self.obligations);
+        if transitional.len() > 1 {
+            senders.clear();
+        }
+        senders.extend(&transitional);
         let rest: Vec<Stored> = old.messages().cloned().collect();
         for stored in rest.iter().filter(|s| !seq_le(s.mcast.seq, old.high_delivered)) {
-            if transitional.contains(&stored.mcast.system_from) {
+            if senders.contains(&stored.mcast.system_from) {
                 self.deliver(stored);
             }
         }

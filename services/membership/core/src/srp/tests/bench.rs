@@ -117,6 +117,21 @@ impl Bench {
         }
     }
 
+    /// Hands over one datagram at a time, or lets a moment pass, until this holds. Mail to nodes that are gone is lost.
+    pub(super) fn step_until(&mut self, done: impl Fn(&Self) -> bool) {
+        for _ in 0..100_000 {
+            if done(self) {
+                return;
+            }
+            match self.mail.pop_front() {
+                Some((to, packet)) if self.rings.contains_key(&to) => self.input(to, Input::Datagram(packet)),
+                Some(_) => {}
+                None => self.pass(ms(10)),
+            }
+        }
+        panic!("it never came to that");
+    }
+
     /// The process of a node ends and begins anew.
     pub(super) fn restart(&mut self, node: u32, stored_ring_seq: u64) {
         self.rings.insert(node, Ring::new(id(node), Params::default(), 1));

@@ -183,3 +183,40 @@ fn member_that_lacks_a_message_gets_it_before_the_ring_changes() {
     assert_eq!(deliveries(2).collect::<Vec<_>>(), [(old, first, id(3))]);
     assert_eq!(bench.rings[&1].stats().recovered_tx, 1);
 }
+
+/// Found by seed 16227 of the simulator.
+#[test]
+fn who_is_left_alone_in_a_recovery_that_another_completed_delivers_what_that_one_did() {
+    // given: a message of each survivor behind one that only the lost node had
+    let mut bench = Bench::operational(&[1, 2, 3]);
+    let (ring, seq) = (bench.ring_id(1), bench.rings[&1].status().high_seq_received);
+    bench.rings.remove(&3);
+    for node in [1, 2] {
+        for from in [1, 2] {
+            bench.packet(node, &Packet::Mcast(mcast(from, ring, seq + 1 + from, "behind the gap")));
+        }
+    }
+    let has_members = |bench: &Bench, node, count| {
+        let status = bench.rings[&node].status();
+        status.state == StateName::Operational && status.members.len() == count
+    };
+    let origins = |bench: &Bench, node| -> Vec<u32> {
+        let delivered = bench.outputs[&node].iter().filter_map(|output| match output {
+            Output::Deliver(delivery) => Some(delivery.origin.get()),
+            _ => None,
+        });
+        delivered.collect()
+    };
+
+    // when: the first to install the new ring is lost before the other does
+    bench.step_until(|bench| has_members(bench, 1, 2) || has_members(bench, 2, 2));
+    let (first, other) = if has_members(&bench, 1, 2) { (1, 2) } else { (2, 1) };
+    assert_eq!(bench.state(other), StateName::Recovery);
+    bench.rings.remove(&first);
+    bench.lose();
+    bench.step_until(|bench| has_members(bench, other, 1));
+
+    // then
+    assert_eq!(origins(&bench, first), [1, 2]);
+    assert_eq!(origins(&bench, other), [1, 2]);
+}
