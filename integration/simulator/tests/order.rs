@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use membership_core::srp::Params;
+use membership_core::srp::{Params, StateName};
 use simulator::{
     fault::{Daemon, Fault},
     history::Probe,
@@ -286,5 +286,41 @@ fn a_message_behind_a_gap_that_nobody_can_fill_reaches_all_who_go_on_together() 
             [1, 2, 3]
         );
         scenario.ends_well();
+    }
+}
+
+/// P7.1, after seed 16227: some members complete a recovery and are cut off; the others fall back, and go on together or alone.
+#[test]
+fn what_a_member_delivered_behind_a_gap_is_delivered_by_those_whose_recovery_broke() {
+    let node = |id: u32| id.try_into().unwrap();
+    // The token is on its way from 1 to 2 when the network parts: who is with 2 completes the recovery, too.
+    for parts in [&[&[1, 2][..], &[3, 4]][..], &[&[1], &[2, 3], &[4]]] {
+        for step in 0..10 {
+            // given: a message of 1 in many packets, some of which follow one of 5 that nobody gets
+            let mut setup = Setup { seed: u64::from(step), ..Setup::healthy(5) };
+            let params = &mut setup.params;
+            (params.fast_detection, params.adaptive_windows, params.max_messages) = (false, false, 2);
+            let nearly_consensus = params.token + params.consensus - SECOND;
+            let mut scenario = Scenario::formed_from(setup);
+            let hole = Quality { bytes_max: 500, ..Quality::PERFECT };
+            (1..=4).for_each(|to| scenario.fault(Fault::Link(node(5), node(to), Some(hole))));
+            let long = scenario.send_by(1, Probe::Safe, 20_000);
+            scenario.pass(step * Duration::from_micros(300));
+            let lost = scenario.send(5, 1000);
+            scenario.pass(Duration::from_millis(20));
+            scenario.crash(5);
+            scenario.pass(nearly_consensus);
+            // when
+            scenario.expect_state(1, StateName::Recovery);
+            scenario.expect_state(1, StateName::Operational);
+            scenario.partition(parts);
+            assert_eq!(scenario.now().ring_state(3), Some(StateName::Recovery));
+            scenario.expect(60 * SECOND, "all go on", |now| parts.iter().all(|part| now.share_a_ring(part)));
+            scenario.pass(SECOND);
+            // then
+            assert!(scenario.delivered(lost).iter().all(|id| *id == 5), "step {step}");
+            assert_eq!(scenario.delivered(long), [1, 2, 3, 4], "{parts:?}, step {step}");
+            scenario.ends_well();
+        }
     }
 }

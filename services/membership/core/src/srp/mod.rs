@@ -17,6 +17,7 @@
 //! - `gather.rs` joins are exchanged until all agree on the members
 //! - `commit.rs` the commit token collects what each member has
 //! - `recovery.rs` messages of the old ring are exchanged on the new ring
+//! - `obligation.rs` what is still owed after a recovery that broke
 //! - `token.rs` the token visit, the same in recovery and operational; holding the token
 //! - `linger.rs` the token stays where it was used
 //! - `accelerate.rs`, `window.rs` under load the token leaves early, and visits grow
@@ -37,6 +38,7 @@ mod gather;
 mod io;
 mod linger;
 pub mod message;
+mod obligation;
 mod operational;
 mod order;
 mod pace;
@@ -106,7 +108,7 @@ pub struct Ring {
     /// The highest ring sequence whose commit token ended here, since the last one that went on; 0 if none did.
     refused_ring_seq: u64,
     /// Members of the installed ring whose messages this node has all of, by a recovery that broke when others may have
-    /// completed it. Source: the obligation set of Moser et al., Extended virtual synchrony.
+    /// completed it.
     obligations: BTreeSet<NodeId>,
     proc_list: BTreeSet<NodeId>,
     failed_list: BTreeSet<NodeId>,

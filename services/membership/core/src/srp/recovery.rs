@@ -11,6 +11,7 @@ use super::{
     ConfigurationChange, Drop, Output, Reason, Ring, State,
     commit::lowest_aru,
     message::{self, CommitEntry, MembCommitToken, OrfToken, Packet},
+    obligation::{self, Statements},
     order::{Order, Stored, seq_le},
     token::Rotation,
 };
@@ -35,7 +36,7 @@ pub(super) struct Recovery {
     pub(super) originated: bool,
     /// Members of the old ring that came along (my_trans_memb_list).
     transitional: BTreeSet<NodeId>,
-    /// Old messages that wait to be sent again.
+    /// Old messages that wait to be sent again, and the statement of obligations.
     queue: VecDeque<Bytes>,
     retrans_flg_set: bool,
     quiet_rotations: u32,
@@ -57,12 +58,6 @@ impl Recovery {
     /// Whether a member was in the installed ring with this node and is the same process still.
     pub(super) fn came_along(&self, node: NodeId) -> bool {
         self.transitional.contains(&node)
-    }
-
-    /// Whose messages a member that has installed the new ring counts on this node to deliver. Nobody installs it before
-    /// all have had a complete rotation.
-    pub(super) fn obligations(&self) -> impl Iterator<Item = NodeId> {
-        self.transitional.iter().copied().filter(|_| self.complete_rotations > 0)
     }
 
     /// Counts one token visit; true when the ring is to be installed.
@@ -101,16 +96,19 @@ impl Ring {
             self.members.contains(node) && entry.ring_id == old.ring_id
         };
         let together: Vec<_> = entries.iter().filter(came_along).collect();
+        let transitional: BTreeSet<NodeId> = together.iter().map(|(node, _)| *node).collect();
         let mut queue = VecDeque::new();
         if together.iter().any(|(_, entry)| entry.received_flg == 0) {
             let low = lowest_aru(together.iter().map(|(_, entry)| *entry), old.high_seq_received);
             let wanted = |stored: &&Stored| !seq_le(stored.mcast.seq, low);
             queue = old.messages().filter(wanted).map(|stored| stored.raw.clone()).collect();
+            let owed = self.obligations.difference(&transitional).copied();
+            queue.push_back(obligation::statement(self.me, self.ring_id, owed));
         }
         debug!(me = %self.me, ring = %self.ring_id, old = %old.ring_id, resend = queue.len(), "recovery");
         let recovery = Recovery {
             members: token.members.iter().copied().collect(),
-            transitional: together.iter().map(|(node, _)| *node).collect(),
+            transitional,
             queue,
             old,
             commit_token: token.clone(),
@@ -167,7 +165,7 @@ impl Ring {
         };
         let Recovery { mut old, members, transitional, .. } = *recovery;
         // 2. What was recovered belongs to the old ring.
-        self.unpack_recovered(&mut old);
+        let statements = self.unpack_recovered(&mut old);
         // 3. In order up to the first gap: the old regular configuration.
         while let Some(stored) = old.deliver_next() {
             let stored = stored.clone();
@@ -184,13 +182,9 @@ impl Ring {
             left,
         });
         self.waiting_trans_ack = true;
-        // 7. Beyond the gaps only messages of those who came along are certain to be with all.
-        // Obligations are met only alone: several must deliver the same, and no packet tells which each of them has.
-        let mut senders = std::mem::take(&mut self.obligations);
-        if transitional.len() > 1 {
-            senders.clear();
-        }
-        senders.extend(&transitional);
+        // 7. Beyond the gaps only messages of those who came along, now or in a recovery that broke, are certain to be with all.
+        let senders = statements.senders(&transitional);
+        self.obligations.clear();
         let rest: Vec<Stored> = old.messages().cloned().collect();
         for stored in rest.iter().filter(|s| !seq_le(s.mcast.seq, old.high_delivered)) {
             if senders.contains(&stored.mcast.system_from) {
@@ -212,12 +206,27 @@ impl Ring {
         self.keep_pace();
     }
 
+    /// The new ring was never installed here: goes on from the old one, with what was recovered. Others may have
+    /// installed it and delivered these messages, counting on this node to do so, too.
+    ///
+    /// Differs: corosync forgets them.
+    pub(super) fn give_up_recovery(&mut self, recovery: Recovery) {
+        let Recovery { mut old, transitional, complete_rotations, .. } = recovery;
+        let statements = self.unpack_recovered(&mut old);
+        // Nobody installs a ring before all have had a complete rotation.
+        if complete_rotations > 0 {
+            self.obligations.extend(statements.senders(&transitional).intersection(&self.members));
+        }
+        self.order = old;
+    }
+
     fn configuration(&mut self, change: ConfigurationChange) {
         self.outputs.push_back(Output::Configuration(change));
     }
 
-    /// Adds the recovered messages of the old ring to those that are there.
-    pub(super) fn unpack_recovered(&mut self, old: &mut Order) {
+    /// Adds the recovered messages of the old ring to those that are there; returns what else the recovery has brought.
+    fn unpack_recovered(&mut self, old: &mut Order) -> Statements {
+        let mut statements = Statements::default();
         let recovered: Vec<Bytes> = self
             .order
             .messages()
@@ -226,6 +235,11 @@ impl Ring {
             .collect();
         for raw in recovered {
             match message::decode(&raw) {
+                Ok(Packet::Mcast(mcast)) if mcast.ring_id == self.order.ring_id => {
+                    if !statements.add(mcast.nodeid, &mcast.payload) {
+                        self.drop_packet(Drop::BadRecovered);
+                    }
+                }
                 Ok(Packet::Mcast(mcast)) => {
                     // Members of other old rings recover their own messages: not ours. Nor is one whose
                     // originator never was in the old ring.
@@ -237,5 +251,6 @@ impl Ring {
                 _ => self.drop_packet(Drop::BadRecovered),
             }
         }
+        statements
     }
 }

@@ -150,7 +150,7 @@ pub struct Stats {
     pub continuous_gather: u64,
     /// Messages delivered upward.
     pub delivered: u64,
-    /// Messages of an old ring sent again on a new ring.
+    /// Packets sent in recovery: messages of an old ring, and statements of obligations.
     pub recovered_tx: u64,
     /// Token visits, without duplicates.
     pub token_visits: u64,

@@ -47,9 +47,6 @@ impl Stack {
     /// What runs is given up; messages still to come belong to the old configuration.
     fn leave_configuration(&mut self, ring: RingId, members: &[NodeId], left: &[NodeId]) {
         tracing::debug!(%ring, ?members, ?left, "transitional configuration");
-        for node in left {
-            self.assembler.forget(*node);
-        }
         if self.sync.abort() {
             self.cpg.abort_sync();
             self.externals.abort_sync(&mut self.outputs);
@@ -61,6 +58,10 @@ impl Stack {
         tracing::debug!(%ring, ?members, "regular configuration");
         self.waiting = true;
         self.outbox.begin_sync();
+        // No sooner: the end of a message of one who left may be owed in the transitional configuration.
+        for node in self.members.iter().filter(|node| !self.transitional.contains(node)) {
+            self.assembler.forget(*node);
+        }
         self.members = members.to_vec();
         self.transitional.retain(|node| members.contains(node));
         self.cmap.retain_members(members);

@@ -181,7 +181,7 @@ fn member_that_lacks_a_message_gets_it_before_the_ring_changes() {
     };
     assert_eq!(deliveries(1).collect::<Vec<_>>(), [(old, first, id(3))]);
     assert_eq!(deliveries(2).collect::<Vec<_>>(), [(old, first, id(3))]);
-    assert_eq!(bench.rings[&1].stats().recovered_tx, 1);
+    assert_eq!(bench.rings[&1].stats().recovered_tx, 2, "the message, and a statement of obligations");
 }
 
 /// Found by seed 16227 of the simulator.

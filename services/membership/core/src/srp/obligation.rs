@@ -1,0 +1,104 @@
+//! What a member owes after a recovery that broke when others may have completed it.
+//!
+//! Those others have delivered, in their transitional configuration, the messages behind a gap of all who came along with them, and
+//! count on the rest to do the same (P7.1). Those of the rest who go on together must deliver the same (P4), and need not owe the same. So
+//! in a recovery in which anybody has a gap, each member states what it owes, and those who came along together meet the obligations
+//! of all of them.
+//!
+//! A statement travels as the recovery copy of a message of the *new* ring, which is nobody's old one: corosync reads over it. Its
+//! payload is [`MAGIC`] and node ids, u32 little endian. If one who came along states nothing, it will not meet the obligations,
+//! and so nobody does.
+//!
+//! Source: the obligation set of Moser et al., *Extended virtual synchrony*, ICDCS 1994. Differs: corosync has none.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_types::{NodeId, RingId};
+
+use super::message::Mcast;
+
+const MAGIC: &[u8] = b"QOBL";
+
+/// The packet by which `me` tells the members of the `new` ring whose messages it owes.
+pub(super) fn statement(me: NodeId, new: RingId, owed: impl Iterator<Item = NodeId>) -> Bytes {
+    let ids = owed.flat_map(|node| node.get().to_le_bytes());
+    let mcast = Mcast {
+        nodeid: me,
+        target_nodeid: 0,
+        encapsulated: false,
+        system_from: me,
+        seq: 0,
+        this_seqno: 0,
+        ring_id: new,
+        node_id: 0,
+        guarantee: 0,
+        payload: MAGIC.iter().copied().chain(ids).collect(),
+    };
+    mcast.encode()
+}
+
+/// The statements of one recovery.
+#[derive(Debug, Default)]
+pub(super) struct Statements(BTreeMap<NodeId, Vec<NodeId>>);
+
+impl Statements {
+    /// Notes the payload of a statement; false if it is none.
+    pub(super) fn add(&mut self, from: NodeId, payload: &[u8]) -> bool {
+        let Some((ids, [])) = payload.strip_prefix(MAGIC).map(<[u8]>::as_chunks) else { return false };
+        let owed: Result<_, _> = ids.iter().map(|id| NodeId::new(u32::from_le_bytes(*id))).collect();
+        owed.map(|owed| self.0.insert(from, owed)).is_ok()
+    }
+
+    /// Whose messages behind a gap are delivered by the members of a transitional configuration: their own, and what any of them owes.
+    pub(super) fn senders(&self, transitional: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let stated: Option<Vec<_>> = transitional.iter().map(|node| self.0.get(node)).collect();
+        stated.into_iter().flatten().flatten().chain(transitional).copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        super::message::{Packet, decode},
+        *,
+    };
+
+    fn set(ids: &[u32]) -> BTreeSet<NodeId> {
+        ids.iter().map(|id| NodeId::new(*id).unwrap()).collect()
+    }
+
+    fn stated(all: &[(u32, &[u32])]) -> Statements {
+        let mut statements = Statements::default();
+        for (from, owed) in all {
+            let from = NodeId::new(*from).unwrap();
+            let packet = statement(from, RingId::new(from, 8), set(owed).into_iter());
+            let Ok(Packet::Mcast(mcast)) = decode(&packet) else { panic!("a message") };
+            assert!(statements.add(mcast.nodeid, &mcast.payload));
+        }
+        statements
+    }
+
+    #[test]
+    fn companions_owe_what_any_of_them_owes_and_nothing_that_strangers_do() {
+        let statements = stated(&[(1, &[4]), (2, &[]), (3, &[4, 5]), (7, &[8])]);
+
+        assert_eq!(statements.senders(&set(&[1, 2, 3])), set(&[1, 2, 3, 4, 5]));
+    }
+
+    #[test]
+    fn with_a_companion_that_states_nothing_all_deliver_what_corosync_does() {
+        assert_eq!(stated(&[(1, &[4]), (2, &[4])]).senders(&set(&[1, 2, 3])), set(&[1, 2, 3]));
+    }
+
+    #[test]
+    fn what_is_no_statement_is_not_noted() {
+        let mut statements = Statements::default();
+
+        for payload in [&b""[..], b"QOB", b"XOBL\x01\0\0\0", b"QOBL\x01\0\0", b"QOBL\0\0\0\0"] {
+            assert!(!statements.add(NodeId::new(1).unwrap(), payload), "{payload:?}");
+        }
+
+        assert!(statements.0.is_empty());
+    }
+}
