@@ -51,27 +51,34 @@ fn message(function: u16, bytes: &Bytes) {
 
 fn sequence(mut feed: Feed<'_>) {
     let mut cpg = Cpg::new(NodeId::new(1).expect("not 0"));
-    let mut members: Vec<NodeId> = Vec::new();
+    // Of the synchronisation that runs.
+    let mut round: Option<Vec<NodeId>> = None;
     while !feed.is_empty() {
         let op = feed.byte();
         match op % 16 {
             0 => {
                 let bits = feed.byte() | 1;
-                members =
+                let members: Vec<_> =
                     (0..4).filter(|n| bits >> n & 1 == 1).filter_map(|n| NodeId::new(n + 1).ok()).collect();
                 let transitional: BTreeSet<_> =
                     members.iter().copied().filter(|n| bits >> 4 & n.get() as u8 == 0).collect();
                 cpg.start_sync(&transitional, &members);
                 assert!(!cpg.sync_messages().is_empty());
+                round = Some(members);
             }
             1 => {
                 cpg.activate();
+                // Between synchronisations it is the ring that keeps strangers out.
+                let Some(members) = round.take() else { continue };
                 let nodes =
                     cpg.table().groups().flat_map(|(_, of_group)| of_group.iter().map(|member| member.node));
                 let strangers = nodes.filter(|node| !members.contains(node)).count();
-                assert!(strangers == 0 || members.is_empty());
+                assert_eq!(strangers, 0);
             }
-            2 => cpg.abort_sync(),
+            2 => {
+                cpg.abort_sync();
+                round = None;
+            }
             3 => cpg.nodes_joined(),
             _ => {
                 let from = feed.node(4);
