@@ -101,4 +101,17 @@ mod tests {
 
         assert!(statements.0.is_empty());
     }
+
+    proptest::proptest! {
+        #[test]
+        fn any_bytes_are_refused_or_noted_whole(ids: Vec<u8>) {
+            let (from, payload) = (NodeId::new(1).unwrap(), [MAGIC, &ids].concat());
+            let mut statements = Statements::default();
+
+            if statements.add(from, &payload) {
+                let again = statement(from, RingId::new(from, 8), statements.0[&from].iter().copied());
+                assert!(again.ends_with(&payload));
+            }
+        }
+    }
 }
