@@ -26,8 +26,8 @@ use crate::{feed::Feed, heap};
 
 const ME: u32 = 2;
 const NODES: u8 = 3;
-/// What one input may make this node send: the messages of a token visit, the token, joins.
-const SENDS_MAX: usize = 64;
+/// What one input may make this node send beside the messages of its token visits: the token, joins.
+const SENDS_BESIDE_MAX: u32 = 30;
 /// Inputs in one run.
 const STEPS_MAX: usize = 400;
 /// Timers that may be due at one moment.
@@ -391,17 +391,34 @@ impl<'a, 'b> Harness<'a, 'b> {
         self.now = self.now.max(deadline);
         for _ in 0..TIMERS_AT_ONCE_MAX {
             self.input(Input::Timer);
-            let is_alone = self.stack.status().ring.members.len() <= 1;
-            if is_alone || self.stack.next_deadline() > Some(self.now) {
+            if self.stack.next_deadline() > Some(self.now) {
                 return;
+            }
+            let ring = self.stack.status().ring;
+            if ring.gathering.iter().all(|node| *node == id(ME) || ring.failed.contains(node)) {
+                return self.recover_alone();
             }
         }
         assert!(self.left || self.stack.next_deadline() > Some(self.now), "a timer that is never done");
     }
 
+    /// The token of a ring of one may turn without a pause, but its recovery must come to an end.
+    fn recover_alone(&mut self) {
+        for _ in 0..2 * Params::default().fail_recv_const {
+            if self.stack.status().ring.state != StateName::Recovery {
+                return;
+            }
+            self.now = self.now.max(self.stack.next_deadline().expect("a recovery waits for its token"));
+            self.input(Input::Timer);
+        }
+        panic!("a recovery that is never done");
+    }
+
     fn input(&mut self, input: Input) {
         let mut inputs = vec![input];
         while let Some(input) = inputs.pop() {
+            // On a ring of one, one timer may end a visit and make the next.
+            let most = 2 * self.stack.visit_max() + SENDS_BESIDE_MAX;
             self.stack.handle_input(self.now, input);
             let mut sends = 0;
             while let Some(output) = self.stack.poll_output() {
@@ -417,7 +434,7 @@ impl<'a, 'b> Harness<'a, 'b> {
                     _ => {}
                 }
             }
-            assert!(sends <= SENDS_MAX, "{sends} datagrams for one input");
+            assert!(sends <= most, "{sends} datagrams for one input");
         }
     }
 

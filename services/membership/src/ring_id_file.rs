@@ -11,6 +11,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use membership_core::srp::message::RING_SEQ_STORED_MAX;
 use quorate_types::NodeId;
 
 /// Where one node's ring sequence is kept.
@@ -38,9 +39,9 @@ impl RingIdFile {
     /// Whatever reading fails with, other than a missing file.
     pub fn load(&self) -> io::Result<u64> {
         match fs::read(&self.path) {
-            Ok(bytes) => match <[u8; 8]>::try_from(bytes.as_slice()) {
-                Ok(sequence) => Ok(u64::from_le_bytes(sequence)),
-                Err(_) => {
+            Ok(bytes) => match <[u8; 8]>::try_from(bytes.as_slice()).map(u64::from_le_bytes) {
+                Ok(sequence) if sequence <= RING_SEQ_STORED_MAX => Ok(sequence),
+                _ => {
                     let sequence = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
                     tracing::warn!(path = %self.path.display(), length = bytes.len(), sequence, "ring id file is damaged, going on from the clock");
                     Ok(sequence)
@@ -90,6 +91,13 @@ mod tests {
         file.store(0x1_0000_0005).expect("writable");
         file.store(0x1_0000_0009).expect("writable");
         assert_eq!(file.load().expect("readable"), 0x1_0000_0009);
+    }
+
+    #[test]
+    fn a_sequence_that_no_ring_can_have_had_is_damage() {
+        let (_dir, file) = file();
+        fs::write(file.path(), [0xff; 8]).expect("writable");
+        assert!((1 << 30..1 << 40).contains(&file.load().expect("readable")));
     }
 
     #[test]

@@ -46,6 +46,9 @@ impl Ring {
     pub(super) fn handle_commit_token(&mut self, token: MembCommitToken) {
         match &self.state {
             State::Stopped | State::Operational => self.drop_packet(Drop::WrongState),
+            State::Gather(_) if token.ring_id.seq > self.ring_seq_in_reach() => {
+                self.drop_packet(Drop::UnexpectedCommitToken);
+            }
             State::Gather(_) => {
                 let mine = token.members.get(token.memb_index as usize) == Some(&self.me);
                 let agreed = token.members.iter().copied().eq(self.candidates());

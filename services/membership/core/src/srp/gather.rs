@@ -7,7 +7,7 @@ use tracing::debug;
 
 use super::{
     Destination, Drop, OwnCopy, Reason, Ring, State,
-    message::{Mcast, MembJoin, MembMergeDetect, PROCESSORS_MAX},
+    message::{Mcast, MembJoin, MembMergeDetect, PROCESSORS_MAX, RING_SEQ_LEAP_MAX, RING_SEQ_STEP},
     timer::Timer,
 };
 
@@ -100,7 +100,7 @@ impl Ring {
         if self.joins_ignored_until.is_some_and(|until| self.now() < until) && join.system_from != self.me {
             return self.drop_packet(Drop::JoinAfterPause);
         }
-        self.token_ring_id_seq = self.token_ring_id_seq.max(join.ring_seq);
+        self.token_ring_id_seq = self.token_ring_id_seq.max(join.ring_seq.min(self.ring_seq_in_reach()));
         if !self.concerns_this_state(join) {
             return self.drop_packet(Drop::StaleJoin);
         }
@@ -111,6 +111,11 @@ impl Ring {
         // Differs: corosync forgets this join when it enters gather and waits for its repetition.
         // To look at it again is what a duplicated datagram would do, and saves a join interval.
         self.count_consensus(join);
+    }
+
+    /// The highest ring sequence that this node takes over from one packet. Differs: corosync takes any.
+    pub(super) fn ring_seq_in_reach(&self) -> u64 {
+        RING_SEQ_LEAP_MAX.max(self.token_ring_id_seq + RING_SEQ_STEP)
     }
 
     fn concerns_this_state(&self, join: &MembJoin) -> bool {

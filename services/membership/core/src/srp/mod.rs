@@ -305,7 +305,7 @@ impl Ring {
             return;
         }
         // A restarted node never uses a ring id again: the stored sequence was in use.
-        let seq = stored_ring_seq.min(message::RING_SEQ_MAX) + 1;
+        let seq = stored_ring_seq.min(message::RING_SEQ_STORED_MAX) + 1;
         self.ring_id = RingId::new(self.me, seq);
         self.token_ring_id_seq = seq;
         self.order = Order::new(self.ring_id, self.params.initial_seq);
@@ -338,6 +338,10 @@ impl Ring {
         match packet {
             Packet::OrfToken(token) => {
                 self.stats.orf_token.rx += 1;
+                // The token of a ring of one never leaves, and nobody would take back what a stranger wrote into it.
+                if self.ring_members().len() == 1 && token.ring_id == self.ring_id {
+                    return self.drop_packet(Drop::WrongState);
+                }
                 self.handle_orf_token(token);
             }
             Packet::Mcast(mcast) => {

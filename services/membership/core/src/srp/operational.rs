@@ -1,6 +1,9 @@
 //! Operational: messages are queued, received and delivered on an installed ring.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
+use quorate_types::NodeId;
 
 use super::{
     Delivery, Destination, Drop, Guarantee, Output, Phase, Queued, Ring, State,
@@ -66,11 +69,16 @@ impl Ring {
     ///
     /// Differs: corosync takes any originator.
     fn is_from_member(&self, mcast: &Mcast) -> bool {
-        let members = match &self.state {
+        let members = self.ring_members();
+        members.contains(&mcast.nodeid) && members.contains(&mcast.system_from)
+    }
+
+    /// The members of the ring whose packets are taken now: in recovery that is not the installed one.
+    pub(super) fn ring_members(&self) -> &BTreeSet<NodeId> {
+        match &self.state {
             State::Recovery(recovery) => &recovery.members,
             _ => &self.members,
-        };
-        members.contains(&mcast.nodeid) && members.contains(&mcast.system_from)
+        }
     }
 
     /// Delivers in order until a message is missing.

@@ -181,6 +181,10 @@ impl Ring {
         if seq_le(token.token_seq, self.rotation.token_seq) {
             return Err(Drop::DuplicateToken);
         }
+        // Only who lowered the aru raises it: one held by a stranger would stay down for ever. Differs: corosync takes it.
+        if NodeId::new(token.aru_addr).is_ok_and(|node| !self.ring_members().contains(&node)) {
+            return Err(Drop::Malformed);
+        }
         Ok(())
     }
 

@@ -3,7 +3,10 @@
 use quorate_types::RingId;
 
 use super::{
-    super::{Drop, Input, Output, Reason, StateName, message::Packet},
+    super::{
+        Drop, Input, Output, Reason, StateName,
+        message::{MembCommitToken, Packet},
+    },
     bench::{Bench, commit_token, id, ids, join, leave, mcast, ms},
 };
 
@@ -281,4 +284,25 @@ fn joins_that_waited_during_a_pause_are_ignored() {
     bench.packet(2, &join(1, seq, &[1, 2], &[]));
 
     assert_eq!(bench.state(2), StateName::Gather);
+}
+
+#[test]
+fn no_packet_uses_up_the_ring_sequences() {
+    let last = u64::MAX >> 1;
+    let mut bench = Bench::operational(&[1, 2]);
+
+    bench.packet(1, &join(2, last, &[1, 2], &[]));
+    bench.packet(2, &join(1, last, &[1, 2, 3], &[3]));
+    bench.packet(
+        2,
+        &Packet::MembCommitToken(MembCommitToken { memb_index: 1, ..commit_token(1, last, &[1, 2]) }),
+    );
+    bench.restart(3, 0);
+
+    // The bench decodes all that is sent.
+    let has_all = |bench: &Bench, node| {
+        bench.state(node) == StateName::Operational && bench.rings[&node].status().members == ids(&[1, 2, 3])
+    };
+    bench.step_until(|bench| (1..=3).all(|node| has_all(bench, node)));
+    assert!(bench.ring_id(3).seq < last / 4 * 3);
 }

@@ -120,6 +120,32 @@ fn fourth_quiet_visit_installs_the_ring() {
 }
 
 #[test]
+fn token_whose_aru_a_stranger_holds_down_is_dropped() {
+    let (mut bench, _) = recovering();
+    let mut held = token(2, bench.ring_id(1), 0, 1, u32::MAX);
+    held.aru_addr = 7;
+
+    bench.packet(1, &Packet::OrfToken(held));
+
+    assert_eq!(bench.sent(), []);
+    assert_eq!(bench.rings[&1].stats().dropped(Drop::Malformed), 1);
+}
+
+#[test]
+fn no_token_from_the_network_keeps_a_ring_of_one_in_recovery() {
+    let mut bench = Bench::new(&[1]);
+    bench.input(1, Input::Start { stored_ring_seq: 0 });
+    assert_eq!(bench.state(1), StateName::Recovery);
+    let mut flagged = token(1, bench.ring_id(1), 0, 10, 0);
+    flagged.retrans_flg = 1;
+
+    bench.packet(1, &Packet::OrfToken(flagged));
+    bench.pass(ms(10_000));
+
+    assert_eq!(bench.state(1), StateName::Operational);
+}
+
+#[test]
 fn recovery_takes_recovery_copies_only() {
     let (mut bench, _) = recovering();
     let ring = bench.ring_id(1);
