@@ -9,9 +9,6 @@ use super::{GroupName, Member, message::Part};
 
 /// What the parts of one process may add up to, in bytes.
 pub const PARTIAL_MAX: usize = 16 * 1024 * 1024;
-/// What the unfinished messages of one node may announce together, in bytes, and how many they may be.
-const NODE_BYTES_MAX: usize = 16 * PARTIAL_MAX;
-const NODE_MESSAGES_MAX: usize = 1024;
 
 /// Unfinished messages, at most one per process.
 #[derive(Debug, Default)]
@@ -57,7 +54,7 @@ impl Partials {
         let total = total as usize;
         if part == Part::First {
             self.open.remove(&from);
-            if total <= PARTIAL_MAX && self.has_room(from.node, total) {
+            if total <= PARTIAL_MAX {
                 self.open
                     .insert(from, Open { group: group.clone(), total, bytes: BytesMut::new(), spans_change });
             }
@@ -82,13 +79,6 @@ impl Partials {
                 Accepted::Dropped
             }
         }
-    }
-
-    fn has_room(&self, node: NodeId, total: usize) -> bool {
-        let of_node = self.open.range(Member { node, pid: 0 }..=Member { node, pid: u32::MAX });
-        let (count, bytes) =
-            of_node.fold((1, total), |(count, bytes), (_, open)| (count + 1, bytes + open.total));
-        count <= NODE_MESSAGES_MAX && bytes <= NODE_BYTES_MAX
     }
 
     /// Nodes joined: what has begun is incomplete for them.
@@ -150,21 +140,6 @@ mod tests {
         assert_eq!(accept(&mut partials, 1, (Part::Last, 3), b"cd"), Accepted::Dropped);
         accept(&mut partials, 1, (Part::First, 4), b"ab");
         assert_eq!(accept(&mut partials, 1, (Part::Last, 4), b"c"), Accepted::Dropped);
-    }
-
-    #[test]
-    fn what_one_node_has_begun_is_bounded_and_takes_nothing_from_another() {
-        for (total, most) in [(PARTIAL_MAX as u32, 16), (2, NODE_MESSAGES_MAX)] {
-            let mut partials = Partials::default();
-            for pid in 0..2000 {
-                accept(&mut partials, pid, (Part::First, total), b"a");
-            }
-            assert_eq!(partials.open.len(), most);
-
-            let (other, group) =
-                (Member { node: NodeId::new(2).unwrap(), pid: 1 }, GroupName::new("g").unwrap());
-            assert_eq!(partials.accept(other, &group, (Part::First, total), b"a", false), Accepted::Waiting);
-        }
     }
 
     #[test]
