@@ -46,10 +46,10 @@ const MCAST_HEADER: usize = 45;
 /// Ring sequences above this are refused, so that adding to one never overflows.
 pub(super) const RING_SEQ_MAX: u64 = u64::MAX >> 1;
 /// Up to here one packet may raise a node's ring sequence at once; beyond, by [`RING_SEQ_STEP`] at most. So no packet can use up the numbers.
-pub(super) const RING_SEQ_LEAP_MAX: u64 = 1 << 62;
+pub(super) const RING_SEQ_LEAP_MAX: u64 = RING_SEQ_MAX - (1 << 48);
 pub(super) const RING_SEQ_STEP: u64 = 1 << 16;
-/// No ring ever had a sequence above this: a stored one is damaged.
-pub const RING_SEQ_STORED_MAX: u64 = RING_SEQ_LEAP_MAX + (1 << 32);
+/// It takes 2³¹ forged packets to bring a ring above this sequence: a stored one is damaged.
+pub const RING_SEQ_STORED_MAX: u64 = RING_SEQ_LEAP_MAX + (RING_SEQ_STEP << 31);
 
 /// A decoded packet.
 #[derive(Debug, Clone, PartialEq, Eq)]

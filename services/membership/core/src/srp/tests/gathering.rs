@@ -304,5 +304,5 @@ fn no_packet_uses_up_the_ring_sequences() {
         bench.state(node) == StateName::Operational && bench.rings[&node].status().members == ids(&[1, 2, 3])
     };
     bench.step_until(|bench| (1..=3).all(|node| has_all(bench, node)));
-    assert!(bench.ring_id(3).seq < last / 4 * 3);
+    assert!(bench.ring_id(3).seq < last - (1 << 47));
 }
