@@ -394,12 +394,16 @@ impl<'a, 'b> Harness<'a, 'b> {
             if self.stack.next_deadline() > Some(self.now) {
                 return;
             }
-            let ring = self.stack.status().ring;
-            if ring.gathering.iter().all(|node| *node == id(ME) || ring.failed.contains(node)) {
+            if self.is_alone() {
                 return self.recover_alone();
             }
         }
         assert!(self.left || self.stack.next_deadline() > Some(self.now), "a timer that is never done");
+    }
+
+    fn is_alone(&self) -> bool {
+        let ring = self.stack.status().ring;
+        ring.gathering.iter().all(|node| *node == id(ME) || ring.failed.contains(node))
     }
 
     /// The token of a ring of one may turn without a pause, but its recovery must come to an end.
@@ -418,7 +422,8 @@ impl<'a, 'b> Harness<'a, 'b> {
         let mut inputs = vec![input];
         while let Some(input) = inputs.pop() {
             // On a ring of one, one timer may end a visit and make the next.
-            let most = 2 * self.stack.visit_max() + SENDS_BESIDE_MAX;
+            let visits = if self.is_alone() { 2 } else { 1 };
+            let most = visits * self.stack.visit_max() + SENDS_BESIDE_MAX;
             self.stack.handle_input(self.now, input);
             let mut sends = 0;
             while let Some(output) = self.stack.poll_output() {
