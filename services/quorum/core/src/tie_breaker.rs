@@ -6,6 +6,9 @@
 //! corosync looks at the ring just before, so the losing half becomes quorate too if the same nodes form a
 //! ring once more, and a minority may win against a majority of votes in few nodes.
 //!
+//! The half must have been together ever since, and have met nobody who would decide in the place of its node: otherwise
+//! some of it were in a ring that others count from, with another node that decides.
+//!
 //! And if the other half of an odd number may have won, this half does not go on with the votes of a node
 //! that joined it in that moment.
 //!
@@ -22,6 +25,26 @@ use crate::{TieBreaker, nodes::Nodes, recalculate::majority};
 pub(crate) struct Before {
     pub(crate) members: BTreeSet<NodeId>,
     pub(crate) quorate: bool,
+    /// Members that were in every ring since, and in no other.
+    companions: BTreeSet<NodeId>,
+    /// Members of the rings since that broke here before they were synchronised. Elsewhere they may have been.
+    met: BTreeSet<NodeId>,
+}
+
+impl Before {
+    pub(crate) fn new(members: BTreeSet<NodeId>, quorate: bool) -> Self {
+        Self { companions: members.clone(), members, quorate, met: BTreeSet::new() }
+    }
+
+    /// A ring of these nodes broke before it was synchronised.
+    pub(crate) fn meet(&mut self, members: &BTreeSet<NodeId>) {
+        self.met.extend(members);
+    }
+
+    /// These came to the next ring together with this node.
+    pub(crate) fn go_on_with(&mut self, transitional: &[NodeId]) {
+        self.companions.retain(|node| transitional.contains(node));
+    }
 }
 
 /// Lowest and highest node when this node was last quorate by votes.
@@ -56,14 +79,14 @@ pub(crate) struct Split<'a> {
 impl Split<'_> {
     /// Whether this part is the half that stays quorate.
     pub(crate) fn is_won(&self, rule: &TieBreaker) -> bool {
-        self.is_half() && self.before.quorate && self.cannot_lose() && self.has_node(rule)
+        self.is_half() && self.before.quorate && self.cannot_lose() && self.is_undisputed(rule)
     }
 
-    /// Half of the votes, or of an odd number the half that is one vote short; all of them were there before.
+    /// Half of the votes, or of an odd number the half that is one vote short; all of them came along.
     fn is_half(&self) -> bool {
         self.votes > 0
             && self.votes == self.expected_votes / 2
-            && self.votes == self.stayed_votes()
+            && self.votes == self.nodes.votes_of(self.before.companions.intersection(self.members))
             && (self.expected_votes.is_multiple_of(2) || self.wait_for_all)
     }
 
@@ -75,7 +98,7 @@ impl Split<'_> {
             && self.wait_for_all
             && self.lost_votes() == self.expected_votes / 2
             && self.stayed_votes() < majority(self.expected_votes)
-            && !self.has_node(rule)
+            && self.decider(rule).is_none()
     }
 
     /// Those that were lost have no quorum by themselves. The floor of `quorum` may be too high for them.
@@ -91,16 +114,31 @@ impl Split<'_> {
         self.nodes.votes_of(self.before.members.difference(self.members))
     }
 
-    /// Whether the node that decides is here. A node that just joined does not decide: the other half knows
+    /// The node that decides, if it is here. A node that just joined does not decide: the other half knows
     /// nothing of it.
-    fn has_node(&self, rule: &TieBreaker) -> bool {
+    fn decider(&self, rule: &TieBreaker) -> Option<NodeId> {
         let was_here = |node: &NodeId| self.before.members.contains(node);
         let decides = match rule {
             TieBreaker::Lowest => self.extremes.map(|extremes| extremes.lowest).filter(was_here),
             TieBreaker::Highest => self.extremes.map(|extremes| extremes.highest).filter(was_here),
             TieBreaker::List(list) => list.iter().copied().find(was_here),
         };
-        decides.is_some_and(|node| self.members.contains(&node))
+        decides.filter(|node| self.members.contains(node))
+    }
+
+    /// Whether the node that decides came along, and would decide after each of the broken rings, too.
+    fn is_undisputed(&self, rule: &TieBreaker) -> bool {
+        let Before { companions, met, .. } = self.before;
+        self.decider(rule).is_some_and(|decider| {
+            let is_outranked = match rule {
+                TieBreaker::Lowest => met.iter().any(|node| *node < decider),
+                TieBreaker::Highest => met.iter().any(|node| *node > decider),
+                TieBreaker::List(list) => {
+                    list.iter().take_while(|node| **node != decider).any(|node| met.contains(node))
+                }
+            };
+            companions.contains(&decider) && !is_outranked
+        })
     }
 }
 
@@ -140,7 +178,7 @@ mod tests {
             expected_votes,
             wait_for_all,
             members: &members,
-            before: &Before { members: before_members, quorate: true },
+            before: &Before::new(before_members, true),
             extremes: Some(extremes),
         }
         .is_won(rule)

@@ -106,7 +106,9 @@ impl Votequorum {
     /// Tells the engine what happened. `now` is its only clock.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         match input {
-            Input::SyncStarted { ring, members, .. } => self.start_sync(now, ring, members),
+            Input::SyncStarted { ring, members, transitional } => {
+                self.start_sync(now, ring, members, &transitional)
+            }
             Input::Message { from, message } => self.handle_message(from, &message),
             Input::SyncActivated { ring } => self.activate(now, ring),
             // The next ring starts from the votes as they are now.
@@ -153,14 +155,16 @@ impl Votequorum {
         self.outputs.push_back(output);
     }
 
-    fn start_sync(&mut self, now: Instant, ring: RingId, members: Vec<NodeId>) {
+    fn start_sync(&mut self, now: Instant, ring: RingId, members: Vec<NodeId>, transitional: &[NodeId]) {
         assert!(members.contains(&self.me), "a node is a member of its own ring");
         let members: BTreeSet<NodeId> = members.into_iter().collect();
         // A ring that broke before it was synchronised was never a ring to compare with.
-        if !matches!(self.phase, Phase::Syncing { .. }) {
-            let earlier = std::mem::take(&mut self.members);
-            self.before = Before { members: earlier, quorate: self.quorate };
+        if matches!(self.phase, Phase::Syncing { .. }) {
+            self.before.meet(&self.members);
+        } else {
+            self.before = Before::new(std::mem::take(&mut self.members), self.quorate);
         }
+        self.before.go_on_with(transitional);
         self.phase = Phase::Syncing { ring, pending: Recalculation::Rise };
         self.catching_up = false;
         if members.len() > 1 {

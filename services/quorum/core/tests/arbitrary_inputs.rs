@@ -75,7 +75,7 @@ fn device_vote() -> impl Strategy<Value = DeviceVote> {
 fn input() -> impl Strategy<Value = Input> {
     let sync = (ring(), vec(node(), 0..4)).prop_map(|(ring, mut members)| {
         members.push(NodeId::new(ME).expect("not 0"));
-        Input::SyncStarted { ring, members, transitional: Vec::new() }
+        Input::SyncStarted { ring, transitional: Vec::clone(&members), members }
     });
     prop_oneof![
         4 => sync,

@@ -42,6 +42,13 @@ fn tie_breaker() -> impl Strategy<Value = Option<TieBreaker>> {
     ]
 }
 
+/// Nodes in some order, of which half and so many more form a ring; where it is activated if it breaks; whether the rest form one.
+fn some_rings() -> impl Strategy<Value = (Vec<u32>, usize, Option<Vec<u32>>, bool)> {
+    let order = Just((1..=6).collect::<Vec<u32>>()).prop_shuffle();
+    let size = prop_oneof![3 => Just(0usize), 2 => 1usize..4];
+    (order, size, prop::option::weighted(0.3, vec(1u32..7, 0..6)), any::<bool>())
+}
+
 fn cluster(votes: &[u32], wait_for_all: bool, tie_breaker: Option<&TieBreaker>) -> Cluster {
     let mut cluster = Cluster::default();
     for (own, node) in votes.iter().zip(1..) {
@@ -123,6 +130,30 @@ proptest! {
             let status = node.status.as_ref().unwrap();
             prop_assert_eq!(status.quorate, total > 0);
             prop_assert_eq!((status.total_votes, status.expected_votes, status.quorum), (total, total, total / 2 + 1));
+        }
+    }
+
+    /// Rings form one at a time, so that nodes go on from different ones, and break while they are activated.
+    #[test]
+    fn two_halves_never_both_win_a_tie_whatever_each_node_has_seen(
+        nodes in prop_oneof![Just(4u32), Just(6)],
+        tie_breaker in tie_breaker(),
+        rings in vec(some_rings(), 1..10),
+    ) {
+        let mut cluster = cluster(&vec![1; nodes as usize], false, tie_breaker.as_ref());
+        (1..=nodes).for_each(|node| cluster.start(node));
+        cluster.form_ring(&up(&cluster));
+        for (order, size, activated, is_split) in rings {
+            let order: Vec<u32> = order.into_iter().filter(|node| *node <= nodes).collect();
+            let (some, others) = order.split_at(order.len().min(order.len() / 2 + size));
+            match activated {
+                Some(activated) => cluster.break_ring(some, &activated),
+                None => cluster.form_ring(some),
+            }
+            if is_split && !others.is_empty() {
+                cluster.form_ring(others);
+            }
+            prop_assert_eq!(cluster.two_primaries_in_whole_rings(), None);
         }
     }
 }

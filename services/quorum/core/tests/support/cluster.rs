@@ -26,6 +26,8 @@ pub(crate) struct Node {
     pub(crate) status: Option<Status>,
     sync_messages: Vec<Bytes>,
     ring: Option<RingId>,
+    /// The last ring that it was in, synchronised or not.
+    installed: Option<RingId>,
     /// What its quorum device says about whatever ring it is in.
     device: DeviceVote,
 }
@@ -73,6 +75,7 @@ impl Cluster {
                 status: None,
                 sync_messages: Vec::new(),
                 ring: None,
+                installed: None,
                 device: DeviceVote::Unreachable,
             };
             self.nodes.insert(node, node_state);
@@ -92,7 +95,7 @@ impl Cluster {
 
     pub(crate) fn kill(&mut self, node: u32) {
         let state = self.node(node);
-        (state.engine, state.status, state.ring) = (None, None, None);
+        (state.engine, state.status, state.ring, state.installed) = (None, None, None, None);
         state.sync_messages.clear();
     }
 
@@ -107,9 +110,10 @@ impl Cluster {
         let Some(ring) = self.node(node).ring else { return };
         self.kill(node);
         self.start(node);
-        self.node(node).ring = Some(ring);
+        let state = self.node(node);
+        (state.ring, state.installed) = (Some(ring), Some(ring));
         let (members, log) = (self.rings[&ring].members.clone(), self.rings[&ring].log.clone());
-        self.input(node, Self::sync_started(ring, &members));
+        self.input(node, Self::sync_started(ring, &members, &[node]));
         self.node(node).sync_messages.clear();
         for (from, message) in log {
             self.input(node, Input::Message { from: id(from), message });
@@ -140,7 +144,13 @@ impl Cluster {
 
     /// A ring of these nodes that breaks when all have told their votes.
     pub(crate) fn abort_ring(&mut self, members: &[u32]) {
-        self.start_ring(members);
+        self.break_ring(members, &[]);
+    }
+
+    /// A ring that breaks while it is activated: some of its members have finished their synchronisation.
+    pub(crate) fn break_ring(&mut self, members: &[u32], activated: &[u32]) {
+        let ring = self.start_ring(members);
+        self.rings.insert(ring, Ring { members: members.to_vec(), log: Vec::new() });
         for &sender in members {
             for message in std::mem::take(&mut self.node(sender).sync_messages) {
                 for &member in members {
@@ -149,13 +159,19 @@ impl Cluster {
             }
         }
         for &member in members {
-            self.input(member, Input::SyncAborted);
+            if activated.contains(&member) {
+                self.node(member).ring = Some(ring);
+                self.input(member, Input::SyncActivated { ring });
+            } else {
+                self.input(member, Input::SyncAborted);
+            }
         }
         self.wire.clear();
     }
 
     pub(crate) fn lose_ring(&mut self, node: u32) {
-        self.node(node).ring = None;
+        let state = self.node(node);
+        (state.ring, state.installed) = (None, None);
         self.input(node, Input::RingLost);
     }
 
@@ -215,9 +231,21 @@ impl Cluster {
 
     /// Two quorate nodes that are not in each other's ring, if there are any.
     pub(crate) fn two_primaries(&self) -> Option<(u32, u32)> {
+        self.two_primaries_among(|_| true)
+    }
+
+    /// The same, but for nodes that have not noticed yet that a member has gone on to another ring.
+    pub(crate) fn two_primaries_in_whole_rings(&self) -> Option<(u32, u32)> {
+        self.two_primaries_among(|node| {
+            self.members_of(node).iter().all(|member| self.nodes[member].installed == node.ring)
+        })
+    }
+
+    fn two_primaries_among(&self, counts: impl Fn(&Node) -> bool) -> Option<(u32, u32)> {
         let quorate: Vec<(u32, BTreeSet<u32>)> = self
             .nodes
             .iter()
+            .filter(|(_, node)| counts(node))
             .filter(|(_, node)| {
                 node.ring.is_some() && node.status.as_ref().is_some_and(|status| status.quorate)
             })
@@ -235,9 +263,14 @@ impl Cluster {
     fn start_ring(&mut self, members: &[u32]) -> RingId {
         self.seq += 4;
         let ring = RingId::new(id(members[0]), self.seq);
+        let from: BTreeMap<u32, Option<RingId>> =
+            members.iter().map(|member| (*member, self.node(*member).installed.replace(ring))).collect();
         for &member in members {
             assert!(self.is_up(member), "node {member} is not up");
-            self.input(member, Self::sync_started(ring, members));
+            let came_along =
+                |other: &u32| *other == member || (from[other].is_some() && from[other] == from[&member]);
+            let transitional: Vec<u32> = members.iter().copied().filter(came_along).collect();
+            self.input(member, Self::sync_started(ring, members, &transitional));
         }
         for &member in members {
             let vote = self.node(member).device;
@@ -259,9 +292,9 @@ impl Cluster {
         }
     }
 
-    fn sync_started(ring: RingId, members: &[u32]) -> Input {
-        let members: Vec<NodeId> = members.iter().map(|member| id(*member)).collect();
-        Input::SyncStarted { ring, members, transitional: Vec::new() }
+    fn sync_started(ring: RingId, members: &[u32], transitional: &[u32]) -> Input {
+        let ids = |nodes: &[u32]| nodes.iter().copied().map(id).collect();
+        Input::SyncStarted { ring, members: ids(members), transitional: ids(transitional) }
     }
 
     fn deliver_in(&mut self, ring: RingId, sender: u32, message: Bytes) {

@@ -67,7 +67,10 @@ impl Case {
                 }
             }
             "ring" => rest.split('|').for_each(|group| self.cluster.form_ring(&numbers(group))),
-            "abort" => self.cluster.abort_ring(&nodes()),
+            "abort" => match rest.split_once(" activated=") {
+                Some((members, activated)) => self.cluster.break_ring(&numbers(members), &numbers(activated)),
+                None => self.cluster.abort_ring(&nodes()),
+            },
             "kill" => nodes().into_iter().for_each(|node| self.cluster.kill(node)),
             "leave" => nodes().into_iter().for_each(|node| self.cluster.leave(node)),
             "restart-engine" => nodes().into_iter().for_each(|node| self.cluster.restart_engine(node)),
@@ -186,8 +189,9 @@ impl Case {
         let ring = self.scripted[&node];
         let input = match word {
             "sync" => {
-                let members = numbers(value("members").unwrap_or_default()).into_iter().map(id).collect();
-                Input::SyncStarted { ring, members, transitional: Vec::new() }
+                let members: Vec<_> =
+                    numbers(value("members").unwrap_or_default()).into_iter().map(id).collect();
+                Input::SyncStarted { ring, transitional: members.clone(), members }
             }
             "activate" => Input::SyncActivated { ring },
             "info" => {
