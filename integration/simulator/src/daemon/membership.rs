@@ -205,6 +205,8 @@ impl MembershipDaemon {
     fn message(&mut self, now: Instant, connection: ConnectionId, message: Message) {
         match message {
             Message::Attach => {
+                // As in membershipd it replaces the one before, whose end may be noticed later (seed 49474).
+                self.connections.retain(|_, client| !matches!(client, Client::Quorum));
                 self.connections.insert(connection, Client::Quorum);
                 self.input(now, Input::ServiceAttach { service: VOTEQUORUM });
             }
