@@ -128,6 +128,8 @@ pub struct Totem {
     pub knet_mtu: Option<u32>,
     /// Timers and limits of the ring.
     pub timing: Timing,
+    /// `cancel_token_hold_on_retransmit`, default no: the token does not rest while messages are asked for again.
+    pub cancel_token_hold_on_retransmit: bool,
     /// `quorate_fast_detection`, default yes: the node agrees to faster timers in a ring of Quorate nodes. A key of our
     /// own; corosync reads over it.
     pub quorate_fast_detection: bool,
@@ -257,6 +259,8 @@ pub(crate) fn read(tree: &Tree, mistakes: &mut Mistakes) -> Option<Totem> {
     let knet_pmtud_interval = totem.u32(mistakes, "knet_pmtud_interval");
     let knet_mtu = totem.number(mistakes, "knet_mtu", (0, u16::MAX.into()));
     let timing = Timing::read(&totem, mistakes);
+    let cancel_token_hold_on_retransmit =
+        totem.word_switch(mistakes, "cancel_token_hold_on_retransmit").unwrap_or(false);
     let quorate_fast_detection = totem.word_switch(mistakes, "quorate_fast_detection").unwrap_or(true);
     let interfaces = read_interfaces(tree, mistakes);
     Some(Totem {
@@ -271,6 +275,7 @@ pub(crate) fn read(tree: &Tree, mistakes: &mut Mistakes) -> Option<Totem> {
         knet_pmtud_interval,
         knet_mtu,
         timing,
+        cancel_token_hold_on_retransmit,
         quorate_fast_detection,
         interfaces,
     })

@@ -496,6 +496,7 @@ fn settings(totem: &Totem, transport: &TransportConfig) -> TotemSettings {
         window_size: timing.window_size,
         max_messages: timing.max_messages,
         miss_count_const: timing.miss_count_const,
+        cancel_token_hold_on_retransmit: Some(totem.cancel_token_hold_on_retransmit),
         quorate_fast_detection: Some(totem.quorate_fast_detection),
         net_mtu,
         ..TotemSettings::default()
@@ -555,6 +556,13 @@ mod tests {
         assert!(load(TWO_NODES, "hp1").expect("valid").params.fast_detection);
         let off = TWO_NODES.replace("token: 1000", "quorate_fast_detection: no");
         assert!(!load(&off, "hp1").expect("valid").params.fast_detection);
+    }
+
+    #[test]
+    fn the_token_rests_during_retransmissions_unless_the_file_says_otherwise() {
+        assert!(!load(TWO_NODES, "hp1").expect("valid").params.cancel_token_hold_on_retransmit);
+        let on = TWO_NODES.replace("token: 1000", "cancel_token_hold_on_retransmit: yes");
+        assert!(load(&on, "hp1").expect("valid").params.cancel_token_hold_on_retransmit);
     }
 
     #[test]
