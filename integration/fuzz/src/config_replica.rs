@@ -88,6 +88,7 @@ impl<'a, 'b> Harness<'a, 'b> {
                     (0..u32::from(NODES)).map(|n| id(n + 1)).partition(|n| bits >> (n.get() - 1) & 1 == 1);
                 let present: Vec<NodeId> = present;
                 let view = QuorumView {
+                    witnesses: [].into(),
                     ring: self.ring(),
                     quorate: bits & 8 == 0 && present.len() > 1,
                     expected_votes: 3,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorum_core::QuorumConfig;
 use simulator::{
     fault::Daemon,
-    history::Event,
+    history::{Event, Outcome},
     scenario::Scenario,
     setup::{QuorumOptions, Setup},
 };
@@ -255,4 +255,79 @@ fn before_its_window_is_over_the_last_men_standing_are_as_many_as_ever() {
     // then
     assert!((1..=4).all(|id| !scenario.now().is_quorate(id)));
     scenario.ends_well();
+}
+
+/// The first of two rings acknowledges a write; the second has one of its members, whose configd is down. `heirs` are the
+/// second without that one: quorate, by the options alone.
+fn heirs_without_the_write(
+    count: u32,
+    options: QuorumOptions,
+    rings: [&[u32]; 2],
+    heirs: &[u32],
+) -> Scenario {
+    let [writers, between] = rings;
+    let mut scenario = Scenario::formed_from(with_options(count, options));
+    let only = |scenario: &mut Scenario, ring: &[u32]| {
+        let others: Vec<[u32; 1]> = (1..=count).filter(|id| !ring.contains(id)).map(|id| [id]).collect();
+        scenario.join_again();
+        scenario.partition(&others.iter().map(|id| &id[..]).chain([ring]).collect::<Vec<_>>());
+        scenario.expect(30 * SECOND, "quorate", |now| now.share_a_ring(ring) && now.is_quorate(ring[0]));
+        scenario.pass(SECOND);
+    };
+    if options.auto_tie_breaker {
+        only(&mut scenario, &[writers, &[count]].concat());
+    }
+    only(&mut scenario, writers);
+    let write = scenario.write(writers[0]);
+    scenario.pass(SECOND);
+    assert!(matches!(scenario.outcome(write), Some(Outcome::Acknowledged { .. })));
+    writers.iter().for_each(|id| scenario.kill(*id, Daemon::Config));
+    only(&mut scenario, &(1..=count).collect::<Vec<_>>());
+    only(&mut scenario, between);
+    scenario.pass(QuorumConfig::LAST_MAN_STANDING_WINDOW);
+    only(&mut scenario, heirs);
+    scenario.pass(5 * SECOND);
+    assert!(heirs.iter().all(|id| scenario.now().is_quorate(*id) && !scenario.now().is_writable(*id)));
+    scenario
+}
+
+/// Seed 30014.
+#[test]
+fn the_last_men_standing_write_nothing_until_they_have_what_was_acknowledged_before() {
+    // given
+    let options = QuorumOptions { last_man_standing: true, ..QuorumOptions::default() };
+    let mut scenario = heirs_without_the_write(5, options, [&[1, 3, 4], &[2, 4, 5]], &[2, 5]);
+    // when
+    scenario.join_again();
+    scenario.partition(&[&[2, 4, 5], &[1], &[3]]);
+    scenario.start(4, Daemon::Config);
+    // then
+    scenario.expect(30 * SECOND, "writable", |now| now.is_writable(2) && now.hold_the_same(&[2, 4, 5]));
+    scenario.ends_well();
+}
+
+#[test]
+fn the_half_that_wins_a_tie_writes_nothing_until_it_has_what_the_other_half_acknowledged() {
+    // given
+    let options = QuorumOptions { auto_tie_breaker: true, ..QuorumOptions::default() };
+    let mut scenario = heirs_without_the_write(4, options, [&[2, 3], &[1, 3, 4]], &[1, 4]);
+    // when
+    scenario.join_again();
+    scenario.partition(&[&[1, 2, 4], &[3]]);
+    scenario.start(2, Daemon::Config);
+    // then
+    scenario.expect(30 * SECOND, "writable", |now| now.is_writable(1) && now.hold_the_same(&[1, 2, 4]));
+    scenario.ends_well();
+}
+
+#[test]
+fn an_operator_lets_the_last_men_standing_go_on_without_a_witness() {
+    // given
+    let options = QuorumOptions { last_man_standing: true, ..QuorumOptions::default() };
+    let mut scenario = heirs_without_the_write(5, options, [&[1, 3, 4], &[2, 4, 5]], &[2, 5]);
+    // when
+    scenario.cluster().set_expected(2.try_into().unwrap(), 2);
+    // then: at the price that the store's checker names
+    let lost = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| scenario.pass(SECOND))).unwrap_err();
+    assert!(lost.downcast_ref::<String>().unwrap().contains("no acknowledged write is lost"));
 }

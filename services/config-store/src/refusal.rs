@@ -59,6 +59,9 @@ fn not_quorate(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> String {
     if !shortfall.forgot.is_empty() {
         return forgot(shortfall, votes);
     }
+    if !shortfall.unheard.is_empty() {
+        return unheard(shortfall, votes);
+    }
     if shortfall.without_replica.is_empty() {
         return "the configuration is read-only until this node's replica has joined the others".to_owned();
     }
@@ -82,6 +85,17 @@ fn forgot(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
         "the configuration is read-only: the store of {} is new and what it once acknowledged may be nowhere else but on {away}; \
          start {away}, or, if nothing else is left, lower the expected votes (pvecm expected) to go on with what there is",
         names(&shortfall.forgot).join(", ")
+    )
+}
+
+/// `last_man_standing` or `auto_tie_breaker` made a quorum of nodes that may not have every acknowledged write.
+fn unheard(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
+    let names: Vec<String> = shortfall.unheard.iter().map(|node| name(node.get(), votes)).collect();
+    let names = names.join(", ");
+    format!(
+        "the configuration is read-only: the rule for quorum changed before the replicas were in sync, and acknowledged writes may be \
+         nowhere else but on {names}; start configd on {names}, or, to go on with what there is, run 'pvecm expected {}'",
+        votes.total_votes
     )
 }
 

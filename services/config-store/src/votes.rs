@@ -13,6 +13,7 @@ pub(crate) fn view(status: &QuorumStatus) -> Option<QuorumView> {
     let id = |node: &QuorumNode| NodeId::new(node.node_id).ok();
     let votes = status.nodes.iter().filter(is_member).filter_map(|node| Some((id(node)?, node.votes)));
     let absent = status.nodes.iter().filter(|node| !is_member(node) && !node.name.is_empty()).filter_map(id);
+    let witnesses = status.nodes.iter().filter(|node| node.witness_of > 0);
     Some(QuorumView {
         ring: status.ring?.into(),
         quorate: status.quorate,
@@ -20,6 +21,7 @@ pub(crate) fn view(status: &QuorumStatus) -> Option<QuorumView> {
         quorum: status.quorum,
         votes: votes.collect(),
         absent: absent.collect(),
+        witnesses: witnesses.filter_map(|node| Some((id(node)?, node.witness_of))).collect(),
     })
 }
 

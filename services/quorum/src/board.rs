@@ -115,7 +115,7 @@ impl Board {
 
     fn node(
         &mut self,
-        NodeVotes { node, votes, state, flags, .. }: &NodeVotes,
+        NodeVotes { node, votes, state, flags, witness_of, .. }: &NodeVotes,
         ring: Flags,
         present: bool,
         now: SystemTime,
@@ -139,7 +139,8 @@ impl Board {
         };
         let device = if is_member { column(*flags, ring) } else { String::new() };
         let (node_id, votes, state) = (node.get(), *votes, state.into());
-        QuorumNode { node_id, votes, state, since, device, ..QuorumNode::default() }
+        let witness_of = witness_of.unwrap_or_default();
+        QuorumNode { node_id, votes, state, since, device, witness_of, ..QuorumNode::default() }
     }
 }
 

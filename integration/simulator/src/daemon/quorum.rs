@@ -168,6 +168,7 @@ impl QuorumDaemon {
             quorum: status.quorum,
             absent: self.configured.iter().copied().filter(|node| !votes.contains_key(node)).collect(),
             votes,
+            witnesses: status.nodes.iter().filter_map(|node| Some((node.node, node.witness_of?))).collect(),
         })
     }
 }

@@ -19,6 +19,8 @@ pub struct QuorumView {
     pub votes: BTreeMap<NodeId, u32>,
     /// Configured nodes that are not in the ring, for the operator.
     pub absent: Vec<NodeId>,
+    /// Members of rings in which the rule for quorum changed by itself, each with the sequence of the last such ring.
+    pub witnesses: BTreeMap<NodeId, u64>,
 }
 
 impl QuorumView {
@@ -58,6 +60,7 @@ impl QuorumView {
             absent: self.absent.clone(),
             without_replica: without_replica.copied().collect(),
             forgot: Vec::new(),
+            unheard: Vec::new(),
         })
     }
 }
@@ -78,6 +81,8 @@ pub struct Shortfall {
     pub without_replica: Vec<NodeId>,
     /// Nodes whose disk is new: what they once acknowledged, only those that are away may have.
     pub forgot: Vec<NodeId>,
+    /// Witnesses that take no part: they may have acknowledged writes that no participant has.
+    pub unheard: Vec<NodeId>,
 }
 
 #[cfg(test)]
@@ -91,6 +96,7 @@ pub(crate) mod tests {
     pub(crate) fn view(expected: u32, quorum: u32, present: &[u32]) -> QuorumView {
         let votes: BTreeMap<NodeId, u32> = present.iter().map(|id| (node(*id), 1)).collect();
         QuorumView {
+            witnesses: BTreeMap::new(),
             ring: RingId { rep: present[0], seq: 4 },
             quorate: votes.len() as u32 >= quorum,
             expected_votes: expected,

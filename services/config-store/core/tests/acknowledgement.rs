@@ -137,6 +137,7 @@ fn a_minority_refuses_writes_at_once_and_says_what_is_missing() {
         absent: vec![node(3), node(4), node(5)],
         without_replica: vec![],
         forgot: vec![],
+        unheard: vec![],
     };
     assert_eq!(world.checks.reply_of(handle), Some(&Err(RequestError::NotQuorate(shortfall))));
     assert_eq!(world.content(node(1), "f").as_deref(), Some(&b"x"[..]), "reads go on");
@@ -242,6 +243,7 @@ fn two_nodes_write_together_and_the_survivor_alone() {
     // given: two_node, so one vote is quorum
     let mut world = synced(2);
     let view = |world: &World, present: &[u32]| QuorumView {
+        witnesses: [].into(),
         ring: world.components[0].ring,
         quorate: true,
         expected_votes: 2,
@@ -393,7 +395,15 @@ fn what_became_certain_is_shown_though_the_quorum_is_lost_meanwhile_in_the_same_
 
     // when
     let votes = [1, 2, 3].map(|id| (node(id), 1)).into();
-    let view = QuorumView { ring, quorate: false, expected_votes: 9, quorum: 5, votes, absent: Vec::new() };
+    let view = QuorumView {
+        ring,
+        quorate: false,
+        expected_votes: 9,
+        quorum: 5,
+        votes,
+        absent: Vec::new(),
+        witnesses: [].into(),
+    };
     world.machines.get_mut(&node(2)).unwrap().view = Some(view);
     world.vote(node(2));
     assert_eq!(world.replica(node(2)).state(), State::NotQuorate);

@@ -353,7 +353,15 @@ fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
     world.run_until("in sync", 5, |world| world.replica(node(2)).state() == State::Synced);
     let ring = world.components[0].ring;
     let votes = [(node(1), 1)].into();
-    let forced = QuorumView { ring, quorate: true, expected_votes: 1, quorum: 1, votes, absent: vec![] };
+    let forced = QuorumView {
+        ring,
+        quorate: true,
+        expected_votes: 1,
+        quorum: 1,
+        votes,
+        absent: vec![],
+        witnesses: [].into(),
+    };
     world.machines.get_mut(&node(1)).unwrap().view = Some(forced);
     world.run_until("forced", 5, |world| world.replica(node(1)).state() == State::Synced);
     world.checks.broken_on_purpose = true;

@@ -95,6 +95,7 @@ impl Votequorum {
                 let tracked = self.tracked();
                 let own = self.nodes.own_mut();
                 own.expected_votes = own.expected_votes.max(tracked);
+                self.witnesses.release();
                 self.recalculate(Recalculation::Fall);
             }
             Parameter::NodeVotes => {

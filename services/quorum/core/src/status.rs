@@ -70,6 +70,9 @@ pub struct NodeVotes {
     pub expected_votes: u32,
     /// What it last said about itself.
     pub flags: NodeFlags,
+    /// The sequence of a ring in which `last_man_standing` or `auto_tie_breaker` changed the rule for quorum, with this
+    /// node in it. State that was last brought up to date in an earlier ring is not complete without this node's.
+    pub witness_of: Option<u64>,
 }
 
 impl Flags {
@@ -99,7 +102,7 @@ impl Votequorum {
         };
         let nodes = self.nodes.iter().map(|(node, record)| {
             let Record { state, votes, expected_votes, flags } = *record;
-            NodeVotes { node, votes, state, expected_votes, flags }
+            NodeVotes { node, votes, state, expected_votes, flags, witness_of: self.witnesses.of(node) }
         });
         Status {
             ring,

@@ -9,8 +9,8 @@
 //! The half must have been together ever since, and have met nobody who would decide in the place of its node: otherwise
 //! some of it were in a ring that others count from, with another node that decides.
 //!
-//! And if the other half of an odd number may have won, this half does not go on with the votes of a node
-//! that joined it in that moment.
+//! And as the half of an odd number may win, the smallest majority does not go on with the votes of a node
+//! that joined it in that moment, unless it would win without them.
 //!
 //! Source: votequorum(5); service specification, 3.5 and 3.6.
 
@@ -79,26 +79,32 @@ pub(crate) struct Split<'a> {
 impl Split<'_> {
     /// Whether this part is the half that stays quorate.
     pub(crate) fn is_won(&self, rule: &TieBreaker) -> bool {
-        self.is_half() && self.before.quorate && self.cannot_lose() && self.is_undisputed(rule)
+        self.is_half() && self.before.quorate && self.companions_would_win(rule)
     }
 
     /// Half of the votes, or of an odd number the half that is one vote short; all of them came along.
     fn is_half(&self) -> bool {
         self.votes > 0
             && self.votes == self.expected_votes / 2
-            && self.votes == self.nodes.votes_of(self.before.companions.intersection(self.members))
+            && self.votes == self.companion_votes()
             && (self.expected_votes.is_multiple_of(2) || self.wait_for_all)
     }
 
-    /// Whether those that were lost may have won the tie, seen from the part that has more votes: one vote
-    /// more than half, some of them from nodes that were not there before. Possible with an odd number only.
+    /// Whether those that are away may have won the tie, seen from the part that has more votes: one vote
+    /// more than half, some of them from nodes that did not come along. Possible with an odd number only.
     pub(crate) fn may_be_lost(&self, rule: &TieBreaker) -> bool {
         self.before.quorate
             && !self.expected_votes.is_multiple_of(2)
             && self.wait_for_all
-            && self.lost_votes() == self.expected_votes / 2
-            && self.stayed_votes() < majority(self.expected_votes)
-            && self.decider(rule).is_none()
+            && self.votes == majority(self.expected_votes)
+            && self.votes < self.expected_votes
+            && self.companion_votes() < majority(self.expected_votes)
+            && !self.companions_would_win(rule)
+    }
+
+    /// Whether those that came along would win the tie without the nodes that joined them.
+    fn companions_would_win(&self, rule: &TieBreaker) -> bool {
+        self.companion_votes() == self.expected_votes / 2 && self.cannot_lose() && self.is_undisputed(rule)
     }
 
     /// Those that were lost have no quorum by themselves. The floor of `quorum` may be too high for them.
@@ -106,12 +112,14 @@ impl Split<'_> {
         self.lost_votes() < self.quorum.min(majority(self.expected_votes))
     }
 
-    fn stayed_votes(&self) -> u32 {
-        self.nodes.votes_of(self.before.members.intersection(self.members))
+    fn companion_votes(&self) -> u32 {
+        self.nodes.votes_of(self.before.companions.intersection(self.members))
     }
 
+    /// Of the nodes of the ring before, and of broken rings since, that did not come along.
     fn lost_votes(&self) -> u32 {
-        self.nodes.votes_of(self.before.members.difference(self.members))
+        let Before { members, met, companions, .. } = self.before;
+        self.nodes.votes_of(members.union(met).filter(|node| !companions.contains(node)))
     }
 
     /// The node that decides, if it is here. A node that just joined does not decide: the other half knows
@@ -128,17 +136,29 @@ impl Split<'_> {
 
     /// Whether the node that decides came along, and would decide after each of the broken rings, too.
     fn is_undisputed(&self, rule: &TieBreaker) -> bool {
-        let Before { companions, met, .. } = self.before;
         self.decider(rule).is_some_and(|decider| {
-            let is_outranked = match rule {
-                TieBreaker::Lowest => met.iter().any(|node| *node < decider),
-                TieBreaker::Highest => met.iter().any(|node| *node > decider),
-                TieBreaker::List(list) => {
-                    list.iter().take_while(|node| **node != decider).any(|node| met.contains(node))
-                }
-            };
-            companions.contains(&decider) && !is_outranked
+            self.before.companions.contains(&decider) && !is_outranked(rule, decider, &self.before.met)
         })
+    }
+
+    /// Whether the node that decided in the ring before does so in this one, and no other can have in between: every
+    /// majority has a node of the half that came along.
+    pub(crate) fn keeps_decider(&self, rule: &TieBreaker) -> bool {
+        self.before.quorate
+            && self.companion_votes() >= self.expected_votes.div_ceil(2)
+            && self.is_undisputed(rule)
+            && self.decider(rule).is_some_and(|decider| !is_outranked(rule, decider, self.members))
+    }
+}
+
+/// Whether one of these nodes decides ahead of that one.
+fn is_outranked(rule: &TieBreaker, node: NodeId, by: &BTreeSet<NodeId>) -> bool {
+    match rule {
+        TieBreaker::Lowest => by.iter().any(|other| *other < node),
+        TieBreaker::Highest => by.iter().any(|other| *other > node),
+        TieBreaker::List(list) => {
+            list.iter().take_while(|other| **other != node).any(|other| by.contains(other))
+        }
     }
 }
 

@@ -17,6 +17,7 @@ use crate::{
     nodes::{Nodes, Record, Tally},
     recalculate::{Recalculation, quorum},
     tie_breaker::{Before, Extremes, Split},
+    witness::Witnesses,
 };
 
 /// How far the ring is.
@@ -55,6 +56,7 @@ pub struct Votequorum {
     tracking: u32,
     extremes: Option<Extremes>,
     last_man_standing: LastManStanding,
+    pub(crate) witnesses: Witnesses,
     pub(crate) device: Device,
     /// Whether this process has told others that it is there.
     announced: bool,
@@ -89,6 +91,7 @@ impl Votequorum {
             tracking: ev_tracking.unwrap_or(0),
             extremes: None,
             last_man_standing: LastManStanding::default(),
+            witnesses: Witnesses::default(),
             device: Device::default(),
             announced: false,
             catching_up: false,
@@ -271,11 +274,14 @@ impl Votequorum {
     }
 
     fn end_window(&mut self, now: Instant) {
-        if !matches!(self.phase, Phase::Active(_)) || !self.last_man_standing.take_end(now) {
-            return;
-        }
-        if self.quorate && last_man_standing::is_applicable(&self.nodes) {
+        let Phase::Active(ring) = self.phase else { return };
+        let is_over = self.last_man_standing.take_end(now);
+        if is_over && self.quorate && last_man_standing::is_applicable(&self.nodes) {
+            let before = self.nodes.own().expected_votes;
             self.recalculate(Recalculation::ByNodes);
+            if self.nodes.own().expected_votes < before {
+                self.witnesses.votes_fell(ring, self.nodes.members().map(|(node, _)| node));
+            }
         }
     }
 
@@ -345,9 +351,10 @@ impl Votequorum {
     }
 
     fn decide(&mut self, votes: u32) {
-        if self.phase == Phase::NoRing {
+        self.witnesses.tie(false);
+        let Phase::Active(ring) = self.phase else {
             return self.set_quorate(false);
-        }
+        };
         if self.waiting_for_all && votes != self.nodes.own().expected_votes {
             assert!(!self.quorate, "who waits for all nodes is not quorate");
             return;
@@ -356,11 +363,16 @@ impl Votequorum {
         let split = self.split(votes);
         let may_be_lost = rule.is_some_and(|rule| split.may_be_lost(rule));
         let by_votes = self.quorum <= votes && !may_be_lost;
-        let quorate = by_votes || rule.is_some_and(|rule| split.is_won(rule)) || self.master_wins();
+        let by_tie = !by_votes && rule.is_some_and(|rule| split.is_won(rule));
         if by_votes {
+            if !rule.is_some_and(|rule| split.keeps_decider(rule)) {
+                self.witnesses.decider_chosen(ring, self.nodes.members().map(|(node, _)| node));
+            }
             self.extremes = Extremes::of(&self.nodes);
         }
-        self.set_quorate(quorate);
+        // Of two votes a majority is both, so the same node decides every time.
+        self.witnesses.tie(by_tie && self.nodes.own().expected_votes > 2);
+        self.set_quorate(by_votes || by_tie || self.master_wins());
     }
 
     fn split(&self, votes: u32) -> Split<'_> {

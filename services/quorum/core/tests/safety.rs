@@ -136,11 +136,11 @@ proptest! {
     /// Rings form one at a time, so that nodes go on from different ones, and break while they are activated.
     #[test]
     fn two_halves_never_both_win_a_tie_whatever_each_node_has_seen(
-        nodes in prop_oneof![Just(4u32), Just(6)],
+        nodes in 3u32..7,
         tie_breaker in tie_breaker(),
         rings in vec(some_rings(), 1..10),
     ) {
-        let mut cluster = cluster(&vec![1; nodes as usize], false, tie_breaker.as_ref());
+        let mut cluster = cluster(&vec![1; nodes as usize], nodes % 2 == 1, tie_breaker.as_ref());
         (1..=nodes).for_each(|node| cluster.start(node));
         cluster.form_ring(&up(&cluster));
         for (order, size, activated, is_split) in rings {

@@ -23,6 +23,7 @@ tables! {
     wait_for_all,
     last_man_standing,
     auto_tie_breaker,
+    witnesses,
     expected_override,
     nodes_come_and_go,
     allow_downscale,

@@ -25,6 +25,7 @@ mod round;
 mod separated;
 mod storing;
 mod update;
+mod witnesses;
 
 pub use locks::LOCK_LIFETIME;
 pub use reports::REPORT_IN_ORDER_WITHIN;
@@ -129,6 +130,8 @@ pub struct Replica {
     start_at: Option<Instant>,
     /// Replicas with a new disk for whose sake the last round did not go on.
     forgot: BTreeSet<NodeId>,
+    /// Witnesses for want of whom the last round did not go on.
+    unheard: Vec<NodeId>,
     /// Members whose messages have a format that this replica does not know.
     incompatible: BTreeMap<NodeId, u64>,
     requests: Requests,
@@ -173,6 +176,7 @@ impl Replica {
             update_doublings: 0,
             start_at: None,
             forgot: BTreeSet::new(),
+            unheard: Vec::new(),
             incompatible: BTreeMap::new(),
             requests: Requests::default(),
             barriers: Barriers::default(),
@@ -293,14 +297,18 @@ impl Replica {
         }
     }
 
-    /// Why nothing can be written for want of votes, or of the memory of members whose disk is new.
+    /// Why nothing can be written for want of votes, of the memory of members whose disk is new, or of witnesses.
     #[must_use]
     pub fn shortfall(&self) -> Shortfall {
         let shortfall = self.check_quorum().err().unwrap_or_else(|| {
             let absent = self.view.as_ref().map(|view| view.absent.clone());
             Shortfall { absent: absent.unwrap_or_default(), ..Shortfall::default() }
         });
-        Shortfall { forgot: self.forgot.iter().copied().collect(), ..shortfall }
+        Shortfall {
+            forgot: self.forgot.iter().copied().collect(),
+            unheard: self.unheard.clone(),
+            ..shortfall
+        }
     }
 
     /// Nodes that run a replica, in the group as it was last told.
@@ -398,7 +406,7 @@ impl Replica {
             self.quorate_view = before;
         }
         self.reason = Reason::QuorumChanged;
-        if !could && self.may_start() && self.start_at.is_some() {
+        if (!could || !self.unheard.is_empty()) && self.may_start() && self.start_at.is_some() {
             self.arm(now, Duration::ZERO);
         }
     }

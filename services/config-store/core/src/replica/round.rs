@@ -40,6 +40,7 @@ impl Replica {
         self.outbox.reset();
         self.group = Some(Group { ring, members, settled: true });
         self.forgot.clear();
+        self.unheard.clear();
         self.incompatible.clear();
         self.enter(Phase::Waiting, Reason::GroupChanged);
         self.arm(now, Duration::ZERO);
@@ -99,9 +100,10 @@ impl Replica {
     }
 
     fn start_round(&mut self) {
+        let answering = self.answering_members();
         let Some(group) = &self.group else { return };
         let ring = group.ring;
-        let participants = self.answering_members().unwrap_or_else(|| group.members.clone());
+        let participants = answering.unwrap_or_else(|| group.members.clone());
         self.rounds += 1;
         let Settings { node: starter, incarnation, .. } = self.settings;
         let round = RoundId { starter, incarnation, count: self.rounds };
@@ -109,12 +111,13 @@ impl Replica {
         self.send_control(Message::SyncStart { round, ring, participants });
     }
 
-    /// In an exchange that has waited too long: those that answered, if they have the votes.
-    fn answering_members(&self) -> Option<Vec<NodeId>> {
+    /// In an exchange that has waited too long: those that answered, if they have the votes and no witness is left out.
+    fn answering_members(&mut self) -> Option<Vec<NodeId>> {
         let Phase::Exchange(exchange) = &self.phase else { return None };
-        let answering: Vec<NodeId> = exchange.states.keys().copied().collect();
+        let states = exchange.states.clone();
+        let answering: Vec<NodeId> = states.keys().copied().collect();
         let enough = self.view.as_ref()?.check(&answering).is_ok();
-        (enough && !answering.is_empty()).then_some(answering)
+        (enough && !answering.is_empty() && self.hears_witnesses(&states)).then_some(answering)
     }
 
     pub(super) fn sync_start(

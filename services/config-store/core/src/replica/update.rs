@@ -38,7 +38,7 @@ impl Replica {
             unreachable!("states are complete only in an exchange within a group");
         };
         let (ring, states) = (group.ring, exchange.states);
-        if !self.remembers_enough(&states) {
+        if !self.remembers_enough(&states) || !self.hears_witnesses(&states) {
             return self.arm(now, self.settings.exchange_timeout);
         }
         let winner = sync::winner(&states);

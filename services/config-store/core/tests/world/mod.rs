@@ -171,6 +171,7 @@ impl World {
                 quorum,
                 votes,
                 absent,
+                witnesses: BTreeMap::new(),
             };
             for id in &component.machines {
                 self.machines.get_mut(id).unwrap().view = Some(view.clone());
