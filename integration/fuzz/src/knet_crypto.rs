@@ -1,4 +1,7 @@
-//! Nothing opens that was not sealed with the same key; what was sealed opens, once, unchanged.
+//! Nothing opens that was not sealed with the same key; what was sealed opens, once, unchanged. Who has the key, and
+//! signs any bytes at all, gets no further than with a packet that was sealed properly.
+
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use membership_core::knet::{
@@ -6,9 +9,13 @@ use membership_core::knet::{
     crypto::{Protection, SALT},
 };
 
-use crate::{feed::Feed, heap};
+use crate::{feed::Feed, heap, seeds};
 
-/// Settings for the first byte of an input.
+/// The second byte of an input that stands for the key of the recorded packets.
+pub const RECORDED_KEY: u8 = 0;
+static RECORDED: LazyLock<Vec<u8>> = LazyLock::new(seeds::recorded_key);
+
+/// Settings for the first two bytes of an input.
 #[must_use]
 pub fn settings(choice: u8, key: u8) -> CryptoConfig {
     let ciphers = [Cipher::None, Cipher::Aes128, Cipher::Aes192, Cipher::Aes256];
@@ -16,7 +23,7 @@ pub fn settings(choice: u8, key: u8) -> CryptoConfig {
     CryptoConfig {
         cipher: ciphers[usize::from(choice % 4)],
         hash: hashes[usize::from(choice / 4 % 6)],
-        key: vec![key; 128 + usize::from(key)].into(),
+        key: if key == RECORDED_KEY { RECORDED.clone() } else { vec![key; 128 + usize::from(key)] }.into(),
     }
 }
 
@@ -32,9 +39,17 @@ pub fn check(input: &[u8]) {
         let Some(protection) = protection else { return };
         let (at, bit) = (usize::from(feed.short()), feed.byte() % 8);
         let text = Bytes::copy_from_slice(feed.0);
-        if let Ok(clear) = protection.open(text.clone()) {
-            let salt = text.first_chunk::<SALT>().copied().unwrap_or_default();
-            assert_eq!(protection.seal(salt, &[&clear]), text, "opened, so it was sealed with this key");
+        let signer = Protection::new(&CryptoConfig { cipher: Cipher::None, ..config.clone() });
+        let signed = signer.ok().flatten().expect("there is a hash").seal([0; SALT], &[&text]);
+        for datagram in [&text, &signed] {
+            if let Ok(clear) = protection.open(datagram.clone()) {
+                let salt = datagram.first_chunk::<SALT>().copied().unwrap_or_default();
+                assert_eq!(
+                    protection.seal(salt, &[&clear]),
+                    datagram,
+                    "opened, so it was sealed with this key"
+                );
+            }
         }
         if text.is_empty() && config.cipher == Cipher::None {
             return;

@@ -37,7 +37,7 @@ pub fn all() -> BTreeMap<&'static str, Vec<Vec<u8>>> {
             of_target.push(seed);
         }
     };
-    let clear: Vec<(u8, Bytes)> = ["knet-3node-plain.pcap", "knet-2node-2links-passive.pcap"]
+    let clear: Vec<(u8, Bytes)> = ["knet/knet-3node-plain.pcap", "knet/knet-2node-2links-passive.pcap"]
         .iter()
         .flat_map(|name| datagrams(name))
         .collect();
@@ -52,7 +52,12 @@ pub fn all() -> BTreeMap<&'static str, Vec<Vec<u8>>> {
     }
     links_seeds(&clear, &mut put);
     crypto_seeds(&mut put);
-    for packet in &ring {
+    // One of each kind and length from the other transports comes first: what knet carried would fill the limit.
+    let plain =
+        files(&format!("{DATA}/udp")).into_iter().flat_map(|(name, _)| datagrams(&format!("udp/{name}")));
+    let kinds: BTreeMap<_, _> =
+        plain.map(|(_, packet)| ((packet.get(3).copied(), packet.len()), packet)).collect();
+    for packet in kinds.values().chain(&ring) {
         put("totem", packet.to_vec());
     }
     stack_seeds(&ring, &mut put);
@@ -117,6 +122,11 @@ fn unhex(text: &str) -> Option<Bytes> {
     (0..text.len()).step_by(2).map(digit).collect()
 }
 
+/// The key of the encrypted captures.
+pub(crate) fn recorded_key() -> Vec<u8> {
+    hex_lines("knet/authkey.hex", 0).concat()
+}
+
 /// The field with this number of each line that is no comment, as bytes.
 fn hex_lines(name: &str, field: usize) -> Vec<Bytes> {
     let text = String::from_utf8(read(name)).expect("text");
@@ -126,7 +136,7 @@ fn hex_lines(name: &str, field: usize) -> Vec<Bytes> {
 
 /// UDP datagrams of a classic pcap of Ethernet and IPv4: last byte of the sender's address, payload.
 fn datagrams(name: &str) -> Vec<(u8, Bytes)> {
-    let file = Bytes::from(read(&format!("knet/{name}")));
+    let file = Bytes::from(read(name));
     let (mut at, mut found) = (24, Vec::new());
     while at + 16 <= file.len() {
         let length = u32::from_le_bytes(file[at + 8..at + 12].try_into().expect("four bytes")) as usize;
@@ -175,8 +185,17 @@ fn crypto_seeds(put: &mut impl FnMut(&'static str, Vec<u8>)) {
         let sealed = protection.seal([9; SALT], &[b"a packet of the ring"]);
         put("knet_crypto", [&[choice, key, 0, 0, 0][..], &sealed].concat());
     }
-    for (_, datagram) in datagrams("knet-3node-aes256-sha256.pcap").iter().take(20) {
-        put("knet_crypto", [&[15, 1, 3, 0, 2][..], datagram].concat());
+    let (aes256_sha256, digest) = (15, 32);
+    let head = [aes256_sha256, knet_crypto::RECORDED_KEY, 3, 0, 2];
+    let protection =
+        Protection::new(&knet_crypto::settings(head[0], head[1])).ok().flatten().expect("a cipher");
+    for name in ["knet/knet-3node-aes256-sha256.pcap", "knet/knet-2node-aes256-sha256-nss.pcap"] {
+        for (_, datagram) in datagrams(name).iter().take(40) {
+            assert!(protection.open(datagram.clone()).is_ok(), "{name} is of the recorded key");
+            put("knet_crypto", [&head[..], datagram].concat());
+            // The target signs it again, whatever becomes of it.
+            put("knet_crypto", [&head[..], &datagram[..datagram.len() - digest]].concat());
+        }
     }
 }
 
@@ -236,7 +255,8 @@ fn message_seeds(ring: &[Bytes], put: &mut impl FnMut(&'static str, Vec<u8>)) {
         put("totempg", seed);
     }
     let mut groups = vec![0, 0b0000_0111];
-    let mut votes = vec![0, 1, 3, 3, 0, 0, 1, 1, 0];
+    // One of three votes, and a ring of nodes 1 to 3 that synchronises; see `votequorum`.
+    let mut votes = vec![0, 1, 3, 3, 0, 2, 1, 2, 0];
     for message in messages {
         match Group::split(message) {
             Some((Group::Sync, message)) => put("sync", message.to_vec()),
@@ -248,7 +268,8 @@ fn message_seeds(ring: &[Bytes], put: &mut impl FnMut(&'static str, Vec<u8>)) {
                 }
                 Some(5) => {
                     put("votequorum", message.to_vec());
-                    votes.extend([8, 0]);
+                    // From the node that it is about.
+                    votes.extend([9, message.get(16).map_or(0, |node| node.saturating_sub(1))]);
                     put_piece(&mut votes, &message);
                 }
                 _ => put("services", message.to_vec()),

@@ -42,9 +42,14 @@ fn engine(mut feed: Feed<'_>) {
     while !feed.is_empty() {
         let input = match feed.byte() % 16 {
             0 => {
-                let members: Vec<_> =
-                    [me].into_iter().chain((0..feed.byte() % 4).map(|_| feed.node(5))).collect();
-                Input::SyncStarted { ring: ring(&mut feed), transitional: vec![me], members }
+                let counts = feed.byte();
+                let (others, came) = (counts % 4, 1 + counts / 4 % 4);
+                let members: Vec<_> = [me].into_iter().chain((0..others).map(|_| feed.node(5))).collect();
+                Input::SyncStarted {
+                    ring: ring(&mut feed),
+                    transitional: members.iter().copied().take(usize::from(came)).collect(),
+                    members,
+                }
             }
             1 => Input::SyncActivated { ring: ring(&mut feed) },
             2 => Input::SyncAborted,
