@@ -6,6 +6,8 @@ TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 BIN := $(TARGET_DIR)/debug
 # How many seeds of the simulator `make test` runs.
 SEEDS ?= 1..200
+# Rounds of random faults in a ring with corosync's nodes, over each of two transports.
+export INTEROP_ROUNDS ?= 100
 # The lock file says what is built; the same packages are always built together, so that nothing is built twice.
 FLAGS := --workspace --locked
 # The tests that run whole nodes, for cargo-nextest; and their files.
@@ -17,7 +19,7 @@ NODE_TESTS := $(patsubst %.rs,--test %,$(notdir $(wildcard \
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 .NOTPARALLEL:
-.PHONY: help demo build test deps deps-demo deps-test format lint unit docs licences simulate python browser monitoring cluster package bench bench-short clean web
+.PHONY: help demo build test deps deps-demo deps-test format lint unit docs licences simulate python browser monitoring cluster interop package bench bench-short clean web
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 12
@@ -87,6 +89,9 @@ cluster: build deps-test ## Real daemons, on the playground and in a ring with c
 	else \
 	    $(CARGO) test $(FLAGS) $(NODE_TESTS) --no-fail-fast -- --test-threads 2; \
 	fi
+
+interop: build deps-test ## Of these, the rings with corosync's nodes alone, as root: make interop INTEROP_ROUNDS=200
+	$(CARGO) test $(FLAGS) $(patsubst %.rs,--test %,$(notdir $(wildcard integration/interop/tests/*.rs))) --no-fail-fast -- --test-threads 2
 
 package: build deps-test ## Make the Debian package, ask lintian, and run it under a real systemd
 	integration/systemd/run-tests "$$(scripts/package)"

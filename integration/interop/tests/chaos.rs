@@ -22,7 +22,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 const MIX: [Kind; 5] = [Quorate, Corosync, Quorate, Corosync, Quorate];
 const NODES: std::ops::RangeInclusive<u32> = 1..=5;
-/// Rounds unless the environment says otherwise: for `make test`.
+/// Rounds unless the environment says otherwise, as `make test` does.
 const ROUNDS: u64 = 4;
 /// The same over knet, where a ring takes longer to come back.
 const ROUNDS_KNET: u64 = 2;

@@ -1,7 +1,11 @@
-//! Rings of thirty-two nodes. The mixed one and the measurement are too much for every run:
+//! Rings of thirty-two nodes, and how well a loss is noticed. The mixed one and the measurements are too much for every run:
 //! `docs/protocols/scale.md` has the commands and what was measured.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::{Arc, Weak},
+    thread,
+    time::{Duration, Instant},
+};
 
 use anyhow::Context as _;
 use interop_tests::{
@@ -107,5 +111,34 @@ async fn time_from_sigkill_to_the_next_quorate_membership() -> anyhow::Result<()
         times.sort_unstable();
         println!("{nodes} nodes: {times:?} ms; wanted: under {wanted_seconds} s");
     }
+    Ok(())
+}
+
+/// Keeps every core busy twice over, until the result is dropped.
+fn full_load() -> anyhow::Result<Arc<()>> {
+    let alive = Arc::new(());
+    for _ in 0..2 * thread::available_parallelism()?.get() {
+        let wanted = Arc::downgrade(&alive);
+        thread::spawn(move || while Weak::strong_count(&wanted) > 0 {});
+    }
+    Ok(alive)
+}
+
+#[tokio::test]
+#[ignore = "ten minutes of all cores"]
+async fn no_false_alarm_in_ten_minutes_under_full_load() -> anyhow::Result<()> {
+    const ALL: [u32; 3] = [1, 2, 3];
+    let Some(mut ring) = Ring::created(3).await? else { return Ok(()) };
+    for id in ALL {
+        ring[id].start().await?;
+    }
+    let before = ring.agree(&ALL).await?.ring;
+
+    let load = full_load()?;
+    // The time that passes is what is tested.
+    tokio::time::sleep(Duration::from_secs(600)).await;
+    drop(load);
+
+    assert_eq!(ring.agree(&ALL).await?.ring, before, "there was a new ring");
     Ok(())
 }

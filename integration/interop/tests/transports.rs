@@ -1,7 +1,7 @@
 //! One ring of both kinds on every transport: it forms from either side, carries messages of all sizes, loses nodes and
 //! packets, is divided and healed.
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use interop_tests::{
     Kind::{self, Corosync, Quorate},
     Node, PATIENCE, Ring, Timers,
@@ -19,6 +19,7 @@ use quorate_proto::membership::v1::{
 const ONE_TWO: [Kind; 3] = [Quorate, Corosync, Corosync];
 const TWO_ONE: [Kind; 3] = [Corosync, Quorate, Quorate];
 const THREE_TWO: [Kind; 5] = [Quorate, Corosync, Quorate, Corosync, Quorate];
+const MIXES: [&[Kind]; 3] = [&ONE_TWO, &TWO_ONE, &THREE_TWO];
 
 /// Small, about a packet, about a fragment of knet, many fragments, the largest that corosync's library takes whole.
 const SIZES: [(usize, u64); 5] = [(64, 200), (1390, 40), (20_000, 8), (65_536, 4), (1_000_000, 1)];
@@ -37,8 +38,8 @@ async fn exchange(ring: &Ring, ids: &[u32], group: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Started one after the other in this order, killed and started again, divided and healed; then either kind
-/// changes the expected votes.
+/// Started one after the other in this order, killed and started again, stopped, paused, divided and healed; then either
+/// kind changes the expected votes.
 async fn lives(kinds: &[Kind], wire: Wire, order: &[u32]) -> anyhow::Result<()> {
     let Some(mut ring) = Ring::new(kinds, Timers::SHORT.over(wire))? else { return Ok(()) };
     let mut members = Vec::new();
@@ -60,6 +61,19 @@ async fn lives(kinds: &[Kind], wire: Wire, order: &[u32]) -> anyhow::Result<()> 
     }
     exchange(&ring, &members, "killed").await?;
 
+    // Nodes 1 and 2 are of different kinds in every mix.
+    for id in [1, 2] {
+        let rest: Vec<u32> = members.iter().copied().filter(|other| *other != id).collect();
+        ring[id].stop().await?;
+        ring.agree(&rest).await?;
+        ring[id].start().await?;
+        ring.agree(&members).await?;
+        ring[id].pause()?;
+        ring.agree(&rest).await?;
+        ring[id].resume()?;
+        ring.agree(&members).await?;
+    }
+
     ring.separate(&members[..1])?;
     ring.agree(&members[..1]).await?;
     ring.agree(&members[1..]).await?;
@@ -67,7 +81,6 @@ async fn lives(kinds: &[Kind], wire: Wire, order: &[u32]) -> anyhow::Result<()> 
     ring.agree(&members).await?;
     exchange(&ring, &members, "healed").await?;
 
-    // Nodes 1 and 2 are of different kinds in every mix.
     let votes = u32::try_from(members.len())?;
     for (id, expected) in [(1, votes + 2), (2, votes + 1)] {
         ring[id].set_expected(expected).await?;
@@ -79,6 +92,11 @@ async fn lives(kinds: &[Kind], wire: Wire, order: &[u32]) -> anyhow::Result<()> 
 #[tokio::test]
 async fn one_of_ours_starts_a_ring_of_unicast() -> anyhow::Result<()> {
     lives(&ONE_TWO, Udpu, &[1, 2, 3]).await
+}
+
+#[tokio::test]
+async fn two_of_ours_join_a_ring_of_unicast() -> anyhow::Result<()> {
+    lives(&TWO_ONE, Udpu, &[1, 2, 3]).await
 }
 
 #[tokio::test]
@@ -260,53 +278,81 @@ async fn trusts_link(node: &Node, link: u32) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn a_link_that_fails_is_replaced_by_the_other_and_shown_by_both_kinds() -> anyhow::Result<()> {
-    each_link_fails(KnetTwoLinks).await
+    for kinds in MIXES {
+        each_link_fails(kinds, KnetTwoLinks).await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
 async fn either_of_two_active_links_in_clear_may_fail() -> anyhow::Result<()> {
-    each_link_fails(KnetPlainActive).await
+    for kinds in MIXES {
+        each_link_fails(kinds, KnetPlainActive).await?;
+    }
+    Ok(())
 }
 
-/// One link after the other fails and comes back; the ring stays as it is.
-async fn each_link_fails(wire: Wire) -> anyhow::Result<()> {
-    let kinds = [Quorate, Corosync, Quorate, Corosync];
-    let Some(mut ring) = Ring::formed(&kinds, Timers::PATIENT.over(wire)).await? else {
-        return Ok(());
-    };
-    for link in [0, 1] {
-        for (ours, theirs) in [(1, 2), (3, 4)] {
-            shows_link(&ring[ours], link, true).await?;
-            corosync_shows_link(&ring[theirs], link, true).await?;
-            trusts_link(&ring[theirs], link).await?;
-        }
-    }
-
-    let whole = ring.agree(&[1, 2, 3, 4]).await?.ring;
-    for link in [0, 1] {
-        for node in ring.nodes() {
-            node.set_link(link, false)?;
-        }
-        shows_link(&ring[1], link, false).await?;
-        corosync_shows_link(&ring[2], link, false).await?;
-        exchange(&ring, &[1, 2, 3, 4], &format!("without{link}")).await?;
-        ensure!(ring.agree(&[1, 2, 3, 4]).await?.ring == whole, "the loss of link {link} changed the ring");
-        for node in ring.nodes() {
-            node.set_link(link, true)?;
-        }
-        // All have it back before they lose the other one.
-        for (ours, theirs) in [(1, 2), (3, 4)] {
-            shows_link(&ring[ours], link, true).await?;
-            corosync_shows_link(&ring[theirs], link, true).await?;
+/// Waits until every node shows a link as up, or as down.
+async fn all_show_link(ring: &Ring, link: u32, up: bool) -> anyhow::Result<()> {
+    for node in ring.nodes() {
+        match node.kind() {
+            Quorate => shows_link(node, link, up).await?,
+            Corosync => corosync_shows_link(node, link, up).await?,
         }
     }
     Ok(())
 }
 
-/// Packets get lost below knet's fragments, too. All nodes send these messages at a time, so many times over.
+/// One link after the other fails and comes back; the ring stays as it is.
+async fn each_link_fails(kinds: &[Kind], wire: Wire) -> anyhow::Result<()> {
+    let Some(mut ring) = Ring::formed(kinds, Timers::PATIENT.over(wire)).await? else {
+        return Ok(());
+    };
+    let all: Vec<u32> = ring.nodes().iter().map(Node::id).collect();
+    for link in [0, 1] {
+        all_show_link(&ring, link, true).await?;
+        for theirs in ring.nodes().iter().filter(|node| node.kind() == Corosync) {
+            trusts_link(theirs, link).await?;
+        }
+    }
+
+    let whole = ring.agree(&all).await?.ring;
+    for link in [0, 1] {
+        for node in ring.nodes() {
+            node.set_link(link, false)?;
+        }
+        all_show_link(&ring, link, false).await?;
+        exchange(&ring, &all, &format!("without{link}")).await?;
+        ensure!(
+            ring.agree(&all).await?.ring == whole,
+            "the loss of link {link} changed the ring of {kinds:?}"
+        );
+        for node in ring.nodes() {
+            node.set_link(link, true)?;
+        }
+        // All have it back before they lose the other one.
+        all_show_link(&ring, link, true).await?;
+    }
+    Ok(())
+}
+
+/// Packets get lost below knet's fragments, too. In each mix all nodes send these messages at a time, so many times over.
 async fn lossy(wire: Wire, percent: u32, sizes: &[(usize, u64)], rounds: u64) -> anyhow::Result<()> {
-    let kinds = [Quorate, Corosync, Corosync, Quorate];
-    let Some(mut ring) = Ring::formed(&kinds, Timers::LOSSY.over(wire)).await? else { return Ok(()) };
+    for kinds in MIXES {
+        let Some(ring) = Ring::formed(kinds, Timers::LOSSY.over(wire)).await? else { return Ok(()) };
+        loses_no_message(ring, percent, sizes, rounds)
+            .await
+            .with_context(|| format!("{kinds:?} over {wire:?}"))?;
+    }
+    Ok(())
+}
+
+async fn loses_no_message(
+    mut ring: Ring,
+    percent: u32,
+    sizes: &[(usize, u64)],
+    rounds: u64,
+) -> anyhow::Result<()> {
     ring.lose(percent)?;
     let nodes: Vec<&Node> = ring.nodes().iter().collect();
     let mut members = join_all(&nodes, "lossy").await?;
@@ -320,7 +366,8 @@ async fn lossy(wire: Wire, percent: u32, sizes: &[(usize, u64)], rounds: u64) ->
         }
         same_sequence(&mut members, count).await?;
     }
-    ring.agree(&[1, 2, 3, 4]).await?;
+    let all: Vec<u32> = ring.nodes().iter().map(Node::id).collect();
+    ring.agree(&all).await?;
     Ok(())
 }
 
@@ -336,15 +383,16 @@ async fn ten_percent_of_loss_on_an_encrypted_ring_lose_no_message() -> anyhow::R
 }
 
 #[tokio::test]
-async fn one_percent_of_loss_loses_no_message_of_multicast_or_of_knet_in_clear() -> anyhow::Result<()> {
-    for wire in [Udp, KnetPlain] {
+async fn one_percent_of_loss_loses_no_message_on_any_transport_in_clear() -> anyhow::Result<()> {
+    for wire in [Udpu, Udp, KnetPlain] {
         lossy(wire, 1, &[(100, 60), (3000, 20), (20_000, 2)], 1).await?;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn ten_percent_of_loss_lose_no_message_of_multicast_or_of_knet_in_clear() -> anyhow::Result<()> {
+async fn ten_percent_of_loss_lose_no_message_on_any_transport_in_clear() -> anyhow::Result<()> {
+    lossy(Udpu, 10, &[(100, 4), (20_000, 2)], 3).await?;
     lossy(Udp, 10, &[(100, 4), (20_000, 2)], 3).await?;
     lossy(KnetPlain, 10, &[(100, 4), (1200, 2)], 3).await
 }
