@@ -68,12 +68,15 @@ impl QuorumHandle {
         lifetime: Option<Duration>,
     ) -> Result<QuorumStatus, Error> {
         let mut states = std::pin::pin!(self.watch());
+        // As many votes may be expected already.
+        let earlier = self.status().expected_override;
         let (answer, accepted) = oneshot::channel();
         self.send(Command::SetExpected { votes, lifetime, answer }).await?;
         accepted.await.map_err(|_| Error::Stopping)??;
         let in_force = async {
             while let Some(status) = states.next().await {
-                if status.ring_present && status.expected_votes == votes {
+                let is_new = status.expected_override.is_some() && status.expected_override != earlier;
+                if status.ring_present && status.expected_votes == votes && is_new {
                     return Some(status);
                 }
             }

@@ -85,6 +85,21 @@ async fn an_override_is_in_force_once_the_ring_has_delivered_it() {
 }
 
 #[tokio::test]
+async fn an_override_with_the_votes_that_are_expected_already_is_answered_with_its_end() {
+    let mut node = Node::start(Some(&three_nodes()));
+    let mut watch = node.watch().await;
+    let mut link = node.attached().await;
+    link.form_ring(8, &ALL).await;
+    watch.until(|status| status.quorate).await;
+    let lifetime = std::time::Duration::from_secs(600).try_into().ok();
+
+    let answer = node.client().set_expected(SetExpectedRequest { expected_votes: 3, lifetime }).await;
+
+    let overridden = answer.unwrap().into_inner().status.unwrap().expected_override;
+    assert!(overridden.is_some_and(|it| it.expires.is_some()), "{overridden:?}");
+}
+
+#[tokio::test]
 async fn without_a_ring_expected_votes_cannot_be_overridden() {
     let node = Node::start(Some(&three_nodes()));
     node.watch().await;
