@@ -190,6 +190,8 @@ mod tests {
         }
         let expected_votes = votes.iter().sum();
         let (members, before_members) = (ids(part), ids(before));
+        let mut last = Before::new(before_members, true);
+        last.go_on_with(&members.iter().copied().collect::<Vec<_>>());
         let extremes = Extremes { lowest: id(before[0]), highest: id(before[before.len() - 1]) };
         Split {
             nodes: &nodes,
@@ -198,7 +200,7 @@ mod tests {
             expected_votes,
             wait_for_all,
             members: &members,
-            before: &Before::new(before_members, true),
+            before: &last,
             extremes: Some(extremes),
         }
         .is_won(rule)
