@@ -134,7 +134,7 @@ fn hex_lines(name: &str, field: usize) -> Vec<Bytes> {
     lines.filter_map(|line| unhex(line.split(' ').nth(field)?)).collect()
 }
 
-/// UDP datagrams of a classic pcap of Ethernet and IPv4: last byte of the sender's address, payload.
+/// Unfragmented UDP datagrams of a classic pcap of Ethernet and IPv4: last byte of the sender's address, payload.
 fn datagrams(name: &str) -> Vec<(u8, Bytes)> {
     let file = Bytes::from(read(name));
     let (mut at, mut found) = (24, Vec::new());
@@ -142,6 +142,10 @@ fn datagrams(name: &str) -> Vec<(u8, Bytes)> {
         let length = u32::from_le_bytes(file[at + 8..at + 12].try_into().expect("four bytes")) as usize;
         let frame = file.slice(at + 16..at + 16 + length);
         at += 16 + length;
+        let is_fragment = u16::from_be_bytes([frame[20], frame[21]]) & 0x3fff != 0;
+        if is_fragment {
+            continue;
+        }
         let udp = 14 + usize::from(frame[14] & 15) * 4;
         let end = udp + usize::from(u16::from_be_bytes([frame[udp + 4], frame[udp + 5]]));
         found.push((frame[29], frame.slice(udp + 8..end)));
