@@ -12,6 +12,8 @@
 //! There is no protection against replay and no derivation of keys: that is the format of the
 //! reference. Source: knet specification, section 7.
 
+mod lanes;
+
 use std::fmt;
 
 use aes::{
@@ -20,6 +22,7 @@ use aes::{
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, Mac as _};
+use lanes::{LANES, LANES_MIN};
 use md5::Md5;
 use sha1::Sha1;
 use sha2::{Sha256, Sha384, Sha512};
@@ -211,6 +214,32 @@ impl Protection {
     /// is not used.
     #[must_use]
     pub fn seal(&self, salt: [u8; SALT], pieces: &[&[u8]]) -> Bytes {
+        let mut out = self.lay_out(salt, pieces);
+        if let Some(cipher) = &self.cipher {
+            cipher.encrypt(salt, &mut out[SALT..]);
+        }
+        self.mac.append(&mut out);
+        out.freeze()
+    }
+
+    /// The same as [`Protection::seal`] for each packet, in less time: CBC waits for every block before it begins the next, and
+    /// meanwhile the processor can work on those of other packets.
+    pub(super) fn seal_all<'a>(
+        &self,
+        packets: impl Iterator<Item = ([u8; SALT], [&'a [u8]; 3])>,
+    ) -> Vec<Bytes> {
+        let mut all: Vec<BytesMut> = packets.map(|(salt, pieces)| self.lay_out(salt, &pieces)).collect();
+        for some in all.chunks_mut(LANES) {
+            if let Some(cipher) = &self.cipher {
+                cipher.encrypt_side_by_side(some);
+            }
+            some.iter_mut().for_each(|out| self.mac.append(out));
+        }
+        all.into_iter().map(BytesMut::freeze).collect()
+    }
+
+    /// Salt, packet and padding, still in clear, with room for the HMAC.
+    fn lay_out(&self, salt: [u8; SALT], pieces: &[&[u8]]) -> BytesMut {
         let length: usize = pieces.iter().map(|piece| piece.len()).sum();
         let mut out = BytesMut::with_capacity(SALT + length + BLOCK + self.mac.length());
         if self.cipher.is_some() {
@@ -219,13 +248,11 @@ impl Protection {
         for piece in pieces {
             out.put_slice(piece);
         }
-        if let Some(cipher) = &self.cipher {
+        if self.cipher.is_some() {
             let padding = BLOCK - length % BLOCK;
             out.put_bytes(u8::try_from(padding).expect("padding is at most a block"), padding);
-            cipher.encrypt(salt, &mut out[SALT..]);
         }
-        self.mac.append(&mut out);
-        out.freeze()
+        out
     }
 
     /// Authenticates a datagram and returns the packet in it. The memory of the datagram is reused
@@ -282,6 +309,20 @@ impl Aes {
             Self::Aes128(key) => run(cbc::Encryptor::inner_iv_init(&**key, &iv.into()), blocks),
             Self::Aes192(key) => run(cbc::Encryptor::inner_iv_init(&**key, &iv.into()), blocks),
             Self::Aes256(key) => run(cbc::Encryptor::inner_iv_init(&**key, &iv.into()), blocks),
+        }
+    }
+
+    /// Encrypts up to [`LANES`] packets in place, each of which is its IV and whole blocks.
+    fn encrypt_side_by_side(&self, packets: &mut [BytesMut]) {
+        match self {
+            _ if packets.len() < LANES_MIN => {
+                for (iv, blocks) in packets.iter_mut().filter_map(|packet| packet.split_first_chunk_mut()) {
+                    self.encrypt(*iv, blocks);
+                }
+            }
+            Self::Aes128(key) => lanes::encrypt(&**key, packets),
+            Self::Aes192(key) => lanes::encrypt(&**key, packets),
+            Self::Aes256(key) => lanes::encrypt(&**key, packets),
         }
     }
 

@@ -45,20 +45,23 @@ impl Links {
         let fragments = count(packet.len(), size).ok_or(Drop::TooLong)?;
         self.seq = next_seq(self.seq);
         self.stats.sent += 1;
-        for (number, piece) in (1..=fragments).zip(packet.chunks(size)) {
-            let header = DataHeader {
-                seq: self.seq,
-                compression: 0,
-                to_all: u8::from(to == Destination::All),
-                fragments,
-                fragment: if fragments == 1 { 0 } else { number },
-                channel: 0,
-            };
-            let knet = data_head(self.config.me, &header);
+        let header = |number| DataHeader {
+            seq: self.seq,
+            compression: 0,
+            to_all: u8::from(to == Destination::All),
+            fragments,
+            fragment: if fragments == 1 { 0 } else { number },
+            channel: 0,
+        };
+        let heads: Vec<_> =
+            (1..=fragments).map(|number| data_head(self.config.me, &header(number))).collect();
+        let pieces = heads.iter().zip(packet.chunks(size)).enumerate().map(|(index, (knet, piece))| {
             // The head of the ring packet, with its target, is in the first piece.
             let (totem, rest) =
-                if number == 1 { (&head[..], &piece[TOTEM_HEADER..]) } else { (&[][..], piece) };
-            let datagram = self.crypto.seal(&[knet.as_slice(), totem, rest]);
+                if index == 0 { (&head[..], &piece[TOTEM_HEADER..]) } else { (&[][..], piece) };
+            [knet.as_slice(), totem, rest]
+        });
+        for datagram in self.crypto.seal_all(pieces) {
             for route in routes.iter() {
                 for &node in &route.nodes {
                     self.count_tx(node, route.link, |tx| tx.data.count(datagram.len()));

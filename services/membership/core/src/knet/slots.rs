@@ -76,15 +76,21 @@ impl Slots {
     /// The datagram of a packet that is given in pieces. Allocates once.
     pub(super) fn seal(&mut self, pieces: &[&[u8]]) -> Bytes {
         if let Some(protection) = &self.sending {
-            let mut salt = [0; SALT];
-            self.salts.fill_bytes(&mut salt);
-            return protection.seal(salt, pieces);
+            return protection.seal(salt(&mut self.salts), pieces);
         }
         let mut clear = BytesMut::with_capacity(pieces.iter().map(|piece| piece.len()).sum());
         for piece in pieces {
             clear.put_slice(piece);
         }
         clear.freeze()
+    }
+
+    /// The datagrams of several packets, each in three pieces.
+    pub(super) fn seal_all<'a>(&mut self, packets: impl Iterator<Item = [&'a [u8]; 3]>) -> Vec<Bytes> {
+        let Some(protection) = &self.sending else {
+            return packets.map(|pieces| self.seal(&pieces)).collect();
+        };
+        protection.seal_all(packets.map(|pieces| (salt(&mut self.salts), pieces)))
     }
 
     /// The packet of a datagram.
@@ -103,4 +109,10 @@ impl Slots {
         let accepts_clear = self.sending.is_none() || matches!(self.other, Some(None));
         if accepts_clear { Ok(datagram) } else { Err(refused) }
     }
+}
+
+fn salt(salts: &mut ChaCha20Rng) -> [u8; SALT] {
+    let mut salt = [0; SALT];
+    salts.fill_bytes(&mut salt);
+    salt
 }

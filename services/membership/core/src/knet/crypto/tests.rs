@@ -203,3 +203,16 @@ proptest! {
         prop_assert!(protection(cipher, hash).open(bytes.into()).is_err());
     }
 }
+
+proptest! {
+    #[test]
+    fn packets_that_are_sealed_side_by_side_are_those_that_are_sealed_one_by_one(
+        cipher in prop::sample::select(&CIPHERS[..]),
+        packets in prop::collection::vec((any::<[u8; SALT]>(), prop::collection::vec(any::<u8>(), 0..100)), 0..20),
+    ) {
+        let protection = protection(cipher, Hash::Sha256);
+        let one_by_one: Vec<_> = packets.iter().map(|(salt, packet)| protection.seal(*salt, &[packet])).collect();
+        let in_pieces = packets.iter().map(|(salt, packet)| (*salt, [&[][..], packet, &[]]));
+        prop_assert_eq!(protection.seal_all(in_pieces), one_by_one);
+    }
+}
