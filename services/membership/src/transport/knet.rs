@@ -95,6 +95,15 @@ impl KnetConfig {
         }
     }
 
+    /// The settings of one of so many `links` while the timeout of the token is `token`, and not the `configured` one.
+    fn link_in_force(&self, link: u8, links: usize, configured: Duration, token: Duration) -> LinkSettings {
+        // By the fast timers one lost ping takes a link down, and the token with it if there is no other.
+        let last_link_timeout = self.link(link, configured).ping_timeout;
+        let settings = LinkSettings { last_link_timeout, ..self.link(link, token) };
+        let interval = self.interfaces.get(&link).and_then(|interface| interface.knet_ping_interval);
+        if links == 1 && interval.unwrap_or(0) == 0 { settings.as_only_link() } else { settings }
+    }
+
     /// Timers follow the token timeout, so that a link is given up before the token is.
     fn link(&self, link: u8, token: Duration) -> LinkSettings {
         let Some(interface) = self.interfaces.get(&link) else {
@@ -121,11 +130,7 @@ impl KnetConfig {
 }
 
 fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Result<CheckedConfig, Error> {
-    // By the fast timers one lost ping takes a link down, and the token with it if there is no other.
-    let settings = |link| LinkSettings {
-        last_link_timeout: knet.link(link, config.params.token).ping_timeout,
-        ..knet.link(link, token)
-    };
+    let settings = |link| knet.link_in_force(link, config.ports.len(), config.params.token, token);
     let links = knet::Config {
         link_mode: match knet.link_mode {
             LinkMode::Passive => knet::LinkMode::Passive,
@@ -484,5 +489,29 @@ impl Knet {
     pub(super) fn dropped(&self) -> Vec<(&'static str, u64)> {
         let stats = self.links.stats();
         knet::Drop::ALL.into_iter().map(|reason| (reason.name(), stats.dropped(reason))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_single_link_with_fast_timers_and_no_interval_of_its_own_is_pinged_less_often() {
+        let calm = |links, token, interface: &str| {
+            let text = format!(
+                "totem {{\nversion: 2\ncluster_name: lab\nconfig_version: 1\nsecauth: on\n\
+                 interface {{\nlinknumber: 0\n{interface}\n}}\n}}\n\
+                 nodelist {{\nnode {{\nname: hp1\nnodeid: 1\nring0_addr: 127.0.0.1\n}}\n}}\n\
+                 quorum {{\nprovider: corosync_votequorum\n}}\n"
+            );
+            let conf = corosync_conf::ClusterConf::parse(&text).expect("valid");
+            let knet = KnetConfig::new(&conf.totem, Vec::new());
+            let [configured, token] = [1125, token].map(Duration::from_millis);
+            knet.link_in_force(0, links, configured, token).calm_interval.as_millis()
+        };
+
+        assert_eq!(calm(1, 337, ""), 142);
+        assert_eq!([calm(2, 337, ""), calm(1, 1125, ""), calm(1, 337, "knet_ping_interval: 20")], [0; 3]);
     }
 }

@@ -36,6 +36,9 @@ pub struct LinkSettings {
     pub ping_timeout: Duration,
     /// The last usable link to a host is kept for at least this long without a pong: there is nothing to fail over to.
     pub last_link_timeout: Duration,
+    /// The next ping waits for this long while all are answered, if that is longer than `ping_interval`; after one that is not, they
+    /// follow each other at half of `ping_interval`. For a link that stays a host's last one.
+    pub calm_interval: Duration,
     /// `knet_ping_precision`, default 2048: samples that the average latency is taken over.
     pub ping_precision: u32,
     /// `knet_pong_count`, default 2: good pongs before the one that brings the link up.
@@ -55,9 +58,17 @@ impl LinkSettings {
             ping_interval: share(2 * u64::from(pong_count)),
             ping_timeout: share(u64::from(pong_count)),
             last_link_timeout: Duration::ZERO,
+            calm_interval: Duration::ZERO,
             ping_precision: 2048,
             pong_count,
         }
+    }
+
+    /// For the only link that there is: nothing is gained by early news of it, and every ping wakes two nodes. It is pinged so
+    /// rarely that it still outlasts a silence of 2.5 times `ping_timeout`: by default a quarter more than the token does.
+    #[must_use]
+    pub fn as_only_link(self) -> Self {
+        Self { calm_interval: self.last_link_timeout.saturating_sub(self.ping_timeout * 5 / 2), ..self }
     }
 }
 

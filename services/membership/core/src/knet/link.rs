@@ -1,6 +1,6 @@
 //! One link to one host: pings and pongs, up and down, and the discovery of its MTU.
 //!
-//! - a ping goes out every `ping_interval`, whatever the state
+//! - a ping goes out every `ping_interval`, whatever the state; but see `calm_interval`
 //! - the pong after `pong_count` good ones brings the link up, if the average latency is below the
 //!   adjusted timeout
 //! - no pong for the adjusted timeout takes it down
@@ -55,6 +55,7 @@ pub(super) struct Link {
     /// `false` after a discovery in which not even the least size passed.
     mtu_valid: bool,
     mtu: u16,
+    last_ping: Instant,
     next_ping: Instant,
     last_pong: Option<Instant>,
     /// Good pongs while down.
@@ -83,6 +84,7 @@ impl Link {
             up: false,
             mtu_valid: true,
             mtu: 0,
+            last_ping: now,
             next_ping: now,
             last_pong: None,
             pongs: 0,
@@ -95,7 +97,8 @@ impl Link {
 
     /// Takes other settings. With shorter timers it has its time from now on: it was pinged at the old pace.
     pub(super) fn set_settings(&mut self, now: Instant, settings: LinkSettings) {
-        if settings.ping_timeout < self.settings.ping_timeout {
+        let was = self.settings;
+        if settings.ping_timeout < was.ping_timeout || settings.calm_interval < was.calm_interval {
             self.last_pong = self.last_pong.map(|_| now);
             self.next_ping = now;
         }
@@ -163,9 +166,14 @@ impl Link {
     pub(super) fn take_ping_due(&mut self, now: Instant) -> bool {
         let is_due = self.next_ping <= now;
         if is_due {
-            self.next_ping = now + self.settings.ping_interval;
+            self.last_ping = now;
+            self.next_ping = now + self.settings.ping_interval / if self.is_calm() { 2 } else { 1 };
         }
         is_due
+    }
+
+    fn is_calm(&self) -> bool {
+        self.up && self.is_last && self.settings.calm_interval > self.settings.ping_interval
     }
 
     /// Takes the link down if it was silent for too long; `true` if so.
@@ -189,6 +197,10 @@ impl Link {
         }
         self.stats.latency.add(latency, self.settings.ping_precision);
         self.last_pong = Some(now);
+        if self.is_calm() {
+            // From the ping on, so that those to all hosts keep leaving together.
+            self.next_ping = self.last_ping + self.settings.calm_interval;
+        }
         if self.up || self.stats.latency.average >= self.adjusted_timeout(now) {
             return Some(false);
         }

@@ -131,6 +131,22 @@ fn the_last_link_to_a_host_outlasts_lost_pings_and_the_others_do_not() {
 }
 
 #[test]
+fn eight_links_take_over_from_each_other_until_none_is_left() {
+    let mut network = Network::new(Template { links: 8, ..two_links(LinkMode::Passive) });
+    network.settle();
+
+    for link in 0..8 {
+        network.send(1, Destination::All, &packet(50, link));
+        network.run(10);
+        assert_eq!((network.take_delivered(2).len(), network.data.get(&(1, 2, link))), (1, Some(&1)));
+        network.cut_link(1, 2, link);
+        network.run(2000);
+    }
+
+    assert_eq!(network.nodes[&1].reachable().count(), 0);
+}
+
+#[test]
 fn passive_prefers_the_link_of_the_higher_priority() {
     let settings = [(1, LinkSettings { priority: 9, ..LinkSettings::default() })].into();
     let mut network = Network::new(Template { settings, ..two_links(LinkMode::Passive) });

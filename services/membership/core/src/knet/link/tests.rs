@@ -79,6 +79,94 @@ fn shorter_timers_take_no_link_down_that_was_pinged_at_the_old_pace() {
     assert!(link.take_silence(now + 303 * MS));
 }
 
+/// With the timers that `pvecm create` gives three nodes.
+fn fast() -> LinkSettings {
+    LinkSettings { last_link_timeout: 562 * MS, ..LinkSettings::derive(337 * MS, 2) }
+}
+
+fn only(start: Instant) -> Link {
+    let mut link = up(start);
+    link.is_last = true;
+    link.set_settings(start, fast().as_only_link());
+    link
+}
+
+/// Lets time pass, with a pong for each ping that `is_answered` (its number, when). How many pings there were; `None` if the link went down.
+fn pings(
+    link: &mut Link,
+    start: Instant,
+    millis: u32,
+    is_answered: impl Fn(u32, u32) -> bool,
+) -> Option<u32> {
+    let mut pings = 0;
+    for at in 0..millis {
+        let now = start + at * MS;
+        if link.take_silence(now) {
+            return None;
+        }
+        if link.take_ping_due(now) {
+            if is_answered(pings, at) {
+                link.take_pong(now, Duration::ZERO);
+            }
+            pings += 1;
+        }
+    }
+    Some(pings)
+}
+
+#[test]
+fn the_only_link_is_pinged_seven_times_a_second_and_not_twelve() {
+    let start = Instant::now();
+    let mut one_of_two = up(start);
+    one_of_two.set_settings(start, fast());
+
+    assert_eq!(pings(&mut only(start), start, 990, |_, _| true), Some(7));
+    assert_eq!(pings(&mut one_of_two, start, 990, |_, _| true), Some(12));
+}
+
+#[test]
+fn the_only_link_outlasts_nine_lost_pings_and_any_silence_that_the_token_outlasts_but_not_its_timeout() {
+    let start = Instant::now();
+    let outlasts =
+        |is_answered: &dyn Fn(u32, u32) -> bool| pings(&mut only(start), start, 2000, is_answered).is_some();
+
+    assert!(outlasts(&|number, _| !(2..11).contains(&number)));
+    for begin in 1..300 {
+        assert!(outlasts(&|_, at| !(begin..begin + 375).contains(&at)), "from {begin} ms on");
+        assert!(!outlasts(&|_, at| !(begin..begin + 570).contains(&at)), "from {begin} ms on");
+    }
+}
+
+#[test]
+fn the_only_link_stays_up_for_24_hours_while_each_way_loses_one_packet_in_a_hundred() {
+    use rand_chacha::{
+        ChaCha8Rng,
+        rand_core::{RngCore as _, SeedableRng as _},
+    };
+
+    let start = Instant::now();
+    let (mut link, mut now, mut chance) = (only(start), start, ChaCha8Rng::seed_from_u64(1));
+    while now < start + Duration::from_hours(24) {
+        assert!(!link.take_silence(now), "after {:?}", now - start);
+        if link.take_ping_due(now) && chance.next_u32() % 100 >= 2 {
+            link.take_pong(now + MS, MS);
+        }
+        now = link.deadline(now);
+    }
+}
+
+#[test]
+fn a_second_link_does_not_take_down_the_one_that_was_pinged_rarely() {
+    let start = Instant::now();
+    let mut link = only(start);
+    pings(&mut link, start, 140, |_, _| true);
+
+    link.set_settings(start + 140 * MS, fast());
+    link.is_last = false;
+
+    assert!(pings(&mut link, start + 140 * MS, 1000, |number, _| number > 0).is_some());
+}
+
 /// A link that went down and came up again at once, and when.
 fn back_up() -> (Link, Instant) {
     let begin = Instant::now();
