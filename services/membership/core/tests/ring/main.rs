@@ -5,6 +5,7 @@
 mod checks;
 mod network;
 mod random;
+mod threats;
 
 use std::time::Duration;
 

@@ -115,6 +115,8 @@ pub(crate) struct Network {
     pub(crate) packets: BTreeMap<u8, u64>,
     /// Drops the next datagrams of this type, whoever sends them.
     pub(crate) drop_next: Option<(u8, u32)>,
+    /// While there is a list, every datagram is put into it, with the node that it is for.
+    pub(crate) recorded: Option<Vec<(NodeId, Bytes)>>,
     queue: BinaryHeap<Happening>,
     tie: u64,
     /// Payload per (ring, seq): all members must see the same.
@@ -141,6 +143,7 @@ impl Network {
             sent: 0,
             packets: BTreeMap::new(),
             drop_next: None,
+            recorded: None,
             queue: BinaryHeap::new(),
             tie: 0,
             ordered: BTreeMap::new(),
@@ -303,6 +306,9 @@ impl Network {
 
     fn transmit(&mut self, from: NodeId, to: NodeId, packet: Bytes) {
         self.sent += 1;
+        if let Some(recorded) = &mut self.recorded {
+            recorded.push((to, packet.clone()));
+        }
         *self.packets.entry(packet[3]).or_default() += 1;
         if self.groups[&from] != self.groups[&to] || self.deaf.contains(&(from, to)) {
             return;
