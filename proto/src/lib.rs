@@ -7,6 +7,7 @@
 // The sizes of generated variants are what the messages say.
 #![allow(clippy::large_enum_variant)]
 
+mod codec;
 pub mod convert;
 
 /// Every file's descriptor, as an encoded `google.protobuf.FileDescriptorSet`.

@@ -43,7 +43,7 @@ impl Member {
     /// Joins and waits until the group has this many processes.
     pub(crate) async fn join(membershipd: DaemonChannel, group: &str, count: usize) -> anyhow::Result<Self> {
         let pid = PIDS.fetch_add(1, Ordering::Relaxed);
-        let (requests, mut responses) = join(membershipd, group, pid).await?;
+        let (requests, mut responses) = join(membershipd, group, pid, true).await?;
         let joined = async {
             loop {
                 let response = responses.message().await?.context("the stream ended before the join")?;

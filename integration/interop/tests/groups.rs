@@ -121,7 +121,7 @@ async fn mixed_sizes_are_delivered_in_one_order() -> anyhow::Result<()> {
 async fn a_request_with_eight_megabytes_of_messages_is_delivered_whole() -> anyhow::Result<()> {
     let Some(ring) = Ring::formed(&[Quorate, Corosync], Timers::PATIENT).await? else { return Ok(()) };
     let mut theirs = ring[2].join_group("interop").await?;
-    let (requests, mut responses) = join(ring[1].channel("membershipd"), "interop", 5_000_000).await?;
+    let (requests, mut responses) = join(ring[1].channel("membershipd"), "interop", 5_000_000, false).await?;
     let payloads: Vec<_> = (0..8).map(|seed| payload(1_000_000, seed)).collect();
     let sent: Vec<u64> = payloads.iter().map(|payload| hash(payload)).collect();
 

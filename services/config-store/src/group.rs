@@ -87,6 +87,7 @@ async fn join_once(
         group: group.to_owned(),
         pid: std::process::id(),
         delivery: Delivery::Agreed.into(),
+        packed: false,
     };
     // The channel is new and has room.
     let _ = requests.try_send(GroupRequest { request: Some(group_request::Request::Join(join)) });

@@ -27,6 +27,8 @@ pub(crate) fn happened(event: GroupEvent) -> Option<Happened> {
             let from = NodeId::new(message.sender?.node_id).ok()?;
             Some(Happened::Message { from, payload: message.payload })
         }
+        // Not asked for.
+        Event::Messages(_) => None,
         Event::Hint(hint) => {
             Some(Happened::Hint { from: NodeId::new(hint.sender?.node_id).ok()?, payload: hint.payload })
         }

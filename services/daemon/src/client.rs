@@ -24,6 +24,10 @@ pub const DEADLINE: Duration = Duration::from_secs(5);
 /// Where membershipd serves `Group` from the ring's own thread: a name for [`daemon_channel`] and [`Root::socket`].
 pub const GROUPS: &str = "groups";
 
+/// Largest frame of HTTP/2 between two programs of a node, in bytes. Each frame is a write and a read of its own, and the
+/// default has 16 KiB.
+pub(crate) const FRAME_MAX: u32 = 1 << 20;
+
 /// How long a connection may take to be established.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -51,6 +55,7 @@ pub fn socket_channel(socket: PathBuf) -> DaemonChannel {
     });
     let channel = Endpoint::from_static("http://localhost")
         .connect_timeout(CONNECT_TIMEOUT)
+        .max_frame_size(FRAME_MAX)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .connect_with_connector_lazy(connect);

@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use quorate_daemon::client::DaemonChannel;
 use quorate_proto::membership::v1::{
-    Delivery, GroupRequest, GroupResponse, group_event::Event, group_request,
+    Delivery, GroupProcess, GroupRequest, GroupResponse, group_event::Event, group_request,
     membership_service_client::MembershipServiceClient,
 };
 use tokio::sync::{mpsc, watch};
@@ -25,7 +25,7 @@ const RESPONSE_MAX: usize = 64 << 20;
 const PIDS: u32 = 5_000_000;
 
 /// Joins a group of the ring of this membershipd, as process `pid`: what is sent to it and what comes from it. It is
-/// left when the requests end.
+/// left when the requests end. `packed`: as in the request.
 ///
 /// # Errors
 /// membershipd refuses.
@@ -33,9 +33,11 @@ pub async fn join(
     membershipd: DaemonChannel,
     group: &str,
     pid: u32,
+    packed: bool,
 ) -> anyhow::Result<(mpsc::Sender<GroupRequest>, Streaming<GroupResponse>)> {
     let (requests, stream) = mpsc::channel(REQUESTS_MAX);
-    let join = group_request::Join { group: group.to_owned(), pid, delivery: Delivery::Agreed.into() };
+    let join =
+        group_request::Join { group: group.to_owned(), pid, delivery: Delivery::Agreed.into(), packed };
     requests.send(GroupRequest { request: Some(group_request::Request::Join(join)) }).await?;
     let client = MembershipServiceClient::new(membershipd);
     let mut client = client.max_decoding_message_size(RESPONSE_MAX);
@@ -50,12 +52,19 @@ pub fn multicast(payloads: Vec<Bytes>) -> GroupRequest {
     GroupRequest { request: Some(group_request::Request::Multicast(multicast)) }
 }
 
+/// The sender and the payloads of the messages in an event, packed or not.
+fn messages(event: &Event) -> Option<(GroupProcess, &[Bytes])> {
+    match event {
+        Event::Message(one) => Some((one.sender.unwrap_or_default(), std::slice::from_ref(&one.payload))),
+        Event::Messages(many) => Some((many.sender.unwrap_or_default(), &many.payloads)),
+        _ => None,
+    }
+}
+
 /// Process ids of the senders of the messages in a response.
 pub fn senders(response: &GroupResponse) -> impl Iterator<Item = u32> {
-    response.events.iter().filter_map(|event| match &event.event {
-        Some(Event::Message(message)) => Some(message.sender.unwrap_or_default().pid),
-        _ => None,
-    })
+    let messages = response.events.iter().filter_map(|event| messages(event.event.as_ref()?));
+    messages.flat_map(|(sender, payloads)| std::iter::repeat_n(sender.pid, payloads.len()))
 }
 
 /// How many processes the group has, if the response tells of a change.
@@ -82,8 +91,10 @@ impl Client {
         group: &str,
         record: watch::Sender<Record>,
     ) -> anyhow::Result<(Self, u32)> {
+        // So both forms are held against what corosync delivers.
+        let packed = node.id() % 2 == 1;
         let (requests, responses) =
-            join(node.channel(quorate_daemon::client::GROUPS), group, pid(node)).await?;
+            join(node.channel(quorate_daemon::client::GROUPS), group, pid(node), packed).await?;
         tokio::spawn(async move {
             if let Err(error) = follow(responses, &record).await {
                 eprintln!("group stream: {error:#}");
@@ -109,21 +120,16 @@ async fn follow(
     while let Some(response) = responses.message().await? {
         record.send_modify(|record| {
             for event in response.events.into_iter().filter_map(|event| event.event) {
-                match event {
-                    Event::Message(message) => {
-                        let sender = message.sender.unwrap_or_default();
-                        record.messages.push(Message {
-                            node: sender.node_id,
-                            pid: sender.pid,
-                            length: message.payload.len(),
-                            hash: hash(&message.payload),
-                        });
-                    }
-                    Event::Members(members) => {
-                        let members = members.members.iter().map(|process| (process.node_id, process.pid));
-                        record.change(members.collect());
-                    }
-                    Event::Configuration(_) | Event::Confirmed(_) | Event::Hint(_) => {}
+                if let Some((sender, payloads)) = messages(&event) {
+                    record.messages.extend(payloads.iter().map(|payload| Message {
+                        node: sender.node_id,
+                        pid: sender.pid,
+                        length: payload.len(),
+                        hash: hash(payload),
+                    }));
+                } else if let Event::Members(members) = event {
+                    let members = members.members.iter().map(|process| (process.node_id, process.pid));
+                    record.change(members.collect());
                 }
             }
         });

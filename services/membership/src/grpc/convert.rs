@@ -131,6 +131,27 @@ pub(super) fn groups(table: &cpg::ProcessTable) -> Vec<proto::ProcessGroup> {
         .collect()
 }
 
+/// The events of a group, with the messages of one sender and packet as one.
+pub(super) fn packed_group_events(events: Vec<stack::GroupEvent>) -> Vec<proto::GroupEvent> {
+    let mut packed: Vec<proto::GroupEvent> = Vec::new();
+    for event in events {
+        let stack::GroupEvent::Message { ring, seq, origin, pid, payload, .. } = event else {
+            packed.extend(group_event(event));
+            continue;
+        };
+        let (sender, ring) = (Some(GroupProcess { node_id: origin.get(), pid }), Some(ring.into()));
+        if let Some(proto::GroupEvent { event: Some(group_event::Event::Messages(last)) }) = packed.last_mut()
+            && (last.sequence, last.sender, last.ring) == (seq, sender, ring)
+        {
+            last.payloads.push(payload);
+        } else {
+            let messages = group_event::Messages { sender, payloads: vec![payload], ring, sequence: seq };
+            packed.push(proto::GroupEvent { event: Some(group_event::Event::Messages(messages)) });
+        }
+    }
+    packed
+}
+
 /// An event of a group; `None` for the join itself, which the first `Members` tells as well.
 pub(super) fn group_event(event: stack::GroupEvent) -> Option<proto::GroupEvent> {
     let event = match event {
@@ -193,4 +214,52 @@ pub(super) fn service_event(event: ServiceEvent) -> proto::ServiceEvent {
         }
     };
     proto::ServiceEvent { event: Some(event) }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use proptest::prelude::*;
+    use quorate_types::RingId;
+
+    use super::*;
+
+    /// Few values of each field, so that neighbours often differ in one of them alone.
+    fn event() -> impl Strategy<Value = stack::GroupEvent> {
+        let message = (0..2_u64, 0..2_u32, 1..3_u32, 0..2_u32, any::<[u8; 2]>()).prop_map(
+            |(ring, seq, origin, pid, payload)| stack::GroupEvent::Message {
+                ring: RingId { seq: ring, ..RingId::default() },
+                seq,
+                origin: NodeId::new(origin).unwrap(),
+                pid,
+                payload: Bytes::copy_from_slice(&payload),
+                spans_change: false,
+            },
+        );
+        let other = stack::GroupEvent::Confirmed { ring: RingId::default(), question: 1 };
+        prop_oneof![4 => message, 1 => Just(other)]
+    }
+
+    fn unpacked(event: proto::GroupEvent) -> Vec<proto::GroupEvent> {
+        let Some(group_event::Event::Messages(messages)) = event.event else { return vec![event] };
+        let group_event::Messages { sender, payloads, ring, sequence } = messages;
+        let message =
+            |payload| group_event::Event::Message(group_event::Message { sender, payload, ring, sequence });
+        payloads.into_iter().map(|payload| proto::GroupEvent { event: Some(message(payload)) }).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn packed_events_tell_the_same_as_single_ones(events in prop::collection::vec(event(), 0..100)) {
+            let single: Vec<_> = events.iter().cloned().filter_map(group_event).collect();
+            let packed: Vec<_> = packed_group_events(events).into_iter().flat_map(unpacked).collect();
+            prop_assert_eq!(packed, single);
+        }
+
+        #[test]
+        fn messages_of_one_sender_and_packet_are_one_event(event in event(), count in 1..9_usize) {
+            let is_message = matches!(event, stack::GroupEvent::Message { .. });
+            prop_assert_eq!(packed_group_events(vec![event; count]).len(), if is_message { 1 } else { count });
+        }
+    }
 }

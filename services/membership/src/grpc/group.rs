@@ -46,7 +46,7 @@ pub(super) async fn serve(
     // Straight from the ring's thread to the connection: a task in between would cost every message a wake-up.
     let responses = ReceiverStream::new(events).map(move |batch| {
         let _until_dropped = &reader;
-        response(batch)
+        response(batch, join.packed)
     });
     Ok(responses.boxed())
 }
@@ -63,9 +63,13 @@ fn check(join: &Join) -> Result<(GroupName, Guarantee), Error> {
     Ok((group, delivery))
 }
 
-fn response(batch: Result<Vec<GroupEvent>, Error>) -> Result<GroupResponse, Status> {
+fn response(batch: Result<Vec<GroupEvent>, Error>, packed: bool) -> Result<GroupResponse, Status> {
     let events = batch.map_err(Status::from)?;
-    Ok(GroupResponse { events: events.into_iter().filter_map(convert::group_event).collect() })
+    let events = match packed {
+        true => convert::packed_group_events(events),
+        false => events.into_iter().filter_map(convert::group_event).collect(),
+    };
+    Ok(GroupResponse { events })
 }
 
 /// Takes messages from the member; says how it left.
