@@ -101,7 +101,7 @@ bench: build deps-test ## Measure three nodes beside corosync, etcd and QEMU alo
 
 bench-short: build deps-test
 	if unshare --net true 2>/dev/null; then \
-	    integration/bench/run --short store recovery migration; \
+	    integration/bench/run --short; \
 	else \
 	    . integration/skip.sh && not_tested bench "network namespaces need root"; \
 	fi

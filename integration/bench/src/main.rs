@@ -129,6 +129,9 @@ enum What {
         /// How packets travel; knet with aes256 and sha256.
         #[arg(long, value_enum, default_value_t = ring::Transport::Knet)]
         transport: ring::Transport,
+        /// Only the rows whose names contain this, such as "messages of 64 B" or "idle".
+        #[arg(long, default_value = "", hide_default_value = true)]
+        only: String,
     },
     /// CPU time and memory of every daemon while nobody calls.
     Idle {
@@ -143,7 +146,7 @@ async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let playground = || Playground::open(&args.dir).context("is the playground up?");
     match args.what {
-        What::Ring { rounds, transport } => ring::run(rounds, transport).await,
+        What::Ring { rounds, transport, only } => ring::run(rounds, transport, &only).await,
         What::Writes { count, callers, size, node } => {
             writes::run(&playground()?, &node, writes::Load { count, callers, size }).await
         }

@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use clap::ValueEnum;
 use interop_tests::{
     Kind::{Corosync, Quorate},
-    Node, Ring, Timers, Wire,
+    Node, Ring, Setup, Timers, Wire,
 };
 use tokio::{process::Command, task::JoinSet};
 
@@ -21,8 +21,10 @@ use crate::{
 };
 
 const NODES: usize = 3;
-/// For how long the daemons are left alone.
-const IDLE: Duration = Duration::from_secs(20);
+/// For how long the daemons are left alone in each round.
+const IDLE: Duration = Duration::from_secs(8);
+/// What `pvecm create` writes comes to this at three nodes: `token: 1000`, `token_coefficient: 125`.
+const CREATED: Timers = Timers { token: 1125, ..Timers::PATIENT };
 
 /// How packets travel.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -60,8 +62,8 @@ const fn load(size: usize, window: usize, count: usize) -> Load {
 }
 
 const THROUGHPUT: [(&str, Load); 4] = [
-    ("64 B", load(64, 512, 60_000)),
-    ("1 KB", load(1024, 512, 45_000)),
+    ("64 B", load(64, 512, 150_000)),
+    ("1 KB", load(1024, 512, 75_000)),
     ("8 KB", load(8192, 64, 9000)),
     ("64 KB", load(65_536, 16, 600)),
 ];
@@ -189,8 +191,18 @@ async fn corosync(ring: &Ring, traffic: Traffic, group: &str) -> anyhow::Result<
     Ok(seen)
 }
 
+/// Medians of [`idle_once`].
+async fn idle(rings: &[Ring; 2], rounds: usize) -> anyhow::Result<[[f64; 2]; 2]> {
+    let mut all = Vec::new();
+    for _ in 0..rounds {
+        all.push(idle_once(rings).await?);
+    }
+    Ok([0, 1]
+        .map(|party| [0, 1].map(|figure| median(all.iter().map(|round| round[party][figure]).collect()))))
+}
+
 /// CPU time in percent of a core and resident memory in MiB, per node, while nobody calls.
-async fn idle(rings: &[Ring; 2]) -> anyhow::Result<[[f64; 2]; 2]> {
+async fn idle_once(rings: &[Ring; 2]) -> anyhow::Result<[[f64; 2]; 2]> {
     let used = |ring: &Ring| {
         let programs = ring.nodes().iter().flat_map(Node::pids);
         programs.map(|(_, pid)| usage(i32::try_from(pid)?)).collect::<anyhow::Result<Vec<Usage>>>()
@@ -212,22 +224,41 @@ fn row(what: &str, unit: &str, [ours, theirs]: [f64; 2]) {
     println!("| {what} | {ours:.digits$} {unit} | {theirs:.digits$} {unit} | {:.2}x |", ours / theirs);
 }
 
-/// Prints a row for each load: medians of all rounds, and their ratio.
-pub(crate) async fn run(rounds: usize, transport: Transport) -> anyhow::Result<()> {
-    let setup = Timers::PATIENT.over(transport.into());
+/// A ring of Quorate's and one of corosync's.
+async fn rings(setup: Setup) -> anyhow::Result<[Ring; 2]> {
     let (ours, theirs) =
         (Ring::formed(&[Quorate; NODES], setup).await?, Ring::formed(&[Corosync; NODES], setup).await?);
-    let rings = [ours, theirs].map(|ring| ring.context("this needs root and the packages of the tests"));
-    let [ours, theirs] = rings;
-    let mut parties = Parties { rings: [ours?, theirs?], measured: 0 };
+    let [ours, theirs] = [ours, theirs].map(|it| it.context("this needs root and the packages of the tests"));
+    Ok([ours?, theirs?])
+}
+
+/// Prints a row for each load: medians of all rounds, and their ratio. `only`: what a row's name must contain.
+pub(crate) async fn run(rounds: usize, transport: Transport, only: &str) -> anyhow::Result<()> {
+    let is_wanted = |name: &str| name.contains(only);
     println!("| what | Quorate | corosync | ratio |");
     println!("|---|---|---|---|");
-    let [[cpu, memory], [their_cpu, their_memory]] = idle(&parties.rings).await?;
-    row("CPU of an idle node", "%", [cpu, their_cpu]);
-    row("memory of an idle node", "MiB", [memory, their_memory]);
+    let name = "CPU of an idle node with the timers of `pvecm create`";
+    if is_wanted(name) {
+        let [[cpu, _], [their_cpu, _]] = idle(&rings(CREATED.over(transport.into())).await?, rounds).await?;
+        row(name, "%", [cpu, their_cpu]);
+    }
+    let mut parties = Parties { rings: rings(Timers::PATIENT.over(transport.into())).await?, measured: 0 };
+    let names = ["CPU of an idle node", "memory of an idle node"];
+    if names.into_iter().any(is_wanted) {
+        let [[cpu, memory], [their_cpu, their_memory]] = idle(&parties.rings, rounds).await?;
+        row(names[0], "%", [cpu, their_cpu]);
+        row(names[1], "MiB", [memory, their_memory]);
+    }
+    let trip = |name: &str| format!("round trip of {name}");
+    let needs_half_load = round_trips(1).iter().any(|(name, it)| it.others > 0 && is_wanted(&trip(name)));
     let mut half_load = 0;
     for senders in [1, NODES] {
-        for (name, mut load) in THROUGHPUT {
+        for (size, mut load) in THROUGHPUT {
+            let name = format!("messages of {size}, {senders} sending");
+            let is_full_load = (senders, load.size) == (NODES, 1024);
+            if !(is_wanted(&name) || is_full_load && needs_half_load) {
+                continue;
+            }
             load.count /= senders;
             let rate = |seen: &[Seen]| {
                 let seconds = seen.iter().map(|seen| seen.seconds).fold(0.0, f64::max);
@@ -235,19 +266,24 @@ pub(crate) async fn run(rounds: usize, transport: Transport) -> anyhow::Result<(
             };
             let traffic = Traffic { load, senders, others: 0 };
             let [[ours], [theirs]] = parties.measure(rounds, traffic, rate).await?;
-            row(&format!("messages of {name}, {senders} sending"), "/s", [ours, theirs]);
-            if (senders, load.size) == (NODES, 1024) {
+            row(&name, "/s", [ours, theirs]);
+            if is_full_load {
                 half_load = (theirs / 2.0) as u32;
             }
         }
     }
-    for (name, traffic) in round_trips(half_load) {
-        let times = |seen: &[Seen]| [seen[0].p50, seen[0].p99];
-        let [[p50, p99], [their_p50, their_p99]] = parties.measure(rounds, traffic, times).await?;
-        row(&format!("round trip of {name}, p50"), "us", [p50, their_p50]);
-        row(&format!("round trip of {name}, p99"), "us", [p99, their_p99]);
+    for (name, traffic) in round_trips(half_load).map(|(name, traffic)| (trip(name), traffic)) {
+        if is_wanted(&name) {
+            let times = |seen: &[Seen]| [seen[0].p50, seen[0].p99];
+            let [[p50, p99], [their_p50, their_p99]] = parties.measure(rounds, traffic, times).await?;
+            row(&format!("{name}, p50"), "us", [p50, their_p50]);
+            row(&format!("{name}, p99"), "us", [p99, their_p99]);
+        }
     }
-    let [[_, memory], [_, their_memory]] = idle(&parties.rings).await?;
-    row("memory of a node after all of it", "MiB", [memory, their_memory]);
+    let name = "memory of a node after all of it";
+    if is_wanted(name) {
+        let [[_, memory], [_, their_memory]] = idle_once(&parties.rings).await?;
+        row(name, "MiB", [memory, their_memory]);
+    }
     Ok(())
 }
