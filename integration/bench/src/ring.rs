@@ -12,7 +12,8 @@ use interop_tests::{
     Kind::{Corosync, Quorate},
     Node, Ring, Setup, Timers, Wire,
 };
-use tokio::{process::Command, task::JoinSet};
+use quorate_daemon::client::{DaemonChannel, GROUPS};
+use tokio::{process::Command, sync::watch, task::JoinSet};
 
 use crate::{
     idle::{Usage, usage},
@@ -128,26 +129,49 @@ impl Parties {
     }
 }
 
+/// Runs a client of a node on one thread of its own, as each of corosync's has.
+fn client<T: Send + 'static>(
+    node: &Node,
+    clients: &mut JoinSet<anyhow::Result<T>>,
+    work: impl AsyncFnOnce(DaemonChannel) -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let channel = {
+        let _in_it = runtime.enter();
+        node.channel(GROUPS)
+    };
+    clients.spawn_blocking(move || runtime.block_on(work(channel)));
+    Ok(())
+}
+
 async fn quorate(ring: &Ring, traffic: Traffic, group: &str) -> anyhow::Result<Vec<Seen>> {
     let (senders, others) = ring.nodes().split_at(traffic.senders);
+    let (measuring, _) = watch::channel(());
     let mut receivers = JoinSet::new();
     for node in others {
-        let mut member = Member::join(node.channel(quorate_daemon::client::GROUPS), group, 1).await?;
+        let (group, mut measuring) = (group.to_owned(), measuring.subscribe());
         let rate = traffic.others / u32::try_from(others.len())?;
-        receivers.spawn(async move {
-            if rate > 0 { member.pace(1024, rate).await } else { member.receive(usize::MAX).await }
-        });
+        client(node, &mut receivers, async move |channel| {
+            let mut member = Member::join(channel, &group, 1).await?;
+            let work = async {
+                if rate > 0 { member.pace(1024, rate).await } else { member.receive(usize::MAX).await }
+            };
+            tokio::select! {
+                ended = work => ended,
+                _ = measuring.changed() => Ok(()),
+            }
+        })?;
     }
     let mut tasks = JoinSet::new();
     for node in senders {
-        let (channel, group) = (node.channel(quorate_daemon::client::GROUPS), group.to_owned());
-        tasks.spawn(async move {
+        let group = group.to_owned();
+        client(node, &mut tasks, async move |channel| {
             let mut member = Member::join(channel, &group, NODES).await?;
             let begun = Instant::now();
             let latencies = member.send(traffic.load).await?;
             let seconds = begun.elapsed().as_secs_f64();
             anyhow::Ok(Seen { seconds, p50: latencies.at(0.5) as f64, p99: latencies.at(0.99) as f64 })
-        });
+        })?;
     }
     let mut seen = Vec::new();
     while let Some(sender) = tasks.join_next().await {
