@@ -45,8 +45,7 @@ impl Write {
 /// - at its acknowledgement nodes with more than half of all votes have its version on disk
 /// - versions of acknowledged writes are unique and follow real time; a repeated request has one version
 /// - a replica that has come to the place of an acknowledged write in history holds it
-/// - a write that was refused, whatever was tried, never shows up; but for the end of a replica that the cluster went on without,
-///   which was never certain and is yet to go aside (`replication.md`, "After a restart")
+/// - a write that was refused, whatever was tried, never shows up
 /// - a linearizable read sees what was acknowledged before it was asked for
 /// - a transaction is in a tree, and told to watchers, as a whole or not at all
 /// - watchers are told of each version once and in order
@@ -246,8 +245,6 @@ impl StoreChecker {
             let why = format!("write {id} was refused, or never asked for");
             Err(violation("a refused write has no effect", observation, why))
         };
-        let next_epoch = self.known.range((position.epoch, u64::MAX)..).next();
-        let has_lost = !last && next_epoch.is_some_and(|((_, first), _)| *first < position.version);
         // Both are in the order of their numbers: one walk along the two.
         let mut held = writes.iter().copied().peekable();
         for (id, write) in &self.writes {
@@ -255,7 +252,7 @@ impl StoreChecker {
                 return stray(unknown);
             }
             let is_held = held.next_if_eq(id).is_some();
-            if is_held && write.is_refused() && !has_lost {
+            if is_held && write.is_refused() {
                 return stray(*id);
             }
             if !is_held && owed(write) && self.rule.single_history {
@@ -386,17 +383,6 @@ mod tests {
     fn a_refused_write_that_shows_up_is_caught() {
         let history = vec![submitted(1, 0), replied(1, 0, Outcome::Refused), tree(2, &[1])];
         assert_eq!(verdict(&[history]), Err("a refused write has no effect"));
-    }
-
-    /// Found by seed 93330.
-    #[test]
-    fn a_refused_write_may_only_be_in_an_end_that_the_next_epoch_began_without() {
-        let next_epoch_begins_at = |version| {
-            let begun = (1, Event::Applied(position(2, version, version)));
-            verdict(&[vec![submitted(1, 0), begun, replied(1, 0, Outcome::Refused), tree(2, &[1])]])
-        };
-        assert_eq!(next_epoch_begins_at(1), Ok(()));
-        assert_eq!(next_epoch_begins_at(2), Err("a refused write has no effect"));
     }
 
     #[test]
