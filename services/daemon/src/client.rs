@@ -6,7 +6,6 @@
 use std::{path::PathBuf, time::Duration};
 
 use hyper_util::rt::TokioIo;
-use tokio::net::UnixStream;
 use tonic::{
     Request,
     transport::{Channel, Endpoint, Uri},
@@ -14,6 +13,7 @@ use tonic::{
 use tower::Layer as _;
 
 use crate::{
+    local_stream::LocalStream,
     paths::Root,
     rpc::client::{ClientLayer, ClientService},
 };
@@ -51,7 +51,7 @@ pub fn daemon_channel(root: &Root, daemon: &str) -> DaemonChannel {
 pub fn socket_channel(socket: PathBuf) -> DaemonChannel {
     let connect = tower::service_fn(move |_: Uri| {
         let socket = socket.clone();
-        async move { UnixStream::connect(socket).await.map(TokioIo::new) }
+        async move { LocalStream::connect(socket).await.map(TokioIo::new) }
     });
     let channel = Endpoint::from_static("http://localhost")
         .connect_timeout(CONNECT_TIMEOUT)

@@ -30,6 +30,7 @@
 //! | `node.rs` | [`NodeConfig`]: `etc/quorate/node.toml` |
 //! | `server.rs`, `listen.rs`, `health.rs` | [`Server`]: gRPC, reflection, health and `/metrics` on one Unix socket |
 //! | `client.rs` | [`client::daemon_channel`]: the way to another daemon of this node |
+//! | `local_stream.rs` | [`local_stream::LocalStream`]: the connection below both |
 //! | `clock.rs` | [`clock::since_boot`]: what all processes of a machine agree on |
 //! | `multicast.rs` | [`multicast`]: groups on one interface |
 //! | `caller.rs` | [`caller::of`]: who calls, in words for the history of the tree |
@@ -60,6 +61,7 @@ pub mod health;
 pub mod host_power;
 pub mod interfaces;
 pub mod listen;
+pub mod local_stream;
 mod mended;
 pub mod metrics;
 pub mod multicast;

@@ -12,7 +12,7 @@ use std::{
 use axum::{Router, http::header::CONTENT_TYPE, routing::get};
 use http::Request as HttpRequest;
 use tokio::net::{UnixListener, unix::UCred};
-use tokio_stream::wrappers::UnixListenerStream;
+use tokio_stream::{StreamExt as _, wrappers::UnixListenerStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{
     Request,
@@ -26,6 +26,7 @@ use tonic_health::{pb::health_server::HealthServer, server::HealthService};
 use crate::{
     health::Health,
     listen::{ListenError, listen},
+    local_stream::LocalStream,
     metrics::{self, Metrics},
     rpc::server::ServerLayer,
     service_manager::ServiceManager,
@@ -200,7 +201,7 @@ pub fn serve_socket(
     listener: UnixListener,
     stopping: Boxed<()>,
 ) -> Boxed<Result<(), tonic::transport::Error>> {
-    let connections = UnixListenerStream::new(listener);
+    let connections = UnixListenerStream::new(listener).map(|accepted| LocalStream::new(accepted?));
     Box::pin(settings.add_routes(Routes::from(router)).serve_with_incoming_shutdown(connections, stopping))
 }
 

@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use hyper_util::rt::TokioIo;
+use quorate_daemon::local_stream::LocalStream;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, traced},
@@ -15,7 +16,6 @@ use quorate_proto::{
     membership::v1::membership_service_client::MembershipServiceClient,
     quorum::v1::quorum_service_client::QuorumServiceClient,
 };
-use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 /// The daemons behind the gateway, in the order in which they depend on each other.
@@ -122,7 +122,7 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
 fn channel(socket: PathBuf) -> Channel {
     let connect = tower::service_fn(move |_: Uri| {
         let socket = socket.clone();
-        async move { UnixStream::connect(socket).await.map(TokioIo::new) }
+        async move { LocalStream::connect(socket).await.map(TokioIo::new) }
     });
     Endpoint::from_static("http://localhost")
         .connect_timeout(CONNECT)
