@@ -396,3 +396,62 @@ async fn ten_percent_of_loss_lose_no_message_on_any_transport_in_clear() -> anyh
     lossy(Udp, 10, &[(100, 4), (20_000, 2)], 3).await?;
     lossy(KnetPlain, 10, &[(100, 4), (1200, 2)], 3).await
 }
+
+/// Gives a node a chain of nftables with these rules, at the hook `input` or `output`.
+fn filter(node: &Node, hook: &str, rules: &[&str]) -> anyhow::Result<()> {
+    let rules = rules.join("; ");
+    let table = format!("table ip {hook}s {{ chain c {{ type filter hook {hook} priority 0; {rules}; }}; }}");
+    let said = node.run("nft", &[&table])?;
+    ensure!(said.is_empty(), "nft {table}: {said}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn both_kinds_have_eight_links_and_go_on_with_the_last() -> anyhow::Result<()> {
+    let Some(mut ring) = Ring::new(&TWO_ONE, Timers::PATIENT.over(KnetTwoLinks))? else { return Ok(()) };
+    let mut conf = ring.conf().to_owned();
+    for (node, link) in ring.nodes().iter().flat_map(|node| (2..8).map(move |link| (node, link))) {
+        let (address, id) = (format!("10.77.{link}.{}", node.id()), format!("    nodeid: {}\n", node.id()));
+        node.run("ip", &["addr", "add", &format!("{address}/24"), "dev", "eth1"])?;
+        conf = conf.replace(&id, &format!("{id}    ring{link}_addr: {address}\n"));
+    }
+    ring.write_conf(&conf)?;
+    for id in [1, 2, 3] {
+        ring[id].start().await?;
+    }
+    ring.agree(&[1, 2, 3]).await?;
+    ensure!(links(&ring[2]).await?.len() == 2 * 8);
+    for link in 0..8 {
+        all_show_link(&ring, link, true).await?;
+    }
+
+    for node in ring.nodes() {
+        filter(node, "input", &["ip saddr 10.77.0.0-10.77.6.255 drop"])?;
+    }
+
+    for link in 0..8 {
+        all_show_link(&ring, link, link == 7).await?;
+    }
+    ring.agree(&[1, 2, 3]).await?;
+    exchange(&ring, &[1, 2, 3], "last").await
+}
+
+/// So they do not wait behind a migration in the queues of their host. Source: spec `knet.md`, 2.
+#[tokio::test]
+async fn all_our_packets_leave_with_priority() -> anyhow::Result<()> {
+    for wire in [Knet, Udpu, Udp] {
+        let Some(ring) = Ring::formed(&TWO_ONE, Timers::PATIENT.over(wire)).await? else { return Ok(()) };
+        filter(
+            &ring[2],
+            "output",
+            &["udp dport 5405 meta priority 0:6 counter accept", "udp dport 5405 counter"],
+        )?;
+
+        exchange(&ring, &[1, 2, 3], "first").await?;
+
+        let counted = ring[2].run("nft", &["list", "ruleset"])?;
+        let none: Vec<bool> = counted.split("packets ").skip(1).map(|rest| rest.starts_with("0 ")).collect();
+        ensure!(none == [false, true], "{wire:?}: {counted}");
+    }
+    Ok(())
+}

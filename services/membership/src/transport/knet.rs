@@ -1,8 +1,8 @@
 //! The `knet` transport: the sockets of [`membership_core::knet::Links`], one for each link.
 //!
 //! The links decide everything; this file carries datagrams. Where the kernel can, many datagrams cross its border
-//! with one call: pieces of one packet leave as one buffer that the kernel cuts (GSO), and datagrams of one sender
-//! arrive as one buffer (GRO).
+//! with one call: those to all nodes (sendmmsg), the pieces of one packet as one buffer that the kernel cuts (GSO), all that
+//! has arrived (recvmmsg), and datagrams of one sender as one buffer (GRO).
 //!
 //! Source: spec `knet.md`, 2: a node sends from the port that it listens on, with the don't-fragment flag.
 
@@ -21,12 +21,16 @@ use membership_core::{
     srp::Destination,
     strangers::Strangers,
 };
-use quinn_udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSocketState};
+use nix::errno::Errno;
+use quinn_udp::{BATCH_SIZE, RecvMeta, UdpSocketState};
 use quorate_types::NodeId;
 use rand::RngCore as _;
-use tokio::{io::Interest, net::UdpSocket};
 
-use super::{bind_failed, peers::LinkCounters, socket};
+use super::{
+    bind_failed,
+    peers::LinkCounters,
+    socket::{self, RingSocket},
+};
 use crate::{
     config::RingConfig,
     error::Error,
@@ -151,25 +155,22 @@ fn links_config(config: &RingConfig, knet: &KnetConfig, token: Duration) -> Resu
 /// The socket of one link.
 struct LinkSocket {
     local: SocketAddr,
-    socket: UdpSocket,
+    socket: RingSocket,
+    /// For receiving only: its way to send sets the type of service of each packet, and so takes the socket's priority away.
     state: UdpSocketState,
+    /// Most datagrams that the kernel cuts from one buffer; 1 where it cannot.
+    segments_max: usize,
 }
 
 impl LinkSocket {
     fn open(local: SocketAddr) -> Result<Self, Error> {
         let open = || {
-            let socket = socket::bound(local)?;
-            let state = UdpSocketState::new((&socket).into())?;
+            let socket = RingSocket::open(local)?;
+            let state = UdpSocketState::new(socket.get().into())?;
             Ok((socket, state))
         };
         let (socket, state) = open().map_err(|source| bind_failed(local, source))?;
-        Ok(Self { local, socket, state })
-    }
-
-    /// Straight to the kernel: the runtime's idea of writability lags behind.
-    fn send(&self, to: SocketAddr, contents: &[u8], segment: Option<usize>) -> io::Result<()> {
-        let transmit = Transmit { destination: to, ecn: None, contents, segment_size: segment, src_ip: None };
-        self.state.try_send((&self.socket).into(), &transmit)
+        Ok(Self { local, socket, segments_max: state.max_gso_segments(), state })
     }
 }
 
@@ -303,7 +304,7 @@ impl Knet {
 
     pub(super) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         for socket in self.sockets.values() {
-            if let Poll::Ready(ready) = socket.socket.poll_recv_ready(context) {
+            if let Poll::Ready(ready) = socket.socket.poll_readable(context) {
                 return Poll::Ready(ready);
             }
         }
@@ -345,17 +346,8 @@ impl Knet {
         let mut meta = [RecvMeta::default(); BATCH_SIZE];
         let mut slices: Vec<IoSliceMut<'_>> =
             self.buffers.iter_mut().map(|buffer| IoSliceMut::new(buffer)).collect();
-        let received =
-            socket.try_io(Interest::READABLE, || state.recv(socket.into(), &mut slices, &mut meta));
-        drop(slices);
-        let count = match received {
-            Ok(count) => count,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
-            // Such as a port unreachable for an earlier send: the next turn reads on.
-            Err(error) => {
-                tracing::trace!(%error, link, "receive");
-                return false;
-            }
+        let Some(count) = socket.read(|socket| state.recv(socket.into(), &mut slices, &mut meta)) else {
+            return false;
         };
         for (buffer, meta) in self.buffers.iter().zip(&meta[..count]) {
             let whole = &buffer[..meta.len.min(buffer.len())];
@@ -393,7 +385,7 @@ impl Knet {
 
     /// Puts a datagram to those that leave together, or sends them and begins anew with this one.
     fn add(&mut self, now: Instant, link: u8, to: Recipients, datagram: &[u8], probe: bool) {
-        let segments_max = self.sockets.get(&link).map_or(1, |socket| socket.state.max_gso_segments());
+        let segments_max = self.sockets.get(&link).map_or(1, |socket| socket.segments_max);
         if probe || !self.burst.takes(link, &to, datagram.len(), segments_max) {
             self.flush(now);
             self.burst.link = link;
@@ -414,27 +406,18 @@ impl Knet {
         let Some(to) = self.burst.to.take() else { return false };
         let Burst { link, segment, count, bytes, .. } = &self.burst;
         let (link, segment) = (*link, *segment);
-        let Some(socket) = self.sockets.get(&link) else { return true };
-        let mut refused = Vec::new();
-        for &address in to.as_slice() {
-            let segments = (*count > 1).then_some(segment);
-            match socket.send(address, bytes, segments) {
-                Ok(()) => {}
-                Err(error) if quinn_udp::is_msg_size_err(&error) => {
-                    refused.push(Input::TooLong {
-                        link,
-                        to: address,
-                        datagram_len: segment,
-                        interface_mtu: None,
-                    });
-                }
-                Err(error) => {
-                    tracing::trace!(%error, to = %address, "send");
-                    refused.push(Input::SendFailed { link, to: address });
-                }
+        let Some(socket) = self.sockets.get_mut(&link) else { return true };
+        let cut = u16::try_from(segment).ok().filter(|_| *count > 1);
+        for (to, error) in socket.socket.send(to.as_slice(), bytes, cut) {
+            // So a device says that it cannot, and nothing tells beforehand.
+            if cut.is_some() && socket.segments_max > 1 && matches!(error, Errno::EIO | Errno::EINVAL) {
+                tracing::info!(%error, link, "datagrams are sent without segmentation offload from now on");
+                socket.segments_max = 1;
             }
-        }
-        for input in refused {
+            let input = match error {
+                Errno::EMSGSIZE => Input::TooLong { link, to, datagram_len: segment, interface_mtu: None },
+                _ => Input::SendFailed { link, to },
+            };
             self.links.handle_input(now, input);
         }
         true

@@ -23,11 +23,10 @@ use bytes::Bytes;
 use quorate_daemon::multicast;
 use quorate_types::NodeId;
 use socket2::Socket;
-use tokio::net::UdpSocket;
 
 use super::{
     peers::Peers,
-    socket::{self, DATAGRAM_MAX},
+    socket::{self, DATAGRAM_MAX, RingSocket},
 };
 
 /// Hops of a multicast packet when `totem.interface.ttl` does not say. Source: corosync.conf(5).
@@ -56,9 +55,9 @@ impl Group {
 /// The sockets of the ring and the addresses of its members.
 #[derive(Debug)]
 pub(crate) struct Multicast {
-    groups: UdpSocket,
-    tokens: UdpSocket,
-    sender: UdpSocket,
+    groups: RingSocket,
+    tokens: RingSocket,
+    sender: RingSocket,
     /// Group and port.
     to_all: SocketAddr,
     peers: Peers,
@@ -92,40 +91,37 @@ impl Multicast {
     }
 
     pub(super) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.tokens.poll_recv_ready(context) {
-            Poll::Pending => self.groups.poll_recv_ready(context),
+        match self.tokens.poll_readable(context) {
+            Poll::Pending => self.groups.poll_readable(context),
             ready => ready,
         }
     }
 
     /// Messages before tokens: a token that overtakes its messages asks for them once more.
     pub(super) fn receive(&mut self, now: Instant) -> Option<(NodeId, Bytes)> {
-        socket::receive(&self.groups, &mut self.buffer, &mut self.peers, now)
-            .or_else(|| socket::receive(&self.tokens, &mut self.buffer, &mut self.peers, now))
+        let Self { groups, tokens, buffer, peers, .. } = self;
+        groups.receive(buffer, peers, now).or_else(|| tokens.receive(buffer, peers, now))
     }
 
     pub(super) fn send_to(&mut self, node: NodeId, packet: &[u8]) {
-        if let Some(peer) = self.peers.get_mut(node) {
-            socket::send(&self.sender, peer, packet);
-        }
+        self.sender.send_to(self.peers.get_mut(node), packet);
     }
 
     /// One datagram for all; counted for each.
     pub(super) fn send_to_all(&mut self, packet: &[u8]) {
-        let sent = socket::send_to(&self.sender, self.to_all, packet);
+        let sent = self.sender.send(&[self.to_all], packet, None).is_empty();
         for peer in self.peers.iter_mut() {
             peer.counters.sent(packet.len(), sent);
         }
     }
 }
 
-fn open(address: SocketAddr, prepare: impl FnOnce(&Socket) -> io::Result<()>) -> io::Result<UdpSocket> {
+fn open(address: SocketAddr, prepare: impl FnOnce(&Socket) -> io::Result<()>) -> io::Result<RingSocket> {
     let socket = socket::unbound(address)?;
     // As corosync: several groups of one machine may share a port.
     socket.set_reuse_address(true)?;
     prepare(&socket)?;
-    socket.bind(&address.into())?;
-    UdpSocket::from_std(socket.into())
+    RingSocket::bind(socket, address)
 }
 
 fn sends_to(socket: &Socket, group: Group, local: IpAddr) -> io::Result<()> {

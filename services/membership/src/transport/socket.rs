@@ -1,12 +1,22 @@
 //! UDP sockets as all transports open them.
 
-use std::{io, net::SocketAddr, time::Instant};
+use std::{
+    io::{self, IoSlice},
+    iter,
+    net::{SocketAddr, UdpSocket},
+    os::fd::AsRawFd as _,
+    task::{Context, Poll},
+    time::Instant,
+};
 
 use bytes::Bytes;
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::{
+    errno::Errno,
+    sys::socket::{ControlMessage, MsgFlags, MultiHeaders, SockaddrStorage, sendmmsg, setsockopt, sockopt},
+};
 use quorate_types::NodeId;
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
-use tokio::net::UdpSocket;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::unix::pipe::Receiver;
 
 use super::peers::{Peer, Peers};
 
@@ -46,54 +56,134 @@ pub(super) fn buffer(address: SocketAddr) -> io::Result<u32> {
     Ok(u32::try_from(granted / 2).unwrap_or(u32::MAX))
 }
 
-/// Binds a socket to one address and port.
-///
-/// # Errors
-/// Whatever the operating system says: address in use, address not local, no permission.
-pub(super) fn bound(address: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = unbound(address)?;
-    socket.bind(&address.into())?;
-    UdpSocket::from_std(socket.into())
+/// A socket of the ring. The runtime watches it for input alone: room to write would be reported after every datagram, and
+/// what finds no room is lost like any other packet.
+#[derive(Debug)]
+pub(super) struct RingSocket {
+    socket: UdpSocket,
+    /// A second descriptor. The end of a pipe is all that the runtime watches in one direction alone; nothing is read through it.
+    input: Receiver,
 }
 
-/// The next datagram from a known node, or `None` if nothing is waiting. `buffer` has [`DATAGRAM_MAX`] bytes.
-pub(super) fn receive(
-    socket: &UdpSocket,
-    buffer: &mut [u8],
-    peers: &mut Peers,
-    now: Instant,
-) -> Option<(NodeId, Bytes)> {
-    for _ in 0..STRANGERS_PER_TURN {
-        match socket.try_recv_from(buffer) {
-            Ok((length, from)) => {
-                if let Some(node) = peers.received(now, from, length) {
-                    return Some((node, Bytes::copy_from_slice(&buffer[..length])));
-                }
-            }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
+impl RingSocket {
+    /// Binds a new socket to one address and port.
+    ///
+    /// # Errors
+    /// Whatever the operating system says: address in use, address not local, no permission.
+    pub(super) fn open(address: SocketAddr) -> io::Result<Self> {
+        Self::bind(unbound(address)?, address)
+    }
+
+    /// As [`RingSocket::open`], for an [`unbound`] socket that has further options.
+    pub(super) fn bind(socket: Socket, address: SocketAddr) -> io::Result<Self> {
+        socket.bind(&address.into())?;
+        let input = Receiver::from_owned_fd_unchecked(socket.try_clone()?.into())?;
+        Ok(Self { socket: socket.into(), input })
+    }
+
+    pub(super) fn get(&self) -> &UdpSocket {
+        &self.socket
+    }
+
+    pub(super) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.input.poll_read_ready(context)
+    }
+
+    /// What `read` takes from the socket, or `None` if nothing is waiting.
+    pub(super) fn read<T>(&self, read: impl FnOnce(&UdpSocket) -> io::Result<T>) -> Option<T> {
+        match self.input.try_io(|| read(&self.socket)) {
+            Ok(read) => Some(read),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
             // Such as a port unreachable for an earlier send: the next turn reads on.
             Err(error) => {
                 tracing::trace!(%error, "receive");
-                return None;
+                None
             }
         }
     }
-    None
+
+    /// The next datagram from a known node, or `None` if nothing is waiting. `buffer` has [`DATAGRAM_MAX`] bytes.
+    pub(super) fn receive(
+        &self,
+        buffer: &mut [u8],
+        peers: &mut Peers,
+        now: Instant,
+    ) -> Option<(NodeId, Bytes)> {
+        for _ in 0..STRANGERS_PER_TURN {
+            let (length, from) = self.read(|socket| socket.recv_from(buffer))?;
+            if let Some(node) = peers.received(now, from, length) {
+                return Some((node, Bytes::copy_from_slice(&buffer[..length])));
+            }
+        }
+        None
+    }
+
+    /// Sends the same bytes to each address, with one call to the kernel unless that refuses some; returns those, with the
+    /// reason. With a `segment` the kernel cuts the bytes into datagrams of that length (GSO).
+    pub(super) fn send(
+        &self,
+        to: &[SocketAddr],
+        bytes: &[u8],
+        segment: Option<u16>,
+    ) -> Vec<(SocketAddr, Errno)> {
+        let addresses: Vec<_> = to.iter().map(|&address| Some(SockaddrStorage::from(address))).collect();
+        let (contents, cut) = ([IoSlice::new(bytes)], segment.as_ref().map(ControlMessage::UdpGsoSegments));
+        let mut headers = MultiHeaders::preallocate(to.len(), segment.map(|_| nix::cmsg_space!(u16)));
+        let (mut next, mut refused) = (0, Vec::new());
+        while next < to.len() {
+            let (socket, each, flags) = (self.socket.as_raw_fd(), iter::repeat(&contents), MsgFlags::empty());
+            // The kernel stops at a refusal, and tells the reason only if it is the first. Source: sendmmsg(2).
+            match sendmmsg(socket, &mut headers, each, &addresses[next..], cut.as_slice(), flags) {
+                Ok(sent) => next += sent.count(),
+                Err(error) => {
+                    tracing::trace!(%error, to = %to[next], "send");
+                    refused.push((to[next], error));
+                    next += 1;
+                }
+            }
+        }
+        refused
+    }
+
+    /// Sends a packet to each of these nodes, and counts it. An error is a lost packet.
+    pub(super) fn send_to<'a>(&self, peers: impl IntoIterator<Item = &'a mut Peer>, packet: &[u8]) {
+        let peers: Vec<&mut Peer> = peers.into_iter().collect();
+        let addresses: Vec<SocketAddr> = peers.iter().map(|peer| peer.address).collect();
+        let refused = self.send(&addresses, packet, None);
+        for peer in peers {
+            peer.counters.sent(packet.len(), refused.iter().all(|(address, _)| *address != peer.address));
+        }
+    }
 }
 
-/// Sends straight to the kernel: the runtime's idea of writability lags behind. An error is a lost packet.
-pub(super) fn send(socket: &UdpSocket, peer: &mut Peer, packet: &[u8]) {
-    let sent = send_to(socket, peer.address, packet);
-    peer.counters.sent(packet.len(), sent);
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Sends one datagram; whether the operating system took it.
-pub(super) fn send_to(socket: &UdpSocket, to: SocketAddr, packet: &[u8]) -> bool {
-    match SockRef::from(socket).send_to(packet, &to.into()) {
-        Ok(_) => true,
-        Err(error) => {
-            tracing::trace!(%error, %to, "send");
-            false
+    fn listener() -> (UdpSocket, SocketAddr) {
+        let socket = UdpSocket::bind("127.0.0.1:0").expect("bind");
+        socket.set_read_timeout(Some(std::time::Duration::from_secs(10))).expect("timeout");
+        let address = socket.local_addr().expect("bound");
+        (socket, address)
+    }
+
+    fn next(socket: &UdpSocket) -> Vec<u8> {
+        let mut buffer = [0; 16];
+        let length = socket.recv(&mut buffer).expect("a datagram");
+        buffer[..length].to_vec()
+    }
+
+    #[tokio::test]
+    async fn an_address_that_is_refused_costs_the_others_nothing() {
+        let sender = RingSocket::open("127.0.0.1:0".parse().expect("address")).expect("bind");
+        let ((one, first), (other, last)) = (listener(), listener());
+        let no_port = "127.0.0.1:0".parse().expect("address");
+
+        let refused = sender.send(&[first, no_port, last], b"aabbc", Some(2));
+
+        assert_eq!(refused, [(no_port, Errno::EINVAL)]);
+        for receiver in [one, other] {
+            assert_eq!([(); 3].map(|()| next(&receiver)), [&b"aa"[..], b"bb", b"c"]);
         }
     }
 }

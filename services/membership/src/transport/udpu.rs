@@ -16,17 +16,16 @@ use std::{
 
 use bytes::Bytes;
 use quorate_types::NodeId;
-use tokio::net::UdpSocket;
 
 use super::{
     peers::Peers,
-    socket::{self, DATAGRAM_MAX},
+    socket::{DATAGRAM_MAX, RingSocket},
 };
 
 /// The socket of the ring and the addresses of its members.
 #[derive(Debug)]
 pub(crate) struct Udpu {
-    socket: UdpSocket,
+    socket: RingSocket,
     peers: Peers,
     buffer: Vec<u8>,
 }
@@ -37,7 +36,7 @@ impl Udpu {
     /// # Errors
     /// Whatever the operating system says: address in use, address not local, no permission.
     pub(super) fn open(local: SocketAddr) -> io::Result<Self> {
-        let socket = socket::bound(local)?;
+        let socket = RingSocket::open(local)?;
         Ok(Self { socket, peers: Peers::default(), buffer: vec![0; DATAGRAM_MAX] })
     }
 
@@ -50,25 +49,21 @@ impl Udpu {
     }
 
     pub(super) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.socket.poll_recv_ready(context)
+        self.socket.poll_readable(context)
     }
 
     pub(super) fn receive(&mut self, now: Instant) -> Option<(NodeId, Bytes)> {
-        socket::receive(&self.socket, &mut self.buffer, &mut self.peers, now)
+        self.socket.receive(&mut self.buffer, &mut self.peers, now)
     }
 
     /// Sends a packet to one member; an unknown one is ignored, as a lost packet.
     pub(super) fn send_to(&mut self, node: NodeId, packet: &[u8]) {
-        if let Some(peer) = self.peers.get_mut(node) {
-            socket::send(&self.socket, peer, packet);
-        }
+        self.socket.send_to(self.peers.get_mut(node), packet);
     }
 
     /// Sends a packet to every other configured member.
     pub(super) fn send_to_all(&mut self, packet: &[u8]) {
-        for peer in self.peers.iter_mut() {
-            socket::send(&self.socket, peer, packet);
-        }
+        self.socket.send_to(self.peers.iter_mut(), packet);
     }
 }
 
@@ -102,7 +97,7 @@ mod tests {
     #[tokio::test]
     async fn a_packet_to_all_reaches_every_peer_and_is_counted() {
         let (mut one, mut two) = (open(), open());
-        let address = |udpu: &Udpu| udpu.socket.local_addr().expect("bound");
+        let address = |udpu: &Udpu| udpu.socket.get().local_addr().expect("bound");
         one.set_peers(&BTreeMap::from([(node(2), address(&two))]));
         two.set_peers(&BTreeMap::from([(node(1), address(&one))]));
 
@@ -117,9 +112,9 @@ mod tests {
     async fn datagrams_from_strangers_are_counted_and_dropped() {
         let stranger = open();
         let mut udpu = open();
-        let address = udpu.socket.local_addr().expect("bound");
+        let address = udpu.socket.get().local_addr().expect("bound");
 
-        stranger.socket.send_to(b"hello", address).await.expect("sent");
+        stranger.socket.get().send_to(b"hello", address).expect("sent");
         readable(&udpu).await;
 
         assert_eq!(udpu.receive(Instant::now()), None);

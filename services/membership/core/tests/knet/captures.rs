@@ -27,7 +27,7 @@ fn round_trip(clear: &Bytes, kinds: &mut BTreeMap<&'static str, usize>) {
     let kind = match packet.body {
         Body::Data(header, payload) => {
             if header.fragments == 1 {
-                message::decode(&payload).unwrap();
+                assert_eq!(message::encode(&message::decode(&payload).unwrap()), payload);
             }
             "data"
         }
