@@ -302,6 +302,7 @@ pub(super) mod samples {
     /// Four nodes, all present, seen from node 1.
     pub(crate) fn four_nodes() -> QuorumStatus {
         QuorumStatus {
+            changing_rule: None,
             quorate: true,
             ring: Some(RingId { rep: 1, seq: 0x2f4 }),
             expected_votes: 4,

@@ -48,9 +48,9 @@ async fn a_half_that_was_never_in_sync_under_its_lowest_node_names_whom_it_needs
     fourth.kill(None).await.expect("the node runs");
 
     wait::quorate_with(&[second, third], &[2, 3]).await;
-    let refusal = wait::until("a refusal that names hp4", async || {
+    let refusal = wait::until("a refusal that names hp1 and hp4", async || {
         let said = cli::pipe(second, "too early\n", &["cfg", "put", "file"]).await;
-        if said.err.contains("nowhere else but on hp4") { Ok(said.err) } else { Err(said.err) }
+        if said.err.contains("nowhere else but on hp1, hp4") { Ok(said.err) } else { Err(said.err) }
     })
     .await;
     assert!(refusal.contains("'pvecm expected 2'"), "{refusal}");

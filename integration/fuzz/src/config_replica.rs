@@ -8,8 +8,8 @@ use std::{
 
 use bytes::Bytes;
 use config_store_core::{
-    Envelope, Expect, Extensions, Input, Loader, Message, Operation, OperationRequest, Output, QuorumView,
-    Replica, RequestId, RoundId, Settings, Signed, State, Transaction,
+    ChangingRule, Envelope, Expect, Extensions, Input, Loader, Message, Operation, OperationRequest, Output,
+    QuorumView, Replica, RequestId, RoundId, Settings, Signed, State, Transaction,
 };
 use quorate_types::{NodeId, RingId};
 
@@ -88,7 +88,11 @@ impl<'a, 'b> Harness<'a, 'b> {
                     (0..u32::from(NODES)).map(|n| id(n + 1)).partition(|n| bits >> (n.get() - 1) & 1 == 1);
                 let present: Vec<NodeId> = present;
                 let view = QuorumView {
-                    witnesses: [].into(),
+                    changing_rule: (bits & 16 != 0).then(|| ChangingRule {
+                        configured: (1..=u32::from(NODES)).map(|n| (id(n), 1)).collect(),
+                        tie_breaker: (bits & 32 != 0).then(|| id(1)),
+                        is_forced: bits & 64 != 0,
+                    }),
                     ring: self.ring(),
                     quorate: bits & 8 == 0 && present.len() > 1,
                     expected_votes: 3,

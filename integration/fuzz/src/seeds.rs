@@ -336,7 +336,12 @@ fn store_messages() -> Vec<Vec<u8>> {
     let request = RequestId([3; 16]);
     let bytes = Bytes::from_static(b"some bytes");
     let messages = [
-        Message::SyncStart { round, ring: RingId { rep: 1, seq: 4 }, participants: vec![node] },
+        Message::SyncStart {
+            round,
+            ring: RingId { rep: 1, seq: 4 },
+            participants: vec![node],
+            proposal: None,
+        },
         Message::IndexRequest { round, sums: vec![1, 2, 3] },
         Message::Want { round, last: true, inodes: vec![1, 2] },
         Message::Piece {

@@ -431,7 +431,7 @@ impl Cluster {
             let core = self.process(node, Daemon::Config).core();
             if let Some(Core::Config(daemon)) = core {
                 let position = position(daemon.replica());
-                let (torn, writes) = (daemon.torn_writes(), daemon.own_writes());
+                let (writes, torn) = daemon.own_and_torn_writes();
                 self.observe(node, Observed::Tree { position, writes, last: true });
                 if !torn.is_empty() {
                     self.observe(node, Observed::Torn(torn));

@@ -321,7 +321,7 @@ fn the_half_that_wins_a_tie_writes_nothing_until_it_has_what_the_other_half_ackn
 }
 
 #[test]
-fn an_operator_lets_the_last_men_standing_go_on_without_a_witness() {
+fn an_operator_lets_the_last_men_standing_go_on_without_those_who_last_wrote() {
     // given
     let options = QuorumOptions { last_man_standing: true, ..QuorumOptions::default() };
     let mut scenario = heirs_without_the_write(5, options, [&[1, 3, 4], &[2, 4, 5]], &[2, 5]);
@@ -330,4 +330,30 @@ fn an_operator_lets_the_last_men_standing_go_on_without_a_witness() {
     // then: at the price that the store's checker names
     let lost = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| scenario.pass(SECOND))).unwrap_err();
     assert!(lost.downcast_ref::<String>().unwrap().contains("no acknowledged write is lost"));
+}
+
+/// After seed 2204.
+#[test]
+fn who_the_last_men_standing_were_outlasts_a_restart_of_all() {
+    // given: 1 and 2 of the last three have a write; 3, 4 and 5 are a majority of corosync.conf
+    let options = QuorumOptions { last_man_standing: true, ..QuorumOptions::default() };
+    let mut scenario = Scenario::formed_from(with_options(5, options));
+    scenario.partition(&[&[1, 2, 3], &[4], &[5]]);
+    scenario.pass(QuorumConfig::LAST_MAN_STANDING_WINDOW + 10 * SECOND);
+    scenario.crash(3);
+    scenario.expect(30 * SECOND, "writable", |now| now.share_a_ring(&[1, 2]) && now.is_writable(1));
+    let write = scenario.write(1);
+    scenario.pass(SECOND);
+    assert!(matches!(scenario.outcome(write), Some(Outcome::Acknowledged { .. })));
+    // when
+    [1, 2, 4, 5].into_iter().for_each(|id| scenario.crash(id));
+    scenario.join_again();
+    [3, 4, 5].into_iter().for_each(|id| scenario.boot(id));
+    scenario.expect(30 * SECOND, "quorate", |now| now.share_a_ring(&[3, 4, 5]) && now.is_quorate(3));
+    scenario.pass(5 * SECOND);
+    // then
+    assert!(!scenario.now().is_writable(3));
+    scenario.boot(2);
+    scenario.expect(30 * SECOND, "writable", |now| now.is_writable(3) && now.hold_the_same(&[2, 3, 4, 5]));
+    scenario.ends_well();
 }

@@ -184,6 +184,36 @@ mod tests {
         assert_eq!(written(&Change { kind: ChangeKind::Deleted, ..change }, None, None), None);
     }
 
+    /// GHSA-xg4h-6gfc-h4m8: whoever may list may watch, so a change must not say more than a listing.
+    #[test]
+    fn a_change_tells_a_watcher_nothing_of_a_content_but_its_size() {
+        let told = |secret: &'static str| {
+            let (path, mut tree) = ("pve-www.key".parse::<ConfigPath>().expect("a path"), Tree::new());
+            let (expect, content) = (config_store_core::Expect::Any, secret.into());
+            let put = config_store_core::Operation::Put { path: path.clone(), expect, content };
+            let inode = tree.apply(1, 10, &put).expect("allowed").inode;
+            let (version, kind) = (tree.version(), ChangeKind::Created(Kind::File));
+            let (from, removed, caller) = (None, None, None);
+            change(
+                &Change {
+                    version,
+                    kind,
+                    path,
+                    from,
+                    inode,
+                    removed,
+                    writer: 1,
+                    mtime: 10,
+                    caller,
+                    more: false,
+                },
+                &tree,
+            )
+        };
+
+        assert_eq!(told("one secret"), told("or another"));
+    }
+
     #[test]
     fn a_prefix_covers_whole_names_only() {
         let path = |text: &str| text.parse::<ConfigPath>().expect("a path");

@@ -162,6 +162,10 @@ pub enum Error {
 }
 
 impl Error {
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Self::Request { error, .. } if **error == RequestError::OutcomeUnknown)
+    }
+
     /// The reason that clients see and may rely on.
     #[must_use]
     pub fn reason(&self) -> &'static str {

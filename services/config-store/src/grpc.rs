@@ -83,8 +83,16 @@ impl Grpc {
         let mut last = None;
         for name in path.names() {
             at = at.join(name).map_err(|source| Error::Path { path: path.to_string(), source })?;
-            let ask = Ask { id: fresh_id(), deadline, caller };
-            match self.commit(Operation::Mkdir { path: at.clone() }, ask).await {
+            let id = fresh_id();
+            let make = || self.commit(Operation::Mkdir { path: at.clone() }, Ask { id, deadline, caller });
+            let mut made = make().await;
+            // So ends the refusal of a directory that is there, if a node was lost meanwhile.
+            if made.as_ref().is_err_and(Error::is_outcome_unknown)
+                && let known @ (Ok(_) | Err(Error::Entry(_))) = make().await
+            {
+                made = known;
+            }
+            match made {
                 Ok((_, entry)) => last = entry,
                 Err(Error::Entry(OperationError::AlreadyExists { .. })) => last = None,
                 Err(error) => return Err(error),

@@ -93,8 +93,8 @@ fn unheard(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
     let names: Vec<String> = shortfall.unheard.iter().map(|node| name(node.get(), votes)).collect();
     let names = names.join(", ");
     format!(
-        "the configuration is read-only: the rule for quorum changed before the replicas were in sync, and acknowledged writes may be \
-         nowhere else but on {names}; start configd on {names}, or, to go on with what there is, run 'pvecm expected {}' \
+        "the configuration is read-only: too few of the nodes that last wrote are here, and acknowledged writes may be \
+         nowhere else but on {names}; bring configd back there, or, to go on with what there is, run 'pvecm expected {}' \
          (it holds for 30 minutes, or as long as --for says; then the votes of corosync.conf are expected again)",
         votes.total_votes
     )

@@ -1,6 +1,6 @@
 //! From quorumd's state to what the replica needs to know of it.
 
-use config_store_core::QuorumView;
+use config_store_core::{ChangingRule, QuorumView};
 use quorate_proto::quorum::v1::{QuorumNode, QuorumStatus, quorum_node::State};
 use quorate_types::NodeId;
 
@@ -13,7 +13,7 @@ pub(crate) fn view(status: &QuorumStatus) -> Option<QuorumView> {
     let id = |node: &QuorumNode| NodeId::new(node.node_id).ok();
     let votes = status.nodes.iter().filter(is_member).filter_map(|node| Some((id(node)?, node.votes)));
     let absent = status.nodes.iter().filter(|node| !is_member(node) && !node.name.is_empty()).filter_map(id);
-    let witnesses = status.nodes.iter().filter(|node| node.witness_of > 0);
+    let configured = status.nodes.iter().filter(|node| !node.name.is_empty());
     Some(QuorumView {
         ring: status.ring?.into(),
         quorate: status.quorate,
@@ -21,7 +21,11 @@ pub(crate) fn view(status: &QuorumStatus) -> Option<QuorumView> {
         quorum: status.quorum,
         votes: votes.collect(),
         absent: absent.collect(),
-        witnesses: witnesses.filter_map(|node| Some((id(node)?, node.witness_of))).collect(),
+        changing_rule: status.changing_rule.map(|rule| ChangingRule {
+            configured: configured.filter_map(|node| Some((id(node)?, node.votes))).collect(),
+            tie_breaker: NodeId::new(rule.tie_breaker).ok(),
+            is_forced: rule.forced,
+        }),
     })
 }
 

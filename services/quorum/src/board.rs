@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::SystemTime};
 
-use quorate_proto::quorum::v1::{QuorumNode, QuorumStatus, quorum_node::State};
+use quorate_proto::quorum::v1::{ChangingRule, QuorumNode, QuorumStatus, quorum_node::State};
 use quorate_types::NodeId;
 use quorum_core::{Flags, NodeState, NodeVotes, Status as Count};
 
@@ -109,13 +109,17 @@ impl Board {
             quorum: count.quorum,
             flags: count.flags.names().into_iter().map(str::to_owned).collect(),
             nodes: count.nodes.iter().map(|node| self.node(node, count.flags, present, now)).collect(),
+            changing_rule: count.changing_rule.map(|rule| ChangingRule {
+                tie_breaker: rule.tie_breaker.map_or(0, NodeId::get),
+                forced: rule.is_forced,
+            }),
             ..QuorumStatus::default()
         }
     }
 
     fn node(
         &mut self,
-        NodeVotes { node, votes, state, flags, witness_of, .. }: &NodeVotes,
+        NodeVotes { node, votes, state, flags, .. }: &NodeVotes,
         ring: Flags,
         present: bool,
         now: SystemTime,
@@ -139,8 +143,7 @@ impl Board {
         };
         let device = if is_member { column(*flags, ring) } else { String::new() };
         let (node_id, votes, state) = (node.get(), *votes, state.into());
-        let witness_of = witness_of.unwrap_or_default();
-        QuorumNode { node_id, votes, state, since, device, witness_of, ..QuorumNode::default() }
+        QuorumNode { node_id, votes, state, since, device, ..QuorumNode::default() }
     }
 }
 

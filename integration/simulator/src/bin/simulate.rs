@@ -39,6 +39,9 @@ struct Arguments {
     /// Run the seeds of a range, such as 1..1000 (without its end).
     #[arg(long)]
     seeds: Option<Seeds>,
+    /// Of these, only those with (true) or without (false) auto_tie_breaker or last_man_standing.
+    #[arg(long, requires = "seeds")]
+    changing_quorum: Option<bool>,
     /// Number of nodes; by default each seed has its own, 2 to 7.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=32))]
     nodes: Option<u32>,
@@ -113,8 +116,8 @@ impl Totals {
     }
 
     /// One line: how far, how fast.
-    fn print_progress(&self, of: u64, elapsed: Duration) {
-        let (seeds, seconds) = (self.seeds.load(Ordering::Relaxed), elapsed.as_secs_f64().max(0.001));
+    fn print_progress(&self, seeds: u64, of: u64, elapsed: Duration) {
+        let seconds = elapsed.as_secs_f64().max(0.001);
         let rate = seeds as f64 / seconds;
         let left = of.saturating_sub(seeds) as f64 / rate.max(0.001);
         println!(
@@ -193,6 +196,11 @@ fn run_one(arguments: &Arguments, seed: u64) -> ExitCode {
     ExitCode::SUCCESS
 }
 
+fn has_changing_quorum(seed: u64, nodes: Option<u32>) -> bool {
+    let options = Setup::generate(seed, nodes).quorum;
+    options.auto_tie_breaker || options.last_man_standing
+}
+
 fn run_many(arguments: &Arguments, seeds: &Range<u64>) -> ExitCode {
     let (next, stop) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
     let (totals, failures) = (Totals::default(), Mutex::new(Vec::<Report>::new()));
@@ -203,6 +211,9 @@ fn run_many(arguments: &Arguments, seeds: &Range<u64>) -> ExitCode {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= seeds.end {
                 return;
+            }
+            if arguments.changing_quorum.is_some_and(|wanted| wanted != has_changing_quorum(seed, nodes)) {
+                continue;
             }
             let report = run_caught(Options { seed, nodes, lines: Lines::Off, mutation });
             totals.add(&report);
@@ -220,7 +231,8 @@ fn run_many(arguments: &Arguments, seeds: &Range<u64>) -> ExitCode {
             thread::park_timeout(Duration::from_millis(20));
             if last.elapsed() >= PROGRESS {
                 last = Instant::now();
-                totals.print_progress(seeds.end.saturating_sub(seeds.start), begin.elapsed());
+                let begun = next.load(Ordering::Relaxed).min(seeds.end).saturating_sub(seeds.start);
+                totals.print_progress(begun, seeds.end.saturating_sub(seeds.start), begin.elapsed());
             }
         }
     });

@@ -1,16 +1,13 @@
 //! Daemons live: they start and stop, sleep and wake, take inputs.
 
-use std::{
-    collections::VecDeque,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use quorate_types::NodeId;
 
 use super::{BOOT_MAX, Cluster, Event, WAKE_LATENESS_MAX};
 use crate::{
     checker::Violation,
-    daemon::{Core, DaemonInput, DiskWrite, Effect, Link, Message},
+    daemon::{Core, DaemonInput, DiskWrite, Link, Message},
     event::SimTime,
     fault::Daemon,
     mutation::Mutation,
@@ -181,9 +178,17 @@ impl Cluster {
 
     pub(super) fn run_effects(&mut self, node: NodeId, daemon: Daemon) {
         let Some(core) = self.process_mut(node, daemon).core_mut() else { return };
-        let effects: VecDeque<Effect> = core.effects();
-        for effect in effects {
-            self.carry_out(node, daemon, effect);
+        if !core.effects().is_empty() {
+            let mut effects = std::mem::take(core.effects());
+            while let Some(effect) = effects.pop_front() {
+                self.carry_out(node, daemon, effect);
+            }
+            // The next input need not allocate them again.
+            if let Some(core) = self.process_mut(node, daemon).core_mut()
+                && core.effects().is_empty()
+            {
+                *core.effects() = effects;
+            }
         }
         self.schedule_wake(node, daemon);
     }

@@ -128,8 +128,8 @@ impl ConfigDaemon {
     }
 
     /// What is to be done.
-    pub fn effects(&mut self) -> VecDeque<Effect> {
-        std::mem::take(&mut self.effects)
+    pub fn effects(&mut self) -> &mut VecDeque<Effect> {
+        &mut self.effects
     }
 
     /// When [`DaemonInput::Timer`] is due.
@@ -144,24 +144,21 @@ impl ConfigDaemon {
         &self.replica
     }
 
-    /// Test writes whose effect the tree holds, ascending.
+    /// Test writes whose effect the tree holds, ascending; and those of several files of which it holds some only.
     #[must_use]
-    pub fn own_writes(&self) -> Vec<WriteId> {
+    pub fn own_and_torn_writes(&self) -> (Vec<WriteId>, Vec<WriteId>) {
         let entries = self.replica.tree().entries();
-        let mut writes: Vec<WriteId> = entries.filter_map(|entry| own_write(&entry.head().name)).collect();
-        writes.sort_unstable();
-        writes.dedup();
-        writes
-    }
-
-    /// Test writes of several files of which the tree holds some only.
-    #[must_use]
-    pub fn torn_writes(&self) -> Vec<WriteId> {
-        let mut missing: BTreeMap<WriteId, u64> = BTreeMap::new();
-        for (write, files) in self.replica.tree().entries().filter_map(|entry| share(&entry.head().name)) {
-            *missing.entry(write).or_insert(files) -= 1;
+        let mut files: Vec<(WriteId, u64)> = entries.filter_map(|entry| share(&entry.head().name)).collect();
+        files.sort_unstable();
+        let (mut writes, mut torn) = (Vec::new(), Vec::new());
+        for held in files.chunk_by(|one, other| one.0 == other.0) {
+            let (write, made) = held[0];
+            writes.push(write);
+            if held.len() as u64 != made {
+                torn.push(write);
+            }
         }
-        missing.into_iter().filter(|(_, missing)| *missing > 0).map(|(write, _)| write).collect()
+        (writes, torn)
     }
 
     fn gone(&mut self, now: Instant, connection: ConnectionId) {
@@ -407,9 +404,8 @@ impl ConfigDaemon {
     }
 
     fn observe_tree(&mut self) {
-        let (position, writes) = (position(&self.replica), self.own_writes());
+        let (position, (writes, torn)) = (position(&self.replica), self.own_and_torn_writes());
         self.observe(Event::Tree { position, writes, last: false });
-        let torn = self.torn_writes();
         if !torn.is_empty() {
             self.observe(Event::Torn(torn));
         }
@@ -418,14 +414,14 @@ impl ConfigDaemon {
 
 /// The write that made this file, if it is one that nobody else touches.
 fn own_write(name: &str) -> Option<WriteId> {
-    let number = name.strip_prefix(OWN)?;
-    number.split_once(PART).map_or(number, |(number, _)| number).parse().ok()
+    share(name).map(|(write, _)| write)
 }
 
-/// The write that made this file together with others, and how many files it made.
+/// The same, and how many files that write made.
 fn share(name: &str) -> Option<(WriteId, u64)> {
-    let (_, part) = name.split_once(PART)?;
-    Some((own_write(name)?, part.split_once(OF)?.1.parse().ok()?))
+    let rest = name.strip_prefix(OWN)?;
+    let Some((number, part)) = rest.split_once(PART) else { return Some((rest.parse().ok()?, 1)) };
+    Some((number.parse().ok()?, part.rsplit_once(OF)?.1.parse().ok()?))
 }
 
 fn request_id(kind: u8, number: u64) -> RequestId {

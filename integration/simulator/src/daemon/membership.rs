@@ -159,8 +159,8 @@ impl MembershipDaemon {
     }
 
     /// What is to be done.
-    pub fn effects(&mut self) -> VecDeque<Effect> {
-        std::mem::take(&mut self.effects)
+    pub fn effects(&mut self) -> &mut VecDeque<Effect> {
+        &mut self.effects
     }
 
     /// When [`DaemonInput::Timer`] is due.

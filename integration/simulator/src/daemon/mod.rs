@@ -117,7 +117,7 @@ impl Core {
     }
 
     /// What is to be done.
-    pub fn effects(&mut self) -> VecDeque<Effect> {
+    pub fn effects(&mut self) -> &mut VecDeque<Effect> {
         match self {
             Self::Membership(daemon) => daemon.effects(),
             Self::Quorum(daemon) => daemon.effects(),

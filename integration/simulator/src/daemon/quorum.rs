@@ -5,7 +5,7 @@ use std::{
     time::Instant,
 };
 
-use config_store_core::QuorumView;
+use config_store_core::{ChangingRule, QuorumView};
 use membership_core::stack::ServiceEvent;
 use quorate_types::NodeId;
 use quorum_core::{Input, NodeState, Output, QuorumConfig, Status, TieBreaker, Votequorum};
@@ -17,7 +17,7 @@ use crate::{history::Event, mutation::Mutation, setup::QuorumOptions};
 #[derive(Debug)]
 pub struct QuorumDaemon {
     engine: Votequorum,
-    configured: BTreeSet<NodeId>,
+    configured: BTreeMap<NodeId, u32>,
     membership: Option<ConnectionId>,
     watchers: BTreeSet<ConnectionId>,
     status: Option<Status>,
@@ -50,7 +50,7 @@ impl QuorumDaemon {
     ) -> Self {
         Self {
             engine: Votequorum::new(me, quorum_config(me, votes, options), tracking),
-            configured: votes.keys().copied().collect(),
+            configured: votes.clone(),
             membership: None,
             watchers: BTreeSet::new(),
             status: None,
@@ -93,8 +93,8 @@ impl QuorumDaemon {
     }
 
     /// What is to be done.
-    pub fn effects(&mut self) -> VecDeque<Effect> {
-        std::mem::take(&mut self.effects)
+    pub fn effects(&mut self) -> &mut VecDeque<Effect> {
+        &mut self.effects
     }
 
     /// When [`DaemonInput::Timer`] is due.
@@ -166,9 +166,13 @@ impl QuorumDaemon {
             quorate: status.quorate,
             expected_votes: status.expected_votes,
             quorum: status.quorum,
-            absent: self.configured.iter().copied().filter(|node| !votes.contains_key(node)).collect(),
+            absent: self.configured.keys().copied().filter(|node| !votes.contains_key(node)).collect(),
             votes,
-            witnesses: status.nodes.iter().filter_map(|node| Some((node.node, node.witness_of?))).collect(),
+            changing_rule: status.changing_rule.map(|rule| ChangingRule {
+                configured: self.configured.clone(),
+                tie_breaker: rule.tie_breaker,
+                is_forced: rule.is_forced,
+            }),
         })
     }
 }

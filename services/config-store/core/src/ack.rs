@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use quorate_types::NodeId;
 
-use crate::{checksum::Checksum, quorum::QuorumView};
+use crate::{checksum::Checksum, electorate::Electorate, quorum::QuorumView};
 
 /// How many positions back a replica can compare its checksum with another's report.
 const CHECKPOINTS_MAX: usize = 4096;
@@ -32,17 +32,8 @@ pub(crate) struct Ledger {
     checkpoints: VecDeque<Checkpoint>,
     /// Position and version that this replica's disk has: a slow one may always be further back than the checkpoints.
     stored: Option<(u64, u64)>,
-}
-
-/// Whether the members other than `me` that have reported a position or a later one have enough votes.
-pub(crate) fn others_suffice(
-    reports: &BTreeMap<NodeId, u64>,
-    me: NodeId,
-    position: u64,
-    view: &QuorumView,
-) -> bool {
-    let others = reports.iter().filter(|(node, at)| **node != me && **at >= position);
-    others.map(|(node, _)| view.votes_of([node])).sum::<u32>() >= view.votes_needed()
+    /// Who have stored must be a quorum of it, too, whatever becomes of the votes.
+    electorate: Option<Electorate>,
 }
 
 impl Ledger {
@@ -50,6 +41,32 @@ impl Ledger {
     pub(crate) fn new(version: u64, checksum: Checksum) -> Self {
         let checkpoints = VecDeque::from([Checkpoint { position: 0, version, checksum }]);
         Self { checkpoints, ..Self::default() }
+    }
+
+    /// The same for an epoch that may have an electorate.
+    pub(crate) fn with_electorate(self, electorate: Option<Electorate>) -> Self {
+        Self { electorate, ..self }
+    }
+
+    pub(crate) fn electorate(&self) -> Option<&Electorate> {
+        self.electorate.as_ref()
+    }
+
+    /// Whether the members other than `me` that have reported a position or a later one are enough.
+    pub(crate) fn others_suffice(
+        &self,
+        reports: &BTreeMap<NodeId, u64>,
+        me: NodeId,
+        position: u64,
+        view: &QuorumView,
+    ) -> bool {
+        let has_stored = |node: NodeId| node != me && reports.get(&node) >= Some(&position);
+        view.votes_of(reports.keys().filter(|node| has_stored(**node))) >= view.votes_needed()
+            && self.is_quorum(has_stored)
+    }
+
+    fn is_quorum(&self, has_stored: impl Fn(NodeId) -> bool) -> bool {
+        self.electorate.as_ref().is_none_or(|electorate| electorate.is_quorum(has_stored))
     }
 
     /// The last position that was done.
@@ -100,7 +117,7 @@ impl Ledger {
 
     /// Whether a position is certain by what the others have said: then nobody needs this replica's word.
     pub(crate) fn is_certain_without(&self, me: NodeId, position: u64, view: &QuorumView) -> bool {
-        others_suffice(&self.durable, me, position, view)
+        self.others_suffice(&self.durable, me, position, view)
     }
 
     /// Whether a member has stored more than is certain, and only a few positions have come since.
@@ -120,7 +137,9 @@ impl Ledger {
         let mut votes = 0;
         for (position, node) in reports {
             votes += view.votes_of([&node]);
-            if votes >= view.votes_needed() {
+            if votes >= view.votes_needed()
+                && self.is_quorum(|node| self.durable.get(&node) >= Some(&position))
+            {
                 let position = position.min(most).min(self.position);
                 // Without its version it could be answered, and not shown. A later one can.
                 if self.version_at(position).is_some() {

@@ -20,6 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{
     checksum::Checksum,
+    electorate::Electorates,
     entry::Entry,
     epoch::{Epoch, Epochs},
     log::{ChainHash, Record},
@@ -35,7 +36,9 @@ pub type BatchId = u64;
 pub const META_KEY: &[u8] = b"replica";
 pub(crate) const EPOCHS_KEY: &[u8] = b"epochs";
 /// The format of all that is stored: the first byte of the value at [`META_KEY`], in every version.
-pub const META_FORMAT: u8 = 1;
+pub const META_FORMAT: u8 = 2;
+/// That of a store without electorates, which older versions can read.
+const META_FORMAT_PLAIN: u8 = 1;
 
 /// A space of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -111,12 +114,14 @@ pub struct Meta {
     pub conflicts: u64,
     /// The version up to which everything is known to be certain.
     pub committed: u64,
+    /// Whose votes count in these epochs.
+    pub electorates: Electorates,
 }
 
 impl Meta {
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
-        out.put_u8(META_FORMAT);
+        out.put_u8(if self.electorates.0.is_empty() { META_FORMAT_PLAIN } else { META_FORMAT });
         out.put_epoch(self.promised);
         out.put_epoch(self.epoch);
         put_root(&mut out, self.root);
@@ -124,13 +129,14 @@ impl Meta {
         out.put_slice(&self.checksum.to_bytes());
         out.put_u64_le(self.conflicts);
         out.put_u64_le(self.committed);
+        self.electorates.encode(&mut out);
         out.freeze()
     }
 
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(bytes);
         let format = reader.u8()?;
-        if format != META_FORMAT {
+        if !(META_FORMAT_PLAIN..=META_FORMAT).contains(&format) {
             return Err(WireError::Unknown {
                 what: "format of the replica's meta record",
                 value: format.into(),
@@ -144,6 +150,7 @@ impl Meta {
             checksum: Checksum::from_bytes(reader.array()?),
             conflicts: reader.u64()?,
             committed: reader.u64()?,
+            electorates: Electorates::decode(&mut reader)?,
         };
         reader.finish()?;
         Ok(meta)
@@ -260,6 +267,7 @@ mod tests {
             checksum: Checksum::from_bytes([4; 32]),
             conflicts: 5,
             committed: 98,
+            electorates: Default::default(),
         }
     }
 

@@ -176,6 +176,7 @@ mod tests {
             checksum: Checksum::default(),
             conflicts: 5,
             committed: 0,
+            electorates: Default::default(),
         };
         let batch = builder.cut(1, &meta);
 

@@ -83,6 +83,7 @@ mod batch;
 mod checksum;
 pub mod conf_change;
 mod conflict;
+mod electorate;
 mod entry;
 mod epoch;
 mod guest;
@@ -108,6 +109,7 @@ mod wire;
 pub use batch::{Batch, BatchId, META_FORMAT, META_KEY, Meta, Space, Write, content_key};
 pub use checksum::Checksum;
 pub use conflict::{ConflictHeader, ConflictItem, conflict_key, removal as conflict_removal};
+pub use electorate::{Electorate, Electorates, Proposal};
 pub use entry::{Entry, Head, Kind, ROOT};
 pub use epoch::{EPOCHS_MAX, Epoch, Epochs};
 pub use guest::{GuestConfig, GuestKind};
@@ -120,7 +122,7 @@ pub use operation::{
     CALLER_MAX, CALLER_TAG, Envelope, Expect, Extensions, Operation, RequestId, TraceContext,
 };
 pub use path::{ConfigPath, NAME_MAX, PATH_MAX, PathError};
-pub use quorum::{QuorumView, Shortfall};
+pub use quorum::{ChangingRule, QuorumView, Shortfall};
 pub use replica::{LOCK_LIFETIME, REPORT_IN_ORDER_WITHIN, Replica, Settings};
 pub use request::{Applied, Handle, OperationRequest, QUEUE_BYTES_MAX, QUEUE_MAX, Reply, RequestError};
 pub use stats::Stats;

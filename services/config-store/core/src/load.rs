@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::{
     batch::{EPOCHS_KEY, META_KEY, Meta, Space, content_key},
     checksum::Checksum,
+    electorate::Electorates,
     entry::Entry,
     epoch::{Epoch, Epochs},
     history::{FileVersion, History},
@@ -59,6 +60,7 @@ pub struct Image {
     pub(crate) epochs: Epochs,
     pub(crate) epoch: Epoch,
     pub(crate) promised: Epoch,
+    pub(crate) electorates: Electorates,
     pub(crate) conflicts: u64,
     pub(crate) committed: u64,
     pub(crate) history: History,
@@ -72,6 +74,7 @@ impl Default for Image {
             tree: Tree::new(),
             log: Log::default(),
             epochs: Epochs::default(),
+            electorates: Electorates::default(),
             epoch: Epoch::LOCAL,
             promised: Epoch::LOCAL,
             conflicts: 0,
@@ -153,6 +156,7 @@ impl Loader {
             epochs: self.epochs,
             epoch: meta.epoch,
             promised: meta.promised,
+            electorates: meta.electorates,
             conflicts: meta.conflicts,
             committed: meta.committed,
             history,
@@ -234,6 +238,7 @@ mod tests {
             checksum: tree.checksum(),
             conflicts: 2,
             committed: 2,
+            electorates: Default::default(),
         };
         builder.cut(1, &meta).writes
     }
@@ -303,6 +308,7 @@ mod tests {
             checksum: image.tree.checksum(),
             conflicts: 0,
             committed: 0,
+            electorates: Default::default(),
         };
         let spaces: Vec<Space> = builder.cut(1, &meta).writes.iter().map(|write| write.space).collect();
         assert_eq!(spaces, [Space::Meta, Space::Entry]);

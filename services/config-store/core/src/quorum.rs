@@ -19,8 +19,19 @@ pub struct QuorumView {
     pub votes: BTreeMap<NodeId, u32>,
     /// Configured nodes that are not in the ring, for the operator.
     pub absent: Vec<NodeId>,
-    /// Members of rings in which the rule for quorum changed by itself, each with the sequence of the last such ring.
-    pub witnesses: BTreeMap<NodeId, u64>,
+    /// With `last_man_standing` or `auto_tie_breaker`.
+    pub changing_rule: Option<ChangingRule>,
+}
+
+/// What an [`Electorate`](crate::Electorate) is made from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChangingRule {
+    /// Votes of all nodes of corosync.conf.
+    pub configured: BTreeMap<NodeId, u32>,
+    /// The member that would decide a tie.
+    pub tie_breaker: Option<NodeId>,
+    /// An operator has said in this ring that its members are all that is to be expected.
+    pub is_forced: bool,
 }
 
 impl QuorumView {
@@ -81,7 +92,7 @@ pub struct Shortfall {
     pub without_replica: Vec<NodeId>,
     /// Nodes whose disk is new: what they once acknowledged, only those that are away may have.
     pub forgot: Vec<NodeId>,
-    /// Witnesses that take no part: they may have acknowledged writes that no participant has.
+    /// Nodes of the last electorates that take no part: they may have acknowledged writes that no participant has.
     pub unheard: Vec<NodeId>,
 }
 
@@ -96,7 +107,7 @@ pub(crate) mod tests {
     pub(crate) fn view(expected: u32, quorum: u32, present: &[u32]) -> QuorumView {
         let votes: BTreeMap<NodeId, u32> = present.iter().map(|id| (node(*id), 1)).collect();
         QuorumView {
-            witnesses: BTreeMap::new(),
+            changing_rule: None,
             ring: RingId { rep: present[0], seq: 4 },
             quorate: votes.len() as u32 >= quorum,
             expected_votes: expected,

@@ -3,7 +3,8 @@
 //! A request is *queued* until the replica may send it, *sent* until it comes back in the group's order,
 //! *answered* once its result is known, and replied to when that result can no longer be lost. When an
 //! epoch ends early, a request that was on its way is *open*: the next epoch's history decides whether it
-//! happened, and if not it is sent again under the same id.
+//! happened, and if not it is sent again under the same id. If it is refused then, and a replica of the old epoch is away,
+//! its outcome is unknown: that one may have performed it the first time, and shows it until it is in sync again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -114,7 +115,7 @@ impl Wish {
 enum Stage {
     Queued,
     Sent,
-    Open,
+    Open { was_refused: bool },
     Answered { position: u64, result: Result<Applied, OperationError> },
 }
 
@@ -124,6 +125,8 @@ struct Pending {
     wish: Wish,
     deadline: Instant,
     was_sent: bool,
+    /// It may be in the lost end of an earlier epoch.
+    may_show: bool,
     stage: Stage,
 }
 
@@ -153,7 +156,8 @@ impl Requests {
         let number = self.next;
         self.next += 1;
         self.deadlines.insert((deadline, number));
-        let pending = Pending { handle, wish, deadline, was_sent: false, stage: Stage::Queued };
+        let pending =
+            Pending { handle, wish, deadline, was_sent: false, may_show: false, stage: Stage::Queued };
         self.pending.insert(number, pending);
         self.enqueue(number);
         Ok(())
@@ -209,7 +213,10 @@ impl Requests {
         {
             let Some(pending) = self.finish(number) else { continue };
             if let Stage::Answered { result, .. } = pending.stage {
-                replies.push((pending.handle, result.map_err(RequestError::Refused)));
+                let refusal = |error| {
+                    if pending.may_show { RequestError::OutcomeUnknown } else { RequestError::Refused(error) }
+                };
+                replies.push((pending.handle, result.map_err(refusal)));
             }
         }
         replies
@@ -220,17 +227,23 @@ impl Requests {
         self.sent.clear();
         self.answered.clear();
         for pending in self.pending.values_mut() {
-            if pending.stage != Stage::Queued {
-                pending.stage = Stage::Open;
+            if matches!(pending.stage, Stage::Sent | Stage::Answered { .. }) {
+                let was_refused = matches!(pending.stage, Stage::Answered { result: Err(_), .. });
+                pending.stage = Stage::Open { was_refused };
             }
         }
     }
 
     /// A new epoch began, at position 0: `find` tells what of the open requests is in its history. The
-    /// others are sent again.
-    pub(crate) fn resolve(&mut self, find: impl Fn(&RequestId) -> Option<Applied>) {
-        let open: Vec<u64> =
-            self.pending.iter().filter(|(_, p)| p.stage == Stage::Open).map(|(n, _)| *n).collect();
+    /// others are sent again. `is_whole`: that history has all that any replica kept of the epoch before.
+    pub(crate) fn resolve(&mut self, is_whole: bool, find: impl Fn(&RequestId) -> Option<Applied>) {
+        let mut open = Vec::new();
+        for (number, pending) in &mut self.pending {
+            if let Stage::Open { was_refused } = pending.stage {
+                pending.may_show |= !is_whole && !was_refused;
+                open.push(*number);
+            }
+        }
         for number in open {
             match &self.pending[&number].wish {
                 Wish::Operation(envelope) => match find(&envelope.request) {
@@ -356,9 +369,37 @@ mod tests {
         requests.send_next().unwrap();
         requests.send_next().unwrap();
         requests.reopen();
-        requests.resolve(|id| (*id == RequestId([1; 16])).then(|| applied(5)));
+        requests.resolve(true, |id| (*id == RequestId([1; 16])).then(|| applied(5)));
         assert_eq!(requests.commit(0), [(10, Ok(applied(5)))]);
         assert_eq!(requests.send_next().unwrap().id(), RequestId([2; 16]));
+    }
+
+    /// The reply to a request that got so far in one epoch, is not in the next one's history, and is refused there.
+    fn refused_when_sent_again(
+        is_whole: bool,
+        first: Option<Result<Applied, OperationError>>,
+    ) -> Vec<(Handle, Reply)> {
+        let (id, mut requests) = (RequestId([1; 16]), Requests::default());
+        requests.admit(10, wish(1), soon(Instant::now())).unwrap();
+        requests.send_next().unwrap();
+        if let Some(result) = first {
+            requests.answer(id, 1, result);
+        }
+        requests.reopen();
+        requests.resolve(is_whole, |_| None);
+        requests.send_next().unwrap();
+        requests.answer(id, 1, Err(OperationError::IsRoot));
+        requests.commit(1)
+    }
+
+    #[test]
+    fn a_request_that_may_be_in_a_lost_end_is_not_called_refused() {
+        let unknown = [(10, Err(RequestError::OutcomeUnknown))];
+        assert_eq!(refused_when_sent_again(false, None), unknown);
+        assert_eq!(refused_when_sent_again(false, Some(Ok(applied(5)))), unknown);
+        let refused = [(10, Err(RequestError::Refused(OperationError::IsRoot)))];
+        assert_eq!(refused_when_sent_again(false, Some(Err(OperationError::IsRoot))), refused);
+        assert_eq!(refused_when_sent_again(true, None), refused);
     }
 
     #[test]

@@ -80,6 +80,7 @@ mod tests {
             checksum: Checksum::from_bytes([version as u8; 32]),
             log_first: 2,
             epochs: Epochs::new(history.iter().map(|(seq, start)| (epoch(*seq), *start)).collect()),
+            electorates: Default::default(),
         }
     }
 

@@ -162,6 +162,10 @@ impl Reader {
         Ok(Epoch { seq, rep, round: self.u32()? })
     }
 
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.rest.is_empty()
+    }
+
     pub(crate) fn rest(self) -> Bytes {
         self.rest
     }

@@ -212,6 +212,52 @@ fn a_write_on_its_way_when_the_ring_breaks_is_answered_by_the_next_history() {
     }
 }
 
+/// Found by seed 93330 of the simulator.
+#[test]
+fn a_write_that_a_node_which_is_away_still_has_is_not_called_refused() {
+    // given: performed by a minority alone, while the majority gives the name to another file
+    let mut world = synced(5);
+    world.cut_off = true;
+    let (id, create) = (world.fresh_id(), Operation::Create { path: "f".parse().unwrap() });
+    let handle = world.request(node(5), id, create, Duration::from_secs(60));
+    world.send(node(5));
+    for id in [4, 5] {
+        while world.consume(node(id), 9) | world.deliver(node(id), 9) {}
+    }
+    apart(&mut world, &[&[1, 2, 3], &[4, 5]]);
+    world.run_until("majority in sync", 5, |world| world.replica(node(1)).state() == State::Synced);
+    world.put(node(1), "f", b"theirs");
+    world.drain();
+
+    // when
+    apart(&mut world, &[&[1, 2, 3, 5], &[4]]);
+    world.run_until("an answer", 10, |world| world.checks.reply_of(handle).is_some());
+
+    // then
+    assert_eq!(world.content(node(5), "f").as_deref(), Some(&b"theirs"[..]));
+    assert_eq!(world.content(node(4), "f").as_deref(), Some(&b""[..]));
+    assert_eq!(world.checks.reply_of(handle), Some(&Err(RequestError::OutcomeUnknown)));
+}
+
+#[test]
+fn a_write_on_its_way_when_a_node_comes_is_refused_like_any_other() {
+    let mut world = synced(3);
+    apart(&mut world, &[&[1, 2], &[3]]);
+    world.run_until("in sync", 5, |world| world.replica(node(1)).members().len() == 2);
+    world.put(node(1), "f", b"x");
+    world.drain();
+    world.cut_off = true;
+    let (id, create) = (world.fresh_id(), Operation::Create { path: "f".parse().unwrap() });
+    let handle = world.request(node(1), id, create, Duration::from_secs(60));
+    assert!(world.send(node(1)));
+
+    apart(&mut world, &[&[1, 2, 3]]);
+    world.run_until("an answer", 10, |world| world.checks.reply_of(handle).is_some());
+
+    let exists = OperationError::AlreadyExists { path: "f".parse().unwrap() };
+    assert_eq!(world.checks.reply_of(handle), Some(&Err(RequestError::Refused(exists))));
+}
+
 #[test]
 fn a_repeated_request_is_applied_once_whichever_node_it_is_sent_to() {
     let mut world = synced(3);
@@ -243,7 +289,7 @@ fn two_nodes_write_together_and_the_survivor_alone() {
     // given: two_node, so one vote is quorum
     let mut world = synced(2);
     let view = |world: &World, present: &[u32]| QuorumView {
-        witnesses: [].into(),
+        changing_rule: None,
         ring: world.components[0].ring,
         quorate: true,
         expected_votes: 2,
@@ -402,7 +448,7 @@ fn what_became_certain_is_shown_though_the_quorum_is_lost_meanwhile_in_the_same_
         quorum: 5,
         votes,
         absent: Vec::new(),
-        witnesses: [].into(),
+        changing_rule: None,
     };
     world.machines.get_mut(&node(2)).unwrap().view = Some(view);
     world.vote(node(2));

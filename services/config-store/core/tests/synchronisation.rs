@@ -360,7 +360,7 @@ fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
         quorum: 1,
         votes,
         absent: vec![],
-        witnesses: [].into(),
+        changing_rule: None,
     };
     world.machines.get_mut(&node(1)).unwrap().view = Some(forced);
     world.run_until("forced", 5, |world| world.replica(node(1)).state() == State::Synced);

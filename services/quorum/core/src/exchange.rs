@@ -95,7 +95,7 @@ impl Votequorum {
                 let tracked = self.tracked();
                 let own = self.nodes.own_mut();
                 own.expected_votes = own.expected_votes.max(tracked);
-                self.witnesses.release();
+                self.is_forced = change.value <= self.tally().votes;
                 self.recalculate(Recalculation::Fall);
             }
             Parameter::NodeVotes => {

@@ -14,7 +14,7 @@
 //!
 //! Files: `votequorum.rs` (the machine: inputs, sync), `exchange.rs` (messages of other nodes and to them),
 //! `nodes.rs` (a record per node), `recalculate.rs` (votes to quorum), `tie_breaker.rs`,
-//! `last_man_standing.rs`, `witness.rs` (who knows what was before either), `device.rs` (the arbiter's votes), `expected.rs` (the operator's override), `config.rs`, `status.rs`,
+//! `last_man_standing.rs`, `device.rs` (the arbiter's votes), `expected.rs` (the operator's override), `config.rs`, `status.rs`,
 //! `message.rs` (wire format), `io.rs` (inputs and outputs).
 //!
 //! Sources: votequorum(5); corosync 3.1 `exec/votequorum.c` by its behaviour; service specification,
@@ -49,12 +49,11 @@ mod recalculate;
 mod status;
 mod tie_breaker;
 mod votequorum;
-mod witness;
 
 pub use config::{DeviceConfig, QuorumConfig, TieBreaker};
 pub use device::{ANSWER_WAIT, DeviceVote};
 pub use expected::ExpectedRefusal;
 pub use io::{Input, Output, Stats};
 pub use nodes::NodeState;
-pub use status::{DeviceStatus, Flags, NodeVotes, Status};
+pub use status::{ChangingRule, DeviceStatus, Flags, NodeVotes, Status};
 pub use votequorum::Votequorum;

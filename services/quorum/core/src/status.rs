@@ -27,6 +27,18 @@ pub struct Status {
     pub device: Option<DeviceStatus>,
     /// Not quorate because not all nodes were seen at once yet.
     pub waiting_for_all: bool,
+    /// With `last_man_standing` or `auto_tie_breaker`.
+    pub changing_rule: Option<ChangingRule>,
+}
+
+/// For who keeps state by a rule under which two quorums, one after the other, need have no node in common.
+/// `docs/protocols/replication.md`, "When the rule for quorum changes".
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChangingRule {
+    /// The member that would decide a tie.
+    pub tie_breaker: Option<NodeId>,
+    /// An operator has said in this ring that its members are all that is to be expected.
+    pub is_forced: bool,
 }
 
 /// The quorum device as this node sees it.
@@ -70,9 +82,6 @@ pub struct NodeVotes {
     pub expected_votes: u32,
     /// What it last said about itself.
     pub flags: NodeFlags,
-    /// The sequence of a ring in which `last_man_standing` or `auto_tie_breaker` changed the rule for quorum, with this
-    /// node in it. State that was last brought up to date in an earlier ring is not complete without this node's.
-    pub witness_of: Option<u64>,
 }
 
 impl Flags {
@@ -102,7 +111,7 @@ impl Votequorum {
         };
         let nodes = self.nodes.iter().map(|(node, record)| {
             let Record { state, votes, expected_votes, flags } = *record;
-            NodeVotes { node, votes, state, expected_votes, flags, witness_of: self.witnesses.of(node) }
+            NodeVotes { node, votes, state, expected_votes, flags }
         });
         Status {
             ring,
@@ -118,7 +127,17 @@ impl Votequorum {
                 .device
                 .map(|device| DeviceStatus { votes: device.votes, vote: self.device.vote }),
             waiting_for_all: self.waiting_for_all,
+            changing_rule: self.changing_rule(),
         }
+    }
+
+    fn changing_rule(&self) -> Option<ChangingRule> {
+        let ties = self.config.auto_tie_breaker.as_ref();
+        // With `two_node` either node goes on alone, whatever the other has.
+        (ties.is_some() || (self.config.last_man_standing && !self.flags().two_node)).then(|| ChangingRule {
+            tie_breaker: ties.and_then(|rule| crate::tie_breaker::first(rule, &self.members)),
+            is_forced: self.is_forced,
+        })
     }
 
     fn flags(&self) -> Flags {

@@ -140,15 +140,16 @@ impl Split<'_> {
             self.before.companions.contains(&decider) && !is_outranked(rule, decider, &self.before.met)
         })
     }
+}
 
-    /// Whether the node that decided in the ring before does so in this one, and no other can have in between: every
-    /// majority has a node of the half that came along.
-    pub(crate) fn keeps_decider(&self, rule: &TieBreaker) -> bool {
-        self.before.quorate
-            && self.companion_votes() >= self.expected_votes.div_ceil(2)
-            && self.is_undisputed(rule)
-            && self.decider(rule).is_some_and(|decider| !is_outranked(rule, decider, self.members))
+/// The one of these nodes that decides ahead of the others.
+pub(crate) fn first(rule: &TieBreaker, of: &BTreeSet<NodeId>) -> Option<NodeId> {
+    match rule {
+        TieBreaker::Lowest => of.first(),
+        TieBreaker::Highest => of.last(),
+        TieBreaker::List(list) => list.iter().find(|node| of.contains(node)),
     }
+    .copied()
 }
 
 /// Whether one of these nodes decides ahead of that one.

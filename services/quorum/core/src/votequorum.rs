@@ -17,7 +17,6 @@ use crate::{
     nodes::{Nodes, Record, Tally},
     recalculate::{Recalculation, quorum},
     tie_breaker::{Before, Extremes, Split},
-    witness::Witnesses,
 };
 
 /// How far the ring is.
@@ -56,7 +55,8 @@ pub struct Votequorum {
     tracking: u32,
     extremes: Option<Extremes>,
     last_man_standing: LastManStanding,
-    pub(crate) witnesses: Witnesses,
+    /// An operator has said in this ring that its members are all that is to be expected.
+    pub(crate) is_forced: bool,
     pub(crate) device: Device,
     /// Whether this process has told others that it is there.
     announced: bool,
@@ -91,7 +91,7 @@ impl Votequorum {
             tracking: ev_tracking.unwrap_or(0),
             extremes: None,
             last_man_standing: LastManStanding::default(),
-            witnesses: Witnesses::default(),
+            is_forced: false,
             device: Device::default(),
             announced: false,
             catching_up: false,
@@ -168,6 +168,7 @@ impl Votequorum {
             self.before = Before::new(std::mem::take(&mut self.members), self.quorate);
         }
         self.before.go_on_with(transitional);
+        self.is_forced = false;
         self.phase = Phase::Syncing { ring, pending: Recalculation::Rise };
         self.catching_up = false;
         if members.len() > 1 {
@@ -274,14 +275,12 @@ impl Votequorum {
     }
 
     fn end_window(&mut self, now: Instant) {
-        let Phase::Active(ring) = self.phase else { return };
+        if !matches!(self.phase, Phase::Active(_)) {
+            return;
+        }
         let is_over = self.last_man_standing.take_end(now);
         if is_over && self.quorate && last_man_standing::is_applicable(&self.nodes) {
-            let before = self.nodes.own().expected_votes;
             self.recalculate(Recalculation::ByNodes);
-            if self.nodes.own().expected_votes < before {
-                self.witnesses.votes_fell(ring, self.nodes.members().map(|(node, _)| node));
-            }
         }
     }
 
@@ -351,10 +350,9 @@ impl Votequorum {
     }
 
     fn decide(&mut self, votes: u32) {
-        self.witnesses.tie(false);
-        let Phase::Active(ring) = self.phase else {
+        if !matches!(self.phase, Phase::Active(_)) {
             return self.set_quorate(false);
-        };
+        }
         if self.waiting_for_all && votes != self.nodes.own().expected_votes {
             assert!(!self.quorate, "who waits for all nodes is not quorate");
             return;
@@ -365,13 +363,8 @@ impl Votequorum {
         let by_votes = self.quorum <= votes && !may_be_lost;
         let by_tie = !by_votes && rule.is_some_and(|rule| split.is_won(rule));
         if by_votes {
-            if !rule.is_some_and(|rule| split.keeps_decider(rule)) {
-                self.witnesses.decider_chosen(ring, self.nodes.members().map(|(node, _)| node));
-            }
             self.extremes = Extremes::of(&self.nodes);
         }
-        // Of two votes a majority is both, so the same node decides every time.
-        self.witnesses.tie(by_tie && self.nodes.own().expected_votes > 2);
         self.set_quorate(by_votes || by_tie || self.master_wins());
     }
 

@@ -23,7 +23,7 @@ tables! {
     wait_for_all,
     last_man_standing,
     auto_tie_breaker,
-    witnesses,
+    changing_rule,
     expected_override,
     nodes_come_and_go,
     allow_downscale,

@@ -64,6 +64,7 @@ impl Node {
             checksum: self.tree.checksum(),
             conflicts: 0,
             committed: 1,
+            electorates: Default::default(),
         };
         for Write { space, key, value } in builder.cut(1, &meta).writes {
             self.written += key.len() + value.as_ref().map_or(0, Bytes::len);

@@ -5,6 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{BUCKETS, MemberState, Message, PIECE_MAX, RoundId, Signed, StreamKind, WANT_MAX};
 use crate::{
     checksum::Checksum,
+    electorate::{Electorates, Proposal},
     epoch::{EPOCHS_MAX, Epochs},
     operation::RequestId,
     wire::{Put, Reader, WireError},
@@ -68,10 +69,13 @@ impl Message {
 
     fn encode_body(&self, out: &mut BytesMut) {
         match self {
-            Self::SyncStart { round, ring, participants } => {
+            Self::SyncStart { round, ring, participants, proposal } => {
                 put_round(out, round);
                 out.put_ring(*ring);
                 out.put_nodes(participants);
+                if let Some(proposal) = proposal {
+                    proposal.encode(out);
+                }
             }
             Self::State { round, state } => {
                 put_round(out, round);
@@ -141,6 +145,7 @@ impl Message {
                 round: round(&mut body)?,
                 ring: body.ring()?,
                 participants: body.nodes(MEMBERS_MAX)?,
+                proposal: Proposal::decode(&mut body)?,
             },
             2 => Self::State { round: round(&mut body)?, state: state(&mut body)? },
             3 => Self::IndexRequest { round: round(&mut body)?, sums: numbers(&mut body, BUCKETS)? },
@@ -211,6 +216,7 @@ fn put_state(out: &mut BytesMut, state: &MemberState) {
     out.put_slice(&state.checksum.to_bytes());
     out.put_u64_le(state.log_first);
     put_epochs(out, &state.epochs);
+    state.electorates.encode(out);
 }
 
 fn state(body: &mut Reader) -> Result<MemberState, WireError> {
@@ -222,6 +228,7 @@ fn state(body: &mut Reader) -> Result<MemberState, WireError> {
         checksum: Checksum::from_bytes(body.array()?),
         log_first: body.u64()?,
         epochs: epochs(body)?,
+        electorates: Electorates::decode(body)?,
     })
 }
 

@@ -20,6 +20,7 @@ use quorate_types::{NodeId, RingId};
 pub(crate) use self::codec::{MESSAGE_FORMAT, epochs, put_epochs};
 use crate::{
     checksum::Checksum,
+    electorate::{Electorates, Proposal},
     epoch::{Epoch, Epochs},
     log::ChainHash,
     operation::RequestId,
@@ -60,6 +61,8 @@ pub struct MemberState {
     pub log_first: u64,
     /// Which epochs wrote which versions.
     pub epochs: Epochs,
+    /// Whose votes count in its epoch, and in those that it promised.
+    pub electorates: Electorates,
 }
 
 /// What a piece of a transfer belongs to.
@@ -84,6 +87,8 @@ pub enum Message {
         ring: RingId,
         /// Who takes part; a member that does not answer in time is left out of the next round.
         participants: Vec<NodeId>,
+        /// With `last_man_standing` or `auto_tie_breaker`.
+        proposal: Option<Proposal>,
     },
     /// What the sender has.
     State {

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::{codec::FORMAT, *};
-use crate::wire::WireError;
+use crate::{electorate::tests::any_electorate, wire::WireError};
 
 fn node() -> impl Strategy<Value = NodeId> {
     (1..=u32::MAX).prop_filter_map("not zero", |id| NodeId::new(id).ok())
@@ -27,17 +27,28 @@ fn bytes() -> impl Strategy<Value = Bytes> {
 
 fn states() -> impl Strategy<Value = MemberState> {
     let epochs = proptest::collection::vec((epoch(), any::<u64>()), 0..5).prop_map(Epochs::new);
-    (epoch(), epoch(), any::<u64>(), any::<[u8; 32]>(), any::<[u8; 32]>(), any::<u64>(), epochs).prop_map(
-        |(epoch, promised, version, chain, sum, log_first, epochs)| MemberState {
-            epoch,
-            promised,
-            version,
-            chain,
-            checksum: Checksum::from_bytes(sum),
-            log_first,
-            epochs,
-        },
+    let electorates = proptest::collection::vec((epoch(), any_electorate()), 0..3).prop_map(Electorates);
+    (
+        epoch(),
+        epoch(),
+        any::<u64>(),
+        any::<[u8; 32]>(),
+        any::<[u8; 32]>(),
+        any::<u64>(),
+        (epochs, electorates),
     )
+        .prop_map(|(epoch, promised, version, chain, sum, log_first, (epochs, electorates))| {
+            MemberState {
+                epoch,
+                promised,
+                version,
+                chain,
+                checksum: Checksum::from_bytes(sum),
+                log_first,
+                epochs,
+                electorates,
+            }
+        })
 }
 
 fn sync_messages() -> impl Strategy<Value = Message> {
@@ -45,12 +56,17 @@ fn sync_messages() -> impl Strategy<Value = Message> {
     let ring = (any::<u32>(), any::<u64>()).prop_map(|(rep, seq)| RingId { rep, seq });
     let numbers = proptest::collection::vec(any::<u64>(), 0..9);
     let kinds = prop_oneof![Just(StreamKind::Delta), Just(StreamKind::Index), Just(StreamKind::Entries)];
+    let proposal = (any_electorate(), any_electorate(), any::<bool>())
+        .prop_map(|(configured, next, is_forced)| Proposal { configured, next, is_forced });
     prop_oneof![
-        (rounds(), ring, nodes.clone()).prop_map(|(round, ring, participants)| Message::SyncStart {
-            round,
-            ring,
-            participants
-        }),
+        (rounds(), ring, nodes.clone(), proptest::option::of(proposal)).prop_map(
+            |(round, ring, participants, proposal)| Message::SyncStart {
+                round,
+                ring,
+                participants,
+                proposal
+            }
+        ),
         (rounds(), states()).prop_map(|(round, state)| Message::State { round, state }),
         (rounds(), numbers.clone()).prop_map(|(round, sums)| Message::IndexRequest { round, sums }),
         (rounds(), any::<bool>(), numbers).prop_map(|(round, last, inodes)| Message::Want {

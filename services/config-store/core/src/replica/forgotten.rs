@@ -15,7 +15,7 @@ use crate::{epoch::Epoch, message::MemberState, quorum::QuorumView};
 
 impl MemberState {
     /// Whether this replica has never been in an epoch, or no longer knows of it.
-    fn is_blank(&self) -> bool {
+    pub(super) fn is_blank(&self) -> bool {
         (self.epoch, self.promised) == (Epoch::LOCAL, Epoch::LOCAL)
     }
 }
@@ -77,6 +77,7 @@ mod tests {
             checksum: Checksum::default(),
             log_first: 2,
             epochs: Epochs::default(),
+            electorates: Default::default(),
         };
         let with = |ids: &[u32], seq| ids.iter().map(|id| (node(*id), state(seq))).collect::<Vec<_>>();
         [with(remembering, 4), with(blank, 0)].into_iter().flatten().collect()

@@ -11,7 +11,7 @@
 //!
 //! Rounds are in `round.rs`, catching up in `update.rs`, the work of a synchronised replica in
 //! `active.rs`, linearizable reads in `barriers.rs`, storing in `storing.rs`, who has stored what in `reports.rs`,
-//! phases in `phase.rs`, the end of a membership in `separated.rs`.
+//! phases in `phase.rs`, whose votes count in `succession.rs`, the end of a membership in `separated.rs`.
 
 mod active;
 mod adopt;
@@ -24,8 +24,8 @@ mod reports;
 mod round;
 mod separated;
 mod storing;
+mod succession;
 mod update;
-mod witnesses;
 
 pub use locks::LOCK_LIFETIME;
 pub use reports::REPORT_IN_ORDER_WITHIN;
@@ -48,6 +48,7 @@ use self::{
 use crate::{
     ack::Ledger,
     batch::{BatchBuilder, BatchId, Meta, Space},
+    electorate::Electorates,
     epoch::{Epoch, Epochs},
     history::{History, HistoryLimits},
     io::{Input, Output, Reason, State},
@@ -113,7 +114,10 @@ pub struct Replica {
     log: Log,
     epochs: Epochs,
     epoch: Epoch,
+    /// The last epoch that this process began, and with whom.
+    begun: Option<(Epoch, BTreeSet<NodeId>)>,
     promised: Epoch,
+    electorates: Electorates,
     conflicts: u64,
     committed: u64,
     uncertain: Uncertain,
@@ -130,7 +134,7 @@ pub struct Replica {
     start_at: Option<Instant>,
     /// Replicas with a new disk for whose sake the last round did not go on.
     forgot: BTreeSet<NodeId>,
-    /// Witnesses for want of whom the last round did not go on.
+    /// Nodes of the last electorates for want of whom the last round did not go on.
     unheard: Vec<NodeId>,
     /// Members whose messages have a format that this replica does not know.
     incompatible: BTreeMap<NodeId, u64>,
@@ -162,7 +166,9 @@ impl Replica {
             log: image.log,
             epochs: image.epochs,
             epoch: image.epoch,
+            begun: None,
             promised: image.promised,
+            electorates: image.electorates,
             conflicts: image.conflicts,
             committed: image.committed,
             uncertain: Uncertain::default(),
@@ -297,7 +303,7 @@ impl Replica {
         }
     }
 
-    /// Why nothing can be written for want of votes, of the memory of members whose disk is new, or of witnesses.
+    /// Why nothing can be written for want of votes, of the memory of members whose disk is new, or of the last electorate.
     #[must_use]
     pub fn shortfall(&self) -> Shortfall {
         let shortfall = self.check_quorum().err().unwrap_or_else(|| {
@@ -363,8 +369,8 @@ impl Replica {
 
     fn dispatch(&mut self, now: Instant, from: NodeId, incarnation: u64, message: Message) {
         match message {
-            Message::SyncStart { round, ring, participants } => {
-                self.sync_start(now, round, ring, participants);
+            Message::SyncStart { round, ring, participants, proposal } => {
+                self.sync_start(now, round, ring, participants, proposal);
             }
             Message::State { round, state } => self.member_state(now, from, round, state),
             Message::SyncRequest => self.sync_request(now),
@@ -409,6 +415,7 @@ impl Replica {
         if (!could || !self.unheard.is_empty()) && self.may_start() && self.start_at.is_some() {
             self.arm(now, Duration::ZERO);
         }
+        self.follow_votes(now);
     }
 
     fn local_mode(&mut self, local: bool) {
@@ -418,7 +425,7 @@ impl Replica {
         self.detach(Reason::Mode);
         if local {
             self.phase = Phase::Local(Ledger::new(self.tree.version(), self.tree.checksum()));
-            self.resolve_requests();
+            self.resolve_requests(false);
         }
     }
 
@@ -448,9 +455,9 @@ impl Replica {
         }
     }
 
-    fn resolve_requests(&mut self) {
+    fn resolve_requests(&mut self, is_whole: bool) {
         let log = &self.log;
-        self.requests.resolve(|id: &RequestId| log.find(id).map(crate::request::Applied::of));
+        self.requests.resolve(is_whole, |id: &RequestId| log.find(id).map(crate::request::Applied::of));
     }
 
     fn reply_all(&mut self, replies: Vec<(Handle, crate::request::Reply)>) {
@@ -477,6 +484,7 @@ impl Replica {
             checksum: self.tree.checksum(),
             conflicts: self.conflicts,
             committed: self.committed,
+            electorates: self.electorates.clone(),
         }
     }
 }

@@ -9,6 +9,7 @@ use super::{Replica, reports::Reports};
 use crate::{
     ack::Ledger,
     batch::BatchId,
+    electorate::{Electorate, Proposal},
     epoch::Epoch,
     io::{Reason, State},
     message::{MemberState, RoundId},
@@ -51,6 +52,7 @@ pub(super) enum Phase {
 pub(super) struct Exchange {
     pub(super) round: RoundId,
     pub(super) participants: BTreeSet<NodeId>,
+    pub(super) proposal: Option<Proposal>,
     pub(super) states: BTreeMap<NodeId, MemberState>,
     /// The batch under way when the round began: this replica says what it has when it is stored, so that the others
     /// go on without one whose disk hangs.
@@ -66,6 +68,7 @@ pub(super) struct Update {
     pub(super) winner: NodeId,
     pub(super) target: MemberState,
     pub(super) epoch: Epoch,
+    pub(super) electorate: Option<Electorate>,
     pub(super) ready: BTreeSet<NodeId>,
     pub(super) again: bool,
     /// Transfers that this replica, the winner, still owes.

@@ -13,7 +13,6 @@ use quorate_types::NodeId;
 
 use super::{Replica, phase::Phase};
 use crate::{
-    ack::others_suffice,
     checksum::Checksum,
     epoch::Epoch,
     io::Output,
@@ -104,7 +103,7 @@ impl Replica {
         let (me, Phase::Active(active)) = (self.settings.node, &self.phase) else { return };
         let Reports { unordered, due, ordered, .. } = &active.reports;
         let is_needed = |mark: &Mark| {
-            let suffice = |view| others_suffice(ordered, me, mark.position, view);
+            let suffice = |view| active.ledger.others_suffice(ordered, me, mark.position, view);
             ordered.get(&me) < Some(&mark.position) && !self.present_view().is_some_and(suffice)
         };
         let due = unordered.filter(is_needed).map(|_| due.unwrap_or(now + REPORT_IN_ORDER_WITHIN));

@@ -20,6 +20,7 @@ use super::{
     storing::InFlight,
 };
 use crate::{
+    electorate::Proposal,
     io::Reason,
     message::{MemberState, Message, RoundId},
 };
@@ -108,16 +109,17 @@ impl Replica {
         let Settings { node: starter, incarnation, .. } = self.settings;
         let round = RoundId { starter, incarnation, count: self.rounds };
         tracing::debug!(node = %starter, ?participants, "starting a round");
-        self.send_control(Message::SyncStart { round, ring, participants });
+        let proposal = self.proposal(&participants);
+        self.send_control(Message::SyncStart { round, ring, participants, proposal });
     }
 
-    /// In an exchange that has waited too long: those that answered, if they have the votes and no witness is left out.
+    /// In an exchange that has waited too long: those that answered, if they have the votes, of the last electorates too.
     fn answering_members(&mut self) -> Option<Vec<NodeId>> {
         let Phase::Exchange(exchange) = &self.phase else { return None };
         let states = exchange.states.clone();
         let answering: Vec<NodeId> = states.keys().copied().collect();
         let enough = self.view.as_ref()?.check(&answering).is_ok();
-        (enough && !answering.is_empty() && self.hears_witnesses(&states)).then_some(answering)
+        (enough && !answering.is_empty() && self.may_succeed(None, &states)).then_some(answering)
     }
 
     pub(super) fn sync_start(
@@ -126,6 +128,7 @@ impl Replica {
         round: RoundId,
         ring: RingId,
         participants: Vec<NodeId>,
+        proposal: Option<Proposal>,
     ) {
         let Some(group) = &self.group else { return };
         let known = participants.iter().all(|node| group.members.contains(node));
@@ -148,7 +151,7 @@ impl Replica {
         }
         let states = BTreeMap::new();
         let waits_for = self.in_flight.as_ref().map(InFlight::id);
-        let exchange = Exchange { round, participants, states, waits_for, again };
+        let exchange = Exchange { round, participants, proposal, states, waits_for, again };
         self.enter(Phase::Exchange(exchange), Reason::RoundStarted);
         if waits_for.is_none() {
             self.say_state(round);
@@ -178,6 +181,7 @@ impl Replica {
             checksum: self.tree.checksum(),
             log_first: self.log.first(),
             epochs: self.epochs.clone(),
+            electorates: self.electorates.clone(),
         }
     }
 

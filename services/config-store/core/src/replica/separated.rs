@@ -6,6 +6,7 @@
 
 use super::{Replica, phase::Phase};
 use crate::{
+    electorate::Electorates,
     epoch::{Epoch, Epochs},
     tree::EMPTY_VERSION,
 };
@@ -23,6 +24,7 @@ impl Replica {
         }
         tracing::info!(node = %self.settings.node, epoch = %self.epoch, "the epochs of the cluster before are forgotten");
         (self.epoch, self.promised, self.epochs) = (Epoch::LOCAL, Epoch::LOCAL, own);
+        self.electorates = Electorates::default();
         // What was removed because it is the cluster's, its keys among it, is nobody's business in another one.
         self.history.forget_gone(&mut self.builder, &self.tree);
         self.builder.put_epochs(&self.epochs);

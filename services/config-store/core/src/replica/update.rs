@@ -23,6 +23,7 @@ use super::{
 use crate::{
     ack::Ledger,
     checksum::Checksum,
+    electorate::Electorates,
     epoch::Epoch,
     io::{Output, Reason},
     message::{MemberState, Message, RoundId, StreamKind},
@@ -38,7 +39,7 @@ impl Replica {
             unreachable!("states are complete only in an exchange within a group");
         };
         let (ring, states) = (group.ring, exchange.states);
-        if !self.remembers_enough(&states) || !self.hears_witnesses(&states) {
+        if !self.remembers_enough(&states) || !self.may_succeed(exchange.proposal.as_ref(), &states) {
             return self.arm(now, self.settings.exchange_timeout);
         }
         let winner = sync::winner(&states);
@@ -47,6 +48,11 @@ impl Replica {
         let catch_up = sync::catch_up(&target, &states[&self.settings.node]);
         tracing::debug!(node = %self.settings.node, %winner, %epoch, version = target.version, ?catch_up, "states");
         self.promised = epoch;
+        let electorate = exchange.proposal.map(|proposal| proposal.next);
+        if let Some(electorate) = &electorate {
+            let known = states.values().map(|state| &state.electorates);
+            self.electorates.promise(known, target.epoch, (epoch, electorate.clone()));
+        }
         self.builder.touch_meta();
         let jobs =
             if winner == self.settings.node { self.delta_jobs(&target, &states) } else { VecDeque::new() };
@@ -56,6 +62,7 @@ impl Replica {
             winner,
             target,
             epoch,
+            electorate,
             ready: BTreeSet::new(),
             again: exchange.again,
             jobs,
@@ -254,6 +261,8 @@ impl Replica {
         let Phase::Update(update) = std::mem::replace(&mut self.phase, Phase::Waiting) else { return };
         assert!(update.done, "everybody is ready only after this replica said so");
         self.epoch = update.epoch;
+        self.electorates =
+            Electorates(update.electorate.iter().map(|it| (update.epoch, it.clone())).collect());
         self.builder.touch_meta();
         // Who was left out for its slow disk needs the time when it comes back.
         if update.participants.len() == self.members().len() {
@@ -263,7 +272,7 @@ impl Replica {
         self.reason = Reason::EpochBegan(update.epoch);
         self.phase = Phase::Active(Active {
             epoch: update.epoch,
-            ledger: Ledger::new(self.tree.version(), self.tree.checksum()),
+            ledger: Ledger::new(self.tree.version(), self.tree.checksum()).with_electorate(update.electorate),
             reports: Reports::default(),
             parts: BTreeMap::new(),
             sync_requested: false,
@@ -272,6 +281,12 @@ impl Replica {
         if update.again {
             self.arm(now, std::time::Duration::ZERO);
         }
-        self.resolve_requests();
+        // The winner then has the longest end of the last epoch: none is left with a replica that is away.
+        let is_whole = self.begun.take().is_some_and(|(last, members)| {
+            last == update.target.epoch && members.is_subset(&update.participants)
+        });
+        self.begun = Some((update.epoch, update.participants));
+        self.resolve_requests(is_whole);
+        self.follow_votes(now);
     }
 }

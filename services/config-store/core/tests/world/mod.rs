@@ -171,7 +171,7 @@ impl World {
                 quorum,
                 votes,
                 absent,
-                witnesses: BTreeMap::new(),
+                changing_rule: None,
             };
             for id in &component.machines {
                 self.machines.get_mut(id).unwrap().view = Some(view.clone());

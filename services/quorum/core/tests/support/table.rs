@@ -229,11 +229,11 @@ fn field(status: &Status, key: &str) -> Result<String, String> {
         ("highest", _) => status.highest_expected.to_string(),
         ("flags", _) if status.flags.names().is_empty() => "-".to_owned(),
         ("flags", _) => status.flags.names().join(","),
-        ("witnesses", _) => {
-            let witnesses =
-                status.nodes.iter().filter_map(|it| Some(format!("{}@{}", it.node, it.witness_of? / 4)));
-            witnesses.reduce(|all, next| format!("{all},{next}")).unwrap_or_else(|| "-".to_owned())
-        }
+        ("tie_breaker" | "forced", _) => match status.changing_rule {
+            None => "-".to_owned(),
+            Some(rule) if key == "forced" => if rule.is_forced { "yes" } else { "no" }.to_owned(),
+            Some(rule) => rule.tie_breaker.map_or("none".to_owned(), |node| node.to_string()),
+        },
         ("votes", node) => of_node(node)?.votes.to_string(),
         ("expected", node) => of_node(node)?.expected_votes.to_string(),
         ("state", node) => match of_node(node)?.state {

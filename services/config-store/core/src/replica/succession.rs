@@ -1,0 +1,57 @@
+//! With `last_man_standing` or `auto_tie_breaker`, an epoch is followed only by one that a quorum of its electorate begins.
+//!
+//! `docs/protocols/replication.md`, "When the rule for quorum changes".
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use quorate_types::NodeId;
+
+use super::{Replica, phase::Phase};
+use crate::{electorate::Proposal, epoch::Epoch, message::MemberState};
+
+impl Replica {
+    /// What this replica would say of the votes if it started a round of these nodes.
+    pub(super) fn proposal(&self, participants: &[NodeId]) -> Option<Proposal> {
+        Proposal::new(self.view.as_ref()?, self.electorates.newest(), participants)
+    }
+
+    /// Whether a round may go on with these states; if not, callers are told who is waited for.
+    pub(super) fn may_succeed(
+        &mut self,
+        proposal: Option<&Proposal>,
+        states: &BTreeMap<NodeId, MemberState>,
+    ) -> bool {
+        // The starter may have been away when the option was set.
+        let own = self.proposal(&Vec::from_iter(states.keys().copied()));
+        let unheard = proposal.or(own.as_ref()).map(|proposal| unheard(proposal, states)).unwrap_or_default();
+        if unheard != self.unheard && !unheard.is_empty() {
+            tracing::warn!(node = %self.settings.node, ?unheard, "too few of those who last wrote are here: waiting for the others");
+        }
+        self.unheard = unheard;
+        self.unheard.is_empty()
+    }
+
+    /// Asks for a new epoch if the votes have changed since the present one got its electorate. One participant alone does
+    /// so: two that are told different votes would never agree.
+    pub(super) fn follow_votes(&mut self, now: Instant) {
+        let (Phase::Active(active), Some((_, participants))) = (&self.phase, &self.begun) else { return };
+        if participants.first() != Some(&self.settings.node) || self.start_at.is_some() || !self.may_start() {
+            return;
+        }
+        let wanted = self.proposal(&Vec::from_iter(participants.iter().copied()));
+        if wanted.map(|proposal| proposal.next).as_ref() != active.ledger.electorate() {
+            self.arm(now, Duration::ZERO);
+        }
+    }
+}
+
+fn unheard(proposal: &Proposal, states: &BTreeMap<NodeId, MemberState>) -> Vec<NodeId> {
+    let winner = states.values().map(|state| state.epoch).max().unwrap_or_default();
+    let known = states.iter().map(|(node, state)| (*node, &state.electorates)).collect();
+    // Before the first epoch there is nothing to remember.
+    let remembers = |node| states.get(&node).is_some_and(|state| winner == Epoch::LOCAL || !state.is_blank());
+    proposal.unheard(&known, winner, remembers).into_iter().collect()
+}
