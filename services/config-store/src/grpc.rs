@@ -353,7 +353,52 @@ async fn forward(watch: Watch, sender: mpsc::Sender<Result<WatchResponse, Status
 
 #[cfg(test)]
 mod tests {
+    use config_store_core::{Applied, Epoch, RequestError};
+
     use super::*;
+    use crate::handle::Command;
+
+    /// A service, and what it asks of its replica.
+    fn service() -> (Grpc, mpsc::Receiver<Command>) {
+        let (commands, asked) = mpsc::channel(1);
+        let (replica, view) = (ReplicaHandle { commands }, View::new(config_store_core::Tree::new()));
+        let nobody = quorate_daemon::client::socket_channel("/nonexistent".into());
+        let committer = Committer::new(replica.clone(), view.clone(), nobody);
+        let links = Links("hp1".parse().expect("a name"));
+        (Grpc::new(replica, view, committer, Mounted::default(), ConfNotes::default(), links), asked)
+    }
+
+    /// Makes one directory with a replica that gives these answers, all of which must be asked for under one id.
+    async fn make_directory(answers: Vec<Result<(), Error>>) -> Result<(), Error> {
+        let (grpc, mut asked) = service();
+        let make = async move { grpc.make_directories(&parse("a")?, Instant::now(), "").await.map(drop) };
+        let replica = async move {
+            let mut first = None;
+            for given in answers {
+                let Some(Command::Write { write, answer }) = asked.recv().await else { panic!("not asked") };
+                assert_eq!(*first.get_or_insert(write.id), write.id);
+                let applied = Applied { version: 1, epoch: Epoch::LOCAL, inode: 1 };
+                answer.send(given.map(|()| (applied, None))).expect("the caller waits");
+            }
+            assert!(asked.recv().await.is_none(), "asked once more");
+        };
+        tokio::join!(make, replica).0
+    }
+
+    #[tokio::test]
+    async fn a_directory_whose_fate_is_unknown_is_asked_for_once_more_and_only_certainty_replaces_the_doubt() {
+        let failed =
+            |error| Err(Error::Request { context: String::new(), error: Box::new(error), metadata: vec![] });
+        let unknown = || failed(RequestError::OutcomeUnknown);
+        let exists = Error::Entry(OperationError::AlreadyExists { path: parse("a").unwrap() });
+
+        make_directory(vec![unknown(), Ok(())]).await.unwrap();
+        make_directory(vec![unknown(), Err(exists)]).await.unwrap();
+        for second in [unknown(), failed(RequestError::DeadlineExceeded)] {
+            assert!(make_directory(vec![unknown(), second]).await.unwrap_err().is_outcome_unknown());
+        }
+        assert!(!make_directory(vec![failed(RequestError::Overloaded)]).await.unwrap_err().is_outcome_unknown());
+    }
 
     #[test]
     fn the_answer_comes_before_the_caller_gives_up() {
@@ -389,12 +434,7 @@ mod tests {
     async fn a_link_opens_nothing_to_a_session() {
         use quorate_proto::config::v1::{TransactOperation, transact_operation as wire};
 
-        let (commands, _) = mpsc::channel(1);
-        let (replica, view) = (ReplicaHandle { commands }, View::new(config_store_core::Tree::new()));
-        let nobody = quorate_daemon::client::socket_channel("/nonexistent".into());
-        let committer = Committer::new(replica.clone(), view.clone(), nobody);
-        let links = Links("hp1".parse().expect("a name"));
-        let grpc = Grpc::new(replica, view, committer, Mounted::default(), ConfNotes::default(), links);
+        let (grpc, _) = service();
 
         let secret = || "local/priv/a".to_owned();
         let get = GetRequest { path: secret(), linearizable: false };

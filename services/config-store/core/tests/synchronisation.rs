@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use config_store_core::{
-    Compacted, ConfigPath, ConflictItem, Epoch, Expect, Input, LOG_WINDOW, Message, Operation, QuorumView,
+    ChangingRule, Compacted, ConfigPath, ConflictItem, Epoch, Expect, Input, LOG_WINDOW, Message, Operation, QuorumView,
     RequestError, Signed, Space, State,
 };
 use world::{World, machine_events, node};
@@ -378,6 +378,44 @@ fn an_operators_override_voids_the_promise_and_tells_the_watchers() {
     assert_eq!(world.content(node(1), "forced"), None);
     assert!(world.conflict_keys(node(1)) > 0);
     assert_eq!(world.checks.resets, 1);
+}
+
+/// The members of this ring hear from quorumd, with `last_man_standing`, that so many votes are expected.
+fn last_men_expect(world: &mut World, members: &[u32], expected_votes: u32) {
+    let configured = world.ids().into_iter().map(|id| (id, 1)).collect();
+    let rule = ChangingRule { configured, tie_breaker: None, is_forced: false };
+    for id in members {
+        let view = world.machines.get_mut(&node(*id)).unwrap().view.as_mut().unwrap();
+        (view.quorate, view.expected_votes, view.quorum) = (true, expected_votes, expected_votes / 2 + 1);
+        view.changing_rule = Some(rule.clone());
+    }
+}
+
+#[test]
+fn a_starter_that_missed_last_man_standing_does_not_lead_the_others_past_the_last_men() {
+    // given: the option is set while nodes 1 and 2 are away; then 4 and 5 are left, and write
+    let mut world = synced(5);
+    let shrinking: [(&[&[u32]], &[u32]); 2] =
+        [(&[&[1, 2], &[3, 4, 5]], &[3, 4, 5]), (&[&[1, 2], &[3], &[4, 5]], &[4, 5])];
+    for (rings, last_men) in shrinking {
+        apart(&mut world, rings);
+        last_men_expect(&mut world, last_men, 3);
+        world.run_until("the last men in sync", 5, |world| world.replica(node(4)).state() == State::Synced);
+    }
+    let last = world.put(node(4), "last", b"x");
+    world.drain();
+    assert!(world.checks.reply_of(last).unwrap().is_ok());
+
+    // when: three of five meet, of whom only node 3 knows of the option, and node 1 starts the round
+    apart(&mut world, &[&[1, 2, 3], &[4], &[5]]);
+    last_men_expect(&mut world, &[3], 5);
+    let stale = world.put(node(1), "stale", b"x");
+    world.run_until("an answer", 30, |world| world.checks.reply_of(stale).is_some());
+
+    // then
+    assert!(world.checks.reply_of(stale).unwrap().is_err());
+    together_again(&mut world);
+    assert_eq!(world.content(node(1), "last").as_deref(), Some(&b"x"[..]));
 }
 
 #[test]
