@@ -386,7 +386,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_whose_fate_is_unknown_is_asked_for_once_more_and_only_certainty_replaces_the_doubt() {
+    async fn a_directory_whose_fate_is_unknown_is_asked_for_once_more_and_only_certainty_replaces_the_doubt()
+    {
         let failed =
             |error| Err(Error::Request { context: String::new(), error: Box::new(error), metadata: vec![] });
         let unknown = || failed(RequestError::OutcomeUnknown);
@@ -397,7 +398,9 @@ mod tests {
         for second in [unknown(), failed(RequestError::DeadlineExceeded)] {
             assert!(make_directory(vec![unknown(), second]).await.unwrap_err().is_outcome_unknown());
         }
-        assert!(!make_directory(vec![failed(RequestError::Overloaded)]).await.unwrap_err().is_outcome_unknown());
+        assert!(
+            !make_directory(vec![failed(RequestError::Overloaded)]).await.unwrap_err().is_outcome_unknown()
+        );
     }
 
     #[test]

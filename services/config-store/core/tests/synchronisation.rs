@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use config_store_core::{
-    ChangingRule, Compacted, ConfigPath, ConflictItem, Epoch, Expect, Input, LOG_WINDOW, Message, Operation, QuorumView,
-    RequestError, Signed, Space, State,
+    ChangingRule, Compacted, ConfigPath, ConflictItem, Epoch, Expect, Input, LOG_WINDOW, Message, Operation,
+    QuorumView, RequestError, Signed, Space, State,
 };
 use world::{World, machine_events, node};
 
