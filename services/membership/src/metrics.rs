@@ -179,7 +179,7 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
         }
     }
     round_trips(encoder, links)?;
-    let gauges: [LinkGauge; 7] = [
+    let gauges: [LinkGauge; 8] = [
         (
             "membership_link_connected",
             "1 while the link to a node is up; 0 for longer than a moment means a broken cable, switch or node",
@@ -191,6 +191,12 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
             "Time from a ping to its answer, average of the last ones (knet); above 2 ms a ring is not comfortable",
             Some(&Unit::Seconds),
             |link| link.pings.map(|pings| pings.latency.as_secs_f64()),
+        ),
+        (
+            "membership_link_latency_max",
+            "Longest time from a ping to its answer so far (knet); near the token timeout means a path or a node that stalls",
+            Some(&Unit::Seconds),
+            |link| link.pings.map(|pings| pings.latency_max.as_secs_f64()),
         ),
         (
             "membership_link_jitter",

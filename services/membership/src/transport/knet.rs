@@ -477,21 +477,69 @@ impl Knet {
 
 #[cfg(test)]
 mod tests {
+    use membership_core::srp::{Params, TotemSettings};
+
     use super::*;
+    use crate::config::{MemberConfig, TransportConfig};
+
+    /// Of a file in clear with these lines about link 0.
+    fn configured(interface: &str) -> KnetConfig {
+        let text = format!(
+            "totem {{\nversion: 2\ncluster_name: lab\nconfig_version: 1\nsecauth: off\n\
+             interface {{\nlinknumber: 0\n{interface}\n}}\n}}\n\
+             nodelist {{\nnode {{\nname: hp1\nnodeid: 1\nring0_addr: 127.0.0.1\n}}\n}}\n\
+             quorum {{\nprovider: corosync_votequorum\n}}\n"
+        );
+        KnetConfig::new(&corosync_conf::ClusterConf::parse(&text).expect("valid").totem, Vec::new())
+    }
+
+    /// One link, on a free port.
+    fn alone(now: Instant) -> Knet {
+        let (me, knet) = (NodeId::new(1).expect("an id"), configured(""));
+        let addresses = [(0, [127, 0, 0, 1].into())].into();
+        let config = RingConfig {
+            cluster_name: "lab".to_owned(),
+            config_version: 1,
+            me,
+            members: vec![MemberConfig { node: me, name: "hp1".to_owned(), addresses }],
+            ports: [(0, 0)].into(),
+            transport: TransportConfig::Knet(Box::new(knet.clone())),
+            real_time: false,
+            params: Params::derive(&TotemSettings::default(), 1).expect("the defaults fit"),
+        };
+        Knet::open(now, &config, &knet).expect("a socket")
+    }
+
+    #[test]
+    fn a_link_has_the_priority_of_its_own_section() {
+        let (knet, token) = (configured("knet_link_priority: 20"), Duration::from_secs(1));
+        let default = LinkSettings::derive(token, PONG_COUNT).priority;
+
+        assert_eq!([0, 1].map(|link| knet.link_in_force(link, 2, token, token).priority), [20, default]);
+    }
+
+    #[tokio::test]
+    async fn once_the_kernel_has_refused_to_cut_a_buffer_datagrams_leave_one_by_one() {
+        let now = Instant::now();
+        let mut knet = alone(now);
+        // Port 0 is refused with the error that a device without offload gives.
+        let nowhere = Recipients::One(SocketAddr::from(([127, 0, 0, 1], 0)));
+        let mut sent_together = |count| {
+            (0..count).for_each(|_| knet.add(now, 0, nowhere.clone(), b"datagram", false));
+            knet.flush(now);
+            knet.burst.count
+        };
+
+        assert_eq!(sent_together(1), 1, "the refusal of a single one says nothing of offload");
+        assert_eq!(sent_together(3), 3);
+        assert_eq!(sent_together(3), 1);
+    }
 
     #[test]
     fn only_a_single_link_with_fast_timers_and_no_interval_of_its_own_is_pinged_less_often() {
         let calm = |links, token, interface: &str| {
-            let text = format!(
-                "totem {{\nversion: 2\ncluster_name: lab\nconfig_version: 1\nsecauth: on\n\
-                 interface {{\nlinknumber: 0\n{interface}\n}}\n}}\n\
-                 nodelist {{\nnode {{\nname: hp1\nnodeid: 1\nring0_addr: 127.0.0.1\n}}\n}}\n\
-                 quorum {{\nprovider: corosync_votequorum\n}}\n"
-            );
-            let conf = corosync_conf::ClusterConf::parse(&text).expect("valid");
-            let knet = KnetConfig::new(&conf.totem, Vec::new());
-            let [configured, token] = [1125, token].map(Duration::from_millis);
-            knet.link_in_force(0, links, configured, token).calm_interval.as_millis()
+            let [of_file, token] = [1125, token].map(Duration::from_millis);
+            configured(interface).link_in_force(0, links, of_file, token).calm_interval.as_millis()
         };
 
         assert_eq!(calm(1, 337, ""), 142);

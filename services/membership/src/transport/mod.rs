@@ -76,7 +76,7 @@ impl Transport {
             }
         };
         if !config.transport.is_protected() {
-            tracing::warn!(transport = config.transport.name(), UNPROTECTED);
+            tracing::warn!(transport = config.transport.name(), "{UNPROTECTED}");
         }
         Ok(Self { wire, local, buffer: socket::buffer(local).map_err(failed)? })
     }

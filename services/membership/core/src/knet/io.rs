@@ -134,7 +134,8 @@ pub struct LinkStatus {
     pub connected: bool,
     /// Data is sent over it now; of a round robin, in its turn.
     pub active: bool,
-    /// Its MTU in bytes, IP and UDP headers included; `None` when not even the least size arrives.
+    /// Its MTU in bytes, IP and UDP headers included, down to whole blocks of the cipher; `None` when not even the least size
+    /// arrives.
     pub mtu: Option<u16>,
     /// Average time from a ping to its pong; zero before the first.
     pub latency: Duration,

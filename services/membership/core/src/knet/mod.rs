@@ -234,7 +234,7 @@ impl Links {
                 enabled: local.is_some(),
                 connected: link.is_up(),
                 active: self.routes.is_active(node, number),
-                mtu: link.mtu(),
+                mtu: link.mtu().map(|size| mtu::filled(size, &link.remote, self.crypto.overhead())),
                 latency: link.stats.latency.average,
             }
         })

@@ -60,6 +60,13 @@ pub(super) fn sealed_length(packet: usize, crypto: Overhead) -> usize {
     packet + padding + crypto.fixed
 }
 
+/// How much of `size` the longest datagram fills on the wire: a cipher's blocks leave a rest, which no probe has tried.
+#[must_use]
+pub(super) fn filled(size: u16, address: &SocketAddr, crypto: Overhead) -> u16 {
+    let length = sealed_length(packet_max(size, address, crypto), crypto) + usize::from(ip_overhead(address));
+    u16::try_from(length).unwrap_or(size)
+}
+
 /// A search for the largest size that passes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Search {

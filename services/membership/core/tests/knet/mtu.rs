@@ -40,7 +40,7 @@ fn a_path_that_is_narrower_than_the_interface_is_found_out() {
         // and then in greater ones
         let found = usize::from(network.status(1, 2, 0).mtu.unwrap());
         // (encrypted, sizes that differ by less than a block are the same datagram)
-        assert!((1280 - 15..1280 + 16).contains(&found), "{found}");
+        assert!((1280 - 15..=1280).contains(&found), "{found}");
         delivers(&mut network, 20_000);
     }
 }
