@@ -7,7 +7,7 @@ use simulator::{
     fault::Daemon,
     history::{Event, Outcome},
     scenario::Scenario,
-    setup::{QuorumOptions, Setup},
+    setup::{Override, QuorumOptions, Setup},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -167,7 +167,7 @@ fn expected_votes_below_the_votes_present_are_refused() {
     scenario.ends_well();
 }
 
-/// Scenarios 18 and 19: the node list of a running cluster changes, one node after the other, as a slow
+/// Scenario 19 without two_node: the node list of a running cluster changes, one node after the other, as a slow
 /// reload does; at no time may two sides be quorate.
 #[test]
 fn a_node_taken_out_of_the_list_one_reload_at_a_time_splits_nothing() {
@@ -188,7 +188,62 @@ fn a_node_taken_out_of_the_list_one_reload_at_a_time_splits_nothing() {
     scenario.ends_well();
 }
 
-/// Scenario 18: under wait_for_all what was never seen counts, and after that a majority does.
+/// Scenario 19: two_node comes into force at run time, and with it wait_for_all.
+#[test]
+fn two_nodes_that_learn_apart_that_the_third_is_removed_wait_for_each_other() {
+    // given
+    let options = QuorumOptions { two_node: true, ..QuorumOptions::default() };
+    let two = QuorumConfig { two_node: true, wait_for_all: true, ..QuorumConfig::majority(1, 2, 2) };
+    let mut scenario = Scenario::formed_from(with_options(3, options));
+    scenario.crash(3);
+    scenario.expect(15 * SECOND, "two remain", |now| now.share_a_ring(&[1, 2]));
+    scenario.partition(&[&[1], &[2]]);
+    scenario.expect(30 * SECOND, "apart", |now| now.share_a_ring(&[1]) && now.share_a_ring(&[2]));
+    // when: both are told that they are two now
+    for id in 1..=2 {
+        scenario.cluster().configure_quorum(id.try_into().unwrap(), two.clone());
+    }
+    scenario.pass(5 * SECOND);
+    // then: one vote would do, but neither has seen the other since
+    assert!(!scenario.now().is_quorate(1) && !scenario.now().is_quorate(2));
+    scenario.join_again();
+    scenario.expect(30 * SECOND, "together", |now| now.is_quorate(1) && now.is_quorate(2));
+    scenario.crash(2);
+    scenario.expect(30 * SECOND, "one vote does", |now| now.share_a_ring(&[1]) && now.is_quorate(1));
+}
+
+/// Scenario 18: the list of a node that is quorate alone grows to three. Its store follows its votes at once, and two of
+/// three do not end the wait.
+#[test]
+fn a_reload_from_one_node_to_three_with_wait_for_all_stops_votes_and_writes_together() {
+    // given
+    let of = |nodes: u8| QuorumConfig {
+        wait_for_all: true,
+        ..QuorumConfig::majority(1, nodes.into(), nodes.into())
+    };
+    let options = QuorumOptions { wait_for_all: true, ..QuorumOptions::default() };
+    // To the checkers a list of one is a lowering of the expected votes.
+    let setup = Setup { overridden: Some(Override::Survivors), ..with_options(3, options) };
+    let mut scenario = Scenario::booting(setup);
+    scenario.partition(&[&[1], &[2], &[3]]);
+    scenario.pass(5 * SECOND);
+    scenario.cluster().configure_quorum(1.try_into().unwrap(), of(1));
+    scenario.expect(5 * SECOND, "quorate alone", |now| now.is_quorate(1) && now.is_writable(1));
+    // when
+    scenario.cluster().configure_quorum(1.try_into().unwrap(), of(3));
+    // then
+    scenario.expect(SECOND, "it waits", |now| !now.is_quorate(1) && !now.is_writable(1));
+    scenario.join_again();
+    scenario.partition(&[&[1, 2], &[3]]);
+    scenario.expect(30 * SECOND, "two of three", |now| now.share_a_ring(&[1, 2]));
+    scenario.pass(5 * SECOND);
+    assert!(!scenario.now().is_quorate(1) && !scenario.now().is_writable(1));
+    scenario.join_again();
+    scenario.expect(30 * SECOND, "all three", |now| now.all_writable());
+    scenario.ends_well();
+}
+
+/// Under wait_for_all what was never seen counts, and after that a majority does.
 #[test]
 fn with_wait_for_all_two_of_three_are_quorate_only_after_all_three_were_there() {
     // given

@@ -317,6 +317,38 @@ fn a_receiver_of_ten_thousand_packets_a_second_catches_up_or_leaves() {
     scenario.ends_well();
 }
 
+/// Scenario 7 with twice as much offered as the node can take: the ring goes at its pace, and leaves it behind by no more
+/// than its buffer holds.
+#[test]
+fn a_receiver_of_ten_thousand_packets_a_second_that_is_offered_twice_that_sets_the_pace() {
+    // given
+    let mut scenario = Scenario::formed(3);
+    scenario.fault(Fault::Receiver(3.try_into().unwrap(), Some(Duration::from_micros(100))));
+    let (ring, mut seen, mut delivered) = (scenario.now().ring(3), 0, [0_usize; 3]);
+    // when
+    for _ in 0..300 {
+        for message in 0..200 {
+            scenario.send(1 + message % 2, 1300);
+        }
+        scenario.pass(SECOND / 100);
+        for observation in &scenario.history()[seen..] {
+            if matches!(observation.event, Event::Delivered { message: Some(_), .. }) {
+                delivered[observation.node.get() as usize - 1] += 1;
+            }
+        }
+        seen = scenario.history().len();
+        assert!(delivered[0] <= delivered[2] + 700, "{delivered:?}");
+    }
+    // then: of the 60 000 in these three seconds about half got through, and what the senders' queues took follows
+    assert!(delivered.iter().all(|count| (24_000..=33_000).contains(count)), "{delivered:?}");
+    scenario.pass(3 * SECOND);
+    let last = scenario.send(1, 1300);
+    scenario.pass(SECOND / 2);
+    assert_eq!(scenario.delivered(last), [1, 2, 3]);
+    assert_eq!(scenario.now().ring(3), ring);
+    scenario.ends_well();
+}
+
 /// Scenario 7 for the whole hour, in bursts: no lag adds up.
 #[test]
 fn a_receiver_of_ten_thousand_packets_a_second_is_not_left_behind_in_an_hour() {

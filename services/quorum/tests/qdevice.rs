@@ -113,6 +113,25 @@ async fn of_two_halves_exactly_one_gets_the_vote() {
     assert_eq!((one.total_votes, two.total_votes), (2, 1));
 }
 
+/// Scenario 22, second part: the node that would win a tie comes back, and does not reach the one that went on.
+#[tokio::test]
+async fn the_vote_stays_with_the_active_node_when_the_favoured_one_returns_apart() {
+    if !arbiter::is_there() {
+        return;
+    }
+    let arbiter = Arbiter::start("off");
+    let (one, mut two) = two_nodes(&arbiter).await;
+    one.node.daemon.shutdown.cancel();
+    two.ring(12, &[2]).await;
+    two.watch.until(|status| status.ring.is_some_and(|ring| ring.seq == 12) && status.quorate).await;
+
+    let mut one = Member::start(1, &conf(&arbiter, "off")).await;
+    one.ring(16, &[1]).await;
+
+    assert!(!one.until_vote(Vote::Refused).await.quorate);
+    assert!(two.node.watch().await.until(|_| true).await.quorate);
+}
+
 #[tokio::test]
 async fn both_nodes_survive_the_loss_of_the_arbiter_and_get_its_vote_back() {
     if !arbiter::is_there() {
