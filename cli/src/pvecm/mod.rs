@@ -3,6 +3,7 @@
 //! One file per command. Each has its `Args` (what can be typed) and a `run` (one call, one answer).
 
 mod add;
+mod adopt;
 mod apiver;
 mod ask;
 pub(crate) mod cfg;
@@ -84,6 +85,7 @@ Options may also be written with one dash (-votes 1) and with '-' or '_' between
 pub(crate) enum Command {
     Create(create::Args),
     Add(add::Args),
+    Adopt(adopt::Args),
     Status(status::Args),
     Nodes(nodes::Args),
     Expected(expected::Args),

@@ -9,8 +9,9 @@ use std::{
 use clap::{CommandFactory as _, Parser as _};
 
 use super::{
-    Cli, Command, add, apiver, cfg, completion, create, delnode, doctor, evacuate, expected, groups, guests,
-    help, keygen, link, log, man, netcheck, nodes, qdevice, separate, status, token, updatecerts, user, web,
+    Cli, Command, add, adopt, apiver, cfg, completion, create, delnode, doctor, evacuate, expected, groups,
+    guests, help, keygen, link, log, man, netcheck, nodes, qdevice, separate, status, token, updatecerts,
+    user, web,
 };
 use crate::{
     args::Options,
@@ -63,6 +64,7 @@ const fn may_change(command: &Command) -> bool {
     match command {
         Command::Create(_)
         | Command::Add(_)
+        | Command::Adopt(_)
         | Command::Updatecerts(_)
         | Command::Expected(_)
         | Command::Delnode(_) => true,
@@ -98,6 +100,7 @@ const fn name(command: &Command) -> &'static str {
     match command {
         Command::Create(_) => "pvecm create",
         Command::Add(_) => "pvecm add",
+        Command::Adopt(_) => "pvecm adopt",
         Command::Status(_) => "pvecm status",
         Command::Nodes(_) => "pvecm nodes",
         Command::Expected(_) => "pvecm expected",
@@ -126,6 +129,7 @@ async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result
     match command {
         Command::Create(args) => create::run(args, client, out).await,
         Command::Add(args) => add::run(args, client, out).await,
+        Command::Adopt(args) => adopt::run(&args, client, out).await,
         Command::Status(args) => status::run(&args, client, out).await,
         Command::Nodes(args) => nodes::run(&args, client, out).await,
         Command::Expected(args) => expected::run(&args, client, out).await,

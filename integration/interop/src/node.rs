@@ -17,7 +17,10 @@ use quorate_daemon::{
 use quorate_proto::quorum::v1::{
     GetStatusRequest, SetExpectedRequest, quorum_service_client::QuorumServiceClient,
 };
-use tokio::net::UnixStream;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::UnixStream,
+};
 
 use crate::{
     GroupMember, PATIENCE, Votes,
@@ -74,6 +77,37 @@ impl Node {
         let settings = format!("name = \"node{id}\"\naddress = \"{}\"\n", address(Family::V4, 0, id));
         fs::write(root.node_toml(), settings)?;
         Ok(node)
+    }
+
+    /// Stops corosync and starts Quorate's daemons, those for `pvecm` too, with the same corosync.conf and key.
+    ///
+    /// # Errors
+    /// As [`Node::stop`] and [`Node::start`].
+    pub async fn move_over(&mut self) -> anyhow::Result<()> {
+        let conf = fs::read_to_string(self.namespace.corosync_file("/etc/corosync/corosync.conf"))?;
+        let key = fs::read(self.namespace.corosync_file("/etc/corosync/authkey"))?;
+        self.stop().await?;
+        self.kind = Kind::Quorate;
+        self.write_conf(&conf)?;
+        self.write_key(&key)?;
+        self.start_for_pvecm().await
+    }
+
+    /// Starts a Quorate node that does not run, with the daemons that `pvecm` needs.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub async fn start_for_pvecm(&mut self) -> anyhow::Result<()> {
+        for daemon in DAEMONS.into_iter().chain(["configd", "gatewayd"]) {
+            self.start_daemon(daemon).await?;
+        }
+        Ok(())
+    }
+
+    /// Where the files of a Quorate node are.
+    #[must_use]
+    pub fn root(&self) -> &Root {
+        &self.root
     }
 
     /// Puts another corosync.conf in the place of its own; its programs are not told.
@@ -162,9 +196,7 @@ impl Node {
     /// The corosync.conf that `pvecm create` would write on a Quorate node that does not run. It is left without one.
     pub(crate) async fn created_conf(&mut self) -> anyhow::Result<String> {
         fs::remove_file(self.root.corosync_conf())?;
-        for daemon in DAEMONS.into_iter().chain(["configd", "gatewayd"]) {
-            self.start_daemon(daemon).await?;
-        }
+        self.start_for_pvecm().await?;
         let link = address(Family::V4, 0, self.id);
         let arguments = ["create", "interop", "--link0", &link, "--dry-run", "-o", "json"];
         let said = until("a cluster can be created", PATIENCE, || async {
@@ -290,6 +322,19 @@ impl Node {
                 Ok(Votes::of(&status))
             }
         }
+    }
+
+    /// The metrics of membershipd: the value by name with labels, as printed.
+    ///
+    /// # Errors
+    /// It does not answer.
+    pub async fn metrics(&self) -> anyhow::Result<BTreeMap<String, f64>> {
+        let mut stream = UnixStream::connect(self.root.socket("membershipd")).await?;
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+        let mut page = String::new();
+        tokio::time::timeout(STATUS, stream.read_to_string(&mut page)).await??;
+        let samples = page.lines().filter_map(|line| line.rsplit_once(' '));
+        Ok(samples.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
     }
 
     /// Overrides the expected votes of the cluster.

@@ -97,6 +97,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
             &[
                 ("CreateCluster", Local),
                 ("JoinCluster", Local),
+                ("AdoptRing", Local),
                 // Who joins has the ring's key and all of the tree: more than a session ever sees.
                 ("CreateToken", LocalOrNodeCertificate),
                 ("ListTokens", Read),

@@ -6,15 +6,15 @@
 use std::sync::Arc;
 
 use quorate_proto::gateway::v1::{
-    AdmitNodeRequest, AdmitNodeResponse, CheckNodeRequest, CheckNodeResponse, ConfirmNodeRequest,
-    ConfirmNodeResponse, CreateClusterRequest, CreateClusterResponse, CreateTokenRequest,
-    CreateTokenResponse, GetClusterRequest, GetClusterResponse, GetNodeRequest, GetNodeResponse,
-    JoinClusterRequest, JoinClusterResponse, ListRemovedNodesRequest, ListRemovedNodesResponse,
-    ListTokensRequest, ListTokensResponse, OverrideVotesRequest, OverrideVotesResponse, ProbeLinksRequest,
-    ProbeLinksResponse, RemoveNodeRequest, RemoveNodeResponse, RevokeTokenRequest, RevokeTokenResponse,
-    SeparateNodeRequest, SeparateNodeResponse, UpdateCertificatesRequest, UpdateCertificatesResponse,
-    VerifyMembershipRequest, VerifyMembershipResponse, WithdrawNodeRequest, WithdrawNodeResponse,
-    cluster_service_server::ClusterService,
+    AdmitNodeRequest, AdmitNodeResponse, AdoptRingRequest, AdoptRingResponse, CheckNodeRequest,
+    CheckNodeResponse, ConfirmNodeRequest, ConfirmNodeResponse, CreateClusterRequest, CreateClusterResponse,
+    CreateTokenRequest, CreateTokenResponse, GetClusterRequest, GetClusterResponse, GetNodeRequest,
+    GetNodeResponse, JoinClusterRequest, JoinClusterResponse, ListRemovedNodesRequest,
+    ListRemovedNodesResponse, ListTokensRequest, ListTokensResponse, OverrideVotesRequest,
+    OverrideVotesResponse, ProbeLinksRequest, ProbeLinksResponse, RemoveNodeRequest, RemoveNodeResponse,
+    RevokeTokenRequest, RevokeTokenResponse, SeparateNodeRequest, SeparateNodeResponse,
+    UpdateCertificatesRequest, UpdateCertificatesResponse, VerifyMembershipRequest, VerifyMembershipResponse,
+    WithdrawNodeRequest, WithdrawNodeResponse, cluster_service_server::ClusterService,
 };
 use quorate_types::NodeName;
 use tokio::sync::mpsc;
@@ -27,7 +27,7 @@ use crate::{
     auth::{Caller, PresentedToken},
     health::NodeHealth,
     life_cycle::{
-        ThisNode, admit, confirm, create, expected, join, probe, progress::Progress, remove, removed,
+        ThisNode, admit, adopt, confirm, create, expected, join, probe, progress::Progress, remove, removed,
         separate, standing, token, view, withdraw,
     },
     roster::Roster,
@@ -202,6 +202,14 @@ impl ClusterService for Cluster {
     ) -> Result<Response<SeparateNodeResponse>, Status> {
         let request = request.into_inner();
         self.finish(async move |node| separate::separate(&node, &request).await).await
+    }
+
+    async fn adopt_ring(
+        &self,
+        request: Request<AdoptRingRequest>,
+    ) -> Result<Response<AdoptRingResponse>, Status> {
+        let caller = caller_of(&request);
+        self.finish(async move |node| adopt::adopt(&node, &caller).await).await
     }
 
     async fn override_votes(

@@ -77,6 +77,12 @@ impl Tree {
         Self { root: daemons.root().clone(), client: daemons.config() }
     }
 
+    /// The root of this node's files.
+    #[must_use]
+    pub fn root(&self) -> &Root {
+        &self.root
+    }
+
     /// What configd said, or that it does not answer.
     fn failed(&self, status: Status) -> Status {
         absent::explained(&self.root, "configd", status)

@@ -59,12 +59,14 @@ pub async fn run(node: Arc<ThisNode>, shutdown: CancellationToken) {
 pub async fn update(node: &ThisNode, force: bool) -> Result<UpdateCertificatesResponse, Status> {
     let what = "cannot update this node's certificate";
     let before = node.identity.current();
-    let Some(authority) = before.ca() else { return Err(conf::not_in_cluster(what)) };
+    if before.ca().is_none() {
+        return Err(conf::not_in_cluster(&node.root, what));
+    }
     node.require_quorum(what).await?;
     if force {
         let _busy = node.begin(what)?;
-        let renewed = renew(node, authority).await.map_err(|status| prefixed(what, &status))?;
-        keep(node, &tree::certificate_path(node.name.as_str()), renewed).await?;
+        let renewed = renew(node).await.map_err(|status| prefixed(what, &status))?;
+        publish(node, renewed).await?;
     }
     look_after(node).await.map_err(|status| prefixed(what, &status))?;
     let now = node.identity.current();
@@ -75,7 +77,9 @@ pub async fn update(node: &ThisNode, force: bool) -> Result<UpdateCertificatesRe
 /// Puts in order what is not; `false` if that is not possible now.
 async fn look_after(node: &ThisNode) -> Result<bool, Status> {
     let identity = node.identity.current();
-    let Some(authority) = identity.ca() else { return Ok(true) };
+    if identity.ca().is_none() {
+        return Ok(true);
+    }
     // Not in the middle of a create or join, and only in a tree that is the cluster's.
     let Ok(_busy) = node.begin("upkeep") else { return Ok(false) };
     match ready::tree_now(&node.daemons).await?.state() {
@@ -87,15 +91,20 @@ async fn look_after(node: &ThisNode) -> Result<bool, Status> {
         }
         _ => return Ok(false),
     }
-    let name = node.name.as_str();
-    keep(node, &tree::gateway_path(name), format!("{}\n", node.gateway())).await?;
     let left = identity.facts.not_after.duration_since(SystemTime::now()).unwrap_or_default();
     let certificate = match left < RENEWAL {
-        true => renew(node, authority).await?,
+        true => renew(node).await?,
         false => pem(&identity.chain[0]),
     };
-    keep(node, &tree::certificate_path(name), certificate).await?;
+    publish(node, certificate).await?;
     rekey::catch_up(node).await
+}
+
+/// Sees to it that the tree has this certificate of this node, and the address of its gateway.
+pub(crate) async fn publish(node: &ThisNode, certificate: String) -> Result<(), Status> {
+    let name = node.name.as_str();
+    keep(node, &tree::certificate_path(name), certificate).await?;
+    keep(node, &tree::gateway_path(name), format!("{}\n", node.gateway())).await
 }
 
 /// Writes the file if it says something else.
@@ -118,13 +127,15 @@ fn same(path: &str, present: &str, content: &str) -> bool {
     first(present).is_some_and(|present| first(content) == Some(present))
 }
 
-async fn renew(node: &ThisNode, authority: &CertificateDer<'_>) -> Result<String, Status> {
+/// Takes over a new certificate, signed by the CA in the tree: if this node trusts that one, or none yet.
+pub(crate) async fn renew(node: &ThisNode) -> Result<String, Status> {
     let (certificate, key) = (node.tree.read(CA_CERTIFICATE).await?, node.tree.read(CA_KEY).await?);
     let (Some(certificate), Some(key)) = (certificate, key) else {
         return Err(Status::failed_precondition("the tree has no CA"));
     };
     let failed = |error| create::certificate_failed(&error);
-    if ca::certificates(&certificate.text()).map_err(failed)?[0] != *authority {
+    let offered = ca::certificates(&certificate.text()).map_err(failed)?;
+    if node.identity.current().ca().is_some_and(|trusted| *trusted != offered[0]) {
         return Err(Status::failed_precondition("the CA in the tree is not the one this node trusts"));
     }
     let ca = ClusterCa::from_pem(&certificate.text(), &key.text()).map_err(failed)?;

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use corosync_conf::{ClusterConf, ConfErrors, LinkMode, NewNode, Transport, Tree as ConfTree};
-use quorate_daemon::status;
+use quorate_daemon::{Root, status};
 use quorate_types::{ClusterName, NodeId, NodeName};
 use tonic::{Code, Status};
 
@@ -121,6 +121,21 @@ pub struct Present {
 }
 
 impl Present {
+    /// Reads the text of a file that has this version in the tree; 0 if it is not there yet.
+    ///
+    /// # Errors
+    /// FAILED_PRECONDITION, reason `CONFIGURATION_INVALID`.
+    pub fn parse(what: &str, text: &str, file_version: u64) -> Result<Self, Status> {
+        let parsed = ConfTree::parse(text).map_err(ConfErrors::from);
+        let checked = parsed.and_then(|tree| Ok((ClusterConf::from_tree(&tree)?, tree)));
+        let (conf, tree) = checked.map_err(|mistakes| {
+            let message =
+                format!("{what}: the cluster's corosync.conf has mistakes, {NOTHING_CHANGED}: {mistakes}");
+            status::error(Code::FailedPrecondition, "CONFIGURATION_INVALID", message, [("", ""); 0])
+        })?;
+        Ok(Self { file_version, tree, conf })
+    }
+
     /// The version that the next change gets.
     #[must_use]
     pub fn next_version(&self) -> u64 {
@@ -145,24 +160,20 @@ pub struct Changed<T> {
 pub async fn read(tree: &Tree, what: &str) -> Result<Present, Status> {
     let file = tree.read(tree::COROSYNC_CONF).await;
     let file = file.map_err(|status| prefixed(&format!("{what}: cannot read corosync.conf"), &status))?;
-    let Some(file) = file else { return Err(not_in_cluster(what)) };
-    let parsed = ConfTree::parse(&file.text()).map_err(ConfErrors::from);
-    let checked = parsed.and_then(|tree| Ok((ClusterConf::from_tree(&tree)?, tree)));
-    let (conf, tree) = checked.map_err(|mistakes| {
-        let message =
-            format!("{what}: the cluster's corosync.conf has mistakes, {NOTHING_CHANGED}: {mistakes}");
-        status::error(Code::FailedPrecondition, "CONFIGURATION_INVALID", message, [("", ""); 0])
-    })?;
-    Ok(Present { file_version: file.version, tree, conf })
+    let Some(file) = file else { return Err(not_in_cluster(tree.root(), what)) };
+    Present::parse(what, &file.text(), file.version)
 }
 
 /// Refusal of what only a node in a cluster can do.
 #[must_use]
-pub fn not_in_cluster(what: &str) -> Status {
-    let message = format!(
-        "{what}: this node is in no cluster; create one with 'pvecm create' or join one with 'pvecm add'"
-    );
-    status::error(Code::FailedPrecondition, "NOT_IN_CLUSTER", message, [("", ""); 0])
+pub fn not_in_cluster(root: &Root, what: &str) -> Status {
+    let why = match root.corosync_conf().exists() {
+        true => {
+            "this node's ring was set up by hand; once no node of it runs corosync, run 'pvecm adopt' on each"
+        }
+        false => "this node is in no cluster; create one with 'pvecm create' or join one with 'pvecm add'",
+    };
+    status::error(Code::FailedPrecondition, "NOT_IN_CLUSTER", format!("{what}: {why}"), [("", ""); 0])
 }
 
 /// Changes corosync.conf in the tree. `change` sees the present state, as often as it is tried; what it

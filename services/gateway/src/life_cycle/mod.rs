@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `create.rs` | this node becomes the first of a cluster, or everything is as before |
 //! | `join.rs`, `join/*.rs` | this node becomes a member of a cluster, or everything is as before |
+//! | `adopt.rs` | a ring that was set up by hand becomes a cluster |
 //! | `applicant.rs` | who wants to join, and what a member checks |
 //! | `admit.rs`, `confirm.rs`, `withdraw.rs` | what a member does for a joining node |
 //! | `remove.rs`, `remove/*.rs` | a member removes another one |
@@ -29,6 +30,7 @@
 
 pub mod address;
 pub mod admit;
+pub mod adopt;
 pub mod applicant;
 pub mod conf;
 pub mod confirm;

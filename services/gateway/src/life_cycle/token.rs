@@ -34,7 +34,7 @@ pub async fn create(node: &ThisNode, request: CreateTokenRequest) -> Result<Crea
     }
     let present = conf::read(&node.tree, what).await?;
     let Some(fingerprint) = node.identity.current().ca_fingerprint() else {
-        return Err(conf::not_in_cluster(what));
+        return Err(conf::not_in_cluster(&node.root, what));
     };
     node.require_quorum(what).await?;
     clear_expired(&node.tree).await;

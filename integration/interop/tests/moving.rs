@@ -1,0 +1,83 @@
+//! A cluster of corosync's is moved over one node at a time, as `docs/interop.md` tells.
+
+use std::fs;
+
+use interop_tests::{
+    Kind::{Corosync, Quorate},
+    Node, PATIENCE, Ring, Timers,
+    Wire::Knet,
+    until,
+};
+
+/// Waits until `pvecm` says this, as an answer or as a refusal.
+async fn says(node: &Node, arguments: &[&str], wanted: Result<&str, &str>) -> anyhow::Result<()> {
+    until(&format!("pvecm {arguments:?} on node {} says {wanted:?}", node.id()), PATIENCE, || async {
+        match (node.pvecm(arguments).map_err(|error| error.to_string()), wanted) {
+            (Ok(said), Ok(wanted)) | (Err(said), Err(wanted)) if said.contains(wanted) => Ok(()),
+            (said, _) => Err(format!("{said:?}")),
+        }
+    })
+    .await
+}
+
+fn refusal(node: &Node, arguments: &[&str]) -> String {
+    node.pvecm(arguments).expect_err("it is refused").to_string()
+}
+
+#[tokio::test]
+async fn a_ring_of_corosync_becomes_a_cluster_that_loses_and_gains_nodes() -> anyhow::Result<()> {
+    let kinds = [Corosync, Corosync, Corosync, Quorate];
+    let Some(mut ring) = Ring::new(&kinds, Timers::PATIENT.over(Knet))? else { return Ok(()) };
+    let (three, _) = ring.conf().split_once("  node {\n    name: node4\n").expect("it is listed");
+    let (_, rest) = ring.conf().split_once("  }\n}\nquorum").expect("the list ends");
+    ring.write_conf(&format!("{three}}}\nquorum{rest}"))?;
+    for id in 1..=3 {
+        ring[id].start().await?;
+    }
+    ring.agree_with_expected(&[1, 2, 3], 3).await?;
+    let put = ["cfg", "put", "moved", "/etc/hosts"];
+
+    // One of three: the ring is quorate, and the tree has too few copies for a write.
+    ring[1].move_over().await?;
+    ring.agree_with_expected(&[1, 2, 3], 3).await?;
+    says(&ring[1], &["status"], Ok("Quorate:          Yes")).await?;
+    says(&ring[1], &put, Err("error[NOT_QUORATE]")).await?;
+
+    // Two of three.
+    ring[2].move_over().await?;
+    ring.agree_with_expected(&[1, 2, 3], 3).await?;
+    says(&ring[1], &put, Ok("moved")).await?;
+    says(&ring[2], &["cfg", "get", "moved"], Ok("node3")).await?;
+    assert!(refusal(&ring[1], &["adopt"]).contains("error[NODE_RUNS_COROSYNC]"));
+    assert!(refusal(&ring[1], &["token", "create"]).contains("pvecm adopt"));
+
+    // All three: the ring goes on as it is while they adopt it.
+    ring[3].move_over().await?;
+    let moved = ring.agree_with_expected(&[1, 2, 3], 3).await?;
+    for (id, then) in
+        [(2, "on node1, node3, too"), (1, "on node3, too"), (3, "so are all"), (3, "so are all")]
+    {
+        let said = ring[id].pvecm(&["adopt"])?;
+        assert!(said.contains("cluster 'interop'") && said.contains(then), "{said}");
+    }
+    for id in 1..=3 {
+        says(&ring[id], &["status"], Ok("Config Version:   2")).await?;
+        says(&ring[id], &["doctor"], Ok("")).await?;
+    }
+    assert_eq!(ring.agree_with_expected(&[1, 2, 3], 3).await?.ring, moved.ring);
+
+    // It is a cluster like any other.
+    for file in [ring[4].root().corosync_conf(), ring[4].root().authkey()] {
+        fs::remove_file(file)?;
+    }
+    ring[4].start_for_pvecm().await?;
+    let token = ring[3].pvecm(&["token", "create"])?;
+    ring[4].pvecm(&["add", "10.77.0.3", "--token", token.trim()])?;
+    ring.agree(&[1, 2, 3, 4]).await?;
+    says(&ring[4], &["cfg", "get", "moved"], Ok("node3")).await?;
+    ring[1].stop().await?;
+    ring.agree(&[2, 3, 4]).await?;
+    ring[2].pvecm(&["delnode", "node1"])?;
+    ring.agree_with_expected(&[2, 3, 4], 3).await?;
+    Ok(())
+}
