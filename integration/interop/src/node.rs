@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Output},
     time::Duration,
 };
 
@@ -186,11 +186,19 @@ impl Node {
     /// # Errors
     /// It cannot be run, or fails.
     pub fn pvecm(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let mut command = self.command(requirements::daemon("pvecm")?);
-        let output = command.env("QUORATE_ROOT", self.root.as_path()).args(arguments).output()?;
+        let output = self.pvecm_output(arguments)?;
         let error = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "pvecm {arguments:?}: {error}");
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// The same, however it ends.
+    ///
+    /// # Errors
+    /// It cannot be run.
+    pub fn pvecm_output(&self, arguments: &[&str]) -> anyhow::Result<Output> {
+        let mut command = self.command(requirements::daemon("pvecm")?);
+        Ok(command.env("QUORATE_ROOT", self.root.as_path()).args(arguments).output()?)
     }
 
     /// The corosync.conf that `pvecm create` would write on a Quorate node that does not run. It is left without one.

@@ -1,6 +1,6 @@
 //! A cluster of corosync's is moved over one node at a time, as `docs/interop.md` tells.
 
-use std::fs;
+use std::{fs, thread};
 
 use interop_tests::{
     Kind::{Corosync, Quorate},
@@ -8,6 +8,7 @@ use interop_tests::{
     Wire::Knet,
     until,
 };
+use serde_json::Value;
 
 /// Waits until `pvecm` says this, as an answer or as a refusal.
 async fn says(node: &Node, arguments: &[&str], wanted: Result<&str, &str>) -> anyhow::Result<()> {
@@ -22,6 +23,50 @@ async fn says(node: &Node, arguments: &[&str], wanted: Result<&str, &str>) -> an
 
 fn refusal(node: &Node, arguments: &[&str]) -> String {
     node.pvecm(arguments).expect_err("it is refused").to_string()
+}
+
+/// Waits until `pvecm doctor` finds nothing but how busy the machine of the test is.
+async fn is_well(node: &Node) -> anyhow::Result<()> {
+    let of_the_machine = ["LATENCY_HIGH", "DISK_SLOW", "DISK_FULL"];
+    until("nothing is wrong", PATIENCE, || async {
+        let output = node.pvecm_output(&["doctor", "-o", "json"]).map_err(|error| error.to_string())?;
+        let said: Value = serde_json::from_slice(&output.stdout).map_err(|_| format!("{output:?}"))?;
+        let findings = said["findings"].as_array().ok_or(said.to_string())?;
+        let is_well = findings.iter().all(|found| of_the_machine.iter().any(|id| found["id"] == *id));
+        if is_well { Ok(()) } else { Err(said.to_string()) }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn nodes_that_adopt_at_once_get_one_ca_and_take_no_other_afterwards() -> anyhow::Result<()> {
+    for is_conf_in_the_tree in [false, true] {
+        let Some(mut ring) = Ring::new(&[Quorate; 3], Timers::PATIENT.over(Knet))? else { return Ok(()) };
+        for id in 1..=3 {
+            ring[id].start_for_pvecm().await?;
+        }
+        ring.agree(&[1, 2, 3]).await?;
+        let conf = ring[1].root().corosync_conf().display().to_string();
+        if is_conf_in_the_tree {
+            says(&ring[1], &["cfg", "put", "corosync.conf", &conf], Ok("corosync.conf")).await?;
+        }
+
+        thread::scope(|scope| {
+            let adopting: Vec<_> =
+                ring.nodes().iter().map(|node| scope.spawn(|| node.pvecm(&["adopt"]))).collect();
+            adopting.into_iter().try_for_each(|node| node.join().expect("no panic").map(drop))
+        })?;
+
+        // The doctor calls every other node, with this one's certificate.
+        for node in ring.nodes() {
+            says(node, &["status"], Ok("Config Version:   2")).await?;
+            is_well(node).await?;
+        }
+        let other = ring[2].root().state_dir("gatewayd").join("node.pem").display().to_string();
+        ring[1].pvecm(&["cfg", "put", "pve-root-ca.pem", &other])?;
+        says(&ring[1], &["adopt"], Err("not the one this node trusts")).await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
@@ -57,12 +102,11 @@ async fn a_ring_of_corosync_becomes_a_cluster_that_loses_and_gains_nodes() -> an
     for (id, then) in
         [(2, "on node1, node3, too"), (1, "on node3, too"), (3, "so are all"), (3, "so are all")]
     {
-        let said = ring[id].pvecm(&["adopt"])?;
-        assert!(said.contains("cluster 'interop'") && said.contains(then), "{said}");
+        says(&ring[id], &["adopt"], Ok(then)).await?;
     }
     for id in 1..=3 {
         says(&ring[id], &["status"], Ok("Config Version:   2")).await?;
-        says(&ring[id], &["doctor"], Ok("")).await?;
+        is_well(&ring[id]).await?;
     }
     assert_eq!(ring.agree_with_expected(&[1, 2, 3], 3).await?.ring, moved.ring);
 

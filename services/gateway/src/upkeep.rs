@@ -131,7 +131,10 @@ fn same(path: &str, present: &str, content: &str) -> bool {
 pub(crate) async fn renew(node: &ThisNode) -> Result<String, Status> {
     let (certificate, key) = (node.tree.read(CA_CERTIFICATE).await?, node.tree.read(CA_KEY).await?);
     let (Some(certificate), Some(key)) = (certificate, key) else {
-        return Err(Status::failed_precondition("the tree has no CA"));
+        let message = format!(
+            "the tree has no CA: it needs both {CA_CERTIFICATE} and {CA_KEY}; 'pvecm cfg rollback' brings back what was deleted"
+        );
+        return Err(Status::failed_precondition(message));
     };
     let failed = |error| create::certificate_failed(&error);
     let offered = ca::certificates(&certificate.text()).map_err(failed)?;

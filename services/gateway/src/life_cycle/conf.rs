@@ -169,7 +169,7 @@ pub async fn read(tree: &Tree, what: &str) -> Result<Present, Status> {
 pub fn not_in_cluster(root: &Root, what: &str) -> Status {
     let why = match root.corosync_conf().exists() {
         true => {
-            "this node's ring was set up by hand; once no node of it runs corosync, run 'pvecm adopt' on each"
+            "this node has a ring, but is no full member; unless it is just joining, run 'pvecm adopt' on each node once none runs corosync"
         }
         false => "this node is in no cluster; create one with 'pvecm create' or join one with 'pvecm add'",
     };
