@@ -47,6 +47,10 @@ async fn nodes_that_adopt_at_once_get_one_ca_and_take_no_other_afterwards() -> a
         }
         ring.agree(&[1, 2, 3]).await?;
         let conf = ring[1].root().corosync_conf().display().to_string();
+        says(&ring[1], &["cfg", "mkdir", "priv"], Ok("")).await?;
+        ring[1].pvecm(&["cfg", "put", "priv/pve-root-ca.key", &conf])?;
+        assert!(refusal(&ring[1], &["adopt"]).contains("error[CA_INCOMPLETE]"));
+        ring[1].pvecm(&["cfg", "rm", "priv/pve-root-ca.key"])?;
         if is_conf_in_the_tree {
             says(&ring[1], &["cfg", "put", "corosync.conf", &conf], Ok("corosync.conf")).await?;
         }

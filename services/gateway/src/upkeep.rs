@@ -139,7 +139,9 @@ pub(crate) async fn renew(node: &ThisNode) -> Result<String, Status> {
     let failed = |error| create::certificate_failed(&error);
     let offered = ca::certificates(&certificate.text()).map_err(failed)?;
     if node.identity.current().ca().is_some_and(|trusted| *trusted != offered[0]) {
-        return Err(Status::failed_precondition("the CA in the tree is not the one this node trusts"));
+        return Err(Status::failed_precondition(format!(
+            "the CA in the tree is not the one this node trusts; if {CA_CERTIFICATE} was overwritten, bring it back with 'pvecm cfg rollback'"
+        )));
     }
     let ca = ClusterCa::from_pem(&certificate.text(), &key.text()).map_err(failed)?;
     let request = node.identity.current().key.request(&node.name).map_err(failed)?;

@@ -88,7 +88,17 @@ async fn share(node: &ThisNode, mut present: conf::Present, needs_ca: bool) -> R
         with.put(CA_KEY, ca.key_pem(), Some(0));
         with.put(CA_CERTIFICATE, ca.certificate_pem().to_owned(), Some(0));
     }
-    conf::write(&node.tree, WHAT, &mut present, with).await.map(drop)
+    if conf::write(&node.tree, WHAT, &mut present, with).await?.is_some() || !needs_ca {
+        return Ok(());
+    }
+    // Another node that was first has made a whole CA.
+    let read = async |path| node.tree.read(path).await.map_err(|status| prefixed(WHAT, &status));
+    let mut checks = Checks::default();
+    if read(CA_KEY).await?.is_some() && read(CA_CERTIFICATE).await?.is_none() {
+        let why = format!("the tree has {CA_KEY} but no {CA_CERTIFICATE}: put that there, or remove the key");
+        checks.fail("CA_INCOMPLETE", CA_KEY, why);
+    }
+    checks.finish(WHAT)
 }
 
 /// From now on corosync.conf changes in the tree, and a node that does not follow the tree would be left behind.
