@@ -22,7 +22,7 @@ pub fn check(input: &[u8]) {
 }
 
 fn message(function: u16, bytes: &Bytes) {
-    let Ok(message) = CpgMessage::from_wire(function, bytes) else { return };
+    let Ok(message) = CpgMessage::from_wire(function, bytes.clone()) else { return };
     let me = NodeId::new(1).expect("not 0");
     let again = match &message {
         CpgMessage::ProcJoin { group, pid, reason: ChangeReason::Join } => CpgMessage::proc_join(group, *pid),
@@ -46,7 +46,7 @@ fn message(function: u16, bytes: &Bytes) {
         }
         CpgMessage::ProcJoin { .. } | CpgMessage::Ignored => return,
     };
-    assert_eq!(CpgMessage::from_wire(function, &again), Ok(message));
+    assert_eq!(CpgMessage::from_wire(function, again), Ok(message));
 }
 
 fn sequence(mut feed: Feed<'_>) {
@@ -84,7 +84,7 @@ fn sequence(mut feed: Feed<'_>) {
                 let from = feed.node(4);
                 let payload = feed.piece();
                 if let Ok(message) = ServiceMessage::from_wire(payload) {
-                    cpg.accept(from, &message, op & 128 != 0);
+                    cpg.accept(from, message, op & 128 != 0);
                 }
             }
         }

@@ -73,13 +73,15 @@ impl ServiceMessage {
     ///
     /// # Errors
     /// [`MessageError`] when the header or the stated size does not fit.
-    pub fn from_wire(bytes: Bytes) -> Result<Self, MessageError> {
+    #[inline]
+    pub fn from_wire(mut bytes: Bytes) -> Result<Self, MessageError> {
         let (id, size) = header(&bytes)?;
         let (service, function) = ((id >> 16) as u16, (id & 0xffff) as u16);
         if service >= SERVICES_MAX {
             return Err(MessageError::ServiceOutOfRange { id });
         }
-        Ok(Self { service, function, bytes: bytes.slice(..size) })
+        bytes.truncate(size);
+        Ok(Self { service, function, bytes })
     }
 }
 

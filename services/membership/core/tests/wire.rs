@@ -64,7 +64,7 @@ fn assert_same(name: &str, ours: &[u8], padding: &[Range<usize>]) {
 fn cpg(name: &str) -> CpgMessage {
     let message = ServiceMessage::from_wire(message(name)).expect("a service message");
     assert_eq!(message.service, 2, "{name}");
-    CpgMessage::from_wire(message.function, &message.bytes).expect("a cpg message")
+    CpgMessage::from_wire(message.function, message.bytes).expect("a cpg message")
 }
 
 fn group(name: &str) -> GroupName {
@@ -207,7 +207,7 @@ fn a_message_of_three_fragments_reaches_its_group() {
     let mut assembler = Assembler::default();
     let mut cpg = Cpg::new(node(2));
     let mut deliver = |from: NodeId, message: Bytes| {
-        cpg.accept(from, &ServiceMessage::from_wire(message).expect("a service message"), false)
+        cpg.accept(from, ServiceMessage::from_wire(message).expect("a service message"), false)
     };
     deliver(node(1), message("procjoin"));
     let mut lengths = Vec::new();

@@ -124,30 +124,31 @@ impl CpgMessage {
     ///
     /// # Errors
     /// [`MessageError`] when the layout does not hold or the function is unknown.
-    pub fn from_wire(function: u16, bytes: &Bytes) -> Result<Self, MessageError> {
+    #[inline]
+    pub fn from_wire(function: u16, bytes: Bytes) -> Result<Self, MessageError> {
         match function {
             FUNCTION_PROCJOIN | FUNCTION_PROCLEAVE => {
-                let (group, pid) = (GroupName::read(bytes, 16)?, read_u32(bytes, 152)?);
-                let reason = ChangeReason::from_wire(read_u32(bytes, 160)?)?;
+                let (group, pid) = (GroupName::read(&bytes, 16)?, read_u32(&bytes, 152)?);
+                let reason = ChangeReason::from_wire(read_u32(&bytes, 160)?)?;
                 Ok(match function {
                     FUNCTION_PROCJOIN => Self::ProcJoin { group, pid, reason },
                     _ => Self::ProcLeave { group, pid, reason },
                 })
             }
-            FUNCTION_JOINLIST => join_list(bytes),
+            FUNCTION_JOINLIST => join_list(&bytes),
             FUNCTION_MCAST => Ok(Self::Mcast {
-                group: GroupName::read(bytes, 16)?,
-                pid: read_u32(bytes, 160)?,
-                payload: payload(bytes, MCAST_HEADER, read_u32(bytes, 152)?)?,
+                group: GroupName::read(&bytes, 16)?,
+                pid: read_u32(&bytes, 160)?,
+                payload: payload(read_u32(&bytes, 152)?, MCAST_HEADER, bytes)?,
             }),
-            FUNCTION_DOWNLIST => downlist(bytes),
+            FUNCTION_DOWNLIST => downlist(&bytes),
             FUNCTION_DOWNLIST_OLD => Ok(Self::Ignored),
             FUNCTION_PARTIAL_MCAST => Ok(Self::PartialMcast {
-                group: GroupName::read(bytes, 16)?,
-                pid: read_u32(bytes, 168)?,
-                total: read_u32(bytes, 152)?,
-                part: Part::from_wire(read_u32(bytes, 176)?)?,
-                payload: payload(bytes, PARTIAL_HEADER, read_u32(bytes, 160)?)?,
+                group: GroupName::read(&bytes, 16)?,
+                pid: read_u32(&bytes, 168)?,
+                total: read_u32(&bytes, 152)?,
+                part: Part::from_wire(read_u32(&bytes, 176)?)?,
+                payload: payload(read_u32(&bytes, 160)?, PARTIAL_HEADER, bytes)?,
             }),
             other => Err(MessageError::BadField { field: "function", value: other.into() }),
         }
@@ -291,14 +292,15 @@ fn downlist(bytes: &[u8]) -> Result<CpgMessage, MessageError> {
     Ok(CpgMessage::Downlist { old_members: read_u32(bytes, 16)?, left })
 }
 
-fn payload(bytes: &Bytes, header: usize, length: u32) -> Result<Bytes, MessageError> {
-    let mut payload = bytes.clone();
-    if payload.len() < header || payload.len() - header < length as usize {
+/// The `length` bytes behind the header. The message is cut down to them: a slice would count one more reference.
+#[inline]
+fn payload(length: u32, header: usize, mut message: Bytes) -> Result<Bytes, MessageError> {
+    if message.len() < header || message.len() - header < length as usize {
         return Err(MessageError::Truncated);
     }
-    payload.advance(header);
-    payload.truncate(length as usize);
-    Ok(payload)
+    message.advance(header);
+    message.truncate(length as usize);
+    Ok(message)
 }
 
 #[cfg(test)]
@@ -318,7 +320,7 @@ mod tests {
     fn read(wire: &Bytes) -> CpgMessage {
         let message = service::ServiceMessage::from_wire(wire.clone()).unwrap();
         assert_eq!(message.bytes.len(), wire.len());
-        CpgMessage::from_wire(message.function, &message.bytes).unwrap()
+        CpgMessage::from_wire(message.function, message.bytes).unwrap()
     }
 
     #[test]
@@ -353,10 +355,10 @@ mod tests {
     #[test]
     fn lengths_beyond_the_message_are_refused() {
         let header = CpgMessage::mcast_header(&group(), 7, me(), 3);
-        assert_eq!(CpgMessage::from_wire(FUNCTION_MCAST, &header), Err(MessageError::Truncated));
+        assert_eq!(CpgMessage::from_wire(FUNCTION_MCAST, header), Err(MessageError::Truncated));
         let mut wire = CpgMessage::proc_join(&group(), 7).to_vec();
         wire[16] = 129;
-        let refused = CpgMessage::from_wire(FUNCTION_PROCJOIN, &wire.into());
+        let refused = CpgMessage::from_wire(FUNCTION_PROCJOIN, wire.into());
         assert!(matches!(refused, Err(MessageError::BadField { .. })));
     }
 
@@ -368,10 +370,10 @@ mod tests {
             bytes in proptest::collection::vec(any::<u8>(), 0..500),
         ) {
             let mut bytes = bytes;
-            let _ = CpgMessage::from_wire(function, &bytes.clone().into());
+            let _ = CpgMessage::from_wire(function, bytes.clone().into());
             if bytes.len() > 20 {
                 put_u32(&mut bytes, 16, name_length);
-                let _ = CpgMessage::from_wire(function, &bytes.into());
+                let _ = CpgMessage::from_wire(function, bytes.into());
             }
         }
     }

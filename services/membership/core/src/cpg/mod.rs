@@ -175,8 +175,9 @@ impl Cpg {
 
     /// Takes a message of this service, in ring order. `spans_change`: nodes joined while it was
     /// being sent.
-    pub fn accept(&mut self, from: NodeId, message: &ServiceMessage, spans_change: bool) -> Option<Event> {
-        let Ok(message) = CpgMessage::from_wire(message.function, &message.bytes) else {
+    #[inline]
+    pub fn accept(&mut self, from: NodeId, message: ServiceMessage, spans_change: bool) -> Option<Event> {
+        let Ok(message) = CpgMessage::from_wire(message.function, message.bytes) else {
             self.stats.malformed += 1;
             return None;
         };

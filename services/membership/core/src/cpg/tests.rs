@@ -15,7 +15,7 @@ fn member(id: u32, pid: u32) -> Member {
 }
 
 fn accept(cpg: &mut Cpg, from: u32, wire: Bytes) -> Option<Event> {
-    cpg.accept(node(from), &ServiceMessage::from_wire(wire).expect("test messages have a header"), false)
+    cpg.accept(node(from), ServiceMessage::from_wire(wire).expect("test messages have a header"), false)
 }
 
 fn join(cpg: &mut Cpg, from: u32, name: &str, pid: u32) -> Option<Event> {

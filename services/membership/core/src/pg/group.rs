@@ -29,6 +29,7 @@ impl Group {
     /// Splits a message into its group and what follows. `None` when it is malformed or for no
     /// group known here.
     #[must_use]
+    #[inline]
     pub fn split(mut message: Bytes) -> Option<(Self, Bytes)> {
         let count = usize::from(u16_at(&message, 0)?);
         let mut start = 2 + 2 * count;

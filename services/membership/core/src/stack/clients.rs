@@ -59,6 +59,7 @@ struct Client {
 }
 
 impl Client {
+    #[inline]
     fn tell(
         &mut self,
         client: ClientId,
@@ -195,6 +196,7 @@ impl Clients {
     }
 
     /// Tells the clients of a group.
+    #[inline]
     pub(super) fn deliver(&mut self, at: Position, event: cpg::Event, out: &mut VecDeque<Output>) {
         match event {
             cpg::Event::Message { group, from, payload, spans_change } => {
@@ -301,15 +303,19 @@ impl Clients {
         told
     }
 
+    #[inline]
     fn tell_group(&mut self, group: &GroupName, at: Position, event: GroupEvent, out: &mut VecDeque<Output>) {
         let is_safe = self.is_safe(at);
         let Some(clients) = self.by_group.get(group) else { return };
-        // The last client, mostly the only one, gets the event itself.
-        for (client, event) in clients.iter().zip(std::iter::repeat_n(event, clients.len())) {
+        let mut tell = |client: &ClientId, event| {
             if let Some(entry) = self.clients.get_mut(client).filter(|entry| entry.is_member) {
                 entry.tell(*client, at, is_safe, event, out);
             }
-        }
+        };
+        // The last client, mostly the only one, gets the event itself.
+        let Some(last) = clients.last() else { return };
+        clients.iter().take(clients.len() - 1).for_each(|client| tell(client, event.clone()));
+        tell(last, event);
     }
 
     fn tell(&mut self, client: ClientId, at: Position, event: GroupEvent, out: &mut VecDeque<Output>) {

@@ -205,6 +205,7 @@ impl Stack {
     }
 
     /// What must be done. Call until it returns `None`, then wait for the next input.
+    #[inline]
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -360,7 +361,7 @@ impl Stack {
             }
             CFG => self.administer(from, &message),
             CPG => {
-                if let Some(event) = self.cpg.accept(from, &message, spans_change) {
+                if let Some(event) = self.cpg.accept(from, message, spans_change) {
                     self.clients.deliver(at, event, &mut self.outputs);
                 }
             }

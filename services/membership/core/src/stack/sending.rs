@@ -117,7 +117,6 @@ impl Stack {
 
     pub(super) fn group_multicast(&mut self, client: ClientId, payload: Bytes) -> Result<(), RefuseReason> {
         let ((pid, group), guarantee) = self.clients.sender(client)?;
-        let (pid, group) = (*pid, group.clone());
         if payload.len() > GROUP_PAYLOAD_MAX {
             return Err(RefuseReason::TooLarge);
         }
@@ -125,11 +124,11 @@ impl Stack {
             return Err(RefuseReason::QueueFull);
         }
         if payload.len() <= MCAST_PAYLOAD_MAX {
-            let header = CpgMessage::mcast_header(&group, pid, self.me, payload.len());
+            let header = CpgMessage::mcast_header(group, *pid, self.me, payload.len());
             self.stage(Phase::Normal, header, payload, guarantee);
             return Ok(());
         }
-        let total = payload.len();
+        let (pid, group, total) = (*pid, group.clone(), payload.len());
         for start in (0..total).step_by(MCAST_PAYLOAD_MAX) {
             let part = payload.slice(start..total.min(start + MCAST_PAYLOAD_MAX));
             let place = match (start, start + part.len()) {
