@@ -11,6 +11,7 @@ use quorate_proto::quorum::v1::{QuorumStatus, quorum_device::Vote};
 use support::{
     Attached, Node, Watch,
     arbiter::{self, Arbiter},
+    by_hand::ByHand,
     corosync_conf,
 };
 
@@ -111,6 +112,33 @@ async fn of_two_halves_exactly_one_gets_the_vote() {
     let two = two.until_vote(Vote::Refused).await;
     assert!(one.quorate && !two.quorate);
     assert_eq!((one.total_votes, two.total_votes), (2, 1));
+}
+
+/// An answer to the vote of the ring before would pass for one to the vote that the arbiter is about to send: it never would.
+#[tokio::test]
+async fn a_half_gets_the_vote_though_that_of_the_ring_before_was_still_under_way() {
+    use qdevice_core::Vote::{Granted, Refused};
+
+    if !arbiter::is_there() {
+        return;
+    }
+    let arbiter = Arbiter::start("off");
+    arbiter.until_listening().await;
+    let mut one = ByHand::connect(&arbiter, 1);
+    one.until_vote(Granted);
+    // The arbiter repeats its vote to node 1, which does not hear that yet.
+    let mut two = ByHand::connect(&arbiter, 2);
+    two.until_vote(Granted);
+
+    one.ring(12, &[1]);
+    one.until_heard();
+    two.ring(16, &[2]);
+    two.until_heard();
+    one.hear();
+    one.until_heard();
+
+    two.until_vote(Refused);
+    one.until_vote(Granted);
 }
 
 /// Scenario 22, second part: the node that would win a tie comes back, and does not reach the one that went on.

@@ -5,6 +5,7 @@ use std::{
     net::TcpListener,
     path::PathBuf,
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
 /// Whether there is a corosync-qnetd; root, for whom scripts/install-deps installs it, cannot do without.
@@ -59,6 +60,17 @@ impl Arbiter {
         let process =
             Command::new("corosync-qnetd").args(arguments).stderr(log).stdout(Stdio::null()).spawn();
         self.process = Some(process.expect("corosync-qnetd is installed: scripts/install-deps test"));
+    }
+
+    /// It tells nobody when it is ready.
+    pub(crate) async fn until_listening(&self) {
+        let mut tries = tokio::time::interval(Duration::from_millis(10));
+        let listening = async {
+            while tokio::net::TcpStream::connect(("127.0.0.1", self.port)).await.is_err() {
+                tries.tick().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), listening).await.expect("the arbiter listens");
     }
 
     pub(crate) fn kill(&mut self) {

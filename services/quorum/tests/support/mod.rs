@@ -5,6 +5,7 @@
 #![allow(dead_code)]
 
 pub(crate) mod arbiter;
+pub(crate) mod by_hand;
 
 use std::{
     fs,

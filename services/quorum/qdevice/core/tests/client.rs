@@ -160,6 +160,17 @@ fn the_vote_of_a_ring_does_not_count_in_the_next_one_until_it_is_confirmed() {
 }
 
 #[test]
+fn only_a_vote_about_the_present_ring_is_answered() {
+    let mut world = World::granted();
+    world.ring(8, &[1]);
+
+    for answer in [Answer::Ack, Answer::Nack] {
+        assert_eq!(kinds(&world.says(vote(answer, 4))), []);
+        assert_eq!(kinds(&world.says(vote(answer, 8))), [Kind::VoteInfoReply]);
+    }
+}
+
+#[test]
 fn no_change_confirms_the_last_word_for_the_new_ring() {
     let mut world = World::granted();
     world.ring(8, &[1]);

@@ -284,11 +284,16 @@ impl Client {
                     }
                 }
                 Kind::VoteInfo => {
-                    joined.verdict.hear(message, self.view.as_ref().map(|view| view.ring));
+                    let ring = self.view.as_ref().map(|view| view.ring);
+                    joined.verdict.hear(message, ring);
                     // The arbiter may give its vote to others once this is answered.
                     self.say_vote();
-                    let seq = message.seq;
-                    self.send_with(Message { seq, ..Message::new(Kind::VoteInfoReply) });
+                    // Not about an earlier ring: the arbiter was told of this one and decides anew. It would take the answer
+                    // for one to a vote that it has yet to send, and never send that. Observed with corosync-qnetd 3.0.3.
+                    if message.ring.is_none() || message.ring == ring {
+                        let seq = message.seq;
+                        self.send_with(Message { seq, ..Message::new(Kind::VoteInfoReply) });
+                    }
                 }
                 Kind::NodeListReply | Kind::AskForVoteReply | Kind::HeuristicsChangeReply => {
                     joined.verdict.hear(message, self.view.as_ref().map(|view| view.ring));
