@@ -160,13 +160,14 @@ fn the_vote_of_a_ring_does_not_count_in_the_next_one_until_it_is_confirmed() {
 }
 
 #[test]
-fn only_a_vote_about_the_present_ring_is_answered() {
+fn every_vote_is_answered_but_one_about_an_earlier_ring() {
     let mut world = World::granted();
     world.ring(8, &[1]);
 
     for answer in [Answer::Ack, Answer::Nack] {
         assert_eq!(kinds(&world.says(vote(answer, 4))), []);
         assert_eq!(kinds(&world.says(vote(answer, 8))), [Kind::VoteInfoReply]);
+        assert_eq!(kinds(&world.says(Message { ring: None, ..vote(answer, 4) })), [Kind::VoteInfoReply]);
     }
 }
 
