@@ -77,6 +77,17 @@ fn a_client_sees_nothing_before_its_own_join() {
 }
 
 #[test]
+fn each_member_of_a_group_on_this_node_gets_a_message_once() {
+    let (mut clients, mut out) = joined(Guarantee::Agreed);
+    clients.join(8, 80, group(), Guarantee::Agreed).unwrap();
+    clients.join(9, 90, group(), Guarantee::Agreed).unwrap();
+    clients.deliver(at(2), change(&[(1, 80), (1, 90)], &[]), &mut out);
+    out.clear();
+    clients.deliver(at(3), message(b"all"), &mut out);
+    assert_eq!(drain(&mut out), [7, 8, 9].map(|client| (client, "all".to_owned())));
+}
+
+#[test]
 fn a_leaving_client_sees_everything_up_to_its_own_leave() {
     let (mut clients, mut out) = joined(Guarantee::Agreed);
     out.clear();
