@@ -49,6 +49,7 @@ mod node;
 mod plan;
 mod playground;
 mod process;
+pub mod program;
 mod report;
 pub mod shell;
 pub mod skip;

@@ -52,6 +52,7 @@ mod lost_conf;
 mod metrics;
 mod mount;
 mod opening;
+pub mod pmxcfs;
 mod quorum;
 mod read;
 mod refusal;
@@ -109,6 +110,11 @@ pub struct Flags {
     /// Local mode, as 'pmxcfs -l' starts it: the tree alone, writable without ring and votes, whatever corosync.conf says
     #[arg(long)]
     pub local: bool,
+}
+
+/// Entry point of the `configd` program.
+pub fn main() -> std::process::ExitCode {
+    quorate_daemon::daemon_main_with("configd", run)
 }
 
 /// Runs the daemon until it is told to stop.

@@ -35,6 +35,11 @@ pub const NAME: &str = "filterd";
 /// Its service, by its full name.
 const SERVICE: &str = "quorate.firewall.v1.FirewallService";
 
+/// Entry point of the `filterd` program.
+pub fn main() -> std::process::ExitCode {
+    quorate_daemon::daemon_main(NAME, run)
+}
+
 /// Runs until shutdown. The rules stay.
 ///
 /// # Errors

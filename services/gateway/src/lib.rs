@@ -124,6 +124,11 @@ pub struct Gateway {
     running: TaskTracker,
 }
 
+/// Entry point of the `gatewayd` program.
+pub fn main() -> std::process::ExitCode {
+    quorate_daemon::daemon_main(NAME, run)
+}
+
 /// Builds and runs the daemon until its shutdown.
 ///
 /// # Errors

@@ -85,6 +85,11 @@ const SERVICES: [&str; 4] = [
     "quorate.guest.v1.StorageService",
 ];
 
+/// Entry point of the `guestd` program.
+pub fn main() -> std::process::ExitCode {
+    quorate_daemon::daemon_main(NAME, run)
+}
+
 /// Runs until shutdown. Guests go on without it, unless the whole machine goes down: then they are shut down first.
 ///
 /// # Errors

@@ -46,6 +46,11 @@ pub const NAME: &str = "had";
 /// Its service, by its full name.
 const SERVICE: &str = "quorate.ha.v1.HaService";
 
+/// Entry point of the `had` program.
+pub fn main() -> std::process::ExitCode {
+    quorate_daemon::daemon_main(NAME, run)
+}
+
 /// Runs until shutdown, and until this node's guests are taken care of.
 ///
 /// # Errors

@@ -49,6 +49,11 @@ use tokio_util::sync::CancellationToken;
 /// Largest gRPC message that is taken: a batch of group messages of 1 MiB each and their frame.
 const MESSAGE_MAX: usize = 64 << 20;
 
+/// Entry point of the `membershipd` program.
+pub fn main() -> std::process::ExitCode {
+    quorate_daemon::daemon_main("membershipd", run)
+}
+
 /// Runs the daemon until it is told to stop.
 ///
 /// # Errors

@@ -62,6 +62,11 @@ struct Node {
     volumes: OnceLock<Routes>,
 }
 
+/// Entry point of the `migrationd` program.
+pub fn main() -> std::process::ExitCode {
+    quorate_daemon::daemon_main(NAME, run)
+}
+
 /// Runs until shutdown.
 ///
 /// # Errors

@@ -23,6 +23,7 @@
 mod daemon;
 mod files;
 mod probe;
+pub mod program;
 mod reload;
 mod restart;
 mod settings;

@@ -50,6 +50,11 @@ pub const NAME: &str = "quorumd";
 /// done with one in microseconds, and a link that waits only makes membershipd keep its events a while.
 const LINK_EVENTS_MAX: usize = 64;
 
+/// Entry point of the `quorumd` program.
+pub fn main() -> std::process::ExitCode {
+    quorate_daemon::daemon_main(NAME, run)
+}
+
 /// Runs until shutdown.
 ///
 /// # Errors

@@ -1,6 +1,6 @@
 //! corosync.conf at start and at reload, the operator's override, and what survives a restart.
 
-mod support;
+use crate::support;
 
 use std::fs;
 

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a failure ends the test")]
 
-mod support;
+use crate::support;
 
 use std::fs;
 

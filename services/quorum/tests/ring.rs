@@ -1,6 +1,6 @@
 //! What quorumd says while rings come and go below it.
 
-mod support;
+use crate::support;
 
 use quorate_proto::{
     membership::v1::Member,

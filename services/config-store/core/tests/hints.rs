@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
 
-mod world;
+use crate::world;
 
 use config_store_core::{Input, REPORT_IN_ORDER_WITHIN};
 use world::{Event, Hints, World, node};

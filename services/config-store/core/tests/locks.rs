@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
 
-mod world;
+use crate::world;
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! nft and the kernel take all that can be written. In a network namespace of its own: needs root, nftables and util-linux.
 
-mod support;
+use crate::support;
 
 #[path = "../../../../integration/playground/src/skip.rs"]
 pub mod skip;

@@ -1,6 +1,6 @@
 //! What holds whatever the files say.
 
-mod support;
+use crate::support;
 
 use std::{sync::Arc, time::Instant};
 

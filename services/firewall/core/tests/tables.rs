@@ -1,6 +1,6 @@
 //! What files mean for packets, case by case: see `tests/data`.
 
-mod support;
+use crate::support;
 
 macro_rules! tables {
     ($($name:ident,)*) => {

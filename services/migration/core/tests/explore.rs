@@ -2,7 +2,7 @@
 //!
 //! Nothing is left to chance: a run without faults is cut at each of its steps, and at each of them every fault is tried.
 
-mod world;
+use crate::world;
 
 use migration_core::{Outcome, Output, Plan, State};
 use world::{FAULTS, Fault, Mutation, World, plan};

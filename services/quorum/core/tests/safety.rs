@@ -2,7 +2,7 @@
 //!
 //! Without `two_node` and `last_man_standing`, which need fencing (`tests/data` shows where).
 
-mod support;
+use crate::support;
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! The rules of votequorum, case by case: see `tests/data`. After every step no two parts are quorate.
 
-mod support;
+use crate::support;
 
 use support::table;
 

@@ -17,7 +17,7 @@ use membership_core::{
 };
 use quorate_types::NodeId;
 
-use crate::pcap::{self, Recorded};
+use crate::knet::pcap::{self, Recorded};
 
 /// Reads a packet in clear, writes it back, and counts its kind.
 fn round_trip(clear: &Bytes, kinds: &mut BTreeMap<&'static str, usize>) {

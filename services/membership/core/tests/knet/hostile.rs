@@ -12,7 +12,7 @@ use membership_core::{
 };
 use proptest::prelude::*;
 
-use crate::network::{Network, Template, address, id, packet, to};
+use crate::knet::network::{Network, Template, address, id, packet, to};
 
 fn wire(node: u16, body: Body) -> Bytes {
     let (head, rest) = Packet { node, max_version: 0, body }.to_wire();
@@ -150,7 +150,7 @@ fn a_ping_is_answered_to_the_configured_address_whoever_sent_it() {
 #[test]
 fn encrypted_nodes_take_nothing_that_is_not_authentic() {
     // given two nodes with a key
-    let crypto = crate::pcap::aes256_sha256();
+    let crypto = crate::knet::pcap::aes256_sha256();
     let mut network = Network::new(Template { crypto, ..Template::default() });
     network.settle();
     let peer = address(2, 0);

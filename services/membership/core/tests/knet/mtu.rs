@@ -5,7 +5,7 @@ use membership_core::{
     srp::Destination,
 };
 
-use crate::network::{Network, Template, packet, to};
+use crate::knet::network::{Network, Template, packet, to};
 
 fn encrypted() -> CryptoConfig {
     CryptoConfig { cipher: Cipher::Aes256, hash: Hash::Sha256, key: vec![1; 256].into() }

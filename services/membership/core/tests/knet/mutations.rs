@@ -6,7 +6,7 @@ use bytes::Bytes;
 use membership_core::knet::Input;
 use proptest::prelude::*;
 
-use crate::{
+use crate::knet::{
     network::{Network, Template, address},
     pcap,
 };

@@ -7,7 +7,7 @@ use membership_core::{
     srp::Destination,
 };
 
-use crate::network::{Network, Template, address, id, packet, to};
+use crate::knet::network::{Network, Template, address, id, packet, to};
 
 fn two_links(mode: LinkMode) -> Template {
     Template { links: 2, mode, ..Template::default() }

@@ -6,7 +6,7 @@ use membership_core::{
     srp::Destination,
 };
 
-use crate::network::{Network, Template, address, id, packet, to};
+use crate::knet::network::{Network, Template, address, id, packet, to};
 
 fn crypto(fill: u8) -> CryptoConfig {
     CryptoConfig { cipher: Cipher::Aes256, hash: Hash::Sha256, key: vec![fill; 256].into() }

@@ -11,7 +11,7 @@ use membership_core::srp::{
 };
 use quorate_types::{NodeId, RingId};
 
-use crate::{
+use crate::ring::{
     SECOND, checks,
     network::{Network, id},
     settled, text,

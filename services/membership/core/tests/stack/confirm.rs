@@ -8,7 +8,7 @@ use membership_core::{
 };
 use quorate_types::RingId;
 
-use crate::network::Network;
+use crate::stack::network::Network;
 
 fn ask(network: &mut Network, id: u32, question: u64) {
     network.input(id, Input::GroupConfirm { client: u64::from(id), question });
@@ -59,7 +59,7 @@ fn what_any_member_had_delivered_before_the_question_comes_before_the_answer() {
     for seed in 1..=40 {
         let mut network = Network::formed(3);
         network.join_all("g", Guarantee::Agreed);
-        network.chance = crate::network::Chance::new(seed);
+        network.chance = crate::stack::network::Chance::new(seed);
         network.loss = 100;
         network.multicast(2, "written");
         network.run_until("delivered to its sender", |network| !network.messages(2).is_empty());

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use membership_core::stack::{EXTERNAL_SYNC_WAIT, Input, ServiceEvent};
 
-use crate::network::{Network, VOTEQUORUM, Votes, node, nodeinfo};
+use crate::stack::network::{Network, VOTEQUORUM, Votes, node, nodeinfo};
 
 /// Who said what in the messages that a service was told last, since the last start.
 fn heard(network: &Network, id: u32) -> Vec<(u32, u8)> {

@@ -8,7 +8,7 @@ use membership_core::{
     stack::{GroupEvent, HINT_MAX, Input},
 };
 
-use crate::network::Network;
+use crate::stack::network::Network;
 
 fn joined(count: u32) -> Network {
     let mut network = Network::formed(count);

@@ -14,7 +14,7 @@ use membership_core::{
 };
 use quorate_types::RingId;
 
-use crate::network::{Chance, Network, Node, Votes, events, group, member};
+use crate::stack::network::{Chance, Network, Node, Votes, events, group, member};
 
 const NODES: u32 = 4;
 const SEEDS: u64 = 100;

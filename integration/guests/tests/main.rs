@@ -1,0 +1,15 @@
+//! The integration tests of `guest-tests`, linked into one executable.
+
+mod backup;
+mod commands;
+mod containers;
+mod evacuate;
+mod ha;
+mod life_cycle;
+mod migration;
+mod moves;
+mod networks;
+mod ownership;
+mod refused_moves;
+mod sessions;
+mod watching;

@@ -1,0 +1,12 @@
+//! The integration tests of `simulator`, linked into one executable.
+
+mod features;
+mod membership;
+mod mutations;
+mod order;
+mod quorum;
+mod replay;
+mod scale;
+mod speed;
+mod store;
+mod token;

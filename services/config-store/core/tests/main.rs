@@ -1,0 +1,12 @@
+//! The integration tests of `config-store-core`, linked into one executable.
+
+mod acknowledgement;
+mod crash_points;
+mod hints;
+mod locks;
+mod model;
+mod seeds;
+mod status;
+mod synchronisation;
+mod transaction;
+mod world;

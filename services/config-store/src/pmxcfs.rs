@@ -1,0 +1,137 @@
+//! `pmxcfs -l`: the tree alone, in local mode, under the name by which operators know it.
+//!
+//! The work is configd's (`configd --local`), whose process takes the name `pmxcfs`. This program starts it in the background,
+//! waits until the tree can be used, and says where, or why not. Source: pmxcfs specification, 1.1 and 1.2.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom},
+    os::unix::process::CommandExt as _,
+    path::{Path, PathBuf},
+    process::{Command, ExitCode, Stdio},
+};
+
+use clap::Parser;
+use quorate_daemon::{EXIT_CONFIGURATION, EXIT_FAILED_START, Root, shutdown::SUPERVISED, telemetry::chain};
+
+const NAME: &str = "pmxcfs";
+/// What the service manager gives to its services; this is none of them.
+const MANAGERS: [&str; 4] = [SUPERVISED, "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
+
+/// Mounts the configuration of this node alone, at /etc/pve: local mode.
+///
+/// It can be written without quorum, and nothing of it reaches other nodes. For taking a node out of its cluster by hand, and for
+/// looking at the files when nothing else runs. configd must be stopped: 'systemctl stop pve-cluster'. Ends with 'killall pmxcfs'.
+/// Should the node go back to its cluster, the cluster's files win, and what was written here is kept as a conflict copy.
+#[derive(Debug, Parser)]
+#[command(name = NAME, version)]
+struct Args {
+    /// Local mode: the only one that this program has
+    #[arg(short, long)]
+    local: bool,
+    /// Stay in the foreground, and log there
+    #[arg(short, long)]
+    foreground: bool,
+    /// Log more
+    #[arg(short, long)]
+    debug: bool,
+    /// Prefix of all paths of this node
+    #[arg(long, env = "QUORATE_ROOT", default_value = "/", value_name = "DIR")]
+    root: PathBuf,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(
+        "the configuration of a cluster is served by configd: 'systemctl start pve-cluster'; for this node alone: 'pmxcfs -l'"
+    )]
+    NotLocal,
+    #[error("cannot use {path}")]
+    File { path: PathBuf, source: io::Error },
+    #[error("cannot run {program}")]
+    Run { program: PathBuf, source: io::Error },
+    /// In the daemon's own words.
+    #[error("{0}")]
+    Ended(String),
+}
+
+/// Entry point of the `pmxcfs` program.
+pub fn main() -> ExitCode {
+    let args = match Args::try_parse() {
+        Ok(args) => args,
+        Err(error) => {
+            let _ = error.print();
+            return if error.use_stderr() { ExitCode::from(EXIT_CONFIGURATION) } else { ExitCode::SUCCESS };
+        }
+    };
+    match start(&args) {
+        Ok(said) => {
+            println!("{NAME}: {said}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("{NAME}: {}", chain(&error));
+            let is_usage = matches!(error, Error::NotLocal);
+            ExitCode::from(if is_usage { EXIT_CONFIGURATION } else { EXIT_FAILED_START })
+        }
+    }
+}
+
+/// Starts configd; gives what it says when the tree can be used.
+fn start(args: &Args) -> Result<String, Error> {
+    if !args.local {
+        return Err(Error::NotLocal);
+    }
+    let file = |path: &Path| {
+        let path = path.to_owned();
+        move |source| Error::File { path, source }
+    };
+    // The daemon has another working directory.
+    let root = std::path::absolute(&args.root).map_err(file(&args.root))?;
+    let own = std::env::current_exe().map_err(file(Path::new("/proc/self/exe")))?;
+    let program = own.with_file_name("configd");
+    let mut command = Command::new(&program);
+    command.arg0(NAME).arg("--local").arg("--root").arg(&root);
+    for name in MANAGERS {
+        command.env_remove(name);
+    }
+    if args.debug {
+        command.env("QUORATE_LOG", "debug");
+    }
+    let not_run = |source| Error::Run { program: program.clone(), source };
+    if args.foreground {
+        return Err(not_run(command.exec()));
+    }
+    let path = Root::new(&root).log(NAME);
+    let mut log = open_log(&path).map_err(file(&path))?;
+    let before = log.seek(SeekFrom::End(0)).map_err(file(&path))?;
+    let output = log.try_clone().map_err(file(&path))?;
+    // A process group of its own: what is typed in this terminal is not meant for it. `/`: it keeps no directory busy.
+    command.process_group(0).current_dir("/").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(output);
+    let mut child = command.spawn().map_err(not_run)?;
+    let mut said = String::new();
+    let output = child.stdout.take().expect("it is a pipe");
+    BufReader::new(output).read_line(&mut said).map_err(file(&path))?;
+    if said.is_empty() {
+        let _ = child.wait();
+        return Err(Error::Ended(
+            last_line(log, before).unwrap_or_else(|| format!("see {}", path.display())),
+        ));
+    }
+    Ok(said.trim_end().to_owned())
+}
+
+fn open_log(path: &Path) -> io::Result<File> {
+    fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
+    OpenOptions::new().create(true).read(true).append(true).open(path)
+}
+
+/// What a daemon says last is why it ended; without its name, which is not the one that was typed.
+fn last_line(mut log: File, from: u64) -> Option<String> {
+    log.seek(SeekFrom::Start(from)).ok()?;
+    let mut text = Vec::new();
+    log.read_to_end(&mut text).ok()?;
+    let text = String::from_utf8_lossy(&text);
+    let line = text.lines().next_back()?;
+    Some(line.strip_prefix("configd: ").unwrap_or(line).to_owned())
+}

@@ -1,0 +1,4 @@
+//! The integration tests of `corosync-conf`, linked into one executable.
+
+mod examples;
+mod property;

@@ -1,0 +1,6 @@
+//! The integration tests of `firewall-core`, linked into one executable.
+
+mod nft;
+mod properties;
+mod support;
+mod tables;

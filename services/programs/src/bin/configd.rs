@@ -1,0 +1,5 @@
+//! `configd`: see the crate of that name.
+
+fn main() -> std::process::ExitCode {
+    configd::main()
+}

@@ -1,0 +1,5 @@
+//! `filterd`: see the crate of that name.
+
+fn main() -> std::process::ExitCode {
+    filterd::main()
+}

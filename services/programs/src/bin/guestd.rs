@@ -1,0 +1,5 @@
+//! `guestd`: see the crate of that name.
+
+fn main() -> std::process::ExitCode {
+    guestd::main()
+}

@@ -1,0 +1,5 @@
+//! `had`: see the crate of that name.
+
+fn main() -> std::process::ExitCode {
+    had::main()
+}

@@ -1,0 +1,5 @@
+//! `membershipd`: see the crate of that name.
+
+fn main() -> std::process::ExitCode {
+    membershipd::main()
+}

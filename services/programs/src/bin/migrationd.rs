@@ -1,0 +1,5 @@
+//! `migrationd`: see the crate of that name.
+
+fn main() -> std::process::ExitCode {
+    migrationd::main()
+}

@@ -1,0 +1,5 @@
+//! `pmxcfs`: starts configd in local mode.
+
+fn main() -> std::process::ExitCode {
+    configd::pmxcfs::main()
+}

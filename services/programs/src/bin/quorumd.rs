@@ -1,0 +1,5 @@
+//! `quorumd`: see the crate of that name.
+
+fn main() -> std::process::ExitCode {
+    quorumd::main()
+}
