@@ -154,6 +154,7 @@ fn user(files: &Files, line: UserLine) -> User {
         has_password: short.is_some_and(|short| passwords::hash_of(&files.shadow, short).is_some()),
         comment: line.comment,
         name: line.name,
+        restriction: String::new(),
     }
 }
 
