@@ -1,12 +1,12 @@
 # The image of a node: the daemons, their supervisor, and pvecm. The build context is the top of the repository.
 #
-#   docker build -f docker/Dockerfile -t quorate .                       compiles inside of the builder, up to half an hour
-#   docker build -f docker/Dockerfile -t quorate --target prebuilt .     packs target/debug of this host, seconds
+#   docker build -f docker/Dockerfile -t quorate .                       compiles inside of the builder
+#   docker build -f docker/Dockerfile -t quorate --target prebuilt .     packs target/release of this host, seconds
 #
 # Without a registry, or with one of your own: --build-arg BASE=IMAGE, --build-arg BUILDER=IMAGE. A base out of nothing but Debian's
 # packages: debootstrap --variant=minbase bookworm DIR, then tar -C DIR -c . | docker import - quorate-base
 #
-# `prebuilt` wants programs that `make build` made on Debian 12 for the same processor: the image has Debian 12's libraries.
+# `prebuilt` wants programs that `make release` made on Debian 12 for the same processor: the image has Debian 12's libraries.
 
 ARG BASE=debian:bookworm-slim
 ARG BUILDER=rust:1.95-bookworm
@@ -25,10 +25,10 @@ ENTRYPOINT ["quorate-node", "--foreground-logs"]
 
 # The node with the programs of this host.
 FROM base AS prebuilt
-COPY target/debug/quorate-node target/debug/membershipd target/debug/quorumd target/debug/configd target/debug/gatewayd \
-    target/debug/guestd target/debug/migrationd target/debug/had target/debug/quorate-guard target/debug/filterd \
-    target/debug/pvecm target/debug/qm target/debug/pct target/debug/ha-manager target/debug/pve-firewall \
-    target/debug/vzdump target/debug/qmrestore /usr/local/bin/
+COPY target/release/quorate-node target/release/membershipd target/release/quorumd target/release/configd target/release/gatewayd \
+    target/release/guestd target/release/migrationd target/release/had target/release/quorate-guard target/release/filterd \
+    target/release/pvecm target/release/qm target/release/pct target/release/ha-manager target/release/pve-firewall \
+    target/release/vzdump target/release/qmrestore /usr/local/bin/
 # A program that lacks a library fails here and not on the first start.
 RUN for program in /usr/local/bin/*; do "$program" --version || exit 1; done
 
@@ -42,16 +42,15 @@ COPY docs/operations/corosync-conf.md docs/operations/
 COPY services services
 COPY cli cli
 COPY integration integration
-RUN make build
-# Without what only a debugger wants: a third of the size.
-RUN cd target/debug && strip --strip-unneeded quorate-node membershipd quorumd configd gatewayd guestd migrationd had \
+RUN make release
+RUN cd target/release && strip --strip-unneeded quorate-node membershipd quorumd configd gatewayd guestd migrationd had \
     quorate-guard filterd pvecm qm pct ha-manager pve-firewall vzdump qmrestore
 
 # The node with programs compiled here: what is built when no target is named.
 FROM base AS runtime
-COPY --from=build /src/target/debug/quorate-node /src/target/debug/membershipd /src/target/debug/quorumd \
-    /src/target/debug/configd /src/target/debug/gatewayd /src/target/debug/guestd /src/target/debug/migrationd \
-    /src/target/debug/had /src/target/debug/quorate-guard /src/target/debug/filterd /src/target/debug/pvecm \
-    /src/target/debug/qm /src/target/debug/pct /src/target/debug/ha-manager /src/target/debug/pve-firewall \
-    /src/target/debug/vzdump /src/target/debug/qmrestore /usr/local/bin/
+COPY --from=build /src/target/release/quorate-node /src/target/release/membershipd /src/target/release/quorumd \
+    /src/target/release/configd /src/target/release/gatewayd /src/target/release/guestd /src/target/release/migrationd \
+    /src/target/release/had /src/target/release/quorate-guard /src/target/release/filterd /src/target/release/pvecm \
+    /src/target/release/qm /src/target/release/pct /src/target/release/ha-manager /src/target/release/pve-firewall \
+    /src/target/release/vzdump /src/target/release/qmrestore /usr/local/bin/
 RUN for program in /usr/local/bin/*; do "$program" --version || exit 1; done

@@ -144,6 +144,26 @@ until_true sh -c "systemctl --no-pager status pve-cluster | grep 'waits for a co
 cp /root/corosync.conf /etc/corosync/corosync.conf
 until_true pvecm status
 
+step "every service may open more than 1,024 files"
+for unit in $UNITS; do is $unit LimitNOFILESoft 65536; done
+
+step "the package has completions for every command, the protos and the handbook"
+for name in pvecm qm pct ha-manager pve-firewall vzdump qmrestore playground; do
+    has "$("$name" --version)" "^$name "
+    has "$(bash -c ". /usr/share/bash-completion/completions/$name && complete -p $name")" " $name\$"
+    [ -s "/usr/share/zsh/vendor-completions/_$name" ] && [ -s "/usr/share/fish/vendor_completions.d/$name.fish" ] ||
+        fail "a completion of $name is missing"
+done
+[ -s /usr/share/quorate/proto/quorate/gateway/v1/gateway.proto ] || fail "the protos are missing"
+[ -s /usr/share/doc/quorate/docs/handbook/README.md ] || fail "the handbook is missing"
+
+step "the playground of the package runs a cluster for a user without privileges"
+as_nobody() { setpriv --reuid nobody --regid nogroup --clear-groups env QUORATE_PLAYGROUND=/tmp/play "$@"; }
+as_nobody playground up --nodes 1 || fail "playground up"
+as_nobody playground exec hp1 -- pvecm create play || fail "pvecm create on the playground"
+as_nobody playground exec hp1 -- qm list || fail "qm list on the playground"
+as_nobody playground down
+
 step "man corosync.conf"
 zcat /usr/share/man/man5/corosync.conf.5.gz | grep -q 'token_coefficient'
 
@@ -157,14 +177,41 @@ dpkg --install /quorate.deb || fail "dpkg --install, again"
 until_true pvecm status
 
 step "removed, it keeps what the node knows; purged, nothing stays"
+touch /etc/corosync/qdevice.pem /etc/corosync/authkey.prepared
 dpkg --remove quorate
 ! systemctl is-active quorate-membershipd >/dev/null || fail "membershipd runs on"
 [ -d /var/lib/quorate/configd ] && [ -e /etc/quorate/node.toml ] || fail "removal took more than programs"
-touch /etc/corosync/qdevice.pem /etc/corosync/authkey.prepared
 dpkg --purge quorate
 for path in /var/lib/quorate /etc/quorate /etc/default/quorate /etc/corosync /run/quorate /etc/systemd/system/corosync.service; do
     [ ! -e $path ] && [ ! -L $path ] || fail "$path is still there"
 done
+
+step "removed and installed again, it is enabled again; in between its aliases do not hide corosync's unit"
+dpkg --install /quorate.deb >/dev/null
+dpkg --remove quorate >/dev/null
+[ ! -L /etc/systemd/system/corosync.service ] || fail "the alias corosync.service outlives the package"
+dpkg --install /quorate.deb >/dev/null
+for unit in $UNITS; do is $unit UnitFileState enabled; done
+is corosync Id quorate-membershipd.service
+
+step "purging keeps files in /etc/corosync that were written after the removal"
+echo ours >/etc/corosync/corosync.conf
+echo ours >/etc/corosync/qdevice.pem
+dpkg --remove quorate >/dev/null
+echo theirs >/etc/corosync/corosync.conf
+echo theirs >/etc/corosync/authkey
+dpkg --purge quorate
+[ "$(cat /etc/corosync/corosync.conf /etc/corosync/authkey | uniq -c | xargs)" = "2 theirs" ] || fail "purge took them"
+[ ! -e /etc/corosync/qdevice.pem ] || fail "our own key is still there"
+
+step "purging keeps the files that a corosync installed afterwards has taken over"
+dpkg --install /quorate.deb >/dev/null
+dpkg --remove quorate >/dev/null
+dpkg --unpack /corosync.deb >/dev/null
+dpkg --purge quorate
+[ "$(cat /etc/corosync/corosync.conf /etc/corosync/authkey | uniq -c | xargs)" = "2 theirs" ] || fail "purge took them"
+dpkg --purge corosync >/dev/null
+rm -rf /etc/corosync
 
 step "installed once more, for the end of the machine: guestd must notice that it is no end of guestd alone"
 dpkg --install /quorate.deb >/dev/null

@@ -1,26 +1,30 @@
-//! `pvecm completion`: a completion script, made from the definitions of the arguments.
+//! `pvecm completion`: completion scripts, generated from the argument definitions.
 
-use clap::CommandFactory as _;
+use clap::builder::PossibleValuesParser;
 use clap_complete::Shell;
 
-use super::Cli;
-use crate::{error::Error, exit::Exit, output::Output};
+use crate::{error::Error, exit::Exit, output::Output, program};
 
-/// Prints a completion script for a shell.
+/// Prints a shell completion script for pvecm or another command.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm completion bash > /etc/bash_completion.d/pvecm
-  pvecm completion zsh > ~/.zfunc/_pvecm")]
+  pvecm completion zsh qm > ~/.zfunc/_qm")]
 pub(crate) struct Args {
     /// Which shell
     #[arg(value_enum)]
     shell: Shell,
+    /// The command to complete
+    #[arg(default_value = "pvecm", value_parser = PossibleValuesParser::new(program::NAMES))]
+    command: String,
 }
 
 pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let command = program::all().find(|command| command.get_name() == args.command);
+    let mut command = command.expect("clap accepts only the names of programs");
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "pvecm", &mut script);
+    clap_complete::generate(args.shell, &mut command, &args.command, &mut script);
     out.raw(&script)?;
     Ok(Exit::Success)
 }

@@ -6,7 +6,7 @@ use clap::CommandFactory as _;
 use clap_mangen::Man;
 
 use super::Cli;
-use crate::{archive, error::Error, exit::Exit, firewall, ha, output::Output, pct, qm};
+use crate::{error::Error, exit::Exit, output::Output, program};
 
 /// Prints the manual page of pvecm, or writes the pages of all commands of all programs (qm, pct, ...) to a directory.
 #[derive(Debug, clap::Args)]
@@ -38,8 +38,7 @@ pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
     match &args.dir {
         None if args.page == Page::CorosyncConf => out.raw(corosync_conf::manual::man_page().as_bytes())?,
         Some(dir) => {
-            let programs = [Cli::command(), qm::Cli::command(), pct::Cli::command(), ha::Cli::command()];
-            for program in programs.into_iter().chain([firewall::Cli::command()]).chain(archive::commands()) {
+            for program in program::all() {
                 clap_mangen::generate_to(program, dir)?;
             }
         }

@@ -8,7 +8,7 @@ use std::{
 use crate::{
     Error, Groups, GroupsError, Interrupt, Interrupts, Mode, Playground, Setup, demo, demo::DemoError, report,
 };
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_daemon::telemetry::chain;
 
 /// Runs whole nodes on this machine, with real processes.
@@ -108,6 +108,13 @@ enum Command {
         #[arg(long)]
         keep: bool,
     },
+    /// Prints a shell completion script
+    Completion {
+        /// Which shell
+        shell: clap_complete::Shell,
+    },
+    /// Prints the manual page
+    Man,
 }
 
 fn parse_groups(text: &str) -> Result<Groups, GroupsError> {
@@ -175,6 +182,12 @@ async fn run(cli: Cli) -> Result<ExitCode, Box<dyn std::error::Error>> {
         Command::Heal => open()?.heal()?,
         Command::Down => open()?.down().await?,
         Command::Demo { keep } => demo::run(keep).await?,
+        Command::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "playground", &mut script);
+            std::io::stdout().write_all(&script)?;
+        }
+        Command::Man => clap_mangen::Man::new(Cli::command()).render(&mut std::io::stdout())?,
     }
     Ok(ExitCode::SUCCESS)
 }
