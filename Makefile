@@ -1,44 +1,74 @@
-# Build it, test it, show it. `make help` lists the targets.
+# Build, test and install Quorate. `make help` lists the targets.
 
 CARGO ?= cargo
-# Cargo's own default, unless the environment says otherwise.
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 BIN := $(TARGET_DIR)/debug
-# How many seeds of the simulator `make test` runs.
+RELEASE := $(TARGET_DIR)/release
+PREFIX ?= /usr/local
+# The simulator's seeds in `make test`.
 SEEDS ?= 1..200
-# Rounds of random faults in a ring with corosync's nodes, over each of two transports.
-export INTEROP_ROUNDS ?= 100
-# The lock file says what is built; the same packages are always built together, so that nothing is built twice.
+# Tests with whole nodes mostly wait, so more of them run at a time than there are cores.
+NODE_THREADS ?= 4
+
 FLAGS := --workspace --locked
-# The tests that run whole nodes, for cargo-nextest; and their files.
-NODES := package(cluster-tests) | package(interop-tests) | package(guest-tests) | binary_id(faults::short)
-NODE_TESTS := $(patsubst %.rs,--test %,$(notdir $(wildcard \
-    integration/cluster/tests/*.rs integration/interop/tests/*.rs integration/guests/tests/*.rs \
-    integration/faults/tests/*.rs)))
+# The packages whose integration tests run whole nodes.
+NODE_PACKAGES := cluster-tests compat-tests faults guest-tests interop-tests
+space := $(subst ,, )
+NODES := kind(test) & package(/^($(subst $(space),|,$(NODE_PACKAGES)))$$/)
+HAS_NEXTEST = $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
-.NOTPARALLEL:
-.PHONY: help demo build test deps deps-demo deps-test format lint unit docs licences simulate python browser monitoring cluster interop package bench bench-short clean web
+.PHONY: help demo install package check test test-long programs build release deps deps-demo deps-lint deps-test format \
+    lint unit docs licences simulate suites python browser monitoring kernel cluster interop test-package test-install \
+    test-demo bench bench-short web clean
 
 help: ## List the targets
-	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 12
+	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 14
 
-demo: deps-demo build ## Three nodes on this machine: a cluster's life in seven steps, each checked
+demo: programs ## Run three nodes on this host through a cluster's life cycle, each step checked
+	@scripts/install-deps demo || echo "The demo runs without its guest."
 	$(BIN)/playground demo
 
-build: deps ## Build everything
+install: release ## Install the release build below PREFIX (default /usr/local), staged in DESTDIR if set
+	PREFIX="$(PREFIX)" DESTDIR="$(DESTDIR)" scripts/install $(RELEASE)
+
+package: release ## Build the Debian package into the target directory
+	@scripts/install-deps package
+	scripts/package
+
+check: ## The quick check: format, lints, unit tests, a few seeds
+	$(MAKE) -j1 format lint unit simulate SEEDS=1..10
+
+test: deps-test ## Everything that a change must pass
+	$(MAKE) -j1 format lint unit docs licences simulate cluster
+	$(MAKE) suites
+
+test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, the release build, benchmarks
+	$(MAKE) simulate SEEDS=1..5000
+	$(MAKE) interop INTEROP_ROUNDS=100
+	integration/compat/build-release
+	$(CARGO) test $(FLAGS) --tests -- --ignored --test-threads 1 long_
+	$(MAKE) package
+	integration/systemd/run-tests $(TARGET_DIR)/quorate_*.deb
+	$(MAKE) bench
+
+# workspace-features makes these the artifacts that the tests use as well.
+programs: deps ## Build the programs of a node (dev profile)
+	$(CARGO) build --locked -p quorate -p workspace-features
+
+build: deps ## Build the programs and the test tools (dev profile)
 	$(CARGO) build $(FLAGS)
 
-test: deps-test format lint unit docs licences simulate python browser monitoring cluster package bench-short ## Everything that a change must pass
-	$(BIN)/playground demo
+release: deps ## Build the programs of a node (release profile)
+	$(CARGO) build --locked --release -p quorate
 
 deps: ## Install or name what the build needs
 	@scripts/install-deps
 	@CARGO=$(CARGO) scripts/build-rocksdb
 
-deps-demo:
-	@scripts/install-deps demo || echo "The demo goes without its guest."
+deps-lint:
+	@scripts/install-deps lint
 
 deps-test: ## Install or name what the tests need
 	@scripts/install-deps test
@@ -46,24 +76,22 @@ deps-test: ## Install or name what the tests need
 format: ## Check the format
 	$(CARGO) fmt --all --check
 
-lint: deps ## Check with clippy; warnings are errors
+lint: deps deps-lint ## Run clippy, buf, tsc, shellcheck, ruff, mypy and biome; warnings are errors
 	$(CARGO) clippy $(FLAGS) --all-targets -- -D warnings
+	scripts/lint
 
-unit: build ## All tests of all crates but those with whole nodes
-	if $(CARGO) nextest --version >/dev/null 2>&1; then \
-	    $(CARGO) nextest run $(FLAGS) -E 'not ($(NODES))' && \
-	    $(CARGO) test $(FLAGS) --doc; \
-	else \
-	    $(CARGO) test $(FLAGS) --lib --bins && \
-	    $(CARGO) test $(FLAGS) --exclude cluster-tests --exclude interop-tests --exclude guest-tests --exclude faults --test '*' && \
-	    $(CARGO) test $(FLAGS) --doc; \
-	fi
+unit: build ## Run all tests but those with whole nodes
+	$(if $(HAS_NEXTEST), \
+	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E 'not ($(NODES))', \
+	    $(CARGO) test $(FLAGS) --tests $(addprefix --exclude ,$(NODE_PACKAGES)) && \
+	    $(CARGO) test --locked --lib $(addprefix -p ,$(NODE_PACKAGES)))
 
-docs: deps ## Build the documentation; broken links are errors
+docs: deps ## Run the doc tests and build the API documentation; broken links are errors
+	$(CARGO) test $(FLAGS) --doc
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(FLAGS) --no-deps
 
 licences: deps ## Check licences, sources and banned crates; with cargo-deny, too, if it is installed
-	$(CARGO) test $(FLAGS) --test licences
+	$(CARGO) test --locked -p style-tests --test main licences::
 	if $(CARGO) deny --version >/dev/null 2>&1; then \
 	    $(CARGO) deny --locked check licenses bans sources; \
 	fi
@@ -71,40 +99,50 @@ licences: deps ## Check licences, sources and banned crates; with cargo-deny, to
 simulate: build ## Run seeds of the simulator: make simulate SEEDS=1..1000
 	$(BIN)/simulate --seeds $(SEEDS)
 
-python: build deps-test ## The Python client and the trace sink against real nodes
+cluster: build deps-test ## Run the tests with whole nodes: crashes, partitions, guests, corosync, old data
+	$(if $(HAS_NEXTEST), \
+	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E '$(NODES)' --test-threads $(NODE_THREADS), \
+	    $(CARGO) test --locked $(addprefix -p ,$(NODE_PACKAGES)) --test '*' --no-fail-fast -- --test-threads 2)
+
+interop: build deps-test ## Of these, only the rings with corosync, as root: make interop INTEROP_ROUNDS=200
+	$(CARGO) test --locked -p interop-tests --test main --no-fail-fast -- --test-threads 2
+
+# Each of these keeps about one core busy.
+suites: build deps-test
+	$(MAKE) -j2 --output-sync=target --keep-going -o build -o deps-test \
+	    test-package browser monitoring python test-install bench-short test-demo
+
+python: build deps-test ## Test the Python client and the trace sink against real nodes
 	integration/python/run-tests
 
-browser: build deps-test ## The page in a real browser, against real nodes
+browser: build deps-test ## Test the web UI in a real browser against real nodes
 	integration/web/run-tests
 
-web: ## Make the page anew from services/gateway/web; needs Node.js, which nothing else does
-	cd services/gateway/web && npm ci --no-audit --no-fund && npm run build
-
-monitoring: build deps-test ## Rules and dashboards: Prometheus reads a real cluster, every panel has data, alerts fire and end
+monitoring: build deps-test ## Test alerts and dashboards with a real Prometheus
 	integration/monitoring/run-tests
 
-cluster: build deps-test ## Real daemons, on the playground and in a ring with corosync's: partitions, crashes, joins
-	if $(CARGO) nextest --version >/dev/null 2>&1; then \
-	    $(CARGO) nextest run $(FLAGS) -E '$(NODES)' --test-threads 2 --no-fail-fast; \
-	else \
-	    $(CARGO) test $(FLAGS) $(NODE_TESTS) --no-fail-fast -- --test-threads 2; \
-	fi
+test-package: build deps-test ## Package the dev build, run lintian, and test it under a real systemd
+	integration/systemd/run-tests "$$(QUORATE_BIN_DIR=$(BIN) COMPRESSION=none scripts/package $(BIN))"
 
-interop: build deps-test ## Of these, the rings with corosync's nodes alone, as root: make interop INTEROP_ROUNDS=200
-	$(CARGO) test $(FLAGS) $(patsubst %.rs,--test %,$(notdir $(wildcard integration/interop/tests/*.rs))) --no-fail-fast -- --test-threads 2
+test-install: build
+	integration/install/run-tests $(BIN)
 
-package: build deps-test ## Make the Debian package, ask lintian, and run it under a real systemd
-	integration/systemd/run-tests "$$(scripts/package)"
+test-demo: build deps-test
+	$(BIN)/playground demo
 
-bench: build deps-test ## Measure three nodes beside corosync, etcd and QEMU alone, as root: make bench PARTS=migration
+bench: release deps-test ## Benchmark the release build beside corosync, etcd and QEMU, as root: make bench PARTS=migration
+	$(CARGO) build --locked --release -p quorate -p bench
 	integration/bench/run $(PARTS)
 
 bench-short: build deps-test
 	if unshare --net true 2>/dev/null; then \
-	    integration/bench/run --short; \
+	    QUORATE_BIN_DIR="$(abspath $(BIN))" integration/bench/run --short; \
 	else \
 	    . integration/skip.sh && not_tested bench "network namespaces need root"; \
 	fi
+
+web: deps-lint ## Rebuild the web UI's committed bundle from services/gateway/web and the protos
+	cd services/gateway/web && npm ci --no-audit --no-fund --ignore-scripts && npm run build
 
 clean: ## Remove what was built
 	$(CARGO) clean

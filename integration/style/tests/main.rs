@@ -1,5 +1,6 @@
 //! The integration tests of `style-tests`, linked into one executable.
 
+mod build;
 mod licences;
 mod page;
 mod style;

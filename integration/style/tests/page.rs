@@ -1,4 +1,4 @@
-//! The page in `services/gateway/web/dist`, which is part of gatewayd, was made from the sources beside it.
+//! The page in `services/gateway/web/dist`, which is part of gatewayd, was built from its current sources and protos.
 
 use std::{fs, path::Path};
 
@@ -10,7 +10,11 @@ fn the_page_was_made_from_the_sources_beside_it() {
     let sources = fs::read_dir(web.join("src")).expect("the page has sources");
     let names =
         sources.map(|entry| format!("src/{}", entry.expect("an entry").file_name().to_string_lossy()));
-    let mut names: Vec<String> = names.chain(["build.mjs".into(), "package-lock.json".into()]).collect();
+    let protos = style_tests::sources(".proto").expect("the protos can be read").into_iter();
+    let protos =
+        protos.filter(|file| file.path.starts_with("proto/")).map(|file| format!("../../../{}", file.path));
+    let mut names: Vec<String> =
+        names.chain(protos).chain(["build.mjs".into(), "package-lock.json".into()]).collect();
     names.sort();
     let mut hash = Sha256::new();
     for name in names {

@@ -34,7 +34,8 @@ const licences = folders.map((folder) => {
 });
 writeFileSync(at("dist/licences.txt"), licences.join(`\n${"-".repeat(80)}\n\n`));
 
-const sources = readdirSync(at("src")).map((name) => `src/${name}`);
+const protos = readdirSync(at("../../../proto/quorate"), { recursive: true }).filter((name) => name.endsWith(".proto"));
+const sources = [...readdirSync(at("src")).map((name) => `src/${name}`), ...protos.map((name) => `../../../proto/quorate/${name}`)];
 const hash = createHash("sha256");
 for (const name of [...sources, "build.mjs", "package-lock.json"].sort()) hash.update(`${name}\n`).update(readFileSync(at(name)));
 writeFileSync(at("dist/sources"), `${hash.digest("hex")}\n`);
