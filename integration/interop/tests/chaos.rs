@@ -22,10 +22,10 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 const MIX: [Kind; 5] = [Quorate, Corosync, Quorate, Corosync, Quorate];
 const NODES: std::ops::RangeInclusive<u32> = 1..=5;
-/// Rounds unless the environment says otherwise, as `make test` does.
-const ROUNDS: u64 = 4;
+/// Rounds in `make test`; `make test-long` sets `INTEROP_ROUNDS`.
+const ROUNDS: u64 = 12;
 /// The same over knet, where a ring takes longer to come back.
-const ROUNDS_KNET: u64 = 2;
+const ROUNDS_KNET: u64 = 8;
 /// Most things that happen in one round.
 const FAULTS_MAX: u32 = 5;
 

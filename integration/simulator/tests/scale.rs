@@ -34,7 +34,7 @@ fn sixty_four_nodes_form_one_ring_without_a_timeout_and_survive_the_loss_of_one(
 
 /// Half a minute of CPU time in an optimised build.
 #[test]
-#[ignore = "takes long; run by hand with -- --ignored"]
-fn a_hundred_and_twenty_eight_nodes_form_one_ring_without_a_timeout_and_survive_the_loss_of_one() {
+#[ignore = "long: 128 simulated nodes"]
+fn long_a_hundred_and_twenty_eight_nodes_form_one_ring_without_a_timeout_and_survive_the_loss_of_one() {
     assert_bounds(128, Duration::from_secs(2));
 }
