@@ -48,7 +48,7 @@ test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, th
 	$(MAKE) simulate SEEDS=1..5000
 	$(MAKE) interop INTEROP_ROUNDS=100
 	integration/compat/build-release
-	$(CARGO) test $(FLAGS) --tests -- --ignored --test-threads 1 long_
+	$(CARGO) test $(FLAGS) --exclude kernel-tests --tests -- --ignored --test-threads 1 long_
 	$(MAKE) package
 	integration/systemd/run-tests $(TARGET_DIR)/quorate_*.deb
 	$(MAKE) bench
@@ -80,10 +80,10 @@ lint: deps deps-lint ## Run clippy, buf, tsc, shellcheck, ruff, mypy and biome; 
 	$(CARGO) clippy $(FLAGS) --all-targets -- -D warnings
 	scripts/lint
 
-unit: build ## Run all tests but those with whole nodes
+unit: build ## Run all tests but those with whole nodes or the kernel VM
 	$(if $(HAS_NEXTEST), \
-	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E 'not ($(NODES))', \
-	    $(CARGO) test $(FLAGS) --tests $(addprefix --exclude ,$(NODE_PACKAGES)) && \
+	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E 'not ($(NODES)) & not package(kernel-tests)', \
+	    $(CARGO) test $(FLAGS) --tests $(addprefix --exclude ,$(NODE_PACKAGES) kernel-tests) && \
 	    $(CARGO) test --locked --lib $(addprefix -p ,$(NODE_PACKAGES)))
 
 docs: deps ## Run the doc tests and build the API documentation; broken links are errors
@@ -110,7 +110,7 @@ interop: build deps-test ## Of these, only the rings with corosync, as root: mak
 # Each of these keeps about one core busy.
 suites: build deps-test
 	$(MAKE) -j2 --output-sync=target --keep-going -o build -o deps-test \
-	    test-package browser monitoring python test-install bench-short test-demo
+	    test-package kernel browser monitoring python test-install bench-short test-demo
 
 python: build deps-test ## Test the Python client and the trace sink against real nodes
 	integration/python/run-tests
@@ -120,6 +120,9 @@ browser: build deps-test ## Test the web UI in a real browser against real nodes
 
 monitoring: build deps-test ## Test alerts and dashboards with a real Prometheus
 	integration/monitoring/run-tests
+
+kernel: build deps-test ## Run the tests that need Debian's kernel in a VM: LVM, VLANs, NFS, softdog, cgroups
+	CARGO=$(CARGO) integration/kernel/run-tests
 
 test-package: build deps-test ## Package the dev build, run lintian, and test it under a real systemd
 	integration/systemd/run-tests "$$(QUORATE_BIN_DIR=$(BIN) COMPRESSION=none scripts/package $(BIN))"

@@ -1,0 +1,8 @@
+//! The tests that run in the kernel test VM, linked into one executable.
+
+mod bridge_conntrack;
+mod cgroup;
+mod device_mapper;
+mod nfs;
+mod vlan;
+mod watchdog;
