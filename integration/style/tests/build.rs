@@ -21,6 +21,8 @@ fn members() -> Vec<(String, toml::Table)> {
 fn resolved(selection: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--offline", "--color=never", "--prefix=none", "--format={p} [{f}]"])
+        // Without a target, a crate that is also a build dependency is shown only once.
+        .arg("--target=host-tuple")
         .args(selection)
         .current_dir(top())
         .output()
