@@ -6,9 +6,13 @@
 //!
 //! [`containers`] has a container that counts, too.
 //!
+//! [`linux`] has a real Linux guest, and [`agent`] a client of its guest agent.
+//!
 //! [`moves`] lets guests migrate while everything breaks, and judges each migration; its program is called `moves`, too.
 
+pub mod agent;
 pub mod containers;
+pub mod linux;
 pub mod moves;
 pub mod wire;
 

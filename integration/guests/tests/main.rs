@@ -6,6 +6,7 @@ mod containers;
 mod evacuate;
 mod ha;
 mod life_cycle;
+mod linux;
 mod migration;
 mod moves;
 mod networks;

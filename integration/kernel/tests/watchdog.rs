@@ -14,11 +14,16 @@ const STATE: &str = "/sys/class/watchdog/watchdog0/state";
 fn start_had(root: &Path) -> Child {
     let log = root.join("had.log");
     let mut had = Command::new(program("had"));
-    let had = had.arg("--root").arg(root).stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
+    let had = had
+        .arg("--root")
+        .arg(root)
+        .stderr(fs::File::create(&log).expect("TMPDIR is writable"))
+        .spawn()
+        .expect("had starts");
     wait_until("had has armed the watchdog", || {
-        let is_armed = fs::read_to_string(STATE).unwrap() == "active\n";
+        let is_armed = fs::read_to_string(STATE).expect("softdog is loaded") == "active\n";
         let is_serving = root.join("run/quorate/had.sock").exists();
-        if is_armed && is_serving { Ok(()) } else { Err(fs::read_to_string(&log).unwrap()) }
+        if is_armed && is_serving { Ok(()) } else { Err(fs::read_to_string(&log).unwrap_or_default()) }
     });
     had
 }

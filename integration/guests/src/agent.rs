@@ -1,0 +1,99 @@
+//! A client of the QEMU guest agent. Protocol: QEMU's `docs/interop/qemu-ga-ref`.
+
+use std::{path::PathBuf, time::Duration};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use playground::Node;
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::UnixStream,
+    time::{interval, timeout},
+};
+
+/// Deadline of a request or a script. It covers a whole boot under emulation on a loaded host.
+pub const DEADLINE: Duration = Duration::from_secs(900);
+
+/// A connection to the agent of a VM that was created with [`crate::linux::ARGS`]. QEMU serves one at a time.
+#[derive(Debug)]
+pub struct Agent {
+    stream: BufReader<UnixStream>,
+    /// The VM's runtime directory.
+    directory: PathBuf,
+}
+
+impl Agent {
+    /// Connects to a running VM and waits until its agent responds.
+    pub async fn connect(node: &Node, vmid: &str) -> Self {
+        let directory = node.root().run_dir().join("guests").join(vmid);
+        let socket = directory.join("qga.sock");
+        let stream = UnixStream::connect(&socket).await;
+        let stream = stream.unwrap_or_else(|error| panic!("cannot connect to {}: {error}", socket.display()));
+        let mut agent = Self { stream: BufReader::new(stream), directory };
+        // QEMU leaves the request in the socket until the agent opens its port.
+        agent.call("guest-ping", json!({})).await;
+        agent
+    }
+
+    /// Runs a command of the agent, which must succeed, and returns its result.
+    pub async fn call(&mut self, command: &str, arguments: Value) -> Value {
+        let id: u32 = rand::random();
+        let request = json!({ "execute": command, "arguments": arguments, "id": id });
+        match timeout(DEADLINE, self.exchange(&request)).await {
+            Ok(Ok(mut response)) if response.get("return").is_some() => response["return"].take(),
+            Ok(Ok(response)) => self.fail(&format!("{request} failed: {response}")),
+            Ok(Err(error)) => self.fail(&format!("{request} failed: {error}")),
+            Err(_) => self.fail(&format!("no response to {request} within {DEADLINE:?}")),
+        }
+    }
+
+    async fn exchange(&mut self, request: &Value) -> std::io::Result<Value> {
+        self.stream.write_all(format!("{request}\n").as_bytes()).await?;
+        loop {
+            let mut line = Vec::new();
+            if self.stream.read_until(b'\n', &mut line).await? == 0 {
+                return Err(std::io::ErrorKind::UnexpectedEof.into());
+            }
+            // The port can still hold responses to an earlier connection.
+            let response: Value = serde_json::from_slice(&line).unwrap_or_default();
+            if response["id"] == request["id"] {
+                return Ok(response);
+            }
+        }
+    }
+
+    /// Runs a script as root with `sh -eu`, which must succeed, and returns its standard output, trimmed.
+    pub async fn sh(&mut self, script: &str) -> String {
+        let arguments = json!({ "path": "/bin/sh", "arg": ["-euc", script], "capture-output": true });
+        let process = self.call("guest-exec", arguments).await;
+        let exited = timeout(DEADLINE, async {
+            let mut poll = interval(Duration::from_millis(500));
+            poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            loop {
+                poll.tick().await;
+                let status = self.call("guest-exec-status", json!({ "pid": process["pid"] })).await;
+                if status["exited"] == true {
+                    return status;
+                }
+            }
+        });
+        let Ok(status) = exited.await else {
+            self.fail(&format!("still running after {DEADLINE:?}: {script}"))
+        };
+        let [stdout, stderr] = ["out-data", "err-data"].map(|key| {
+            let bytes =
+                STANDARD.decode(status[key].as_str().unwrap_or_default()).expect("the agent sends base64");
+            String::from_utf8_lossy(&bytes).trim().to_owned()
+        });
+        if status["exitcode"] != 0 {
+            let (code, signal) = (&status["exitcode"], &status["signal"]);
+            self.fail(&format!("{script}\nexit code {code}, signal {signal}\n{stdout}\n{stderr}"));
+        }
+        stdout
+    }
+
+    fn fail(&self, message: &str) -> ! {
+        let console = std::fs::read(self.directory.join("serial.log")).unwrap_or_default();
+        panic!("guest agent: {message}\nconsole:\n{}", String::from_utf8_lossy(&console));
+    }
+}

@@ -1,0 +1,91 @@
+//! The Linux test guest: Debian with cloud-init and the QEMU guest agent. See `linux/README.md`.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Stdio,
+};
+
+use playground::skip::not_tested;
+use tokio::process::Command;
+
+use crate::{agent::Agent, has_qemu};
+
+/// The value of `qm create --args`: the console goes to `serial.log` and the agent's port to `qga.sock`, both in the VM's
+/// runtime directory.
+pub const ARGS: &str = "-chardev file,id=console,path=serial.log,append=on -serial chardev:console \
+    -chardev socket,id=qga,path=qga.sock,server=on,wait=off -device virtio-serial \
+    -device virtserialport,chardev=qga,name=org.qemu.guest_agent.0";
+
+/// The exit status of `linux/build` on a host that lacks a prerequisite.
+const UNAVAILABLE: i32 = 77;
+
+/// The guest's cached, read-only disk image.
+#[derive(Debug)]
+pub struct Image(PathBuf);
+
+impl Image {
+    /// Finds the image in the cache or builds it, which takes minutes. Returns `None`, reported as
+    /// [not tested](playground::skip), if the host lacks a prerequisite.
+    pub async fn get() -> Option<Self> {
+        if !has_qemu() {
+            return None;
+        }
+        if !Command::new("genisoimage").arg("--version").output().await.is_ok_and(|ran| ran.status.success())
+        {
+            not_tested("genisoimage is not installed (scripts/install-deps test)");
+            return None;
+        }
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("linux/build");
+        let output = Command::new(script).stdin(Stdio::null()).output().await.expect("linux/build starts");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        if output.status.code() == Some(UNAVAILABLE) {
+            not_tested(format!("no Linux guest: {}", stderr.trim()));
+            return None;
+        }
+        assert!(output.status.success(), "linux/build failed with {}: {stderr}", output.status);
+        Some(Self(String::from_utf8_lossy(&output.stdout).trim_end().into()))
+    }
+
+    /// Creates a copy-on-write instance: a qcow2 file of 1 GiB that is backed by the image.
+    pub async fn instantiate(&self, disk: &Path) {
+        create_parent(disk);
+        let mut create = Command::new("qemu-img");
+        run(create.args(["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b"]).arg(&self.0).arg(disk)).await;
+    }
+}
+
+/// Writes a `NoCloud` seed, an ISO image for the guest's CD drive.
+pub async fn write_seed(iso: &Path, meta_data: &str, user_data: &str) {
+    let files = tempfile::tempdir().expect("TMPDIR is writable");
+    for (name, text) in [("meta-data", meta_data), ("user-data", user_data)] {
+        fs::write(files.path().join(name), text).expect("TMPDIR is writable");
+    }
+    create_parent(iso);
+    let mut create = Command::new("genisoimage");
+    run(create
+        .args(["-quiet", "-volid", "cidata", "-joliet", "-rock", "-output"])
+        .arg(iso)
+        .arg(files.path()))
+    .await;
+}
+
+/// Waits until cloud-init has finished, and returns the name of its data source.
+///
+/// # Panics
+/// If cloud-init reports errors.
+pub async fn wait_for_cloud_init(agent: &mut Agent) -> String {
+    let text = agent.sh("f=/run/cloud-init/result.json; until [ -s $f ]; do sleep 1; done; cat $f").await;
+    let result: serde_json::Value = serde_json::from_str(&text).expect("cloud-init writes JSON");
+    assert_eq!(result["v1"]["errors"], serde_json::json!([]), "{text}");
+    result["v1"]["datasource"].as_str().unwrap_or_default().to_owned()
+}
+
+fn create_parent(file: &Path) {
+    fs::create_dir_all(file.parent().expect("a file is in a directory")).expect("the storage is writable");
+}
+
+async fn run(command: &mut Command) {
+    let output = command.stdin(Stdio::null()).output().await;
+    assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{command:?}: {output:?}");
+}
