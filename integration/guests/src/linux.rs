@@ -20,6 +20,9 @@ pub const ARGS: &str = "-chardev file,id=console,path=serial.log,append=on -seri
 /// The exit status of `linux/build` on a host that lacks a prerequisite.
 const UNAVAILABLE: i32 = 77;
 
+/// The image's file name in a storage that holds instances.
+const BASE: &str = "linux-guest.qcow2";
+
 /// The guest's cached, read-only disk image.
 #[derive(Debug)]
 pub struct Image(PathBuf);
@@ -47,11 +50,18 @@ impl Image {
         Some(Self(String::from_utf8_lossy(&output.stdout).trim_end().into()))
     }
 
-    /// Creates a copy-on-write instance: a qcow2 file of 1 GiB that is backed by the image.
-    pub async fn instantiate(&self, disk: &Path) {
-        create_parent(disk);
+    /// Creates a copy-on-write instance of 1 GiB, the volume `VMID/vm-VMID-disk-0.qcow2`, in a storage's directory.
+    pub async fn instantiate(&self, storage: &Path, vmid: &str) {
+        let disk = storage.join(format!("images/{vmid}/vm-{vmid}-disk-0.qcow2"));
+        create_parent(&disk);
+        // A backing file must be inside the storage. A hard link is impossible if the cache is on another file system.
+        let base = storage.join(BASE);
+        if !base.exists() && fs::hard_link(&self.0, &base).is_err() {
+            fs::copy(&self.0, &base).expect("the storage has room for the image");
+        }
+        let backing = format!("../../{BASE}");
         let mut create = Command::new("qemu-img");
-        run(create.args(["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b"]).arg(&self.0).arg(disk)).await;
+        run(create.args(["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", &backing]).arg(disk)).await;
     }
 }
 

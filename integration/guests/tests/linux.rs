@@ -68,7 +68,7 @@ async fn debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
     let lab = Lab::cluster(3).await;
     let (first, second, third) = (lab.node(1), lab.node(2), lab.node(3));
     let shared = shared_storage(&lab).await;
-    image.instantiate(&shared.join("images/100/vm-100-disk-0.qcow2")).await;
+    image.instantiate(&shared, "100").await;
     linux::write_seed(&shared.join("template/iso/seed.iso"), META_DATA, USER_DATA).await;
 
     // The VM has no NIC, and so no route out of this machine.
