@@ -62,9 +62,16 @@ impl PartialEq for Entry {
 impl Eq for Entry {}
 
 impl Entry {
-    /// An entry with this content; directories have none.
+    /// An entry with a copy of this content; directories have none.
+    ///
+    /// The content is usually a slice of a receive buffer, which the entry would otherwise keep alive as a whole.
     #[must_use]
-    pub fn new(head: Head, content: Bytes) -> Self {
+    pub fn new(head: Head, content: impl AsRef<[u8]>) -> Self {
+        Self::owning(head, Bytes::copy_from_slice(content.as_ref()))
+    }
+
+    /// An entry whose content has an allocation of its own already.
+    fn owning(head: Head, content: Bytes) -> Self {
         let digest = Sha256::digest(&content).into();
         let stored_at = head.version;
         Self::sealed(head, content, digest, stored_at)
@@ -155,7 +162,7 @@ impl Entry {
             (_, false) => stored_place(rest)?,
         };
         let content = if length == 0 { None } else { find((head.inode, stored_at)) };
-        let entry = Self { stored_at, ..Self::new(head, content.unwrap_or_default()) };
+        let entry = Self { stored_at, ..Self::owning(head, content.unwrap_or_default()) };
         if entry.content.len() != length || entry.digest != digest {
             return Err(WireError::Unknown { what: "digest of an entry's content", value: entry.inode() });
         }

@@ -120,12 +120,11 @@ fn encode(operations: &[Operation]) -> Bytes {
     out.freeze()
 }
 
-/// Contents are copied: a file of the tree must not keep the whole transaction in memory.
 fn operation(reader: &mut Reader) -> Result<Operation, WireError> {
     let kind = reader.u8()?;
     let body = reader.short()?;
     let content = reader.long("content in a transaction", TRANSACTION_BYTES_MAX)?;
-    Operation::decode_body(kind, body, Bytes::copy_from_slice(&content))
+    Operation::decode_body(kind, body, content)
 }
 
 #[cfg(test)]

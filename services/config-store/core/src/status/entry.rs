@@ -78,6 +78,7 @@ impl LogEntry {
                 end -= 1;
             }
             entry.message.truncate(end);
+            entry.message.shrink_to_fit();
         }
         Ok(entry)
     }

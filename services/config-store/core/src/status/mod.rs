@@ -182,6 +182,8 @@ impl StatusStore {
     /// [`StatusError`] when key or value are not allowed, or there is no room.
     pub fn publish(&mut self, now: Instant, key: &str, value: Bytes) -> Result<(), StatusError> {
         check_key(key)?;
+        // A slice of the request would keep its whole receive buffer alive.
+        let value = Bytes::copy_from_slice(&value);
         if let Some(figures_key) = key.strip_prefix(RRD_PREFIX) {
             let figures = rrd::check(key, value)?;
             self.figures.insert(now, figures_key, figures);
