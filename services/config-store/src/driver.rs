@@ -660,6 +660,9 @@ impl Driver {
             members: replica.members().iter().map(|node| node.get()).collect(),
             conflict_copies: self.conflict_entries,
             reason: refusal::state_reason(replica, self.votes.as_ref(), self.store_failure.as_deref()),
+            local_level: replica.local_level().get().into(),
+            cluster_level: replica.cluster_level().get().into(),
+            level_note: refusal::level_note(replica, self.votes.as_ref()),
             // Who answers knows.
             mount: String::new(),
             configuration_notes: Vec::new(),

@@ -30,6 +30,8 @@ pub(crate) struct StoreMetrics {
     pending: Gauge<u64, AtomicU64>,
     divergences: Gauge<u64, AtomicU64>,
     conflicts: Gauge<u64, AtomicU64>,
+    local_level: Gauge,
+    cluster_level: Gauge,
     operations: Family<OperationLabels, Counter>,
     batch: Histogram,
 }
@@ -44,6 +46,8 @@ impl StoreMetrics {
             pending: Gauge::default(),
             divergences: Gauge::default(),
             conflicts: Gauge::default(),
+            local_level: Gauge::default(),
+            cluster_level: Gauge::default(),
             operations: Family::default(),
             batch: Histogram::new(BATCH_SECONDS),
         };
@@ -55,6 +59,8 @@ impl StoreMetrics {
             registry.register("store_requests_pending", "Writes that wait for their acknowledgement; a lasting high value means slow disks or no progress", new.pending.clone());
             registry.register("store_divergences_seen", "Times a replica differed at the same version; anything but 0 is a bug or a broken disk", new.divergences.clone());
             registry.register("store_conflicts_kept", "Times that writes of a minority were put aside as a conflict copy", new.conflicts.clone());
+            registry.register("store_local_level", "Highest protocol level that this replica supports", new.local_level.clone());
+            registry.register("store_cluster_level", "Protocol level that all nodes support; below store_local_level while an upgrade is incomplete", new.cluster_level.clone());
             registry.register("store_operations", "Operations by kind and whether they were applied", new.operations.clone());
             registry.register_with_unit("store_batch_duration", "From handing a batch to the disk until it is synced; high values mean a slow disk", Unit::Seconds, new.batch.clone());
         });
@@ -78,5 +84,7 @@ impl StoreMetrics {
         self.pending.set(replica.pending_requests() as u64);
         self.divergences.set(replica.stats().divergences);
         self.conflicts.set(replica.stats().conflicts_kept);
+        self.local_level.set(replica.local_level().get().into());
+        self.cluster_level.set(replica.cluster_level().get().into());
     }
 }

@@ -183,4 +183,23 @@ mod tests {
         assert!(matches!(refused, Error::Store(StoreError::Newer { .. })), "{refused:?}");
         assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 1, "nothing is set aside");
     }
+
+    #[test]
+    fn a_history_of_a_newer_format_is_rejected_and_not_quarantined() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let member = Identity { node: NodeId::new(1).ok(), cluster: "lab".to_owned() };
+        let path = dir.path().join("tree");
+        let record = Write { space: Space::History, key: vec![0; 9].into(), value: Some(vec![2].into()) };
+        Store::open(&path)
+            .expect("a new store")
+            .write(&Batch { id: 1, writes: vec![record] })
+            .expect("written");
+
+        let rejected =
+            open_or_read(Place { path: &path, repair: true }, &member).map(drop).expect_err("newer");
+
+        let message = quorate_daemon::telemetry::chain(&rejected);
+        assert!(message.contains("its history has format 2, this release supports up to 1"), "{message}");
+        assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 1, "nothing is set aside");
+    }
 }

@@ -150,6 +150,17 @@ fn incompatible(replica: &Replica, votes: Option<&QuorumStatus>) -> String {
     )
 }
 
+/// Names the nodes that hold the cluster level back; empty if none.
+pub(crate) fn level_note(replica: &Replica, votes: Option<&QuorumStatus>) -> String {
+    let named = |node: u32| votes.map_or_else(|| format!("node {node}"), |votes| name(node, votes));
+    let names: Vec<String> = replica.level_holdouts().iter().map(|node| named(node.get())).collect();
+    if names.is_empty() {
+        return String::new();
+    }
+    let (names, level) = (names.join(", "), replica.local_level());
+    format!("{names}: offline or on an older release; level {level} needs all nodes upgraded and online")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

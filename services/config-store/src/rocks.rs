@@ -85,7 +85,7 @@ pub enum StoreError {
     },
     /// A later version of this program wrote it.
     #[error(
-        "the store in {path} was written by a newer version of Quorate ({what} is not known here); install that version again"
+        "the store in {path} was written by a newer version of Quorate and was left unchanged: {what}; install that version or a later one"
     )]
     Newer {
         /// Its directory.
@@ -153,7 +153,7 @@ impl Store {
         // Opening for writing makes tables of the log and removes it: what is refused must stay as it is.
         if path.join("CURRENT").exists()
             && let Err(error @ (StoreError::Lost { .. } | StoreError::Newer { .. } | StoreError::Read { .. })) =
-                Self::open_read_only(path)
+                Self::open_read_only(path).and_then(|store| store.check_history())
         {
             return Err(error);
         }
@@ -179,7 +179,8 @@ impl Store {
         let is_known = |name: &str| name == "default" || Space::ALL.iter().any(|space| space.name() == name);
         let names = DB::list_cf(&Options::default(), path).unwrap_or_default();
         if let Some(name) = names.iter().find(|name| !is_known(name.as_str())) {
-            return Err(StoreError::Newer { path: path.to_owned(), what: format!("key space '{name}'") });
+            let what = format!("it has the unknown key space '{name}'");
+            return Err(StoreError::Newer { path: path.to_owned(), what });
         }
         // First: the store may be written meanwhile.
         let synced = last_synced(path);
@@ -198,7 +199,8 @@ impl Store {
             self.db.get_cf(self.family(Space::Meta), META_KEY).map_err(|source| self.unread(source))?;
         let format = meta.and_then(|meta| meta.first().copied()).unwrap_or(META_FORMAT);
         if format > META_FORMAT {
-            return Err(StoreError::Newer { path: self.path, what: format!("format {format}") });
+            let what = format!("it has format {format}, this release supports up to {META_FORMAT}");
+            return Err(StoreError::Newer { path: self.path, what });
         }
         let found = self.db.latest_sequence_number();
         match synced {
@@ -207,20 +209,29 @@ impl Store {
         }
     }
 
+    /// Rejects history records of a newer format.
+    fn check_history(&self) -> Result<(), StoreError> {
+        for item in self.db.iterator_cf(self.family(Space::History), IteratorMode::Start) {
+            let (_, value) = item.map_err(|source| self.unread(source))?;
+            Loader::check_format(Space::History, &value).map_err(|source| self.unloadable(source))?;
+        }
+        Ok(())
+    }
+
     /// Reads everything that a replica starts from.
     ///
     /// # Errors
-    /// [`StoreError::Read`], [`StoreError::Damaged`].
+    /// [`StoreError::Read`], [`StoreError::Damaged`], [`StoreError::Newer`].
     pub fn load(&self) -> Result<Image, StoreError> {
         let mut loader = Loader::new();
         for space in Space::ALL.into_iter().filter(|space| *space != Space::Conflict) {
             for item in self.db.iterator_cf(self.family(space), IteratorMode::Start) {
                 let (key, value) =
                     item.map_err(|source| StoreError::Read { path: self.path.clone(), source })?;
-                loader.add(space, &key, Bytes::from(value)).map_err(|source| self.damaged(source))?;
+                loader.add(space, &key, Bytes::from(value)).map_err(|source| self.unloadable(source))?;
             }
         }
-        loader.finish().map_err(|source| self.damaged(source))
+        loader.finish().map_err(|source| self.unloadable(source))
     }
 
     /// Its directory.
@@ -279,8 +290,12 @@ impl Store {
         new.write(&part)
     }
 
-    fn damaged(&self, source: LoadError) -> StoreError {
-        StoreError::Damaged { path: self.path.clone(), source }
+    fn unloadable(&self, source: LoadError) -> StoreError {
+        let path = self.path.clone();
+        match source {
+            LoadError::NewerHistory { .. } => StoreError::Newer { path, what: source.to_string() },
+            source => StoreError::Damaged { path, source },
+        }
     }
 
     /// Writes a batch, all of it or nothing, and syncs it.

@@ -39,6 +39,12 @@ struct Replica {
     members: Vec<u32>,
     /// Copies of files that lost a conflict and nobody has looked at yet.
     conflict_copies: u64,
+    /// Highest protocol level that this node supports.
+    local_level: u32,
+    /// Protocol level that all nodes support.
+    cluster_level: u32,
+    /// Names the nodes that hold the cluster level back; empty if none.
+    level_note: String,
 }
 
 impl From<GetStatusResponse> for Replica {
@@ -63,6 +69,10 @@ impl From<GetStatusResponse> for Replica {
             oldest_version: status.oldest_version,
             members: status.members,
             conflict_copies: status.conflict_copies,
+            // A daemon of the first release leaves the levels at 0.
+            local_level: status.local_level.max(1),
+            cluster_level: status.cluster_level.max(1),
+            level_note: status.level_note,
         }
     }
 }
@@ -87,6 +97,11 @@ impl Replica {
         field("Oldest version", &self.oldest_version.to_string());
         field("Members", &members.join(" "));
         field("Conflict copies", &self.conflict_copies.to_string());
+        field("Local level", &self.local_level.to_string());
+        field("Cluster level", &self.cluster_level.to_string());
+        if !self.level_note.is_empty() {
+            field("Level note", &self.level_note);
+        }
         text
     }
 }
@@ -116,5 +131,15 @@ mod tests {
         let text = replica.text();
         assert!(text.starts_with("State:            read_only\nReason:           no quorum\nVersion:"));
         assert!(text.contains("\nMembers:          1 3\n"));
+    }
+
+    #[test]
+    fn levels_are_shown_and_a_daemon_without_them_is_at_level_1() {
+        let old = Replica::from(GetStatusResponse::default());
+        assert!(old.text().ends_with("Local level:      1\nCluster level:    1\n"), "{}", old.text());
+        let level_note = "n3: offline".to_owned();
+        let mixed = GetStatusResponse { local_level: 2, cluster_level: 1, level_note, ..Default::default() };
+        let text = Replica::from(mixed).text();
+        assert!(text.ends_with("Local level:      2\nCluster level:    1\nLevel note:       n3: offline\n"));
     }
 }

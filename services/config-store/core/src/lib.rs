@@ -63,6 +63,7 @@
 //! - Watchers see only what can no longer be lost, each version once (`replica/active.rs`).
 //! - Equal epoch and version mean equal trees; every report of stored work carries the checksum, so a
 //!   replica that diverged is found by the next write or barrier and repaired (`ack.rs`).
+//! - Nothing that an older member cannot read is sent or stored unless [`Replica::allows`] it (`replica/levels.rs`).
 //!
 //! **Map.** `path`, `guest`: names and their rules. `entry`, `checksum`, `tree/`: the memdb. `operation`,
 //! `log`, `epoch`: the dcdb, what happened. `message`, `outbox`, `transfer`, `wire`: how it travels.
@@ -89,6 +90,7 @@ mod epoch;
 mod guest;
 mod history;
 mod io;
+mod level;
 mod load;
 mod log;
 mod message;
@@ -115,6 +117,7 @@ pub use epoch::{EPOCHS_MAX, Epoch, Epochs};
 pub use guest::{GuestConfig, GuestKind};
 pub use history::{FileVersion, History, HistoryLimits, KeptContent, VersionKind};
 pub use io::{Input, Output, Reason, State};
+pub use level::{Feature, Level};
 pub use load::{Image, LoadError, Loader};
 pub use log::{ChainHash, Change, ChangeKind, Compacted, LOG_WINDOW, Log, Record};
 pub use message::{MemberState, Message, PIECE_MAX, RoundId, Signed, StreamKind};

@@ -10,7 +10,7 @@ use crate::{
     electorate::Electorates,
     entry::Entry,
     epoch::{Epoch, Epochs},
-    history::{FileVersion, History},
+    history::{FileVersion, HISTORY_FORMAT, History},
     log::{Log, Record},
     message::epochs,
     tree::{EMPTY_VERSION, ReplaceError, Replacement, Root, Tree},
@@ -29,6 +29,12 @@ pub enum LoadError {
         /// Why.
         #[source]
         source: WireError,
+    },
+    /// A history record is intact but was written by a newer release. This is not damage: the store must be left as it is.
+    #[error("its history has format {found}, this release supports up to {HISTORY_FORMAT}")]
+    NewerHistory {
+        /// The format of the record.
+        found: u8,
     },
     /// There are entries, but no record of what they belong to.
     #[error("the replica's meta record is missing")]
@@ -107,9 +113,23 @@ impl Loader {
     /// Adds one stored value. Conflict copies need not be added; they are ignored.
     ///
     /// # Errors
-    /// [`LoadError::BadValue`] when it cannot be read.
+    /// [`LoadError::BadValue`] when it cannot be read; as [`Loader::check_format`].
     pub fn add(&mut self, space: Space, key: &[u8], value: Bytes) -> Result<(), LoadError> {
+        Self::check_format(space, &value)?;
         self.read(space, key, value).map_err(|source| LoadError::BadValue { space, source })
+    }
+
+    /// Rejects a value of a newer release that would otherwise be dropped as unreadable, along with the contents it refers to.
+    ///
+    /// # Errors
+    /// [`LoadError::NewerHistory`].
+    pub fn check_format(space: Space, value: &[u8]) -> Result<(), LoadError> {
+        match (space, value.first()) {
+            (Space::History, Some(&found)) if found > HISTORY_FORMAT => {
+                Err(LoadError::NewerHistory { found })
+            }
+            _ => Ok(()),
+        }
     }
 
     fn read(&mut self, space: Space, key: &[u8], value: Bytes) -> Result<(), WireError> {

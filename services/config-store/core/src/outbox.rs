@@ -7,7 +7,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::message::{Message, Signed};
+use crate::{
+    level::Announcement,
+    message::{Message, Signed},
+};
 
 /// Most bytes of bulk on the way before more is held back.
 pub(crate) const WINDOW_BYTES: usize = 1024 * 1024;
@@ -73,6 +76,12 @@ impl Outbox {
         Signed { incarnation: self.incarnation, serial: self.serial, message }.encode()
     }
 
+    /// Encodes a control message that carries this replica's levels.
+    pub(crate) fn announcing(&mut self, announcement: Announcement, message: Message) -> Bytes {
+        self.serial += 1;
+        Signed { incarnation: self.incarnation, serial: self.serial | announcement.bits(), message }.encode()
+    }
+
     /// Encodes a hint. It has no serial, as it says nothing of what was sent before it.
     pub(crate) fn hint(&self, message: Message) -> Bytes {
         Signed { incarnation: self.incarnation, serial: 0, message }.encode()
@@ -93,7 +102,7 @@ impl Outbox {
     /// One of the own messages came back, and with it all before it.
     pub(crate) fn returned(&mut self, incarnation: u64, serial: u64) {
         if incarnation == self.incarnation {
-            self.window.returned(serial);
+            self.window.returned(serial & Announcement::COUNTER);
         }
     }
 

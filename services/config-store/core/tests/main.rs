@@ -3,7 +3,9 @@
 mod acknowledgement;
 mod crash_points;
 mod hints;
+mod levels;
 mod locks;
+mod memory;
 mod model;
 mod seeds;
 mod status;

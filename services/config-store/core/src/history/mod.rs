@@ -24,6 +24,7 @@ mod record;
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 
 pub(crate) use self::adopt::Adopted;
+pub(crate) use self::record::HISTORY_FORMAT;
 pub use self::record::{FileVersion, KeptContent, VersionKind};
 use crate::{
     batch::{BatchBuilder, Space, content_key},

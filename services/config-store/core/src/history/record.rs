@@ -12,7 +12,8 @@ use crate::{
     wire::{Put, Reader, WireError},
 };
 
-const FORMAT: u8 = 1;
+/// The first byte of every record.
+pub(crate) const HISTORY_FORMAT: u8 = 1;
 
 /// What made a version of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -139,7 +140,7 @@ impl FileVersion {
 
     pub(super) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
-        out.put_u8(FORMAT);
+        out.put_u8(HISTORY_FORMAT);
         out.put_u8(self.kind.code());
         out.put_u64_le(self.inode);
         out.put_u32_le(self.writer);
@@ -162,7 +163,7 @@ impl FileVersion {
         let path = path.parse().map_err(WireError::Path)?;
         let mut reader = Reader::new(value);
         let format = reader.u8()?;
-        if format != FORMAT {
+        if format != HISTORY_FORMAT {
             return Err(WireError::Unknown { what: "format of a history record", value: format.into() });
         }
         let kind = VersionKind::decode(reader.u8()?)?;

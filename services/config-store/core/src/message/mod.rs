@@ -7,7 +7,7 @@
 //! | format | 1 | 1 |
 //! | kind | 1 | see [`Message`] |
 //! | incarnation | 8 | of the sending process: tells its messages from those of a predecessor |
-//! | serial | 8 | counts the sender's messages: own messages that come back open the window |
+//! | serial | 8 | counts the sender's messages: own messages that come back open the window. In a `State`, the top two bytes announce protocol levels (`level.rs`) |
 //!
 //! A message of an unknown format or kind is dropped by everybody who does not know it; an *operation*
 //! that cannot be read makes the replica leave the epoch and come back through a state transfer.

@@ -11,13 +11,15 @@
 //!
 //! Rounds are in `round.rs`, catching up in `update.rs`, the work of a synchronised replica in
 //! `active.rs`, linearizable reads in `barriers.rs`, storing in `storing.rs`, who has stored what in `reports.rs`,
-//! phases in `phase.rs`, whose votes count in `succession.rs`, the end of a membership in `separated.rs`.
+//! phases in `phase.rs`, whose votes count in `succession.rs`, the end of a membership in `separated.rs`, protocol
+//! levels in `levels.rs`.
 
 mod active;
 mod adopt;
 mod barriers;
 mod certain;
 mod forgotten;
+mod levels;
 mod locks;
 mod phase;
 mod reports;
@@ -41,6 +43,7 @@ use quorate_types::NodeId;
 use self::{
     barriers::Barriers,
     certain::Uncertain,
+    levels::Levels,
     locks::LockAges,
     phase::{Group, Phase},
     storing::InFlight,
@@ -52,6 +55,7 @@ use crate::{
     epoch::{Epoch, Epochs},
     history::{History, HistoryLimits},
     io::{Input, Output, Reason, State},
+    level::{Announcement, Level},
     load::Image,
     log::{Change, Compacted, Log},
     message::{MESSAGE_FORMAT, Message, Signed},
@@ -87,6 +91,8 @@ pub struct Settings {
     /// Whether this node was in the cluster before and lost what its disk had: an empty tree here is then never the
     /// beginning of a new history. Default no.
     pub disk_forgot: bool,
+    /// The highest protocol level to support. Default [`Level::OURS`]; [`Level::BASE`] announces nothing, like the first release.
+    pub level: Level,
 }
 
 impl Settings {
@@ -102,6 +108,7 @@ impl Settings {
             rejoin_delay: Duration::from_secs(5),
             history: HistoryLimits::default(),
             disk_forgot: false,
+            level: Level::OURS,
         }
     }
 }
@@ -118,6 +125,7 @@ pub struct Replica {
     begun: Option<(Epoch, BTreeSet<NodeId>)>,
     promised: Epoch,
     electorates: Electorates,
+    levels: Levels,
     conflicts: u64,
     committed: u64,
     uncertain: Uncertain,
@@ -169,6 +177,7 @@ impl Replica {
             begun: None,
             promised: image.promised,
             electorates: image.electorates,
+            levels: Levels::default(),
             conflicts: image.conflicts,
             committed: image.committed,
             uncertain: Uncertain::default(),
@@ -352,7 +361,9 @@ impl Replica {
         }
         match &self.group {
             Some(group) if !group.settled => self.stats.messages_out_of_place += 1,
-            Some(group) if group.members.contains(&from) => self.dispatch(now, from, incarnation, message),
+            Some(group) if group.members.contains(&from) => {
+                self.dispatch(now, from, incarnation, serial, message);
+            }
             _ => self.stats.messages_of_strangers += 1,
         }
     }
@@ -367,12 +378,14 @@ impl Replica {
         }
     }
 
-    fn dispatch(&mut self, now: Instant, from: NodeId, incarnation: u64, message: Message) {
+    fn dispatch(&mut self, now: Instant, from: NodeId, incarnation: u64, serial: u64, message: Message) {
         match message {
             Message::SyncStart { round, ring, participants, proposal } => {
                 self.sync_start(now, round, ring, participants, proposal);
             }
-            Message::State { round, state } => self.member_state(now, from, round, state),
+            Message::State { round, state } => {
+                self.member_state(now, from, round, state, Announcement::from_serial(serial));
+            }
             Message::SyncRequest => self.sync_request(now),
             Message::Operation { .. }
             | Message::Part { .. }
@@ -416,6 +429,8 @@ impl Replica {
             self.arm(now, Duration::ZERO);
         }
         self.follow_votes(now);
+        self.update_level_nodes();
+        self.follow_level(now);
     }
 
     fn local_mode(&mut self, local: bool) {

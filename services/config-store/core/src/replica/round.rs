@@ -21,7 +21,8 @@ use super::{
 };
 use crate::{
     electorate::Proposal,
-    io::Reason,
+    io::{Output, Reason},
+    level::Announcement,
     message::{MemberState, Message, RoundId},
 };
 
@@ -168,8 +169,10 @@ impl Replica {
     }
 
     pub(super) fn say_state(&mut self, round: RoundId) {
-        let state = self.own_state();
-        self.send_control(Message::State { round, state });
+        let Phase::Exchange(exchange) = &self.phase else { return };
+        let (announcement, state) = (self.announcement(&exchange.participants), self.own_state());
+        let bytes = self.outbox.announcing(announcement, Message::State { round, state });
+        self.outputs.push_back(Output::Multicast(bytes));
     }
 
     fn own_state(&self) -> MemberState {
@@ -185,7 +188,14 @@ impl Replica {
         }
     }
 
-    pub(super) fn member_state(&mut self, now: Instant, from: NodeId, round: RoundId, state: MemberState) {
+    pub(super) fn member_state(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        round: RoundId,
+        state: MemberState,
+        announcement: Announcement,
+    ) {
         let exchange = match &mut self.phase {
             Phase::Exchange(exchange) if exchange.round == round && exchange.participants.contains(&from) => {
                 exchange
@@ -193,6 +203,7 @@ impl Replica {
             _ => return self.stats.messages_out_of_place += 1,
         };
         exchange.states.insert(from, state);
+        self.levels.announced.insert(from, announcement);
         let complete = exchange.states.len() == exchange.participants.len();
         self.arm(now, self.settings.exchange_timeout);
         if complete {

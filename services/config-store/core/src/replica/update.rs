@@ -261,6 +261,7 @@ impl Replica {
         let Phase::Update(update) = std::mem::replace(&mut self.phase, Phase::Waiting) else { return };
         assert!(update.done, "everybody is ready only after this replica said so");
         self.epoch = update.epoch;
+        self.levels.agree(&update.participants);
         self.electorates =
             Electorates(update.electorate.iter().map(|it| (update.epoch, it.clone())).collect());
         self.builder.touch_meta();
@@ -288,5 +289,6 @@ impl Replica {
         self.begun = Some((update.epoch, update.participants));
         self.resolve_requests(is_whole);
         self.follow_votes(now);
+        self.follow_level(now);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use config_store_core::{Batch, Loader, QuorumView, Replica, Settings, Space, State};
+use config_store_core::{Batch, Level, Loader, QuorumView, Replica, Settings, Space, State};
 use quorate_types::NodeId;
 
 use super::Event;
@@ -31,6 +31,8 @@ pub struct Machine {
     pub disk_hangs: bool,
     /// Its program is of a version that speaks another format.
     pub upgraded: bool,
+    /// The protocol level of its release, if not that of this one.
+    pub level: Option<Level>,
 }
 
 impl Machine {
@@ -48,7 +50,9 @@ impl Machine {
             loader.add(*space, key, value.clone()).unwrap();
         }
         let image = loader.finish().expect("every batch leaves a disk that can be loaded");
-        self.replica = Some(Replica::load(Settings::new(id, incarnation), image));
+        let settings =
+            Settings { level: self.level.unwrap_or(Level::OURS), ..Settings::new(id, incarnation) };
+        self.replica = Some(Replica::load(settings, image));
     }
 
     /// The process ends. The batch under way is lost unless `keep`.
@@ -59,7 +63,7 @@ impl Machine {
             }
         }
         let disk = std::mem::take(&mut self.disk);
-        *self = Self { disk, ..Self::default() };
+        *self = Self { disk, level: self.level, ..Self::default() };
     }
 
     pub fn write(&mut self, batch: &Batch) {

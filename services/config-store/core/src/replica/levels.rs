@@ -1,0 +1,117 @@
+//! Negotiation of the protocol level. See `docs/protocols/feature-levels.md`, "Config store levels".
+//!
+//! Every `State` carries an [`Announcement`]. All participants of a round receive the same ones, so they compute the same level
+//! for the epoch that follows. Nothing is stored: the level falls again when an older node joins.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use quorate_types::NodeId;
+
+use super::{Replica, phase::Phase};
+use crate::{
+    level::{Announcement, Feature, Level},
+    tree::COROSYNC_CONF,
+};
+
+/// The state of the negotiation.
+#[derive(Debug, Default)]
+pub(super) struct Levels {
+    /// The level of the last epoch that this process began.
+    agreed: Option<Level>,
+    /// The last announcement of each node, including nodes that have gone offline since.
+    pub(super) announced: BTreeMap<NodeId, Announcement>,
+    /// Configured nodes and ring members in the last quorum view; empty before the first one.
+    nodes: BTreeSet<NodeId>,
+}
+
+impl Levels {
+    fn supported_by(&self, node: NodeId) -> Level {
+        self.announced.get(&node).map_or(Level::BASE, |announcement| announcement.supported)
+    }
+
+    /// Sets the level of the epoch that these participants begin.
+    pub(super) fn agree(&mut self, participants: &BTreeSet<NodeId>) {
+        let limit = participants.iter().filter_map(|node| self.announced.get(node)?.limit).min();
+        let supported = participants.iter().map(|node| self.supported_by(*node));
+        let level = supported.fold(limit.unwrap_or(Level::BASE), Level::min);
+        if self.agreed.replace(level) != Some(level) {
+            tracing::info!(cluster_level = level.get(), "protocol level negotiated");
+        }
+    }
+}
+
+impl Replica {
+    /// The highest protocol level that this replica supports.
+    #[must_use]
+    pub fn local_level(&self) -> Level {
+        self.settings.level
+    }
+
+    /// The lowest protocol level of all nodes, offline nodes included, as of the last epoch. A standalone node is at its own
+    /// level; a cluster member in local mode cannot know and is at [`Level::BASE`].
+    #[must_use]
+    pub fn cluster_level(&self) -> Level {
+        if !matches!(self.phase, Phase::Local(_)) {
+            return self.levels.agreed.unwrap_or(Level::BASE);
+        }
+        let is_member = COROSYNC_CONF.parse().is_ok_and(|path| self.tree.get(&path).is_some());
+        if is_member { Level::BASE } else { self.settings.level }
+    }
+
+    /// The gate for anything that older members cannot read. It is closed between epochs; within an epoch, all participants
+    /// return the same result.
+    #[must_use]
+    pub fn allows(&self, feature: Feature) -> bool {
+        matches!(self.phase, Phase::Active(_) | Phase::Local(_)) && self.cluster_level() >= feature.level()
+    }
+
+    /// The nodes that may keep the cluster below [`Replica::local_level`]: they run an older release, or are offline.
+    #[must_use]
+    pub fn level_holdouts(&self) -> Vec<NodeId> {
+        let (Phase::Active(_), Some((_, participants))) = (&self.phase, &self.begun) else {
+            return Vec::new();
+        };
+        if self.cluster_level() >= self.settings.level {
+            return Vec::new();
+        }
+        let holds_back = |node: &NodeId| {
+            !participants.contains(node) || self.levels.supported_by(*node) < self.settings.level
+        };
+        self.levels.nodes.union(participants).copied().filter(holds_back).collect()
+    }
+
+    /// This replica's announcement for a round of these participants.
+    pub(super) fn announcement(&self, participants: &BTreeSet<NodeId>) -> Announcement {
+        let (levels, supported) = (&self.levels, self.settings.level);
+        let absent = levels.nodes.difference(participants).map(|node| levels.supported_by(*node));
+        Announcement {
+            supported,
+            limit: (!levels.nodes.is_empty()).then(|| absent.fold(supported, Level::min)),
+        }
+    }
+
+    /// Takes the node list from the quorum view.
+    pub(super) fn update_level_nodes(&mut self) {
+        let Some(view) = &self.view else { return };
+        let nodes: BTreeSet<NodeId> = view.votes.keys().chain(&view.absent).copied().collect();
+        // The id of a removed node may be reused by a node with an older release.
+        let members = self.group.as_ref().map_or(&[][..], |group| &group.members);
+        self.levels.announced.retain(|node, _| nodes.contains(node) || members.contains(node));
+        self.levels.nodes = nodes;
+    }
+
+    /// Starts a round if adding or removing an offline node has outdated this replica's announcement.
+    pub(super) fn follow_level(&mut self, now: Instant) {
+        let (Phase::Active(_), Some((_, participants))) = (&self.phase, &self.begun) else { return };
+        let announced = self.levels.announced.get(&self.settings.node).and_then(|own| own.limit);
+        if announced.is_some()
+            && announced != self.announcement(participants).limit
+            && self.start_at.is_none()
+        {
+            self.arm(now, Duration::ZERO);
+        }
+    }
+}
