@@ -37,6 +37,9 @@ pub enum Error {
         /// Where.
         source: serde_json::Error,
     },
+    /// The plan is from a newer release.
+    #[error(transparent)]
+    NewerPlan(#[from] quorate_state::Newer),
     /// More or fewer nodes than are possible.
     #[error("a playground has 1 to {max} nodes, not {nodes}")]
     NodeCount {

@@ -8,6 +8,7 @@ use std::{
 };
 
 use quorate_daemon::{Root, listen::PATH_MAX, node::GATEWAY_PORT};
+use quorate_state::Format;
 use quorate_types::NodeName;
 use serde::{Deserialize, Serialize};
 
@@ -117,7 +118,7 @@ impl Plan {
     /// Reads the plan of a directory.
     ///
     /// # Errors
-    /// [`Error::Missing`], [`Error::ReadPlan`], [`Error::File`].
+    /// [`Error::Missing`], [`Error::ReadPlan`], [`Error::NewerPlan`], [`Error::File`].
     pub(crate) fn load(dir: &Path) -> Result<Self, Error> {
         let path = Self::path(dir);
         let text = match fs::read(&path) {
@@ -127,6 +128,7 @@ impl Plan {
             }
             Err(error) => return Err(Error::file("read", path)(error)),
         };
+        Format::V1.check(path.display(), &text)?;
         serde_json::from_slice(&text).map_err(|source| Error::ReadPlan { path, source })
     }
 
@@ -136,7 +138,8 @@ impl Plan {
     /// [`Error::File`].
     pub(crate) fn store(&self, dir: &Path) -> Result<(), Error> {
         let path = Self::path(dir);
-        let text = serde_json::to_vec_pretty(self).expect("a plan has no map with keys that are no strings");
+        let text = serde_json::to_vec_pretty(&Format::V1.marked(self))
+            .expect("a plan has no map with keys that are no strings");
         fs::write(&path, text).map_err(Error::file("write", path))
     }
 
@@ -440,5 +443,12 @@ mod tests {
             let _ = text.parse::<Groups>();
             let _ = parse_subnet(&text, Mode::Loopback);
         }
+    }
+
+    #[test]
+    fn a_plan_of_a_newer_release_is_rejected() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        fs::write(Plan::path(dir.path()), r#"{"format_version":2}"#).expect("writable");
+        assert!(matches!(Plan::load(dir.path()), Err(Error::NewerPlan(_))));
     }
 }

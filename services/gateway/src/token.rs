@@ -13,6 +13,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -65,7 +66,6 @@ pub struct Secret(pub [u8; 32]);
 
 /// What the tree keeps of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct TokenRecord {
     /// SHA-256 of the secret, in hex.
     pub secret_sha256: String,
@@ -93,8 +93,14 @@ pub enum TokenError {
 
 /// A file of the tree that is no token record.
 #[derive(Debug, thiserror::Error)]
-#[error("the token's record in the tree cannot be read")]
-pub struct RecordError(#[source] serde_json::Error);
+pub enum RecordError {
+    /// It is damaged.
+    #[error("the token's record in the tree cannot be read")]
+    Invalid(#[source] serde_json::Error),
+    /// It is from a newer release.
+    #[error(transparent)]
+    Newer(#[from] quorate_state::Newer),
+}
 
 impl JoinToken {
     /// Whether it is worthless at `now`.
@@ -139,10 +145,11 @@ impl TokenRecord {
     /// # Errors
     /// [`RecordError`] if it is anything but a record.
     pub fn from_json(content: &[u8]) -> Result<Self, RecordError> {
-        serde_json::from_slice(content).map_err(RecordError)
+        Format::V1.check(format_args!("the token's record in {TOKEN_DIRECTORY}"), content)?;
+        serde_json::from_slice(content).map_err(RecordError::Invalid)
     }
 
-    /// The content of its file.
+    /// The content of its file, without a version marker: the first release rejects unknown fields.
     #[must_use]
     pub fn to_json(&self) -> Vec<u8> {
         let mut text = serde_json::to_vec_pretty(self).expect("a record holds strings and a number only");
@@ -357,6 +364,17 @@ mod tests {
         let mut prolonged = token();
         prolonged.expires += 1;
         assert!(!read.belongs_to(&prolonged));
+    }
+
+    #[test]
+    fn a_record_may_have_unknown_fields_but_no_newer_format() {
+        let record = TokenRecord::of(&token(), "hp2", "hp1");
+        let text = String::from_utf8(record.to_json()).unwrap();
+        assert!(!text.contains("format_version"));
+        let with =
+            |field: &str| TokenRecord::from_json(text.replacen('{', &format!("{{{field},"), 1).as_bytes());
+        assert_eq!(with(r#""later":1"#).unwrap(), record);
+        assert!(matches!(with(r#""format_version":2"#), Err(RecordError::Newer(_))));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::{
 };
 
 use guest_core::{Vmid, command_line::Files};
+use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +25,9 @@ use crate::{
 const SOON: Duration = Duration::from_secs(3);
 /// The most of QEMU's error output that is told.
 const STDERR_MAX: usize = 4096;
+
+/// The file with [`Facts`] in a VM's run directory.
+pub(crate) const FACTS: &str = "facts.json";
 
 /// What must be known of a process when it is found again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -217,8 +221,8 @@ pub(crate) fn stderr(directory: &std::path::Path) -> String {
 
 /// Writes down what must be known when the process is found again.
 pub(crate) fn store(directory: &std::path::Path, facts: &Facts) -> Result<(), Error> {
-    let path = directory.join("facts.json");
-    let text = serde_json::to_vec(facts).expect("strings and numbers are JSON");
+    let path = directory.join(FACTS);
+    let text = serde_json::to_vec(&Format::V1.marked(facts)).expect("strings and numbers are JSON");
     let staged = path.with_extension("new");
     let written = std::fs::write(&staged, text).and_then(|()| std::fs::rename(&staged, &path));
     written.map_err(Error::file(path))
@@ -226,6 +230,6 @@ pub(crate) fn store(directory: &std::path::Path, facts: &Facts) -> Result<(), Er
 
 /// What was written down; nothing special if that cannot be read.
 pub(crate) fn load(directory: &std::path::Path) -> Facts {
-    let bytes = std::fs::read(directory.join("facts.json")).unwrap_or_default();
+    let bytes = std::fs::read(directory.join(FACTS)).unwrap_or_default();
     serde_json::from_slice(&bytes).unwrap_or_default()
 }

@@ -138,6 +138,9 @@ impl Eyes {
         } else {
             self.tree.files(&self.last.files, &self.last.mistakes).await?
         };
+        for newer in files.newer().filter(|newer| self.last.files.check_format(&newer.file).is_ok()) {
+            tracing::error!("{newer}");
+        }
         self.version = version;
         let nodes: BTreeSet<String> = votes.nodes.iter().map(|node| node.name.clone()).collect();
         let worst = ring.detection_worst_case.and_then(|time| time.try_into().ok());

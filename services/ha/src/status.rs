@@ -79,7 +79,12 @@ impl View {
             nodes,
             takeover: duration(times::takeover(slowest)),
             ring_worst_case: duration(seen.ring_worst_case),
-            mistakes: seen.mistakes.values().cloned().collect(),
+            mistakes: seen
+                .mistakes
+                .values()
+                .cloned()
+                .chain(seen.files.newer().map(|newer| newer.to_string()))
+                .collect(),
         }
     }
 

@@ -3,6 +3,8 @@
 //! Source: spec `totem.md`, 4.6. A missing file counts as sequence 0, which the join messages of the other members raise.
 //! A damaged one tells that there were rings: it goes on from the seconds since 1970, far above what rings can have used.
 //! So a broken disk never keeps a node out, and leads to no ring id that was used before.
+//!
+//! This layout, which is corosync's, is format 1. A later format must be a JSON object with a `format_version`.
 
 use std::{
     fs::{self, File},
@@ -12,6 +14,7 @@ use std::{
 };
 
 use membership_core::srp::message::RING_SEQ_STORED_MAX;
+use quorate_state::Format;
 use quorate_types::NodeId;
 
 /// Where one node's ring sequence is kept.
@@ -36,12 +39,13 @@ impl RingIdFile {
     /// The stored sequence; 0 if there is none, the time in seconds if the file is damaged.
     ///
     /// # Errors
-    /// Whatever reading fails with, other than a missing file.
+    /// Whatever reading fails with, other than a missing file; a file of a newer release.
     pub fn load(&self) -> io::Result<u64> {
         match fs::read(&self.path) {
             Ok(bytes) => match <[u8; 8]>::try_from(bytes.as_slice()).map(u64::from_le_bytes) {
                 Ok(sequence) if sequence <= RING_SEQ_STORED_MAX => Ok(sequence),
                 _ => {
+                    Format::V1.check(self.path.display(), &bytes).map_err(io::Error::other)?;
                     let sequence = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
                     tracing::warn!(path = %self.path.display(), length = bytes.len(), sequence, "ring id file is damaged, going on from the clock");
                     Ok(sequence)
@@ -106,5 +110,13 @@ mod tests {
         file.store(0x1234).expect("writable");
         fs::write(file.path(), [1, 2, 3]).expect("writable");
         assert!(file.load().expect("readable") > 0x1234);
+    }
+
+    #[test]
+    fn a_file_of_a_newer_release_is_not_taken_for_damage() {
+        let (_dir, file) = file();
+        fs::write(file.path(), r#"{"format_version":2,"sequence":9}"#).expect("writable");
+        let error = file.load().expect_err("newer").to_string();
+        assert!(error.contains("ringid_3 was written by a newer version"), "{error}");
     }
 }

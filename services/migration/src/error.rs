@@ -14,6 +14,9 @@ pub(crate) enum Error {
         /// What the operating system said.
         source: std::io::Error,
     },
+    /// The journal is from a newer release.
+    #[error(transparent)]
+    Newer(#[from] quorate_state::Newer),
     /// The node's key and certificates.
     #[error("cannot use the certificate of this node in {}; is it a member of a cluster?", path.display())]
     Identity {

@@ -79,7 +79,10 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         config: daemon.node.clone(),
         peers: peer::Peers::new(&daemon.root, local.clone()),
         running: source::Running::default(),
-        incoming: incoming::Incoming::open(&daemon.state_dir())?,
+        incoming: incoming::Incoming::open(&daemon.state_dir()).map_err(|error| match error {
+            error::Error::Newer(_) => Failure::configuration(error),
+            error => error.into(),
+        })?,
         local,
         metrics: daemon.metrics.register(metrics::MigrationMetrics::register),
         volumes: OnceLock::new(),

@@ -95,7 +95,8 @@ impl Kept {
             Err(status) if status.code() == Code::NotFound => return Ok(None),
             Err(status) => return Err(status),
         };
-        let is_ours = Record::parse(&file.content).is_ok_and(|record| record.id == self.record.id);
+        let is_ours =
+            parse(self.record.vmid, &file.content)?.is_some_and(|record| record.id == self.record.id);
         Ok(file.entry.filter(|_| is_ours).map(|entry| entry.version))
     }
 }
@@ -126,10 +127,18 @@ async fn read(local: &Local, vmid: u32, linearizable: bool) -> Result<Option<Rec
     let get = GetRequest { path: Record::path(vmid), linearizable };
     let limit = if linearizable { WRITE } else { READ };
     match local.config().get(deadline(get, limit)).await {
-        Ok(answer) => Ok(Record::parse(&answer.into_inner().content).ok()),
+        Ok(answer) => parse(vmid, &answer.into_inner().content),
         Err(status) if status.code() == Code::NotFound => Ok(None),
         Err(status) => Err(status),
     }
+}
+
+/// `None` if the record is damaged; FAILED_PRECONDITION if it is from a newer release.
+fn parse(vmid: u32, content: &[u8]) -> Result<Option<Record>, Status> {
+    Record::of_guest(vmid, content).map_err(|error| {
+        let (message, path) = (error.to_string(), [("path", error.file)]);
+        quorate_daemon::status::error(Code::FailedPrecondition, quorate_state::REASON_NEWER, message, path)
+    })
 }
 
 fn aside(id: &str) -> String {

@@ -33,7 +33,10 @@ pub enum ArchiveError {
     /// It cannot be read or written.
     #[error("it cannot be read or written as a tar archive")]
     Io(#[from] io::Error),
-    /// It is of another kind, or a later version.
+    /// It is from a newer release.
+    #[error(transparent)]
+    Newer(#[from] quorate_state::Newer),
+    /// It is of another kind.
     #[error("it is no backup of a tree: {0}")]
     NoBackup(String),
     /// It is damaged.
@@ -54,6 +57,12 @@ pub(super) struct Manifest {
     /// Of the tree, in hex.
     pub(super) checksum: String,
     entries: BTreeMap<String, Line>,
+}
+
+/// The field that the manifests of all releases have.
+#[derive(Deserialize)]
+struct Versioned {
+    format: u64,
 }
 
 /// What the manifest says of an entry.
@@ -156,6 +165,14 @@ pub(super) fn read(input: impl Read) -> Result<(Manifest, Copy), ArchiveError> {
 fn read_manifest(entry: impl Read) -> Result<Manifest, ArchiveError> {
     let mut json = Vec::new();
     entry.take(MANIFEST_MAX).read_to_end(&mut json)?;
+    // The version comes first: the other fields of a newer manifest need not parse.
+    if let Ok(Versioned { format: found }) = serde_json::from_slice(&json)
+        && found > u64::from(FORMAT)
+    {
+        return Err(
+            quorate_state::Newer { file: "the backup".to_owned(), found, supported: FORMAT.into() }.into()
+        );
+    }
     let manifest: Manifest = serde_json::from_slice(&json)
         .map_err(|error| ArchiveError::NoBackup(format!("{MANIFEST} cannot be read: {error}")))?;
     if manifest.format != FORMAT {
@@ -266,5 +283,15 @@ mod tests {
         drop(archive);
         let error = read(&out[..]).unwrap_err().to_string();
         assert!(error.contains("does not begin with MANIFEST.json"), "{error}");
+    }
+
+    #[test]
+    fn a_backup_of_a_newer_release_is_rejected_by_its_version() {
+        let mut out = Vec::new();
+        let mut archive = tar::Builder::new(&mut out);
+        append(&mut archive, MANIFEST, EntryType::Regular, 0, br#"{"format":2,"entries":[]}"#).unwrap();
+        drop(archive);
+        let error = read(&out[..]).unwrap_err().to_string();
+        assert!(error.contains("it has format 2, this release supports up to 1; install"), "{error}");
     }
 }

@@ -253,6 +253,7 @@ fn links(
 /// # Errors
 /// UNAVAILABLE if configd does not answer: without it nothing can be done.
 pub(super) async fn in_cluster(node: &ThisNode, what: &str, checks: &mut Checks) -> Result<(), Status> {
+    super::join::pending::Pending::check_format(&node.root)?;
     if let Some(Pending { cluster }) = Pending::read(&node.root)? {
         let why = format!(
             "this node is separated from cluster '{cluster}' in part; complete that with 'pvecm separate'"

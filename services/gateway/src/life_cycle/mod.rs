@@ -52,6 +52,7 @@ pub mod separate;
 pub mod space;
 mod ssh_keys;
 pub mod standing;
+pub(crate) mod state_file;
 pub mod token;
 pub mod view;
 pub mod withdraw;

@@ -9,6 +9,7 @@ use quorate_daemon::{client::deadline, status, telemetry::chain};
 use quorate_proto::gateway::v1::{
     GetClusterRequest, VerifyMembershipResponse, cluster_service_client::ClusterServiceClient,
 };
+use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -39,11 +40,14 @@ impl Denial {
 
     /// One that cannot be read is none: the others are asked again.
     fn read(path: &Path) -> Option<Self> {
-        serde_json::from_slice(&files::read(path).ok().flatten()?).ok()
+        Format::V1.parse(path.display(), &files::read(path).ok().flatten()?).ok()
     }
 
     fn store(&self, path: &Path) {
-        let text = serde_json::to_vec(self).expect("texts and numbers can be written");
+        if let Err(error) = Format::V1.check_file(path) {
+            return tracing::error!(%error, "this node cannot remember that it was removed");
+        }
+        let text = serde_json::to_vec(&Format::V1.marked(self)).expect("texts and numbers can be written");
         if let Err(error) = files::replace(path, &text, files::PUBLIC) {
             tracing::error!(error = chain(&error), "this node cannot remember that it was removed");
         }
@@ -127,5 +131,16 @@ mod tests {
         assert!(denial.holds("old", 6));
         assert!(!denial.holds("new", 1));
         assert!(!denial.holds("old", 7));
+    }
+
+    #[test]
+    fn a_denial_of_a_newer_release_is_not_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FILE);
+        let newer = r#"{"format_version":2,"by":"n1","config_version":7,"certificate":"old"}"#;
+        std::fs::write(&path, newer).unwrap();
+        assert!(Denial::read(&path).is_none());
+        Denial { by: "n2".into(), config_version: 8, certificate: "old".into() }.store(&path);
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), newer);
     }
 }

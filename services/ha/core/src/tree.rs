@@ -9,6 +9,7 @@ use std::{
 };
 
 use guest_core::{Lease, lease};
+use quorate_state::{Format, Newer};
 
 use crate::{
     groups::{self, Groups},
@@ -107,6 +108,20 @@ impl Files {
     pub fn agent(&self, node: &str) -> Option<(AgentStatus, u64)> {
         let file = self.0.get(&status::agent_path(node))?;
         Some((status::parse(&file.text)?, file.version))
+    }
+
+    /// Checks that a status file is not from a newer release.
+    ///
+    /// # Errors
+    /// [`Newer`].
+    pub fn check_format(&self, path: &str) -> Result<(), Newer> {
+        Format::V1.check(path, self.text(path).as_bytes())
+    }
+
+    /// The status files that are from a newer release.
+    pub fn newer(&self) -> impl Iterator<Item = Newer> {
+        let is_status = |path: &&String| *path == status::MANAGER || path.ends_with("/lrm_status");
+        self.0.keys().filter(is_status).filter_map(|path| self.check_format(path).err())
     }
 
     /// Nodes whose agents have a file.

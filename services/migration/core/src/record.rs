@@ -1,5 +1,6 @@
 //! What the cluster's tree keeps of a migration: `migrations/VMID.json`, one file for each guest on its way.
 
+use quorate_state::{Format, Newer};
 use serde::{Deserialize, Serialize};
 
 /// How far a migration has come.
@@ -71,8 +72,14 @@ pub struct Record {
 
 /// The file holds no migration.
 #[derive(Debug, thiserror::Error)]
-#[error("the record of a migration cannot be read")]
-pub struct RecordError(#[from] serde_json::Error);
+pub enum RecordError {
+    /// It is damaged.
+    #[error("the record of a migration cannot be read")]
+    Invalid(#[from] serde_json::Error),
+    /// It is from a newer release.
+    #[error(transparent)]
+    Newer(#[from] Newer),
+}
 
 impl Record {
     /// Where it lies in the tree.
@@ -86,7 +93,17 @@ impl Record {
     /// # Errors
     /// [`RecordError`] if it is none.
     pub fn parse(content: &[u8]) -> Result<Self, RecordError> {
+        Format::V1.check("the migration record", content)?;
         Ok(serde_json::from_slice(content)?)
+    }
+
+    /// Reads a guest's record; `None` if it is damaged.
+    ///
+    /// # Errors
+    /// [`Newer`]: it may say that the migration is committed, so it must not count as missing.
+    pub fn of_guest(vmid: u32, content: &[u8]) -> Result<Option<Self>, Newer> {
+        Format::V1.check(Self::path(vmid), content)?;
+        Ok(serde_json::from_slice(content).ok())
     }
 
     /// The file's content.
@@ -141,5 +158,16 @@ mod tests {
         fn no_bytes_make_the_parser_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = Record::parse(&bytes);
         }
+    }
+
+    #[test]
+    fn a_newer_record_is_an_error_and_unknown_fields_are_not() {
+        let text = String::from_utf8(record().encode()).unwrap();
+        let with = |field: &str| text.replacen('{', &format!("{{{field},"), 1).into_bytes();
+        assert_eq!(Record::of_guest(100, &with(r#""later":1"#)), Ok(Some(record())));
+        assert_eq!(Record::of_guest(100, b"{"), Ok(None));
+        let newer = with(r#""format_version":2"#);
+        assert_eq!(Record::of_guest(100, &newer).unwrap_err().file, "migrations/100.json");
+        assert!(matches!(Record::parse(&newer), Err(RecordError::Newer(_))));
     }
 }

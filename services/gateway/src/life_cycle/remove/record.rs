@@ -1,6 +1,7 @@
 //! What the tree keeps of a node that was removed, in `priv/removed/NAME-VERSION`: `removed.json`, this record, and `node`, its
 //! former directory. VERSION is the `totem.config_version` without it, so that a name can come and go again.
 
+use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -74,7 +75,7 @@ pub async fn all(tree: &Tree) -> Result<Vec<(String, u64, Removed)>, Status> {
             continue;
         }
         let Some(file) = tree.read(&entry.path).await? else { continue };
-        match serde_json::from_slice(&file.content) {
+        match Format::V1.parse(&entry.path, &file.content) {
             Ok(removed) => found.push((entry.path, file.version, removed)),
             Err(error) => tracing::warn!(path = entry.path, %error, "not the record of a removed node"),
         }

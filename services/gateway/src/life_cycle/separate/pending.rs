@@ -3,12 +3,13 @@
 use std::{path::PathBuf, time::Duration};
 
 use quorate_daemon::{Root, status};
+use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::super::{ThisNode, local::file_failed};
+use super::super::{ThisNode, local::file_failed, state_file};
 use crate::files;
 
 const FILE: &str = "separating.json";
@@ -18,7 +19,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// That this node leaves its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Pending {
     /// Name of the cluster; empty if its corosync.conf could not be read.
     pub cluster: String,
@@ -34,6 +34,7 @@ impl Pending {
     /// # Errors
     /// INTERNAL if the file cannot be written.
     pub fn write(&self, root: &Root) -> Result<(), Status> {
+        // No version marker: the first release rejects unknown fields.
         let text = serde_json::to_vec(self).expect("a text can be written");
         files::replace(&Self::path(root), &text, files::PRIVATE).map_err(|error| file_failed(&error))
     }
@@ -41,11 +42,12 @@ impl Pending {
     /// The separation under way; `None` if there is none.
     ///
     /// # Errors
-    /// INTERNAL or DATA_LOSS if the file cannot be read.
+    /// INTERNAL or DATA_LOSS if the file cannot be read; FAILED_PRECONDITION if it is from a newer release.
     pub fn read(root: &Root) -> Result<Option<Self>, Status> {
         let Some(text) = files::read(&Self::path(root)).map_err(|error| file_failed(&error))? else {
             return Ok(None);
         };
+        Format::V1.check(Self::path(root).display(), &text).map_err(state_file::newer)?;
         serde_json::from_slice(&text).map(Some).map_err(|error| {
             let message = format!("{} cannot be read: {error}", Self::path(root).display());
             status::error(Code::DataLoss, "SEPARATION_NOTE_DAMAGED", message, [("", ""); 0])
@@ -104,5 +106,20 @@ mod tests {
         assert_eq!(Pending::read(&root).unwrap(), Some(note));
         Pending::remove(&root).unwrap();
         assert_eq!(Pending::read(&root).unwrap(), None);
+    }
+
+    #[test]
+    fn unknown_fields_are_ignored_and_a_newer_format_is_rejected() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let path = Pending::path(&root);
+        files::replace(&path, br#"{"cluster":"lab","later":1}"#, files::PRIVATE).unwrap();
+        Pending::read(&root).unwrap().unwrap().write(&root).unwrap();
+        assert!(!std::fs::read_to_string(&path).unwrap().contains("format_version"));
+
+        std::fs::write(&path, r#"{"format_version":2}"#).unwrap();
+        let rejected = Pending::read(&root).unwrap_err();
+        assert_eq!(status::reason(&rejected).unwrap().reason, "STATE_FORMAT_NEWER");
+        assert!(rejected.message().contains(FILE), "{rejected}");
     }
 }

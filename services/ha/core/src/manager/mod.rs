@@ -97,6 +97,10 @@ impl Manager {
     /// succeeds does not matter here: the next round sees.
     pub fn round(&mut self, now: Moment, files: &Files, around: &Around) -> Vec<Edit> {
         self.see(now, files);
+        // A decision based on a misread file could run a guest twice. A newer node's manager takes over.
+        if files.newer().next().is_some() {
+            return Vec::new();
+        }
         let old = files.manager();
         let resources = files.resources().all();
         let has_work = !resources.is_empty() || !old.service_status.is_empty();
