@@ -20,7 +20,7 @@ HAS_NEXTEST = $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 .PHONY: help demo install package check test test-long programs build release deps deps-demo deps-lint deps-test format \
-    lint unit docs licences simulate suites python browser monitoring kernel cluster interop test-package test-install \
+    lint unit quick-unit docs licences simulate suites python browser monitoring kernel cluster interop test-package test-install \
     test-demo bench bench-short web clean
 
 help: ## List the targets
@@ -38,7 +38,7 @@ package: release ## Build the Debian package into the target directory
 	scripts/package
 
 check: ## The quick check: format, lints, unit tests, a few seeds
-	$(MAKE) -j1 format lint unit simulate SEEDS=1..10
+	$(MAKE) -j1 format lint quick-unit simulate SEEDS=1..10
 
 test: deps-test ## Everything that a change must pass
 	$(MAKE) -j1 format lint unit docs licences simulate cluster
@@ -85,6 +85,13 @@ unit: build ## Run all tests but those with whole nodes or the kernel VM
 	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E 'not ($(NODES)) & not package(kernel-tests)', \
 	    $(CARGO) test $(FLAGS) --tests $(addprefix --exclude ,$(NODE_PACKAGES) kernel-tests) && \
 	    $(CARGO) test --locked --lib $(addprefix -p ,$(NODE_PACKAGES)))
+
+# The tests beside the code, and the style tests. Those of faults search long histories.
+quick-unit: deps
+	$(if $(HAS_NEXTEST), \
+	    $(CARGO) nextest run $(FLAGS) --lib --exclude faults --test-threads 4, \
+	    $(CARGO) test $(FLAGS) --lib --exclude faults)
+	$(CARGO) test --locked -p style-tests -p checklist --test '*'
 
 docs: deps ## Run the doc tests and build the API documentation; broken links are errors
 	$(CARGO) test $(FLAGS) --doc
