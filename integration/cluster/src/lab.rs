@@ -1,6 +1,11 @@
 //! Nodes for one test, gone at its end.
 
-use std::{collections::BTreeMap, path::PathBuf, thread, time::Duration};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
 
 use playground::{Mode, Node, Playground, Setup};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -35,6 +40,14 @@ impl Lab {
         let playground = Playground::up(&directory(), &setup).await;
         let playground = playground.unwrap_or_else(|error| panic!("no playground: {error}"));
         Self { playground, _turn: turn }
+    }
+
+    /// Sets up nodes that use the programs in `bin_dir`, and starts none of them.
+    pub async fn stopped(setup: &Setup, bin_dir: &Path) -> Self {
+        let turn = LABS.acquire().await.expect("the semaphore is never closed");
+        let playground = Playground::create(&directory(), setup);
+        let playground = playground.unwrap_or_else(|error| panic!("no playground: {error}"));
+        Self { playground: playground.with_bin_dir(bin_dir), _turn: turn }
     }
 
     /// Starts nodes with these names, each in a network namespace of its own with an interface in each of these networks. They

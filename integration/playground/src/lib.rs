@@ -59,5 +59,5 @@ pub use error::Error;
 pub use interrupt::{Interrupt, Interrupts};
 pub use node::Node;
 pub use plan::{Groups, GroupsError, Mode, NETWORKS, Setup};
-pub use playground::Playground;
+pub use playground::{Playground, bin_dir};
 pub use report::{NodeReport, report};

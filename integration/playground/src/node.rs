@@ -51,6 +51,12 @@ impl Node {
         Self { plan: plan.clone(), own: own.clone(), root, bin_dir: bin_dir.to_owned() }
     }
 
+    /// The same node with the programs of another directory, such as those of another release. Running daemons are not affected.
+    #[must_use]
+    pub fn with_bin_dir(&self, bin_dir: &Path) -> Self {
+        Self { bin_dir: bin_dir.to_owned(), ..self.clone() }
+    }
+
     /// Its name, such as `hp1`.
     #[must_use]
     pub fn name(&self) -> &str {

@@ -55,14 +55,8 @@ impl Playground {
         setup: &Setup,
         interrupted: impl Future<Output = Interrupt>,
     ) -> Result<Self, Error> {
-        let dir = dir.canonicalize().map_err(Error::file("find", dir))?;
-        if Plan::exists(&dir) {
-            return Err(Error::Exists { dir });
-        }
-        let plan = Plan::new(&dir, setup)?;
-        let playground = Self::of(dir, plan)?;
+        let playground = Self::planned(dir, setup)?;
         // From here on, what lies in the nodes' roots was made by this call.
-        playground.refuse_leftovers()?;
         let started = async {
             playground.plan.store(&playground.dir)?;
             playground.start_all().await
@@ -79,6 +73,35 @@ impl Playground {
                 Err(Error::Left { error: error.into(), dir: playground.dir, source: source.into() })
             }
         }
+    }
+
+    /// Sets up an existing directory and the networks, but starts no node.
+    ///
+    /// # Errors
+    /// [`Error`]; [`Playground::down`] on the opened directory removes what was created.
+    pub fn create(dir: &Path, setup: &Setup) -> Result<Self, Error> {
+        let playground = Self::planned(dir, setup)?;
+        playground.plan.store(&playground.dir)?;
+        network::create(&playground.plan)?;
+        Ok(playground)
+    }
+
+    /// Plans a playground in an unused directory; writes nothing.
+    fn planned(dir: &Path, setup: &Setup) -> Result<Self, Error> {
+        let dir = dir.canonicalize().map_err(Error::file("find", dir))?;
+        if Plan::exists(&dir) {
+            return Err(Error::Exists { dir });
+        }
+        let plan = Plan::new(&dir, setup)?;
+        let playground = Self::of(dir, plan)?;
+        playground.refuse_leftovers()?;
+        Ok(playground)
+    }
+
+    /// The same playground with the programs of another directory; see [`Node::with_bin_dir`].
+    #[must_use]
+    pub fn with_bin_dir(&self, bin_dir: &Path) -> Self {
+        Self { nodes: self.nodes.iter().map(|node| node.with_bin_dir(bin_dir)).collect(), ..self.clone() }
     }
 
     fn refuse_leftovers(&self) -> Result<(), Error> {
@@ -208,7 +231,10 @@ impl Playground {
 }
 
 /// Where the programs lie: `QUORATE_BIN_DIR`, else next to this one. A test lies one level deeper.
-fn bin_dir() -> Result<PathBuf, Error> {
+///
+/// # Errors
+/// [`Error::File`] if this program's own path is unknown.
+pub fn bin_dir() -> Result<PathBuf, Error> {
     if let Some(dir) = env::var_os("QUORATE_BIN_DIR") {
         return Ok(dir.into());
     }
