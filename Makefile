@@ -15,7 +15,7 @@ FLAGS := --workspace --locked
 NODE_PACKAGES := cluster-tests compat-tests faults guest-tests interop-tests
 space := $(subst ,, )
 NODES := kind(test) & package(/^($(subst $(space),|,$(NODE_PACKAGES)))$$/)
-HAS_NEXTEST = $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
+HAS_NEXTEST = $(shell PATH="$(PATH)" $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
