@@ -1,6 +1,9 @@
 //! `qm snapshot`, `listsnapshot`, `delsnapshot`, `rollback`.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use jiff::Timestamp;
 use quorate_daemon::client::deadline;
@@ -120,32 +123,37 @@ impl From<api::Snapshot> for Snapshot {
     }
 }
 
+/// The deepest indentation; it keeps the output linear in the number of snapshots.
+const INDENT_MAX: usize = 100;
+
 /// Each below the one that it comes from; `current` is the machine as it is.
 fn tree(snapshots: &[Snapshot], current: &str) -> String {
+    let known: BTreeSet<&str> = snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
+    // The children of each snapshot, where `None` is the machine itself. Those of one that is gone are roots.
+    let mut children: BTreeMap<&str, Vec<Option<&Snapshot>>> = BTreeMap::new();
+    let entries = snapshots.iter().map(|snapshot| (snapshot.parent.as_str(), Some(snapshot)));
+    for (parent, entry) in entries.chain([(current, None)]) {
+        children.entry(known.get(parent).copied().unwrap_or_default()).or_default().push(entry);
+    }
     let mut text = String::new();
-    branch(snapshots, current, "", 0, &mut text);
+    // The roots sort first. What is left after them has parents that form a cycle.
+    while let Some((_, roots)) = children.pop_first() {
+        let mut stack: Vec<_> = roots.into_iter().rev().map(|entry| (entry, 0)).collect();
+        while let Some((entry, depth)) = stack.pop() {
+            let Some(snapshot) = entry else {
+                text.push_str(&line(depth, "current", "You are here!"));
+                continue;
+            };
+            let time =
+                i64::try_from(snapshot.snaptime).ok().and_then(|time| Timestamp::from_second(time).ok());
+            let description = snapshot.description.replace('\n', " ");
+            let rest = format!("{} {description}", time.map(local).unwrap_or_default());
+            text.push_str(&line(depth, &snapshot.name, &rest));
+            let below = children.remove(snapshot.name.as_str()).unwrap_or_default();
+            stack.extend(below.into_iter().rev().map(|entry| (entry, INDENT_MAX.min(depth + 1))));
+        }
+    }
     text
-}
-
-fn branch(snapshots: &[Snapshot], current: &str, parent: &str, depth: usize, text: &mut String) {
-    // What comes from a snapshot that is gone stands at the beginning.
-    let comes_from = |name: &str| {
-        let is_known = snapshots.iter().any(|snapshot| snapshot.name == name);
-        parent == if is_known { name } else { "" }
-    };
-    for child in snapshots.iter().filter(|snapshot| comes_from(&snapshot.parent)) {
-        let time = i64::try_from(child.snaptime).ok().and_then(|time| Timestamp::from_second(time).ok());
-        let description = child.description.replace('\n', " ");
-        text.push_str(&line(
-            depth,
-            &child.name,
-            &format!("{} {description}", time.map(local).unwrap_or_default()),
-        ));
-        branch(snapshots, current, &child.name, depth + 1, text);
-    }
-    if comes_from(current) {
-        text.push_str(&line(depth, "current", "You are here!"));
-    }
 }
 
 fn line(depth: usize, name: &str, rest: &str) -> String {
@@ -171,5 +179,20 @@ mod tests {
             text.lines().map(|line| line.trim_end_matches(" You are here!").trim_end()).collect();
         assert_eq!(names, ["`-> a", " `-> b", "  `-> current", " `-> c"]);
         assert_eq!(tree(&[], ""), "`-> current              You are here!\n");
+    }
+
+    #[test]
+    fn a_long_chain_is_listed_whole_in_linear_space_even_if_it_is_a_cycle() {
+        const COUNT: usize = 40_000;
+        let snapshot = |number: usize| Snapshot {
+            name: format!("s{number}"),
+            parent: format!("s{}", (number + 1) % COUNT),
+            snaptime: u64::MAX,
+            description: String::new(),
+            vmstate: false,
+        };
+        let text = tree(&(0..COUNT).map(snapshot).collect::<Vec<_>>(), "s0");
+        assert_eq!(text.lines().count(), COUNT + 1);
+        assert!(text.lines().all(|line| line.len() < INDENT_MAX + 50));
     }
 }
