@@ -13,4 +13,5 @@ mod networks;
 mod ownership;
 mod refused_moves;
 mod sessions;
+mod volumes;
 mod watching;

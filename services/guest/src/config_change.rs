@@ -1,6 +1,6 @@
 //! Create, set, unlock, destroy: what changes a configuration.
 
-use std::{fmt::Write as _, sync::Arc};
+use std::{collections::BTreeSet, fmt::Write as _, sync::Arc};
 
 use guest_core::{
     Drive, Kind, VmConfig, Vmid, VolumeId,
@@ -9,6 +9,7 @@ use guest_core::{
     keys,
     network::{self, Card},
     property,
+    references::{self, Target},
 };
 use quorate_proto::{
     config::v1::transact_operation::{Delete, Operation},
@@ -20,7 +21,6 @@ use crate::{
     error::Error,
     guests::{Guests, Read},
     life_cycle::check_lock,
-    storage::volumes_of,
     tree::{INFO, is_version_mismatch},
 };
 
@@ -93,7 +93,7 @@ impl Guests {
             Err(error) => Err(error),
         };
         if let Err(error) = written {
-            self.take_back(&made).await;
+            self.discard_new(&made).await;
             let _ = self.tree.delete(&path, version).await;
             return Err(error);
         }
@@ -115,14 +115,6 @@ impl Guests {
         Ok(())
     }
 
-    async fn take_back(&self, made: &[VolumeId]) {
-        for volume in made {
-            if let Err(error) = self.free(volume).await {
-                tracing::warn!(%volume, %error, "left behind");
-            }
-        }
-    }
-
     /// A value with what is to be made for it: a new disk, an address of a card.
     async fn completed(
         &self,
@@ -142,7 +134,7 @@ impl Guests {
             .map_err(|source| guest_core::command_line::ReadError::Drive { slot, source })?;
         let Medium::New { storage, size } = &drive.medium else {
             if let Some(volume) = drive.volume() {
-                self.volume(volume).await?;
+                self.checked(volume).await?;
             }
             return Ok(drive.to_string());
         };
@@ -182,6 +174,13 @@ impl Guests {
         }
         check_lock(vmid, &read.config, skip_lock)?;
         let runs = self.runs(vmid);
+        let template = entries.iter().rfind(|entry| entry.key == "template");
+        let deletes_template = delete.iter().any(|key| key == "template").then_some(false);
+        if let Some(is_template) =
+            template.and_then(|entry| property::boolean(entry.value.trim())).or(deletes_template)
+        {
+            self.check_template_change(vmid, &read.config, is_template).await?;
+        }
         let mut made = Vec::new();
         let mut completed = Vec::new();
         for ConfigEntry { key, value } in entries {
@@ -192,18 +191,17 @@ impl Guests {
             match value {
                 Ok(value) => completed.push((key.as_str(), value)),
                 Err(error) => {
-                    self.take_back(&made).await;
+                    self.discard_new(&made).await;
                     return Err(error);
                 }
             }
         }
-        delete.iter().for_each(|key| remove(&mut read.config, key, runs));
-        completed.iter().for_each(|(key, value)| set(&mut read.config, key, value, runs));
+        change(&mut read.config, &completed, delete, runs);
         let pending = read.config.pending_keys();
         let text = read.config.to_string();
         let digest = digest(text.as_bytes());
         if let Err(error) = self.write(vmid, &read, text).await {
-            self.take_back(&made).await;
+            self.discard_new(&made).await;
             return Err(error);
         }
         Ok(Changed { pending, digest })
@@ -250,35 +248,26 @@ impl Guests {
         if read.config.flag("protection") {
             return Err(Error::Protected(vmid.get()));
         }
-        let mut volumes: Vec<VolumeId> =
-            volumes_of(&read.config).into_iter().filter(|volume| volume.owner() == Some(vmid)).collect();
-        if unreferenced {
-            volumes.extend(self.unreferenced(vmid, &volumes).await?);
+        let mut volumes = BTreeSet::new();
+        for reference in references::all(&read.config).into_iter().filter(|one| one.owner() == Some(vmid)) {
+            let Target::Volume(volume) = &reference.target else {
+                let remedy = "delete that volume yourself, and remove its line from the configuration";
+                return Err(self.unsupported(&reference, remedy).await);
+            };
+            volumes.insert(volume.without_base());
         }
+        if unreferenced {
+            volumes.extend(self.unreferenced(vmid).await?);
+        }
+        let volumes: Vec<VolumeId> = volumes.into_iter().collect();
+        self.check_removable(vmid, &volumes).await?;
         // First the configuration: a guest without disks could not be told from one whose disks are lost.
         let delete = Delete { path: self.file_of(read.kind, vmid), expected_version: Some(read.version) };
         self.tree.transact(vec![Operation::Delete(delete)]).await?;
-        let mut freed = Vec::new();
-        for volume in volumes {
-            match self.free(&volume).await {
-                Ok(true) => freed.push(volume.to_string()),
-                Ok(false) => {}
-                Err(error) => tracing::error!(%volume, %error, "left behind"),
-            }
-        }
         self.changed(vmid);
+        let (freed, reasons) = self.free_and_report(&volumes).await;
         self.tree.log(INFO, format!("guest {vmid} was removed")).await;
-        Ok(freed)
-    }
-
-    async fn unreferenced(&self, vmid: Vmid, known: &[VolumeId]) -> Result<Vec<VolumeId>, Error> {
-        let mut found = Vec::new();
-        for storage in self.storages().await?.into_iter().filter(|storage| storage.active) {
-            let volumes = self.volumes(&storage.name, Some(vmid)).await?;
-            found.extend(volumes.into_iter().filter_map(|volume| volume.volume_id.parse().ok()));
-        }
-        found.retain(|volume| !known.contains(volume));
-        Ok(found)
+        if reasons.is_empty() { Ok(freed) } else { Err(Error::VolumesLeft { vmid: vmid.get(), reasons }) }
     }
 }
 
@@ -299,47 +288,27 @@ pub(crate) fn exists(vmid: Vmid, node: &str, status: tonic::Status) -> Error {
     }
 }
 
-fn set(config: &mut VmConfig, key: &str, value: &str, runs: bool) {
-    if runs && !keys::takes_effect_at_once(key) {
-        return config.set_pending(key, value);
+/// Removes and sets keys. A volume that loses its line stays the guest's as `unusedN`, unless that entry is removed.
+fn change(config: &mut VmConfig, entries: &[(&str, String)], delete: &[String], runs: bool) {
+    let deleted: BTreeSet<&str> = delete.iter().map(String::as_str).collect();
+    let mut former = references::active(config);
+    former.retain(|reference| !(reference.is_unused() && deleted.contains(reference.key.as_str())));
+    let waits = |key: &str| runs && !keys::takes_effect_at_once(key);
+    for key in delete {
+        if waits(key) { config.remove_pending(key) } else { drop(config.remove(key)) }
     }
-    let replaced = volume_at(config, key);
-    config.set(key, value);
-    keep(config, replaced);
-}
-
-fn remove(config: &mut VmConfig, key: &str, runs: bool) {
-    if runs && !keys::takes_effect_at_once(key) {
-        return config.remove_pending(key);
+    for (key, value) in entries {
+        if waits(key) { config.set_pending(key, value) } else { config.set(key, value) }
     }
-    let replaced = volume_at(config, key);
-    config.remove(key);
-    keep(config, replaced);
+    references::keep_as_unused(config, &former);
 }
 
 /// Puts pending changes into effect; says whether there were any.
 pub(crate) fn apply_pending(config: &mut VmConfig) -> bool {
-    let slots: Vec<String> =
-        config.values().filter(|(key, _)| Slot::of(key).is_some()).map(|(key, _)| key.to_owned()).collect();
-    let before: Vec<Option<VolumeId>> = slots.iter().map(|key| volume_at(config, key)).collect();
+    let former = references::active(config);
     let any = config.apply_pending();
-    before.into_iter().for_each(|volume| keep(config, volume));
+    references::keep_as_unused(config, &former);
     any
-}
-
-/// The volume of a disk; `None` for other keys and ISO images.
-fn volume_at(config: &VmConfig, key: &str) -> Option<VolumeId> {
-    let drive = Slot::of(key).and_then(|slot| Drive::parse(slot, config.get(key)?).ok())?;
-    drive.volume().filter(|volume| !volume.is_iso()).cloned()
-}
-
-/// The volume of a disk that was taken away stays the guest's, as `unusedN`. One whose options alone were changed is in use.
-fn keep(config: &mut VmConfig, replaced: Option<VolumeId>) {
-    let Some(volume) = replaced.filter(|volume| !volumes_of(config).contains(volume)) else { return };
-    let free = (0..256).map(|number| format!("unused{number}")).find(|key| config.get(key).is_none());
-    if let Some(free) = free {
-        config.set(&free, &volume.to_string());
-    }
 }
 
 #[cfg(test)]
@@ -348,6 +317,24 @@ mod tests {
 
     fn config(text: &str) -> VmConfig {
         VmConfig::parse(text.as_bytes()).unwrap()
+    }
+
+    fn set(config: &mut VmConfig, key: &str, value: &str, runs: bool) {
+        change(config, &[(key, value.to_owned())], &[], runs);
+    }
+
+    fn remove(config: &mut VmConfig, key: &str, runs: bool) {
+        change(config, &[], &[key.to_owned()], runs);
+    }
+
+    #[test]
+    fn no_kind_of_volume_is_forgotten_unless_its_unused_entry_is_removed() {
+        let mut config = config("efidisk0: local:100/e.raw,efitype=4m\n[PENDING]\nscsi0: local:100/p.raw\n");
+        remove(&mut config, "efidisk0", false);
+        remove(&mut config, "scsi0", true);
+        assert_eq!(config.to_string(), "unused0: local:100/e.raw\nunused1: local:100/p.raw\n");
+        remove(&mut config, "unused0", false);
+        assert_eq!(config.to_string(), "unused1: local:100/p.raw\n");
     }
 
     #[test]

@@ -165,6 +165,50 @@ pub enum Error {
     /// A guest uses the volume.
     #[error("the volume '{0}' is in use by a guest that runs")]
     VolumeInUse(String),
+    /// Another guest or image needs the volume.
+    #[error("the volume '{volume}' {reason}")]
+    VolumeReferenced {
+        /// Its name.
+        volume: String,
+        /// Who needs it, and the remedy.
+        reason: String,
+    },
+    /// A template's image would be opened for writing.
+    #[error(
+        "the volume '{0}' is a template's base image and is never written to; use a clone of the template"
+    )]
+    VolumeReadOnly(String),
+    /// A command cannot handle one of a guest's volumes.
+    #[error("{key} ({volume}): {reason}")]
+    VolumeUnsupported {
+        /// The key of its line.
+        key: String,
+        /// The volume as the line spells it.
+        volume: String,
+        /// The cause, and the remedy.
+        reason: String,
+    },
+    /// Opening an image could reach a file outside its storage.
+    #[error(
+        "'{volume}' is not opened: {reason}; if you trust it, replace it with a standalone copy (qemu-img convert)"
+    )]
+    ImageUnsafe {
+        /// The volume or file.
+        volume: String,
+        /// Why.
+        reason: String,
+    },
+    /// A guest was destroyed, but not all of its volumes were deleted.
+    #[error("guest {vmid} was removed, but some of its volumes were not deleted: {}", reasons.join("; "))]
+    VolumesLeft {
+        /// The guest.
+        vmid: u32,
+        /// One for each volume.
+        reasons: Vec<String>,
+    },
+    /// The guest is a template.
+    #[error("guest {0} is a template: it does not run and its disks do not change; use a clone of it")]
+    Template(u32),
     /// A volume cannot be made or read.
     #[error("the volume '{volume}': {reason}")]
     VolumeFailed {
@@ -195,7 +239,7 @@ pub enum Error {
     /// The file system of a container that has ended is still in use.
     #[error("the file system of guest {0} is still mounted by another process of this node")]
     StillMounted(u32),
-    /// A container's configuration cannot be run.
+    /// A line of a configuration, mostly a container's, cannot be used.
     #[error("the configuration of guest {vmid} cannot be used: {key}: {reason}")]
     Container {
         /// The guest.
@@ -374,6 +418,22 @@ impl Error {
             Self::VolumeInUse(volume) => {
                 (FailedPrecondition, "VOLUME_IN_USE", vec![("volume", volume.clone())])
             }
+            Self::VolumeReferenced { volume, .. } => {
+                (FailedPrecondition, "VOLUME_REFERENCED", vec![("volume", volume.clone())])
+            }
+            Self::VolumeReadOnly(volume) => {
+                (FailedPrecondition, "VOLUME_READ_ONLY", vec![("volume", volume.clone())])
+            }
+            Self::VolumeUnsupported { key, volume, .. } => (
+                FailedPrecondition,
+                "VOLUME_UNSUPPORTED",
+                vec![("key", key.clone()), ("volume", volume.clone())],
+            ),
+            Self::ImageUnsafe { volume, .. } => {
+                (FailedPrecondition, "IMAGE_UNSAFE", vec![("volume", volume.clone())])
+            }
+            Self::VolumesLeft { vmid: id, .. } => (FailedPrecondition, "VOLUMES_LEFT", vec![vmid(id)]),
+            Self::Template(id) => (FailedPrecondition, "GUEST_IS_TEMPLATE", vec![vmid(id)]),
             Self::VolumeFailed { volume, .. } => {
                 (FailedPrecondition, "VOLUME_FAILED", vec![("volume", volume.clone())])
             }

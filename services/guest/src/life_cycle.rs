@@ -59,6 +59,7 @@ impl Guests {
         let ha = self.check_ha(vmid, how.for_ha).await?;
         let mut read = self.read_any_newest(vmid).await?;
         check_lock(vmid, &read.config, how.skip_lock)?;
+        self.check_startable(vmid, &read.config).await?;
         if read.kind == Kind::Container {
             let pid = self.start_container(vmid, read, &how, ha).await?;
             self.started(vmid, pid, began);

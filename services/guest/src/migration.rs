@@ -1,15 +1,21 @@
 //! What a migration needs of a node. Who owns a guest is decided by the replicated configuration alone, never by what a
 //! process remembers.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use guest_core::{
-    Drive, Kind, Lease, VmConfig, Vmid, VolumeId, command_line, container::Root, drive::Slot, lease,
+    Kind, Lease, VmConfig, Vmid, VolumeId, command_line, lease,
+    references::{self, Reference, Target},
 };
 use migration_core::{Record, State};
 use quorate_proto::{
     config::v1::transact_operation::{Operation, Put, Rename},
-    guest::v1::{BeginMigrationResponse, GuestVolume, StartIncomingRequest, StartIncomingResponse},
+    guest::v1::{
+        BeginMigrationResponse, GuestState, GuestVolume, StartIncomingRequest, StartIncomingResponse,
+    },
 };
 use serde_json::{Value, json};
 
@@ -20,7 +26,7 @@ use crate::{
     lease as leases,
     life_cycle::check_lock,
     machine::{self, Machine},
-    storage::volumes_of,
+    storage::is_shared,
     tree::is_version_mismatch,
 };
 
@@ -77,6 +83,7 @@ impl Guests {
         }
         // A guest whose disks cannot be found is not locked.
         let volumes = self.guest_volumes(&read.config).await?;
+        let unsupported = self.unsupported_volumes(&read.config).await?;
         // Whoever asks again, having missed the answer, is told the same.
         if read.config.get(ID) != Some(id) {
             check_lock(vmid, &read.config, false)?;
@@ -90,7 +97,11 @@ impl Guests {
             None => String::new(),
         };
         let mut obstacles = obstacles(&read.config);
+        obstacles.extend(unsupported);
         obstacles.extend(self.not_its_alone(vmid, &volumes).await?);
+        let status = self.status(vmid).await?;
+        let is_online = matches!(status.state(), GuestState::Running | GuestState::Paused);
+        obstacles.extend(self.incomplete_files(&volumes, is_online).await?);
         // A disk that is copied while its guest runs arrives as it is now.
         if self.machine(vmid).is_some()
             && read.config.snapshots().next().is_some()
@@ -100,7 +111,7 @@ impl Guests {
             obstacles.push(lost.to_owned());
         }
         Ok(BeginMigrationResponse {
-            status: Some(self.status(vmid).await?),
+            status: Some(status),
             config: read.config.to_string().into_bytes().into(),
             volumes,
             machine,
@@ -115,28 +126,57 @@ impl Guests {
         if moved.is_empty() {
             return Ok(Vec::new());
         }
-        let mut users: HashMap<VolumeId, Vmid> = HashMap::new();
-        let mut others = self.own_vmids().await?;
-        others.retain(|other| *other != vmid);
-        for other in others {
-            match self.read_any(other).await {
-                Ok(read) => users.extend(all_volumes(&read.config).into_iter().map(|volume| (volume, other))),
-                Err(error @ Error::Tree(_)) => return Err(error),
-                // It has left meanwhile, or nobody can tell what it names.
-                Err(_) => {}
-            }
-        }
-        let mut obstacles = Vec::new();
+        let users = self.users().await?;
+        let (mut obstacles, mut files) = (Vec::new(), Vec::new());
         for GuestVolume { key, volume_id, .. } in moved {
             let volume: VolumeId = volume_id.parse()?;
-            let whose = match (volume.owner().filter(|owner| *owner != vmid), users.get(&volume)) {
-                (Some(owner), _) => format!("belongs to guest {owner}"),
-                (None, Some(user)) => format!("is also used by guest {user}"),
-                (None, None) => continue,
-            };
+            let whose =
+                match (volume.owner().filter(|owner| *owner != vmid), users.check(&volume, Some(vmid))) {
+                    (Some(owner), _) => format!("belongs to guest {owner}; remove it"),
+                    (None, Err(Error::VolumeReferenced { reason, .. })) => reason,
+                    (None, checked) => {
+                        checked?;
+                        files.push(volume);
+                        continue;
+                    }
+                };
             obstacles.push(format!(
-                "disk {key} ({volume}) {whose} and would be deleted here; remove it, or use a shared storage"
+                "disk {key} ({volume}) {whose}, or use a shared storage: it would be deleted here"
             ));
+        }
+        match self.check_no_overlays(&files).await {
+            Err(error @ Error::VolumeReferenced { .. }) => obstacles.push(error.to_string()),
+            checked => checked?,
+        }
+        Ok(obstacles)
+    }
+
+    /// An obstacle for each volume that is only on this node and of a kind that cannot be copied.
+    async fn unsupported_volumes(&self, config: &VmConfig) -> Result<Vec<String>, Error> {
+        let storages = self.storage_config().await?;
+        let stays = |one: &Reference| one.target == Target::Unsupported && !is_shared(&storages, one);
+        let stay = references::all(config).into_iter().filter(stays);
+        Ok(stay
+            .map(|one| format!("{one} cannot be copied: only raw and qcow2 files can; remove it"))
+            .collect())
+    }
+
+    /// An obstacle for each volume whose file would be copied although that is not the whole disk.
+    async fn incomplete_files(&self, volumes: &[GuestVolume], is_online: bool) -> Result<Vec<String>, Error> {
+        let mut obstacles = Vec::new();
+        for volume in volumes.iter().filter(|volume| !volume.shared && !volume.read_only) {
+            // A mirror reads through the whole backing chain.
+            let is_mirrored = is_online && !volume.block_node.is_empty();
+            let GuestVolume { key, volume_id, .. } = volume;
+            match self.checked(&volume_id.parse()?).await {
+                Ok(image) if image.has_backing_file && !is_mirrored => obstacles.push(format!(
+                    "disk {key} ({volume_id}) needs its backing file, which is not copied; migrate the VM while it \
+                     runs with that disk, or use a full clone"
+                )),
+                Ok(_) => {}
+                Err(error @ Error::Tree(_)) => return Err(error),
+                Err(error) => obstacles.push(format!("disk {key}: {error}")),
+            }
         }
         Ok(obstacles)
     }
@@ -281,7 +321,9 @@ impl Guests {
     async fn proof(&self, vmid: Vmid, id: &str) -> Result<Option<Operation>, Error> {
         let path = Record::path(vmid.get());
         let Some(file) = self.tree.read(&path).await? else { return Ok(None) };
-        let record = Record::parse(&file.content).ok().filter(|record| record.id == id);
+        let newer = |error: quorate_state::Newer| mismatch(vmid, &error.to_string());
+        let record =
+            Record::of_guest(vmid.get(), &file.content).map_err(newer)?.filter(|record| record.id == id);
         Ok(record.map(|record| {
             let content = Record { state: State::Committed, ..record }.encode().into();
             Operation::Put(Put { path, content, expected_version: Some(file.version) })
@@ -387,17 +429,15 @@ impl Guests {
             }
             machine.end().await?;
         }
-        let mut left = Vec::new();
+        let (mut moved, mut left) = (Vec::new(), Vec::new());
         // A guest that was given back to this node needs them.
         for volume in volumes.iter().filter(|_| !is_ours) {
-            let freed = match volume.parse() {
-                Ok(parsed) => self.free(&parsed).await.map(drop),
-                Err(error) => Err(Error::from(error)),
-            };
-            if let Err(error) = freed {
-                left.push(format!("{volume}: {error}"));
+            match volume.parse::<VolumeId>() {
+                Ok(parsed) if !parsed.is_iso() => moved.push(parsed),
+                _ => left.push(format!("{volume}: not a guest's volume")),
             }
         }
+        left.extend(self.free_and_report(&moved).await.1);
         Ok((machine.is_some(), left))
     }
 }
@@ -415,124 +455,55 @@ async fn has_left(machine: Option<&Machine>) -> bool {
     machine.ask_status().await.is_ok() && machine.status() == "postmigrate"
 }
 
-fn is_state(key: &str) -> bool {
-    ["efidisk0", "tpmstate0"].contains(&key)
-}
-
 /// The volumes of a machine, with what its configuration says of each.
 fn named_volumes(config: &VmConfig) -> Result<Vec<(VolumeId, GuestVolume)>, Error> {
-    let named = |key: String, drive: Option<&Drive>| GuestVolume {
-        key,
-        shared: drive.is_some_and(|drive| drive.is_shared),
-        read_only: drive.is_some_and(|drive| drive.is_read_only),
-        ..GuestVolume::default()
-    };
     let mut found: Vec<(VolumeId, GuestVolume)> = Vec::new();
+    let mut positions: HashMap<VolumeId, usize> = HashMap::new();
     for drive in command_line::drives(config)? {
         let Some(volume) = drive.volume() else { continue };
-        let open =
-            GuestVolume { block_node: drive.block_node(), ..named(drive.slot.to_string(), Some(&drive)) };
+        let open = GuestVolume {
+            key: drive.slot.to_string(),
+            block_node: drive.block_node(),
+            shared: drive.is_shared,
+            read_only: drive.is_read_only,
+            ..GuestVolume::default()
+        };
+        positions.insert(volume.without_base(), found.len());
         found.push((volume.clone(), open));
     }
-    // What is unused, waits for the next start, or belongs to a snapshot alone: no process has it open.
-    for (key, volume, drive) in loose_volumes(config) {
-        let loose = named(key, drive.as_ref());
-        match found.iter_mut().find(|(known, _)| *known == volume) {
+    // No process has the others open: UEFI and TPM state, and what is unused, pending or only in a snapshot.
+    for reference in references::all(config) {
+        let Some(volume) = reference.volume() else { continue };
+        let (shared, read_only) = (reference.is_shared, reference.is_read_only);
+        let position = *positions.entry(volume.without_base()).or_insert(found.len());
+        match found.get_mut(position) {
             // `unusedN` has no options: a snapshot may still know that it is shared.
             Some((_, known)) if known.block_node.is_empty() => {
-                known.shared |= loose.shared;
-                known.read_only &= loose.read_only;
+                known.shared |= shared;
+                known.read_only &= read_only;
             }
             Some(_) => {}
-            None => found.push((volume, loose)),
+            None => {
+                let loose =
+                    GuestVolume { key: reference.label(), shared, read_only, ..GuestVolume::default() };
+                found.push((volume.clone(), loose));
+            }
         }
     }
     Ok(found)
 }
 
-/// Every volume that a configuration of either kind names, in any of its sections.
-fn all_volumes(config: &VmConfig) -> Vec<VolumeId> {
-    let mut all = volumes_of(config);
-    all.extend(loose_volumes(config).into_iter().map(|(_, volume, _)| volume));
-    all
-}
-
-/// Volumes that a configuration names beside its drives, each with a name of its own, and its line if that is a drive's.
-fn loose_volumes(config: &VmConfig) -> Vec<(String, VolumeId, Option<Drive>)> {
-    let snapshots = config.snapshots().map(|(name, then)| (format!("{name}."), then));
-    let all = [(String::new(), config.clone()), ("pending.".to_owned(), config.pending())];
-    let mut found = Vec::new();
-    for (prefix, config) in all.into_iter().chain(snapshots) {
-        let volumes = config.values().filter_map(|(key, value)| {
-            let drive = Slot::of(key).and_then(|slot| Drive::parse(slot, value).ok());
-            let volume = match &drive {
-                Some(drive) => drive.volume()?.clone(),
-                // The state of a machine's firmware and of its TPM: a volume, and options.
-                None if is_state(key) => value.split(',').next()?.parse().ok()?,
-                None if key.starts_with("unused") || key == "vmstate" => value.parse().ok()?,
-                None => return None,
-            };
-            (!volume.is_iso()).then(|| (format!("{prefix}{key}"), volume, drive))
-        });
-        found.extend(volumes);
-    }
-    found
-}
-
 /// Gives volumes the names that they have on another node.
 fn map_volumes(config: &mut VmConfig, names: &HashMap<String, String>) -> Result<(), Error> {
-    let known = all_volumes(config);
+    let known: HashSet<String> = references::all(config).iter().filter_map(Reference::identity).collect();
+    let mut new_names: HashMap<VolumeId, VolumeId> = HashMap::new();
     for (from, to) in names {
-        to.parse::<VolumeId>()?;
-        if !known.iter().any(|volume| volume.to_string() == *from) {
-            return Err(Error::VolumeUnknown(from.clone()));
-        }
+        let old = from.parse::<VolumeId>().ok().map(|old| old.without_base());
+        let old = old.filter(|old| known.contains(&old.to_string()));
+        new_names.insert(old.ok_or_else(|| Error::VolumeUnknown(from.clone()))?, to.parse()?);
     }
-    rename_volumes(config, names)?;
-    let mut next = config.pending();
-    rename_volumes(&mut next, names)?;
-    next.values().for_each(|(key, value)| config.set_pending(key, value));
-    let snapshots: Vec<(String, VmConfig)> =
-        config.snapshots().map(|(name, then)| (name.to_owned(), then)).collect();
-    for (name, mut then) in snapshots {
-        rename_volumes(&mut then, names)?;
-        config.set_snapshot(&name, &then);
-    }
+    references::rename(config, |volume| new_names.get(&volume.without_base()).cloned());
     Ok(())
-}
-
-fn rename_volumes(config: &mut VmConfig, names: &HashMap<String, String>) -> Result<(), Error> {
-    let lines: Vec<(String, String)> =
-        config.values().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-    for (key, value) in lines {
-        if let Some(slot) = Slot::of(&key) {
-            let drive = Drive::parse(slot, &value)
-                .map_err(|source| command_line::ReadError::Drive { slot, source })?;
-            let new = drive.volume().and_then(|volume| names.get(&volume.to_string()));
-            if let Some(new) = new {
-                let new = new.parse()?;
-                config.set(&key, &drive.with_volume(new, None).to_string());
-            }
-        } else if is_state(&key) {
-            let (volume, options) = value.split_at(value.find(',').unwrap_or(value.len()));
-            if let Some(new) = names.get(volume) {
-                config.set(&key, &format!("{new}{options}"));
-            }
-        } else if let Some((root, new)) = (key == "rootfs").then(|| moved_root(&value, names)).flatten() {
-            config.set(&key, &root.on(new.parse()?, None).to_string());
-        } else if let Some(new) = names.get(&value).filter(|_| key.starts_with("unused") || key == "vmstate")
-        {
-            config.set(&key, new);
-        }
-    }
-    Ok(())
-}
-
-/// A container's root, and the new name of its volume.
-fn moved_root<'a>(value: &str, names: &'a HashMap<String, String>) -> Option<(Root, &'a String)> {
-    let root = Root::parse(value).ok()?;
-    let new = names.get(&root.volume()?.to_string())?;
-    Some((root, new))
 }
 
 /// The versioned machine type of a running QEMU.
@@ -573,9 +544,9 @@ mod tests {
     fn volumes_of_pending_changes_and_snapshots_go_with_the_guest() {
         let text = "efidisk0: local:100/e.raw,efitype=4m\nvirtio0: local:100/a.raw\n\n[PENDING]\nvirtio1: local:100/b.raw\n\n[old]\nvirtio2: local:100/c.raw\n";
         let mut config = VmConfig::parse(text.as_bytes()).unwrap();
-        let found = loose_volumes(&config);
-        let found: Vec<&str> = found.iter().map(|(key, ..)| key.as_str()).collect();
-        assert_eq!(found, ["efidisk0", "virtio0", "pending.virtio1", "old.virtio2"]);
+        let found = named_volumes(&config).unwrap();
+        let found: Vec<&str> = found.iter().map(|(_, named)| named.key.as_str()).collect();
+        assert_eq!(found, ["virtio0", "efidisk0", "pending.virtio1", "old.virtio2"]);
         let names = ["a", "b", "c", "e"]
             .map(|name| (format!("local:100/{name}.raw"), format!("fast:100/{name}.raw")));
         map_volumes(&mut config, &names.into()).unwrap();

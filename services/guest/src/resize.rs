@@ -4,7 +4,13 @@ use guest_core::{Drive, Vmid, drive::Slot, property};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::{config_change::digest, error::Error, guests::Guests, life_cycle::check_lock, storage::output};
+use crate::{
+    config_change::digest,
+    error::Error,
+    guests::Guests,
+    life_cycle::check_lock,
+    storage::{check_not_template, output},
+};
 
 impl Guests {
     /// Makes a disk larger; gives its size in bytes.
@@ -22,6 +28,7 @@ impl Guests {
             return Err(Error::Digest(vmid.get()));
         }
         check_lock(vmid, &read.config, skip_lock)?;
+        check_not_template(vmid, &read.config)?;
         let field = |field, reason: String| Error::Field { field, reason };
         let slot =
             Slot::of(disk).ok_or_else(|| field("disk", format!("'{disk}' is no disk, such as virtio0")))?;
@@ -30,7 +37,8 @@ impl Guests {
             .map_err(|source| guest_core::command_line::ReadError::Drive { slot, source })?;
         let volume = drive.volume().filter(|_| !drive.is_read_only).cloned();
         let volume = volume.ok_or_else(|| field("disk", format!("{disk} cannot be written")))?;
-        let present = self.volume(&volume).await?.virtual_bytes;
+        self.check_writable(vmid, &volume).await?;
+        let present = self.checked(&volume).await?.virtual_bytes;
         let bytes = larger(present, size).ok_or_else(|| {
             let reason = format!(
                 "'{size}' is no size above the present {}: that is 40G, or +8G for what is added",

@@ -2,9 +2,14 @@
 //!
 //! In the configuration a snapshot is a section with what was in effect; `vmstate` names the volume that has the memory as well.
 
-use std::{process::Stdio, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use guest_core::{Drive, VmConfig, Vmid, archive::config::disks, volume::Format};
+use guest_core::{
+    VmConfig, Vmid,
+    drive::Slot,
+    references::{self, Disk, Reference},
+    volume::Format,
+};
 use quorate_proto::guest::v1::Snapshot;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -16,7 +21,7 @@ use crate::{
     life_cycle::{Start, check_lock},
     machine::Machine,
     migration::machine_type,
-    storage::output,
+    storage::{check_not_template, output},
 };
 
 /// The longest name. Source: qm.conf.
@@ -44,16 +49,39 @@ fn known(vmid: Vmid, config: &VmConfig, name: &str) -> Result<VmConfig, Error> {
     config.snapshot(name).ok_or_else(|| Error::SnapshotUnknown { vmid: vmid.get(), name: name.to_owned() })
 }
 
-/// The disks of a snapshot; all must be able to keep one.
-fn able(vmid: Vmid, config: &VmConfig) -> Result<Vec<Drive>, Error> {
-    let disks = disks(config)?;
-    let is_unable = |disk: &&Drive| disk.volume().is_some_and(|volume| volume.format() != Format::Qcow2);
-    let unable: Vec<String> = disks.iter().filter(is_unable).map(|disk| disk.slot.to_string()).collect();
-    if unable.is_empty() {
-        Ok(disks)
-    } else {
-        Err(Error::SnapshotImpossible { vmid: vmid.get(), disks: unable })
+/// Rejects disks that cannot keep a snapshot.
+fn check_formats<'a>(vmid: Vmid, disks: impl IntoIterator<Item = &'a Disk>) -> Result<(), Error> {
+    let unable = disks.into_iter().filter(|disk| disk.volume.format() != Format::Qcow2);
+    let disks: Vec<String> = unable.map(|disk| disk.key.clone()).collect();
+    if disks.is_empty() { Ok(()) } else { Err(Error::SnapshotImpossible { vmid: vmid.get(), disks }) }
+}
+
+/// Whether a snapshot covers this volume: it does if the guest can change it.
+fn is_covered(reference: &Reference) -> bool {
+    !reference.is_read_only
+}
+
+/// Whether every snapshot has covered this disk. Those of earlier releases lack disks with `backup=0`, and UEFI and TPM state.
+fn is_always_covered(disk: &Disk) -> bool {
+    disk.is_backed_up && Slot::of(&disk.key).is_some()
+}
+
+/// The configuration that a rollback leads to. Volumes that the snapshot does not use stay, as `unusedN`.
+fn rolled_back(now: &VmConfig, name: &str, then: &VmConfig) -> VmConfig {
+    let mut config = now.back_to(then);
+    OF_SNAPSHOTS.iter().for_each(|key| drop(config.remove(key)));
+    // The description of a snapshot is not that of its guest.
+    config.set("description", now.get("description").unwrap_or_default());
+    config.set("parent", name);
+    // What was unused then may have been deleted since.
+    for reference in references::active(then).iter().filter(|one| one.is_unused()) {
+        config.remove(&reference.key);
     }
+    let former = references::active(now);
+    former.iter().filter(|one| one.is_unused()).for_each(|one| config.set(&one.key, &one.text));
+    references::drop_stale_unused(&mut config);
+    references::keep_as_unused(&mut config, &former);
+    config
 }
 
 impl Guests {
@@ -72,24 +100,49 @@ impl Guests {
         if read.config.snapshot(name).is_some() {
             return Err(Error::SnapshotExists { vmid: vmid.get(), name: name.to_owned() });
         }
-        let disks = able(vmid, &read.config)?;
+        check_not_template(vmid, &read.config)?;
+        let disks = self.disks(&read.config, is_covered, "detach it to take a snapshot").await?;
+        check_formats(vmid, &disks)?;
+        for disk in &disks {
+            self.check_writable(vmid, &disk.volume).await?;
+            self.checked(&disk.volume).await?;
+        }
         let mut then = read.config.without_sections();
         then.set("description", description);
         then.set("snaptime", &now().to_string());
-        match self.machine(vmid) {
-            Some(machine) if memory => {
-                let first = disks.first().and_then(Drive::volume);
-                let first = first.ok_or(Error::SnapshotImpossible { vmid: vmid.get(), disks: Vec::new() })?;
-                then.set("vmstate", &first.to_string());
-                then.set("runningmachine", &machine_type(&machine).await?);
-                job(&machine, "snapshot-save", name, &disks).await?;
+        let machine = self.machine(vmid);
+        let (live, files): (Vec<Disk>, Vec<Disk>) =
+            disks.into_iter().partition(|disk| machine.is_some() && disk.is_live);
+        if let Some(machine) = machine.as_ref().filter(|_| memory) {
+            let first =
+                live.first().ok_or(Error::SnapshotImpossible { vmid: vmid.get(), disks: Vec::new() })?;
+            then.set("vmstate", &first.volume.to_string());
+            then.set("runningmachine", &machine_type(machine).await?);
+        }
+        let mut done = Vec::new();
+        let taken = async {
+            for disk in &files {
+                self.with_image(disk, "-c", name).await?;
+                done.push(disk);
             }
-            Some(machine) => {
-                let one = |disk: &Drive| json!({ "type": "blockdev-snapshot-internal-sync", "data": { "device": disk.block_node(), "name": name } });
-                let actions: Vec<Value> = disks.iter().map(one).collect();
-                machine.execute("transaction", json!({ "actions": actions })).await?;
+            match &machine {
+                Some(machine) if memory => job(machine, "snapshot-save", name, &live).await,
+                Some(machine) => {
+                    let one = |disk: &Disk| json!({ "type": "blockdev-snapshot-internal-sync", "data": { "device": disk.block_node(), "name": name } });
+                    let actions: Vec<Value> = live.iter().map(one).collect();
+                    machine.execute("transaction", json!({ "actions": actions })).await.map(drop)
+                }
+                None => Ok(()),
             }
-            None => self.with_images(&disks, "-c", name).await?,
+        };
+        if let Err(error) = taken.await {
+            // A later snapshot of this name would otherwise roll back to this attempt.
+            for disk in done {
+                if let Err(error) = self.with_image(disk, "-d", name).await {
+                    tracing::warn!(%error, name, "a partial snapshot is left behind");
+                }
+            }
+            return Err(error);
         }
         read.config.set_snapshot(name, &then);
         read.config.set("parent", name);
@@ -120,22 +173,81 @@ impl Guests {
         let mut read = self.read_newest(vmid).await?;
         check_lock(vmid, &read.config, false)?;
         let then = known(vmid, &read.config, name)?;
-        // Disks that the guest has no longer have their snapshots no longer.
-        let present = disks(&read.config)?;
-        let disks: Vec<Drive> = disks(&then)?
-            .into_iter()
-            .filter(|disk| present.iter().any(|one| one.volume() == disk.volume()))
-            .collect();
-        let deleted = match self.machine(vmid) {
-            Some(machine) => delete_running(&machine, &disks, name).await,
-            None => self.with_images(&disks, "-d", name).await,
-        };
+        let deleted = self.delete_from_images(vmid, &read.config, name, &then).await;
         if !force {
             deleted?;
         }
         forget(&mut read, name, &then);
+        // Proxmox VE keeps the memory in a volume of its own.
+        for state in references::active(&then).iter().filter(|one| one.key == "vmstate") {
+            let is_gone = match state.volume() {
+                Some(volume) => matches!(self.volume(volume).await, Err(Error::VolumeUnknown(_))),
+                None => false,
+            };
+            if !is_gone {
+                references::keep_as_unused(&mut read.config, [state]);
+            }
+        }
         let text = read.config.to_string();
         self.write(vmid, &read, text).await
+    }
+
+    /// Deletes a snapshot from those of its images that are still attached.
+    async fn delete_from_images(
+        &self,
+        vmid: Vmid,
+        now: &VmConfig,
+        name: &str,
+        then: &VmConfig,
+    ) -> Result<(), Error> {
+        let covered: Vec<Reference> =
+            references::active(then).into_iter().filter(Reference::is_attached).collect();
+        let is_in_snapshot = |one: &Reference| {
+            let volume = one.volume().filter(|volume| volume.format() == Format::Qcow2);
+            volume.is_some() && is_covered(one) && covered.iter().any(|old| old.volume() == volume)
+        };
+        let disks = match references::disks(now, is_in_snapshot) {
+            Ok(disks) => disks,
+            Err(reference) => return Err(self.unsupported(&reference, "use --force").await),
+        };
+        for disk in &disks {
+            if !self.has_snapshot(disk, name).await? {
+                continue;
+            }
+            check_not_template(vmid, now)?;
+            self.check_writable(vmid, &disk.volume).await?;
+            match self.machine(vmid).filter(|_| disk.is_live) {
+                Some(machine) => {
+                    let arguments = json!({ "device": disk.block_node(), "name": name });
+                    machine.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
+                }
+                None => self.with_image(disk, "-d", name).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The disks that a rollback reverts. Fails, before anything is changed, if one of them cannot be reverted.
+    async fn disks_to_revert(&self, vmid: Vmid, name: &str, then: &VmConfig) -> Result<Vec<Disk>, Error> {
+        let covered = self.disks(then, is_covered, "this snapshot cannot be rolled back here").await?;
+        check_formats(vmid, covered.iter().filter(|disk| is_always_covered(disk)))?;
+        let mut disks = Vec::new();
+        for disk in covered {
+            if disk.volume.format() == Format::Qcow2 && self.has_snapshot(&disk, name).await? {
+                self.check_writable(vmid, &disk.volume).await?;
+                disks.push(disk);
+            } else if is_always_covered(&disk) {
+                let reason = format!("it has no snapshot '{name}'; nothing was rolled back");
+                return Err(Error::VolumeFailed { volume: disk.volume.to_string(), reason });
+            } else {
+                let message =
+                    format!("guest {vmid}: snapshot '{name}' lacks {}, which is not rolled back", disk.key);
+                self.tree.log(crate::tree::ERROR, message).await;
+            }
+        }
+        let volumes: Vec<_> = disks.iter().map(|disk| disk.volume.clone()).collect();
+        self.check_no_overlays(&volumes).await?;
+        Ok(disks)
     }
 
     /// Takes a guest back to a snapshot.
@@ -149,17 +261,15 @@ impl Guests {
         let read = self.read_newest(vmid).await?;
         check_lock(vmid, &read.config, false)?;
         let then = known(vmid, &read.config, name)?;
-        let disks = able(vmid, &then)?;
+        check_not_template(vmid, &read.config)?;
+        let mut disks = self.disks_to_revert(vmid, name, &then).await?;
         if let Some(machine) = self.machine(vmid) {
             machine.end().await?;
         }
-        self.with_images(&disks, "-a", name).await?;
-        let mut config = read.config.back_to(&then);
-        OF_SNAPSHOTS.iter().for_each(|key| drop(config.remove(key)));
-        // The description of a snapshot is not that of its guest.
-        config.set("description", read.config.get("description").unwrap_or_default());
-        config.set("parent", name);
-        self.write(vmid, &read, config.to_string()).await?;
+        for disk in &disks {
+            self.with_image(disk, "-a", name).await?;
+        }
+        self.write(vmid, &read, rolled_back(&read.config, name, &then).to_string()).await?;
         let has_memory = then.get("vmstate").is_some();
         if !start && !has_memory {
             return Ok(());
@@ -170,6 +280,7 @@ impl Guests {
             return Ok(());
         }
         let machine = self.running(vmid)?;
+        disks.retain(|disk| disk.is_live);
         let loaded = async {
             job(&machine, "snapshot-load", name, &disks).await?;
             machine.execute("cont", Value::Null).await?;
@@ -183,15 +294,34 @@ impl Guests {
         Ok(())
     }
 
-    /// Works on the snapshots in the files of a guest that is off.
-    async fn with_images(&self, disks: &[Drive], what: &str, name: &str) -> Result<(), Error> {
-        for disk in disks {
-            let Some(volume) = disk.volume() else { continue };
-            let mut command = Command::new("qemu-img");
-            command.args(["snapshot", what, name]).arg(self.volume_path(volume).await?).stdin(Stdio::null());
-            output(volume, &mut command).await?;
-        }
-        Ok(())
+    /// Creates (`-c`), applies (`-a`) or deletes (`-d`) a snapshot in a qcow2 image that no QEMU has open.
+    async fn with_image(&self, disk: &Disk, action: &str, name: &str) -> Result<(), Error> {
+        let path = self.volume_path(&disk.volume).await?;
+        // `qemu-img snapshot` has no `-f`, and would probe the format of a plain path.
+        let image = format!(
+            "driver=qcow2,file.driver=file,file.filename={}",
+            path.to_string_lossy().replace(',', ",,")
+        );
+        let mut command = Command::new("qemu-img");
+        output(&disk.volume, command.args(["snapshot", "--image-opts", action, name, &image])).await.map(drop)
+    }
+
+    /// Whether a qcow2 image holds a snapshot; QEMU may have it open.
+    async fn has_snapshot(&self, disk: &Disk, name: &str) -> Result<bool, Error> {
+        let mut command = Command::new("qemu-img");
+        command
+            .args(["info", "--output=json", "-U", "-f", "qcow2"])
+            .arg(self.volume_path(&disk.volume).await?);
+        let facts: Value =
+            serde_json::from_slice(&output(&disk.volume, &mut command).await?).map_err(|error| {
+                Error::VolumeFailed {
+                    volume: disk.volume.to_string(),
+                    reason: format!("qemu-img info: {error}"),
+                }
+            })?;
+        Ok(facts["snapshots"]
+            .as_array()
+            .is_some_and(|all| all.iter().any(|snapshot| snapshot["name"] == name)))
     }
 }
 
@@ -217,17 +347,9 @@ fn forget(read: &mut Read, name: &str, then: &VmConfig) {
     }
 }
 
-async fn delete_running(machine: &Machine, disks: &[Drive], name: &str) -> Result<(), Error> {
-    for disk in disks {
-        let arguments = json!({ "device": disk.block_node(), "name": name });
-        machine.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
-    }
-    Ok(())
-}
-
 /// Has QEMU write or read a snapshot with the memory; the guest stands still meanwhile.
-async fn job(machine: &Machine, what: &str, name: &str, disks: &[Drive]) -> Result<(), Error> {
-    let nodes: Vec<String> = disks.iter().map(Drive::block_node).collect();
+async fn job(machine: &Machine, what: &str, name: &str, disks: &[Disk]) -> Result<(), Error> {
+    let nodes: Vec<String> = disks.iter().map(Disk::block_node).collect();
     let arguments = json!({ "job-id": what, "tag": name, "vmstate": nodes.first(), "devices": nodes });
     // A migration leaves it switched on, and QEMU has no snapshots with it.
     let off = json!({ "capabilities": [{ "capability": "multifd", "state": false }] });

@@ -16,12 +16,17 @@ use std::{
     time::Duration,
 };
 
-use guest_core::{Vmid, VolumeId};
+use guest_core::{Kind, Vmid, VolumeId, references};
 use quorate_proto::guest::v1::{TaskEvent, TaskProgress, task_event::Event};
+use quorate_state::{Format, Newer};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::{error::Error, guests::Guests, tree::ERROR};
+use crate::{
+    error::Error,
+    guests::{Guests, config_path},
+    tree::ERROR,
+};
 
 /// Pause between two looks whether the tree can be written.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -46,6 +51,14 @@ pub(crate) enum Undo {
         /// It was not there before.
         is_new: bool,
     },
+}
+
+/// A task file as it is read: fields beside the [`Undo`] are ignored. It is written without a version marker, which the first
+/// release would reject.
+#[derive(Deserialize)]
+struct TaskFile {
+    #[serde(flatten)]
+    undo: Undo,
 }
 
 /// The tasks of this node.
@@ -129,12 +142,23 @@ impl Tasks {
         let _ = fs::remove_file(self.file(vmid));
     }
 
+    /// Rejects task files of a newer release.
+    pub(crate) fn check_formats(&self) -> Result<(), Newer> {
+        let mut entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        entries.try_for_each(|entry| Format::V1.check_file(&entry.path()))
+    }
+
     /// What earlier runs have left.
     fn left(&self) -> Vec<(Vmid, Undo)> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let read = |entry: fs::DirEntry| {
             let vmid = entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()?;
-            Some((vmid, serde_json::from_slice(&fs::read(entry.path()).ok()?).ok()?))
+            let path = entry.path();
+            let parsed = fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<TaskFile>(&text)?));
+            let report = |error: &std::io::Error| {
+                tracing::error!(path = %path.display(), %error, "cannot read the task file: the task is not rolled back");
+            };
+            Some((vmid, parsed.inspect_err(report).ok()?.undo))
         };
         entries.filter_map(read).collect()
     }
@@ -292,13 +316,26 @@ async fn undo_now(guests: &Guests, vmid: Vmid, undo: &Undo) -> Result<(), Error>
                 guests.write(vmid, &read, text).await?;
             }
         }
-        // It is somebody's again: its disks are in use, if it has them.
-        Ok(read) if volumes.iter().any(|volume| read.config.to_string().contains(volume)) => return Ok(()),
-        Ok(_) | Err(Error::Unknown(_) | Error::Elsewhere { .. }) => {}
+        // The task may have completed. If the configuration was moved by hand, the only copy of its disks is here.
+        Err(Error::Elsewhere { node, .. }) => {
+            for kind in Kind::ALL {
+                let file = guests.tree.read_newest(&config_path(&node, kind, vmid)).await?;
+                let named = file.map(|file| references::in_file(&file.content)).unwrap_or_default();
+                if named.iter().any(|reference| volumes.contains(&reference.text)) {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(_) | Err(Error::Unknown(_)) => {}
         Err(error) => return Err(error),
     }
-    for volume in volumes.iter().filter_map(|volume| volume.parse::<VolumeId>().ok()) {
-        guests.free(&volume).await?;
+    let volumes: Vec<VolumeId> = volumes.iter().filter_map(|volume| volume.parse().ok()).collect();
+    for (_, outcome) in guests.free(&volumes).await? {
+        match outcome {
+            // One that a guest refers to is no leftover.
+            Ok(_) | Err(Error::VolumeReferenced { .. }) => {}
+            Err(error) => return Err(error),
+        }
     }
     Ok(())
 }
@@ -317,5 +354,40 @@ mod tests {
         assert_eq!(next.left(), [(vmid, undo)]);
         next.forget(vmid);
         assert_eq!(next.left(), []);
+    }
+
+    #[test]
+    fn a_task_file_may_have_unknown_fields() {
+        let state = tempfile::tempdir().unwrap();
+        let (tasks, vmid) = (Tasks::new(state.path()), "100".parse().unwrap());
+        let undo = Undo::Read { lock: "backup".into(), file: None };
+        tasks.write(vmid, &undo).unwrap();
+        assert_eq!(
+            fs::read_to_string(tasks.file(vmid)).unwrap(),
+            r#"{"read":{"lock":"backup","file":null}}"#
+        );
+        fs::write(tasks.file(vmid), r#"{"later":1,"read":{"lock":"backup","more":2},"format_version":1}"#)
+            .unwrap();
+        assert_eq!(tasks.left(), [(vmid, undo)]);
+    }
+
+    #[tokio::test]
+    async fn undoing_keeps_the_disks_of_a_guest_that_was_completed_wherever_it_is_now() {
+        let configd = crate::testing::Configd::default();
+        let (_root, guests) = crate::testing::guests("hp1", &configd);
+        let vmid = Vmid::try_from(100).unwrap();
+        let volume = guests.allocate("local", vmid, 512, None, "").await.unwrap();
+        let undo = Undo::Make { volumes: vec![volume.volume_id.clone()], is_new: true };
+        let [here, there] = ["hp1", "hp2"].map(|node| config_path(node, Kind::Machine, vmid));
+
+        configd.put(&here, format!("scsi0: {}\n", volume.volume_id));
+        undo_now(&guests, vmid, &undo).await.unwrap();
+        configd.rename(&here, &there);
+        undo_now(&guests, vmid, &undo).await.unwrap();
+        assert!(Path::new(&volume.path).exists());
+
+        configd.put(&there, "memory: 16\n");
+        undo_now(&guests, vmid, &undo).await.unwrap();
+        assert!(!Path::new(&volume.path).exists());
     }
 }

@@ -145,6 +145,15 @@ impl Tree {
         Ok(found.map(|guest| Place { node: guest.node, kind: guest.r#type }))
     }
 
+    /// Where each guest is, as this node's replica has it.
+    pub(crate) async fn places(&self) -> Result<Vec<(Vmid, Place)>, Status> {
+        let listed = self.status.clone().list_guests(deadline(ListGuestsRequest {}, READ)).await?;
+        let places = listed.into_inner().guests.into_iter().filter_map(|guest| {
+            Some((Vmid::try_from(guest.vmid).ok()?, Place { node: guest.node, kind: guest.r#type }))
+        });
+        Ok(places.collect())
+    }
+
     /// Whether the tree can be written now.
     pub(crate) async fn is_writable(&self) -> bool {
         let status = self.config.clone().get_status(deadline(GetStatusRequest {}, READ)).await;

@@ -23,6 +23,7 @@ use quorate_proto::guest::v1::{
     FreeVolumeRequest, GetConfigRequest, GetOwnerRequest, GetOwnerResponse, GuestState, ListVolumesRequest,
     ResumeRequest, StopIncomingRequest,
 };
+use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
@@ -95,7 +96,7 @@ fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl Incoming {
-    /// Reads the journal.
+    /// Reads the journal. An entry of a newer release is an error.
     pub(crate) fn open(state: &Path) -> Result<Self, Error> {
         let directory = state.join("incoming");
         let error = |source| Error::Journal { path: directory.clone(), source };
@@ -104,6 +105,7 @@ impl Incoming {
         for file in fs::read_dir(&directory).map_err(error)? {
             let path = file.map_err(error)?.path();
             let content = fs::read(&path).map_err(error)?;
+            Format::V1.check(path.display(), &content)?;
             match serde_json::from_slice::<Entry>(&content) {
                 Ok(entry) => drop(entries.insert(entry.id.clone(), entry)),
                 Err(problem) => {
@@ -133,7 +135,7 @@ impl Incoming {
     pub(crate) fn note(&self, entry: &Entry) -> io::Result<()> {
         let path = self.path(&entry.id);
         let new = path.with_extension("new");
-        let content = serde_json::to_vec(entry).map_err(io::Error::other)?;
+        let content = serde_json::to_vec(&Format::V1.marked(entry)).map_err(io::Error::other)?;
         let mut file = fs::File::create(&new)?;
         io::Write::write_all(&mut file, &content)?;
         file.sync_all()?;
@@ -255,10 +257,21 @@ async fn free_unused(node: &Node, entry: &Entry) -> Result<(), Status> {
     let config = node.local.guests().get_config(deadline(ask, READ)).await?.into_inner();
     let config = String::from_utf8_lossy(&config.text).into_owned();
     for volume_id in entry.volumes.iter().filter(|volume| !config.contains(volume.as_str())) {
-        let request = FreeVolumeRequest { volume_id: volume_id.clone() };
-        node.local.storage().free_volume(deadline(request, SLOW)).await?;
+        free(node, volume_id).await?;
     }
     Ok(())
+}
+
+/// Deletes a volume unless a guest refers to it: one that did arrive may have moved on, with it on a shared storage.
+async fn free(node: &Node, volume_id: &str) -> Result<(), Status> {
+    let request = FreeVolumeRequest { volume_id: volume_id.to_owned() };
+    match node.local.storage().free_volume(deadline(request, SLOW)).await {
+        Err(status) if reason(&status) == "VOLUME_REFERENCED" => {
+            tracing::info!(volume_id, reason = status.message(), "the volume is kept");
+            Ok(())
+        }
+        freed => freed.map(drop),
+    }
 }
 
 /// Ends what was received and deletes its volumes, for its source, which has the guest. Gives QEMU's last words.
@@ -287,8 +300,7 @@ pub(crate) async fn discard_in_turn(node: &Node, entry: &Entry) -> Result<String
         None => Vec::new(),
     };
     for volume_id in entry.volumes.iter().chain(&nameless) {
-        let request = FreeVolumeRequest { volume_id: volume_id.clone() };
-        node.local.storage().free_volume(deadline(request, SLOW)).await?;
+        free(node, volume_id).await?;
     }
     node.incoming.forget(&entry.id);
     tracing::info!(vmid = entry.vmid, migration = entry.id, "what had been received is gone");
@@ -338,5 +350,21 @@ mod tests {
         assert_eq!(of(owner("hp1", "m-2")), Verdict::Ends);
         assert_eq!(of(owner("hp3", "m-1")), Verdict::Ends, "given to a third node");
         assert_eq!(of(owner("", "")), Verdict::Ends, "removed");
+    }
+
+    #[test]
+    fn a_journal_of_a_newer_release_is_rejected_untouched() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let incoming = Incoming::open(directory.path()).expect("opened");
+        incoming.note(&entry("m-1")).expect("written");
+        let path = incoming.path("m-1");
+        let written = fs::read_to_string(&path).expect("readable");
+        let newer = written.replace(r#""format_version":1"#, r#""format_version":2"#);
+        fs::write(&path, &newer).expect("writable");
+
+        let error = Incoming::open(directory.path()).map(drop).expect_err("newer").to_string();
+
+        assert!(error.contains("m-1.json was written by a newer version"), "{error}");
+        assert_eq!(fs::read_to_string(&path).expect("readable"), newer);
     }
 }

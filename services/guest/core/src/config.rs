@@ -41,6 +41,8 @@ pub struct VmConfig {
     pending: BTreeMap<String, String>,
     pending_delete: BTreeSet<String>,
     sections: Vec<Section>,
+    /// Positions in `sections`, by name.
+    index: BTreeMap<String, usize>,
 }
 
 /// A section that is kept as it is.
@@ -76,7 +78,7 @@ impl VmConfig {
                     }
                     Place::Pending
                 } else {
-                    if config.sections.iter().any(|section| section.name == name) {
+                    if config.index.insert(name.to_owned(), config.sections.len()).is_some() {
                         return Err(twice());
                     }
                     config.sections.push(Section { name: name.to_owned(), lines: Vec::new() });
@@ -245,7 +247,7 @@ impl VmConfig {
     /// What was in effect when a snapshot was made; `None` if there is none of this name.
     #[must_use]
     pub fn snapshot(&self, name: &str) -> Option<Self> {
-        let section = self.sections.iter().find(|section| section.name == name)?;
+        let section = self.sections.get(*self.index.get(name)?)?;
         let mut config = Self::default();
         section.lines.iter().for_each(|line| config.add(&Place::Current, line));
         Some(config)
@@ -260,19 +262,24 @@ impl VmConfig {
     /// Adds a snapshot, or replaces that of its name.
     pub fn set_snapshot(&mut self, name: &str, config: &Self) {
         let lines = config.without_sections().to_string().lines().map(str::to_owned).collect();
-        self.remove_snapshot(name);
-        self.sections.push(Section { name: name.to_owned(), lines });
+        let position = *self.index.entry(name.to_owned()).or_insert(self.sections.len());
+        match self.sections.get_mut(position) {
+            Some(section) => section.lines = lines,
+            None => self.sections.push(Section { name: name.to_owned(), lines }),
+        }
     }
 
     /// Removes a snapshot.
     pub fn remove_snapshot(&mut self, name: &str) {
-        self.sections.retain(|section| section.name != name);
+        let Some(removed) = self.index.remove(name) else { return };
+        self.sections.remove(removed);
+        self.index.values_mut().filter(|position| **position > removed).for_each(|position| *position -= 1);
     }
 
     /// Takes what was in effect in another configuration; the snapshots stay.
     #[must_use]
     pub fn back_to(&self, then: &Self) -> Self {
-        Self { sections: self.sections.clone(), ..then.without_sections() }
+        Self { sections: self.sections.clone(), index: self.index.clone(), ..then.without_sections() }
     }
 
     /// Names of the snapshots and other sections that are kept.
@@ -445,6 +452,18 @@ mod tests {
         assert_eq!(twice("[a]\n[a]\n"), "line 2: the section [a] stands twice");
         assert_eq!(twice("[PENDING]\n[pending]\n"), "line 2: the section [pending] stands twice");
         assert_eq!(VmConfig::parse(&[0xff]), Err(ConfigError::NoText));
+    }
+
+    #[test]
+    fn a_file_of_the_largest_size_is_read_listed_and_rewritten_in_linear_time() {
+        let text: String = (0..40_000).map(|number| format!("[s{number:05}]\nide0:a:100/a.raw\n")).collect();
+        let began = std::time::Instant::now();
+        let mut config = parse(&text);
+        assert_eq!(config.snapshots().count(), 40_000);
+        crate::references::rename(&mut config, |_| "b:100/b.raw".parse().ok());
+        assert_eq!(config.snapshot("s39999").unwrap().get("ide0"), Some("b:100/b.raw"));
+        // A search of the list for each name takes minutes.
+        assert!(began.elapsed().as_secs() < 20, "{:?}", began.elapsed());
     }
 
     proptest! {

@@ -111,7 +111,8 @@ fn value_fits(key: &str, value: &str) -> Result<(), String> {
         }
         "vga" => vga(value),
         "serial0" | "serial1" | "serial2" | "serial3" => one_of(value, &["socket"]),
-        "machine" | "args" | "description" | "ostype" | "tags" | "hookscript" | "vmgenid" | "bios" => Ok(()),
+        "machine" => machine(value),
+        "args" | "description" | "ostype" | "tags" | "hookscript" | "vmgenid" | "bios" => Ok(()),
         "lock" => one_of(
             value,
             &[
@@ -151,6 +152,14 @@ pub(crate) fn flag(value: &str) -> Result<(), String> {
 
 pub(crate) fn one_of(value: &str, known: &[&str]) -> Result<(), String> {
     if known.contains(&value) { Ok(()) } else { Err(format!("'{value}' is none of {}", known.join(", "))) }
+}
+
+/// QEMU would take a type such as `kernel=/path` for an option.
+fn machine(value: &str) -> Result<(), String> {
+    let properties = Properties::parse(value, Some("type")).map_err(|why| why.to_string())?;
+    let kind = properties.get("type").unwrap_or("pc");
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'+');
+    if kind.bytes().all(plain) { Ok(()) } else { Err(format!("'{kind}' is not a machine type, such as q35")) }
 }
 
 fn vga(value: &str) -> Result<(), String> {

@@ -7,8 +7,11 @@
 //! | `config.rs` | [`VmConfig`]: the file `nodes/NODE/qemu-server/VMID.conf` |
 //! | `keys.rs` | which keys may be set, to what, and which of them while the guest runs |
 //! | `drive.rs`, `volume.rs` | a disk's line; a volume's name |
+//! | `references.rs` | every volume that a configuration refers to |
+//! | `qcow2.rs` | the files that a qcow2 header names |
 //! | `network.rs` | a network card's line |
 //! | `storage.rs` | [`StorageConfig`]: the file `storage.cfg` |
+//! | `location.rs` | a storage's directory, and what must be mounted there |
 //! | `command_line.rs` | how QEMU is called for a configuration |
 //! | `container/` | containers: their keys, and what LXC is told |
 //! | `archive/` | archives of guests in the format of Proxmox VE |
@@ -26,9 +29,12 @@ pub mod drive;
 pub mod keys;
 mod kind;
 pub mod lease;
+pub mod location;
 pub mod network;
 pub mod property;
+pub mod qcow2;
 pub mod qmp;
+pub mod references;
 pub mod startup;
 pub mod storage;
 pub mod vmid;

@@ -28,6 +28,8 @@ pub struct Storage {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
     storages: Vec<Storage>,
+    /// Positions in `storages`, by name.
+    index: BTreeMap<String, usize>,
 }
 
 /// Why a text is no `storage.cfg`.
@@ -58,7 +60,8 @@ impl Default for StorageConfig {
     fn default() -> Self {
         let settings = [("path", "/var/lib/vz"), ("content", "images,iso,vztmpl,backup")];
         let settings = settings.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        Self { storages: vec![Storage { name: "local".to_owned(), kind: "dir".to_owned(), settings }] }
+        let local = Storage { name: "local".to_owned(), kind: "dir".to_owned(), settings };
+        Self { index: [(local.name.clone(), 0)].into(), storages: vec![local] }
     }
 }
 
@@ -69,7 +72,9 @@ impl StorageConfig {
     /// [`StorageError`].
     pub fn parse(bytes: &[u8]) -> Result<Self, StorageError> {
         let text = std::str::from_utf8(bytes).map_err(|_| StorageError::NoText)?;
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let mut storages: Vec<Storage> = Vec::new();
+        let mut positions = BTreeMap::new();
         for (index, line) in text.lines().enumerate() {
             let wrong = || StorageError::Line { line: index + 1, text: line.trim().to_owned() };
             if line.trim().is_empty() || line.trim_start().starts_with('#') {
@@ -86,17 +91,17 @@ impl StorageConfig {
             if kind.is_empty() || !is_storage_name(name) {
                 return Err(wrong());
             }
-            if storages.iter().any(|storage| storage.name == name) {
+            if positions.insert(name.to_owned(), storages.len()).is_some() {
                 return Err(StorageError::Twice { line: index + 1, name: name.to_owned() });
             }
             let (name, kind) = (name.to_owned(), kind.to_owned());
             storages.push(Storage { name, kind, settings: BTreeMap::new() });
         }
-        let has_local = storages.iter().any(|storage| storage.name == "local");
-        if !has_local {
+        if !positions.contains_key("local") {
+            positions.insert("local".to_owned(), storages.len());
             storages.extend(Self::default().storages);
         }
-        Ok(Self { storages })
+        Ok(Self { storages, index: positions })
     }
 
     /// All, in the order of the file.
@@ -108,7 +113,7 @@ impl StorageConfig {
     /// The storage of this name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Storage> {
-        self.storages.iter().find(|storage| storage.name == name)
+        self.storages.get(*self.index.get(name)?)
     }
 }
 
@@ -178,6 +183,16 @@ mod tests {
         assert_eq!(error("\tpath /x\n"), "line 1: 'path /x' is neither 'TYPE: NAME' nor an indented setting");
         assert_eq!(error("dir: a\ndir: a\n"), "line 2: the storage 'a' stands twice");
         assert_eq!(error("dir: a/b\n"), "line 1: 'dir: a/b' is neither 'TYPE: NAME' nor an indented setting");
+    }
+
+    #[test]
+    fn a_file_of_the_largest_size_is_read_in_linear_time() {
+        let text: String = (0..100_000).map(|number| format!("d:s{number:06}\n")).collect();
+        let began = std::time::Instant::now();
+        let config = StorageConfig::parse(text.as_bytes()).unwrap();
+        assert!(config.all().iter().all(|storage| config.get(&storage.name) == Some(storage)));
+        // A search of the list for each name takes minutes.
+        assert!(began.elapsed().as_secs() < 20, "{:?}", began.elapsed());
     }
 
     proptest! {

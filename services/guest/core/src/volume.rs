@@ -1,6 +1,7 @@
 //! Names of volumes: `local:100/vm-100-disk-0.raw`.
 //!
-//! On a directory storage images lie in `images/VMID/`, ISO images in `template/iso/`.
+//! On a directory storage images lie in `images/VMID/`, ISO images in `template/iso/`. The name of a linked clone
+//! begins with that of its base image: `local:100/base-100-disk-0.raw/101/vm-101-disk-0.qcow2`.
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
@@ -76,10 +77,42 @@ impl VolumeId {
         self.name.starts_with("iso/")
     }
 
+    /// The name of a linked clone's base image, and the volume's own `FOLDER/FILE`.
+    fn parts(&self) -> (Option<&str>, &str) {
+        match self.name.match_indices('/').nth(1) {
+            Some((at, _)) => (Some(&self.name[..at]), &self.name[at + 1..]),
+            None => (None, &self.name),
+        }
+    }
+
+    /// The base image of a linked clone.
+    #[must_use]
+    pub fn base(&self) -> Option<Self> {
+        Some(Self { storage: self.storage.clone(), name: self.parts().0?.to_owned() })
+    }
+
+    /// The name of the same file that does not mention a base image.
+    #[must_use]
+    pub fn without_base(&self) -> Self {
+        Self { storage: self.storage.clone(), name: self.parts().1.to_owned() }
+    }
+
+    /// The name of its file.
+    #[must_use]
+    pub fn file_name(&self) -> &str {
+        self.name.rsplit('/').next().unwrap_or_default()
+    }
+
+    /// Whether it is a template's base image, by its name.
+    #[must_use]
+    pub fn is_base(&self) -> bool {
+        self.owner().is_some_and(|owner| self.file_name().starts_with(&format!("base-{owner}-")))
+    }
+
     /// The guest that owns it, by its name.
     #[must_use]
     pub fn owner(&self) -> Option<Vmid> {
-        self.name.split_once('/')?.0.parse().ok()
+        self.parts().1.split_once('/')?.0.parse().ok()
     }
 
     /// Its format, by its name.
@@ -91,7 +124,7 @@ impl VolumeId {
     /// Where it lies below the storage's directory.
     #[must_use]
     pub fn relative_path(&self) -> PathBuf {
-        PathBuf::from(if self.is_iso() { "template" } else { "images" }).join(&self.name)
+        PathBuf::from(if self.is_iso() { "template" } else { "images" }).join(self.parts().1)
     }
 }
 
@@ -99,20 +132,26 @@ impl FromStr for VolumeId {
     type Err = VolumeError;
 
     fn from_str(text: &str) -> Result<Self, VolumeError> {
-        let parts = text.split_once(':').and_then(|(storage, name)| Some((storage, name.split_once('/')?)));
-        let Some((storage, (folder, file))) = parts else { return Err(VolumeError(text.to_owned())) };
-        let ending = file.rsplit_once('.').map_or("", |(_, ending)| ending);
-        let fits = match folder {
-            "iso" => matches!(ending, "iso" | "img"),
-            _ => folder.parse::<Vmid>().is_ok() && matches!(ending, "raw" | "qcow2"),
+        let (storage, name) = text.split_once(':').ok_or_else(|| VolumeError(text.to_owned()))?;
+        let is_image = |folder: &str, file| folder.parse::<Vmid>().is_ok() && is_file(file, ["raw", "qcow2"]);
+        let fits = match name.splitn(5, '/').collect::<Vec<_>>()[..] {
+            ["iso", file] => is_file(file, ["iso", "img"]),
+            [folder, file] => is_image(folder, file),
+            [base_folder, base, folder, file] => is_image(base_folder, base) && is_image(folder, file),
+            _ => false,
         };
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'+');
-        let is_file = !file.starts_with('.') && file.bytes().all(plain) && file.len() <= 200;
-        if fits && is_file && is_storage_name(storage) {
-            return Ok(Self { storage: storage.to_owned(), name: format!("{folder}/{file}") });
+        if fits && is_storage_name(storage) {
+            return Ok(Self { storage: storage.to_owned(), name: name.to_owned() });
         }
         Err(VolumeError(text.to_owned()))
     }
+}
+
+/// Whether this is a plain file name with one of these extensions.
+fn is_file(file: &str, extensions: [&str; 2]) -> bool {
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'+');
+    let fits = file.rsplit_once('.').is_some_and(|(_, extension)| extensions.contains(&extension));
+    fits && !file.starts_with('.') && file.bytes().all(plain) && file.len() <= 200
 }
 
 impl fmt::Display for VolumeId {
@@ -146,6 +185,17 @@ mod tests {
     }
 
     #[test]
+    fn a_linked_clone_names_its_base_image() {
+        let clone: VolumeId = "local:100/base-100-disk-0.raw/101/vm-101-disk-0.qcow2".parse().unwrap();
+        assert_eq!((clone.owner().map(Vmid::get), clone.format()), (Some(101), Format::Qcow2));
+        assert_eq!(clone.relative_path(), PathBuf::from("images/101/vm-101-disk-0.qcow2"));
+        assert_eq!(clone.without_base().to_string(), "local:101/vm-101-disk-0.qcow2");
+        let base = clone.base().unwrap();
+        assert_eq!(base.to_string(), "local:100/base-100-disk-0.raw");
+        assert!(base.is_base() && !clone.is_base() && base.base().is_none());
+    }
+
+    #[test]
     fn no_name_leads_out_of_the_storage() {
         for bad in [
             "",
@@ -162,6 +212,9 @@ mod tests {
             "local:100/x.vmdk",
             "local:iso/x.raw",
             "local:100/x,y.raw",
+            "local:100/a.raw/../x.raw",
+            "local:iso/a.iso/101/x.raw",
+            "local:100/a.raw/101/b.qcow2/102/c.qcow2",
         ] {
             assert!(bad.parse::<VolumeId>().is_err(), "{bad}");
         }

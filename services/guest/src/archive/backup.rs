@@ -15,18 +15,19 @@ use std::{
 };
 
 use guest_core::{
-    Drive, VmConfig, Vmid,
+    VmConfig, Vmid,
     archive::{
         Header, Name,
         config::{self, FIREWALL},
         name::{Compression, Moment},
     },
+    references::{self, Disk},
 };
 use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
 
 use super::{
     dump::{self, Pace, Source, device, dump},
-    store::{NOTES_MAX, archive, place, prune},
+    store::{NOTES_MAX, archive, open, place, prune},
 };
 use crate::{
     disks::moment,
@@ -78,7 +79,8 @@ pub(crate) async fn back_up(
     let notes = notes(&request.notes, guests, vmid, &config);
     if !notes.is_empty() {
         let file = place.directory.join(format!("{name}.notes"));
-        fs::write(&file, &notes).map_err(Error::file(file))?;
+        let opened = open(OpenOptions::new().write(true).create(true).truncate(true), &file);
+        opened.and_then(|mut file| file.write_all(notes.as_bytes())).map_err(Error::file(file))?;
     }
     let bytes = fs::metadata(&path).map_err(Error::file(&path))?.len();
     let took = begun.elapsed().as_secs_f32();
@@ -117,31 +119,42 @@ async fn write(
     part: &Path,
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
-    let disks = config::disks(config)?;
+    let disks = guests.disks(config, |one| one.is_backed_up, "exclude it with backup=0").await?;
+    tell_omitted(task, config, &disks, "the archive");
     let mut header = Header { id: rand::random(), time: now(), ..Header::default() };
     header.files.push((config::FILE.to_owned(), config::to_archive(config, &disks).into_bytes()));
     if let Some(rules) = guests.tree.read(&format!("firewall/{vmid}.fw")).await? {
         header.files.push((FIREWALL.to_owned(), rules.content.to_vec()));
     }
     for (index, disk) in disks.iter().enumerate() {
-        let volume = disk.volume().ok_or(Error::Unknown(vmid.get()))?;
-        let bytes = guests.volume(volume).await?.virtual_bytes;
+        let bytes = guests.checked(&disk.volume).await?.virtual_bytes;
         header.devices.push(device(index, disk.block_node(), bytes)?);
     }
     task.check()?;
     let compression = compression(request.compression());
     let pace = Pace::new(task.cancelled.clone(), task.counts.clone(), request.bytes_per_second);
-    let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(part);
+    let opened = open(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600), part);
     let file = opened.map_err(Error::file(part))?;
     let work = move |sources| dump(&header, sources, file, compression, pace);
     // Last of all: nothing may keep a guest from going on that was switched off for this.
     let machine = match guests.machine(vmid) {
         Some(machine) if request.mode() == BackupMode::Stop => {
+            guests.check_startable(vmid, config).await?;
             Some(start_anew(guests, task, &machine, request).await?)
         }
         other => other,
     };
     read_disks(guests, task, vmid, machine, &disks, work).await
+}
+
+/// Names each volume of the current configuration that is not among the copied disks.
+pub(crate) fn tell_omitted(task: &Task, config: &VmConfig, disks: &[Disk], copy: &str) {
+    for reference in references::active(config) {
+        let is_copied = reference.is_attached() && disks.iter().any(|disk| disk.key == reference.key);
+        if !is_copied && reference.target != references::Target::Iso {
+            task.told.say(format!("{reference} is not included in {copy}"));
+        }
+    }
 }
 
 /// Has a thread read these disks as they are at one moment.
@@ -150,33 +163,35 @@ pub(crate) async fn read_disks(
     task: &Task,
     vmid: Vmid,
     machine: Option<Arc<Machine>>,
-    disks: &[Drive],
+    disks: &[Disk],
     work: impl FnOnce(Vec<(String, Source)>) -> Result<(), dump::CopyError> + Send + 'static,
 ) -> Result<(), Error> {
-    let sources = match &machine {
-        Some(machine) => {
+    fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
+    let mut sources = Vec::new();
+    for disk in disks {
+        let socket = guests.run_dir().join(format!("{vmid}-{}.sock", disk.key));
+        let path = guests.volume_path(&disk.volume).await?;
+        sources.push((disk.key.clone(), Source::File(path, disk.volume.format(), socket)));
+    }
+    if let Some(machine) = &machine {
+        // The others do not change while the VM runs, and are read from their files.
+        let live: Vec<Disk> = disks.iter().filter(|disk| disk.is_live).cloned().collect();
+        if !live.is_empty() {
             let began = Instant::now();
-            let views = moment::keep(guests, machine, disks).await?;
+            let views = moment::keep(guests, machine, &live).await?;
             task.told
                 .say(format!("the disks are kept as they are now, after {} ms", began.elapsed().as_millis()));
-            if machine.facts().stands_still_for_us {
-                machine.execute("cont", serde_json::Value::Null).await?;
-                machine.stands_still_for_us(false)?;
+            for (key, source) in &mut sources {
+                if let Some(view) = views.iter().find(|view| view.key == *key) {
+                    *source = Source::View(view.clone());
+                }
             }
-            views.into_iter().map(|view| (view.key.clone(), Source::View(view))).collect()
         }
-        None => {
-            let mut files = Vec::new();
-            for disk in disks {
-                let volume = disk.volume().ok_or(Error::Unknown(vmid.get()))?;
-                let socket = guests.run_dir().join(format!("{vmid}-{}.sock", disk.slot));
-                let path = guests.volume_path(volume).await?;
-                files.push((disk.slot.to_string(), Source::File(path, volume.format(), socket)));
-            }
-            fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
-            files
+        if machine.facts().stands_still_for_us {
+            machine.execute("cont", serde_json::Value::Null).await?;
+            machine.stands_still_for_us(false)?;
         }
-    };
+    }
     let copied = tokio::task::spawn_blocking(move || work(sources)).await;
     let released = match &machine {
         Some(machine) if !machine.gone.is_cancelled() => moment::release(machine).await,
@@ -213,7 +228,7 @@ async fn start_anew(
 /// Has everything that is told written into a file as well; one that cannot be written is done without.
 fn log_to(path: &Path, told: &Teller) -> Teller {
     let told = told.clone();
-    let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path).ok();
+    let file = open(OpenOptions::new().append(true).create(true).mode(0o600), path).ok();
     Teller::new(move |event| {
         if let (Some(Event::Message(message)), Some(mut file)) = (&event.event, file.as_ref()) {
             let now = jiff::ZonedDateTime::now().strftime("%Y-%m-%d %H:%M:%S").to_string();

@@ -6,10 +6,10 @@ use guest_core::{VmConfig, Vmid, VolumeId, archive::config};
 use quorate_proto::guest::v1 as api;
 
 use super::{
-    backup::{lock, read_disks},
+    backup::{lock, read_disks, tell_omitted},
     dump::{CopyError, Pace, Source, read},
     fill::{Target, fill_from},
-    restore::{Volumes, reserve, settle, storage_for, target},
+    restore::{Volumes, reserve, settle, storage_for, target, with_volumes},
 };
 use crate::{
     error::Error,
@@ -69,30 +69,33 @@ async fn fill(
     undo: &mut Undo,
 ) -> Result<VmConfig, Error> {
     let (vmid, copy) = (Vmid::try_from(request.vmid)?, Vmid::try_from(request.new_vmid)?);
-    let disks = config::disks(original)?;
+    let disks = guests.disks(original, |_| true, "detach it before cloning").await?;
+    tell_omitted(task, original, &disks, "the clone");
     let text = config::to_archive(original, &disks);
     let archived =
         config::Archived::parse_own(&text).map_err(|source| Error::Config { vmid: vmid.get(), source })?;
+    archived.remarks.iter().for_each(|remark| task.told.say(remark));
     let mut volumes = Volumes::new();
     let mut targets = BTreeMap::new();
     for disk in &disks {
-        let old = disk.volume().ok_or(Error::Unknown(vmid.get()))?;
-        let bytes = guests.volume(old).await?.virtual_bytes;
+        let old = &disk.volume;
+        let bytes = guests.checked(old).await?.virtual_bytes;
         let storage = storage_for(guests, &request.storage, old.storage()).await?;
         let volume = guests.allocate(&storage, copy, bytes, Some(old.format()), "").await?;
-        task.told.say(format!("{}: {bytes} bytes to {}", disk.slot, volume.volume_id));
+        task.told.say(format!("{}: {bytes} bytes to {}", disk.key, volume.volume_id));
         let id: VolumeId = volume.volume_id.parse()?;
         if let Undo::Make { volumes, .. } = undo {
             volumes.push(volume.volume_id);
         }
         made.undo_if_broken_off(undo)?;
-        targets.insert(disk.slot.to_string(), (bytes, target(guests, copy, disk.slot, &id).await?));
-        volumes.insert(disk.slot, (id, bytes));
+        targets.insert(disk.key.clone(), (bytes, target(guests, copy, &disk.key, &id).await?));
+        volumes.insert(disk.key.clone(), (id, bytes));
     }
     let pace = Pace::new(task.cancelled.clone(), task.counts.clone(), request.bytes_per_second);
     let work = move |sources| copy_disks(targets, sources, pace);
     read_disks(guests, task, vmid, guests.machine(vmid), &disks, work).await?;
-    let mut config = archived.with_volumes(&volumes)?;
+    let mut config = with_volumes(vmid, &archived, &volumes)?;
+    config.remove("template");
     config::make_unique(&mut config, rand::random)?;
     let name = match request.name.as_str() {
         "" => format!("Copy-of-{}", original.get("name").map_or_else(|| format!("VM-{vmid}"), str::to_owned)),

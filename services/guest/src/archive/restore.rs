@@ -1,9 +1,15 @@
 //! `qmrestore`: an archive becomes a guest.
 //!
 //! Nothing that is there is touched before all of the archive was read and found good: a new guest has its number, with `lock: create`, and
-//! disks of its own; one that is replaced keeps its disks until the new ones are complete.
+//! disks of its own; one that is replaced keeps its disks until the new ones are complete. Then only the disks that the
+//! archive replaces are deleted: every other volume stays, as `unusedN`.
 
-use std::{collections::BTreeMap, fs::File, path::PathBuf, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    path::PathBuf,
+    sync::Arc,
+};
 
 use guest_core::{
     Kind, VmConfig, Vmid, VolumeId,
@@ -11,19 +17,20 @@ use guest_core::{
         Header, Name,
         config::{self, Archived, FIREWALL},
     },
-    drive::Slot,
+    keys::KeyError,
+    references::{self, Reference},
 };
 use quorate_proto::guest::v1 as api;
 
 use super::{
     dump::{CopyError, Pace},
     fill::{Reader, Target},
+    store::DUMP,
 };
 use crate::{
     error::Error,
     guests::{Guests, Read},
     life_cycle::{Start, check_lock},
-    storage::volumes_of,
     task::{Task, Undo},
     tree::INFO,
 };
@@ -42,7 +49,7 @@ pub(crate) struct Reserved {
 }
 
 /// New disks of a guest, by their keys, with their sizes in bytes.
-pub(crate) type Volumes = BTreeMap<Slot, (VolumeId, u64)>;
+pub(crate) type Volumes = BTreeMap<String, (VolumeId, u64)>;
 
 /// Makes a guest from an archive.
 pub(crate) async fn restore(
@@ -64,15 +71,22 @@ pub(crate) async fn restore(
         },
     })?;
     archived.remarks.iter().for_each(|remark| task.told.say(remark.replace("VMID", &vmid.to_string())));
+    for device in &reader.header.devices {
+        if archived.disks.iter().all(|disk| disk.device != device.name) {
+            task.told
+                .say(format!("{} is left out: the archive maps it to no disk", device.name.escape_debug()));
+        }
+    }
     let reserved = reserve(guests, task, vmid, request.force).await?;
     let is_new = reserved.old.is_none();
     let header = reader.header.clone();
     let mut undo = Undo::Make { volumes: Vec::new(), is_new };
-    let made = fill(guests, task, request, reader, &archived, &mut undo).await;
-    let made = match made {
-        Ok(volumes) => finish(guests, task, request, &archived, reserved, &volumes).await,
-        Err(error) => Err(error),
+    let made = async {
+        let replaced = replaced_volumes(guests, vmid, reserved.old.as_ref(), &archived).await?;
+        let volumes = fill(guests, task, request, reader, &archived, &mut undo).await?;
+        finish(guests, task, request, &archived, reserved, &volumes, &replaced).await
     };
+    let made = made.await;
     if let Err(error) = made {
         task.undo(undo).await;
         return Err(match error {
@@ -110,7 +124,43 @@ async fn find(guests: &Guests, archive: &str) -> Result<PathBuf, Error> {
         let reason = format!("'{archive}' is neither an absolute path nor STORAGE:backup/NAME");
         Error::Field { field: "archive", reason }
     })?;
-    Ok(guests.archives_of(storage).await?.0.join(name.to_string()))
+    let storage = guests.backup_storage(storage).await?;
+    let path = storage.directory.join(DUMP).join(name.to_string());
+    match storage.check_file(&path) {
+        // Opening it reports that.
+        Ok(()) | Err(Error::VolumeUnknown(_)) => Ok(path),
+        Err(error) => Err(error),
+    }
+}
+
+/// The volumes of the old guest that the archive's disks replace; fails if something else still needs one of them.
+async fn replaced_volumes(
+    guests: &Guests,
+    vmid: Vmid,
+    old: Option<&VmConfig>,
+    archived: &Archived,
+) -> Result<Vec<VolumeId>, Error> {
+    let Some(old) = old else { return Ok(Vec::new()) };
+    if old.flag("template") {
+        guests.check_no_linked_clones(vmid, old).await?;
+    }
+    // A disk with `backup=0` is in no archive, even if an earlier disk of its slot is.
+    let (replaced, others): (Vec<Reference>, Vec<Reference>) =
+        references::active(old).into_iter().filter(Reference::is_attached).partition(|one| {
+            one.is_backed_up
+                && one.owner() == Some(vmid)
+                && archived.disks.iter().any(|disk| disk.key == one.key)
+        });
+    let others: BTreeSet<String> = others.iter().filter_map(Reference::identity).collect();
+    let mut volumes = Vec::new();
+    for volume in replaced.iter().filter_map(Reference::volume).map(VolumeId::without_base) {
+        // The loss of a storage is a reason to restore, and must not prevent it.
+        if !others.contains(&volume.to_string()) && guests.storage(volume.storage()).await.is_ok() {
+            volumes.push(volume);
+        }
+    }
+    guests.check_removable(vmid, &volumes).await?;
+    Ok(volumes)
 }
 
 /// Takes a number that nobody has, or locks the guest that is to be replaced.
@@ -179,14 +229,14 @@ async fn fill(
         };
         let storage = storage_for(guests, &request.storage, &disk.storage).await?;
         let volume = guests.allocate(&storage, vmid, device.bytes, Some(disk.format), "").await?;
-        task.told.say(format!("{}: {} bytes to {}", disk.slot, device.bytes, volume.volume_id));
+        task.told.say(format!("{}: {} bytes to {}", disk.key, device.bytes, volume.volume_id));
         let id: VolumeId = volume.volume_id.parse()?;
         if let Undo::Make { volumes, .. } = undo {
             volumes.push(volume.volume_id);
         }
         task.undo_if_broken_off(undo)?;
-        targets.insert(device.id, target(guests, vmid, disk.slot, &id).await?);
-        volumes.insert(disk.slot, (id, device.bytes));
+        targets.insert(device.id, target(guests, vmid, &disk.key, &id).await?);
+        volumes.insert(disk.key.clone(), (id, device.bytes));
     }
     let pace = Pace::new(task.cancelled.clone(), task.counts.clone(), request.bytes_per_second);
     let filled = tokio::task::spawn_blocking(move || reader.fill(targets, pace)).await;
@@ -198,23 +248,21 @@ async fn fill(
 pub(crate) async fn target(
     guests: &Guests,
     vmid: Vmid,
-    slot: Slot,
+    key: &str,
     volume: &VolumeId,
 ) -> Result<Target, Error> {
-    let socket = guests.run_dir().join(format!("{vmid}-{slot}.sock"));
+    let socket = guests.run_dir().join(format!("{vmid}-{key}.sock"));
     std::fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
     Ok(Target { path: guests.volume_path(volume).await?, format: volume.format(), socket })
 }
 
-/// The storage that is asked for; else the one that the disk was on, if this node can use it; else `local`.
+/// The storage that is asked for; else the one that the disk was on, if that is configured for this node; else `local`.
 pub(crate) async fn storage_for(guests: &Guests, asked: &str, former: &str) -> Result<String, Error> {
     if !asked.is_empty() {
         return Ok(asked.to_owned());
     }
-    let storages = guests.storages().await?;
-    let fits = storages.iter().any(|storage| {
-        storage.name == former && storage.active && storage.content.iter().any(|content| content == "images")
-    });
+    // One that is merely offline is an error later: its disks must not land elsewhere unasked.
+    let fits = guests.takes_images(former).await?;
     Ok(if fits { former } else { STORAGE }.to_owned())
 }
 
@@ -226,20 +274,30 @@ async fn finish(
     archived: &Archived,
     reserved: Reserved,
     volumes: &Volumes,
+    replaced: &[VolumeId],
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
-    let mut config = archived.with_volumes(volumes)?;
+    let mut config = with_volumes(vmid, archived, volumes)?;
     if request.unique {
         config::make_unique(&mut config, rand::random)?;
     }
+    let mut former = reserved.old.as_ref().map(references::all).unwrap_or_default();
+    former.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(&volume.without_base())));
+    let kept = references::keep_as_unused(&mut config, &former);
     settle(guests, task, vmid, &reserved, &config).await?;
-    let old = reserved.old.iter().flat_map(volumes_of);
-    for volume in old.filter(|volume| volume.owner() == Some(vmid)) {
-        if let Err(error) = guests.free(&volume).await {
-            task.told.say(format!("the old disk {volume} is left behind: {error}"));
-        }
+    for (key, volume) in kept {
+        task.told.say(format!("{volume} was not replaced and is kept as {key}"));
+    }
+    for reason in guests.free_and_report(replaced).await.1 {
+        task.told.say(format!("an old disk is left behind: {reason}"));
     }
     Ok(())
+}
+
+/// The archived configuration with the new volumes in it.
+pub(crate) fn with_volumes(vmid: Vmid, archived: &Archived, volumes: &Volumes) -> Result<VmConfig, Error> {
+    let config = archived.with_volumes(volumes);
+    config.map_err(|KeyError { key, reason }| Error::Container { vmid: vmid.get(), key, reason })
 }
 
 /// Gives a guest that was being made its configuration.

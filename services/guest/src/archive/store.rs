@@ -1,8 +1,9 @@
 //! Where archives lie, which there are, and which of them go.
 
 use std::{
-    fs::{self, DirBuilder},
-    os::unix::fs::DirBuilderExt as _,
+    fs::{self, File, OpenOptions},
+    io::{self, Read as _},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
@@ -16,6 +17,9 @@ use crate::{error::Error, guests::Guests};
 
 /// The longest notes.
 pub(crate) const NOTES_MAX: usize = 64 << 10;
+
+/// The content directory of a storage that holds archives.
+pub(crate) const DUMP: &str = "dump";
 
 /// Where an archive goes.
 pub(crate) struct Place {
@@ -35,12 +39,12 @@ pub(crate) async fn place(guests: &Guests, request: &api::BackupRequest) -> Resu
     let asked = Some(request.prune_backups.as_str()).filter(|text| !text.is_empty()).map(keep).transpose()?;
     let (directory, storage, keep) = if request.directory.is_empty() {
         let storage = Some(request.storage.as_str()).filter(|name| !name.is_empty()).unwrap_or("local");
-        let (directory, as_it_says) = guests.archives_of(storage).await?;
+        let online = guests.backup_storage(storage).await?;
         let keep = match asked {
-            None => as_it_says.as_deref().map(keep).transpose()?,
+            None => online.entry.settings.get("prune-backups").map(|text| keep(text)).transpose()?,
             asked => asked,
         };
-        (directory, Some(storage.to_owned()), keep)
+        (online.prepare(DUMP)?, Some(storage.to_owned()), keep)
     } else {
         let directory = PathBuf::from(&request.directory);
         if !directory.is_absolute() || !directory.is_dir() {
@@ -50,9 +54,12 @@ pub(crate) async fn place(guests: &Guests, request: &api::BackupRequest) -> Resu
         }
         (directory, None, asked)
     };
-    let made = DirBuilder::new().recursive(true).mode(0o755).create(&directory);
-    made.map_err(Error::file(&directory))?;
     Ok(Place { directory, storage, keep })
+}
+
+/// Opens a file of a backup. Others may write to its directory, so a symbolic link is not followed, nor a FIFO waited for.
+pub(crate) fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    options.custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK).open(path)
 }
 
 /// Removes archives of a guest that need not stay; gives their names.
@@ -86,18 +93,23 @@ pub(crate) async fn list(
     storage: &str,
     only: Option<Vmid>,
 ) -> Result<Vec<api::Archive>, Error> {
-    let (directory, _) = guests.archives_of(storage).await?;
+    let directory = guests.backup_storage(storage).await?.directory.join(DUMP);
     let mut found = Vec::new();
     for name in names(&directory).into_iter().filter(|name| only.is_none_or(|vmid| vmid == name.vmid)) {
         let path = directory.join(name.to_string());
         // One that is removed meanwhile is not there.
         let Ok(facts) = fs::metadata(&path) else { continue };
-        let notes = fs::read(directory.join(format!("{name}.notes"))).unwrap_or_default();
-        let notes = String::from_utf8_lossy(&notes[..notes.len().min(NOTES_MAX)]).into_owned();
+        let notes = read_notes(&directory.join(format!("{name}.notes"))).unwrap_or_default();
         found.push(archive(guests, Some(storage), &path, name, facts.len(), notes));
     }
     found.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(found)
+}
+
+fn read_notes(path: &Path) -> io::Result<String> {
+    let mut notes = Vec::new();
+    open(OpenOptions::new().read(true), path)?.take(NOTES_MAX as u64).read_to_end(&mut notes)?;
+    Ok(String::from_utf8_lossy(&notes).into_owned())
 }
 
 /// An archive as the API tells it.
@@ -140,5 +152,16 @@ mod tests {
         left.sort();
         assert_eq!(left, [name(100, 10), name(100, 12), name(101, 10)]);
         assert!(!file(&format!("{}.log", name(100, 11))).exists());
+    }
+
+    #[test]
+    fn a_symbolic_link_beside_an_archive_is_neither_read_nor_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let (other, link) = (dir.path().join("other"), dir.path().join("a.notes"));
+        fs::write(&other, "text").unwrap();
+        std::os::unix::fs::symlink(&other, &link).unwrap();
+        assert!(read_notes(&link).is_err());
+        assert!(open(OpenOptions::new().write(true).create(true).truncate(true), &link).is_err());
+        assert_eq!(read_notes(&other).unwrap(), "text");
     }
 }

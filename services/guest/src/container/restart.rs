@@ -7,7 +7,11 @@
 
 use std::sync::Arc;
 
-use guest_core::{Kind, VmConfig, Vmid, container::Root};
+use guest_core::{
+    Kind, VmConfig, Vmid,
+    container::Root,
+    references::{self, Reference, Section, Target},
+};
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
 
 use super::is_over;
@@ -15,6 +19,7 @@ use crate::{
     error::Error,
     guests::{Guests, Read},
     life_cycle::{Start, check_lock},
+    storage::is_shared,
     tree::ERROR,
 };
 
@@ -64,27 +69,30 @@ impl Guests {
         })
     }
 
-    /// An obstacle for each volume, unused or of a snapshot, that would stay behind on this node.
+    /// An obstacle for each volume, unused, pending or of a snapshot, that would stay behind on this node.
     async fn loose_obstacles(&self, config: &VmConfig, moved: &[GuestVolume]) -> Result<Vec<String>, Error> {
+        let storages = self.storage_config().await?;
         let mut obstacles = Vec::new();
-        for (key, value) in loose_lines(config) {
-            if self.stays_behind(&value, moved).await? {
-                obstacles
-                    .push(format!("{key} ({value}) is not moved yet; remove it, or use a shared storage"));
+        for reference in references::all(config) {
+            // The root moves, and each mount point is an obstacle of its own.
+            let is_known = reference.section == Section::Current && reference.key.starts_with("mp");
+            if !is_known && !is_shared(&storages, &reference) && self.stays_behind(&reference, moved).await? {
+                obstacles.push(format!("{reference} is not moved yet; remove it, or use a shared storage"));
             }
         }
         Ok(obstacles)
     }
 
-    /// Whether the volume of a line is only here and does not move, or nobody can tell.
-    async fn stays_behind(&self, line: &str, moved: &[GuestVolume]) -> Result<bool, Error> {
-        let Ok(named) = Root::parse(line) else { return Ok(true) };
-        let Some(volume) = named.volume().filter(|_| !named.is_shared) else { return Ok(false) };
+    /// Whether a volume that is not shared exists here and does not move, or nobody can tell.
+    async fn stays_behind(&self, reference: &Reference, moved: &[GuestVolume]) -> Result<bool, Error> {
+        let Some(volume) = reference.volume() else { return Ok(reference.target != Target::Iso) };
+        if moved.iter().any(|one| one.volume_id == reference.text) {
+            return Ok(false);
+        }
         match self.volume(volume).await {
-            Ok(facts) => Ok(!facts.shared && moved.iter().all(|one| one.volume_id != facts.volume_id)),
             Err(Error::VolumeUnknown(_)) => Ok(false),
             Err(error @ Error::Tree(_)) => Err(error),
-            Err(_) => Ok(true),
+            Ok(_) | Err(_) => Ok(true),
         }
     }
 
@@ -164,15 +172,4 @@ impl Guests {
 /// Whether a key is this word and a number.
 fn is_numbered(key: &str, word: &str) -> bool {
     key.strip_prefix(word).is_some_and(|number| number.parse::<u16>().is_ok())
-}
-
-/// The lines that name unused volumes and those of snapshots.
-fn loose_lines(config: &VmConfig) -> Vec<(String, String)> {
-    let unused = config.values().filter(|(key, _)| is_numbered(key, "unused"));
-    let mut lines: Vec<_> = unused.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-    for (name, then) in config.snapshots() {
-        let volumes = then.values().filter(|(key, _)| *key == "rootfs" || is_numbered(key, "mp"));
-        lines.extend(volumes.map(|(key, value)| (format!("{name}.{key}"), value.to_owned())));
-    }
-    lines
 }

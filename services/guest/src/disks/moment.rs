@@ -12,7 +12,7 @@
 
 use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc};
 
-use guest_core::Drive;
+use guest_core::references::Disk;
 use serde_json::{Value, json};
 
 use crate::{error::Error, guests::Guests, machine::Machine};
@@ -40,7 +40,7 @@ pub(crate) struct View {
 pub(crate) async fn keep(
     guests: &Guests,
     machine: &Arc<Machine>,
-    disks: &[Drive],
+    disks: &[Disk],
 ) -> Result<Vec<View>, Error> {
     let kept = try_keep(guests, machine, disks).await;
     if kept.is_err() {
@@ -49,10 +49,10 @@ pub(crate) async fn keep(
     kept
 }
 
-async fn try_keep(guests: &Guests, machine: &Machine, disks: &[Drive]) -> Result<Vec<View>, Error> {
+async fn try_keep(guests: &Guests, machine: &Machine, disks: &[Disk]) -> Result<Vec<View>, Error> {
     for disk in disks {
         copies(guests, machine, disk).await?;
-        let slot = disk.slot;
+        let slot = &disk.key;
         let filter = json!({
             "driver": "copy-before-write", "node-name": format!("{FILTER}{slot}"), "file": disk.block_node(),
             "target": format!("{COPIES}{slot}"), "on-cbw-error": "break-snapshot", "cbw-timeout": COPY_SECONDS,
@@ -68,7 +68,7 @@ async fn try_keep(guests: &Guests, machine: &Machine, disks: &[Drive]) -> Result
         machine.execute("stop", Value::Null).await?;
     }
     for disk in disks {
-        attach(machine, &disk.slot.to_string(), &format!("{FILTER}{}", disk.slot)).await?;
+        attach(machine, &disk.key, &format!("{FILTER}{}", disk.key)).await?;
     }
     if runs {
         machine.execute("cont", Value::Null).await?;
@@ -79,7 +79,7 @@ async fn try_keep(guests: &Guests, machine: &Machine, disks: &[Drive]) -> Result
     machine.execute("nbd-server-start", address).await?;
     let mut views = Vec::new();
     for disk in disks {
-        let (key, view) = (disk.slot.to_string(), format!("{VIEW}{}", disk.slot));
+        let (key, view) = (disk.key.clone(), format!("{VIEW}{}", disk.key));
         let node =
             json!({ "driver": "snapshot-access", "node-name": view, "file": format!("{FILTER}{key}") });
         machine.execute("blockdev-add", node).await?;
@@ -91,15 +91,16 @@ async fn try_keep(guests: &Guests, machine: &Machine, disks: &[Drive]) -> Result
 }
 
 /// Gives QEMU a file for the copies, beside the disk: as fast, and with the same room.
-async fn copies(guests: &Guests, machine: &Machine, disk: &Drive) -> Result<(), Error> {
-    let volume = disk.volume().ok_or(Error::Stopped(machine.vmid.get()))?;
-    let bytes = guests.volume(volume).await?.virtual_bytes;
+async fn copies(guests: &Guests, machine: &Machine, disk: &Disk) -> Result<(), Error> {
+    let image = guests.checked(&disk.volume).await?;
     // No volume is called so: nobody lists it in the moment in which it has a name.
-    let path = guests.volume_path(volume).await?.with_file_name(format!(".{COPIES}{}", disk.slot));
-    let made = fs::File::create(&path).and_then(|file| file.set_len(bytes));
+    let path = image.path.with_file_name(format!(".{COPIES}{}", disk.key));
+    // Whatever has this name is replaced, not followed.
+    let _ = fs::remove_file(&path);
+    let made = fs::File::create_new(&path).and_then(|file| file.set_len(image.virtual_bytes));
     made.map_err(Error::file(&path))?;
     let node = json!({
-        "driver": "file", "node-name": format!("{COPIES}{}", disk.slot), "filename": path, "discard": "unmap",
+        "driver": "file", "node-name": format!("{COPIES}{}", disk.key), "filename": path, "discard": "unmap",
         "read-only": false, "auto-read-only": false,
     });
     let opened = machine.execute("blockdev-add", node).await;

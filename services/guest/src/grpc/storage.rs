@@ -19,12 +19,6 @@ impl Service {
     pub(crate) fn new(guests: Arc<Guests>) -> Self {
         Self { guests }
     }
-
-    /// Where an existing volume lies.
-    async fn existing(&self, volume: &str) -> Result<std::path::PathBuf, Error> {
-        let volume: VolumeId = volume.parse()?;
-        Ok(self.guests.volume(&volume).await?.path.into())
-    }
 }
 
 #[tonic::async_trait]
@@ -70,7 +64,7 @@ impl StorageService for Service {
         request: Request<api::FreeVolumeRequest>,
     ) -> Result<Response<api::FreeVolumeResponse>, Status> {
         let volume: VolumeId = request.into_inner().volume_id.parse().map_err(Error::from)?;
-        let existed = self.guests.free(&volume).await?;
+        let existed = self.guests.free_requested(&volume).await?;
         Ok(Response::new(api::FreeVolumeResponse { existed }))
     }
 
@@ -88,7 +82,8 @@ impl StorageService for Service {
         &self,
         request: Request<api::ReadVolumeRequest>,
     ) -> Result<Response<Self::ReadVolumeStream>, Status> {
-        let path = self.existing(&request.into_inner().volume_id).await?;
+        let volume: VolumeId = request.into_inner().volume_id.parse().map_err(Error::from)?;
+        let path = self.guests.volume_file(&volume).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(transfer::read(path)))))
     }
 
@@ -101,8 +96,10 @@ impl StorageService for Service {
             .message()
             .await?
             .ok_or_else(|| quorate_daemon::status::invalid_field("volume_id", "a volume is needed"))?;
-        let path = self.existing(&first.volume_id).await?;
-        let bytes_written = transfer::write(path, first, parts).await?;
+        let volume: VolumeId = first.volume_id.parse().map_err(Error::from)?;
+        let path = self.guests.begin_import(&volume).await?;
+        let bytes_written = transfer::write(path.clone(), first, parts).await?;
+        self.guests.finish_import(&volume, &path).await?;
         Ok(Response::new(api::WriteVolumeResponse { bytes_written }))
     }
 }

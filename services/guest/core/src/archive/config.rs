@@ -11,9 +11,10 @@ use crate::{
     command_line::ReadError,
     config::{ConfigError, VmConfig},
     drive::{Drive, Slot},
-    keys::OF_THE_HOST,
+    keys::{KeyError, OF_THE_HOST},
     network::{self, Card},
     property::Properties,
+    references::{self, Disk},
     volume::{Format, VolumeId},
 };
 
@@ -38,33 +39,20 @@ const OF_ITS_LIFE: [&str; 9] = [
     "digest",
 ];
 /// Keys whose values stand on QEMU's command line as they are: only those that could be set here.
-const GIVEN_TO_QEMU: [&str; 8] = ["name", "memory", "cores", "sockets", "scsihw", "vga", "cpu", "smbios1"];
-
-/// The disks that a backup takes, in the order of their slots.
-///
-/// # Errors
-/// [`ReadError`] if a line is no drive.
-pub fn disks(config: &VmConfig) -> Result<Vec<Drive>, ReadError> {
-    let drives = crate::command_line::drives(config)?.into_iter();
-    let is_wanted = |drive: &Drive| {
-        let is_wanted = drive.options.boolean("backup", true).unwrap_or(true);
-        is_wanted && !drive.is_cdrom && drive.volume().is_some_and(|volume| !volume.is_iso())
-    };
-    Ok(drives.filter(is_wanted).collect())
-}
+const GIVEN_TO_QEMU: [&str; 9] =
+    ["name", "machine", "memory", "cores", "sockets", "scsihw", "vga", "cpu", "smbios1"];
 
 /// The file for an archive with these disks.
 #[must_use]
-pub fn to_archive(config: &VmConfig, disks: &[Drive]) -> String {
+pub fn to_archive(config: &VmConfig, disks: &[Disk]) -> String {
     let mut config = config.without_sections();
     for key in OF_ITS_LIFE {
         config.remove(key);
     }
     let mut text = config.to_string();
     for disk in disks {
-        let Some(volume) = disk.volume() else { continue };
-        let (slot, node, format) = (disk.slot, disk.block_node(), volume.format().name());
-        let _ = writeln!(text, "{MAP}{slot}:{node}:{}:{format}:", volume.storage());
+        let (key, node, format) = (&disk.key, disk.block_node(), disk.volume.format().name());
+        let _ = writeln!(text, "{MAP}{key}:{node}:{}:{format}:", disk.volume.storage());
     }
     text
 }
@@ -72,8 +60,8 @@ pub fn to_archive(config: &VmConfig, disks: &[Drive]) -> String {
 /// A disk as an archive knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchivedDisk {
-    /// Where it hangs.
-    pub slot: Slot,
+    /// A slot such as `scsi0`, or `efidisk0` or `tpmstate0`.
+    pub key: String,
     /// Its name among the archive's disks.
     pub device: String,
     /// The storage that it was on; may be empty.
@@ -101,7 +89,7 @@ impl Archived {
         let text = std::str::from_utf8(bytes).map_err(|_| ConfigError::NoText)?;
         let mut disks: Vec<ArchivedDisk> = Vec::new();
         for disk in text.lines().filter_map(|line| disk(line.strip_prefix(MAP)?)) {
-            let is_known = |known: &ArchivedDisk| known.slot == disk.slot || known.device == disk.device;
+            let is_known = |known: &ArchivedDisk| known.key == disk.key || known.device == disk.device;
             if !disks.iter().any(is_known) {
                 disks.push(disk);
             }
@@ -146,7 +134,7 @@ impl Archived {
                 archived.config.set(key, value);
             }
         }
-        archived.remarks.clear();
+        archived.remarks.retain(|remark| !OF_THE_HOST.iter().any(|key| remark.starts_with(key)));
         Ok(archived)
     }
 
@@ -155,11 +143,9 @@ impl Archived {
         let lines: Vec<(String, String)> =
             self.config.values().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         for (key, value) in lines {
-            let stays = match Slot::of(&key) {
-                Some(slot) if self.disks.iter().any(|disk| disk.slot == slot) => true,
-                Some(slot) => is_nobodys(slot, &value),
-                None => !is_other_disk(&key),
-            };
+            let stays = !references::is_volume_key(&key)
+                || self.disks.iter().any(|disk| disk.key == key)
+                || is_nobodys(&key, &value);
             if !stays {
                 self.config.remove(&key);
                 if !key.starts_with("unused") {
@@ -180,28 +166,32 @@ impl Archived {
     /// are left out.
     ///
     /// # Errors
-    /// [`ReadError`] if a line cannot be used.
-    pub fn with_volumes(&self, volumes: &BTreeMap<Slot, (VolumeId, u64)>) -> Result<VmConfig, ReadError> {
+    /// [`KeyError`] if a line cannot be used.
+    pub fn with_volumes(&self, volumes: &BTreeMap<String, (VolumeId, u64)>) -> Result<VmConfig, KeyError> {
         let mut config = self.config.clone();
-        let drives: Vec<Slot> = config.values().filter_map(|(key, _)| Slot::of(key)).collect();
-        for slot in drives.into_iter().filter(|slot| !volumes.contains_key(slot)) {
-            let value = config.get(&slot.to_string()).unwrap_or_default();
-            if !is_nobodys(slot, value) {
-                config.remove(&slot.to_string());
-            }
-        }
-        for (slot, (volume, bytes)) in volumes {
-            let value = config.get(&slot.to_string()).unwrap_or_default().to_owned();
-            let error = |source| ReadError::Drive { slot: *slot, source };
-            let mut options =
-                Properties::parse(&value, Some("file")).map_err(|source| error(source.into()))?;
+        for disk in &self.disks {
+            let value = self.config.get(&disk.key).unwrap_or_default();
+            let Some((volume, bytes)) = volumes.get(&disk.key) else {
+                if !is_nobodys(&disk.key, value) {
+                    config.remove(&disk.key);
+                }
+                continue;
+            };
+            let error = |reason: String| KeyError { key: disk.key.clone(), reason };
+            let mut options = Properties::parse(value, Some("file")).map_err(|why| error(why.to_string()))?;
             for old in ["file", "volume", "size", "format"] {
                 options.take(old);
             }
+            if volume.storage() != disk.storage {
+                // It described the old storage.
+                options.take("shared");
+            }
             let options: String = options.iter().map(|(key, value)| format!(",{key}={value}")).collect();
-            let line = format!("{volume}{options},size={}", crate::property::print_size(*bytes));
-            let drive = Drive::parse(*slot, &line).map_err(error)?;
-            config.set(&slot.to_string(), &drive.to_string());
+            let mut line = format!("{volume}{options},size={}", crate::property::print_size(*bytes));
+            if let Some(slot) = Slot::of(&disk.key) {
+                line = Drive::parse(slot, &line).map_err(|why| error(why.to_string()))?.to_string();
+            }
+            config.set(&disk.key, &line);
         }
         Ok(config)
     }
@@ -242,25 +232,19 @@ fn uuid(mut bytes: [u8; 16]) -> String {
 }
 
 /// A CD drive that is empty, or has an ISO image.
-fn is_nobodys(slot: Slot, value: &str) -> bool {
-    Drive::parse(slot, value).is_ok_and(|drive| drive.is_cdrom && drive.volume().is_none_or(VolumeId::is_iso))
-}
-
-/// Disks that are no drives: of firmware and TPM, and those that no machine uses.
-fn is_other_disk(key: &str) -> bool {
-    ["unused", "efidisk", "tpmstate"].iter().any(|kind| {
-        key.strip_prefix(kind)
-            .is_some_and(|number| !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit()))
-    })
+fn is_nobodys(key: &str, value: &str) -> bool {
+    let drive = Slot::of(key).and_then(|slot| Drive::parse(slot, value).ok());
+    drive.is_some_and(|drive| drive.is_cdrom && drive.volume().is_none_or(VolumeId::is_iso))
 }
 
 fn disk(map: &str) -> Option<ArchivedDisk> {
     let mut parts = map.split(':');
-    let (slot, device) = (Slot::of(parts.next()?)?, parts.next()?.to_owned());
+    let key = parts.next().filter(|key| references::is_disk_key(key))?.to_owned();
+    let device = parts.next()?.to_owned();
     let storage = parts.next()?.to_owned();
     // What we cannot store is stored as it is read: as raw bytes.
     let format = parts.next()?.parse().unwrap_or(Format::Raw);
-    Some(ArchivedDisk { slot, device, storage, format })
+    Some(ArchivedDisk { key, device, storage, format })
 }
 
 #[cfg(test)]
@@ -277,20 +261,20 @@ mod tests {
         #qmdump#map:scsi0:drive-scsi0:local-lvm:raw:\n#qmdump#map:efidisk0:drive-efidisk0:local-lvm:raw:\n";
 
     #[test]
-    fn a_guest_of_proxmox_gets_its_disk_and_loses_what_is_not_its_own() {
+    fn a_guest_of_proxmox_gets_its_disks_and_loses_what_is_not_its_own() {
         let archived = Archived::parse(PROXMOX.as_bytes()).unwrap();
-        assert_eq!(archived.disks.len(), 1);
-        let slot = archived.disks[0].slot;
-        let volume = "local:200/vm-200-disk-0.raw".parse().unwrap();
-        let config = archived.with_volumes(&[(slot, (volume, 32 << 30))].into()).unwrap();
+        let volume = |number| format!("local:200/vm-200-disk-{number}.raw").parse().unwrap();
+        let volumes = [("scsi0".into(), (volume(0), 32 << 30)), ("efidisk0".into(), (volume(1), 4 << 20))];
+        let config = archived.with_volumes(&volumes.into()).unwrap();
         assert_eq!(
             config.to_string(),
-            "#Web%3A one\nagent: 1\nboot: order=scsi0;ide2;net0\nide2: none,media=cdrom\nmeta: creation-qemu=8.1.5,ctime=1\n\
+            "#Web%3A one\nagent: 1\nboot: order=scsi0;ide2;net0\nefidisk0: local:200/vm-200-disk-1.raw,size=4M\n\
+             ide2: none,media=cdrom\nmeta: creation-qemu=8.1.5,ctime=1\n\
              name: web\nnet0: virtio=BC:24:11:00:00:01,bridge=vmbr0,firewall=1\n\
              scsi0: local:200/vm-200-disk-0.raw,discard=on,iothread=1,size=32G\nsmbios1: uuid=11111111-2222-3333-4444-555555555555\n"
         );
         let remarks = archived.remarks.join("\n");
-        for told in ["args is left out", "efidisk0", "scsi1", "ide3"] {
+        for told in ["args is left out", "scsi1", "ide3"] {
             assert!(remarks.contains(told), "{remarks}");
         }
     }
@@ -300,17 +284,26 @@ mod tests {
         let text = "#about%3A it\nfuture: x\nlock: backup\nname: a\nparent: s\nvirtio0: local:100/vm-100-disk-0.qcow2,size=1G\n\
             virtio1: local:100/vm-100-disk-1.raw,backup=0\n\n[PENDING]\nmemory: 64\n\n[s]\nmemory: 16\n";
         let config = VmConfig::parse(text.as_bytes()).unwrap();
-        let disks = disks(&config).unwrap();
+        let disks = references::disks(&config, |one| one.is_backed_up).unwrap();
         let archived = to_archive(&config, &disks);
         assert!(archived.ends_with("#qmdump#map:virtio0:drive-virtio0:local:qcow2:\n"), "{archived}");
         let read = Archived::parse(archived.as_bytes()).unwrap();
         assert_eq!((read.name(), read.disks[0].format), (Some("a"), Format::Qcow2));
-        let volumes = [(disks[0].slot, ("local:7000/vm-7000-disk-0.qcow2".parse().unwrap(), 1 << 30))].into();
+        let volumes =
+            [(disks[0].key.clone(), ("local:7000/vm-7000-disk-0.qcow2".parse().unwrap(), 1 << 30))].into();
         let config = read.with_volumes(&volumes).unwrap();
         assert_eq!(
             config.to_string(),
             "#about%3A it\nfuture: x\nname: a\nvirtio0: local:7000/vm-7000-disk-0.qcow2,size=1G\n"
         );
+    }
+
+    #[test]
+    fn an_archive_cannot_name_a_host_file_as_its_machine_type() {
+        let archived = Archived::parse(b"machine: type=kernel=/boot/vmlinuz\n").unwrap();
+        assert_eq!(archived.with_volumes(&BTreeMap::new()).unwrap().to_string(), "");
+        assert!(archived.remarks[0].starts_with("machine is left out"), "{:?}", archived.remarks);
+        assert!(Archived::parse(b"machine: pc-q35-7.2+pve0,viommu=intel\n").unwrap().remarks.is_empty());
     }
 
     #[test]
@@ -328,12 +321,12 @@ mod tests {
     proptest! {
         #[test]
         fn no_archive_gives_a_guest_anothers_disk(lines in prop::collection::vec(
-            "(virtio[0-3]|unused0|ide2|efidisk0): (local:101/vm-101-disk-0\\.raw|none|local:iso/a\\.iso|x)(,media=cdrom)?|#qmdump#map:virtio[0-3]:drive-virtio0:local:raw:|.{0,20}",
+            "(virtio[0-3]|unused0|ide2|efidisk0|scsi31|mp0): (local:101/vm-101-disk-0\\.raw|none|local:iso/a\\.iso|x)(,media=cdrom)?|#qmdump#map:virtio[0-3]:drive-virtio0:local:raw:|.{0,20}",
             0..8,
         )) {
             let Ok(read) = Archived::parse(lines.join("\n").as_bytes()) else { return Ok(()) };
             let volumes = read.disks.iter().map(|disk| {
-                (disk.slot, ("local:200/vm-200-disk-0.raw".parse().unwrap(), 512))
+                (disk.key.clone(), ("local:200/vm-200-disk-0.raw".parse().unwrap(), 512))
             });
             if let Ok(config) = read.with_volumes(&volumes.collect()) {
                 prop_assert!(!config.values().any(|(_, value)| value.contains("101/")), "{}", config);

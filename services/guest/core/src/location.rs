@@ -1,0 +1,161 @@
+//! Where a storage is on a node, and what must be mounted for it to be online.
+
+use std::path::{Component, Path, PathBuf};
+
+use crate::{property::boolean, storage::Storage};
+
+/// Storage types that are a network share, with the file system types that the kernel reports for them.
+const SHARE_TYPES: [(&str, &[&str]); 4] = [
+    ("nfs", &["nfs", "nfs4"]),
+    ("cifs", &["cifs", "smb3"]),
+    ("cephfs", &["ceph", "fuse.ceph-fuse"]),
+    ("glusterfs", &["fuse.glusterfs"]),
+];
+
+/// The directory of a storage and the conditions for using it. Paths are relative to the node's root.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Location {
+    /// The storage's directory.
+    pub path: PathBuf,
+    /// `is_mountpoint`: something must be mounted exactly here.
+    pub mount_point: Option<PathBuf>,
+    /// The directory must be on a file system of one of these types; empty for any.
+    pub file_systems: &'static [&'static str],
+    /// A missing directory is created on first use.
+    pub creates_path: bool,
+    /// Missing content directories, such as `images` and `dump`, are created on first use.
+    pub creates_subdirs: bool,
+}
+
+impl Location {
+    /// Interprets a storage's settings.
+    ///
+    /// # Errors
+    /// Why no node can use this storage, as part of a sentence.
+    pub fn of(storage: &Storage) -> Result<Self, String> {
+        let share = SHARE_TYPES.iter().find(|(kind, _)| *kind == storage.kind);
+        let path = match storage.path() {
+            Some(path) => relative("path", path)?,
+            None if share.is_some() => Path::new("mnt/pve").join(&storage.name),
+            None => {
+                let kind = &storage.kind;
+                return Err(format!(
+                    "storages of the type '{kind}' are not supported, only those with a path"
+                ));
+            }
+        };
+        let mount_point = match storage.settings.get("is_mountpoint") {
+            None => None,
+            Some(value) => match boolean(value) {
+                Some(is_mount_point) => is_mount_point.then(|| path.clone()),
+                None => Some(relative("is_mountpoint", value)?),
+            },
+        };
+        let flag = |key: &str, default: bool| match storage.settings.get(key) {
+            None => Ok(default),
+            Some(value) => boolean(value).ok_or_else(|| format!("invalid '{key} {value}': expected 0 or 1")),
+        };
+        let mkdir = flag("mkdir", true)?;
+        // A directory that one node creates for itself is not the one that the others see.
+        let can_be_created = !storage.is_shared() || mount_point.is_some();
+        Ok(Self {
+            path,
+            mount_point,
+            file_systems: share.map(|(_, file_systems)| *file_systems).unwrap_or_default(),
+            creates_path: flag("create-base-path", mkdir)? && can_be_created && share.is_none(),
+            creates_subdirs: flag("create-subdirs", mkdir)?,
+        })
+    }
+}
+
+fn relative(key: &str, value: &str) -> Result<PathBuf, String> {
+    let path = Path::new(value);
+    match path.strip_prefix("/") {
+        Ok(relative) if !path.components().any(|part| part == Component::ParentDir) => {
+            Ok(relative.to_owned())
+        }
+        _ => Err(format!("invalid '{key} {value}': expected an absolute path without '..'")),
+    }
+}
+
+/// An entry of the kernel's mount table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mount {
+    /// The mount point.
+    pub point: PathBuf,
+    /// The file system type.
+    pub file_system: String,
+}
+
+impl Mount {
+    /// The mount that holds a canonical path, from the text of `/proc/self/mounts` (see fstab(5)).
+    #[must_use]
+    pub fn containing(table: &str, path: &Path) -> Option<Self> {
+        let mounts = table.lines().filter_map(|line| {
+            let mut fields = line.split(' ').skip(1);
+            let point = PathBuf::from(unescape(fields.next()?));
+            Some(Self { point, file_system: fields.next()?.to_owned() })
+        });
+        // Of several mounts on one directory the last is on top, and `max_by_key` returns the last.
+        mounts
+            .filter(|mount| path.starts_with(&mount.point))
+            .max_by_key(|mount| mount.point.as_os_str().len())
+    }
+}
+
+fn unescape(field: &str) -> String {
+    field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::StorageConfig;
+
+    fn location(text: &str) -> Result<Location, String> {
+        Location::of(StorageConfig::parse(text.as_bytes()).unwrap().get("s").unwrap())
+    }
+
+    #[test]
+    fn a_share_has_a_default_path_that_is_never_created() {
+        let share = location("\u{feff}nfs: s\r\n\tserver nas\r\n").unwrap();
+        assert_eq!((share.path.to_str(), share.creates_path), (Some("mnt/pve/s"), false));
+        assert_eq!(share.file_systems, ["nfs", "nfs4"]);
+    }
+
+    #[test]
+    fn options_decide_what_is_created_and_what_must_be_mounted() {
+        let of = |options: &str| {
+            let found = location(&format!("dir: s\n\tpath /mnt/a/b\n{options}")).unwrap();
+            (found.mount_point, found.creates_path, found.creates_subdirs)
+        };
+        assert_eq!(of(""), (None, true, true));
+        assert_eq!(of("\tis_mountpoint yes\n"), (Some("mnt/a/b".into()), true, true));
+        assert_eq!(of("\tis_mountpoint /mnt/a\n\tshared 1\n"), (Some("mnt/a".into()), true, true));
+        assert_eq!(of("\tis_mountpoint 0\n\tshared 1\n"), (None, false, true));
+        assert_eq!(of("\tmkdir 0\n"), (None, false, false));
+        assert_eq!(of("\tcreate-base-path 0\n"), (None, false, true));
+        assert_eq!(of("\tmkdir 0\n\tcreate-subdirs 1\n"), (None, false, true));
+    }
+
+    #[test]
+    fn an_unusable_storage_is_explained() {
+        for (text, reason) in [
+            ("lvmthin: s\n\tvgname pve\n", "'lvmthin' are not supported"),
+            ("dir: s\n\tpath /a/../b\n", "invalid 'path /a/../b'"),
+            ("dir: s\n\tpath /a\n\tis_mountpoint maybe\n", "invalid 'is_mountpoint maybe'"),
+            ("dir: s\n\tpath /a\n\tmkdir 2\n", "invalid 'mkdir 2'"),
+        ] {
+            assert!(location(text).unwrap_err().contains(reason), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_innermost_and_topmost_mount_holds_a_path() {
+        let table = "systemd-1 /mnt/my\\040nas autofs rw 0 0\nnas:/vm /mnt/my\\040nas nfs4 rw 0 0\n/dev/sda1 / ext4 rw 0 0\n";
+        let file_system = |path: &str| Mount::containing(table, Path::new(path)).unwrap().file_system;
+        assert_eq!(file_system("/mnt/my nas"), "nfs4");
+        assert_eq!(file_system("/mnt/my nas/sub"), "nfs4");
+        assert_eq!(file_system("/mnt/my nas2"), "ext4");
+    }
+}

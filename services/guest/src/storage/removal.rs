@@ -1,0 +1,301 @@
+//! Deleting volumes. A volume is deleted only if no running guest may have it open, no configuration in the cluster
+//! refers to it, and no image has it as its backing file.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use guest_core::{
+    Kind, StorageConfig, Vmid, VolumeId,
+    location::Location,
+    qcow2,
+    references::{self, Reference},
+    volume::Format,
+};
+use quorate_daemon::telemetry::chain;
+
+use super::{
+    Online, blocking,
+    confinement::{self, Fault},
+    is_shared,
+    volumes::list,
+};
+use crate::{
+    error::Error,
+    guests::{Guests, config_path},
+};
+
+/// A guest whose configuration needs a volume.
+#[derive(Debug)]
+struct User {
+    vmid: Vmid,
+    is_on_this_node: bool,
+    /// The line, such as `scsi0` or `SNAPSHOT.scsi0`.
+    label: String,
+    /// The line names a linked clone of the volume, not the volume itself.
+    is_linked_clone: bool,
+}
+
+/// The guests that need each volume of this node.
+pub(crate) struct Users {
+    storages: StorageConfig,
+    by_file: BTreeMap<PathBuf, Vec<User>>,
+}
+
+impl Users {
+    /// Identifies a volume by its path, as two storages may have the same directory.
+    fn file(&self, volume: &VolumeId) -> Option<PathBuf> {
+        Some(Location::of(self.storages.get(volume.storage())?).ok()?.path.join(volume.relative_path()))
+    }
+
+    fn add(&mut self, vmid: Vmid, is_on_this_node: bool, reference: &Reference) {
+        let Some(volume) = reference.volume() else { return };
+        // On a storage that is not shared, the same name is another file on each node.
+        if !is_on_this_node && !is_shared(&self.storages, reference) {
+            return;
+        }
+        for (needed, is_linked_clone) in [(Some(volume.clone()), false), (volume.base(), true)] {
+            if let Some(file) = needed.and_then(|needed| self.file(&needed)) {
+                let user = User { vmid, is_on_this_node, label: reference.label(), is_linked_clone };
+                self.by_file.entry(file).or_default().push(user);
+            }
+        }
+    }
+
+    /// Rejects a volume that a guest needs. The lines of `except` do not count if that guest is on this node.
+    pub(crate) fn check(&self, volume: &VolumeId, except: Option<Vmid>) -> Result<(), Error> {
+        self.check_those(volume, |user| !(user.is_on_this_node && Some(user.vmid) == except))
+    }
+
+    /// Rejects a volume that is the base image of a guest's linked clone.
+    pub(super) fn check_no_clones(&self, volume: &VolumeId) -> Result<(), Error> {
+        self.check_those(volume, |user| user.is_linked_clone)
+    }
+
+    fn check_those(&self, volume: &VolumeId, counts: impl Fn(&User) -> bool) -> Result<(), Error> {
+        let mut users = self.file(volume).and_then(|file| self.by_file.get(&file)).into_iter().flatten();
+        let Some(user) = users.find(|user| counts(user)) else {
+            return Ok(());
+        };
+        let User { vmid, label, .. } = user;
+        let reason = if user.is_linked_clone {
+            format!("is the base image of guest {vmid} ({label}); destroy that linked clone first")
+        } else {
+            format!("is also used by guest {vmid} ({label}); remove it from that guest first")
+        };
+        Err(Error::VolumeReferenced { volume: volume.to_string(), reason })
+    }
+}
+
+impl Guests {
+    /// Reads the configuration of every guest in the cluster from this node's replica.
+    pub(crate) async fn users(&self) -> Result<Users, Error> {
+        let mut users = Users { storages: self.storage_config().await?, by_file: BTreeMap::new() };
+        for (vmid, listed) in self.tree.places().await? {
+            let mut place = Some(listed);
+            while let Some(here) = place {
+                let path = config_path(&here.node, Kind::of_index(&here.kind), vmid);
+                if let Some(file) = self.tree.read(&path).await? {
+                    for reference in references::in_file(&file.content) {
+                        users.add(vmid, here.node == self.node, &reference);
+                    }
+                    break;
+                }
+                // It has migrated or was destroyed since the list was made.
+                place = self.tree.place(vmid).await?.filter(|now| *now != here);
+            }
+        }
+        Ok(users)
+    }
+
+    /// Verifies, before anything is changed, that these volumes can be deleted once guest `vmid` has given them up.
+    pub(crate) async fn check_removable(&self, vmid: Vmid, volumes: &[VolumeId]) -> Result<(), Error> {
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        let users = self.users().await?;
+        volumes.iter().try_for_each(|volume| users.check(volume, Some(vmid)))?;
+        self.check_no_overlays(volumes).await
+    }
+
+    /// Rejects volumes that are the backing file of another image on their storage. This finds linked clones whose
+    /// names do not mention their base, and those that no configuration refers to.
+    pub(crate) async fn check_no_overlays(&self, volumes: &[VolumeId]) -> Result<(), Error> {
+        let storages: BTreeSet<&str> = volumes.iter().map(VolumeId::storage).collect();
+        for name in storages {
+            let storage = self.storage(name).await?;
+            let on_it = volumes.iter().filter(|volume| volume.storage() == name);
+            let on_it: BTreeSet<VolumeId> = on_it.map(VolumeId::without_base).collect();
+            blocking(move || check_no_overlays(&storage, &on_it)).await?;
+        }
+        Ok(())
+    }
+
+    /// Rejects a volume that a guest with a process on this node may have open. With `for_import`, a VM that waits
+    /// for its migration does not count: its volumes are still being filled.
+    pub(super) async fn check_not_running(&self, volume: &VolumeId, for_import: bool) -> Result<(), Error> {
+        let file = volume.without_base();
+        let is_it = |reference: &Reference| reference.volume().is_some_and(|one| one.without_base() == file);
+        for vmid in self.running_vmids() {
+            if for_import && self.machine(vmid).is_some_and(|machine| machine.facts().incoming.is_some()) {
+                continue;
+            }
+            // The owner's configuration may have been edited since it started, so only an import trusts it.
+            let uses = (volume.owner() == Some(vmid) && !for_import)
+                || self.read_any(vmid).await.is_ok_and(|read| {
+                    references::active(&read.config).iter().any(|one| one.is_attached() && is_it(one))
+                });
+            if uses {
+                return Err(Error::VolumeInUse(volume.to_string()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes a volume that was named explicitly; `false` if there was none. Its owner may still refer to it.
+    pub(crate) async fn free_requested(&self, volume: &VolumeId) -> Result<bool, Error> {
+        if volume.is_iso() {
+            let reason = "an ISO image belongs to no guest".to_owned();
+            return Err(Error::Field { field: "volume_id", reason });
+        }
+        self.check_not_running(volume, false).await?;
+        self.users().await?.check(volume, volume.owner())?;
+        self.check_no_overlays(std::slice::from_ref(volume)).await?;
+        self.remove(volume).await
+    }
+
+    /// Deletes volumes that a guest has given up. Returns each with whether it existed, or why it was kept.
+    pub(crate) async fn free(
+        &self,
+        volumes: &[VolumeId],
+    ) -> Result<Vec<(VolumeId, Result<bool, Error>)>, Error> {
+        if volumes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let users = self.users().await?;
+        // One scan of each storage suffices unless it finds something.
+        let has_no_overlays = self.check_no_overlays(volumes).await.is_ok();
+        let mut outcomes = Vec::new();
+        for volume in volumes {
+            let outcome = async {
+                users.check(volume, None)?;
+                self.check_not_running(volume, false).await?;
+                if !has_no_overlays {
+                    self.check_no_overlays(std::slice::from_ref(volume)).await?;
+                }
+                self.remove(volume).await
+            };
+            outcomes.push((volume.clone(), outcome.await));
+        }
+        Ok(outcomes)
+    }
+
+    /// The same as text: the volumes that were deleted, and a reason for each that was not.
+    pub(crate) async fn free_and_report(&self, volumes: &[VolumeId]) -> (Vec<String>, Vec<String>) {
+        let reason = |volume: &VolumeId, error: &Error| format!("{volume}: {}", chain(error));
+        let outcomes = match self.free(volumes).await {
+            Ok(outcomes) => outcomes,
+            Err(error) => return (Vec::new(), volumes.iter().map(|volume| reason(volume, &error)).collect()),
+        };
+        let (mut freed, mut left) = (Vec::new(), Vec::new());
+        for (volume, outcome) in outcomes {
+            match outcome {
+                Ok(true) => freed.push(volume.to_string()),
+                Ok(false) => {}
+                Err(error) => left.push(reason(&volume, &error)),
+            }
+        }
+        (freed, left)
+    }
+
+    /// Deletes the volumes that a failed call has just allocated. A write of the configuration that timed out may have
+    /// been committed all the same; volumes that it refers to stay.
+    pub(crate) async fn discard_new(&self, volumes: &[VolumeId]) {
+        if volumes.is_empty() {
+            return;
+        }
+        let users = match self.users().await {
+            Ok(users) => users,
+            Err(error) => return tracing::warn!(?volumes, %error, "left behind"),
+        };
+        for volume in volumes.iter().filter(|volume| users.check(volume, None).is_ok()) {
+            if let Err(error) = self.remove(volume).await {
+                tracing::warn!(%volume, %error, "left behind");
+            }
+        }
+    }
+
+    /// A guest's volumes on this node's storages that no configuration refers to.
+    pub(crate) async fn unreferenced(&self, vmid: Vmid) -> Result<Vec<VolumeId>, Error> {
+        let users = self.users().await?;
+        let mut found = Vec::new();
+        for entry in users.storages.all() {
+            let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
+            match self.storage(&entry.name).await {
+                Ok(storage) => found.extend(blocking(move || list(&storage, Some(vmid))).await?),
+                Err(error) if holds_guests && self.location(entry).is_ok() => return Err(error),
+                Err(_) => {}
+            }
+        }
+        found.retain(|volume| users.check(volume, None).is_ok());
+        Ok(found)
+    }
+
+    async fn remove(&self, volume: &VolumeId) -> Result<bool, Error> {
+        let (storage, id) = (self.storage(volume.storage()).await?, volume.clone());
+        let existed = blocking(move || remove_file(&storage.directory, &id)).await?;
+        if existed {
+            tracing::info!(%volume, "volume deleted");
+        }
+        Ok(existed)
+    }
+}
+
+fn check_no_overlays(storage: &Online, volumes: &BTreeSet<VolumeId>) -> Result<(), Error> {
+    let path_of = |volume: &VolumeId| storage.directory.join(volume.relative_path());
+    let by_file: BTreeMap<PathBuf, &VolumeId> =
+        volumes.iter().filter_map(|volume| Some((path_of(volume).canonicalize().ok()?, volume))).collect();
+    if by_file.is_empty() {
+        return Ok(());
+    }
+    let images = list(storage, None)?;
+    for image in images.iter().filter(|image| image.format() == Format::Qcow2 && !volumes.contains(*image)) {
+        let path = path_of(image);
+        let name = confinement::read_header(&path).ok().and_then(|header| header.backing_file);
+        let Some(name) = name.filter(|name| !qcow2::is_protocol(name)) else { continue };
+        let backing = confinement::backing_path(&path, &name).canonicalize();
+        if let Some(volume) = backing.ok().and_then(|backing| by_file.get(&backing)) {
+            let reason = format!("is the base image of {image}; destroy that linked clone first");
+            return Err(Error::VolumeReferenced { volume: volume.to_string(), reason });
+        }
+    }
+    Ok(())
+}
+
+fn remove_file(storage: &Path, volume: &VolumeId) -> Result<bool, Error> {
+    let path = storage.join(volume.relative_path());
+    let folder = path.parent().unwrap_or(storage);
+    match confinement::check_folder(storage, folder) {
+        Err(Fault::Missing) => return Ok(false),
+        checked => checked.map_err(|fault| fault.about(volume))?,
+    }
+    let mut removed = fs::remove_file(&path);
+    let is_denied = removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
+    if is_denied && volume.is_base() {
+        // Proxmox VE makes base images immutable. If this fails, the second attempt reports the denial.
+        let _ = Command::new("chattr").arg("-i").arg(&path).stdin(Stdio::null()).output();
+        removed = fs::remove_file(&path);
+    }
+    match removed {
+        Ok(()) => {
+            // Fails while the guest has other disks in it.
+            let _ = fs::remove_dir(folder);
+            Ok(true)
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(source) => Err(Error::File { path, source }),
+    }
+}

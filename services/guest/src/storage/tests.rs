@@ -1,0 +1,270 @@
+//! Storages and volumes of one node, with real files and the real `qemu-img`.
+
+use std::{os::unix::fs::symlink, process::Command, sync::Arc};
+
+use guest_core::{Vmid, VolumeId, volume::Format};
+use quorate_daemon::status;
+use tempfile::TempDir;
+
+use super::*;
+use crate::testing::{Configd, guests};
+
+struct Node {
+    root: TempDir,
+    configd: Configd,
+    guests: Arc<Guests>,
+}
+
+impl Node {
+    fn new() -> Self {
+        let configd = Configd::default();
+        let (root, guests) = guests("hp1", &configd);
+        Self { root, configd, guests }
+    }
+
+    /// A path below `images` of the storage `local`, whose directory exists.
+    fn image(&self, name: &str) -> PathBuf {
+        let path = self.root.path().join("var/lib/vz/images").join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        path
+    }
+
+    fn raw(&self, name: &str) -> PathBuf {
+        let path = self.image(name);
+        fs::write(&path, [0; 512]).unwrap();
+        path
+    }
+
+    fn qcow2(&self, name: &str, options: &[&str]) -> PathBuf {
+        let path = self.image(name);
+        let mut command = Command::new("qemu-img");
+        command.args(["create", "-q", "-f", "qcow2"]).args(options).arg(&path).arg("1M");
+        assert!(command.status().expect("qemu-img is installed").success(), "{command:?}");
+        path
+    }
+
+    /// An overlay whose backing file is not opened when it is created.
+    fn overlay(&self, name: &str, backing: &str, format: &str) -> PathBuf {
+        self.qcow2(name, &["-u", "-b", backing, "-F", format])
+    }
+
+    fn configure(&self, node: &str, vmid: u32, text: &str) {
+        self.configd.put(&format!("nodes/{node}/qemu-server/{vmid}.conf"), text);
+    }
+
+    async fn destroy(&self, number: u32) -> Result<Vec<String>, Error> {
+        self.guests.destroy(vmid(number), false, false).await
+    }
+}
+
+fn vmid(number: u32) -> Vmid {
+    Vmid::try_from(number).unwrap()
+}
+
+fn local(name: &str) -> VolumeId {
+    format!("local:{name}").parse().unwrap()
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: Result<T, Error>, reason: &str, text: &str) {
+    let error = tonic::Status::from(result.unwrap_err());
+    assert_eq!(status::reason(&error).unwrap().reason, reason, "{}", error.message());
+    assert!(error.message().contains(text), "{}", error.message());
+}
+
+#[tokio::test]
+async fn a_name_is_not_allocated_twice_nor_while_a_configuration_refers_to_it() {
+    let node = Node::new();
+    let next = async |format| node.guests.allocate("local", vmid(100), 512, Some(format), "").await.unwrap();
+    let first = next(Format::Raw).await;
+    assert_eq!(first.volume_id, "local:100/vm-100-disk-0.raw");
+    assert_eq!(next(Format::Qcow2).await.volume_id, "local:100/vm-100-disk-1.qcow2");
+    fs::remove_file(&first.path).unwrap();
+    assert_eq!(next(Format::Raw).await.volume_id, first.volume_id);
+    fs::remove_file(&first.path).unwrap();
+    node.configure("hp1", 100, "scsi0: local:100/vm-100-disk-0.raw\n");
+    assert_eq!(next(Format::Raw).await.volume_id, "local:100/vm-100-disk-2.raw");
+}
+
+#[tokio::test]
+async fn nothing_is_allocated_or_deleted_on_a_storage_that_is_not_there() {
+    let node = Node::new();
+    let mnt = node.root.path().join("mnt");
+    fs::create_dir_all(mnt.join("empty")).unwrap();
+    symlink(mnt.join("gone"), mnt.join("link")).unwrap();
+    for (section, cause) in [
+        ("nfs: s\n\tpath /mnt/empty\n", "nfs share is not mounted"),
+        ("cifs: s\n", "cifs share is not mounted"),
+        ("dir: s\n\tpath /mnt/empty\n\tis_mountpoint 1\n", "is not mounted"),
+        ("dir: s\n\tpath /mnt/empty/sub\n\tis_mountpoint /mnt/empty\n", "is not mounted"),
+        ("dir: s\n\tpath /mnt/gone\n\tmkdir 0\n", "does not exist"),
+        ("dir: s\n\tpath /mnt/gone\n\tshared 1\n", "does not exist"),
+        ("dir: s\n\tpath /mnt/link\n", "does not exist"),
+    ] {
+        node.configd.put("storage.cfg", section);
+        assert_fails(node.guests.allocate("s", vmid(100), 512, None, "").await, "STORAGE_UNUSABLE", cause);
+        assert_fails(node.guests.backup_storage("s").await, "STORAGE_UNUSABLE", cause);
+        let listed = node.guests.storages().await.unwrap().pop().unwrap();
+        assert!(!listed.active && listed.problem.contains(cause), "{listed:?}");
+        node.configure("hp1", 100, "scsi0: s:100/vm-100-disk-0.raw\n");
+        assert_fails(node.destroy(100).await, "STORAGE_UNUSABLE", cause);
+        assert!(node.configd.text("nodes/hp1/qemu-server/100.conf").is_some());
+    }
+    assert_eq!((names(&mnt).unwrap().len(), names(&mnt.join("empty")).unwrap().len()), (2, 0));
+}
+
+#[tokio::test]
+async fn destroy_deletes_every_volume_that_the_guest_owns_and_no_other() {
+    let node = Node::new();
+    let owned = ["efi", "pending", "sata", "snapshot", "state", "tpm", "unused"];
+    let files = owned.map(|name| node.raw(&format!("100/{name}.raw")));
+    let others = [node.raw("101/foreign.raw"), node.raw("100/unreferenced.raw")];
+    let text = "efidisk0: local:100/efi.raw,efitype=4m\nsata0: local:100/sata.raw,cache=future\n\
+        scsi0: local:101/foreign.raw\ntpmstate0: file=local:100/tpm.raw\nunused0: local:100/unused.raw\n\
+        [PENDING]\nide0: local:100/pending.raw\n[old]\nvirtio0: local:100/snapshot.raw\nvmstate: local:100/state.raw\n";
+
+    node.configure("hp1", 100, &format!("scsi1: local:100/vm-100-disk-9.vmdk\n{text}"));
+    assert_fails(node.destroy(100).await, "VOLUME_UNSUPPORTED", "scsi1 (local:100/vm-100-disk-9.vmdk)");
+    node.configure("hp1", 100, text);
+    node.configure("hp1", 102, "[old]\nscsi3: local:100/unused.raw\n");
+    assert_fails(node.destroy(100).await, "VOLUME_REFERENCED", "guest 102 (old.scsi3)");
+    assert!(files.iter().all(|file| file.exists()));
+
+    // On another node the same name is another file, unless the storage is shared.
+    node.configd.rename("nodes/hp1/qemu-server/102.conf", "nodes/hp2/qemu-server/102.conf");
+    node.configd.put("storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tshared 1\n");
+    assert_fails(node.destroy(100).await, "VOLUME_REFERENCED", "guest 102");
+    assert_fails(
+        node.guests.free_requested(&local("100/unused.raw")).await,
+        "VOLUME_REFERENCED",
+        "guest 102",
+    );
+    node.configd.put("storage.cfg", "");
+    assert_eq!(node.destroy(100).await.unwrap(), owned.map(|name| format!("local:100/{name}.raw")));
+    assert!(files.iter().all(|file| !file.exists()) && others.iter().all(|file| file.exists()));
+}
+
+#[tokio::test]
+async fn destroy_fails_if_a_volume_could_not_be_deleted() {
+    let node = Node::new();
+    fs::create_dir(node.image("100/a.raw")).unwrap();
+    node.configure("hp1", 100, "scsi0: local:100/a.raw\n");
+    assert_fails(node.destroy(100).await, "VOLUMES_LEFT", "local:100/a.raw");
+}
+
+#[tokio::test]
+async fn a_base_image_stays_while_an_overlay_needs_it_even_if_no_configuration_says_so() {
+    let node = Node::new();
+    let base = node.raw("100/vm-100-disk-0.raw");
+    let volume = local("100/vm-100-disk-0.raw");
+    let overlay = node.overlay("101/vm-101-disk-0.qcow2", "../100/vm-100-disk-0.raw", "raw");
+    node.configure("hp1", 100, "scsi0: local:100/vm-100-disk-0.raw\ntemplate: 1\n");
+
+    let text = "is the base image of local:101/vm-101-disk-0.qcow2";
+    assert_fails(node.destroy(100).await, "VOLUME_REFERENCED", text);
+    assert_fails(node.guests.free_requested(&volume).await, "VOLUME_REFERENCED", text);
+    assert_fails(node.guests.begin_import(&volume).await, "VOLUME_REFERENCED", text);
+    let convert = node.guests.set_config(vmid(100), &[], &["template".to_owned()], "", false).await;
+    assert_fails(convert, "VOLUME_REFERENCED", text);
+    assert_fails(node.guests.check_writable(vmid(102), &volume).await, "VOLUME_READ_ONLY", "base image");
+
+    fs::remove_file(overlay).unwrap();
+    node.destroy(100).await.unwrap();
+    assert!(!base.exists());
+}
+
+#[tokio::test]
+async fn an_image_is_opened_only_if_its_whole_chain_is_inside_its_storage() {
+    let node = Node::new();
+    let outside = node.root.path().join("outside.raw");
+    fs::write(&outside, [0; 512]).unwrap();
+    let absolute = outside.to_str().unwrap();
+    node.raw("100/base.raw");
+    node.overlay("100/good.qcow2", "base.raw", "raw");
+    node.overlay("101/chain.qcow2", "../100/good.qcow2", "qcow2");
+    let image = node.guests.checked(&local("101/chain.qcow2")).await.unwrap();
+    assert_eq!((image.virtual_bytes, image.has_backing_file), (1 << 20, true));
+
+    node.overlay("100/absolute.qcow2", absolute, "raw");
+    node.overlay("100/relative.qcow2", "../../../../../outside.raw", "raw");
+    node.overlay("100/deep.qcow2", "absolute.qcow2", "qcow2");
+    node.overlay("100/protocol.qcow2", &format!("file:{absolute}"), "raw");
+    node.overlay("100/vmdk.qcow2", "base.raw", "vmdk");
+    node.overlay("100/reinterpreted.qcow2", "base.raw", "qcow2");
+    node.qcow2("100/data.qcow2", &["-o", &format!("data_file={absolute}")]);
+    symlink(&outside, node.image("100/link.raw")).unwrap();
+    node.overlay("100/linked.qcow2", "link.raw", "raw");
+    symlink(node.root.path(), node.image("102")).unwrap();
+    for (name, cause) in [
+        ("100/absolute.qcow2", "outside the storage"),
+        ("100/relative.qcow2", "outside the storage"),
+        ("100/deep.qcow2", "outside the storage"),
+        ("100/protocol.qcow2", "names a protocol"),
+        ("100/vmdk.qcow2", "neither raw nor qcow2"),
+        ("100/reinterpreted.qcow2", "would be read as qcow2"),
+        ("100/data.qcow2", "external data file"),
+        ("100/link.raw", "symbolic link"),
+        ("100/linked.qcow2", "outside the storage"),
+        ("102/outside.raw", "outside the storage"),
+    ] {
+        assert_fails(node.guests.volume_path(&local(name)).await, "IMAGE_UNSAFE", cause);
+    }
+    let bystander = node.root.path().join("bystander.raw");
+    fs::write(&bystander, "").unwrap();
+    assert_fails(node.guests.free_requested(&local("102/bystander.raw")).await, "IMAGE_UNSAFE", "outside");
+    assert!(bystander.exists());
+
+    node.overlay("100/a.qcow2", "b.qcow2", "qcow2");
+    node.overlay("100/b.qcow2", "a.qcow2", "qcow2");
+    assert_fails(node.guests.checked(&local("100/a.qcow2")).await, "VOLUME_FAILED", "loops");
+
+    // A guest may write any header into its raw disk: that is data.
+    fs::copy(node.image("100/absolute.qcow2"), node.image("100/guest.raw")).unwrap();
+    assert!(!node.guests.checked(&local("100/guest.raw")).await.unwrap().has_backing_file);
+
+    let (imported, path) = (local("100/absolute.qcow2"), node.image("100/absolute.qcow2"));
+    assert_fails(node.guests.finish_import(&imported, &path).await, "IMAGE_UNSAFE", "outside the storage");
+    assert_eq!(fs::metadata(path).unwrap().len(), 0);
+}
+
+#[tokio::test]
+async fn a_snapshot_covers_every_writable_disk_and_a_rollback_keeps_later_ones() {
+    let node = Node::new();
+    let images = ["a", "b", "efi"].map(|name| node.qcow2(&format!("100/{name}.qcow2"), &[]));
+    let qemu_io = |image: &PathBuf, command: &str| {
+        let status = Command::new("qemu-io").args(["-f", "qcow2", "-c", command]).arg(image).status();
+        assert!(status.unwrap().success(), "{command} in {}", image.display());
+    };
+    let disks =
+        "efidisk0: local:100/efi.qcow2\nscsi0: local:100/a.qcow2\nscsi1: local:100/b.qcow2,backup=0\n";
+    node.configure("hp1", 100, &format!("{disks}tpmstate0: local:100/tpm.raw\n"));
+    assert_fails(node.guests.snapshot(vmid(100), "s", "", false).await, "SNAPSHOT_IMPOSSIBLE", "tpmstate0");
+    node.configure("hp1", 100, disks);
+    node.guests.snapshot(vmid(100), "s", "", false).await.unwrap();
+    images.iter().for_each(|image| qemu_io(image, "write -q -P 7 0 512"));
+    let path = "nodes/hp1/qemu-server/100.conf";
+    node.configd.put(path, format!("scsi2: local:100/later.raw\n{}", node.configd.text(path).unwrap()));
+
+    node.guests.roll_back(vmid(100), "s", false).await.unwrap();
+
+    images.iter().for_each(|image| qemu_io(image, "read -q -P 0 0 512"));
+    node.guests.delete_snapshot(vmid(100), "s", false).await.unwrap();
+    assert_eq!(node.configd.text(path).unwrap(), format!("{disks}unused0: local:100/later.raw\n"));
+}
+
+#[tokio::test]
+async fn a_snapshot_of_an_earlier_release_without_the_excluded_disks_is_still_rolled_back() {
+    let node = Node::new();
+    let image = node.qcow2("100/a.qcow2", &[]);
+    node.qcow2("100/b.qcow2", &[]);
+    let disks =
+        "scsi0: local:100/a.qcow2\nscsi1: local:100/b.qcow2,backup=0\nscsi2: local:100/c.raw,backup=0\n";
+    node.configure("hp1", 100, &format!("{disks}[s]\n{disks}"));
+    assert_fails(node.guests.roll_back(vmid(100), "s", false).await, "VOLUME_FAILED", "has no snapshot 's'");
+    assert!(Command::new("qemu-img").args(["snapshot", "-c", "s"]).arg(image).status().unwrap().success());
+
+    node.guests.roll_back(vmid(100), "s", false).await.unwrap();
+    node.guests.delete_snapshot(vmid(100), "s", false).await.unwrap();
+
+    assert_eq!(node.configd.text("nodes/hp1/qemu-server/100.conf").unwrap(), disks);
+}
