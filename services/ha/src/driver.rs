@@ -142,6 +142,7 @@ impl Driver {
         }
         let lifetime = self.watchdog.lifetime(times::lease(seen.ring_worst_case));
         self.agent.set_lifetime(lifetime);
+        self.agent.set_writable(seen.writable && seen.quorate);
         if let Some(processes) = processes {
             // Without a cluster no lease is renewed, whoever may write to the tree: guards end what they guard.
             if seen.in_cluster {

@@ -7,6 +7,9 @@
 //! (time, or a guest that is not vouched for any more) is taken back here before it is sent, and what it gives is used when
 //! it was acknowledged. A renewal that is refused was written in vain: a manager had been faster.
 //!
+//! While the config store is not writable, no renewal that would shorten the lease is sent: it could only fail, and would cost the
+//! guests the long lease of an upgrade.
+//!
 //! # The run loop
 //!
 //! Call [`Agent::round`] when something has changed, and at least once a second; carry out its outputs in order; tell [`Agent::wrote`] and
@@ -74,6 +77,8 @@ pub struct Agent {
     /// How long a lease lasts.
     lifetime: Duration,
     mode: Mode,
+    /// Whether the config store accepts writes, as far as this node knows.
+    writable: bool,
     /// What the guards know.
     lease: LocalLease,
     /// The last renewal that was acknowledged.
@@ -96,6 +101,7 @@ impl Agent {
             name: name.to_owned(),
             lifetime,
             mode: Mode::Active,
+            writable: true,
             lease,
             last: None,
             version: 0,
@@ -117,6 +123,11 @@ impl Agent {
         self.mode = mode;
     }
 
+    /// Reports whether the config store accepts writes. Only a hint: safety does not depend on it.
+    pub fn set_writable(&mut self, writable: bool) {
+        self.writable = writable;
+    }
+
     /// The lease as the guards know it.
     #[must_use]
     pub fn lease(&self) -> &LocalLease {
@@ -131,6 +142,14 @@ impl Agent {
         processes: &BTreeMap<Sid, Process>,
         clock: u64,
     ) -> Vec<Output> {
+        // Orders or a lease in a newer format cannot be read. Without renewals, the guards stop the guests in time.
+        if files
+            .check_format(status::MANAGER)
+            .and(files.check_format(&status::agent_path(&self.name)))
+            .is_err()
+        {
+            return Vec::new();
+        }
         let resources = files.resources().all();
         let status = files.manager();
         let mine = |service: &Service| {
@@ -277,7 +296,7 @@ impl Agent {
             let same = AgentStatus { timestamp: clock, ..last.status.clone() } == status;
             !same || now.saturating_sub(last.sent) >= pause
         });
-        if !is_due {
+        if !is_due || (!self.writable && self.lease.left(now) > lifetime) {
             return;
         }
         let until = now + lifetime;

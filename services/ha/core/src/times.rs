@@ -44,9 +44,11 @@ pub fn lease(ring_worst_case: Duration) -> Duration {
 }
 
 /// From the death of a node until its guests may start elsewhere, at the most.
+///
+/// The margin grows by a second per 100 s of lease, so that clock rates may differ by a percent during a long lease too.
 #[must_use]
 pub fn takeover(lease: Duration) -> Duration {
-    lease + MARGIN
+    lease + MARGIN + Duration::from_secs(lease.as_secs() / 100)
 }
 
 /// Whether a lease of this length survives the death of another node.
@@ -72,5 +74,8 @@ mod tests {
     #[test]
     fn the_margin_has_room_for_guards_that_look_once_a_second_and_clocks_that_differ_by_a_percent() {
         assert!(MARGIN >= Duration::from_secs(2) + LEASE / 100 * 2);
+        for lease in (0..=RESTART.as_secs()).map(Duration::from_secs) {
+            assert!(takeover(lease) >= lease + lease / 100 + Duration::from_secs(2), "{lease:?}");
+        }
     }
 }

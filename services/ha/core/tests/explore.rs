@@ -29,6 +29,13 @@ fn no_guest_runs_twice_and_all_come_back_when_a_majority_lives() {
     }
 }
 
+#[test]
+fn a_node_without_quorum_after_an_upgrade_keeps_its_guest_until_the_long_lease_ends() {
+    for seed in 1..=3 {
+        assert_eq!(World::new(seed, None).run_isolated_upgrade(), Ok(()), "seed {seed}");
+    }
+}
+
 /// Searches for a guest that runs twice.
 fn must_be_found(mistake: Mistake) {
     let found = (1..=SEEDS_MAX).find_map(|seed| {

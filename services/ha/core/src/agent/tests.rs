@@ -95,6 +95,26 @@ fn a_shorter_lease_is_told_to_the_guards_before_it_is_asked_for() {
 }
 
 #[test]
+fn the_lease_of_an_upgrade_is_kept_until_the_store_is_writable() {
+    let long = LocalLease { until: 700 * S, epoch: 7, guarded: [sid()].into() };
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, long.clone()), files(State::Started));
+    let runs = BTreeMap::from([(sid(), Process { guarded: true })]);
+    agent.set_writable(false);
+    for now in [101, 130, 680] {
+        assert_eq!(agent.round(now * S, &files, &runs, 0), []);
+    }
+    assert_eq!(*agent.lease(), long);
+
+    agent.set_writable(true);
+    let outputs = agent.round(681 * S, &files, &runs, 0);
+    assert_eq!(renewed(&mut agent, &mut files, &outputs), LocalLease { until: 691 * S, ..long });
+
+    agent.set_writable(false);
+    let outputs = agent.round(684 * S, &files, &runs, 0);
+    assert!(matches!(outputs[..], [Output::Write(_)]), "an extension is still attempted: {outputs:?}");
+}
+
+#[test]
 fn a_start_that_fails_is_tried_again_and_then_told() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     let first = agent.round(100 * S, &files, &BTreeMap::new(), 0);

@@ -3,7 +3,7 @@
 use super::Round;
 use crate::{
     status::{AgentState, Mode},
-    times::{GRACE, IDLE_SILENT, MARGIN, RESTART},
+    times::{GRACE, IDLE_SILENT, RESTART, takeover},
 };
 
 /// What an agent's file says, together with its age.
@@ -48,7 +48,7 @@ impl Round<'_> {
         if age >= agent.lifetime() && silent == Health::Waking {
             return silent;
         }
-        if age >= agent.lifetime() + MARGIN {
+        if age >= takeover(agent.lifetime()) {
             return Health::Expired;
         }
         match agent.mode {

@@ -14,6 +14,7 @@ use ha_core::{
     Edit, LocalLease, Sid,
     agent::{Output, Written},
     manager::Around,
+    status::Mode,
     times,
 };
 
@@ -119,6 +120,32 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// `hp1` is upgraded and returns without quorum, with the slowest clock against the fastest. Its guest must run until the long
+    /// lease ends, and only then on another node.
+    pub(crate) fn run_isolated_upgrade(mut self) -> Result<(), String> {
+        self.chance.is_calm = true;
+        for (node, rate) in self.nodes.iter_mut().zip([0.995, 1.005, 1.005]) {
+            node.rate = rate;
+        }
+        self.pass(Duration::from_secs(20))?;
+        self.nodes[0].agent.set_mode(Mode::Restart);
+        self.pass(Duration::from_secs(3))?;
+        self.nodes[0].cut_until = Duration::MAX;
+        self.nodes[0].restart_agent(self.now);
+
+        self.pass(times::RESTART - Duration::from_secs(10))?;
+        let during = self.runs(sid(100)).join(" ");
+        self.pass(Duration::from_secs(30))?;
+        match (during.as_str(), &self.runs(sid(100))[..]) {
+            ("hp1", ["hp2" | "hp3"]) => Ok(()),
+            places => Err(format!("during and after the lease, vm:100 is on {places:?}")),
+        }
+    }
+
+    fn pass(&mut self, time: Duration) -> Result<(), String> {
+        (0..time.as_millis() / STEP.as_millis()).try_for_each(|_| self.step(false))
     }
 
     fn runs(&self, sid: Sid) -> Vec<&str> {
@@ -290,6 +317,7 @@ impl World {
         if vouches_for_all {
             processes.values_mut().for_each(|process| process.guarded = true);
         }
+        node.agent.set_writable(quorate);
         let outputs = node.agent.round(clock, &node.seen, &processes, 0);
         self.carry_out(index, outputs);
     }

@@ -53,7 +53,7 @@ pub(crate) struct Node {
     pub(crate) cut_until: Duration,
     pub(crate) agent_sleeps_until: Duration,
     ahead: Duration,
-    rate: f64,
+    pub(crate) rate: f64,
 }
 
 impl Node {
