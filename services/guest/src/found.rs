@@ -8,6 +8,7 @@ use std::{
 };
 
 use guest_core::{Vmid, command_line::Files};
+use quorate_state::{Format, Newer};
 
 use crate::{
     disks::moment,
@@ -56,6 +57,16 @@ impl Hung {
         self.process.ended().await;
         Ok(())
     }
+}
+
+/// Rejects the task and run files of a newer guestd, before anything acts on them.
+pub(crate) fn check_formats(guests: &Guests) -> Result<(), Newer> {
+    for entry in fs::read_dir(guests.run_dir()).into_iter().flatten().flatten() {
+        for name in [machine::FACTS, crate::container::FACTS] {
+            Format::V1.check_file(&entry.path().join(name))?;
+        }
+    }
+    guests.tasks.check_formats()
 }
 
 /// Finds the processes that an earlier guestd has started. One that does not answer is tried again for ever: it runs.

@@ -29,6 +29,7 @@ use std::{
 };
 
 use guest_core::{Vmid, container::log};
+use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
@@ -120,7 +121,7 @@ impl Container {
         self.asked_to_end.store(ends_by.is_some(), Ordering::Relaxed);
         // Its directory is cleared away with it, and it may be over at this moment.
         if let Err(error) = store(&self.directory, &facts)
-            && self.directory.join("container.json").exists()
+            && self.directory.join(FACTS).exists()
         {
             let error = quorate_daemon::telemetry::chain(&error);
             tracing::warn!(
@@ -163,17 +164,21 @@ async fn keep(guests: Arc<Guests>, container: Arc<Container>) {
     guests.log_end(vmid, failure).await;
 }
 
+/// The file with [`Facts`] in a container's run directory.
+pub(crate) const FACTS: &str = "container.json";
+
 /// Writes down what must be known when a container is found again.
 fn store(directory: &Path, facts: &Facts) -> Result<(), Error> {
-    let path = directory.join("container.json");
-    let text = serde_json::to_vec(facts).expect("numbers and a path that came from text are JSON");
+    let path = directory.join(FACTS);
+    let text = serde_json::to_vec(&Format::V1.marked(facts))
+        .expect("numbers and a path that came from text are JSON");
     let staged = path.with_extension("new");
     fs::write(&staged, text).and_then(|()| fs::rename(&staged, &path)).map_err(Error::file(path))
 }
 
 /// What was written down; `None` if there is no container.
 fn load(directory: &Path) -> Option<Facts> {
-    serde_json::from_slice(&fs::read(directory.join("container.json")).ok()?).ok()
+    serde_json::from_slice(&fs::read(directory.join(FACTS)).ok()?).ok()
 }
 
 /// Whether the time of a container that was asked to shut down is over.
