@@ -8,7 +8,7 @@ use std::{path::PathBuf, time::Duration};
 use hyper_util::rt::TokioIo;
 use tonic::{
     Request,
-    transport::{Channel, Endpoint, Uri},
+    transport::{Channel, Uri},
 };
 use tower::Layer as _;
 
@@ -53,7 +53,7 @@ pub fn socket_channel(socket: PathBuf) -> DaemonChannel {
         let socket = socket.clone();
         async move { LocalStream::connect(socket).await.map(TokioIo::new) }
     });
-    let channel = Endpoint::from_static("http://localhost")
+    let channel = crate::transport::endpoint("http://localhost")
         .connect_timeout(CONNECT_TIMEOUT)
         .max_frame_size(FRAME_MAX)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)

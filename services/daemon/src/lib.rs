@@ -30,6 +30,7 @@
 //! | `node.rs` | [`NodeConfig`]: `etc/quorate/node.toml` |
 //! | `server.rs`, `listen.rs`, `health.rs` | [`Server`]: gRPC, reflection, health and `/metrics` on one Unix socket |
 //! | `client.rs` | [`client::daemon_channel`]: the way to another daemon of this node |
+//! | `transport.rs` | HTTP/2 settings of both, for connections that many clients share |
 //! | `local_stream.rs` | [`local_stream::LocalStream`]: the connection below both |
 //! | `clock.rs` | [`clock::since_boot`]: what all processes of a machine agree on |
 //! | `multicast.rs` | [`multicast`]: groups on one interface |
@@ -79,6 +80,7 @@ pub mod tasks;
 pub mod telemetry;
 pub mod timeout;
 pub mod trace_context;
+pub mod transport;
 
 pub use health::Health;
 pub use host_power::HostPower;

@@ -172,7 +172,7 @@ impl BoundServer {
             }
         };
         let served = serve_socket(
-            tonic::transport::Server::builder().accept_http1(true).max_frame_size(crate::client::FRAME_MAX),
+            crate::transport::server().max_frame_size(crate::client::FRAME_MAX),
             router,
             listener,
             Box::pin(stopping),

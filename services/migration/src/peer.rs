@@ -22,10 +22,7 @@ use quorate_proto::{
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
-use tonic::{
-    Status,
-    transport::{Endpoint, Uri},
-};
+use tonic::{Status, transport::Uri};
 
 use crate::{
     error,
@@ -104,7 +101,7 @@ impl Peers {
                 stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(TokioIo::new)
             }
         });
-        let channel = Endpoint::from_static("http://member")
+        let channel = quorate_daemon::transport::endpoint("http://member")
             .connect_timeout(CONNECT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)

@@ -10,7 +10,7 @@ use http::Response;
 use http_body::{Body as _, Frame, SizeHint};
 use tonic::{Code, Status, body::Body};
 
-use super::call::Call;
+use super::{call::Call, oversize::shorten_status};
 
 /// A body that passes everything on and watches for the end of the call.
 ///
@@ -23,7 +23,8 @@ pub struct CallBody {
 
 /// Watches the response of a call until its status is known.
 pub(super) fn watch(mut call: Call, response: Response<Body>) -> Response<Body> {
-    let (parts, body) = response.into_parts();
+    let (mut parts, body) = response.into_parts();
+    shorten_status(&mut parts.headers);
     if call.finish_from(&parts.headers) {
         return Response::from_parts(parts, body);
     }
@@ -45,8 +46,13 @@ impl http_body::Body for CallBody {
         let this = &mut *self;
         // To enter a span costs more than most messages of a stream do.
         let entered = crate::trace_context::is_traced().then(|| this.call.span().enter());
-        let polled = ready!(Pin::new(&mut this.inner).poll_frame(cx));
+        let mut polled = ready!(Pin::new(&mut this.inner).poll_frame(cx));
         drop(entered);
+        if let Some(Ok(frame)) = &mut polled
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            shorten_status(trailers);
+        }
         match &polled {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref()

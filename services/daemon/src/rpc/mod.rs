@@ -4,6 +4,7 @@
 //! - `body.rs`: a response body that sees the status in the trailers
 //! - `server.rs`, `client.rs`: the layers
 //! - `names.rs`: every name that dashboards and trace queries rely on
+//! - `oversize.rs`: size limits of metadata and error statuses
 //! - `metrics.rs`: durations of served calls
 
 pub mod body;
@@ -11,6 +12,7 @@ mod call;
 pub mod client;
 pub mod metrics;
 pub mod names;
+pub mod oversize;
 pub mod server;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -1,4 +1,4 @@
-//! The layer around all served calls: span, parent from `traceparent`, duration and status.
+//! The layer around all served calls: span, parent from `traceparent`, duration, status and size limits.
 
 use std::{
     convert::Infallible,
@@ -13,7 +13,7 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 use tracing::{Instrument as _, Span};
 
-use super::{body, call::Call, metrics::RpcMetrics, names};
+use super::{body, call::Call, metrics::RpcMetrics, names, oversize};
 use crate::trace_context::{self, TRACEPARENT};
 
 /// Wraps a gRPC service, see the module.
@@ -62,6 +62,9 @@ where
         let method = names::method_of(request.uri().path());
         let span = span_of(method, &request);
         let call = Call::served(method, span.clone(), request.headers(), self.metrics.clone());
+        if let Err(status) = oversize::check_metadata(&request) {
+            return Box::pin(std::future::ready(Ok(body::watch(call, status.into_http()))));
+        }
         let answer = span.in_scope(|| self.inner.call(request));
         let answer = async move {
             let response = answer.await?;

@@ -182,11 +182,17 @@ fn properties(key: &str, value: &str) -> Result<(), String> {
 
 /// A DNS name: what the guest may be called.
 pub(crate) fn name(value: &str) -> Result<(), String> {
+    if value.len() > 253 || value.split('.').any(|label| label.len() > 63) {
+        let length = value.len();
+        return Err(format!(
+            "a name of {length} bytes is too long: the limit is 253, and 63 between two dots"
+        ));
+    }
     let label = |label: &str| {
         let plain = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        (1..=63).contains(&label.len()) && plain && !label.starts_with('-') && !label.ends_with('-')
+        !label.is_empty() && plain && !label.starts_with('-') && !label.ends_with('-')
     };
-    if value.len() <= 253 && value.split('.').all(label) {
+    if value.split('.').all(label) {
         return Ok(());
     }
     Err(format!("'{value}' is no DNS name: letters, digits and '-', in parts divided by dots"))
@@ -223,6 +229,9 @@ mod tests {
             error("name", "a_b"),
             "name: 'a_b' is no DNS name: letters, digits and '-', in parts divided by dots"
         );
+        for long in ["n".repeat(64), "n.".repeat(127)] {
+            assert!(error("name", &long).ends_with("the limit is 253, and 63 between two dots"));
+        }
         assert!(error("memroy", "512").contains("no such key"));
         assert!(error("digest", "1").contains("only the daemons"));
         assert!(error("tags", "a\nlock: x").contains("one line"));
