@@ -275,6 +275,12 @@ pub struct CertificateFacts {
 }
 
 impl CertificateFacts {
+    /// Whether both certificates are for the same key, as a certificate and its renewal are.
+    #[must_use]
+    pub fn has_same_key(&self, other: &Self) -> bool {
+        self.public_key == other.public_key
+    }
+
     /// Reads a certificate in DER. Nothing is verified.
     ///
     /// # Errors

@@ -71,6 +71,15 @@ impl Identifier {
         }
     }
 
+    /// Whether the certificate of this call was replaced by a renewal, not by that of another node of the same name.
+    pub async fn has_renewed_certificate(&self, call: &Parts) -> bool {
+        let tls = call.extensions.get::<TlsConnectInfo<TcpConnectInfo>>();
+        match tls.and_then(TlsConnectInfo::peer_certs).and_then(|chain| chain.first().cloned()) {
+            Some(certificate) => self.roster.is_renewed(&certificate).await,
+            None => false,
+        }
+    }
+
     /// Who has the session in the cookie. One that has ended is none: its page may log in again.
     async fn user(&self, headers: &HeaderMap) -> Result<Caller, Status> {
         let Some(text) = origin::ticket(headers) else { return Ok(Caller::Anonymous) };

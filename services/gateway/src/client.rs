@@ -10,13 +10,14 @@ use quorate_daemon::local_stream::LocalStream;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, traced},
+    transport,
 };
 use quorate_proto::{
     config::v1::config_service_client::ConfigServiceClient,
     membership::v1::membership_service_client::MembershipServiceClient,
     quorum::v1::quorum_service_client::QuorumServiceClient,
 };
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Channel, Uri};
 
 /// The daemons behind the gateway, in the order in which they depend on each other.
 pub const DAEMONS: [&str; 3] = ["membershipd", "quorumd", "configd"];
@@ -32,11 +33,8 @@ pub const RELOAD: Duration = Duration::from_secs(20);
 
 /// How long a local connection may take.
 const CONNECT: Duration = Duration::from_secs(5);
-/// What one stream may have under way. Small against [`CONNECTION_WINDOW`], so that many clients that
-/// do not read their streams cannot hold up the connection for the others.
-const STREAM_WINDOW: u32 = 256 * 1024;
-/// What one connection may have under way.
-const CONNECTION_WINDOW: u32 = 64 * 1024 * 1024;
+/// Flow-control window of a forwarded response, in bytes: what the gateway buffers for a client that does not read.
+pub const STREAM_WINDOW: u32 = 256 * 1024;
 
 /// Channels to all daemons of this node.
 #[derive(Clone)]
@@ -124,9 +122,8 @@ fn channel(socket: PathBuf) -> Channel {
         let socket = socket.clone();
         async move { LocalStream::connect(socket).await.map(TokioIo::new) }
     });
-    Endpoint::from_static("http://localhost")
+    transport::endpoint("http://localhost")
         .connect_timeout(CONNECT)
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
         .connect_with_connector_lazy(connect)
 }

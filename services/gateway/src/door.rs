@@ -26,21 +26,29 @@ use axum::{
     routing::get,
 };
 use futures_util::future::join_all;
-use http::{Request, Response, StatusCode, header::CONTENT_TYPE, request::Parts};
+use http::{
+    Request, Response, StatusCode,
+    header::{AUTHORIZATION, CONTENT_TYPE, COOKIE},
+    request::Parts,
+};
 use http_body_util::{BodyExt as _, Limited};
 use quorate_daemon::{Metrics, metrics::CONTENT_TYPE as OPENMETRICS, rpc::server::ServerLayer, status};
+use quorate_types::NodeName;
 use tonic::{Code, Status, body::Body, transport::server::UdsConnectInfo};
 use tower::{Service, ServiceExt as _};
 
 use crate::{
+    abort::{Abort, RECHECK},
+    anonymous,
     auth::{self, Caller, Rule},
     caller::Identifier,
     client::{BESIDES, DAEMONS, Daemons, daemon_of},
+    connections::Connection,
     elsewhere,
     metrics::{self, Part},
     remote::{self, Nodes},
     route,
-    web::{page, sessions::Sessions, streams, translate::translate},
+    web::{page, translate::translate},
 };
 
 /// This daemon's name among those whose metrics are served.
@@ -58,7 +66,6 @@ pub struct Door {
 
 struct House {
     identifier: Identifier,
-    sessions: Sessions,
     nodes: Nodes,
     daemons: Daemons,
     own: Router,
@@ -73,13 +80,12 @@ impl Door {
     #[must_use]
     pub fn new(
         identifier: Identifier,
-        sessions: Sessions,
         nodes: Nodes,
         daemons: Daemons,
         own: Router,
         metrics: Metrics,
     ) -> Self {
-        Self { house: Arc::new(House { identifier, sessions, nodes, daemons, own, metrics }) }
+        Self { house: Arc::new(House { identifier, nodes, daemons, own, metrics }) }
     }
 
     /// The door as a router: calls with spans and durations around them, metrics without.
@@ -119,11 +125,11 @@ impl Service<Request<AxumBody>> for Door {
 }
 
 fn refusal(status: &Status) -> Answer {
-    status.clone().into_http::<Body>().map(AxumBody::new)
+    anonymous::brief(status).into_http::<Body>().map(AxumBody::new)
 }
 
 impl House {
-    async fn answer(&self, request: Request<AxumBody>) -> Result<Answer, Status> {
+    async fn answer(self: Arc<Self>, request: Request<AxumBody>) -> Result<Answer, Status> {
         let (mut parts, body) = request.into_parts();
         let path = parts.uri.path().to_owned();
         let (service, method) = route::split(&path).ok_or_else(|| unknown(&path))?;
@@ -132,28 +138,83 @@ impl House {
         let name = caller.name(parts.extensions.get::<UdsConnectInfo>());
         parts.extensions.insert(caller.clone());
         let named = remote::wanted(&parts.headers, self.nodes.own(), rule, &caller)?;
-        let mut request = Request::from_parts(parts, body);
+        let connection = parts.extensions.get::<Arc<Connection>>().cloned();
+        // Also for a caller that has credentials: the cost of a password hash grows with the password.
+        if rule == Rule::Everybody {
+            let _admitted = connection.as_deref().map(Connection::begin_anonymous_call).transpose()?;
+            let request = Request::from_parts(parts, anonymous::read(body).await?);
+            return Ok(self.dispatch(request, (service, method), named, &caller, &name).await);
+        }
+        let running = connection.map(|connection| connection.begin_call(&name));
+        let abort = Abort::default();
+        let is_revocable = !matches!(caller, Caller::Local { .. });
+        let watchdog = is_revocable.then(|| abort.watch(self.clone().revoked(parts.clone(), rule)));
+        // A unary call is watched only until its request is complete: it may revoke its own credentials, as AdmitNode does.
+        let stream_watchdog = watchdog.clone().filter(|_| route::is_stream(&path));
+        let request = Request::from_parts(parts, abort.request(body, watchdog));
+        let answer = abort.or(self.dispatch(request, (service, method), named, &caller, &name)).await?;
+        Ok(answer.map(|body| abort.response(body, stream_watchdog, running)))
+    }
+
+    /// Passes an authorized call to the node that it names, the node that owns its guest, a daemon, or this daemon's services.
+    async fn dispatch(
+        &self,
+        mut request: Request<AxumBody>,
+        (service, method): (&str, &str),
+        named: Option<NodeName>,
+        caller: &Caller,
+        name: &str,
+    ) -> Answer {
         let mut node = named.clone().filter(|name| name != self.nodes.own());
-        if named.is_none() && elsewhere::may_be((service, method), &caller) {
+        if named.is_none() && elsewhere::may_be((service, method), caller) {
             (node, request) = elsewhere::owner(&self.nodes, &self.daemons, request).await;
         }
-        let answer = match (node, daemon_of(service)) {
+        match (node, daemon_of(service)) {
             (Some(node), _) => {
-                self.nodes.forward(&node, request.map(Body::new), &caller).await.map(AxumBody::new)
+                self.nodes.forward(&node, request.map(Body::new), caller).await.map(AxumBody::new)
             }
             (None, Some(daemon)) => {
                 let public = matches!(caller, Caller::User { .. });
-                let answer = route::forward(&self.daemons, daemon, request.map(Body::new), &name, public);
+                let answer = route::forward(&self.daemons, daemon, request.map(Body::new), name, public);
                 answer.await.map(AxumBody::new)
             }
             (None, None) => self.own.clone().oneshot(request).await.unwrap_or_else(|never| match never {}),
-        };
-        Ok(match caller {
-            Caller::User { session: Some(ticket), .. } if route::is_stream(&path) => {
-                streams::while_good(answer, self.sessions.clone(), ticket)
+        }
+    }
+
+    /// Returns once the credentials of an open call no longer authorize it. A check that cannot be made ends nothing.
+    async fn revoked(self: Arc<Self>, call: Parts, rule: Rule) -> Status {
+        let method = route::split(call.uri.path()).map_or("", |(_, method)| method);
+        loop {
+            tokio::time::sleep(RECHECK).await;
+            let checked = match self.identifier.identify(&call).await {
+                Ok(Caller::Anonymous) => {
+                    let message = "the session has ended";
+                    Err(status::error(
+                        Code::Unauthenticated,
+                        "UNAUTHENTICATED",
+                        message,
+                        [("method", method)],
+                    ))
+                }
+                Ok(caller) => auth::check(rule, &caller, method),
+                Err(status) => Err(status),
+            };
+            let Err(status) = checked else { continue };
+            // A routine renewal must not abort a running migration.
+            let is_renewal = status::reason(&status)
+                .is_some_and(|found| found.reason == "CERTIFICATE_SUPERSEDED")
+                && self.identifier.has_renewed_certificate(&call).await;
+            // FAILED_PRECONDITION: the session record is from a newer release, which may have ended the session.
+            let is_denied = matches!(
+                status.code(),
+                Code::Unauthenticated | Code::PermissionDenied | Code::FailedPrecondition
+            );
+            if is_denied && !is_renewal {
+                tracing::info!(method, reason = status.message(), "open call ended");
+                return status;
             }
-            _ => answer,
-        })
+        }
     }
 
     async fn allow(&self, call: &Parts, rule: Rule, method: &str) -> Result<auth::Caller, Status> {
@@ -167,6 +228,10 @@ impl House {
             }
             status
         };
+        // Checking a session or a token reads from configd.
+        let has_credentials = call.headers.contains_key(COOKIE) || call.headers.contains_key(AUTHORIZATION);
+        let connection = call.extensions.get::<Arc<Connection>>().filter(|_| has_credentials);
+        let _admitted = connection.map(Connection::begin_verification).transpose().map_err(refused)?;
         let caller = self.identifier.identify(call).await.map_err(refused)?;
         auth::check(rule, &caller, method).map_err(refused)?;
         Ok(caller)

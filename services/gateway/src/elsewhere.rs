@@ -15,11 +15,10 @@ use quorate_types::NodeName;
 use crate::{
     auth::Caller,
     client::{Daemons, READ},
+    framing::{PREFIX, message_length},
     remote::Nodes,
 };
 
-/// Bytes before a message: whether it is compressed, and its length.
-const PREFIX: usize = 5;
 /// Bytes of a message that hold its first field, if that is a number of 32 bits.
 const FIRST_FIELD: usize = 6;
 /// What field 1 begins with, if it is a number.
@@ -82,8 +81,7 @@ async fn first_number(mut body: AxumBody) -> (u32, AxumBody) {
 
 /// Whether all of the first message is there: a short one may be followed by nothing for long.
 fn is_whole(seen: &[u8]) -> bool {
-    let length = seen.get(1..PREFIX).and_then(|length| Some(u32::from_be_bytes(length.try_into().ok()?)));
-    length.is_some_and(|length| seen.len() - PREFIX >= length as usize)
+    message_length(seen).is_some_and(|length| seen.len() - PREFIX >= length)
 }
 
 fn number(mut seen: Bytes) -> u32 {

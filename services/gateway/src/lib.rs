@@ -21,7 +21,8 @@
 //! | `health.rs`, `metrics.rs` | one health, one page of metrics for the whole node |
 //! | `absent.rs` | what is told when a daemon does not answer |
 //! | `listen.rs`, `serve.rs`, `tls.rs` | port, handshake, serving |
-//! | `strangers.rs` | connections without a node's certificate: only so many |
+//! | `limits.rs`, `connections.rs`, `anonymous.rs` | limits of the ports; connection pools; requests before login |
+//! | `abort.rs`, `framing.rs` | ending calls whose credentials were revoked; frames and messages of forwarded bodies |
 //! | `identity.rs`, `ca.rs`, `fingerprint.rs`, `files.rs` | key and certificates |
 //! | `token.rs` | join tokens |
 //! | `grpc.rs`, `life_cycle/` | ClusterService and what it does |
@@ -34,22 +35,27 @@
 //!
 //! Sources: pvecm specification, 3.3 to 4.5; gRPC over HTTP/2; gRPC health checking protocol.
 
+pub mod abort;
 pub mod absent;
+pub mod anonymous;
 pub mod auth;
 pub mod batch;
 pub mod ca;
 pub mod caller;
 pub mod certificate;
 pub mod client;
+pub mod connections;
 pub mod diagnosis;
 pub mod door;
 pub mod elsewhere;
 pub mod files;
 pub mod fingerprint;
+pub mod framing;
 pub mod grpc;
 pub mod health;
 pub mod identity;
 pub mod life_cycle;
+pub mod limits;
 pub mod listen;
 pub mod member;
 pub mod metrics;
@@ -59,7 +65,6 @@ pub mod remote;
 pub mod roster;
 pub mod route;
 pub mod serve;
-pub mod strangers;
 pub mod tls;
 pub mod token;
 pub mod tree;
@@ -84,7 +89,6 @@ use tokio::{
     net::{TcpListener, UnixListener},
     sync::watch,
 };
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
@@ -102,6 +106,7 @@ use crate::{
         removed::{self, Transmitting},
         separate,
     },
+    limits::Limits,
     listen::Port,
     remote::Nodes,
     roster::Roster,
@@ -121,6 +126,7 @@ pub struct Gateway {
     port: TcpListener,
     metrics_port: Option<TcpListener>,
     tls: watch::Sender<Arc<ServerConfig>>,
+    limits: Limits,
     running: TaskTracker,
 }
 
@@ -166,6 +172,7 @@ impl Gateway {
             socket,
             port,
             metrics_port,
+            limits: Limits::for_descriptors(limits::raise_descriptor_limit()),
             running,
         })
     }
@@ -196,19 +203,20 @@ impl Gateway {
             port = ?self.port.local_addr().ok(),
             metrics = ?self.daemon.node.metrics_listen,
             fingerprint = %fingerprint::Fingerprint::of(&self.node.identity.current().chain[0]),
+            limits = ?self.limits,
             "serving"
         );
         self.daemon.manager.ready();
-        let (ready, connections) = listen::queue();
-        let accept = listen::accept(self.port, self.tls.subscribe(), ready, shutdown.clone());
-        tasks.spawn("tls-accept", accept);
-        let router = self.router.clone().layer(axum::middleware::from_fn(strangers::note));
-        let remote = serve::calls(router, ReceiverStream::new(connections), shutdown.clone());
+        let (router, tls) = (self.router.clone(), self.tls.subscribe());
+        let remote = serve::tls_calls(router, self.port, tls, self.limits, shutdown.clone());
         tasks.spawn("tls-calls", remote);
         let local = serve::local_calls(self.router, self.socket, shutdown.clone());
         tasks.spawn("socket-calls", local);
         if let Some(port) = self.metrics_port {
-            tasks.spawn("metrics", serve::metrics(self.metrics, port, shutdown.clone()));
+            tasks.spawn(
+                "metrics",
+                serve::metrics(self.metrics, port, self.limits.for_metrics(), shutdown.clone()),
+            );
         }
         tasks.spawn("identity", follow_identity(self.node.clone(), self.tls, shutdown.clone()));
         certificate::register(&self.daemon.metrics, self.node.identity.subscribe());
@@ -238,11 +246,10 @@ fn door(daemon: &Daemon, node: &Arc<ThisNode>, running: TaskTracker) -> Door {
     let health = NodeHealth::new(node.daemons.clone(), daemon.shutdown.clone());
     let diagnostics = Diagnostics::new(node.clone(), roster.clone(), health.clone());
     let nodes = Nodes::new(node.clone(), roster.clone());
-    let access = Access::new(Logins::new(node.clone(), roster.clone(), sessions.clone()));
+    let access = Access::new(Logins::new(node.clone(), roster.clone(), sessions));
     let cluster = Cluster::new(node.clone(), roster, health.clone(), running);
     Door::new(
         identifier,
-        sessions,
         nodes,
         node.daemons.clone(),
         own_services(cluster, diagnostics, access, health),

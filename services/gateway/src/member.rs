@@ -12,16 +12,13 @@ use std::{
 use hyper_util::rt::TokioIo;
 use quorate_daemon::{
     client::{DaemonChannel, traced},
-    status,
+    status, transport,
 };
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
-use tonic::{
-    Code, Status,
-    transport::{Endpoint, Uri},
-};
+use tonic::{Code, Status, transport::Uri};
 
 use crate::tls::{self, FingerprintMismatch};
 
@@ -164,7 +161,8 @@ pub async fn connect(
             }
         }
     });
-    let endpoint = Endpoint::from_static("http://member")
+    let endpoint = transport::endpoint("http://member")
+        .initial_stream_window_size(crate::client::STREAM_WINDOW)
         .connect_timeout(limit)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE_ANSWER);

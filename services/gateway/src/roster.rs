@@ -69,6 +69,17 @@ impl Roster {
         Ok(name)
     }
 
+    /// Whether the certificate that is published for the node has the same key as this one.
+    pub async fn is_renewed(&self, certificate: &[u8]) -> bool {
+        let Ok(shown) = CertificateFacts::from_der(certificate) else { return false };
+        let Ok(Some(file)) = self.tree.read(&tree::certificate_path(&shown.common_name)).await else {
+            return false;
+        };
+        let published =
+            ca::certificates(&file.text()).and_then(|chain| CertificateFacts::from_der(&chain[0]));
+        published.is_ok_and(|published| published.has_same_key(&shown))
+    }
+
     /// Whether another certificate is published for the node. Not so while configd does not answer.
     async fn is_superseded(&self, name: &NodeName, certificate: &[u8]) -> bool {
         let Ok(Some(file)) = self.tree.read(&tree::certificate_path(name.as_str())).await else {

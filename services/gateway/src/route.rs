@@ -19,17 +19,22 @@ use quorate_daemon::{
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
 
-use crate::{absent, client::Daemons};
+use crate::{absent, client::Daemons, framing::WithoutEmptyFrames};
 
 /// Deadline of a call that answers once, if the caller set none: longer than any such call should take.
 const UNARY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Every method that streams in either direction, as `/package.Service/Method`: these may last for ever.
 static STREAMING: LazyLock<HashSet<String>> = LazyLock::new(|| {
-    let set = FileDescriptorSet::decode(quorate_proto::DESCRIPTORS)
-        .expect("descriptors were encoded by the compiler");
+    let sets = [
+        quorate_proto::DESCRIPTORS,
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+    ];
+    let decode = |set| FileDescriptorSet::decode(set).expect("descriptors were encoded by the compiler");
     let mut streaming = HashSet::new();
-    for file in &set.file {
+    for file in sets.into_iter().flat_map(|set| decode(set).file) {
         for service in &file.service {
             for method in service.method.iter().filter(|m| m.client_streaming() || m.server_streaming()) {
                 streaming.insert(format!("/{}.{}/{}", file.package(), service.name(), method.name()));
@@ -92,7 +97,7 @@ pub(crate) fn prepare(mut request: Request<Body>, caller: &str) -> Request<Body>
         let shorter = HeaderValue::from_str(&shorter).expect("digits and a letter");
         headers.insert(GRPC_TIMEOUT, shorter);
     }
-    request
+    request.map(|body| Body::new(WithoutEmptyFrames(body)))
 }
 
 fn unreachable(daemons: &Daemons, daemon: &'static str, error: BoxError) -> Status {

@@ -21,7 +21,7 @@ use tower::ServiceExt as _;
 
 use crate::{
     fingerprint::Fingerprint,
-    metrics, strangers,
+    limits, metrics,
     testing::{TestNode, World, pair, reason},
     tls,
 };
@@ -225,7 +225,7 @@ async fn who_opens_connections_and_says_nothing_keeps_nobody_out() {
     };
     let mut first = open().await;
     let mut others = Vec::new();
-    for _ in 0..strangers::OF_ADDRESS {
+    for _ in 0..limits::ANONYMOUS_PER_ADDRESS {
         others.push(open().await);
     }
     assert!(first.read_u8().await.is_err(), "it made room for the last one");

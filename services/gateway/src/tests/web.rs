@@ -22,17 +22,17 @@ use crate::{
 };
 
 /// The page in a browser: the headers that a browser adds, and its cookie.
-struct Page {
-    channel: DaemonChannel,
+pub(super) struct Page {
+    pub(super) channel: DaemonChannel,
     cookie: String,
 }
 
 impl Page {
-    async fn open(node: &TestNode) -> Self {
+    pub(super) async fn open(node: &TestNode) -> Self {
         Self { channel: node.remote(None).await, cookie: String::new() }
     }
 
-    fn request<T>(&self, message: T) -> Request<T> {
+    pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert("origin", "https://member".parse().unwrap());
         request.metadata_mut().insert("sec-fetch-site", "same-origin".parse().unwrap());
@@ -46,7 +46,7 @@ impl Page {
         AccessServiceClient::new(self.channel.clone())
     }
 
-    async fn log_in(&mut self, proof: Proof) -> Result<Session, Status> {
+    pub(super) async fn log_in(&mut self, proof: Proof) -> Result<Session, Status> {
         let answer = self.access().log_in(self.request(LogInRequest { proof: Some(proof) })).await?;
         let cookie = answer.metadata().get("set-cookie").unwrap().to_str().unwrap().to_owned();
         for needed in ["__Host-", "; Secure", "; HttpOnly", "; SameSite=Strict", "; Path=/", "; Max-Age="] {
@@ -56,32 +56,32 @@ impl Page {
         Ok(answer.into_inner().session.unwrap())
     }
 
-    async fn session(&self) -> Result<Session, Status> {
+    pub(super) async fn session(&self) -> Result<Session, Status> {
         let answer = self.access().get_session(self.request(GetSessionRequest {})).await?;
         Ok(answer.into_inner().session.unwrap())
     }
 
     /// The same browser at another node.
-    async fn at(&self, node: &TestNode) -> Self {
+    pub(super) async fn at(&self, node: &TestNode) -> Self {
         Self { channel: node.remote(None).await, cookie: self.cookie.clone() }
     }
 }
 
-fn operator(node: &TestNode) -> AccessServiceClient<DaemonChannel> {
+pub(super) fn operator(node: &TestNode) -> AccessServiceClient<DaemonChannel> {
     AccessServiceClient::new(node.local())
 }
 
-async fn link(node: &TestNode, role: Role) -> Proof {
+pub(super) async fn link(node: &TestNode, role: Role) -> Proof {
     let request = CreateLoginLinkRequest { lifetime: None, role: role.into() };
     let url = operator(node).create_login_link(request).await.unwrap().into_inner().url;
     Proof::Link(url.split_once("/#login=").unwrap().1.to_owned())
 }
 
-fn password(user: &str, password: &str) -> Proof {
+pub(super) fn password(user: &str, password: &str) -> Proof {
     Proof::Password(Password { user: user.into(), password: password.into() })
 }
 
-async fn set_user(node: &TestNode, name: &str, role: Role, password: &str) {
+pub(super) async fn set_user(node: &TestNode, name: &str, role: Role, password: &str) {
     let request = SetUserRequest { name: name.into(), role: role.into(), password: password.into() };
     operator(node).set_user(request).await.unwrap();
 }

@@ -10,11 +10,11 @@ use quorate_daemon::status;
 use quorate_proto::gateway::v1::{
     CreateLoginLinkRequest, CreateLoginLinkResponse, Role as WireRole, Session, log_in_request::Proof,
 };
-use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use super::{
     attempts::Attempts,
+    hashing::HashQueue,
     links::{self, Links},
     passwords::{self, SHADOW_CFG},
     sessions::Sessions,
@@ -30,9 +30,6 @@ use crate::{
     token::unix_seconds,
 };
 
-/// Passwords that are compared at a time: each costs 16 MiB and a core.
-const COMPARISONS: usize = 2;
-
 /// Who may log in at this node, and how.
 pub struct Logins {
     pub(super) node: Arc<ThisNode>,
@@ -40,7 +37,7 @@ pub struct Logins {
     roster: Roster,
     links: Links,
     attempts: Mutex<Attempts>,
-    comparing: Semaphore,
+    pub(super) hashes: HashQueue,
 }
 
 /// A session that has begun or goes on: what is told of it, and its cookie.
@@ -88,8 +85,8 @@ impl Logins {
     /// Logins at this node.
     #[must_use]
     pub fn new(node: Arc<ThisNode>, roster: Roster, sessions: Sessions) -> Self {
-        let comparing = Semaphore::new(COMPARISONS);
-        Self { node, sessions, roster, links: Links::default(), attempts: Mutex::default(), comparing }
+        let hashes = HashQueue::default();
+        Self { node, sessions, roster, links: Links::default(), attempts: Mutex::default(), hashes }
     }
 
     /// Begins a session for who proves to be somebody.
@@ -129,12 +126,11 @@ impl Logins {
     ) -> Result<(String, Role), Status> {
         let attempts = || self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
         attempts().begin(from, &user, Instant::now()).map_err(too_many)?;
-        let Ok(_place) = self.comparing.acquire().await else { return Err(refused()) };
-        let shadow = self.node.tree.read(SHADOW_CFG).await?.map(|file| file.text()).unwrap_or_default();
-        let name = user.strip_suffix(&format!("@{REALM}")).map(str::to_owned);
-        let right = tokio::task::spawn_blocking(move || {
-            passwords::is_right(&password, name.and_then(|name| passwords::hash_of(&shadow, &name)))
+        let hash = self.node.tree.read(SHADOW_CFG).await?.and_then(|shadow| {
+            let name = user.strip_suffix(&format!("@{REALM}"))?;
+            passwords::hash_of(&shadow.text(), name).map(str::to_owned)
         });
+        let right = self.hashes.run(move || passwords::is_right(&password, hash.as_deref()));
         let right = right.await.unwrap_or(false);
         let probe = Ticket::new(user.clone(), Role::Administrator, 0, now());
         let role = self.sessions.role_of(&probe).await?.filter(|_| right && user != ROOT);

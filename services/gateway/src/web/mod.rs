@@ -11,7 +11,7 @@
 //! | `origin.rs` | which calls come from a browser, and from which page |
 //! | `ticket.rs` | the signed ticket |
 //! | `sessions.rs` | the key, and the sessions that were ended before their time |
-//! | `streams.rs` | a stream ends with its session |
+//! | `hashing.rs` | bounded concurrency for password hashes |
 //! | `links.rs`, `attempts.rs` | login links of this node; how often somebody may be wrong |
 //! | `users.rs`, `passwords.rs` | `user.cfg` and `priv/shadow.cfg` |
 //! | `login.rs`, `people.rs`, `grpc.rs` | AccessService |
@@ -19,6 +19,7 @@
 pub mod attempts;
 pub mod certificate;
 pub mod grpc;
+pub mod hashing;
 pub mod links;
 pub mod login;
 pub mod origin;
@@ -26,7 +27,6 @@ pub mod page;
 pub mod passwords;
 pub mod people;
 pub mod sessions;
-pub mod streams;
 pub mod ticket;
 pub mod translate;
 pub mod users;

@@ -94,7 +94,7 @@ impl Logins {
                 return Err(status::invalid_field("password", message));
             }
             password => {
-                let hashed = tokio::task::spawn_blocking(move || passwords::hash(&password)).await;
+                let hashed = self.hashes.run(move || passwords::hash(&password)).await;
                 let hashed = hashed.map_err(|_| Status::internal("hashing the password ended with a bug"))?;
                 Some(hashed.map_err(|error| Status::internal(error.to_string()))?)
             }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
@@ -20,6 +21,7 @@ use super::{
 };
 use crate::{
     auth::Role,
+    life_cycle::state_file,
     token::unix_seconds,
     tree::{Tree, is_version_mismatch},
 };
@@ -31,9 +33,8 @@ const TRIES: usize = 5;
 /// Stands for all users in [`Record::generations`].
 const EVERYBODY: &str = "*";
 
-/// The file's content.
+/// The file's content. It has no version marker: the first release rejects unknown fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct Record {
     /// The key, in base64.
     key: String,
@@ -43,15 +44,25 @@ struct Record {
     /// How often all sessions of a user were ended; `*` is everybody. No clock has a say in it.
     #[serde(default)]
     generations: BTreeMap<String, u64>,
+    /// Fields of later releases; a rewrite preserves them.
+    #[serde(flatten)]
+    other: serde_json::Map<String, serde_json::Value>,
 }
 
 impl Record {
     fn new() -> Self {
-        Self { key: STANDARD.encode(Key::random().0), ended: BTreeMap::new(), generations: BTreeMap::new() }
+        Self {
+            key: STANDARD.encode(Key::random().0),
+            ended: BTreeMap::new(),
+            generations: BTreeMap::new(),
+            other: serde_json::Map::new(),
+        }
     }
 
-    fn parse(content: &[u8]) -> Option<Self> {
-        serde_json::from_slice(content).ok()
+    /// `None` if the content is empty or damaged; an error if it is from a newer release.
+    fn parse(content: &[u8]) -> Result<Option<Self>, Status> {
+        Format::V1.check(SESSIONS, content).map_err(state_file::newer)?;
+        Ok(serde_json::from_slice(content).ok())
     }
 
     fn key(&self) -> Option<Key> {
@@ -106,9 +117,9 @@ impl Sessions {
     async fn record(&self) -> Result<Option<Record>, Status> {
         match self.tree.read(SESSIONS).await {
             Ok(file) => {
-                let record = file.and_then(|file| Record::parse(&file.content));
-                self.memory().record.clone_from(&record);
-                Ok(record)
+                let record = file.map_or(Ok(None), |file| Record::parse(&file.content));
+                self.memory().record = record.as_ref().ok().cloned().flatten();
+                record
             }
             Err(status) => self.memory().record.clone().map(Some).ok_or(status),
         }
@@ -164,21 +175,6 @@ impl Sessions {
         Ok(Ticket::new(user.to_owned(), role, generation, unix_seconds(SystemTime::now())))
     }
 
-    /// Whether a session that was good still is. An answer that cannot be had now changes nothing.
-    pub async fn is_good(&self, ticket: &Ticket) -> bool {
-        if ticket.is_expired(unix_seconds(SystemTime::now())) || self.memory().ended.contains_key(&ticket.id)
-        {
-            return false;
-        }
-        match self.record().await {
-            Ok(record) => {
-                record.is_some_and(|record| !record.ends(ticket))
-                    && self.role_of(ticket).await.is_ok_and(|role| role.is_some())
-            }
-            Err(_) => true,
-        }
-    }
-
     /// The key; it is made if there is none yet, which needs a tree that can be written.
     ///
     /// # Errors
@@ -227,7 +223,8 @@ impl Sessions {
         loop {
             let file = self.tree.read(SESSIONS).await?;
             let version = file.as_ref().map_or(0, |file| file.version);
-            let present = file.and_then(|file| Record::parse(&file.content)).filter(|r| r.key().is_some());
+            let present =
+                file.map_or(Ok(None), |file| Record::parse(&file.content))?.filter(|r| r.key().is_some());
             let wanted = change(present.unwrap_or_else(Record::new)).tidied(now);
             let text = serde_json::to_string_pretty(&wanted).expect("a record is plain data") + "\n";
             tries += 1;
@@ -272,5 +269,12 @@ mod tests {
         record.ended.insert("a".into(), 100);
         record.ended.insert("b".into(), 300);
         assert_eq!(record.tidied(200).ended.into_keys().collect::<Vec<_>>(), ["b"]);
+    }
+
+    #[test]
+    fn unknown_fields_are_preserved_and_no_marker_is_added() {
+        let text = r#"{"key":"k","ended":{"a":1},"generations":{},"later":[1]}"#;
+        let record = Record::parse(text.as_bytes()).unwrap().unwrap();
+        assert_eq!(serde_json::to_string(&record).unwrap(), text);
     }
 }
