@@ -18,7 +18,8 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 /// Shows and controls the firewall of this node and its guests.
 ///
 /// The rules are in the shared tree and hold on all nodes: firewall/cluster.fw, nodes/NODE/host.fw for one node, firewall/VMID.fw
-/// for a guest. A change is in force everywhere within a second; a file with a mistake changes nothing.
+/// for a guest. A change is in force everywhere within a second; after an error the last valid rules stay, or else
+/// the invalid line is skipped.
 #[derive(Debug, Parser)]
 #[command(
     name = "pve-firewall",

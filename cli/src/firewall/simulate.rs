@@ -12,7 +12,7 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output};
 /// The answer comes from the rules that follow from the files now, and names the one that decides.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Args {
-    /// Where it begins: outside, host, or a guest such as vm100 or vm100/net1
+    /// Where it begins: outside, host, or a guest such as vm100, ct101 or vm100/net1
     #[arg(long, default_value = "outside", value_name = "PLACE")]
     from: End,
     /// Where it ends

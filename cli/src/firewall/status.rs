@@ -81,7 +81,7 @@ fn problems(problems: Vec<api::Problem>) -> Vec<Problem> {
     problems.into_iter().map(Problem::from).collect()
 }
 
-/// Whether newest rules are not in force.
+/// Whether the files apply as written.
 fn exit(problems: &[Problem]) -> Exit {
     if problems.iter().all(|problem| problem.warning) { Exit::Success } else { Exit::Unfit }
 }
@@ -116,9 +116,6 @@ fn text(status: &Status) -> String {
     }
     for problem in &status.problems {
         let _ = writeln!(text, "{}: {}{}", problem.kind(), problem.place(), problem.text);
-    }
-    if status.problems.iter().any(|problem| !problem.warning) {
-        text.push_str("The rules from before these errors are in force; correct the files.\n");
     }
     text
 }
@@ -206,8 +203,7 @@ mod tests {
         let status = Status::from(answer);
         assert_eq!(
             text(&status),
-            "Status: enabled/running\nerror: firewall/cluster.fw:7: there is no macro 'HTPS'; is it HTTPS?\n\
-             The rules from before these errors are in force; correct the files.\n"
+            "Status: enabled/running\nerror: firewall/cluster.fw:7: there is no macro 'HTPS'; is it HTTPS?\n"
         );
         assert_eq!(exit(&status.problems), Exit::Unfit);
     }

@@ -3,6 +3,7 @@
 mod bridge_conntrack;
 mod cgroup;
 mod device_mapper;
+mod fragments;
 mod nfs;
 mod vlan;
 mod watchdog;

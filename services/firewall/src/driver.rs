@@ -6,7 +6,7 @@ use std::{
 };
 
 use firewall_core::{
-    Facts, Keeper,
+    Facts, Keeper, Problem, Ruleset,
     guard::Advice,
     keeper::{Compiled, Memory},
     ruleset::{Kernel, Nft},
@@ -25,6 +25,7 @@ use crate::{
     metrics::FirewallMetrics,
     namespace,
     nft::{self, NftError},
+    rejected::Rejected,
     state::State,
     tree::{Files, Tree},
 };
@@ -71,6 +72,8 @@ pub(crate) struct View {
     pub(crate) facts: Option<Facts>,
     pub(crate) surroundings: Seen,
     pub(crate) changed: Option<SystemTime>,
+    /// The files were read just now; otherwise they are from an earlier look.
+    pub(crate) is_current: bool,
 }
 
 /// This node's place in the network.
@@ -86,6 +89,8 @@ pub(crate) struct Seen {
 pub(crate) enum Wish {
     /// To know how things are.
     Look,
+    /// The same, after checking that the kernel still has the rules.
+    Verify,
     /// The rules, all anew.
     Start,
     /// No rules.
@@ -132,6 +137,12 @@ pub struct Driver {
     forbidden: Option<String>,
     kernel: Option<Kernel>,
     in_force: InForce,
+    /// The rules that this process installed last.
+    installed: Ruleset,
+    /// The mark of a ruleset that nft rejected, and the parts that caused it.
+    rejected: Option<(String, Rejected)>,
+    /// The problems that were logged last.
+    logged: Vec<Problem>,
     /// The last files that could be read.
     files: Option<Files>,
     node: String,
@@ -169,6 +180,9 @@ impl Driver {
             forbidden,
             kernel: None,
             in_force: InForce::Unknown,
+            installed: Ruleset::default(),
+            rejected: None,
+            logged: Vec::new(),
             files: None,
             node,
         };
@@ -239,11 +253,12 @@ impl Driver {
     async fn fulfil(&mut self, wish: Wish) -> Result<View, Error> {
         match wish {
             Wish::Look => Ok(self.look(false).await),
+            Wish::Verify => Ok(self.look(true).await),
             Wish::Start => {
                 self.state.set_stopped(false).map_err(Error::Mark)?;
                 self.keeper.forgive();
                 // A module of the kernel may have been loaded since.
-                (self.kernel, self.in_force) = (None, InForce::Unknown);
+                (self.kernel, self.in_force, self.rejected) = (None, InForce::Unknown, None);
                 Ok(self.look(true).await)
             }
             Wish::Stop => {
@@ -259,10 +274,11 @@ impl Driver {
 
     /// Looks at everything and sets the kernel's rules; `check`: also whether somebody else took them away.
     async fn look(&mut self, check: bool) -> View {
+        let mut is_current = false;
         match self.tree.read().await {
             // A member's tree has corosync.conf. Without it the tree is just being filled, and says nothing yet.
             Ok(files) if files.corosync_conf.is_none() && self.surroundings.is_member() => {}
-            Ok(files) => self.files = Some(files),
+            Ok(files) => (self.files, is_current) = (Some(files), true),
             Err(status) => {
                 tracing::warn!(reason = status.message(), "the tree cannot be read, the rules stay")
             }
@@ -278,23 +294,73 @@ impl Driver {
                 "configd does not tell what the tree has; the rules stay as they are".to_owned(),
             );
             let (compiled, surroundings) = (Arc::default(), seen(&self.surroundings, &self.node));
-            let nft = Nft { text: String::new(), mark: String::new() };
-            return View { doing, compiled, nft, facts: None, surroundings, changed: None };
+            let nft = Nft::default();
+            return View { doing, compiled, nft, facts: None, surroundings, changed: None, is_current };
         };
         let facts = self.surroundings.look(&files).await;
-        let compiled = self.keeper.compile(&files.texts, &facts, Instant::now());
+        let mut compiled = self.keeper.compile(&files.texts, &facts, Instant::now());
+        let unread = |(path, why): &(String, &str)| Problem::warning(path, 0, why);
+        compiled.problems.extend(files.unread.iter().map(unread));
         let memory = self.keeper.memory();
         if memory != self.memory {
             self.state.remember(&memory);
             self.memory = memory;
         }
-        let nft = compiled.rules.to_nft(self.kernel(&compiled).await);
-        let doing = self.enforce(&compiled, &nft, check).await;
+        let (nft, doing) = self.install(&mut compiled, check).await;
+        self.log(&compiled.problems);
         let errors = compiled.problems.iter().filter(|problem| !problem.is_warning).count();
         self.metrics.see(&doing, errors);
         let surroundings = seen(&self.surroundings, &self.node);
         let changed = self.state.changed().filter(|_| doing == Doing::Enabled);
-        View { doing, compiled: Arc::new(compiled), nft, facts: Some(facts), surroundings, changed }
+        View {
+            doing,
+            compiled: Arc::new(compiled),
+            nft,
+            facts: Some(facts),
+            surroundings,
+            changed,
+            is_current,
+        }
+    }
+
+    /// Installs the rules. If nft rejects them, replaces the parts that cause it and installs the rest.
+    async fn install(&mut self, compiled: &mut Compiled, check: bool) -> (Nft, Doing) {
+        let kernel = self.kernel(compiled).await;
+        let wanted = compiled.rules.to_nft(kernel);
+        self.rejected.take_if(|(mark, _)| *mark != wanted.mark);
+        if self.rejected.is_none() {
+            match self.enforce(compiled, &wanted, check).await {
+                Ok(doing) => return (wanted, doing),
+                Err(error @ NftError::Refused(_)) => {
+                    let found =
+                        Rejected::find(&compiled.rules, |part| nft::rejection(part.to_nft(kernel).text))
+                            .await;
+                    let Some(found) = found else { return (wanted, Doing::Failed(chain(&error))) };
+                    self.rejected = Some((wanted.mark, found));
+                }
+                Err(error) => return (wanted, Doing::Failed(chain(&error))),
+            }
+        }
+        if let Some((_, rejected)) = &self.rejected {
+            rejected.replace(compiled, &self.installed);
+        }
+        let rest = compiled.rules.to_nft(kernel);
+        let doing = self.enforce(compiled, &rest, check).await.unwrap_or_else(|error| {
+            // The cause was not in those parts, and may be gone next time.
+            self.rejected = None;
+            Doing::Failed(chain(&error))
+        });
+        (rest, doing)
+    }
+
+    /// Logs each problem when it appears.
+    fn log(&mut self, problems: &[Problem]) {
+        if self.logged != problems {
+            for problem in problems.iter().filter(|problem| !self.logged.contains(problem)) {
+                tracing::warn!("{problem}");
+            }
+            self.logged = problems.to_vec();
+        }
     }
 
     /// What this node's kernel can do; what is usual, if it is not to be touched.
@@ -307,7 +373,7 @@ impl Driver {
     }
 
     /// Lets the kernel have these rules, or none.
-    async fn enforce(&mut self, compiled: &Compiled, nft: &Nft, check: bool) -> Doing {
+    async fn enforce(&mut self, compiled: &Compiled, nft: &Nft, check: bool) -> Result<Doing, NftError> {
         let is_stopped = self.state.is_stopped();
         if is_stopped || compiled.rules.is_empty() {
             if self.in_force != InForce::Nothing && self.forbidden.is_none() {
@@ -315,18 +381,18 @@ impl Driver {
                     Ok(()) => {}
                     // Without nft there never were rules.
                     Err(NftError::Run(_)) if !is_stopped => {}
-                    Err(error) => return Doing::Failed(chain(&error)),
+                    Err(error) => return Ok(Doing::Failed(chain(&error))),
                 }
                 if matches!(self.in_force, InForce::Rules(_)) {
                     tracing::info!(is_stopped, "this node and its guests are no longer filtered");
                 }
                 self.state.keep_rules(None);
             }
-            self.in_force = InForce::Nothing;
-            return if is_stopped { Doing::Stopped } else { Doing::Disabled };
+            (self.in_force, self.installed) = (InForce::Nothing, Ruleset::default());
+            return Ok(if is_stopped { Doing::Stopped } else { Doing::Disabled });
         }
         if let Some(reason) = &self.forbidden {
-            return Doing::Failed(reason.clone());
+            return Ok(Doing::Failed(reason.clone()));
         }
         let is_there = match &self.in_force {
             InForce::Rules(rules) if rules == nft => !check || nft::has(nft).await,
@@ -337,17 +403,18 @@ impl Driver {
             let began = Instant::now();
             if let Err(error) = nft::apply(&nft.text).await {
                 self.metrics.failures.inc();
-                let error = chain(&error);
-                tracing::error!(error, "the rules stay as they are");
-                return Doing::Failed(error);
+                tracing::error!(error = chain(&error), "the rules stay as they are");
+                return Err(error);
             }
             self.metrics.applied(began.elapsed());
             self.state.keep_rules(Some(&nft.text));
             let (guests, problems) = (compiled.rules.cards.len(), compiled.problems.len());
             tracing::info!(took = ?began.elapsed(), guests, problems, "new rules are in force");
         }
-        self.in_force = InForce::Rules(nft.clone());
-        Doing::Enabled
+        if !matches!(&self.in_force, InForce::Rules(rules) if rules.mark == nft.mark) {
+            (self.in_force, self.installed) = (InForce::Rules(nft.clone()), compiled.rules.clone());
+        }
+        Ok(Doing::Enabled)
     }
 }
 

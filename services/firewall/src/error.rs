@@ -11,6 +11,9 @@ pub(crate) enum Error {
     /// The daemon ends.
     #[error("filterd of this node is stopping; the rules stay")]
     Stopping,
+    /// The rules may be out of date.
+    #[error("filterd cannot read the firewall files from the config store")]
+    Stale,
     /// Whether the firewall is stopped cannot be remembered.
     #[error("cannot remember in run/quorate whether the firewall is stopped; nothing was changed")]
     Mark(#[source] io::Error),
@@ -33,6 +36,7 @@ impl From<Error> for Status {
         match &error {
             Error::Field { field, reason } => status::invalid_field(*field, reason),
             Error::Stopping => status::error(Code::Unavailable, "STOPPING", chain(&error), none),
+            Error::Stale => status::error(Code::Unavailable, "FIREWALL_STALE", chain(&error), none),
             Error::Mark(_) => status::error(Code::Internal, "FILE_FAILED", chain(&error), none),
             Error::Failed(_) => {
                 status::error(Code::FailedPrecondition, "FIREWALL_FAILED", chain(&error), none)

@@ -14,6 +14,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     driver::{Doing, Handle, View, Wish},
     error::Error,
+    gate,
 };
 
 /// An address that no rule names by chance. Source: RFC 5737, RFC 3849.
@@ -37,7 +38,7 @@ fn problems(problems: &[Problem]) -> Vec<api::Problem> {
     let convert = |problem: &Problem| api::Problem {
         file: problem.file.clone(),
         line: u32::try_from(problem.line).unwrap_or(u32::MAX),
-        text: problem.text.clone(),
+        text: problem.message(),
         warning: problem.is_warning,
     };
     problems.iter().map(convert).collect()
@@ -171,6 +172,15 @@ impl FirewallService for Service {
             local_network: view.compiled.local_network.to_string(),
             members: members.map(member).collect(),
         }))
+    }
+
+    async fn check_guest(
+        &self,
+        request: Request<api::CheckGuestRequest>,
+    ) -> Result<Response<api::CheckGuestResponse>, Status> {
+        let api::CheckGuestRequest { vmid, interfaces } = request.into_inner();
+        gate::check(&self.driver.ask(Wish::Verify).await?, vmid, &interfaces)?;
+        Ok(Response::new(api::CheckGuestResponse {}))
     }
 
     async fn start(

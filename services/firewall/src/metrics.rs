@@ -40,7 +40,7 @@ impl FirewallMetrics {
         let failed =
             "1 while rules are wanted on this node that are not in force: pve-firewall status says why";
         registry.register("failed", failed, metrics.failed.clone());
-        let problems = "Mistakes in the firewall's files; the rules from before them are in force";
+        let problems = "Errors in the firewall's files: pve-firewall status lists them";
         registry.register("problems", problems, metrics.problems.clone());
         let apply = "Time in which the kernel took new rules";
         registry.register("apply_duration_seconds", apply, metrics.apply.clone());

@@ -8,6 +8,9 @@ use tokio::{io::AsyncWriteExt as _, process::Command};
 /// How long nft may take: ten thousand rules are a second.
 const LIMIT: Duration = Duration::from_secs(30);
 
+/// Characters that are quoted of each line of an error.
+const QUOTE_MAX: usize = 200;
+
 /// Why the kernel has not the rules that it should have.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NftError {
@@ -22,38 +25,47 @@ pub(crate) enum NftError {
     Refused(String),
 }
 
-/// Runs nft with a text on its standard input.
-async fn run(arguments: &[&str], input: &str) -> Result<(), NftError> {
+/// Runs nft with a text on its standard input, and returns its standard output.
+async fn run(arguments: &[&str], input: &str) -> Result<String, NftError> {
     let mut command = Command::new("nft");
-    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.kill_on_drop(true).spawn().map_err(NftError::Run)?;
     let mut stdin = child.stdin.take().expect("standard input is a pipe");
-    let work = async {
+    let write = async move {
         // A program that ends without reading it says why on standard error.
         let _ = stdin.write_all(input.as_bytes()).await;
-        drop(stdin);
-        child.wait_with_output().await
     };
+    let work = async { tokio::join!(write, child.wait_with_output()).1 };
     let output = tokio::time::timeout(LIMIT, work).await.map_err(|_| NftError::Silent)?;
     let output = output.map_err(NftError::Run)?;
     if output.status.success() {
-        return Ok(());
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    let first: Vec<&str> = said.lines().take(3).map(str::trim).collect();
+    // The error, and the rule that it is about, which may hold a long list.
+    let first: Vec<String> =
+        said.lines().take(2).map(|line| line.trim().chars().take(QUOTE_MAX).collect()).collect();
     Err(NftError::Refused(first.join(" ")))
 }
 
 /// Replaces our tables in one transaction.
 pub(crate) async fn apply(text: &str) -> Result<(), NftError> {
-    run(&["-f", "-"], text).await
+    run(&["-f", "-"], text).await.map(drop)
+}
+
+/// nft's error if it would reject this transaction. Changes nothing.
+pub(crate) async fn rejection(text: String) -> Option<String> {
+    match run(&["--check", "-f", "-"], &text).await {
+        Err(NftError::Refused(error)) => Some(error),
+        _ => None,
+    }
 }
 
 /// Takes our tables away, if one is there.
 pub(crate) async fn remove() -> Result<(), NftError> {
     for family in ["inet", "bridge"] {
         match run(&["list", "table", family, TABLE], "").await {
-            Ok(()) => return apply(&removal()).await,
+            Ok(_) => return apply(&removal()).await,
             Err(NftError::Refused(_)) => {}
             Err(error) => return Err(error),
         }
@@ -68,7 +80,16 @@ pub(crate) async fn is_there() -> bool {
 
 /// Whether these very rules are in force. Others may have flushed them.
 pub(crate) async fn has(rules: &Nft) -> bool {
-    run(&["list", "chain", "inet", TABLE, &rules.mark], "").await.is_ok()
+    for family in rules.families {
+        // Flushing a table leaves its chains, but empties them.
+        if !run(&["list", "chain", family, TABLE, &rules.mark], "")
+            .await
+            .is_ok_and(|chain| chain.contains("return"))
+        {
+            return false;
+        }
+    }
+    true
 }
 
 /// What this kernel can do on bridges. The rules are only checked, not used.
@@ -79,6 +100,7 @@ pub(crate) async fn kernel() -> Kernel {
         );
         run(&["--check", "-f", "-"], &text).await.is_ok()
     };
-    let tracking = if can("ct state established accept").await { Tracking::Kernel } else { Tracking::Sets };
+    let tracking =
+        if can("ct state established ct label set 127").await { Tracking::Kernel } else { Tracking::Sets };
     Kernel { tracking, bridge_reject: can("reject").await }
 }

@@ -9,6 +9,7 @@ use std::{
 
 use firewall_core::keeper::Memory;
 use quorate_daemon::Daemon;
+use quorate_state::{Format, Newer};
 
 /// Files of this daemon.
 #[derive(Debug, Clone)]
@@ -21,6 +22,11 @@ pub(crate) struct State {
 impl State {
     pub(crate) fn new(daemon: &Daemon) -> Self {
         Self { directory: daemon.state_dir(), stopped: daemon.root.run_dir().join("firewall-stopped") }
+    }
+
+    /// Rejects the state of a newer filterd.
+    pub(crate) fn check_format(&self) -> Result<(), Newer> {
+        Format::V1.check_file(&self.directory.join("accepted.json"))
     }
 
     /// The texts that were good; none if they cannot be read.
@@ -37,7 +43,7 @@ impl State {
 
     /// Remembers the texts that are good.
     pub(crate) fn remember(&self, memory: &Memory) {
-        let text = serde_json::to_vec(memory).expect("its keys are numbers and names");
+        let text = serde_json::to_vec(&Format::V1.marked(memory)).expect("its keys are numbers and names");
         self.write("accepted.json", &text);
     }
 
@@ -95,10 +101,47 @@ fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use firewall_core::{Facts, Keeper, keeper::Texts};
+    use firewall_core::{
+        Facts, Keeper,
+        facts::{Card, Guest},
+        keeper::Texts,
+        ruleset::Kernel,
+    };
     use quorate_daemon::{NodeConfig, Root};
 
     use super::*;
+
+    fn facts() -> Facts {
+        Facts {
+            members: Vec::new(),
+            ring_ports: firewall_core::service::Ports::new(&[(5405, 5405)]),
+            arbiters: Vec::new(),
+            gateway_port: 8006,
+            local_network: firewall_core::Addresses::default(),
+            migration_network: firewall_core::Addresses::default(),
+            guests: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn the_state_file_of_release_709f926_keeps_its_rules_in_force() {
+        let stored = r#"{"texts":["[OPTIONS]\nenable: 1\n","[RULES]\nIN HTTP(ACCEPT)\n","[OPTIONS]\nenable: 1\n[RULES]\nIN SSH(ACCEPT)\n"],"host":[0,1],"guests":{"100":[0,2]},"taken_back":null}"#;
+        let mut keeper = Keeper::new("hp1", &serde_json::from_str(stored).unwrap());
+        let invalid = || "[RULES]\nIN NONSENSE\n".into();
+        let texts = Texts {
+            cluster: "[OPTIONS]\nenable: 1\n".into(),
+            host: invalid(),
+            guests: [(100, invalid())].into(),
+        };
+        let cards = vec![Card { number: 0, interface: "tap100i0".into(), mac: None, addresses: Vec::new() }];
+        let facts = Facts { guests: vec![Guest { vmid: 100, cards }], ..facts() };
+
+        let rules =
+            keeper.compile(&texts, &facts, std::time::Instant::now()).rules.to_nft(Kernel::USUAL).text;
+
+        assert!(rules.contains("nodes/hp1/host.fw:2") && rules.contains("firewall/100.fw:4"), "{rules}");
+        assert_eq!(serde_json::to_string(&keeper.memory()).unwrap(), stored);
+    }
 
     #[test]
     fn what_was_good_is_found_again_and_what_is_damaged_is_not_used() {
@@ -108,16 +151,7 @@ mod tests {
         assert_eq!(state.memory(), Memory::default());
         let mut keeper = Keeper::new("hp1", &Memory::default());
         let texts = Texts { cluster: "[OPTIONS]\nenable: 1\n".into(), ..Texts::default() };
-        let facts = Facts {
-            members: Vec::new(),
-            ring_ports: firewall_core::service::Ports::new(&[(5405, 5405)]),
-            arbiters: Vec::new(),
-            gateway_port: 8006,
-            local_network: firewall_core::Addresses::default(),
-            migration_network: firewall_core::Addresses::default(),
-            guests: Vec::new(),
-        };
-        keeper.compile(&texts, &facts, std::time::Instant::now());
+        keeper.compile(&texts, &facts(), std::time::Instant::now());
         state.remember(&keeper.memory());
         assert_eq!(state.memory(), keeper.memory());
         fs::write(dir.path().join("var/lib/quorate/filterd/accepted.json"), "{").unwrap();

@@ -1,12 +1,16 @@
 //! The files of the tree that rules follow from, and word of their changes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use firewall_core::{
     facts::{Card, Guest},
+    file,
     keeper::{CLUSTER_FILE, Texts},
 };
-use guest_core::{VmConfig, Vmid, command_line};
+use guest_core::Vmid;
 use quorate_daemon::{
     Root,
     backoff::Backoff,
@@ -22,7 +26,10 @@ use quorate_proto::{
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::driver::Signals;
+use crate::{
+    driver::Signals,
+    nics::{self, guest_of},
+};
 
 /// Entries of one page.
 const PAGE: u32 = 10_000;
@@ -31,9 +38,17 @@ const COROSYNC_CONF: &str = "corosync.conf";
 /// Settings of the cluster, the network of migrations among them.
 const DATACENTER_CFG: &str = "datacenter.cfg";
 
+/// Firewall files of SDN VNets, which are not supported.
+const SDN_FIREWALL: &str = "sdn/firewall";
+/// Files that are reported as not read.
+const UNREAD_MAX: usize = 100;
+/// Listings in one read, while guests move between nodes.
+const LISTINGS_MAX: usize = 8;
+
 /// A file as it was read last.
 struct Known {
     version: u64,
+    /// Empty for a guest's config.
     text: Arc<str>,
     /// Cards of the guest whose configuration it is, as far as they are filtered.
     cards: Vec<Card>,
@@ -58,36 +73,34 @@ pub(crate) struct Files {
     pub(crate) datacenter_cfg: Option<Arc<str>>,
     /// Guests with filtered cards.
     pub(crate) guests: Vec<Guest>,
+    /// Files that look like firewall files and have no effect, each with the reason.
+    pub(crate) unread: Vec<(String, &'static str)>,
 }
 
-/// The number of the guest whose configuration this is.
-fn guest_of(path: &str) -> Option<Vmid> {
-    let [node, kind, name] = path.strip_prefix("nodes/")?.split('/').collect::<Vec<_>>()[..] else {
-        return None;
-    };
-    (!node.is_empty() && kind == "qemu-server").then(|| Vmid::of_file(name)).flatten()
+/// The VMID in `firewall/VMID.fw`.
+fn firewall_of(path: &str) -> Option<u32> {
+    let name = path.strip_prefix("firewall/")?.strip_suffix(".fw")?;
+    name.parse().ok().filter(|vmid: &u32| vmid.to_string() == name)
+}
+
+/// Why a file has no effect.
+fn why_unread(path: &str) -> Option<&'static str> {
+    if path.starts_with(SDN_FIREWALL) {
+        return Some("this file has no effect: firewalls of SDN VNets are not supported");
+    }
+    let is_misnamed = path.starts_with("firewall/") && path != CLUSTER_FILE && firewall_of(path).is_none();
+    is_misnamed.then_some(
+        "this file has no effect: only cluster.fw and VMID.fw are read here, and nodes/NODE/host.fw",
+    )
 }
 
 fn is_relevant(node: &str, path: &str) -> bool {
     let is_host = || path.strip_prefix("nodes/").and_then(|rest| rest.strip_suffix("/host.fw")) == Some(node);
     path == COROSYNC_CONF
         || path == DATACENTER_CFG
-        || path.strip_prefix("firewall/").is_some_and(|name| name.ends_with(".fw"))
+        || path.ends_with(".fw") && (path.starts_with("firewall/") || path.starts_with(SDN_FIREWALL))
         || is_host()
         || guest_of(path).is_some()
-}
-
-/// The cards of a guest that are to be filtered.
-fn cards(vmid: Vmid, text: &str) -> Result<Vec<Card>, String> {
-    let config = VmConfig::parse(text.as_bytes()).map_err(|error| error.to_string())?;
-    let cards = command_line::cards(&config).map_err(|error| error.to_string())?;
-    let filtered = cards.into_iter().filter(|card| card.is_filtered && card.bridge.is_some());
-    let card = |card: guest_core::network::Card| Card {
-        number: card.number,
-        interface: command_line::tap_name(vmid, card.number),
-        mac: card.mac,
-    };
-    Ok(filtered.map(card).collect())
 }
 
 impl Tree {
@@ -98,19 +111,43 @@ impl Tree {
     }
 
     /// Reads from this node's replica what changed since the last time.
+    ///
+    /// Listing and reading are separate calls. A config that a migration renames in between must not be taken for deleted, or its
+    /// guest would lose its filter for a moment: then the files are listed again.
     pub(crate) async fn read(&mut self) -> Result<Files, Status> {
+        let mut expected = self.filtered_guests();
+        for _ in 0..LISTINGS_MAX {
+            let is_complete = self.refresh().await?;
+            let found = self.filtered_guests();
+            if is_complete && expected.is_subset(&found) {
+                return Ok(self.files());
+            }
+            expected = found;
+        }
+        Err(Status::unavailable("the guest configs change faster than they can be read"))
+    }
+
+    fn filtered_guests(&self) -> BTreeSet<Vmid> {
+        let filtered = self.known.iter().filter(|(_, known)| !known.cards.is_empty());
+        filtered.filter_map(|(path, _)| Some(guest_of(path)?.1)).collect()
+    }
+
+    /// Reads the files that changed; returns whether every listed file was still there.
+    async fn refresh(&mut self) -> Result<bool, Status> {
         let mut there = BTreeMap::new();
         // Not all of it: a tree may be large.
-        for (directory, recursive) in [("", false), ("firewall", true), ("nodes", true)] {
+        for (directory, recursive) in
+            [("", false), ("firewall", true), (SDN_FIREWALL, false), ("nodes", true)]
+        {
             there.extend(self.versions(directory, recursive).await?);
         }
         self.known.retain(|path, _| there.contains_key(path));
-        for (path, version) in there {
-            if self.known.get(&path).is_none_or(|known| known.version != version) {
-                self.read_file(path).await?;
+        for (path, version) in &there {
+            if self.known.get(path).is_none_or(|known| known.version != *version) {
+                self.read_file(path.clone()).await?;
             }
         }
-        Ok(self.files())
+        Ok(self.known.len() == there.len())
     }
 
     /// Reads one guest's configuration anew; whether its rules may be others now. Most changes, such as the locks of a
@@ -160,13 +197,11 @@ impl Tree {
             }
             Err(status) => return Err(status),
         };
-        let text: Arc<str> = String::from_utf8_lossy(&answer.content).into();
-        let found = guest_of(&path).map_or(Ok(Vec::new()), |vmid| cards(vmid, &text));
-        let cards = found.unwrap_or_else(|error| {
-            // A guest that runs has the cards that it had.
-            tracing::warn!(path, error, "the guest is filtered as before");
-            self.known.remove(&path).map(|known| known.cards).unwrap_or_default()
-        });
+        let text = file::decode(&answer.content);
+        let (text, cards) = match guest_of(&path) {
+            Some((kind, vmid)) => (Arc::default(), nics::filtered(kind, vmid, &text)),
+            None => (text.into(), Vec::new()),
+        };
         let version = answer.entry.map_or(0, |entry| entry.version);
         self.known.insert(path, Known { version, text, cards });
         Ok(())
@@ -174,10 +209,9 @@ impl Tree {
 
     fn files(&self) -> Files {
         let text = |path: &str| self.known.get(path).map(|known| known.text.clone());
-        let number = |path: &str| path.strip_prefix("firewall/")?.strip_suffix(".fw")?.parse().ok();
         let guests = self.known.iter().filter(|(_, known)| !known.cards.is_empty());
         let guests = guests.filter_map(|(path, known)| {
-            Some(Guest { vmid: guest_of(path)?.get(), cards: known.cards.clone() })
+            Some(Guest { vmid: guest_of(path)?.1.get(), cards: known.cards.clone() })
         });
         Files {
             texts: Texts {
@@ -186,12 +220,18 @@ impl Tree {
                 guests: self
                     .known
                     .iter()
-                    .filter_map(|(path, known)| Some((number(path)?, known.text.clone())))
+                    .filter_map(|(path, known)| Some((firewall_of(path)?, known.text.clone())))
                     .collect(),
             },
             corosync_conf: text(COROSYNC_CONF),
             datacenter_cfg: text(DATACENTER_CFG),
             guests: guests.collect(),
+            unread: self
+                .known
+                .keys()
+                .filter_map(|path| Some((path.clone(), why_unread(path)?)))
+                .take(UNREAD_MAX)
+                .collect(),
         }
     }
 
@@ -290,13 +330,12 @@ mod tests {
     }
 
     #[test]
-    fn cards_that_are_plugged_into_a_bridge_and_marked_are_filtered() {
-        let text = "net0: virtio=BC:24:11:00:00:01,bridge=vmbr0,firewall=1\nnet1: virtio,bridge=vmbr0\nnet2: virtio,firewall=1\n";
-        let found = cards("100".parse().unwrap(), text).unwrap();
-        assert_eq!(found.len(), 1);
-        assert_eq!(
-            (found[0].interface.as_str(), found[0].mac.as_deref()),
-            ("tap100i0", Some("BC:24:11:00:00:01"))
-        );
+    fn firewall_files_without_effect_are_named() {
+        for path in ["firewall/vm100.fw", "firewall/0100.fw", "firewall/host.fw", "sdn/firewall/vnet0.fw"] {
+            assert!(is_relevant("hp1", path) && why_unread(path).is_some(), "{path}");
+        }
+        for path in ["firewall/100.fw", CLUSTER_FILE, "nodes/hp1/host.fw", "nodes/hp1/lxc/100.conf"] {
+            assert!(is_relevant("hp1", path) && why_unread(path).is_none(), "{path}");
+        }
     }
 }

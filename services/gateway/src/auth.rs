@@ -289,6 +289,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 ("Compile", Read),
                 ("Simulate", Read),
                 ("GetNetwork", Read),
+                ("CheckGuest", Local),
                 ("Start", Local),
                 ("Stop", Local),
             ],

@@ -75,6 +75,7 @@ pub(crate) async fn launch(guests: &Arc<Guests>, what: Launch<'_>) -> Result<Arc
         is_incoming: what.incoming.is_some(),
     };
     let arguments = command_line::arguments(what.config, &around)?;
+    crate::firewall::check(guests, guest_core::Kind::Machine, what.vmid, what.config).await?;
     prepare(&directory)?;
     let facts = Facts { started: now(), incoming: what.incoming, starting: true, ..Facts::default() };
     machine::store(&directory, &facts)?;

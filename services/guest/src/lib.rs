@@ -19,12 +19,13 @@
 //! | `guard.rs` | guests under high availability: their guards, and who may start them |
 //! | `lease.rs` | leases in the tree |
 //! | `cold_start.rs`, `host_shutdown.rs` | what starts by itself after a boot; what is shut down before the host is |
-//! | `storage.rs`, `transfer.rs` | volumes; their bytes |
+//! | `storage/`, `transfer.rs` | storages and volumes; their bytes |
 //! | `migration.rs`, `owner.rs`, `borrowed.rs` | what a migration needs of a node; who owns a guest; a connection for QEMU |
 //! | `task.rs` | what works on a guest for long: watched, taken back, undone after a crash |
 //! | `archive/` | archives of guests, guests from archives, copies of guests |
 //! | `disks/` | the bytes of disks, also while their guest changes them |
 //! | `snapshot.rs`, `resize.rs` | snapshots; larger disks, guests that stand still |
+//! | `firewall.rs` | no start without the firewall rules of the guest |
 //! | `host.rs` | what this node can run |
 //! | `tree.rs` | the replicated tree |
 //! | `grpc/`, `error.rs`, `metrics.rs` | the services, their errors, the numbers |
@@ -36,6 +37,7 @@ mod config_change;
 mod container;
 mod disks;
 mod error;
+mod firewall;
 mod found;
 mod grpc;
 mod guard;
@@ -98,6 +100,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     // The tasks go on for a while when the daemon is to stop: guests may come first.
     let ended = CancellationToken::new();
     let guests = Arc::new(Guests::new(&daemon));
+    found::check_formats(&guests).map_err(Failure::configuration)?;
     let server = Server::new(&daemon);
     let health = server.health();
     let server = server

@@ -141,6 +141,12 @@ impl Addresses {
         self.v4.is_empty() && self.v6.is_empty()
     }
 
+    /// The number of intervals.
+    #[must_use]
+    pub fn ranges(&self) -> usize {
+        self.v4.len() + self.v6.len()
+    }
+
     /// Whether this is one of them.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
@@ -152,7 +158,9 @@ impl Addresses {
 
     /// One address of each interval: its second, or its only one.
     pub fn samples(&self) -> impl Iterator<Item = IpAddr> {
-        let sample = |family: Family| move |(first, last): &Interval| family.address((first + 1).min(*last));
+        let sample = |family: Family| {
+            move |(first, last): &Interval| family.address(first.saturating_add(1).min(*last))
+        };
         self.v4.iter().map(sample(Family::V4)).chain(self.v6.iter().map(sample(Family::V6)))
     }
 

@@ -50,6 +50,8 @@ pub struct Card {
     pub interface: String,
     /// Its address, if it is known.
     pub mac: Option<String>,
+    /// The static IP addresses in a container's config, which `ipfilter: 1` allows.
+    pub addresses: Vec<IpAddr>,
 }
 
 impl Facts {

@@ -1,24 +1,33 @@
-//! Which rules are in force: those of the newest files that make sense.
+//! Decides which rules apply.
 //!
-//! A node's rules and each guest's come from a pair of texts, `cluster.fw` and its own file. A pair with a mistake is not used: the
-//! last good one stays, and everybody else gets the newest. The same holds for a node's pair that cost it its quorum, see
-//! [`crate::guard`]. What is good is remembered over a restart: [`Memory`].
+//! The rules of the node, and those of each guest, come from a pair of texts: `cluster.fw` and its own file. If the newest pair has an
+//! error, the last valid pair stays in force, provided that it filters. Otherwise the newest pair applies without its invalid lines,
+//! so an error never leaves anything unfiltered. A pair that cost the node its quorum is rolled back, see [`crate::guard`]. The pairs
+//! in force survive a restart: [`Memory`].
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Instant,
+};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
     Addresses, Facts, Problem, Ruleset,
-    compile::{self, Cluster},
+    compile::{self, Cluster, Outcome, budget::Pool},
     facts::Guest,
-    file::{ClusterOptions, File, Kind, RateLimit},
+    file::{File, Kind},
     guard::{Advice, Guard},
-    ruleset::{Card, Host},
+    problem,
+    ruleset::{Card, Host, Kernel},
 };
 
 /// Path of the cluster's file in the tree.
 pub const CLUSTER_FILE: &str = "firewall/cluster.fw";
+
+/// Guests that one message names.
+const NAMED_MAX: usize = 20;
 
 /// The files as the tree has them; one that is not there is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,6 +65,10 @@ pub struct Compiled {
     pub problems: Vec<Problem>,
     /// The network in which the cluster is: detected, or as `cluster.fw` has it.
     pub local_network: Addresses,
+    /// Guests whose traffic is dropped because their rules cannot be installed. They must not start.
+    pub blocked: BTreeSet<u32>,
+    /// Rules for the node in case nft rejects those in `rules`: the policies, and what the cluster needs.
+    pub fallback: Option<Host>,
 }
 
 /// Decides which rules are in force.
@@ -71,19 +84,72 @@ pub struct Keeper {
     guard: Guard,
 }
 
-/// Files of the cluster that were read: most guests have the same.
-struct Read<'a> {
-    facts: &'a Facts,
-    clusters: BTreeMap<Arc<str>, Result<Arc<Cluster>, Vec<Problem>>>,
+/// Values by text. Thousands of guests share one `cluster.fw`, so an allocation is compared by content only once.
+struct ByText<T> {
+    /// Holds the text, so that its address is not reused.
+    by_address: BTreeMap<*const u8, (Arc<str>, T)>,
+    by_content: BTreeMap<Arc<str>, T>,
 }
 
-impl Read<'_> {
-    fn cluster(&mut self, text: &Arc<str>) -> Result<Arc<Cluster>, Vec<Problem>> {
-        let read = || {
-            let file = File::parse(Kind::Cluster, CLUSTER_FILE, text)?;
-            Ok(Arc::new(Cluster::new(file, self.facts)))
-        };
-        self.clusters.entry(text.clone()).or_insert_with(read).clone()
+impl<T: Clone> ByText<T> {
+    const fn new() -> Self {
+        Self { by_address: BTreeMap::new(), by_content: BTreeMap::new() }
+    }
+
+    fn get(&mut self, text: &Arc<str>, make: impl FnOnce() -> T) -> T {
+        let find = || (text.clone(), self.by_content.entry(text.clone()).or_insert_with(make).clone());
+        self.by_address.entry(Arc::as_ptr(text).cast()).or_insert_with(find).1.clone()
+    }
+}
+
+/// One run of [`Keeper::compile`].
+struct Run<'a> {
+    facts: &'a Facts,
+    clusters: ByText<Arc<Cluster>>,
+    pool: Pool,
+    problems: Vec<Problem>,
+    /// The node and the guests that keep their last valid rules.
+    kept: Vec<String>,
+    /// Whether anything is filtered by the newest `cluster.fw`.
+    is_newest_used: bool,
+}
+
+impl Run<'_> {
+    fn cluster(&mut self, text: &Arc<str>) -> Arc<Cluster> {
+        let facts = self.facts;
+        self.clusters
+            .get(text, || Arc::new(Cluster::new(&File::parse(Kind::Cluster, CLUSTER_FILE, text), facts)))
+    }
+
+    fn host(&mut self, node: &str, pair: &Pair) -> Outcome<Option<Host>> {
+        let own = File::parse(Kind::Host, &format!("nodes/{node}/host.fw"), &pair.own);
+        compile::host(&self.cluster(&pair.cluster), &own, self.facts)
+    }
+
+    fn guest(&mut self, guest: &Guest, pair: &Pair) -> Outcome<Vec<Card>> {
+        let own = File::parse(Kind::Guest, &format!("firewall/{}.fw", guest.vmid), &pair.own);
+        compile::guest(&self.cluster(&pair.cluster), &own, guest, &mut self.pool)
+    }
+
+    /// Reports the problems of a file. Their effects are shown only if the file applies.
+    fn report(&mut self, problems: Vec<Problem>, applies: bool) {
+        let show = |problem: Problem| if applies { problem } else { problem.with_effect("") };
+        self.problems.extend(problems.into_iter().map(show));
+    }
+
+    /// All problems in order, followed by who keeps earlier rules.
+    fn finish(mut self) -> Vec<Problem> {
+        problem::tidy(&mut self.problems);
+        if !self.kept.is_empty() {
+            let more = self.kept.len().saturating_sub(NAMED_MAX);
+            self.kept.truncate(NAMED_MAX);
+            self.kept.extend((more > 0).then(|| format!("and {more} more")));
+            let names = self.kept.join(", ");
+            let text =
+                format!("until the errors are corrected, the last valid rules stay in force for {names}");
+            self.problems.push(Problem::warning("", 0, text));
+        }
+        self.problems
     }
 }
 
@@ -107,137 +173,113 @@ impl Keeper {
     /// What must be found again.
     #[must_use]
     pub fn memory(&self) -> Memory {
-        let mut numbers: BTreeMap<Arc<str>, usize> = BTreeMap::new();
+        let (mut texts, mut numbers) = (Vec::new(), ByText::new());
         let mut number = |text: &Arc<str>| {
-            let next = numbers.len();
-            *numbers.entry(text.clone()).or_insert(next)
+            numbers.get(text, || {
+                texts.push(text.to_string());
+                texts.len() - 1
+            })
         };
         let mut pair = |pair: &Pair| [number(&pair.cluster), number(&pair.own)];
         let host = self.host.as_ref().map(&mut pair);
         let guests = self.guests.iter().map(|(vmid, both)| (*vmid, pair(both))).collect();
         let taken_back = self.taken_back.as_ref().map(pair);
-        let mut texts = vec![String::new(); numbers.len()];
-        for (text, number) in numbers {
-            texts[number] = text.to_string();
-        }
         Memory { texts, host, guests, taken_back }
     }
 
     /// The rules that follow from the files, and what is wrong with them.
     pub fn compile(&mut self, texts: &Texts, facts: &Facts, now: Instant) -> Compiled {
-        let mut read = Read { facts, clusters: BTreeMap::new() };
-        let mut problems = Vec::new();
-        let host = self.compile_host(texts, facts, now, &mut read, &mut problems);
-        let mut cards = Vec::new();
-        for guest in &facts.guests {
-            cards.extend(self.compile_guest(guest, texts, facts, &mut read, &mut problems));
+        let mut run = Run {
+            facts,
+            clusters: ByText::new(),
+            pool: Pool::default(),
+            problems: Vec::new(),
+            kept: Vec::new(),
+            is_newest_used: false,
+        };
+        let host = self.compile_host(texts, now, &mut run);
+        let (mut cards, mut blocked) = (Vec::new(), BTreeSet::new());
+        let guests: BTreeMap<u32, &Guest> = facts.guests.iter().map(|guest| (guest.vmid, guest)).collect();
+        self.guests.retain(|vmid, _| guests.contains_key(vmid) && texts.guests.contains_key(vmid));
+        for (vmid, own) in &texts.guests {
+            let newest = Pair { cluster: texts.cluster.clone(), own: own.clone() };
+            let Some(guest) = guests.get(vmid) else {
+                // The errors are worth knowing before a NIC gets `firewall=1`.
+                let problems = run.guest(&Guest { vmid: *vmid, cards: Vec::new() }, &newest).problems;
+                let warning = |problem| Problem { is_warning: true, ..problem };
+                run.report(problems.into_iter().map(warning).collect(), false);
+                continue;
+            };
+            let outcome = self.compile_guest(guest, newest, &mut run);
+            blocked.extend((outcome.is_blocked && !outcome.rules.is_empty()).then_some(*vmid));
+            cards.extend(outcome.rules);
         }
-        self.guests.retain(|vmid, _| facts.guests.iter().any(|guest| guest.vmid == *vmid));
-        problems.sort();
-        problems.dedup();
-        let in_force = self.host.as_ref().and_then(|pair| read.cluster(&pair.cluster).ok());
-        let (log_limit, local_network) = in_force.map_or_else(
-            || (Some(RateLimit::default()), facts.local_network.clone()),
-            |cluster| (ClusterOptions::from(&cluster.file.options).log_limit, cluster.local_network.clone()),
-        );
-        Compiled { rules: Ruleset { host, cards, log_limit }, problems, local_network }
+        let newest = run.cluster(&texts.cluster);
+        run.report(newest.problems.list(), run.is_newest_used);
+        let in_force = self.host.as_ref().map_or(newest, |pair| run.cluster(&pair.cluster));
+        Compiled {
+            fallback: host.as_ref().and_then(|_| compile::policies_only(&in_force, facts)),
+            rules: Ruleset { host, cards, log_limit: in_force.options.log_limit.clone() },
+            problems: run.finish(),
+            local_network: Addresses::clone(&in_force.local_network()),
+            blocked,
+        }
     }
 
-    fn compile_host(
-        &mut self,
-        texts: &Texts,
-        facts: &Facts,
-        now: Instant,
-        read: &mut Read<'_>,
-        problems: &mut Vec<Problem>,
-    ) -> Option<Host> {
+    fn compile_host(&mut self, texts: &Texts, now: Instant, run: &mut Run<'_>) -> Option<Host> {
         let newest = Pair { cluster: texts.cluster.clone(), own: texts.host.clone() };
-        let made = if self.taken_back.as_ref() == Some(&newest) {
-            Err(vec![taken_back()])
+        let outcome = run.host(&self.node, &newest);
+        let mut last = || self.host.as_ref().map(|last| run.host(&self.node, last));
+        let kept = if self.taken_back.as_ref() == Some(&newest) {
+            let rules = last().and_then(|last| last.rules);
+            run.problems.push(taken_back());
+            Some(rules)
         } else {
             self.taken_back = None;
-            self.host_rules(&newest, facts, read)
+            let last = if outcome.is_valid { None } else { last() };
+            let rules = last.filter(|last| last.is_valid).and_then(|last| last.rules);
+            run.kept.extend(rules.as_ref().map(|_| "this node".to_owned()));
+            rules.map(Some)
         };
-        let rules = match made {
-            Ok((rules, warnings)) => {
-                problems.extend(warnings);
-                if self.host.as_ref() != Some(&newest) {
-                    let last = self.host.replace(newest);
-                    if rules != self.rules {
-                        // Of several changes in a row any may be the guilty one.
-                        if !self.guard.is_on_trial(now) {
-                            self.before = last;
-                        }
-                        self.guard.changed(now);
-                    }
+        run.report(outcome.problems, kept.is_none());
+        if let Some(rules) = kept {
+            self.rules.clone_from(&rules);
+            return rules;
+        }
+        run.is_newest_used = true;
+        if let Some(rules) = &outcome.rules {
+            let warnings = compile::warnings(&run.cluster(&newest.cluster), rules, run.facts);
+            run.problems.extend(warnings);
+        }
+        if self.host.as_ref() != Some(&newest) {
+            let last = self.host.replace(newest);
+            if mark(outcome.rules.as_ref()) != mark(self.rules.as_ref()) {
+                // Of several changes in a row any may be the guilty one.
+                if !self.guard.is_on_trial(now) {
+                    self.before = last;
                 }
-                rules
-            }
-            Err(found) => {
-                problems.extend(found);
-                let last = self.host.as_ref().and_then(|last| self.host_rules(last, facts, read).ok());
-                last.and_then(|(rules, _)| rules)
-            }
-        };
-        self.rules.clone_from(&rules);
-        rules
-    }
-
-    /// The node's rules, with what is to be known about them.
-    fn host_rules(
-        &self,
-        pair: &Pair,
-        facts: &Facts,
-        read: &mut Read<'_>,
-    ) -> Result<(Option<Host>, Vec<Problem>), Vec<Problem>> {
-        let path = format!("nodes/{}/host.fw", self.node);
-        let own = File::parse(Kind::Host, &path, &pair.own);
-        let (cluster, own) = match (read.cluster(&pair.cluster), own) {
-            (Ok(cluster), Ok(own)) => (cluster, own),
-            (cluster, own) => {
-                return Err([cluster.err(), own.err()].into_iter().flatten().flatten().collect());
-            }
-        };
-        let rules = compile::host(&cluster, &own, facts)?;
-        let mut warnings =
-            rules.as_ref().map_or_else(Vec::new, |rules| compile::warnings(&cluster, rules, facts));
-        for (line, option, setting) in own.options.without_effect() {
-            let text = format!(
-                "{option} has no effect: it is a setting of the kernel, net.netfilter.{setting}, for a file in /etc/sysctl.d"
-            );
-            warnings.push(Problem { file: path.clone(), line, text, is_warning: true });
-        }
-        Ok((rules, warnings))
-    }
-
-    fn compile_guest(
-        &mut self,
-        guest: &Guest,
-        texts: &Texts,
-        facts: &Facts,
-        read: &mut Read<'_>,
-        problems: &mut Vec<Problem>,
-    ) -> Vec<Card> {
-        let Some(own) = texts.guests.get(&guest.vmid) else {
-            self.guests.remove(&guest.vmid);
-            return Vec::new();
-        };
-        let mut rules = |pair: &Pair| {
-            let cluster = read.cluster(&pair.cluster)?;
-            let own = File::parse(Kind::Guest, &format!("firewall/{}.fw", guest.vmid), &pair.own)?;
-            compile::guest(&cluster, &own, guest, facts)
-        };
-        let newest = Pair { cluster: texts.cluster.clone(), own: own.clone() };
-        match rules(&newest) {
-            Ok(cards) => {
-                self.guests.insert(guest.vmid, newest);
-                cards
-            }
-            Err(found) => {
-                problems.extend(found);
-                self.guests.get(&guest.vmid).and_then(|last| rules(last).ok()).unwrap_or_default()
+                self.guard.changed(now);
             }
         }
+        self.rules.clone_from(&outcome.rules);
+        outcome.rules
+    }
+
+    fn compile_guest(&mut self, guest: &Guest, newest: Pair, run: &mut Run<'_>) -> Outcome<Vec<Card>> {
+        let mut outcome = run.guest(guest, &newest);
+        let last = self.guests.get(&guest.vmid).filter(|_| !outcome.is_valid);
+        let last = last.map(|last| run.guest(guest, last));
+        let last = last.filter(|last| last.is_valid && !last.rules.is_empty());
+        run.report(std::mem::take(&mut outcome.problems), last.is_none());
+        if let Some(last) = last {
+            run.kept.push(format!("guest {}", guest.vmid));
+            return last;
+        }
+        run.is_newest_used = true;
+        if outcome.is_valid {
+            self.guests.insert(guest.vmid, newest);
+        }
+        outcome
     }
 
     /// The node has quorum or not.
@@ -267,10 +309,15 @@ impl Keeper {
     }
 }
 
+/// A digest of the node's rules. Comparing the rules themselves would compare a set once for each rule that uses it.
+fn mark(host: Option<&Host>) -> String {
+    Ruleset { host: host.cloned(), ..Ruleset::default() }.to_nft(Kernel::USUAL).mark
+}
+
 fn taken_back() -> Problem {
     let text = "the rules of this node were taken back: it lost its quorum when they came into force, and got it back without \
                 them. Correct cluster.fw or host.fw; or, if something else was the cause: pve-firewall restart";
-    Problem { file: String::new(), line: 0, text: text.to_owned(), is_warning: false }
+    Problem::error("", 0, text)
 }
 
 #[cfg(test)]

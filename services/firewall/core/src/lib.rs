@@ -13,6 +13,7 @@
 //! |---|---|
 //! | `address.rs`, `service.rs`, `macros.rs` | addresses; protocols and ports; names for services |
 //! | `file/` | [`file::File`]: `cluster.fw`, `host.fw`, `VMID.fw`, and what is wrong in them |
+//! | `problem.rs` | [`Problem`]: errors and warnings about the files |
 //! | `facts.rs` | [`Facts`]: what the rules need to know of the cluster |
 //! | `compile/` | from files and facts to rules |
 //! | `ruleset/` | [`ruleset::Ruleset`]: the rules; as text for nft; asked about a packet |
@@ -27,11 +28,12 @@ pub mod file;
 pub mod guard;
 pub mod keeper;
 pub mod macros;
+pub mod problem;
 pub mod ruleset;
 pub mod service;
 
 pub use address::Addresses;
 pub use facts::Facts;
-pub use file::Problem;
 pub use keeper::Keeper;
+pub use problem::Problem;
 pub use ruleset::Ruleset;

@@ -133,14 +133,18 @@ pub fn similar(name: &str) -> Option<&'static str> {
     MACROS.iter().map(|(known, _)| *known).find(|known| is_near(&known.to_ascii_lowercase(), &name))
 }
 
-fn is_near(one: &str, two: &str) -> bool {
+/// Whether two words differ by at most one added, missing or changed letter, or by two swapped ones.
+pub(crate) fn is_near(one: &str, two: &str) -> bool {
     let (one, two) = (one.as_bytes(), two.as_bytes());
     let same = one.iter().zip(two).take_while(|(a, b)| a == b).count();
     let (one, two) = (&one[same..], &two[same..]);
     match one.len().cmp(&two.len()) {
         std::cmp::Ordering::Less => two.get(1..) == Some(one),
         std::cmp::Ordering::Greater => one.get(1..) == Some(two),
-        std::cmp::Ordering::Equal => one.get(1..) == two.get(1..),
+        std::cmp::Ordering::Equal => match (one, two) {
+            ([a, b, one @ ..], [c, d, two @ ..]) if (a, b) == (d, c) => one == two,
+            _ => one.get(1..) == two.get(1..),
+        },
     }
 }
 

@@ -222,10 +222,17 @@ impl Ports {
         Ok(Self::new(&ranges))
     }
 
+    /// The number of ranges.
+    #[must_use]
+    pub fn ranges(&self) -> usize {
+        self.0.len()
+    }
+
     /// Whether this is one of them.
     #[must_use]
     pub fn contains(&self, port: u16) -> bool {
-        self.0.iter().any(|(first, last)| (*first..=*last).contains(&port))
+        let after = self.0.partition_point(|(first, _)| *first <= port);
+        after.checked_sub(1).is_some_and(|at| port <= self.0[at].1)
     }
 }
 

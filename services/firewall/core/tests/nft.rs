@@ -3,7 +3,8 @@
 use crate::support;
 
 #[path = "../../../../integration/playground/src/skip.rs"]
-pub mod skip;
+#[allow(unreachable_pub, reason = "the file is a module of a library, too")]
+mod skip;
 
 use std::{
     io::Write as _,
@@ -35,6 +36,38 @@ fn nft(text: &str) -> Result<(), String> {
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }
 
+/// Every action with every kind of service and address, and an `ipfilter` set that covers the source of ARP probes.
+fn combinations() -> Texts {
+    let services = [
+        "",
+        "-p icmp",
+        "-p icmpv6",
+        "-p icmp -icmp-type 3/4",
+        "-p icmpv6 -icmp-type 128",
+        "-p tcp -dport 0:65535",
+        "-p udp -sport 1,3:5",
+        "-p sctp -dport 9",
+        "-p 0",
+        "-p 255",
+        "-p igmp",
+    ];
+    let mut rules = String::from("[RULES]\n");
+    for direction in ["IN", "OUT"] {
+        for addresses in ["", "-source 10.0.0.1", "-dest ::/0", "-source +management -dest 0.0.0.0/0,fd00::1"]
+        {
+            for action in ["ACCEPT", "REJECT"] {
+                rules.extend(
+                    services.map(|service| format!("{direction} {action} {service} {addresses} -log info\n")),
+                );
+                rules.push_str(&format!("{direction} Ping({action}) {addresses}\n"));
+            }
+        }
+    }
+    let cluster = format!("[OPTIONS]\nenable: 1\n{rules}");
+    let guest = format!("{cluster}[IPSET ipfilter-net0]\n0.0.0.0/0\n");
+    Texts { cluster: cluster.into(), host: "".into(), guests: [(100, Arc::from(guest))].into() }
+}
+
 #[test]
 fn the_kernel_takes_a_ruleset_with_everything_in_it() {
     if let Err(why) = nft("table inet check\n") {
@@ -52,12 +85,19 @@ fn the_kernel_takes_a_ruleset_with_everything_in_it() {
         ))
         .is_ok()
     };
+    let combined =
+        Keeper::new("hp1", &Memory::default()).compile(&combinations(), &support::facts(), Instant::now());
     let bridge_reject = on_bridge("reject");
     let mut ways = vec![Tracking::Sets];
     ways.extend(on_bridge("ct state established accept").then_some(Tracking::Kernel));
     for tracking in ways {
         let rules = compiled.rules.to_nft(Kernel { tracking, bridge_reject });
         assert_eq!(nft(&rules.text), Ok(()), "{tracking:?}");
+        assert_eq!(
+            nft(&combined.rules.to_nft(Kernel { tracking, bridge_reject }).text),
+            Ok(()),
+            "{tracking:?}"
+        );
         // And again over themselves.
         assert_eq!(nft(&(rules.text.clone() + &rules.text)), Ok(()), "{tracking:?}");
     }

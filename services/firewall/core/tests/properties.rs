@@ -7,11 +7,11 @@ use std::{sync::Arc, time::Instant};
 use firewall_core::{
     Keeper,
     file::Policy,
-    keeper::{Memory, Texts},
+    keeper::{Compiled, Memory, Texts},
     ruleset::{Kernel, Packet, Place, Tracking},
     service::{TCP, UDP},
 };
-use proptest::prelude::*;
+use proptest::{prelude::*, test_runner::RngSeed};
 
 /// Lines as people write them, and as they mistype them.
 fn rule() -> impl Strategy<Value = String> {
@@ -55,7 +55,49 @@ fn file() -> impl Strategy<Value = String> {
     })
 }
 
+fn compile(cluster: &str, guest: &str) -> Compiled {
+    let texts = Texts { cluster: cluster.into(), host: "".into(), guests: [(100, Arc::from(guest))].into() };
+    Keeper::new("hp1", &Memory::default()).compile(&texts, &support::facts(), Instant::now())
+}
+
 proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(21), ..ProptestConfig::default() })]
+
+    #[test]
+    fn an_invalid_rule_has_the_effect_of_an_empty_line(
+        head in file(),
+        tail in prop::collection::vec(rule(), 0..4),
+        bad in "IN [A-Z]{1,3}|(IN|OUT) (ACCEPT|DROP) (-dport 1|-source \\+?no[a-z]{1,3}|-p x+|-i)|GROUP no|[0-9:,+!-]{1,9}",
+    ) {
+        let text = |line: &str| format!("{head}{line}\n{}", tail.concat());
+        let (with, without) = (compile(&text(&bad), &text(&bad)), compile(&text(""), &text("")));
+        prop_assert_eq!(&with.rules, &without.rules);
+        let line = head.lines().count() + 1;
+        prop_assert_eq!(with.problems.iter().filter(|problem| problem.line == line).count(), 2);
+    }
+
+    #[test]
+    fn one_wrong_character_never_opens_a_port(at in any::<prop::sample::Index>(), typed in "[^#0\n\r]?") {
+        let good = "[OPTIONS]\nenable: 1\npolicy_in: DROP\n\n[RULES]\nIN ACCEPT -p tcp -dport 8443\n";
+        let mut text = good.to_owned();
+        let at = at.index(good.len());
+        text.replace_range(at..=at, &typed);
+        let rules = compile(&text, &text).rules;
+        let packet = Packet {
+            source: [203, 0, 113, 9].into(),
+            destination: [10, 0, 0, 1].into(),
+            // Not TCP: `8:43` is a valid range, and no error.
+            protocol: UDP,
+            source_port: 50_000,
+            port: 8443,
+            interface: String::new(),
+        };
+        for to in [Place::Host, Place::Guest { vmid: 100, card: 0 }] {
+            let action = rules.simulate(Place::Outside, to, &packet).pop().map(|step| step.action);
+            prop_assert_eq!(action, Some(Policy::Drop), "{:?}", text);
+        }
+    }
+
     #[test]
     fn no_file_cuts_the_cluster(cluster in file(), guest in file(), other in 2u8..=3) {
         let texts = Texts {

@@ -20,6 +20,7 @@ tables! {
     rules_of_guests,
     names,
     mistakes,
+    invalid_lines,
 }
 
 #[test]

@@ -58,6 +58,7 @@ pub(super) async fn launch(
         return Err(Error::StillMounted(vmid.get()));
     }
     let text = settings(vmid, config, &image).map_err(bad)?;
+    crate::firewall::check(guests, guest_core::Kind::Container, vmid, config).await?;
     let directory = guests.directory(vmid);
     prepare(&directory)?;
     let file = directory.join(SETTINGS);

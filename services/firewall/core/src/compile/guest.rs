@@ -5,60 +5,92 @@
 use std::sync::Arc;
 
 use super::{
-    Cluster, NEIGHBOURS, check_sets, collect, dhcp, established, expand::Expand, host::policy, odd,
-    resolve::Names,
+    Cluster, NEIGHBOURS, Outcome,
+    budget::Pool,
+    dhcp, established,
+    expand::Expand,
+    host::policy,
+    odd,
+    resolve::{Names, RuleList, Scope},
 };
 use crate::{
     address::{Addresses, Family},
-    facts::{self, Facts},
-    file::{ClusterOptions, Direction, File, GuestOptions, Policy, Problem},
+    facts,
+    file::{Direction, File, GuestOptions, Policy},
+    problem::Problem,
     ruleset::{Card, Chain, Rule, Test},
 };
 
-/// The rules of a guest's cards; none if it is not to be filtered.
-///
-/// # Errors
-/// What is wrong in its file.
-pub fn guest(
-    cluster: &Cluster,
-    own: &File,
-    guest: &facts::Guest,
-    facts: &Facts,
-) -> Result<Vec<Card>, Vec<Problem>> {
-    let names = Names { cluster: &cluster.file, guest: Some(own), facts };
-    let (options, clusters) = (GuestOptions::from(&own.options), ClusterOptions::from(&cluster.file.options));
-    let mut problems = cluster.problems.clone();
-    check_sets(&names, own, &mut problems);
-    let mut cards = Vec::new();
-    for card in &guest.cards {
+/// The effect of exceeding a limit.
+const BLOCKED: &str = "all traffic of the guest is dropped, and it does not start";
+
+/// The rules of a guest's NICs; none if it is not to be filtered.
+#[must_use]
+pub fn guest(cluster: &Cluster, own: &File, guest: &facts::Guest, pool: &mut Pool) -> Outcome<Vec<Card>> {
+    let options = GuestOptions::from(&own.options);
+    let nics = if cluster.options.enable && options.enable { &guest.cards[..] } else { &[] };
+    let (mut problems, mut budget) = (own.problems.clone(), pool.budget());
+    let scope = Scope::of_guest(own, &cluster.scope, &mut problems);
+    let names = Names { cluster: &cluster.scope, guest: Some(&scope) };
+    let list = names.rules((own, &own.rules), &cluster.groups, &mut budget, &mut problems);
+    let list = list.and_then(|list| budget.charge(list.weight.saturating_mul(nics.len())).map(|()| list));
+    pool.settle(budget);
+    if let Err(reason) = &list {
+        problems.push(own.problem(0, reason).with_effect(BLOCKED));
+    }
+    // If `cluster.fw` exceeds the limit, a group may be missing only because it was not resolved.
+    let list = list.ok().filter(|list| cluster.rules.is_some() || !list.is_partial);
+    for nic in nics.iter().filter(|nic| options.macfilter && nic.mac.is_none()) {
+        let text = format!("macfilter has no effect on net{}: its config has no MAC address", nic.number);
+        problems.push(Problem::warning(&own.path, 0, text));
+    }
+    let rules = |nic: &facts::Card| match &list {
+        Some(list) => Maker { cluster, scope: &scope, options: &options, list }.card(guest.vmid, nic),
+        None => Card::blocked(guest.vmid, nic.number, &nic.interface, "the limit on rules"),
+    };
+    let is_complete = list.as_ref().is_some_and(|list| !list.is_partial);
+    Outcome {
+        rules: nics.iter().map(rules).collect(),
+        is_valid: cluster.is_valid && is_complete && !problems.has_errors(),
+        is_blocked: list.is_none(),
+        problems: problems.list(),
+    }
+}
+
+/// What the chains of a guest's NICs are made from.
+struct Maker<'a> {
+    cluster: &'a Cluster,
+    scope: &'a Scope,
+    options: &'a GuestOptions,
+    list: &'a RuleList,
+}
+
+impl Maker<'_> {
+    fn card(&self, vmid: u32, card: &facts::Card) -> Card {
+        let Self { cluster, options, .. } = *self;
         let name = format!("net{}", card.number);
-        let mut list = |direction, way: &str| {
-            let log = format!("quorate {} {name} {way}", guest.vmid);
-            let expand = Expand { names, file: own, direction, card: Some(&name), log: &log };
-            (collect(&own.rules, |line| expand.line(line), &mut problems), log)
+        let list = |direction, way: &str| {
+            let log = format!("quorate {vmid} {name} {way}");
+            (Expand { direction, card: Some(&name), log: &log }.list(self.list), log)
         };
         let (sent, received) = (list(Direction::Out, "out"), list(Direction::In, "in"));
-        let own_addresses = own_addresses(&names, &options, card);
-        cards.push(Card {
-            vmid: guest.vmid,
+        let own_addresses = own_addresses(self.scope, options, card);
+        Card {
+            vmid,
             number: card.number,
             interface: card.interface.clone(),
             sent: chain(
-                [identity(card, &options, clusters.ebtables, own_addresses), known(&options)],
+                [identity(card, options, cluster.options.ebtables, own_addresses), known(options)],
                 sent.0,
                 policy("policy_out", options.policy_out, options.log_out, &sent.1),
             ),
             received: chain(
-                [received_first(&options), known(&options)],
+                [received_first(options), known(options)],
                 cluster.blacklist().into_iter().chain(received.0).collect(),
                 policy("policy_in", options.policy_in, options.log_in, &received.1),
             ),
-        });
+        }
     }
-    if !problems.is_empty() {
-        return Err(problems);
-    }
-    Ok(if clusters.enable && options.enable { cards } else { Vec::new() })
 }
 
 fn chain(first: [Chain; 2], written: Chain, policy: Chain) -> Chain {
@@ -96,10 +128,12 @@ fn identity(
         rules.push(Rule::new(Policy::Drop, "radv", [Test::IcmpTypes(Family::V6, &[134])]));
     }
     if let Some(own) = own {
-        let words: Vec<String> = own.words(Family::V4).collect();
-        if looks_at_frames && !words.is_empty() {
-            // Before it takes an address a guest asks whether anybody has it, from none.
-            let words = format!("arp saddr ip != {{ 0.0.0.0, {} }}", words.join(", "));
+        if looks_at_frames && !own.of(Family::V4).is_empty() {
+            // An ARP probe has the source 0.0.0.0. It is merged into the set, because nft rejects overlapping elements.
+            let probe = Addresses::from(std::net::IpAddr::from([0, 0, 0, 0]));
+            let senders: Addresses = [own.clone(), probe].into_iter().collect();
+            let words: Vec<String> = senders.words(Family::V4).collect();
+            let words = format!("arp saddr ip != {{ {} }}", words.join(", "));
             rules.push(drop("ipfilter", &words));
         }
         // IPv6 does the same, from `::`.
@@ -111,15 +145,17 @@ fn identity(
     rules
 }
 
-/// The addresses from which a card may send: the set `ipfilter-netN`, and the one of IPv6 that follows from its own. `None`: any.
-fn own_addresses(names: &Names<'_>, options: &GuestOptions, card: &facts::Card) -> Option<Addresses> {
-    let set = names.guest.and_then(|own| own.ipsets.get(&format!("ipfilter-net{}", card.number)));
+/// The addresses from which a NIC may send: the set `ipfilter-netN`, its IPv6 link-local address and, with `ipfilter: 1`, those in a
+/// container's config. `None`: any.
+fn own_addresses(scope: &Scope, options: &GuestOptions, card: &facts::Card) -> Option<Addresses> {
+    let set = scope.sets.get(&format!("ipfilter-net{}", card.number));
     if set.is_none() && !options.ipfilter {
         return None;
     }
-    let named = set.and_then(|set| names.set(set).ok()).unwrap_or_default();
+    let named = set.map(|set| Addresses::clone(set)).unwrap_or_default();
+    let configured = card.addresses.iter().copied().filter(|_| options.ipfilter).collect();
     let link_local = card.mac.as_deref().and_then(link_local).map(Addresses::from).unwrap_or_default();
-    Some([named, link_local].into_iter().collect())
+    Some([named, configured, link_local].into_iter().collect())
 }
 
 /// The address of IPv6 that follows from a card's own. Source: RFC 4291, appendix A.

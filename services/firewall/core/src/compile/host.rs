@@ -12,15 +12,18 @@
 use std::sync::Arc;
 
 use super::{
-    Cluster, NEIGHBOURS, collect, dhcp, established,
+    Cluster, NEIGHBOURS, Outcome,
+    budget::{Budget, RULES_MAX},
+    dhcp, established,
     expand::Expand,
     odd,
-    resolve::{MANAGEMENT, Names},
+    resolve::{MANAGEMENT, Names, RuleList},
 };
 use crate::{
     address::Addresses,
     facts::Facts,
-    file::{ClusterOptions, Direction, File, HostOptions, LogLevel, Policy, Problem},
+    file::{Direction, File, HostOptions, LogLevel, Policy},
+    problem::Problem,
     ruleset::{self, Chain, Packet, Rule, Test, judge},
     service::{IGMP, Ports, TCP, UDP},
 };
@@ -45,58 +48,56 @@ const ODD_FLAGS: [&str; 5] = [
     "tcp sport 0 tcp flags & (fin | syn | rst | ack) == syn",
 ];
 
+/// The effect of exceeding a limit.
+pub(super) const BLOCKED: &str = "all rules skipped; 'policy_in: DROP' applies";
+/// Rules times address ranges up to which [`warnings`] looks for a lockout.
+const LOCKOUT_CHECK_MAX: usize = 2_000_000;
+
 /// What all three lists are made from.
 struct Maker<'a> {
-    names: Names<'a>,
-    own: &'a File,
+    cluster: &'a Cluster,
+    facts: &'a Facts,
     options: HostOptions,
-    cluster: ClusterOptions,
-    blacklist: Option<Rule>,
-    problems: Vec<Problem>,
+    /// The rules of `host.fw` and `cluster.fw`; `None` if they cannot be used.
+    written: Option<[&'a RuleList; 2]>,
 }
 
 /// The rules of this node; `None` if it is not to be filtered.
-///
-/// # Errors
-/// What is wrong in `cluster.fw` and `host.fw`.
-pub fn host(cluster: &Cluster, own: &File, facts: &Facts) -> Result<Option<ruleset::Host>, Vec<Problem>> {
-    let mut maker = Maker {
-        names: Names { cluster: &cluster.file, guest: None, facts },
-        own,
-        options: HostOptions::from(&own.options),
-        cluster: ClusterOptions::from(&cluster.file.options),
-        blacklist: cluster.blacklist(),
-        problems: cluster.problems.clone(),
-    };
-    maker.check_groups();
-    let host = ruleset::Host { input: maker.input(), output: maker.output(), forward: maker.forward() };
-    if !maker.problems.is_empty() {
-        return Err(maker.problems);
+#[must_use]
+pub fn host(cluster: &Cluster, own: &File, facts: &Facts) -> Outcome<Option<ruleset::Host>> {
+    let (mut problems, mut budget) = (own.problems.clone(), Budget::new(RULES_MAX));
+    let names = Names { cluster: &cluster.scope, guest: None };
+    let rules = names.rules((own, &own.rules), &cluster.groups, &mut budget, &mut problems);
+    let rules = rules.and_then(|rules| budget.charge(rules.weight).map(|()| rules));
+    if let Err(reason) = &rules {
+        problems.push(own.problem(0, reason).with_effect(BLOCKED));
     }
-    Ok((maker.cluster.enable && maker.options.enable).then_some(host))
+    let written = rules.as_ref().ok().zip(cluster.rules.as_ref()).map(<[_; 2]>::from);
+    Outcome {
+        rules: Maker { cluster, facts, options: (&own.options).into(), written }.make(),
+        is_valid: !problems.has_errors() && !cluster.problems.has_errors(),
+        is_blocked: written.is_none(),
+        problems: problems.list(),
+    }
+}
+
+/// The rules of this node without any written rule or option of `host.fw`, and with `policy_in: DROP`.
+#[must_use]
+pub fn policies_only(cluster: &Cluster, facts: &Facts) -> Option<ruleset::Host> {
+    let options = (&File::parse(crate::file::Kind::Host, "", "").options).into();
+    Maker { cluster, facts, options, written: None }.make()
 }
 
 impl Maker<'_> {
-    /// Groups that nobody uses yet must make sense, too.
-    fn check_groups(&mut self) {
-        let cluster = self.names.cluster;
-        for direction in [Direction::In, Direction::Out] {
-            let expand = Expand { names: self.names, file: cluster, direction, card: None, log: "" };
-            for group in cluster.groups.values() {
-                collect(group, |line| expand.line(line), &mut self.problems);
-            }
-        }
-    }
-
-    /// What a set of the cluster's file holds; mistakes in it were found before.
-    fn management(&self) -> Arc<Addresses> {
-        Arc::new(self.names.management().unwrap_or_default())
+    fn make(&self) -> Option<ruleset::Host> {
+        let make = || ruleset::Host { input: self.input(), output: self.output(), forward: self.forward() };
+        (self.cluster.options.enable && self.options.enable).then(make)
     }
 
     /// What the nodes need of each other, in one direction. No rule can forbid it.
     fn cluster_lives(&self, towards: fn(Arc<Addresses>) -> Test) -> Chain {
-        let members = Arc::new(self.names.facts.member_addresses());
-        let facts = self.names.facts;
+        let members = Arc::new(self.facts.member_addresses());
+        let facts = self.facts;
         let tcp = Ports::new(&[(facts.gateway_port, facts.gateway_port), MIGRATION]);
         let of = |protocol, ports| [towards(members.clone()), Test::Protocol(protocol), Test::Ports(ports)];
         let mut rules = vec![
@@ -124,48 +125,43 @@ impl Maker<'_> {
         rules
     }
 
-    fn written(&mut self, direction: Direction, log: &str) -> Chain {
-        let mut rules = Vec::new();
-        for file in [self.own, self.names.cluster] {
-            let expand = Expand { names: self.names, file, direction, card: None, log };
-            rules.extend(collect(&file.rules, |line| expand.line(line), &mut self.problems));
-        }
-        rules
+    fn written(&self, direction: Direction, log: &str) -> Chain {
+        let expand = Expand { direction, card: None, log };
+        self.written.into_iter().flatten().flat_map(|list| expand.list(list)).collect()
     }
 
     fn administration(&self, towards: fn(Arc<Addresses>) -> Test) -> Chain {
-        let gateway = self.names.facts.gateway_port;
+        let gateway = self.facts.gateway_port;
         let ports = Ports::new(&[&ADMINISTRATION[..], &[(gateway, gateway), MIGRATION]].concat());
-        let tests = [towards(self.management()), Test::Protocol(TCP), Test::Ports(ports)];
-        let ring = [
-            towards(Arc::new(self.names.local_network())),
-            Test::Protocol(UDP),
-            Test::Ports(Ports::new(&RINGS)),
-        ];
+        let tests = [towards(self.cluster.management()), Test::Protocol(TCP), Test::Ports(ports)];
+        let ring =
+            [towards(self.cluster.local_network()), Test::Protocol(UDP), Test::Ports(Ports::new(&RINGS))];
         vec![
             Rule::new(Policy::Accept, "administration", tests),
             Rule::new(Policy::Accept, "rings in the cluster's network", ring),
         ]
     }
 
-    fn input(&mut self) -> Chain {
+    fn input(&self) -> Chain {
         let lo = [Test::From("lo".to_owned())];
         let mut rules = vec![Rule::new(Policy::Accept, "loopback", lo)];
         rules.extend(self.cluster_lives(Test::Source));
         rules.extend(self.known(self.options.allow_invalid));
         rules.extend(dhcp(Direction::In));
-        rules.extend(self.blacklist.clone());
+        rules.extend(self.cluster.blacklist());
         rules.extend(self.nonsense());
         rules.extend(self.written(Direction::In, "quorate in"));
         rules.extend(self.administration(Test::Source));
-        rules.extend(policy("policy_in", self.cluster.policy_in, self.options.log_in, "quorate in"));
+        // Without the written rules, ACCEPT would let in what they drop.
+        let policy_in = if self.written.is_some() { self.cluster.options.policy_in } else { Policy::Drop };
+        rules.extend(policy("policy_in", policy_in, self.options.log_in, "quorate in"));
         rules
     }
 
-    fn output(&mut self) -> Chain {
+    fn output(&self) -> Chain {
         let mut rules = vec![Rule::new(Policy::Accept, "loopback", [Test::To("lo".to_owned())])];
         rules.extend(self.cluster_lives(Test::Destination));
-        for (address, port) in &self.names.facts.arbiters {
+        for (address, port) in &self.facts.arbiters {
             let ports = Test::Ports(Ports::new(&[(*port, *port)]));
             let tests = [Test::Destination(Arc::new((*address).into())), Test::Protocol(TCP), ports];
             rules.push(Rule::new(Policy::Accept, "the quorum device", tests));
@@ -174,16 +170,21 @@ impl Maker<'_> {
         rules.extend(dhcp(Direction::Out));
         rules.extend(self.written(Direction::Out, "quorate out"));
         rules.extend(self.administration(Test::Destination));
-        rules.extend(policy("policy_out", self.cluster.policy_out, self.options.log_out, "quorate out"));
+        rules.extend(policy(
+            "policy_out",
+            self.cluster.options.policy_out,
+            self.options.log_out,
+            "quorate out",
+        ));
         rules
     }
 
-    fn forward(&mut self) -> Chain {
+    fn forward(&self) -> Chain {
         let mut rules = established();
-        rules.extend(self.blacklist.clone());
+        rules.extend(self.cluster.blacklist());
         rules.extend(self.written(Direction::Forward, "quorate forward"));
         let log = self.options.log_forward;
-        rules.extend(policy("policy_forward", self.cluster.policy_forward, log, "quorate forward"));
+        rules.extend(policy("policy_forward", self.cluster.options.policy_forward, log, "quorate forward"));
         rules
     }
 
@@ -232,11 +233,12 @@ pub(super) fn policy(name: &str, policy: Policy, log: Option<LogLevel>, prefix: 
 /// Whom the rules keep from administering the node, although they are to: nobody of `management` reaches SSH or the gateway.
 #[must_use]
 pub fn warnings(cluster: &Cluster, host: &ruleset::Host, facts: &Facts) -> Vec<Problem> {
-    let names = Names { cluster: &cluster.file, guest: None, facts };
     let members = facts.member_addresses();
     // The nodes themselves always reach each other's gateway: that helps nobody who sits elsewhere.
-    let management = names.management().unwrap_or_default();
-    let elsewhere = management.without(&members);
+    let elsewhere = cluster.management().without(&members);
+    if elsewhere.ranges().saturating_mul(host.input.len()) > LOCKOUT_CHECK_MAX {
+        return Vec::new();
+    }
     let samples: Vec<_> = elsewhere.samples().collect();
     let own = facts.members.iter().flat_map(|member| &member.addresses);
     let mut warnings = Vec::new();
@@ -256,7 +258,7 @@ pub fn warnings(cluster: &Cluster, host: &ruleset::Host, facts: &Facts) -> Vec<P
                  that lets somebody in before it"
             );
             let line = line.parse().unwrap_or(0);
-            warnings.push(Problem { file: file.to_owned(), line, text, is_warning: true });
+            warnings.push(Problem::warning(file, line, text));
         }
     }
     warnings

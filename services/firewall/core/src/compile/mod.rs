@@ -1,23 +1,28 @@
 //! From files and facts to rules.
 //!
 //! The node's rules and those of each guest are made apart, each from `cluster.fw` and its own file: a mistake in one guest's file
-//! is nobody else's.
+//! is nobody else's. Compiling never fails: invalid lines are skipped, and a file past the limits of [`budget`] blocks traffic.
 
+pub mod budget;
 mod expand;
 mod guest;
 mod host;
 mod resolve;
 
 pub use guest::guest;
-pub use host::{host, warnings};
+pub use host::{host, policies_only, warnings};
 
 use std::sync::Arc;
 
-use self::resolve::{BLACKLIST, Names};
+use self::{
+    budget::{Budget, RULES_MAX},
+    resolve::{BLACKLIST, Groups, LOCAL_NETWORK, MANAGEMENT, Names, RuleList, Scope},
+};
 use crate::{
     address::{Addresses, Family},
     facts::Facts,
-    file::{Direction, File, Line, Policy, Problem, Reason, Rule},
+    file::{ClusterOptions, Direction, File, Policy},
+    problem::{Problem, Problems},
     ruleset::{self, Chain, Test},
     service::{Ports, UDP},
 };
@@ -53,72 +58,78 @@ fn dhcp(direction: Direction) -> Chain {
     DHCP.map(|pair| ruleset::Rule::new(Policy::Accept, "addresses by DHCP", ports(pair))).into()
 }
 
-/// `cluster.fw` with what many rules need of it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The rules that follow from `cluster.fw` and one other file.
+#[derive(Debug, Clone)]
+pub struct Outcome<T> {
+    /// The rules of the valid lines.
+    pub rules: T,
+    /// The problems of the other file. Those of `cluster.fw` are in [`Cluster::problems`].
+    pub problems: Vec<Problem>,
+    /// No error in either file concerns these rules.
+    pub is_valid: bool,
+    /// A limit was exceeded: the rules block traffic instead of following the files.
+    pub is_blocked: bool,
+}
+
+/// `cluster.fw` with its names resolved, shared by the node and all guests.
+#[derive(Debug, Clone)]
 pub struct Cluster {
-    /// The file.
-    pub file: File,
-    /// The network in which the cluster is: `local_network` of the file, or what was detected.
-    pub local_network: Addresses,
-    /// The set `blacklist`, which may be long.
-    blacklist: Arc<Addresses>,
-    /// Names in its sets that are not there. Nobody's rules can be made with them.
-    problems: Vec<Problem>,
+    /// `[OPTIONS]`.
+    pub options: ClusterOptions,
+    /// Its errors and warnings.
+    pub problems: Problems,
+    scope: Scope,
+    groups: Groups,
+    /// `[RULES]`; `None` if the file exceeds the limit.
+    rules: Option<RuleList>,
+    /// Whether every line parses and every set resolves. Other errors concern only the users of a rule or group.
+    is_valid: bool,
 }
 
 impl Cluster {
-    /// Looks up the names that its sets use.
+    /// Resolves the sets, groups and rules of the file.
     #[must_use]
-    pub fn new(file: File, facts: &Facts) -> Self {
-        let names = Names { cluster: &file, guest: None, facts };
-        let mut problems = Vec::new();
-        check_sets(&names, &file, &mut problems);
-        let blacklist = names.clusters_set(BLACKLIST).unwrap_or_default();
-        let local_network = names.local_network();
-        Self { file, local_network, blacklist: Arc::new(blacklist), problems }
+    pub fn new(file: &File, facts: &Facts) -> Self {
+        let mut problems = file.problems.clone();
+        let scope = Scope::of_cluster(file, facts, &mut problems);
+        let is_valid = !problems.has_errors();
+        let names = Names { cluster: &scope, guest: None };
+        let (mut groups, mut budget) = (Groups::new(), Budget::new(RULES_MAX));
+        let mut resolve = || {
+            for (name, lines) in &file.groups {
+                let group = names.rules((file, lines), &groups, &mut budget, &mut problems)?;
+                groups.insert(name.clone(), Arc::new(group));
+            }
+            let rules = names.rules((file, &file.rules), &groups, &mut budget, &mut problems)?;
+            budget.charge(rules.weight).map(|()| rules)
+        };
+        let rules = resolve();
+        if let Err(reason) = &rules {
+            problems.push(file.problem(0, reason).with_effect(host::BLOCKED));
+        }
+        Self { options: (&file.options).into(), problems, scope, groups, rules: rules.ok(), is_valid }
+    }
+
+    /// The cluster's network: `local_network` of the file, or what was detected.
+    #[must_use]
+    pub fn local_network(&self) -> Arc<Addresses> {
+        self.scope.aliases[LOCAL_NETWORK].clone()
+    }
+
+    /// The set `management`, the cluster's network and the nodes.
+    fn management(&self) -> Arc<Addresses> {
+        self.scope.sets[MANAGEMENT].clone()
     }
 
     /// Drops what comes from the set `blacklist`.
     fn blacklist(&self) -> Option<ruleset::Rule> {
-        let drop = |set| ruleset::Rule::new(Policy::Drop, "the set blacklist", [Test::Source(set)]);
-        (!self.blacklist.is_empty()).then(|| drop(self.blacklist.clone()))
-    }
-}
-
-/// Sets that nobody uses yet must make sense, too.
-fn check_sets(names: &Names<'_>, file: &File, problems: &mut Vec<Problem>) {
-    for line in file.ipsets.values().flat_map(|set| set.members.iter().chain(&set.except)) {
-        if let Err(reason) = names.addresses(std::slice::from_ref(&line.content)) {
-            problems.push(file.problem(line.number, &reason));
-        }
+        let set = &self.scope.sets[BLACKLIST];
+        let drop = || ruleset::Rule::new(Policy::Drop, "the set blacklist", [Test::Source(set.clone())]);
+        (!set.is_empty()).then(drop)
     }
 }
 
 /// Tests in nft's words alone.
 fn odd(words: &str) -> [Test; 1] {
     [Test::Odd(words.to_owned())]
-}
-
-/// Makes rules of lines; collects what is wrong with them.
-fn collect(
-    lines: &[Line<Rule>],
-    mut make: impl FnMut(&Line<Rule>) -> Result<Vec<ruleset::Rule>, Problem>,
-    problems: &mut Vec<Problem>,
-) -> Vec<ruleset::Rule> {
-    let mut rules = Vec::new();
-    for line in lines.iter().filter(|line| line.content.is_enabled) {
-        match make(line) {
-            Ok(made) => rules.extend(made),
-            Err(problem) => problems.push(problem),
-        }
-    }
-    // Several directions read the same lines, and some say the same of them.
-    problems.sort();
-    problems.dedup();
-    rules
-}
-
-/// For `map_err`: what is wrong in a line of a file.
-fn at(file: &File, line: usize) -> impl Fn(Reason) -> Problem + '_ {
-    move |reason| file.problem(line, &reason)
 }

@@ -11,17 +11,22 @@
 //! IN SSH(ACCEPT) -source +management   # a comment
 //! ```
 //!
-//! Names are the same in upper and lower case. All mistakes are found, not only the first.
+//! Names are the same in upper and lower case. Reading never fails: a [`File`] holds the valid lines and a list of the others.
 
 mod options;
+mod read;
 mod rule;
+mod text;
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 pub use options::{ClusterOptions, GuestOptions, HostOptions, LogLevel, Options, Policy, RateLimit};
+pub(crate) use read::{SKIPPED, SKIPPED_RESTRICTION};
 pub use rule::{Action, AddressWord, Direction, Group, Place, Rule, RuleKind};
+pub use text::decode;
 
 use crate::address::{AddressError, Addresses};
+use crate::problem::{Problem, Problems};
 use crate::service::ServiceError;
 
 /// Which of the files it is: they differ in sections and options.
@@ -35,36 +40,27 @@ pub enum Kind {
     Guest,
 }
 
-/// Something wrong in a file, or to be known about it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Problem {
-    /// The file, as a path of the tree; empty if it is no matter of a file.
-    pub file: String,
-    /// The line, from 1; 0 if it is about the whole file.
-    pub line: usize,
-    /// What is wrong, and the way out.
-    pub text: String,
-    /// The rules are in force nevertheless.
-    pub is_warning: bool,
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.file.as_str(), self.line) {
-            ("", _) => {}
-            (file, 0) => write!(f, "{file}: ")?,
-            (file, line) => write!(f, "{file}:{line}: ")?,
-        }
-        f.write_str(&self.text)
-    }
-}
-
 /// What is wrong with a line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
     /// It begins with `[` and is no section that this file may have.
     #[error("there is no section {0} in this file; it may have {1}")]
     Section(String, &'static str),
+    /// A section header lacks a bracket.
+    #[error("the section header '{0}' needs both brackets, as in [RULES]")]
+    Bracket(String),
+    /// A line follows an invalid section header.
+    #[error("this line is in a section whose header is invalid")]
+    InUnknownSection,
+    /// A `GROUP` line has an option that would narrow the group.
+    #[error("GROUP takes only -i; move {0} to the rules of the group")]
+    GroupOption(String),
+    /// The file expands to too many rules.
+    #[error(
+        "the rules exceed the limit of {0} after groups, macros, NICs and lists are expanded; use fewer rules, and sets \
+         instead of lists"
+    )]
+    TooManyRules(usize),
     /// A section, name or option stands twice.
     #[error("'{0}' stands twice, first in line {1}; remove one of them")]
     Twice(String, usize),
@@ -182,26 +178,14 @@ pub struct File {
     pub groups: BTreeMap<String, Vec<Line<Rule>>>,
     /// `[RULES]`.
     pub rules: Vec<Line<Rule>>,
-}
-
-/// Where the next line belongs.
-enum Section {
-    None,
-    Options,
-    Aliases,
-    Rules,
-    IpSet(String),
-    Group(String),
-    /// Its head is wrong: its lines say nothing.
-    Skipped,
+    /// Invalid lines, and settings that have no effect.
+    pub problems: Problems,
 }
 
 impl File {
     /// Reads a file.
-    ///
-    /// # Errors
-    /// All that is wrong, by line.
-    pub fn parse(kind: Kind, path: &str, text: &str) -> Result<Self, Vec<Problem>> {
+    #[must_use]
+    pub fn parse(kind: Kind, path: &str, text: &str) -> Self {
         let mut file = Self {
             path: path.to_owned(),
             options: Options::new(kind),
@@ -209,121 +193,27 @@ impl File {
             ipsets: BTreeMap::new(),
             groups: BTreeMap::new(),
             rules: Vec::new(),
+            problems: Problems::default(),
         };
-        let mut problems = Vec::new();
-        let mut section = Section::None;
-        let mut seen = BTreeMap::new();
-        for (number, line) in (1..).zip(text.lines()) {
-            let line = line.split('#').next().unwrap_or_default().trim();
-            if line.is_empty() {
-                continue;
-            }
-            let result = if line.starts_with('[') {
-                let begun = file.begin(kind, line, number, &mut seen);
-                begun.map(|new| section = new).inspect_err(|_| section = Section::Skipped)
-            } else {
-                file.add(kind, &section, line, number, &mut seen)
-            };
-            if let Err(reason) = result {
-                problems.push(file.problem(number, &reason));
-            }
+        read::read(kind, &mut file, text);
+        for (line, text) in file.options.without_effect() {
+            file.problems.push(Problem::warning(path, line, text));
         }
-        if problems.is_empty() { Ok(file) } else { Err(problems) }
+        file
     }
 
-    /// A file without anything in it.
-    #[must_use]
-    pub fn empty(kind: Kind, path: &str) -> Self {
-        Self::parse(kind, path, "").expect("nothing is wrong with an empty file")
-    }
-
-    /// Something wrong in this file.
+    /// An error in this file.
     #[must_use]
     pub fn problem(&self, line: usize, reason: &Reason) -> Problem {
-        Problem { file: self.path.clone(), line, text: reason.to_string(), is_warning: false }
+        Problem::error(&self.path, line, reason)
     }
+}
 
-    fn begin(
-        &mut self,
-        kind: Kind,
-        line: &str,
-        number: usize,
-        seen: &mut BTreeMap<String, usize>,
-    ) -> Result<Section, Reason> {
-        let known = match kind {
-            Kind::Cluster => "[OPTIONS], [ALIASES], [IPSET name], [GROUP name], [RULES]",
-            Kind::Host => "[OPTIONS], [RULES]",
-            Kind::Guest => "[OPTIONS], [ALIASES], [IPSET name], [RULES]",
-        };
-        let unknown = || Reason::Section(line.to_owned(), known);
-        let inside = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).ok_or_else(unknown)?;
-        let lower = inside.to_ascii_lowercase();
-        let words: Vec<&str> = lower.split_whitespace().collect();
-        if let Some(first) = seen.insert(words.join(" "), number) {
-            return Err(Reason::Twice(line.to_owned(), first));
-        }
-        match words[..] {
-            ["options"] => Ok(Section::Options),
-            ["rules"] => Ok(Section::Rules),
-            ["aliases"] if kind != Kind::Host => Ok(Section::Aliases),
-            ["ipset", name] if kind != Kind::Host => {
-                let name = rule::name(name)?;
-                self.ipsets.insert(name.clone(), IpSet::default());
-                Ok(Section::IpSet(name))
-            }
-            ["group", name] if kind == Kind::Cluster => {
-                let name = rule::name(name)?;
-                self.groups.insert(name.clone(), Vec::new());
-                Ok(Section::Group(name))
-            }
-            _ => Err(unknown()),
-        }
-    }
-
-    fn add(
-        &mut self,
-        kind: Kind,
-        section: &Section,
-        line: &str,
-        number: usize,
-        seen: &mut BTreeMap<String, usize>,
-    ) -> Result<(), Reason> {
-        match section {
-            Section::None => return Err(Reason::NoSection),
-            Section::Skipped => {}
-            Section::Options => self.options.add(line, number)?,
-            Section::Aliases => {
-                let (name, address) = line.split_once(char::is_whitespace).ok_or(Reason::NoAlias)?;
-                let (key, address) = (rule::name(name)?, Addresses::parse(address.trim())?);
-                if let Some(first) = seen.insert(format!("alias {key}"), number) {
-                    return Err(Reason::Twice(name.to_owned(), first));
-                }
-                self.aliases.insert(key, address);
-            }
-            Section::IpSet(name) => {
-                let set = self.ipsets.get_mut(name).expect("its head was read");
-                let (lines, word) = match line.strip_prefix('!') {
-                    Some(word) => (&mut set.except, word.trim()),
-                    None => (&mut set.members, line),
-                };
-                let content = AddressWord::parse(word)?;
-                if let AddressWord::Set(_) = content {
-                    return Err(Reason::SetInSet);
-                }
-                lines.push(Line { number, content });
-            }
-            Section::Group(name) => {
-                let content = Rule::parse(Place::Group, line)?;
-                let group = self.groups.get_mut(name).expect("its head was read");
-                group.push(Line { number, content });
-            }
-            Section::Rules => {
-                let place = if kind == Kind::Guest { Place::Guest } else { Place::Host };
-                self.rules.push(Line { number, content: Rule::parse(place, line)? });
-            }
-        }
-        Ok(())
-    }
+/// Whether `cluster.fw` and a guest's file both enable the firewall.
+#[must_use]
+pub fn is_guest_enabled(cluster: &str, guest: &str) -> bool {
+    GuestOptions::from(&File::parse(Kind::Guest, "", guest).options).enable
+        && ClusterOptions::from(&File::parse(Kind::Cluster, "", cluster).options).enable
 }
 
 #[cfg(test)]

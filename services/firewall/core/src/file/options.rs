@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Kind, Reason};
+use crate::macros::is_near;
 
 /// What happens to packets that no rule decides about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -184,16 +185,34 @@ const GUEST: &[(&str, Type)] = &[
     ("log_level_out", Type::Level),
 ];
 
+/// The restrictive value of each option that decides what is filtered. It replaces a value that cannot be read.
+const CLOSED: [(&str, &str); 12] = [
+    ("enable", "1"),
+    ("policy_in", "DROP"),
+    ("policy_out", "DROP"),
+    ("policy_forward", "DROP"),
+    ("ebtables", "1"),
+    ("macfilter", "1"),
+    ("ipfilter", "1"),
+    ("radv", "0"),
+    ("nosmurfs", "1"),
+    ("tcpflags", "1"),
+    ("protection_synflood", "1"),
+    ("nf_conntrack_allow_invalid", "0"),
+];
+
 /// What stands in a file's `[OPTIONS]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     kind: Kind,
     values: BTreeMap<&'static str, (usize, String)>,
+    /// Values forced by invalid lines. They override `values`.
+    closed: BTreeMap<&'static str, &'static str>,
 }
 
 impl Options {
     pub(super) fn new(kind: Kind) -> Self {
-        Self { kind, values: BTreeMap::new() }
+        Self { kind, values: BTreeMap::new(), closed: BTreeMap::new() }
     }
 
     const fn table(&self) -> &'static [(&'static str, Type)] {
@@ -215,15 +234,41 @@ impl Options {
         if !kind.allows(value) {
             return Err(Reason::Value(key.to_owned(), value.to_owned(), kind.words()));
         }
-        match self.values.insert(name, (number, value.to_owned())) {
-            Some((first, _)) => Err(Reason::Twice(key.to_owned(), first)),
-            None => Ok(()),
+        match self.values.entry(name).or_insert_with(|| (number, value.to_owned())) {
+            (first, _) if *first != number => Err(Reason::Twice(key.to_owned(), *first)),
+            _ => Ok(()),
         }
+    }
+
+    /// Handles an invalid line that looks like an option of [`CLOSED`]: misspelled, misplaced, repeated or with a bad value. The
+    /// option gets its restrictive value, unless the line clearly asks for the permissive one. Returns what was set.
+    pub(super) fn fail_closed(&mut self, line: &str) -> Option<(&'static str, &'static str)> {
+        let line = line.trim_start_matches(|letter: char| !letter.is_ascii_alphanumeric());
+        let end = line.find(|letter: char| !letter.is_ascii_alphabetic() && !matches!(letter, '_' | '-'));
+        let near = |(word, rest)| {
+            let ascii = |letter: char| if letter.is_ascii() { letter.to_ascii_lowercase() } else { '?' };
+            let word: String = str::trim(word).chars().map(ascii).collect();
+            CLOSED.into_iter().find(|(key, _)| is_near(key, &word)).map(|option| (option, rest))
+        };
+        // The key is the first word, or all before the colon if a stray character has split it.
+        let first_word = line.split_at(end.unwrap_or(line.len()));
+        let ((key, closed), rest): (_, &str) = near(first_word).or_else(|| near(line.rsplit_once(':')?))?;
+        self.table().iter().find(|(name, _)| *name == key)?;
+        let value = rest.trim_matches(|letter: char| !letter.is_ascii_alphanumeric());
+        let is_permissive = match switch(closed) {
+            Some(closed) => switch(value) == Some(!closed),
+            None => Policy::parse(value) == Some(Policy::Accept),
+        };
+        if is_permissive {
+            return None;
+        }
+        self.closed.insert(key, closed);
+        Some((key, closed))
     }
 
     fn value(&self, key: &str) -> Option<&str> {
         assert!(self.table().iter().any(|(name, _)| *name == key), "{key} is no option");
-        self.values.get(key).map(|(_, value)| value.as_str())
+        self.closed.get(key).copied().or_else(|| self.values.get(key).map(|(_, value)| value.as_str()))
     }
 
     fn switch(&self, key: &str, default: bool) -> bool {
@@ -242,12 +287,22 @@ impl Options {
         self.value(key).and_then(|value| value.parse().ok()).unwrap_or(default)
     }
 
-    /// Options that do nothing here: line, name, and the kernel's setting that does it.
-    pub fn without_effect(&self) -> impl Iterator<Item = (usize, &'static str, &'static str)> {
-        self.table().iter().filter_map(|(name, kind)| match (self.values.get(name), kind) {
-            (Some((line, _)), Type::Kernel(setting)) => Some((*line, *name, *setting)),
-            _ => None,
-        })
+    /// Options that have no effect, each with its line and a warning.
+    pub(super) fn without_effect(&self) -> Vec<(usize, String)> {
+        let warning = |(name, kind): &(&str, Type)| {
+            let (line, value) = self.values.get(*name)?;
+            let text = match kind {
+                Type::Kernel(setting) => format!(
+                    "{name} has no effect: it is a setting of the kernel, net.netfilter.{setting}, for a file in /etc/sysctl.d"
+                ),
+                _ if *name == "nftables" && switch(value) == Some(false) => {
+                    "'nftables: 0' has no effect: the rules are always applied with nftables".to_owned()
+                }
+                _ => return None,
+            };
+            Some((*line, text))
+        };
+        self.table().iter().filter_map(warning).collect()
     }
 }
 

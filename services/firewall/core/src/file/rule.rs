@@ -1,5 +1,7 @@
 //! One rule: `IN SSH(ACCEPT) -i vmbr0 -source +management -log info`.
 
+use std::collections::BTreeSet;
+
 use super::{LogLevel, Policy, Reason};
 use crate::{
     address::{Addresses, Family},
@@ -148,8 +150,8 @@ impl AddressWord {
 }
 
 impl Rule {
-    /// Reads a line without its comment.
-    pub(super) fn parse(place: Place, line: &str) -> Result<Self, Reason> {
+    /// Reads a line without its comment. Also returns a warning for each part that has no effect.
+    pub(super) fn parse(place: Place, line: &str) -> Result<(Self, BTreeSet<String>), Reason> {
         let (is_enabled, line) = line.strip_prefix('|').map_or((true, line), |rest| (false, rest));
         let mut words = line.split_whitespace();
         let kind = kind(place, words.next().unwrap_or_default(), words.next())?;
@@ -166,17 +168,23 @@ impl Rule {
             log: None,
         };
         let (mut sport, mut dport, mut icmp) = (None, None, None);
+        let (mut given, mut ignored) = (BTreeSet::new(), BTreeSet::new());
         while let Some(option) = words.next() {
             let key = option.trim_start_matches('-');
             if key == option {
                 return Err(Reason::RuleOption(option.to_owned()));
             }
             let value = words.next().ok_or_else(|| Reason::NoValue(option.to_owned()))?;
+            let key = match key {
+                "iface" => "i",
+                "proto" => "p",
+                key => key,
+            };
             match key {
-                "i" | "iface" => rule.interface = Some(interface(place, value)?),
+                "i" => rule.interface = Some(interface(place, value)?),
                 "source" => rule.source = AddressWord::list(value)?,
                 "dest" => rule.destination = AddressWord::list(value)?,
-                "p" | "proto" => rule.protocol = Some(service::protocol(value)?),
+                "p" => rule.protocol = Some(service::protocol(value)?),
                 "sport" => sport = Some(value),
                 "dport" => dport = Some(value),
                 "icmp-type" => icmp = Some(value),
@@ -188,9 +196,34 @@ impl Rule {
                 }
                 _ => return Err(Reason::RuleOption(option.to_owned())),
             }
+            if matches!(rule.kind, RuleKind::Group(_)) && !["i", "log"].contains(&key) {
+                return Err(Reason::GroupOption(option.to_owned()));
+            }
+            if !given.insert(key) {
+                ignored.insert(format!("-{key} is repeated, and only its last value applies"));
+            }
         }
         rule.set_services(sport, dport, icmp)?;
-        Ok(rule)
+        ignored.extend(rule.without_effect().map(str::to_owned));
+        Ok((rule, ignored))
+    }
+
+    /// A warning if an option contradicts the macro or the group.
+    fn without_effect(&self) -> Option<&'static str> {
+        let services = match &self.kind {
+            RuleKind::Group(_) => return self.log.map(|_| "-log has no effect on a GROUP line"),
+            RuleKind::Plain { services: [], .. } => return None,
+            RuleKind::Plain { services, .. } => services,
+        };
+        let mut protocols = services.iter().filter_map(|service| service::protocol(service.protocol).ok());
+        if let Some(own) = self.protocol {
+            let is_used = protocols.any(|protocol| protocol == own);
+            return (!is_used)
+                .then_some("this rule matches no packet: the macro does not use the protocol of -p");
+        }
+        let has_ports = self.ports.is_some() || self.source_ports.is_some();
+        (has_ports && !protocols.all(service::has_ports))
+            .then_some("the ports have no effect on protocols of the macro that have none, such as ICMP")
     }
 
     /// Ports and types need their protocol, which may stand behind them.
@@ -248,7 +281,8 @@ fn kind(place: Place, first: &str, second: Option<&str>) -> Result<RuleKind, Rea
 
 fn interface(place: Place, text: &str) -> Result<String, Reason> {
     let wrong = |why| Reason::Interface(text.to_owned(), why);
-    let is_card = text.strip_prefix("net").is_some_and(|number| number.parse::<u8>().is_ok_and(|n| n < 32));
+    let number = text.strip_prefix("net").and_then(|number| number.parse::<u8>().ok());
+    let is_card = number.is_some_and(|number| number < 32 && text == format!("net{number}"));
     if place == Place::Guest && !is_card {
         return Err(wrong("cards of guests are called net0 to net31"));
     }

@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use super::*;
 
 fn mistakes(kind: Kind, text: &str) -> Vec<String> {
-    let problems = File::parse(kind, "x.fw", text).expect_err("there is a mistake");
-    problems.iter().map(ToString::to_string).collect()
+    let problems = File::parse(kind, "x.fw", text).problems.list().into_iter();
+    problems.map(|problem| problem.with_effect("").to_string()).collect()
 }
 
 #[test]
@@ -27,7 +27,8 @@ GROUP web -i vmbr0
 |IN DROP -p tcp -dport 22
 OUT REJECT --dest +dc/management,2001:db8::1 --log warning
 ";
-    let file = File::parse(Kind::Cluster, "firewall/cluster.fw", text).unwrap();
+    let file = File::parse(Kind::Cluster, "firewall/cluster.fw", text);
+    assert_eq!(file.problems.list(), []);
     let options = ClusterOptions::from(&file.options);
     assert!(options.enable && options.policy_in == Policy::Drop);
     assert_eq!(options.log_limit, Some(RateLimit { rate: "10/minute".into(), burst: 2 }));
@@ -63,6 +64,7 @@ IN ACCEPT -p tcp -dport
         "x.fw:4: enable: 'maybe' is not possible; it may be 0 or 1",
         "x.fw:6: 'enable' stands twice, first in line 5; remove one of them",
         "x.fw:7: '1a' is no name: that is a letter, then letters, digits, '-' and '_', 64 of them at most",
+        "x.fw:8: this line is in a section whose header is invalid",
         "x.fw:10: there is no macro 'HTPS'; is it HTTPS?",
         "x.fw:11: ports need a protocol that has them: add -p tcp or -p udp",
         "x.fw:12: 'ALLOW' is no action; write ACCEPT, DROP, REJECT, or a macro with one of them: SSH(ACCEPT)",
@@ -79,16 +81,79 @@ fn each_file_has_its_own_sections_and_interfaces() {
     assert!(mistakes(Kind::Host, "[GROUP web]\n")[0].contains("it may have [OPTIONS], [RULES]"));
     assert!(mistakes(Kind::Guest, "[RULES]\nIN ACCEPT -i vmbr0\n")[0].contains("net0 to net31"));
     assert!(mistakes(Kind::Guest, "[RULES]\nFORWARD DROP\n")[0].contains("cluster.fw"));
-    assert!(File::parse(Kind::Guest, "x", "[RULES]\nIN ACCEPT -i net3\n").is_ok());
+    assert!(mistakes(Kind::Guest, "[RULES]\nIN ACCEPT -i net3\n").is_empty());
 }
 
 #[test]
 fn an_option_that_the_kernel_decides_names_its_setting() {
-    let file = File::parse(Kind::Host, "x", "[OPTIONS]\nnf_conntrack_max: 262144\n").unwrap();
-    assert_eq!(
-        file.options.without_effect().collect::<Vec<_>>(),
-        [(2, "nf_conntrack_max", "nf_conntrack_max")]
+    let file = File::parse(Kind::Host, "x", "[OPTIONS]\nnf_conntrack_max: 262144\n");
+    let [warning] = &file.problems.list()[..] else { panic!("{:?}", file.problems) };
+    assert!(
+        warning.is_warning && warning.line == 2 && warning.text.contains("net.netfilter.nf_conntrack_max")
     );
+}
+
+#[test]
+fn a_file_reads_the_same_however_an_editor_saved_it() {
+    let text = "[OPTIONS]\nenable: 1 # caf\u{e9}\n\n[RULES]\nIN SSH(ACCEPT)\nIN DROP\n";
+    let crlf = text.replace('\n', "\r\n");
+    let utf16 =
+        |bytes: fn(u16) -> [u8; 2]| format!("\u{feff}{crlf}").encode_utf16().flat_map(bytes).collect();
+    let saved: [Vec<u8>; 7] = [
+        crlf.clone().into(),
+        format!("\u{feff}{text}").into(),
+        text.replace('\n', "\r").into(),
+        text.replace(' ', "\u{a0}").replace('\n', " \t\n  ").into(),
+        text.chars().map(|letter| u8::try_from(letter).unwrap()).collect(),
+        utf16(u16::to_le_bytes),
+        utf16(u16::to_be_bytes),
+    ];
+    for bytes in saved {
+        assert_eq!(
+            File::parse(Kind::Guest, "x", &decode(&bytes)),
+            File::parse(Kind::Guest, "x", text),
+            "{bytes:?}"
+        );
+    }
+}
+
+#[test]
+fn an_unreadable_enable_line_enables_the_firewall() {
+    let is_on = |text: &str| {
+        is_guest_enabled("[OPTIONS]\nenable: 1\n", text) && is_guest_enabled(text, "[OPTIONS]\nenable: 1\n")
+    };
+    for line in [
+        "enable: maybe",
+        "enable:",
+        "enable 1",
+        "enable=1",
+        "Enable: 1",
+        "enabled: 1",
+        "enabel: 1",
+        "e{able: 1",
+        "en:ble: 1",
+        "en\u{e4}ble: 1",
+        "[nable: 1",
+        "enable: ]",
+        "enable: \"1\"",
+        "enable: 0\nenable: 1",
+        "enable: 1\nenable: 0",
+    ] {
+        assert!(is_on(&format!("[OPTIONS]\n{line}\n")), "{line}");
+    }
+    for header in ["", "[OPTION]", "[OPTIONS", "OPTIONS]", "OPTIONS", "[RULES]", "[OPTIONS] x"] {
+        assert!(is_on(&format!("{header}\nenable: 1\n")), "{header}");
+    }
+    assert!(is_on("[OPTIONS] enable: 1\n"));
+    for text in [
+        "",
+        "[OPTIONS]\nenable=0\n",
+        "[OPTIONS]\n#enable: 1\n",
+        "[OPTIONS]\nenable: 0\nx: 1\n",
+        "[RULES]\nIN x\n",
+    ] {
+        assert!(!is_on(text), "{text}");
+    }
 }
 
 proptest! {

@@ -12,7 +12,12 @@ use crate::{
 const ON: &str = "[OPTIONS]\nenable: 1\n";
 
 fn facts() -> Facts {
-    let card = |vmid| facts::Card { number: 0, interface: format!("tap{vmid}i0"), mac: None };
+    let card = |vmid| facts::Card {
+        number: 0,
+        interface: format!("tap{vmid}i0"),
+        mac: Some("BC:24:11:00:00:01".into()),
+        addresses: Vec::new(),
+    };
     Facts {
         members: vec![Member { name: "hp1".into(), addresses: vec!["10.0.0.1".parse().unwrap()] }],
         ring_ports: Ports::new(&[(5405, 5405)]),
@@ -59,6 +64,7 @@ fn a_mistake_keeps_the_last_good_rules_of_whom_it_concerns_also_over_a_restart()
     for keeper in [&mut keeper, &mut restarted] {
         let kept = rules(keeper, &wrong);
         assert_eq!(kept.problems[0].to_string(), "firewall/100.fw:4: there is no macro 'SHH'; is it SSH?");
+        assert!(kept.problems[1].text.ends_with("the last valid rules stay in force for guest 100"));
         assert_eq!(origins(&kept, 100), ["firewall/100.fw:4"], "the last good rule");
         assert_eq!(origins(&kept, 101), ["firewall/101.fw:5"], "the newest rule");
     }
@@ -66,6 +72,34 @@ fn a_mistake_keeps_the_last_good_rules_of_whom_it_concerns_also_over_a_restart()
     assert!(broken.rules.host.is_some() && broken.rules.cards.len() == 2, "{:?}", broken.problems);
     let off = rules(&mut keeper, &texts("", [&guest, &guest]));
     assert!(off.rules.is_empty() && off.problems.is_empty());
+}
+
+#[test]
+fn an_earlier_version_that_filtered_nothing_is_not_kept() {
+    let bad = format!("{ON}[RULES]\nIN ACCEPT -dport 8080\nIN ACCEPT -p tcp -dport 25\n");
+    for earlier in [Texts::default(), texts("", [ON, ON]), texts("[OPTIONS]\nenable: 0\n", ["", ""])] {
+        let mut keeper = Keeper::new("hp1", &Memory::default());
+        rules(&mut keeper, &earlier);
+        let compiled = rules(&mut keeper, &texts(&bad, [&bad, ON]));
+        assert!(compiled.rules.host.is_some() && compiled.rules.cards.len() == 2, "{:?}", compiled.problems);
+        assert_eq!(origins(&compiled, 100), ["firewall/100.fw:5"]);
+        assert!(compiled.problems.iter().all(|problem| problem.effect == "line skipped"));
+
+        // Edits take effect while the invalid line is still there, also after a restart.
+        let mut restarted = Keeper::new("hp1", &keeper.memory());
+        let edited = rules(&mut restarted, &texts(&bad, [&format!("{bad}IN SSH(ACCEPT)\n"), ON]));
+        assert_eq!(origins(&edited, 100), ["firewall/100.fw:5", "firewall/100.fw:6"]);
+    }
+}
+
+#[test]
+fn ipfilter_allows_the_addresses_in_the_config_of_a_container() {
+    let mut facts = facts();
+    facts.guests[0].cards[0].addresses = vec!["192.0.2.5".parse().unwrap()];
+    let texts = texts(ON, [&format!("{ON}ipfilter: 1\n"), ""]);
+    let compiled = Keeper::new("hp1", &Memory::default()).compile(&texts, &facts, Instant::now());
+    let text = compiled.rules.to_nft(crate::ruleset::Kernel::USUAL).text;
+    assert!(text.contains("ip saddr != 192.0.2.5 drop"), "{text}");
 }
 
 #[test]

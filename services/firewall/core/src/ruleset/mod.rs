@@ -99,6 +99,15 @@ pub struct Card {
     pub received: Chain,
 }
 
+impl Card {
+    /// A NIC that drops everything, because its rules cannot be installed.
+    #[must_use]
+    pub fn blocked(vmid: u32, number: u32, interface: &str, origin: &str) -> Self {
+        let chain = vec![Rule::new(Policy::Drop, origin, [])];
+        Self { vmid, number, interface: interface.to_owned(), sent: chain.clone(), received: chain }
+    }
+}
+
 /// All that is in force on a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ruleset {

@@ -23,7 +23,7 @@ const COMMENT_MAX: usize = 127;
 /// How packets of a bridge are known to belong to a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tracking {
-    /// By the kernel's connection tracking (module `nf_conntrack_bridge`).
+    /// By the kernel's connection tracking (module `nf_conntrack_bridge`, with connection labels).
     Kernel,
     /// By sets of addresses and ports that the rules themselves fill: for kernels without that module.
     Sets,
@@ -44,12 +44,14 @@ impl Kernel {
 }
 
 /// Rules as text.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Nft {
     /// One transaction for `nft -f`.
     pub text: String,
-    /// A chain of the table `inet` that is there as long as these very rules are.
+    /// A chain with one `return` rule, in each of the tables, that exists as long as these very rules do.
     pub mark: String,
+    /// The families of the tables.
+    pub families: &'static [&'static str],
 }
 
 /// The text that takes our tables away; no error if they are not there.
@@ -76,14 +78,16 @@ impl Ruleset {
         let (host, guests) = (host.finish(), guests.finish());
         let mark = format!("rules-{:016x}", hash(host.as_bytes()) ^ hash(guests.as_bytes()).rotate_left(1));
         let mut text = removal();
-        if self.is_empty() {
-            return Nft { text, mark };
+        let families: &[&str] = match (&self.host, &self.cards[..]) {
+            (None, []) => &[],
+            (_, []) => &["inet"],
+            _ => &["inet", "bridge"],
+        };
+        for (family, table) in families.iter().zip([host, guests]) {
+            let _ =
+                write!(text, "table {family} {TABLE} {{\n  chain {mark} {{\n    return\n  }}\n{table}}}\n");
         }
-        let _ = write!(text, "table inet {TABLE} {{\n  chain {mark} {{ }}\n{host}}}\n");
-        if !self.cards.is_empty() {
-            let _ = write!(text, "table bridge {TABLE} {{\n{guests}}}\n");
-        }
-        Nft { text, mark }
+        Nft { text, mark, families }
     }
 }
 
@@ -139,6 +143,8 @@ impl<'a> Printer<'a> {
     fn guests(&mut self, cards: &[Card]) {
         if self.kernel.tracking == Tracking::Sets {
             self.chains.push_str(FLOWS);
+        } else {
+            self.chains.push_str(FRAGMENTS);
         }
         // Before the kernel hands packets of bridges to the node's own hooks, if it is told to do so (br_netfilter, 0).
         let sides = [
@@ -149,6 +155,9 @@ impl<'a> Printer<'a> {
             self.side = side;
             for card in cards {
                 let _ = writeln!(self.chains, "  chain {}-{suffix} {{", card.interface);
+                if side == Side::Received && self.kernel.tracking == Tracking::Kernel {
+                    self.chains.push_str(TO_LATER_FRAGMENTS);
+                }
                 self.rules(if side == Side::Sent { &card.sent } else { &card.received });
                 self.chains.push_str("  }\n");
             }
@@ -177,7 +186,12 @@ impl<'a> Printer<'a> {
             &[None]
         };
         let mut lines = Vec::new();
-        for family in families {
+        // nft rejects ICMP of one family together with addresses of the other.
+        let icmp = rule.tests.iter().find_map(|test| match test {
+            Test::Icmp(icmp) => Some(icmp.family),
+            _ => None,
+        });
+        for family in families.iter().filter(|family| family.zip(icmp).is_none_or(|(one, two)| one == two)) {
             let words: Option<Vec<String>> =
                 rule.tests.iter().map(|test| self.test(test, &rule.tests, *family)).collect();
             let Some(mut words) = words else { continue };
@@ -202,6 +216,7 @@ impl<'a> Printer<'a> {
         match (action, self.side) {
             (Policy::Accept, Side::Host) => "accept",
             (Policy::Accept, _) if self.kernel.tracking == Tracking::Sets => "goto remember",
+            (Policy::Accept, Side::Received) => "goto deliver",
             (Policy::Accept, _) => "accept",
             (Policy::Drop, _) => "drop",
             (Policy::Reject, Side::Host) => "reject",
@@ -304,6 +319,27 @@ fn header(tests: &[Test]) -> &'static str {
     }
 }
 
+/// Fragments on their way to a guest, with the kernel's connection tracking.
+///
+/// The kernel reassembles what enters a bridge through a port, so the rules see whole datagrams. What the node itself sends or routes
+/// into the bridge is already fragmented, and only the first fragment has ports or an ICMP type. Every fragment belongs to the
+/// connection of its datagram, though: accepting the first one labels that connection, and later ones pass only with the label.
+const FRAGMENTS: &str = "  chain deliver {
+    ip frag-off & 0x2000 != 0 ct label set 127
+    exthdr frag exists ct label set 127
+    accept
+  }
+  chain later-fragments {
+    ct state established,related accept
+    ct label 127 accept
+    ct state != untracked drop
+  }
+";
+/// The first rules of a NIC's inbound chain, see [`FRAGMENTS`].
+const TO_LATER_FRAGMENTS: &str = "    ip frag-off & 0x1fff != 0 jump later-fragments
+    frag frag-off != 0 jump later-fragments
+";
+
 /// Connections on bridges, for kernels that do not track them there. Who is let pass is remembered with both ends turned round:
 /// so its answers are known. Parts of a datagram behind the first have no ports; without the first they are worth nothing.
 const FLOWS: &str = "\
@@ -330,6 +366,7 @@ const FLOWS: &str = "\
   }
   chain established {
     ip frag-off & 0x1fff != 0 accept
+    frag frag-off != 0 accept
     icmp type { echo-reply, destination-unreachable, time-exceeded, parameter-problem } accept
     icmpv6 type { echo-reply, destination-unreachable, packet-too-big, time-exceeded, parameter-problem } accept
     meta l4proto { tcp, udp, sctp, udplite, dccp } ip saddr . meta l4proto . th sport . ip daddr . th dport @flows4 goto remember

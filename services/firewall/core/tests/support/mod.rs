@@ -24,6 +24,7 @@ pub(crate) fn facts() -> Facts {
             number,
             interface: format!("tap{vmid}i{number}"),
             mac: Some(format!("BC:24:11:00:{number:02}:01")),
+            addresses: Vec::new(),
         };
         Guest { vmid, cards: vec![card(0), card(1)] }
     };

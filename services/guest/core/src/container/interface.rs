@@ -50,9 +50,7 @@ impl Interface {
             return Err(format!("'{key}' is not there yet for containers"));
         }
         card.check_addresses()?;
-        if card.options.boolean("firewall", false).map_err(|why| why.to_string())? {
-            return Err("the firewall does not look at containers yet: leave out firewall=1".to_owned());
-        }
+        card.options.boolean("firewall", false).map_err(|why| why.to_string())?;
         card.options.boolean("link_down", false).map_err(|why| why.to_string())?;
         Ok(card)
     }
@@ -176,7 +174,7 @@ mod tests {
             ("name=eth0,ip=fd00::1/64", "'ip=fd00::1/64'"),
             ("name=eth0,gw=x", "'gw=x'"),
             ("name=eth0,tag=5", "'tag'"),
-            ("name=eth0,firewall=1", "firewall"),
+            ("name=eth0,firewall=x", "firewall"),
             ("name=eth0,mtu=1", "mtu"),
             ("name=eth0,type=phys", "veth"),
         ] {

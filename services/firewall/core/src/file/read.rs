@@ -1,0 +1,164 @@
+//! Reads a file line by line. An invalid line is reported and skipped; it never switches filtering off.
+
+use std::collections::BTreeMap;
+
+use super::{AddressWord, File, Kind, Line, Place, Problem, Reason, Rule, rule, text};
+use crate::address::Addresses;
+
+/// The effect of most errors.
+pub(crate) const SKIPPED: &str = "line skipped";
+/// The effect of an error in a rule or an exception that restricts traffic.
+pub(crate) const SKIPPED_RESTRICTION: &str = "line skipped: traffic that it should block may pass";
+
+/// Where the next line belongs.
+enum Section {
+    None,
+    Options,
+    Aliases,
+    Rules,
+    IpSet(String),
+    Group(String),
+    /// Its header is invalid.
+    Unknown,
+}
+
+struct Reader<'a> {
+    kind: Kind,
+    file: &'a mut File,
+    section: Section,
+    /// First lines of sections and aliases.
+    seen: BTreeMap<String, usize>,
+}
+
+/// Fills an empty file.
+pub(super) fn read(kind: Kind, file: &mut File, text: &str) {
+    let mut reader = Reader { kind, file, section: Section::None, seen: BTreeMap::new() };
+    for (number, line) in text::lines(text) {
+        // With one bracket missing it is still a header: what follows must not join the section before it.
+        if line.starts_with('[') || line.ends_with(']') {
+            reader.header(line, number);
+        } else if let Err(reason) = reader.add(line, number) {
+            reader.skip(line, number, &reason);
+        }
+    }
+}
+
+impl Reader<'_> {
+    fn report(&mut self, number: usize, reason: &Reason, effect: impl Into<String>) {
+        let problem = self.file.problem(number, reason).with_effect(effect);
+        self.file.problems.push(problem);
+    }
+
+    fn skip(&mut self, line: &str, number: usize, reason: &Reason) {
+        let is_restriction = || {
+            let upper = line.to_ascii_uppercase();
+            let has_word = ["DROP", "REJECT", "GROUP"].iter().any(|word| upper.contains(word));
+            line.starts_with('!') || has_word && !line.starts_with('|')
+        };
+        let effect = match self.file.options.fail_closed(line) {
+            Some((key, value)) => format!("'{key}: {value}' applies"),
+            None if is_restriction() => SKIPPED_RESTRICTION.to_owned(),
+            None => SKIPPED.to_owned(),
+        };
+        self.report(number, reason, effect);
+    }
+
+    fn header(&mut self, line: &str, number: usize) {
+        let lower = line.trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
+        let words: Vec<&str> = lower.split_whitespace().collect();
+        self.section = match self.open(line, &words) {
+            Ok(section) => section,
+            Err(reason) => {
+                self.section = Section::Unknown;
+                // `[OPTIONS] enable: 1` has lost its line break, and `enable: ]` is no header at all.
+                let rest = line.split_once(']').map_or("", |(_, rest)| rest.trim());
+                let options = &mut self.file.options;
+                let option = options.fail_closed(rest).or_else(|| options.fail_closed(line));
+                let option = option.map(|(key, value)| format!("; '{key}: {value}' applies"));
+                return self.report(
+                    number,
+                    &reason,
+                    format!("section skipped{}", option.unwrap_or_default()),
+                );
+            }
+        };
+        let first = *self.seen.entry(words.join(" ")).or_insert(number);
+        if !(line.starts_with('[') && line.ends_with(']')) {
+            self.report(number, &Reason::Bracket(line.to_owned()), "read as a section header");
+        } else if first != number {
+            self.report(number, &Reason::Twice(line.to_owned(), first), "both sections apply");
+        }
+    }
+
+    fn open(&mut self, line: &str, words: &[&str]) -> Result<Section, Reason> {
+        match *words {
+            ["options"] => Ok(Section::Options),
+            ["rules"] => Ok(Section::Rules),
+            ["aliases"] if self.kind != Kind::Host => Ok(Section::Aliases),
+            ["ipset", name] if self.kind != Kind::Host => {
+                let name = rule::name(name)?;
+                self.file.ipsets.entry(name.clone()).or_default();
+                Ok(Section::IpSet(name))
+            }
+            ["group", name] if self.kind == Kind::Cluster => {
+                let name = rule::name(name)?;
+                self.file.groups.entry(name.clone()).or_default();
+                Ok(Section::Group(name))
+            }
+            _ => {
+                let known = match self.kind {
+                    Kind::Cluster => "[OPTIONS], [ALIASES], [IPSET name], [GROUP name], [RULES]",
+                    Kind::Host => "[OPTIONS], [RULES]",
+                    Kind::Guest => "[OPTIONS], [ALIASES], [IPSET name], [RULES]",
+                };
+                Err(Reason::Section(line.to_owned(), known))
+            }
+        }
+    }
+
+    fn add(&mut self, line: &str, number: usize) -> Result<(), Reason> {
+        let file = &mut *self.file;
+        let mut parse_rule = |place| {
+            let (content, ignored) = Rule::parse(place, line)?;
+            for text in ignored {
+                file.problems.push(Problem::warning(&file.path, number, text));
+            }
+            Ok::<_, Reason>(Line { number, content })
+        };
+        match &self.section {
+            Section::None => return Err(Reason::NoSection),
+            Section::Unknown => return Err(Reason::InUnknownSection),
+            Section::Options => file.options.add(line, number)?,
+            Section::Aliases => {
+                let (name, address) = line.split_once(char::is_whitespace).ok_or(Reason::NoAlias)?;
+                let (key, address) = (rule::name(name)?, Addresses::parse(address.trim())?);
+                let first = *self.seen.entry(format!("alias {key}")).or_insert(number);
+                if first != number {
+                    return Err(Reason::Twice(name.to_owned(), first));
+                }
+                file.aliases.insert(key, address);
+            }
+            Section::IpSet(name) => {
+                let set = file.ipsets.get_mut(name).expect("its header was read");
+                let (lines, word) = match line.strip_prefix('!') {
+                    Some(word) => (&mut set.except, word.trim()),
+                    None => (&mut set.members, line),
+                };
+                let content = AddressWord::parse(word)?;
+                if let AddressWord::Set(_) = content {
+                    return Err(Reason::SetInSet);
+                }
+                lines.push(Line { number, content });
+            }
+            Section::Group(name) => {
+                let rule = parse_rule(Place::Group)?;
+                file.groups.get_mut(name).expect("its header was read").push(rule);
+            }
+            Section::Rules => {
+                let rule = parse_rule(if self.kind == Kind::Guest { Place::Guest } else { Place::Host })?;
+                file.rules.push(rule);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,24 @@
+//! From the bytes of a file to its lines, however an editor saved them.
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark. Invalid bytes become U+FFFD: harmless in a comment, an error elsewhere.
+#[must_use]
+pub fn decode(bytes: &[u8]) -> String {
+    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = rest.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        String::from_utf16_lossy(&units)
+    };
+    match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => String::from_utf8_lossy(bytes).into_owned(),
+    }
+}
+
+/// The lines that have content, numbered from 1, without comments, byte order marks and surrounding blanks. A line ends with LF,
+/// CRLF or CR.
+pub(super) fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let is_blank = |letter: char| letter.is_whitespace() || matches!(letter, '\u{feff}' | '\u{200b}');
+    let lines = text.split('\n').flat_map(|line| line.trim_end_matches('\r').split('\r'));
+    let content = lines.map(move |line| line.split('#').next().unwrap_or_default().trim_matches(is_blank));
+    (1..).zip(content).filter(|(_, line)| !line.is_empty())
+}

@@ -1,0 +1,75 @@
+//! Keeps a guest from starting unless its firewall rules are in the kernel.
+//!
+//! The rules match interfaces by name, so they are installed before the interfaces exist and apply from the first packet. A guest
+//! without an enabled firewall needs neither filterd nor nft.
+
+use std::time::Duration;
+
+use firewall_core::{file, keeper::CLUSTER_FILE};
+use guest_core::{Kind, VmConfig, Vmid, command_line, network, property::Properties};
+use quorate_daemon::{
+    client::{daemon_channel, deadline},
+    status,
+};
+use quorate_proto::firewall::v1::{CheckGuestRequest, firewall_service_client::FirewallServiceClient};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+use crate::{error::Error, guests::Guests};
+
+/// Deadline of one call: longer than filterd allows nft to run.
+const CALL: Duration = Duration::from_secs(40);
+/// How long an unavailable filterd is retried, which covers its restart.
+const RETRY_FOR: Duration = Duration::from_secs(5);
+/// Pause between two attempts.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Succeeds if the guest needs no filter, or if filterd confirms that it is installed.
+pub(crate) async fn check(guests: &Guests, kind: Kind, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    let nic = |(key, value): (&str, &str)| {
+        let (number, options) = (network::number_of(key)?, Properties::parse(value, Some("model")).ok()?);
+        options.boolean("firewall", false).unwrap_or(true).then(|| (number, options.get("bridge").is_some()))
+    };
+    let nics: Vec<(u32, bool)> = config.values().filter_map(nic).collect();
+    if nics.is_empty() || !is_enabled(guests, vmid).await? {
+        return Ok(());
+    }
+    let rejected = |reason: &str| {
+        let message =
+            format!("guest {vmid} is not started, because its firewall cannot be installed: {reason}");
+        status::error(Code::FailedPrecondition, "FIREWALL_NOT_INSTALLED", message, [("vmid", vmid)]).into()
+    };
+    if let Some((number, _)) = nics.iter().find(|(_, has_bridge)| !has_bridge) {
+        let remedy = "only NICs on a bridge are filtered; add bridge= or remove firewall=1";
+        return Err(rejected(&format!("net{number} has no bridge, and {remedy}")));
+    }
+    let interface = |(number, _): &(u32, bool)| match kind {
+        Kind::Machine => command_line::tap_name(vmid, *number),
+        Kind::Container => format!("veth{vmid}i{number}"),
+    };
+    let request = CheckGuestRequest { vmid: vmid.get(), interfaces: nics.iter().map(interface).collect() };
+    ask(guests, request).await.map_err(|status| match status.code() {
+        Code::FailedPrecondition => rejected(status.message()),
+        _ => {
+            rejected(&format!("filterd does not confirm it ({}); start or restart filterd", status.message()))
+        }
+    })
+}
+
+/// Whether the files enable the guest's firewall.
+async fn is_enabled(guests: &Guests, vmid: Vmid) -> Result<bool, Status> {
+    let Some(own) = guests.tree.read(&format!("firewall/{vmid}.fw")).await? else { return Ok(false) };
+    let Some(cluster) = guests.tree.read(CLUSTER_FILE).await? else { return Ok(false) };
+    Ok(file::is_guest_enabled(&file::decode(&cluster.content), &file::decode(&own.content)))
+}
+
+async fn ask(guests: &Guests, request: CheckGuestRequest) -> Result<(), Status> {
+    let mut filterd = FirewallServiceClient::new(daemon_channel(&guests.root, "filterd"));
+    let until = Instant::now() + RETRY_FOR;
+    loop {
+        match filterd.check_guest(deadline(request.clone(), CALL)).await {
+            Err(status) if status.code() == Code::Unavailable && Instant::now() < until => sleep(PAUSE).await,
+            answer => return answer.map(drop),
+        }
+    }
+}
