@@ -250,3 +250,43 @@ async fn a_node_that_shares_the_machines_network_never_touches_its_rules() {
         assert!(!String::from_utf8_lossy(&tables).contains("quorate-firewall"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_invalid_line_without_an_earlier_version_is_skipped_and_the_rest_applies() {
+    if !possible() {
+        return;
+    }
+    let lab = Lab::in_networks(&["hp1"], &["10.93.0"]).await;
+    let node = lab.node(1);
+    at(node, "ip link add vmbr0 up type bridge");
+    at(node, "ip address add 192.0.2.254/24 dev vmbr0");
+    let guest = Beside::plug(node, "tap100i0", "192.0.2.100", "bc:24:11:00:00:01");
+    let client = Beside::plug(node, "port1", "192.0.2.1", "02:00:00:00:00:01");
+    let _servers = [guest.command("python3"), node.command("python3")]
+        .map(|mut python| listen(&mut python, &[25, 8080]));
+    let open = |address| [25, 8080].map(|port| connects(&mut client.command("python3"), address, port));
+    assert_eq!([open("192.0.2.100"), open("192.0.2.254")], [[true, true]; 2]);
+
+    let rules = "\u{feff}[OPTIONS]\r\nenable: 1\r\n\r\n[RULES]\r\nIN ACCEPT -dport 8080\r\nIN ACCEPT -p tcp -dport 25\r\n";
+    cli::put(
+        node,
+        "nodes/hp1/qemu-server/100.conf",
+        "net0: virtio=BC:24:11:00:00:01,bridge=vmbr0,firewall=1\n",
+    )
+    .await;
+    cli::put(node, "firewall/100.fw", rules).await;
+    cli::put(node, "firewall/cluster.fw", rules).await;
+
+    let (status, compiled) = (firewall(node, &["status"]).await, firewall(node, &["compile"]).await);
+    let doctor = cli::pvecm(node, &["doctor"]).await;
+    assert_eq!([open("192.0.2.100"), open("192.0.2.254")], [[true, false]; 2]);
+    assert_eq!([status.code, compiled.code, doctor.code], [Some(2); 3]);
+    assert!(doctor.out.contains("FIREWALL_FILE_INVALID"), "{doctor:?}");
+    for file in ["firewall/100.fw", "firewall/cluster.fw"] {
+        let report =
+            format!("{file}:5: ports need a protocol that has them: add -p tcp or -p udp (line skipped)");
+        for output in [&status.out, &compiled.err, &doctor.out] {
+            assert!(output.contains(&report) && !output.contains("last valid"), "{output}");
+        }
+    }
+}

@@ -13,6 +13,7 @@
 //! | `driver.rs` | the task that has the manager and the agent; all that they want is done here |
 //! | `snapshot.rs`, `tree.rs` | what the node sees: files, members, how fast the ring is; edits of files |
 //! | `mistakes.rs` | files that make no sense: what they said before stays in force |
+//! | `unsupported.rs` | entries that are not applied: containers, affinity rules |
 //! | `processes.rs`, `hands.rs` | guests' processes, as guestd tells them; starting, stopping, moving |
 //! | `lease_file.rs`, `watchdog.rs` | what guards read; the hardware that resets the node if all else fails |
 //! | `leaving.rs` | what is to become of the guests when this daemon is to stop |
@@ -31,6 +32,7 @@ mod processes;
 mod snapshot;
 mod status;
 mod tree;
+mod unsupported;
 mod watchdog;
 
 use std::sync::Arc;

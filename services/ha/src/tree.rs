@@ -146,6 +146,7 @@ impl Tree {
                 files.0.insert(path.clone(), file);
             }
         }
+        crate::unsupported::report(&files, known, &mut mistakes);
         Ok((files, mistakes))
     }
 

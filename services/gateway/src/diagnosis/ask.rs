@@ -11,6 +11,7 @@ use quorate_proto::gateway::v1::{
 use super::{
     facts,
     judge::{Answer, Clock, Examined},
+    policies::ask_firewall,
 };
 use crate::{health::NodeHealth, life_cycle::ThisNode, member, remote, roster::Roster};
 
@@ -35,8 +36,11 @@ pub(super) async fn all(
     let listed = conf.as_ref().and_then(|conf| conf.node_named(own));
     let addresses = listed.map(|node| node.addresses.values().cloned().collect()).unwrap_or_default();
     let here = async {
-        let facts = facts::collect(node, health, proposed).await;
-        Examined { name: own.to_owned(), addresses, answer: Ok(Answer { facts, clock: None }) }
+        let (facts, firewall) = tokio::join!(
+            facts::collect(node, health, proposed),
+            ask_firewall(node.daemons.channel("filterd"))
+        );
+        Examined { name: own.to_owned(), addresses, answer: Ok(Answer { facts, clock: None, firewall }) }
     };
     let there = join_all(others.into_iter().map(|(name, addresses)| async move {
         let answer = ask(node, &name, &addresses, proposed).await;
@@ -52,14 +56,15 @@ async fn ask(node: &ThisNode, name: &str, addresses: &[String], proposed: &str) 
     let first = addresses.first().map(|address| member::with_port(address));
     let channel = remote::connect(node, name, first).await?;
     let request = ExamineNodeRequest { corosync_conf: proposed.to_owned() };
-    let sent = SystemTime::now();
-    let mut gateway = DiagnosticsServiceClient::new(channel);
-    let answer = gateway.examine_node(deadline(request, LIMIT)).await;
+    let mut gateway = DiagnosticsServiceClient::new(channel.clone());
+    let timed = async {
+        (SystemTime::now(), gateway.examine_node(deadline(request, LIMIT)).await, SystemTime::now())
+    };
+    let ((sent, answer, arrived), firewall) = tokio::join!(timed, ask_firewall(channel));
     let answer = answer.map_err(|status| status.message().to_owned())?;
-    let arrived = SystemTime::now();
     let facts = answer.into_inner().facts.unwrap_or_default();
     let clock = clock(&facts, sent, arrived);
-    Ok(Answer { facts, clock })
+    Ok(Answer { facts, clock, firewall })
 }
 
 /// How far its clock is from this node's, as NTP reckons it; `None` if it told no times.

@@ -5,7 +5,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use quorate_proto::gateway::v1::{Finding, NodeFacts};
+use quorate_proto::{
+    firewall::v1 as firewall,
+    gateway::v1::{Finding, NodeFacts},
+};
+
+use super::policies;
 
 /// Clocks may differ by this much: certificates and logs need no more.
 const SKEW_MAX: f64 = 1.0;
@@ -38,6 +43,8 @@ pub(super) struct Answer {
     pub(super) facts: NodeFacts,
     /// Its clock, beside that of the node that asked; `None` for that node itself.
     pub(super) clock: Option<Clock>,
+    /// The status of its firewall; `None` if filterd did not answer.
+    pub(super) firewall: Option<firewall::GetStatusResponse>,
 }
 
 /// A clock beside this node's, in seconds.
@@ -66,10 +73,14 @@ pub(super) fn judge(examined: &[Examined], now: SystemTime) -> Vec<Finding> {
     let heard: Vec<&NodeFacts> =
         examined.iter().filter_map(|node| Some(&node.answer.as_ref().ok()?.facts)).collect();
     between(&heard, &mut found);
+    let firewalls = examined
+        .iter()
+        .filter_map(|node| Some((node.name.as_str(), node.answer.as_ref().ok()?.firewall.as_ref()?)));
+    found.extend(policies::of_firewalls(&firewalls.collect::<Vec<_>>()));
     found
 }
 
-fn finding(id: &str, node: &str, reason: String, way_out: &str) -> Finding {
+pub(super) fn finding(id: &str, node: &str, reason: String, way_out: &str) -> Finding {
     Finding { id: id.to_owned(), node: node.to_owned(), reason, way_out: way_out.to_owned() }
 }
 
@@ -270,7 +281,11 @@ mod tests {
             ..NodeFacts::default()
         };
         let addresses = vec!["10.0.0.1".to_owned()];
-        Examined { name: name.to_owned(), addresses, answer: Ok(Answer { facts, clock: None }) }
+        Examined {
+            name: name.to_owned(),
+            addresses,
+            answer: Ok(Answer { facts, clock: None, firewall: None }),
+        }
     }
 
     fn ids(examined: &[Examined]) -> Vec<String> {

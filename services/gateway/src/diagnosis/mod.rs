@@ -5,10 +5,12 @@
 //! | `facts.rs` | what this node finds out about itself |
 //! | `ask.rs` | asking every node, with its clock and within a limit |
 //! | `judge.rs` | from what was found to findings: no input, no output |
+//! | `policies.rs` | findings about the firewall and the HA files |
 
 mod ask;
 mod facts;
 mod judge;
+mod policies;
 
 use std::sync::Arc;
 
@@ -51,9 +53,13 @@ impl DiagnosticsService for Diagnostics {
         request: Request<ExamineClusterRequest>,
     ) -> Result<Response<ExamineClusterResponse>, Status> {
         let proposed = &request.get_ref().corosync_conf;
-        let mut examined = ask::all(&self.node, &self.roster, &self.health, proposed).await;
+        let (mut examined, of_ha) = tokio::join!(
+            ask::all(&self.node, &self.roster, &self.health, proposed),
+            policies::of_ha(self.node.daemons.channel("had"))
+        );
         examined.sort_by(|a, b| a.name.cmp(&b.name));
-        let findings = judge::judge(&examined, std::time::SystemTime::now());
+        let mut findings = judge::judge(&examined, std::time::SystemTime::now());
+        findings.extend(of_ha);
         let nodes = examined.into_iter().filter_map(|examined| Some(examined.answer.ok()?.facts)).collect();
         Ok(Response::new(ExamineClusterResponse { nodes, findings }))
     }

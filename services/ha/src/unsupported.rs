@@ -1,0 +1,91 @@
+//! Entries of the HA files that parse but are not applied. Each is named, so that nobody relies on it.
+
+use ha_core::{
+    Files, Sid, resources,
+    section::{self, Section},
+};
+
+use crate::mistakes::Mistakes;
+
+/// Affinity rules of Proxmox VE 9.
+const RULES: &str = "ha/rules.cfg";
+/// The key in [`Mistakes`] for entries of `resources.cfg`; the path itself is for its syntax errors.
+const RESOURCES: &str = "ha/resources.cfg, entries";
+/// Entries that one message names. The rest are counted.
+const NAMED_MAX: usize = 100;
+/// Characters of one name.
+const NAME_MAX: usize = 80;
+
+/// Adds a message for each file with such entries, and logs it unless it is `known`.
+pub(crate) fn report(files: &Files, known: &Mistakes, mistakes: &mut Mistakes) {
+    for (key, message) in
+        [(RESOURCES, of_resources(files.text(resources::PATH))), (RULES, of_rules(files.text(RULES)))]
+    {
+        let Some(message) = message else { continue };
+        if known.get(key) != Some(&message) {
+            tracing::warn!("{message}");
+        }
+        mistakes.insert(key, message);
+    }
+}
+
+fn of_resources(text: &str) -> Option<String> {
+    let is_managed = |section: &&Section| section.kind == "vm" && section.name.parse::<Sid>().is_ok();
+    let names = names(section::parse(text).ok()?.iter().filter(|section| !is_managed(section)))?;
+    Some(format!(
+        "{}: not in force: {names}. HA manages only VMs ('vm: VMID'), so these are neither started nor recovered",
+        resources::PATH
+    ))
+}
+
+fn of_rules(text: &str) -> Option<String> {
+    let is_enabled = |section: &&Section| section.get("disable").is_none_or(|value| value != "1");
+    let names = match section::parse(text.trim_start_matches('\u{feff}')) {
+        Ok(sections) => names(sections.iter().filter(is_enabled))?,
+        Err(error) => format!("the whole file (line {} is invalid)", error.line),
+    };
+    Some(format!(
+        "{RULES}: not in force: {names}. Affinity rules are not supported, so guests are placed without them; a group in \
+         ha/groups.cfg restricts a VM to certain nodes"
+    ))
+}
+
+/// `ct:100, ct:101`; `None` if there is no section.
+fn names<'a>(mut sections: impl Iterator<Item = &'a Section>) -> Option<String> {
+    let name = |section: &Section| {
+        let name = format!("{}:{}", section.kind, section.name);
+        name.chars().take(NAME_MAX).flat_map(char::escape_debug).collect()
+    };
+    let mut names: Vec<String> = sections.by_ref().take(NAMED_MAX).map(name).collect();
+    let more = sections.count();
+    names.extend((more > 0).then(|| format!("and {more} more")));
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_resource_that_is_not_managed_is_named() {
+        assert_eq!(of_resources("vm: 100\n\tstate started\n"), None);
+        let message = of_resources("ct: 100\n\tstate started\n\nvm: 101\n\nvm: web\n\nVM: 102\n").unwrap();
+        assert!(message.starts_with("ha/resources.cfg: not in force: ct:100, vm:web, VM:102. "), "{message}");
+        assert!(of_resources(&"ct: 100\n".repeat(50_000)).unwrap().contains("ct:100, and 49900 more. "));
+    }
+
+    #[test]
+    fn every_enabled_rule_is_named() {
+        for text in ["", "# none\n", "node-affinity: off\n\tdisable\n", "node-affinity: off\n\tdisable 1\n"] {
+            assert_eq!(of_rules(text), None, "{text}");
+        }
+        let message =
+            of_rules("\u{feff}node-affinity: there\r\n\tdisable 0\r\n\r\nresource-affinity: apart\r\n")
+                .unwrap();
+        assert!(
+            message.starts_with("ha/rules.cfg: not in force: node-affinity:there, resource-affinity:apart. "),
+            "{message}"
+        );
+        assert!(of_rules("nonsense\n").unwrap().contains("the whole file (line 1 is invalid)"));
+    }
+}
