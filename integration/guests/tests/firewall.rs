@@ -163,3 +163,24 @@ async fn a_container_is_filtered_and_does_not_start_without_its_rules() {
     assert_eq!(simulated, "ACTION: DROP\n  guest 101 net0 in: DROP by policy_in\n");
     containers::pct(node, &["stop", "101"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clone_and_a_restored_vm_keep_the_firewall_file() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    create(node, "100", &[]).await;
+    // A comment in Latin-1.
+    let put = r"printf '[OPTIONS]\nenable: 1 # caf\351\n' | pvecm cfg put -p firewall/100.fw";
+    run_ok(node, "sh", &["-c", put]).await;
+
+    done(node, &["clone", "100", "101"]).await;
+    run_ok(node, "vzdump", &["100"]).await;
+    run_ok(node, "sh", &["-c", r#"qmrestore "$QUORATE_ROOT"/var/lib/vz/dump/*.vma* 102"#]).await;
+
+    for path in ["firewall/101.fw", "firewall/102.fw"] {
+        assert_eq!(cli::done(node, &["cfg", "get", path]).await, "[OPTIONS]\nenable: 1 # caf\u{fffd}\n");
+    }
+}

@@ -56,9 +56,29 @@ pub(crate) async fn check(guests: &Guests, kind: Kind, vmid: Vmid, config: &VmCo
     })
 }
 
+/// Gives a clone the firewall file of its original.
+pub(crate) async fn copy_rules(guests: &Guests, from: Vmid, to: Vmid) -> Result<(), Error> {
+    match guests.tree.read(&path(from)).await? {
+        Some(file) => give_rules(guests, to, &file.content).await,
+        None => Ok(()),
+    }
+}
+
+/// Gives a guest a firewall file, unless it has one.
+pub(crate) async fn give_rules(guests: &Guests, vmid: Vmid, content: &[u8]) -> Result<(), Error> {
+    if guests.tree.read(&path(vmid)).await?.is_none() {
+        guests.tree.put(&path(vmid), file::decode(content), 0).await?;
+    }
+    Ok(())
+}
+
+fn path(vmid: Vmid) -> String {
+    format!("firewall/{vmid}.fw")
+}
+
 /// Whether the files enable the guest's firewall.
 async fn is_enabled(guests: &Guests, vmid: Vmid) -> Result<bool, Status> {
-    let Some(own) = guests.tree.read(&format!("firewall/{vmid}.fw")).await? else { return Ok(false) };
+    let Some(own) = guests.tree.read(&path(vmid)).await? else { return Ok(false) };
     let Some(cluster) = guests.tree.read(CLUSTER_FILE).await? else { return Ok(false) };
     Ok(file::is_guest_enabled(&file::decode(&cluster.content), &file::decode(&own.content)))
 }

@@ -48,11 +48,13 @@ async fn make(
     let copy = Vmid::try_from(request.new_vmid)?;
     let reserved = reserve(guests, made, copy, false).await?;
     let mut undo = Undo::Make { volumes: Vec::new(), is_new: true };
-    let config = fill(guests, task, made, request, original, &mut undo).await;
-    let settled = match config {
-        Ok(config) => settle(guests, made, copy, &reserved, &config).await,
-        Err(error) => Err(error),
+    let settled = async {
+        let config = fill(guests, task, made, request, original, &mut undo).await?;
+        // First, so that the copy cannot be started unfiltered.
+        crate::firewall::copy_rules(guests, Vmid::try_from(request.vmid)?, copy).await?;
+        settle(guests, made, copy, &reserved, &config).await
     };
+    let settled = settled.await;
     if settled.is_err() {
         made.undo(undo).await;
     }

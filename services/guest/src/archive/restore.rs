@@ -94,7 +94,9 @@ pub(crate) async fn restore(
             other => other,
         });
     }
-    give_rules(guests, vmid, &header).await?;
+    if let Some(rules) = header.file(FIREWALL) {
+        crate::firewall::give_rules(guests, vmid, rules).await?;
+    }
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     guests.tree.log(INFO, format!("guest {vmid} was made from {name}")).await;
     if request.start {
@@ -311,17 +313,5 @@ pub(crate) async fn settle(
     let _turn = guests.turn(vmid).await;
     guests.write(vmid, &reserved.placeholder, config.to_string()).await?;
     task.is_settled();
-    Ok(())
-}
-
-/// Gives a guest the firewall's rules that came with it, if it has none.
-async fn give_rules(guests: &Guests, vmid: Vmid, header: &Header) -> Result<(), Error> {
-    let Some(rules) = header.file(FIREWALL).and_then(|rules| String::from_utf8(rules.to_vec()).ok()) else {
-        return Ok(());
-    };
-    let path = format!("firewall/{vmid}.fw");
-    if guests.tree.read(&path).await?.is_none() {
-        guests.tree.put(&path, rules, 0).await?;
-    }
     Ok(())
 }
