@@ -2,4 +2,5 @@
 
 mod interrupted;
 mod netcheck;
+mod newer_data;
 mod supervision;

@@ -224,3 +224,27 @@ fn after_a_time_without_quorum_the_living_get_time_to_renew() {
     lab.round();
     assert_eq!(lab.files.agent("hp2").unwrap().0.state, AgentState::Fenced, "that was time enough");
 }
+
+#[test]
+fn status_files_of_a_newer_release_are_neither_used_nor_replaced() {
+    for path in [status::MANAGER.to_owned(), status::agent_path("hp2")] {
+        let mut lab = Lab::new("vm: 100\n");
+        let acts = |lab: &mut Lab| {
+            // A manager without news writes only when its file is a beat old.
+            let decides = (0..2).any(|_| {
+                lab.now += BEAT;
+                !lab.manager.round(lab.now, &lab.files, &lab.around).is_empty()
+            });
+            let mut agent = crate::Agent::new("hp2", LEASE, Default::default());
+            let outputs = agent.round(lab.now, &lab.files, &Default::default(), 0);
+            [decides, !outputs.is_empty()]
+        };
+        assert_eq!(acts(&mut lab), [true, true]);
+
+        let newer = lab.files.text(&path).replacen('{', r#"{"format_version":2,"#, 1);
+        lab.write(&path, &newer);
+
+        assert_eq!(acts(&mut lab), [false, false], "{path}");
+        assert_eq!(lab.files.newer().map(|newer| newer.file).collect::<Vec<_>>(), [path]);
+    }
+}
