@@ -62,7 +62,8 @@ async fn thirty_two_of_ours_form_a_quorate_ring_and_survive_kills() -> anyhow::R
 
 #[tokio::test]
 #[ignore = "long: 48 processes for some minutes"]
-async fn long_sixteen_of_ours_and_sixteen_of_theirs_form_a_quorate_ring_and_survive_kills() -> anyhow::Result<()> {
+async fn long_sixteen_of_ours_and_sixteen_of_theirs_form_a_quorate_ring_and_survive_kills()
+-> anyhow::Result<()> {
     let kinds: Vec<Kind> = (0..NODES).map(|index| if index % 2 == 0 { Quorate } else { Corosync }).collect();
     let Some(ring) = Ring::new(&kinds, Timers::PATIENT.over(Knet))? else { return Ok(()) };
     lives(ring).await
