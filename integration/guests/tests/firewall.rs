@@ -128,6 +128,12 @@ async fn a_running_vm_does_not_migrate_to_a_node_that_would_not_filter_it() {
     run_ok(target, "pve-firewall", &["start"]).await;
     done(source, &migrate).await;
     assert!(run_ok(target, "nft", &["list", "ruleset"]).await.contains("tap100i0"));
+
+    // A backup does not shut down a VM that could not start again.
+    run_ok(target, "pve-firewall", &["stop"]).await;
+    let said = run(target, "vzdump", &["100", "--mode", "stop"]).await;
+    assert!(!said.ok && said.err.contains("the firewall is stopped on this node"), "{said:?}");
+    assert_eq!(status(target, "100").await, "running");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,4 +189,9 @@ async fn a_clone_and_a_restored_vm_keep_the_firewall_file() {
     for path in ["firewall/101.fw", "firewall/102.fw"] {
         assert_eq!(cli::done(node, &["cfg", "get", path]).await, "[OPTIONS]\nenable: 1 # caf\u{fffd}\n");
     }
+
+    // The next guest with this VMID must not inherit the rules.
+    done(node, &["destroy", "101"]).await;
+    let listed = cli::done(node, &["cfg", "ls", "firewall"]).await;
+    assert!(!listed.contains("101.fw") && listed.contains("102.fw"), "{listed}");
 }

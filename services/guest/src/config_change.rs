@@ -263,7 +263,8 @@ impl Guests {
         self.check_removable(vmid, &volumes).await?;
         // First the configuration: a guest without disks could not be told from one whose disks are lost.
         let delete = Delete { path: self.file_of(read.kind, vmid), expected_version: Some(read.version) };
-        self.tree.transact(vec![Operation::Delete(delete)]).await?;
+        let rules = crate::firewall::delete_rules(self, vmid).await?;
+        self.tree.transact([Operation::Delete(delete)].into_iter().chain(rules).collect()).await?;
         self.changed(vmid);
         let (freed, reasons) = self.free_and_report(&volumes).await;
         self.tree.log(INFO, format!("guest {vmid} was removed")).await;

@@ -11,7 +11,10 @@ use quorate_daemon::{
     client::{daemon_channel, deadline},
     status,
 };
-use quorate_proto::firewall::v1::{CheckGuestRequest, firewall_service_client::FirewallServiceClient};
+use quorate_proto::{
+    config::v1::transact_operation::{Delete, Operation},
+    firewall::v1::{CheckGuestRequest, firewall_service_client::FirewallServiceClient},
+};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
@@ -72,6 +75,12 @@ pub(crate) async fn give_rules(guests: &Guests, vmid: Vmid, content: &[u8]) -> R
     Ok(())
 }
 
+/// The operation that deletes a guest's firewall file, which the next guest with that VMID must not inherit.
+pub(crate) async fn delete_rules(guests: &Guests, vmid: Vmid) -> Result<Option<Operation>, Error> {
+    let file = guests.tree.read_newest(&path(vmid)).await?;
+    Ok(file.map(|file| Operation::Delete(Delete { path: path(vmid), expected_version: Some(file.version) })))
+}
+
 fn path(vmid: Vmid) -> String {
     format!("firewall/{vmid}.fw")
 }
@@ -88,7 +97,13 @@ async fn ask(guests: &Guests, request: CheckGuestRequest) -> Result<(), Status> 
     let until = Instant::now() + RETRY_FOR;
     loop {
         match filterd.check_guest(deadline(request.clone(), CALL)).await {
-            Err(status) if status.code() == Code::Unavailable && Instant::now() < until => sleep(PAUSE).await,
+            // During an upgrade, a filterd without this call may not have been restarted yet.
+            Err(status)
+                if matches!(status.code(), Code::Unavailable | Code::Unimplemented)
+                    && Instant::now() < until =>
+            {
+                sleep(PAUSE).await
+            }
             answer => return answer.map(drop),
         }
     }

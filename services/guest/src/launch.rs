@@ -104,6 +104,15 @@ pub(crate) async fn launch(guests: &Arc<Guests>, what: Launch<'_>) -> Result<Arc
     }
 }
 
+/// Fails if the disks or the firewall of a running VM would keep it from starting again.
+pub(crate) async fn check_restart(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    guests.check_startable(vmid, config).await?;
+    let mut next = config.clone();
+    next.apply_pending();
+    disks(guests, &next).await?;
+    crate::firewall::check(guests, guest_core::Kind::Machine, vmid, config).await
+}
+
 /// Makes an empty directory for this user alone.
 pub(crate) fn prepare(directory: &Path) -> Result<(), Error> {
     if directory.exists() {

@@ -321,7 +321,7 @@ impl Guests {
     async fn proof(&self, vmid: Vmid, id: &str) -> Result<Option<Operation>, Error> {
         let path = Record::path(vmid.get());
         let Some(file) = self.tree.read(&path).await? else { return Ok(None) };
-        let newer = |error: quorate_state::Newer| mismatch(vmid, &error.to_string());
+        let newer = |error: quorate_state::Newer| mismatch(vmid, error.to_string());
         let record =
             Record::of_guest(vmid.get(), &file.content).map_err(newer)?.filter(|record| record.id == id);
         Ok(record.map(|record| {

@@ -139,7 +139,7 @@ async fn write(
     // Last of all: nothing may keep a guest from going on that was switched off for this.
     let machine = match guests.machine(vmid) {
         Some(machine) if request.mode() == BackupMode::Stop => {
-            guests.check_startable(vmid, config).await?;
+            crate::launch::check_restart(guests, vmid, config).await?;
             Some(start_anew(guests, task, &machine, request).await?)
         }
         other => other,

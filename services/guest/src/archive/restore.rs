@@ -84,6 +84,10 @@ pub(crate) async fn restore(
     let made = async {
         let replaced = replaced_volumes(guests, vmid, reserved.old.as_ref(), &archived).await?;
         let volumes = fill(guests, task, request, reader, &archived, &mut undo).await?;
+        // While the guest is still locked, so that it can never start without its rules.
+        if let Some(rules) = header.file(FIREWALL) {
+            crate::firewall::give_rules(guests, vmid, rules).await?;
+        }
         finish(guests, task, request, &archived, reserved, &volumes, &replaced).await
     };
     let made = made.await;
@@ -93,9 +97,6 @@ pub(crate) async fn restore(
             Error::Copy { source, .. } if !matches!(source, CopyError::Disk(..)) => unusable(source),
             other => other,
         });
-    }
-    if let Some(rules) = header.file(FIREWALL) {
-        crate::firewall::give_rules(guests, vmid, rules).await?;
     }
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     guests.tree.log(INFO, format!("guest {vmid} was made from {name}")).await;
