@@ -49,8 +49,8 @@ test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, th
 	$(MAKE) interop INTEROP_ROUNDS=100
 	integration/compat/build-release
 	$(CARGO) test $(FLAGS) --exclude kernel-tests --tests -- --ignored --test-threads 1 long_
-	$(MAKE) package
-	integration/systemd/run-tests $(TARGET_DIR)/quorate_*.deb
+	$(MAKE) release
+	integration/systemd/run-tests "$$(scripts/package)"
 	$(MAKE) bench
 
 # workspace-features makes these the artifacts that the tests use as well.

@@ -1,5 +1,7 @@
 //! Many calls of every method over one connection: none fails in transport, and no daemon grows.
 
+#![allow(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
+
 use std::{
     collections::BTreeMap,
     error::Error as _,

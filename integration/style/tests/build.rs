@@ -100,7 +100,7 @@ fn no_unit_test_is_in_a_target_whose_tests_are_turned_off() {
             let Some(path) = file.path.strip_prefix(&format!("{directory}/src/")) else { continue };
             let is_off =
                 if path.starts_with("bin/") || path == "main.rs" { bins_are_off } else { lib_is_off };
-            if is_off && file.text.contains("#[cfg(test)]") {
+            if is_off && file.text.lines().any(|line| line.trim() == "#[cfg(test)]") {
                 never_run.push(&file.path);
             }
         }

@@ -72,13 +72,11 @@ impl Abort {
     }
 
     /// A request body that fails on abort, so that the daemon never takes a cut-off request for a complete one.
-    #[must_use]
     pub fn request(&self, body: Body, watchdog: Option<Watchdog>) -> Body {
         Body::new(self.wrap(body, None, watchdog, None))
     }
 
     /// A response body that ends with the status of the abort. It holds `running` until it is dropped.
-    #[must_use]
     pub fn response(&self, body: Body, watchdog: Option<Watchdog>, running: Option<RunningCall>) -> Body {
         Body::new(self.wrap(body, Some(MessageBoundary::default()), watchdog, running))
     }

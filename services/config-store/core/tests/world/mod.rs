@@ -3,7 +3,8 @@
 //!
 //! What must hold at any time is checked in `checks.rs` as it happens.
 
-#![allow(dead_code, unreachable_pub, reason = "shared by several test programs, each of which uses a part")]
+#![allow(dead_code, unreachable_pub, reason = "each test uses a part")]
+#![allow(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 
 mod chance;
 mod checks;
