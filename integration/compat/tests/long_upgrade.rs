@@ -8,7 +8,7 @@ use compat_tests::{
     nodes::{self, ok, until_prints},
     release::{Release, current_programs},
 };
-use guest_tests::{counted, counts_in, create, has_qemu, pid, printed, status_is};
+use guest_tests::{counted, counts_in, create, has_qemu, pid, printed, qm, status_is};
 use playground::{Node, Setup};
 
 /// A running counter guest. A restart would begin its count again.
@@ -56,7 +56,7 @@ impl Guest {
 }
 
 /// Restarts a node's daemons from the current programs, as the package does: guests and their guards keep running.
-async fn upgrade(lab: &Lab, number: usize, writers: &mut [Writer], guests: [&Guest; 2]) {
+async fn upgrade(lab: &Lab, number: usize, writers: &mut [Writer], guests: [&Guest; 3]) {
     let node = lab.node(number).with_bin_dir(&current_programs());
     println!("upgrading {}", node.name());
     node.stop().await.expect("the daemons stop");
@@ -92,22 +92,24 @@ async fn a_released_cluster_is_upgraded_node_by_node_without_losing_a_write_or_r
         ok(first, "ha-manager add vm:100").await;
         create(second, "101", &[]).await;
         ok(second, "qm start 101").await;
-        let (mut managed, mut plain) = (Guest::on(first, "100").await, Guest::on(second, "101").await);
+        create(third, "102", &[]).await;
+        ok(third, "ha-manager add vm:102").await;
+        let (managed, mut plain) = (Guest::on(first, "100").await, Guest::on(second, "101").await);
+        let mut drained = Guest::on(third, "102").await;
         // The old client writes through the first node to be upgraded, the current client through the last.
         let mut writers =
             [Writer::start(first, "old"), Writer::start(&third.with_bin_dir(&current_programs()), "new")];
 
-        upgrade(&lab, 1, &mut writers, [&managed, &plain]).await;
-        // From an old node to a new one, and back.
+        upgrade(&lab, 1, &mut writers, [&managed, &plain, &drained]).await;
+        // From an old node to a new one. The way back is closed: an old node may not know the VM's hardware.
         plain.migrate(first).await;
-        plain.migrate(second).await;
-        upgrade(&lab, 2, &mut writers, [&managed, &plain]).await;
-        // The same under HA.
-        managed.migrate(third).await;
-        until_prints(third, "ha-manager status", "service vm:100 (hp3, started)").await;
-        managed.migrate(second).await;
-        until_prints(second, "ha-manager status", "service vm:100 (hp2, started)").await;
-        upgrade(&lab, 3, &mut writers, [&managed, &plain]).await;
+        let said = qm(first, &["migrate", "101", "hp2", "--online"]).await;
+        assert!(!said.ok && said.err.contains("upgrade it first"), "{said:?}");
+        upgrade(&lab, 2, &mut writers, [&managed, &plain, &drained]).await;
+        // From an old node to a new one under HA.
+        drained.migrate(second).await;
+        until_prints(second, "ha-manager status", "service vm:102 (hp2, started)").await;
+        upgrade(&lab, 3, &mut writers, [&managed, &plain, &drained]).await;
         plain.migrate(third).await;
 
         let [old, new] = writers;
