@@ -118,6 +118,11 @@ impl Guests {
         }
         let users = self.users().await?;
         volumes.iter().try_for_each(|volume| users.check(volume, Some(vmid)))?;
+        for volume in volumes {
+            let storage = self.storage(volume.storage()).await.map_err(|error| with_remedy(error, volume))?;
+            let volume = volume.clone();
+            blocking(move || folder_exists(&storage.directory, &volume)).await?;
+        }
         self.check_no_overlays(volumes).await
     }
 
@@ -275,13 +280,34 @@ fn check_no_overlays(storage: &Online, volumes: &BTreeSet<VolumeId>) -> Result<(
     Ok(())
 }
 
+/// Adds to a storage's error how to delete a guest whose storage is gone for good.
+fn with_remedy(error: Error, volume: &VolumeId) -> Error {
+    let (name, cause) = match error {
+        Error::StorageUnknown(name) => (name, "it is not in storage.cfg".to_owned()),
+        Error::StorageUnusable { name, reason } => (name, reason),
+        other => return other,
+    };
+    let remedy =
+        format!("if it is gone for good, remove the lines with {volume} from the guest's configuration");
+    Error::StorageUnusable { name, reason: format!("{cause}; {remedy}") }
+}
+
+/// Whether the directory of a volume exists. One that links out of the storage is an error.
+fn folder_exists(storage: &Path, volume: &VolumeId) -> Result<bool, Error> {
+    let path = storage.join(volume.relative_path());
+    match confinement::check_folder(storage, path.parent().unwrap_or(storage)) {
+        Ok(()) => Ok(true),
+        Err(Fault::Missing) => Ok(false),
+        Err(fault) => Err(fault.about(volume)),
+    }
+}
+
 fn remove_file(storage: &Path, volume: &VolumeId) -> Result<bool, Error> {
+    if !folder_exists(storage, volume)? {
+        return Ok(false);
+    }
     let path = storage.join(volume.relative_path());
     let folder = path.parent().unwrap_or(storage);
-    match confinement::check_folder(storage, folder) {
-        Err(Fault::Missing) => return Ok(false),
-        checked => checked.map_err(|fault| fault.about(volume))?,
-    }
     let mut removed = fs::remove_file(&path);
     let is_denied = removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
     if is_denied && volume.is_base() {

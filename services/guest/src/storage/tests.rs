@@ -145,6 +145,18 @@ async fn destroy_deletes_every_volume_that_the_guest_owns_and_no_other() {
 }
 
 #[tokio::test]
+async fn destroy_keeps_the_guest_if_a_volume_is_out_of_reach() {
+    let node = Node::new();
+    node.configure("hp1", 100, "scsi0: gone:100/a.raw\n");
+    assert_fails(node.destroy(100).await, "STORAGE_UNUSABLE", "remove the lines with gone:100/a.raw");
+
+    symlink(node.root.path(), node.image("100")).unwrap();
+    node.configure("hp1", 100, "scsi0: local:100/a.raw\n");
+    assert_fails(node.destroy(100).await, "IMAGE_UNSAFE", "outside the storage");
+    assert!(node.configd.text("nodes/hp1/qemu-server/100.conf").is_some());
+}
+
+#[tokio::test]
 async fn destroy_fails_if_a_volume_could_not_be_deleted() {
     let node = Node::new();
     fs::create_dir(node.image("100/a.raw")).unwrap();
