@@ -13,7 +13,7 @@ use crate::{
     auth::{Caller, PresentedToken},
     remote,
     roster::Roster,
-    token::{JoinToken, TokenRecord},
+    token::{JoinToken, RecordError, TokenRecord},
     tree::Tree,
     web::{
         origin::{self, Origin},
@@ -102,7 +102,11 @@ impl Identifier {
         let file = self.tree.read(&token.id.path()).await?;
         let Some(file) = file else { return Err(self.unknown(&token, &id).await) };
         let record = TokenRecord::from_json(&file.content).map_err(|error| {
-            status::error(Code::DataLoss, "TOKEN_RECORD_DAMAGED", error.to_string(), [("token_id", &id)])
+            let (code, reason) = match error {
+                RecordError::Invalid(_) => (Code::DataLoss, "TOKEN_RECORD_DAMAGED"),
+                RecordError::Newer(_) => (Code::FailedPrecondition, quorate_state::REASON_NEWER),
+            };
+            status::error(code, reason, error.to_string(), [("token_id", &id)])
         })?;
         if !record.belongs_to(&token) {
             return Err(self.unknown(&token, &id).await);

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use guest_core::storage::{StorageConfig, StorageError};
+use guest_core::{
+    references::{self, Target},
+    storage::{StorageConfig, StorageError},
+};
 use quorate_proto::config::v1::EntryKind;
 use tonic::Status;
 
@@ -11,10 +14,6 @@ use super::super::ThisNode;
 use crate::refusal::Checks;
 
 const STORAGE_CFG: &str = "storage.cfg";
-/// Keys of disks in the configurations of machines and containers; a number follows. Sources: qm.conf(5), pct.conf(5).
-const DISKS: [&str; 8] = ["ide", "sata", "scsi", "virtio", "efidisk", "tpmstate", "unused", "mp"];
-/// The same, without a number.
-const SINGLE_DISKS: [&str; 2] = ["rootfs", "vmstate"];
 
 /// Notes guests of this node with disks on shared storages, unless `force`; gives warnings.
 ///
@@ -64,10 +63,9 @@ async fn guests(node: &ThisNode, shared: &BTreeSet<String>) -> Result<Vec<String
             let name = entry.path.rsplit('/').next().unwrap_or_default();
             let Some(vmid) = name.strip_suffix(".conf") else { continue };
             let Some(file) = node.tree.read(&entry.path).await? else { continue };
-            let text = file.text();
-            let on: BTreeSet<&str> = storages_of(&text).filter(|storage| shared.contains(*storage)).collect();
+            let on: Vec<String> = storages_of(&file.content).intersection(shared).cloned().collect();
             if !on.is_empty() {
-                found.push(format!("{vmid} ({})", on.into_iter().collect::<Vec<_>>().join(", ")));
+                found.push(format!("{vmid} ({})", on.join(", ")));
             }
         }
     }
@@ -82,18 +80,9 @@ fn shared(storage_cfg: &[u8], node: &str) -> Result<BTreeSet<String>, StorageErr
 }
 
 /// The storages on which a guest has disks, those of its snapshots included. Images of CDs belong to nobody.
-fn storages_of(config: &str) -> impl Iterator<Item = &str> {
-    config.lines().filter_map(|line| {
-        let (key, value) = line.split_once(':')?;
-        let is_disk = SINGLE_DISKS.contains(&key)
-            || DISKS.contains(&key.trim_end_matches(|c: char| c.is_ascii_digit()));
-        let mut options = value.trim().split(',');
-        let volume = options.next()?;
-        let volume = volume.strip_prefix("file=").or(volume.strip_prefix("volume=")).unwrap_or(volume);
-        let is_cd = options.any(|option| option == "media=cdrom");
-        let (storage, _) = volume.split_once(':')?;
-        (is_disk && !is_cd).then_some(storage)
-    })
+fn storages_of(config: &[u8]) -> BTreeSet<String> {
+    let disks = references::in_file(config).into_iter().filter(|reference| reference.target != Target::Iso);
+    disks.filter_map(|disk| disk.storage().map(str::to_owned)).collect()
 }
 
 #[cfg(test)]
@@ -115,15 +104,16 @@ mod tests {
     fn disks_are_found_and_images_of_cds_are_not() {
         let machine = "name: web\nscsi0: nas:100/vm-100-disk-0.qcow2,size=8G\nide2: isos:iso/debian.iso,media=cdrom\n\
                        net0: virtio=aa:bb,bridge=vmbr0\n[before]\nvmstate: state:vm-100-state\nvirtio1: file=old:100/a.raw\n";
-        assert_eq!(storages_of(machine).collect::<Vec<_>>(), ["nas", "state", "old"]);
+        assert_eq!(Vec::from_iter(storages_of(machine.as_bytes())), ["nas", "old", "state"]);
+        assert_eq!(Vec::from_iter(storages_of(b"scsi0: size=32G,file=nfs:100/a.raw\r\n")), ["nfs"]);
         let container = "rootfs: nas:subvol-101-disk-0,size=8G\nmp0: volume=san:101/b.raw,mp=/data\nmp1: /mnt/host,mp=/x\n";
-        assert_eq!(storages_of(container).collect::<Vec<_>>(), ["nas", "san"]);
+        assert_eq!(Vec::from_iter(storages_of(container.as_bytes())), ["nas", "san"]);
     }
 
     proptest! {
         #[test]
         fn no_text_makes_the_reader_panic(text in "([a-z0-9]{0,5}[:=,]? ?){0,9}\n\\PC{0,30}") {
-            let _ = storages_of(&text).count();
+            let _ = storages_of(text.as_bytes());
         }
     }
 }
