@@ -135,7 +135,8 @@ fn confirm(missing: Vec<String>) -> Result<(), Error> {
     }
     let names = missing.join(", ");
     let line = ask(&format!(
-        "These nodes are missing: {names}. {WARNING}.\nIf they are certainly off, type their names: "
+        "These nodes are missing: {names}. {WARNING}.\nA node that was just upgraded or restarted its daemons \
+         may run its HA guests for ten minutes without quorum.\nIf they are certainly off, type their names: "
     ))?;
     if is_same(&missing, &line) { Ok(()) } else { Err(Error::NotConfirmed) }
 }
