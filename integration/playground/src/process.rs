@@ -103,8 +103,12 @@ fn is_of_node(command: &[u8], root: &Path) -> bool {
     let is_guest = name.is_some_and(|name| name.starts_with(b"qemu-system"));
     // A guest's control socket lies below the root.
     let socket = [b"unix:", root.as_os_str().as_encoded_bytes(), b"/run/"].concat();
+    // So does the socket of the qemu-nbd that serves a disk for a backup or restore.
+    let is_nbd = name.is_some_and(|name| name == b"qemu-nbd");
     words.any(|word| {
-        is_ours && word == root.as_os_str().as_encoded_bytes() || is_guest && word.starts_with(&socket)
+        is_ours && word == root.as_os_str().as_encoded_bytes()
+            || is_guest && word.starts_with(&socket)
+            || is_nbd && word.starts_with(&socket[b"unix:".len()..])
     })
 }
 
@@ -167,6 +171,8 @@ mod tests {
         let is_hp1 = |line: &str| is_of_node(line.replace(' ', "\0").as_bytes(), Path::new("/tmp/q/hp1"));
         assert!(is_hp1("/bin/quorate-node --root /tmp/q/hp1 --bin-dir /bin"));
         assert!(is_hp1("membershipd --root /tmp/q/hp1"));
+        assert!(is_hp1("qemu-nbd -f raw -k /tmp/q/hp1/run/quorate/100-scsi0.sock /a.raw"));
+        assert!(!is_hp1("qemu-nbd -f raw -k /tmp/q/hp10/run/quorate/100-scsi0.sock /a.raw"));
         assert!(is_hp1("pmxcfs --local --root /tmp/q/hp1"));
         assert!(is_hp1("ip netns exec quorate-1-hp1 /bin/quorate-node --root /tmp/q/hp1"));
         assert!(is_hp1("qemu-system-x86_64 -qmp unix:/tmp/q/hp1/run/quorate/guests/100/qmp.sock,server=on"));
