@@ -1,4 +1,4 @@
-//! Deterministic simulator of whole clusters: all protocol cores, one clock, one seed.
+//! Deterministic simulator of whole clusters: the ring, quorum and config store cores, one clock, one seed.
 //!
 //! A node is a machine with three daemons and a disk each: membershipd (`membership-core`, the ring
 //! with everything on it), quorumd (`quorum-core`) and configd (`config-store-core`). The daemons here are thin: they
