@@ -1,16 +1,16 @@
 //! The spellings of older `pvecm`s, rewritten into those that clap understands.
 //!
 //! Three differences: a long option may start with one dash (`-votes 1`), words in it may be joined by `_` or `-`
-//! (`--ring0_addr`, `--ring0-addr`), and a flag may carry a boolean (`--force 0`). Source: spec 1 and 2.
+//! (`--ring0_addr`, `--ring0-addr`), and a flag may carry a boolean (`--force 0`). Source: pvecm(1).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::{OsStr, OsString},
 };
 
-/// What switches a flag on. Source: spec 1.
+/// What switches a flag on. As in Proxmox VE.
 const ON: [&str; 4] = ["1", "yes", "on", "true"];
-/// What leaves a flag off. Source: spec 1.
+/// What leaves a flag off. As in Proxmox VE.
 const OFF: [&str; 4] = ["0", "no", "off", "false"];
 
 /// What clap lets follow a long option.

@@ -1,4 +1,4 @@
-//! Exit statuses. Source: spec 1.
+//! Exit statuses.
 //!
 //! `status` answers a question by its status: 0 quorate, 2 not quorate, 1 unknown; so does
 //! `netcheck` and `doctor`: 0 fit, 2 unfit. `nodes` and `expected` know 0

@@ -21,7 +21,7 @@
 //! - `firewall/`: `pve-firewall`
 //! - `archive/`: `vzdump` and `qmrestore`
 //!
-//! Source: the `pvecm` specification (sections cited as "spec 4.6" in the files below).
+//! Source: pvecm(1) of Proxmox VE.
 
 pub mod archive;
 pub mod args;

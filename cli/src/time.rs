@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::{Timestamp, ZonedDateTime, tz::TimeZone};
 
-/// `Sat Mar  7 09:15:02 2026`: the form of C's `ctime`, without its newline. Source: spec 4.6.
+/// `Sat Mar  7 09:15:02 2026`: the form of C's `ctime`, without its newline.
 #[must_use]
 pub fn ctime(time: &ZonedDateTime) -> String {
     time.strftime("%a %b %e %H:%M:%S %Y").to_string()

@@ -110,7 +110,7 @@ pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<
     Ok(Exit::Success)
 }
 
-/// The lines of the original. Source: guests specification, section 7.
+/// The lines that Proxmox VE's `ha-manager status` prints.
 fn text(status: &Status, verbose: bool, zone: &TimeZone) -> String {
     let when = |time: Option<jiff::Timestamp>| {
         time.map_or_else(|| "never".to_owned(), |time| time::ctime(&time.to_zoned_datetime(zone.clone())))

@@ -190,7 +190,7 @@ pub(super) async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, 
     Ok(Exit::Success)
 }
 
-/// The columns of the original. Source: spec 3.2.
+/// The columns of Proxmox VE's `pct list`.
 fn table(containers: &[list::Machine]) -> String {
     if containers.is_empty() {
         return String::new();

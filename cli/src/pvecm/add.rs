@@ -1,5 +1,5 @@
-//! `pvecm add`: make this node a member of an existing cluster. Source: spec 4.2, with a token in place of the
-//! password.
+//! `pvecm add`: make this node a member of an existing cluster. Source: pvecm(1), with a token in place of
+//! the password.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -184,7 +184,7 @@ fn checked(args: &Args) -> Result<(Links, String), Error> {
     }
 }
 
-/// 32 hex pairs joined by colons, in lower case. Source: spec 1, formats.
+/// 32 hex pairs joined by colons, in lower case.
 fn checked_fingerprint(text: &str) -> Result<String, String> {
     let pairs: Vec<&str> = text.split(':').collect();
     let is_pair = |pair: &&str| pair.len() == 2 && pair.bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -1,4 +1,4 @@
-//! `pvecm apiver`: the version of the join protocol. Source: spec 4.14.
+//! `pvecm apiver`: the version of the join protocol. Source: pvecm(1).
 
 use crate::{error::Error, exit::Exit, output::Output};
 

@@ -1,4 +1,4 @@
-//! `pvecm create`: make this node the first of a new cluster. Source: spec 4.1.
+//! `pvecm create`: make this node the first of a new cluster. Source: pvecm(1).
 
 use std::time::Duration;
 

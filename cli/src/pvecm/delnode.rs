@@ -1,4 +1,4 @@
-//! `pvecm delnode`: remove a node that is off for good. Source: spec 4.5.
+//! `pvecm delnode`: remove a node that is off for good. Source: pvecm(1).
 
 use clap::ArgAction;
 use quorate_proto::gateway::v1::RemoveNodeRequest;

@@ -1,4 +1,4 @@
-//! `pvecm expected`: override the expected votes at run time. Source: spec 4.8.
+//! `pvecm expected`: override the expected votes at run time. Source: pvecm(1).
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! `pvecm help`: the same text as `--help`. Source: spec 1.
+//! `pvecm help`: the same text as `--help`.
 
 use clap::CommandFactory as _;
 

@@ -1,4 +1,4 @@
-//! `pvecm keygen`: a new key for the ring, in a file. Source: spec 4.9.
+//! `pvecm keygen`: a new key for the ring, in a file. Source: pvecm(1).
 //!
 //! Works on this machine alone and calls nobody: a key is made before there is a cluster.
 
@@ -13,7 +13,7 @@ use rand::RngCore as _;
 
 use crate::{error::Error, exit::Exit};
 
-/// Bytes of a key. Source: spec 4.9, today's default.
+/// Bytes of a key: the default of corosync-keygen(8) in corosync 3.
 const KEY_BYTES: usize = 256;
 /// Only its owner reads it, and nobody writes it.
 const MODE: u32 = 0o400;

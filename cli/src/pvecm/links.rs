@@ -1,7 +1,7 @@
 //! The addresses of a node's links, in the options of both eras.
 //!
 //! `--link0` to `--link7` are today's; `--ring0_addr`, `--ring1_addr`, `--bindnet0_addr`, `--bindnet1_addr` and
-//! `--rrp_mode` are corosync 2's. Source: spec 2.
+//! `--rrp_mode` are corosync 2's.
 
 use std::{net::IpAddr, str::FromStr};
 
@@ -219,7 +219,7 @@ impl LegacyOptions {
         self.bindnet0.is_some() || self.bindnet1.is_some() || self.rrp_mode.is_some()
     }
 
-    /// The rules for two rings, numbered as in spec 2.
+    /// Validates the corosync 2 options for two rings.
     fn check(&self, rings: [Option<&Address>; 2], problems: &mut Vec<String>, notes: &mut Vec<String>) {
         // 1. bindnet1 belongs to ring 1.
         if self.bindnet1.is_some() && rings[1].is_none() {

@@ -1,4 +1,4 @@
-//! `pvecm nodes`: the members with their votes and names. Source: spec 4.7.
+//! `pvecm nodes`: the members with their votes and names. Source: pvecm(1).
 
 use quorate_proto::gateway::v1::GetClusterRequest;
 

@@ -51,7 +51,7 @@ fn normalised(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     Options::of(&command).normalise(arguments)
 }
 
-/// How this command says that it failed. Source: spec 1.
+/// How this command says that it failed.
 fn exit_on_failure(command: &Command) -> Exit {
     match command {
         Command::Status(_) | Command::Nodes(_) | Command::Expected(_) => Exit::EngineFailed,

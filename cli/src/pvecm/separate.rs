@@ -1,4 +1,5 @@
-//! `pvecm separate`: this node leaves its cluster and goes on alone. Source: spec 5.2.
+//! `pvecm separate`: this node leaves its cluster and goes on alone. Source: pvecm(1),
+//! "Separate a Node Without Reinstalling".
 
 use std::{path::PathBuf, time::Duration};
 

@@ -1,4 +1,4 @@
-//! `pvecm status`: the cluster, its votes and its members. Source: spec 4.6.
+//! `pvecm status`: the cluster, its votes and its members. Source: pvecm(1).
 //!
 //! The text is byte for byte what the original prints, for the parsers that read it. What the original does not
 //! have (since when, who is missing) is in JSON; how fast a loss is noticed also in a note, on a terminal.

@@ -1,4 +1,5 @@
-//! `pvecm updatecerts`: this node's certificate and what else it publishes, brought up to date. Source: spec 4.10.
+//! `pvecm updatecerts`: this node's certificate and what else it publishes, brought up to date. Source:
+//! pvecm(1).
 
 use clap::ArgAction;
 use quorate_proto::gateway::v1::UpdateCertificatesRequest;

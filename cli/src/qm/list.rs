@@ -82,7 +82,7 @@ pub(crate) async fn all(kind: GuestType, client: &Client) -> Result<Vec<Machine>
     Ok(guests.into_iter().filter(|guest| guest.r#type() == kind).map(Machine::from).collect())
 }
 
-/// The columns of the original. Source: spec 3.1.
+/// The columns of Proxmox VE's `qm list`.
 fn table(machines: &[Machine]) -> String {
     if machines.is_empty() {
         return String::new();

@@ -1,4 +1,4 @@
-//! Every line of the document that Quorate follows, and what proves it.
+//! Every requirement in the Cluster Manager chapter of the Proxmox VE guide, and what proves it.
 //!
 //! `table.md` has a row for each of the lines 1 to [`LINES`]; its head says how a row is written. The test in `tests/`
 //! reads it and looks whether each proof is there: a test in the sources that is not ignored, a section of a document
@@ -25,5 +25,5 @@ pub use proof::{Proof, ProofError};
 pub use rust::{Found, find_test};
 pub use table::{Row, Table, TableError};
 
-/// How many lines the document has.
+/// How many lines of the Cluster Manager chapter state a requirement.
 pub const LINES: u16 = 241;

@@ -1,14 +1,14 @@
-//! The table: one row per line of the document.
+//! The table: one row per requirement in Proxmox VE's Cluster Manager chapter.
 
 use crate::proof::{Proof, ProofError};
 
-/// One line of the document, and what proves it.
+/// One requirement of the chapter, and what proves it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
     /// The line's number, from 1.
     pub number: u16,
     /// What it is: `B` behaviour, `C` command, `O` output, `F` file, `N` network, `W` warning, `P` procedure,
-    /// `X` a mistake of the document; several are joined by `/`.
+    /// `X` an error in the chapter; several are joined by `/`.
     pub kind: String,
     /// What it asks for.
     pub asks: String,

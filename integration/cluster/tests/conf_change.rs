@@ -122,8 +122,8 @@ fn activate(at: &Path) -> String {
     String::from_utf8_lossy(&mv.expect("there is mv").stderr).into_owned()
 }
 
-/// The document's way to edit the file, with what may go wrong on it: a forgotten version, a name that nobody knows, and a node
-/// that is left without quorum.
+/// The procedure in pvecm(1) for editing the file, with what may go wrong on it: a forgotten version, a name
+/// that nobody knows, and a node that is left without quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_file_is_edited_as_the_document_walks_through_it_and_every_slip_has_its_way_out() {
     if !mount::possible() {

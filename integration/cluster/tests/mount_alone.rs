@@ -1,5 +1,4 @@
-//! `/etc/pve` of a node that is in no cluster: what programs may rely on. The numbers are those of the acceptance tests
-//! in the pmxcfs specification, section 14.
+//! `/etc/pve` of a node that is in no cluster: what programs may rely on.
 //!
 //! Needs root and /dev/fuse; says so and passes where they are missing.
 
@@ -64,7 +63,6 @@ subprocess.run(sys.argv[2:], stdin=terminal, timeout=60, check=True)
     shell(at, &format!("TERM=vt100 python3 -c '{TYPIST}' '{keys}' nano --ignorercfiles --locking {file}"));
 }
 
-/// Numbers 1 and 2.
 #[tokio::test(flavor = "multi_thread")]
 async fn modes_and_owners_follow_from_the_path() {
     let Some((_lab, at)) = alone().await else { return };
@@ -141,7 +139,6 @@ async fn what_pmxcfs_does_not_have_is_refused() {
     assert_eq!(errno(File::options().write(true).open(&at)), Some(Errno::EISDIR));
 }
 
-/// Number 7.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mebibyte_fits_and_one_more_byte_changes_nothing() {
     let Some((_lab, at)) = alone().await else { return };
@@ -159,7 +156,6 @@ async fn a_mebibyte_fits_and_one_more_byte_changes_nothing() {
     assert_eq!(fs::read(&path).expect("readable"), whole);
 }
 
-/// Number 6, and the rest of the rules of rename.
 #[tokio::test(flavor = "multi_thread")]
 async fn rename_keeps_its_rules() {
     let Some((_lab, at)) = alone().await else { return };
@@ -329,7 +325,7 @@ async fn times_locks_and_debug_messages_are_set_through_grpc_too() {
     }
 }
 
-/// The part of number 8 that needs no waiting.
+/// The part of the lock protocol that needs no waiting.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_below_priv_lock_is_a_lock() {
     let Some((_lab, at)) = alone().await else { return };

@@ -1,5 +1,4 @@
-//! `/etc/pve` of three nodes: what one writes, the others see; who may write; who wins. The numbers are those of the
-//! acceptance tests in the pmxcfs specification, section 14.
+//! `/etc/pve` of three nodes: what one writes, the others see; who may write; who wins.
 //!
 //! Needs root and /dev/fuse; says so and passes where they are missing.
 
@@ -194,7 +193,6 @@ async fn who_joins_sees_the_clusters_tree_and_no_longer_its_own() {
     mount::has(&member.join("both"), "from the new one").await;
 }
 
-/// Number 4.
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_nodes_that_make_one_guest_one_wins() {
     let Some((_lab, at)) = three().await else { return };
@@ -228,7 +226,6 @@ fn owner(at: &Path) -> Option<String> {
     list["ids"]["100"]["node"].as_str().map(str::to_owned)
 }
 
-/// Number 5.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_guest_moves_between_nodes_and_is_never_gone() {
     let Some((lab, at)) = three().await else { return };
@@ -269,7 +266,7 @@ async fn a_guest_moves_between_nodes_and_is_never_gone() {
     lab.settled(&lab.all()).await;
 }
 
-/// Number 8, by the real clock: two minutes, mostly idle.
+/// Runs on the real clock: two minutes, mostly idle.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_is_broken_after_two_minutes_unless_its_holder_refreshes_it() {
     const LIFETIME: Duration = Duration::from_secs(120);
@@ -309,7 +306,6 @@ async fn a_lock_is_broken_after_two_minutes_unless_its_holder_refreshes_it() {
     assert!(touch(holder.join(LEFT), SystemTime::now()).is_some(), "the old one has lost it");
 }
 
-/// Numbers 1, 2 and 3.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_quorum_all_can_be_read_and_nothing_written() {
     let Some((lab, at)) = three().await else { return };
@@ -369,7 +365,7 @@ async fn what_was_closed_survives_the_writer() {
     }
 }
 
-/// Number 12, as far as the file's rules go.
+/// Covers only the rules for the file itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn corosync_conf_is_judged_whichever_way_it_comes() {
     let Some((lab, at)) = three().await else { return };
@@ -537,7 +533,6 @@ for file in files:
     }
 }
 
-/// Number 14, through the mounts.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_changes_at_once_through_all_mounts_leave_equal_trees() {
     let Some((lab, at)) = three().await else { return };

@@ -1,5 +1,4 @@
-//! `/etc/pve` while nodes are cut off, overruled and killed: numbers 9, 10, 11 and 15 of the acceptance tests in the pmxcfs
-//! specification, section 14.
+//! `/etc/pve` while nodes are cut off, overruled and killed.
 //!
 //! Needs root, /dev/fuse and nftables; says so and passes where they are missing.
 
@@ -51,7 +50,7 @@ fn text(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| error.to_string())
 }
 
-/// Number 9: the minority can only be read; healed, all trees are the same.
+/// The minority can only be read; healed, all trees are the same.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minority_is_read_only_and_equal_again_when_it_is_healed() {
     let Some((lab, at)) = three().await else { return };
@@ -72,9 +71,9 @@ async fn a_minority_is_read_only_and_equal_again_when_it_is_healed() {
     mount::writable(&at[2], true).await;
 }
 
-/// Number 10: a minority that was overruled with `expected 1` writes, and so does the majority. The later epoch wins, which
-/// may be either side's (in pmxcfs: the higher version); what the other side wrote is kept and reported.
-/// `docs/protocols/replication.md`, "After an override".
+/// A minority that was overruled with `expected 1` writes, and so does the majority. The later epoch wins,
+/// which may be either side's (in pmxcfs: the higher version); what the other side wrote is kept and
+/// reported. `docs/protocols/replication.md`, "After an override".
 #[tokio::test(flavor = "multi_thread")]
 async fn after_an_override_what_one_side_wrote_is_replaced_kept_and_reported() {
     let Some((lab, at)) = three().await else { return };
@@ -110,7 +109,7 @@ async fn after_an_override_what_one_side_wrote_is_replaced_kept_and_reported() {
     assert!(log.contains("kept as a conflict copy"), "{log}");
 }
 
-/// Number 11: a node that dies again and again while it catches up ends in sync all the same.
+/// A node that dies again and again while it catches up ends in sync all the same.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_killed_while_it_catches_up_converges() {
     let Some((lab, at)) = three().await else { return };
@@ -164,8 +163,8 @@ fn guests(at: &Path) -> BTreeMap<String, Vec<String>> {
     guests
 }
 
-/// Number 15: configd dies at arbitrary moments while guests are made and moved; its store always loads, what a call said is
-/// there, and no VMID exists twice.
+/// configd dies at arbitrary moments while guests are made and moved; its store always loads, what a call
+/// said is there, and no VMID exists twice.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_configd_loads_its_store_and_no_guest_exists_twice() {
     let Some((lab, at)) = three().await else { return };

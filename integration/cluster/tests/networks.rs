@@ -1,5 +1,5 @@
-//! The cluster's networks, changed while it runs: as the document walks through it, on nodes with separate networks, and with
-//! `pvecm link`.
+//! The cluster's networks, changed while it runs: as pvecm(1) describes it, on nodes with separate networks,
+//! and with `pvecm link`.
 
 use std::{fs, path::Path};
 
@@ -10,7 +10,7 @@ use cluster_tests::{
 };
 use playground::Node;
 
-/// The document's example with other addresses, and the one with a second ring.
+/// The example in pvecm(1) with other addresses, and the one with a second ring.
 const OTHER_ADDRESSES: &str = include_str!("../../../services/corosync-conf/tests/data/seed-148.conf");
 const TWO_RINGS: &str = include_str!("../../../services/corosync-conf/tests/data/seed-165.conf");
 /// The one before, with host names.
@@ -28,8 +28,8 @@ async fn form(lab: &Lab, create: &str, add: &[&str]) {
     lab.settled(&nodes).await;
 }
 
-/// Brings an example of the document into force the way it says: a copy, an editor, a backup, and `mv`. The cluster has come to a
-/// higher version meanwhile, and a name never changes.
+/// Applies an example from pvecm(1) by the procedure given there: a copy, an editor, a backup, and `mv`. The
+/// cluster has come to a higher version meanwhile, and a name never changes.
 async fn activate(lab: &Lab, at: &Path, example: &str, version: u64) {
     let value = |text: &str, key: &str| {
         text.lines()
@@ -105,7 +105,7 @@ async fn with_a_second_ring_the_loss_of_either_network_leaves_the_cluster_quorat
         return;
     }
     let lab = Lab::in_networks(&["pvecm1", "pvecm2"], &["192.168.30", "10.10.10", "10.10.20"]).await;
-    // The document's line for a cluster network of its own.
+    // The command in pvecm(1) for a separate cluster network.
     form(&lab, "create test --ring0_addr 10.10.10.1 --bindnet0_addr 10.10.10.0", &["-ring0_addr 10.10.10.2"])
         .await;
     runs_over(lab.node(1), &["10.10.10"], 1).await;

@@ -72,7 +72,7 @@ async fn the_majority_writes_the_minority_reads_and_both_are_equal_afterwards() 
     }
 }
 
-/// The splits of the document's chapter on quorum: of four nodes two and two, then three and one.
+/// Splits of four nodes: two and two, then three and one.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_and_two_of_four_only_read_and_of_three_and_one_the_three_write() {
     if !possible() {

@@ -64,7 +64,7 @@ async fn on_a_terminal(node: &Node, command: &str, typed: &str) -> Said {
     said.expect("the command ends")
 }
 
-/// What the document shows of a cluster of four.
+/// The output that pvecm(1) shows for a cluster of four.
 async fn all_four_are_shown(node: &Node) {
     let nodes = cli::done(node, &["nodes"]).await;
     let table = "         1          1 hp1 (local)\n         2          1 hp2\n         3          1 hp3\n         4          1 hp4\n";
@@ -178,7 +178,7 @@ async fn without_quorum_nothing_is_removed_until_the_votes_are_overridden_which_
     })
     .await;
 
-    // A script, which nobody asks: the two commands of the document, one right after the other.
+    // A script, which nobody asks: the two commands from pvecm(1), one right after the other.
     cli::done(survivor, &["expected", "1"]).await;
     cli::done(survivor, &["delnode", "hp2"]).await;
 

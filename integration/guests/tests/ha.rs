@@ -172,7 +172,7 @@ async fn a_node_that_is_cut_off_ends_its_guest_before_another_starts_it() {
     assert!(done(node, &["config", "100"]).await.contains("counter"));
 }
 
-/// The document's steps, on a node whose guest the cluster has taken over.
+/// The steps from pvecm(1), on a node whose guest the cluster has taken over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_separated_by_hand_leaves_the_guests_of_high_availability_to_the_cluster() {
     if !has_qemu() || !mount::possible() {

@@ -1,5 +1,5 @@
-//! The document's example: three nodes with three networks, the second for the cluster and the third, the fast one, for guests that
-//! move.
+//! The example in pvecm(1): three nodes with three networks, the second for the cluster and the third, the
+//! fast one, for guests that move.
 
 use std::{fs, os::unix::fs::FileExt as _};
 

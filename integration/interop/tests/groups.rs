@@ -14,7 +14,7 @@ use interop_tests::{
     until,
 };
 
-/// Largest message that corosync's library does not split. Source: spec `corosync-services.md`, 4.2.
+/// Largest message that corosync's library does not split. Source: corosync `lib/cpg.c`.
 const ATOMIC_MAX: usize = 1_047_552;
 
 /// Two of each kind, in turn, with a process of the group on each.

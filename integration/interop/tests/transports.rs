@@ -260,7 +260,7 @@ async fn corosync_shows_link(node: &Node, link: u32, up: bool) -> anyhow::Result
 }
 
 /// Waits until corosync has measured a link so often that it gives it up in time for the token: for nine seconds after
-/// a link came up it is more patient (knet specification, 3).
+/// a link came up it is more patient.
 async fn trusts_link(node: &Node, link: u32) -> anyhow::Result<()> {
     const SAMPLES: u32 = 12;
     let own = format!("stats.knet.node{}.", node.id());
@@ -436,7 +436,7 @@ async fn both_kinds_have_eight_links_and_go_on_with_the_last() -> anyhow::Result
     exchange(&ring, &[1, 2, 3], "last").await
 }
 
-/// So they do not wait behind a migration in the queues of their host. Source: spec `knet.md`, 2.
+/// So they do not wait behind a migration in the queues of their host.
 #[tokio::test]
 async fn all_our_packets_leave_with_priority() -> anyhow::Result<()> {
     for wire in [Knet, Udpu, Udp] {

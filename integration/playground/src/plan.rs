@@ -16,7 +16,7 @@ use crate::Error;
 
 /// The most nodes of one playground: corosync's clusters have at most 32 as well.
 const NODES_MAX: u8 = 32;
-/// How many networks connect the nodes: in the document's example those of guests, cluster and storage.
+/// How many networks connect the nodes: as in the example in pvecm(1), those of guests, cluster and storage.
 pub const NETWORKS: u8 = 3;
 /// How many ranges of addresses are tried.
 const RANGES: u32 = 8;

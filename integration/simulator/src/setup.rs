@@ -137,7 +137,7 @@ impl Setup {
         }
     }
 
-    /// The same with the timers that `pvecm create` writes. Source: spec `pvecm.md`, section 2; the gateway's
+    /// The same with the timers that `pvecm create` writes. Source: the gateway's
     /// `life_cycle/conf.rs`.
     ///
     /// # Panics

@@ -21,7 +21,7 @@ fn seven_nodes_that_are_switched_on_together_form_one_ring() {
     scenario.ends_well();
 }
 
-/// Scenario 1 of the specification: the representative comes back before anyone has missed its token.
+/// Scenario 1: the representative comes back before anyone has missed its token.
 #[test]
 fn a_representative_that_restarts_before_its_token_is_missed_has_left_and_joined() {
     // given

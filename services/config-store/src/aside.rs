@@ -11,7 +11,7 @@ use std::{
 
 use crate::error::Error;
 
-/// Stores of each kind that are kept. Source, for those of before a join: pmxcfs specification, section 7.3.
+/// Stores of each kind that are kept. For those from before a join, the number is Proxmox VE's.
 const KEPT_MAX: usize = 10;
 
 /// Why a store is moved away: the middle of its new name.

@@ -4,8 +4,8 @@
 //! cluster's name, or without this node, would take the ring apart. A file that somehow got into the tree all the
 //! same is handled by `local_conf.rs`: the nodes go on with what they have.
 //!
-//! Source: pvecm specification, 3.4 and 3.5 (the version must grow, the name of a cluster never changes, the local
-//! node must be listed).
+//! The rules follow Proxmox VE and corosync: the version must increase, the cluster name never changes, and
+//! the local node must be listed.
 
 use bytes::Bytes;
 pub(crate) use config_store_core::COROSYNC_CONF;

@@ -1,6 +1,6 @@
 //! The files of the tree's root that are made up when they are read: their names, and who makes them up.
 //!
-//! Source: pmxcfs specification, sections 2.1 and 4.
+//! pmxcfs(8) lists the files; their layouts are pmxcfs's.
 
 mod clusterlog;
 mod json;

@@ -1,4 +1,4 @@
-//! Properties of guests, read from their configurations. Source: pmxcfs specification, section 11.
+//! Properties of guests, read from their configurations, as pmxcfs's local IPC returns them.
 
 use std::collections::BTreeMap;
 

@@ -48,7 +48,7 @@ pub(crate) struct OfferedConf {
     pub(crate) device: Option<Bytes>,
 }
 
-/// Mode of the ring's key. Source: pvecm specification, section 6.
+/// Mode of the ring's key.
 const KEY_MODE: u32 = 0o400;
 const CONF_MODE: u32 = 0o644;
 

@@ -1,7 +1,7 @@
 //! `pmxcfs -l`: the tree alone, in local mode, under the name by which operators know it.
 //!
 //! The work is configd's (`configd --local`), whose process takes the name `pmxcfs`. This program starts it in the background,
-//! waits until the tree can be used, and says where, or why not. Source: pmxcfs specification, 1.1 and 1.2.
+//! waits until the tree can be used, and says where, or why not. Source: pmxcfs(8).
 
 use std::{
     fs::{self, File, OpenOptions},

@@ -1,4 +1,4 @@
-//! API tokens, which stand in priv/token.cfg as `user secret`, one a line. Source: pmxcfs specification, section 11.
+//! API tokens, which stand in priv/token.cfg as `user secret`, one a line, as in Proxmox VE.
 
 use config_store_core::{ConfigPath, Tree};
 

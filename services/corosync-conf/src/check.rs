@@ -17,7 +17,7 @@ pub struct JoinCheck {
     pub warnings: Vec<ConfError>,
 }
 
-/// Options that exclude each other. Source: votequorum(5); service specification, 3.6 and 3.7.
+/// Options that exclude each other. Source: votequorum(5).
 pub(crate) fn options(
     quorum: &Quorum,
     scope: &Scope<'_>,
@@ -90,7 +90,7 @@ pub(crate) fn bind_addresses(tree: &Tree) -> Vec<ConfError> {
 
 impl ClusterConf {
     /// Checks that every node has the same links, and what else is wise before a node is added.
-    /// Source: pvecm specification, 3.3.
+    /// Follows the checks that Proxmox VE makes before it adds a node.
     #[must_use]
     pub fn check_for_join(&self) -> JoinCheck {
         let mut check = JoinCheck { errors: self.link_mistakes(), warnings: Vec::new() };

@@ -22,7 +22,7 @@
 //! `check.rs` (rules between sections), `ring_key.rs` (a new key on its way to the members), `error.rs`;
 //! `manual.rs` (corosync.conf(5)).
 //!
-//! Sources: corosync.conf(5), votequorum(5), corosync 3.1.7 `corosync -t`; pvecm specification, 3.
+//! Sources: corosync.conf(5), votequorum(5), corosync 3.1.7 `corosync -t`; pvecm(1).
 //!
 //! ```
 //! use corosync_conf::{ClusterConf, Tree};

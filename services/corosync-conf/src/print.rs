@@ -3,7 +3,7 @@
 //! Inside every section keys and inner sections stand in one sequence sorted by name; repeated `node`
 //! sections are sorted by their name, repeated `interface` sections by their number as text; other
 //! repeated ones keep their order. Two spaces per level, a blank line after each outermost section.
-//! Source: pvecm specification, 3.2.
+//! This is the layout that Proxmox VE writes.
 
 use crate::tree::{Entry, Key, Section, Tree};
 

@@ -17,7 +17,7 @@ const PORT: u16 = 5405;
 
 /// The multicast group that belongs to a cluster's name, as corosync derives it from `cluster_name`.
 ///
-/// Source: spec `totem.md`, 7.2: the IPv4 group ends in the remainder of 255, not of 256.
+/// Source: corosync `totemconfig.c`: the IPv4 group ends in the remainder of 255, not of 256.
 #[must_use]
 pub fn multicast_group(cluster_name: &str, link: u8, ipv6: bool) -> IpAddr {
     let hash = cluster_name.bytes().fold(0_i32, |hash, byte| {

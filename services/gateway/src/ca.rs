@@ -18,13 +18,13 @@ use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// The authority lives ten years. Source: pvecm specification, 4.1.
+/// The authority lives ten years, as in Proxmox VE.
 const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// A node's certificate lives two years at most. Source: pvecm specification, 4.1.
+/// A node's certificate lives two years at most, as in Proxmox VE.
 const NODE_LIFETIME: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
-/// A node's certificate ends at least so long before its authority. Source: pvecm specification, 4.1.
+/// A node's certificate ends at least so long before its authority.
 const CA_MARGIN: Duration = Duration::from_secs(2 * 24 * 3600);
-/// An authority that ends sooner signs nothing any more. Source: pvecm specification, 4.1.
+/// An authority that ends sooner signs nothing any more.
 const CA_REMAINING_MIN: Duration = Duration::from_secs(14 * 24 * 3600);
 /// Certificates begin so long before they are made: the clocks of a new cluster may differ.
 const BACKDATED: Duration = DAY;

@@ -6,8 +6,7 @@ use sha2::{Digest, Sha256};
 
 /// SHA-256 of a certificate's DER bytes.
 ///
-/// Written as 32 hex pairs with colons (`AB:CD:...`), read in either case. Source: pvecm
-/// specification, section 1 (formats).
+/// Written as 32 hex pairs with colons (`AB:CD:...`), read in either case, as in Proxmox VE.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 32]);
 

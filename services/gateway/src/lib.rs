@@ -33,7 +33,7 @@
 //! | `upkeep.rs` | what a member keeps true by itself |
 //! | `refusal.rs` | how failed checks become one status |
 //!
-//! Sources: pvecm specification, 3.3 to 4.5; gRPC over HTTP/2; gRPC health checking protocol.
+//! Sources: pvecm(1); gRPC over HTTP/2; gRPC health checking protocol.
 
 pub mod abort;
 pub mod absent;

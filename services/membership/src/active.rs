@@ -173,7 +173,7 @@ impl ActiveRing {
     }
 
     /// Sends with a new key at once, if one waits. After `corosync-cfgtool -R` corosync refuses the old one within two rotations,
-    /// maybe sooner than the file is read here: then no token comes with which anything could be agreed. Source: spec `knet.md`, 7.5.
+    /// maybe sooner than the file is read here: then no token comes with which anything could be agreed.
     pub(crate) fn hurry_key_change(&mut self, now: Instant) {
         if self.key_change.take().is_some() {
             self.transport.crypto_phase(now, 1);

@@ -15,10 +15,12 @@ use quorate_types::{NodeId, NodeName};
 
 use crate::transport::{Group, KnetConfig};
 
-/// Bytes of each packet that the Totem and recovery headers take. Source: spec `totem.md`, 6.2.
+/// Bytes of each packet that the Totem and recovery headers take. Source: corosync `totemsrp.c`,
+/// `totemsrp_net_mtu_adjust`.
 const HEADERS: u32 = 2 * 45;
 
-/// Bytes of the largest packet's content on knet, whatever the path carries. Source: spec `knet.md`, 6.
+/// Bytes of the largest packet's content on knet, whatever the path carries. Source: corosync
+/// `totemconfig.c`.
 const KNET_NET_MTU: u32 = 65_536 - HEADERS;
 
 /// Why the configuration cannot be used.
@@ -446,7 +448,8 @@ fn member(
     Ok(MemberConfig { node: node.id, name, addresses })
 }
 
-/// A literal address as it is; else the first address of the wanted family. Source: spec `pvecm.md`, 3.3.
+/// A literal address as it is; else the first address of the wanted family. Source: corosync.conf(5),
+/// `ip_version`.
 fn resolve(address: &str, version: IpVersion) -> io::Result<IpAddr> {
     if let Ok(literal) = address.parse() {
         return Ok(literal);

@@ -22,7 +22,7 @@
 //! | `grpc/` | `MembershipService` |
 //! | `metrics.rs`, `error.rs` | what observers and callers see |
 //!
-//! Sources: spec `totem.md`, `corosync-services.md`; corosync.conf(5).
+//! Sources: the Totem paper (Amir et al., 1995); corosync 3.1.7; corosync.conf(5).
 
 mod active;
 mod clients;

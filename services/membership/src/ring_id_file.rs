@@ -1,6 +1,6 @@
 //! The file that makes ring ids unique across restarts: `ringid_<nodeid>`, 8 bytes, little endian.
 //!
-//! Source: spec `totem.md`, 4.6. A missing file counts as sequence 0, which the join messages of the other members raise.
+//! A missing file counts as sequence 0, which the join messages of the other members raise.
 //! A damaged one tells that there were rings: it goes on from the seconds since 1970, far above what rings can have used.
 //! So a broken disk never keeps a node out, and leads to no ring id that was used before.
 //!

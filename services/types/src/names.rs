@@ -1,6 +1,6 @@
 //! Names of nodes and clusters: letters, digits and inner hyphens.
 //!
-//! Source: pvecm specification, section 1 (formats).
+//! The formats are those that Proxmox VE's `pvecm` accepts.
 
 use std::{fmt, str::FromStr};
 

@@ -1,6 +1,6 @@
 //! Reading and writing the database of a Proxmox node: `/var/lib/pve-cluster/config.db`.
 //!
-//! Source: pmxcfs specification, 7.1: one table `tree` of inode, parent, version, writer, mtime, type (8 a file, 4 a
+//! pmxcfs's database has one table `tree` of inode, parent, version, writer, mtime, type (8 a file, 4 a
 //! directory), name and data; inode 0 holds the tree's own version and is at the same time the parent of what is at the
 //! top.
 

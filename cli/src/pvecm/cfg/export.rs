@@ -10,7 +10,7 @@ use crate::{
     output::{Output, printable, remark},
 };
 
-/// Largest file that pmxcfs writes. Source: pmxcfs specification, section 3.
+/// Largest file that pmxcfs writes.
 const PMXCFS_FILE_MAX: usize = 1 << 20;
 
 /// Writes the shared tree, as it is at one version, as the database of a Proxmox node.

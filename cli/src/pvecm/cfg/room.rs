@@ -20,7 +20,7 @@ pub(super) struct Room {
 }
 
 impl Room {
-    /// The limits of a tree. Source of the defaults: pmxcfs specification, section 3.
+    /// The limits of a tree. The defaults are pmxcfs's.
     pub(super) fn given_by(tree: &Copy) -> Self {
         Self {
             file: limit(tree, "file").unwrap_or(1 << 20),

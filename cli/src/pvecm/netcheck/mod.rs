@@ -12,7 +12,8 @@
 //! - `verdict.rs`, `report.rs`: limits, capacity; JSON and text
 //! - `driver.rs`: the sockets, the clock, the progress
 //!
-//! Source: the two commands with `omping` of the user's document: `-c 10000 -i 0.001 -F -q` and `-c 600 -i 1 -q`.
+//! Source: the two `omping` commands in the Cluster Manager chapter of the Proxmox VE 4 and 5 guide:
+//! `-c 10000 -i 0.001 -F -q` and `-c 600 -i 1 -q`.
 
 mod check;
 mod datagram;

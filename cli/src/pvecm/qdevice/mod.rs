@@ -1,4 +1,4 @@
-//! `pvecm qdevice`: an arbiter outside of the cluster gets a vote. Source: spec 4.12, 4.13.
+//! `pvecm qdevice`: an arbiter outside of the cluster gets a vote. Source: pvecm(1).
 //!
 //! Nothing here needs a login on the arbiter's machine: `request` gives the one file to be signed there, `setup` takes
 //! the two files that come back. All nodes get the certificates and the new corosync.conf through the tree.

@@ -1,7 +1,7 @@
 //! SSH keys of the nodes in the shared tree, as operators of the original find them there. Nothing of Quorate uses SSH.
 //!
-//! It is done by the command, not by a daemon: only root's own processes see root's files. All of them lie below `--root`. Source:
-//! spec 4.1 and 4.10.
+//! It is done by the command, not by a daemon: only root's own processes see root's files. All of them lie
+//! below `--root`.
 
 mod lines;
 mod local;

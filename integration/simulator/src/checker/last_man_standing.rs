@@ -4,7 +4,7 @@
 //! quorum from then on. votequorum takes it for granted that those that were lost are fenced. It counts votes
 //! and does not remember whose: a lost node that meets a survivor votes in the place of the one that is missing,
 //! and lost nodes that meet again may be a majority of what was expected before. Both can be a second primary;
-//! corosync's engine does the same with the same messages (service specification, 3.4, 3.5 and 3.7), and the
+//! corosync's engine does the same with the same messages (`exec/votequorum.c`), and the
 //! truth table `last_man_standing.txt` of quorum-core has it as a case.
 //!
 //! This file follows the electorate of each node from what the nodes say, so that exactly this is told from a

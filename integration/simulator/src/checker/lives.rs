@@ -103,7 +103,7 @@ impl Lives {
     /// Whether the segment's node may lack a message because it was not there when it began.
     ///
     /// A message may begin in one ring and end in the next; who was not in the first one with the sender
-    /// cannot assemble it (Totem specification 6.4: "this is normal, not an error"). That is at most
+    /// cannot assemble it (corosync's `totempg.c` discards it too). That is at most
     /// one message per sender and ring, the first one, those who deliver it are told, and it concerns only
     /// those who met the sender after the last ring in which it got any message through.
     pub(super) fn may_lack(&self, segment: &Segment, delivery: &Delivery) -> bool {

@@ -1,6 +1,6 @@
 //! Which paths are guest configurations: the rule that makes a VMID unique in the cluster.
 //!
-//! Source: pmxcfs specification, section 6.
+//! The rules are pmxcfs's.
 
 use std::fmt;
 

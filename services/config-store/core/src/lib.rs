@@ -71,7 +71,7 @@
 //! `load`, `conflict`, `history/`: storage. `status/`: what nodes tell each other beside the tree. `io`, `stats`: the
 //! border.
 //!
-//! **Sources.** pmxcfs specification (sections 3, 5, 6, 8); pve-cluster `memdb.c`, `dcdb.c`, `dfsm.c` for
+//! **Sources.** pmxcfs(8); pve-cluster `memdb.c`, `dcdb.c`, `dfsm.c` for
 //! names and behaviour. Extended virtual synchrony (Moser, Amir, Melliar-Smith, Agarwal, 1994) for what the
 //! group delivers. Epochs follow the terms of Raft (Ongaro, Ousterhout, 2014, sections 5.2 and 5.4).
 //! Differs from pmxcfs: own messages and groups (its members never mix with ours); the winner is chosen by

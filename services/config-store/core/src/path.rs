@@ -1,10 +1,10 @@
 //! Paths inside the replicated tree: checked once at the edge, valid ever after.
 //!
-//! Source: pmxcfs specification, section 3 (limits, refused names).
+//! The limits and the rejected names follow pmxcfs.
 
 use std::{fmt, str::FromStr, sync::Arc};
 
-/// Longest name of one entry in bytes. Source: pmxcfs specification, section 3.
+/// Longest name of one entry in bytes, as in pmxcfs.
 pub const NAME_MAX: usize = 255;
 /// Longest path in bytes: what the kernel passes on (`PATH_MAX` without the final zero byte).
 pub const PATH_MAX: usize = 4095;

@@ -1,5 +1,5 @@
 //! Lock directories: who may refresh one, and when one that was left behind is broken.
-//! Source: pmxcfs specification, section 5 and acceptance test 8.
+//! The protocol is pmxcfs's.
 
 #![allow(clippy::unwrap_used, reason = "a test program: what is not there fails it")]
 

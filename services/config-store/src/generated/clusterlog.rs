@@ -1,4 +1,4 @@
-//! `.clusterlog`: the newest entries of the cluster's log. Source: pmxcfs specification, section 4.4.
+//! `.clusterlog`: the newest entries of the cluster's log, in pmxcfs's layout.
 
 use std::fmt::Write as _;
 

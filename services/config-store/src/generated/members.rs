@@ -1,4 +1,4 @@
-//! `.members`: the nodes and who is online. Source: pmxcfs specification, section 4.2.
+//! `.members`: the nodes and who is online, in pmxcfs's layout.
 
 use std::fmt::Write as _;
 

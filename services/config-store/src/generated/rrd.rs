@@ -1,4 +1,4 @@
-//! `.rrd`: the newest figures, one line for each key. Source: pmxcfs specification, section 4.5.
+//! `.rrd`: the newest figures, one line for each key, in pmxcfs's layout.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! `.version`: counters that tell what changed. Source: pmxcfs specification, section 4.1.
+//! `.version`: counters that tell what changed, in pmxcfs's layout.
 
 use std::fmt::Write as _;
 

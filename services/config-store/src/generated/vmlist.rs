@@ -1,4 +1,4 @@
-//! `.vmlist`: all guests and where they are. Source: pmxcfs specification, section 4.3.
+//! `.vmlist`: all guests and where they are, in pmxcfs's layout.
 
 use std::fmt::Write as _;
 

@@ -1,6 +1,6 @@
 //! Owner and modes: computed from an entry's path and from quorum, never stored.
 //!
-//! Source: pmxcfs specification, section 2.2. Differs: `st_blocks` counts 512 bytes, as everywhere else.
+//! Source: pmxcfs(8). Differs: `st_blocks` counts 512 bytes, as everywhere else.
 
 use std::time::{Duration, SystemTime};
 

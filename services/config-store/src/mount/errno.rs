@@ -1,6 +1,6 @@
 //! What can go wrong with a request of the kernel, and the one mapping of it to errno.
 //!
-//! Source: pmxcfs specification, section 3. Differs: writing to a directory is `EISDIR`; what was surely not done
+//! The error numbers are pmxcfs's. Differs: writing to a directory is `EISDIR`; what was surely not done
 //! because the replicas are synchronising, or too much waits, is told from what may have been done (`EBUSY`).
 
 use config_store_core::{NAME_MAX, OperationError, PathError, RequestError};

@@ -1,7 +1,7 @@
 //! What exists in the mount's root and nowhere in the tree: links to this node's directories, and generated files.
 //!
-//! They shadow entries of the tree of the same name, and cannot be written over, renamed or removed. Source: pmxcfs
-//! specification, section 2.1.
+//! They shadow entries of the tree of the same name, and cannot be written over, renamed or removed. Source:
+//! pmxcfs(8).
 
 use std::borrow::Cow;
 

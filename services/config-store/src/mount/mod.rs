@@ -17,7 +17,7 @@
 //! | `inodes.rs`, `files.rs`, `pending.rs` | what the kernel knows, has open, and has written |
 //! | `attributes.rs`, `fixed.rs`, `errno.rs` | modes, made-up entries, errors |
 //!
-//! Sources: pmxcfs specification, sections 2, 3, 5 and 6; Linux, Documentation/filesystems/fuse, and fs/fuse for which
+//! Sources: pmxcfs(8); Linux, Documentation/filesystems/fuse, and fs/fuse for which
 //! lock is held when.
 
 mod attributes;

@@ -21,8 +21,8 @@ use crate::{
 /// stall. A ring of Quorate nodes runs its token on a thread of its own, in real time where it may, so
 /// that one second of silence means a dead node or a dead network: about 1000 rotations on a LAN.
 pub const TOKEN_MS: u32 = 1000;
-/// `totem.token_coefficient` of a new cluster, in milliseconds per node above two. Source: pvecm
-/// specification, section 2 (today's default of `pvecm create`; corosync's own is 650).
+/// `totem.token_coefficient` of a new cluster, in milliseconds per node above two. This is the default of
+/// Proxmox VE's `pvecm create`; corosync's own is 650.
 pub const TOKEN_COEFFICIENT_MS: u32 = 125;
 
 /// Times that a change is tried when others change the file too: more than nodes that join at once.

@@ -46,7 +46,7 @@ const UNPROTECTED: &str = "the ring's packets are neither authenticated nor encr
 
 /// A node more that delays the detection of losses by a minute is a mistake.
 const TOKEN_COEFFICIENT_MAX_MS: u32 = 60_000;
-/// Links of a cluster. Source: spec `knet.md`, 2.
+/// Links of a cluster. Source: corosync.conf(5), `linknumber`.
 const LINKS_MAX: usize = 8;
 
 /// Everything decided before anything is written.
@@ -309,7 +309,7 @@ async fn found(node: &ThisNode, what: &str, plan: &Plan, written: &mut Vec<Writt
     waited.map_err(|late| not_ready(what, &late))
 }
 
-/// Makes the ring's key unless there is one, such as from `corosync-keygen`. Source: pvecm specification, 4.1.
+/// Makes the ring's key unless there is one, such as from `corosync-keygen`.
 fn make_authkey(node: &ThisNode) -> Result<(), Status> {
     let there = files::read(&node.root.authkey()).map_err(|error| super::local::file_failed(&error))?;
     if there.is_some() {

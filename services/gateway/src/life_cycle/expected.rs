@@ -76,7 +76,7 @@ fn answer_of(
     }
 }
 
-/// What would come of it. Source of the rules: pvecm specification, 4.8.
+/// What would come of it. The rules are those of `corosync-quorumtool -e`.
 fn judged(
     what: &str,
     votes: u32,

@@ -12,7 +12,7 @@ use crate::{
     refusal::prefixed,
 };
 
-/// Mode of the ring's key. Source: pvecm specification, section 6.
+/// Mode of the ring's key.
 const AUTHKEY_MODE: u32 = 0o400;
 
 impl ThisNode {

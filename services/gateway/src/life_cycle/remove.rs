@@ -1,4 +1,4 @@
-//! A member removes a node that is off for good. Source: pvecm specification, 4.5.
+//! A member removes a node that is off for good. Source: pvecm(1), "Remove a Cluster Node".
 //!
 //! Everything happens in one transaction of the tree: the node goes out of corosync.conf, its directory to the archive
 //! (`remove/record.rs`), its tokens and keys away (`remove/traces.rs`), and the ring's new key comes (`rekey.rs`). So its

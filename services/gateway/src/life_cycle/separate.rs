@@ -1,4 +1,5 @@
-//! This node leaves its cluster and goes on alone, without being installed anew. Source: pvecm specification, 5.2.
+//! This node leaves its cluster and goes on alone, without being installed anew. Source: pvecm(1),
+//! "Separate a Node Without Reinstalling".
 //!
 //! 1. Check everything; nothing is changed if anything fails.
 //! 2. Note it (`separate/pending.rs`): from here on there is no way back, and whoever finds the note goes on.

@@ -1,6 +1,6 @@
 //! The files of SSH keys that the tree carries for programs beside Quorate: what in them is of one node.
 
-/// Files with one SSH key per line. Source: pvecm specification, 4.1 and 6.
+/// Files with one SSH key per line. Source: pmxcfs(8).
 pub(super) const KEY_FILES: [&str; 2] = ["priv/authorized_keys", "priv/known_hosts"];
 
 /// The lines that are not of the node, and how many are; `None` if none is. A key is of a node whose name ends its comment

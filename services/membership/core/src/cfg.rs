@@ -7,7 +7,7 @@
 //! | 3 reload_config | 32 | node u32 @16, connection u64 @24 |
 //! | 4 crypto_reconfig | 24 | phase u32 @16 |
 //!
-//! Source: corosync services, section 5.
+//! Source: corosync `exec/cfg.c`.
 
 use bytes::Bytes;
 use quorate_types::NodeId;
@@ -88,7 +88,7 @@ impl CfgMessage {
 }
 
 /// The next step of this node's change of keys. Every node changes its own; the message tells the sender alone where
-/// in the order it does so. Source: knet specification, 7.5.
+/// in the order it does so. Source: corosync `exec/cfg.c`.
 #[must_use]
 pub fn crypto_reconfig(phase: u32) -> Bytes {
     let mut out = service::message(service::id(CFG, FUNCTION_CRYPTO), 24, 24);

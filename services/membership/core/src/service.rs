@@ -7,7 +7,7 @@
 //! | 8 | 4 | size of the whole message |
 //!
 //! The structures above totempg are laid out by a C compiler: fields are aligned to 8 bytes unless
-//! noted, padding holds anything and is sent as zero. Source: corosync services, sections 1 and 2.
+//! noted, padding holds anything and is sent as zero. Source: corosync `exec/main.c` and `exec/sync.c`.
 
 use bytes::Bytes;
 use quorate_types::RingId;

@@ -4,7 +4,7 @@
 //! with one call: those to all nodes (sendmmsg), the pieces of one packet as one buffer that the kernel cuts (GSO), all that
 //! has arrived (recvmmsg), and datagrams of one sender as one buffer (GRO).
 //!
-//! Source: spec `knet.md`, 2: a node sends from the port that it listens on, with the don't-fragment flag.
+//! As in libknet, a node sends from the port that it listens on, with the don't-fragment flag.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,6 +1,6 @@
 //! The `udp` transport: one multicast (or broadcast) datagram for all, unicast for tokens, no encryption.
 //!
-//! Source: spec `totem.md`, 7.2, checked against corosync 3.1.7. Three sockets:
+//! Source: corosync `totemudp.c`, checked against corosync 3.1.7. Three sockets:
 //!
 //! | socket | bound to | does |
 //! |---|---|---|

@@ -26,8 +26,8 @@ pub(super) const DATAGRAM_MAX: usize = 65_536;
 const STRANGERS_PER_TURN: usize = 64;
 /// Kernel buffers in bytes: a few rotations of full windows from many members.
 const SOCKET_BUFFER: usize = 4 << 20;
-/// Ahead of bulk traffic in the queues of this host. Source: spec `totem.md`, 7.1 (6 is the most that needs no
-/// privilege).
+/// Ahead of bulk traffic in the queues of this host. Source: socket(7), `SO_PRIORITY` (6 is the highest value
+/// that needs no privilege).
 const PRIORITY: u32 = 6;
 
 /// A socket that is not bound yet, with the buffers and the priority of the ring.

@@ -1,6 +1,6 @@
 //! The `udpu` transport: one UDP socket, one datagram per member, no encryption.
 //!
-//! Source: spec `totem.md`, 7.1. Datagrams are accepted from configured addresses only
+//! Source: corosync `totemudpu.c`. Datagrams are accepted from configured addresses only
 //! (`block_unlisted_ips`); no send error is ever fatal, since the ring recovers lost packets.
 //!
 //! Differs: corosync sends to each member from a socket of its own; here everything leaves from the

@@ -10,7 +10,7 @@
 //! arbiter's votes, because the arbiter may give them to another part. Differs: corosync decides when the ring is
 //! synchronised.
 //!
-//! Source: votequorum(5); service specification, 3.1 to 3.5.
+//! Source: votequorum(5); corosync `exec/votequorum.c`.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,6 @@
 //! What nodes tell each other: messages in, messages out.
 //!
-//! Source: service specification, 3.1, 3.2 and 3.4.
+//! Source: corosync `exec/votequorum.c`.
 
 use bytes::Bytes;
 use quorate_types::NodeId;

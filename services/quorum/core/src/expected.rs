@@ -33,7 +33,7 @@ pub enum ExpectedRefusal {
     NotSynchronised,
 }
 
-/// Whether the members present may expect this many votes. Source: pvecm specification, 4.8 (today).
+/// Whether the members present may expect this many votes. Source: corosync `exec/votequorum.c`.
 pub(crate) fn check(
     expected: u32,
     present: &Tally,

@@ -3,7 +3,7 @@
 //! Differs: the window does not end while a ring synchronises, but right after. In between the votes of
 //! the new ring are not known, and quorum would be that of the old one.
 //!
-//! Source: votequorum(5); service specification, 3.7.
+//! Source: votequorum(5); corosync `exec/votequorum.c`.
 
 use std::time::{Duration, Instant};
 

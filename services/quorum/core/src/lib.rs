@@ -17,9 +17,9 @@
 //! `last_man_standing.rs`, `device.rs` (the arbiter's votes), `expected.rs` (the operator's override), `config.rs`, `status.rs`,
 //! `message.rs` (wire format), `io.rs` (inputs and outputs).
 //!
-//! Sources: votequorum(5); corosync 3.1 `exec/votequorum.c` by its behaviour; service specification,
-//! section 3. Where this engine is stricter a line says `Differs:`. All of those lines forbid something
-//! that corosync allows and that could make two parts of a cluster quorate at once.
+//! Sources: votequorum(5); corosync 3.1 `exec/votequorum.c` by its behaviour. Where this engine is stricter a
+//! line says `Differs:`. All of those lines forbid something that corosync allows and that could make two
+//! parts of a cluster quorate at once.
 //!
 //! ```
 //! use std::time::Instant;

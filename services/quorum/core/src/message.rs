@@ -14,7 +14,7 @@
 //! | 24 | 4 | expected votes | parameter (1 byte) |
 //! | 28 | 4 | flags | |
 //!
-//! Source: service specification, 1 and 3.1 to 3.3.
+//! Source: corosync `exec/votequorum.c`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -1,6 +1,6 @@
 //! From votes to quorum: pure functions over what is known.
 //!
-//! Source: service specification, 3.5.
+//! Source: corosync `exec/votequorum.c`, `recalculate_quorum`.
 
 use crate::nodes::Tally;
 

@@ -12,7 +12,7 @@
 //! And as the half of an odd number may win, the smallest majority does not go on with the votes of a node
 //! that joined it in that moment, unless it would win without them.
 //!
-//! Source: votequorum(5); service specification, 3.5 and 3.6.
+//! Source: votequorum(5); corosync `exec/votequorum.c`.
 
 use std::collections::BTreeSet;
 

@@ -309,7 +309,7 @@ impl Votequorum {
         if self.config.expected_votes_tracking { self.tracking } else { 0 }
     }
 
-    /// From the votes of the members to quorum. Source: service specification, 3.5.
+    /// From the votes of the members to quorum. Source: corosync `exec/votequorum.c`, `recalculate_quorum`.
     ///
     /// Differs: while a ring synchronises this waits until all votes are known. corosync decides after each
     /// message, and with `wait_for_all` forgets quorum or not by the order in which they come.

@@ -276,7 +276,7 @@ fn message_event(from: u32, message: Bytes) -> Event {
     Event::Message(Message { from, message })
 }
 
-/// votequorum's nodeinfo as on the wire. Source: corosync services specification, 3.1.
+/// votequorum's nodeinfo as on the wire. Source: corosync `exec/votequorum.c`.
 pub(crate) fn nodeinfo(node: u32, votes: u32, expected: u32, flags: u32) -> Bytes {
     let mut message = Vec::new();
     for field in [0x0005_0000_u32, 0, 32, 0, node, votes, expected, flags] {

@@ -15,7 +15,7 @@
 //! **Contract.** Hand in one [`ConfInput`], then drain [`ConfChange::poll_output`]; what members say in the group's order,
 //! this node's own words included. [`ConfInput::Timer`] when [`ConfChange::next_deadline`] has passed.
 //!
-//! Sources: pmxcfs specification, section 9 (why the sleep of one second was not enough).
+//! pmxcfs sleeps for one second instead, which does not ensure that every node has the file.
 
 mod word;
 
@@ -223,7 +223,7 @@ impl ConfChange {
         }
     }
 
-    /// Source: pmxcfs specification, 9: higher, or equal with other bytes.
+    /// As in pmxcfs: higher, or equal with other bytes.
     fn is_news(&self, conf: ConfId) -> bool {
         self.local.is_none_or(|local| conf != local && conf.version >= local.version)
     }

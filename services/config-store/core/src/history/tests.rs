@@ -210,7 +210,7 @@ fn a_file_from_before_there_was_a_history_has_one_from_its_next_change() {
     node.check();
 }
 
-/// The target of the specification, section 13, is 4 bytes on disk for one written. RocksDB writes what is here to its
+/// The target is 4 bytes on disk for one written. RocksDB writes what is here to its
 /// log, again to a table, and some of that again when it merges tables.
 #[test]
 fn a_kibibyte_written_costs_less_than_two_in_a_batch() {

@@ -5,7 +5,7 @@
 //! that node has seen this very incarnation of the lock for longer than [`LOCK_LIFETIME`], it deletes the lock, if it
 //! is still the same. Clocks of nodes are never compared.
 //!
-//! Source: pmxcfs specification, section 5. Differs: the node that asks judges, not the one with the lowest id, which
+//! The protocol is pmxcfs's. Differs: the node that asks judges, not the one with the lowest id, which
 //! may be the one that hangs; every node has seen a lock for as long as any other.
 
 use std::{
@@ -24,7 +24,7 @@ use crate::{
     tree::LOCK_DIRECTORY,
 };
 
-/// How long a lock lives without being refreshed. Source: pmxcfs specification, section 5.
+/// How long a lock lives without being refreshed, as in pmxcfs.
 pub const LOCK_LIFETIME: Duration = Duration::from_secs(120);
 /// The caller of requests that a replica makes itself: nobody waits for the reply.
 pub(super) const NOBODY: Handle = 0;

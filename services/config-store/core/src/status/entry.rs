@@ -1,6 +1,6 @@
 //! One entry of the cluster log: its limits, its identity, and its size as it is accounted.
 //!
-//! Source: pmxcfs specification, section 10.1.
+//! Follows pmxcfs's cluster log.
 
 use bytes::{BufMut, BytesMut};
 

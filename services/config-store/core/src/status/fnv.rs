@@ -1,4 +1,4 @@
-//! FNV-1a with 64 bits: digests of node names and of log entries. Source: pmxcfs specification, section 10.1.
+//! FNV-1a with 64 bits: digests of node names and of log entries, as in pmxcfs.
 
 const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const PRIME: u64 = 0x0000_0100_0000_01b3;

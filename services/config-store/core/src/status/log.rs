@@ -12,7 +12,7 @@ use super::{
     fnv,
 };
 
-/// Bytes of the buffer. Source: pmxcfs specification, section 10.1.
+/// Bytes of the buffer, as in pmxcfs.
 pub const LOG_BYTES_MAX: usize = 131_072;
 /// Bytes of its header.
 const HEADER: usize = 8;

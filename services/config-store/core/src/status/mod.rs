@@ -13,7 +13,7 @@
 //! group's order, [`StatusInput::Transitional`] included. [`StatusOutput::Multicast`] goes out in order, once. There
 //! is no timer: what is too old is left out when it is read.
 //!
-//! **Sources.** pmxcfs specification, sections 10 and 11. Differs from pmxcfs: own messages and group; equal logs are
+//! Follows pmxcfs's status store and local IPC. Differs: own messages and group; equal logs are
 //! not sent; a value that is only repeated does not count as changed; keys and bytes of a node are bounded.
 
 mod entry;
@@ -42,9 +42,9 @@ pub use rrd::{RRD_LIFETIME, RRD_VALUE_MAX};
 use sender::Sender;
 use values::Values;
 
-/// Longest key in bytes. Source: pmxcfs specification, section 10.
+/// Longest key in bytes, as in pmxcfs.
 pub const KEY_MAX: usize = 255;
-/// Largest value in bytes. Source: pmxcfs specification, section 10.
+/// Largest value in bytes, as in pmxcfs.
 pub const VALUE_MAX: usize = 32 * 1024;
 /// Most keys of one node.
 pub const NODE_KEYS_MAX: usize = 16_384;

@@ -1,4 +1,4 @@
-//! The newest figures of nodes, guests and storages, whoever told them. Source: pmxcfs specification, section 4.5.
+//! The newest figures of nodes, guests and storages, whoever told them, as in pmxcfs's `.rrd`.
 
 use std::{
     collections::BTreeMap,

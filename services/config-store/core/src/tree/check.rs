@@ -1,6 +1,6 @@
 //! The rules: whether an operation may happen, and what exactly it would change.
 //!
-//! Source: pmxcfs specification, sections 3 (operations and errors), 5 (lock directories) and 6 (VMIDs).
+//! Operations, errors, lock directories and VMID uniqueness follow pmxcfs.
 //! Differs: sizes and counts are enforced, not only reported; writing to a directory is `EISDIR`; a
 //! rename checks everything before it removes anything.
 

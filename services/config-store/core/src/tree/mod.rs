@@ -6,8 +6,8 @@
 //!
 //! An operation is checked first (`check.rs`: all rules, no change) and then performed (`perform.rs`:
 //! no rule, cannot fail), so every replica refuses or performs the same. Of a transaction each operation is checked
-//! on what the ones before it made; a refusal takes those back (`transact.rs`). Source: pmxcfs specification,
-//! sections 3 and 6.
+//! on what the ones before it made; a refusal takes those back (`transact.rs`). Operations and VMID
+//! uniqueness follow pmxcfs.
 
 mod check;
 mod error;
@@ -33,13 +33,13 @@ use crate::{
     path::ConfigPath,
 };
 
-/// Version of an empty tree. Source: pmxcfs specification, section 3.3.
+/// Version of an empty tree, as in pmxcfs.
 pub const EMPTY_VERSION: u64 = 1;
-/// Largest file in bytes, unless the tree has other [`Limits`]. Source: pmxcfs specification, section 3.
+/// Largest file in bytes, unless the tree has other [`Limits`]. As in pmxcfs.
 pub const FILE_MAX: usize = 1024 * 1024;
-/// Most bytes in all files together, unless the tree has other [`Limits`]. Source: pmxcfs specification, section 3.
+/// Most bytes in all files together, unless the tree has other [`Limits`]. As in pmxcfs.
 pub const TREE_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Most entries, the root not counted, unless the tree has other [`Limits`]. Source: pmxcfs specification, section 3.
+/// Most entries, the root not counted, unless the tree has other [`Limits`]. As in pmxcfs.
 pub const ENTRIES_MAX: usize = 262_144;
 /// The directory whose subdirectories are locks.
 pub const LOCK_DIRECTORY: &str = "priv/lock";

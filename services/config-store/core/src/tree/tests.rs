@@ -70,7 +70,7 @@ fn versions_and_inodes_count_as_the_reference_does() {
         tree.apply(0, 1234, &write(&format!("testfile{index}"), 0, false, &[0; 32768])).unwrap();
     }
 
-    // then: version 201, last inode 200 (pmxcfs specification, section 8.8)
+    // then: version 201, last inode 200
     assert_eq!(tree.version(), 201);
     assert_eq!(tree.entries().next_back().unwrap().inode(), 200);
     assert_eq!(tree.byte_count(), 100 * 32768);
@@ -80,7 +80,7 @@ fn versions_and_inodes_count_as_the_reference_does() {
     assert_eq!(digest.concat(), "913fd95015af9d93f10dd51ba2a7bb11351bcfe040be21e95fcba834adc3ec10");
 }
 
-/// The index that pmxcfs would send of a tree (specification, section 8.5): it covers every field of every entry.
+/// The index that pmxcfs would send of a tree: it covers every field of every entry.
 fn reference_index(tree: &Tree) -> Vec<u8> {
     let Root { version, writer, mtime } = tree.root();
     let head =

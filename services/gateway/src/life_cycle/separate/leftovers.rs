@@ -25,7 +25,7 @@ const HIGH_AVAILABILITY: &str = "ha";
 /// directory, join tokens.
 const SECRETS: [&str; 4] = [RING_KEY_PATH, DEVICE_CREDENTIALS_PATH, "priv/qdevice.key", "priv/quorate"];
 /// Other files and directories of a cluster. The keys that Proxmox VE signs its tickets with are known to all nodes; it makes new ones.
-/// `ha` names services of other nodes, which must not be started here. Source: pmxcfs specification, section 2.
+/// `ha` names services of other nodes, which must not be started here.
 const SHARED: [&str; 11] = [
     CA_CERTIFICATE,
     CA_KEY,

@@ -9,7 +9,7 @@
 //! | 5 downlist | 1568 | old members u32 @16, left u32 @24, node ids u32\[384\] @32 |
 //! | 6 partial_mcast | 200 + n | group @16, total u32 @152, length @160, pid @168, type @176, source node @184, connection u64 @192 |
 //!
-//! Source: corosync services, section 4.1.
+//! Source: corosync `exec/cpg.c`.
 
 use bytes::{Buf, Bytes};
 use quorate_types::NodeId;

@@ -7,7 +7,7 @@
 //! This module knows nothing of local clients: what it returns concerns every process of a group,
 //! and `stack` tells those that live here.
 //!
-//! Source: corosync services, section 4; corosync `cpg.c`.
+//! Source: corosync `cpg.c`.
 
 pub mod message;
 pub mod name;

@@ -10,7 +10,7 @@
 //! What CBC and HMAC need of the key is computed once, not per packet.
 //!
 //! There is no protection against replay and no derivation of keys: that is the format of the
-//! reference. Source: knet specification, section 7.
+//! reference. Source: kronosnet `libknet/crypto_nss.c`.
 
 mod lanes;
 

@@ -4,7 +4,7 @@
 //! a receiver learns it from any piece that is not the last. What one sender can make us keep is
 //! bounded: [`BUFFERS`] packets of at most [`PACKET_MAX`] bytes.
 //!
-//! Source: knet specification, section 4.
+//! Source: kronosnet `libknet/threads_rx.c`.
 
 use bytes::{Bytes, BytesMut};
 

@@ -6,8 +6,8 @@
 //! - no pong for the adjusted timeout takes it down
 //!
 //! The adjusted timeout is `ping_timeout · backoff + 2 · latency`. The backoff is 10 after a link
-//! went down, and becomes less by 1 per second until it is 1, so that it does not flap. Source: knet
-//! specification, sections 3 and 5.
+//! went down, and becomes less by 1 per second until it is 1, so that it does not flap. Source:
+//! `docs/protocols/knet.md`.
 //!
 //! Differs: the reference has the same patience with a link that is new; its loss would then be noticed
 //! only after that of the token. And it looks at its links every 200 ms; here each deadline is exact.

@@ -12,7 +12,7 @@
 //! | 4 | 1 | highest version that the sender speaks; 0 from kronosnet 1.x |
 //! | 5 | 1 | 0 |
 //!
-//! Source: knet specification, sections 1 and 8.
+//! Source: kronosnet `libknet/onwire.h`.
 
 use bytes::Bytes;
 
@@ -26,7 +26,7 @@ pub const DATA_HEADER: usize = 14;
 pub const PING_LENGTH: usize = 26;
 /// Length of a path MTU reply, and of a probe without its padding.
 pub const PMTUD_LENGTH: usize = 9;
-/// A packet that is shorter is none. Source: knet specification, 1.
+/// A packet that is shorter is none.
 pub const PACKET_MIN: usize = 7;
 
 const TYPE_DATA: u8 = 0;

@@ -6,7 +6,7 @@
 //!
 //! Received packets are tried with the settings in use first, then with the other ones. When crypto
 //! is being switched on or off, one of the two is "in clear", and clear packets are accepted until
-//! step 3. Source: knet specification, 7.5.
+//! step 3. Source: corosync `exec/cfg.c` and `exec/totemknet.c`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use rand_chacha::{

@@ -8,7 +8,7 @@
 //! Two bits are kept per number: *delivered*, and *begun* for a packet that arrives in fragments, so
 //! that a late fragment of a packet that was given up is not mistaken for a new packet.
 //!
-//! Source: knet specification, section 4.
+//! Source: kronosnet `libknet/host.c`.
 
 /// Sequence numbers that the window covers.
 pub(super) const WINDOW: u16 = 4096;
@@ -242,7 +242,7 @@ mod tests {
         assert!(window.begin(5 + WINDOW), "the place of 5 is free again");
     }
 
-    /// The rules in the words of the specification, with sets instead of bits.
+    /// A reference model of the rules, with sets instead of bits.
     #[derive(Default)]
     struct Model {
         highest: Option<u16>,

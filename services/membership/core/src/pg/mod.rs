@@ -5,7 +5,7 @@
 //! - [`assembler`]: the way back, one buffer per originator and phase
 //! - [`group`]: the group header at the start of every message
 //!
-//! Source: totem specification, section 6; corosync `totempg.c`.
+//! Source: corosync `totempg.c`.
 
 pub mod assembler;
 pub mod group;

@@ -42,7 +42,7 @@ impl Ring {
         self.enter_commit(token, Reason::Consensus);
     }
 
-    /// A commit token arrived. Source: Totem specification 4.4.
+    /// A commit token arrived. Source: corosync `totemsrp.c`, `message_handler_memb_commit_token`.
     pub(super) fn handle_commit_token(&mut self, token: MembCommitToken) {
         match &self.state {
             State::Stopped | State::Operational => self.drop_packet(Drop::WrongState),

@@ -1,7 +1,7 @@
 //! Flow control: how many messages a node may send on one token visit.
 //!
 //! Every member adds its own contribution to the token's counters exactly once and takes it out on
-//! the next visit. Source: Totem specification 3.4; Totem paper, section on flow control.
+//! the next visit. Source: corosync `totemsrp.c`, `fcc_calculate`; Totem paper, section on flow control.
 
 use super::{message::OrfToken, params::Params};
 

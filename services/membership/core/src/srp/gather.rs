@@ -19,7 +19,8 @@ pub(super) struct Gather {
 }
 
 impl Ring {
-    /// Begins to gather, or begins again with changed lists. Source: Totem specification 4.1.
+    /// Begins to gather, or begins again with changed lists. Source: corosync `totemsrp.c`,
+    /// `memb_state_gather_enter`.
     pub(super) fn enter_gather(&mut self, reason: Reason) {
         self.proc_list.insert(self.me);
         let gather = Gather { consensus: BTreeSet::from([self.me]) };
@@ -95,7 +96,7 @@ impl Ring {
         self.send(Destination::All, leave.encode());
     }
 
-    /// A join or leave. Source: Totem specification 4.2.
+    /// A join or leave. Source: corosync `totemsrp.c`, `memb_join_process`.
     pub(super) fn handle_join(&mut self, join: &MembJoin) {
         if self.joins_ignored_until.is_some_and(|until| self.now() < until) && join.system_from != self.me {
             return self.drop_packet(Drop::JoinAfterPause);

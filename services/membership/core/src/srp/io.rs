@@ -35,7 +35,7 @@ pub enum Input {
     /// Is the ring still whole? Answered by [`Output::Confirmed`] after a full rotation, of this ring or of the next one.
     Confirm,
     /// The synchronisation after a configuration change has finished: the normal queue is sent
-    /// again. Source: Totem specification 5.4.
+    /// again. Source: corosync `totemsrp.c`, `totemsrp_trans_ack`.
     TransitionalAck,
     /// Answer to [`Output::StoreRingSeq`]: the sequence is on stable storage.
     Stored {

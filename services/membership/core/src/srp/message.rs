@@ -11,8 +11,8 @@
 //! | 5 | 4 | nodeid: the sender; of an mcast the originator; 0 in a leave |
 //! | 9 | 4 | target_nodeid: knet only; elsewhere without meaning, possibly garbage |
 //!
-//! A ring id is 12 bytes: representative u32, sequence u64. Source: Totem specification, section 1;
-//! corosync totemsrp.c, the packed structs at its head.
+//! A ring id is 12 bytes: representative u32, sequence u64. Source: corosync totemsrp.c, the packed structs
+//! at its head.
 
 mod decode;
 mod encode;

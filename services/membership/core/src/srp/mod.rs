@@ -26,7 +26,7 @@
 //! - `pace.rs` how soon a loss is noticed: the configured timers and the fast ones
 //! - `message.rs` the packets; `io.rs`, `params.rs`, `stats.rs` what crosses the border
 //!
-//! Source: Totem specification, sections 1 to 5; Amir et al., *The Totem single-ring ordering and
+//! Source: corosync `totemsrp.c`; Amir et al., *The Totem single-ring ordering and
 //! membership protocol*, ACM TOCS 13(4), 1995. Where the ring differs from corosync, a line that
 //! starts with `Differs:` says so.
 

@@ -36,7 +36,7 @@ impl Ring {
         }
     }
 
-    /// A message arrived. Source: Totem specification 3.1.
+    /// A message arrived. Source: corosync `totemsrp.c`, `message_handler_mcast`.
     ///
     /// Differs: a recovery copy is taken in recovery only, any other message outside of it only, so
     /// that a late packet of an attempt that failed never reaches the messages of the old ring.

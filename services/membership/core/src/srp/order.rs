@@ -15,7 +15,7 @@ use super::{
 const ADJUST_FROM: u32 = 0x8000_0000;
 const ADJUST_BY: u32 = 0x1_0000;
 
-/// Does `a` come before `b`? Source: Totem specification 1.7.
+/// Does `a` come before `b`? Source: corosync `sq.h`, `sq_lt_compare`.
 #[must_use]
 pub fn seq_lt(a: u32, b: u32) -> bool {
     let (a, b) = adjusted(a, b);

@@ -42,7 +42,7 @@ const JOINS_PER_CONSENSUS: u32 = 4;
 const FAST_JOINS_PER_CONSENSUS: u32 = 6;
 /// Below this a token timeout would only measure the scheduler.
 const TOKEN_MIN: Duration = Duration::from_millis(150);
-/// Least value of the other timers, as corosync's. Source: Totem specification, section 2.
+/// Least value of the other timers, as corosync's. Source: corosync `totemconfig.c`.
 const TIMER_MIN: Duration = Duration::from_millis(30);
 /// Least value of the hold timer, as corosync's.
 const HOLD_MIN: Duration = Duration::from_millis(14);

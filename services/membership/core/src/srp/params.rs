@@ -1,6 +1,6 @@
 //! Every parameter of the protocol: defaults, derivation and relations.
 //!
-//! Source: corosync.conf(5), section totem; Totem specification, section 2.
+//! Source: corosync.conf(5), section totem; corosync `totemconfig.c`.
 
 use std::time::Duration;
 

@@ -61,7 +61,7 @@ impl Recovery {
     }
 
     /// Counts one token visit; true when the ring is to be installed.
-    /// Source: Totem specification 5.2.
+    /// Source: corosync `totemsrp.c`, `message_handler_orf_token`.
     fn count_visit(&mut self, token: &mut OrfToken) -> bool {
         if !self.queue.is_empty() {
             if token.retrans_flg == 0 {
@@ -84,7 +84,7 @@ impl Recovery {
 }
 
 impl Ring {
-    /// The commit token is complete. Source: Totem specification 5.1.
+    /// The commit token is complete. Source: corosync `totemsrp.c`, `memb_state_recovery_enter`.
     pub(super) fn enter_recovery(&mut self, mut token: MembCommitToken) {
         token.nodeid = self.me;
         token.token_seq = token.token_seq.wrapping_add(1);
@@ -158,31 +158,32 @@ impl Ring {
     }
 
     /// Installs the new ring: the rest of the old messages, the two configuration changes.
-    /// Steps are those of Totem specification 5.3.
+    /// Source: corosync `totemsrp.c`, `memb_state_operational_enter`.
     fn enter_operational(&mut self) {
         let State::Recovery(recovery) = self.change_state(State::Operational, Reason::Recovered) else {
             unreachable!("only recovery installs a ring");
         };
         let Recovery { mut old, members, transitional, .. } = *recovery;
-        // 2. What was recovered belongs to the old ring.
+        // What was recovered belongs to the old ring.
         let statements = self.unpack_recovered(&mut old);
-        // 3. In order up to the first gap: the old regular configuration.
+        // In order up to the first gap: the old regular configuration.
         while let Some(stored) = old.deliver_next() {
             let stored = stored.clone();
             self.deliver(&stored);
         }
-        // 4. Who comes, who goes.
+        // The nodes that joined and left.
         let left = self.members.difference(&transitional).copied().collect();
         let joined = members.difference(&transitional).copied().collect();
         self.members = members;
-        // 5., 6. The transitional configuration.
+        // The transitional configuration.
         self.configuration(ConfigurationChange::Transitional {
             ring: self.ring_id,
             members: transitional.iter().copied().collect(),
             left,
         });
         self.waiting_trans_ack = true;
-        // 7. Beyond the gaps only messages of those who came along, now or in a recovery that broke, are certain to be with all.
+        // Beyond the gaps only messages of those who came along, now or in a recovery that broke, are certain
+        // to be with all.
         let senders = statements.senders(&transitional);
         self.obligations.clear();
         let rest: Vec<Stored> = old.messages().cloned().collect();
@@ -191,13 +192,13 @@ impl Ring {
                 self.deliver(stored);
             }
         }
-        // 9. The regular configuration.
+        // The regular configuration.
         self.configuration(ConfigurationChange::Regular {
             ring: self.ring_id,
             members: self.members.iter().copied().collect(),
             joined,
         });
-        // 10. The new ring's messages go on after those that carried the recovered ones.
+        // The new ring's messages go on after those that carried the recovered ones.
         self.order.release_recovered();
         self.rotation.last_aru = self.params.initial_seq;
         self.proc_list.clone_from(&self.members);

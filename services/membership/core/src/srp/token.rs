@@ -115,7 +115,7 @@ impl Rotation {
 }
 
 impl Ring {
-    /// A token arrived. Source: Totem specification 3.2, in its order of actions.
+    /// A token arrived. Source: corosync `totemsrp.c`, `message_handler_orf_token`, in its order of actions.
     pub(super) fn handle_orf_token(&mut self, mut token: OrfToken) {
         if let Err(reason) = self.check_token(&token) {
             return self.drop_packet(reason);

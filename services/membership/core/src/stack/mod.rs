@@ -46,7 +46,7 @@
 //! # Ok::<(), quorate_types::NodeIdError>(())
 //! ```
 //!
-//! Source: totem specification, sections 5.3 to 6; corosync services, section 2.
+//! Source: corosync `totemsrp.c`, `totempg.c` and `sync.c`.
 
 mod clients;
 mod external;

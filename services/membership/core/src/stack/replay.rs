@@ -2,7 +2,7 @@
 //! a service that attaches late sees the same as one that was there.
 //!
 //! Compacted by what votequorum's messages mean: a later node record replaces an earlier one. Kept
-//! in the order of the ring. Source of the layouts: corosync services, sections 3.1 and 3.2.
+//! in the order of the ring. Source of the layouts: corosync `exec/votequorum.c`.
 
 use std::collections::BTreeMap;
 

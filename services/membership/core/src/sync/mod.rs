@@ -4,7 +4,7 @@
 //! Without time-outs: a member that sends no barrier holds up everybody, so a node must always
 //! send its own. Because messages are totally ordered, no numbering of barriers is needed.
 //!
-//! Source: corosync services, section 2; corosync `sync.c`.
+//! Source: corosync `sync.c`.
 
 mod message;
 

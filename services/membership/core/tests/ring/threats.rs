@@ -1,6 +1,4 @@
 //! Somebody sends recorded packets again, which needs no key, or forges them, which needs the key or a ring in clear.
-//!
-//! Source: spec `correctness.md`, 4, "additional threats".
 
 use std::time::Duration;
 
