@@ -1,70 +1,71 @@
-//! What a caller may touch: users who have logged in with a browser neither read nor write what is private, whatever their role, and
-//! open no way to it: no guest reaches into its node, and the ring stays as closed as it is.
+//! Authorization in the config store. Root and the daemons may do everything. A web session, which the gateway marks, sees nothing
+//! private and writes only what is on an allow-list, whatever its role.
 //!
-//! A stolen session then has no key of the cluster, of a node or of the sessions themselves. The gateway says who such a caller is.
+//! | file | holds |
+//! |---|---|
+//! | `access/paths.rs` | the allow-list of paths |
+//! | `access/content.rs` | the allow-lists of keys in cluster-wide files; those of guests are in `guest_core::session` |
 
-use config_store_core::{ConfigPath, Entry, LIMITS_PATH, Operation, Tree};
-use corosync_conf::{ClusterConf, Protection};
-use guest_core::{VmConfig, keys};
+mod content;
+mod paths;
+
+use bytes::Bytes;
+use config_store_core::{ConfigPath, Entry, Expect, Operation, OperationError, Transaction, Tree};
+use guest_core::Kind;
 use quorate_daemon::caller;
+use quorate_proto::config::v1::Change;
 use tonic::Request;
 
+use self::paths::{Writable, is_writable_directory};
 use crate::{
-    conf_guard::COROSYNC_CONF,
     error::Error,
     mount::{is_private, is_shadowed},
 };
 
-/// What one caller may touch.
+/// The scope of one caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Everything.
+    /// Root or a daemon.
     Full,
-    /// What is not private.
+    /// A web session.
     Public,
 }
 
-/// Keys lie beside what is public, too: `nodes/hp1/pve-ssl.key`, `pve-www.key`.
+/// An entry as this node sees it before a write.
+#[derive(Debug, Default)]
+pub(crate) struct Current {
+    /// Version of the whole tree.
+    tree_version: u64,
+    is_directory: bool,
+    /// Version, SHA-256 and content, if it is a file.
+    file: Option<(u64, [u8; 32], Bytes)>,
+}
+
+impl Current {
+    /// Copies what validation needs, so that the tree need not stay locked while files are parsed.
+    pub(crate) fn of(tree: &Tree, path: &ConfigPath) -> Self {
+        let entry = tree.get(path);
+        let file = entry.filter(|entry| !entry.is_directory());
+        Self {
+            tree_version: tree.version(),
+            is_directory: entry.is_some_and(Entry::is_directory),
+            file: file.map(|file| (file.head().version, *file.digest(), file.content().clone())),
+        }
+    }
+}
+
+/// Keys are stored beside public files, too (`nodes/hp1/pve-ssl.key`), and so are their temporary and backup copies.
 fn is_secret(path: &ConfigPath) -> bool {
-    is_private(path) || path.name().is_some_and(|name| name.ends_with(".key"))
-}
-
-/// Where machines' configurations lie.
-const MACHINES: &str = "qemu-server";
-/// Where those of containers lie.
-const CONTAINERS: &str = "lxc";
-
-/// Which of these folders a path is in, whatever its name.
-fn folder_of_guests(path: &ConfigPath) -> Option<&str> {
-    let mut names = path.names();
-    let is_of_node = names.next() == Some("nodes");
-    let folder = names.nth(1).filter(|name| is_of_node && [MACHINES, CONTAINERS].contains(name))?;
-    names.next().map(|_| folder)
-}
-
-/// Whether a container's root is that of its node: now, from the next start on, or back at a snapshot.
-fn is_privileged(container: &[u8]) -> bool {
-    let Ok(now) = VmConfig::parse(container) else { return true };
-    let mut next = now.clone();
-    next.apply_pending();
-    let snapshots = now.snapshots().map(|(_, then)| then);
-    snapshots.chain([now.clone(), next]).any(|config| !config.flag("unprivileged"))
-}
-
-/// The key by which a new configuration reaches further into its node than the one before.
-fn new_of_the_host(new: &[u8], before: &[u8]) -> Option<String> {
-    let (new, before) = (String::from_utf8_lossy(new), String::from_utf8_lossy(before));
-    let before = keys::of_the_host(&before);
-    keys::of_the_host(&new).into_iter().find(|line| !before.contains(line)).map(|(key, _)| key.to_owned())
+    is_private(path) || path.names().any(|name| name.contains(".key"))
 }
 
 impl Access {
-    /// That of who makes this call.
+    /// The scope of the caller of this request.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
         if caller::sees_private(request) { Self::Full } else { Self::Public }
     }
 
-    /// The path that a text names, if it may be touched.
+    /// Parses a path and checks that the caller may see it.
     pub(crate) fn path(self, text: &str) -> Result<ConfigPath, Error> {
         let path =
             text.parse::<ConfigPath>().map_err(|source| Error::Path { path: text.to_owned(), source })?;
@@ -72,28 +73,71 @@ impl Access {
         Ok(path)
     }
 
-    /// Whether this path may be touched.
+    /// Checks that the caller may see a path.
     pub(crate) fn check(self, path: &ConfigPath) -> Result<(), Error> {
-        match self {
-            Self::Public if is_secret(path) => Err(Error::Private { path: path.clone() }),
-            _ => Ok(()),
-        }
+        if self.sees(path) { Ok(()) } else { Err(Error::Private { path: path.clone() }) }
     }
 
-    /// Whether an operation may be performed on this tree.
-    pub(crate) fn check_all(self, operation: &Operation, tree: &Tree) -> Result<(), Error> {
-        operation.each().iter().try_for_each(|one| {
+    /// Whether the caller may know of a path.
+    pub(crate) fn sees(self, path: &ConfigPath) -> bool {
+        self == Self::Full || !is_secret(path)
+    }
+
+    /// [`Self::sees`] for the path in a response.
+    pub(crate) fn sees_text(self, path: &str) -> bool {
+        self == Self::Full || path.parse().is_ok_and(|path| !is_secret(&path))
+    }
+
+    /// A change as this caller's watch reports it. A rename across the boundary looks like a write or a deletion.
+    pub(crate) fn redact(self, mut change: Change) -> Option<Change> {
+        use quorate_proto::config::v1::change::Kind;
+
+        let sees_new = change.entry.as_ref().is_none_or(|entry| self.sees_text(&entry.path));
+        let sees_old = !change.old_path.is_empty() && self.sees_text(&change.old_path);
+        match (sees_new, sees_old) {
+            (false, false) => return None,
+            (false, true) => {
+                change.entry.as_mut()?.path = std::mem::take(&mut change.old_path);
+                change.set_kind(Kind::Deleted);
+            }
+            (true, false) if !change.old_path.is_empty() => {
+                change.old_path.clear();
+                change.set_kind(Kind::Put);
+            }
+            (true, _) => {}
+        }
+        Some(change)
+    }
+
+    /// Checks a write and returns the operation to commit.
+    ///
+    /// A session's write that is allowed only because of what the file holds now is made conditional on that content. The
+    /// replicas evaluate the condition when they apply the write, so a concurrent change by root cannot be undone.
+    pub(crate) fn authorize(
+        self,
+        operation: Operation,
+        current: impl Fn(&ConfigPath) -> Current,
+    ) -> Result<Operation, Error> {
+        for one in operation.each() {
             self.check(one.path())?;
             if let Operation::Rename { to, .. } = one {
                 self.check(to)?;
             }
             check_visible(one)?;
-            if self == Self::Full { Ok(()) } else { check_reach(one, tree) }
-        })
+        }
+        match operation {
+            _ if self == Self::Full => Ok(operation),
+            Operation::Transaction(all) => {
+                let each = all.operations().iter().map(|one| authorize_session(one.clone(), &current));
+                let all = Transaction::new(each.collect::<Result<_, _>>()?).map_err(Error::Transaction)?;
+                Ok(Operation::Transaction(all))
+            }
+            one => authorize_session(one, &current),
+        }
     }
 }
 
-/// Nobody makes what no mount would show. What is there already can be moved away or removed.
+/// Rejects entries that the mount would hide. Existing ones can be moved away or removed.
 fn check_visible(operation: &Operation) -> Result<(), Error> {
     let path = match operation {
         Operation::Check { .. } | Operation::Delete { .. } => return Ok(()),
@@ -103,176 +147,89 @@ fn check_visible(operation: &Operation) -> Result<(), Error> {
     if is_shadowed(path) { Err(Error::Shadowed { path: path.clone() }) } else { Ok(()) }
 }
 
-/// Refuses what would open more to a session than it may see: what QEMU may open, its guest can read; and who may join a ring without
-/// a key gets all of the tree.
-fn check_reach(operation: &Operation, tree: &Tree) -> Result<(), Error> {
-    let refused = |path: &ConfigPath, what: String| Err(Error::OperatorOnly { path: path.clone(), what });
-    // A directory of that name would be in its way.
-    let is_limits = |path: &ConfigPath| path.names().next() == Some(LIMITS_PATH);
-    let limits = |path: &ConfigPath| {
-        refused(path, "it says how much of each node's memory the tree may take".to_owned())
-    };
-    match operation {
-        Operation::Check { .. } => Ok(()),
-        Operation::Rename { to, .. } if is_limits(to) => limits(to),
-        _ if is_limits(operation.path()) => limits(operation.path()),
-        Operation::Put { path, content, .. } => {
-            let there = tree.get(path).map(Entry::content);
-            let before = there.map(|content| &content[..]).unwrap_or_default();
-            let folder = folder_of_guests(path);
-            if folder.is_some()
-                && let Some(key) = new_of_the_host(content, before)
-            {
-                return refused(path, format!("'{key}' reaches files and programs of the node"));
-            }
-            let was_privileged = there.is_some() && is_privileged(before);
-            if folder == Some(CONTAINERS) && !was_privileged && is_privileged(content) {
-                return refused(
-                    path,
-                    "without 'unprivileged: 1' the container's root is that of the node".to_owned(),
-                );
-            }
-            if path.as_str() == COROSYNC_CONF
-                && protection(before).is_some_and(|now| protection(content) != Some(now))
-            {
-                return refused(path, "how the ring's packets are protected would change".to_owned());
-            }
-            Ok(())
-        }
-        // What is there now may be another content when it comes to its new name.
-        Operation::Rename { from, to, .. }
-            if to.as_str() == COROSYNC_CONF
-                || folder_of_guests(to).is_some_and(|folder| folder_of_guests(from) != Some(folder)) =>
-        {
-            refused(to, format!("'{from}' would take its place"))
-        }
-        _ => Ok(()),
-    }
+fn denied(path: &ConfigPath, what: impl Into<String>) -> Error {
+    Error::OperatorOnly { path: path.clone(), what: what.into() }
 }
 
-/// How a corosync.conf has the ring's packets protected; `None` if it makes no sense, which others refuse in better words.
-fn protection(conf: &[u8]) -> Option<Protection> {
-    Some(ClusterConf::parse(std::str::from_utf8(conf).ok()?).ok()?.totem.protection)
+fn writable(path: &ConfigPath) -> Result<Writable, Error> {
+    Writable::of(path).ok_or_else(|| {
+        denied(path, "the path is not on the allow-list for web logins (files of your own go into notes/)")
+    })
+}
+
+fn authorize_session(
+    operation: Operation,
+    current: &impl Fn(&ConfigPath) -> Current,
+) -> Result<Operation, Error> {
+    match &operation {
+        Operation::Check { .. } => {}
+        Operation::Put { path, expect, content } => {
+            let expect = authorize_put(path, *expect, content, &current(path))?;
+            return Ok(Operation::Put { path: path.clone(), expect, content: content.clone() });
+        }
+        Operation::Mkdir { path } if is_writable_directory(path) => {}
+        Operation::Mkdir { path } => {
+            return Err(denied(path, "the directory is not on the allow-list for web logins"));
+        }
+        Operation::Delete { path, .. } | Operation::SetMtime { path, .. }
+            if is_writable_directory(path) && current(path).is_directory => {}
+        Operation::SetMtime { path, .. } => drop(writable(path)?),
+        Operation::Delete { path, .. } => match writable(path)? {
+            // With its number free, a VM could take the volume of a container that still runs.
+            Writable::Guest(Kind::Container, _) => {
+                return Err(denied(path, "a container is removed by destroying it"));
+            }
+            Writable::Storage | Writable::Corosync => {
+                return Err(denied(path, "it holds settings of root's"));
+            }
+            Writable::Guest(Kind::Machine, _) | Writable::Datacenter | Writable::Plain | Writable::Note => {}
+        },
+        // What is renamed, perhaps a directory, is unknown here, so it must be as acceptable under the new name as under the old.
+        Operation::Rename { from, to, .. } => match (writable(from)?, writable(to)?) {
+            (Writable::Note, Writable::Note) => {}
+            (Writable::Guest(Kind::Machine, old), Writable::Guest(Kind::Machine, new)) if old == new => {}
+            _ => {
+                return Err(denied(to, format!("renaming '{from}' would bypass validation; write the file")));
+            }
+        },
+        Operation::Create { path } | Operation::Write { path, .. } => {
+            return Err(denied(path, "only whole files can be validated"));
+        }
+        Operation::Transaction(_) => return Err(denied(operation.path(), "transactions do not nest")),
+    }
+    Ok(operation)
+}
+
+/// Validates a file's new content and returns the condition under which it may be written.
+fn authorize_put(
+    path: &ConfigPath,
+    expect: Expect,
+    after: &[u8],
+    current: &Current,
+) -> Result<Expect, Error> {
+    let file = writable(path)?;
+    let Some((version, digest, before)) = current.file.as_ref().filter(|_| expect != Expect::Absent) else {
+        content::check(file, path, None, after)?;
+        return match expect {
+            _ if file.is_safe_over_anything() => Ok(expect),
+            Expect::Any | Expect::Absent => Ok(Expect::Absent),
+            _ => Err(Error::Entry(OperationError::NotFound { path: path.clone() })),
+        };
+    };
+    if file.is_safe_over_anything() && content::check(file, path, None, after).is_ok() {
+        return Ok(expect);
+    }
+    let checked = content::check(file, path, Some(before), after);
+    let changed = || Error::Entry(OperationError::Changed { path: path.clone(), version: *version });
+    match expect {
+        Expect::Version(expected) if expected == *version => checked.map(|()| expect),
+        // The replicas reject a stale version, or recognize the retry of a write that has succeeded.
+        Expect::Version(expected) if expected <= current.tree_version && checked.is_ok() => Ok(expect),
+        Expect::Version(_) => Err(changed()),
+        Expect::Digest(expected) if expected != *digest => Err(changed()),
+        _ => checked.map(|()| Expect::Digest(*digest)),
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use config_store_core::{Expect, Transaction};
-
-    use super::*;
-
-    #[test]
-    fn what_is_private_is_closed_to_the_public_and_open_to_others() {
-        for path in
-            ["priv", "priv/quorate/sessions", "priv/shadow.cfg", "nodes/hp1/priv/x", "nodes/hp1/pve-ssl.key"]
-        {
-            assert!(matches!(Access::Public.path(path), Err(Error::Private { .. })), "{path}");
-            assert!(Access::Full.path(path).is_ok(), "{path}");
-        }
-        for path in ["", "datacenter.cfg", "nodes/hp1/pve-ssl.pem", "private"] {
-            assert!(Access::Public.path(path).is_ok(), "{path}");
-        }
-    }
-
-    fn path(text: &str) -> ConfigPath {
-        text.parse().expect("a path")
-    }
-
-    fn put(to: &str, content: &str) -> Operation {
-        Operation::Put {
-            path: path(to),
-            expect: Expect::Any,
-            content: Bytes::copy_from_slice(content.as_bytes()),
-        }
-    }
-
-    fn rename(from: &str, to: &str) -> Operation {
-        Operation::Rename { from: path(from), to: path(to), expect: Expect::Any, no_replace: false }
-    }
-
-    #[test]
-    fn a_secret_can_neither_be_renamed_into_the_open_nor_hidden_in_a_transaction() {
-        let allowed = |operation: &Operation| Access::Public.check_all(operation, &Tree::new()).is_ok();
-        for operation in [rename("priv/a", "b"), rename("b", "priv/a")] {
-            assert!(!allowed(&operation));
-            let all = Transaction::new(vec![put("a", ""), operation]).expect("a transaction");
-            assert!(!allowed(&Operation::Transaction(all)));
-        }
-        assert!(allowed(&put("a", "")));
-    }
-
-    fn conf(protection: &str) -> String {
-        format!(
-            "totem {{\n version: 2\n cluster_name: lab\n config_version: 4\n {protection}\n}}\n\
-             nodelist {{\n node {{\n name: hp1\n nodeid: 1\n ring0_addr: 127.0.0.1\n }}\n}}\n\
-             quorum {{\n provider: corosync_votequorum\n}}\n"
-        )
-    }
-
-    #[test]
-    fn a_session_opens_neither_a_node_to_its_guests_nor_the_ring_to_others() {
-        const CONF: &str = "nodes/hp1/qemu-server/100.conf";
-        const CONTAINER: &str = "nodes/hp1/lxc/102.conf";
-        let mut tree = Tree::new();
-        let directories = ["nodes", "nodes/hp1", "nodes/hp1/qemu-server", "nodes/hp1/lxc"];
-        let directories = directories.map(|directory| Operation::Mkdir { path: path(directory) });
-        let files = [
-            put(CONF, "args: -device a\nmemory: 16\n"),
-            put(COROSYNC_CONF, &conf("secauth: on")),
-            put(CONTAINER, "unprivileged: 1\n"),
-        ];
-        for operation in directories.iter().chain(&files) {
-            tree.apply(0, 0, operation).expect("it can be made");
-        }
-        for (operation, is_allowed) in [
-            (put(CONF, "args: -device a\nmemory: 32\n"), true),
-            (put(CONF, "memory: 32\n"), true),
-            (put("notes/100.conf", "args: -drive file=/dev/sda\n"), true),
-            (rename(CONF, "nodes/hp2/qemu-server/100.conf"), true),
-            (put(CONF, "args: -drive file=/dev/sda\n"), false),
-            (put(CONF, "args: -device a\n\n[PENDING]\nhookscript: local:snippets/x\n"), false),
-            (put("nodes/hp1/qemu-server/101.conf", "args: -device a\n"), false),
-            (put(CONTAINER, "memory: 64\nunprivileged: 1\n"), true),
-            (put(CONTAINER, "lxc.mount.entry: / mnt none bind 0 0\nunprivileged: 1\n"), false),
-            (put(CONTAINER, "memory: 64\n"), false),
-            (put(CONTAINER, "unprivileged: 1\n\n[PENDING]\ndelete: unprivileged\n"), false),
-            (put(CONTAINER, "unprivileged: 1\n\n[old]\nmemory: 64\n"), false),
-            (put("nodes/hp1/lxc/103.conf", "memory: 64\n"), false),
-            (rename(CONF, "nodes/hp1/lxc/100.conf"), false),
-            (put(LIMITS_PATH, "total: 99G\n"), false),
-            (put("notes/limits.cfg", "total: 99G\n"), true),
-            (rename("notes/limits.cfg", LIMITS_PATH), false),
-            (Operation::Delete { path: path(LIMITS_PATH), expect: Expect::Any }, false),
-            (rename("notes/100.conf", CONF), false),
-            (put(COROSYNC_CONF, &conf("secauth: on\n token: 2000")), true),
-            (put(COROSYNC_CONF, &conf("secauth: off")), false),
-            (rename("notes/corosync.conf", COROSYNC_CONF), false),
-        ] {
-            let refused = Access::Public.check_all(&operation, &tree);
-            assert_eq!(refused.is_ok(), is_allowed, "{operation:?}: {refused:?}");
-            assert!(is_allowed || matches!(refused, Err(Error::OperatorOnly { .. })));
-            assert!(Access::Full.check_all(&operation, &tree).is_ok());
-        }
-    }
-
-    #[test]
-    fn nothing_is_made_where_the_mount_would_hide_it() {
-        let judged = |operation: &Operation| Access::Full.check_all(operation, &Tree::new());
-        let together = Transaction::new(vec![put("a", "x"), rename("a", ".members")]).expect("a few");
-        for hidden in [
-            put("qemu-server/100.conf", "x"),
-            Operation::Mkdir { path: path("local") },
-            Operation::Transaction(together),
-        ] {
-            assert!(matches!(judged(&hidden), Err(Error::Shadowed { .. })), "{hidden:?}");
-        }
-        for fine in [
-            put("nodes/hp1/qemu-server/100.conf", "x"),
-            rename("local", "found"),
-            Operation::Delete { path: path("lxc"), expect: Expect::Any },
-        ] {
-            assert!(judged(&fine).is_ok(), "{fine:?}");
-        }
-    }
-}
+mod tests;

@@ -74,7 +74,7 @@ pub enum Error {
     },
     /// A session of a browser wants what only an operator of a node may.
     #[error(
-        "'{path}' stays as it is: {what}, so no browser session does that, whatever its role; use 'qm' or 'pvecm cfg' on a node"
+        "'{path}' was not changed: {what}; only root can do this, with 'qm', 'pct' or 'pvecm cfg' on a node"
     )]
     OperatorOnly {
         /// What was to be written.

@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    access::Access,
+    access::{Access, Current},
     commit::{Ask, Committer},
     conf_change::ConfNotes,
     convert,
@@ -72,6 +72,10 @@ impl Grpc {
         Ok((applied.version, entry))
     }
 
+    fn authorize(&self, access: Access, operation: Operation) -> Result<Operation, Error> {
+        access.authorize(operation, |path| Current::of(&self.view.tree(), path))
+    }
+
     /// Makes every missing directory above `path`, then perhaps `path` itself.
     async fn make_directories(
         &self,
@@ -116,10 +120,6 @@ fn must_be_directory(present: Entry, path: ConfigPath) -> Result<Entry, Error> {
         EntryKind::Directory => Ok(present),
         _ => Err(Error::Entry(OperationError::NotADirectory { path })),
     }
-}
-
-fn parse(path: &str) -> Result<ConfigPath, Error> {
-    path.parse().map_err(|source| Error::Path { path: path.to_owned(), source })
 }
 
 fn fresh_id() -> RequestId {
@@ -173,7 +173,7 @@ impl ConfigService for Grpc {
             expect: transact::expect(request.expected_version),
             content: request.content,
         };
-        access.check_all(&operation, &self.view.tree())?;
+        let operation = self.authorize(access, operation)?;
         // A file that must be there already has its directories; none is made for one that is not.
         let must_exist = request.expected_version.is_some_and(|version| version > 0);
         if request.make_parents
@@ -187,9 +187,9 @@ impl ConfigService for Grpc {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        let deadline = deadline(&request);
+        let (access, deadline) = (Access::of(&request), deadline(&request));
         let request = request.into_inner();
-        let path = parse(&self.links.follow(&request.path))?;
+        let path = access.path(&self.links.follow(&request.path))?;
         if !request.page_token.is_empty() && request.page_token.parse::<ConfigPath>().is_err() {
             return Err(Error::PageToken.into());
         }
@@ -202,7 +202,7 @@ impl ConfigService for Grpc {
             self.replica.barrier(deadline).await?;
         }
         let mut entries =
-            read::list(&self.view.tree(), &path, request.recursive, &request.page_token, limit + 1)?;
+            read::list(&self.view.tree(), access, &path, request.recursive, &request.page_token, limit + 1)?;
         let more = entries.len() > limit;
         entries.truncate(limit);
         let next_page_token =
@@ -214,7 +214,7 @@ impl ConfigService for Grpc {
         let (access, deadline, caller) = (Access::of(&request), deadline(&request), caller::of(&request));
         let request = request.into_inner();
         let path = access.path(&self.links.follow(&request.path))?;
-        access.check_all(&Operation::Mkdir { path: path.clone() }, &self.view.tree())?;
+        self.authorize(access, Operation::Mkdir { path: path.clone() })?;
         let entry = if request.parents {
             self.make_directories(&path, deadline, &caller).await?
         } else {
@@ -236,7 +236,7 @@ impl ConfigService for Grpc {
             access.path(&self.links.through(&request.to))?,
         );
         let operation = Operation::Rename { from, to, expect: Expect::Any, no_replace: false };
-        access.check_all(&operation, &self.view.tree())?;
+        let operation = self.authorize(access, operation)?;
         let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
         let (_, entry) = self.commit(operation, ask).await?;
         Ok(Response::new(RenameResponse { entry }))
@@ -249,7 +249,7 @@ impl ConfigService for Grpc {
             path: access.path(&self.links.through(&request.path))?,
             expect: request.expected_version.map_or(Expect::Any, Expect::Version),
         };
-        access.check_all(&operation, &self.view.tree())?;
+        let operation = self.authorize(access, operation)?;
         let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
         let (version, _) = self.commit(operation, ask).await?;
         Ok(Response::new(DeleteResponse { version }))
@@ -262,7 +262,7 @@ impl ConfigService for Grpc {
         let mtime = u32::try_from(seconds).map_err(|_| Error::Time(seconds))?;
         // Alone: as part of a transaction it would break no lock.
         let operation = Operation::SetMtime { path: access.path(&self.links.follow(&request.path))?, mtime };
-        access.check_all(&operation, &self.view.tree())?;
+        let operation = self.authorize(access, operation)?;
         let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
         let (version, _) = self.commit(operation, ask).await?;
         Ok(Response::new(TouchResponse { version }))
@@ -276,12 +276,13 @@ impl ConfigService for Grpc {
         let request = request.into_inner();
         let ask = Ask { id: request_id(&request.request_id)?, deadline, caller: &caller };
         let operation = transact::operation(request.operations, &self.links)?;
-        access.check_all(&operation, &self.view.tree())?;
+        let operation = self.authorize(access, operation)?;
         let (applied, changes) = self.committer.transact(operation, ask).await?;
         Ok(Response::new(TransactResponse { version: applied.version, changes }))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let access = Access::of(&request);
         let request = request.into_inner();
         let count = request.more_prefixes.len();
         if count > MORE_PREFIXES_MAX {
@@ -296,7 +297,8 @@ impl ConfigService for Grpc {
             ));
         }
         let prefixes = std::iter::once(&request.prefix).chain(&request.more_prefixes);
-        let prefixes = prefixes.map(|prefix| parse(&self.links.follow(prefix))).collect::<Result<_, _>>()?;
+        let prefixes =
+            prefixes.map(|prefix| access.path(&self.links.follow(prefix))).collect::<Result<_, _>>()?;
         let after = request.after_version.map(|version| Resume { version, history: request.after_history });
         if after.is_some_and(|after| after.version > self.view.tree().version()) {
             // Another node may be a moment ahead. Without an answer the watcher is at worst told to read again.
@@ -304,7 +306,7 @@ impl ConfigService for Grpc {
         }
         let watch = self.replica.watch(prefixes, after).await?;
         let (sender, receiver) = mpsc::channel(WATCH_ANSWERS_MAX);
-        tokio::spawn(forward(watch, sender));
+        tokio::spawn(forward(watch, access, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
@@ -324,8 +326,11 @@ impl ConfigService for Grpc {
 }
 
 /// First what was missed, then each burst, and a sign of life now and then.
-async fn forward(watch: Watch, sender: mpsc::Sender<Result<WatchResponse, Status>>) {
-    let answer = |Burst { changes, version, history }| WatchResponse { changes, version, history };
+async fn forward(watch: Watch, access: Access, sender: mpsc::Sender<Result<WatchResponse, Status>>) {
+    let answer = |Burst { changes, version, history }| {
+        let changes = changes.into_iter().filter_map(|change| access.redact(change)).collect();
+        WatchResponse { changes, version, history }
+    };
     let Watch { backlog, mut bursts } = watch;
     let (mut version, mut history) = (0, 0);
     for missed in backlog {
@@ -371,7 +376,9 @@ mod tests {
     /// Makes one directory with a replica that gives these answers, all of which must be asked for under one id.
     async fn make_directory(answers: Vec<Result<(), Error>>) -> Result<(), Error> {
         let (grpc, mut asked) = service();
-        let make = async move { grpc.make_directories(&parse("a")?, Instant::now(), "").await.map(drop) };
+        let make = async move {
+            grpc.make_directories(&Access::Full.path("a")?, Instant::now(), "").await.map(drop)
+        };
         let replica = async move {
             let mut first = None;
             for given in answers {
@@ -391,7 +398,7 @@ mod tests {
         let failed =
             |error| Err(Error::Request { context: String::new(), error: Box::new(error), metadata: vec![] });
         let unknown = || failed(RequestError::OutcomeUnknown);
-        let exists = Error::Entry(OperationError::AlreadyExists { path: parse("a").unwrap() });
+        let exists = Error::Entry(OperationError::AlreadyExists { path: Access::Full.path("a").unwrap() });
 
         make_directory(vec![unknown(), Ok(())]).await.unwrap();
         make_directory(vec![unknown(), Err(exists)]).await.unwrap();

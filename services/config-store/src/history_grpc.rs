@@ -85,7 +85,10 @@ impl HistoryService for HistoryGrpc {
         if versions.is_empty() && before == u64::MAX {
             return Err(Error::NoHistory { path }.into());
         }
-        Ok(Response::new(ListVersionsResponse { versions: versions.iter().map(convert::version).collect() }))
+        // The file may have been private under an earlier name.
+        let versions = versions.iter().filter(|version| access.sees(&version.path));
+        let versions = versions.map(|version| shown(version, access)).collect();
+        Ok(Response::new(ListVersionsResponse { versions }))
     }
 
     async fn get_version(
@@ -109,7 +112,7 @@ impl HistoryService for HistoryGrpc {
             None => None,
         };
         let content = content.ok_or(Error::VersionNotKept { path, version: found.version })?;
-        Ok(Response::new(GetVersionResponse { version: Some(convert::version(&found)), content }))
+        Ok(Response::new(GetVersionResponse { version: Some(shown(&found, access)), content }))
     }
 
     async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
@@ -166,6 +169,15 @@ impl HistoryService for HistoryGrpc {
         tracing::info!(number, entries, "conflict copy removed");
         Ok(Response::new(DropConflictResponse { entries }))
     }
+}
+
+/// A version without the private name that the file came from or went to.
+fn shown(version: &config_store_core::FileVersion, access: Access) -> quorate_proto::config::v1::FileVersion {
+    let mut shown = convert::version(version);
+    if version.other.as_ref().is_some_and(|other| !access.sees(other)) {
+        shown.other_path.clear();
+    }
+    shown
 }
 
 /// Paths and inodes of a whole tree, each directory before what is in it.

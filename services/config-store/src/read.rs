@@ -4,7 +4,7 @@ use bytes::Bytes;
 use config_store_core::{ConfigPath, OperationError, Tree};
 use quorate_proto::config::v1 as proto;
 
-use crate::{convert, error::Error};
+use crate::{access::Access, convert, error::Error};
 
 /// A file and its content.
 pub(crate) fn get(tree: &Tree, path: &ConfigPath) -> Result<(proto::Entry, Bytes), Error> {
@@ -18,6 +18,7 @@ pub(crate) fn get(tree: &Tree, path: &ConfigPath) -> Result<(proto::Entry, Bytes
 /// Up to `limit` entries of a directory (or all below it), by path, after the path `after`.
 pub(crate) fn list(
     tree: &Tree,
+    access: Access,
     path: &ConfigPath,
     recursive: bool,
     after: &str,
@@ -27,7 +28,7 @@ pub(crate) fn list(
     if tree.entry(inode).is_some_and(|entry| !entry.is_directory()) {
         return Err(Error::Entry(OperationError::NotADirectory { path: path.clone() }));
     }
-    let mut page = Page { tree, recursive, limit, entries: Vec::new() };
+    let mut page = Page { tree, access, recursive, limit, entries: Vec::new() };
     let (own, after) = (order(path.as_str()), order(after));
     if after.starts_with(&own) {
         page.collect(inode, path, &after[own.len()..]);
@@ -39,6 +40,7 @@ pub(crate) fn list(
 
 struct Page<'a> {
     tree: &'a Tree,
+    access: Access,
     recursive: bool,
     limit: usize,
     entries: Vec<proto::Entry>,
@@ -55,6 +57,9 @@ impl Page<'_> {
                 return;
             }
             let Ok(child_path) = path.join(&child.head().name) else { continue };
+            if !self.access.sees(&child_path) {
+                continue;
+            }
             let is_on_the_way = *child.head().name == *first;
             if !is_on_the_way {
                 self.entries.push(convert::entry(&child_path, child));
@@ -100,18 +105,18 @@ mod tests {
 
     #[test]
     fn a_directory_lists_its_direct_entries() {
-        let entries = list(&tree(), &ConfigPath::root(), false, "", 100).expect("the root");
+        let entries = list(&tree(), Access::Full, &ConfigPath::root(), false, "", 100).expect("the root");
         assert_eq!(names(&entries), ["a", "a-b", "z"]);
     }
 
     #[test]
     fn pages_together_list_every_entry_once() {
         let tree = tree();
-        let whole = list(&tree, &ConfigPath::root(), true, "", 100).expect("the root");
+        let whole = list(&tree, Access::Full, &ConfigPath::root(), true, "", 100).expect("the root");
         let mut paged = Vec::new();
         let mut after = String::new();
         loop {
-            let page = list(&tree, &ConfigPath::root(), true, &after, 2).expect("the root");
+            let page = list(&tree, Access::Full, &ConfigPath::root(), true, &after, 2).expect("the root");
             let Some(last) = page.last() else { break };
             after.clone_from(&last.path);
             paged.extend(page);
@@ -124,7 +129,7 @@ mod tests {
     fn reading_a_directory_and_listing_a_file_say_so() {
         assert!(matches!(get(&tree(), &path("a")), Err(Error::Entry(OperationError::IsADirectory { .. }))));
         assert!(matches!(get(&tree(), &path("no")), Err(Error::Entry(OperationError::NotFound { .. }))));
-        let listed = list(&tree(), &path("z"), false, "", 9);
+        let listed = list(&tree(), Access::Full, &path("z"), false, "", 9);
         assert!(matches!(listed, Err(Error::Entry(OperationError::NotADirectory { .. }))));
     }
 
@@ -134,11 +139,11 @@ mod tests {
         for (directory, recursive) in
             [(ConfigPath::root(), true), (ConfigPath::root(), false), (path("a"), true)]
         {
-            let whole = list(&tree, &directory, recursive, "", 100).expect("a directory");
+            let whole = list(&tree, Access::Full, &directory, recursive, "", 100).expect("a directory");
             for after in ["0", "a", "a/gone/x", "a/sub", "a/sub/y", "a/x/below", "a-b", "m", "zz"] {
                 let mut rest = names(&whole);
                 rest.retain(|name| order(name) > order(after));
-                let page = list(&tree, &directory, recursive, after, 100).expect("a directory");
+                let page = list(&tree, Access::Full, &directory, recursive, after, 100).expect("a directory");
                 assert_eq!(names(&page), rest, "{directory} after {after}");
             }
         }
@@ -151,7 +156,7 @@ mod tests {
             tree.apply(0, 1, &Operation::Mkdir { path: below.clone() }).expect("made");
             deepest = below;
         }
-        let entries = list(&tree, &ConfigPath::root(), true, "", 10_000).expect("the root");
+        let entries = list(&tree, Access::Full, &ConfigPath::root(), true, "", 10_000).expect("the root");
         assert_eq!(entries.len(), 2048);
         assert_eq!(entries[2047].path, deepest.as_str());
     }
@@ -165,7 +170,7 @@ mod tests {
         }
         let mut after = "";
         for wanted in made.chunks(1000) {
-            let page = list(&tree, &ConfigPath::root(), false, after, 1000).expect("the root");
+            let page = list(&tree, Access::Full, &ConfigPath::root(), false, after, 1000).expect("the root");
             assert!(page.iter().map(|entry| &entry.path).eq(wanted), "after '{after}'");
             after = wanted[999].as_str();
         }

@@ -54,20 +54,6 @@ fn check(entries: &[ConfigEntry]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Refuses what only an operator of the node sets to all others.
-pub(crate) fn check_caller(is_operator: bool, entries: &[ConfigEntry]) -> Result<(), Error> {
-    let refused = entries.iter().find(|entry| !is_operator && keys::OF_THE_HOST.contains(&&*entry.key));
-    refused.map_or(Ok(()), |entry| Err(Error::OperatorOnly(entry.key.clone())))
-}
-
-/// The same for a new container: the root of a privileged one is that of the node.
-pub(crate) fn check_caller_of_container(is_operator: bool, entries: &[ConfigEntry]) -> Result<(), Error> {
-    let is_unprivileged = entries
-        .iter()
-        .any(|entry| entry.key == "unprivileged" && property::boolean(&entry.value) == Some(true));
-    if is_operator || is_unprivileged { Ok(()) } else { Err(Error::Privileged) }
-}
-
 impl Guests {
     /// Makes a guest and its disks.
     pub(crate) async fn create(&self, vmid: Vmid, entries: &[ConfigEntry]) -> Result<(), Error> {

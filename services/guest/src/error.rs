@@ -125,17 +125,9 @@ pub enum Error {
     /// A key cannot be set.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// A key that a browser session does not set.
-    #[error(
-        "{0}: it reaches files and programs of the node, so no browser session sets it, whatever its role; 'qm set' on a node does"
-    )]
-    OperatorOnly(String),
-    /// A container that a browser session does not make.
-    #[error(
-        "the root of a container that is not unprivileged is that of the node, so no browser session makes one, whatever its role; \
-         'pct create' on a node does"
-    )]
-    Privileged,
+    /// A web session asks for something that is reserved for root.
+    #[error("{0}; only root can do this, with 'qm', 'pct' or 'vzdump' on a node")]
+    OperatorOnly(guest_core::session::Denied),
     /// The configuration is not the one that the caller saw.
     #[error("the configuration of guest {0} was changed by somebody else: read it again")]
     Digest(u32),
@@ -404,8 +396,7 @@ impl Error {
             Self::Config { vmid: id, .. } => (FailedPrecondition, "CONFIG_MALFORMED", vec![vmid(id)]),
             Self::Read(_) => (FailedPrecondition, "CONFIG_MALFORMED", vec![]),
             Self::Key(why) => (InvalidArgument, "KEY_INVALID", vec![("key", why.key.clone())]),
-            Self::OperatorOnly(key) => (PermissionDenied, "OPERATOR_ONLY", vec![("key", key.clone())]),
-            Self::Privileged => (PermissionDenied, "OPERATOR_ONLY", vec![("key", "unprivileged".to_owned())]),
+            Self::OperatorOnly(why) => (PermissionDenied, "OPERATOR_ONLY", vec![("key", why.key.clone())]),
             Self::Digest(id) => (Aborted, "DIGEST_MISMATCH", vec![vmid(id)]),
             Self::VolumeName(_) => (InvalidArgument, "VOLUME_INVALID", vec![]),
             Self::StorageConfig(_) => (FailedPrecondition, "STORAGE_CONFIG_MALFORMED", vec![]),

@@ -30,6 +30,7 @@
 //! | `tree.rs` | the replicated tree |
 //! | `grpc/`, `error.rs`, `metrics.rs` | the services, their errors, the numbers |
 
+mod access;
 mod archive;
 mod borrowed;
 mod cold_start;

@@ -6,6 +6,7 @@
 //! | `property.rs` | property strings: `a,b=c` |
 //! | `config.rs` | [`VmConfig`]: the file `nodes/NODE/qemu-server/VMID.conf` |
 //! | `keys.rs` | which keys may be set, to what, and which of them while the guest runs |
+//! | `session.rs` | the allow-list for web sessions |
 //! | `drive.rs`, `volume.rs` | a disk's line; a volume's name |
 //! | `references.rs` | every volume that a configuration refers to |
 //! | `qcow2.rs` | the files that a qcow2 header names |
@@ -35,6 +36,7 @@ pub mod property;
 pub mod qcow2;
 pub mod qmp;
 pub mod references;
+pub mod session;
 pub mod startup;
 pub mod storage;
 pub mod vmid;

@@ -12,6 +12,7 @@ use super::{
     restore::{Volumes, reserve, settle, storage_for, target, with_volumes},
 };
 use crate::{
+    access::Access,
     error::Error,
     guests::Guests,
     task::{Task, Undo},
@@ -27,11 +28,15 @@ pub(crate) async fn copy(
     task: &Task,
     made: &Task,
     request: &api::CloneGuestRequest,
+    access: Access,
 ) -> Result<(), Error> {
     let (vmid, copy) = (Vmid::try_from(request.vmid)?, Vmid::try_from(request.new_vmid)?);
     let undo = Undo::Read { lock: LOCK.to_owned(), file: None };
     let original = lock(guests, task, vmid, &undo).await?;
-    let result = make(guests, task, made, request, &original).await;
+    let result = match access.check_clone(vmid, &original) {
+        Ok(()) => make(guests, task, made, request, &original).await,
+        denied => denied,
+    };
     task.undo(undo).await;
     result?;
     guests.tree.log(INFO, format!("guest {copy} was made as a copy of guest {vmid}")).await;

@@ -11,6 +11,7 @@ use tracing::Instrument as _;
 
 use super::Answers;
 use crate::{
+    access::Access,
     archive::{backup, copy, restore, store},
     error::Error,
     guests::Guests,
@@ -67,6 +68,7 @@ impl BackupService for Service {
         &self,
         request: Request<api::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
+        Access::of(&request).check_backup(request.get_ref())?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         let event = |event| api::BackupResponse { event: Some(event), archive: None };
@@ -103,6 +105,7 @@ impl BackupService for Service {
         &self,
         request: Request<api::CloneGuestRequest>,
     ) -> Result<Response<Self::CloneGuestStream>, Status> {
+        let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let (vmid, copy) = (vmid(request.vmid)?, vmid(request.new_vmid)?);
         let event = |event| api::CloneGuestResponse { event: Some(event), vmid: 0 };
@@ -110,7 +113,7 @@ impl BackupService for Service {
             Box::pin(async move {
                 let task = Task::begin(&guests, vmid, told)?;
                 let made = Task::begin(&guests, copy, Teller::new(|_| ()))?;
-                copy::copy(&guests, &task, &made, &request).await?;
+                copy::copy(&guests, &task, &made, &request, access).await?;
                 Ok(api::CloneGuestResponse { event: None, vmid: copy.get() })
             })
         }))

@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use guest_core::{Kind, Vmid};
-use quorate_daemon::caller;
 use quorate_proto::guest::v1::{self as api, guest_service_server::GuestService, monitor_request::Command};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -16,7 +15,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{Answers, finish};
 use crate::{
-    config_change::{apply_pending, check_caller, check_caller_of_container, digest},
+    access::Access,
+    config_change::{apply_pending, digest},
     error::Error,
     guests::Guests,
     life_cycle::{self, Start},
@@ -90,13 +90,9 @@ impl GuestService for Service {
         &self,
         request: Request<api::CreateRequest>,
     ) -> Result<Response<api::CreateResponse>, Status> {
-        let is_operator = caller::sees_private(&request);
-        check_caller(is_operator, &request.get_ref().entries)?;
+        Access::of(&request).check_create(request.get_ref())?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        if request.r#type() == api::GuestType::Container {
-            check_caller_of_container(is_operator, &request.entries)?;
-        }
         finish(async move {
             if request.r#type() == api::GuestType::Container {
                 guests.create_container(vmid, &request.entries, &request.template).await?;
@@ -115,7 +111,7 @@ impl GuestService for Service {
         &self,
         request: Request<api::SetConfigRequest>,
     ) -> Result<Response<api::SetConfigResponse>, Status> {
-        check_caller(caller::sees_private(&request), &request.get_ref().entries)?;
+        Access::of(&request).check_set(&self.guests, request.get_ref()).await?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         finish(async move {
@@ -255,6 +251,7 @@ impl GuestService for Service {
         &self,
         request: Request<api::RollbackSnapshotRequest>,
     ) -> Result<Response<api::RollbackSnapshotResponse>, Status> {
+        Access::of(&request).check_rollback(&self.guests, request.get_ref()).await?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         finish(async move {

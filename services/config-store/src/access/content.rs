@@ -1,0 +1,171 @@
+//! The keys that a web session may change in each file. Old and new content are read with the parser of the file's consumer, and
+//! everything that is not on an allow-list must be what root wrote.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use config_store_core::ConfigPath;
+use corosync_conf::{ConfErrors, Entry, Section};
+use guest_core::{Kind, StorageConfig, storage::Storage};
+
+use super::{denied, paths::Writable};
+use crate::{conf_guard::ConfRefusal, error::Error};
+
+/// Settings of an existing storage. Its type, path, server, mount options, nodes and whether it is shared are facts about the hosts.
+#[rustfmt::skip]
+const STORAGE_KEYS: &[&str] = &[
+    "bwlimit", "comment", "content", "disable", "format", "max-protected-backups", "maxfiles", "prune-backups",
+];
+/// Not among them: `fencing`, `http_proxy`, `u2f`, `webauthn`.
+#[rustfmt::skip]
+const DATACENTER_KEYS: &[&str] = &[
+    "bwlimit", "consent-text", "console", "crs", "description", "email_from", "ha", "keyboard", "language", "location",
+    "mac_prefix", "max_workers", "migration", "migration_unsecure", "next-id", "notify", "registered-tags", "replication",
+    "tag-style", "user-tag-access",
+];
+/// Timers, link preferences and voting options, by section. Not among them: keys, ciphers, transport, members, addresses, log files,
+/// expected votes and the quorum device.
+#[rustfmt::skip]
+const COROSYNC_KEYS: &[(&str, &[&str])] = &[
+    ("totem", &[
+        "config_version", "consensus", "downcheck", "fail_recv_const", "hold", "join", "knet_mtu", "knet_pmtud_interval",
+        "link_mode", "max_messages", "max_network_delay", "merge", "miss_count_const", "quorate_fast_detection", "send_join",
+        "seqno_unchanged_const", "token", "token_coefficient", "token_retransmit", "token_retransmits_before_loss_const",
+        "token_warning", "window_size",
+    ]),
+    ("totem.interface", &[
+        "linknumber", "knet_link_priority", "knet_ping_interval", "knet_ping_precision", "knet_ping_timeout", "knet_pong_count",
+    ]),
+    ("nodelist.node", &["quorum_votes"]),
+    ("quorum", &[
+        "auto_tie_breaker", "auto_tie_breaker_node", "last_man_standing", "last_man_standing_window", "two_node", "wait_for_all",
+    ]),
+    ("logging", &["debug", "timestamp"]),
+];
+
+/// Checks that a session may replace `before` (`None`: no file) with `after`.
+pub(super) fn check(
+    file: Writable,
+    path: &ConfigPath,
+    before: Option<&[u8]>,
+    after: &[u8],
+) -> Result<(), Error> {
+    let old = before.unwrap_or_default();
+    let checked = match file {
+        Writable::Plain | Writable::Note => Ok(()),
+        Writable::Guest(Kind::Container, _) if before.is_none() => {
+            Err("a container is created from a template, not by writing its file".to_owned())
+        }
+        Writable::Guest(kind, vmid) => {
+            guest_core::session::check_file(kind, vmid, old, after).map_err(|denied| denied.to_string())
+        }
+        Writable::Storage => storage(old, after),
+        Writable::Datacenter => datacenter(old, after),
+        Writable::Corosync => {
+            let text = std::str::from_utf8(after).map_err(|_| Error::ConfRefused(ConfRefusal::NotText))?;
+            let syntax = |error| Error::ConfRefused(ConfRefusal::Mistakes(ConfErrors(vec![error])));
+            corosync(old, &corosync_conf::Tree::parse(text).map_err(syntax)?)
+        }
+    };
+    checked.map_err(|reason| denied(path, reason))
+}
+
+fn not_listed(what: &str) -> String {
+    format!("'{}' is not on the allow-list for web logins", what.chars().take(64).collect::<String>())
+}
+
+/// Checks that each new line is blank, a comment, or has a listed key. This holds whichever of two repeated keys a reader takes.
+fn added_lines(
+    before: &[u8],
+    after: &[u8],
+    keys: &[&str],
+    separator: fn(char) -> bool,
+) -> Result<(), String> {
+    let after = std::str::from_utf8(after).map_err(|_| "it is not UTF-8".to_owned())?;
+    let before = String::from_utf8_lossy(before);
+    let known: BTreeSet<&str> = before.trim_start_matches('\u{feff}').lines().map(str::trim).collect();
+    for (index, line) in after.trim_start_matches('\u{feff}').lines().map(str::trim).enumerate() {
+        if line.is_empty() || known.contains(line) {
+            continue;
+        }
+        if line.contains(|letter: char| letter.is_control() && letter != '\t') {
+            return Err(format!("line {} contains a control character", index + 1));
+        }
+        let key = line.split(separator).next().unwrap_or_default().trim();
+        if !line.starts_with('#') && !keys.contains(&key) {
+            return Err(format!("line {}: {}", index + 1, not_listed(key)));
+        }
+    }
+    Ok(())
+}
+
+/// Its readers each look for one line, `key: value`.
+fn datacenter(before: &[u8], after: &[u8]) -> Result<(), String> {
+    added_lines(before, after, DATACENTER_KEYS, |letter| letter == ':')
+}
+
+fn storage(before: &[u8], after: &[u8]) -> Result<(), String> {
+    let new = StorageConfig::parse(after).map_err(|why| why.to_string())?;
+    let old = StorageConfig::parse(before).map_err(|why| format!("the present file is invalid ({why})"))?;
+    let old: BTreeMap<&str, &Storage> = old.all().iter().map(|storage| (&*storage.name, storage)).collect();
+    for storage in new.all() {
+        let name = &storage.name;
+        let Some(old) = old.get(name.as_str()).filter(|old| old.kind == storage.kind) else {
+            return Err(format!(
+                "storage '{name}' is new or has another type, and host paths are root's to choose"
+            ));
+        };
+        let mut keys = storage.settings.keys().chain(old.settings.keys());
+        let is_reserved = |key: &str| !STORAGE_KEYS.contains(&key);
+        if let Some(key) =
+            keys.find(|key| is_reserved(key) && storage.settings.get(*key) != old.settings.get(*key))
+        {
+            return Err(format!("storage '{name}': {}", not_listed(key)));
+        }
+    }
+    // The built-in `local` exists without being written, and may be spelled out.
+    let mut known = before.to_vec();
+    if let Some(local) = old.get("local") {
+        known.extend(format!("\n{}: local\npath {}\n", local.kind, local.path().unwrap_or_default()).bytes());
+    }
+    added_lines(&known, after, STORAGE_KEYS, char::is_whitespace)
+}
+
+fn corosync(before: &[u8], new: &corosync_conf::Tree) -> Result<(), String> {
+    let old = std::str::from_utf8(before).ok().and_then(|text| corosync_conf::Tree::parse(text).ok());
+    let (old, new) = (reserved(&old.unwrap_or_default().root, ""), reserved(&new.root, ""));
+    if old.is_empty() {
+        return Err("a cluster is created on a node".to_owned());
+    }
+    let first_difference = (0..old.len().max(new.len())).find(|at| old.get(*at) != new.get(*at));
+    let Some(at) = first_difference else { return Ok(()) };
+    let longer = if new.len() >= old.len() { &new } else { &old };
+    Err(not_listed(&longer[at].0))
+}
+
+/// The keys of a section that are not on the allow-list, with full path and value. Sorted by name; entries of the same name keep
+/// their order, and a marker separates sections.
+fn reserved(section: &Section, path: &str) -> Vec<(String, Option<String>)> {
+    let allowed = COROSYNC_KEYS.iter().find(|(name, _)| *name == path).map_or(&[][..], |(_, keys)| keys);
+    let below = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+    let mut entries: Vec<&Entry> = section.entries.iter().collect();
+    entries.sort_by_key(|&entry| match entry {
+        Entry::Key(key) => &key.key,
+        Entry::Section(section) => &section.name,
+    });
+    let mut found = Vec::new();
+    for entry in entries {
+        match entry {
+            Entry::Key(key) if allowed.contains(&key.key.as_str()) => {}
+            Entry::Key(key) => found.push((below(&key.key), Some(key.value.clone()))),
+            Entry::Section(section) => {
+                let path = below(&section.name);
+                let inner = reserved(section, &path);
+                if !inner.is_empty() || !COROSYNC_KEYS.iter().any(|(name, _)| *name == path) {
+                    found.extend(inner);
+                    found.push((path, None));
+                }
+            }
+        }
+    }
+    found
+}

@@ -1,0 +1,102 @@
+//! Authorization of requests from web sessions. The allow-list is in [`guest_core::session`]; root and other daemons are not restricted.
+
+use guest_core::{Kind, VmConfig, Vmid, container, keys, session};
+use quorate_daemon::caller;
+use quorate_proto::guest::v1::{self as api, ConfigEntry};
+use tonic::Request;
+
+use crate::{error::Error, guests::Guests};
+
+/// The scope of one caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// Root or a daemon.
+    Full,
+    /// A web session.
+    Session,
+}
+
+impl Access {
+    /// The scope of the caller of this request.
+    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+        if caller::sees_private(request) { Self::Full } else { Self::Session }
+    }
+
+    /// Checks the keys of a new guest.
+    pub(crate) fn check_create(self, request: &api::CreateRequest) -> Result<(), Error> {
+        if self == Self::Full {
+            return Ok(());
+        }
+        let vmid = Vmid::try_from(request.vmid)?;
+        if request.r#type() != api::GuestType::Container {
+            return check_entries(Kind::Machine, vmid, &request.entries);
+        }
+        check_entries(Kind::Container, vmid, &request.entries)?;
+        let entries = request.entries.iter().map(|entry| (&*entry.key, &*entry.value));
+        session::check_new_container(entries).map_err(Error::OperatorOnly)
+    }
+
+    /// Checks the keys that are set on a guest. The guest need not be locked: no session can make a container privileged meanwhile.
+    pub(crate) async fn check_set(
+        self,
+        guests: &Guests,
+        request: &api::SetConfigRequest,
+    ) -> Result<(), Error> {
+        if self == Self::Full {
+            return Ok(());
+        }
+        let vmid = Vmid::try_from(request.vmid)?;
+        let read = guests.read_any_newest(vmid).await?;
+        check_entries(read.kind, vmid, &request.entries)?;
+        let mut entries = request.entries.iter().filter(|_| read.kind == Kind::Container);
+        entries
+            .try_for_each(|entry| session::check_container_key(&read.config, &entry.key))
+            .map_err(Error::OperatorOnly)
+    }
+
+    /// Checks the snapshot that a VM is rolled back to. The VM need not be locked: a snapshot that a session writes meanwhile has
+    /// nothing of root's that this one, or the current configuration, lacks.
+    pub(crate) async fn check_rollback(
+        self,
+        guests: &Guests,
+        request: &api::RollbackSnapshotRequest,
+    ) -> Result<(), Error> {
+        if self == Self::Full {
+            return Ok(());
+        }
+        let vmid = Vmid::try_from(request.vmid)?;
+        let config = guests.read_newest(vmid).await?.config;
+        let Some(snapshot) = config.snapshot(&request.name) else { return Ok(()) };
+        session::check_rollback(vmid, &config, &snapshot).map_err(Error::OperatorOnly)
+    }
+
+    /// Checks the locked configuration of a VM that is cloned.
+    pub(crate) fn check_clone(self, vmid: Vmid, original: &VmConfig) -> Result<(), Error> {
+        match self {
+            Self::Full => Ok(()),
+            Self::Session => session::check_clone(vmid, original).map_err(Error::OperatorOnly),
+        }
+    }
+
+    /// Checks the destination of a backup.
+    pub(crate) fn check_backup(self, request: &api::BackupRequest) -> Result<(), Error> {
+        if self == Self::Full || request.directory.is_empty() {
+            return Ok(());
+        }
+        let reason = "a web login cannot choose a host path, only a storage".to_owned();
+        Err(Error::OperatorOnly(session::Denied { key: "directory".to_owned(), reason }))
+    }
+}
+
+fn check_entries(kind: Kind, vmid: Vmid, entries: &[ConfigEntry]) -> Result<(), Error> {
+    for ConfigEntry { key, value } in entries {
+        // A typo gets the same error as it does for root.
+        match kind {
+            _ if keys::OF_THE_HOST.contains(&key.as_str()) => {}
+            Kind::Machine => keys::check(key, value)?,
+            Kind::Container => container::keys::check(key, value)?,
+        }
+        session::check_entry(kind, vmid, key, value).map_err(Error::OperatorOnly)?;
+    }
+    Ok(())
+}
