@@ -12,7 +12,7 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, columns, remark},
+    output::{Output, columns, printable, remark},
 };
 
 /// Adds, lists and removes users who log in to the page of any node with a password.
@@ -97,6 +97,8 @@ struct Listed {
     enabled: bool,
     has_password: bool,
     comment: String,
+    /// Why it is denied login although it is enabled; empty if it is not.
+    restriction: String,
 }
 
 impl From<User> for Listed {
@@ -106,8 +108,28 @@ impl From<User> for Listed {
             Role::Auditor => "auditor",
             Role::Administrator => "administrator",
         };
-        let User { name, enabled, has_password, comment, .. } = user;
-        Self { name, role, enabled, has_password, comment }
+        let User { name, enabled, has_password, comment, restriction, .. } = user;
+        Self { name, role, enabled, has_password, comment, restriction }
+    }
+}
+
+impl Listed {
+    fn warn_of_restriction(&self) {
+        if !self.restriction.is_empty() {
+            remark("warning", &printable(&format!("{} cannot log in: {}", self.name, self.restriction)));
+        }
+    }
+}
+
+/// Warns of each user who is denied login, after files were imported. The import has succeeded, so a failed query is only reported.
+pub(super) async fn warn_of_restrictions(client: &Client) {
+    match client.access().list_users(client.request(ListUsersRequest {})).await {
+        Ok(answer) => {
+            answer.into_inner().users.into_iter().for_each(|user| Listed::from(user).warn_of_restriction())
+        }
+        Err(status) => {
+            remark("warning", &format!("cannot check the users: {}; run 'pvecm user list'", status.message()))
+        }
     }
 }
 
@@ -151,7 +173,13 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let answer = client.access().set_user(request).await.map_err(client.failure())?.into_inner();
     let user = Listed::from(answer.user.unwrap_or_default());
     if !out.is_json() {
-        remark("note", &format!("{} is {} and may log in at every node", user.name, user.role));
+        if !user.restriction.is_empty() {
+            user.warn_of_restriction();
+        } else if user.enabled && user.has_password && user.role != "none" {
+            remark("note", &format!("{} is {} and may log in at every node", user.name, user.role));
+        } else {
+            remark("warning", &format!("{} cannot log in; see 'pvecm user list'", user.name));
+        }
         return Ok(Exit::Success);
     }
     out.answer(&user, String::new)?;
@@ -190,11 +218,15 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     for user in &users {
         let login = match (user.enabled, user.has_password) {
             (false, _) => "disabled",
+            (true, _) if !user.restriction.is_empty() => "denied",
             (true, true) => "password",
             (true, false) => "no password",
         };
         rows.push(vec![user.name.clone(), user.role.to_owned(), login.to_owned(), user.comment.clone()]);
     }
     out.answer(&users, || columns(&rows))?;
+    if !out.is_json() {
+        users.iter().for_each(Listed::warn_of_restriction);
+    }
     Ok(Exit::Success)
 }

@@ -16,6 +16,7 @@ use crate::{
     token::{JoinToken, RecordError, TokenRecord},
     tree::Tree,
     web::{
+        old_nodes,
         origin::{self, Origin},
         sessions::Sessions,
         ticket::Purpose,
@@ -65,7 +66,9 @@ impl Identifier {
         match tls.and_then(TlsConnectInfo::peer_certs).and_then(|chain| chain.first().cloned()) {
             Some(certificate) => {
                 let name = self.roster.node_of(&certificate).await?;
-                Ok(remote::on_behalf(&call.headers).unwrap_or(Caller::Node { name }))
+                let Some(user) = remote::on_behalf(&call.headers) else { return Ok(Caller::Node { name }) };
+                old_nodes::check_forwarded_user(&self.sessions, &user).await?;
+                Ok(user)
             }
             None => Ok(Caller::Anonymous),
         }

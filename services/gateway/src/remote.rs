@@ -22,6 +22,7 @@ use crate::{
     member,
     roster::Roster,
     route, tls,
+    web::old_nodes,
 };
 
 /// Header in which a gateway tells another one for which user it calls: `administrator alice@pve`.
@@ -118,6 +119,9 @@ impl Nodes {
             headers.insert(BEHALF_HEADER, behalf);
         }
         let channel = self.channel(node).await?;
+        if old_nodes::needs_allow_list(caller, request.uri().path()) {
+            old_nodes::check_target(node, channel.clone()).await.inspect_err(|_| self.forget(node))?;
+        }
         channel.oneshot(request).await.map_err(|error| {
             self.forget(node);
             let why = Status::from_error(error);

@@ -105,5 +105,6 @@ async fn carry_out(plan: &Plan, client: &Client, dry_run: bool, force: bool) -> 
     }
     let version = plan.perform(client).await?;
     crate::output::remark("done", &format!("the tree is at version {version}"));
+    crate::pvecm::user::warn_of_restrictions(client).await;
     Ok(Exit::Success)
 }

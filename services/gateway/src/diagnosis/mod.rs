@@ -5,11 +5,13 @@
 //! | `facts.rs` | what this node finds out about itself |
 //! | `ask.rs` | asking every node, with its clock and within a limit |
 //! | `judge.rs` | from what was found to findings: no input, no output |
+//! | `logins.rs` | users who are denied login; what a session may have examined |
 //! | `policies.rs` | findings about the firewall and the HA files |
 
 mod ask;
 mod facts;
 mod judge;
+mod logins;
 mod policies;
 
 use std::sync::Arc;
@@ -44,6 +46,7 @@ impl DiagnosticsService for Diagnostics {
         &self,
         request: Request<ExamineNodeRequest>,
     ) -> Result<Response<ExamineNodeResponse>, Status> {
+        logins::check_proposal(&request, &request.get_ref().corosync_conf)?;
         let facts = facts::collect(&self.node, &self.health, &request.get_ref().corosync_conf).await;
         Ok(Response::new(ExamineNodeResponse { facts: Some(facts) }))
     }
@@ -53,6 +56,7 @@ impl DiagnosticsService for Diagnostics {
         request: Request<ExamineClusterRequest>,
     ) -> Result<Response<ExamineClusterResponse>, Status> {
         let proposed = &request.get_ref().corosync_conf;
+        logins::check_proposal(&request, proposed)?;
         let (mut examined, of_ha) = tokio::join!(
             ask::all(&self.node, &self.roster, &self.health, proposed),
             policies::of_ha(self.node.daemons.channel("had"))
@@ -60,6 +64,7 @@ impl DiagnosticsService for Diagnostics {
         examined.sort_by(|a, b| a.name.cmp(&b.name));
         let mut findings = judge::judge(&examined, std::time::SystemTime::now());
         findings.extend(of_ha);
+        findings.extend(logins::findings(&self.node.tree).await);
         let nodes = examined.into_iter().filter_map(|examined| Some(examined.answer.ok()?.facts)).collect();
         Ok(Response::new(ExamineClusterResponse { nodes, findings }))
     }

@@ -262,7 +262,12 @@ impl config_server::ConfigService for Fake {
             (true, true) => State::Synchronised,
             (true, false) => State::ReadOnly,
         };
-        Ok(Response::new(config::GetStatusResponse { state: state.into(), ..Default::default() }))
+        let local_level = if lock(&self.world.outdated).contains(self.name) { 0 } else { 2 };
+        Ok(Response::new(config::GetStatusResponse {
+            state: state.into(),
+            local_level,
+            ..Default::default()
+        }))
     }
 
     async fn reload(&self, request: Request<config::ReloadRequest>) -> Answer<config::ReloadResponse> {

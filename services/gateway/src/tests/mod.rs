@@ -1,5 +1,6 @@
 //! Whole gateways in one process, in front of pretended daemons.
 
+mod accounts;
 mod callers;
 mod create;
 mod door;

@@ -13,6 +13,7 @@ use quorate_proto::gateway::v1::{
 use tonic::{Code, Status};
 
 use super::{
+    accounts::Denial,
     attempts::Attempts,
     hashing::HashQueue,
     links::{self, Links},
@@ -76,6 +77,12 @@ fn refused() -> Status {
     status::error(Code::Unauthenticated, "LOGIN_REFUSED", message, [("", ""); 0])
 }
 
+/// The answer to a user who has proved its password.
+pub(super) fn denied(user: &str, denial: &Denial) -> Status {
+    let message = format!("{user} cannot log in: {denial}");
+    status::error(Code::Unauthenticated, "LOGIN_REFUSED", message, [("user", user)])
+}
+
 fn link_refused() -> Status {
     let message = "this link is worthless: it was used, has expired, or the node was restarted; 'pvecm web' makes a new one";
     status::error(Code::Unauthenticated, "LOGIN_REFUSED", message, [("", ""); 0])
@@ -132,13 +139,16 @@ impl Logins {
         });
         let right = self.hashes.run(move || passwords::is_right(&password, hash.as_deref()));
         let right = right.await.unwrap_or(false);
-        let probe = Ticket::new(user.clone(), Role::Administrator, 0, now());
-        let role = self.sessions.role_of(&probe).await?.filter(|_| right && user != ROOT);
-        let Some(role) = role else {
-            tracing::warn!(user, ?from, "login refused");
-            let from = from.map_or_else(|| "somewhere".to_owned(), |from| from.to_string());
-            journal::note(&self.node, &user, &format!("authentication failure; rhost={from}")).await;
-            return Err(refused());
+        let role = match self.sessions.accounts().await?.role(&user, now()) {
+            Ok(role) if right && user != ROOT => role,
+            verdict => {
+                // Without the right password every account looks the same.
+                let denial = verdict.err().filter(|_| right);
+                tracing::warn!(user, ?from, ?denial, "login refused");
+                let from = from.map_or_else(|| "somewhere".to_owned(), |from| from.to_string());
+                journal::note(&self.node, &user, &format!("authentication failure; rhost={from}")).await;
+                return Err(denial.map_or_else(refused, |denial| denied(&user, &denial)));
+            }
         };
         attempts().succeeded(from, &user);
         Ok((user, role))

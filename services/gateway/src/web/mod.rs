@@ -14,14 +14,20 @@
 //! | `hashing.rs` | bounded concurrency for password hashes |
 //! | `links.rs`, `attempts.rs` | login links of this node; how often somebody may be wrong |
 //! | `users.rs`, `passwords.rs` | `user.cfg` and `priv/shadow.cfg` |
+//! | `accounts.rs`, `acl.rs`, `factors.rs` | whether a user may log in: its role, and restrictions that cannot be enforced |
+//! | `old_nodes.rs` | calls that are forwarded by or to a node of the first release |
 //! | `login.rs`, `people.rs`, `grpc.rs` | AccessService |
 
+pub mod accounts;
+pub mod acl;
 pub mod attempts;
 pub mod certificate;
+pub mod factors;
 pub mod grpc;
 pub mod hashing;
 pub mod links;
 pub mod login;
+pub mod old_nodes;
 pub mod origin;
 pub mod page;
 pub mod passwords;

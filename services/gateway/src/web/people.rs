@@ -7,6 +7,7 @@ use quorate_proto::gateway::v1::{SetUserRequest, User};
 use tonic::{Code, Status};
 
 use super::{
+    accounts::Accounts,
     login::{Logins, role, wire},
     passwords::{self, LENGTH, SHADOW_CFG},
     users::{REALM, ROOT, USER_CFG, UserConfig, UserLine, full_name},
@@ -40,7 +41,7 @@ impl Logins {
         Ok(Files {
             users_version: version(users.as_ref()),
             shadow_version: version(shadow.as_ref()),
-            users: users.map(|file| UserConfig::parse(&file.text())).unwrap_or_default(),
+            users: users.map(|file| UserConfig::parse(&file.content)).unwrap_or_default(),
             shadow: shadow.map(|file| file.text()).unwrap_or_default(),
         })
     }
@@ -69,10 +70,8 @@ impl Logins {
     /// # Errors
     /// UNAVAILABLE while the tree cannot be read.
     pub async fn users(&self) -> Result<Vec<User>, Status> {
-        let files = self.files().await?;
-        let mut users: Vec<User> = files.users.users().map(|line| user(&files, line)).collect();
-        users.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(users)
+        let (files, accounts) = (self.files().await?, self.sessions.accounts().await?);
+        Ok(accounts.acl.users().map(|line| user(&accounts, &files.shadow, line)).collect())
     }
 
     /// Adds or changes a user, for `caller`.
@@ -110,9 +109,13 @@ impl Logins {
         if hash.is_some() {
             self.sessions.end_all(&name).await?;
         }
-        let line = files.users.users().find(|line| line.name == name);
-        let user =
-            user(&files, line.ok_or_else(|| Status::internal("the user that was added is not there"))?);
+        let [_, tfa, domains] = Accounts::sources(&self.node.tree).await?;
+        let accounts = Accounts::parse(&[files.users.print().into(), tfa, domains]);
+        let line = accounts
+            .acl
+            .user(&name)
+            .ok_or_else(|| Status::internal("the user that was added is not there"))?;
+        let user = user(&accounts, &files.shadow, line);
         journal::note(&self.node, caller, &format!("user {name} was set: {}", said(&user))).await;
         Ok(user)
     }
@@ -129,7 +132,7 @@ impl Logins {
                 format!("{ROOT} is the operator of the machines and stays"),
             ));
         }
-        if !self.files().await?.users.users().any(|line| line.name == name) {
+        if !self.files().await?.users.has_user(&name) {
             let message = format!("there is no user '{name}'; 'pvecm user list' shows those that there are");
             return Err(status::error(Code::NotFound, "USER_UNKNOWN", message, [("user", name)]));
         }
@@ -145,16 +148,16 @@ impl Logins {
     }
 }
 
-fn user(files: &Files, line: UserLine) -> User {
+fn user(accounts: &Accounts, shadow: &str, line: &UserLine) -> User {
     let now = unix_seconds(SystemTime::now());
     let short = line.name.strip_suffix(&format!("@{REALM}"));
     User {
-        role: wire(files.users.granted(&line.name)).into(),
+        role: wire(accounts.acl.role(&line.name).ok().flatten()).into(),
         enabled: line.enabled && (line.expires == 0 || line.expires > now),
-        has_password: short.is_some_and(|short| passwords::hash_of(&files.shadow, short).is_some()),
-        comment: line.comment,
-        name: line.name,
-        restriction: String::new(),
+        has_password: short.is_some_and(|short| passwords::hash_of(shadow, short).is_some()),
+        comment: line.comment.clone(),
+        name: line.name.clone(),
+        restriction: accounts.restriction(line, now).map(|why| why.to_string()).unwrap_or_default(),
     }
 }
 

@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
 use super::{
+    accounts::{Accounts, Sources},
     ticket::{Key, LIFETIME_MAX, Purpose, Ticket},
-    users::{ROOT, USER_CFG, UserConfig},
+    users::ROOT,
 };
 use crate::{
     auth::Role,
@@ -97,8 +98,8 @@ pub struct Sessions {
 struct Memory {
     /// The record that was last read.
     record: Option<Record>,
-    /// `user.cfg` as it was last read.
-    users: Option<UserConfig>,
+    /// The accounts as they were last read, with the files that they were parsed from.
+    accounts: Option<(Sources, Arc<Accounts>)>,
     /// Sessions that were ended here, until the tree takes it.
     ended: BTreeMap<String, u64>,
 }
@@ -125,14 +126,21 @@ impl Sessions {
         }
     }
 
-    async fn users(&self) -> Result<UserConfig, Status> {
-        match self.tree.read(USER_CFG).await {
-            Ok(file) => {
-                let users = file.map(|file| UserConfig::parse(&file.text())).unwrap_or_default();
-                self.memory().users = Some(users.clone());
-                Ok(users)
+    /// The accounts. The files are read for every call, and parsed again only when they have changed.
+    ///
+    /// # Errors
+    /// As [`Self::of`].
+    pub async fn accounts(&self) -> Result<Arc<Accounts>, Status> {
+        let read = Accounts::sources(&self.tree).await;
+        let known = self.memory().accounts.clone();
+        match (read, known) {
+            (Ok(sources), Some((same, accounts))) if sources == same => Ok(accounts),
+            (Ok(sources), _) => {
+                let accounts = Arc::new(Accounts::parse(&sources));
+                self.memory().accounts = Some((sources, accounts.clone()));
+                Ok(accounts)
             }
-            Err(status) => self.memory().users.clone().ok_or(status),
+            (Err(status), known) => known.map(|(_, accounts)| accounts).ok_or(status),
         }
     }
 
@@ -161,7 +169,7 @@ impl Sessions {
             return Ok(Some(ticket.role));
         }
         let now = unix_seconds(SystemTime::now());
-        Ok(self.users().await?.role(&ticket.user, now).map(|role| role.min(ticket.role)))
+        Ok(self.accounts().await?.role(&ticket.user, now).ok().map(|role| role.min(ticket.role)))
     }
 
     /// A session that begins now, and what its user may do at most in it.

@@ -1,8 +1,8 @@
-//! Users and what they may do, as `user.cfg` of Proxmox VE says it.
+//! `user.cfg` of Proxmox VE: reading its lines, and editing it without touching any byte of other users' lines.
 //!
-//! Read are `user:`, `group:` and `acl:` lines. A role counts on the path `/` alone: `Administrator` may change everything,
-//! `PVEAdmin` and `PVEAuditor` may look, others give nothing here. What a user was given itself counts before
-//! what its groups were. Every line that is not changed stays as it is.
+//! `acl.rs` derives a user's role from it. Source: the Proxmox VE Administration Guide, "User Management".
+
+use std::borrow::Cow;
 
 use crate::auth::Role;
 
@@ -10,43 +10,81 @@ use crate::auth::Role;
 pub const USER_CFG: &str = "user.cfg";
 /// The operator, who needs no line.
 pub const ROOT: &str = "root@pam";
-/// Realm of the users that have a password in the tree.
+/// Realm of the users that have a password in the config store.
 pub const REALM: &str = "pve";
 
-/// The role that may change everything, in the file's words.
-const ADMINISTRATOR: &str = "Administrator";
-/// The role that may see everything.
-const AUDITOR: &str = "PVEAuditor";
+/// The built-in role that may change everything.
+pub(super) const ADMINISTRATOR: &str = "Administrator";
+/// The built-in role that may see everything.
+pub(super) const AUDITOR: &str = "PVEAuditor";
 /// Longest name, realm included.
 const NAME_MAX: usize = 64;
+/// Index of the member list in a `group:` line.
+const MEMBERS: usize = 2;
+/// Index of the path list in an `acl:` line.
+const PATHS: usize = 2;
+/// Index of the list of users and groups in an `acl:` line.
+const SUBJECTS: usize = 3;
 
-/// A user's line.
+/// A `user:` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserLine {
     /// Name with realm.
     pub name: String,
-    /// Whether it may log in.
+    /// Whether the account is enabled.
     pub enabled: bool,
-    /// Unix seconds after which it may not; 0: no end.
+    /// Unix seconds at which the account expires; 0: never.
     pub expires: u64,
-    /// What is noted of it.
+    /// The comment, decoded.
     pub comment: String,
+    /// The `keys` field is set: it marks a second factor, or holds legacy OATH or Yubico keys.
+    pub has_keys: bool,
+}
+
+/// An `acl:` line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct AclLine {
+    /// Whether it also applies below its paths.
+    pub(super) propagates: bool,
+    /// Normalized paths: `/`, `/vms/100`.
+    pub(super) paths: Vec<String>,
+    /// Users, `@groups` and tokens.
+    pub(super) subjects: Vec<String>,
+    pub(super) roles: Vec<String>,
+}
+
+/// A parsed line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Line {
+    User(UserLine),
+    Group {
+        name: String,
+        members: Vec<String>,
+    },
+    Acl(AclLine),
+    /// The definition of the role of this name.
+    Role(String),
+    /// Blank, a comment, a pool or an API token: it restricts no login.
+    Irrelevant,
+    /// Anything else, with its text.
+    Invalid(String),
 }
 
 /// The file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UserConfig {
-    lines: Vec<String>,
+    /// Without the newline. Bytes, because old files have comments in Latin-1.
+    lines: Vec<Vec<u8>>,
 }
 
-/// A name that no user can have.
+/// An invalid user name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "'{0}' is no name of a user: letters, digits, '.', '_' and '-', at most {NAME_MAX} with the realm, such as alice@pve"
 )]
 pub struct NameError(pub String);
 
-/// The name with its realm: that of `pve` if none is given.
+/// The name with its realm, `pve` if none is given.
 ///
 /// # Errors
 /// [`NameError`].
@@ -64,135 +102,167 @@ pub fn full_name(name: &str) -> Result<String, NameError> {
     }
 }
 
-fn fields(line: &str) -> impl Iterator<Item = &str> {
-    line.trim_end().split(':')
+fn list(field: &str) -> Vec<String> {
+    let items = field.split(|c: char| matches!(c, ',' | ';') || c.is_whitespace());
+    items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-fn names(list: &str) -> impl Iterator<Item = &str> {
-    list.split([',', ';', ' ']).filter(|name| !name.is_empty())
+fn normalized(path: &str) -> String {
+    format!("/{}", path.split('/').filter(|name| !name.is_empty()).collect::<Vec<_>>().join("/"))
 }
 
-/// The users (or `@groups`) and the roles of an ACL line that is for the path `/`.
-fn root_acl(line: &str) -> Option<(&str, &str)> {
-    let mut fields = fields(line);
-    let is_root = fields.next() == Some("acl") && fields.next().is_some() && fields.next() == Some("/");
-    let (who, roles) = (fields.next()?, fields.next()?);
-    is_root.then_some((who, roles))
-}
-
-fn role_named(name: &str) -> Option<Role> {
-    match name {
-        ADMINISTRATOR => Some(Role::Administrator),
-        "PVEAdmin" | AUDITOR => Some(Role::Auditor),
+fn flag(field: &str) -> Option<bool> {
+    match field {
+        "1" => Some(true),
+        "0" | "" => Some(false),
         _ => None,
     }
 }
 
-impl UserConfig {
-    /// Reads the file; lines that are not understood are kept and have no effect.
-    #[must_use]
-    pub fn parse(text: &str) -> Self {
-        Self { lines: text.lines().map(str::to_owned).collect() }
+impl Line {
+    fn parse(bytes: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(bytes);
+        let text = text.trim_start_matches('\u{feff}').trim();
+        if text.is_empty() || text.starts_with('#') {
+            return Self::Irrelevant;
+        }
+        let fields: Vec<&str> = text.split(':').map(str::trim).collect();
+        Self::of_fields(&fields).unwrap_or_else(|| Self::Invalid(text.to_owned()))
     }
 
-    /// The file's text.
-    #[must_use]
-    pub fn print(&self) -> String {
-        self.lines.iter().flat_map(|line| [line, "\n"]).collect()
-    }
-
-    /// All users, in the file's order.
-    pub fn users(&self) -> impl Iterator<Item = UserLine> {
-        self.lines.iter().filter_map(|line| {
-            let mut fields = fields(line);
-            let name = (fields.next() == Some("user")).then(|| fields.next())??;
-            let enabled = fields.next()? == "1";
-            let expires = fields.next().and_then(|text| text.parse().ok()).unwrap_or(0);
-            let comment = fields.nth(3).unwrap_or_default();
-            Some(UserLine { name: name.to_owned(), enabled, expires, comment: decoded(comment) })
+    fn of_fields(fields: &[&str]) -> Option<Self> {
+        let field = |index: usize| fields.get(index).copied().unwrap_or_default();
+        let required = |index: usize| Some(field(index)).filter(|text| !text.is_empty());
+        // Text behind the last field is probably a second line that lost its newline.
+        let ends_after = |count: usize| fields.iter().skip(count).all(|text| text.is_empty()).then_some(());
+        Some(match field(0) {
+            "user" => {
+                ends_after(9)?;
+                Self::User(UserLine {
+                    name: required(1)?.to_owned(),
+                    enabled: flag(field(2))?,
+                    expires: required(3).map_or(Some(0), |text| text.parse().ok())?,
+                    comment: decoded(field(7)),
+                    has_keys: required(8).is_some(),
+                })
+            }
+            "group" => {
+                ends_after(4)?;
+                Self::Group { name: required(1)?.to_owned(), members: list(field(MEMBERS)) }
+            }
+            "acl" => {
+                ends_after(5)?;
+                let subjects = list(field(SUBJECTS));
+                let paths = list(required(PATHS)?).iter().map(|path| normalized(path)).collect();
+                let acl = AclLine { propagates: flag(field(1))?, paths, subjects, roles: list(required(4)?) };
+                // A name without realm or `@` matches nobody, although its author meant somebody.
+                acl.subjects.iter().all(|subject| subject.contains('@')).then_some(Self::Acl(acl))?
+            }
+            "role" => ends_after(3).and(required(1)).map(|name| Self::Role(name.to_owned()))?,
+            "pool" | "token" => ends_after(5).map(|()| Self::Irrelevant)?,
+            _ => return None,
         })
     }
+}
 
-    /// What a user may do at this time; `None`: nothing.
+impl UserConfig {
+    /// Reads the file. This cannot fail: invalid lines are kept.
     #[must_use]
-    pub fn role(&self, name: &str, now: u64) -> Option<Role> {
-        let user = self.users().find(|user| user.name == name)?;
-        let ended = user.expires != 0 && user.expires <= now;
-        if !user.enabled || ended { None } else { self.granted(name) }
+    pub fn parse(content: &[u8]) -> Self {
+        let content = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content);
+        let lines = content.split_inclusive(|byte| *byte == b'\n');
+        Self { lines: lines.map(|line| line.strip_suffix(b"\n").unwrap_or(line).to_vec()).collect() }
     }
 
-    /// The role on `/`: the user's own, else the highest of its groups.
+    /// The file's content.
     #[must_use]
-    pub fn granted(&self, name: &str) -> Option<Role> {
-        let groups: Vec<&str> = self.lines.iter().filter_map(|line| group_with(line, name)).collect();
-        let (mut own, mut by_group) = (Vec::new(), Vec::new());
-        for (who, roles) in self.lines.iter().filter_map(|line| root_acl(line)) {
-            if names(who).any(|who| who == name) {
-                own.extend(names(roles));
-            } else if names(who).any(|who| who.strip_prefix('@').is_some_and(|group| groups.contains(&group)))
-            {
-                by_group.extend(names(roles));
-            }
-        }
-        let counts = if own.is_empty() { by_group } else { own };
-        if counts.contains(&"NoAccess") {
-            return None;
-        }
-        counts.into_iter().filter_map(role_named).max()
+    pub fn print(&self) -> Vec<u8> {
+        self.lines.iter().flat_map(|line| line.iter().copied().chain(*b"\n")).collect()
     }
 
-    /// Adds the user if there is none, and gives it this role on `/` in place of any other.
+    /// All lines, in order.
+    pub(super) fn lines(&self) -> impl Iterator<Item = Line> {
+        self.lines.iter().map(|line| Line::parse(line))
+    }
+
+    /// Whether there is a `user:` line of this name, valid or not.
+    #[must_use]
+    pub fn has_user(&self, name: &str) -> bool {
+        self.lines.iter().any(|line| user_of(line).is_some_and(|user| user == name))
+    }
+
+    /// Adds the user if it is missing, and gives it this role on `/` in place of its own others there. Its entries on other paths stay.
     pub fn set(&mut self, name: &str, role: Option<Role>) {
-        if !self.users().any(|user| user.name == name) {
-            let last = self.lines.iter().rposition(|line| line.starts_with("user:")).map_or(0, |at| at + 1);
-            self.lines.insert(last, format!("user:{name}:1:0:::::"));
+        if !self.has_user(name) {
+            let after = self.lines.iter().rposition(|line| user_of(line).is_some()).map_or(0, |at| at + 1);
+            self.lines.insert(after, format!("user:{name}:1:0:::::").into_bytes());
         }
         let Some(role) = role else { return };
-        self.withdraw(name);
+        self.withdraw(name, |path| path == "/");
         let role = if role == Role::Administrator { ADMINISTRATOR } else { AUDITOR };
-        self.lines.push(format!("acl:1:/:{name}:{role}:"));
+        self.lines.push(format!("acl:1:/:{name}:{role}:").into_bytes());
     }
 
-    /// Removes the user, its permissions and its membership of groups; says whether there was one.
-    pub fn remove(&mut self, name: &str) -> bool {
-        let before = self.lines.len();
-        self.lines.retain(|line| {
-            let mut fields = fields(line);
-            !(fields.next() == Some("user") && fields.next() == Some(name))
-        });
-        let existed = self.lines.len() < before;
-        self.without(name, |line| line.starts_with("acl:"), 3);
-        self.without(name, |line| line.starts_with("group:"), 2);
-        existed
-    }
-
-    /// Takes a user out of the permissions on `/`.
-    fn withdraw(&mut self, name: &str) {
-        self.without(name, |line| root_acl(line).is_some(), 3);
-    }
-
-    /// Takes a name out of the list in a field; an ACL for nobody goes away.
-    fn without(&mut self, name: &str, which: impl Fn(&str) -> bool, field: usize) {
-        for line in self.lines.iter_mut().filter(|line| which(line)) {
-            let mut all: Vec<String> = fields(line).map(str::to_owned).collect();
-            let Some(list) = all.get_mut(field).filter(|list| names(list).any(|other| other == name)) else {
-                continue;
-            };
-            *list = names(list).filter(|other| *other != name).collect::<Vec<_>>().join(",");
-            *line = all.join(":");
+    /// Removes the user, its ACL entries and its group memberships.
+    pub fn remove(&mut self, name: &str) {
+        self.lines.retain(|line| user_of(line).is_none_or(|user| user != name));
+        self.withdraw(name, |_| true);
+        for line in &mut self.lines {
+            if let Line::Group { members, .. } = Line::parse(line)
+                && members.iter().any(|member| member == name)
+            {
+                *line = with_field(line, MEMBERS, &without(&members, name));
+            }
         }
-        self.lines.retain(|line| !(line.starts_with("acl:") && fields(line).nth(3) == Some("")));
+    }
+
+    /// Takes a user out of the ACL entries on some paths. A line that names other paths, too, is split.
+    fn withdraw(&mut self, name: &str, is_meant: impl Fn(&str) -> bool) {
+        for line in std::mem::take(&mut self.lines) {
+            match Line::parse(&line) {
+                Line::Acl(AclLine { mut paths, subjects, .. })
+                    if subjects.iter().any(|subject| subject == name)
+                        && paths.iter().any(|path| is_meant(path)) =>
+                {
+                    let others = without(&subjects, name);
+                    if !others.is_empty() {
+                        self.lines.push(with_field(&line, SUBJECTS, &others));
+                    }
+                    paths.retain(|path| !is_meant(path));
+                    if !paths.is_empty() {
+                        self.lines.push(with_field(
+                            &with_field(&line, SUBJECTS, name),
+                            PATHS,
+                            &paths.join(","),
+                        ));
+                    }
+                }
+                _ => self.lines.push(line),
+            }
+        }
     }
 }
 
-/// The group of a line, if the user is in it.
-fn group_with<'a>(line: &'a str, user: &str) -> Option<&'a str> {
-    let mut fields = fields(line);
-    let group = (fields.next() == Some("group")).then(|| fields.next())??;
-    names(fields.next()?).any(|member| member == user).then_some(group)
+/// The name in a `user:` line, also if the rest is invalid.
+pub(super) fn user_of(line: &[u8]) -> Option<Cow<'_, str>> {
+    let mut fields = line.split(|byte| *byte == b':').map(<[u8]>::trim_ascii);
+    let name = (fields.next()? == b"user").then(|| fields.next())??;
+    (!name.is_empty()).then(|| String::from_utf8_lossy(name))
 }
 
-/// Text in which a colon and others are written as `%3A`.
+fn without(names: &[String], name: &str) -> String {
+    names.iter().filter(|other| *other != name).map(String::as_str).collect::<Vec<_>>().join(",")
+}
+
+fn with_field(line: &[u8], index: usize, value: &str) -> Vec<u8> {
+    let fields = line.split(|byte| *byte == b':').enumerate();
+    fields
+        .map(|(at, field)| if at == index { value.as_bytes() } else { field })
+        .collect::<Vec<_>>()
+        .join(&b':')
+}
+
+/// Decodes `%3A` and the like.
 fn decoded(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -211,70 +281,54 @@ mod tests {
 
     use super::*;
 
-    const FILE: &str = "\
+    const FILE: &[u8] = b"\
 user:root@pam:1:0:::a@example.org::::
-user:alice@pve:1:0:Alice:Doe::on call%3A nights::
-user:bob@pve:0:0:::::
-user:carol@pve:1:100:::::
-user:dave@pve:1:0:::::
-group:ops:alice@pve,carol@pve:the team:
-group:eyes:dave@pve::
+user:alice@pve:1:0:Alice:M\xfcller::on call%3A nights:x:\r
+token:alice@pve!ci:0:1::
+# a comment
+group:ops:alice@pve,dave@pve:B\xfcro:
+role:Mine:VM.Audit:
 acl:1:/:@ops:Administrator:
-acl:1:/:@eyes:PVEAuditor:
-acl:1:/:bob@pve:Administrator:
-acl:1:/vms/100:dave@pve:Administrator:
+acl:1:/vms::NoAccess:
+acl:1:/vms/100:dave@pve:NoAccess:
 pool:test:::
+future:line:
 ";
 
-    fn role(file: &str, name: &str) -> Option<Role> {
-        UserConfig::parse(file).role(name, 200)
+    #[test]
+    fn fields_are_decoded() {
+        let Some(Line::User(alice)) = UserConfig::parse(FILE).lines().nth(1) else { panic!("no user") };
+        assert_eq!((alice.comment.as_str(), alice.has_keys), ("on call: nights", true));
     }
 
     #[test]
-    fn a_role_comes_from_the_root_path_through_groups_and_users() {
-        assert_eq!(role(FILE, "alice@pve"), Some(Role::Administrator));
-        assert_eq!(role(FILE, "dave@pve"), Some(Role::Auditor), "a role on a machine is none here");
-        assert_eq!(role(FILE, "bob@pve"), None, "disabled");
-        assert_eq!(role(FILE, "carol@pve"), None, "expired");
-        assert_eq!(role(FILE, "eve@pve"), None, "unknown");
-    }
-
-    #[test]
-    fn what_a_user_was_given_itself_counts_before_its_groups() {
-        let file = format!("{FILE}acl:1:/:alice@pve:PVEAuditor:\n");
-        assert_eq!(role(&file, "alice@pve"), Some(Role::Auditor));
-        let file = format!("{FILE}acl:1:/:alice@pve:NoAccess:\n");
-        assert_eq!(role(&file, "alice@pve"), None);
-        let file = format!("{FILE}acl:1:/:alice@pve:PVEVMAdmin:\n");
-        assert_eq!(role(&file, "alice@pve"), None, "a role that says nothing of the whole cluster");
-    }
-
-    #[test]
-    fn comments_are_decoded() {
-        let config = UserConfig::parse(FILE);
-        assert_eq!(config.users().nth(1).unwrap().comment, "on call: nights");
-    }
-
-    #[test]
-    fn a_change_touches_the_lines_of_its_user_alone() {
+    fn a_change_keeps_every_byte_of_other_lines() {
         let mut config = UserConfig::parse(FILE);
         config.set("eve@pve", Some(Role::Auditor));
-        assert_eq!(config.role("eve@pve", 200), Some(Role::Auditor));
         config.set("eve@pve", Some(Role::Administrator));
-        assert_eq!(config.role("eve@pve", 200), Some(Role::Administrator));
         config.set("eve@pve", None);
-        assert_eq!(config.role("eve@pve", 200), Some(Role::Administrator));
-        assert!(config.remove("eve@pve"));
+        let text = String::from_utf8_lossy(&config.print()).into_owned();
+        assert!(text.ends_with("future:line:\nacl:1:/:eve@pve:Administrator:\n"), "{text}");
+        config.remove("eve@pve");
         assert_eq!(config.print(), FILE);
-        assert!(!config.remove("eve@pve"));
+    }
+
+    #[test]
+    fn a_new_role_keeps_the_users_restrictions_on_other_paths() {
+        let mut config =
+            UserConfig::parse(b"user:a@pve:1:0:::::x:\nacl:1:/,/vms/100:a@pve,b@pve:NoAccess:\n");
+        config.set("a@pve", Some(Role::Administrator));
+        let expected = "user:a@pve:1:0:::::x:\nacl:1:/,/vms/100:b@pve:NoAccess:\nacl:1:/vms/100:a@pve:NoAccess:\n\
+                        acl:1:/:a@pve:Administrator:\n";
+        assert_eq!(String::from_utf8(config.print()).unwrap(), expected);
     }
 
     #[test]
     fn a_removed_user_leaves_its_groups_and_permissions() {
         let mut config = UserConfig::parse(FILE);
         config.remove("dave@pve");
-        let text = config.print();
-        assert!(!text.contains("dave") && text.contains("group:eyes:::"), "{text}");
+        assert!(!String::from_utf8_lossy(&config.print()).contains("dave"));
+        assert_eq!(config.lines[4], b"group:ops:alice@pve:B\xfcro:");
     }
 
     #[test]
@@ -287,17 +341,16 @@ pool:test:::
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(21), ..ProptestConfig::default() })]
         #[test]
-        fn no_file_makes_a_panic_and_what_is_not_touched_is_kept(text in "[a-z@/:,%\n0-9]{0,200}") {
-            let mut config = UserConfig::parse(&text);
-            let _ = config.users().count();
-            let _ = config.role("a@pve", 0);
-            let lines = text.lines().count();
-            prop_assert_eq!(config.print().lines().count(), lines);
+        fn no_file_makes_a_panic_and_what_is_not_touched_is_kept(
+            text in "((user|acl|group|role|x)(:[ 01a@/,%\r]{0,4}){0,7}\n){0,8}",
+        ) {
+            let mut config = UserConfig::parse(text.as_bytes());
             config.set("new-user@pve", Some(Role::Auditor));
-            prop_assert_eq!(config.granted("new-user@pve"), Some(Role::Auditor));
+            prop_assert!(config.has_user("new-user@pve"));
             config.remove("new-user@pve");
-            prop_assert_eq!(config.granted("new-user@pve"), None);
+            prop_assert_eq!(config.print(), text.as_bytes());
         }
     }
 }
