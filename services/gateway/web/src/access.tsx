@@ -98,7 +98,11 @@ function Users() {
                   <th scope="row">{user.name}</th>
                   <td>{ROLES[user.role]}</td>
                   <td>
-                    {user.enabled && user.hasPassword && user.role ? (
+                    {user.restriction ? (
+                      <span title={user.restriction}>
+                        <State tone="off">Denied: see pvecm user list</State>
+                      </span>
+                    ) : user.enabled && user.hasPassword && user.role ? (
                       <State tone="good">Password</State>
                     ) : (
                       <State tone="off">{!user.enabled ? "Disabled" : user.hasPassword ? "No role" : "No password"}</State>

@@ -88,7 +88,7 @@ export function NewFile({ done }: { done: (path: string) => void }) {
       <form onSubmit={(event) => void make(event)}>
         <label>
           Path
-          <input name="path" placeholder="mapping/pci.cfg" required autocomplete="off" autocapitalize="off" spellcheck={false} />
+          <input name="path" placeholder="notes/README" required autocomplete="off" autocapitalize="off" spellcheck={false} />
         </label>
         <p class="refusal" role="alert">
           {problem}
