@@ -13,6 +13,9 @@ pub mod convert;
 /// Every file's descriptor, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// Every method as `package.Service/Method`, and whether it streams in either direction.
+pub const METHODS: &[(&str, bool)] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+
 /// Words that the APIs share.
 pub mod types {
     /// Version 1.

@@ -28,7 +28,7 @@
 //! | `start.rs` | [`daemon_main`], [`Daemon`], [`Failure`] and the exit codes |
 //! | `paths.rs` | [`Root`]: where everything lies below the prefix |
 //! | `node.rs` | [`NodeConfig`]: `etc/quorate/node.toml` |
-//! | `server.rs`, `listen.rs`, `health.rs` | [`Server`]: gRPC, reflection, health and `/metrics` on one Unix socket |
+//! | `server.rs`, `listen.rs`, `health.rs`, `reflection.rs` | [`Server`]: gRPC, reflection, health and `/metrics` on one Unix socket |
 //! | `client.rs` | [`client::daemon_channel`]: the way to another daemon of this node |
 //! | `transport.rs` | HTTP/2 settings of both, for connections that many clients share |
 //! | `local_stream.rs` | [`local_stream::LocalStream`]: the connection below both |
@@ -69,6 +69,7 @@ pub mod multicast;
 pub mod node;
 pub mod ownership;
 pub mod paths;
+pub mod reflection;
 pub mod rpc;
 pub mod server;
 pub mod service_manager;

@@ -85,9 +85,9 @@ impl Server {
     }
 
     /// All services behind their layers, and `/metrics`: for doors other than the Unix socket.
-    pub fn into_router(mut self) -> Router {
-        add_reflection(&mut self.routes, &self.services);
-        let calls = self.routes.routes().prepare().into_axum_router();
+    pub fn into_router(self) -> Router {
+        let routes = crate::reflection::add(self.routes.routes(), Some(self.services));
+        let calls = routes.prepare().into_axum_router();
         let calls = calls.layer(ServerLayer::new(self.metrics.rpc().clone()));
         let metrics = self.metrics;
         calls
@@ -104,21 +104,6 @@ impl Server {
         let (health, manager) = (self.health.clone(), self.manager.clone());
         Ok(BoundServer { listener, socket, health, manager, router: self.into_router() })
     }
-}
-
-/// Version 1, and v1alpha for clients that do not know it. Both list what is served here.
-fn add_reflection(routes: &mut RoutesBuilder, services: &[&'static str]) {
-    let builder = |own: &'static str| {
-        let configured = tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(quorate_proto::DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            .with_service_name("grpc.health.v1.Health")
-            .with_service_name(own);
-        services.iter().fold(configured, |builder, service| builder.with_service_name(*service))
-    };
-    let valid = "descriptors were encoded by the compiler";
-    routes.add_service(builder("grpc.reflection.v1.ServerReflection").build_v1().expect(valid));
-    routes.add_service(builder("grpc.reflection.v1alpha.ServerReflection").build_v1alpha().expect(valid));
 }
 
 /// A server whose socket is bound.

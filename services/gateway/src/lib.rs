@@ -259,20 +259,11 @@ fn door(daemon: &Daemon, node: &Arc<ThisNode>, running: TaskTracker) -> Door {
 
 /// The services that the gateway serves itself. Reflection describes those of all daemons.
 fn own_services(cluster: Cluster, diagnostics: Diagnostics, access: Access, health: NodeHealth) -> Router {
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(quorate_proto::DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
-    let valid = "descriptors were encoded by the compiler";
-    Routes::new(ClusterServiceServer::new(cluster))
+    let routes = Routes::new(ClusterServiceServer::new(cluster))
         .add_service(DiagnosticsServiceServer::new(diagnostics))
         .add_service(AccessServiceServer::new(access))
-        .add_service(HealthServer::new(health))
-        .add_service(reflection().build_v1().expect(valid))
-        .add_service(reflection().build_v1alpha().expect(valid))
-        .prepare()
-        .into_axum_router()
+        .add_service(HealthServer::new(health));
+    quorate_daemon::reflection::add(routes, None).prepare().into_axum_router()
 }
 
 /// Gives every new identity, and every new certificate for browsers, to the handshakes that follow.

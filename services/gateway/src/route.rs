@@ -5,11 +5,10 @@
 //! Tokens stay here. A call that answers once has a little less time than its caller gives: a daemon that hangs is then
 //! named by the gateway, before the caller gives up.
 
-use std::{collections::HashSet, sync::LazyLock, time::Duration};
+use std::time::Duration;
 
 use http::{HeaderValue, Request, Response, header};
-use prost::Message as _;
-use prost_types::FileDescriptorSet;
+pub use quorate_daemon::rpc::names::is_stream;
 use quorate_daemon::{
     caller::{ACCESS_HEADER, CALLER_HEADER, PUBLIC},
     status,
@@ -24,37 +23,11 @@ use crate::{absent, client::Daemons, framing::WithoutEmptyFrames};
 /// Deadline of a call that answers once, if the caller set none: longer than any such call should take.
 const UNARY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Every method that streams in either direction, as `/package.Service/Method`: these may last for ever.
-static STREAMING: LazyLock<HashSet<String>> = LazyLock::new(|| {
-    let sets = [
-        quorate_proto::DESCRIPTORS,
-        tonic_health::pb::FILE_DESCRIPTOR_SET,
-        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
-        tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
-    ];
-    let decode = |set| FileDescriptorSet::decode(set).expect("descriptors were encoded by the compiler");
-    let mut streaming = HashSet::new();
-    for file in sets.into_iter().flat_map(|set| decode(set).file) {
-        for service in &file.service {
-            for method in service.method.iter().filter(|m| m.client_streaming() || m.server_streaming()) {
-                streaming.insert(format!("/{}.{}/{}", file.package(), service.name(), method.name()));
-            }
-        }
-    }
-    streaming
-});
-
 /// The service and the method that a path names; `None` if it names none.
 #[must_use]
 pub fn split(path: &str) -> Option<(&str, &str)> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     (!service.is_empty() && !method.is_empty() && !method.contains('/')).then_some((service, method))
-}
-
-/// Whether a method streams in either direction.
-#[must_use]
-pub fn is_stream(path: &str) -> bool {
-    STREAMING.contains(path)
 }
 
 /// Passes a call on to a daemon and its answer back. What fails becomes a gRPC status.

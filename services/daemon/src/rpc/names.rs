@@ -3,10 +3,7 @@
 //! Source: OpenTelemetry semantic conventions for RPC, 1.44 (release candidate). The status code is
 //! called `rpc.response.status_code` in the releases 1.39 to 1.44; later drafts shorten it.
 
-use std::{collections::HashSet, sync::LazyLock};
-
-use prost::Message as _;
-use prost_types::FileDescriptorSet;
+use std::{collections::HashMap, sync::LazyLock};
 
 /// Which RPC system: always `grpc`.
 pub const SYSTEM: &str = "rpc.system.name";
@@ -19,42 +16,59 @@ pub const ERROR_TYPE: &str = "error.type";
 /// The method of calls that no service of this project knows.
 pub const OTHER: &str = "_OTHER";
 
-/// Every method of every API, health and reflection included, as `package.Service/Method`.
-static METHODS: LazyLock<HashSet<String>> = LazyLock::new(|| {
-    [
-        quorate_proto::DESCRIPTORS,
-        tonic_health::pb::FILE_DESCRIPTOR_SET,
-        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
-        tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
-    ]
-    .into_iter()
-    .flat_map(methods_of)
-    .collect()
-});
+/// The methods of health and reflection, in the form of [`quorate_proto::METHODS`].
+const STANDARD_METHODS: [(&str, bool); 4] = [
+    ("grpc.health.v1.Health/Check", false),
+    ("grpc.health.v1.Health/Watch", true),
+    ("grpc.reflection.v1.ServerReflection/ServerReflectionInfo", true),
+    ("grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", true),
+];
 
-fn methods_of(descriptors: &[u8]) -> Vec<String> {
-    let set = FileDescriptorSet::decode(descriptors).expect("descriptors were encoded by the compiler");
-    let mut methods = Vec::new();
-    for file in &set.file {
-        for service in &file.service {
-            for method in &service.method {
-                methods.push(format!("{}.{}/{}", file.package(), service.name(), method.name()));
-            }
-        }
-    }
-    methods
+/// Every method that a node serves, and whether it streams.
+static METHODS: LazyLock<HashMap<&str, bool>> =
+    LazyLock::new(|| quorate_proto::METHODS.iter().copied().chain(STANDARD_METHODS).collect());
+
+/// Whether a request's path names a method that streams in either direction.
+#[must_use]
+pub fn is_stream(path: &str) -> bool {
+    path.strip_prefix('/').and_then(|method| METHODS.get(method)) == Some(&true)
 }
 
 /// The method that a request's path names, or [`OTHER`]: the number of labels stays bounded whatever
 /// clients ask for.
 #[must_use]
 pub fn method_of(path: &str) -> &'static str {
-    METHODS.get(path.trim_start_matches('/')).map_or(OTHER, String::as_str)
+    METHODS.get_key_value(path.trim_start_matches('/')).map_or(OTHER, |(method, _)| method)
 }
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
+    use prost_types::FileDescriptorSet;
+
     use super::*;
+
+    #[test]
+    fn the_methods_are_those_of_the_descriptors() {
+        let sets = [
+            quorate_proto::DESCRIPTORS,
+            tonic_health::pb::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+        ];
+        let mut count = 0;
+        for file in sets.into_iter().flat_map(|set| FileDescriptorSet::decode(set).unwrap().file) {
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    assert_eq!(method_of(&path), &path[1..]);
+                    assert_eq!(is_stream(&path), method.client_streaming() || method.server_streaming());
+                    count += 1;
+                }
+            }
+        }
+        assert_eq!(METHODS.len(), count);
+    }
 
     #[test]
     fn the_names_are_those_of_the_conventions() {
