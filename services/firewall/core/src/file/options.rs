@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_formats::settings::{FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST, Schema, Support, Values};
+
 use super::{Kind, Reason};
 use crate::macros::is_near;
 
@@ -112,8 +114,8 @@ enum Type {
     Level,
     Number,
     RateLimit,
-    /// Whatever it is, it has no effect here: the kernel's own setting of this name counts.
-    Kernel(&'static str),
+    /// Not validated, since the option is ignored.
+    Any,
 }
 
 impl Type {
@@ -125,7 +127,7 @@ impl Type {
             Self::Level => LogLevel::parse(text).is_some(),
             Self::Number => text.parse::<u32>().is_ok_and(|number| number > 0),
             Self::RateLimit => RateLimit::parse(text).is_some(),
-            Self::Kernel(_) => true,
+            Self::Any => true,
         }
     }
 
@@ -137,7 +139,7 @@ impl Type {
             Self::Level => "nolog, emerg, alert, crit, err, warning, notice, info or debug",
             Self::Number => "a number above 0",
             Self::RateLimit => "enable=1,rate=1/second,burst=5",
-            Self::Kernel(_) => "anything",
+            Self::Any => "anything",
         }
     }
 }
@@ -164,11 +166,11 @@ const HOST: &[(&str, Type)] = &[
     ("protection_synflood_rate", Type::Number),
     ("protection_synflood_burst", Type::Number),
     ("nf_conntrack_allow_invalid", Type::Switch),
-    ("nf_conntrack_max", Type::Kernel("nf_conntrack_max")),
-    ("nf_conntrack_tcp_timeout_established", Type::Kernel("nf_conntrack_tcp_timeout_established")),
-    ("nf_conntrack_tcp_timeout_syn_recv", Type::Kernel("nf_conntrack_tcp_timeout_syn_recv")),
-    ("nf_conntrack_helpers", Type::Kernel("nf_conntrack_helper")),
-    ("log_nf_conntrack", Type::Kernel("nf_conntrack_events")),
+    ("nf_conntrack_max", Type::Any),
+    ("nf_conntrack_tcp_timeout_established", Type::Any),
+    ("nf_conntrack_tcp_timeout_syn_recv", Type::Any),
+    ("nf_conntrack_helpers", Type::Any),
+    ("log_nf_conntrack", Type::Any),
     // There is no other way here.
     ("nftables", Type::Switch),
 ];
@@ -220,6 +222,15 @@ impl Options {
             Kind::Cluster => CLUSTER,
             Kind::Host => HOST,
             Kind::Guest => GUEST,
+        }
+    }
+
+    /// The support table of this kind of file.
+    fn schema(&self) -> &'static Schema {
+        match self.kind {
+            Kind::Cluster => &FIREWALL_CLUSTER,
+            Kind::Host => &FIREWALL_HOST,
+            Kind::Guest => &FIREWALL_GUEST,
         }
     }
 
@@ -289,18 +300,14 @@ impl Options {
 
     /// Options that have no effect, each with its line and a warning.
     pub(super) fn without_effect(&self) -> Vec<(usize, String)> {
-        let warning = |(name, kind): &(&str, Type)| {
+        let warning = |(name, _): &(&str, Type)| {
             let (line, value) = self.values.get(*name)?;
-            let text = match kind {
-                Type::Kernel(setting) => format!(
-                    "{name} has no effect: it is a setting of the kernel, net.netfilter.{setting}, for a file in /etc/sysctl.d"
-                ),
-                _ if *name == "nftables" && switch(value) == Some(false) => {
-                    "'nftables: 0' has no effect: the rules are always applied with nftables".to_owned()
-                }
-                _ => return None,
+            let row = self.schema().row(name, value).filter(|row| row.support == Support::Ignored)?;
+            let subject = match row.values {
+                Values::Any => (*name).to_owned(),
+                _ => format!("'{name}: {value}'"),
             };
-            Some((*line, text))
+            Some((*line, format!("{subject} has no effect: {}", row.note)))
         };
         self.table().iter().filter_map(warning).collect()
     }
@@ -424,6 +431,22 @@ impl From<&Options> for GuestOptions {
             policy_out: options.policy("policy_out", Policy::Accept),
             log_in: options.level("log_level_in"),
             log_out: options.level("log_level_out"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_support_table_has_exactly_the_options_that_are_parsed() {
+        for options in [Kind::Cluster, Kind::Host, Kind::Guest].map(Options::new) {
+            let parsed: BTreeSet<&str> = options.table().iter().map(|(name, _)| *name).collect();
+            let listed = options.schema().rows.iter().flat_map(|row| row.patterns()).map(|(name, _)| name);
+            assert_eq!(listed.collect::<BTreeSet<_>>(), parsed);
         }
     }
 }

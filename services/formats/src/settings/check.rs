@@ -1,0 +1,238 @@
+//! Looks settings up in the support table. Time and memory are linear in the input.
+
+use std::{collections::BTreeSet, fmt};
+
+use super::schema::{Row, Schema, SectionSchema, Support, UnreadFile, Values};
+
+/// The most findings that are reported for one property string, section or guest. Rejections take precedence.
+pub const FINDINGS_MAX: usize = 32;
+/// The most keys in the configuration of a guest.
+pub const KEYS_MAX: usize = 2048;
+/// The most options in a property string.
+pub const OPTIONS_MAX: usize = 256;
+/// The most characters of user text that a finding quotes.
+const EXCERPT_MAX: usize = 60;
+
+/// A setting that is not implemented.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// The key (`net0`), or the section (`ct:100`).
+    pub key: String,
+    /// [`Support::Ignored`] or [`Support::Rejected`].
+    pub support: Support,
+    /// The option or value, and the consequence.
+    pub reason: String,
+}
+
+impl Finding {
+    /// A finding about a key or section.
+    #[must_use]
+    pub fn new(key: &str, support: Support, reason: impl Into<String>) -> Self {
+        Self { key: excerpt(key), support, reason: reason.into() }
+    }
+
+    /// Whether it is an error rather than a warning.
+    #[must_use]
+    pub fn is_rejected(&self) -> bool {
+        self.support == Support::Rejected
+    }
+
+    /// Collects the first [`FINDINGS_MAX`] findings, rejections before warnings, in bounded memory.
+    pub fn collect(findings: impl IntoIterator<Item = Self>) -> Vec<Self> {
+        let (mut rejected, mut ignored) = (Vec::new(), Vec::new());
+        for finding in findings {
+            let list = if finding.is_rejected() { &mut rejected } else { &mut ignored };
+            if list.len() < FINDINGS_MAX {
+                list.push(finding);
+            }
+        }
+        rejected.into_iter().chain(ignored).take(FINDINGS_MAX).collect()
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.key, self.reason)
+    }
+}
+
+/// User text for a message: shortened, with control characters escaped.
+#[must_use]
+pub fn excerpt(text: &str) -> String {
+    let mut shown = String::new();
+    for (index, letter) in text.chars().enumerate() {
+        match letter {
+            _ if index == EXCERPT_MAX => return shown + "...",
+            _ if letter.is_control() => shown.extend(letter.escape_default()),
+            _ => shown.push(letter),
+        }
+    }
+    shown
+}
+
+/// `'tag=20' is not supported: NOTE`, or without a subject `not supported: NOTE`.
+fn reason(subject: Option<String>, support: Support, note: &str) -> String {
+    let verdict = if support == Support::Rejected { "not supported" } else { "ignored" };
+    match subject {
+        Some(subject) => format!("'{subject}' is {verdict}: {note}"),
+        None => format!("{verdict}: {note}"),
+    }
+}
+
+impl Schema {
+    /// Whether the table has a row for a key.
+    #[must_use]
+    pub fn knows(&self, key: &str) -> bool {
+        self.rows.iter().any(|row| row.has_name(key))
+    }
+
+    /// The row that applies to a key with this value.
+    #[must_use]
+    pub fn row(&self, key: &str, value: &str) -> Option<&'static Row> {
+        self.rows.iter().find(|row| row.has_name(key) && row.values.matches(value))
+    }
+
+    /// Checks a key with its value. The result is empty if both are implemented.
+    #[must_use]
+    pub fn check(&self, key: &str, value: &str) -> Vec<Finding> {
+        self.check_named(key, None, value.trim())
+    }
+
+    /// Checks a file of `key: value` lines whose readers take the first of repeated keys and no indented ones, as those of
+    /// `datacenter.cfg` do.
+    #[must_use]
+    pub fn check_lines(&self, text: &str) -> Vec<Finding> {
+        let mut seen = BTreeSet::new();
+        let lines = text.lines().filter(|line| !is_comment_or_blank(line));
+        Finding::collect(lines.flat_map(|line| {
+            let warning = |key: &str, reason: &str| vec![Finding::new(key, Support::Ignored, reason)];
+            match line.split_once(':') {
+                None => warning(line, "ignored: expected 'key: value'"),
+                Some((key, _)) if key.trim() != key => {
+                    warning(key.trim(), "ignored by some daemons: remove the blanks around the key")
+                }
+                Some((key, _)) if !seen.insert(key) => warning(key, "repeated: only the first line applies"),
+                Some((key, value)) if value.trim().is_empty() => {
+                    vec![Finding::new(key, Support::Rejected, "the value is empty; remove the line")]
+                }
+                Some((key, value)) => self.check(key, value),
+            }
+        }))
+    }
+
+    /// Checks `key` itself, or its `option`.
+    fn check_named(&self, key: &str, option: Option<&str>, value: &str) -> Vec<Finding> {
+        let name = option.unwrap_or(key);
+        let with_value = || match option {
+            Some(option) => format!("{option}={}", excerpt(value)),
+            None => excerpt(value),
+        };
+        let Some(row) = self.row(name, value) else {
+            if !self.knows(name) {
+                return vec![self.unknown_name(key, option)];
+            }
+            let rows = self.rows.iter().filter(|row| row.has_name(name) && row.support != Support::Rejected);
+            let accepted: Vec<String> = rows.map(|row| row.values.to_string()).collect();
+            let reason = format!("invalid value '{}'; expected {}", with_value(), accepted.join(" or "));
+            return vec![Finding::new(key, self.invalid, reason)];
+        };
+        let subject = match row.values {
+            Values::Options { default, schema } => return schema.check_options(key, default, value),
+            _ if row.support == Support::Implemented => return Vec::new(),
+            Values::Any => option.map(str::to_owned),
+            _ => Some(with_value()),
+        };
+        vec![Finding::new(key, row.support, reason(subject, row.support, row.note))]
+    }
+
+    fn unknown_name(&self, key: &str, option: Option<&str>) -> Finding {
+        if let Some(option) = option {
+            let suffix = if self.unknown == Support::Ignored { " is ignored" } else { "" };
+            return Finding::new(key, self.unknown, format!("unknown option '{}'{suffix}", excerpt(option)));
+        }
+        // `net32` or `scsi01` names a device that the guest would not get; `unused256` does not.
+        let stem = key.trim_end_matches(|letter: char| letter.is_ascii_digit());
+        let is_device = |row: &&Row| row.support == Support::Rejected || !matches!(row.values, Values::Any);
+        let mut patterns = self.rows.iter().filter(is_device).flat_map(|row| row.patterns());
+        match patterns.find_map(|(known, count)| count.filter(|_| known == stem && stem != key)) {
+            Some(count) => {
+                let reason = format!("invalid index; expected {stem}0 to {stem}{}", count - 1);
+                Finding::new(key, Support::Rejected, reason)
+            }
+            None => Finding::new(key, self.unknown, reason(None, self.unknown, "unknown key")),
+        }
+    }
+
+    /// Splits a property string exactly as guest-core's `Properties` does.
+    fn check_options(&self, key: &str, default: Option<&str>, text: &str) -> Vec<Finding> {
+        let mut seen = BTreeSet::new();
+        let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+        if parts.clone().nth(OPTIONS_MAX).is_some() {
+            return vec![Finding::new(key, self.invalid, format!("more than {OPTIONS_MAX} options"))];
+        }
+        Finding::collect(parts.flat_map(|part| {
+            let invalid = |reason: String| vec![Finding::new(key, self.invalid, reason)];
+            let (option, value) = match (part.split_once('='), default) {
+                (Some((option, value)), _) if !option.is_empty() => (option, value),
+                (None, Some(option)) => (option, part),
+                _ => return invalid(format!("invalid option '{}'; expected NAME=VALUE", excerpt(part))),
+            };
+            if !seen.insert(option) {
+                return invalid(format!("option '{}' is given twice", excerpt(option)));
+            }
+            self.check_named(key, Some(option), value)
+        }))
+    }
+}
+
+impl SectionSchema {
+    /// Whether sections of this type take effect.
+    #[must_use]
+    pub fn implements(&self, kind: &str) -> bool {
+        self.types.iter().any(|row| row.has_name(kind) && row.support == Support::Implemented)
+    }
+
+    /// Checks a section. One of a type that is not implemented has a single finding, or none if it is disabled.
+    pub fn check<'a>(
+        &self,
+        kind: &str,
+        name: &str,
+        settings: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Vec<Finding> {
+        let section = format!("{kind}:{name}");
+        let mut settings = settings.into_iter().filter(|(key, _)| !key.starts_with('#'));
+        let (support, note) = match self.types.iter().find(|row| row.has_name(kind)) {
+            Some(row) => (row.support, row.note),
+            None => (Support::Rejected, "unknown section type"),
+        };
+        if support == Support::Implemented {
+            let findings =
+                settings.flat_map(|(key, value)| self.keys.check_named(&section, Some(key), value));
+            return Finding::collect(findings);
+        }
+        let is_disabled = settings.any(|(key, value)| match key {
+            "disable" => Values::True.matches(value),
+            "enabled" => Values::False.matches(value),
+            _ => false,
+        });
+        if is_disabled {
+            Vec::new()
+        } else {
+            vec![Finding::new(&section, support, reason(None, support, note))]
+        }
+    }
+}
+
+impl UnreadFile {
+    /// The finding for the file, unless it holds only comments and the `PATH=` line of an empty crontab.
+    #[must_use]
+    pub fn check(&self, text: &str) -> Option<Finding> {
+        let has_setting = text.lines().any(|line| !is_comment_or_blank(line) && !line.starts_with("PATH="));
+        has_setting.then(|| Finding::new(self.path, self.support, reason(None, self.support, self.note)))
+    }
+}
+
+fn is_comment_or_blank(line: &str) -> bool {
+    let line = line.trim_start_matches('\u{feff}').trim();
+    line.is_empty() || line.starts_with('#')
+}

@@ -1,0 +1,175 @@
+//! The settings of the cluster-wide files.
+
+use super::schema::{
+    Schema, SectionSchema, Support, UnreadFile,
+    Values::{Any, Boolean, Decimal, False, Integer, OneOf, Other},
+    ignored, implemented, lenient, options, rejected, strict,
+};
+
+/// `storage.cfg`. A storage of a rejected type is offline.
+pub static STORAGE: SectionSchema = SectionSchema {
+    path: "storage.cfg",
+    types: &[
+        implemented("dir", Any, "a directory with image files"),
+        implemented("btrfs", Any, "used as a directory; images that are stored in subvolumes are not found"),
+        implemented("nfs cifs cephfs glusterfs", Any, "a shared directory that the administrator mounts"),
+        rejected(
+            "lvm lvmthin zfspool zfs rbd iscsi iscsidirect pbs esxi",
+            Any,
+            "the storage is offline, and guests with volumes on it do not start",
+        ),
+    ],
+    keys: lenient(&[
+        implemented("path", Any, "the directory"),
+        implemented(
+            "content",
+            Any,
+            "create and set need images (containers: or rootdir) for a new disk, vzdump needs backup",
+        ),
+        implemented("nodes", Any, "the nodes that may use the storage"),
+        implemented("disable", Boolean, "no node may use the storage"),
+        implemented("shared", Boolean, "migration does not copy its volumes"),
+        implemented("is_mountpoint", Any, "the storage is offline unless it is mounted"),
+        implemented(
+            "mkdir create-base-path create-subdirs",
+            Boolean,
+            "whether missing directories are created",
+        ),
+        implemented("prune-backups", Any, "backup retention"),
+        options("bwlimit", None, &BWLIMIT),
+        implemented("comment", Any, "stored"),
+        ignored("content-dirs", Any, "the default subdirectories are used"),
+        implemented("format", OneOf("raw"), "the default"),
+        ignored("format", Other, "new volumes are raw unless the drive has format=qcow2"),
+        implemented("preallocation", OneOf("off"), "new volumes are sparse"),
+        ignored("preallocation", Other, "new volumes are sparse"),
+        implemented("snapshot-as-volume-chain nocow", False, "the default"),
+        ignored("snapshot-as-volume-chain", Other, "snapshots are stored inside qcow2 files"),
+        ignored("nocow", Other, "files inherit the attributes of their directory"),
+        ignored("maxfiles max-protected-backups", Any, "only prune-backups limits the number of backups"),
+        ignored(
+            "server server2 export share subdir volume transport options username domain smbversion monhost \
+             fs-name fuse keyring",
+            Any,
+            "the share is not mounted automatically; mount it at the storage's path",
+        ),
+    ]),
+};
+
+static BWLIMIT: Schema = lenient(&[
+    implemented("migration default", Decimal, "KiB/s for migrations"),
+    ignored("clone move restore", Any, "only migrations are throttled"),
+]);
+
+/// `datacenter.cfg`.
+pub static DATACENTER: Schema = lenient(&[
+    options("migration", Some("type"), &MIGRATION),
+    implemented(
+        "migration_unsecure",
+        OneOf("0 1 no yes off on false true"),
+        "the older form of 'migration: insecure'",
+    ),
+    options("bwlimit", None, &BWLIMIT),
+    options("ha", None, &HA),
+    implemented("description", Any, "stored"),
+    implemented("fencing", OneOf("watchdog"), "a node fences itself"),
+    ignored("fencing", Other, "a node fences itself; fence devices are not used"),
+    ignored("crs", Any, "HA does not place guests by load"),
+    implemented("mac_prefix", OneOf("BC:24:11"), "the default"),
+    ignored("mac_prefix", Other, "new MAC addresses begin with BC:24:11"),
+    ignored("replication", Any, "there is no storage replication"),
+    ignored("max_workers", Any, "it does not limit parallel tasks"),
+    ignored("next-id", Any, "any free guest ID can be used"),
+    ignored("email_from notify http_proxy", Any, "no mail is sent, and nothing is downloaded"),
+    ignored("u2f webauthn", Any, "these second factors are not available"),
+    ignored("user-tag-access registered-tags", Any, "every administrator can set every tag"),
+    ignored("keyboard language console tag-style consent-text location", Any, "the web UI does not use it"),
+]);
+
+static MIGRATION: Schema = strict(&[
+    implemented("type", OneOf("secure insecure"), "whether memory is encrypted in transit"),
+    implemented("network", Any, "the network that carries migrations"),
+]);
+
+static HA: Schema = lenient(&[
+    implemented(
+        "shutdown_policy",
+        OneOf("conditional freeze failover"),
+        "HA guests of a node that shuts down",
+    ),
+    ignored(
+        "shutdown_policy",
+        OneOf("migrate"),
+        "it acts as failover; run 'pvecm evacuate' before a shutdown",
+    ),
+]);
+
+/// `ha/resources.cfg`.
+pub static HA_RESOURCES: SectionSchema = SectionSchema {
+    path: "ha/resources.cfg",
+    types: &[
+        implemented("vm", Any, "a VM under HA"),
+        rejected("ct", Any, "HA does not start or recover containers"),
+    ],
+    keys: lenient(&[
+        implemented("state", OneOf("started enabled stopped disabled ignored"), "the requested state"),
+        rejected("state", Other, "HA does not manage a VM with an invalid state"),
+        implemented("group", Any, "the preferred nodes"),
+        implemented("max_restart max_relocate", Integer, "attempts after a failed start"),
+        implemented("failback", OneOf("0 1"), "returns to a preferred node"),
+        implemented("comment", Any, "stored and shown"),
+    ]),
+};
+
+/// `ha/groups.cfg`.
+pub static HA_GROUPS: SectionSchema = SectionSchema {
+    path: "ha/groups.cfg",
+    types: &[implemented("group", Any, "a group of nodes")],
+    keys: lenient(&[
+        implemented("nodes", Any, "nodes with priorities"),
+        implemented("restricted", OneOf("0 1"), "its VMs run on no other node"),
+        rejected("restricted", Other, "write 0 or 1; with a word, its VMs can run on any node"),
+        implemented("nofailback", OneOf("0 1"), "its VMs do not return to a preferred node"),
+        implemented("comment", Any, "stored and shown"),
+    ]),
+};
+
+/// `ha/rules.cfg`.
+pub static HA_RULES: SectionSchema = SectionSchema {
+    path: "ha/rules.cfg",
+    types: &[
+        rejected("node-affinity", Any, "HA places guests without regard to this rule; use an HA group"),
+        rejected("resource-affinity", Any, "HA places guests without regard to this rule"),
+    ],
+    keys: lenient(&[]),
+};
+
+/// `jobs.cfg`.
+pub static JOBS: SectionSchema = SectionSchema {
+    path: "jobs.cfg",
+    types: &[
+        rejected("vzdump", Any, "this backup job never runs; call vzdump from cron or a systemd timer"),
+        ignored("realm-sync", Any, "this job never runs"),
+    ],
+    keys: lenient(&[]),
+};
+
+const fn unread(path: &'static str, support: Support, note: &'static str) -> UnreadFile {
+    UnreadFile { path, support, note }
+}
+
+/// Files of Proxmox VE that no daemon reads.
+pub static UNREAD: &[UnreadFile] = &[
+    unread(
+        "vzdump.cron",
+        Support::Rejected,
+        "these backup jobs never run; call vzdump from cron or a systemd timer",
+    ),
+    unread("replication.cfg", Support::Rejected, "no volume is replicated"),
+    unread("vzdump.conf", Support::Ignored, "vzdump takes its options from the command line only"),
+    unread("ha/fence.cfg", Support::Ignored, "a node fences itself; fence devices are not used"),
+    unread("status.cfg", Support::Ignored, "no metrics are sent to these servers"),
+    unread("notifications.cfg", Support::Ignored, "no notifications are sent"),
+    unread("sdn/zones.cfg", Support::Ignored, "no SDN zones or bridges are created"),
+    unread("virtual-guest/cpu-models.conf", Support::Ignored, "a VM with a custom CPU model does not start"),
+];

@@ -1,0 +1,37 @@
+//! The support table: every setting of the files in `/etc/pve` is implemented, ignored with a warning, or rejected.
+//!
+//! `set`, guest start, `pvecm doctor` and `docs/reference/settings.md` all derive from this table. To implement a setting,
+//! change its row, add a probe to guest-core's `settings/tests.rs`, and regenerate the page with
+//! `UPDATE_DOCS=1 cargo nextest run -p quorate-formats`.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `schema.rs` | the types of the table |
+//! | `vm.rs`, `container.rs`, `cluster.rs`, `firewall.rs` | the table |
+//! | `check.rs` | the checker |
+//! | `reference.rs` | the reference page |
+//!
+//! Sources: qm.conf(5), pct.conf(5), pvesm(1), datacenter.cfg(5) and ha-manager(1) of Proxmox VE 9.
+//!
+//! ```
+//! use quorate_formats::settings::{Support, VM};
+//!
+//! assert_eq!(VM.check("net0", "virtio,bridge=vmbr0"), []);
+//! assert_eq!(VM.check("net0", "virtio,bridge=vmbr0,tag=20")[0].support, Support::Rejected);
+//! ```
+
+mod check;
+mod cluster;
+mod container;
+mod firewall;
+mod reference;
+mod schema;
+mod vm;
+
+pub use check::{FINDINGS_MAX, Finding, KEYS_MAX, OPTIONS_MAX, excerpt};
+pub use cluster::{DATACENTER, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, STORAGE, UNREAD};
+pub use container::CONTAINER;
+pub use firewall::{FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST};
+pub use reference::reference_page;
+pub use schema::{Row, Schema, SectionSchema, Support, UnreadFile, Values};
+pub use vm::VM;

@@ -1,0 +1,118 @@
+//! Renders the support table as `docs/reference/settings.md`.
+
+use std::fmt::Write as _;
+
+use super::{
+    CONTAINER, DATACENTER, FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST, HA_GROUPS, HA_RESOURCES,
+    HA_RULES, JOBS, KEYS_MAX, OPTIONS_MAX, Row, STORAGE, Schema, UNREAD, VM, Values,
+};
+
+const INTRODUCTION: &str = "\
+# Settings
+
+<!-- Generated from services/formats/src/settings: UPDATE_DOCS=1 cargo nextest run -p quorate-formats -->
+
+Quorate reads the files of Proxmox VE and implements part of their settings. Each setting is in one of three classes:
+
+| class | in a guest's configuration | in `pvecm doctor` |
+|---|---|---|
+| implemented | takes effect | |
+| ignored | `create`, `set` and `start` print a warning; a start also logs it | the warning `SETTING_IGNORED` |
+| rejected | `create` and `set` fail with `KEY_INVALID`, a start with `CONFIG_MALFORMED` | the finding `SETTING_UNSUPPORTED` |
+
+A setting is rejected if ignoring it would change isolation, durability, firmware or devices. The note of a rejected guest
+setting states what would happen if it were ignored. For the cluster-wide files it states what happens.
+Rejected sections of `ha/resources.cfg` and `ha/rules.cfg` are the finding `HA_CONFIG_NOT_IN_FORCE`.
+
+## Guests with a rejected setting
+
+Remove the setting with `qm set` or `pct set`, for example `qm set 100 --delete hostpci0`, or edit the file. Until then:
+
+- The guest does not start, whether by command, by `onboot` or by HA. HA gives up after its usual attempts and shows the reason.
+- If it already runs, it keeps running without the setting. It can be migrated and backed up, also in stop mode, and HA restarts
+  and recovers it until it is stopped on request. Each such restart writes an error to the cluster log.
+- A rollback that would start it fails before anything is changed. Clone and restore keep the setting.
+
+## Reading the tables
+
+The first row that matches a key and its value applies. `0 or 1` includes `yes`, `on`, `true` and `no`, `off`, `false`.
+[corosync.conf](../operations/corosync-conf.md) and [user.cfg](../security.md) have pages of their own; `pvecm doctor` checks them too.
+
+In the configuration of a guest:
+
+- `create` and `set` also reject unknown keys, keys that the daemons maintain, `efidisk0` and `cipassword`.
+- A device key with an invalid index, such as `net32`, is rejected. So is a malformed line that begins with a known key, such as
+  `Bios=ovmf`, and a malformed section header. Other malformed lines are ignored. Of a repeated key the last line applies.
+- A container's `lxc.*` lines are passed to LXC, which validates them.
+- The limits are {KEYS_MAX} keys, and {OPTIONS_MAX} options for each key.
+";
+
+const FIREWALL: &str = "
+## Firewall options
+
+A rejected line is skipped and reported, and the rest of the file applies: see [the firewall](../operations/firewall.md).
+`pvecm doctor` reports it as `FIREWALL_FILE_INVALID`, and an ignored option as `FIREWALL_WARNING`.
+";
+
+/// The reference page, in Markdown.
+#[must_use]
+pub fn reference_page() -> String {
+    let mut page = INTRODUCTION
+        .replace("{KEYS_MAX}", &KEYS_MAX.to_string())
+        .replace("{OPTIONS_MAX}", &OPTIONS_MAX.to_string());
+    for (title, schema) in [("VMs", &VM), ("Containers", &CONTAINER), ("datacenter.cfg", &DATACENTER)] {
+        let _ = writeln!(page, "\n## {title}");
+        keys(&mut page, "key", schema);
+    }
+    for file in [&STORAGE, &HA_RESOURCES, &HA_GROUPS, &HA_RULES, &JOBS] {
+        let _ = writeln!(page, "\n## {}\n\n| section type | class | note |\n|---|---|---|", file.path);
+        for row in file.types {
+            let _ = writeln!(page, "| {} | {} | {} |", names(row), row.support, row.note);
+        }
+        page.push_str("| others | rejected | |\n");
+        if !file.keys.rows.is_empty() {
+            keys(&mut page, "key", &file.keys);
+        }
+    }
+    page.push_str(FIREWALL);
+    for (file, schema) in
+        [("cluster.fw", &FIREWALL_CLUSTER), ("host.fw", &FIREWALL_HOST), ("VMID.fw", &FIREWALL_GUEST)]
+    {
+        let _ = writeln!(page, "\n### {file}");
+        keys(&mut page, "option", schema);
+    }
+    page.push_str("\n## Files that are not read\n\n| file | class | note |\n|---|---|---|\n");
+    for file in UNREAD {
+        let _ = writeln!(page, "| `{}` | {} | {} |", file.path, file.support, file.note);
+    }
+    page
+}
+
+/// The table of a schema, followed by those of its property strings.
+fn keys(page: &mut String, noun: &str, schema: &Schema) {
+    let _ = writeln!(page, "\n| {noun} | value | class | note |\n|---|---|---|---|");
+    for row in schema.rows {
+        let _ = match row.values {
+            Values::Options { .. } => writeln!(page, "| {} | options | see below | |", names(row)),
+            values => writeln!(page, "| {} | {values} | {} | {} |", names(row), row.support, row.note),
+        };
+    }
+    let _ =
+        writeln!(page, "\nUnknown {noun}s are {}. Invalid values are {}.", schema.unknown, schema.invalid);
+    for row in schema.rows {
+        let Values::Options { default, schema } = row.values else { continue };
+        let _ = writeln!(page, "\n### Options of {}", names(row));
+        if let Some(default) = default {
+            let _ = writeln!(page, "\n`{default}=` may be omitted.");
+        }
+        keys(page, "option", schema);
+    }
+}
+
+fn names(row: &Row) -> String {
+    let names = row.patterns().map(|(stem, count)| match count {
+        Some(count) => format!("`{stem}0` to `{stem}{}`", count - 1),
+        None => format!("`{stem}`"),
+    });
+    names.collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,3 @@
+//! The integration tests of `quorate-formats`, linked into one executable.
+
+mod settings;
