@@ -5,7 +5,7 @@ use quorate_types::NodeId;
 use crate::{
     ConfError, ConfErrors, Node, Quorum, Reason, Totem, Tree, check, nodelist, quorum,
     read::{Mistakes, Scope},
-    totem,
+    totem, unread,
 };
 
 /// A checked configuration. What it does not know stays in the [`Tree`] it was made from.
@@ -54,6 +54,7 @@ impl ClusterConf {
         let sched_rr = Scope::all(tree, "system").word_switch(&mut mistakes, "sched_rr").unwrap_or(true);
         let mut warnings = check::warnings(&quorum, &quorum_scope, &nodes);
         warnings.extend(check::bind_addresses(tree));
+        warnings.extend(unread::warnings(tree));
         mistakes.into_result(totem.map(|totem| Self { totem, nodes, quorum, sched_rr, warnings }))
     }
 

@@ -149,6 +149,9 @@ pub enum Reason {
         /// How many nodes the nodelist has.
         nodes: usize,
     },
+    /// A key that no daemon reads.
+    #[error("is ignored: it is not supported, misspelled or in the wrong section")]
+    NotRead,
     /// `bindnetaddr`, which the nodelist overrules.
     #[error("is ignored: a link is bound to the node's ringX_addr in the nodelist")]
     BoundByNodelist,

@@ -19,7 +19,8 @@
 //!
 //! Files: `tree.rs` (sections and keys), `parse.rs`, `print.rs`, `edit.rs`; `conf.rs` (the checked view),
 //! `totem.rs`, `protection.rs`, `nodelist.rs`, `quorum.rs` (its sections), `read.rs` (values with their mistakes),
-//! `check.rs` (rules between sections), `ring_key.rs` (a new key on its way to the members), `error.rs`;
+//! `check.rs` (rules between sections), `unread.rs` (keys without effect),
+//! `ring_key.rs` (a new key on its way to the members), `error.rs`;
 //! `manual.rs` (corosync.conf(5)).
 //!
 //! Sources: corosync.conf(5), votequorum(5), corosync 3.1.7 `corosync -t`; pvecm(1).
@@ -67,6 +68,7 @@ mod read;
 mod ring_key;
 mod totem;
 mod tree;
+mod unread;
 
 pub use check::JoinCheck;
 pub use conf::ClusterConf;

@@ -38,7 +38,9 @@ A
 .B #
 begins a comment. Keys that are not listed here, such as those of the section
 .BR logging ,
-are kept and have no effect. The form is that of corosync 3, whose nodes can be in the same ring.
+are kept and have no effect;
+.B pvecm doctor
+warns about them. The form is that of corosync 3, whose nodes can be in the same ring.
 .PP
 A change comes into force while the ring runs, unless the key says otherwise.
 "#;
@@ -83,6 +85,14 @@ pub fn man_page() -> String {
         }
     }
     page + TAIL
+}
+
+/// The path of every documented key, such as `totem.token`.
+pub(crate) fn paths() -> impl Iterator<Item = String> {
+    KEYS.split("\n## ").skip(1).flat_map(|section| {
+        let name = section.lines().next().unwrap_or_default().trim_matches('`');
+        section.lines().filter_map(cells).map(move |[key, ..]| format!("{name}.{}", key.trim_matches('`')))
+    })
 }
 
 /// The cells of a key's row.
