@@ -8,20 +8,24 @@ PREFIX ?= /usr/local
 # The simulator's seeds in `make test`.
 SEEDS ?= 1..200
 # Tests with whole nodes mostly wait, so more of them run at a time than there are cores.
-NODE_THREADS ?= 4
+NODE_THREADS ?= 5
 
 FLAGS := --workspace --locked
 # The packages whose integration tests run whole nodes.
 NODE_PACKAGES := cluster-tests compat-tests faults guest-tests interop-tests
 space := $(subst ,, )
 NODES := kind(test) & package(/^($(subst $(space),|,$(NODE_PACKAGES)))$$/)
+# Tests that only compute: they use no process, socket or real clock.
+PURE := package(/^(simulator|quorate-fuzz|(config-store|ha|membership|migration|quorum)-core)$$/) | (package(faults) & kind(lib))
+# The tests that `make unit` selects.
+UNIT ?= all()
 HAS_NEXTEST = $(shell PATH="$(PATH)" $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 .PHONY: help demo install package check test test-long programs build release deps deps-demo deps-lint deps-test format \
     lint unit quick-unit docs licences simulate suites python browser monitoring kernel cluster interop test-package test-install \
-    test-demo bench bench-short web clean
+    test-build background test-demo bench bench-short web clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 14
@@ -41,8 +45,18 @@ check: ## The quick check: format, lints, unit tests, a few seeds
 	$(MAKE) -j1 format lint quick-unit simulate SEEDS=1..10
 
 test: deps-test ## Everything that a change must pass
-	$(MAKE) -j1 format lint unit docs licences simulate cluster
+	$(MAKE) -j1 format build test-build
+	$(MAKE) -j1 -o build unit UNIT='not ($$(PURE))'
+	$(MAKE) -j2 --output-sync=target --keep-going -o build -o deps-test cluster background
 	$(MAKE) suites
+
+test-build: build
+	$(CARGO) test $(FLAGS) --tests --no-run
+
+# The tests with whole nodes mostly wait. Work without deadlines fills their idle time, on one core and at the lowest priority.
+background:
+	CARGO_BUILD_JOBS=1 NEXTEST_PROFILE=background nice -n 19 $(MAKE) -j1 -o build simulate lint docs licences \
+	    $(if $(HAS_NEXTEST),unit UNIT='$$(PURE)')
 
 test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, the release build, benchmarks
 	$(MAKE) simulate SEEDS=1..5000
@@ -82,7 +96,7 @@ lint: deps deps-lint ## Run clippy, buf, tsc, shellcheck, ruff, mypy and biome; 
 
 unit: build ## Run all tests but those with whole nodes or the kernel VM
 	$(if $(HAS_NEXTEST), \
-	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E 'not ($(NODES)) & not package(kernel-tests)', \
+	    $(CARGO) nextest run $(FLAGS) --no-fail-fast -E '($(UNIT)) & not ($(NODES)) & not package(kernel-tests)', \
 	    $(CARGO) test $(FLAGS) --tests $(addprefix --exclude ,$(NODE_PACKAGES) kernel-tests) && \
 	    $(CARGO) test --locked --lib $(addprefix -p ,$(NODE_PACKAGES)))
 
