@@ -131,7 +131,7 @@ interop: build deps-test ## Of these, only the rings with corosync, as root: mak
 # Each of these keeps about one core busy.
 suites: build deps-test
 	$(MAKE) -j2 --output-sync=target --keep-going -o build -o deps-test \
-	    test-package kernel browser monitoring python test-install bench-short test-demo
+	    test-package bench-short kernel browser python monitoring test-demo test-install
 
 python: build deps-test ## Test the Python client and the trace sink against real nodes
 	integration/python/run-tests
@@ -146,7 +146,7 @@ kernel: build deps-test ## Run the tests that need Debian's kernel in a VM: LVM,
 	CARGO=$(CARGO) integration/kernel/run-tests
 
 test-package: build deps-test ## Package the dev build, run lintian, and test it under a real systemd
-	integration/systemd/run-tests "$$(QUORATE_BIN_DIR=$(BIN) COMPRESSION=none scripts/package $(BIN))"
+	export COMPRESSION=none; integration/systemd/run-tests "$$(QUORATE_BIN_DIR=$(BIN) scripts/package $(BIN))"
 
 test-install: build
 	integration/install/run-tests $(BIN)

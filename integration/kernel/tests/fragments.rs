@@ -97,7 +97,8 @@ fn network() -> [Namespace; 4] {
 }
 
 fn bind(namespace: &Namespace, address: IpAddr, port: u16) -> UdpSocket {
-    let socket = inside(namespace, || UdpSocket::bind((address, port)).expect("the port is free"));
+    // A process that another test has just forked holds the previous socket until it execs.
+    let socket = inside(namespace, || wait_until("the port is free", || UdpSocket::bind((address, port))));
     socket.set_read_timeout(Some(Duration::from_secs(20))).expect("the timeout is not zero");
     socket
 }
