@@ -106,8 +106,9 @@ fn shape(kind: Kind, key: &str) -> Option<Shape> {
     let is_nic = network::number_of(key).is_some();
     Some(match (kind, key) {
         (_, "description" | "tags") => Shape::Text,
-        (_, "cores" | "cpulimit" | "cpuunits" | "lock" | "memory" | "onboot" | "ostype") => Shape::Word,
+        (_, "cores" | "cpulimit" | "cpuunits" | "lock" | "onboot" | "ostype") => Shape::Word,
         (_, "protection" | "template") => Shape::Word,
+        (_, "memory") => options("current", &["current"]),
         (_, "startup") => options("order", &["order", "up", "down"]),
 
         (Kind::Machine, "acpi" | "balloon" | "bios" | "bootdisk" | "freeze" | "keyboard" | "kvm") => {
@@ -250,7 +251,7 @@ pub fn check_rollback(vmid: Vmid, now: &VmConfig, snapshot: &VmConfig) -> Result
 /// Whether a key is a record of the daemons that a clone or a rollback does not put into effect as a setting.
 fn is_bookkeeping(key: &str) -> bool {
     let keys = ["meta", "parent", "runningcpu", "runningmachine", "snapstate", "snaptime", "vmstate"];
-    keys.contains(&key) || is_unused(key)
+    keys.contains(&key) || key == "running-nets-host-mtu" || is_unused(key)
 }
 
 /// Checks a whole file that a session writes in place of `before` (empty if there is none).

@@ -23,7 +23,7 @@ fn ordinary_settings_are_allowed() {
               net0: virtio=BC:24:11:00:00:01,bridge=vmbr0,firewall=1\nostype: l26\nscsihw: virtio-scsi-pci\n\
               scsi0: local:100/vm-100-disk-0.qcow2,cache=none,discard=on,size=32G\nserial0: socket\n\
               smbios1: uuid=0a2c4e6f-1111-4222-8333-444455556666\nstartup: order=1,up=30\ntags: a;b\n\
-              unused0: local:100/vm-100-disk-1.raw\n\n[PENDING]\ndelete: cores\nmemory: 4096\n";
+              unused0: local:100/vm-100-disk-1.raw\n\n[PENDING]\ndelete: cores\nmemory: current=4096\n";
     assert_eq!(denied(Kind::Machine, "", vm), None);
     assert_eq!(denied(Kind::Machine, "", &vm.replace('\n', " \r\n")), None);
     let more = "features: nesting=1\nhostname: db\nmemory: 64\nnet0: name=eth0,bridge=vmbr0,ip=10.0.0.5/24\n";
@@ -174,7 +174,8 @@ fn a_vm_with_access_to_the_host_is_not_cloned() {
 
 #[test]
 fn a_rollback_does_not_restore_what_root_has_withdrawn() {
-    let snapshot = "[old]\nargs: -a\nmemory: 16\nparent: older\nrunningmachine: pc\nsnaptime: 1\n";
+    let snapshot =
+        "[old]\nargs: -a\nmemory: 16\nparent: older\nrunning-nets-host-mtu: net0=1500\nsnaptime: 1\n";
     let check = |now: &str| {
         let config = VmConfig::parse(format!("{now}{snapshot}").as_bytes()).unwrap();
         check_rollback(vmid(), &config, &config.snapshot("old").unwrap()).err().map(|denied| denied.key)
