@@ -95,6 +95,9 @@ pub struct Service {
     /// Nodes on which it could not be started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed_nodes: Vec<String>,
+    /// It has run under HA and nobody has stopped it since: a start continues its life, even with a setting that a first start rejects.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_run: bool,
     /// Why it is not where it should be, in a sentence; empty if it is.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,

@@ -202,6 +202,8 @@ impl Round<'_> {
                 ..Service::default()
             });
             self.decide(*sid, resource, &mut service);
+            service.has_run &=
+                !matches!(service.state, State::RequestStop | State::Stopped | State::Ignored | State::Error);
             self.new.service_status.insert(*sid, service);
         }
     }

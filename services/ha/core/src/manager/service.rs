@@ -100,6 +100,7 @@ impl Round<'_> {
                     self.try_elsewhere(sid, resource, service, result.message)
                 }
                 Some(_) => {
+                    service.has_run = true;
                     service.failed_nodes.clear();
                     self.improve(sid, resource, service);
                 }

@@ -120,6 +120,25 @@ fn a_guest_of_a_dead_node_goes_elsewhere_when_its_lease_has_ended_and_not_before
 }
 
 #[test]
+fn a_guest_counts_as_having_run_through_a_recovery_until_it_is_stopped() {
+    let mut lab = Lab::new("vm: 100\n");
+    lab.round();
+    assert!(!lab.service().has_run, "it was only ordered to start");
+    lab.result(0);
+    lab.round();
+    lab.around.members.remove("hp2");
+    lab.now += 100 * S;
+    lab.agents_renew();
+    for _ in 0..3 {
+        lab.round();
+    }
+    assert_eq!((lab.is(), lab.service().has_run), (on(State::Started, "hp1"), true));
+    lab.write("ha/resources.cfg", "vm: 100\n\tstate stopped\n");
+    lab.round();
+    assert!(!lab.service().has_run);
+}
+
+#[test]
 fn a_guest_for_which_nobody_vouched_stays_until_an_operator_says_so() {
     let mut lab = Lab::new("vm: 100\n");
     lab.round();
