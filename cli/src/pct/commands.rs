@@ -243,7 +243,8 @@ pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>
         ..api::StartRequest::default()
     };
     let answer = client.guests().start(deadline(message, client.timeout_or(START))).await;
-    let status = answer.map_err(client.failure())?.into_inner().status;
+    let api::StartResponse { status, warnings } = answer.map_err(client.failure())?.into_inner();
+    config::warn(&warnings);
     out.answer(&list::Machine::from(status.ok_or(Error::Incomplete("the status"))?), String::new)?;
     Ok(Exit::Success)
 }

@@ -20,10 +20,11 @@ use crate::{
 /// How long all nodes together may take: each has ten seconds, and five to be reached.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Examines all nodes: clocks, versions, names, addresses, links, disks, certificates, files that differ.
+/// Examines all nodes: clocks, versions, names, addresses, links, disks, certificates, files that differ, unsupported settings.
 ///
 /// Changes nothing, and is safe at any time, also without quorum. The exit status is 0 if nothing is wrong, and 2
-/// otherwise; each finding has a stable name, the reason, and the way out.
+/// otherwise; each finding has a stable name, the reason, and the way out. Warnings, such as ignored settings, do not
+/// change the exit status.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -46,6 +47,8 @@ struct Document {
     /// The nodes that answered, by name.
     nodes: Vec<Node>,
     findings: Vec<Found>,
+    /// Harmless remarks, such as ignored settings.
+    warnings: Vec<Found>,
 }
 
 /// A node that answered.
@@ -101,7 +104,8 @@ impl From<Finding> for Found {
 impl From<ExamineClusterResponse> for Document {
     fn from(answer: ExamineClusterResponse) -> Self {
         let nodes = answer.nodes.into_iter().map(Node::from).collect();
-        Self { nodes, findings: answer.findings.into_iter().map(Found::from).collect() }
+        let found = |list: Vec<Finding>| list.into_iter().map(Found::from).collect();
+        Self { nodes, findings: found(answer.findings), warnings: found(answer.warnings) }
     }
 }
 
@@ -134,16 +138,24 @@ fn text(document: &Document) -> String {
     let rows: Vec<Vec<String>> =
         std::iter::once(header.map(str::to_owned).to_vec()).chain(document.nodes.iter().map(row)).collect();
     let mut text = columns(&rows);
+    if !document.warnings.is_empty() {
+        text.push('\n');
+    }
+    for warning in &document.warnings {
+        text += &format!("warning[{}]: {}\n", warning.id, printable(&warning.reason));
+    }
     for finding in &document.findings {
         let node = finding.node.as_deref().map_or_else(String::new, |node| format!(" {node}"));
         let (reason, way_out) = (printable(&finding.reason), printable(&finding.way_out));
         text += &format!("\n{}{}: {reason}\n  {way_out}\n", finding.id, printable(&node));
     }
-    let count = document.findings.len();
-    text += &match count {
-        0 => "\nnothing is wrong\n".to_owned(),
-        1 => "\n1 finding\n".to_owned(),
-        count => format!("\n{count} findings\n"),
+    let counted = |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    text += &match (document.findings.len(), document.warnings.len()) {
+        (0, 0) => "\nnothing is wrong\n".to_owned(),
+        (findings, 0) => format!("\n{}\n", counted(findings, "finding")),
+        (findings, warnings) => {
+            format!("\n{}, {}\n", counted(findings, "finding"), counted(warnings, "warning"))
+        }
     };
     text
 }
@@ -155,7 +167,7 @@ mod tests {
     fn document(findings: Vec<Finding>) -> Document {
         let facts =
             NodeFacts { name: "hp1".into(), version: "1.0".into(), quorate: true, ..NodeFacts::default() };
-        Document::from(ExamineClusterResponse { nodes: vec![facts], findings })
+        Document::from(ExamineClusterResponse { nodes: vec![facts], findings, warnings: Vec::new() })
     }
 
     #[test]
@@ -168,6 +180,14 @@ mod tests {
         };
         let text = text(&document(vec![finding]));
         assert!(text.contains("\nDISK_FULL hp1: 3 MiB are free\n  make room\n\n1 finding\n"), "{text}");
+    }
+
+    #[test]
+    fn a_warning_is_one_line_and_is_counted_apart() {
+        let mut document = document(Vec::new());
+        let warning = Finding { id: "SETTING_IGNORED".into(), reason: "a: b".into(), ..Finding::default() };
+        document.warnings.push(warning.into());
+        assert!(text(&document).ends_with("\n\nwarning[SETTING_IGNORED]: a: b\n\n0 findings, 1 warning\n"));
     }
 
     #[test]

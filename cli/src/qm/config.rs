@@ -83,6 +83,11 @@ pub(crate) struct DestroyArgs {
     skiplock: bool,
 }
 
+/// Prints the warnings about ignored settings to standard error.
+pub(crate) fn warn(warnings: &[String]) {
+    warnings.iter().for_each(|warning| remark("warning", warning));
+}
+
 pub(super) async fn create(args: &CreateArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     make(MACHINE, args.vmid, &args.options, String::new(), DISKS, client, out).await
 }
@@ -105,6 +110,7 @@ pub(crate) async fn make(
     let message = api::CreateRequest { vmid, entries, start, r#type: kind.into(), template };
     let request = deadline(message, client.timeout_or(patience));
     let answer = client.guests().create(request).await.map_err(client.failure())?.into_inner();
+    warn(&answer.warnings);
     let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status"))?);
     out.answer(&machine, String::new)?;
     Ok(Exit::Success)
@@ -160,10 +166,12 @@ pub(crate) async fn change(
         api::SetConfigRequest { vmid, entries: set, delete, digest, skip_lock, r#type: kind.into() };
     let request = deadline(message, client.timeout_or(DISKS));
     let answer = client.guests().set_config(request).await.map_err(client.failure())?.into_inner();
+    warn(&answer.warnings);
     if !answer.pending.is_empty() {
         remark("note", &format!("waits for the next start of {vmid}: {}", answer.pending.join(", ")));
     }
-    out.answer(&json!({ "pending": answer.pending, "digest": answer.digest }), String::new)?;
+    let document = json!({ "pending": answer.pending, "digest": answer.digest, "warnings": answer.warnings });
+    out.answer(&document, String::new)?;
     Ok(Exit::Success)
 }
 

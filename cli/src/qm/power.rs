@@ -121,6 +121,7 @@ pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>
         return ha::want_for_qm(vmid, "started", client).await;
     }
     let answer = answer.map_err(client.failure())?.into_inner();
+    super::config::warn(&answer.warnings);
     let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status"))?);
     out.answer(&machine, String::new)?;
     Ok(Exit::Success)

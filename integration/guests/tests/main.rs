@@ -15,5 +15,6 @@ mod networks;
 mod ownership;
 mod refused_moves;
 mod sessions;
+mod settings;
 mod volumes;
 mod watching;

@@ -36,6 +36,8 @@ pub(crate) struct Changed {
     pub(crate) pending: Vec<String>,
     /// Digest of the new file.
     pub(crate) digest: String,
+    /// One for each setting that was stored and is ignored.
+    pub(crate) warnings: Vec<String>,
 }
 
 /// SHA-1 of a file, in hex: what callers compare.
@@ -126,6 +128,7 @@ impl Guests {
         };
         let format = drive.options.get("format").map(str::parse).transpose()?;
         let bytes = (size * THOUSANDTH_GIB).next_multiple_of(GRAIN);
+        self.check_content(storage, Kind::Machine).await?;
         let volume = self.allocate(storage, vmid, bytes, format, "").await?;
         let id: VolumeId = volume.volume_id.parse()?;
         made.push(id.clone());
@@ -190,7 +193,7 @@ impl Guests {
             self.discard_new(&made).await;
             return Err(error);
         }
-        Ok(Changed { pending, digest })
+        Ok(Changed { pending, digest, warnings: crate::settings::warnings_of(read.kind, entries) })
     }
 
     /// Writes a configuration if it is still what was read.

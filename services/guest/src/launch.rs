@@ -81,7 +81,7 @@ pub(crate) async fn launch(guests: &Arc<Guests>, what: Launch<'_>) -> Result<Arc
     machine::store(&directory, &facts)?;
     let started = start(what.vmid, &directory, &arguments, facts).await;
     let started = match started {
-        Ok(machine) => plug_in(what.vmid, &around.cards).await.map(|()| machine),
+        Ok(machine) => plug_in(&machine, &around.cards).await.map(|()| machine),
         Err(error) => Err(error),
     };
     let started = match (started, what.guarded_in) {
@@ -111,6 +111,24 @@ pub(crate) async fn check_restart(guests: &Guests, vmid: Vmid, config: &VmConfig
     next.apply_pending();
     disks(guests, &next).await?;
     crate::firewall::check(guests, guest_core::Kind::Machine, vmid, config).await
+}
+
+/// Fails if a VM whose configuration is `now` could not start after a rollback to `next`.
+pub(crate) async fn check_rollback(
+    guests: &Guests,
+    vmid: Vmid,
+    now: &VmConfig,
+    next: &VmConfig,
+) -> Result<(), Error> {
+    crate::settings::check(vmid, guest_core::Kind::Machine, next)?;
+    // filterd has rules only for the NICs of the current configuration.
+    let mut known = next.clone();
+    for key in command_line::cards(next)?.iter().map(|card| format!("net{}", card.number)) {
+        if now.get(&key) != next.get(&key) {
+            known.remove(&key);
+        }
+    }
+    check_restart(guests, vmid, &known).await
 }
 
 /// Makes an empty directory for this user alone.
@@ -194,9 +212,14 @@ fn can_be_direct(path: &Path) -> bool {
     OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECT).open(path).is_ok()
 }
 
-/// Plugs the host's end of each card into its bridge.
-async fn plug_in(vmid: Vmid, cards: &[Card]) -> Result<(), Error> {
+/// Applies `link_down`, and plugs the host's end of each card into its bridge.
+async fn plug_in(machine: &Machine, cards: &[Card]) -> Result<(), Error> {
+    let vmid = machine.vmid;
     for card in cards {
+        if card.is_down() {
+            let link = serde_json::json!({ "name": format!("net{}", card.number), "up": false });
+            machine.execute("set_link", link).await?;
+        }
         let Some(bridge) = &card.bridge else { continue };
         let tap = command_line::tap_name(vmid, card.number);
         let arguments = ["link", "set", "dev", &tap, "master", bridge, "up"];

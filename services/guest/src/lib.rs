@@ -26,6 +26,7 @@
 //! | `disks/` | the bytes of disks, also while their guest changes them |
 //! | `snapshot.rs`, `resize.rs` | snapshots; larger disks, guests that stand still |
 //! | `firewall.rs` | no start without the firewall rules of the guest |
+//! | `settings.rs` | no start with a rejected setting; warnings about ignored ones |
 //! | `host.rs` | what this node can run |
 //! | `tree.rs` | the replicated tree |
 //! | `grpc/`, `error.rs`, `metrics.rs` | the services, their errors, the numbers |
@@ -55,6 +56,7 @@ mod owner;
 mod process;
 mod qmp;
 mod resize;
+mod settings;
 mod snapshot;
 mod status;
 mod storage;

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use guest_core::{Kind, VmConfig, Vmid};
+use guest_core::{Kind, VmConfig, Vmid, settings::Finding};
 use serde_json::{Value, json};
 use tokio::sync::OwnedMutexGuard;
 
@@ -16,7 +16,7 @@ use crate::{
     launch::{Launch, launch},
     lease,
     machine::Machine,
-    migration,
+    migration, settings,
     tree::INFO,
 };
 
@@ -31,6 +31,8 @@ pub(crate) struct Start {
     pub(crate) node_is_off: String,
     /// The agent of high availability asks.
     pub(crate) for_ha: bool,
+    /// It was stopped only for a backup or a migration, so rejected settings do not keep it down.
+    pub(crate) was_running: bool,
     /// The machine type, instead of the configuration's.
     pub(crate) machine: Option<String>,
 }
@@ -56,13 +58,21 @@ impl Guests {
         if self.runs(vmid) {
             return Err(Error::Running(vmid.get()));
         }
-        let ha = self.check_ha(vmid, how.for_ha).await?;
+        let ha = self.check_ha(vmid, how.for_ha).await;
+        // The caller would pass the request on to HA and never see the rejection.
+        if let Err(Error::HaManaged(_)) = &ha
+            && let Ok(read) = self.read_any(vmid).await
+        {
+            settings::check(vmid, read.kind, &read.config)?;
+        }
+        let ha = ha?;
         let mut read = self.read_any_newest(vmid).await?;
         check_lock(vmid, &read.config, how.skip_lock)?;
         self.check_startable(vmid, &read.config).await?;
+        let findings = self.check_settings(vmid, read.kind, &read.config, &how).await?;
         if read.kind == Kind::Container {
             let pid = self.start_container(vmid, read, &how, ha).await?;
-            self.started(vmid, pid, began);
+            self.started(vmid, pid, began, findings);
             return Ok(());
         }
         // Its disks are being copied: with them changing, the copy would be worth nothing.
@@ -90,16 +100,19 @@ impl Guests {
             machine.stands_still_for_us(false)?;
             machine.ask_status().await.map_err(Error::qmp(vmid))?;
         }
-        self.started(vmid, machine.process.pid(), began);
+        self.started(vmid, machine.process.pid(), began, findings);
         Ok(())
     }
 
-    fn started(self: &Arc<Self>, vmid: Vmid, pid: u32, began: Instant) {
+    fn started(self: &Arc<Self>, vmid: Vmid, pid: u32, began: Instant, findings: Vec<Finding>) {
         self.metrics.started(began.elapsed());
         tracing::info!(vmid = vmid.get(), pid, took = ?began.elapsed(), "started");
         let guests = self.clone();
         // Nobody waits for the log.
-        tokio::spawn(async move { guests.tree.log(INFO, format!("guest {vmid} was started")).await });
+        tokio::spawn(async move {
+            guests.tree.log(INFO, format!("guest {vmid} was started")).await;
+            guests.log_findings(vmid, &findings).await;
+        });
     }
 
     /// Asks a guest to switch itself off; says whether it had to be ended.

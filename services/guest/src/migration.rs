@@ -259,6 +259,8 @@ impl Guests {
         let what =
             Launch { vmid, config: &config, machine, incoming: Some(request.migration_id), guarded_in };
         let machine = launch(self, what).await?;
+        let running = guest_core::settings::of_next_start(Kind::Machine, &config.without_sections());
+        self.log_findings(vmid, &running).await;
         Ok(StartIncomingResponse {
             pid: machine.process.pid(),
             block_nodes: block_nodes(&config)?,

@@ -263,14 +263,18 @@ impl Guests {
         let then = known(vmid, &read.config, name)?;
         check_not_template(vmid, &read.config)?;
         let mut disks = self.disks_to_revert(vmid, name, &then).await?;
+        let next = rolled_back(&read.config, name, &then);
+        let has_memory = then.get("vmstate").is_some();
+        if start || has_memory {
+            crate::launch::check_rollback(self, vmid, &read.config, &next).await?;
+        }
         if let Some(machine) = self.machine(vmid) {
             machine.end().await?;
         }
         for disk in &disks {
             self.with_image(disk, "-a", name).await?;
         }
-        self.write(vmid, &read, rolled_back(&read.config, name, &then).to_string()).await?;
-        let has_memory = then.get("vmstate").is_some();
+        self.write(vmid, &read, next.to_string()).await?;
         if !start && !has_memory {
             return Ok(());
         }

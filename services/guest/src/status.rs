@@ -105,7 +105,7 @@ impl Guests {
             qmp_status: machine.as_ref().map(|machine| machine.status()).unwrap_or_default(),
             pid: pid.unwrap_or_default(),
             started: machine.as_ref().map(|_| timestamp(facts.started)),
-            memory_mib: config.number("memory", command_line::MEMORY_DEFAULT).min(u64::MAX / MIB),
+            memory_mib: command_line::memory_mib(config).min(u64::MAX / MIB),
             boot_disk_bytes: size.unwrap_or(0),
             lock: config.lock().unwrap_or_default().to_owned(),
             failure,

@@ -24,6 +24,8 @@ const WRITE: Duration = Duration::from_secs(20);
 const PAGE: u32 = 10_000;
 /// Syslog's priority of what is worth knowing.
 pub(crate) const INFO: u32 = 6;
+/// Syslog's priority of a warning.
+pub(crate) const WARNING: u32 = 4;
 /// Syslog's priority of what went wrong.
 pub(crate) const ERROR: u32 = 3;
 

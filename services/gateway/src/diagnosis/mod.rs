@@ -7,12 +7,14 @@
 //! | `judge.rs` | from what was found to findings: no input, no output |
 //! | `logins.rs` | users who are denied login; what a session may have examined |
 //! | `policies.rs` | findings about the firewall and the HA files |
+//! | `settings.rs` | settings that are ignored or not supported |
 
 mod ask;
 mod facts;
 mod judge;
 mod logins;
 mod policies;
+mod settings;
 
 use std::sync::Arc;
 
@@ -57,15 +59,19 @@ impl DiagnosticsService for Diagnostics {
     ) -> Result<Response<ExamineClusterResponse>, Status> {
         let proposed = &request.get_ref().corosync_conf;
         logins::check_proposal(&request, proposed)?;
-        let (mut examined, of_ha) = tokio::join!(
+        let (mut examined, of_ha, mut settings) = tokio::join!(
             ask::all(&self.node, &self.roster, &self.health, proposed),
-            policies::of_ha(self.node.daemons.channel("had"))
+            policies::of_ha(self.node.daemons.channel("had")),
+            settings::examine(&self.node.tree, proposed)
         );
         examined.sort_by(|a, b| a.name.cmp(&b.name));
         let mut findings = judge::judge(&examined, std::time::SystemTime::now());
         findings.extend(of_ha);
         findings.extend(logins::findings(&self.node.tree).await);
+        settings.add_firewalls(&examined);
+        let (unsupported, warnings) = settings.finish();
+        findings.extend(unsupported);
         let nodes = examined.into_iter().filter_map(|examined| Some(examined.answer.ok()?.facts)).collect();
-        Ok(Response::new(ExamineClusterResponse { nodes, findings }))
+        Ok(Response::new(ExamineClusterResponse { nodes, findings, warnings }))
     }
 }

@@ -60,11 +60,7 @@ pub(super) fn of_firewalls(nodes: &[(&str, &firewall::GetStatusResponse)]) -> Ve
         }
     }
     for ((file, line, text), reporters) in errors {
-        let reason = match (file, line) {
-            ("", _) => text.to_owned(),
-            (file, 0) => format!("{file}: {text}"),
-            (file, line) => format!("{file}:{line}: {text}"),
-        };
+        let reason = located(file, line, text);
         let reporters = if reporters.len() == nodes.len() { vec![""] } else { reporters };
         let way_out = "correct the file; 'pve-firewall status' shows which rules apply until then";
         found.extend(
@@ -72,6 +68,15 @@ pub(super) fn of_firewalls(nodes: &[(&str, &firewall::GetStatusResponse)]) -> Ve
         );
     }
     found
+}
+
+/// The text of a firewall problem, prefixed with its file and line if it has any.
+pub(super) fn located(file: &str, line: u32, text: &str) -> String {
+    match (file, line) {
+        ("", _) => text.to_owned(),
+        (file, 0) => format!("{file}: {text}"),
+        (file, line) => format!("{file}:{line}: {text}"),
+    }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::{
     config::VmConfig,
     drive::{Bus, Drive, DriveError, Slot},
+    keys,
     network::{self, Card, CardError},
     property::Properties,
     vmid::Vmid,
@@ -99,6 +100,12 @@ pub fn cards(config: &VmConfig) -> Result<Vec<Card>, ReadError> {
     Ok(cards)
 }
 
+/// The memory of a VM, in MiB.
+#[must_use]
+pub fn memory_mib(config: &VmConfig) -> u64 {
+    config.get("memory").and_then(|value| keys::memory_text(value).parse().ok()).unwrap_or(MEMORY_DEFAULT)
+}
+
 /// Sockets and files of a guest's process.
 #[derive(Debug, Clone)]
 pub struct Files<'a>(pub &'a Path);
@@ -175,9 +182,10 @@ pub fn arguments(config: &VmConfig, around: &Surroundings) -> Result<Vec<String>
             line.option("-device", &format!("isa-serial,chardev=serial{number}"));
         }
     }
-    disks(config, around, &mut line);
+    let boot = BootOrder::of(config, around);
+    disks(config, around, &boot, &mut line);
     for card in &around.cards {
-        network_card(card, around.vmid, &mut line);
+        network_card(card, around.vmid, &boot, &mut line);
     }
     if around.is_incoming {
         line.option("-incoming", "defer");
@@ -234,7 +242,7 @@ fn processor_and_memory(config: &VmConfig, around: &Surroundings, line: &mut Lin
     line.option("-cpu", &processor(cpu.get("cputype").unwrap_or("kvm64")));
     let (cores, sockets) = (config.number("cores", 1), config.number("sockets", 1));
     line.option("-smp", &format!("{},sockets={sockets},cores={cores}", cores * sockets));
-    line.option("-m", &config.number("memory", MEMORY_DEFAULT).to_string());
+    line.option("-m", &memory_mib(config).to_string());
 }
 
 /// QEMU's name of a processor. The levels of x86-64, which Proxmox VE names as well, are none of QEMU's: they are a plain
@@ -263,7 +271,7 @@ fn display(config: &VmConfig, around: &Surroundings, line: &mut Line) {
     line.option("-vnc", &format!("unix:{}", escaped(&around.directory.join("vnc.sock"))));
 }
 
-fn disks(config: &VmConfig, around: &Surroundings, line: &mut Line) {
+fn disks(config: &VmConfig, around: &Surroundings, boot: &BootOrder, line: &mut Line) {
     let has = |bus| around.disks.iter().any(|disk| disk.drive.slot.bus == bus);
     if has(Bus::Scsi) {
         let controller = match word(config.get("scsihw").unwrap_or("lsi")) {
@@ -277,7 +285,7 @@ fn disks(config: &VmConfig, around: &Surroundings, line: &mut Line) {
     }
     for disk in &around.disks {
         backend(disk, line);
-        front_end(config, around, disk, line);
+        front_end(disk, boot, line);
     }
 }
 
@@ -312,7 +320,7 @@ fn backend(disk: &Disk, line: &mut Line) {
 }
 
 /// What the guest sees.
-fn front_end(config: &VmConfig, around: &Surroundings, disk: &Disk, line: &mut Line) {
+fn front_end(disk: &Disk, boot: &BootOrder, line: &mut Line) {
     let drive = &disk.drive;
     let Slot { bus, number } = drive.slot;
     let mut device = match (bus, drive.is_cdrom) {
@@ -329,30 +337,59 @@ fn front_end(config: &VmConfig, around: &Surroundings, disk: &Disk, line: &mut L
     if disk.file.is_some() {
         device.push_str(&format!(",drive={}", drive.block_node()));
     }
-    if bus == Bus::Virtio {
+    if bus == Bus::Virtio || !drive.is_cdrom {
         let cache = drive.options.get("cache").unwrap_or("none");
         let write_back = !matches!(cache, "directsync" | "writethrough");
         device.push_str(&format!(",write-cache={}", if write_back { "on" } else { "off" }));
     }
-    if let Some(index) = boot_index(config, &around.disks, drive.slot) {
-        device.push_str(&format!(",bootindex={index}"));
-    }
+    device.push_str(&boot.option(&drive.slot.to_string()));
     line.option("-device", &device);
 }
 
-/// The place of a drive among those from which the machine boots.
-fn boot_index(config: &VmConfig, disks: &[Disk], slot: Slot) -> Option<usize> {
-    let boot = Properties::parse(config.get("boot").unwrap_or_default(), Some("legacy")).unwrap_or_default();
-    if let Some(order) = boot.get("order") {
-        let place = order.split(';').position(|key| Slot::of(key.trim()) == Some(slot));
-        return place.map(|place| 100 + place);
+/// The keys of the devices from which the VM boots, in order.
+struct BootOrder(Vec<String>);
+
+impl BootOrder {
+    fn of(config: &VmConfig, around: &Surroundings) -> Self {
+        let boot =
+            Properties::parse(config.get("boot").unwrap_or_default(), Some("legacy")).unwrap_or_default();
+        if let Some(order) = boot.get("order") {
+            return Self(order.split(';').map(|key| key.trim().to_owned()).collect());
+        }
+        let drives = |is_cdrom: bool| {
+            let loaded = around
+                .disks
+                .iter()
+                .filter(move |disk| disk.file.is_some() && disk.drive.is_cdrom == is_cdrom);
+            loaded.map(|disk| disk.drive.slot.to_string())
+        };
+        let is_valid =
+            |letters: &&str| !letters.is_empty() && letters.chars().all(|one| "acdn".contains(one));
+        let letters = boot.get("legacy").filter(is_valid).unwrap_or("cd");
+        let mut kinds = ['c', 'd', 'n'].map(|letter| (letters.find(letter), letter));
+        kinds.sort_unstable();
+        let mut keys = Vec::new();
+        for kind in kinds {
+            match kind {
+                (None, _) => {}
+                (_, 'c') => {
+                    keys.extend(config.get("bootdisk").map(str::to_owned).or_else(|| drives(false).next()))
+                }
+                (_, 'd') => keys.extend(drives(true)),
+                _ => keys.extend(around.cards.iter().map(|card| format!("net{}", card.number))),
+            }
+        }
+        Self(keys)
     }
-    let first = config.get("bootdisk").and_then(Slot::of);
-    let first = first.or_else(|| disks.iter().find(|disk| disk.file.is_some()).map(|disk| disk.drive.slot));
-    (first == Some(slot)).then_some(100)
+
+    /// The `bootindex` option of a device; empty if the VM does not boot from it.
+    fn option(&self, key: &str) -> String {
+        let position = self.0.iter().position(|listed| listed == key);
+        position.map(|position| format!(",bootindex={}", 100 + position)).unwrap_or_default()
+    }
 }
 
-fn network_card(card: &Card, vmid: Vmid, line: &mut Line) {
+fn network_card(card: &Card, vmid: Vmid, boot: &BootOrder, line: &mut Line) {
     let number = card.number;
     let backend = match card.bridge {
         Some(_) => format!("tap,id=net{number},ifname={},script=no,downscript=no", tap_name(vmid, number)),
@@ -360,7 +397,8 @@ fn network_card(card: &Card, vmid: Vmid, line: &mut Line) {
     };
     line.option("-netdev", &backend);
     let mac = card.mac.as_deref().map(|mac| format!(",mac={mac}")).unwrap_or_default();
-    line.option("-device", &format!("{},netdev=net{number},id=net{number}{mac}", card.device));
+    let boot = boot.option(&format!("net{number}"));
+    line.option("-device", &format!("{},netdev=net{number},id=net{number}{mac}{boot}", card.device));
 }
 
 /// Extra arguments as a shell would divide them: at spaces, but not inside quotes.
@@ -448,6 +486,35 @@ mod tests {
             line("boot: order=virtio1;virtio0\nvirtio0: local:100/a.raw\nvirtio1: local:100/b.raw\n", false);
         assert!(line.contains("id=virtio1,drive=drive-virtio1,write-cache=on,bootindex=100"), "{line}");
         assert!(line.contains("id=virtio0,drive=drive-virtio0,write-cache=on,bootindex=101"), "{line}");
+    }
+
+    #[test]
+    fn disks_boot_before_cd_roms_unless_the_order_says_otherwise() {
+        let devices = "ide2: local:iso/a.iso,media=cdrom\nnet0: virtio\nscsi0: local:100/a.raw\nscsi1: local:100/b.raw\n";
+        for (keys, expected) in [
+            ("", "scsi0 ide2"),
+            ("bootdisk: scsi1\n", "scsi1 ide2"),
+            ("boot: ndc\n", "net0 ide2 scsi0"),
+            ("boot: scsi1\n", "scsi0 ide2"),
+            ("boot: order=net0\n", "net0"),
+            ("boot: order=scsi1;net0;scsi1\n", "scsi1 net0"),
+        ] {
+            let line = line(&format!("{keys}{devices}"), false);
+            let indexed = line.split(' ').filter_map(|device| {
+                let (rest, index) = device.split_once(",bootindex=")?;
+                Some((index, rest.split(',').find_map(|part| part.strip_prefix("id="))?))
+            });
+            let order: std::collections::BTreeMap<&str, &str> = indexed.collect();
+            assert_eq!(order.into_values().collect::<Vec<_>>().join(" "), expected, "{keys}");
+        }
+    }
+
+    #[test]
+    fn a_write_through_disk_has_no_write_cache_on_any_bus() {
+        for key in ["ide0", "sata0", "scsi0", "virtio0"] {
+            let line = line(&format!("{key}: local:100/a.raw,cache=writethrough\n"), false);
+            assert!(line.contains(&format!("drive=drive-{key},write-cache=off")), "{line}");
+        }
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //!
 //! Lines of `key: value`; before them `#` lines, which are the description; after them sections: `[PENDING]` holds what
 //! takes effect at the next start, others (snapshots, `[special:...]`) are kept as they are. So is every line that is not
-//! understood, and every key that is not known: somebody else's tools may know it.
+//! understood, and every key that is not known: somebody else's tools may know it. The lines from a malformed section
+//! header up to the next valid one are kept too, and have no effect.
 //!
 //! Printing sorts: description, keys, lines that were not understood, pending changes, the other sections.
 
@@ -38,6 +39,8 @@ pub struct VmConfig {
     description: String,
     values: BTreeMap<String, String>,
     not_understood: Vec<String>,
+    /// Malformed section headers, each followed by its lines.
+    malformed_sections: Vec<String>,
     pending: BTreeMap<String, String>,
     pending_delete: BTreeSet<String>,
     sections: Vec<Section>,
@@ -57,6 +60,7 @@ enum Place {
     Current,
     Pending,
     Section,
+    Malformed,
 }
 
 impl VmConfig {
@@ -86,6 +90,9 @@ impl VmConfig {
                 };
                 continue;
             }
+            if clean(line).starts_with('[') {
+                place = Place::Malformed;
+            }
             config.add(&place, line);
         }
         for Section { lines, .. } in &mut config.sections {
@@ -101,8 +108,12 @@ impl VmConfig {
             let section = self.sections.last_mut().expect("the place is a section after one was begun");
             return section.lines.push(line.to_owned());
         }
-        if line.trim().is_empty() {
+        let line = clean(line);
+        if line.is_empty() {
             return;
+        }
+        if let Place::Malformed = place {
+            return self.malformed_sections.push(line.to_owned());
         }
         let is_pending = matches!(place, Place::Pending);
         match (line.strip_prefix('#'), entry(line)) {
@@ -167,10 +178,20 @@ impl VmConfig {
         self.values.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
-    /// Lines of LXC's own, such as `lxc.cgroup2.cpu.max: 50000 100000`, as key and value, in the order of the file.
+    /// Lines of LXC's own, `lxc.KEY: VALUE` or `lxc.KEY = VALUE`, as key and value, in the order of the file.
     pub fn lxc_lines(&self) -> impl Iterator<Item = (&str, &str)> {
-        let lines = self.not_understood.iter().filter(|line| line.starts_with("lxc."));
-        lines.filter_map(|line| line.split_once(':')).map(|(key, value)| (key.trim(), value.trim()))
+        self.not_understood.iter().filter_map(|line| lxc_entry(line))
+    }
+
+    /// The lines before the first section that are not `key: value`, including those of LXC.
+    pub fn unparsed_lines(&self) -> impl Iterator<Item = &str> {
+        self.not_understood.iter().map(String::as_str)
+    }
+
+    /// The first malformed section header.
+    #[must_use]
+    pub fn malformed_header(&self) -> Option<&str> {
+        self.malformed_sections.first().map(String::as_str)
     }
 
     /// Sets a value at once; a pending change of it is forgotten.
@@ -241,7 +262,9 @@ impl VmConfig {
     #[must_use]
     pub fn without_sections(&self) -> Self {
         let (description, values) = (self.description.clone(), self.values.clone());
-        Self { description, values, not_understood: self.not_understood.clone(), ..Self::default() }
+        let (not_understood, malformed_sections) =
+            (self.not_understood.clone(), self.malformed_sections.clone());
+        Self { description, values, not_understood, malformed_sections, ..Self::default() }
     }
 
     /// What was in effect when a snapshot was made; `None` if there is none of this name.
@@ -261,7 +284,8 @@ impl VmConfig {
 
     /// Adds a snapshot, or replaces that of its name.
     pub fn set_snapshot(&mut self, name: &str, config: &Self) {
-        let lines = config.without_sections().to_string().lines().map(str::to_owned).collect();
+        let own = Self { malformed_sections: Vec::new(), ..config.without_sections() };
+        let lines = own.to_string().lines().map(str::to_owned).collect();
         let position = *self.index.entry(name.to_owned()).or_insert(self.sections.len());
         match self.sections.get_mut(position) {
             Some(section) => section.lines = lines,
@@ -279,7 +303,13 @@ impl VmConfig {
     /// Takes what was in effect in another configuration; the snapshots stay.
     #[must_use]
     pub fn back_to(&self, then: &Self) -> Self {
-        Self { sections: self.sections.clone(), index: self.index.clone(), ..then.without_sections() }
+        let (sections, index) = (self.sections.clone(), self.index.clone());
+        Self {
+            sections,
+            index,
+            malformed_sections: self.malformed_sections.clone(),
+            ..then.without_sections()
+        }
     }
 
     /// Names of the snapshots and other sections that are kept.
@@ -298,7 +328,7 @@ impl fmt::Display for VmConfig {
         for (key, value) in &self.values {
             writeln!(f, "{key}: {value}")?;
         }
-        for line in &self.not_understood {
+        for line in self.not_understood.iter().chain(&self.malformed_sections) {
             writeln!(f, "{line}")?;
         }
         if !self.pending.is_empty() || !self.pending_delete.is_empty() {
@@ -319,9 +349,20 @@ impl fmt::Display for VmConfig {
     }
 }
 
+/// A line without blanks and byte order marks at its start, and without blanks at its end.
+fn clean(line: &str) -> &str {
+    line.trim_start_matches(|letter: char| letter.is_whitespace() || letter == '\u{feff}').trim_end()
+}
+
+/// Key and value of a raw LXC line. The value may contain either separator.
+pub(crate) fn lxc_entry(line: &str) -> Option<(&str, &str)> {
+    let (key, value) = line.split_once([':', '='])?;
+    key.starts_with("lxc.").then(|| (key.trim(), value.trim()))
+}
+
 /// The name of a section, if the line begins one.
 fn section(line: &str) -> Option<&str> {
-    let name = line.trim().strip_prefix('[')?.strip_suffix(']')?;
+    let name = clean(line).strip_prefix('[')?.strip_suffix(']')?;
     let mut bytes = name.bytes();
     let begins = bytes.next().is_some_and(|byte| byte.is_ascii_alphabetic());
     let goes_on = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b':');
@@ -330,7 +371,7 @@ fn section(line: &str) -> Option<&str> {
 
 fn entry(line: &str) -> Option<(&str, &str)> {
     let (key, value) = line.split_once(':')?;
-    let value = value.trim();
+    let (key, value) = (key.trim_end(), value.trim());
     (is_key(key) && !value.is_empty()).then_some((key, value))
 }
 
@@ -423,6 +464,35 @@ mod tests {
     fn lines_that_are_not_understood_stay() {
         let config = parse("Memory: 3\nmemory: 16\nnot a line\n[bad section\n");
         assert_eq!(config.to_string(), "memory: 16\nMemory: 3\nnot a line\n[bad section\n");
+    }
+
+    #[test]
+    fn blanks_crlf_and_a_byte_order_mark_change_nothing() {
+        let typed = "\u{feff}bios: ovmf\r\n  cores : 2 \r\n\r\n [old] \r\nmemory: 16\r\n";
+        assert_eq!(parse(typed), parse("bios: ovmf\ncores: 2\n[old]\nmemory: 16\n"));
+    }
+
+    #[test]
+    fn lines_below_a_malformed_header_are_kept_and_have_no_effect() {
+        let text = "memory: 64\n[old\nmemory: 16\nlxc.cap.drop: all\n\n[new]\nmemory: 32\n";
+        let mut config = parse(text);
+        assert_eq!((config.get("memory"), config.lxc_lines().count()), (Some("64"), 0));
+        assert_eq!((config.malformed_header(), config.to_string().as_str()), (Some("[old"), text));
+        config.set_snapshot("now", &config.clone());
+        let back = config.back_to(&config.snapshot("now").unwrap());
+        assert_eq!(back.to_string(), format!("{text}\n[now]\nmemory: 64\n"));
+    }
+
+    #[test]
+    fn a_raw_lxc_line_is_split_at_its_first_separator() {
+        let config =
+            parse("lxc.cgroup2.devices.allow = c 10:200 rwm\nlxc.environment: A=b\nlxc.cap.drop=mknod\n");
+        let expected = [
+            ("lxc.cgroup2.devices.allow", "c 10:200 rwm"),
+            ("lxc.environment", "A=b"),
+            ("lxc.cap.drop", "mknod"),
+        ];
+        assert_eq!(config.lxc_lines().collect::<Vec<_>>(), expected);
     }
 
     #[test]

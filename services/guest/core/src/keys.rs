@@ -1,12 +1,12 @@
 //! Which keys may be set, to what, and which of them take effect while the guest runs.
 
-use std::collections::BTreeSet;
-
 use crate::{
+    Kind,
     config::is_key,
     drive::{Drive, Slot},
     network::{self, Card},
     property::{Properties, boolean},
+    references, settings,
     startup::Startup,
     volume::VolumeId,
 };
@@ -28,21 +28,21 @@ const AT_ONCE: [&str; 13] = [
     "migrationid",
 ];
 /// Keys that only the daemons set.
-const OURS: [&str; 8] =
-    ["digest", "migrationid", "parent", "snaptime", "snapstate", "vmstate", "runningmachine", "runningcpu"];
+const OURS: [&str; 10] = [
+    "digest",
+    "migrationid",
+    "migrationrestart",
+    "parent",
+    "snaptime",
+    "snapstate",
+    "vmstate",
+    "runningmachine",
+    "runningcpu",
+    "running-nets-host-mtu",
+];
 
 /// Keys that let a guest reach files and programs of its node: only an operator of the node sets them.
 pub const OF_THE_HOST: [&str; 2] = ["args", "hookscript"];
-
-/// What a configuration has of [`OF_THE_HOST`], as keys and values: now, at the next start or in a snapshot. Lines of LXC's own
-/// (`lxc.mount.entry: ...`) are the same for containers.
-#[must_use]
-pub fn of_the_host(config: &str) -> BTreeSet<(&str, &str)> {
-    let lines = config.lines().filter_map(|line| line.split_once(':'));
-    let lines = lines.map(|(key, value)| (key.trim(), value.trim()));
-    let reaches = |key: &str| OF_THE_HOST.contains(&key) || key.starts_with("lxc.");
-    lines.filter(|(key, value)| reaches(key) && !value.is_empty()).collect()
-}
 
 /// Why a key cannot be set to a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -72,12 +72,18 @@ pub fn check_delete(key: &str) -> Result<(), KeyError> {
     if OURS.contains(&key) { error("only the daemons change it") } else { Ok(()) }
 }
 
-/// Whether a key may be set to a value by a user. Keys that are not known may not: they would change nothing.
+/// Whether a key may be set to a value by a user. Unknown keys and rejected settings may not; ignored ones may.
 ///
 /// # Errors
 /// [`KeyError`].
 pub fn check(key: &str, value: &str) -> Result<(), KeyError> {
     check_delete(key)?;
+    settings::check_supported(Kind::Machine, key, value)?;
+    check_value(key, value)
+}
+
+/// Validates the form of a value, whether or not its options are supported.
+pub(crate) fn check_value(key: &str, value: &str) -> Result<(), KeyError> {
     let error = |reason: String| KeyError { key: key.to_owned(), reason };
     if key != "description" && value.contains(['\n', '\r']) || value.contains('\0') {
         return Err(error("a value is one line".to_owned()));
@@ -96,7 +102,7 @@ fn value_fits(key: &str, value: &str) -> Result<(), String> {
         return Card::parse(number, value).map(drop).map_err(|why| why.to_string());
     }
     match key {
-        "memory" => number(value, 16, 4 << 20, "MiB"),
+        "memory" => number(memory_text(value), 16, 4 << 20, "MiB"),
         "cores" | "sockets" => number(value, 1, 512, "processors"),
         "vcpus" => number(value, 1, 4096, "processors"),
         "migrate_speed" => number(value, 0, 1 << 30, "MB/s"),
@@ -128,8 +134,21 @@ fn value_fits(key: &str, value: &str) -> Result<(), String> {
             ],
         ),
         _ if unused(key) => value.parse::<VolumeId>().map(drop).map_err(|why| why.to_string()),
-        _ => Err("no such key; those of qm.conf that can be set are in docs/operations/guests.md".to_owned()),
+        "cipassword" => {
+            Err("not supported: the password would be stored in clear text and never used".to_owned())
+        }
+        _ if references::is_volume_key(key) => {
+            Err("not supported: such a volume cannot be created".to_owned())
+        }
+        // The support table has validated it, or it has no effect.
+        _ => Ok(()),
     }
+}
+
+/// The number in the value of `memory`, which is written `256` or `current=256`.
+pub(crate) fn memory_text(value: &str) -> &str {
+    let value = value.trim_matches(|letter: char| letter == ',' || letter.is_whitespace());
+    value.strip_prefix("current=").unwrap_or(value)
 }
 
 fn unused(key: &str) -> bool {
@@ -206,6 +225,8 @@ mod tests {
     fn good_values_are_taken() {
         for (key, value) in [
             ("memory", "16"),
+            ("memory", "current=16"),
+            ("balloon", "128"),
             ("name", "web-1.example.org"),
             ("virtio0", "local:1"),
             ("net0", "virtio,bridge=vmbr0"),
@@ -224,7 +245,7 @@ mod tests {
     fn a_bad_value_is_refused_with_key_value_and_reason() {
         let error = |key: &str, value: &str| check(key, value).unwrap_err().to_string();
         assert_eq!(error("memory", "8"), "memory: '8' is no number of MiB from 16 to 4194304");
-        assert_eq!(error("onboot", "maybe"), "onboot: 'maybe' is neither 0 nor 1");
+        assert_eq!(error("onboot", "maybe"), "onboot: invalid value 'maybe'; expected 0 or 1");
         assert_eq!(
             error("name", "a_b"),
             "name: 'a_b' is no DNS name: letters, digits and '-', in parts divided by dots"
@@ -233,16 +254,12 @@ mod tests {
             assert!(error("name", &long).ends_with("the limit is 253, and 63 between two dots"));
         }
         assert!(error("memroy", "512").contains("no such key"));
+        assert!(error("net0", "virtio,tag=20").starts_with("net0: 'tag' is not supported"));
+        assert!(error("efidisk0", "local:1").contains("cannot be created"));
+        assert!(error("cipassword", "secret").contains("clear text"));
         assert!(error("digest", "1").contains("only the daemons"));
         assert!(error("tags", "a\nlock: x").contains("one line"));
         assert!(error("name", " ").contains("--delete"));
-    }
-
-    #[test]
-    fn what_reaches_into_the_host_is_found_in_every_section() {
-        let config = "args: -a\r\n#args: -c\nmemory: 16\nlxc.hook.start: /x\n\n[PENDING]\nhookscript:local:x \n\n[old]\nargs: -d\nargs:\n";
-        let found = [("args", "-a"), ("args", "-d"), ("hookscript", "local:x"), ("lxc.hook.start", "/x")];
-        assert_eq!(of_the_host(config), BTreeSet::from(found));
     }
 
     #[test]

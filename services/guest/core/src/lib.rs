@@ -7,6 +7,7 @@
 //! | `config.rs` | [`VmConfig`]: the file `nodes/NODE/qemu-server/VMID.conf` |
 //! | `keys.rs` | which keys may be set, to what, and which of them while the guest runs |
 //! | `session.rs` | the allow-list for web sessions |
+//! | `settings.rs` | the ignored and the rejected settings of a configuration |
 //! | `drive.rs`, `volume.rs` | a disk's line; a volume's name |
 //! | `references.rs` | every volume that a configuration refers to |
 //! | `qcow2.rs` | the files that a qcow2 header names |
@@ -37,6 +38,7 @@ pub mod qcow2;
 pub mod qmp;
 pub mod references;
 pub mod session;
+pub mod settings;
 pub mod startup;
 pub mod storage;
 pub mod vmid;

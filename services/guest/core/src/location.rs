@@ -2,6 +2,8 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use quorate_formats::settings::STORAGE;
+
 use crate::{property::boolean, storage::Storage};
 
 /// Storage types that are a network share, with the file system types that the kernel reports for them.
@@ -33,16 +35,17 @@ impl Location {
     /// # Errors
     /// Why no node can use this storage, as part of a sentence.
     pub fn of(storage: &Storage) -> Result<Self, String> {
+        if !STORAGE.implements(&storage.kind) {
+            let kind = &storage.kind;
+            return Err(format!(
+                "storages of the type '{kind}' are not supported, only directories and shares"
+            ));
+        }
         let share = SHARE_TYPES.iter().find(|(kind, _)| *kind == storage.kind);
         let path = match storage.path() {
             Some(path) => relative("path", path)?,
             None if share.is_some() => Path::new("mnt/pve").join(&storage.name),
-            None => {
-                let kind = &storage.kind;
-                return Err(format!(
-                    "storages of the type '{kind}' are not supported, only those with a path"
-                ));
-            }
+            None => return Err("it has no 'path'".to_owned()),
         };
         let mount_point = match storage.settings.get("is_mountpoint") {
             None => None,
@@ -142,6 +145,8 @@ mod tests {
     fn an_unusable_storage_is_explained() {
         for (text, reason) in [
             ("lvmthin: s\n\tvgname pve\n", "'lvmthin' are not supported"),
+            ("plugin: s\n\tpath /mnt/s\n", "'plugin' are not supported"),
+            ("dir: s\n", "no 'path'"),
             ("dir: s\n\tpath /a/../b\n", "invalid 'path /a/../b'"),
             ("dir: s\n\tpath /a\n\tis_mountpoint maybe\n", "invalid 'is_mountpoint maybe'"),
             ("dir: s\n\tpath /a\n\tmkdir 2\n", "invalid 'mkdir 2'"),

@@ -85,6 +85,12 @@ impl Card {
         Ok(Self { number, device, mac, bridge, is_filtered, options, model })
     }
 
+    /// `link_down=1`: the NIC has no carrier.
+    #[must_use]
+    pub fn is_down(&self) -> bool {
+        self.options.boolean("link_down", false).unwrap_or(false)
+    }
+
     /// The line's value with this address.
     #[must_use]
     pub fn with_address(&self, mac: &str) -> String {

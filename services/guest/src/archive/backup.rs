@@ -218,7 +218,7 @@ async fn start_anew(
     task.told.say("the guest is asked to switch itself off");
     // Whoever takes the backup back now waits: the guest may switch itself off all the same, and is to run again.
     guests.shut_down(vmid, within, false, true, false).await?;
-    let how = Start { skip_lock: true, paused: true, ..Start::default() };
+    let how = Start { skip_lock: true, paused: true, was_running: true, ..Start::default() };
     guests.start(vmid, how).await?;
     let machine = guests.running(vmid)?;
     machine.stands_still_for_us(true)?;

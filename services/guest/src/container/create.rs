@@ -123,6 +123,7 @@ impl Guests {
             return Err(bad("a new container has a new volume".to_owned()));
         };
         let bytes = (size * THOUSANDTH_GIB).next_multiple_of(GRAIN);
+        self.check_content(storage, guest_core::Kind::Container).await?;
         let volume = self.allocate(storage, vmid, bytes, Some(Format::Raw), "").await?;
         if let Undo::Make { volumes, .. } = undo {
             volumes.push(volume.volume_id.clone());

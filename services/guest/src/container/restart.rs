@@ -150,7 +150,7 @@ impl Guests {
         if !read.config.flag(RESTART) {
             return Ok(());
         }
-        match self.start_in_turn(vmid, Start::default()).await {
+        match self.start_in_turn(vmid, Start { was_running: true, ..Start::default() }).await {
             // Tried again by who asks.
             Err(Error::Tree(status)) => Err(Error::Tree(status)),
             Err(error) => {

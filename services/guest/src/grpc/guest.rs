@@ -102,7 +102,8 @@ impl GuestService for Service {
             if request.start {
                 guests.start(vmid, Start::default()).await?;
             }
-            Ok(api::CreateResponse { status: Some(guests.status(vmid).await?) })
+            let warnings = guests.warnings(vmid).await?;
+            Ok(api::CreateResponse { status: Some(guests.status(vmid).await?), warnings })
         })
         .await
     }
@@ -117,7 +118,11 @@ impl GuestService for Service {
         finish(async move {
             let api::SetConfigRequest { entries, delete, digest, skip_lock, .. } = request;
             let changed = guests.set_config(vmid, &entries, &delete, &digest, skip_lock).await?;
-            Ok(api::SetConfigResponse { pending: changed.pending, digest: changed.digest })
+            Ok(api::SetConfigResponse {
+                pending: changed.pending,
+                digest: changed.digest,
+                warnings: changed.warnings,
+            })
         })
         .await
     }
@@ -130,8 +135,9 @@ impl GuestService for Service {
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         finish(async move {
             let api::StartRequest { skip_lock, paused, node_is_off, for_ha, .. } = request;
-            guests.start(vmid, Start { skip_lock, paused, node_is_off, for_ha, machine: None }).await?;
-            Ok(api::StartResponse { status: Some(guests.status(vmid).await?) })
+            guests.start(vmid, Start { skip_lock, paused, node_is_off, for_ha, ..Start::default() }).await?;
+            let warnings = guests.warnings(vmid).await?;
+            Ok(api::StartResponse { status: Some(guests.status(vmid).await?), warnings })
         })
         .await
     }

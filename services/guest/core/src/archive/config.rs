@@ -112,7 +112,8 @@ impl Archived {
             }
         }
         for key in GIVEN_TO_QEMU {
-            let refused = archived.config.get(key).and_then(|value| crate::keys::check(key, value).err());
+            let refused =
+                archived.config.get(key).and_then(|value| crate::keys::check_value(key, value).err());
             if let Some(refused) = refused {
                 archived.config.remove(key);
                 archived.remarks.push(format!("{key} is left out: {}", refused.reason));

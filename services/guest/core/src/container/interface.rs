@@ -47,7 +47,7 @@ impl Interface {
             return Err("mtu is a number from 64 to 65535".to_owned());
         }
         if let Some(key) = MISSING.into_iter().find(|key| card.get(key).is_some()) {
-            return Err(format!("'{key}' is not there yet for containers"));
+            return Err(format!("'{key}' is not supported"));
         }
         card.check_addresses()?;
         card.options.boolean("firewall", false).map_err(|why| why.to_string())?;
@@ -126,7 +126,9 @@ impl Interface {
                 settings.push((theirs, value.to_owned()));
             }
         }
-        settings.retain(|(_, value)| !value.is_empty());
+        // Root in the container can bring its interface up, so a NIC that is down must not be on the bridge.
+        let needs_link = |key: &str| key == "link" || key.ends_with(".gateway");
+        settings.retain(|(key, value)| !(value.is_empty() || is_down && needs_link(key)));
         settings
     }
 }
@@ -162,6 +164,15 @@ mod tests {
             card.to_string(),
             "bridge=vmbr0,gw=10.0.0.1,hwaddr=BC:24:11:00:00:01,ip=10.0.0.5/24,ip6=auto,name=eth0"
         );
+    }
+
+    #[test]
+    fn a_nic_that_is_down_is_not_attached_to_its_bridge() {
+        let card =
+            Interface::parse(0, "name=eth0,bridge=vmbr0,link_down=1,ip=10.0.0.5/24,gw=10.0.0.1").unwrap();
+        let keys: Vec<&str> =
+            card.settings(101.try_into().unwrap()).into_iter().map(|(key, _)| key).collect();
+        assert_eq!(keys, ["type", "veth.pair", "name", "ipv4.address"]);
     }
 
     #[test]

@@ -2,10 +2,10 @@
 
 use super::{Interface, Root, root};
 use crate::{
-    config::is_key,
+    Kind,
     drive::Medium,
     keys::{self, KeyError, flag, number, one_of},
-    network,
+    network, settings,
     startup::Startup,
 };
 
@@ -39,6 +39,7 @@ pub fn check_change(key: &str, value: &str) -> Result<(), KeyError> {
 /// [`KeyError`].
 pub fn check(key: &str, value: &str) -> Result<(), KeyError> {
     keys::check_delete(key)?;
+    settings::check_supported(Kind::Container, key, value)?;
     if key != "description" && value.contains(['\n', '\r']) || value.contains('\0') {
         return Err(error(key, "a value is one line".to_owned()));
     }
@@ -70,21 +71,11 @@ fn value_fits(key: &str, value: &str) -> Result<(), String> {
         "tty" => number(value, 0, 6, "terminals"),
         "arch" => one_of(value, &["amd64", "i386", "arm64", "armhf"]),
         "onboot" | "protection" | "template" | "unprivileged" => flag(value),
-        "features" => features(value),
         "startup" => Startup::parse(value).map(drop).map_err(|why| why.to_string()),
-        "lock" | "ostype" | "tags" | "description" => keys::check(key, value).map_err(|why| why.reason),
-        _ if is_key(key) && key.starts_with("mp") => Err("mount points are not there yet".to_owned()),
-        _ => {
-            Err("no such key; those of pct.conf that can be set are in docs/operations/containers.md"
-                .to_owned())
-        }
-    }
-}
-
-fn features(value: &str) -> Result<(), String> {
-    match value.split_once('=') {
-        Some(("nesting", value)) => flag(value),
-        _ => Err(format!("'{value}': the only feature is nesting=1")),
+        "lock" => keys::check_value(key, value).map_err(|why| why.reason),
+        _ if key.starts_with("unused") => Err("only the daemons set it".to_owned()),
+        // The support table has validated it, or it has no effect.
+        _ => Ok(()),
     }
 }
 
@@ -107,7 +98,7 @@ mod tests {
             ("net0", "name=eth0,bridge=vmbr0,ip=dhcp"),
             ("startup", "order=1"),
             ("unprivileged", "1"),
-            ("features", "nesting=1"),
+            ("features", "keyctl=1,nesting=1"),
             ("ostype", "debian"),
         ] {
             assert_eq!(check(key, value), Ok(()), "{key}");
@@ -121,7 +112,7 @@ mod tests {
         assert!(error("scsi0", "local:8").contains("no such key"));
         assert!(error("rootfs", "local:101/vm-101-disk-0.raw").contains("new volume"));
         assert!(error("memory", "8").contains("MiB"));
-        assert!(error("features", "keyctl=1").contains("nesting"));
+        assert!(error("features", "nestng=1").contains("unknown option 'nestng'"));
         assert!(error("tags", "a\nlock: x").contains("one line"));
     }
 

@@ -12,6 +12,8 @@ pub const FIRST_ID: u32 = 100_000;
 /// How many of them it has.
 pub const IDS: u32 = 65_536;
 
+/// The values of `mountoptions` that are passed to LXC. Others, such as `bind`, could reach the host.
+const MOUNT_OPTIONS: [&str; 6] = ["discard", "lazytime", "noatime", "nodev", "noexec", "nosuid"];
 const MIB: u64 = 1 << 20;
 /// The stretch of time for which the kernel limits processors, in microseconds.
 const PERIOD: u64 = 100_000;
@@ -27,7 +29,7 @@ pub fn settings(vmid: Vmid, config: &VmConfig, image: &Path) -> Result<String, (
     };
     if let Some((key, _)) = config.values().find(|(key, _)| is_mount_point(key)) {
         return Err(bad(key)(
-            "mount points are not there yet: the container would miss its files".to_owned(),
+            "mount points are not supported: the container would miss its files".to_owned(),
         ));
     }
     let root = Root::of(config).map_err(bad(super::root::KEY))?;
@@ -50,8 +52,13 @@ pub fn settings(vmid: Vmid, config: &VmConfig, image: &Path) -> Result<String, (
     lines.add("tty.max", config.number("tty", 2));
     lines.add("environment", "TERM=linux");
     lines.add("rootfs.path", format!("loop:{}", image.display()));
-    if root.is_read_only {
-        lines.add("rootfs.options", "ro");
+    let listed = root.option("mountoptions").unwrap_or_default().split(';');
+    let options: Vec<&str> = listed
+        .filter(|option| MOUNT_OPTIONS.contains(option))
+        .chain(root.is_read_only.then_some("ro"))
+        .collect();
+    if !options.is_empty() {
+        lines.add("rootfs.options", options.join(","));
     }
     limits(config, &mut lines);
     let cards = config.values().filter_map(|(key, value)| Some((network::number_of(key)?, value)));

@@ -1,0 +1,81 @@
+//! Applies the support table of `quorate-formats` to the configuration of a guest.
+
+use quorate_formats::settings::{CONTAINER, KEYS_MAX, Schema, Support, VM, excerpt};
+
+pub use quorate_formats::settings::Finding;
+
+use crate::{Drive, Kind, VmConfig, config::lxc_entry, drive::Slot, keys::KeyError, startup::Startup};
+
+/// Where users find the table.
+pub const REFERENCE: &str = "docs/reference/settings.md";
+
+fn schema(kind: Kind) -> &'static Schema {
+    match kind {
+        Kind::Machine => &VM,
+        Kind::Container => &CONTAINER,
+    }
+}
+
+/// The ignored and the rejected parts of one key.
+#[must_use]
+pub fn of_entry(kind: Kind, key: &str, value: &str) -> Vec<Finding> {
+    if key == "startup" && Startup::parse(value).is_err() {
+        let reason = "ignored, since it is not of the form order=N,up=SECONDS,down=SECONDS";
+        return vec![Finding::new(key, Support::Ignored, reason)];
+    }
+    let mut found = schema(kind).check(key, value);
+    found.extend(format_mismatch(key, value).filter(|_| kind == Kind::Machine));
+    found
+}
+
+/// The ignored and the rejected settings with which a guest would start, rejections first. Snapshots do not count.
+#[must_use]
+pub fn of_next_start(kind: Kind, config: &VmConfig) -> Vec<Finding> {
+    let mut next = config.clone();
+    next.apply_pending();
+    let is_for_lxc = |line: &&str| kind == Kind::Container && lxc_entry(line).is_some();
+    let unparsed = || next.unparsed_lines().filter(|line| !is_for_lxc(line));
+    if next.values().count() + unparsed().count() > KEYS_MAX {
+        return vec![Finding::new("file", Support::Rejected, format!("more than {KEYS_MAX} keys"))];
+    }
+    let header = next.malformed_header().map(|header| {
+        Finding::new(header, Support::Rejected, "malformed section header: the lines below it have no effect")
+    });
+    let entries = next.values().flat_map(|(key, value)| of_entry(kind, key, value));
+    Finding::collect(header.into_iter().chain(entries).chain(unparsed().map(|line| of_unparsed(kind, line))))
+}
+
+/// Fails for an unknown key, and for the first rejected part of a known one.
+pub(crate) fn check_supported(kind: Kind, key: &str, value: &str) -> Result<(), KeyError> {
+    let error = |reason: String| Err(KeyError { key: key.to_owned(), reason });
+    // An empty value has an error of its own, which names the remedy.
+    let found = if value.trim().is_empty() { Vec::new() } else { of_entry(kind, key, value) };
+    match found.into_iter().find(Finding::is_rejected) {
+        Some(finding) => error(finding.reason),
+        None if schema(kind).knows(key) => Ok(()),
+        None => error(format!("no such key; {REFERENCE} lists the keys")),
+    }
+}
+
+/// QEMU takes the format from the volume's name, so a `format=` that differs would show the guest other data.
+fn format_mismatch(key: &str, value: &str) -> Option<Finding> {
+    let drive = Drive::parse(Slot::of(key)?, value).ok()?;
+    let (declared, actual) = (drive.options.get("format")?, drive.volume()?.format().name());
+    let reason = format!("'format={}' is not supported: the volume is a {actual} image", excerpt(declared));
+    (declared != actual).then(|| Finding::new(key, Support::Rejected, reason))
+}
+
+/// A line that is not `key: value`. Only its first word is quoted, since the rest may be a secret.
+fn of_unparsed(kind: Kind, line: &str) -> Finding {
+    let is_separator = |letter: char| letter.is_whitespace() || matches!(letter, ':' | '=');
+    let (word, rest) = line.split_once(is_separator).unwrap_or((line, ""));
+    let key = word.to_ascii_lowercase();
+    if schema(kind).knows(&key) && !rest.trim_matches(is_separator).is_empty() {
+        Finding::new(word, Support::Rejected, format!("malformed line; write '{key}: VALUE'"))
+    } else {
+        Finding::new(word, Support::Ignored, "ignored: the line is not 'key: value'")
+    }
+}
+
+#[cfg(test)]
+mod tests;

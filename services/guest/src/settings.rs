@@ -1,0 +1,114 @@
+//! Enforces the support table at a start: a rejected setting prevents it, an ignored one draws a warning.
+//!
+//! A guest may already run with a rejected setting, since an earlier release started it or its file was edited. It is not lost for
+//! that: a start that only continues its life logs the rejection instead.
+
+use guest_core::{
+    Kind, VmConfig, Vmid,
+    drive::Slot,
+    references::{self, Target},
+    settings::{self, Finding, REFERENCE},
+};
+use ha_core::status::{self, ManagerStatus};
+use quorate_proto::guest::v1::ConfigEntry;
+
+use crate::{
+    error::Error,
+    guests::Guests,
+    life_cycle::Start,
+    tree::{ERROR, WARNING},
+};
+
+/// Fails, naming each of them, if the next start of a guest would have rejected settings.
+pub(crate) fn check(vmid: Vmid, kind: Kind, config: &VmConfig) -> Result<(), Error> {
+    check_findings(vmid, &settings::of_next_start(kind, config))
+}
+
+fn check_findings(vmid: Vmid, found: &[Finding]) -> Result<(), Error> {
+    let mut rejected = found.iter().filter(|finding| finding.is_rejected());
+    let Some(first) = rejected.next() else { return Ok(()) };
+    let others: String = rejected.map(|finding| format!("; {finding}")).collect();
+    let reason = format!("{}{others}; remove or change each such setting ({REFERENCE})", first.reason);
+    Err(Error::Container { vmid: vmid.get(), key: first.key.clone(), reason })
+}
+
+/// The warnings about keys that were just set.
+pub(crate) fn warnings_of(kind: Kind, entries: &[ConfigEntry]) -> Vec<String> {
+    let found = entries.iter().flat_map(|entry| settings::of_entry(kind, &entry.key, &entry.value));
+    Finding::collect(found).iter().map(ToString::to_string).collect()
+}
+
+impl Guests {
+    /// Checks the settings of a guest that is about to start, and returns those without effect.
+    pub(crate) async fn check_settings(
+        &self,
+        vmid: Vmid,
+        kind: Kind,
+        config: &VmConfig,
+        how: &Start,
+    ) -> Result<Vec<Finding>, Error> {
+        let found = settings::of_next_start(kind, config);
+        if let Err(error) = check_findings(vmid, &found)
+            && !(how.was_running || how.for_ha && self.has_run_under_ha(vmid).await?)
+        {
+            return Err(error);
+        }
+        self.check_storage_types(vmid, config).await?;
+        Ok(found)
+    }
+
+    /// Logs the settings without effect of a guest that has started or is arriving.
+    pub(crate) async fn log_findings(&self, vmid: Vmid, found: &[Finding]) {
+        let Some(worst) = found.first() else { return };
+        let list: Vec<String> = found.iter().map(ToString::to_string).collect();
+        let message = format!("guest {vmid} has settings without effect: {}", list.join("; "));
+        tracing::warn!(vmid = vmid.get(), "{message}");
+        self.tree.log(if worst.is_rejected() { ERROR } else { WARNING }, message).await;
+    }
+
+    /// The warnings about a guest's configuration, for the caller that has started it.
+    pub(crate) async fn warnings(&self, vmid: Vmid) -> Result<Vec<String>, Error> {
+        let read = self.read_any(vmid).await?;
+        Ok(settings::of_next_start(read.kind, &read.config).iter().map(ToString::to_string).collect())
+    }
+
+    async fn has_run_under_ha(&self, vmid: Vmid) -> Result<bool, Error> {
+        let Some(file) = self.tree.read(status::MANAGER).await? else { return Ok(false) };
+        let manager: ManagerStatus =
+            status::parse(&String::from_utf8_lossy(&file.content)).unwrap_or_default();
+        Ok(manager.service_status.get(&ha_core::Sid::from(vmid)).is_some_and(|service| service.has_run))
+    }
+
+    /// Blames the storage for a volume such as `local-lvm:vm-100-disk-0`, which would otherwise be reported as a syntax error.
+    async fn check_storage_types(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+        let mut next = config.clone();
+        next.apply_pending();
+        for reference in references::active(&next) {
+            if reference.target == Target::Unsupported
+                && (Slot::of(&reference.key).is_some() || reference.key == "rootfs")
+                && let Some(name) = reference.storage()
+                && let Err(error @ Error::StorageUnusable { .. }) = self.storage(name).await
+            {
+                return Err(Error::Container {
+                    vmid: vmid.get(),
+                    key: reference.key,
+                    reason: error.to_string(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the `content` of a storage allows a new disk of this kind of guest.
+    pub(crate) async fn check_content(&self, name: &str, kind: Kind) -> Result<(), Error> {
+        let storage = self.storage(name).await?;
+        let content = storage.entry.content();
+        // The default storage has no `rootdir`.
+        if content.contains(&"images") || kind == Kind::Container && content.contains(&"rootdir") {
+            return Ok(());
+        }
+        let wanted = if kind == Kind::Container { "rootdir" } else { "images" };
+        let reason = format!("its content in storage.cfg does not have '{wanted}'");
+        Err(Error::StorageUnusable { name: name.to_owned(), reason })
+    }
+}
