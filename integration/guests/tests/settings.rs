@@ -118,6 +118,15 @@ async fn a_vm_that_runs_with_a_rejected_setting_is_not_lost() {
     assert_eq!(pid(node, "100").await, process);
     done(node, &["delsnapshot", "100", "uefi"]).await;
 
+    // A value with which QEMU would not start again fails a stop-mode backup before the shutdown.
+    let path = "nodes/hp1/qemu-server/100.conf";
+    let valid = cli::done(node, &["cfg", "get", path]).await;
+    cli::put(node, path, &format!("{valid}vga: qxl2\n")).await;
+    let said = run(node, "vzdump", &["100", "--mode", "stop"]).await;
+    assert!(!said.ok && said.err.contains("vga: invalid value"), "{said:?}");
+    assert_eq!(pid(node, "100").await, process);
+    cli::put(node, path, &valid).await;
+
     done(node, &["migrate", "100", "hp2", "--online"]).await;
     counted(other, "100", 3).await;
     logged(other, "without effect: bios: 'ovmf' is not supported").await;
@@ -128,6 +137,10 @@ async fn a_vm_that_runs_with_a_rejected_setting_is_not_lost() {
         if text.contains("has_run") { Ok(()) } else { Err(text) }
     })
     .await;
+    let path = "nodes/hp2/qemu-server/100.conf";
+    let current = cli::done(other, &["cfg", "get", path]).await;
+    let pending = "[PENDING]\nnet0: virtio=BC:24:11:00:00:01,tag=20\n";
+    cli::put(other, path, &format!("{current}{pending}cores: 2\n")).await;
     let process = pid(other, "100").await;
     kill(Pid::from_raw(process), Signal::SIGKILL).expect("it runs");
     wait::until("HA restarts the VM", async || match pid(other, "100").await {
@@ -135,6 +148,9 @@ async fn a_vm_that_runs_with_a_rejected_setting_is_not_lost() {
         now => Err(format!("process {now}")),
     })
     .await;
+    logged(other, "net0: the change stays pending").await;
+    let restarted = cli::done(other, &["cfg", "get", path]).await;
+    assert!(restarted.ends_with(pending) && restarted.contains("cores: 2\n"), "{restarted}");
 
     // Once it is stopped on request, it stays down, and HA gives up with the reason.
     done(other, &["stop", "100"]).await;
@@ -179,11 +195,47 @@ async fn a_container_is_held_to_its_table() {
         "{mounts}"
     );
 
-    prepend(node, "lxc/101", "dev0: /dev/null\n").await;
+    let path = "nodes/hp1/lxc/101.conf";
+    let valid = cli::done(node, &["cfg", "get", path]).await;
+    cli::put(node, path, &format!("{valid}net1: name=eth1,bridge=vmbr0,tag=20\n")).await;
+    let said = run(node, "pct", &["migrate", "101", "hp2", "--restart"]).await;
+    assert!(!said.ok && said.err.contains("would not start again: net1: "), "{said:?}");
+    assert_eq!(containers::first_process(node, "101").await, init);
+    wait::until("the migration has released its lock", async || {
+        let text = cli::done(node, &["cfg", "get", path]).await;
+        if text.contains("lock:") { Err(text) } else { Ok(()) }
+    })
+    .await;
+
+    cli::put(node, path, &format!("{valid}dev0: /dev/null\n")).await;
     run_ok(node, "pct", &["migrate", "101", "hp2", "--restart"]).await;
     containers::status_is(other, "101", "running").await;
     containers::pct(other, &["stop", "101"]).await;
     assert!(containers::refused(other, &["start", "101"], "CONFIG_MALFORMED").await.contains("dev0: "));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clone_and_restore_respect_the_content_of_a_storage() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(1).await;
+    let node = lab.node(1);
+    let storages = "dir: local\n\tpath /var/lib/vz\n\ndir: isos\n\tpath /srv/isos\n\tcontent iso\n";
+    cli::put(node, "storage.cfg", storages).await;
+    create(node, "100", &[]).await;
+    run_ok(node, "vzdump", &["100"]).await;
+    let dumps = fs::read_dir(node.root().as_path().join("var/lib/vz/dump")).expect("a directory");
+    let mut paths = dumps.map(|entry| entry.expect("an entry").path().display().to_string());
+    let archive = paths.find(|path| path.contains(".vma") && !path.ends_with(".notes")).expect("an archive");
+
+    let clone = qm(node, &["clone", "100", "101", "--storage", "isos"]).await;
+    let restore = run(node, "qmrestore", &[&archive, "102", "--storage", "isos"]).await;
+
+    for said in [clone, restore] {
+        assert!(!said.ok && said.err.contains("does not have 'images'"), "{said:?}");
+    }
+    assert!(!node.root().as_path().join("srv/isos/images").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -133,7 +133,7 @@ impl Surroundings {
 
 /// The network in `migration: secure,network=10.1.0.0/24` of `datacenter.cfg`; none if it is not named, or is no network.
 fn migration_network(text: &str) -> Addresses {
-    let value = text.lines().find_map(|line| line.strip_prefix("migration:"));
+    let value = text.trim_start_matches('\u{feff}').lines().find_map(|line| line.strip_prefix("migration:"));
     let network =
         value.and_then(|value| value.split(',').find_map(|part| part.trim().strip_prefix("network=")));
     network.and_then(|network| Addresses::parse(network).ok()).unwrap_or_default()
@@ -169,6 +169,7 @@ mod tests {
     #[test]
     fn the_migration_network_is_the_one_of_datacenter_cfg() {
         let of = |text| migration_network(text).to_string();
+        assert_eq!(of("\u{feff}migration: secure,network=10.1.0.1/24\r\n"), "10.1.0.0/24");
         assert_eq!(of("keyboard: de\nmigration: secure,network=10.1.0.1/24\n"), "10.1.0.0/24");
         assert_eq!((of("migration: secure\n"), of("migration: network=x\n")), (String::new(), String::new()));
     }

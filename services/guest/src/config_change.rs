@@ -295,8 +295,18 @@ fn change(config: &mut VmConfig, entries: &[(&str, String)], delete: &[String], 
 
 /// Puts pending changes into effect; says whether there were any.
 pub(crate) fn apply_pending(config: &mut VmConfig) -> bool {
+    keeping_volumes(config, VmConfig::apply_pending)
+}
+
+/// The same for the start of a VM: rejected changes stay pending.
+pub(crate) fn apply_supported_pending(config: &mut VmConfig) -> bool {
+    keeping_volumes(config, |config| guest_core::settings::apply_supported_pending(Kind::Machine, config))
+}
+
+/// Keeps the volumes that `apply` detaches as unused ones.
+fn keeping_volumes(config: &mut VmConfig, apply: impl FnOnce(&mut VmConfig) -> bool) -> bool {
     let former = references::active(config);
-    let any = config.apply_pending();
+    let any = apply(config);
     references::keep_as_unused(config, &former);
     any
 }

@@ -13,6 +13,7 @@ use std::{
 use guest_core::{
     VmConfig, Vmid, VolumeId,
     command_line::{self, Disk, Files, Surroundings},
+    keys::KeyError,
     network::Card,
 };
 use tokio::process::Command;
@@ -66,13 +67,9 @@ pub(crate) fn has_kvm() -> bool {
 pub(crate) async fn launch(guests: &Arc<Guests>, what: Launch<'_>) -> Result<Arc<Machine>, Error> {
     let directory = guests.directory(what.vmid);
     let around = Surroundings {
-        vmid: what.vmid,
-        directory: directory.clone(),
-        has_kvm: has_kvm(),
-        disks: disks(guests, what.config).await?,
-        cards: command_line::cards(what.config)?,
         machine: what.machine,
         is_incoming: what.incoming.is_some(),
+        ..surroundings(guests, what.vmid, what.config).await?
     };
     let arguments = command_line::arguments(what.config, &around)?;
     crate::firewall::check(guests, guest_core::Kind::Machine, what.vmid, what.config).await?;
@@ -104,12 +101,30 @@ pub(crate) async fn launch(guests: &Arc<Guests>, what: Launch<'_>) -> Result<Arc
     }
 }
 
-/// Fails if the disks or the firewall of a running VM would keep it from starting again.
+/// The surroundings of an ordinary start.
+async fn surroundings(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<Surroundings, Error> {
+    Ok(Surroundings {
+        vmid,
+        directory: guests.directory(vmid),
+        has_kvm: has_kvm(),
+        disks: disks(guests, config).await?,
+        cards: command_line::cards(config)?,
+        machine: None,
+        is_incoming: false,
+    })
+}
+
+/// Fails if the values, the disks or the firewall of a running VM would keep it from starting again.
 pub(crate) async fn check_restart(guests: &Guests, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
     guests.check_startable(vmid, config).await?;
     let mut next = config.clone();
-    next.apply_pending();
-    disks(guests, &next).await?;
+    guest_core::settings::apply_supported_pending(guest_core::Kind::Machine, &mut next);
+    guest_core::settings::check_runnable(&next).map_err(|KeyError { key, reason }| Error::Container {
+        vmid: vmid.get(),
+        key,
+        reason,
+    })?;
+    command_line::arguments(&next, &surroundings(guests, vmid, &next).await?)?;
     crate::firewall::check(guests, guest_core::Kind::Machine, vmid, config).await
 }
 

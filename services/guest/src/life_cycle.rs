@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{
-    config_change::apply_pending,
+    config_change::apply_supported_pending,
     error::Error,
     guests::Guests,
     launch::{Launch, launch},
@@ -79,7 +79,7 @@ impl Guests {
         if let Some(lock) = read.config.lock().filter(|_| read.config.get(migration::ID).is_some()) {
             return Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() });
         }
-        let changed = apply_pending(&mut read.config).then(|| read.config.to_string());
+        let changed = apply_supported_pending(&mut read.config).then(|| read.config.to_string());
         lease::take(self, vmid, &read, changed, &how.node_is_off, ha).await?;
         let (config, guarded_in) = (&read.config, ha.guarded_in());
         let what = Launch { vmid, config, machine: how.machine, incoming: None, guarded_in };

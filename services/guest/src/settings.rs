@@ -1,7 +1,7 @@
 //! Enforces the support table at a start: a rejected setting prevents it, an ignored one draws a warning.
 //!
 //! A guest may already run with a rejected setting, since an earlier release started it or its file was edited. It is not lost for
-//! that: a start that only continues its life logs the rejection instead.
+//! that: a start that only continues its life logs the rejection instead. Rejected pending changes stay pending.
 
 use guest_core::{
     Kind, VmConfig, Vmid,
@@ -21,10 +21,7 @@ use crate::{
 
 /// Fails, naming each of them, if the next start of a guest would have rejected settings.
 pub(crate) fn check(vmid: Vmid, kind: Kind, config: &VmConfig) -> Result<(), Error> {
-    check_findings(vmid, &settings::of_next_start(kind, config))
-}
-
-fn check_findings(vmid: Vmid, found: &[Finding]) -> Result<(), Error> {
+    let found = settings::of_next_start(kind, config);
     let mut rejected = found.iter().filter(|finding| finding.is_rejected());
     let Some(first) = rejected.next() else { return Ok(()) };
     let others: String = rejected.map(|finding| format!("; {finding}")).collect();
@@ -47,14 +44,13 @@ impl Guests {
         config: &VmConfig,
         how: &Start,
     ) -> Result<Vec<Finding>, Error> {
-        let found = settings::of_next_start(kind, config);
-        if let Err(error) = check_findings(vmid, &found)
+        if let Err(error) = check(vmid, kind, config)
             && !(how.was_running || how.for_ha && self.has_run_under_ha(vmid).await?)
         {
             return Err(error);
         }
-        self.check_storage_types(vmid, config).await?;
-        Ok(found)
+        self.check_storage_types(vmid, kind, config).await?;
+        Ok(settings::of_restart(kind, config))
     }
 
     /// Logs the settings without effect of a guest that has started or is arriving.
@@ -80,9 +76,9 @@ impl Guests {
     }
 
     /// Blames the storage for a volume such as `local-lvm:vm-100-disk-0`, which would otherwise be reported as a syntax error.
-    async fn check_storage_types(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    async fn check_storage_types(&self, vmid: Vmid, kind: Kind, config: &VmConfig) -> Result<(), Error> {
         let mut next = config.clone();
-        next.apply_pending();
+        settings::apply_supported_pending(kind, &mut next);
         for reference in references::active(&next) {
             if reference.target == Target::Unsupported
                 && (Slot::of(&reference.key).is_some() || reference.key == "rootfs")

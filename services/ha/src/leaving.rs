@@ -28,7 +28,8 @@ pub(crate) async fn decide(files: &Files, tree: &Tree) -> (Mode, Duration) {
 
 /// `shutdown_policy` of datacenter.cfg.
 fn policy(datacenter: &str) -> &str {
-    let line = datacenter.lines().find_map(|line| line.strip_prefix("ha:")).unwrap_or_default();
+    let mut lines = datacenter.trim_start_matches('\u{feff}').lines();
+    let line = lines.find_map(|line| line.strip_prefix("ha:")).unwrap_or_default();
     let mut settings = line.split(',').filter_map(|setting| setting.trim().split_once('='));
     settings.find(|(key, _)| *key == "shutdown_policy").map_or("conditional", |(_, value)| value)
 }
@@ -54,6 +55,7 @@ mod tests {
         assert_eq!((mode(reboot, by_default), mode(off, by_default)), (Mode::Reboot, Mode::Shutdown));
         let failover = policy("ha: shutdown_policy=failover\n");
         assert_eq!(mode(reboot, failover), Mode::Shutdown);
+        assert_eq!(policy("\u{feff}ha: shutdown_policy=freeze\r\n"), "freeze");
         assert_eq!(mode(off, policy("ha: shutdown_policy=freeze")), Mode::Reboot);
     }
 }

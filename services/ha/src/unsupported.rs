@@ -40,7 +40,7 @@ fn of_resources(text: &str) -> Option<String> {
 
 fn of_rules(text: &str) -> Option<String> {
     let is_enabled = |section: &&Section| section.get("disable").is_none_or(|value| value != "1");
-    let names = match section::parse(text.trim_start_matches('\u{feff}')) {
+    let names = match section::parse(text) {
         Ok(sections) => names(sections.iter().filter(is_enabled))?,
         Err(error) => format!("the whole file (line {} is invalid)", error.line),
     };

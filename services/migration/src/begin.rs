@@ -416,7 +416,7 @@ fn text_value<'a>(config: &'a str, key: &str) -> Option<&'a str> {
 
 /// Keys and values of the current configuration, which ends where that of the first snapshot begins.
 fn current(config: &str) -> impl Iterator<Item = (&str, &str)> {
-    let lines = config.lines().take_while(|line| !line.starts_with('['));
+    let lines = config.trim_start_matches('\u{feff}').lines().take_while(|line| !line.starts_with('['));
     lines.filter_map(|line| line.split_once(':')).map(|(key, value)| (key.trim(), value.trim()))
 }
 
@@ -452,6 +452,7 @@ mod tests {
         let config = "memory: 64\nmigrate_downtime: 0.3\n[old]\nmigrate_speed: 7\n";
         assert_eq!(value(config, "migrate_downtime"), Some(0.3));
         assert_eq!(value(config, "migrate_speed"), None);
+        assert_eq!(value("\u{feff}migrate_speed: 7\n", "migrate_speed"), Some(7.0));
         assert_eq!(value("migrate_downtime: NaN\n", "migrate_downtime"), None);
     }
 

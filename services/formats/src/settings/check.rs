@@ -22,13 +22,19 @@ pub struct Finding {
     pub support: Support,
     /// The option or value, and the consequence.
     pub reason: String,
+    /// The value is invalid, as opposed to valid but not implemented.
+    pub is_invalid: bool,
 }
 
 impl Finding {
     /// A finding about a key or section.
     #[must_use]
     pub fn new(key: &str, support: Support, reason: impl Into<String>) -> Self {
-        Self { key: excerpt(key), support, reason: reason.into() }
+        Self { key: excerpt(key), support, reason: reason.into(), is_invalid: false }
+    }
+
+    fn invalid(key: &str, support: Support, reason: String) -> Self {
+        Self { is_invalid: true, ..Self::new(key, support, reason) }
     }
 
     /// Whether it is an error rather than a warning.
@@ -103,7 +109,7 @@ impl Schema {
     #[must_use]
     pub fn check_lines(&self, text: &str) -> Vec<Finding> {
         let mut seen = BTreeSet::new();
-        let lines = text.lines().filter(|line| !is_comment_or_blank(line));
+        let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !is_comment_or_blank(line));
         Finding::collect(lines.flat_map(|line| {
             let warning = |key: &str, reason: &str| vec![Finding::new(key, Support::Ignored, reason)];
             match line.split_once(':') {
@@ -134,7 +140,7 @@ impl Schema {
             let rows = self.rows.iter().filter(|row| row.has_name(name) && row.support != Support::Rejected);
             let accepted: Vec<String> = rows.map(|row| row.values.to_string()).collect();
             let reason = format!("invalid value '{}'; expected {}", with_value(), accepted.join(" or "));
-            return vec![Finding::new(key, self.invalid, reason)];
+            return vec![Finding::invalid(key, self.invalid, reason)];
         };
         let subject = match row.values {
             Values::Options { default, schema } => return schema.check_options(key, default, value),
@@ -168,10 +174,10 @@ impl Schema {
         let mut seen = BTreeSet::new();
         let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
         if parts.clone().nth(OPTIONS_MAX).is_some() {
-            return vec![Finding::new(key, self.invalid, format!("more than {OPTIONS_MAX} options"))];
+            return vec![Finding::invalid(key, self.invalid, format!("more than {OPTIONS_MAX} options"))];
         }
         Finding::collect(parts.flat_map(|part| {
-            let invalid = |reason: String| vec![Finding::new(key, self.invalid, reason)];
+            let invalid = |reason: String| vec![Finding::invalid(key, self.invalid, reason)];
             let (option, value) = match (part.split_once('='), default) {
                 (Some((option, value)), _) if !option.is_empty() => (option, value),
                 (None, Some(option)) => (option, part),
@@ -227,12 +233,13 @@ impl UnreadFile {
     /// The finding for the file, unless it holds only comments and the `PATH=` line of an empty crontab.
     #[must_use]
     pub fn check(&self, text: &str) -> Option<Finding> {
-        let has_setting = text.lines().any(|line| !is_comment_or_blank(line) && !line.starts_with("PATH="));
+        let mut lines = text.trim_start_matches('\u{feff}').lines();
+        let has_setting = lines.any(|line| !is_comment_or_blank(line) && !line.starts_with("PATH="));
         has_setting.then(|| Finding::new(self.path, self.support, reason(None, self.support, self.note)))
     }
 }
 
 fn is_comment_or_blank(line: &str) -> bool {
-    let line = line.trim_start_matches('\u{feff}').trim();
+    let line = line.trim();
     line.is_empty() || line.starts_with('#')
 }

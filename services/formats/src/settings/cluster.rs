@@ -24,7 +24,7 @@ pub static STORAGE: SectionSchema = SectionSchema {
         implemented(
             "content",
             Any,
-            "create and set need images (containers: or rootdir) for a new disk, vzdump needs backup",
+            "create, set, clone and restore need images (containers: or rootdir) for a new disk, vzdump needs backup",
         ),
         implemented("nodes", Any, "the nodes that may use the storage"),
         implemented("disable", Boolean, "no node may use the storage"),

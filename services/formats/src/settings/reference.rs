@@ -30,8 +30,13 @@ Remove the setting with `qm set` or `pct set`, for example `qm set 100 --delete 
 
 - The guest does not start, whether by command, by `onboot` or by HA. HA gives up after its usual attempts and shows the reason.
 - If it already runs, it keeps running without the setting. It can be migrated and backed up, also in stop mode, and HA restarts
-  and recovers it until it is stopped on request. Each such restart writes an error to the cluster log.
+  and recovers it until it is stopped on request. Each such restart writes an error to the cluster log, and to the log of the
+  backup. It applies pending changes, except rejected ones, which stay pending.
+- A stop-mode backup fails before the shutdown if the VM has an invalid value or a custom CPU model. So does `pct migrate --restart`
+  if the container has `tag`, `trunks`, `rate` or a mount point.
 - A rollback that would start it fails before anything is changed. Clone and restore keep the setting.
+
+`qm start` hands a VM under HA to the HA manager and prints no warnings. `pvecm doctor` and the cluster log have them.
 
 ## Reading the tables
 
@@ -42,7 +47,8 @@ In the configuration of a guest:
 
 - `create` and `set` also reject unknown keys, keys that the daemons maintain, `efidisk0` and `cipassword`.
 - A device key with an invalid index, such as `net32`, is rejected. So is a malformed line that begins with a known key, such as
-  `Bios=ovmf`, and a malformed section header. Other malformed lines are ignored. Of a repeated key the last line applies.
+  `Bios=ovmf`, and a malformed section header. Other malformed lines are ignored. The same applies
+  under `[PENDING]`. Of a repeated key the last line applies.
 - A container's `lxc.*` lines are passed to LXC, which validates them.
 - The limits are {KEYS_MAX} keys, and {OPTIONS_MAX} options for each key.
 ";

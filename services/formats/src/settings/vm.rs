@@ -102,7 +102,8 @@ pub static VM: Schema = Schema {
         options("agent", Some("enabled"), &AGENT),
         implemented("tablet", False, "no USB tablet"),
         implemented("vmgenid", OneOf("0"), "no generation ID"),
-        ignored("tablet vmgenid watchdog rng0 audio0", Any, "the VM runs without this optional device"),
+        rejected("watchdog", Any, "the VM would have no watchdog device to reset it when it hangs"),
+        ignored("tablet vmgenid rng0 audio0", Any, "the VM runs without this optional device"),
         ignored("keyboard spice_enhancements", Any, "the display is plain VNC with the default layout"),
         ignored(
             "cicustom cipassword citype ciupgrade ciuser ipconfig[32] nameserver searchdomain sshkeys",
@@ -125,11 +126,12 @@ static MACHINE: Schema = strict(&[
 
 static SMBIOS: Schema = strict(&[
     implemented("uuid", Any, "the system UUID"),
-    ignored(
-        "manufacturer product version serial sku family base64",
+    rejected(
+        "manufacturer product version serial sku family",
         Any,
-        "the VM sees QEMU's SMBIOS strings",
+        "the firmware would report QEMU's SMBIOS strings",
     ),
+    ignored("base64", Any, "it applies only to the SMBIOS strings"),
 ]);
 
 static BOOT: Schema = strict(&[
@@ -141,8 +143,13 @@ static BOOT: Schema = strict(&[
 static CPU: Schema = strict(&[
     rejected("cputype", Prefix("custom-"), "custom CPU models are not read"),
     implemented("cputype", Other, "the CPU model"),
+    rejected(
+        "flags",
+        Any,
+        "the VM would get the CPU model's own flags, and could lose side-channel mitigations",
+    ),
     ignored(
-        "flags hidden hv-vendor-id level phys-bits guest-phys-bits reported-model",
+        "hidden hv-vendor-id level phys-bits guest-phys-bits reported-model",
         Any,
         "the VM gets the unmodified CPU model",
     ),

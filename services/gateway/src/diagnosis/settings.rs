@@ -130,7 +130,7 @@ async fn read_and_check(tree: &Tree, path: String) -> Result<(String, Vec<table:
     let checked = tokio::task::spawn_blocking(move || {
         let found = check(&path, &file.content).unwrap_or_else(|error| {
             let reason = format!("the file cannot be parsed: {}", excerpt(&error));
-            vec![table::Finding { key: path.clone(), support: Support::Rejected, reason }]
+            vec![table::Finding { key: path.clone(), support: Support::Rejected, reason, is_invalid: false }]
         });
         (path, found)
     });
@@ -154,7 +154,7 @@ fn check(path: &str, content: &[u8]) -> Result<Vec<table::Finding>, String> {
         });
         Ok(found.collect())
     } else if path == JOBS.path {
-        let jobs = section::parse(text.trim_start_matches('\u{feff}')).map_err(|error| error.to_string())?;
+        let jobs = section::parse(&text).map_err(|error| error.to_string())?;
         Ok(of_sections(&JOBS, &jobs))
     } else if let Some(schema) = [&HA_RESOURCES, &HA_GROUPS].into_iter().find(|schema| schema.path == path) {
         // had reports syntax errors, rules, and the resources that it does not manage.

@@ -43,6 +43,8 @@ pub struct VmConfig {
     malformed_sections: Vec<String>,
     pending: BTreeMap<String, String>,
     pending_delete: BTreeSet<String>,
+    /// Malformed lines under `[PENDING]`. They stay there and never take effect.
+    pending_not_understood: Vec<String>,
     sections: Vec<Section>,
     /// Positions in `sections`, by name.
     index: BTreeMap<String, usize>,
@@ -124,15 +126,21 @@ impl VmConfig {
                 self.description.push_str(&decode(text));
             }
             (None, Some((key, value))) if is_pending && key == DELETE => {
-                let keys = value.split(',').map(str::trim).filter(|key| is_key(key)).map(str::to_owned);
-                self.pending_delete.extend(keys);
+                for word in value.split(',').map(str::trim).filter(|word| !word.is_empty()) {
+                    if is_key(word) {
+                        self.pending_delete.insert(word.to_owned());
+                    } else {
+                        self.pending_not_understood.push(format!("{DELETE}: {word}"));
+                    }
+                }
             }
             (None, Some((key, value))) => {
                 let values = if is_pending { &mut self.pending } else { &mut self.values };
                 values.insert(key.to_owned(), value.to_owned());
             }
             _ if !is_pending => self.not_understood.push(line.to_owned()),
-            _ => {}
+            (None, None) => self.pending_not_understood.push(line.to_owned()),
+            (Some(_), _) => {}
         }
     }
 
@@ -186,6 +194,11 @@ impl VmConfig {
     /// The lines before the first section that are not `key: value`, including those of LXC.
     pub fn unparsed_lines(&self) -> impl Iterator<Item = &str> {
         self.not_understood.iter().map(String::as_str)
+    }
+
+    /// The lines under `[PENDING]` that are not `key: value`, and each entry of its `delete` list that is not a key.
+    pub fn unparsed_pending_lines(&self) -> impl Iterator<Item = &str> {
+        self.pending_not_understood.iter().map(String::as_str)
     }
 
     /// The first malformed section header.
@@ -255,6 +268,17 @@ impl VmConfig {
         for (key, value) in std::mem::take(&mut self.pending) {
             self.set(&key, &value);
         }
+        any
+    }
+
+    /// Puts pending changes into effect, except the values that `stays` selects; returns whether it applied any.
+    pub fn apply_pending_except(&mut self, stays: impl Fn(&str, &str) -> bool) -> bool {
+        let (kept, applied): (BTreeMap<_, _>, _) = std::mem::take(&mut self.pending)
+            .into_iter()
+            .partition(|(key, value)| !self.pending_delete.contains(key) && stays(key, value));
+        self.pending = applied;
+        let any = self.apply_pending();
+        self.pending = kept;
         any
     }
 
@@ -331,7 +355,10 @@ impl fmt::Display for VmConfig {
         for line in self.not_understood.iter().chain(&self.malformed_sections) {
             writeln!(f, "{line}")?;
         }
-        if !self.pending.is_empty() || !self.pending_delete.is_empty() {
+        if !(self.pending.is_empty()
+            && self.pending_delete.is_empty()
+            && self.pending_not_understood.is_empty())
+        {
             writeln!(f, "\n[PENDING]")?;
             if !self.pending_delete.is_empty() {
                 let keys: Vec<&str> = self.pending_delete.iter().map(String::as_str).collect();
@@ -340,6 +367,7 @@ impl fmt::Display for VmConfig {
             for (key, value) in &self.pending {
                 writeln!(f, "{key}: {value}")?;
             }
+            self.pending_not_understood.iter().try_for_each(|line| writeln!(f, "{line}"))?;
         }
         for Section { name, lines } in &self.sections {
             writeln!(f, "\n[{name}]")?;

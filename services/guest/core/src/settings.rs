@@ -4,7 +4,14 @@ use quorate_formats::settings::{CONTAINER, KEYS_MAX, Schema, Support, VM, excerp
 
 pub use quorate_formats::settings::Finding;
 
-use crate::{Drive, Kind, VmConfig, config::lxc_entry, drive::Slot, keys::KeyError, startup::Startup};
+use crate::{
+    Drive, Kind, VmConfig,
+    config::lxc_entry,
+    drive::Slot,
+    keys::{self, KeyError},
+    property::Properties,
+    startup::Startup,
+};
 
 /// Where users find the table.
 pub const REFERENCE: &str = "docs/reference/settings.md";
@@ -33,6 +40,51 @@ pub fn of_entry(kind: Kind, key: &str, value: &str) -> Vec<Finding> {
 pub fn of_next_start(kind: Kind, config: &VmConfig) -> Vec<Finding> {
     let mut next = config.clone();
     next.apply_pending();
+    of_state(kind, &next)
+}
+
+/// Applies the pending changes, except rejected ones: a restart must not activate a setting that a start would refuse. Returns
+/// whether it applied any.
+pub fn apply_supported_pending(kind: Kind, config: &mut VmConfig) -> bool {
+    config.apply_pending_except(|key, value| of_entry(kind, key, value).iter().any(Finding::is_rejected))
+}
+
+/// Like [`of_next_start`], for a start that goes ahead despite rejections and leaves rejected changes pending.
+#[must_use]
+pub fn of_restart(kind: Kind, config: &VmConfig) -> Vec<Finding> {
+    let mut next = config.clone();
+    apply_supported_pending(kind, &mut next);
+    let pending = next.pending();
+    let kept =
+        pending.values().flat_map(|(key, value)| of_entry(kind, key, value)).filter(Finding::is_rejected);
+    let kept = kept.map(|one| Finding { reason: format!("the change stays pending: {}", one.reason), ..one });
+    Finding::collect(kept.chain(of_state(kind, &next)))
+}
+
+/// Fails for a current value of a VM that is invalid or that QEMU cannot run with, whereas a restart skips other rejected settings.
+///
+/// # Errors
+/// [`KeyError`].
+pub fn check_runnable(config: &VmConfig) -> Result<(), KeyError> {
+    for (key, value) in config.values() {
+        let is_custom_cpu = key == "cpu"
+            && Properties::parse(value, Some("cputype"))
+                .is_ok_and(|cpu| cpu.get("cputype").is_some_and(|model| model.starts_with("custom-")));
+        let is_fatal = |one: &Finding| one.is_rejected() && (one.is_invalid || is_custom_cpu);
+        if let Some(Finding { key, reason, .. }) =
+            of_entry(Kind::Machine, key, value).into_iter().find(is_fatal)
+        {
+            return Err(KeyError { key, reason });
+        }
+        if matches!(key, "cores" | "sockets") {
+            keys::check_value(key, value)?;
+        }
+    }
+    Ok(())
+}
+
+/// The findings for the current values and for all malformed lines.
+fn of_state(kind: Kind, next: &VmConfig) -> Vec<Finding> {
     let is_for_lxc = |line: &&str| kind == Kind::Container && lxc_entry(line).is_some();
     let unparsed = || next.unparsed_lines().filter(|line| !is_for_lxc(line));
     if next.values().count() + unparsed().count() > KEYS_MAX {
@@ -42,7 +94,9 @@ pub fn of_next_start(kind: Kind, config: &VmConfig) -> Vec<Finding> {
         Finding::new(header, Support::Rejected, "malformed section header: the lines below it have no effect")
     });
     let entries = next.values().flat_map(|(key, value)| of_entry(kind, key, value));
-    Finding::collect(header.into_iter().chain(entries).chain(unparsed().map(|line| of_unparsed(kind, line))))
+    let malformed = unparsed().map(|line| of_unparsed(kind, line));
+    let pending = next.unparsed_pending_lines().map(|line| of_unparsed_pending(kind, line));
+    Finding::collect(header.into_iter().chain(entries).chain(malformed).chain(pending))
 }
 
 /// Fails for an unknown key, and for the first rejected part of a known one.
@@ -75,6 +129,16 @@ fn of_unparsed(kind: Kind, line: &str) -> Finding {
     } else {
         Finding::new(word, Support::Ignored, "ignored: the line is not 'key: value'")
     }
+}
+
+fn of_unparsed_pending(kind: Kind, line: &str) -> Finding {
+    let one = match line.strip_prefix("delete: ") {
+        Some(word) => {
+            Finding::new("delete", Support::Ignored, format!("ignored: '{}' is not a key", excerpt(word)))
+        }
+        None => of_unparsed(kind, line),
+    };
+    Finding { reason: format!("under [PENDING]: {}", one.reason), ..one }
 }
 
 #[cfg(test)]

@@ -140,6 +140,10 @@ async fn write(
     let machine = match guests.machine(vmid) {
         Some(machine) if request.mode() == BackupMode::Stop => {
             crate::launch::check_restart(guests, vmid, config).await?;
+            let found = guest_core::settings::of_restart(guest_core::Kind::Machine, config);
+            for finding in found.iter().filter(|finding| finding.is_rejected()) {
+                task.told.say(format!("the VM restarts without a rejected setting: {finding}"));
+            }
             Some(start_anew(guests, task, &machine, request).await?)
         }
         other => other,

@@ -259,14 +259,16 @@ pub(crate) async fn target(
     Ok(Target { path: guests.volume_path(volume).await?, format: volume.format(), socket })
 }
 
-/// The storage that is asked for; else the one that the disk was on, if that is configured for this node; else `local`.
+/// The storage that is asked for; else the one that the disk was on, if that is configured for this node; else `local`. Fails
+/// unless its `content` allows disks.
 pub(crate) async fn storage_for(guests: &Guests, asked: &str, former: &str) -> Result<String, Error> {
-    if !asked.is_empty() {
-        return Ok(asked.to_owned());
-    }
     // One that is merely offline is an error later: its disks must not land elsewhere unasked.
-    let fits = guests.takes_images(former).await?;
-    Ok(if fits { former } else { STORAGE }.to_owned())
+    if asked.is_empty() && guests.takes_images(former).await? {
+        return Ok(former.to_owned());
+    }
+    let storage = if asked.is_empty() { STORAGE } else { asked };
+    guests.check_content(storage, guest_core::Kind::Machine).await?;
+    Ok(storage.to_owned())
 }
 
 /// Writes the configuration: from now on the guest is there. Then what it replaces goes.

@@ -47,7 +47,8 @@ impl Guests {
         if let Some(lock) = read.config.lock().filter(|_| read.config.get(restart::ID).is_some()) {
             return Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() });
         }
-        let is_changed = read.config.apply_pending() | read.config.remove(restart::RESTART).is_some();
+        let is_changed = guest_core::settings::apply_supported_pending(read.kind, &mut read.config)
+            | read.config.remove(restart::RESTART).is_some();
         let changed = is_changed.then(|| read.config.to_string());
         lease::take(self, vmid, &read, changed, &how.node_is_off, ha).await?;
         match launch(self, vmid, &read.config).await {

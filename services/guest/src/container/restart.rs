@@ -5,12 +5,13 @@
 //! the same step in which it takes the lease; so neither a daemon that was killed nor a node that lost its power forgets it, and
 //! nobody starts it twice.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use guest_core::{
     Kind, VmConfig, Vmid,
-    container::Root,
+    container::{self, Root},
     references::{self, Reference, Section, Target},
+    settings,
 };
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
 
@@ -57,6 +58,7 @@ impl Guests {
                 "container {vmid} runs, and cannot move while it does: --restart shuts it down and starts it on the target"
             )
         });
+        let stuck = if runs && restart { restart_obstacle(vmid, &read.config) } else { None };
         let mount_points = read.config.values().filter(|(key, _)| is_numbered(key, "mp"));
         let left_behind: Vec<String> =
             mount_points.map(|(key, value)| format!("{key} ({value}) is not moved yet")).collect();
@@ -65,7 +67,7 @@ impl Guests {
             config: read.config.to_string().into_bytes().into(),
             volumes,
             machine: String::new(),
-            obstacles: stays.into_iter().chain(left_behind).chain(loose).collect(),
+            obstacles: stays.into_iter().chain(stuck).chain(left_behind).chain(loose).collect(),
         })
     }
 
@@ -167,6 +169,14 @@ impl Guests {
             Ok(()) => Ok(()),
         }
     }
+}
+
+/// The setting that would keep a running container from starting again. A mount point is an obstacle of its own.
+fn restart_obstacle(vmid: Vmid, config: &VmConfig) -> Option<String> {
+    let mut next = config.clone();
+    settings::apply_supported_pending(Kind::Container, &mut next);
+    let (key, reason) = container::settings(vmid, &next, Path::new("/")).err()?;
+    (!is_numbered(&key, "mp")).then(|| format!("container {vmid} would not start again: {key}: {reason}"))
 }
 
 /// Whether a key is this word and a number.

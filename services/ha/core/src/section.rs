@@ -63,7 +63,7 @@ impl Section {
 pub fn parse(text: &str) -> Result<Vec<Section>, SectionError> {
     let mut sections: Vec<Section> = Vec::new();
     let mut comments = Vec::new();
-    for (index, line) in text.lines().enumerate() {
+    for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
         let wrong = || SectionError { line: index + 1, text: line.trim().to_owned() };
         if line.trim().is_empty() {
             continue;
@@ -111,6 +111,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_byte_order_mark_changes_nothing() {
+        for text in ["vm: 100\n\tstate started\n", "# note\ngroup: a\n\tnodes hp1\n"] {
+            assert_eq!(parse(&format!("\u{feff}{text}")).unwrap(), parse(text).unwrap());
+        }
+    }
 
     #[test]
     fn what_is_not_known_stays() {

@@ -155,7 +155,7 @@ impl Files {
 pub fn without_lock(config: &str) -> String {
     let mut is_current = true;
     let mut text = String::with_capacity(config.len());
-    for line in config.lines() {
+    for line in config.trim_start_matches('\u{feff}').lines() {
         is_current &= !line.starts_with('[');
         let is_lock = ["lock:", "migrationid:"].iter().any(|key| line.starts_with(key));
         if !(is_current && is_lock) {
@@ -174,6 +174,7 @@ mod tests {
     fn a_lock_goes_and_those_of_snapshots_stay() {
         let config = "cores: 1\nlock: migrate\nmigrationid: 7\n\n[old]\nlock: x\n";
         assert_eq!(without_lock(config), "cores: 1\n\n[old]\nlock: x\n");
+        assert_eq!(without_lock("\u{feff}lock: backup\ncores: 1\n"), "cores: 1\n");
     }
 
     #[test]

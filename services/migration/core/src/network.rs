@@ -186,7 +186,8 @@ impl FromStr for Settings {
 /// A setting of `datacenter.cfg`.
 #[must_use]
 pub fn datacenter_setting<'a>(file: &'a str, wanted: &str) -> Option<&'a str> {
-    let lines = file.lines().map(str::trim).filter(|line| !line.starts_with('#'));
+    let lines =
+        file.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.starts_with('#'));
     let mut values = lines.filter_map(|line| line.split_once(':')).filter(|(key, _)| key.trim() == wanted);
     values.next().map(|(_, value)| value.trim())
 }
@@ -214,6 +215,11 @@ mod tests {
 
     fn addresses(texts: &[&str]) -> Vec<IpAddr> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn a_byte_order_mark_does_not_hide_the_first_setting() {
+        assert_eq!(datacenter_setting("\u{feff}migration: insecure\r\n", "migration"), Some("insecure"));
     }
 
     #[test]

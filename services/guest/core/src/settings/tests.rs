@@ -124,6 +124,51 @@ fn pending_changes_count_and_snapshots_do_not() {
 }
 
 #[test]
+fn a_restart_leaves_rejected_changes_pending_and_reports_them() {
+    let mut config = parse("bios: ovmf\nnet0: virtio\n[PENDING]\nmemory: 64\nnet0: virtio,tag=20\n");
+    let found = of_restart(Kind::Machine, &config);
+    assert!(found.len() == 2 && found.iter().all(Finding::is_rejected), "{found:?}");
+    assert!(found[0].to_string().starts_with("net0: the change stays pending: 'tag'"), "{found:?}");
+
+    assert!(apply_supported_pending(Kind::Machine, &mut config));
+
+    assert_eq!(
+        config.to_string(),
+        "bios: ovmf\nmemory: 64\nnet0: virtio\n\n[PENDING]\nnet0: virtio,tag=20\n"
+    );
+    assert!(!apply_supported_pending(Kind::Machine, &mut config));
+}
+
+#[test]
+fn a_vm_can_restart_with_an_unsupported_setting_but_not_with_an_invalid_value() {
+    assert_eq!(
+        check_runnable(&parse("bios: ovmf\nnet0: virtio,tag=20\nagent: x\nserial0: /dev/ttyS0\n")),
+        Ok(())
+    );
+    for (key, value) in [("vga", "qxl2"), ("scsihw", "x"), ("cpu", "custom-a"), ("cores", "0")] {
+        assert_eq!(check_runnable(&parse(&format!("{key}: {value}"))).unwrap_err().key, key);
+    }
+}
+
+#[test]
+fn cpu_flags_a_watchdog_and_smbios_strings_are_rejected() {
+    let text = "cpu: host,flags=+md-clear\ncpulimit: 2\nsmbios1: uuid=1,serial=7\nwatchdog: i6300esb\n";
+    let expected = ["rejected cpu", "rejected smbios1", "rejected watchdog", "ignored cpulimit"];
+    assert_eq!(findings(Kind::Machine, text), expected);
+}
+
+#[test]
+fn malformed_pending_lines_are_reported_and_kept_and_have_no_effect() {
+    let lines = "bios=ovmf\ndelete: a b\nlxc.cap.drop: mknod\n";
+    let text = format!("[PENDING]\nmemory: 64\n{lines}");
+    assert_eq!(findings(Kind::Machine, &text), ["rejected bios", "ignored delete", "ignored lxc.cap.drop"]);
+    let mut config = parse(&text);
+    config.apply_pending();
+    assert_eq!(config.to_string(), format!("memory: 64\n\n[PENDING]\n{lines}"));
+    assert_eq!(config.lxc_lines().count(), 0);
+}
+
+#[test]
 fn a_malformed_line_that_could_hide_a_setting_is_rejected() {
     for (text, expected) in [
         ("Bios: ovmf", "rejected Bios"),
