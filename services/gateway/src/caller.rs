@@ -66,8 +66,10 @@ impl Identifier {
         match tls.and_then(TlsConnectInfo::peer_certs).and_then(|chain| chain.first().cloned()) {
             Some(certificate) => {
                 let name = self.roster.node_of(&certificate).await?;
-                let Some(user) = remote::on_behalf(&call.headers) else { return Ok(Caller::Node { name }) };
-                old_nodes::check_forwarded_user(&self.sessions, &user).await?;
+                let Some(mut user) = remote::on_behalf(&call.headers) else {
+                    return Ok(Caller::Node { name });
+                };
+                old_nodes::check_forwarded_user(&self.sessions, &mut user).await?;
                 Ok(user)
             }
             None => Ok(Caller::Anonymous),

@@ -109,6 +109,14 @@ async fn a_restricted_user_is_denied_although_another_node_vouches_for_it() {
 
     let denied = tree.list(forwarded()).await.unwrap_err();
     assert!(reason(&denied) == "LOGIN_REFUSED" && denied.message().contains("propagate"), "{denied:?}");
+
+    put(&n1, "user.cfg", "user:di@pve:1:0::::::\n").await;
+    assert_eq!(reason(&tree.list(forwarded()).await.unwrap_err()), "LOGIN_REFUSED");
+
+    put(&n1, "user.cfg", &USERS.replace("Administrator", "PVEAuditor")).await;
+    tree.list(forwarded()).await.unwrap();
+    let write = forwarded().map(|_| PutRequest { path: "notes".into(), ..PutRequest::default() });
+    assert_eq!(tree.put(write).await.unwrap_err().code(), Code::PermissionDenied);
 }
 
 #[tokio::test]

@@ -13,20 +13,22 @@ use tonic::{Code, Status};
 use super::{accounts::Denial, login, sessions::Sessions, users::ROOT};
 use crate::{auth::Caller, client::READ, refusal::prefixed, route, token::unix_seconds};
 
-/// Checks a user for whom another node calls. A user that this replica does not know yet, or cannot look up, passes on that node's word.
+/// Checks a user for whom another node calls, and lowers its role to the one that it has here. A user that this replica does not know
+/// yet keeps the role that the other node gave it.
 ///
 /// # Errors
-/// UNAUTHENTICATED, reason `LOGIN_REFUSED`.
-pub async fn check_forwarded_user(sessions: &Sessions, user: &Caller) -> Result<(), Status> {
-    let Caller::User { name, .. } = user else { return Ok(()) };
+/// UNAUTHENTICATED, reason `LOGIN_REFUSED`; or why the accounts cannot be read.
+pub async fn check_forwarded_user(sessions: &Sessions, user: &mut Caller) -> Result<(), Status> {
+    let Caller::User { name, role, .. } = user else { return Ok(()) };
     if name == ROOT {
         return Ok(());
     }
-    let Ok(accounts) = sessions.accounts().await else { return Ok(()) };
-    match accounts.role(name, unix_seconds(SystemTime::now())) {
-        Ok(_) | Err(Denial::Unknown | Denial::NoRole) => Ok(()),
-        Err(denial) => Err(login::denied(name, &denial)),
+    match sessions.accounts().await?.role(name, unix_seconds(SystemTime::now())) {
+        Ok(own) => *role = own.min(*role),
+        Err(Denial::Unknown) => {}
+        Err(denial) => return Err(login::denied(name, &denial)),
     }
+    Ok(())
 }
 
 /// Whether this is a session's call that the serving node has to validate against the allow-list.

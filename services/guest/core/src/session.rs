@@ -2,7 +2,7 @@
 //!
 //! QEMU and LXC run as root, so everything that is not listed here is reserved for root: `args`, `hookscript`, `lxc.*`, host
 //! devices and paths, other guests' volumes, and every key that a later version adds. A session may keep or remove what root
-//! wrote. It may not add or change it.
+//! wrote, except a container's `lxc.*` lines, which may confine it. It may not add or change any of it.
 //!
 //! A VM can write anything to its disks, and the host kernel mounts a container's root volume. Therefore a session attaches only
 //! volumes that the VM owns, and never chooses an existing volume as a container's root.
@@ -245,7 +245,7 @@ pub fn check_clone(vmid: Vmid, original: &VmConfig) -> Result<(), Denied> {
 pub fn check_rollback(vmid: Vmid, now: &VmConfig, snapshot: &VmConfig) -> Result<(), Denied> {
     let mut restored = Reserved::of(Kind::Machine, vmid, snapshot);
     restored.entries.retain(|key, _| !is_bookkeeping(key));
-    restored.check_against(&Reserved::of(Kind::Machine, vmid, now))
+    restored.check_against(&Reserved::of(Kind::Machine, vmid, &next_start(now)))
 }
 
 /// Whether a key is a record of the daemons that a clone or a rollback does not put into effect as a setting.
@@ -267,8 +267,17 @@ pub fn check_file(kind: Kind, vmid: Vmid, before: &[u8], after: &[u8]) -> Result
     let reserved = |state: &VmConfig| Reserved::of(kind, vmid, state);
     let old_current = old.as_ref().map(reserved);
     let old_next = old.as_ref().map(|old| reserved(&next_start(old)));
-    reserved(&new).check_within(&[old_current.as_ref(), old_next.as_ref()])?;
-    reserved(&next_start(&new)).check_within(&[old_next.as_ref(), old_current.as_ref()])?;
+    let (new_current, new_next) = (reserved(&new), reserved(&next_start(&new)));
+    new_current.check_within(&[old_current.as_ref(), old_next.as_ref()])?;
+    // Not the old current state: root's pending removals must stay.
+    new_next.check_within(&[old_next.as_ref()])?;
+    let had_raw_lines = old_next.as_ref().is_some_and(|old| !old.raw_lines.is_empty());
+    if kind == Kind::Container && had_raw_lines && new_next.raw_lines.is_empty() {
+        return Err(Denied::new(
+            "lxc.*",
+            "these lines may confine the container, and only root can remove them",
+        ));
+    }
     // A rollback accepts the name of any section, so each one counts as a state.
     for name in new.section_names() {
         let old_section = old.as_ref().and_then(|old| old.snapshot(name)).map(|state| reserved(&state));
@@ -359,7 +368,7 @@ impl Reserved {
             let key = line.split([':', '=']).next().unwrap_or_default().trim();
             return Err(Denied::new(
                 key,
-                "raw LXC lines and unparsed lines can only be kept or removed all together",
+                "raw LXC lines and unparsed lines cannot be added, changed or partly removed",
             ));
         }
         let is_kept = |key: &str, value: &str| old.entries.get(key).is_some_and(|(kept, _)| kept == value);

@@ -132,7 +132,7 @@ fn raw_lxc_lines_stay_complete_and_in_order() {
     let (first, second) = ("lxc.cap.drop:\n", "lxc.cap.drop: sys_admin\n");
     let before = format!("{CONTAINER}{first}{second}");
     assert_eq!(denied(Kind::Container, &before, &format!("memory: 64\n{before}")), None);
-    assert_eq!(denied(Kind::Container, &before, CONTAINER), None);
+    assert_eq!(denied(Kind::Container, &before, CONTAINER).as_deref(), Some("lxc.*"));
     for lines in [first.to_owned(), format!("{second}{first}"), format!("{first}{second}{first}")] {
         assert!(denied(Kind::Container, &before, &format!("{CONTAINER}{lines}")).is_some(), "{lines}");
     }
@@ -183,6 +183,14 @@ fn a_rollback_does_not_restore_what_root_has_withdrawn() {
     assert_eq!(check("args: -a\nmemory: 32\n"), None);
     assert_eq!(check("args: -b\n").as_deref(), Some("args"));
     assert_eq!(check("").as_deref(), Some("args"));
+    assert_eq!(check("args: -a\n[PENDING]\ndelete: args\n").as_deref(), Some("args"));
+}
+
+#[test]
+fn a_pending_removal_of_a_reserved_key_cannot_be_reverted() {
+    let before = "args: -a\nmemory: 16\n[PENDING]\ndelete: args\n";
+    assert_eq!(denied(Kind::Machine, before, &before.replace("16", "32")), None);
+    assert_eq!(denied(Kind::Machine, before, "args: -a\nmemory: 16\n").as_deref(), Some("args"));
 }
 
 proptest! {
