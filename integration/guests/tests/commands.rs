@@ -30,8 +30,10 @@ async fn a_guest_is_held_kept_taken_back_copied_and_enlarged_from_another_node()
     assert!(counts(there, "100").len() > held);
 
     // Its memory comes back with the snapshot: it counts again from where it was.
+    let last = || *counts(there, "100").last().expect("it counts");
+    let before = last();
     done(here, &["snapshot", "100", "running", "--vmstate", "--description", "as it ran"]).await;
-    let then = *counts(there, "100").last().expect("it counts");
+    let after = last();
     counted(there, "100", 8).await;
     done(here, &["resize", "100", "virtio0", "+5M"]).await;
     done(here, &["snapshot", "100", "later"]).await;
@@ -43,7 +45,7 @@ async fn a_guest_is_held_kept_taken_back_copied_and_enlarged_from_another_node()
     status_is(here, "100", "running").await;
     counted(there, "100", 2).await;
     let first = counts(there, "100")[0];
-    assert!((then..then + 5).contains(&first), "it went on at {first}, was at {then}");
+    assert!((before..after + 3).contains(&first), "resumed at {first}; snapshot taken in {before}..={after}");
 
     println!("{}", run_ok(here, "qm", &["clone", "100", "101", "--name", "twin"]).await);
     done(here, &["reset", "100"]).await;

@@ -143,12 +143,22 @@ impl<'a> Session<'a> {
         self.ok(2, &["pvecm add 10.77.0.1 --token {token} --dry-run", "pvecm add 10.77.0.1 --token {token}"])
             .await;
         self.fails(3, &["pvecm add 10.77.0.1 --token {token} --votes 1"]).await;
-        self.lab.join(self.node(3)).await;
+        self.join_with_a_warning(self.node(3), "pvecm add 10.77.0.1 --token {token}").await;
         self.lab.settled(&self.lab.all()).await;
         let token = self.ok_on(self.node(1), "pvecm token create --node hp4").await;
         self.set("id", token["token_id"].as_str().expect("a token has an id"));
         self.ok(1, &["pvecm token list", "pvecm token revoke {id}"]).await;
         self.fails(1, &["pvecm token revoke 0000000000000000", "pvecm create other"]).await;
+    }
+
+    /// A plain join warns only by chance, such as of clock skew on a loaded host. This one always warns, because its link is not
+    /// a literal address: the resolver reads `10.77.3` as 10.77.0.3.
+    async fn join_with_a_warning(&mut self, node: &Node, line: &str) {
+        self.set("token", &cli::token(self.node(1)).await);
+        let said = self.execute(node, &format!("{line} --link0 10.77.3")).await;
+        self.expect(said.code == Some(0), line, &said);
+        let warnings = output::items(&said).into_iter().filter(|item| item.starts_with(".warnings"));
+        self.output.add(&self.subject(line), warnings);
     }
 
     async fn inspect_cluster(&mut self) {
@@ -182,10 +192,20 @@ impl<'a> Session<'a> {
             ],
         )
         .await;
+        // An invalid firewall file guarantees a finding.
+        cli::put(self.node(1), "firewall/cluster.fw", "[RULES]\nnonsense\n").await;
         let doctor = self.execute(self.node(1), "pvecm doctor").await;
+        cli::done(self.node(1), &["cfg", "rm", "firewall/cluster.fw"]).await;
         self.add_diagnosis("pvecm doctor", &doctor);
         let line = "pvecm netcheck 10.77.0.1 10.77.0.2 --count 5 --interval 50ms";
-        let (netcheck, _) = tokio::join!(self.execute(self.node(1), line), self.execute(self.node(2), line));
+        // Enough probes over a lossy link guarantee that the report has reasons.
+        let drop = "add table ip lossy; add chain ip lossy input { type filter hook input priority 0; }; \
+            add rule ip lossy input udp dport 4321 numgen random mod 5 == 0 drop";
+        nodes::host(self.node(2).command("nft").arg(drop));
+        let longer = line.replace("--count 5", "--count 80");
+        let (netcheck, _) =
+            tokio::join!(self.execute(self.node(1), &longer), self.execute(self.node(2), &longer));
+        nodes::host(self.node(2).command("nft").arg("delete table ip lossy"));
         self.add_diagnosis(line, &netcheck);
     }
 
