@@ -53,9 +53,9 @@ test: deps-test ## Everything that a change must pass
 test-build: build
 	$(CARGO) test $(FLAGS) --tests --no-run
 
-# The tests with whole nodes mostly wait. Work without deadlines fills their idle time, on one core and at the lowest priority.
+# The tests with whole nodes mostly wait. Work without deadlines fills their idle time at the lowest priority.
 background:
-	CARGO_BUILD_JOBS=1 NEXTEST_PROFILE=background nice -n 19 $(MAKE) -j1 -o build simulate lint docs licences \
+	NEXTEST_PROFILE=background nice -n 19 $(MAKE) -j1 -o build simulate lint docs licences \
 	    $(if $(HAS_NEXTEST),unit UNIT='$$(PURE)')
 
 test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, the release build, benchmarks
