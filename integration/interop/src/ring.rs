@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::{
     Kind, Node, PATIENCE, Votes,
-    conf::{Setup, Timers, corosync_conf, grown},
+    conf::{Setup, Timers, Wire, corosync_conf, grown},
     namespace::{Family, Namespace, Switch, address},
     requirements, until,
 };
@@ -59,11 +59,19 @@ impl Ring {
     /// # Errors
     /// As [`Ring::new`], or they do not agree.
     pub async fn formed(kinds: &[Kind], setup: impl Into<Setup>) -> anyhow::Result<Option<Self>> {
+        let setup = setup.into();
         let Some(mut ring) = Self::new(kinds, setup)? else { return Ok(None) };
-        for node in &mut ring.nodes {
-            node.start().await?;
-        }
+        // Over multicast, corosync aborts if it reads a join while it handles a token in the recovery state
+        // (https://github.com/corosync/corosync/issues/371). Overlapping membership changes provoke that, so there
+        // each node joins a settled ring.
+        let one_by_one = matches!(setup.wire, Wire::Udp | Wire::UdpV6) && kinds.contains(&Kind::Corosync);
         let all: Vec<u32> = ring.nodes.iter().map(Node::id).collect();
+        for (index, id) in all.iter().enumerate() {
+            ring[*id].start().await?;
+            if one_by_one && index + 1 < all.len() {
+                ring.agree(&all[..=index]).await?;
+            }
+        }
         ring.agree(&all).await?;
         Ok(Some(ring))
     }
