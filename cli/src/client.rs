@@ -31,7 +31,7 @@ use quorate_proto::{
 use tonic::{Code, Request, Status};
 use tracing::Instrument as _;
 
-use crate::{error::Error, exit::Exit, pvecm::Global};
+use crate::{error::Error, exit::Exit, global::Global};
 
 /// Time for a call when that of its command is used up: enough for an answer that is there already.
 const LAST: Duration = Duration::from_millis(1);

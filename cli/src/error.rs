@@ -12,8 +12,6 @@ use std::{
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::pvecm::cfg::{archive::ArchiveError, database::DatabaseError};
-
 /// What can be done about a node without a ring.
 const NEXT_NO_RING: &str =
     "next: if it does not pass by itself, correct the cause; the daemons then go on without a restart";
@@ -88,7 +86,7 @@ pub enum Error {
         /// The archive.
         path: PathBuf,
         /// Why.
-        source: ArchiveError,
+        source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// A database cannot be imported.
     #[error("cannot import {}, nothing was changed", path.display())]
@@ -96,7 +94,7 @@ pub enum Error {
         /// The database.
         path: PathBuf,
         /// Why.
-        source: DatabaseError,
+        source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// A database cannot be written.
     #[error("cannot export to {}", path.display())]

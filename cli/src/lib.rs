@@ -9,6 +9,7 @@
 //! Map of the files
 //!
 //! - `args.rs`: the spellings of older `pvecm`s, rewritten before clap sees them
+//! - `global.rs`: the options of every command
 //! - `client.rs`: the channel to the gateway, deadlines, the runtime, the trace
 //! - `output.rs`: standard output, text or JSON; a closed pipe is not an error
 //! - `error.rs`, `exit.rs`: what went wrong, as `error[REASON]: message` and as an exit status
@@ -29,6 +30,7 @@ pub mod client;
 pub mod error;
 pub mod exit;
 pub mod firewall;
+pub mod global;
 pub mod ha;
 pub mod number;
 pub mod output;

@@ -12,8 +12,8 @@ use crate::{
     client::{self, Client},
     error::Error,
     exit::Exit,
+    global::Global,
     output::Output,
-    pvecm::Global,
     usage,
 };
 

@@ -5,7 +5,7 @@ use serde::Serialize;
 use tonic::Request;
 
 use super::follow;
-use crate::{client::Client, error::Error, exit::Exit, output::Output, pvecm::Global};
+use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output};
 
 /// Backs up virtual machines, also while they run.
 ///

@@ -14,9 +14,9 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
+    global::Global,
     output::Output,
     program::{self, Program},
-    pvecm::Global,
 };
 
 /// The definitions of both programs' arguments.

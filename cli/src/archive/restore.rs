@@ -5,7 +5,7 @@ use serde_json::json;
 use tonic::Request;
 
 use super::follow;
-use crate::{client::Client, error::Error, exit::Exit, output::Output, pvecm::Global};
+use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output};
 
 /// Makes a virtual machine from an archive of `vzdump`, also of Proxmox VE's.
 ///

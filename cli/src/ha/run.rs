@@ -1,7 +1,7 @@
 //! Which command does what.
 
 use super::{Cli, Command, commands, groups, resources, status};
-use crate::{client::Client, error::Error, exit::Exit, output::Output, program::Program, pvecm::Global};
+use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
 
 impl Program for Cli {
     fn global(&self) -> &Global {

@@ -14,7 +14,6 @@ mod delnode;
 mod doctor;
 mod evacuate;
 mod expected;
-mod global;
 mod groups;
 mod guests;
 mod help;
@@ -37,10 +36,11 @@ mod user;
 mod view;
 mod web;
 
-pub use global::Global;
 pub use run::main;
 
 use clap::{Parser, Subcommand};
+
+use crate::global::Global;
 
 /// Manages a cluster of nodes: membership, votes, and the files that all nodes share.
 ///

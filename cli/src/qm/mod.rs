@@ -18,7 +18,7 @@ use std::{ffi::OsString, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 
-use crate::{program, pvecm::Global};
+use crate::{global::Global, program};
 
 /// Runs `qm` with these arguments, the program's name first.
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {

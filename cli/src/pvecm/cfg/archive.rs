@@ -29,7 +29,7 @@ const MANIFEST_MAX: u64 = 256 << 20;
 
 /// Why an archive cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum ArchiveError {
+pub(super) enum ArchiveError {
     /// It cannot be read or written.
     #[error("it cannot be read or written as a tar archive")]
     Io(#[from] io::Error),

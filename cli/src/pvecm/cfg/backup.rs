@@ -72,5 +72,5 @@ fn store(path: &Path, header: &Header, copy: &copy::Copy) -> Result<archive::Man
 
 fn failed(file: &Path) -> impl Fn(archive::ArchiveError) -> Error {
     let path = file.to_owned();
-    move |source| Error::Archive { path: path.clone(), source }
+    move |source| Error::Archive { path: path.clone(), source: source.into() }
 }

@@ -25,7 +25,7 @@ const TYPE_FILE: i64 = 8;
 
 /// Why a database cannot be imported.
 #[derive(Debug, thiserror::Error)]
-pub enum DatabaseError {
+pub(super) enum DatabaseError {
     /// SQLite cannot read it.
     #[error("it cannot be read as the database of a Proxmox node")]
     Sqlite(#[from] rusqlite::Error),

@@ -34,7 +34,8 @@ impl Args {
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let wanted = database::read(&args.file);
-    let wanted = wanted.map_err(|source| Error::Database { path: args.file.clone(), source })?;
+    let wanted =
+        wanted.map_err(|source| Error::Database { path: args.file.clone(), source: source.into() })?;
     let (_, tree) = copy::of_cluster(client).await?;
     args.how.bring_in(&wanted, &tree, client, out).await
 }

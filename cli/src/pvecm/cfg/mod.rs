@@ -1,10 +1,10 @@
 //! `pvecm cfg`: the files that all nodes share.
 
-pub(crate) mod archive;
+mod archive;
 pub(super) mod backup;
 mod conflicts;
 mod copy;
-pub(crate) mod database;
+mod database;
 mod diff;
 mod entry;
 mod export;

@@ -50,7 +50,8 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         Box::new(opened.map_err(|source| Error::ReadInput { path: args.file.clone(), source })?)
     };
     let read = archive::read(io::BufReader::new(input));
-    let (manifest, wanted) = read.map_err(|source| Error::Archive { path: args.file.clone(), source })?;
+    let (manifest, wanted) =
+        read.map_err(|source| Error::Archive { path: args.file.clone(), source: source.into() })?;
     let (header, tree) = copy::of_cluster(client).await?;
     if manifest.cluster != header.cluster {
         let text = format!("this backup is of cluster '{}', this is '{}'", manifest.cluster, header.cluster);
