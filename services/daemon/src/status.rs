@@ -1,38 +1,42 @@
-//! Rich gRPC errors: a status that carries `google.rpc.ErrorInfo` with a reason and numbers.
+//! Rich gRPC errors: a status that carries `google.rpc.ErrorInfo` with a [`Reason`] and metadata.
 //!
-//! Programs read the reason, never the text.
+//! Programs match on the reason, never on the message.
 
 use std::collections::HashMap;
 
+use quorate_types::Reason;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 /// The domain of all reasons.
 pub const DOMAIN: &str = "quorate";
 
-/// What an error carries for programs.
+/// The `ErrorInfo` of a status as received.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reason {
-    /// What went wrong, in UPPER_SNAKE, such as `NOT_QUORATE`.
+pub struct ErrorInfo {
+    /// The reason code, such as `NOT_QUORATE`. A newer release may send one that [`Reason`] lacks.
     pub reason: String,
-    /// The numbers and names behind it.
+    /// The numbers and names that the message mentions.
     pub metadata: HashMap<String, String>,
 }
 
-/// A status with a reason in [`DOMAIN`] and the numbers behind it.
-///
-/// `reason` is UPPER_SNAKE and part of the API: it never changes its meaning.
+/// A status with a reason in [`DOMAIN`] and metadata.
 pub fn error<K: Into<String>, V: ToString>(
     code: Code,
-    reason: &'static str,
+    reason: impl Into<&'static str>,
     message: impl Into<String>,
     metadata: impl IntoIterator<Item = (K, V)>,
 ) -> Status {
     let metadata: HashMap<_, _> = metadata.into_iter().map(|(k, v)| (k.into(), v.to_string())).collect();
-    Status::with_error_details(code, message, ErrorDetails::with_error_info(reason, DOMAIN, metadata))
+    Status::with_error_details(code, message, ErrorDetails::with_error_info(reason.into(), DOMAIN, metadata))
 }
 
-/// A status with a reason that came as text, such as from a message that told how something ended.
+/// A status with a reason in [`DOMAIN`] and no metadata.
+pub fn plain(code: Code, reason: Reason, message: impl Into<String>) -> Status {
+    error_named(code, reason.as_str(), message)
+}
+
+/// A status that relays a reason code received from a peer, which may run a newer release.
 pub fn error_named(code: Code, reason: &str, message: impl Into<String>) -> Status {
     Status::with_error_details(code, message, ErrorDetails::with_error_info(reason, DOMAIN, HashMap::new()))
 }
@@ -45,11 +49,23 @@ pub fn invalid_field(field: impl Into<String>, description: impl Into<String>) -
     Status::with_error_details(Code::InvalidArgument, message, details)
 }
 
-/// The reason that a status carries, if it comes from a daemon of Quorate.
+/// The reason of a status; `None` if it has none, or one that this release does not know.
 #[must_use]
-pub fn reason(status: &Status) -> Option<Reason> {
+pub fn reason_of(status: &Status) -> Option<Reason> {
+    Reason::from_code(&reason(status)?.reason)
+}
+
+/// Whether the status has this reason.
+#[must_use]
+pub fn has_reason(status: &Status, reason: Reason) -> bool {
+    reason_of(status) == Some(reason)
+}
+
+/// The reason code and metadata of a status from a Quorate daemon, as received. Use [`reason_of`] to match.
+#[must_use]
+pub fn reason(status: &Status) -> Option<ErrorInfo> {
     let info = status.get_details_error_info().filter(|info| info.domain == DOMAIN)?;
-    Some(Reason { reason: info.reason, metadata: info.metadata })
+    Some(ErrorInfo { reason: info.reason, metadata: info.metadata })
 }
 
 /// The name of a code as the gRPC specification and the semantic conventions write it: `NOT_FOUND`.
@@ -82,13 +98,23 @@ mod tests {
 
     #[test]
     fn a_reason_survives_the_way_through_a_status() {
-        let status = error(Code::FailedPrecondition, "NOT_QUORATE", "2 of 3 votes needed", [("votes", 1)]);
+        let status =
+            error(Code::FailedPrecondition, Reason::NotQuorate, "2 of 3 votes needed", [("votes", 1)]);
 
         let read = reason(&status).unwrap();
 
         assert_eq!(status.code(), Code::FailedPrecondition);
         assert_eq!(read.reason, "NOT_QUORATE");
         assert_eq!(read.metadata["votes"], "1");
+        assert_eq!(reason_of(&status), Some(Reason::NotQuorate));
+    }
+
+    #[test]
+    fn a_code_of_a_newer_release_is_relayed_but_matches_nothing() {
+        let status = error_named(Code::Aborted, "FROM_THE_FUTURE", "x");
+
+        assert_eq!(reason(&status).unwrap().reason, "FROM_THE_FUTURE");
+        assert_eq!(reason_of(&status), None);
     }
 
     #[test]

@@ -2,7 +2,6 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `vmid.rs`, `kind.rs` | [`Vmid`]: a guest's number; [`Kind`]: machine or container |
 //! | `property.rs` | property strings: `a,b=c` |
 //! | `config.rs` | [`VmConfig`]: the file `nodes/NODE/qemu-server/VMID.conf` |
 //! | `keys.rs` | which keys may be set, to what, and which of them while the guest runs |
@@ -29,7 +28,6 @@ pub mod config;
 pub mod container;
 pub mod drive;
 pub mod keys;
-mod kind;
 pub mod lease;
 pub mod location;
 pub mod network;
@@ -41,13 +39,11 @@ pub mod session;
 pub mod settings;
 pub mod startup;
 pub mod storage;
-pub mod vmid;
 pub mod volume;
 
 pub use config::VmConfig;
 pub use drive::Drive;
-pub use kind::Kind;
 pub use lease::Lease;
+pub use quorate_types::{self as vmid, GuestKind as Kind, Vmid};
 pub use storage::StorageConfig;
-pub use vmid::Vmid;
 pub use volume::VolumeId;

@@ -1,20 +1,20 @@
-//! A guest's number.
+//! The identity of a guest: its VMID and its kind.
 
 use std::{fmt, str::FromStr};
 
-/// The number of a guest: 100 to 999999999, unique in the cluster over machines and containers.
+/// The ID of a guest: 100 to 999999999, unique in the cluster across VMs and containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Vmid(u32);
 
-/// Why a number is no guest's.
+/// A number or text that is not a valid VMID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no guest's number: that is one from 100 to 999999999")]
+#[error("invalid VMID '{0}': expected a number from 100 to 999999999")]
 pub struct VmidError(String);
 
 impl Vmid {
-    /// The smallest one.
+    /// The smallest VMID.
     pub const MIN: u32 = 100;
-    /// The largest one.
+    /// The largest VMID.
     pub const MAX: u32 = 999_999_999;
 
     /// The number itself.
@@ -55,6 +55,48 @@ impl fmt::Display for Vmid {
     }
 }
 
+/// The kind of a guest. Both kinds share one range of VMIDs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum GuestKind {
+    /// A QEMU virtual machine.
+    Vm,
+    /// An LXC container.
+    Container,
+}
+
+impl GuestKind {
+    /// Both kinds, the more frequent one first.
+    pub const ALL: [Self; 2] = [Self::Vm, Self::Container];
+
+    /// The former name of [`Self::Vm`].
+    #[allow(non_upper_case_globals, reason = "it stands in for a variant")]
+    pub const Machine: Self = Self::Vm;
+
+    /// The directory below `nodes/NODE` that holds the configurations of this kind, as in Proxmox VE.
+    #[must_use]
+    pub const fn folder(self) -> &'static str {
+        match self {
+            Self::Vm => "qemu-server",
+            Self::Container => "lxc",
+        }
+    }
+
+    /// The kind for a type in the config store's guest index: `qemu` or `lxc`.
+    #[must_use]
+    pub fn of_index(name: &str) -> Self {
+        if name == "lxc" { Self::Container } else { Self::Vm }
+    }
+}
+
+impl fmt::Display for GuestKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Vm => "virtual machine",
+            Self::Container => "container",
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -70,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_files_name_tells_the_guest() {
+    fn a_config_file_name_yields_its_vmid() {
         assert_eq!(Vmid::of_file("104.conf").map(Vmid::get), Some(104));
         assert_eq!(Vmid::of_file("104.conf.tmp"), None);
         assert_eq!(Vmid::of_file("readme"), None);
