@@ -172,6 +172,7 @@ reasons! {
         QuorumTimeout = "QUORUM_TIMEOUT": "The node did not reach quorum in time.",
         QuorumWouldBeLost = "QUORUM_WOULD_BE_LOST": "The cluster would lose quorum without the node.",
         Refused = "REFUSED": "A check on another node failed without a reason of its own.",
+        RestorePlanUnknown = "RESTORE_PLAN_UNKNOWN": "The restore plan has expired or was already applied; upload the backup again.",
         RingTimeout = "RING_TIMEOUT": "The ring did not form in time.",
         SeparatedInPart = "SEPARATED_IN_PART": "A separation was interrupted; repeat `pvecm separate`.",
         SeparationNoteDamaged = "SEPARATION_NOTE_DAMAGED": "The journal of an interrupted separation is corrupt.",
