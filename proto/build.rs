@@ -4,7 +4,7 @@ use std::{env, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 20] = [
     "quorate/types/v1/types.proto",
     "quorate/membership/v1/membership.proto",
     "quorate/quorum/v1/quorum.proto",
@@ -19,6 +19,12 @@ const FILES: [&str; 14] = [
     "quorate/ha/v1/ha.proto",
     "quorate/firewall/v1/firewall.proto",
     "quorate/guest/v1/backup.proto",
+    "quorate/cluster/v1/procedure.proto",
+    "quorate/cluster/v1/link.proto",
+    "quorate/cluster/v1/qdevice.proto",
+    "quorate/cluster/v1/ssh_key.proto",
+    "quorate/cluster/v1/restore.proto",
+    "quorate/cluster/v1/evacuation.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

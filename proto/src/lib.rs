@@ -16,7 +16,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// Every method as `package.Service/Method`, and whether it streams in either direction.
 pub const METHODS: &[(&str, bool)] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
-/// Words that the APIs share.
+/// Types that the APIs share.
 pub mod types {
     /// Version 1.
     pub mod v1 {
@@ -40,7 +40,7 @@ pub mod quorum {
     }
 }
 
-/// configd: the replicated tree.
+/// configd: the config store.
 pub mod config {
     /// Version 1.
     pub mod v1 {
@@ -48,11 +48,19 @@ pub mod config {
     }
 }
 
-/// gatewayd: the life cycle of the cluster.
+/// gatewayd: logins; clusterd: the cluster life cycle and diagnostics.
 pub mod gateway {
     /// Version 1.
     pub mod v1 {
         tonic::include_proto!("quorate.gateway.v1");
+    }
+}
+
+/// clusterd: journaled procedures.
+pub mod cluster {
+    /// Version 1.
+    pub mod v1 {
+        tonic::include_proto!("quorate.cluster.v1");
     }
 }
 
@@ -64,7 +72,7 @@ pub mod guest {
     }
 }
 
-/// migrationd: moving guests between nodes.
+/// migrationd: guest migration.
 pub mod migration {
     /// Version 1.
     pub mod v1 {

@@ -119,6 +119,31 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
         ),
         ("quorate.gateway.v1.DiagnosticsService", &[("ExamineNode", Read), ("ExamineCluster", Read)]),
         (
+            "quorate.cluster.v1.ProcedureService",
+            &[
+                ("ListProcedures", Read),
+                ("GetProcedure", Read),
+                ("WatchProcedure", Read),
+                ("CancelProcedure", Manage),
+            ],
+        ),
+        ("quorate.cluster.v1.LinkService", &[("ListLinks", Read), ("ChangeLink", LocalOrNodeCertificate)]),
+        (
+            "quorate.cluster.v1.QdeviceService",
+            &[
+                ("CreateQdeviceCsr", LocalOrNodeCertificate),
+                ("SetUpQdevice", LocalOrNodeCertificate),
+                ("RemoveQdevice", LocalOrNodeCertificate),
+            ],
+        ),
+        ("quorate.cluster.v1.SshKeyService", &[("UpdateSshKeys", LocalOrNodeCertificate)]),
+        (
+            "quorate.cluster.v1.RestoreService",
+            &[("PlanRestore", LocalOrNodeCertificate), ("ApplyRestore", LocalOrNodeCertificate)],
+        ),
+        // A plan runs the migration checks, which lock the guests.
+        ("quorate.cluster.v1.EvacuationService", &[("PlanEvacuation", Manage), ("EvacuateNode", Manage)]),
+        (
             "quorate.gateway.v1.AccessService",
             &[
                 ("LogIn", Everybody),
