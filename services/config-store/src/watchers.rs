@@ -61,6 +61,11 @@ impl Watchers {
         };
         // One place is kept for the error that ends the stream of a slow reader.
         let (sender, bursts) = mpsc::channel(BURSTS_MAX + 1);
+        // A change drops the closed watchers, but an idle store has none. Pruning before the list grows is amortized O(1).
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(|watcher| !watcher.bursts.is_closed());
+            self.0.reserve(self.0.len());
+        }
         self.0.push(Watcher { prefixes, knows, resumed, bursts: sender });
         Ok(Watch { backlog, bursts })
     }
@@ -209,6 +214,24 @@ mod tests {
         assert_eq!(told.changes.iter().map(|change| change.version).collect::<Vec<_>>(), [8]);
         assert_eq!(told.version, 8);
         assert!(bursts.try_recv().is_err());
+    }
+
+    #[test]
+    fn closed_watchers_do_not_accumulate_in_an_idle_store() {
+        let node = quorate_types::NodeId::new(1).expect("not 0");
+        let replica =
+            Replica::load(config_store_core::Settings::new(node, 1), config_store_core::Image::default());
+        let (mut watchers, tree) = (Watchers::default(), Tree::new());
+        let mut add = || watchers.add(&replica, &tree, vec![ConfigPath::root()], None).expect("a watch");
+        let mut open = add();
+
+        for _ in 0..1000 {
+            drop(add());
+        }
+
+        assert!(watchers.0.len() <= 8, "{} watchers", watchers.0.len());
+        watchers.tell(&[written(5)], &tree, replica.log());
+        assert_eq!(open.bursts.try_recv().expect("a burst").expect("no error").version, 5);
     }
 
     #[test]
