@@ -27,13 +27,13 @@ impl Backoff {
     /// Waits before the next attempt. The pause doubles with each attempt that failed soon, and is short
     /// again after a connection that lasted. False if `shutdown` came first.
     pub async fn wait(&mut self, shutdown: &CancellationToken) -> bool {
-        let pause = self.next_pause(self.attempt.elapsed());
-        let waited = tokio::select! {
-            () = tokio::time::sleep(pause) => true,
-            () = shutdown.cancelled() => false,
-        };
+        shutdown.run_until_cancelled(self.sleep()).await.is_some()
+    }
+
+    /// Like [`Self::wait`], for callers that cancel by dropping the future.
+    pub async fn sleep(&mut self) {
+        tokio::time::sleep(self.next_pause(self.attempt.elapsed())).await;
         self.attempt = Instant::now();
-        waited
     }
 
     /// The pause after an attempt that lasted so long.

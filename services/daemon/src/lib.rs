@@ -53,6 +53,7 @@
 //! Sources: OpenTelemetry semantic conventions for RPC 1.44; W3C Trace Context 1; gRPC health checking
 //! protocol; OpenMetrics 1.0.
 
+pub mod atomic_file;
 pub mod backoff;
 pub mod caller;
 pub mod client;
@@ -83,6 +84,7 @@ pub mod timeout;
 pub mod trace_context;
 pub mod transport;
 
+pub use atomic_file::AtomicWrite;
 pub use health::Health;
 pub use host_power::HostPower;
 pub use metrics::Metrics;

@@ -1,0 +1,22 @@
+//! Clients of a node's daemons, shared by all services.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `store.rs` | [`ConfigStore`]: reads, paged listings, compare-and-swap, history and the cluster log |
+//! | `transaction.rs` | [`Transaction`]: operations that are applied atomically |
+//! | `watch.rs` | [`Watch`]: a server stream that reconnects and, for the config store, resumes |
+//! | `error.rs` | [`Error`]: a classified failure that keeps the server's status |
+//! | `fake/` | an in-memory configd for the tests of other crates |
+
+mod error;
+pub mod fake;
+mod store;
+#[cfg(test)]
+mod tests;
+mod transaction;
+mod watch;
+
+pub use error::{Error, ErrorKind};
+pub use store::{ConfigStore, File, Priority, Timeouts, is_writable};
+pub use transaction::Transaction;
+pub use watch::{Changes, Event, Watch};
