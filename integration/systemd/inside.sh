@@ -83,7 +83,7 @@ until_true pvecm status
 until_true grep -q 'cluster_name: lab' /etc/pve/corosync.conf
 
 step "pmxcfs -l: not beside pve-cluster, which it names"
-has "$(pmxcfs -l 2>&1 || true)" 'configd runs here (process'
+has "$(pmxcfs -l 2>&1 || true)" 'configd is running (process'
 
 step "pmxcfs -l, rm corosync.conf, killall pmxcfs: the node is on its own, and can create another cluster"
 systemctl stop pve-cluster
@@ -117,7 +117,7 @@ echo 'address = "nowhere"' >/etc/quorate/node.toml
 systemctl restart quorate-quorumd && fail "it started"
 is quorate-quorumd ActiveState failed
 is quorate-quorumd ExecMainStatus 64
-has "$(systemctl --no-pager --full status quorate-quorumd || true)" 'no IP address'
+has "$(systemctl --no-pager --full status quorate-quorumd || true)" 'invalid IP address'
 printf 'name = "hp1"\naddress = "192.0.2.11"\n' >/etc/quorate/node.toml
 systemctl start quorate-quorumd
 until_true pvecm status
@@ -140,7 +140,7 @@ step "a corosync.conf without nodes: all services wait for a better one"
 sed -i '/^nodelist {/,/^}/d' /etc/corosync/corosync.conf
 systemctl restart quorate.target
 has "$(journalctl --no-pager -b -u quorate-quorumd)" 'nodelist.node: is missing'
-until_true sh -c "systemctl --no-pager status pve-cluster | grep 'waits for a corosync.conf'"
+until_true sh -c "systemctl --no-pager status pve-cluster | grep 'waiting for a valid corosync.conf'"
 cp /root/corosync.conf /etc/corosync/corosync.conf
 until_true pvecm status
 

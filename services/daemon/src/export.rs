@@ -49,11 +49,13 @@ impl Export {
             return Self::default();
         }
         if exporter != "otlp" {
-            warnings.push(format!("OTEL_TRACES_EXPORTER = '{exporter}' is unknown; use otlp or none"));
+            warnings.push(format!(
+                "invalid OTEL_TRACES_EXPORTER '{exporter}': expected otlp or none; no spans are exported"
+            ));
             return Self { collector: None, warnings };
         }
         if let Some(protocol) = otlp("PROTOCOL").filter(|protocol| protocol != "grpc") {
-            warnings.push(format!("OTEL_EXPORTER_OTLP_PROTOCOL = '{protocol}' is not there, grpc is used"));
+            warnings.push(format!("unsupported OTEL_EXPORTER_OTLP_PROTOCOL '{protocol}'; using grpc"));
         }
         let insecure = otlp("INSECURE").is_some_and(is_true);
         let collector = Collector {
@@ -71,7 +73,7 @@ impl Export {
         match collector.exporter() {
             Ok(exporter) => (Some(exporter), warnings),
             Err(why) => {
-                warnings.push(format!("no spans are exported to '{}': {why}", collector.endpoint));
+                warnings.push(format!("cannot export spans to '{}': {why}", collector.endpoint));
                 (None, warnings)
             }
         }
@@ -140,10 +142,7 @@ mod tests {
     fn another_protocol_or_exporter_is_a_warning() {
         let http = export(&[ENDPOINT, ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf")]);
         assert!(http.collector.is_some());
-        assert_eq!(
-            http.warnings,
-            ["OTEL_EXPORTER_OTLP_PROTOCOL = 'http/protobuf' is not there, grpc is used"]
-        );
+        assert_eq!(http.warnings, ["unsupported OTEL_EXPORTER_OTLP_PROTOCOL 'http/protobuf'; using grpc"]);
         let zipkin = export(&[ENDPOINT, ("OTEL_TRACES_EXPORTER", "zipkin")]);
         assert_eq!((zipkin.collector.is_some(), zipkin.warnings.len()), (false, 1));
     }
@@ -181,7 +180,7 @@ mod tests {
         ] {
             let (exporter, warnings) = export(&variables).exporter();
             assert!(exporter.is_none());
-            assert!(warnings[0].starts_with("no spans are exported to '"), "{warnings:?}");
+            assert!(warnings[0].starts_with("cannot export spans to '"), "{warnings:?}");
         }
     }
 }

@@ -26,29 +26,29 @@
 //! | file | holds |
 //! |---|---|
 //! | `start.rs` | [`daemon_main`], [`Daemon`], [`Failure`] and the exit codes |
-//! | `paths.rs` | [`Root`]: where everything lies below the prefix |
+//! | `paths.rs` | [`Root`]: the paths of a node |
 //! | `node.rs` | [`NodeConfig`]: `etc/quorate/node.toml` |
 //! | `server.rs`, `listen.rs`, `health.rs`, `reflection.rs` | [`Server`]: gRPC, reflection, health and `/metrics` on one Unix socket |
-//! | `client.rs` | [`client::daemon_channel`]: the way to another daemon of this node |
-//! | `transport.rs` | HTTP/2 settings of both, for connections that many clients share |
-//! | `local_stream.rs` | [`local_stream::LocalStream`]: the connection below both |
-//! | `clock.rs` | [`clock::since_boot`]: what all processes of a machine agree on |
-//! | `multicast.rs` | [`multicast`]: groups on one interface |
-//! | `caller.rs` | [`caller::of`]: who calls, in words for the history of the tree |
-//! | `sign_of_life.rs` | [`sign_of_life::SignOfLife`]: whether a daemon still answers |
-//! | `service_manager.rs` | [`ServiceManager`]: readiness, status and signs of life for systemd |
-//! | `interfaces.rs` | the addresses that this machine has |
-//! | `host_power.rs` | [`host_power::planned`]: whether the whole machine is about to go down |
-//! | `backoff.rs` | [`backoff::Backoff`]: pauses between attempts |
-//! | `mended.rs` | waiting for a corosync.conf that can be used |
-//! | `ownership.rs` | whose data lies below the root |
+//! | `client.rs` | [`client::daemon_channel`]: a channel to another daemon of this node |
+//! | `transport.rs`, `local_stream.rs` | HTTP/2 settings and the Unix stream of servers and clients |
+//! | `atomic_file.rs` | [`AtomicWrite`]: atomic replacement of local files |
+//! | `clock.rs` | [`clock::since_boot`]: a clock shared by all processes of a host |
+//! | `multicast.rs` | [`multicast`]: multicast groups on one interface |
+//! | `caller.rs` | [`caller::of`]: the caller's identity, for the config store's history |
+//! | `liveness.rs` | [`liveness::LivenessProbe`]: detects a hung daemon |
+//! | `service_manager.rs` | [`ServiceManager`]: readiness, status and watchdog notifications to systemd |
+//! | `interfaces.rs` | the host's IP addresses |
+//! | `host_power.rs` | [`host_power::planned`]: whether the host is shutting down or rebooting |
+//! | `backoff.rs` | [`backoff::Backoff`]: exponential backoff between retries |
+//! | `conf_wait.rs` | waits for an invalid corosync.conf to be fixed |
+//! | `ownership.rs` | checks that the data below the root belongs to this node |
 //! | `rpc/` | the layers that give each call a span, a trace context and a duration |
 //! | `trace_context.rs` | `traceparent` of the current span, for messages that leave the process |
-//! | `timeout.rs` | how long callers wait |
+//! | `timeout.rs` | the deadline of a call |
 //! | `telemetry.rs`, `export.rs` | logs, spans and their export |
 //! | `metrics.rs` | [`Metrics`]: one registry per daemon |
-//! | `status.rs` | rich gRPC errors: built and read |
-//! | `tasks.rs`, `shutdown.rs` | [`Tasks`] and the signals that end a daemon |
+//! | `status.rs` | builds and reads gRPC errors with details |
+//! | `tasks.rs`, `shutdown.rs` | [`Tasks`] and the signals that stop a daemon |
 //!
 //! Sources: OpenTelemetry semantic conventions for RPC 1.44; W3C Trace Context 1; gRPC health checking
 //! protocol; OpenMetrics 1.0.
@@ -58,13 +58,14 @@ pub mod backoff;
 pub mod caller;
 pub mod client;
 pub mod clock;
+mod conf_wait;
 mod export;
 pub mod health;
 pub mod host_power;
 pub mod interfaces;
 pub mod listen;
+pub mod liveness;
 pub mod local_stream;
-mod mended;
 pub mod metrics;
 pub mod multicast;
 pub mod node;
@@ -75,7 +76,6 @@ pub mod rpc;
 pub mod server;
 pub mod service_manager;
 pub mod shutdown;
-pub mod sign_of_life;
 mod start;
 pub mod status;
 pub mod tasks;

@@ -23,7 +23,7 @@ const DIR_MODE: u32 = 0o750;
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     /// The operating system cannot name such a socket.
-    #[error("the socket path {} has {} bytes, at most {PATH_MAX} are possible", path.display(), path.as_os_str().len())]
+    #[error("the socket path {} is too long: {} bytes, the limit is {PATH_MAX}", path.display(), path.as_os_str().len())]
     PathTooLong {
         /// The path.
         path: PathBuf,
@@ -91,7 +91,7 @@ fn remove_stale(path: &Path) -> Result<(), ListenError> {
         Ok(_) => Err(ListenError::InUse { path: path.to_owned() }),
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(err) if err.kind() == io::ErrorKind::ConnectionRefused && is_socket(path) => {
-            tracing::info!(path = %path.display(), "replacing a socket at which nobody answers");
+            tracing::info!(path = %path.display(), "replacing a stale socket");
             fs::remove_file(path).map_err(|source| ListenError::Replace { path: path.to_owned(), source })
         }
         Err(source) => Err(ListenError::Replace { path: path.to_owned(), source }),
@@ -162,6 +162,6 @@ mod tests {
 
         let err = listen(&path).unwrap_err();
 
-        assert!(err.to_string().contains("has 115 bytes, at most 107"), "{err}");
+        assert!(err.to_string().contains("115 bytes, the limit is 107"), "{err}");
     }
 }

@@ -78,7 +78,7 @@ pub enum NodeConfigError {
         mistakes: Vec<Mistake>,
     },
     /// `name` is not set and the host has no name that could be used instead.
-    #[error("the host name '{host_name}' is no node name; set 'name' in {}", path.display())]
+    #[error("the host name '{host_name}' is not a valid node name; set 'name' in {}", path.display())]
     HostName {
         /// The file that could set it.
         path: PathBuf,
@@ -200,40 +200,40 @@ impl NodeConfig {
         let mut raw = RawConfig { table, mistakes: Vec::new() };
         let name = raw.take("name", |value| match value {
             toml::Value::String(name) => name.parse::<NodeName>().map_err(|err| err.to_string()),
-            _ => Err("a string is expected".to_owned()),
+            _ => Err("expected a string".to_owned()),
         });
         let address = raw.take("address", |value| match value {
-            toml::Value::String(address) => address.parse().map_err(|_| "no IP address".to_owned()),
-            _ => Err("an IP address in quotes is expected".to_owned()),
+            toml::Value::String(address) => address.parse().map_err(|_| "invalid IP address".to_owned()),
+            _ => Err("expected an IP address in quotes".to_owned()),
         });
         let further_addresses = raw.take("further_addresses", |value| {
-            let list = value.as_array().ok_or("a list of IP addresses in quotes is expected")?;
+            let list = value.as_array().ok_or("expected a list of IP addresses in quotes")?;
             let address = |value: &toml::Value| value.as_str().and_then(|address| address.parse().ok());
             let all: Option<Vec<IpAddr>> = list.iter().map(address).collect();
-            all.ok_or_else(|| "one of them is no IP address in quotes".to_owned())
+            all.ok_or_else(|| "expected each element to be an IP address in quotes".to_owned())
         });
         let gateway_port = raw.take("gateway_port", |value| match value {
             toml::Value::Integer(port) => u16::try_from(*port)
                 .ok()
                 .filter(|port| *port != 0)
-                .ok_or_else(|| "a port is a number from 1 to 65535".to_owned()),
-            _ => Err("a number is expected".to_owned()),
+                .ok_or_else(|| "expected a port from 1 to 65535".to_owned()),
+            _ => Err("expected a number".to_owned()),
         });
         let metrics_listen = raw.take("metrics_listen", |value| match value {
-            toml::Value::String(listen) => listen.parse().map_err(|_| "no ADDRESS:PORT".to_owned()),
-            _ => Err("ADDRESS:PORT in quotes is expected".to_owned()),
+            toml::Value::String(listen) => listen.parse().map_err(|_| "expected ADDRESS:PORT".to_owned()),
+            _ => Err("expected ADDRESS:PORT in quotes".to_owned()),
         });
         let real_time = raw.take("real_time", |value| match value {
             toml::Value::Boolean(real_time) => Ok(*real_time),
-            _ => Err("true or false is expected".to_owned()),
+            _ => Err("expected true or false".to_owned()),
         });
         let mount = raw.take("mount", |value| match value {
             toml::Value::Boolean(mount) => Ok(*mount),
-            _ => Err("true or false is expected".to_owned()),
+            _ => Err("expected true or false".to_owned()),
         });
         let watchdog = raw.take("watchdog", |value| match value {
             toml::Value::String(device) if device.starts_with('/') => Ok(PathBuf::from(device)),
-            _ => Err("the path of a device in quotes is expected".to_owned()),
+            _ => Err("expected an absolute device path in quotes".to_owned()),
         });
         raw.finish(path)?;
         let name = match name {
@@ -274,7 +274,7 @@ impl RawConfig {
 
     fn finish(mut self, path: &Path) -> Result<(), NodeConfigError> {
         for (key, value) in std::mem::take(&mut self.table) {
-            let known = "unknown key; known are name, address, further_addresses, gateway_port, metrics_listen, \
+            let known = "unknown key; valid keys are name, address, further_addresses, gateway_port, metrics_listen, \
                          real_time, mount, watchdog";
             self.refuse(&key, &value, known.to_owned());
         }
@@ -341,10 +341,10 @@ mod tests {
         let text = err.to_string();
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(lines.len(), 5, "{text}");
-        assert_eq!(lines[0], "node.toml: address = \"x\": no IP address");
+        assert_eq!(lines[0], "node.toml: address = \"x\": invalid IP address");
         assert!(lines[1].starts_with("node.toml: colour = \"red\": unknown key"), "{text}");
-        assert!(lines[2].ends_with(": one of them is no IP address in quotes"), "{text}");
-        assert_eq!(lines[3], "node.toml: gateway_port = 70000: a port is a number from 1 to 65535");
+        assert!(lines[2].ends_with(": expected each element to be an IP address in quotes"), "{text}");
+        assert_eq!(lines[3], "node.toml: gateway_port = 70000: expected a port from 1 to 65535");
         assert!(lines[4].starts_with("node.toml: name = \"a b\": 'a b' may hold letters"), "{text}");
     }
 
@@ -359,7 +359,10 @@ mod tests {
     fn a_host_name_that_is_no_node_name_asks_for_the_key() {
         let err = NodeConfig::parse("", Path::new("node.toml"), || "my_host".to_owned()).unwrap_err();
 
-        assert_eq!(err.to_string(), "the host name 'my_host' is no node name; set 'name' in node.toml");
+        assert_eq!(
+            err.to_string(),
+            "the host name 'my_host' is not a valid node name; set 'name' in node.toml"
+        );
     }
 
     #[test]

@@ -38,7 +38,7 @@ const DRAIN: Duration = Duration::from_secs(5);
 
 /// Why serving ended with an error.
 #[derive(Debug, thiserror::Error)]
-#[error("serving gRPC failed")]
+#[error("the gRPC server failed")]
 pub struct ServeError(#[from] tonic::transport::Error);
 
 /// What a daemon serves; collects services, then [`Server::bind`]s.
@@ -168,7 +168,7 @@ impl BoundServer {
         };
         tokio::select! {
             ended = served => ended?,
-            () = drained => tracing::warn!(after = ?DRAIN, "calls did not end in time and are dropped"),
+            () = drained => tracing::warn!(after = ?DRAIN, "shutdown timeout expired; aborting the remaining calls"),
         }
         drop(socket);
         Ok(())

@@ -1,7 +1,10 @@
-//! What a daemon tells the service manager that started it: ready, stopping, a line of status, signs of life.
+//! Notifications to systemd: readiness, status, watchdog and shutdown.
 //!
-//! Without `NOTIFY_SOCKET` nobody wants to know, and nothing is sent. What cannot be sent is logged and changes nothing: a
-//! daemon never ends because nobody listens to it.
+//! Without `NOTIFY_SOCKET` nothing is sent. A failed send is only logged.
+//!
+//! The sd-notify crate formats the messages and reads the watchdog settings. The socket is ours, because `sd_notify::notify`
+//! blocks while the manager's queue is full, which would stall a single-threaded daemon, and does not support abstract
+//! addresses.
 //!
 //! Source: sd_notify(3), sd_watchdog_enabled(3) of systemd 252.
 
@@ -11,29 +14,29 @@ use std::{
         linux::net::SocketAddrExt as _,
         unix::net::{SocketAddr, UnixDatagram},
     },
-    process,
     sync::Arc,
     time::Duration,
 };
 
+use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
-use crate::sign_of_life::{Sign, SignOfLife};
+use crate::liveness::{Liveness, LivenessProbe};
 
-/// Signs of life within the time that the manager gives: one may be lost, and one may be late.
-const SIGNS: u32 = 3;
+/// Probes per watchdog timeout: one may be lost and one may be late.
+const PROBES_PER_TIMEOUT: u32 = 3;
 
-/// Who wants to know how a daemon is, if anybody does.
+/// The service manager that started this process, if any.
 #[derive(Debug, Clone, Default)]
 pub struct ServiceManager {
     socket: Option<Arc<UnixDatagram>>,
-    /// Without a sign of life for so long the manager takes the daemon for one that hangs.
-    patience: Option<Duration>,
+    /// `WatchdogSec=` of the unit.
+    watchdog_timeout: Option<Duration>,
 }
 
-/// The manager's socket cannot be used.
+/// The notification socket is unusable.
 #[derive(Debug, thiserror::Error)]
-#[error("the service manager cannot be told anything: NOTIFY_SOCKET = '{socket}'")]
+#[error("cannot connect to the service manager at NOTIFY_SOCKET='{socket}'")]
 pub struct ConnectError {
     socket: String,
     #[source]
@@ -41,70 +44,73 @@ pub struct ConnectError {
 }
 
 impl ServiceManager {
-    /// What the environment says: `NOTIFY_SOCKET`, a path or `@` and an abstract name; `WATCHDOG_USEC`, a time in
-    /// microseconds, for the process `WATCHDOG_PID`.
+    /// Reads `NOTIFY_SOCKET`, `WATCHDOG_USEC` and `WATCHDOG_PID`.
     ///
     /// # Errors
     /// [`ConnectError`].
-    pub fn of(variable: impl Fn(&str) -> Option<String>) -> Result<Self, ConnectError> {
-        let Some(name) = variable("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
-            return Ok(Self::default());
-        };
-        let socket = connect(&name).map_err(|source| ConnectError { socket: name, source })?;
-        let own = variable("WATCHDOG_PID").is_none_or(|pid| pid == process::id().to_string());
-        let patience = variable("WATCHDOG_USEC").and_then(|text| text.parse().ok()).filter(|_| own);
-        let patience = patience.filter(|micros| *micros > 0).map(Duration::from_micros);
-        Ok(Self { socket: Some(Arc::new(socket)), patience })
+    pub fn from_env() -> Result<Self, ConnectError> {
+        Self::new(&std::env::var("NOTIFY_SOCKET").unwrap_or_default(), sd_notify::watchdog_enabled())
     }
 
-    /// Whether anybody wants to know.
+    /// `address` is a path, `@` and an abstract name, or empty if there is no manager.
+    fn new(address: &str, watchdog_timeout: Option<Duration>) -> Result<Self, ConnectError> {
+        if address.is_empty() {
+            return Ok(Self::default());
+        }
+        let socket =
+            connect(address).map_err(|source| ConnectError { socket: address.to_owned(), source })?;
+        let watchdog_timeout = watchdog_timeout.filter(|timeout| !timeout.is_zero());
+        Ok(Self { socket: Some(Arc::new(socket)), watchdog_timeout })
+    }
+
+    /// Whether a service manager receives the notifications.
     #[must_use]
-    pub fn is_there(&self) -> bool {
+    pub fn is_present(&self) -> bool {
         self.socket.is_some()
     }
 
-    /// A sign of life of a daemon that does not serve.
-    pub(crate) fn alive(&self) {
-        self.tell("WATCHDOG=1");
+    pub(crate) fn feed_watchdog(&self) {
+        self.notify(&NotifyState::Watchdog);
     }
 
-    /// The daemon answers calls.
+    /// Reports that the daemon accepts calls.
     pub fn ready(&self) {
-        self.tell("READY=1");
+        self.notify(&NotifyState::Ready);
     }
 
-    /// One line for `systemctl status`.
+    /// Sets the line that `systemctl status` shows.
     pub fn status(&self, line: &str) {
-        self.tell(&format!("STATUS={}", line.replace('\n', " ")));
+        self.notify(&NotifyState::Status(&line.replace('\n', " ")));
     }
 
-    /// Whoever stops needs that much more time, from now on.
+    /// Extends the stop timeout to `time` from now.
     pub fn needs_time(&self, time: Duration) {
-        self.tell(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()));
+        // `NotifyState::ExtendTimeoutUsec` holds at most 71 minutes; shutting down the guests may take longer.
+        self.notify(&NotifyState::Custom(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros())));
     }
 
-    /// Until `shutdown`, passes on signs of life if the manager wants any: each time the daemon answers a question for its
-    /// health. Then says that the daemon stops.
-    pub(crate) async fn keep_informed(&self, mut daemon: SignOfLife, shutdown: CancellationToken) {
-        let signs = async {
-            let Some(every) = self.patience.map(|patience| patience / SIGNS) else {
+    /// Feeds the watchdog, if the unit has one, after each successful probe. At shutdown, reports that the daemon is stopping.
+    pub(crate) async fn run_watchdog(&self, mut daemon: LivenessProbe, shutdown: CancellationToken) {
+        let feed = async {
+            let Some(interval) = self.watchdog_timeout.map(|timeout| timeout / PROBES_PER_TIMEOUT) else {
                 return std::future::pending().await;
             };
             loop {
-                tokio::time::sleep(every).await;
-                if daemon.ask(every).await == Sign::Answer {
-                    self.tell("WATCHDOG=1");
+                tokio::time::sleep(interval).await;
+                if daemon.probe(interval).await == Liveness::Responsive {
+                    self.feed_watchdog();
                 }
             }
         };
-        let () = shutdown.run_until_cancelled(signs).await.unwrap_or_default();
-        self.tell("STOPPING=1");
+        let () = shutdown.run_until_cancelled(feed).await.unwrap_or_default();
+        self.notify(&NotifyState::Stopping);
     }
 
-    fn tell(&self, what: &str) {
+    fn notify(&self, state: &NotifyState<'_>) {
         let Some(socket) = &self.socket else { return };
+        let what = state.to_string();
         if let Err(error) = socket.send(what.as_bytes()) {
-            tracing::debug!(what, %error, "the service manager was not told");
+            tracing::debug!(what, %error, "cannot notify the service manager");
         }
     }
 }
@@ -128,18 +134,12 @@ mod tests {
     use super::*;
     use crate::{node::NodeConfig, paths::Root, server::Server, start::Daemon};
 
-    /// A manager's end of the socket, and what a daemon is told about it.
-    fn manager() -> (TempDir, tokio::net::UnixDatagram, Vec<(&'static str, String)>) {
+    /// The manager's end of the socket, and its address.
+    fn manager() -> (TempDir, tokio::net::UnixDatagram, String) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let socket = tokio::net::UnixDatagram::bind(&path).unwrap();
-        (dir, socket, vec![("NOTIFY_SOCKET", path.display().to_string())])
-    }
-
-    fn of(variables: &[(&'static str, String)]) -> Result<ServiceManager, ConnectError> {
-        ServiceManager::of(|name| {
-            variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.clone())
-        })
+        (dir, socket, path.display().to_string())
     }
 
     async fn next(socket: &tokio::net::UnixDatagram) -> String {
@@ -150,8 +150,8 @@ mod tests {
 
     #[tokio::test]
     async fn each_message_is_one_datagram_and_a_status_is_one_line() {
-        let (_dir, socket, variables) = manager();
-        let manager = of(&variables).unwrap();
+        let (_dir, socket, address) = manager();
+        let manager = ServiceManager::new(&address, None).unwrap();
         manager.ready();
         manager.status("two\nlines");
         manager.needs_time(Duration::from_secs(3));
@@ -161,43 +161,37 @@ mod tests {
 
     #[tokio::test]
     async fn an_abstract_name_is_a_socket_too() {
-        let name = format!("quorate-test-{}", process::id());
+        let name = format!("quorate-test-{}", std::process::id());
         let address = SocketAddr::from_abstract_name(&name).unwrap();
         let socket = UnixDatagram::bind_addr(&address).unwrap();
         socket.set_nonblocking(true).unwrap();
         let socket = tokio::net::UnixDatagram::from_std(socket).unwrap();
-        of(&[("NOTIFY_SOCKET", format!("@{name}"))]).unwrap().ready();
+        ServiceManager::new(&format!("@{name}"), None).unwrap().ready();
         assert_eq!(next(&socket).await, "READY=1");
     }
 
     #[test]
     fn without_a_manager_nothing_is_sent_and_one_that_is_gone_is_named() {
-        of(&[]).unwrap().ready();
-        let error = of(&[("NOTIFY_SOCKET", "/nowhere/notify".to_owned())]).unwrap_err();
+        ServiceManager::new("", None).unwrap().ready();
+        let error = ServiceManager::new("/nowhere/notify", None).unwrap_err();
         assert!(error.to_string().contains("/nowhere/notify"), "{error}");
     }
 
-    #[test]
-    fn only_the_process_that_is_meant_is_watched() {
-        let (_dir, _socket, variables) = {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            let _entered = runtime.enter();
-            manager()
-        };
-        let with = |pid: u32| {
-            let mut all = variables.clone();
-            all.extend([("WATCHDOG_USEC", "30000000".to_owned()), ("WATCHDOG_PID", pid.to_string())]);
-            of(&all).unwrap().patience
-        };
-        assert_eq!(with(process::id()), Some(Duration::from_secs(30)));
-        assert_eq!(with(process::id() + 1), None);
+    #[tokio::test]
+    async fn a_manager_that_does_not_read_does_not_block_the_daemon() {
+        let (_dir, socket, address) = manager();
+        let manager = ServiceManager::new(&address, None).unwrap();
+        manager.needs_time(Duration::from_secs(7200));
+        for _ in 0..2000 {
+            manager.feed_watchdog();
+        }
+        assert_eq!(next(&socket).await, "EXTEND_TIMEOUT_USEC=7200000000");
     }
 
     #[tokio::test]
-    async fn signs_of_life_are_passed_on_while_the_daemon_answers_and_not_while_nobody_does() {
-        let (dir, socket, mut variables) = manager();
-        variables.push(("WATCHDOG_USEC", "150000".to_owned()));
-        let manager = of(&variables).unwrap();
+    async fn the_watchdog_is_fed_only_once_the_daemon_responds() {
+        let (dir, socket, address) = manager();
+        let manager = ServiceManager::new(&address, Some(Duration::from_millis(150))).unwrap();
         let root = Root::new(dir.path());
         std::fs::create_dir_all(root.run_dir()).unwrap();
         let mut daemon = Daemon::new("quorumd", root.clone(), NodeConfig::named("hp1".parse().unwrap()));
@@ -206,8 +200,8 @@ mod tests {
 
         let watched = manager.clone();
         let shutdown = daemon.shutdown.clone();
-        let sign = SignOfLife::of(&root, "quorumd");
-        let signs = tokio::spawn(async move { watched.keep_informed(sign, shutdown).await });
+        let sign = LivenessProbe::new(&root, "quorumd");
+        let signs = tokio::spawn(async move { watched.run_watchdog(sign, shutdown).await });
         // The socket is bound and nobody answers yet: the first message is that somebody does.
         let served = tokio::spawn(server.serve(daemon.shutdown.clone()));
         let told = next(&socket).await;

@@ -35,7 +35,7 @@ pub fn cancel_on_signal(token: CancellationToken) -> io::Result<()> {
                 break name;
             }
         };
-        tracing::warn!(signal = name, "second signal: ending at once");
+        tracing::warn!(signal = name, "second signal received; exiting immediately");
         process::exit(EXIT_SECOND_SIGNAL);
     });
     Ok(())
@@ -63,7 +63,7 @@ pub fn cancel_without_supervisor(token: CancellationToken) -> io::Result<()> {
         if token.is_cancelled() {
             return;
         }
-        tracing::warn!("the supervisor is gone: stopping");
+        tracing::warn!("the supervisor has exited; shutting down");
         token.cancel();
         thread::park_timeout(ORPHAN_GRACE);
         process::exit(i32::from(crate::EXIT_FAILED_START));

@@ -6,14 +6,14 @@ use clap::{Arg, Args, Command, value_parser};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    mended,
+    conf_wait,
+    liveness::LivenessProbe,
     metrics::Metrics,
     node::NodeConfig,
     ownership::{self, OwnershipError},
     paths::Root,
     service_manager::ServiceManager,
     shutdown,
-    sign_of_life::SignOfLife,
     tasks::BoxError,
     telemetry,
     telemetry::Telemetry,
@@ -156,7 +156,7 @@ fn flags_of<A: Args>(
         .env("QUORATE_ROOT")
         .default_value("/")
         .value_parser(value_parser!(PathBuf))
-        .help("Prefix of all paths of this node");
+        .help("Root directory that is prepended to all paths of this node");
     let command = A::augment_args(Command::new(name)).version(env!("CARGO_PKG_VERSION")).arg(root);
     let mut matches = command.try_get_matches_from(args)?;
     let root: PathBuf = matches.remove_one("root").expect("the flag has a default");
@@ -187,29 +187,29 @@ where
         );
         shutdown::cancel_on_signal(daemon.shutdown.clone())?;
         shutdown::cancel_without_supervisor(daemon.shutdown.clone())?;
-        daemon.manager = watched_by_the_manager(&daemon);
+        daemon.manager = connect_service_manager(&daemon);
         let ended = match run(daemon.clone()).await {
-            Err(Failure::CorosyncConf(error)) if daemon.manager.is_there() => {
-                mended::wait(&daemon, &error).await;
+            Err(Failure::CorosyncConf(error)) if daemon.manager.is_present() => {
+                conf_wait::wait(&daemon, &error).await;
                 if daemon.shutdown.is_cancelled() { Ok(()) } else { Err(Failure::Run(error)) }
             }
             ended => ended,
         };
-        tracing::info!(failed = ended.is_err(), "{name} ended");
+        tracing::info!(failed = ended.is_err(), "{name} stopped");
         telemetry.stop().await;
         ended
     })
 }
 
-/// The service manager, which from now on gets signs of life if it wants them.
-fn watched_by_the_manager(daemon: &Daemon) -> ServiceManager {
-    let manager = ServiceManager::of(|name| std::env::var(name).ok()).unwrap_or_else(|error| {
-        tracing::warn!(error = telemetry::chain(&error), "nobody is told when this daemon is ready");
+/// Connects to the service manager and starts feeding its watchdog.
+fn connect_service_manager(daemon: &Daemon) -> ServiceManager {
+    let manager = ServiceManager::from_env().unwrap_or_else(|error| {
+        tracing::warn!(error = telemetry::chain(&error), "readiness and watchdog notifications are disabled");
         ServiceManager::default()
     });
     let (watched, shutdown) = (manager.clone(), daemon.shutdown.clone());
-    let sign = SignOfLife::of(&daemon.root, daemon.name);
-    tokio::spawn(async move { watched.keep_informed(sign, shutdown).await });
+    let probe = LivenessProbe::new(&daemon.root, daemon.name);
+    tokio::spawn(async move { watched.run_watchdog(probe, shutdown).await });
     manager
 }
 

@@ -39,7 +39,7 @@ pub enum TaskError {
         source: BoxError,
     },
     /// A task ended although nobody asked it to.
-    #[error("task '{task}' ended before the daemon was to stop")]
+    #[error("task '{task}' exited unexpectedly")]
     EndedEarly {
         /// Its name.
         task: &'static str,
@@ -115,7 +115,7 @@ impl Tasks {
             }
         }
         if !self.set.is_empty() {
-            tracing::warn!(tasks = self.set.len(), grace = ?self.grace, "tasks did not end in time and are dropped");
+            tracing::warn!(tasks = self.set.len(), grace = ?self.grace, "shutdown timeout expired; aborting the remaining tasks");
         }
         first.map_or(Ok(()), Err)
     }
@@ -131,7 +131,7 @@ fn error_of(ended: Result<Ended, tokio::task::JoinError>, early: bool) -> Option
         Err(_) => None,
     };
     if let Some(error) = &error {
-        tracing::error!(error = crate::telemetry::chain(error), "task ended");
+        tracing::error!(error = crate::telemetry::chain(error), "task failed");
     }
     error
 }

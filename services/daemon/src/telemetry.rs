@@ -54,7 +54,7 @@ const EXPORTED: [&str; 10] = [
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// `QUORATE_LOG` is no filter.
-    #[error("QUORATE_LOG = '{value}' is no log filter")]
+    #[error("invalid log filter in QUORATE_LOG: '{value}'")]
     Filter {
         /// Its value.
         value: String,
@@ -62,7 +62,7 @@ pub enum TelemetryError {
         source: tracing_subscriber::filter::ParseError,
     },
     /// `QUORATE_LOG_FORMAT` is neither `text` nor `json`.
-    #[error("QUORATE_LOG_FORMAT = '{value}' is unknown; use text or json")]
+    #[error("invalid QUORATE_LOG_FORMAT '{value}': expected text or json")]
     Format {
         /// Its value.
         value: String,
@@ -119,7 +119,10 @@ impl Telemetry {
         // The exporter needs this runtime's threads while `shutdown` blocks its own.
         let stopped = tokio::task::spawn_blocking(move || self.provider.shutdown_with_timeout(FLUSH)).await;
         if let Ok(Err(err)) = stopped {
-            tracing::warn!(error = chain(&err), "the last spans may be lost");
+            tracing::warn!(
+                error = chain(&err),
+                "cannot flush the trace exporter; the last spans may be lost"
+            );
         }
     }
 }

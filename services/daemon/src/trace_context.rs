@@ -7,12 +7,17 @@
 //!
 //! Source: W3C Trace Context 1, section 3.2: `00-<32 hex>-<16 hex>-<2 hex>`, 55 bytes.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::{
+    collections::HashMap,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use opentelemetry::{
     Context,
+    propagation::TextMapPropagator as _,
     trace::{SpanContext, SpanId, TraceContextExt as _, TraceFlags, TraceId, TraceState},
 };
+use opentelemetry_sdk::propagation::TraceContextPropagator;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
@@ -61,32 +66,29 @@ pub fn of(span: &Span) -> Option<String> {
 }
 
 fn format(context: &SpanContext) -> String {
-    let flags = context.trace_flags() & TraceFlags::SAMPLED;
-    format!("00-{}-{}-{:02x}", context.trace_id(), context.span_id(), flags)
+    let mut carrier = HashMap::<String, String>::new();
+    let context = Context::new().with_remote_span_context(context.clone());
+    TraceContextPropagator::new().inject_context(&context, &mut carrier);
+    carrier.remove(TRACEPARENT).unwrap_or_default()
 }
 
-/// Reads a traceparent. Later versions are read as far as version 00 goes, as the specification wants.
+/// The traceparent of a trace context in binary form; empty if an ID is zero.
+#[must_use]
+pub fn format_ids(trace_id: [u8; 16], span_id: [u8; 8], flags: u8) -> String {
+    let (trace_id, span_id) = (TraceId::from_bytes(trace_id), SpanId::from_bytes(span_id));
+    format(&SpanContext::new(trace_id, span_id, TraceFlags::new(flags), true, TraceState::NONE))
+}
+
+/// Parses a traceparent. Of a later version, only the fields of version 00 are read.
 #[must_use]
 pub fn parse(traceparent: &str) -> Option<SpanContext> {
-    let bytes = traceparent.as_bytes();
-    if bytes.len() < TRACEPARENT_LEN || !bytes[..TRACEPARENT_LEN].is_ascii() {
+    // The propagator would pad truncated IDs with zeros.
+    if traceparent.len() < TRACEPARENT_LEN {
         return None;
     }
-    let (head, rest) = traceparent.split_at(TRACEPARENT_LEN);
-    let mut fields = head.split('-');
-    let (version, trace_id, span_id, flags) =
-        (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
-    let lengths_fit = [version.len(), trace_id.len(), span_id.len(), flags.len()] == [2, 32, 16, 2];
-    let is_hex = |field: &str| field.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    if !lengths_fit || ![version, trace_id, span_id, flags].into_iter().all(is_hex) || version == "ff" {
-        return None;
-    }
-    let rest_fits = if version == "00" { rest.is_empty() } else { rest.is_empty() || rest.starts_with('-') };
-    let flags = TraceFlags::new(u8::from_str_radix(flags, 16).ok()?) & TraceFlags::SAMPLED;
-    let trace_id = TraceId::from_hex(trace_id).ok()?;
-    let span_id = SpanId::from_hex(span_id).ok()?;
-    let context = SpanContext::new(trace_id, span_id, flags, true, TraceState::NONE);
-    (rest_fits && context.is_valid()).then_some(context)
+    let carrier = HashMap::from([(TRACEPARENT.to_owned(), traceparent.to_owned())]);
+    let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &carrier);
+    Some(context.span().span_context().clone()).filter(SpanContext::is_valid)
 }
 
 /// Makes a span that was not yet entered the child of a span in another process. Text that is no
@@ -94,7 +96,7 @@ pub fn parse(traceparent: &str) -> Option<SpanContext> {
 pub fn set_remote_parent(span: &Span, traceparent: &str) {
     let Some(parent) = parse(traceparent) else { return };
     if let Err(err) = span.set_parent(Context::new().with_remote_span_context(parent)) {
-        tracing::trace!(%err, "span keeps its parent");
+        tracing::trace!(%err, "cannot set the remote parent of the span");
     }
 }
 
@@ -121,6 +123,7 @@ mod tests {
 
         assert!(context.is_remote() && context.is_sampled());
         assert_eq!(format(&context), SAMPLE);
+        assert_eq!(format_ids(context.trace_id().to_bytes(), context.span_id().to_bytes(), 1), SAMPLE);
     }
 
     #[test]
@@ -161,6 +164,7 @@ mod tests {
     fn what_is_no_traceparent_is_refused() {
         for bad in [
             "",
+            "00-af-b7-01",
             "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331",
             "00-00000000000000000000000000000000-b7ad6b7169203331-01",
             "00-0af7651916cd43dd8448eb211c80319c-0000000000000000-01",

@@ -115,7 +115,7 @@ impl Drop for Call {
     fn drop(&mut self) {
         let late = self.timeout.is_some_and(|timeout| self.started.elapsed() + TIMER_SLACK >= timeout);
         let code = if late { Code::DeadlineExceeded } else { Code::Cancelled };
-        self.finish(code, "the call was dropped before it ended");
+        self.finish(code, "the call was dropped before it completed");
     }
 }
 

@@ -101,7 +101,7 @@ fn status_of(err: BoxError) -> Status {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(err.as_ref());
     while let Some(current) = cause {
         if current.is::<TimeoutExpired>() {
-            return Status::deadline_exceeded("the deadline passed before an answer came");
+            return Status::deadline_exceeded("deadline exceeded while waiting for a response");
         }
         cause = current.source();
     }

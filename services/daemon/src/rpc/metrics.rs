@@ -33,7 +33,7 @@ impl RpcMetrics {
             Family::new_with_constructor(|| Histogram::new(BOUNDS));
         registry.register_with_unit(
             "rpc_server_call_duration",
-            "Time from the headers of a call to its status, streams to their end; high values of unary calls mean a slow or overloaded daemon",
+            "Duration of gRPC calls from the request headers to the final status, including streams; high values for unary calls indicate a slow or overloaded daemon",
             Unit::Seconds,
             duration.clone(),
         );

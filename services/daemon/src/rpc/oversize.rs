@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use http::{HeaderMap, Request};
+use quorate_types::Reason;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
@@ -36,7 +37,7 @@ pub(super) fn check_metadata<B>(request: &Request<B>) -> Result<(), Status> {
     }
     let message = format!("the request has {size} bytes of metadata; the limit is {METADATA_MAX} bytes");
     let numbers = [("size", size), ("limit", METADATA_MAX)];
-    Err(status::error(Code::ResourceExhausted, "METADATA_TOO_LARGE", message, numbers))
+    Err(status::error(Code::ResourceExhausted, Reason::MetadataTooLarge, message, numbers))
 }
 
 /// Shortens the status in these headers or trailers if they exceed [`STATUS_MAX`]. Code and reason are preserved.
@@ -114,7 +115,8 @@ mod tests {
 
     #[test]
     fn a_status_within_the_limit_is_unchanged() {
-        let status = status::error(Code::NotFound, "UNKNOWN", "n".repeat(3000), [("name", "n".repeat(3000))]);
+        let status =
+            status::error(Code::NotFound, Reason::NotFound, "n".repeat(3000), [("name", "n".repeat(3000))]);
         let (_, received) = sent(&status);
         assert_eq!((received.message(), received.details()), (status.message(), status.details()));
     }
@@ -125,7 +127,8 @@ mod tests {
         let message = format!("name '{name}' has more than 255 bytes; rename '{name}'");
         let metadata = [("name", name.as_str()), ("limit", "255")];
 
-        let (size, received) = sent(&status::error(Code::InvalidArgument, "PATH_INVALID", message, metadata));
+        let (size, received) =
+            sent(&status::error(Code::InvalidArgument, Reason::PathInvalid, message, metadata));
 
         assert!(size <= SHORTENED_MAX, "{size}");
         assert_eq!(received.code(), Code::InvalidArgument);
@@ -154,9 +157,9 @@ mod tests {
         fn any_status_fits_and_keeps_its_reason(piece in "\\PC{1,12}", times in 1..5000_usize, keys in 0..40) {
             let text = piece.repeat(times);
             let metadata = (0..keys).map(|key| (key.to_string(), piece.repeat(times / 10)));
-            let (size, received) = sent(&status::error(Code::Aborted, "REASON", text, metadata));
+            let (size, received) = sent(&status::error(Code::Aborted, Reason::VersionMismatch, text, metadata));
             prop_assert!(size <= STATUS_MAX);
-            prop_assert_eq!(status::reason(&received).unwrap().reason, "REASON");
+            prop_assert_eq!(status::reason(&received).unwrap().reason, "VERSION_MISMATCH");
         }
     }
 }
