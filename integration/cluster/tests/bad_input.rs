@@ -172,7 +172,7 @@ async fn files_that_cannot_be_are_refused_with_the_reason_and_leave_nothing_behi
     assert_eq!(cli::done(node, &["cfg", "ls", "-r"]).await, before);
     for (votes, reason) in [("2", "TOO_MANY_EXPECTED_VOTES"), ("100", "TOO_MANY_EXPECTED_VOTES")] {
         let said = cli::pvecm(node, &["expected", votes]).await;
-        is_refusal(&said, 1, reason, &["give fewer"], &["expected", votes]);
+        is_refusal(&said, 1, reason, &["specify fewer"], &["expected", votes]);
     }
     let said = cli::pvecm(node, &["expected", "0"]).await;
     is_refusal(&said, 255, "INVALID_PARAMETERS", &["no whole number from 1"], &["expected", "0"]);
@@ -189,11 +189,11 @@ async fn a_corosync_conf_that_cannot_work_never_gets_into_the_tree() {
     let put = ["cfg", "put", "corosync.conf"];
     let cases = [
         (newer.replace("nodeid: 1", "nodeid: one"), "nodelist.node.nodeid: 'one'"),
-        (newer.replace("token: 1000", "token"), "'token' opens no section"),
-        (newer.replace("cluster_name: lab", "cluster_name: other"), "never be changed"),
+        (newer.replace("token: 1000", "token"), "invalid line 'token'"),
+        (newer.replace("cluster_name: lab", "cluster_name: other"), "cluster name cannot be changed"),
         (newer.replace("name: hp1", "name: hp9"), "does not list this node, 'hp1'"),
         (good.replace("token: 1000", "token: 1001"), "set it to 2"),
-        (newer.replace("token: 1000", "token: 5"), "settings of the totem section that cannot work"),
+        (newer.replace("token: 1000", "token: 5"), "invalid settings in the totem section"),
         (
             newer.replace("ring0_addr: 127", "ring0_addr: nohost.invalid\n    ring1_addr: 127"),
             "does not resolve",
@@ -230,7 +230,7 @@ async fn a_node_with_a_broken_corosync_conf_or_the_data_of_another_node_says_so_
 
     let start = try_to_start(node);
     for command in [&["cfg", "ls"][..], &["status"], &["nodes"], &["create", "new"]] {
-        until_refused(node, command, &["corosync.conf has mistakes", "nodelist.node.nodeid: 'two'"]).await;
+        until_refused(node, command, &["corosync.conf is invalid", "nodelist.node.nodeid: 'two'"]).await;
     }
     fs::write(&path, &good).expect("writable");
     start.await.expect("no panic").expect("the node starts");
@@ -248,7 +248,7 @@ async fn a_node_with_a_broken_corosync_conf_or_the_data_of_another_node_says_so_
         "[QUORUM] Quorum provider: corosync_votequorum failed to initialize.",
         "[SERV ] Service engine 'corosync_quorum' failed to load for reason 'configuration error: nodelist or \
          quorum.expected_votes must be configured!'",
-        "the cause: ",
+        "cause: ",
     ] {
         assert!(log.contains(words), "{words} in {log}");
     }
@@ -305,7 +305,7 @@ async fn a_node_that_cannot_store_its_ring_id_leaves_the_ring_and_comes_back_whe
     fs::create_dir(&in_the_way).expect("writable");
     kill(second).await;
 
-    let words = ["NO_RING", "cannot keep the ring id in", "ringid_3", "tried again"];
+    let words = ["NO_RING", "cannot store the ring ID in", "ringid_3", "retrying every"];
     let said = until_refused(third, &["status"], &words).await;
     assert_eq!(said.code, Some(1));
     cli::done(third, &["cfg", "get", "corosync.conf"]).await;

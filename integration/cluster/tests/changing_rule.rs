@@ -47,7 +47,7 @@ async fn a_half_that_was_never_in_sync_under_its_lowest_node_names_whom_it_needs
     wait::quorate_with(&[second, third], &[2, 3]).await;
     let refusal = wait::until("a refusal that names hp1 and hp4", async || {
         let said = cli::pipe(second, "too early\n", &["cfg", "put", "file"]).await;
-        if said.err.contains("nowhere else but on hp1, hp4") { Ok(said.err) } else { Err(said.err) }
+        if said.err.contains("may exist only on hp1, hp4") { Ok(said.err) } else { Err(said.err) }
     })
     .await;
     assert!(refusal.contains("'pvecm expected 2'"), "{refusal}");
@@ -82,7 +82,7 @@ async fn a_majority_that_comes_back_waits_for_the_last_men_standing() {
     wait::until("a refusal that names hp1 and hp2", async || {
         let said = cli::pipe(all[2], "too early\n", &["cfg", "put", "file"]).await;
         assert!(!said.err.is_empty(), "the write was acknowledged");
-        if said.err.contains("nowhere else but on hp1, hp2") { Ok(()) } else { Err(said.err) }
+        if said.err.contains("may exist only on hp1, hp2") { Ok(()) } else { Err(said.err) }
     })
     .await;
     for node in &all[..2] {

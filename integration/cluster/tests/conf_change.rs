@@ -37,7 +37,7 @@ async fn all_use(lab: &Lab, version: u64) {
 fn ever_used(node: &Node, version: u64) -> bool {
     let log = fs::read_to_string(node.log("configd")).expect("configd has a log");
     let is_it = |line: &str| {
-        line.contains("corosync.conf of this node replaced")
+        line.contains("replaced the local corosync.conf")
             && line.contains(&format!("config_version={version}"))
     };
     log.lines().any(is_it)
@@ -62,7 +62,7 @@ async fn what_one_member_cannot_use_no_member_uses() {
     cli::put(lab.node(1), "corosync.conf", &bad).await;
 
     // The file before comes back with the next version; hp2 needs its key for that.
-    cluster_log_says(lab.node(3), &["config_version 100 is not used", "authkey"]).await;
+    cluster_log_says(lab.node(3), &["config_version 100 was rolled back", "authkey"]).await;
     for node in lab.all() {
         assert!(!ever_used(node, 100), "{}", node.name());
     }
@@ -82,7 +82,7 @@ async fn a_file_that_breaks_the_ring_goes_away_by_itself() {
 
     all_use(&lab, 101).await;
     lab.settled(&lab.all()).await;
-    cluster_log_says(lab.node(1), &["config_version 100 is not used", "comes back as 101"]).await;
+    cluster_log_says(lab.node(1), &["config_version 100 was rolled back", "restored as version 101"]).await;
     let back = cli::done(lab.node(2), &["cfg", "get", "corosync.conf"]).await;
     assert!(!back.contains("mcastport"), "{back}");
 }
@@ -98,8 +98,11 @@ async fn a_port_that_another_program_has_is_found_before_the_ring_needs_it() {
 
     cli::put(lab.node(1), "corosync.conf", &bad).await;
 
-    cluster_log_says(lab.node(1), &["config_version 100 is not used", "another program may use the port"])
-        .await;
+    cluster_log_says(
+        lab.node(1),
+        &["config_version 100 was rolled back", "another program may be using the port"],
+    )
+    .await;
     assert!(lab.all().iter().all(|node| !ever_used(node, 100)));
 }
 

@@ -168,7 +168,7 @@ async fn a_store_that_is_damaged_is_filled_again_by_the_other_nodes() {
         cli::done(victim, &["cfg", "get", path]).await;
     }
     let log = cli::done(lab.node(1), &["log"]).await;
-    assert!(log.contains("the store was damaged, is kept as"), "{log}");
+    assert!(log.contains("the corrupt store was archived as"), "{log}");
     cli::put(victim, "after", "written by who was damaged\n").await;
 }
 
@@ -212,10 +212,10 @@ fn hang_up(node: &Node) {
 async fn rewritten(node: &Node) {
     let log = wait::until("a new store", async || {
         let log = cli::pvecm(node, &["log"]).await.out;
-        if log.contains("the store was written anew") { Ok(log) } else { Err(log) }
+        if log.contains("the store was rewritten") { Ok(log) } else { Err(log) }
     })
     .await;
-    assert!(log.lines().any(|line| line.contains("the store is damaged") && line.contains(".sst")), "{log}");
+    assert!(log.lines().any(|line| line.contains("the store is corrupt") && line.contains(".sst")), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

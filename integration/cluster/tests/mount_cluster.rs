@@ -389,7 +389,7 @@ async fn corosync_conf_is_judged_whichever_way_it_comes() {
     assert!(fs::remove_file(&conf).is_err());
     assert_eq!(fs::read_to_string(&conf).expect("readable"), present);
     let log = fs::read_to_string(lab.node(1).root().log("configd")).expect("there is a log");
-    assert!(log.contains("refused") && log.contains("config_version"), "the reason is in the log");
+    assert!(log.contains("rejected") && log.contains("config_version"), "the reason is in the log");
 
     overwrite(&new, with(100).as_bytes()).expect("an ordinary file");
     fs::rename(&new, &conf).expect("a newer one");

@@ -106,7 +106,7 @@ async fn after_an_override_what_one_side_wrote_is_replaced_kept_and_reported() {
         assert_eq!(cli::done(lab.node(loser), &show).await, lost);
     }
     let log = cli::done(lab.node(1), &["log"]).await;
-    assert!(log.contains("kept as a conflict copy"), "{log}");
+    assert!(log.contains("saved as a conflict copy"), "{log}");
 }
 
 /// A node that dies again and again while it catches up ends in sync all the same.

@@ -208,6 +208,8 @@ async fn an_address_that_a_node_does_not_have_is_refused_before_anything_changes
     let log = fs::read_to_string(lab.node(1).log("configd")).expect("there is a log");
     let version =
         bad.lines().find_map(|line| line.trim().strip_prefix("config_version: ")).expect("it has one");
-    let is_it = |line: &str| line.contains("of this node replaced") && line.ends_with(&format!("={version}"));
+    let is_it = |line: &str| {
+        line.contains("replaced the local corosync.conf") && line.ends_with(&format!("={version}"))
+    };
     assert!(!log.lines().any(is_it), "it was never in force");
 }

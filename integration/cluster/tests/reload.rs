@@ -41,7 +41,7 @@ async fn a_new_key_and_cipher_come_into_use_on_all_members_without_a_new_ring() 
 
     cli::put(node, "corosync.conf", &conf).await;
 
-    all_say(&lab, "packets with the old key are refused").await;
+    all_say(&lab, "packets with the old key are rejected").await;
     cli::put(lab.node(3), "after", "the ring works\n").await;
     lab.settled(&lab.all()).await;
     assert_eq!(ring_id(node).await, before);

@@ -34,7 +34,7 @@ async fn all_have_a_new_key(nodes: &[&Node], old: &[u8]) {
         .await;
         wait::until("the old key is refused", async || {
             let log = fs::read_to_string(node.log("membershipd")).map_err(|error| error.to_string())?;
-            let done = log.contains("packets with the old key are refused");
+            let done = log.contains("packets with the old key are rejected");
             if done { Ok(()) } else { Err(format!("{} still takes it", node.name())) }
         })
         .await;

@@ -159,7 +159,7 @@ async fn local_mode_is_refused_beside_configd_which_is_named() {
     let lab = Lab::nodes(1).await;
     let node = lab.node(1);
     let refused = pmxcfs(node, &["-l"]).await;
-    let configd = format!("configd runs here (process {})", node.pid("configd").expect("it runs"));
+    let configd = format!("configd is running (process {})", node.pid("configd").expect("it runs"));
     assert!(refused.code == Some(1) && refused.err.contains(&configd), "{}", refused.err);
     let cluster = pmxcfs(node, &[]).await;
     assert!(cluster.code == Some(64) && cluster.err.contains("pmxcfs -l"), "{}", cluster.err);

@@ -33,6 +33,9 @@ async fn the_level_follows_upgrades_and_a_downgrade_and_old_replicas_log_no_warn
     for node in lab.all() {
         let log = std::fs::read_to_string(node.log("configd")).expect("a log");
         assert!(log.contains("replica state"), "{log}");
-        assert!(!log.contains("cannot be read"), "{log}");
+        // The wording of 709f926, then the current ones.
+        for failure in ["cannot be read", "cannot decode", "cannot parse"] {
+            assert!(!log.contains(failure), "{log}");
+        }
     }
 }

@@ -118,7 +118,7 @@ async fn both_kinds_change_their_key_without_a_new_ring() -> anyhow::Result<()> 
     for id in [1, 3] {
         until("membershipd has only the new key", PATIENCE, || async {
             let text = fs::read_to_string(ring[id].log("membershipd")).map_err(|error| error.to_string())?;
-            if text.contains("packets with the old key are refused") { Ok(()) } else { Err(text) }
+            if text.contains("packets with the old key are rejected") { Ok(()) } else { Err(text) }
         })
         .await?;
     }
@@ -177,9 +177,9 @@ async fn a_file_that_cannot_be_used_leaves_our_node_as_it_is() -> anyhow::Result
     };
     let before = ring.agree(&[1, 2, 3]).await?;
     let unusable = [
-        ("mistakes", ring.conf().replace("nodeid: 3", "nodeid: three")),
+        ("corosync.conf is invalid", ring.conf().replace("nodeid: 3", "nodeid: three")),
         ("no node named", without(ring.conf(), 1)),
-        ("needs a restart", ring.conf().replace("cluster_name: interop", "cluster_name: other")),
+        ("requires a restart", ring.conf().replace("cluster_name: interop", "cluster_name: other")),
     ];
     for (why, conf) in unusable {
         ring[1].write_conf(&conf)?;
