@@ -1,5 +1,31 @@
-//! File formats of `/etc/pve`, without I/O and without dependencies, so that every service can use them.
+//! The file formats that Quorate's services share. No I/O.
 //!
-//! [`settings`] classifies every key and option of these files as implemented, ignored or rejected.
+//! Each syntax has one reader and one writer in [`syntax`]; the schemas build on them. Readers accept what Proxmox VE accepts, and
+//! also CRLF, a byte order mark and stray blanks. A rewrite keeps comments and unknown keys. Time is linear in the input.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`syntax`] | section config, property string, key-value file, colon records |
+//! | [`paths`] | paths in `/etc/pve` |
+//! | [`guest`] | `qemu-server/VMID.conf`, `lxc/VMID.conf`, guest leases |
+//! | [`storage`] | `storage.cfg` |
+//! | [`datacenter`] | `datacenter.cfg` |
+//! | [`users`] | `user.cfg` |
+//! | [`limits`] | `limits.cfg` |
+//! | [`ha`] | `ha/*`, `lrm_status`, the node's HA lease |
+//! | [`migration`] | `migrations/VMID.json` |
+//! | [`settings`] | which keys of these files are implemented, ignored or rejected |
+//! | [`cidr`], [`version`] | networks; versions of Quorate, QEMU and machine types |
 
+pub mod cidr;
+pub mod datacenter;
+pub mod guest;
+pub mod ha;
+pub mod limits;
+pub mod migration;
+pub mod paths;
 pub mod settings;
+pub mod storage;
+pub mod syntax;
+pub mod users;
+pub mod version;

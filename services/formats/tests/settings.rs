@@ -128,6 +128,8 @@ fn lines_of_datacenter_cfg_that_its_readers_miss_are_reported() {
         DATACENTER.check_lines("migration: secure\nmigration: insecure\n ha: x\nnonsense\nkeyboard: de\n");
     let keys: Vec<&str> = found.iter().map(|finding| finding.key.as_str()).collect();
     assert_eq!(keys, ["migration", "ha", "nonsense", "keyboard"]);
+    assert_eq!(found[0].reason, "repeated: only the last line applies");
+    assert_eq!(DATACENTER.check_lines("\tmigration : secure,\n"), []);
     assert_eq!(DATACENTER.check_lines("\u{feff}migration: secure\n"), []);
     assert!(DATACENTER.check_lines("migration: \n")[0].is_rejected());
 }

@@ -1,8 +1,16 @@
 //! Looks settings up in the support table. Time and memory are linear in the input.
 
-use std::{collections::BTreeSet, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use super::schema::{Row, Schema, SectionSchema, Support, UnreadFile, Values};
+use crate::syntax::{
+    key_value::{self, Line},
+    property::{self, PropertyError},
+    text,
+};
 
 /// The most findings that are reported for one property string, section or guest. Rejections take precedence.
 pub const FINDINGS_MAX: usize = 32;
@@ -104,24 +112,24 @@ impl Schema {
         self.check_named(key, None, value.trim())
     }
 
-    /// Checks a file of `key: value` lines whose readers take the first of repeated keys and no indented ones, as those of
-    /// `datacenter.cfg` do.
+    /// Checks a file of `key: value` lines, such as `datacenter.cfg`. The last line of a repeated key applies.
     #[must_use]
     pub fn check_lines(&self, text: &str) -> Vec<Finding> {
-        let mut seen = BTreeSet::new();
-        let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !is_comment_or_blank(line));
-        Finding::collect(lines.flat_map(|line| {
+        let numbered = || key_value::lines(text).enumerate();
+        let last: BTreeMap<&str, usize> =
+            numbered().filter_map(|(index, line)| Some((line.entry()?.0, index))).collect();
+        Finding::collect(numbered().flat_map(|(index, line)| {
             let warning = |key: &str, reason: &str| vec![Finding::new(key, Support::Ignored, reason)];
-            match line.split_once(':') {
-                None => warning(line, "ignored: expected 'key: value'"),
-                Some((key, _)) if key.trim() != key => {
-                    warning(key.trim(), "ignored by some daemons: remove the blanks around the key")
+            match line {
+                Line::Blank | Line::Comment(_) => Vec::new(),
+                Line::Invalid(line) => warning(line, "ignored: expected 'key: value'"),
+                Line::Entry { key, .. } if last[key] != index => {
+                    warning(key, "repeated: only the last line applies")
                 }
-                Some((key, _)) if !seen.insert(key) => warning(key, "repeated: only the first line applies"),
-                Some((key, value)) if value.trim().is_empty() => {
+                Line::Entry { key, value: "" } => {
                     vec![Finding::new(key, Support::Rejected, "the value is empty; remove the line")]
                 }
-                Some((key, value)) => self.check(key, value),
+                Line::Entry { key, value } => self.check(key, value),
             }
         }))
     }
@@ -169,22 +177,20 @@ impl Schema {
         }
     }
 
-    /// Splits a property string exactly as guest-core's `Properties` does.
     fn check_options(&self, key: &str, default: Option<&str>, text: &str) -> Vec<Finding> {
         let mut seen = BTreeSet::new();
-        let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+        let parts = property::parts(text);
         if parts.clone().nth(OPTIONS_MAX).is_some() {
             return vec![Finding::invalid(key, self.invalid, format!("more than {OPTIONS_MAX} options"))];
         }
         Finding::collect(parts.flat_map(|part| {
             let invalid = |reason: String| vec![Finding::invalid(key, self.invalid, reason)];
-            let (option, value) = match (part.split_once('='), default) {
-                (Some((option, value)), _) if !option.is_empty() => (option, value),
-                (None, Some(option)) => (option, part),
-                _ => return invalid(format!("invalid option '{}'; expected NAME=VALUE", excerpt(part))),
+            let (option, value) = match part.resolve(default) {
+                Ok(pair) => pair,
+                Err(error) => return invalid(error.to_string()),
             };
             if !seen.insert(option) {
-                return invalid(format!("option '{}' is given twice", excerpt(option)));
+                return invalid(PropertyError::Duplicate { key: option.to_owned() }.to_string());
             }
             self.check_named(key, Some(option), value)
         }))
@@ -206,15 +212,20 @@ impl SectionSchema {
         settings: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Vec<Finding> {
         let section = format!("{kind}:{name}");
-        let mut settings = settings.into_iter().filter(|(key, _)| !key.starts_with('#'));
+        let mut settings = settings.into_iter();
         let (support, note) = match self.types.iter().find(|row| row.has_name(kind)) {
             Some(row) => (row.support, row.note),
             None => (Support::Rejected, "unknown section type"),
         };
         if support == Support::Implemented {
-            let findings =
-                settings.flat_map(|(key, value)| self.keys.check_named(&section, Some(key), value));
-            return Finding::collect(findings);
+            let mut seen = BTreeSet::new();
+            return Finding::collect(settings.flat_map(|(key, value)| {
+                if seen.insert(key) {
+                    return self.keys.check_named(&section, Some(key), value);
+                }
+                let reason = format!("'{}' is repeated: only the first line applies", excerpt(key));
+                vec![Finding::new(&section, Support::Ignored, reason)]
+            }));
         }
         let is_disabled = settings.any(|(key, value)| match key {
             "disable" => Values::True.matches(value),
@@ -233,13 +244,12 @@ impl UnreadFile {
     /// The finding for the file, unless it holds only comments and the `PATH=` line of an empty crontab.
     #[must_use]
     pub fn check(&self, text: &str) -> Option<Finding> {
-        let mut lines = text.trim_start_matches('\u{feff}').lines();
+        let mut lines = text::lines(text);
         let has_setting = lines.any(|line| !is_comment_or_blank(line) && !line.starts_with("PATH="));
         has_setting.then(|| Finding::new(self.path, self.support, reason(None, self.support, self.note)))
     }
 }
 
 fn is_comment_or_blank(line: &str) -> bool {
-    let line = line.trim();
-    line.is_empty() || line.starts_with('#')
+    matches!(Line::parse(line), Line::Blank | Line::Comment(_))
 }

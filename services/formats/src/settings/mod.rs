@@ -1,7 +1,7 @@
 //! The support table: every setting of the files in `/etc/pve` is implemented, ignored with a warning, or rejected.
 //!
 //! `set`, guest start, `pvecm doctor` and `docs/reference/settings.md` all derive from this table. To implement a setting,
-//! change its row, add a probe to guest-core's `settings/tests.rs`, and regenerate the page with
+//! change its row, add a probe to guest-core's `support_tests.rs`, and regenerate the page with
 //! `UPDATE_DOCS=1 cargo nextest run -p quorate-formats`.
 //!
 //! | file | holds |

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::syntax::property::boolean;
+
 /// How Quorate treats a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Support {
@@ -165,13 +167,12 @@ impl Values {
     /// Whether a value is one of these.
     #[must_use]
     pub fn matches(&self, value: &str) -> bool {
-        let is_any = |words: &str| words.split(' ').any(|word| word.eq_ignore_ascii_case(value));
         let is_in = |words: &str, value: &str| words.split(' ').any(|word| word == value);
         match self {
             Self::Any | Self::Other | Self::Options { .. } => true,
-            Self::True => is_any("1 yes on true"),
-            Self::False => is_any("0 no off false"),
-            Self::Boolean => Self::True.matches(value) || Self::False.matches(value),
+            Self::True => boolean(value) == Some(true),
+            Self::False => boolean(value) == Some(false),
+            Self::Boolean => boolean(value).is_some(),
             Self::Integer => value.parse::<u32>().is_ok(),
             Self::Decimal => value.parse::<f64>().is_ok_and(|number| number.is_finite() && number >= 0.0),
             Self::OneOf(words) => is_in(words, value),

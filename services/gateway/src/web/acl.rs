@@ -66,6 +66,11 @@ pub enum Restriction {
     InvalidLine(usize),
 }
 
+/// The built-in role of `user.cfg` that stands for a login role.
+pub(super) fn role_name(role: Role) -> &'static str {
+    if role == Role::Administrator { ADMINISTRATOR } else { AUDITOR }
+}
+
 /// `user.cfg`, indexed.
 #[derive(Debug, Default)]
 pub struct Acl {
@@ -138,8 +143,8 @@ impl Acl {
     fn add_invalid(&mut self, number: usize, text: &str) {
         self.invalid_lines.push(number);
         // Listed, so that the reason is shown.
-        if let Some(name) = user_of(text.as_bytes()) {
-            let (name, comment) = (name.into_owned(), String::new());
+        if let Some(name) = user_of(text) {
+            let (name, comment) = (name.to_owned(), String::new());
             self.add_user(UserLine { name, enabled: true, expires: 0, comment, has_keys: false });
         }
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '_' | '-' | '@'));

@@ -35,4 +35,5 @@ pub mod people;
 pub mod sessions;
 pub mod ticket;
 pub mod translate;
-pub mod users;
+
+pub use quorate_formats::users;

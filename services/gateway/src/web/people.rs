@@ -99,7 +99,7 @@ impl Logins {
             }
         };
         let changed = self.change(|files| {
-            files.users.set(&name, role);
+            files.users.set(&name, role.map(super::acl::role_name));
             if let Some(hash) = &hash {
                 files.shadow = passwords::with_hash(&files.shadow, &short, Some(hash));
             }

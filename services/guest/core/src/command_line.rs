@@ -6,14 +6,24 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::{
-    config::VmConfig,
-    drive::{Bus, Drive, DriveError, Slot},
-    keys,
-    network::{self, Card, CardError},
-    property::Properties,
-    vmid::Vmid,
-    volume::Format,
+use quorate_formats::{
+    guest::{
+        VmConfig,
+        drive::{Bus, Drive, Slot},
+        keys,
+        network::Nic,
+        runtime::{escape_path, socket_option},
+        volume::Format,
+    },
+    syntax::property::{self, Properties},
+};
+use quorate_types::Vmid;
+
+pub use quorate_formats::guest::{
+    ReadError,
+    drive::drives,
+    network::{nics as cards, tap_name},
+    runtime::RuntimeFiles as Files,
 };
 
 /// Memory of a machine without `memory`, in MiB.
@@ -21,7 +31,7 @@ pub const MEMORY_DEFAULT: u64 = 512;
 
 /// What the caller found out beside the configuration.
 #[derive(Debug, Clone)]
-pub struct Surroundings {
+pub struct LaunchContext {
     /// The guest.
     pub vmid: Vmid,
     /// Directory for sockets and the process id.
@@ -31,7 +41,7 @@ pub struct Surroundings {
     /// The drives, in any order.
     pub disks: Vec<Disk>,
     /// The network cards.
-    pub cards: Vec<Card>,
+    pub nics: Vec<Nic>,
     /// The machine type, instead of the configuration's.
     pub machine: Option<String>,
     /// QEMU waits for a migration.
@@ -51,119 +61,28 @@ pub struct Disk {
     pub is_direct: bool,
 }
 
-/// Why a configuration cannot be run.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReadError {
-    /// A drive's line.
-    #[error("{slot}: {source}")]
-    Drive {
-        /// Its key.
-        slot: Slot,
-        /// Why.
-        source: DriveError,
-    },
-    /// A card's line.
-    #[error("net{number}: {source}")]
-    Card {
-        /// Its number.
-        number: u32,
-        /// Why.
-        source: CardError,
-    },
-    /// Extra arguments.
-    #[error("args: a quote is not closed")]
-    Quote,
-}
-
-/// The drives of a configuration, in the order of their slots.
-///
-/// # Errors
-/// [`ReadError::Drive`].
-pub fn drives(config: &VmConfig) -> Result<Vec<Drive>, ReadError> {
-    let slots = config.values().filter_map(|(key, value)| Some((Slot::of(key)?, value)));
-    let read = |(slot, value)| Drive::parse(slot, value).map_err(|source| ReadError::Drive { slot, source });
-    let mut drives = slots.map(read).collect::<Result<Vec<_>, _>>()?;
-    drives.sort_by_key(|drive| drive.slot);
-    Ok(drives)
-}
-
-/// The network cards of a configuration, by number.
-///
-/// # Errors
-/// [`ReadError::Card`].
-pub fn cards(config: &VmConfig) -> Result<Vec<Card>, ReadError> {
-    let cards = config.values().filter_map(|(key, value)| Some((network::number_of(key)?, value)));
-    let read =
-        |(number, value)| Card::parse(number, value).map_err(|source| ReadError::Card { number, source });
-    let mut cards = cards.map(read).collect::<Result<Vec<_>, _>>()?;
-    cards.sort_by_key(|card| card.number);
-    Ok(cards)
-}
-
 /// The memory of a VM, in MiB.
 #[must_use]
 pub fn memory_mib(config: &VmConfig) -> u64 {
     config.get("memory").and_then(|value| keys::memory_text(value).parse().ok()).unwrap_or(MEMORY_DEFAULT)
 }
 
-/// Sockets and files of a guest's process.
-#[derive(Debug, Clone)]
-pub struct Files<'a>(pub &'a Path);
-
-impl Files<'_> {
-    /// The control socket.
-    #[must_use]
-    pub fn qmp(&self) -> PathBuf {
-        self.0.join("qmp.sock")
-    }
-
-    /// The control socket that stays free.
-    #[must_use]
-    pub fn oob(&self) -> PathBuf {
-        self.0.join("oob.sock")
-    }
-
-    /// The first serial port, if it is a socket.
-    #[must_use]
-    pub fn serial(&self, number: u32) -> PathBuf {
-        self.0.join(format!("serial{number}.sock"))
-    }
-
-    /// The process id.
-    #[must_use]
-    pub fn pid(&self) -> PathBuf {
-        self.0.join("pid")
-    }
-
-    /// QEMU's error output.
-    #[must_use]
-    pub fn stderr(&self) -> PathBuf {
-        self.0.join("stderr.log")
-    }
-
-    /// The argument by which a process of this guest is known.
-    #[must_use]
-    pub fn mark(&self) -> String {
-        socket(&self.qmp())
-    }
-}
-
 /// The arguments of QEMU.
 ///
 /// # Errors
 /// [`ReadError::Quote`].
-pub fn arguments(config: &VmConfig, around: &Surroundings) -> Result<Vec<String>, ReadError> {
-    let files = Files(&around.directory);
+pub fn arguments(config: &VmConfig, context: &LaunchContext) -> Result<Vec<String>, ReadError> {
+    let files = Files(&context.directory);
     let mut line = Line(Vec::new());
-    let name = config.get("name").map_or_else(|| format!("VM{}", around.vmid), |name| word(name).to_owned());
+    let name = config.get("name").map_or_else(|| format!("VM{}", context.vmid), |name| word(name).to_owned());
     line.option("-name", &name);
     line.flags(&["-S", "-nodefaults", "-no-user-config", "-daemonize"]);
     line.option("-pidfile", &text(&files.pid()));
     line.option("-D", &text(&files.stderr()));
     line.option("-qmp", &files.mark());
-    line.option("-qmp", &socket(&files.oob()));
-    processor_and_memory(config, around, &mut line);
-    display(config, around, &mut line);
+    line.option("-qmp", &socket_option(&files.oob()));
+    processor_and_memory(config, context, &mut line);
+    display(config, context, &mut line);
     if let Some(uuid) = Properties::parse(config.get("smbios1").unwrap_or_default(), Some("uuid"))
         .ok()
         .and_then(|p| p.get("uuid").map(str::to_owned))
@@ -176,28 +95,22 @@ pub fn arguments(config: &VmConfig, around: &Surroundings) -> Result<Vec<String>
                 "-chardev",
                 &format!(
                     "socket,id=serial{number},path={},server=on,wait=off",
-                    escaped(&files.serial(number))
+                    escape_path(&files.serial(number))
                 ),
             );
             line.option("-device", &format!("isa-serial,chardev=serial{number}"));
         }
     }
-    let boot = BootOrder::of(config, around);
-    disks(config, around, &boot, &mut line);
-    for card in &around.cards {
-        network_card(card, around.vmid, &boot, &mut line);
+    let boot = BootOrder::of(config, context);
+    disks(config, context, &boot, &mut line);
+    for card in &context.nics {
+        network_card(card, context.vmid, &boot, &mut line);
     }
-    if around.is_incoming {
+    if context.is_incoming {
         line.option("-incoming", "defer");
     }
     line.0.extend(words(config.get("args").unwrap_or_default())?);
     Ok(line.0)
-}
-
-/// Name of the host's end of a card.
-#[must_use]
-pub fn tap_name(vmid: Vmid, card: u32) -> String {
-    format!("tap{vmid}i{card}")
 }
 
 struct Line(Vec<String>);
@@ -216,26 +129,17 @@ fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// A path in an option: commas are doubled.
-fn escaped(path: &Path) -> String {
-    text(path).replace(',', ",,")
-}
-
 /// A value without what follows a comma. To QEMU these are further options, and some of them read files of the host; a line of a
 /// configuration may have been written by somebody who may not.
 fn word(value: &str) -> &str {
     value.split(',').next().unwrap_or_default()
 }
 
-fn socket(path: &Path) -> String {
-    format!("unix:{},server=on,wait=off", escaped(path))
-}
-
-fn processor_and_memory(config: &VmConfig, around: &Surroundings, line: &mut Line) {
-    let uses_kvm = around.has_kvm && config.get("kvm").and_then(crate::property::boolean).unwrap_or(true);
+fn processor_and_memory(config: &VmConfig, context: &LaunchContext, line: &mut Line) {
+    let uses_kvm = context.has_kvm && config.get("kvm").and_then(property::boolean).unwrap_or(true);
     line.option("-accel", if uses_kvm { "kvm" } else { "tcg" });
     let machine = Properties::parse(config.get("machine").unwrap_or("pc"), Some("type")).unwrap_or_default();
-    let machine = around.machine.as_deref().or(machine.get("type")).unwrap_or("pc");
+    let machine = context.machine.as_deref().or(machine.get("type")).unwrap_or("pc");
     // Proxmox VE counts its own changes of a type behind its name.
     line.option("-machine", word(machine.split_once("+pve").map_or(machine, |(machine, _)| machine)));
     let cpu = Properties::parse(config.get("cpu").unwrap_or("kvm64"), Some("cputype")).unwrap_or_default();
@@ -260,7 +164,7 @@ fn processor(name: &str) -> String {
     }
 }
 
-fn display(config: &VmConfig, around: &Surroundings, line: &mut Line) {
+fn display(config: &VmConfig, context: &LaunchContext, line: &mut Line) {
     let vga = Properties::parse(config.get("vga").unwrap_or("std"), Some("type")).unwrap_or_default();
     let vga = vga.get("type").unwrap_or("std");
     line.option("-display", "none");
@@ -268,11 +172,11 @@ fn display(config: &VmConfig, around: &Surroundings, line: &mut Line) {
         return line.option("-vga", "none");
     }
     line.option("-vga", vga);
-    line.option("-vnc", &format!("unix:{}", escaped(&around.directory.join("vnc.sock"))));
+    line.option("-vnc", &format!("unix:{}", escape_path(&context.directory.join("vnc.sock"))));
 }
 
-fn disks(config: &VmConfig, around: &Surroundings, boot: &BootOrder, line: &mut Line) {
-    let has = |bus| around.disks.iter().any(|disk| disk.drive.slot.bus == bus);
+fn disks(config: &VmConfig, context: &LaunchContext, boot: &BootOrder, line: &mut Line) {
+    let has = |bus| context.disks.iter().any(|disk| disk.drive.slot.bus == bus);
     if has(Bus::Scsi) {
         let controller = match word(config.get("scsihw").unwrap_or("lsi")) {
             "virtio-scsi-pci" | "virtio-scsi-single" => "virtio-scsi-pci",
@@ -283,7 +187,7 @@ fn disks(config: &VmConfig, around: &Surroundings, boot: &BootOrder, line: &mut 
     if has(Bus::Sata) {
         line.option("-device", "ahci,id=ahci0");
     }
-    for disk in &around.disks {
+    for disk in &context.disks {
         backend(disk, line);
         front_end(disk, boot, line);
     }
@@ -309,7 +213,7 @@ fn backend(disk: &Disk, line: &mut Line) {
         "-blockdev",
         &format!(
             "driver=file,node-name=file-{slot},filename={},aio={aio},discard={discard},{common}",
-            escaped(file)
+            escape_path(file)
         ),
     );
     let (format, node) = (disk.format.name(), drive.block_node());
@@ -350,14 +254,14 @@ fn front_end(disk: &Disk, boot: &BootOrder, line: &mut Line) {
 struct BootOrder(Vec<String>);
 
 impl BootOrder {
-    fn of(config: &VmConfig, around: &Surroundings) -> Self {
+    fn of(config: &VmConfig, context: &LaunchContext) -> Self {
         let boot =
             Properties::parse(config.get("boot").unwrap_or_default(), Some("legacy")).unwrap_or_default();
         if let Some(order) = boot.get("order") {
             return Self(order.split(';').map(|key| key.trim().to_owned()).collect());
         }
         let drives = |is_cdrom: bool| {
-            let loaded = around
+            let loaded = context
                 .disks
                 .iter()
                 .filter(move |disk| disk.file.is_some() && disk.drive.is_cdrom == is_cdrom);
@@ -376,7 +280,7 @@ impl BootOrder {
                     keys.extend(config.get("bootdisk").map(str::to_owned).or_else(|| drives(false).next()))
                 }
                 (_, 'd') => keys.extend(drives(true)),
-                _ => keys.extend(around.cards.iter().map(|card| format!("net{}", card.number))),
+                _ => keys.extend(context.nics.iter().map(|card| format!("net{}", card.number))),
             }
         }
         Self(keys)
@@ -389,7 +293,7 @@ impl BootOrder {
     }
 }
 
-fn network_card(card: &Card, vmid: Vmid, boot: &BootOrder, line: &mut Line) {
+fn network_card(card: &Nic, vmid: Vmid, boot: &BootOrder, line: &mut Line) {
     let number = card.number;
     let backend = match card.bridge {
         Some(_) => format!("tap,id=net{number},ifname={},script=no,downscript=no", tap_name(vmid, number)),
@@ -435,16 +339,16 @@ mod tests {
             drive,
             is_direct: true,
         });
-        let around = Surroundings {
+        let context = LaunchContext {
             vmid: 100.try_into().unwrap(),
             directory: "/run/g".into(),
             has_kvm: false,
             disks: disks.collect(),
-            cards: cards(&config).unwrap(),
+            nics: cards(&config).unwrap(),
             machine: None,
             is_incoming: incoming,
         };
-        arguments(&config, &around).unwrap().join(" ")
+        arguments(&config, &context).unwrap().join(" ")
     }
 
     #[test]

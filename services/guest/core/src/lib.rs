@@ -1,49 +1,36 @@
-//! Guests, without input and output: what their files mean, and what follows from them.
+//! The logic of guestd that needs no I/O. The config files themselves are in `quorate-formats`.
 //!
-//! | file | holds |
+//! | module | contents |
 //! |---|---|
-//! | `property.rs` | property strings: `a,b=c` |
-//! | `config.rs` | [`VmConfig`]: the file `nodes/NODE/qemu-server/VMID.conf` |
-//! | `keys.rs` | which keys may be set, to what, and which of them while the guest runs |
-//! | `session.rs` | the allow-list for web sessions |
-//! | `settings.rs` | the ignored and the rejected settings of a configuration |
-//! | `drive.rs`, `volume.rs` | a disk's line; a volume's name |
-//! | `references.rs` | every volume that a configuration refers to |
-//! | `qcow2.rs` | the files that a qcow2 header names |
-//! | `network.rs` | a network card's line |
-//! | `storage.rs` | [`StorageConfig`]: the file `storage.cfg` |
-//! | `location.rs` | a storage's directory, and what must be mounted there |
-//! | `command_line.rs` | how QEMU is called for a configuration |
-//! | `container/` | containers: their keys, and what LXC is told |
-//! | `archive/` | archives of guests in the format of Proxmox VE |
-//! | `qmp.rs` | the messages of QEMU's control socket |
-//! | `lease.rs` | the proof in the tree that a guest may run on one node only |
-//! | `startup.rs` | in which order guests start after a cold start |
+//! | [`command_line`] | QEMU's command line for a VM |
+//! | [`container`] | LXC's configuration for a container, its log, and templates |
+//! | [`archive`] | backup archives in the format of Proxmox VE |
+//! | [`location`] | a storage's directory, and what must be mounted there |
+//! | [`qcow2`] | the files that a qcow2 header refers to |
+//! | [`qmp`] | the messages of QEMU's control socket |
 //!
-//! Sources: `qm.conf` and `storage.cfg` as Proxmox VE documents them; QEMU's QMP reference and invocation.
+//! Sources: qm.conf(5), pct.conf(5); QEMU's QMP reference and invocation.
 
 pub mod archive;
 pub mod command_line;
-pub mod config;
 pub mod container;
-pub mod drive;
-pub mod keys;
-pub mod lease;
 pub mod location;
-pub mod network;
-pub mod property;
 pub mod qcow2;
 pub mod qmp;
-pub mod references;
-pub mod session;
-pub mod settings;
-pub mod startup;
-pub mod storage;
-pub mod volume;
+#[cfg(test)]
+mod support_tests;
 
-pub use config::VmConfig;
-pub use drive::Drive;
-pub use lease::Lease;
+pub use quorate_formats::{
+    guest::{
+        Drive, Lease, VmConfig, VolumeId, config, drive, keys, lease, references, session, settings, startup,
+        volume,
+    },
+    storage::{self, StorageConfig},
+    syntax::property,
+};
 pub use quorate_types::{self as vmid, GuestKind as Kind, Vmid};
-pub use storage::StorageConfig;
-pub use volume::VolumeId;
+
+/// The NIC lines of a VM.
+pub mod network {
+    pub use quorate_formats::guest::network::{Nic as Card, NicError as CardError, *};
+}

@@ -2,29 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+pub use quorate_formats::datacenter::migration_bwlimit as limit_of;
+
 /// What may be saved up: whoever was held up, by a busy disk or processor, catches up with the limit. No second sees more than
 /// half as much again.
 const SAVED: Duration = Duration::from_millis(500);
-
-/// The least limit of some settings `bwlimit`, in bytes per second; `None`: there is none.
-///
-/// Each is a list such as `default=1024,migration=2048`, in KiB per second; `migration` counts, else `default`, and 0 is no
-/// limit. Source: datacenter.cfg(5), pvesm(1).
-#[must_use]
-pub fn limit_of<'a>(settings: impl IntoIterator<Item = &'a str>) -> Option<u64> {
-    settings.into_iter().filter_map(limit).min()
-}
-
-fn limit(setting: &str) -> Option<u64> {
-    let value = |wanted: &str| {
-        let mut pairs = setting.split(',').filter_map(|pair| pair.split_once('='));
-        let (_, value) = pairs.find(|(key, _)| key.trim() == wanted)?;
-        // With a fraction, as the original takes it.
-        value.trim().parse::<f64>().ok().filter(|kib| (0.0..=1e12).contains(kib))
-    };
-    let bytes = (value("migration").or_else(|| value("default"))? * 1024.0) as u64;
-    (bytes > 0).then_some(bytes)
-}
 
 /// A budget that fills with time. What is taken may exceed it: it is paid for by waiting afterwards.
 #[derive(Debug)]
@@ -58,15 +40,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_limit_counts_and_that_of_migrations_before_the_general_one() {
-        assert_eq!(limit_of(["default=10,migration=20"]), Some(20 * 1024));
-        assert_eq!(limit_of(["default=10", "clone=1,migration=2.5"]), Some(2560));
-        assert_eq!(limit_of(["default=10,migration=0"]), None);
-        assert_eq!(limit_of(["", "clone=5", "migration=x", "migration=-1", "migration=NaN"]), None);
-        assert_eq!(limit_of([]), None);
-    }
-
-    #[test]
     fn several_senders_share_one_budget() {
         let begin = Instant::now();
         let mut budget = Budget::new(1000);
@@ -96,11 +69,6 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn no_setting_makes_the_reader_panic(text in "\\PC{0,60}") {
-            let _ = limit_of([text.as_str()]);
-        }
-
         #[test]
         fn no_amount_makes_a_budget_panic(per_second in any::<u64>(), bytes in 0..u64::from(u32::MAX)) {
             let now = Instant::now();

@@ -1,5 +1,8 @@
 //! Whether a node can run a process that runs elsewhere.
 
+use quorate_formats::version::major_minor;
+pub use quorate_formats::version::{is_earlier_release, too_old};
+
 /// How the flags begin that name instructions which a guest may use. The other flags of /proc/cpuinfo tell of the host's power
 /// management, kernel and microcode, and differ between nodes that can take each other's guests. Source: Linux, cpufeatures.h.
 const INSTRUCTIONS: &str = "3dnow abm adx aes amx avx bmi clflushopt clwb clzero cx16 f16c fma fsgsbase gfni movbe movdir \
@@ -50,54 +53,16 @@ impl Processor {
     }
 }
 
-/// Whether a version of Quorate is of an earlier release than another: it may build another machine from the same configuration.
-/// The third number does not count.
-#[must_use]
-pub fn is_earlier_release(version: &str, than: &str) -> bool {
-    numbers(version).zip(numbers(than)).is_some_and(|(version, than)| version < than)
-}
-
-/// Major and minor number at the beginning of a version.
-fn numbers(version: &str) -> Option<(u32, u32)> {
-    let mut parts = version.split('.').map(|part| part.parse().ok());
-    Some((parts.next()??, parts.next()??))
-}
-
-/// Why a QEMU of this version cannot run a machine type such as `pc-i440fx-7.2`; `None`: it can, or nobody knows.
-#[must_use]
-pub fn too_old(qemu_version: &str, machine: &str) -> Option<String> {
-    if qemu_version.is_empty() {
-        return Some("has no QEMU; install qemu-system-x86".to_owned());
-    }
-    let (_, needed) = machine.rsplit_once('-')?;
-    (numbers(qemu_version)? < numbers(needed)?)
-        .then(|| format!("has QEMU {qemu_version}, the guest's machine '{machine}' needs {needed} or later"))
-}
-
 /// Whether memory may go over several connections. Only of QEMU 10 is it known that a target never completes when one of them
 /// has broken; the machine type tells that both processes are as new, whatever was installed since they started.
 #[must_use]
 pub fn takes_multifd(machine: &str) -> bool {
-    machine.rsplit_once('-').and_then(|(_, version)| numbers(version)) >= Some((10, 0))
+    machine.rsplit_once('-').and_then(|(_, version)| major_minor(version)) >= Some((10, 0))
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
-
-    #[test]
-    fn a_machine_needs_the_qemu_of_its_version_or_a_later_one() {
-        for (qemu, machine) in
-            [("7.2.22", "pc-i440fx-7.2"), ("10.0.2", "pc-q35-7.2"), ("7.2.0", "pc"), ("?", "a-1.2")]
-        {
-            assert_eq!(too_old(qemu, machine), None, "{qemu} {machine}");
-        }
-        let why = too_old("7.2.22", "pc-i440fx-10.0").expect("it is too old");
-        assert!(why.contains("QEMU 7.2.22") && why.contains("10.0 or later"), "{why}");
-        assert!(too_old("", "pc").is_some());
-    }
 
     #[test]
     fn a_processor_is_replaced_by_one_of_its_maker_that_has_all_its_instructions() {
@@ -115,20 +80,5 @@ mod tests {
     fn only_a_machine_that_needs_qemu_10_gets_several_connections() {
         let machines = ["pc-q35-10.0", "pc-i440fx-11.1", "pc-q35-9.2", "pc"];
         assert_eq!(machines.map(takes_multifd), [true, true, false, false]);
-    }
-
-    #[test]
-    fn releases_differ_in_their_first_two_numbers() {
-        assert!(is_earlier_release("0.9.3", "0.10.0"));
-        for version in ["0.10.0", "1.0.0", ""] {
-            assert!(!is_earlier_release(version, "0.10.2"), "{version}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn no_text_makes_it_panic(version in "\\PC{0,20}", machine in "\\PC{0,20}") {
-            let _ = too_old(&version, &machine);
-        }
     }
 }

@@ -12,7 +12,6 @@
 mod check;
 mod error;
 mod follow;
-mod limits;
 mod perform;
 mod replace;
 mod transact;
@@ -21,8 +20,12 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 pub use error::OperationError;
 pub use follow::{Place, Touch};
-pub use limits::{FILE_CEILING, LIMITS_PATH, Limits, LimitsError};
 pub use perform::{Effect, Touched};
+use quorate_formats::limits;
+pub use quorate_formats::{
+    limits::{ENTRIES_MAX, FILE_CEILING, FILE_MAX, Limits, LimitsError, TREE_BYTES_MAX},
+    paths::LIMITS_CFG as LIMITS_PATH,
+};
 pub use replace::{ReplaceError, Replacement};
 pub use transact::Step;
 
@@ -35,12 +38,8 @@ use crate::{
 
 /// Version of an empty tree, as in pmxcfs.
 pub const EMPTY_VERSION: u64 = 1;
-/// Largest file in bytes, unless the tree has other [`Limits`]. As in pmxcfs.
-pub const FILE_MAX: usize = 1024 * 1024;
-/// Most bytes in all files together, unless the tree has other [`Limits`]. As in pmxcfs.
-pub const TREE_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Most entries, the root not counted, unless the tree has other [`Limits`]. As in pmxcfs.
-pub const ENTRIES_MAX: usize = 262_144;
+// The largest permitted file must fit into one transaction.
+const _: () = assert!(FILE_CEILING == crate::transaction::TRANSACTION_BYTES_MAX);
 /// The directory whose subdirectories are locks.
 pub const LOCK_DIRECTORY: &str = "priv/lock";
 /// Where the tree has the configuration of the cluster.

@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, path::Path};
 
-use super::{Interface, Root, keys::limit};
+use super::{Interface, Root, keys::cpu_limit};
 use crate::{VmConfig, network, property::Properties, vmid::Vmid};
 
 /// Memory in MiB if the configuration does not say. Source: pct.conf.
@@ -32,7 +32,7 @@ pub fn settings(vmid: Vmid, config: &VmConfig, image: &Path) -> Result<String, (
             "mount points are not supported: the container would miss its files".to_owned(),
         ));
     }
-    let root = Root::of(config).map_err(bad(super::root::KEY))?;
+    let root = Root::of(config).map_err(bad("rootfs"))?;
     let mut lines = Lines::default();
     lines.add("include", "/usr/share/lxc/config/common.conf");
     if config.flag("unprivileged") {
@@ -85,8 +85,8 @@ fn limits(config: &VmConfig, lines: &mut Lines) {
     lines.add("cgroup2.memory.max", memory);
     lines.add("cgroup.memory.limit_in_bytes", memory);
     lines.add("cgroup2.memory.swap.max", config.number("swap", MEMORY).saturating_mul(MIB));
-    let cores = config.get("cores").and_then(limit);
-    let limits = [cores, config.get("cpulimit").and_then(limit)].into_iter().flatten();
+    let cores = config.get("cores").and_then(cpu_limit);
+    let limits = [cores, config.get("cpulimit").and_then(cpu_limit)].into_iter().flatten();
     if let Some(cores) = limits.filter(|cores| *cores > 0.0).reduce(f64::min) {
         let quota = (cores * PERIOD as f64).max(1000.0) as u64;
         lines.add("cgroup2.cpu.max", format!("{quota} {PERIOD}"));

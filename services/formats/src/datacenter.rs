@@ -1,0 +1,234 @@
+//! `datacenter.cfg`: cluster-wide options. Source: datacenter.cfg(5).
+
+use std::{fmt, str::FromStr};
+
+use crate::{
+    cidr::{Cidr, CidrError},
+    settings::excerpt,
+    syntax::{
+        key_value::KeyValueFile,
+        property::{self, Properties, PropertyError},
+    },
+};
+
+/// The file. Values are validated when they are read, so an error in one option does not affect the others.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DatacenterConfig(KeyValueFile);
+
+impl DatacenterConfig {
+    /// Reads the file. A missing file is equivalent to an empty one.
+    #[must_use]
+    pub fn parse(text: &str) -> Self {
+        Self(KeyValueFile::parse(text))
+    }
+
+    /// The value of a key. The last line of a repeated key wins.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(key)
+    }
+
+    /// `migration`, or in its absence the older `migration_unsecure`.
+    ///
+    /// # Errors
+    /// [`MigrationError`] for an invalid value of `migration`.
+    pub fn migration(&self) -> Result<MigrationSettings, MigrationError> {
+        if let Some(text) = self.get("migration") {
+            return text.parse();
+        }
+        let is_insecure = self.get("migration_unsecure").and_then(property::boolean) == Some(true);
+        let kind = if is_insecure { MigrationType::Insecure } else { MigrationType::Secure };
+        Ok(MigrationSettings { kind, network: None })
+    }
+
+    /// The limit that `bwlimit` sets for migrations, in bytes per second.
+    #[must_use]
+    pub fn migration_bwlimit(&self) -> Option<u64> {
+        migration_bwlimit(self.get("bwlimit"))
+    }
+
+    /// `ha: shutdown_policy=`. An invalid value counts as the default; `pvecm doctor` reports it.
+    #[must_use]
+    pub fn shutdown_policy(&self) -> ShutdownPolicy {
+        match self.get("ha").and_then(|value| property::find(value, "shutdown_policy")) {
+            Some("freeze") => ShutdownPolicy::Freeze,
+            Some("failover") => ShutdownPolicy::Failover,
+            Some("migrate") => ShutdownPolicy::Migrate,
+            _ => ShutdownPolicy::Conditional,
+        }
+    }
+}
+
+impl fmt::Display for DatacenterConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// What happens to the HA resources of a node that shuts down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ShutdownPolicy {
+    /// `freeze` on a reboot, `failover` on a power-off.
+    #[default]
+    Conditional,
+    /// They stop and wait for the node.
+    Freeze,
+    /// They stop and are recovered on other nodes.
+    Failover,
+    /// They move to other nodes.
+    Migrate,
+}
+
+/// The transport of a migration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum MigrationType {
+    /// Encrypted, with both nodes authenticated by their certificates.
+    #[default]
+    Secure,
+    /// Unencrypted, for a private network.
+    Insecure,
+}
+
+impl MigrationType {
+    /// The value in the file.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Secure => "secure",
+            Self::Insecure => "insecure",
+        }
+    }
+}
+
+impl FromStr for MigrationType {
+    type Err = MigrationError;
+
+    fn from_str(text: &str) -> Result<Self, MigrationError> {
+        match text {
+            "secure" => Ok(Self::Secure),
+            "insecure" => Ok(Self::Insecure),
+            _ => Err(MigrationError::Type(text.to_owned())),
+        }
+    }
+}
+
+/// The value of `migration`: `[type=]secure|insecure[,network=CIDR]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct MigrationSettings {
+    /// The transport.
+    pub kind: MigrationType,
+    /// The migration network; `None` for the nodes' own addresses.
+    pub network: Option<Cidr>,
+}
+
+/// An invalid value of `migration`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MigrationError {
+    /// The type is invalid or missing.
+    #[error("invalid migration type '{}': expected 'secure' or 'insecure'", excerpt(.0))]
+    Type(String),
+    /// The network is invalid.
+    #[error(transparent)]
+    Network(#[from] CidrError),
+    /// There is a network but no type.
+    #[error("a migration network needs the type in front: 'migration: secure,network={0}'")]
+    NetworkWithoutType(Cidr),
+    /// An option is unknown.
+    #[error("unknown migration option '{}': expected 'type' or 'network'", excerpt(.0))]
+    Unknown(String),
+    /// The property string is malformed.
+    #[error(transparent)]
+    Property(#[from] PropertyError),
+}
+
+impl FromStr for MigrationSettings {
+    type Err = MigrationError;
+
+    fn from_str(text: &str) -> Result<Self, MigrationError> {
+        let mut options = Properties::parse(text, Some("type"))?;
+        let (kind, network) = (options.take("type"), options.take("network"));
+        if let Some((key, _)) = options.iter().next() {
+            return Err(MigrationError::Unknown(key.to_owned()));
+        }
+        match (kind, network.map(|text| text.parse::<Cidr>()).transpose()?) {
+            (None, Some(network)) => Err(MigrationError::NetworkWithoutType(network)),
+            (kind, network) => Ok(Self { kind: kind.unwrap_or_default().parse()?, network }),
+        }
+    }
+}
+
+/// The lowest migration limit among `bwlimit` values of the datacenter and of storages, in bytes per second.
+///
+/// A value such as `default=1024,migration=2048` is in KiB/s and may have fractions. `migration` overrides `default`, and 0 means
+/// unlimited. Source: datacenter.cfg(5), pvesm(1).
+#[must_use]
+pub fn migration_bwlimit<'a>(values: impl IntoIterator<Item = &'a str>) -> Option<u64> {
+    let limit = |value: &str| {
+        let kib =
+            |key| property::find(value, key)?.parse::<f64>().ok().filter(|kib| (0.0..=1e12).contains(kib));
+        let bytes = (kib("migration").or_else(|| kib("default"))? * 1024.0) as u64;
+        (bytes > 0).then_some(bytes)
+    };
+    values.into_iter().filter_map(limit).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn migration(file: &str) -> Result<MigrationSettings, MigrationError> {
+        DatacenterConfig::parse(file).migration()
+    }
+
+    #[test]
+    fn the_settings_of_datacenter_cfg_name_type_and_network() {
+        let both = MigrationSettings { kind: MigrationType::Secure, network: "10.1.2.0/24".parse().ok() };
+        for file in [
+            "migration: secure,network=10.1.2.0/24",
+            "\u{feff}migration:network=10.1.2.0/24,type=secure,\r\n",
+            "migration: insecure\n\t migration : secure , network = 10.1.2.0/24 \n# migration: insecure\n",
+        ] {
+            assert_eq!(migration(file), Ok(both), "{file}");
+        }
+        let insecure = MigrationSettings { kind: MigrationType::Insecure, network: None };
+        assert_eq!(migration("migration: type=insecure"), Ok(insecure));
+    }
+
+    #[test]
+    fn a_network_without_a_type_is_refused_and_so_is_nonsense() {
+        let error = "network=10.1.2.0/24".parse::<MigrationSettings>().unwrap_err();
+        assert_eq!(error, MigrationError::NetworkWithoutType("10.1.2.0/24".parse().unwrap()));
+        for bad in ["", ",", "tls", "secure,insecure", "secure,speed=1", "secure,network=10"] {
+            assert!(bad.parse::<MigrationSettings>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn migration_unsecure_applies_only_without_migration() {
+        let kind = |file: &str| migration(file).unwrap().kind;
+        assert_eq!(kind("keyboard: de\n"), MigrationType::Secure);
+        assert_eq!(kind("migration_unsecure: 1\n"), MigrationType::Insecure);
+        assert_eq!(kind("migration_unsecure: Yes\n"), MigrationType::Insecure);
+        assert_eq!(kind("migration_unsecure: 1\nmigration: secure\n"), MigrationType::Secure);
+    }
+
+    #[test]
+    fn the_shutdown_policy_defaults_to_conditional() {
+        let policy = |file: &str| DatacenterConfig::parse(file).shutdown_policy();
+        assert_eq!(policy("keyboard: de\n"), ShutdownPolicy::Conditional);
+        assert_eq!(policy("ha: shutdown_policy=x\n"), ShutdownPolicy::Conditional);
+        assert_eq!(
+            policy("ha: shutdown_policy=migrate\n ha: shutdown_policy=freeze,\r\n"),
+            ShutdownPolicy::Freeze
+        );
+    }
+
+    #[test]
+    fn the_lowest_bandwidth_limit_applies_and_migration_overrides_default() {
+        assert_eq!(migration_bwlimit(["default=10,migration=20"]), Some(20 * 1024));
+        assert_eq!(migration_bwlimit(["default=10", "clone=1,migration=2.5"]), Some(2560));
+        assert_eq!(migration_bwlimit(["default=10,migration=0"]), None);
+        assert_eq!(migration_bwlimit(["", "clone=5", "migration=x", "migration=-1", "migration=NaN"]), None);
+        assert_eq!(DatacenterConfig::parse("bwlimit: default=1,\n").migration_bwlimit(), Some(1024));
+    }
+}

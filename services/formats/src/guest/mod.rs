@@ -1,0 +1,55 @@
+//! The configs of VMs and containers. Source: qm.conf(5), pct.conf(5).
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`config`] | [`VmConfig`]: the file, with its pending changes and snapshots |
+//! | [`keys`], [`container::keys`] | which keys a user may set, and their valid values |
+//! | [`settings`] | the ignored and the rejected settings of a config |
+//! | [`session`] | the allow-list for web sessions |
+//! | [`drive`], [`network`], [`container`] | disk, NIC and root file system lines |
+//! | [`volume`], [`references`] | volume IDs; every volume that a config refers to |
+//! | [`startup`] | start and shutdown order |
+//! | [`lease`] | `priv/lease/VMID`, which lets a guest run on one node only |
+//! | [`runtime`] | the sockets and the PID file of a running VM |
+
+pub mod config;
+pub mod container;
+pub mod drive;
+pub mod keys;
+pub mod lease;
+pub mod network;
+pub mod references;
+pub mod runtime;
+pub mod session;
+pub mod settings;
+pub mod startup;
+pub mod volume;
+
+pub use config::VmConfig;
+pub use drive::Drive;
+pub use lease::Lease;
+pub use volume::VolumeId;
+
+/// A line of a VM's config from which no QEMU command line can be built.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    /// An invalid drive.
+    #[error("{slot}: {source}")]
+    Drive {
+        /// The line's key.
+        slot: drive::Slot,
+        /// The cause.
+        source: drive::DriveError,
+    },
+    /// An invalid NIC.
+    #[error("net{number}: {source}")]
+    Nic {
+        /// The number in the line's key.
+        number: u32,
+        /// The cause.
+        source: network::NicError,
+    },
+    /// `args` has an unterminated quote.
+    #[error("args: a quote is not closed")]
+    Quote,
+}

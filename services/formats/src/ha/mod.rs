@@ -1,0 +1,19 @@
+//! The files of high availability. Source: ha-manager(1).
+//!
+//! | module | file |
+//! |---|---|
+//! | [`resources`] | `ha/resources.cfg` |
+//! | [`groups`] | `ha/groups.cfg` |
+//! | [`status`] | `ha/manager_status`, `nodes/NODE/lrm_status` |
+//! | [`local_lease`] | `/run/quorate/ha-lease` |
+
+pub mod groups;
+pub mod local_lease;
+pub mod resources;
+pub mod sid;
+pub mod status;
+
+pub use groups::Groups;
+pub use local_lease::LocalLease;
+pub use resources::Resources;
+pub use sid::Sid;

@@ -1,0 +1,152 @@
+//! The support table and the allow-list of `quorate-formats`, checked against what QEMU and LXC receive.
+
+use std::path::Path;
+
+use proptest::prelude::*;
+use quorate_formats::{
+    guest::{
+        Drive, VmConfig, VolumeId, drive, network, session,
+        settings::{of_next_start, schema},
+        volume::Format,
+    },
+    settings::{Support, Values},
+};
+use quorate_types::GuestKind;
+
+use crate::{
+    command_line::{self, Disk, LaunchContext},
+    container,
+};
+
+const CONTAINER: &str = "rootfs: local:100/vm-100-disk-0.raw,size=8M\nunprivileged: 1\n";
+const VM_BASE: &str = "net0: virtio\nscsi0: local:100/a.raw\nscsi1: local:100/b.raw\n";
+const CONTAINER_BASE: &str = "net0: name=eth0,bridge=vmbr0\nrootfs: local:100/a.raw\n";
+
+fn parse(text: &str) -> VmConfig {
+    VmConfig::parse(text.as_bytes()).unwrap()
+}
+
+fn findings(kind: GuestKind, text: &str) -> Vec<String> {
+    of_next_start(kind, &parse(text)).iter().map(|one| format!("{} {}", one.support, one.key)).collect()
+}
+
+/// QEMU's arguments or LXC's configuration for the base guest with one more line.
+fn launched(kind: GuestKind, line: &str) -> String {
+    let vmid = 100.try_into().unwrap();
+    if kind == GuestKind::Container {
+        return container::settings(vmid, &parse(&format!("{CONTAINER_BASE}{line}")), Path::new("/a"))
+            .unwrap();
+    }
+    let config = parse(&format!("{VM_BASE}{line}"));
+    let disk = |drive: Drive| Disk {
+        file: drive.volume().map(VolumeId::relative_path),
+        format: drive.volume().map_or(Format::Raw, VolumeId::format),
+        is_direct: true,
+        drive,
+    };
+    let context = LaunchContext {
+        vmid,
+        directory: "/run".into(),
+        has_kvm: true,
+        disks: drive::drives(&config).unwrap().into_iter().map(disk).collect(),
+        nics: network::nics(&config).unwrap(),
+        machine: None,
+        is_incoming: false,
+    };
+    command_line::arguments(&config, &context).unwrap().join(" ")
+}
+
+#[test]
+fn implemented_hardware_settings_reach_qemu_or_lxc() {
+    let disk = |option: &str| format!("scsi0: local:100/a.raw,{option}");
+    let (cache, aio, discard, ro) =
+        (disk("cache=unsafe"), disk("aio=native"), disk("discard=on"), disk("ro=1"));
+    let vm = [
+        ("name: web", "-name web"),
+        ("args: -no-reboot", "-no-reboot"),
+        ("kvm: 0", "-accel tcg"),
+        ("machine: type=q35", "-machine q35"),
+        ("smbios1: uuid=11111111-2222-3333-4444-555555555555", "-uuid 11111111-"),
+        ("boot: order=net0", "id=net0,bootindex=100"),
+        ("bootdisk: scsi1", "drive-scsi1,write-cache=on,bootindex=100"),
+        ("cores: 2", "cores=2"),
+        ("sockets: 2", "sockets=2"),
+        ("cpu: cputype=host", "-cpu host"),
+        ("memory: current=256", "-m 256"),
+        ("scsihw: pvscsi", "pvscsi,id=scsihw0"),
+        ("vga: type=cirrus", "-vga cirrus"),
+        ("serial3: socket", "chardev=serial3"),
+        ("net0: model=e1000,macaddr=BC:24:11:00:00:01", "e1000,netdev=net0,id=net0,mac=BC:24:11:00:00:01"),
+        ("net0: virtio,bridge=vmbr0", "ifname=tap100i0"),
+        ("sata0: none,media=cdrom", "ide-cd"),
+        (cache.as_str(), "no-flush=on"),
+        (aio.as_str(), "aio=native"),
+        (discard.as_str(), "discard=unmap"),
+        (ro.as_str(), "read-only=on"),
+    ];
+    let container = [
+        ("hostname: web", "uts.name = web"),
+        ("arch: i386", "arch = i386"),
+        ("unprivileged: 1", "idmap"),
+        ("features: nesting=1,keyctl=1", "allow_nesting = 1"),
+        ("memory: 16", "memory.max = 16777216"),
+        ("swap: 0", "swap.max = 0"),
+        ("cores: 2", "cpu.max = 200000"),
+        ("cpulimit: 0.5", "cpu.max = 50000"),
+        ("cpuunits: 7", "cpu.weight = 7"),
+        ("tty: 4", "tty.max = 4"),
+        ("rootfs: local:100/a.raw,ro=1,mountoptions=noexec;discard", "rootfs.options = noexec,discard,ro"),
+        ("net0: name=eth0,mtu=1400,ip6=fd00::2/64", "mtu = 1400\nlxc.net.0.ipv6.address = fd00::2/64"),
+        ("lxc.cap.drop = mknod", "lxc.cap.drop = mknod"),
+    ];
+    for (kind, probes) in [(GuestKind::Vm, &vm[..]), (GuestKind::Container, &container[..])] {
+        for (line, effect) in probes {
+            assert_eq!(findings(kind, line), [""; 0], "{line}");
+            let (without, with) = (launched(kind, ""), launched(kind, line));
+            assert!(with.contains(effect) && !without.contains(effect), "{line}: {with}");
+        }
+    }
+}
+
+#[test]
+fn no_key_that_is_always_ignored_reaches_qemu_or_lxc() {
+    for kind in GuestKind::ALL {
+        let is_ignored = |row: &&quorate_formats::settings::Row| {
+            row.support == Support::Ignored && matches!(row.values, Values::Any)
+        };
+        let keys: Vec<_> =
+            schema(kind).rows.iter().filter(is_ignored).flat_map(|row| row.patterns()).collect();
+        assert!(keys.len() >= 5, "{kind}");
+        for (stem, count) in keys {
+            let line = format!("{stem}{}: 7", if count.is_some() { "0" } else { "" });
+            assert_eq!(launched(kind, &line), launched(kind, ""), "{line}");
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(21), cases: 1000, ..ProptestConfig::default() })]
+
+    /// The oracle is the file that LXC would receive.
+    #[test]
+    fn no_edit_of_a_web_session_gives_lxc_a_new_kind_of_setting(
+        lines in prop::collection::vec(
+            "[ #]?(lxc\\.idmap|lxc\\.hook\\.x|unprivileged|delete|hostname|memory|\\[PENDING\\]|\\[a\\])\
+             (: |:| = |)(|0|1|64|unprivileged|x #:|a\rlxc\\.y = z)",
+            0..4,
+        ),
+    ) {
+        let vmid = 100.try_into().unwrap();
+        let after = format!("{CONTAINER}{}\n", lines.join("\n"));
+        if session::check_file(GuestKind::Container, vmid, CONTAINER.as_bytes(), after.as_bytes()).is_ok() {
+            let names = |config: &VmConfig| -> Vec<String> {
+                let text = container::settings(vmid, config, Path::new("image")).unwrap();
+                text.split(['\n', '\r']).map(|line| line.split('=').next().unwrap().to_owned()).collect()
+            };
+            let (old, mut new) = (parse(CONTAINER), parse(&after));
+            prop_assert_eq!(names(&new), names(&old));
+            new.apply_pending();
+            prop_assert_eq!(names(&new), names(&old));
+        }
+    }
+}
