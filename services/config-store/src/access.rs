@@ -4,16 +4,16 @@
 //! | file | holds |
 //! |---|---|
 //! | `access/paths.rs` | the allow-list of paths |
-//! | `access/content.rs` | the allow-lists of keys in cluster-wide files; those of guests are in `guest_core::session` |
+//! | `access/content.rs` | the allow-lists of keys in cluster-wide files; those of guests are in `quorate_formats::guest::session` |
 
 mod content;
 mod paths;
 
 use bytes::Bytes;
 use config_store_core::{ConfigPath, Entry, Expect, Operation, OperationError, Transaction, Tree};
-use guest_core::Kind;
 use quorate_daemon::caller;
 use quorate_proto::config::v1::Change;
+use quorate_types::GuestKind;
 use tonic::Request;
 
 use self::paths::{Writable, is_writable_directory};
@@ -176,18 +176,18 @@ fn authorize_session(
         Operation::SetMtime { path, .. } => drop(writable(path)?),
         Operation::Delete { path, .. } => match writable(path)? {
             // With its number free, a VM could take the volume of a container that still runs.
-            Writable::Guest(Kind::Container, _) => {
+            Writable::Guest(GuestKind::Container, _) => {
                 return Err(denied(path, "a container is removed by destroying it"));
             }
             Writable::Storage | Writable::Corosync => {
-                return Err(denied(path, "it holds settings of root's"));
+                return Err(denied(path, "it contains settings that only root may change"));
             }
-            Writable::Guest(Kind::Machine, _) | Writable::Datacenter | Writable::Plain | Writable::Note => {}
+            Writable::Guest(GuestKind::Vm, _) | Writable::Datacenter | Writable::Plain | Writable::Note => {}
         },
         // What is renamed, perhaps a directory, is unknown here, so it must be as acceptable under the new name as under the old.
         Operation::Rename { from, to, .. } => match (writable(from)?, writable(to)?) {
             (Writable::Note, Writable::Note) => {}
-            (Writable::Guest(Kind::Machine, old), Writable::Guest(Kind::Machine, new)) if old == new => {}
+            (Writable::Guest(GuestKind::Vm, old), Writable::Guest(GuestKind::Vm, new)) if old == new => {}
             _ => {
                 return Err(denied(to, format!("renaming '{from}' would bypass validation; write the file")));
             }

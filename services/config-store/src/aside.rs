@@ -53,7 +53,7 @@ fn prune(newest: &Path, why: Why) {
         return;
     }
     if let Err(error) = remove_oldest(newest, why) {
-        tracing::warn!(%error, kind = why.name(), "old stores cannot be removed");
+        tracing::warn!(%error, kind = why.name(), "cannot remove old archived stores");
     }
 }
 
@@ -67,7 +67,7 @@ fn remove_oldest(newest: &Path, why: Why) -> io::Result<()> {
     others.sort();
     for (_, path) in others.iter().rev().skip(KEPT_MAX - 1) {
         std::fs::remove_dir_all(path)?;
-        tracing::info!(path = %path.display(), "an old store is removed");
+        tracing::info!(path = %path.display(), "removing an old archived store");
     }
     Ok(())
 }
@@ -100,7 +100,7 @@ pub(crate) fn is_forgotten(store: &Path) -> bool {
 pub(crate) fn remembered(store: &Path) {
     match std::fs::remove_file(note(store)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, path = %note(store).display(), "cannot remove the note");
+            tracing::warn!(%error, path = %note(store).display(), "cannot remove the lost-store marker");
         }
         _ => {}
     }

@@ -68,9 +68,9 @@ impl ConfMetrics {
     pub(crate) fn register(metrics: &Metrics) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
-            registry.register("conf_members_differing", "Members that use another corosync.conf than this node while no change is on its way; anything but 0 can split the cluster", new.differing.clone());
-            registry.register("conf_change_waits_for", "Members that have not stored the new corosync.conf yet; a lasting value above 0 names them in pvecm status", new.waiting.clone());
-            registry.register("conf_changes_rolled_back", "Times that this node went back to the corosync.conf before because the ring did not form with the new one", new.rolled_back.clone());
+            registry.register("conf_members_differing", "Members whose corosync.conf differs from this node's while no change is in progress; anything but 0 can split the cluster", new.differing.clone());
+            registry.register("conf_change_waits_for", "Members that have not stored the new corosync.conf yet; if it stays above 0, pvecm status names them", new.waiting.clone());
+            registry.register("conf_changes_rolled_back", "Rollbacks of corosync.conf on this node because the ring did not form with the new version", new.rolled_back.clone());
         });
         new
     }
@@ -191,11 +191,7 @@ impl Task {
         }
         if let Some(local) = local.as_ref().filter(|local| local.id.version > file.id.version) {
             let (local, tree) = (local.id.version, file.id.version);
-            tracing::error!(
-                local,
-                tree,
-                "the local corosync.conf is newer than the cluster's: it is left alone"
-            );
+            tracing::error!(local, tree, "the local corosync.conf is newer than the cluster's: keeping it");
         } else if local.as_ref().is_some_and(|local| local.id == file.id) {
             self.parts.readers.reload_if_behind(file.id.version, &self.parts.shutdown).await;
         }
@@ -208,7 +204,7 @@ impl Task {
 
     fn not_used(&mut self, error: &Unusable) {
         let why = chain(error);
-        tracing::error!(error = why, "corosync.conf of the tree is not used on this node");
+        tracing::error!(error = why, "the cluster's corosync.conf is not applied on this node");
         self.unusable = Some(why);
     }
 
@@ -239,7 +235,7 @@ impl Task {
 
     fn say(&self, word: &Word) {
         if let Err(error) = self.parts.status.publish(CONF_WORD, Bytes::from(word.to_string())) {
-            tracing::warn!(%error, "what this node says of corosync.conf is not told");
+            tracing::warn!(%error, "cannot publish this node's corosync.conf state");
         }
     }
 
@@ -272,7 +268,7 @@ impl Task {
         let before = ConfFile::local(&self.parts.root);
         match ConfFile::put_in_force(&self.parts.root) {
             Ok(()) => {
-                tracing::info!(config_version = conf.version, "corosync.conf of this node replaced");
+                tracing::info!(config_version = conf.version, "replaced the local corosync.conf");
                 self.before = before;
                 self.parts.readers.reload(&self.parts.shutdown).await;
             }
@@ -286,7 +282,7 @@ impl Task {
             // This node has left the cluster meanwhile: nothing may bring it back into the ring.
             return;
         }
-        tracing::error!(config_version = conf.version, reason, "the corosync.conf before comes back");
+        tracing::error!(config_version = conf.version, reason, "rolling back corosync.conf");
         self.parts.metrics.rolled_back.inc();
         let back = self.before.take().and_then(|file| Back::of(conf, &file, reason));
         let Some(back) = back else { return };
@@ -328,7 +324,7 @@ impl Task {
                 self.back = None;
             }
             Err(error) => {
-                tracing::warn!(error = chain(&error), retry = ?LOOK, "corosync.conf is not in the tree yet")
+                tracing::warn!(error = chain(&error), retry = ?LOOK, "cannot write corosync.conf to the config store yet")
             }
         }
     }
@@ -358,7 +354,7 @@ impl Task {
             ));
         }
         if let Some(why) = &self.unusable {
-            notes.push(format!("corosync.conf of the tree is not used on this node: {why}"));
+            notes.push(format!("the cluster's corosync.conf is not applied on this node: {why}"));
         }
         self.parts.notes.set(notes);
     }

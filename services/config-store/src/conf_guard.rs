@@ -22,10 +22,10 @@ pub enum ConfRefusal {
     #[error("it is not UTF-8")]
     NotText,
     /// It has mistakes.
-    #[error("it has mistakes: {}", one_line(.0))]
+    #[error("it is invalid: {}", one_line(.0))]
     Mistakes(ConfErrors),
     /// It carries another name.
-    #[error("the name of a cluster can never be changed: it is '{present}', not '{new}'")]
+    #[error("the cluster name cannot be changed from '{present}' to '{new}'")]
     OtherCluster {
         /// The cluster's name.
         present: String,
@@ -34,7 +34,7 @@ pub enum ConfRefusal {
     },
     /// Its version is not higher.
     #[error(
-        "its config_version is {new}, but must be higher than {present}, the present one; set it to {}",
+        "its config_version is {new}, but must be higher than the current {present}; set it to {}",
         present.saturating_add(1)
     )]
     VersionNotHigher {
@@ -228,7 +228,7 @@ mod tests {
     fn mistakes_are_told_with_line_and_key() {
         let bad = text("lab", 4, "hp1").replace("nodeid: 1", "nodeid: one");
         let why = judged(&put("corosync.conf", Expect::Any, &bad)).unwrap_err();
-        assert!(why.contains("line 10: nodelist.node.nodeid: 'one' is no whole number"), "{why}");
+        assert!(why.contains("line 10: nodelist.node.nodeid: 'one' is not an integer"), "{why}");
         assert!(judged(&put("corosync.conf", Expect::Any, "hi")).unwrap_err().contains("line 1"));
     }
 

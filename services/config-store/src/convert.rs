@@ -142,8 +142,7 @@ pub(crate) fn trace_context(traceparent: &str) -> Option<TraceContext> {
 
 /// The reverse of [`trace_context`].
 pub(crate) fn traceparent(context: &TraceContext) -> String {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    format!("00-{}-{}-{:02x}", hex(&context.trace_id), hex(&context.span_id), context.flags)
+    quorate_daemon::trace_context::format_ids(context.trace_id, context.span_id, context.flags)
 }
 
 #[cfg(test)]

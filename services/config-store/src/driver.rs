@@ -312,7 +312,7 @@ impl Driver {
             Report::Written(batch, result) => self.written(batch, result),
             Report::Damaged(damage) => self.repair(damage),
             Report::Rewritten { kept, conflict_entries } => {
-                tracing::warn!(kept = %kept.display(), "the store was written anew");
+                tracing::warn!(kept = %kept.display(), "the store was rewritten");
                 self.conflict_entries = conflict_entries;
                 self.parts.status.note(&Notable::StoreRewritten { kept });
             }
@@ -322,7 +322,7 @@ impl Driver {
 
     /// Only at the beginning of a turn: every batch that was cut must have reached the store's thread.
     fn repair(&self, damage: String) {
-        tracing::error!(damage, "the store is damaged: a new one is written from memory");
+        tracing::error!(damage, "the store is corrupt: rewriting it from memory");
         self.parts.status.note(&Notable::DamageFound { damage });
         self.store.rewrite(self.replica.whole(), self.replica.file_history().past_contents());
     }
@@ -490,7 +490,7 @@ impl Driver {
                         version,
                         changed = changed.len(),
                         removed = removed.len(),
-                        "tree taken over from the cluster"
+                        "synchronized the config store from the cluster"
                     );
                     self.parts.status.note(&Notable::TreeTakenOver { from, version });
                     self.follow_conf();
@@ -515,12 +515,12 @@ impl Driver {
                     tracing::warn!(
                         entries = paths.len(),
                         first = paths.first().map(ToString::to_string),
-                        "what this replica wrote without the cluster was kept as a conflict copy"
+                        "local writes made outside the cluster were kept as a conflict copy"
                     );
                     self.parts.status.note(&Notable::ConflictKept { entries: paths.len() });
                 }
                 Output::DivergenceDetected { node, version } => {
-                    tracing::error!(%node, version, "a replica differs at the same version; synchronising");
+                    tracing::error!(%node, version, "a replica diverged at the same version; resynchronizing");
                 }
             }
         }

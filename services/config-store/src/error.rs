@@ -4,6 +4,7 @@ use std::{io, path::PathBuf};
 
 use config_store_core::{ConfigPath, OperationError, PathError, RequestError, TransactionError};
 use quorate_daemon::{status, telemetry::chain};
+use quorate_types::Reason;
 use tonic::{Code, Status};
 
 use crate::rocks::StoreError;
@@ -12,7 +13,7 @@ use crate::rocks::StoreError;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store cannot be used.
-    #[error("the store cannot be used")]
+    #[error("the config store's database cannot be used")]
     Store(#[from] StoreError),
     /// corosync.conf cannot be read.
     #[error("cannot read {path}")]
@@ -24,7 +25,7 @@ pub enum Error {
         source: io::Error,
     },
     /// corosync.conf is not valid.
-    #[error("{path} has mistakes")]
+    #[error("{path} is invalid")]
     Conf {
         /// The file.
         path: PathBuf,
@@ -33,7 +34,7 @@ pub enum Error {
         source: corosync_conf::ConfErrors,
     },
     /// The old tree cannot be set aside.
-    #[error("cannot set the old tree aside as {path}")]
+    #[error("cannot archive the previous config store as {path}")]
     SetAside {
         /// Where it should lie.
         path: PathBuf,
@@ -48,7 +49,7 @@ pub enum Error {
     #[error("the replica has stopped")]
     Stopped,
     /// A path is not valid.
-    #[error("'{path}' is no path of the tree")]
+    #[error("invalid path '{path}'")]
     Path {
         /// What was given.
         path: String,
@@ -66,7 +67,7 @@ pub enum Error {
     },
     /// A session of a browser asks for keys or passwords.
     #[error(
-        "'{path}' is private: no browser session reads or writes it, whatever its role; use 'pvecm cfg' on a node"
+        "'{path}' is private: web sessions of any role cannot read or write it; use 'pvecm cfg' on a node"
     )]
     Private {
         /// What was asked for.
@@ -86,22 +87,22 @@ pub enum Error {
     #[error(transparent)]
     Entry(OperationError),
     /// This may not become the cluster's corosync.conf.
-    #[error("corosync.conf stays as it is, nothing was changed")]
+    #[error("corosync.conf was rejected, nothing was changed")]
     ConfRefused(#[source] crate::conf_guard::ConfRefusal),
     /// This node's ring could not run with it.
-    #[error("corosync.conf stays as it is, nothing was changed: {0}")]
+    #[error("corosync.conf was rejected, nothing was changed: {0}")]
     ConfNotRunnable(String),
     /// A request id has the wrong length.
-    #[error("a request id has 16 bytes, this one has {0}")]
+    #[error("invalid request ID: expected 16 bytes, got {0}")]
     RequestId(usize),
     /// A modification time that the tree cannot hold, in seconds since 1970.
-    #[error("the tree cannot hold the time {0}, nothing was changed; give one between 1970 and 2106")]
+    #[error("invalid modification time {0}: expected a time between 1970 and 2106; nothing was changed")]
     Time(i64),
     /// Operations make no transaction.
-    #[error("this is no transaction, nothing was changed")]
+    #[error("invalid transaction, nothing was changed")]
     Transaction(#[source] TransactionError),
     /// An operation of a transaction is not valid.
-    #[error("operation {index} of the transaction is not valid, nothing was changed: {problem}")]
+    #[error("operation {index} of the transaction is invalid, nothing was changed: {problem}")]
     TransactionOperation {
         /// Which one, from 0.
         index: usize,
@@ -132,11 +133,11 @@ pub enum Error {
     },
     /// The store is new, or was given up, and the others have not filled it yet.
     #[error(
-        "this node has an empty store and has not got the tree from the others yet; wait until 'pvecm cfg status' shows it in sync, or ask another node"
+        "this node's config store is empty and has not synchronized from the cluster yet; wait until 'pvecm cfg status' shows it in sync, or use another node"
     )]
     Blank,
     /// A page token is not one of ours.
-    #[error("the page token is not from an answer of this service")]
+    #[error("invalid page token: it was not issued by this service")]
     PageToken,
     /// A write was not, or perhaps not, performed.
     #[error("{context}")]
@@ -150,7 +151,7 @@ pub enum Error {
     },
     /// A watch cannot resume that far back.
     #[error(
-        "changes before version {oldest} are no longer kept: read what you need again, then watch from the version of that answer"
+        "changes before version {oldest} are no longer kept: read the files again, then watch from the version of that response"
     )]
     Compacted {
         /// The oldest version from which a watch may resume.
@@ -168,28 +169,28 @@ impl Error {
 
     /// The reason that clients see and may rely on.
     #[must_use]
-    pub fn reason(&self) -> &'static str {
+    pub fn reason(&self) -> Reason {
         match self {
-            Self::Store(_) | Self::Thread(_) => "STORE_FAILED",
-            Self::ReadConf { .. } | Self::Conf { .. } => "CONFIG_INVALID",
-            Self::ConfRefused(_) | Self::ConfNotRunnable(_) => "CONFIGURATION_INVALID",
-            Self::SetAside { .. } => "TREE_NOT_SET_ASIDE",
-            Self::Stopped => "STOPPED",
-            Self::Path { .. } | Self::Shadowed { .. } => "PATH_INVALID",
-            Self::Private { .. } => "PRIVATE",
-            Self::OperatorOnly { .. } => "OPERATOR_ONLY",
+            Self::Store(_) | Self::Thread(_) => Reason::StoreFailed,
+            Self::ReadConf { .. } | Self::Conf { .. } => Reason::ConfigInvalid,
+            Self::ConfRefused(_) | Self::ConfNotRunnable(_) => Reason::ConfigurationInvalid,
+            Self::SetAside { .. } => Reason::TreeNotSetAside,
+            Self::Stopped => Reason::Stopped,
+            Self::Path { .. } | Self::Shadowed { .. } => Reason::PathInvalid,
+            Self::Private { .. } => Reason::Private,
+            Self::OperatorOnly { .. } => Reason::OperatorOnly,
             Self::Entry(error) => operation_reason(error),
-            Self::RequestId(_) => "REQUEST_ID_INVALID",
-            Self::Time(_) => "TIME_INVALID",
-            Self::Transaction(_) | Self::TransactionOperation { .. } => "TRANSACTION_INVALID",
-            Self::NoHistory { .. } => "HISTORY_NOT_FOUND",
-            Self::VersionNotKept { .. } => "VERSION_NOT_KEPT",
-            Self::NoConflict { .. } => "CONFLICT_NOT_FOUND",
-            Self::Blank => "NOT_SYNCHRONISED",
-            Self::PageToken => "PAGE_TOKEN_INVALID",
+            Self::RequestId(_) => Reason::RequestIdInvalid,
+            Self::Time(_) => Reason::TimeInvalid,
+            Self::Transaction(_) | Self::TransactionOperation { .. } => Reason::TransactionInvalid,
+            Self::NoHistory { .. } => Reason::HistoryNotFound,
+            Self::VersionNotKept { .. } => Reason::VersionNotKept,
+            Self::NoConflict { .. } => Reason::ConflictNotFound,
+            Self::Blank => Reason::NotSynchronised,
+            Self::PageToken => Reason::PageTokenInvalid,
             Self::Request { error, .. } => request_reason(error),
-            Self::Compacted { .. } => "COMPACTED",
-            Self::SlowReader => "SLOW_READER",
+            Self::Compacted { .. } => Reason::Compacted,
+            Self::SlowReader => Reason::SlowReader,
         }
     }
 
@@ -230,22 +231,22 @@ impl Error {
     }
 }
 
-fn operation_reason(error: &OperationError) -> &'static str {
+fn operation_reason(error: &OperationError) -> Reason {
     match error {
-        OperationError::NotFound { .. } => "NOT_FOUND",
-        OperationError::AlreadyExists { .. } => "ALREADY_EXISTS",
-        OperationError::NotADirectory { .. } => "NOT_A_DIRECTORY",
-        OperationError::IsADirectory { .. } => "IS_A_DIRECTORY",
-        OperationError::NotEmpty { .. } => "NOT_EMPTY",
-        OperationError::IntoItself { .. } => "INTO_ITSELF",
-        OperationError::IsRoot => "IS_ROOT",
-        OperationError::Changed { .. } => "VERSION_MISMATCH",
-        OperationError::FileTooLarge { .. } => "FILE_TOO_LARGE",
-        OperationError::TreeFull { .. } => "TREE_FULL",
-        OperationError::TooManyEntries { .. } => "TOO_MANY_ENTRIES",
-        OperationError::Limits(_) => "LIMITS_INVALID",
-        OperationError::GuestExists { .. } => "GUEST_EXISTS",
-        OperationError::LockHeld { .. } => "LOCK_HELD",
+        OperationError::NotFound { .. } => Reason::NotFound,
+        OperationError::AlreadyExists { .. } => Reason::AlreadyExists,
+        OperationError::NotADirectory { .. } => Reason::NotADirectory,
+        OperationError::IsADirectory { .. } => Reason::IsADirectory,
+        OperationError::NotEmpty { .. } => Reason::NotEmpty,
+        OperationError::IntoItself { .. } => Reason::IntoItself,
+        OperationError::IsRoot => Reason::IsRoot,
+        OperationError::Changed { .. } => Reason::VersionMismatch,
+        OperationError::FileTooLarge { .. } => Reason::FileTooLarge,
+        OperationError::TreeFull { .. } => Reason::TreeFull,
+        OperationError::TooManyEntries { .. } => Reason::TooManyEntries,
+        OperationError::Limits(_) => Reason::LimitsInvalid,
+        OperationError::GuestExists { .. } => Reason::GuestExists,
+        OperationError::LockHeld { .. } => Reason::LockHeld,
         OperationError::InTransaction { source, .. } => operation_reason(source),
     }
 }
@@ -267,14 +268,14 @@ fn operation_code(error: &OperationError) -> Code {
     }
 }
 
-fn request_reason(error: &RequestError) -> &'static str {
+fn request_reason(error: &RequestError) -> Reason {
     match error {
-        RequestError::NotQuorate(_) => "NOT_QUORATE",
+        RequestError::NotQuorate(_) => Reason::NotQuorate,
         RequestError::Refused(error) => operation_reason(error),
-        RequestError::OutcomeUnknown => "OUTCOME_UNKNOWN",
-        RequestError::DeadlineExceeded => "SYNCHRONISING",
-        RequestError::Overloaded => "OVERLOADED",
-        RequestError::StoreFailed => "STORE_FAILED",
+        RequestError::OutcomeUnknown => Reason::OutcomeUnknown,
+        RequestError::DeadlineExceeded => Reason::Synchronising,
+        RequestError::Overloaded => Reason::Overloaded,
+        RequestError::StoreFailed => Reason::StoreFailed,
     }
 }
 

@@ -63,9 +63,9 @@ pub(crate) async fn keep_joined(
             () = shutdown.cancelled() => return,
         };
         match outcome {
-            Ok(()) => tracing::info!(group, "the group's stream ended"),
+            Ok(()) => tracing::info!(group, "the process group stream ended"),
             Err(status) => {
-                tracing::debug!(group, code = ?status.code(), message = status.message(), "the group's stream is lost")
+                tracing::debug!(group, code = ?status.code(), message = status.message(), "lost the process group stream")
             }
         }
         if inputs.send(GroupInput::Lost).await.is_err() {

@@ -287,11 +287,11 @@ impl ConfigService for Grpc {
         let count = request.more_prefixes.len();
         if count > MORE_PREFIXES_MAX {
             let message = format!(
-                "more_prefixes has {count} paths, {MORE_PREFIXES_MAX} are allowed; watch a directory above them"
+                "more_prefixes has {count} paths, at most {MORE_PREFIXES_MAX} are allowed; watch a common parent directory"
             );
             return Err(quorate_daemon::status::error(
                 tonic::Code::InvalidArgument,
-                "TOO_MANY_PREFIXES",
+                quorate_types::Reason::TooManyPrefixes,
                 message,
                 [("limit", MORE_PREFIXES_MAX)],
             ));

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use config_store_core::Tree;
+use quorate_formats::syntax::{key_value::Line, text};
+use quorate_types::Vmid;
 
 use crate::status::QueryError;
 
-/// The lowest number of a guest that may be asked for.
-const VMID_MIN: u32 = 100;
 /// Most properties in one question.
 const PROPERTIES_MAX: usize = 255;
 
@@ -16,7 +16,7 @@ pub(crate) type Found = (u32, BTreeMap<String, String>);
 
 /// The properties of one guest, or of all for 0. Guests that have none of them are left out.
 pub(crate) fn properties(tree: &Tree, vmid: u32, names: &[String]) -> Result<Vec<Found>, QueryError> {
-    if (1..VMID_MIN).contains(&vmid) {
+    if (1..Vmid::MIN).contains(&vmid) {
         return Err(QueryError::VmidInvalid { vmid });
     }
     let wrong = names.iter().find(|name| !is_name(name));
@@ -40,24 +40,14 @@ fn found(tree: &Tree, vmid: u32, inode: u64, names: &[String]) -> Option<Found> 
     (!properties.is_empty()).then_some((vmid, properties))
 }
 
-/// Reads `name: value` lines of the current section, which ends where the first snapshot begins. The last line counts.
+/// The requested properties of the current configuration, without those of snapshots. The last line of a repeated key wins.
 fn read(config: &[u8], names: &[String]) -> BTreeMap<String, String> {
-    let mut properties = BTreeMap::new();
-    for line in config.split(|byte| *byte == b'\n') {
-        if line.first() == Some(&b'[') {
-            break;
-        }
-        if !line.first().is_some_and(u8::is_ascii_lowercase) {
-            continue;
-        }
-        let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
-        let (name, value) = (&line[..colon], &line[colon + 1..]);
-        if let Some(name) = names.iter().find(|wanted| wanted.as_bytes() == name) {
-            let value = String::from_utf8_lossy(value.trim_ascii()).into_owned();
-            properties.insert(name.clone(), value);
-        }
-    }
-    properties
+    let config = String::from_utf8_lossy(config);
+    // Not `current_entries`, which omits the raw `lxc.*` keys and empty values that pmxcfs returns.
+    let current = text::lines(&config).take_while(|line| !line.trim_start().starts_with('['));
+    let entries = current.filter_map(|line| Line::parse(line).entry());
+    let wanted = entries.filter(|(key, _)| names.iter().any(|name| name == key));
+    wanted.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
 #[cfg(test)]
@@ -96,6 +86,17 @@ mod tests {
         let found = properties(&tree, 0, &names(&["lock", "name"])).expect("allowed");
         assert_eq!(found, [(100, expected(&[("lock", "migrate"), ("name", "web")]))]);
         assert_eq!(properties(&tree, 101, &names(&["lock"])).expect("allowed"), []);
+    }
+
+    #[test]
+    fn raw_lxc_keys_empty_values_and_colons_in_values_are_returned() {
+        let config = "lxc.apparmor.profile: unconfined\ntags:\nrootfs: local:101/vm-101-disk-0.raw\n";
+        let tree = tree(&[("lxc/101.conf", config)]);
+        let found =
+            properties(&tree, 101, &names(&["lxc.apparmor.profile", "tags", "rootfs"])).expect("allowed");
+        let all =
+            [("lxc.apparmor.profile", "unconfined"), ("tags", ""), ("rootfs", "local:101/vm-101-disk-0.raw")];
+        assert_eq!(found, [(101, expected(&all))]);
     }
 
     #[test]

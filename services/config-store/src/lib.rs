@@ -107,7 +107,7 @@ const INPUTS_MAX: usize = 256;
 /// Flags of configd, besides those of all daemons.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub struct Flags {
-    /// Local mode, as 'pmxcfs -l' starts it: the tree alone, writable without ring and votes, whatever corosync.conf says
+    /// Run in local mode, as 'pmxcfs -l' does: ignore corosync.conf and keep the config store writable without quorum
     #[arg(long)]
     pub local: bool,
 }

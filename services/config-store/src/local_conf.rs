@@ -7,9 +7,7 @@
 //! is in its file before that version is.
 
 use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    fs, io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -19,6 +17,7 @@ use config_store_core::conf_change::ConfId;
 use corosync_conf::{ClusterConf, RING_KEY_PATH, RingKey, Tree};
 use quorate_daemon::{
     Root,
+    atomic_file::{self, AtomicWrite},
     backoff::Backoff,
     client::{DaemonChannel, deadline},
 };
@@ -57,7 +56,7 @@ const CONF_MODE: u32 = 0o644;
 pub(crate) enum Unusable {
     #[error("it is not UTF-8")]
     NotText(#[source] std::str::Utf8Error),
-    #[error("it has mistakes")]
+    #[error("it is invalid")]
     Mistakes(#[source] corosync_conf::ConfErrors),
     #[error("it does not list this node, '{0}': this node was removed from the cluster")]
     NotListed(NodeName),
@@ -65,7 +64,7 @@ pub(crate) enum Unusable {
     NotRunnable(String),
     #[error("this node cannot store it")]
     Write(#[source] io::Error),
-    #[error("the certificates for the quorum device cannot be written")]
+    #[error("cannot write the QDevice certificates")]
     Device(#[source] io::Error),
 }
 
@@ -120,7 +119,7 @@ impl ConfFile {
         let key = key.and_then(|text| new_key(text, local, self.id.version));
         let stored = match &key {
             Some(key) => store(&prepared(&root.authkey()), &key.key, KEY_MODE),
-            None => remove(&prepared(&root.authkey())),
+            None => atomic_file::remove(prepared(&root.authkey())),
         };
         let path = prepared(&root.corosync_conf());
         stored.and_then(|()| store(&path, self.text.as_bytes(), CONF_MODE)).map_err(Unusable::Write)
@@ -132,10 +131,10 @@ impl ConfFile {
         let path = root.corosync_conf();
         let key = match fs::rename(prepared(&root.authkey()), root.authkey()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            renamed => renamed.inspect(|()| tracing::info!("key of the ring replaced")),
+            renamed => renamed.inspect(|()| tracing::info!("replaced the ring key")),
         };
         let moved = key.and_then(|()| fs::rename(prepared(&path), &path));
-        moved.and_then(|()| sync_directory(&path)).map_err(Unusable::Write)
+        moved.and_then(|()| atomic_file::sync_parent(&path)).map_err(Unusable::Write)
     }
 }
 
@@ -151,11 +150,8 @@ pub(crate) fn install_credentials(root: &Root, offered: Option<&Bytes>) -> Resul
     let written = match offered {
         None if present.is_some() => fs::remove_file(&path),
         Some(offered) if present.as_deref() != Some(offered) => {
-            tracing::info!(path = %path.display(), "certificates for the quorum device replaced");
-            let staged = path.with_added_extension("new");
-            store(&staged, offered, KEY_MODE)
-                .and_then(|()| fs::rename(&staged, &path))
-                .and_then(|()| sync_directory(&path))
+            tracing::info!(path = %path.display(), "replaced the QDevice certificates");
+            store(&path, offered, KEY_MODE)
         }
         _ => Ok(()),
     };
@@ -167,7 +163,7 @@ fn new_key(text: &[u8], local: u64, version: u64) -> Option<RingKey> {
     match RingKey::parse(&String::from_utf8_lossy(text)) {
         Ok(key) => Some(key).filter(|key| key.is_due(local, version)),
         Err(error) => {
-            tracing::error!(path = RING_KEY_PATH, %error, "the key of the ring in the tree is not used");
+            tracing::error!(path = RING_KEY_PATH, %error, "ignoring the invalid ring key in the config store");
             None
         }
     }
@@ -178,24 +174,8 @@ fn prepared(path: &Path) -> PathBuf {
     path.with_added_extension("prepared")
 }
 
-fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
 fn store(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))?;
-    // One that is there may not be writable, as a key is not.
-    remove(path)?;
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-    file.write_all(content)?;
-    file.sync_all()
-}
-
-fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+    AtomicWrite::new().mode(mode).create_parents().write(path, content)
 }
 
 impl Readers {

@@ -20,7 +20,7 @@ const READY: Duration = Duration::from_secs(20);
 /// The name of the process in local mode, by which `killall pmxcfs` finds it.
 pub(crate) fn take_name() {
     if let Err(error) = prctl::set_name(c"pmxcfs") {
-        tracing::warn!(%error, "this process is not called pmxcfs");
+        tracing::warn!(%error, "cannot set the process name to pmxcfs");
     }
 }
 
@@ -32,7 +32,9 @@ pub(crate) async fn stay<T>(unused: T, mounted: Mounted, view: View, shutdown: C
         let place = mounted.decided().await;
         let line = match timeout(READY, writable(&view)).await {
             Ok(()) => format!("local mode: writable without quorum; mount: {place}"),
-            Err(_) => format!("local mode, but the tree cannot be written, see the log; mount: {place}"),
+            Err(_) => {
+                format!("local mode, but the config store is not writable, see the log; mount: {place}")
+            }
         };
         // Whoever started this process may be gone, and needs no answer then.
         let _ = writeln!(io::stdout(), "{line}");

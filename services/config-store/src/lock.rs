@@ -38,12 +38,14 @@ pub(crate) enum Who {
 pub(crate) enum LockError {
     /// A configd runs.
     #[error(
-        "configd runs here ({0}) and has the tree open; stop it first: 'systemctl stop pve-cluster', or the quorate-node that \
-         started it"
+        "configd is running ({0}) and has the config store open; stop it first with 'systemctl stop pve-cluster', \
+         or stop the quorate-node that started it"
     )]
     Configd(String),
     /// A pmxcfs runs.
-    #[error("pmxcfs runs here ({0}) and has the tree open in local mode; end it first: 'killall pmxcfs'")]
+    #[error(
+        "pmxcfs is running ({0}) and has the config store open in local mode; stop it first with 'killall pmxcfs'"
+    )]
     Pmxcfs(String),
     /// The file cannot be used.
     #[error("cannot lock {path}")]

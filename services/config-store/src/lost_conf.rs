@@ -31,10 +31,12 @@ pub(crate) fn restore(identities: &IdentitySource, store: &Path) -> bool {
     let path = path.display();
     let installed = install(identities, &file, tree);
     match &installed {
-        Ok(()) => tracing::warn!(%path, "the local corosync.conf was gone: written anew from the tree"),
+        Ok(()) => {
+            tracing::warn!(%path, "the local corosync.conf was missing: restored it from the config store")
+        }
         Err(error) => {
             let reason = quorate_daemon::telemetry::chain(error);
-            tracing::error!(%path, reason, "the local corosync.conf is gone, and cannot be written anew from the tree");
+            tracing::error!(%path, reason, "the local corosync.conf is missing and cannot be restored from the config store");
         }
     }
     installed.is_ok()

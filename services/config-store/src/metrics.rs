@@ -52,17 +52,17 @@ impl StoreMetrics {
             batch: Histogram::new(BATCH_SECONDS),
         };
         metrics.register(|registry| {
-            registry.register("store_writable", "1 while the tree may be written; 0 means no quorum, a synchronisation, or a failed disk", new.writable.clone());
-            registry.register("store_version", "Version of the tree; differs between members only while one of them catches up", new.version.clone());
-            registry.register("store_entries", "Files and directories in the tree", new.entries.clone());
-            registry.register_with_unit("store_content", "Content of all files; writes are refused at 128 MiB", Unit::Bytes, new.content_bytes.clone());
-            registry.register("store_requests_pending", "Writes that wait for their acknowledgement; a lasting high value means slow disks or no progress", new.pending.clone());
-            registry.register("store_divergences_seen", "Times a replica differed at the same version; anything but 0 is a bug or a broken disk", new.divergences.clone());
-            registry.register("store_conflicts_kept", "Times that writes of a minority were put aside as a conflict copy", new.conflicts.clone());
+            registry.register("store_writable", "1 while the config store is writable; 0 means no quorum, a synchronization, or a failed disk", new.writable.clone());
+            registry.register("store_version", "Version of the config store; differs between members only while one of them catches up", new.version.clone());
+            registry.register("store_entries", "Files and directories in the config store", new.entries.clone());
+            registry.register_with_unit("store_content", "Total size of all files; writes are rejected at 128 MiB", Unit::Bytes, new.content_bytes.clone());
+            registry.register("store_requests_pending", "Writes awaiting acknowledgement; a persistently high value means slow disks or no progress", new.pending.clone());
+            registry.register("store_divergences_seen", "Times a replica diverged at the same version; anything but 0 is a bug or a broken disk", new.divergences.clone());
+            registry.register("store_conflicts_kept", "Times that a minority's writes were saved as a conflict copy", new.conflicts.clone());
             registry.register("store_local_level", "Highest protocol level that this replica supports", new.local_level.clone());
             registry.register("store_cluster_level", "Protocol level that all nodes support; below store_local_level while an upgrade is incomplete", new.cluster_level.clone());
             registry.register("store_operations", "Operations by kind and whether they were applied", new.operations.clone());
-            registry.register_with_unit("store_batch_duration", "From handing a batch to the disk until it is synced; high values mean a slow disk", Unit::Seconds, new.batch.clone());
+            registry.register_with_unit("store_batch_duration", "Time to write and sync a batch; high values mean a slow disk", Unit::Seconds, new.batch.clone());
         });
         new
     }

@@ -52,7 +52,7 @@ pub(crate) fn open(place: Place<'_>, identity: &Identity) -> Result<Opened, Erro
             let reason = quorate_daemon::telemetry::chain(&error);
             aside::note_forgotten(place.path)?;
             let damaged = aside::set_aside(place.path, Why::Damaged)?;
-            tracing::error!(reason, kept = %damaged.display(), "the store is damaged: the other nodes fill a new one");
+            tracing::error!(reason, kept = %damaged.display(), "the store is corrupt: resynchronizing from the other nodes");
             Ok(Opened { damaged: Some(damaged), ..open_as_it_is(place.path, identity)? })
         }
         opened => opened,

@@ -18,21 +18,21 @@ const NAME: &str = "pmxcfs";
 /// What the service manager gives to its services; this is none of them.
 const MANAGERS: [&str; 4] = [SUPERVISED, "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 
-/// Mounts the configuration of this node alone, at /etc/pve: local mode.
+/// Mounts this node's config store at /etc/pve in local mode.
 ///
-/// It can be written without quorum, and nothing of it reaches other nodes. For taking a node out of its cluster by hand, and for
-/// looking at the files when nothing else runs. configd must be stopped: 'systemctl stop pve-cluster'. Ends with 'killall pmxcfs'.
-/// Should the node go back to its cluster, the cluster's files win, and what was written here is kept as a conflict copy.
+/// The store is writable without quorum, and changes are not replicated. Use it to separate a node from its cluster manually, or to
+/// inspect the files while no daemon runs. Stop configd first with 'systemctl stop pve-cluster'; stop pmxcfs with 'killall pmxcfs'.
+/// If the node rejoins its cluster, the cluster's files win, and local changes are saved as a conflict copy.
 #[derive(Debug, Parser)]
 #[command(name = NAME, version)]
 struct Args {
-    /// Local mode: the only one that this program has
+    /// Run in local mode (required)
     #[arg(short, long)]
     local: bool,
-    /// Stay in the foreground, and log there
+    /// Run in the foreground and log to the terminal
     #[arg(short, long)]
     foreground: bool,
-    /// Log more
+    /// Enable debug logging
     #[arg(short, long)]
     debug: bool,
     /// Prefix of all paths of this node
@@ -43,7 +43,7 @@ struct Args {
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(
-        "the configuration of a cluster is served by configd: 'systemctl start pve-cluster'; for this node alone: 'pmxcfs -l'"
+        "configd serves the cluster's configuration: run 'systemctl start pve-cluster'; for local mode, run 'pmxcfs -l'"
     )]
     NotLocal,
     #[error("cannot use {path}")]

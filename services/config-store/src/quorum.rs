@@ -1,45 +1,33 @@
-//! The votes, through quorumd: whether this replica may write, and how many disks a write needs.
+//! The quorum status from quorumd: whether this replica may write, and how many disks a write needs.
 
-use quorate_daemon::{backoff::Backoff, client::DaemonChannel};
-use quorate_proto::quorum::v1::{QuorumStatus, WatchRequest, quorum_service_client::QuorumServiceClient};
+use quorate_client::{Event, Watch};
+use quorate_daemon::client::DaemonChannel;
+use quorate_proto::quorum::v1::QuorumStatus;
 use tokio::sync::mpsc;
-use tokio_stream::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 
-/// Hands every state of the votes to the driver, `None` while quorumd cannot be asked, until shutdown.
+/// Forwards every quorum status to the driver until shutdown, and `None` while quorumd is unreachable.
 pub(crate) async fn keep_watching(
     channel: DaemonChannel,
     inputs: mpsc::Sender<Option<QuorumStatus>>,
     shutdown: CancellationToken,
 ) {
-    let mut backoff = Backoff::new();
-    loop {
-        let outcome = tokio::select! {
-            outcome = watch_once(channel.clone(), &inputs) => outcome,
-            () = shutdown.cancelled() => return,
-        };
-        if let Err(status) = outcome {
-            tracing::debug!(code = ?status.code(), message = status.message(), "the votes cannot be watched");
+    let mut watch = Watch::quorum(channel);
+    let forward = async {
+        loop {
+            let status = match watch.next().await {
+                Event::Connected => continue,
+                Event::Message(status) => Some(status),
+                Event::Disconnected(error) => {
+                    let status = error.status();
+                    tracing::debug!(code = ?status.code(), message = status.message(), "cannot watch the quorum status");
+                    None
+                }
+            };
+            if inputs.send(status).await.is_err() {
+                return;
+            }
         }
-        if inputs.send(None).await.is_err() {
-            return;
-        }
-        if !backoff.wait(&shutdown).await {
-            return;
-        }
-    }
-}
-
-async fn watch_once(
-    channel: DaemonChannel,
-    inputs: &mpsc::Sender<Option<QuorumStatus>>,
-) -> Result<(), tonic::Status> {
-    let mut client = QuorumServiceClient::new(channel);
-    let mut states = client.watch(WatchRequest {}).await?.into_inner();
-    while let Some(state) = states.next().await {
-        if inputs.send(state?.status).await.is_err() {
-            break;
-        }
-    }
-    Ok(())
+    };
+    shutdown.run_until_cancelled(forward).await;
 }

@@ -14,29 +14,28 @@ pub(crate) fn explain(error: RequestError, votes: Option<&QuorumStatus>, store: 
         RequestError::OutcomeUnknown if store.is_some() => {
             let why = store.unwrap_or_default();
             let text = format!(
-                "this node's store failed while the write was under way, and whether it happened is not known; look \
-                 again when the store works: {why}"
+                "this node's store failed during the write, and its outcome is unknown; check again when the \
+                 store has recovered: {why}"
             );
             (text, Vec::new())
         }
         RequestError::OutcomeUnknown => {
-            let text = "the cluster changed while the write was under way, and whether it happened is not known; \
-                        read the file again, or repeat the write with the same request id";
+            let text = "the membership changed during the write, and its outcome is unknown; read the file again, \
+                        or retry with the same request ID";
             (text.to_owned(), Vec::new())
         }
         RequestError::DeadlineExceeded => {
-            let text =
-                "the replicas are still comparing their trees; nothing was changed, try again in a moment";
+            let text = "the replicas are still synchronizing; nothing was changed, try again in a moment";
             (text.to_owned(), Vec::new())
         }
         RequestError::Overloaded => {
-            ("too many writes are waiting; nothing was changed, try again in a moment".to_owned(), Vec::new())
+            ("too many pending writes; nothing was changed, try again in a moment".to_owned(), Vec::new())
         }
         RequestError::StoreFailed => {
-            let why = store.unwrap_or("the disk refused a write");
+            let why = store.unwrap_or("a disk write failed");
             (
                 format!(
-                    "this node cannot write its copy of the tree and is read-only: {why}; free space or replace the disk, the daemon tries again by itself"
+                    "this node cannot write its replica and is read-only: {why}; free space or replace the disk, configd retries automatically"
                 ),
                 Vec::new(),
             )
@@ -51,7 +50,8 @@ pub(crate) fn explain(error: RequestError, votes: Option<&QuorumStatus>, store: 
 /// Votes present, votes needed, who is missing and since when.
 fn not_quorate(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> String {
     let Some(votes) = votes else {
-        return "the cluster's votes are not known (quorumd does not answer), so the configuration is read-only".to_owned();
+        return "the quorum status is unknown (quorumd does not respond), so the configuration is read-only"
+            .to_owned();
     };
     if !votes.reason.is_empty() {
         return format!("no quorum, the configuration is read-only: {}", votes.reason);
@@ -67,7 +67,7 @@ fn not_quorate(shortfall: &Shortfall, votes: Option<&QuorumStatus>) -> String {
     }
     let silent: Vec<_> = shortfall.without_replica.iter().map(|node| name(node.get(), votes)).collect();
     format!(
-        "the ring is quorate, but replicas with {} of {} votes are there, {} are needed; configd is missing on {}",
+        "the ring is quorate, but the running replicas have {} of {} votes, {} are needed; configd is missing on {}",
         shortfall.votes_present,
         shortfall.expected_votes,
         shortfall.votes_needed,
@@ -82,8 +82,9 @@ fn forgot(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
     let away =
         if shortfall.absent.is_empty() { "a backup".to_owned() } else { names(&shortfall.absent).join(", ") };
     format!(
-        "the configuration is read-only: the store of {} is new and what it once acknowledged may be nowhere else but on {away}; \
-         start {away}, or, if nothing else is left, lower the expected votes (pvecm expected) to go on with what there is",
+        "the configuration is read-only: {} lost its store, and acknowledged writes may exist only on {away}; \
+         start {away}, or, as a last resort, lower the expected votes (pvecm expected) to continue with the \
+         available data",
         names(&shortfall.forgot).join(", ")
     )
 }
@@ -93,9 +94,10 @@ fn unheard(shortfall: &Shortfall, votes: &QuorumStatus) -> String {
     let names: Vec<String> = shortfall.unheard.iter().map(|node| name(node.get(), votes)).collect();
     let names = names.join(", ");
     format!(
-        "the configuration is read-only: too few of the nodes that last wrote are here, and acknowledged writes may be \
-         nowhere else but on {names}; bring configd back there, or, to go on with what there is, run 'pvecm expected {}' \
-         (it holds for 30 minutes, or as long as --for says; then the votes of corosync.conf are expected again)",
+        "the configuration is read-only: too few members of the last writing quorum are online, and acknowledged \
+         writes may exist only on {names}; start configd there, or run 'pvecm expected {}' to continue with the \
+         available data (the override lasts 30 minutes, or the time given with --for; then the votes of \
+         corosync.conf apply again)",
         votes.total_votes
     )
 }
@@ -133,8 +135,8 @@ pub(crate) fn state_reason(replica: &Replica, votes: Option<&QuorumStatus>, stor
     match replica.state() {
         State::Local | State::Synced => String::new(),
         State::Synchronising if !replica.incompatible().is_empty() => incompatible(replica, votes),
-        State::Synchronising => "the replicas are comparing their trees".to_owned(),
-        State::Failed => store.unwrap_or("the disk refused a write").to_owned(),
+        State::Synchronising => "the replicas are synchronizing".to_owned(),
+        State::Failed => store.unwrap_or("a disk write failed").to_owned(),
         State::Alone | State::NotQuorate => not_quorate(&replica.shortfall(), votes),
     }
 }
@@ -144,8 +146,8 @@ fn incompatible(replica: &Replica, votes: Option<&QuorumStatus>) -> String {
     let named = |node: u32| votes.map_or_else(|| format!("node {node}"), |votes| name(node, votes));
     let names: Vec<String> = replica.incompatible().keys().map(|node| named(node.get())).collect();
     format!(
-        "the versions of this node and of {} do not go together: their trees cannot be compared; install the same version on \
-         all nodes ('pvecm doctor' names them)",
+        "this node and {} run incompatible versions and cannot synchronize; install the same version on all nodes \
+         ('pvecm doctor' lists the versions)",
         names.join(", ")
     )
 }
@@ -195,7 +197,7 @@ mod tests {
         let error = explain(RequestError::OutcomeUnknown, None, why).to_string();
         assert!(error.contains("store failed") && error.contains("No space left on device"), "{error}");
         let error = explain(RequestError::OutcomeUnknown, None, None).to_string();
-        assert!(error.contains("the cluster changed"), "{error}");
+        assert!(error.contains("the membership changed"), "{error}");
     }
 
     #[test]

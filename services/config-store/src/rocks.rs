@@ -62,7 +62,7 @@ pub enum StoreError {
     },
     /// What is stored makes no replica.
     #[error(
-        "the store in {path} is damaged; restore a backup, or move it away and let the cluster send the tree again"
+        "the store in {path} is corrupt; restore a backup, or move it away to resynchronize from the cluster"
     )]
     Damaged {
         /// Its directory.
@@ -73,7 +73,7 @@ pub enum StoreError {
     },
     /// Writes that were synced are not there any more.
     #[error(
-        "the write-ahead log (*.log) of the store in {path} is damaged: it ends at write {found} of {synced}; restore a backup, or remove the file {SYNCED} there to go on without the rest"
+        "the write-ahead log (*.log) of the store in {path} is corrupt: it ends at write {found} of {synced}; restore a backup, or remove the file {SYNCED} there to continue without the lost writes"
     )]
     Lost {
         /// Its directory.
@@ -167,7 +167,8 @@ impl Store {
         let db = DB::open_cf_descriptors(&options, path, families())
             .map_err(|source| StoreError::Open { path: path.to_owned(), source })?;
         let synced = File::options().write(true).create(true).truncate(false).open(path.join(SYNCED));
-        let synced = synced.inspect_err(|error| tracing::warn!(%error, "cannot note what is synced")).ok();
+        let synced =
+            synced.inspect_err(|error| tracing::warn!(%error, "cannot open the SYNCED marker file")).ok();
         Self { db, path: path.to_owned(), synced }.checked(last_synced(path))
     }
 

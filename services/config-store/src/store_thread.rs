@@ -130,7 +130,7 @@ fn work(
                 }
                 Err(error) => {
                     let error = quorate_daemon::telemetry::chain(&error);
-                    tracing::error!(error, "no new store can be written: the damaged one stays in use");
+                    tracing::error!(error, "cannot rewrite the store: the corrupt one stays in use");
                 }
             },
         }

@@ -44,7 +44,7 @@ fn single(one: TransactOperation, links: &Links) -> Result<Operation, String> {
 }
 
 fn path(text: &str) -> Result<ConfigPath, String> {
-    text.parse().map_err(|error| format!("'{text}' is no path of the tree: {error}"))
+    text.parse().map_err(|error| format!("invalid path '{text}': {error}"))
 }
 
 /// What a version in a request asks for; 0 that there is no such entry.
@@ -62,7 +62,7 @@ fn check_expect(version: Option<u64>, digest: &Bytes) -> Result<Expect, String> 
         (Some(_), true) => Ok(expect(version)),
         (None, false) => match <[u8; 32]>::try_from(digest.as_ref()) {
             Ok(digest) => Ok(Expect::Digest(digest)),
-            Err(_) => Err(format!("a SHA-256 has 32 bytes, this one has {}", digest.len())),
+            Err(_) => Err(format!("invalid SHA-256 digest: expected 32 bytes, got {}", digest.len())),
         },
         (Some(_), false) => Err("a check expects a version or a digest, not both".to_owned()),
     }
@@ -102,17 +102,17 @@ mod tests {
         assert_eq!(expected(check(Some(0), b"")), Ok(Expect::Absent));
         assert_eq!(expected(check(Some(9), b"")), Ok(Expect::Version(9)));
         assert_eq!(expected(check(None, &[7; 32])), Ok(Expect::Digest([7; 32])));
-        assert!(expected(check(None, &[7; 31])).unwrap_err().contains("this one has 31"));
+        assert!(expected(check(None, &[7; 31])).unwrap_err().contains("got 31"));
         assert!(expected(check(Some(9), &[7; 32])).unwrap_err().contains("not both"));
     }
 
     #[test]
     fn what_is_wrong_is_told_with_its_place() {
         let told = |operations| operation(operations, &links()).unwrap_err().to_string();
-        assert!(told(vec![]).contains("no transaction"));
+        assert!(told(vec![]).contains("invalid transaction"));
         let empty = TransactOperation { operation: None };
-        assert!(told(vec![check(None, b""), empty]).contains("operation 1 of the transaction is not valid"));
+        assert!(told(vec![check(None, b""), empty]).contains("operation 1 of the transaction is invalid"));
         let mkdir = wire::Operation::Mkdir(wire::Mkdir { path: "/abs".to_owned() });
-        assert!(told(vec![TransactOperation { operation: Some(mkdir) }]).contains("'/abs' is no path"));
+        assert!(told(vec![TransactOperation { operation: Some(mkdir) }]).contains("invalid path '/abs'"));
     }
 }

@@ -57,7 +57,7 @@ fn limbs(bytes: &[u8; 32]) -> impl Iterator<Item = u64> + '_ {
 
 impl fmt::Display for Checksum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.to_bytes().iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        data_encoding::HEXLOWER.encode_write(&self.to_bytes(), f)
     }
 }
 

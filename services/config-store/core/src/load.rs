@@ -22,7 +22,7 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// A stored value cannot be read.
-    #[error("a value of the key space '{space}' cannot be read", space = space.name())]
+    #[error("cannot decode a value in key space '{space}'", space = space.name())]
     BadValue {
         /// Where it is.
         space: Space,
@@ -40,10 +40,10 @@ pub enum LoadError {
     #[error("the replica's meta record is missing")]
     NoMeta,
     /// The entries make no tree.
-    #[error("the entries make no tree")]
+    #[error("the entries do not form a tree")]
     Tree(#[source] ReplaceError),
     /// The tree is not what was stored: data got lost or changed.
-    #[error("the tree has checksum {found}, {stored} was stored")]
+    #[error("checksum mismatch: computed {found}, stored {stored}")]
     Checksum {
         /// Of the loaded entries.
         found: Checksum,
@@ -51,7 +51,7 @@ pub enum LoadError {
         stored: Checksum,
     },
     /// The log has a gap or does not end at the tree's version.
-    #[error("the log breaks off at version {version}")]
+    #[error("the log has a gap at version {version}")]
     Log {
         /// The version that is missing.
         version: u64,

@@ -14,7 +14,7 @@ pub const PATH_MAX: usize = 4095;
 pub enum PathError {
     /// A name is empty: a leading, trailing or doubled slash.
     #[error(
-        "'{path}' has an empty name; a path has no leading, trailing or doubled slash, such as nodes/hp1"
+        "'{path}' has an empty component; expected a path without leading, trailing or doubled slashes, such as nodes/hp1"
     )]
     EmptyName {
         /// What was given.
@@ -27,7 +27,7 @@ pub enum PathError {
         path: String,
     },
     /// A name contains a zero byte.
-    #[error("the path contains a zero byte")]
+    #[error("the path contains a NUL byte")]
     ZeroByte,
     /// A name is longer than [`NAME_MAX`].
     #[error("a name of {length} bytes is too long, at most {NAME_MAX} are allowed")]

@@ -65,20 +65,20 @@ impl Applied {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The group cannot write. Nothing was sent.
-    #[error("the tree is read-only")]
+    #[error("the config store is read-only")]
     NotQuorate(#[source] Shortfall),
     /// The operation was refused; the tree is unchanged.
-    #[error("the operation was refused")]
+    #[error("the operation was rejected")]
     Refused(#[source] OperationError),
     /// The operation was sent, and it is not known whether it happened. Read back, or repeat it under
     /// the same id.
-    #[error("whether the operation happened is not known")]
+    #[error("the outcome of the operation is unknown")]
     OutcomeUnknown,
     /// The deadline passed before the operation was sent. Nothing changed.
-    #[error("the deadline passed while the replicas were synchronising")]
+    #[error("the deadline passed while the replicas were synchronizing")]
     DeadlineExceeded,
     /// Too many requests wait. Nothing was sent.
-    #[error("too many requests wait")]
+    #[error("too many pending requests")]
     Overloaded,
     /// The store failed; this replica has left the group until it is restarted.
     #[error("the store failed")]

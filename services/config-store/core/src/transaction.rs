@@ -34,16 +34,16 @@ pub(crate) const ENCODED_MAX: usize = 2 + TRANSACTION_BYTES_MAX + TRANSACTION_OP
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TransactionError {
     /// There is none.
-    #[error("a transaction without operations does nothing")]
+    #[error("a transaction needs at least one operation")]
     Empty,
     /// There are too many.
-    #[error("a transaction has at most {TRANSACTION_OPERATIONS_MAX} operations, this one has {0}")]
+    #[error("the transaction has {0} operations, at most {TRANSACTION_OPERATIONS_MAX} are allowed")]
     TooMany(usize),
     /// They carry too much.
-    #[error("a transaction carries at most {TRANSACTION_BYTES_MAX} bytes of content, this one has {0}")]
+    #[error("the transaction has {0} bytes of content, at most {TRANSACTION_BYTES_MAX} are allowed")]
     TooLarge(usize),
     /// One of them is a transaction.
-    #[error("operation {0} is a transaction itself")]
+    #[error("operation {0} is a nested transaction")]
     Nested(usize),
 }
 

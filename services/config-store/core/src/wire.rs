@@ -15,7 +15,7 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The bytes end inside a field.
-    #[error("{wanted} bytes wanted, {left} left")]
+    #[error("truncated: expected {wanted} bytes, {left} left")]
     Truncated {
         /// Length of the field.
         wanted: usize,
@@ -23,7 +23,7 @@ pub enum WireError {
         left: usize,
     },
     /// There are bytes after the last field.
-    #[error("{left} bytes after the end")]
+    #[error("{left} trailing bytes")]
     Trailing {
         /// How many.
         left: usize,
@@ -53,7 +53,7 @@ pub enum WireError {
         what: &'static str,
     },
     /// A path field is no valid path.
-    #[error("bad path")]
+    #[error("invalid path")]
     Path(#[source] PathError),
 }
 

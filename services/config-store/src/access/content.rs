@@ -5,7 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use config_store_core::ConfigPath;
 use corosync_conf::{ConfErrors, Entry, Section};
-use guest_core::{Kind, StorageConfig, storage::Storage};
+use quorate_formats::{
+    guest::session,
+    storage::{Storage, StorageConfig},
+};
+use quorate_types::GuestKind;
 
 use super::{denied, paths::Writable};
 use crate::{conf_guard::ConfRefusal, error::Error};
@@ -52,11 +56,11 @@ pub(super) fn check(
     let old = before.unwrap_or_default();
     let checked = match file {
         Writable::Plain | Writable::Note => Ok(()),
-        Writable::Guest(Kind::Container, _) if before.is_none() => {
+        Writable::Guest(GuestKind::Container, _) if before.is_none() => {
             Err("a container is created from a template, not by writing its file".to_owned())
         }
         Writable::Guest(kind, vmid) => {
-            guest_core::session::check_file(kind, vmid, old, after).map_err(|denied| denied.to_string())
+            session::check_file(kind, vmid, old, after).map_err(|denied| denied.to_string())
         }
         Writable::Storage => storage(old, after),
         Writable::Datacenter => datacenter(old, after),
@@ -105,20 +109,17 @@ fn datacenter(before: &[u8], after: &[u8]) -> Result<(), String> {
 
 fn storage(before: &[u8], after: &[u8]) -> Result<(), String> {
     let new = StorageConfig::parse(after).map_err(|why| why.to_string())?;
-    let old = StorageConfig::parse(before).map_err(|why| format!("the present file is invalid ({why})"))?;
+    let old = StorageConfig::parse(before).map_err(|why| format!("the current file is invalid ({why})"))?;
     let old: BTreeMap<&str, &Storage> = old.all().iter().map(|storage| (&*storage.name, storage)).collect();
     for storage in new.all() {
         let name = &storage.name;
         let Some(old) = old.get(name.as_str()).filter(|old| old.kind == storage.kind) else {
             return Err(format!(
-                "storage '{name}' is new or has another type, and host paths are root's to choose"
+                "storage '{name}' is new or changes its type, and only root may choose host paths"
             ));
         };
-        let mut keys = storage.settings.keys().chain(old.settings.keys());
-        let is_reserved = |key: &str| !STORAGE_KEYS.contains(&key);
-        if let Some(key) =
-            keys.find(|key| is_reserved(key) && storage.settings.get(*key) != old.settings.get(*key))
-        {
+        let (new, old) = (reserved_settings(storage), reserved_settings(old));
+        if let Some(key) = new.keys().chain(old.keys()).find(|key| new.get(*key) != old.get(*key)) {
             return Err(format!("storage '{name}': {}", not_listed(key)));
         }
     }
@@ -130,11 +131,21 @@ fn storage(before: &[u8], after: &[u8]) -> Result<(), String> {
     added_lines(&known, after, STORAGE_KEYS, char::is_whitespace)
 }
 
+/// Every value of each key that is not on the allow-list, in file order. Of a repeated key this release takes the first line and
+/// the first release the last, so all lines must stay as root wrote them.
+fn reserved_settings(storage: &Storage) -> BTreeMap<&str, Vec<&str>> {
+    let mut settings: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (key, value) in storage.entries().filter(|(key, _)| !STORAGE_KEYS.contains(key)) {
+        settings.entry(key).or_default().push(value);
+    }
+    settings
+}
+
 fn corosync(before: &[u8], new: &corosync_conf::Tree) -> Result<(), String> {
     let old = std::str::from_utf8(before).ok().and_then(|text| corosync_conf::Tree::parse(text).ok());
     let (old, new) = (reserved(&old.unwrap_or_default().root, ""), reserved(&new.root, ""));
     if old.is_empty() {
-        return Err("a cluster is created on a node".to_owned());
+        return Err("a cluster can only be created on a node".to_owned());
     }
     let first_difference = (0..old.len().max(new.len())).find(|at| old.get(*at) != new.get(*at));
     let Some(at) = first_difference else { return Ok(()) };

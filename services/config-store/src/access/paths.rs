@@ -1,14 +1,14 @@
 //! The paths that a web session may write. All others are reserved for root, including those that a later version adds: certificates,
 //! gateway addresses, `domains.cfg`, `limits.cfg`, `jobs.cfg`, `vzdump.cron`, `ha/fence.cfg`, `mapping/`, the daemons' state.
 
-use config_store_core::{COROSYNC_CONF, ConfigPath, GuestConfig, GuestKind};
-use guest_core::{Kind, Vmid};
+use config_store_core::{COROSYNC_CONF, ConfigPath, GuestConfig, GuestKind as IndexedKind};
+use quorate_types::{GuestKind, Vmid};
 
 /// A file that a session may write, by the validation that its content needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Writable {
     /// A guest's configuration.
-    Guest(Kind, Vmid),
+    Guest(GuestKind, Vmid),
     /// `storage.cfg`.
     Storage,
     /// `datacenter.cfg`.
@@ -26,9 +26,9 @@ impl Writable {
     pub(super) fn of(path: &ConfigPath) -> Option<Self> {
         if let Some(guest) = GuestConfig::of(path) {
             let kind = match guest.kind {
-                GuestKind::Qemu => Kind::Machine,
-                GuestKind::Lxc => Kind::Container,
-                GuestKind::Openvz => return None,
+                IndexedKind::Qemu => GuestKind::Vm,
+                IndexedKind::Lxc => GuestKind::Container,
+                IndexedKind::Openvz => return None,
             };
             return Some(Self::Guest(kind, Vmid::try_from(guest.vmid).ok()?));
         }

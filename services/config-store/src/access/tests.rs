@@ -184,6 +184,8 @@ fn storage_paths_are_roots() {
         (storages(format!("{STORAGES}\ndir: t\n\tpath /srv/big\n")), false),
         (storages(STORAGES.replace("/srv/big", "/srv/other")), false),
         (storages(STORAGES.replace("\tpath /srv/big", "\tpath /srv/other\n\tpath /srv/big")), false),
+        // Both lines are root's, but the second one belongs to another storage.
+        (storages(STORAGES.replace("\tpath /srv/big", "\tpath /srv/big\n\tpath /srv/local")), false),
         (storages(STORAGES.replace("dir: big", "nfs: big")), false),
         (storages(STORAGES.replace("\tis_mountpoint 1\n", "")), false),
         (storages(format!("{STORAGES}\tcontent-dirs images=../x\n")), false),

@@ -92,7 +92,7 @@ impl Mounted {
     }
 
     fn off(&self, why: &str) {
-        tracing::warn!(reason = why, "the tree is not mounted");
+        tracing::warn!(reason = why, "the config store is not mounted");
         self.set(format!("off, because {why}"));
     }
 }
@@ -100,7 +100,7 @@ impl Mounted {
 impl fmt::Display for Mounted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = self.0.borrow();
-        f.write_str(if text.is_empty() { "off, because configd is just starting" } else { &text })
+        f.write_str(if text.is_empty() { "off, because configd is still starting" } else { &text })
     }
 }
 
@@ -122,13 +122,13 @@ enum MountError {
     NotWanted,
     #[error("configd does not run as root")]
     NotRoot,
-    #[error("there is no /dev/fuse; load the kernel's module fuse, then restart configd")]
+    #[error("/dev/fuse is missing; load the fuse kernel module, then restart configd")]
     NoFuse,
     #[error(transparent)]
     Point(#[from] point::PointError),
-    #[error("the kernel does not let configd mount")]
+    #[error("the kernel rejected the mount")]
     Session(#[source] io::Error),
-    #[error("the mount could not be made ready")]
+    #[error("the mount could not be initialized")]
     Panicked(#[from] JoinError),
 }
 
@@ -164,14 +164,14 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
         }
     };
     mounted.set(running.at.display().to_string());
-    tracing::info!(at = %running.at.display(), "the tree is mounted");
+    tracing::info!(at = %running.at.display(), "mounted the config store");
     let Running { at, shared, mut ended } = running;
     tokio::select! {
         ended = &mut ended => {
             shared.end_notices();
             let why = match ended {
-                Ok(Err(error)) => format!("its session failed: {error}"),
-                Ok(Ok(())) | Err(_) => "it was unmounted by hand; restart configd to mount it".to_owned(),
+                Ok(Err(error)) => format!("the FUSE session failed: {error}"),
+                Ok(Ok(())) | Err(_) => "it was unmounted manually; restart configd to mount it".to_owned(),
             };
             mounted.off(&why);
             return shutdown.cancelled().await;
@@ -180,12 +180,12 @@ pub(crate) async fn keep_mounted(settings: Settings, shutdown: CancellationToken
     }
     shared.is_ending.store(true, Ordering::SeqCst);
     if !matches!(timeout(LAST_FLUSH, shared.flush_unsent(None)).await, Ok(Ok(()))) {
-        tracing::warn!("changes that only this node has could not be sent before the end");
+        tracing::warn!("cannot commit buffered changes before shutdown");
     }
     drop(writing);
     shared.end_notices();
     if let Err(error) = point::detach(&at) {
-        tracing::warn!(at = %at.display(), %error, "the tree cannot be unmounted");
+        tracing::warn!(at = %at.display(), %error, "cannot unmount the config store");
     }
     // Programs that have files open keep the session until they close them, or this process ends.
     let _ = timeout(END, ended).await;
@@ -216,11 +216,7 @@ fn group() -> u32 {
     match Group::from_name(GROUP) {
         Ok(Some(group)) => group.gid.as_raw(),
         _ => {
-            tracing::info!(
-                group = GROUP,
-                gid = GROUP_DEFAULT,
-                "there is no such group, its usual number is used"
-            );
+            tracing::info!(group = GROUP, gid = GROUP_DEFAULT, "group not found, using its default GID");
             GROUP_DEFAULT
         }
     }

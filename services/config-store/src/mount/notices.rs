@@ -114,7 +114,7 @@ impl Jobs {
             done.wait_for(|done| *done >= last).await.is_ok()
         };
         if !matches!(timeout(TOLD_WITHIN, told).await, Ok(true)) {
-            tracing::warn!("a request is answered before the kernel was told of all that came before it");
+            tracing::warn!("replying to a request before earlier cache invalidations reached the kernel");
         }
     }
 
@@ -174,7 +174,7 @@ fn take(shared: &Shared, notice: Notice) {
     let jobs = match notice {
         Notice::Touched(touches) => return touched(shared, &touches),
         Notice::Writable(writable) => {
-            tracing::debug!(writable, "all modes change");
+            tracing::debug!(writable, "invalidating all file modes");
             shared.table().inodes.all().map(Job::Attributes).collect()
         }
         Notice::Reset => vec![Job::Everything],
@@ -247,7 +247,7 @@ pub(super) fn run(shared: &Shared, jobs: &Jobs, notifier: &Notifier) {
     while let Some((number, job)) = jobs.next() {
         match job {
             Job::Everything => {
-                tracing::info!("everything that the kernel has cached of the tree is dropped");
+                tracing::info!("invalidating the kernel's entire cache of the mount");
                 let (of_locks, others): (Vec<_>, _) =
                     everything(shared).into_iter().partition(|job| needs_locks(shared, job));
                 if std::ptr::eq(jobs, &shared.lock_jobs) {
@@ -285,7 +285,7 @@ fn tell(shared: &Shared, notifier: &Notifier, job: &Job) {
         Job::Everything => Ok(()),
     };
     if let Err(error) = told {
-        tracing::debug!(?job, %error, "the kernel did not take a notice");
+        tracing::debug!(?job, %error, "the kernel rejected a cache invalidation");
     }
 }
 

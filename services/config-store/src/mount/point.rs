@@ -27,18 +27,18 @@ pub(super) enum PointError {
         source: io::Error,
     },
     /// A mount that a killed configd left cannot be taken away.
-    #[error("cannot take away the mount that an earlier configd left at {path}")]
+    #[error("cannot remove the stale mount of an earlier configd at {path}")]
     Leftover {
         path: PathBuf,
         #[source]
         source: nix::Error,
     },
     /// Another file system is mounted there.
-    #[error("'{source_name}' is mounted at {path}, which is not ours; unmount it and restart configd")]
+    #[error("another file system, '{source_name}', is mounted at {path}; unmount it and restart configd")]
     Occupied { path: PathBuf, source_name: String },
     /// It would hide files.
     #[error(
-        "{path} is not empty ({names}), and a mount would hide what is there: move it away and restart configd"
+        "{path} is not empty ({names}), and a mount would hide these files; move them away and restart configd"
     )]
     NotEmpty { path: PathBuf, names: String },
 }
@@ -179,7 +179,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         fs::write(dir.path().join("storage.cfg"), "dir: local\n").expect("writable");
         let error = prepare(dir.path()).expect_err("it holds a file").to_string();
-        assert!(error.contains("storage.cfg") && error.contains("move it away"), "{error}");
+        assert!(error.contains("storage.cfg") && error.contains("move them away"), "{error}");
     }
 
     #[test]

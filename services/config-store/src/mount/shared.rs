@@ -173,9 +173,9 @@ impl Shared {
     pub(super) fn refuse(&self, operation: &str, path: impl std::fmt::Display, refused: &Refused) -> Errno {
         let errno = refused.errno();
         if refused.is_ordinary() || matches!(refused, Refused::Earlier(_)) {
-            tracing::debug!(operation, %path, errno = errno.code(), reason = refused.reason(), "refused");
+            tracing::debug!(operation, %path, errno = errno.code(), reason = refused.reason(), "rejected");
         } else if self.may_log() {
-            tracing::warn!(operation, %path, errno = errno.code(), reason = refused.reason(), "refused");
+            tracing::warn!(operation, %path, errno = errno.code(), reason = refused.reason(), "rejected");
         }
         errno
     }
@@ -188,7 +188,7 @@ impl Shared {
         }
         *count += 1;
         if *count == LOGGED_MAX {
-            tracing::warn!(window = ?WINDOW, "many refusals: the next ones are not logged for a while");
+            tracing::warn!(window = ?WINDOW, "too many rejected operations: rate-limiting this log");
         }
         *count < LOGGED_MAX
     }
@@ -204,7 +204,7 @@ impl Shared {
             Some(file) => path_of(&file.home, &tree),
             None => table.inodes.entry_of(ino).and_then(|inode| tree.path_of(inode)),
         };
-        path.map_or_else(|| "a file that is gone".to_owned(), |path| path.to_string())
+        path.map_or_else(|| "a deleted file".to_owned(), |path| path.to_string())
     }
 
     /// The path of a name in a directory, for people.

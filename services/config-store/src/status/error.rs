@@ -2,6 +2,7 @@
 
 use config_store_core::status::StatusError;
 use quorate_daemon::status;
+use quorate_types::Reason;
 use tonic::{Code, Status};
 
 /// A refusal.
@@ -17,7 +18,7 @@ pub(crate) enum QueryError {
         node: String,
     },
     /// The node has no such key.
-    #[error("node '{node}' has told nothing under '{key}'")]
+    #[error("node '{node}' has not published the key '{key}'")]
     KeyUnknown {
         /// The node.
         node: String,
@@ -25,7 +26,7 @@ pub(crate) enum QueryError {
         key: String,
     },
     /// No guest may have this number.
-    #[error("{vmid} is no number of a guest: they begin with 100; 0 stands for all")]
+    #[error("invalid VMID {vmid}: expected 100 or higher, or 0 for all guests")]
     VmidInvalid {
         /// What was asked for.
         vmid: u32,
@@ -37,16 +38,16 @@ pub(crate) enum QueryError {
         vmid: u32,
     },
     /// No property may have this name, or too few or too many were asked for.
-    #[error("'{name}' is no property: 1 to 255 names are asked for, each beginning with a small letter")]
+    #[error("invalid property name '{name}': expected 1 to 255 names, each starting with a lowercase letter")]
     PropertyInvalid {
         /// The first wrong one; empty if it is the number of them.
         name: String,
     },
     /// A token or its secret is no single word.
-    #[error("a token and its secret are one word each")]
+    #[error("invalid API token: the ID and the secret must be non-empty and contain no whitespace")]
     TokenInvalid,
     /// The token is not in priv/token.cfg.
-    #[error("the token is not known")]
+    #[error("unknown API token")]
     TokenUnknown,
     /// There is no such generated file.
     #[error("there is no generated file '{name}'")]
@@ -58,28 +59,28 @@ pub(crate) enum QueryError {
 
 impl QueryError {
     /// The code, the reason that programs may rely on, and the number that pmxcfs gives.
-    fn kind(&self) -> (Code, &'static str, &'static str) {
+    fn kind(&self) -> (Code, Reason, &'static str) {
         use Code::{InvalidArgument, NotFound, ResourceExhausted};
         match self {
             Self::Store(error) => match error {
-                StatusError::KeyInvalid { .. } => (InvalidArgument, "KEY_INVALID", "EINVAL"),
-                StatusError::FiguresInvalid { .. } => (InvalidArgument, "FIGURES_INVALID", "EINVAL"),
+                StatusError::KeyInvalid { .. } => (InvalidArgument, Reason::KeyInvalid, "EINVAL"),
+                StatusError::FiguresInvalid { .. } => (InvalidArgument, Reason::FiguresInvalid, "EINVAL"),
                 StatusError::ValueTooLarge { .. } | StatusError::FiguresTooLarge { .. } => {
-                    (ResourceExhausted, "VALUE_TOO_LARGE", "EFBIG")
+                    (ResourceExhausted, Reason::ValueTooLarge, "EFBIG")
                 }
-                StatusError::Full => (ResourceExhausted, "STATUS_FULL", "ENOSPC"),
+                StatusError::Full => (ResourceExhausted, Reason::StatusFull, "ENOSPC"),
                 StatusError::LogFieldInvalid { .. } | StatusError::PriorityInvalid(_) => {
-                    (InvalidArgument, "LOG_ENTRY_INVALID", "EINVAL")
+                    (InvalidArgument, Reason::LogEntryInvalid, "EINVAL")
                 }
             },
-            Self::NodeUnknown { .. } => (NotFound, "NODE_UNKNOWN", "ENOENT"),
-            Self::KeyUnknown { .. } => (NotFound, "KEY_UNKNOWN", "ENOENT"),
-            Self::VmidInvalid { .. } => (InvalidArgument, "VMID_INVALID", "EINVAL"),
-            Self::GuestUnknown { .. } => (NotFound, "GUEST_UNKNOWN", "ENOENT"),
-            Self::PropertyInvalid { .. } => (InvalidArgument, "PROPERTY_INVALID", "EINVAL"),
-            Self::TokenInvalid => (InvalidArgument, "TOKEN_INVALID", "EINVAL"),
-            Self::TokenUnknown => (NotFound, "TOKEN_UNKNOWN", "ENOENT"),
-            Self::FileUnknown { .. } => (NotFound, "FILE_UNKNOWN", "ENOENT"),
+            Self::NodeUnknown { .. } => (NotFound, Reason::NodeUnknown, "ENOENT"),
+            Self::KeyUnknown { .. } => (NotFound, Reason::KeyUnknown, "ENOENT"),
+            Self::VmidInvalid { .. } => (InvalidArgument, Reason::VmidInvalid, "EINVAL"),
+            Self::GuestUnknown { .. } => (NotFound, Reason::GuestUnknown, "ENOENT"),
+            Self::PropertyInvalid { .. } => (InvalidArgument, Reason::PropertyInvalid, "EINVAL"),
+            Self::TokenInvalid => (InvalidArgument, Reason::TokenInvalid, "EINVAL"),
+            Self::TokenUnknown => (NotFound, Reason::TokenUnknown, "ENOENT"),
+            Self::FileUnknown { .. } => (NotFound, Reason::FileUnknown, "ENOENT"),
         }
     }
 }

@@ -89,30 +89,33 @@ impl fmt::Display for Notable {
                 write!(f, "online: {}", online.join(", "))
             }
             Self::TreeTakenOver { from, version } => {
-                write!(f, "tree of version {version} taken over from the cluster, version {from} before")
+                write!(
+                    f,
+                    "config store synchronized from the cluster to version {version}, from version {from}"
+                )
             }
             Self::StoreDamaged { path } => {
                 write!(
                     f,
-                    "the store was damaged, is kept as {}, and is filled anew from the cluster",
+                    "the corrupt store was archived as {} and is being resynchronized from the cluster",
                     path.display()
                 )
             }
-            Self::DamageFound { damage } => write!(f, "the store is damaged: {damage}"),
+            Self::DamageFound { damage } => write!(f, "the store is corrupt: {damage}"),
             Self::StoreRewritten { kept } => {
-                write!(f, "the store was written anew; the damaged one is kept as {}", kept.display())
+                write!(f, "the store was rewritten; the corrupt one is archived as {}", kept.display())
             }
             Self::ConfTakenBack { version, reason } => {
                 let back = version.saturating_add(1);
                 write!(
                     f,
-                    "corosync.conf of config_version {version} is not used: {reason}; the one before comes back as {back}"
+                    "corosync.conf of config_version {version} was rolled back: {reason}; the previous one is restored as version {back}"
                 )
             }
             Self::ConflictKept { entries } => {
                 write!(
                     f,
-                    "{entries} entries of a history that lost are kept as a conflict copy: see 'pvecm cfg conflicts' on this node"
+                    "{entries} entries of a diverged history were saved as a conflict copy: see 'pvecm cfg conflicts' on this node"
                 )
             }
         }
@@ -130,7 +133,7 @@ impl Status {
             message: notable.to_string(),
         };
         if let Err(error) = self.log(draft) {
-            tracing::warn!(%error, "not in the cluster log");
+            tracing::warn!(%error, "cannot write to the cluster log");
         }
     }
 

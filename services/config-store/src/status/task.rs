@@ -167,7 +167,7 @@ impl Task {
         let Some(value) = value else { return };
         match String::from_utf8_lossy(value).parse() {
             Ok(word) => _ = self.conf.send(ConfInput::Said { node, word }),
-            Err(error) => tracing::warn!(%node, %error, "a word on corosync.conf cannot be read"),
+            Err(error) => tracing::warn!(%node, %error, "cannot parse a node's corosync.conf state"),
         }
     }
 }
@@ -179,7 +179,7 @@ async fn tell_address(status: Status, address: String) {
         Err(_) => match tokio::net::lookup_host((address.as_str(), 0)).await {
             Ok(mut found) => found.next().map(|found| found.ip()),
             Err(error) => {
-                tracing::warn!(address, %error, "this node's address cannot be resolved");
+                tracing::warn!(address, %error, "cannot resolve this node's address");
                 None
             }
         },
@@ -188,6 +188,6 @@ async fn tell_address(status: Status, address: String) {
     if status.fetch(NODE_IP, "").ok().as_ref() != Some(&ip)
         && let Err(error) = status.publish(NODE_IP, ip)
     {
-        tracing::warn!(%error, "this node's address is not told");
+        tracing::warn!(%error, "cannot publish this node's address");
     }
 }

@@ -316,9 +316,9 @@ impl ConfChange {
         let Some(trial) = self.trial.take_if(|trial| trial.deadline <= now) else { return };
         let away: Vec<String> = trial.together.difference(&self.members).map(ToString::to_string).collect();
         let reason = if !away.is_empty() {
-            format!("with it, the ring did not form again: without node {}", away.join(", "))
+            format!("the ring did not re-form with it; missing: node {}", away.join(", "))
         } else if trial.was_quorate && !self.quorate {
-            "with it, there is no quorum".to_owned()
+            "the cluster has no quorum with it".to_owned()
         } else {
             self.outputs.push_back(ConfOutput::Confirmed(trial.conf));
             return;

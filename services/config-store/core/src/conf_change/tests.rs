@@ -183,7 +183,7 @@ fn a_ring_that_does_not_form_again_brings_the_old_file_back_on_all_sides() {
 
     let back = group.take(|output| matches!(output, ConfOutput::RollBack { .. }));
     assert_eq!(back.iter().map(|(node, _)| *node).collect::<Vec<_>>(), [1, 2, 3]);
-    assert!(matches!(&back[0].1, ConfOutput::RollBack { reason, .. } if reason.ends_with("without node 3")));
+    assert!(matches!(&back[0].1, ConfOutput::RollBack { reason, .. } if reason.ends_with("missing: node 3")));
 }
 
 #[test]

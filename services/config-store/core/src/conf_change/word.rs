@@ -54,7 +54,7 @@ pub struct Word {
 
 /// A text that is no [`Word`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is not 'PHASE VERSION DIGEST'")]
+#[error("expected 'PHASE VERSION DIGEST'")]
 pub struct WordError;
 
 impl fmt::Display for Word {

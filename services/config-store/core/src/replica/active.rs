@@ -81,7 +81,7 @@ impl Replica {
     fn operation(&mut self, now: Instant, from: NodeId, mine: bool, head: Bytes, content: Bytes) {
         let envelope = match Envelope::decode(head.clone(), content) {
             Ok(envelope) if envelope.origin == from.get() => envelope,
-            Ok(_) => return self.cannot_read(now, from, "another node's name"),
+            Ok(_) => return self.cannot_read(now, from, "the origin differs from the sender"),
             Err(error) => return self.cannot_read(now, from, &error.to_string()),
         };
         let epoch = self.active().epoch;
@@ -168,7 +168,7 @@ impl Replica {
     /// Others may be able to read it, so their history goes on where this one cannot follow: the
     /// replica leaves the epoch and comes back with their state.
     fn cannot_read(&mut self, now: Instant, from: NodeId, reason: &str) {
-        tracing::error!(node = %self.settings.node, %from, reason, "an operation cannot be read");
+        tracing::error!(node = %self.settings.node, %from, reason, "cannot decode an operation");
         self.stats.messages_malformed += 1;
         self.enter(Phase::Excluded, Reason::CannotRead);
         self.start_at = Some(now);

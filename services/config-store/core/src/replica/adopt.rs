@@ -24,9 +24,9 @@ use crate::{
 pub(super) enum AdoptError {
     #[error("the transfer is incomplete")]
     Incomplete,
-    #[error("the entries make no tree")]
+    #[error("the entries do not form a tree")]
     Tree(#[source] ReplaceError),
-    #[error("the result is not the winner's tree")]
+    #[error("the result differs from the winner's tree")]
     Checksum,
 }
 

@@ -26,7 +26,7 @@ impl Replica {
         let forgot = self.who_forgot(states);
         if forgot != self.forgot && !forgot.is_empty() {
             let absent = self.view.as_ref().map(|view| view.absent.as_slice()).unwrap_or_default();
-            tracing::warn!(node = %self.settings.node, ?forgot, ?absent, "members have a new disk: waiting for those that are away");
+            tracing::warn!(node = %self.settings.node, ?forgot, ?absent, "members have an empty store: waiting for the offline nodes");
         }
         self.forgot = forgot;
         self.forgot.is_empty()

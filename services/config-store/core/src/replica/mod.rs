@@ -371,10 +371,10 @@ impl Replica {
     fn unreadable(&mut self, from: NodeId, error: &WireError) {
         self.stats.messages_malformed += 1;
         let &WireError::Unknown { what: MESSAGE_FORMAT, value } = error else {
-            return tracing::warn!(%from, %error, "message cannot be read");
+            return tracing::warn!(%from, %error, "cannot decode a message");
         };
         if self.incompatible.insert(from, value) != Some(value) {
-            tracing::error!(%from, format = value, "a member runs an incompatible version: its messages cannot be read");
+            tracing::error!(%from, format = value, "a member runs an incompatible version: cannot decode its messages");
         }
     }
 

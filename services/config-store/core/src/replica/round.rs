@@ -109,7 +109,7 @@ impl Replica {
         self.rounds += 1;
         let Settings { node: starter, incarnation, .. } = self.settings;
         let round = RoundId { starter, incarnation, count: self.rounds };
-        tracing::debug!(node = %starter, ?participants, "starting a round");
+        tracing::debug!(node = %starter, ?participants, "starting a synchronization round");
         let proposal = self.proposal(&participants);
         self.send_control(Message::SyncStart { round, ring, participants, proposal });
     }
@@ -145,7 +145,7 @@ impl Replica {
         let again = participants.len() < group.members.len() && self.another_round_wanted();
         let participants: BTreeSet<NodeId> = participants.into_iter().collect();
         if !participants.contains(&self.settings.node) {
-            tracing::warn!(node = %self.settings.node, "the group goes on without this replica");
+            tracing::warn!(node = %self.settings.node, "this replica was excluded from the group");
             self.stats.times_left_out += 1;
             self.enter(Phase::Excluded, Reason::LeftOut);
             return self.arm(now, self.settings.rejoin_delay);

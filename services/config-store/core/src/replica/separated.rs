@@ -22,7 +22,7 @@ impl Replica {
         if is_own || !matches!(self.phase, Phase::Local(_)) {
             return;
         }
-        tracing::info!(node = %self.settings.node, epoch = %self.epoch, "the epochs of the cluster before are forgotten");
+        tracing::info!(node = %self.settings.node, epoch = %self.epoch, "discarded the epochs of the previous cluster");
         (self.epoch, self.promised, self.epochs) = (Epoch::LOCAL, Epoch::LOCAL, own);
         self.electorates = Electorates::default();
         // What was removed because it is the cluster's, its keys among it, is nobody's business in another one.

@@ -141,7 +141,7 @@ impl Replica {
     }
 
     pub(super) fn store_failed(&mut self, batch: BatchId) {
-        tracing::error!(node = %self.settings.node, batch, "a batch could not be stored");
+        tracing::error!(node = %self.settings.node, batch, "cannot store a batch");
         self.enter(Phase::Failed, Reason::StoreFailed);
         self.group = None;
         self.start_at = None;

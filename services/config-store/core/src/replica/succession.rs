@@ -28,7 +28,7 @@ impl Replica {
         let own = self.proposal(&Vec::from_iter(states.keys().copied()));
         let unheard = proposal.or(own.as_ref()).map(|proposal| unheard(proposal, states)).unwrap_or_default();
         if unheard != self.unheard && !unheard.is_empty() {
-            tracing::warn!(node = %self.settings.node, ?unheard, "too few of those who last wrote are here: waiting for the others");
+            tracing::warn!(node = %self.settings.node, ?unheard, "too few members of the last writing quorum are online: waiting for the others");
         }
         self.unheard = unheard;
         self.unheard.is_empty()

@@ -223,13 +223,13 @@ impl Replica {
 
     /// What came does not fit: compares by index, then everything by index, then gives up.
     fn ask_again(&mut self, now: Instant, problem: &AdoptError) {
-        tracing::error!(node = %self.settings.node, %problem, "the winner's state does not fit");
+        tracing::error!(node = %self.settings.node, %problem, "the winner's state does not apply to this replica");
         self.stats.divergences += 1;
         let version = self.tree.version();
         let Phase::Update(update) = &mut self.phase else { return };
         let (winner, all) = (update.winner, matches!(update.catch_up, CatchUp::Index { .. }));
         if update.asked_for_all {
-            return self.cannot_catch_up(now, "not even by a full index");
+            return self.cannot_catch_up(now, "a full index transfer failed too");
         }
         update.diverged = true;
         if !all {

@@ -308,7 +308,7 @@ impl StatusStore {
             Ok(None) => return self.stats.messages_unknown += 1,
             Err(error) => {
                 self.stats.messages_malformed += 1;
-                tracing::warn!(%from, %error, "status message cannot be read");
+                tracing::warn!(%from, %error, "cannot decode a status message");
                 return;
             }
         };

@@ -13,7 +13,7 @@ pub enum OperationError {
         path: ConfigPath,
     },
     /// The name is taken. (`EEXIST`)
-    #[error("'{path}' exists already")]
+    #[error("'{path}' already exists")]
     AlreadyExists {
         /// The name.
         path: ConfigPath,
@@ -37,7 +37,7 @@ pub enum OperationError {
         path: ConfigPath,
     },
     /// A directory was to be moved below itself. (`EINVAL`)
-    #[error("the directory '{path}' cannot move below itself")]
+    #[error("cannot move the directory '{path}' into itself")]
     IntoItself {
         /// The directory.
         path: ConfigPath,
@@ -64,7 +64,7 @@ pub enum OperationError {
         max: usize,
     },
     /// All files together would be larger than the limit. (`ENOSPC`)
-    #[error("all files together would have {size} bytes, at most {max} are allowed")]
+    #[error("the config store would hold {size} bytes, at most {max} are allowed")]
     TreeFull {
         /// Their size after the operation.
         size: usize,
@@ -72,13 +72,13 @@ pub enum OperationError {
         max: usize,
     },
     /// There are as many entries as there may be. (`ENOSPC`)
-    #[error("there are {max} entries, no more are allowed")]
+    #[error("the config store has reached its limit of {max} entries")]
     TooManyEntries {
         /// How many there may be.
         max: usize,
     },
     /// What was to become `limits.cfg` makes no sense. (`EPERM`)
-    #[error("limits.cfg stays as it is")]
+    #[error("invalid limits.cfg")]
     Limits(#[source] LimitsError),
     /// The VMID belongs to another guest. (`EEXIST`)
     #[error("VMID {vmid} is in use by '{path}'")]
@@ -100,7 +100,7 @@ pub enum OperationError {
         mtime: u32,
     },
     /// An operation of a transaction was refused, and with it the whole transaction.
-    #[error("operation {index} of the transaction, on '{path}', is refused")]
+    #[error("operation {index} of the transaction, on '{path}', was rejected")]
     InTransaction {
         /// Which one, from 0.
         index: usize,

@@ -23,19 +23,19 @@ pub struct Replacement {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReplaceError {
     /// An entry's directory does not exist, is a file, or is below the entry itself.
-    #[error("entry {inode} has no directory")]
+    #[error("entry {inode} has no parent directory")]
     Orphan {
         /// The entry.
         inode: u64,
     },
     /// Two entries of one directory have the same name, or an entry claims the root's number.
-    #[error("entry {inode} has the name or number of another one")]
+    #[error("entry {inode} has a duplicate name or inode number")]
     Duplicate {
         /// The entry.
         inode: u64,
     },
     /// An entry is newer than the tree, or a directory has content.
-    #[error("entry {inode} contradicts itself or the tree's version")]
+    #[error("entry {inode} is inconsistent, or newer than the tree")]
     Contradiction {
         /// The entry.
         inode: u64,
