@@ -33,7 +33,7 @@ impl ConfError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
     /// The line has neither a brace nor a colon.
-    #[error("'{line}' opens no section, closes none, and is no 'key: value'")]
+    #[error("invalid line '{line}': expected 'key: value', 'name {{' or '}}'")]
     NotALine {
         /// Its beginning, without what cannot be shown.
         line: String,
@@ -48,7 +48,7 @@ pub enum Reason {
     #[error("a closing '}}' needs a line of its own")]
     BesideClosing,
     /// A closing brace outside of any section.
-    #[error("'}}' closes nothing")]
+    #[error("unmatched '}}'")]
     UnexpectedClosing,
     /// The text ends inside a section.
     #[error("the section is never closed")]
@@ -60,7 +60,7 @@ pub enum Reason {
         max: usize,
     },
     /// A key with characters that corosync does not store.
-    #[error("a key holds letters, digits and '_', '-', '.', '/' only")]
+    #[error("a key may contain only letters, digits and '_', '-', '.', '/'")]
     KeyCharacters,
     /// A key without a value.
     #[error("has no value")]
@@ -75,7 +75,7 @@ pub enum Reason {
     #[error("is missing")]
     Missing,
     /// Not a whole number of the range.
-    #[error("'{value}' is no whole number from {min} to {max}")]
+    #[error("'{value}' is not an integer from {min} to {max}")]
     Number {
         /// What was given.
         value: String,
@@ -85,7 +85,7 @@ pub enum Reason {
         max: u64,
     },
     /// Not one of the words that the key takes.
-    #[error("'{value}' is none of {allowed}")]
+    #[error("'{value}' is not one of {allowed}")]
     Word {
         /// What was given.
         value: String,
@@ -96,7 +96,7 @@ pub enum Reason {
     #[error(transparent)]
     Name(#[from] NameError),
     /// A cluster name that corosync could not use.
-    #[error("'{value}' is no single word of printable ASCII characters")]
+    #[error("'{value}' is not a single word of printable ASCII characters")]
     ClusterName {
         /// What was given.
         value: String,
@@ -108,7 +108,7 @@ pub enum Reason {
         value: String,
     },
     /// A value that must be unique was used before.
-    #[error("'{value}' is used already on line {first_line}")]
+    #[error("'{value}' is already used on line {first_line}")]
     Duplicate {
         /// The value.
         value: String,
@@ -116,7 +116,7 @@ pub enum Reason {
         first_line: u32,
     },
     /// Two links of a node with one address: what breaks one breaks the other.
-    #[error("'{value}' is the address of another link of {node} as well: they fail together")]
+    #[error("'{value}' is also the address of another link of {node}: both would fail together")]
     SharedAddress {
         /// The address.
         value: String,
@@ -175,7 +175,7 @@ pub enum Reason {
         link: u8,
     },
     /// More than one link on a transport that has one.
-    #[error("the transport {transport} has one link, ring0_addr; several need knet")]
+    #[error("the transport {transport} supports only one link, ring0_addr; multiple links require knet")]
     SingleLink {
         /// The transport.
         transport: crate::Transport,
@@ -196,7 +196,7 @@ pub enum Reason {
         name: String,
     },
     /// The version can not grow any more.
-    #[error("cannot grow beyond {}", u64::MAX)]
+    #[error("cannot exceed {}", u64::MAX)]
     VersionOverflow,
 }
 
@@ -252,7 +252,7 @@ mod tests {
         let known = ConfError::new(7, "totem.token", number);
         let absent = ConfError::new(0, "totem", Reason::Missing);
 
-        assert_eq!(known.to_string(), "line 7: totem.token: 'x' is no whole number from 0 to 9");
+        assert_eq!(known.to_string(), "line 7: totem.token: 'x' is not an integer from 0 to 9");
         assert_eq!(absent.to_string(), "totem: is missing");
         assert_eq!(
             ConfErrors(vec![absent.clone(), absent]).to_string(),

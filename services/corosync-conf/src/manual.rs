@@ -16,10 +16,10 @@ corosync.conf \- the configuration of a cluster: nodes, addresses, votes, timers
 .SH DESCRIPTION
 The file in
 .I /etc/pve
-is that of the cluster, and the one to change: all nodes store it, and then take it at the same moment. The other is the local
-copy from which a node starts. Change a copy, raise
+is the cluster's, and the one to edit: all nodes store it first, then activate it together. The other is the local
+copy from which a node starts. Edit a copy, increase
 .BR config_version ,
-and move it in place:
+and move it into place:
 .PP
 .nf
 cp /etc/pve/corosync.conf /etc/pve/corosync.conf.new
@@ -32,7 +32,7 @@ A line opens a section
 .RB ( "name {" ),
 closes it
 .RB ( } ),
-or gives a key its value
+or sets a key
 .RB ( "key: value" ).
 A
 .B #
@@ -40,20 +40,20 @@ begins a comment. Keys that are not listed here, such as those of the section
 .BR logging ,
 are kept and have no effect;
 .B pvecm doctor
-warns about them. The form is that of corosync 3, whose nodes can be in the same ring.
+warns about them. The syntax is that of corosync 3, whose nodes can join the same ring.
 .PP
-A change comes into force while the ring runs, unless the key says otherwise.
+A change takes effect while the ring runs, unless noted for the key.
 "#;
 
 /// What stands after them.
 const TAIL: &str = r#".SH ERRORS
-A file with mistakes is refused with the line and key of each. A node that starts with a local file that it cannot use has no
+An invalid file is rejected with the line and key of each error. A node that starts with an unusable local file has no
 ring;
 .B pvecm status
 and
 .B journalctl \-u corosync
-say why, and it goes on as soon as the file is corrected. Without a nodelist, and where an address in it does not resolve, the
-log has corosync's own words as well:
+show the cause, and the node recovers as soon as the file is corrected. If the nodelist is missing or one of its addresses does not
+resolve, the log also contains corosync's message:
 .IR "nodelist or quorum.expected_votes must be configured!"
 .SH SEE ALSO
 .BR pvecm (1),
@@ -105,7 +105,7 @@ fn cells(line: &str) -> Option<[&str; 5]> {
 fn in_words(change: &str) -> &'static str {
     match change {
         "live" => "",
-        "rejoin" => "With a change the node leaves the ring and joins again.\n",
+        "rejoin" => "A change makes the node leave the ring and rejoin.\n",
         _ => "It cannot be changed.\n",
     }
 }
@@ -164,7 +164,7 @@ mod tests {
         let entry = ".TP\n.BR token_coefficient \": ms\"\nAdded to token";
         assert!(page.contains(entry), "{page}");
         assert!(page.contains("\nDefault: 650.\n.TP\n"), "{page}");
-        assert!(page.contains("\nDefault: knet.\nWith a change the node leaves the ring"), "{page}");
+        assert!(page.contains("\nDefault: knet.\nA change makes the node leave the ring"), "{page}");
         assert_eq!(page.matches(".TP\n").count(), KEYS.lines().filter_map(cells).count());
         let request =
             |line: &str| line.starts_with('\'') || line.starts_with('.') && !line.starts_with(".BR");

@@ -86,7 +86,7 @@ pub(crate) fn read(totem: &Scope<'_>, transport: Transport, mistakes: &mut Mista
         mistakes.add(totem.line_of(key), totem.path(key), Reason::Conflict { with });
     };
     if protection.cipher != Cipher::None && protection.hash == Hash::None {
-        conflict("crypto_cipher", "crypto_hash: none, as what is not authenticated must not be decrypted");
+        conflict("crypto_cipher", "crypto_hash: none, because encryption requires authentication");
     }
     if transport != Transport::Knet && protection.needs_key() {
         conflict("transport", "secauth, crypto_cipher or crypto_hash: only knet protects packets");

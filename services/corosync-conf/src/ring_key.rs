@@ -27,10 +27,10 @@ pub struct RingKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RingKeyError {
     /// A line is missing, or there is something else.
-    #[error("it is not 'config_version: N' and 'key: HEX', on a line each")]
+    #[error("expected the two lines 'config_version: N' and 'key: HEX'")]
     Form,
     /// The key is too short or too long.
-    #[error("a key of the ring has {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes, this one has {0}")]
+    #[error("the ring key has {0} bytes, expected {KEY_BYTES_MIN} to {KEY_BYTES_MAX}")]
     Length(usize),
 }
 
@@ -49,7 +49,7 @@ impl RingKey {
     /// The text of the file.
     #[must_use]
     pub fn print(&self) -> String {
-        let hex: String = self.key.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = data_encoding::HEXLOWER.encode(&self.key);
         format!("config_version: {}\nkey: {hex}\n", self.config_version)
     }
 
@@ -64,7 +64,8 @@ impl RingKey {
             line.and_then(|line| line.strip_prefix(": ")).ok_or(RingKeyError::Form)
         };
         let config_version = value("config_version")?.parse().map_err(|_| RingKeyError::Form)?;
-        let key = bytes(value("key")?).ok_or(RingKeyError::Form)?;
+        let hex = value("key")?.as_bytes();
+        let key = data_encoding::HEXLOWER_PERMISSIVE.decode(hex).map_err(|_| RingKeyError::Form)?;
         match lines.next() {
             Some(_) => Err(RingKeyError::Form),
             None if (KEY_BYTES_MIN..=KEY_BYTES_MAX).contains(&key.len()) => Ok(Self { config_version, key }),
@@ -77,15 +78,6 @@ impl RingKey {
     pub fn is_due(&self, from: u64, to: u64) -> bool {
         from < self.config_version && self.config_version <= to
     }
-}
-
-fn bytes(hex: &str) -> Option<Vec<u8>> {
-    let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
-    let pair = |pair: &[u8]| match pair {
-        [high, low] => Some(digit(*high)? << 4 | digit(*low)?),
-        _ => None,
-    };
-    hex.as_bytes().chunks(2).map(pair).collect()
 }
 
 #[cfg(test)]

@@ -164,7 +164,7 @@ impl ActiveRing {
             if !everybody {
                 tracing::warn!(
                     config_version = version,
-                    "not every member says that it has the new key; it is used now"
+                    "not every member has confirmed the new key; activating it anyway"
                 );
             }
             self.key_change = None;
@@ -262,7 +262,7 @@ impl ActiveRing {
                 Output::FeaturesAgreed { .. } => self.links_follow_token(now),
                 Output::Configuration(change) => self.configuration(change, publisher),
                 Output::SyncCompleted { ring, members } => {
-                    tracing::info!(%ring, members = members.len(), "ring synchronised");
+                    tracing::info!(%ring, members = members.len(), "ring synchronized");
                     publisher.publish(ConfigurationEvent::Synchronised { ring, members });
                 }
                 Output::Group { client, event } => clients.group_event(client, event),
@@ -270,9 +270,10 @@ impl ActiveRing {
                 Output::GroupRefused { client, reason } => clients.refused(client, reason.to_string()),
                 Output::Service { service, event } => clients.service_event(service, event),
                 Output::Killed { by, reason } => {
-                    tracing::error!(%by, reason, "another member told this node to leave");
-                    self.failure =
-                        Some(Error::NoRing("another member of the cluster told this node to leave".into()));
+                    tracing::error!(%by, reason, "another member requested that this node leave");
+                    self.failure = Some(Error::NoRing(
+                        "another member of the cluster requested that this node leave".into(),
+                    ));
                 }
                 Output::CryptoPhase { phase } => {
                     self.transport.crypto_phase(now, phase);
@@ -281,7 +282,7 @@ impl ActiveRing {
                     }
                 }
                 Output::ReloadRequested { by } => {
-                    tracing::info!(%by, "a member has all nodes read corosync.conf again");
+                    tracing::info!(%by, "a member requested a reload of corosync.conf on all nodes");
                     publisher.want_reload();
                 }
             }

@@ -32,7 +32,7 @@ impl<T: Send + 'static> Listener<T> {
             Ok(()) => true,
             Err(TrySendError::Closed(_)) => false,
             Err(TrySendError::Full(_)) => {
-                tracing::warn!(batches = EVENT_BATCHES_MAX, "a reader is too slow and loses its stream");
+                tracing::warn!(batches = EVENT_BATCHES_MAX, "closing the stream of a slow reader");
                 end(&self.events, Error::SlowReader(EVENT_BATCHES_MAX));
                 false
             }

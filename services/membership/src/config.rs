@@ -36,7 +36,7 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// The file is no valid corosync.conf.
-    #[error("{path} has mistakes")]
+    #[error("{path} is invalid")]
     Mistakes {
         /// The file.
         path: PathBuf,
@@ -46,7 +46,7 @@ pub enum ConfigError {
     },
     /// No node of the file has this node's name.
     #[error(
-        "{path}: nodelist has no node named '{name}'; known are {known}. Set 'name' in node.toml or the node's 'name' in corosync.conf"
+        "{path}: nodelist has no node named '{name}'; it lists {known}. Set 'name' in node.toml or the node's 'name' in corosync.conf"
     )]
     NotListed {
         /// The file.
@@ -67,7 +67,7 @@ pub enum ConfigError {
         link: u8,
     },
     /// The transport cannot carry the id of a node.
-    #[error("{path}: node '{node}' has nodeid {id}, but knet carries ids up to {max} only", max = u16::MAX)]
+    #[error("{path}: node '{node}' has nodeid {id}, but knet supports IDs up to {max} only", max = u16::MAX)]
     NodeIdTooLarge {
         /// The file.
         path: PathBuf,
@@ -78,7 +78,7 @@ pub enum ConfigError {
     },
     /// `mcastaddr` is no multicast group.
     #[error(
-        "{path}: totem.interface.mcastaddr '{value}' is no multicast address of the nodes' family, such as 239.192.1.1"
+        "{path}: invalid totem.interface.mcastaddr '{value}': expected a multicast address of the nodes' address family, such as 239.192.1.1"
     )]
     NoGroup {
         /// The file.
@@ -88,7 +88,7 @@ pub enum ConfigError {
     },
     /// knet would send in clear, and the file does not say that it shall.
     #[error(
-        "{path} does not say how the ring is protected; write 'secauth: on' in the totem section, or 'secauth: off' if anybody on the network may read and forge its packets"
+        "{path} does not specify how the ring is protected; set 'secauth: on' in the totem section, or 'secauth: off' if anyone on the network may read and forge its packets"
     )]
     ProtectionNotChosen {
         /// The file.
@@ -96,7 +96,7 @@ pub enum ConfigError {
     },
     /// The key of the ring cannot be read.
     #[error(
-        "cannot read {path}, the key of the ring; copy it from another member, or make one with 'corosync-keygen' for all"
+        "cannot read the ring key {path}; copy it from another member, or generate one for all nodes with 'corosync-keygen'"
     )]
     Key {
         /// The file.
@@ -123,7 +123,7 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// Timers contradict each other.
-    #[error("{path} has settings of the totem section that cannot work")]
+    #[error("{path} has invalid settings in the totem section")]
     Params {
         /// The file.
         path: PathBuf,
@@ -466,7 +466,7 @@ fn resolve(address: &str, version: IpVersion) -> io::Result<IpAddr> {
     chosen.ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::NotFound,
-            "it has no address of the family that totem.ip_version asks for",
+            "it has no address of the family that totem.ip_version requires",
         )
     })
 }
@@ -571,7 +571,7 @@ mod tests {
     #[test]
     fn a_node_that_is_not_listed_is_told_which_are() {
         let error = load(TWO_NODES, "hp9").expect_err("not listed");
-        assert!(error.to_string().contains("known are hp1, hp2"), "{error}");
+        assert!(error.to_string().contains("it lists hp1, hp2"), "{error}");
     }
 
     #[test]
@@ -594,7 +594,7 @@ mod tests {
     fn a_ring_with_secauth_needs_its_key() {
         let text = TWO_NODES.replace("transport: udpu", "secauth: on");
         let error = load(&text, "hp1").expect_err("no key");
-        assert!(error.to_string().contains("etc/corosync/authkey, the key of the ring"), "{error}");
+        assert!(error.to_string().contains("etc/corosync/authkey; copy it from another member"), "{error}");
     }
 
     #[test]

@@ -121,7 +121,7 @@ async fn run_with(driver: Driver, server: BoundServer) {
     let ended = tokio::spawn(driver.run()).await;
     stopped.cancel();
     if let Ok(Err(error)) = serving.await {
-        tracing::error!(error = quorate_daemon::telemetry::chain(&error), "the groups' socket failed");
+        tracing::error!(error = quorate_daemon::telemetry::chain(&error), "the process group socket failed");
     }
     if let Err(Ok(panic)) = ended.map_err(tokio::task::JoinError::try_into_panic) {
         std::panic::resume_unwind(panic);
@@ -141,8 +141,8 @@ fn schedule(real_time: bool) {
         (ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Other), ThreadPriority::Min)
     };
     match set_thread_priority_and_policy(thread_native_id(), priority, policy) {
-        Ok(()) => tracing::info!(real_time, "scheduling of the ring's thread"),
-        Err(error) => tracing::info!(%error, "the ring's thread runs like any other"),
+        Ok(()) => tracing::info!(real_time, "set the ring thread's scheduling policy"),
+        Err(error) => tracing::info!(%error, "the ring thread runs at normal priority"),
     }
 }
 
@@ -257,7 +257,7 @@ impl Driver {
             self.finish_turn();
             self.publish_snapshot(now);
         }
-        self.take_down("the daemon stops");
+        self.take_down("the daemon is stopping");
     }
 
     async fn wait(&mut self) -> Turn {
@@ -440,15 +440,15 @@ impl Driver {
     fn retry(&mut self, now: Instant) {
         let Some(Failed { config, .. }) = self.failed.take() else { return };
         match self.bring_up(now, Arc::clone(&config)) {
-            Ok(()) => tracing::info!("the ring comes up again"),
+            Ok(()) => tracing::info!("retrying to bring up the ring"),
             Err(error) => self.try_again(now, config, &error),
         }
     }
 
     fn try_again(&mut self, now: Instant, config: Arc<RingConfig>, error: &Error) {
         let why = quorate_daemon::telemetry::chain(error);
-        tracing::warn!(error = why, again_in = ?RING_RETRY, "the ring stays down");
-        self.down_reason = format!("{why}; this is tried again every {} s", RING_RETRY.as_secs());
+        tracing::warn!(error = why, again_in = ?RING_RETRY, "cannot bring up the ring");
+        self.down_reason = format!("{why}; retrying every {} s", RING_RETRY.as_secs());
         self.failed = Some(Failed { config, retry: now + RING_RETRY });
     }
 
@@ -460,7 +460,7 @@ impl Driver {
         }
         if let Some(failure) = self.ring.as_mut().and_then(ActiveRing::take_failure) {
             let why = quorate_daemon::telemetry::chain(&failure);
-            tracing::error!(error = why, "the ring stops");
+            tracing::error!(error = why, "the ring failed");
             let config = self.ring.as_ref().map(|ring| Arc::clone(ring.config()));
             self.take_down(&why);
             // A node that was told to leave stays away; a disk may have room again.

@@ -2,6 +2,7 @@
 
 use std::{borrow::Cow, io, net::SocketAddr, path::PathBuf};
 
+use quorate_types::Reason;
 use tonic::{Code, Status};
 
 /// An error of membershipd.
@@ -32,11 +33,11 @@ pub enum Error {
     Links(#[source] membership_core::knet::ConfigError),
     /// The key of the ring cannot be used.
     #[error(
-        "the packets of the ring cannot be protected as corosync.conf says (secauth, crypto_cipher, crypto_hash, keyfile)"
+        "cannot protect ring traffic as configured in corosync.conf (secauth, crypto_cipher, crypto_hash, keyfile)"
     )]
     Crypto(#[source] membership_core::knet::CryptoError),
     /// The ring id file cannot be read or written.
-    #[error("cannot keep the ring id in {path}")]
+    #[error("cannot store the ring ID in {path}")]
     RingId {
         /// The file.
         path: PathBuf,
@@ -45,7 +46,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The daemon's state directory cannot be made.
-    #[error("cannot make the state directory {path}")]
+    #[error("cannot create the state directory {path}")]
     StateDir {
         /// The directory.
         path: PathBuf,
@@ -66,10 +67,10 @@ pub enum Error {
     #[error("this node has no ring: {0}")]
     NoRing(Cow<'static, str>),
     /// The group name is empty or too long.
-    #[error("a group name has 1 to 128 bytes, this one has {0}")]
+    #[error("invalid group name: expected 1 to 128 bytes, got {0}")]
     GroupName(usize),
     /// A message is larger than the ring takes.
-    #[error("a message may have {max} bytes, this one has {length}")]
+    #[error("the message has {length} bytes, at most {max} are allowed")]
     MessageTooLong {
         /// Its size in bytes.
         length: usize,
@@ -86,34 +87,34 @@ pub enum Error {
     #[error("service {0} cannot be attached; only votequorum (5) can")]
     NotAttachable(u32),
     /// Another engine has attached itself in place of this one.
-    #[error("another engine has attached itself to service {0}")]
+    #[error("another engine has attached to service {0}")]
     Replaced(u16),
     /// The ring refused a message.
-    #[error("the ring refused the message: {0}")]
+    #[error("the ring rejected the message: {0}")]
     Refused(String),
 }
 
 impl Error {
     /// The reason that clients see and may rely on.
     #[must_use]
-    pub fn reason(&self) -> &'static str {
+    pub fn reason(&self) -> Reason {
         match self {
-            Self::Config { .. } => "CONFIG_INVALID",
-            Self::Bind { .. } => "ADDRESS_NOT_USABLE",
-            Self::Links(_) => "LINKS_NOT_USABLE",
-            Self::Crypto(_) => "KEY_NOT_USABLE",
-            Self::RingId { .. } => "RING_ID_NOT_STORED",
-            Self::StateDir { .. } => "STATE_DIRECTORY_NOT_USABLE",
-            Self::Thread(_) | Self::GroupsSocket(_) => "THREAD_NOT_STARTED",
-            Self::Stopped => "STOPPED",
-            Self::NoRing(_) => "NO_RING",
-            Self::GroupName(_) => "GROUP_NAME_INVALID",
-            Self::MessageTooLong { .. } => "MESSAGE_TOO_LONG",
-            Self::Protocol(_) => "STREAM_PROTOCOL",
-            Self::SlowReader(_) => "SLOW_READER",
-            Self::NotAttachable(_) => "SERVICE_NOT_ATTACHABLE",
-            Self::Replaced(_) => "SERVICE_REPLACED",
-            Self::Refused(_) => "RING_REFUSED",
+            Self::Config { .. } => Reason::ConfigInvalid,
+            Self::Bind { .. } => Reason::AddressNotUsable,
+            Self::Links(_) => Reason::LinksNotUsable,
+            Self::Crypto(_) => Reason::KeyNotUsable,
+            Self::RingId { .. } => Reason::RingIdNotStored,
+            Self::StateDir { .. } => Reason::StateDirectoryNotUsable,
+            Self::Thread(_) | Self::GroupsSocket(_) => Reason::ThreadNotStarted,
+            Self::Stopped => Reason::Stopped,
+            Self::NoRing(_) => Reason::NoRing,
+            Self::GroupName(_) => Reason::GroupNameInvalid,
+            Self::MessageTooLong { .. } => Reason::MessageTooLong,
+            Self::Protocol(_) => Reason::StreamProtocol,
+            Self::SlowReader(_) => Reason::SlowReader,
+            Self::NotAttachable(_) => Reason::ServiceNotAttachable,
+            Self::Replaced(_) => Reason::ServiceReplaced,
+            Self::Refused(_) => Reason::RingRefused,
         }
     }
 
@@ -151,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_error_has_a_stable_reason_in_upper_snake_case() {
+    fn every_error_carries_its_reason_in_its_status() {
         let address = "127.0.0.1:5405".parse().expect("address");
         let io = || io::Error::from(io::ErrorKind::AddrInUse);
         let errors = [
@@ -170,8 +171,9 @@ mod tests {
         ];
         for error in errors {
             let reason = error.reason();
-            assert!(reason.bytes().all(|b| b.is_ascii_uppercase() || b == b'_'), "{reason}");
-            assert_ne!(Status::from(error).code(), Code::Unknown, "{reason}");
+            let status = Status::from(error);
+            assert_eq!(quorate_daemon::status::reason_of(&status), Some(reason));
+            assert_ne!(status.code(), Code::Unknown, "{reason}");
         }
     }
 }

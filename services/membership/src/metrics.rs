@@ -75,21 +75,21 @@ impl Collector for RingCollector {
         gauge(
             encoder,
             "membership_ring_members",
-            "Members of the present ring; fewer than configured means nodes are missing",
+            "Members of the current ring; fewer than configured means nodes are missing",
             None,
             view.members.len() as f64,
         )?;
         gauge(
             encoder,
             "membership_ring_synchronised",
-            "1 once the synchronisation after the last configuration is complete; a lasting 0 means a member does not answer",
+            "1 once the last membership change is synchronized; a persistent 0 means that a member does not respond",
             None,
             flag(view.synchronised),
         )?;
         gauge(
             encoder,
             "membership_ring_sequence",
-            "Sequence of the ring id; fast growth means the ring is unstable",
+            "Sequence number of the ring ID; fast growth means the ring is unstable",
             None,
             view.ring.seq as f64,
         )?;
@@ -97,21 +97,21 @@ impl Collector for RingCollector {
         gauge(
             encoder,
             "membership_ring_feature_level",
-            "Lowest feature level of the members; 0 means that one of them runs corosync, or that they are not yet synchronised",
+            "Lowest feature level of the members; 0 means that one of them runs corosync, or that they are not yet synchronized",
             None,
             up.feature_level.into(),
         )?;
         gauge(
             encoder,
             "membership_detection_worst_case",
-            "Longest time to notice the silent death of a member and install the next ring; a high value means that a member does not agree to the fast timers",
+            "Maximum time to detect a member's failure and install the next ring; a high value means that a member does not use the fast timers",
             Some(&Unit::Seconds),
             up.detection_worst_case.as_secs_f64(),
         )?;
         gauge(
             encoder,
             "membership_token_timeout",
-            "Time without a token after which the ring is formed anew",
+            "Token timeout, after which a new ring is formed",
             Some(&Unit::Seconds),
             up.token_timeout.as_secs_f64(),
         )?;
@@ -125,14 +125,14 @@ impl Collector for RingCollector {
         gauge(
             encoder,
             "membership_visit_window",
-            "Most packets that this node sends on one token visit; above max_messages while an adaptive window is open",
+            "Maximum packets that this node sends per token visit; above max_messages while an adaptive window is open",
             None,
             up.visit_max.into(),
         )?;
         gauge(
             encoder,
             "membership_backlog",
-            "Messages that wait at all members together; a lasting high value means more is sent than the ring takes",
+            "Messages queued on all members together; a persistently high value means that senders exceed the ring's throughput",
             None,
             up.backlog.into(),
         )?;
@@ -146,7 +146,7 @@ impl Collector for RingCollector {
         counters(
             encoder,
             "membership_packets_dropped",
-            "Packets that were dropped, by reason; malformed ones mean a stranger or a fault on the network",
+            "Dropped packets, by reason; malformed ones indicate a non-member or a network fault",
             "reason",
             up.dropped.iter().map(|(name, &count)| (Cow::from(name), count)),
         )?;
@@ -167,7 +167,7 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
         ("membership_link_rx_bytes", "Bytes received from a node", |link| link.counters.rx_bytes),
         (
             "membership_link_tx_errors",
-            "Sends that the operating system refused; growth means a full buffer or no route",
+            "Sends that the operating system rejected; growth means a full buffer or no route",
             |link| link.counters.tx_errors,
         ),
     ];
@@ -188,19 +188,19 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
         ),
         (
             "membership_link_latency",
-            "Time from a ping to its answer, average of the last ones (knet); above 2 ms a ring is not comfortable",
+            "Recent average ping round-trip time (knet); above 2 ms is too slow for a healthy ring",
             Some(&Unit::Seconds),
             |link| link.pings.map(|pings| pings.latency.as_secs_f64()),
         ),
         (
             "membership_link_latency_max",
-            "Longest time from a ping to its answer so far (knet); near the token timeout means a path or a node that stalls",
+            "Maximum ping round-trip time (knet); near the token timeout means a stalling path or node",
             Some(&Unit::Seconds),
             |link| link.pings.map(|pings| pings.latency_max.as_secs_f64()),
         ),
         (
             "membership_link_jitter",
-            "Mean difference between the times of two answers to pings in a row (knet); far above the latency means a busy path",
+            "Jitter: mean difference between consecutive ping round-trip times (knet); far above the latency means a congested path",
             Some(&Unit::Seconds),
             |link| link.pings.map(|pings| pings.jitter.as_secs_f64()),
         ),
@@ -209,13 +209,13 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
         }),
         (
             "membership_link_pongs",
-            "Answers to pings from a node (knet); growing more slowly than the pings means loss on the way there or back",
+            "Pongs received from a node (knet); growing more slowly than the pings means packet loss in either direction",
             None,
             |link| link.pings.map(|pings| pings.answered as f64),
         ),
         (
             "membership_link_mtu",
-            "Largest packet that the path to a node carries, with its IP header (knet)",
+            "Path MTU to a node, including the IP header (knet)",
             Some(&Unit::Bytes),
             |link| link.pings.map(|pings| pings.mtu.into()),
         ),
@@ -240,7 +240,7 @@ fn links(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
 fn round_trips(encoder: &mut DescriptorEncoder<'_>, links: &[LinkView]) -> Encoded {
     let mut family = encoder.encode_descriptor(
         "membership_link_round_trip",
-        "Times from a ping to its answer (knet); a 99th percentile far above the median means a busy path",
+        "Ping round-trip times (knet); a 99th percentile far above the median means a congested path",
         Some(&Unit::Seconds),
         MetricType::Histogram,
     )?;

@@ -40,16 +40,16 @@ async fn reload(ring: &RingHandle, source: &ConfigSource) -> Result<(), Error> {
     let source = source.clone();
     // Names are resolved, which may take a while.
     let loaded = tokio::task::spawn_blocking(move || source.load()).await.map_err(|_| Error::Stopped)?;
-    let loaded = loaded
-        .map_err(|source| Error::Config { state: "the ring goes on with the settings it has", source })?;
+    let loaded =
+        loaded.map_err(|source| Error::Config { state: "the ring keeps its current settings", source })?;
     let Some(config) = loaded else {
-        tracing::warn!("there is no corosync.conf; the ring goes on with the settings it has");
+        tracing::warn!("there is no corosync.conf; the ring keeps its current settings");
         return Ok(());
     };
     if !ring.configure_in_place(config).await? {
         tracing::warn!(
-            "corosync.conf changes the node id, cluster name, transport or address of this node, which needs a restart; \
-             the ring goes on with the settings it has"
+            "corosync.conf changes the node ID, cluster name, transport or address of this node, which requires a \
+             restart; the ring keeps its current settings"
         );
     }
     Ok(())

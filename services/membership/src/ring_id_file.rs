@@ -7,13 +7,13 @@
 //! This layout, which is corosync's, is format 1. A later format must be a JSON object with a `format_version`.
 
 use std::{
-    fs::{self, File},
-    io::{self, Write as _},
+    fs, io,
     path::{Path, PathBuf},
     time::{SystemTime, UNIX_EPOCH},
 };
 
 use membership_core::srp::message::RING_SEQ_STORED_MAX;
+use quorate_daemon::atomic_file;
 use quorate_state::Format;
 use quorate_types::NodeId;
 
@@ -47,7 +47,7 @@ impl RingIdFile {
                 _ => {
                     Format::V1.check(self.path.display(), &bytes).map_err(io::Error::other)?;
                     let sequence = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-                    tracing::warn!(path = %self.path.display(), length = bytes.len(), sequence, "ring id file is damaged, going on from the clock");
+                    tracing::warn!(path = %self.path.display(), length = bytes.len(), sequence, "the ring ID file is corrupt, continuing with a sequence derived from the clock");
                     Ok(sequence)
                 }
             },
@@ -61,15 +61,7 @@ impl RingIdFile {
     /// # Errors
     /// Whatever writing, syncing or renaming fails with; the old sequence is then still there.
     pub fn store(&self, sequence: u64) -> io::Result<()> {
-        let staged = self.path.with_extension("new");
-        let mut file = File::create(&staged)?;
-        file.write_all(&sequence.to_le_bytes())?;
-        file.sync_data()?;
-        fs::rename(&staged, &self.path)?;
-        match self.path.parent() {
-            Some(directory) => File::open(directory)?.sync_all(),
-            None => Ok(()),
-        }
+        atomic_file::write(&self.path, sequence.to_le_bytes())
     }
 }
 

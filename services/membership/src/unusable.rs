@@ -32,12 +32,12 @@ pub(crate) async fn tell(ring: &RingHandle, error: &ConfigError) {
     let why = chain(error);
     if error.leaves_votes_unknown() {
         AS_COROSYNC.iter().for_each(|line| tracing::error!("{line}"));
-        tracing::error!("the cause: {why}");
+        tracing::error!("cause: {why}");
     } else {
         tracing::error!("corosync.conf cannot be used: {why}");
     }
-    tracing::error!("this node has no ring until that is corrected; membershipd then goes on by itself");
-    ring.stand_by(format!("{why}; as soon as that is corrected the ring comes up")).await;
+    tracing::error!("this node has no ring until that is corrected; membershipd then recovers automatically");
+    ring.stand_by(format!("{why}; the ring comes up as soon as that is corrected")).await;
 }
 
 /// Waits for a corosync.conf that can be used, and brings the ring up with it.

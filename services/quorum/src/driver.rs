@@ -146,7 +146,7 @@ impl Driver {
         let tracked = tracking_file.load()?;
         let engine = engine_of(&role, tracked);
         let device = Device::of(&role, &daemon.root);
-        let ring = Ring::Absent("membershipd was not reached yet".to_owned());
+        let ring = Ring::Absent("not connected to membershipd yet".to_owned());
         let now = SystemTime::now();
         let mut board = Board::new(now);
         let status = board.status(&role, &ring, engine.as_ref().map(Votequorum::status).as_ref(), now);
@@ -244,7 +244,7 @@ impl Driver {
                 if Some(from) != self.role.node_id()
                     && let Some(told) = Overridden::told(&message)
                 {
-                    tracing::info!(%from, ?told, "the expected votes are overridden at another member");
+                    tracing::info!(%from, ?told, "the expected votes were overridden on another member");
                     self.overridden = Some(told);
                 }
                 self.feed(Input::Message { from, message }).await;
@@ -273,7 +273,7 @@ impl Driver {
     async fn handle_command(&mut self, command: Command) {
         match command {
             Command::SetExpected { votes, lifetime, answer } => {
-                tracing::info!(votes, ?lifetime, "an operator overrides the expected votes");
+                tracing::info!(votes, ?lifetime, "an operator overrode the expected votes");
                 self.asked = Some(answer);
                 self.override_expected(Overridden::new(votes, lifetime)).await;
                 if let Some(answer) = self.asked.take() {
@@ -437,7 +437,7 @@ impl Driver {
             Output::Changed(_) => return,
         };
         if let Some(Err(err)) = sent {
-            tracing::warn!(error = chain(&err), "giving up the link to membershipd");
+            tracing::warn!(error = chain(&err), "dropping the connection to membershipd");
             self.attachment = None;
         }
     }
@@ -454,7 +454,7 @@ impl Driver {
         let file = self.tracking_file.clone();
         let stored = tokio::task::spawn_blocking(move || file.store(votes)).await;
         if let Ok(Err(err)) = stored {
-            tracing::error!(error = chain(&err), votes, "expected votes are not tracked over a restart");
+            tracing::error!(error = chain(&err), votes, "cannot persist the tracked expected votes");
         }
     }
 
@@ -462,7 +462,10 @@ impl Driver {
     fn forget_tracked(&mut self) {
         self.tracked = None;
         if let Err(err) = self.tracking_file.forget() {
-            tracing::warn!(error = chain(&err), "the votes of the cluster before are not forgotten");
+            tracing::warn!(
+                error = chain(&err),
+                "cannot remove the tracked expected votes of the previous cluster"
+            );
         }
     }
 

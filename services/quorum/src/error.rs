@@ -1,6 +1,7 @@
 //! What can go wrong, and the gRPC status of each.
 
 use quorate_daemon::{status, telemetry::chain};
+use quorate_types::Reason;
 use quorum_core::ExpectedRefusal;
 use tonic::{Code, Status};
 
@@ -10,7 +11,7 @@ use crate::config::ConfigError;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// The core refuses these expected votes.
-    #[error("the expected votes stay as they are")]
+    #[error("the expected votes were not changed")]
     Refused(#[from] ExpectedRefusal),
     /// There is no ring through which the others could be told.
     #[error("the expected votes cannot be changed now: {reason}")]
@@ -20,14 +21,14 @@ pub(crate) enum Error {
     },
     /// The ring changed, or did not deliver in time: the others may or may not have been told.
     #[error(
-        "it is not known whether the expected votes were changed to {given}: the ring did not deliver in time"
+        "the outcome of changing the expected votes to {given} is unknown: the ring did not deliver in time"
     )]
     OutcomeUnknown {
         /// What was asked for.
         given: u32,
     },
     /// corosync.conf cannot be used; the configuration in force stays.
-    #[error("corosync.conf is not applied, the old one stays in force")]
+    #[error("corosync.conf is not applied, the previous one stays active")]
     Reload(#[from] ConfigError),
     /// The daemon stops.
     #[error("quorumd is stopping")]
@@ -40,23 +41,23 @@ pub(crate) fn status(err: &Error) -> Status {
     match err {
         Error::Refused(refusal) => refused(*refusal, text),
         Error::NoRing { reason } => {
-            status::error(Code::FailedPrecondition, "NO_RING", text, [("why", reason)])
+            status::error(Code::FailedPrecondition, Reason::NoRing, text, [("why", reason)])
         }
         Error::OutcomeUnknown { given } => {
-            status::error(Code::Unknown, "OUTCOME_UNKNOWN", text, [("expected_votes", given)])
+            status::error(Code::Unknown, Reason::OutcomeUnknown, text, [("expected_votes", given)])
         }
         Error::Reload(ConfigError::Read { path, .. }) => {
             let path = path.display().to_string();
-            status::error(Code::FailedPrecondition, "CONFIGURATION_UNREADABLE", text, [("path", path)])
+            status::error(Code::FailedPrecondition, Reason::ConfigurationUnreadable, text, [("path", path)])
         }
         Error::Reload(ConfigError::Malformed { path, mistakes }) => {
             let path = path.display().to_string();
             let lines: Vec<_> = mistakes.0.iter().map(|mistake| mistake.line.to_string()).collect();
             let metadata = [("path", path), ("lines", lines.join(","))];
-            status::error(Code::InvalidArgument, "CONFIGURATION_MALFORMED", text, metadata)
+            status::error(Code::InvalidArgument, Reason::ConfigurationMalformed, text, metadata)
         }
         Error::Reload(ConfigError::NotListed { name, .. }) => {
-            status::error(Code::FailedPrecondition, "NODE_NOT_LISTED", text, [("name", name)])
+            status::error(Code::FailedPrecondition, Reason::NodeNotListed, text, [("name", name)])
         }
         Error::Stopping => Status::unavailable(text),
     }
@@ -66,18 +67,18 @@ fn refused(refusal: ExpectedRefusal, text: String) -> Status {
     match refusal {
         ExpectedRefusal::Zero => {
             let numbers = [("expected_votes", 0)];
-            status::error(Code::InvalidArgument, "NO_EXPECTED_VOTES", text, numbers)
+            status::error(Code::InvalidArgument, Reason::NoExpectedVotes, text, numbers)
         }
         ExpectedRefusal::BelowPresent { expected, present } => {
             let numbers = [("expected_votes", expected), ("present_votes", present)];
-            status::error(Code::InvalidArgument, "TOO_FEW_EXPECTED_VOTES", text, numbers)
+            status::error(Code::InvalidArgument, Reason::TooFewExpectedVotes, text, numbers)
         }
         ExpectedRefusal::QuorumWouldBeLost { expected, quorum, present } => {
             let numbers = [("expected_votes", expected), ("quorum", quorum), ("present_votes", present)];
-            status::error(Code::InvalidArgument, "TOO_MANY_EXPECTED_VOTES", text, numbers)
+            status::error(Code::InvalidArgument, Reason::TooManyExpectedVotes, text, numbers)
         }
         ExpectedRefusal::NotSynchronised => {
-            status::error(Code::FailedPrecondition, "NO_RING", text, [("why", refusal)])
+            status::error(Code::FailedPrecondition, Reason::NoRing, text, [("why", refusal)])
         }
     }
 }

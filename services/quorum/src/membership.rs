@@ -98,7 +98,7 @@ pub(crate) struct Attachment {
 
 /// membershipd does not take messages: the attachment is of no use any more.
 #[derive(Debug, thiserror::Error)]
-#[error("membershipd does not read what is sent to it")]
+#[error("membershipd is not reading its stream")]
 pub(crate) struct NotRead;
 
 impl Attachment {
@@ -122,17 +122,17 @@ impl Attachment {
 enum LinkError {
     #[error("membershipd is not reachable")]
     Attach(#[source] Said),
-    #[error("membershipd did not answer within {DEADLINE:?}")]
+    #[error("membershipd did not respond within {DEADLINE:?}")]
     AttachTimeout,
-    #[error("the link to membershipd broke")]
+    #[error("the connection to membershipd broke")]
     Broken(#[source] Said),
-    #[error("membershipd ended the link")]
+    #[error("membershipd closed the connection")]
     Ended,
-    #[error("membershipd sent an event that makes no sense: {0}")]
+    #[error("membershipd sent an invalid event: {0}")]
     BadEvent(&'static str),
-    #[error("the driver asked for a new link")]
+    #[error("the driver requested a reconnect")]
     Detached,
-    #[error("the driver is gone")]
+    #[error("the driver has stopped")]
     DriverGone,
 }
 
@@ -230,7 +230,7 @@ async fn hand_over(
                 members = None.into();
                 match answer {
                     Ok(departures) => tell(driver, LinkEvent::Members(departures)).await?,
-                    Err(status) => tracing::debug!(%status, "how nodes left is not known"),
+                    Err(status) => tracing::debug!(%status, "cannot query how nodes left the ring"),
                 }
             }
             () = detached.cancelled() => return Err(LinkError::Detached),

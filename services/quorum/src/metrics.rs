@@ -27,21 +27,21 @@ impl QuorumMetrics {
         for (name, help, gauge) in [
             (
                 "quorate",
-                "1 if this node may act; 0 for long means that too few nodes are there",
+                "1 if this node is quorate; a persistent 0 means that too few nodes are online",
                 &metrics.quorate,
             ),
-            ("ring_present", "1 if the ring is there and synchronised", &metrics.ring_present),
+            ("ring_present", "1 if the ring is up and synchronized", &metrics.ring_present),
             ("votes_total", "Votes of the members of the ring", &metrics.votes_total),
             ("votes_expected", "Highest expected votes of a member", &metrics.votes_expected),
             (
                 "votes_needed",
-                "Votes needed to be quorate; equal to votes_total: one loss is too many",
+                "Votes needed to be quorate; if equal to votes_total, losing any vote loses quorum",
                 &metrics.votes_needed,
             ),
             ("members", "Nodes in the ring that have announced their votes", &metrics.members),
             (
                 "expected_overridden",
-                "1 while an operator's override of the expected votes, asked for at this node, is in force: two parts of the cluster may act at once",
+                "1 while an expected votes override requested on this node is active: two partitions may be quorate at once",
                 &metrics.overridden,
             ),
         ] {
@@ -49,8 +49,7 @@ impl QuorumMetrics {
         }
         let changes = "Times that quorum was gained or lost; many mean an unstable network";
         registry.register("changes", changes, metrics.changes.clone());
-        let attachments =
-            "Times that the link to membershipd was established; many mean that it restarts often";
+        let attachments = "Connections established to membershipd; many mean that it restarts often";
         registry.register("attachments", attachments, metrics.attachments.clone());
         metrics
     }

@@ -63,10 +63,7 @@ impl Overridden {
         let overridden = kept.as_mut()?;
         let counts = status.expected_votes == overridden.votes;
         if overridden.in_force && !counts {
-            tracing::info!(
-                expected_votes = status.expected_votes,
-                "the override of the expected votes is over"
-            );
+            tracing::info!(expected_votes = status.expected_votes, "the expected votes override has ended");
             *kept = None;
             return None;
         }

@@ -4,10 +4,11 @@
 //! not believe in a smaller cluster. Source: votequorum(5).
 
 use std::{
-    fs::{self, File},
-    io::{self, Write as _},
+    fs, io,
     path::{Path, PathBuf},
 };
+
+use quorate_daemon::atomic_file::{self, AtomicWrite};
 
 /// Where the number lies.
 #[derive(Debug, Clone)]
@@ -27,7 +28,7 @@ pub enum TrackingError {
         source: io::Error,
     },
     /// The file holds something else than a number.
-    #[error("{} holds no number of votes; delete it to start without", path.display())]
+    #[error("{} does not contain a number of votes; delete it to start without tracked votes", path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
@@ -62,28 +63,14 @@ impl TrackingFile {
 
     /// Removes the number; there need not be one.
     pub(crate) fn forget(&self) -> Result<(), TrackingError> {
-        match fs::remove_file(&self.path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(TrackingError::Write { path: self.path.clone(), source })
-            }
-            _ => Ok(()),
-        }
+        atomic_file::remove(&self.path)
+            .map_err(|source| TrackingError::Write { path: self.path.clone(), source })
     }
 
     /// Replaces the number; it is on the disk when this returns.
     pub(crate) fn store(&self, votes: u32) -> Result<(), TrackingError> {
-        self.replace(votes).map_err(|source| TrackingError::Write { path: self.path.clone(), source })
-    }
-
-    fn replace(&self, votes: u32) -> io::Result<()> {
-        let dir = self.path.parent().expect("the file lies in the state directory");
-        fs::create_dir_all(dir)?;
-        let next = self.path.with_extension("new");
-        let mut file = File::create(&next)?;
-        writeln!(file, "{votes}")?;
-        file.sync_all()?;
-        fs::rename(&next, &self.path)?;
-        File::open(dir)?.sync_all()
+        let written = AtomicWrite::new().create_parents().write(&self.path, format!("{votes}\n"));
+        written.map_err(|source| TrackingError::Write { path: self.path.clone(), source })
     }
 }
 
@@ -114,8 +101,8 @@ mod tests {
 
         let err = file.load().unwrap_err();
 
-        assert!(
-            err.to_string().ends_with("ev_tracking holds no number of votes; delete it to start without")
-        );
+        assert!(err.to_string().ends_with(
+            "ev_tracking does not contain a number of votes; delete it to start without tracked votes"
+        ));
     }
 }

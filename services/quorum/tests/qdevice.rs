@@ -229,7 +229,7 @@ async fn the_certificate_of_another_cluster_is_refused() {
         status
             .device
             .as_ref()
-            .is_some_and(|device| device.error.contains("refuses") || device.error.contains("closed"))
+            .is_some_and(|device| device.error.contains("rejected") || device.error.contains("closed"))
     };
     assert!(!one.watch.until(refused).await.quorate);
 }
@@ -247,5 +247,5 @@ async fn what_keeps_a_node_from_the_arbiter_is_said() {
     let says = |word: &str, status: &QuorumStatus| {
         status.device.as_ref().is_some_and(|device| device.error.contains(word))
     };
-    one.watch.until(|status| says("qdevice.pem: it comes with `pvecm qdevice setup`", status)).await;
+    one.watch.until(|status| says("qdevice.pem: `pvecm qdevice setup` creates it", status)).await;
 }

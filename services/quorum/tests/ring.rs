@@ -136,7 +136,7 @@ async fn a_link_with_nonsense_is_given_up_and_made_anew() {
     )])
     .await;
 
-    let status = watch.until(|status| status.reason.contains("makes no sense")).await;
+    let status = watch.until(|status| status.reason.contains("invalid event")).await;
     assert!(status.reason.ends_with("node id 0"), "{}", status.reason);
     node.attached().await;
 }

@@ -50,16 +50,16 @@ pub struct ServiceMessage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
     /// Shorter than its layout, or than the size that it states.
-    #[error("the message ends early")]
+    #[error("truncated message")]
     Truncated,
     /// The service number is out of range.
-    #[error("message id {id:#x} names no service")]
+    #[error("message ID {id:#x} belongs to no service")]
     ServiceOutOfRange {
         /// The id field.
         id: u32,
     },
     /// A field holds a value that it cannot have.
-    #[error("field {field} holds {value}")]
+    #[error("field {field} has the invalid value {value}")]
     BadField {
         /// Its name in the layout tables.
         field: &'static str,

@@ -102,7 +102,7 @@ impl MembershipService for Grpc {
         let config = self
             .source
             .load()
-            .map_err(|source| Error::Config { state: "the ring goes on with the settings it has", source })?;
+            .map_err(|source| Error::Config { state: "the ring keeps its current settings", source })?;
         let config_version = config.as_ref().map_or(0, |config| config.config_version);
         let needs_restart = self.ring.configure(config).await?;
         Ok(Response::new(ReloadResponse { config_version, needs_restart }))

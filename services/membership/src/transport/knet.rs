@@ -282,7 +282,7 @@ impl Knet {
                 self.token = token;
                 self.feed(now, Input::Reconfigure(Box::new(links)));
             }
-            Err(error) => tracing::warn!(%error, ?token, "the links keep their timers"),
+            Err(error) => tracing::warn!(%error, ?token, "cannot update the link timers"),
         }
     }
 
@@ -295,7 +295,7 @@ impl Knet {
             },
             2 if std::mem::take(&mut self.changing_crypto) => {
                 self.links.drop_old();
-                tracing::info!("packets with the old key are refused");
+                tracing::info!("packets with the old key are rejected");
             }
             _ => {}
         }

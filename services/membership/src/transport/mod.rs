@@ -35,8 +35,8 @@ use crate::{
     view::LinkView,
 };
 
-const WAY_OUT: &str = "another program may use the port, or the address may not be on this machine: see ringX_addr \
-     and totem.interface.mcastport in corosync.conf";
+const WAY_OUT: &str = "another program may be using the port, or the address may not be on this host: see \
+                       ringX_addr and totem.interface.mcastport in corosync.conf";
 
 /// Why packets of this transport are not safe on a network that others use, too.
 const UNPROTECTED: &str = "packets of the ring are neither authenticated nor encrypted: use a trusted network, or knet with secauth: on";

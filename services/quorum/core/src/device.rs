@@ -105,7 +105,7 @@ impl Votequorum {
     pub(crate) fn stop_waiting_for_device(&mut self, now: Instant) {
         let Phase::Syncing { ring, .. } = self.phase else { return };
         if self.device.held_until.is_some_and(|until| until <= now) {
-            debug!(%ring, "the ring goes on before the quorum device has decided");
+            debug!(%ring, "continuing without the quorum device's decision");
             self.device.held_until = None;
             self.send_for_sync(ring);
         }

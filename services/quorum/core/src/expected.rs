@@ -9,7 +9,7 @@ pub enum ExpectedRefusal {
     #[error("expected votes must be at least 1")]
     Zero,
     /// More votes are present than would be expected.
-    #[error("{expected} expected votes are less than the {present} votes present; give {present} or more")]
+    #[error("{expected} expected votes are less than the {present} votes present; specify {present} or more")]
     BelowPresent {
         /// Expected votes asked for.
         expected: u32,
@@ -18,7 +18,7 @@ pub enum ExpectedRefusal {
     },
     /// A quorate ring would stop.
     #[error(
-        "{expected} expected votes need a quorum of {quorum}, more than the {present} votes present; give fewer"
+        "{expected} expected votes need a quorum of {quorum}, more than the {present} votes present; specify fewer"
     )]
     QuorumWouldBeLost {
         /// Expected votes asked for.
@@ -29,7 +29,7 @@ pub enum ExpectedRefusal {
         present: u32,
     },
     /// There is no ring, or it synchronises: the votes present are not known.
-    #[error("the votes present are not known: the ring is not synchronised")]
+    #[error("the votes present are unknown: the ring is not synchronized")]
     NotSynchronised,
 }
 

@@ -170,13 +170,13 @@ pub enum Message {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
     /// Shorter than its header.
-    #[error("{0} bytes are less than a header")]
+    #[error("a message of {0} bytes is shorter than its header")]
     Short(usize),
     /// A message of another service, or of a function that this version does not know.
-    #[error("message id {0:#x} is none of votequorum")]
+    #[error("unknown votequorum message ID {0:#x}")]
     Id(u32),
     /// The size in the header is not that of the bytes, or not that of this function.
-    #[error("message {id:#x} of {length} bytes says its size is {size}")]
+    #[error("message {id:#x} has {length} bytes, but its header declares {size}")]
     Size {
         /// Message id.
         id: u32,

@@ -354,7 +354,7 @@ impl Votequorum {
             return self.set_quorate(false);
         }
         if self.waiting_for_all && votes != self.nodes.own().expected_votes {
-            assert!(!self.quorate, "who waits for all nodes is not quorate");
+            assert!(!self.quorate, "a node that waits for all nodes is not quorate");
             return;
         }
         let rule = self.config.auto_tie_breaker.as_ref();

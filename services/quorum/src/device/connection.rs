@@ -62,13 +62,13 @@ enum ConnectionError {
     Ended,
     #[error(transparent)]
     Certificates(#[from] tls::TlsError),
-    #[error("no encrypted connection with the quorum device")]
+    #[error("TLS handshake with the quorum device failed")]
     Handshake(#[source] io::Error),
-    #[error("gatewayd does not say whether this node is still a member")]
+    #[error("gatewayd cannot confirm that this node is still a member")]
     Standing(#[source] Status),
-    #[error("node '{by}' says that this node was removed from the cluster")]
+    #[error("node '{by}' reports that this node was removed from the cluster")]
     Removed { by: String },
-    #[error("nobody uses the connection any more")]
+    #[error("the connection is no longer in use")]
     Unused,
 }
 

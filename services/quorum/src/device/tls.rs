@@ -32,14 +32,14 @@ const SERVER: &str = "Qnetd Server";
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TlsError {
     /// A file is not there, or not readable.
-    #[error("{}: it comes with `pvecm qdevice setup`", path.display())]
+    #[error("{}: `pvecm qdevice setup` creates it", path.display())]
     Read {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     /// A file holds something else.
-    #[error("{} does not hold two certificates and a key: set the device up again", path.display())]
+    #[error("{} does not contain two certificates and a key: run `pvecm qdevice setup` again", path.display())]
     Content { path: PathBuf },
     /// Key and certificate do not work.
     #[error("the certificates of the quorum device cannot be used")]

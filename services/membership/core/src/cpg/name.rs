@@ -15,7 +15,7 @@ pub struct GroupName(Arc<[u8]>);
 
 /// A group name has no bytes or too many.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a group name has 1 to {GROUP_NAME_MAX} bytes, not {length}")]
+#[error("invalid group name: expected 1 to {GROUP_NAME_MAX} bytes, got {length}")]
 pub struct GroupNameError {
     /// How many it has.
     pub length: usize,

@@ -118,7 +118,7 @@ pub enum CryptoError {
     #[error("crypto_cipher needs a crypto_hash")]
     CipherWithoutHash,
     /// The key is too short or too long.
-    #[error("the key has {length} bytes, it must have {KEY_MIN} to {KEY_MAX}")]
+    #[error("the key has {length} bytes, expected {KEY_MIN} to {KEY_MAX}")]
     KeyLength {
         /// Its length in bytes.
         length: usize,
@@ -132,13 +132,13 @@ pub enum CryptoError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// Too short to hold salt, a block and the HMAC.
-    #[error("the datagram is too short to be authentic")]
+    #[error("the datagram is too short to be authenticated")]
     TooShort,
     /// The HMAC is not that of the key.
-    #[error("the datagram is not authentic")]
+    #[error("the datagram failed authentication")]
     NotAuthentic,
     /// Authentic, but the encrypted part is not whole blocks, or its padding is wrong.
-    #[error("the datagram does not decrypt")]
+    #[error("the datagram cannot be decrypted")]
     BadCiphertext,
 }
 

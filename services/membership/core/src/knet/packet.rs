@@ -112,16 +112,16 @@ pub struct Pmtud {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PacketError {
     /// Shorter than its type needs.
-    #[error("the packet ends inside its header")]
+    #[error("truncated packet header")]
     TooShort,
     /// Another version of the wire format.
-    #[error("version {0} is not spoken here")]
+    #[error("unsupported version {0}")]
     BadVersion(u8),
     /// A type that is not one of the five.
-    #[error("type {0:#x} is unknown")]
+    #[error("unknown packet type {0:#x}")]
     UnknownType(u8),
     /// Node id 0.
-    #[error("the packet names no sender")]
+    #[error("the packet has no sender")]
     NoSender,
 }
 

@@ -32,10 +32,10 @@ pub struct Packet {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PacketError {
     /// Shorter than its header and table of lengths.
-    #[error("the packet ends inside its header")]
+    #[error("truncated packet header")]
     Truncated,
     /// Version or type is not 0.
-    #[error("version {version} type {kind} is not spoken here")]
+    #[error("unsupported version {version} or type {kind}")]
     UnknownKind {
         /// The version field.
         version: u16,
@@ -43,7 +43,7 @@ pub enum PacketError {
         kind: u16,
     },
     /// The lengths do not add up to the size of the packet.
-    #[error("the pieces take {expected} bytes, the packet has {actual}")]
+    #[error("the fragments need {expected} bytes, the packet has {actual}")]
     Lengths {
         /// Header, table and pieces as declared.
         expected: usize,
@@ -51,7 +51,7 @@ pub enum PacketError {
         actual: usize,
     },
     /// It has no piece at all.
-    #[error("the packet has no pieces")]
+    #[error("the packet has no fragments")]
     Empty,
 }
 

@@ -213,7 +213,7 @@ impl Ring {
             return;
         }
         let silent: Vec<NodeId> = self.proc_list.difference(&gather.consensus).copied().collect();
-        debug!(me = %self.me, ?silent, "no consensus in time");
+        debug!(me = %self.me, ?silent, "consensus timeout");
         self.failed_list.extend(silent);
         self.stats.consensus_timeouts += 1;
         self.enter_gather(Reason::ConsensusTimeout);

@@ -386,7 +386,9 @@ impl Ring {
             trace!(me = %self.me, ?timer, "timer");
             match timer {
                 Timer::Token | Timer::Heartbeat => self.handle_token_loss(),
-                Timer::TokenWarning => warn!(me = %self.me, ring = %self.ring_id, "no token for long"),
+                Timer::TokenWarning => {
+                    warn!(me = %self.me, ring = %self.ring_id, "token not received within the warning interval")
+                }
                 Timer::TokenRetransmit => self.retransmit_token(),
                 Timer::TokenHold => self.resume_visit(),
                 Timer::OwnToken => {
@@ -460,7 +462,7 @@ impl Ring {
             StateName::Recovery => self.stats.recovery.entered += 1,
         }
         if was == is {
-            debug!(me = %self.me, state = ?is, ?reason, ring = %self.ring_id, "ring state again");
+            debug!(me = %self.me, state = ?is, ?reason, ring = %self.ring_id, "ring state re-entered");
         } else {
             info!(me = %self.me, from = ?was, to = ?is, ?reason, ring = %self.ring_id, "ring state");
             self.outputs.push_back(Output::StateChanged { from: was, to: is, reason });

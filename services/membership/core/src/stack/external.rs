@@ -172,7 +172,7 @@ impl Externals {
         }
         if answer.is_none() && attached {
             self.timeouts += 1;
-            tracing::warn!(service, ring = %round.ring, "service did not answer in time");
+            tracing::warn!(service, ring = %round.ring, "service did not respond in time");
         }
         round.awaited = None;
         round.stepped.insert(service);

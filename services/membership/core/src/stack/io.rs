@@ -323,7 +323,7 @@ pub enum RefuseReason {
     #[error("the client has not joined a group")]
     NotJoined,
     /// The client, or another one with its pid, is in the group.
-    #[error("the process is in the group already")]
+    #[error("the process is already in the group")]
     AlreadyJoined,
     /// The payload is above the limit.
     #[error("the message is longer than {} bytes", super::GROUP_PAYLOAD_MAX)]
@@ -332,7 +332,7 @@ pub enum RefuseReason {
     #[error("the send queue is full")]
     QueueFull,
     /// The node has as many clients as it can.
-    #[error("the node has {} clients already", super::CLIENTS_MAX)]
+    #[error("the node has reached its limit of {} clients", super::CLIENTS_MAX)]
     TooManyClients,
 }
 

@@ -170,7 +170,7 @@ impl Stack {
             Input::Leave => self.ring_input(now, srp::Input::Leave),
             Input::ServiceAttach { service } => {
                 if !self.externals.attach(service, &mut self.outputs) {
-                    tracing::warn!(service, "no external service has this number");
+                    tracing::warn!(service, "unknown external service ID");
                 }
             }
             Input::ServiceDetach { service } => {
@@ -386,7 +386,7 @@ impl Stack {
                     self.outputs.push_back(Output::CryptoPhase { phase });
                 }
             }
-            Ok(other) => tracing::info!(%from, message = ?other, "administration of another node"),
+            Ok(other) => tracing::info!(%from, message = ?other, "cfg message from another node"),
             Err(_) => self.stats.malformed += 1,
         }
     }

@@ -122,7 +122,7 @@ impl Stack {
                     self.stage(Phase::Normal, message, Bytes::new(), Guarantee::Agreed);
                 }
             }
-            Answer::Outdated => tracing::debug!(service, %ring, "synchronisation answer for another ring"),
+            Answer::Outdated => tracing::debug!(service, %ring, "synchronization response for another ring"),
         }
     }
 
@@ -163,7 +163,7 @@ impl Stack {
             Ok(Some(agreed)) => self.take_up(now, at.ring, agreed),
             Ok(None) => {}
             Err(error) => {
-                tracing::debug!(%from, %error, "announcement of features ignored");
+                tracing::debug!(%from, %error, "ignoring a feature announcement");
                 self.stats.malformed += 1;
             }
         }
@@ -172,7 +172,7 @@ impl Stack {
     /// All members have this in common from here on.
     fn take_up(&mut self, now: Instant, ring: RingId, agreed: Agreed) {
         let (on, extensions) = (agreed.has_fast_detection(), agreed.extensions());
-        tracing::info!(%ring, level = agreed.level, fast_detection = on, ?extensions, "features of the ring");
+        tracing::info!(%ring, level = agreed.level, fast_detection = on, ?extensions, "negotiated ring features");
         self.outputs.push_back(Output::FeaturesAgreed { ring, agreed });
         self.ring.handle_input(now, srp::Input::SetFast { ring, on });
         self.ring.handle_input(now, srp::Input::SetExtensions { ring, extensions });

@@ -13,7 +13,7 @@ const MESSAGE_MAX: usize = 32 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// A message is too long.
-    #[error("a message of {0} bytes is longer than the {MESSAGE_MAX} that are accepted")]
+    #[error("a message of {0} bytes exceeds the limit of {MESSAGE_MAX}")]
     TooLong(u64),
 }
 

@@ -146,29 +146,29 @@ impl ErrorCode {
     pub fn text(self) -> String {
         let text = match self.0 {
             0 => "no error",
-            1 => "it needs a message type that this version does not know",
-            2 => "it needs a field that this version does not know",
-            3 => "it wants TLS (quorum.device.net.tls is off)",
-            4 => "it does not know this type of message",
+            1 => "it requires a message type that this version does not support",
+            2 => "it requires a field that this version does not support",
+            3 => "it requires TLS (quorum.device.net.tls is off)",
+            4 => "unsupported message type",
             5 => "the message was too long",
-            6 | 11 => "a message came too early",
-            7 => "a field is missing",
-            8 => "a message was not expected",
-            9 => "it could not read a message",
-            10 => "an internal error of the arbiter; see its log",
-            12 => "it does not know the algorithm of quorum.device.net.algorithm",
+            6 | 11 => "a message was sent too early",
+            7 => "a required field is missing",
+            8 => "unexpected message",
+            9 => "it could not decode a message",
+            10 => "internal error of the QNetd server; see its log",
+            12 => "it does not support the algorithm in quorum.device.net.algorithm",
             13 => {
-                "the heartbeat interval is out of its limits (1 s to 120 s by default); see quorum.device.timeout"
+                "the heartbeat interval is out of range (1 s to 120 s by default); see quorum.device.timeout"
             }
-            14 => "the algorithm does not know this message",
+            14 => "the algorithm does not support this message",
             15 => "other nodes of this cluster use another tie_breaker",
             16 => "other nodes of this cluster use another algorithm",
             17 => {
-                "a node with this id is connected already: is its old connection not noticed as dead yet, \
-                   or is there another cluster of this name?"
+                "a node with this ID is already connected: its previous connection has not timed out yet, or \
+                 another cluster has the same name"
             }
-            18 => "it refuses the list of configured nodes",
-            19 => "it refuses the list of members",
+            18 => "invalid list of configured nodes",
+            19 => "invalid list of members",
             20 => "other nodes of this cluster have another keep_active_partition_tie_breaker",
             other => return format!("error {other}"),
         };
@@ -224,13 +224,13 @@ pub struct Message {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// No type has this number.
-    #[error("no message has type {0}")]
+    #[error("unknown message type {0}")]
     Kind(u16),
     /// The bytes end within a field.
-    #[error("the message ends within a field")]
+    #[error("the message is truncated within a field")]
     Short,
     /// A field does not have the length of its type.
-    #[error("field {field} has {length} bytes")]
+    #[error("field {field} has an invalid length of {length} bytes")]
     Length {
         /// Number of the field.
         field: u16,
@@ -238,7 +238,7 @@ pub enum DecodeError {
         length: usize,
     },
     /// A field says what it cannot say.
-    #[error("field {field} cannot be {value}")]
+    #[error("field {field} has the invalid value {value}")]
     Value {
         /// Number of the field.
         field: u16,
@@ -246,7 +246,7 @@ pub enum DecodeError {
         value: u64,
     },
     /// A text is not UTF-8.
-    #[error("field {field} is no text")]
+    #[error("field {field} is not valid text")]
     Text {
         /// Number of the field.
         field: u16,

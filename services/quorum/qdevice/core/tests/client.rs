@@ -130,7 +130,7 @@ fn an_arbiter_without_encryption_is_refused_where_it_is_required() {
     let outputs =
         world.says(Message { tls: Some(TlsSupport::Unsupported), ..Message::new(Kind::PreinitReply) });
     assert!(outputs.contains(&Output::Close));
-    assert!(world.client.summary().error.contains("does not offer encryption"));
+    assert!(world.client.summary().error.contains("does not offer TLS"));
 }
 
 #[test]

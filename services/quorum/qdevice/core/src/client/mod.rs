@@ -239,7 +239,7 @@ impl Client {
                 self.fail(now, reason);
             }
             Phase::Joined(joined) if joined.lease.is_over(now) => {
-                self.fail(now, "the quorum device does not answer any more".to_owned());
+                self.fail(now, "the quorum device stopped responding".to_owned());
             }
             Phase::Joined(joined) if joined.lease.is_due(now) => self.ask(now),
             _ => {}
@@ -264,7 +264,7 @@ impl Client {
             match message {
                 Ok(message) => self.handle_message(now, &message),
                 Err(err) => {
-                    return self.fail(now, format!("what answers does not speak as a quorum device: {err}"));
+                    return self.fail(now, format!("the peer does not speak the QNetd protocol: {err}"));
                 }
             }
         }
@@ -274,7 +274,7 @@ impl Client {
         match (message.kind, &mut self.phase) {
             (Kind::ServerError, _) => {
                 let text = message.error.map_or_else(String::new, |code| format!(": {}", code.text()));
-                self.fail(now, format!("the quorum device refuses{text}"));
+                self.fail(now, format!("the quorum device rejected the request{text}"));
             }
             (_, Phase::Opening(_)) => self.handle_opening(now, message),
             (_, Phase::Joined(joined)) => match message.kind {
@@ -299,7 +299,7 @@ impl Client {
                     joined.verdict.hear(message, self.view.as_ref().map(|view| view.ring));
                 }
                 Kind::SetOptionReply => {}
-                other => debug!(?other, "message of the quorum device ignored"),
+                other => debug!(?other, "ignoring a message from the quorum device"),
             },
             _ => {}
         }
@@ -311,7 +311,7 @@ impl Client {
         let said = Some((ring, self.vote()));
         if self.said != said {
             self.said = said;
-            info!(%ring, vote = ?self.vote(), "quorum device");
+            info!(%ring, vote = ?self.vote(), "quorum device vote");
             self.outputs.push_back(Output::Vote { ring, vote: self.vote() });
         }
     }

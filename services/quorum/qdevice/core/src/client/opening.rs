@@ -35,9 +35,9 @@ impl Opening {
     pub(super) fn timed_out(&self, limit: Duration) -> String {
         let what = match self.step {
             Step::Connection => "no connection",
-            Step::PreinitReply => "no answer",
-            Step::Tls => "no encrypted connection",
-            Step::InitReply(_) => "no answer to this node's request",
+            Step::PreinitReply => "no response",
+            Step::Tls => "no TLS handshake",
+            Step::InitReply(_) => "no response to this node's request",
         };
         format!("{what} within {} s", limit.as_secs_f32())
     }
@@ -87,28 +87,24 @@ impl Client {
             }
             (Some(Step::InitReply(sent)), Kind::InitReply) => match message.error {
                 Some(ErrorCode::NONE) | None => self.join(now, sent, message),
-                Some(code) => self.fail(now, format!("the quorum device refuses: {}", code.text())),
+                Some(code) => {
+                    self.fail(now, format!("the quorum device rejected the request: {}", code.text()))
+                }
             },
             (_, kind) => {
-                self.fail(
-                    now,
-                    format!("what answers does not speak as a quorum device: {kind:?} came too early"),
-                );
+                self.fail(now, format!("the peer does not speak the QNetd protocol: unexpected {kind:?}"));
             }
         }
     }
 
     fn choose_encryption(&mut self, now: Instant, arbiter: TlsSupport) {
         match (self.config.encryption, arbiter) {
-            (Encryption::Off, TlsSupport::Required) => self.fail(
-                now,
-                "the quorum device accepts encrypted connections only, but quorum.device.net.tls is off"
-                    .to_owned(),
-            ),
+            (Encryption::Off, TlsSupport::Required) => {
+                self.fail(now, "the quorum device requires TLS, but quorum.device.net.tls is off".to_owned())
+            }
             (Encryption::Required, TlsSupport::Unsupported) => self.fail(
                 now,
-                "quorum.device.net.tls is required, but the quorum device does not offer encryption"
-                    .to_owned(),
+                "quorum.device.net.tls is required, but the quorum device does not offer TLS".to_owned(),
             ),
             (Encryption::Off, _) | (_, TlsSupport::Unsupported) => self.init(now),
             _ => {
