@@ -112,3 +112,19 @@ fn a_reason_code_that_only_comments_and_tests_name_is_detected() {
     let released = Surface::parse("IN_COMMENT\nIN_MODULE\nIN_TEST\nIN_USE\n");
     assert_eq!(released.missing_in(&reasons::observe(top.path())), ["IN_COMMENT", "IN_MODULE", "IN_TEST"]);
 }
+
+#[test]
+fn a_listed_reason_that_is_unused_or_has_a_new_code_is_detected() {
+    let top = tempfile::tempdir().unwrap();
+    for directory in ["cli", "services/types/src/reason"] {
+        fs::create_dir_all(top.path().join(directory)).unwrap();
+    }
+    let list =
+        "InUse = \"IN_USE\": \"A.\",\nInList = \"IN_LIST\": \"B.\",\nOldCode = \"NEW_CODE\": \"C.\",\n";
+    fs::write(top.path().join("services/types/src/reason/list.rs"), list).unwrap();
+    let source = "error(Reason::InUse, Reason::OldCode);\n// Reason::InList\n";
+    fs::write(top.path().join("cli/error.rs"), source).unwrap();
+
+    let released = Surface::parse("IN_LIST\nIN_USE\nOLD_CODE\n");
+    assert_eq!(released.missing_in(&reasons::observe(top.path())), ["IN_LIST", "OLD_CODE"]);
+}

@@ -3,4 +3,5 @@
 mod build;
 mod licences;
 mod page;
+mod reasons;
 mod style;
