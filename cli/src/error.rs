@@ -390,7 +390,10 @@ fn detail_lines(details: &ErrorDetails, message: &str) -> Vec<String> {
     let mut lines = failed_checks(details, message);
     if let Some(request) = details.bad_request() {
         let fields = request.field_violations.iter().filter(|field| !message.contains(&field.description));
-        lines.extend(fields.map(|field| format!("{}: {}", field.field, field.description)));
+        lines.extend(fields.map(|field| match field.field.as_str() {
+            "" => field.description.clone(),
+            name => format!("{name}: {}", field.description),
+        }));
     }
     lines.extend(facts(details, message));
     if let Some(delay) = details.retry_info().and_then(|info| info.retry_delay) {

@@ -1,17 +1,18 @@
 //! `pvecm cfg backup`: a copy of the whole tree.
 
 use std::{
-    fs::OpenOptions,
-    io,
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_proto::config::v1::backup_response::Header;
+use quorate_config_backup::{Snapshot, archive};
+use quorate_daemon::client::deadline;
+use quorate_proto::config::v1::{BackupRequest, backup_response::Header};
 
-use super::{archive, copy};
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
+
+/// Default time limit for reading the whole config store.
+pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Writes a copy of the whole shared tree, as it is at one version, to a tar archive.
 ///
@@ -31,14 +32,14 @@ pub(super) struct Args {
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let (header, copy) = copy::of_cluster(client).await?;
+    let (header, snapshot) = snapshot(client).await?;
     if args.file.as_os_str() == "-" {
         let mut bytes = Vec::new();
-        archive::write(&mut bytes, &header, &copy).map_err(failed(&args.file))?;
+        archive::write(&mut bytes, &header, &snapshot).map_err(failed(&args.file))?;
         out.raw(&bytes)?;
         return Ok(Exit::Success);
     }
-    let manifest = store(&args.file, &header, &copy)?;
+    let manifest = archive::create(&args.file, &header, &snapshot).map_err(failed(&args.file))?;
     let text = || {
         let (entries, bytes) = (header.entries, header.content_bytes);
         format!("{}: version {}, {entries} entries, {bytes} bytes\n", args.file.display(), header.version)
@@ -58,16 +59,16 @@ pub(in crate::pvecm) fn before(client: &Client, change: &str) -> PathBuf {
 /// # Errors
 /// [`Error::Archive`], and what the daemons say.
 pub(in crate::pvecm) async fn write(client: &Client, file: &Path) -> Result<(), Error> {
-    let (header, copy) = copy::of_cluster(client).await?;
-    store(file, &header, &copy).map(drop)
+    let (header, snapshot) = snapshot(client).await?;
+    archive::create(file, &header, &snapshot).map(drop).map_err(failed(file))
 }
 
-fn store(path: &Path, header: &Header, copy: &copy::Copy) -> Result<archive::Manifest, Error> {
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    let file = file.map_err(|error| failed(path)(error.into()))?;
-    let manifest = archive::write(io::BufWriter::new(&file), header, copy).map_err(failed(path))?;
-    file.sync_all().map_err(|error| failed(path)(error.into()))?;
-    Ok(manifest)
+/// Reads the whole config store at one version.
+pub(super) async fn snapshot(client: &Client) -> Result<(Header, Snapshot), Error> {
+    let request = deadline(BackupRequest {}, client.timeout_or(SNAPSHOT_TIMEOUT));
+    let parts = client.history().backup(request).await.map_err(client.failure())?.into_inner();
+    let received = quorate_config_backup::receive(parts).await.map_err(client.failure())?;
+    received.ok_or(Error::Incomplete("the snapshot of the config store"))
 }
 
 fn failed(file: &Path) -> impl Fn(archive::ArchiveError) -> Error {

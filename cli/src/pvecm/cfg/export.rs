@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use super::{copy, database, plan::is_runtime_state};
+use quorate_config_backup::{database, paths::is_runtime_state};
+
+use super::backup;
 use crate::{
     client::Client,
     error::Error,
@@ -29,7 +31,7 @@ pub(super) struct Args {
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let (header, mut tree) = copy::of_cluster(client).await?;
+    let (header, mut tree) = backup::snapshot(client).await?;
     tree.retain(|path, _| !is_runtime_state(path));
     let (version, entries) = (header.version, tree.len());
     let written = database::write(&args.file, version, &tree);

@@ -1,9 +1,10 @@
 //! `pvecm cfg get`: print a file.
 
+use quorate_config_backup::paths::GENERATED;
 use quorate_proto::config::v1::{GetGeneratedRequest, GetRequest};
 use serde::Serialize;
 
-use super::{entry::Entry, plan::GENERATED};
+use super::entry::Entry;
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
 /// Largest generated file that configd sends.

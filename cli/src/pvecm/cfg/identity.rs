@@ -2,7 +2,7 @@
 
 use corosync_conf::{DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
 
-use super::copy::{Copy, Node, is_below};
+use quorate_config_backup::{Node, Snapshot, paths::is_below};
 
 const CA_CERTIFICATE: &str = "pve-root-ca.pem";
 const AUTHORIZED_KEYS: &str = "priv/authorized_keys";
@@ -33,7 +33,7 @@ const OF_A_NODE: [&str; 5] =
     ["pve-ssl.pem", "pve-ssl.key", "pveproxy-ssl.pem", "pveproxy-ssl.key", "gateway"];
 
 /// Whether the tree has a CA, and the copy another one or none.
-pub(super) fn differs(copy: &Copy, tree: &Copy) -> bool {
+pub(super) fn differs(copy: &Snapshot, tree: &Snapshot) -> bool {
     let other = copy.get(CA_CERTIFICATE).map(|other| &other.node);
     tree.get(CA_CERTIFICATE).is_some_and(|own| other != Some(&own.node))
 }
@@ -47,7 +47,7 @@ pub(super) fn has(path: &str) -> bool {
 }
 
 /// Whether even the cluster's own copy of a path would bring back credentials that were replaced or revoked.
-pub(super) fn is_rolled_back(path: &str, copied: &Node, tree: &Copy) -> bool {
+pub(super) fn is_rolled_back(path: &str, copied: &Node, tree: &Snapshot) -> bool {
     let is_revocable = REVOCABLE.iter().any(|own| is_below(path, own));
     let is_renewed = path == AUTHORIZED_KEYS || (path.starts_with("nodes/") && has(path));
     tree.get(path).map_or(is_revocable, |there| (is_revocable || is_renewed) && there.node != *copied)

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use super::{copy, database, restore::How};
+use quorate_config_backup::database;
+
+use super::{backup, restore::How};
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
 /// Writes the files of a Proxmox node's database into the shared tree.
@@ -36,6 +38,6 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let wanted = database::read(&args.file);
     let wanted =
         wanted.map_err(|source| Error::Database { path: args.file.clone(), source: source.into() })?;
-    let (_, tree) = copy::of_cluster(client).await?;
+    let (_, tree) = backup::snapshot(client).await?;
     args.how.bring_in(&wanted, &tree, client, out).await
 }

@@ -1,10 +1,7 @@
 //! `pvecm cfg`: the files that all nodes share.
 
-mod archive;
 pub(super) mod backup;
 mod conflicts;
-mod copy;
-mod database;
 mod diff;
 mod entry;
 mod export;

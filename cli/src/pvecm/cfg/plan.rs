@@ -4,6 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use corosync_conf::{ClusterConf, DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
+use quorate_config_backup::{
+    Entry, FILE_MAX, Node, Snapshot,
+    paths::{is_below, is_runtime_state, vmid},
+};
 use quorate_daemon::client::deadline;
 use quorate_proto::config::v1::{
     TransactOperation, TransactRequest,
@@ -13,7 +17,6 @@ use serde::Serialize;
 
 use super::{
     super::ask::ask,
-    copy::{Copy, FILE_MAX, Node, is_below, vmid},
     identity,
     room::{LIMITS, Room},
 };
@@ -21,13 +24,6 @@ use crate::{client::Client, error::Error, output::printable};
 
 /// The members of the cluster: never touched unless that is asked for.
 const COROSYNC_CONF: &str = "corosync.conf";
-/// Locks and leases belong to whoever holds them, not to a copy.
-const HELD: [&str; 2] = ["priv/lock/", "priv/lease/"];
-/// What the manager of high availability is doing, and is asked to do.
-const OF_THE_MANAGER: [&str; 2] = ["ha/manager_status", "ha/crm_commands"];
-/// Links and generated files of the mount: configd takes nothing that they would hide.
-const LINKS: [&str; 4] = ["local", "qemu-server", "lxc", "openvz"];
-pub(super) const GENERATED: [&str; 6] = [".version", ".members", ".vmlist", ".clusterlog", ".rrd", ".debug"];
 /// Operations and bytes of one transaction: within the bounds of the service, with room for names.
 const OPERATIONS: usize = 200;
 const BYTES: usize = 2 << 20;
@@ -52,15 +48,6 @@ impl Choice {
         let is_the_rings = [COROSYNC_CONF, RING_KEY_PATH, DEVICE_CREDENTIALS_PATH].contains(&path);
         wanted && (self.corosync_conf || !is_the_rings) && !is_runtime_state(path)
     }
-}
-
-/// Whether a path tells what goes on at present, which no copy knows.
-pub(super) fn is_runtime_state(path: &str) -> bool {
-    let of_a_node = path.strip_prefix("nodes/").and_then(|rest| rest.split_once('/'));
-    HELD.iter().any(|held| path.starts_with(held))
-        || OF_THE_MANAGER.contains(&path)
-        || LINKS.iter().chain(&GENERATED).any(|name| is_below(path, name))
-        || matches!(of_a_node, Some((_, "lrm_status" | "joining")))
 }
 
 /// What happens to a path.
@@ -107,7 +94,7 @@ pub(super) struct Plan {
 
 impl Plan {
     /// What makes the tree have what the copy has.
-    pub(super) fn of(copy: &Copy, tree: &Copy, choice: &Choice) -> Self {
+    pub(super) fn of(copy: &Snapshot, tree: &Snapshot, choice: &Choice) -> Self {
         let mut plan = Self::default();
         let mut guests: BTreeMap<u32, &str> =
             tree.keys().filter_map(|path| Some((vmid(path)?, &**path))).collect();
@@ -155,7 +142,7 @@ impl Plan {
         }
         plan.judge_conf(tree, choice);
         plan.make_room(copy, tree, choice);
-        let alone = |(path, there): &(&String, &super::copy::Copied)| {
+        let alone = |(path, there): &(&String, &Entry)| {
             matches!(there.node, Node::File(_)) && choice.has(path) && !copy.contains_key(*path)
         };
         plan.only_in_the_tree = tree.iter().filter(alone).count();
@@ -163,7 +150,7 @@ impl Plan {
     }
 
     /// Sees to it that configd does not stop the changes halfway for what corosync.conf says.
-    fn judge_conf(&mut self, tree: &Copy, choice: &Choice) {
+    fn judge_conf(&mut self, tree: &Snapshot, choice: &Choice) {
         let read = |content: &Bytes| ClusterConf::parse(std::str::from_utf8(content).ok()?).ok();
         let Some(change) = self.changes.iter().find(|change| change.path == COROSYNC_CONF) else { return };
         let present = match tree.get(COROSYNC_CONF).map(|there| &there.node) {
@@ -185,7 +172,7 @@ impl Plan {
     }
 
     /// Sees to it that no limit stops the changes halfway: what shrinks comes first, the copy's limits last.
-    fn make_room(&mut self, copy: &Copy, tree: &Copy, choice: &Choice) {
+    fn make_room(&mut self, copy: &Snapshot, tree: &Snapshot, choice: &Choice) {
         self.changes.sort_by_key(|change| (change.path == LIMITS, change.size >= size(tree, &change.path)));
         let (given, needed) = (Room::given_by(tree), self.needs(tree));
         let lacking = given.lacks(&needed);
@@ -211,7 +198,7 @@ impl Plan {
     }
 
     /// The lowest limits that let the changes pass in their order. Only what grows is held against them, and limits.cfg never.
-    fn needs(&self, tree: &Copy) -> Room {
+    fn needs(&self, tree: &Snapshot) -> Room {
         let (mut taken, mut needed) = (Room::taken_by(tree), Room::default());
         for change in self.changes.iter().filter(|change| change.path != LIMITS) {
             let old = size(tree, &change.path);
@@ -299,7 +286,7 @@ impl Plan {
     }
 }
 
-fn size(tree: &Copy, path: &str) -> usize {
+fn size(tree: &Snapshot, path: &str) -> usize {
     tree.get(path).map_or(0, |there| there.node.size())
 }
 
@@ -336,14 +323,14 @@ pub(super) fn confirm(question: &str) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::copy::Copied, *};
+    use super::*;
 
-    fn copy(entries: &[(&str, Option<&'static str>)]) -> Copy {
+    fn copy(entries: &[(&str, Option<&'static str>)]) -> Snapshot {
         let node = |content: &Option<&'static str>| match content {
             Some(content) => Node::File(Bytes::from_static(content.as_bytes())),
             None => Node::Directory,
         };
-        let copied = |content| Copied { node: node(content), version: 7, modified: 0 };
+        let copied = |content| Entry { node: node(content), version: 7, modified: 0 };
         entries.iter().map(|(path, content)| ((*path).to_owned(), copied(content))).collect()
     }
 
@@ -419,7 +406,7 @@ mod tests {
         assert_eq!(steps(&plan), [(Step::New, "user.cfg")]);
         assert_eq!(plan.spared, paths[..6]);
         assert!(plan.text().contains("spared     priv/pve-root-ca.key"));
-        for tree in [tree("one"), Copy::new()] {
+        for tree in [tree("one"), Snapshot::new()] {
             let plan = Plan::of(&wanted, &tree, &Choice::default());
             assert!(plan.spared.is_empty());
             assert!(steps(&plan).contains(&(Step::New, "priv/pve-root-ca.key")));
@@ -432,10 +419,10 @@ mod tests {
         let paths =
             ["nodes/a/pve-ssl.pem", "priv/authorized_keys", "priv/quorate/sessions", "priv/quorate/tokens/1"];
         let all = |content| copy(&paths.map(|path| (path, Some(content))));
-        let plan = |tree: &Copy| Plan::of(&all("old"), tree, &Choice::default());
+        let plan = |tree: &Snapshot| Plan::of(&all("old"), tree, &Choice::default());
         assert_eq!(plan(&all("new")).spared, paths);
         assert_eq!(plan(&all("new")).changes, []);
-        assert_eq!(plan(&Copy::new()).spared, paths[2..]);
+        assert_eq!(plan(&Snapshot::new()).spared, paths[2..]);
         assert_eq!(plan(&all("old")).unchanged, 4);
     }
 
@@ -458,7 +445,8 @@ mod tests {
             "nodes/a/lrm_status",
             "priv/lease/100",
         ];
-        let plan = Plan::of(&copy(&paths.map(|path| (path, Some("x")))), &Copy::new(), &Choice::default());
+        let plan =
+            Plan::of(&copy(&paths.map(|path| (path, Some("x")))), &Snapshot::new(), &Choice::default());
         assert_eq!(steps(&plan), [(Step::Directory, "ha"), (Step::New, "ha/groups.cfg")]);
     }
 
@@ -470,8 +458,8 @@ mod tests {
                  nodelist {{\n node {{\n name: {node}\n nodeid: 1\n ring0_addr: 127.0.0.1\n }}\n}}\n\
                  quorum {{\n provider: corosync_votequorum\n}}\n"
             );
-            let copied = Copied { node: Node::File(text.into()), version: 7, modified: 0 };
-            Copy::from([(COROSYNC_CONF.to_owned(), copied)])
+            let copied = Entry { node: Node::File(text.into()), version: 7, modified: 0 };
+            Snapshot::from([(COROSYNC_CONF.to_owned(), copied)])
         };
         let tree = conf("lab", 5, "a");
         let alone = Choice { corosync_conf: true, alone: true, prefix: None };
@@ -501,7 +489,7 @@ mod tests {
     #[test]
     fn corosync_conf_and_locks_are_left_alone_unless_asked_for() {
         let wanted = copy(&[("corosync.conf", Some("x")), ("priv/lock/ha", None), ("priv/key", Some("k"))]);
-        let plan = |choice: &Choice| Plan::of(&wanted, &Copy::new(), choice);
+        let plan = |choice: &Choice| Plan::of(&wanted, &Snapshot::new(), choice);
         assert_eq!(steps(&plan(&Choice::default())), [(Step::Directory, "priv"), (Step::New, "priv/key")]);
         let with = Choice { corosync_conf: true, alone: false, prefix: Some("corosync.conf".to_owned()) };
         assert_eq!(steps(&plan(&with)), [(Step::New, "corosync.conf")]);

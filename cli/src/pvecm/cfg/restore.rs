@@ -8,9 +8,10 @@ use std::{
 
 use quorate_proto::config::v1::{GetStatusRequest, get_status_response::State};
 
+use quorate_config_backup::{Snapshot, archive};
+
 use super::{
-    archive,
-    copy::{self, Copy},
+    backup,
     plan::{Choice, Plan, confirm},
 };
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
@@ -52,7 +53,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let read = archive::read(io::BufReader::new(input));
     let (manifest, wanted) =
         read.map_err(|source| Error::Archive { path: args.file.clone(), source: source.into() })?;
-    let (header, tree) = copy::of_cluster(client).await?;
+    let (header, tree) = backup::snapshot(client).await?;
     if manifest.cluster != header.cluster {
         let text = format!("this backup is of cluster '{}', this is '{}'", manifest.cluster, header.cluster);
         crate::output::remark("warning", &text);
@@ -81,8 +82,8 @@ impl How {
     /// Prints what there is to do, then does it.
     pub(super) async fn bring_in(
         self,
-        wanted: &Copy,
-        tree: &Copy,
+        wanted: &Snapshot,
+        tree: &Snapshot,
         client: &Client,
         out: &mut Output<'_>,
     ) -> Result<Exit, Error> {

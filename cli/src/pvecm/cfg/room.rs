@@ -1,6 +1,6 @@
 //! How much a tree may hold, and how much it does.
 
-use super::copy::{Copy, Node};
+use quorate_config_backup::{Node, Snapshot};
 
 /// How much the tree may hold.
 pub(super) const LIMITS: &str = "limits.cfg";
@@ -21,7 +21,7 @@ pub(super) struct Room {
 
 impl Room {
     /// The limits of a tree. The defaults are pmxcfs's.
-    pub(super) fn given_by(tree: &Copy) -> Self {
+    pub(super) fn given_by(tree: &Snapshot) -> Self {
         Self {
             file: limit(tree, "file").unwrap_or(1 << 20),
             total: limit(tree, "total").unwrap_or(128 << 20),
@@ -30,7 +30,7 @@ impl Room {
     }
 
     /// What a tree holds.
-    pub(super) fn taken_by(tree: &Copy) -> Self {
+    pub(super) fn taken_by(tree: &Snapshot) -> Self {
         let sizes = || tree.values().map(|entry| entry.node.size());
         Self { file: sizes().max().unwrap_or_default(), total: sizes().sum(), entries: tree.len() }
     }
@@ -69,7 +69,7 @@ impl Room {
 }
 
 /// What the limits.cfg of a tree says for a key. Whether the file makes sense is judged by configd.
-fn limit(tree: &Copy, key: &str) -> Option<usize> {
+fn limit(tree: &Snapshot, key: &str) -> Option<usize> {
     let Node::File(content) = &tree.get(LIMITS)?.node else { return None };
     let mut lines = std::str::from_utf8(content).ok()?.lines().filter_map(|line| line.split_once(':'));
     let value = lines.rfind(|(name, _)| name.trim() == key)?.1.trim();

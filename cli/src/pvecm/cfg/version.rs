@@ -1,6 +1,7 @@
 //! A version of a file, as it is asked for and printed.
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use quorate_proto::config::v1::{
     FileVersion, GetRequest, GetVersionRequest, GetVersionResponse, ListVersionsRequest, file_version::Kind,
 };
@@ -61,7 +62,7 @@ impl From<FileVersion> for Version {
             caller: version.caller,
             modified: modified.map(|time| time.to_string()),
             size: kept.then_some(version.size),
-            sha256: kept.then(|| hex(&version.sha256)),
+            sha256: kept.then(|| HEXLOWER.encode(&version.sha256)),
             local_time: modified.map_or_else(|| "-".to_owned(), local),
         }
     }
@@ -81,11 +82,6 @@ impl Version {
         let (version, writer) = (self.version.to_string(), self.writer.to_string());
         vec![version, self.local_time.clone(), writer, printable(caller).into_owned(), size, what, path]
     }
-}
-
-/// Lower-case hex.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The versions of a path, the newest first.

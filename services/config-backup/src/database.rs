@@ -15,26 +15,29 @@ use std::{
 use bytes::Bytes;
 use rusqlite::{Connection, OpenFlags};
 
-use super::copy::{BYTES_MAX, Copied, Copy, ENTRIES_MAX, FILE_MAX, Node, path_problem, vmid};
+use crate::{
+    BYTES_MAX, ENTRIES_MAX, Entry, FILE_MAX, Node, Snapshot,
+    paths::{path_problem, vmid},
+};
 
 const ROOT: i64 = 0;
-/// An inode is the version that made it, and an empty tree has version 1.
+/// An inode number is the version that created it, and an empty store has version 1.
 const FIRST_INODE: i64 = 2;
 const TYPE_DIRECTORY: i64 = 4;
 const TYPE_FILE: i64 = 8;
 
-/// Why a database cannot be imported.
+/// A failure to read a database.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DatabaseError {
-    /// SQLite cannot read it.
-    #[error("it cannot be read as the database of a Proxmox node")]
+pub enum DatabaseError {
+    /// SQLite cannot read the file, or the table is missing.
+    #[error("not a readable pmxcfs database")]
     Sqlite(#[from] rusqlite::Error),
-    /// It has more than a tree may have.
-    #[error("it has more than a tree may have: {ENTRIES_MAX} entries, {BYTES_MAX} bytes")]
+    /// The database exceeds the limits of a snapshot.
+    #[error("the database exceeds the limit of {ENTRIES_MAX} entries or {BYTES_MAX} bytes")]
     TooLarge,
-    /// Its rows make no tree; one sentence each.
-    #[error("its rows make no tree: {}", .0.join("; "))]
-    NoTree(Vec<String>),
+    /// The rows do not form a valid directory tree; one sentence per problem.
+    #[error("the database is inconsistent: {}", .0.join("; "))]
+    Inconsistent(Vec<String>),
 }
 
 struct Row {
@@ -46,10 +49,13 @@ struct Row {
     data: Vec<u8>,
 }
 
-/// Reads the whole tree.
-pub(super) fn read(path: &Path) -> Result<Copy, DatabaseError> {
+/// Reads a database, including its write-ahead log if that is next to it.
+///
+/// # Errors
+/// [`DatabaseError`].
+pub fn read(path: &Path) -> Result<Snapshot, DatabaseError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    copy(&rows(&Connection::open_with_flags(path, flags)?)?)
+    snapshot(&rows(&Connection::open_with_flags(path, flags)?)?)
 }
 
 fn rows(database: &Connection) -> Result<BTreeMap<i64, Row>, DatabaseError> {
@@ -61,7 +67,7 @@ fn rows(database: &Connection) -> Result<BTreeMap<i64, Row>, DatabaseError> {
         let data: Option<Vec<u8>> = row.get(6)?;
         let data = data.unwrap_or_default();
         bytes += data.len();
-        let made = Row {
+        let parsed = Row {
             parent: row.get(1)?,
             version: row.get(2)?,
             mtime: row.get(3)?,
@@ -69,7 +75,7 @@ fn rows(database: &Connection) -> Result<BTreeMap<i64, Row>, DatabaseError> {
             name: row.get(5)?,
             data,
         };
-        rows.insert(row.get(0)?, made);
+        rows.insert(row.get(0)?, parsed);
         if bytes > BYTES_MAX || rows.len() > ENTRIES_MAX {
             return Err(DatabaseError::TooLarge);
         }
@@ -77,14 +83,14 @@ fn rows(database: &Connection) -> Result<BTreeMap<i64, Row>, DatabaseError> {
     Ok(rows)
 }
 
-fn copy(rows: &BTreeMap<i64, Row>) -> Result<Copy, DatabaseError> {
+fn snapshot(rows: &BTreeMap<i64, Row>) -> Result<Snapshot, DatabaseError> {
     let mut problems = Vec::new();
-    let mut copy = Copy::new();
+    let mut snapshot = Snapshot::new();
     let mut guests: BTreeMap<u32, String> = BTreeMap::new();
     for (inode, row) in rows {
-        let made = path_of(*inode, rows).and_then(|path| Ok((node(&path, row)?, path)));
-        let (node, path) = match made {
-            Ok(made) => made,
+        let parsed = path_of(*inode, rows).and_then(|path| Ok((node(&path, row)?, path)));
+        let (node, path) = match parsed {
+            Ok(parsed) => parsed,
             Err(problem) => {
                 problems.push(problem);
                 continue;
@@ -96,26 +102,28 @@ fn copy(rows: &BTreeMap<i64, Row>) -> Result<Copy, DatabaseError> {
             problems.push(format!("VMID {vmid} is used by '{other}' and '{path}'"));
         }
         let version = row.version.try_into().unwrap_or_default();
-        let copied = Copied { node, version, modified: row.mtime.try_into().unwrap_or_default() };
-        if copy.insert(path.clone(), copied).is_some() {
-            problems.push(format!("'{path}' is there twice"));
+        let entry = Entry { node, version, modified: row.mtime.try_into().unwrap_or_default() };
+        if snapshot.insert(path.clone(), entry).is_some() {
+            problems.push(format!("'{path}' appears twice"));
         }
     }
-    if problems.is_empty() { Ok(copy) } else { Err(DatabaseError::NoTree(problems)) }
+    if problems.is_empty() { Ok(snapshot) } else { Err(DatabaseError::Inconsistent(problems)) }
 }
 
 fn path_of(inode: i64, rows: &BTreeMap<i64, Row>) -> Result<String, String> {
     let (mut names, mut seen, mut at) = (Vec::new(), BTreeSet::new(), inode);
     while at != ROOT {
-        let row = rows.get(&at).ok_or_else(|| format!("entry {inode} has no directory ({at} is missing)"))?;
+        let row = rows
+            .get(&at)
+            .ok_or_else(|| format!("entry {inode} has no parent directory ({at} is missing)"))?;
         if !seen.insert(at) {
-            return Err(format!("entry {inode} is below itself"));
+            return Err(format!("entry {inode} is its own ancestor"));
         }
         if at != inode && row.kind != TYPE_DIRECTORY {
-            return Err(format!("entry {inode} is below '{}', which is no directory", row.name));
+            return Err(format!("entry {inode} is below '{}', which is not a directory", row.name));
         }
         if row.name.contains('/') {
-            return Err(format!("entry {at} has the name '{}'", row.name));
+            return Err(format!("entry {at} has the invalid name '{}'", row.name));
         }
         names.push(row.name.as_str());
         at = row.parent;
@@ -131,25 +139,32 @@ fn path_of(inode: i64, rows: &BTreeMap<i64, Row>) -> Result<String, String> {
 fn node(path: &str, row: &Row) -> Result<Node, String> {
     match row.kind {
         TYPE_DIRECTORY => Ok(Node::Directory),
-        TYPE_FILE if row.data.len() > FILE_MAX => Err(format!("'{path}' has more than 4 MiB")),
+        TYPE_FILE if row.data.len() > FILE_MAX => Err(format!("'{path}' exceeds 4 MiB")),
         TYPE_FILE => Ok(Node::File(Bytes::copy_from_slice(&row.data))),
-        other => Err(format!("'{path}' is neither file nor directory, but of type {other}")),
+        other => Err(format!("'{path}' has the unknown type {other}")),
     }
 }
 
-/// Writes a tree at `version` to a file that does not exist yet; leaves none if that fails.
-pub(super) fn write(path: &Path, version: u64, copy: &Copy) -> io::Result<()> {
-    // To SQLite some relative names are no files: `:memory:`, `file:x`.
+/// Writes a snapshot with the store version `version` to a new file with mode 0600.
+///
+/// # Errors
+/// If the file exists or cannot be written. No partial file is left.
+pub fn write(path: &Path, version: u64, snapshot: &Snapshot) -> io::Result<()> {
+    // SQLite treats some relative names specially: `:memory:`, `file:x`.
     let path = std::path::absolute(path)?;
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-    let written = fill(&path, version, copy).map_err(io::Error::other);
+    let written = fill(&path, version, snapshot).map_err(io::Error::other);
     if written.is_err() {
         let _ = std::fs::remove_file(&path);
     }
     written
 }
 
-fn fill(path: &Path, version: u64, copy: &Copy) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+fn fill(
+    path: &Path,
+    version: u64,
+    snapshot: &Snapshot,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let mut database = Connection::open(path)?;
     let transaction = database.transaction()?;
     let numbers = ["parent", "version", "writer", "mtime", "type"]
@@ -160,20 +175,20 @@ fn fill(path: &Path, version: u64, copy: &Copy) -> Result<(), Box<dyn std::error
     let mut insert = transaction.prepare("INSERT INTO tree VALUES (?1, ?2, ?3, 0, ?4, ?5, ?6, ?7)")?;
     let mut directories = BTreeMap::from([("", ROOT)]);
     let (mut version, mut newest) = (i64::try_from(version)?, 0_i64);
-    // By path: a directory comes before what is in it.
-    for (inode, (path, copied)) in (FIRST_INODE..).zip(copy) {
+    // Path order puts each directory before its entries.
+    for (inode, (path, entry)) in (FIRST_INODE..).zip(snapshot) {
         let (above, name) = path.rsplit_once('/').unwrap_or(("", path.as_str()));
-        let parent = *directories.get(above).ok_or_else(|| format!("'{path}' has no directory"))?;
-        let (kind, data) = match &copied.node {
+        let parent = *directories.get(above).ok_or_else(|| format!("'{path}' has no parent directory"))?;
+        let (kind, data) = match &entry.node {
             Node::File(content) => (TYPE_FILE, Some(&content[..])),
             Node::Directory => {
                 directories.insert(path.as_str(), inode);
                 (TYPE_DIRECTORY, None)
             }
         };
-        let (changed, mtime) = (i64::try_from(copied.version)?, i64::try_from(copied.modified)?);
+        let (changed, mtime) = (i64::try_from(entry.version)?, i64::try_from(entry.modified)?);
         insert.execute((inode, parent, changed, mtime, kind, name, data))?;
-        // pmxcfs takes the next version for the next inode: that must be free.
+        // pmxcfs uses the next version as the next inode number, which must be free.
         version = version.max(inode);
         newest = newest.max(mtime);
     }
@@ -191,9 +206,9 @@ mod tests {
 
     use super::*;
 
-    type Made<'a> = (i64, i64, i64, &'a str, Option<&'a [u8]>);
+    type TestRow<'a> = (i64, i64, i64, &'a str, Option<&'a [u8]>);
 
-    fn database(path: &Path, rows: &[Made<'_>]) {
+    fn database(path: &Path, rows: &[TestRow<'_>]) {
         let database = Connection::open(path).unwrap();
         database.pragma_update(None, "synchronous", "OFF").unwrap();
         let table = "CREATE TABLE tree (inode INTEGER PRIMARY KEY NOT NULL, parent INTEGER NOT NULL, version INTEGER NOT NULL, writer INTEGER NOT NULL, mtime INTEGER NOT NULL, type INTEGER NOT NULL, name TEXT NOT NULL, data BLOB)";
@@ -205,18 +220,18 @@ mod tests {
         }
     }
 
-    fn imported(rows: &[Made<'_>]) -> Result<Copy, String> {
+    fn imported(rows: &[TestRow<'_>]) -> Result<Snapshot, String> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("config.db");
         database(&path, rows);
         read(&path).map_err(|error| error.to_string())
     }
 
-    const VERSION: Made<'static> = (0, 0, 8, "__version__", None);
+    const VERSION: TestRow<'static> = (0, 0, 8, "__version__", None);
 
     #[test]
     fn files_and_directories_come_with_their_paths_whatever_their_order() {
-        let copy = imported(&[
+        let snapshot = imported(&[
             VERSION,
             (2, 5, 8, "100.conf", Some(b"name: web\n")),
             (3, 0, 4, "nodes", None),
@@ -224,20 +239,20 @@ mod tests {
             (5, 4, 4, "qemu-server", None),
             (6, 0, 8, "user.cfg", None),
         ]);
-        let copy = copy.unwrap();
-        let paths: Vec<&str> = copy.keys().map(String::as_str).collect();
+        let snapshot = snapshot.unwrap();
+        let paths: Vec<&str> = snapshot.keys().map(String::as_str).collect();
         let expected =
             ["nodes", "nodes/hp1", "nodes/hp1/qemu-server", "nodes/hp1/qemu-server/100.conf", "user.cfg"];
         assert_eq!(paths, expected);
-        let guest = &copy["nodes/hp1/qemu-server/100.conf"];
+        let guest = &snapshot["nodes/hp1/qemu-server/100.conf"];
         assert_eq!(guest.node, Node::File(Bytes::from_static(b"name: web\n")));
         assert_eq!((guest.version, guest.modified), (9, 1_700_000_000));
-        assert_eq!(copy["user.cfg"].node, Node::File(Bytes::new()));
+        assert_eq!(snapshot["user.cfg"].node, Node::File(Bytes::new()));
     }
 
     #[test]
-    fn every_problem_is_told_by_name() {
-        let told = imported(&[
+    fn every_problem_is_reported() {
+        let message = imported(&[
             VERSION,
             (2, 0, 4, "nodes", None),
             (3, 2, 4, "a", None),
@@ -253,17 +268,17 @@ mod tests {
             (13, 6, 8, "below-a-file", None),
             (14, 0, 4, "nodes", None),
         ]);
-        let told = told.unwrap_err();
+        let message = message.unwrap_err();
         for part in [
             "VMID 100 is used by 'nodes/a/lxc/100.conf' and 'nodes/a/qemu-server/100.conf'",
-            "entry 8 has no directory (99 is missing)",
-            "entry 9 is below itself",
+            "entry 8 has no parent directory (99 is missing)",
+            "entry 9 is its own ancestor",
             "entry 11, '..'",
-            "'link' is neither file nor directory, but of type 10",
-            "entry 13 is below '100.conf', which is no directory",
-            "'nodes' is there twice",
+            "'link' has the unknown type 10",
+            "entry 13 is below '100.conf', which is not a directory",
+            "'nodes' appears twice",
         ] {
-            assert!(told.contains(part), "{part}: {told}");
+            assert!(message.contains(part), "{part}: {message}");
         }
     }
 
@@ -281,7 +296,7 @@ mod tests {
         assert!(matches!(read(&path), Err(DatabaseError::Sqlite(_))));
     }
 
-    fn tree() -> Copy {
+    fn tree() -> Snapshot {
         let entries = [
             ("a", Node::Directory),
             ("a-b", Node::File(Bytes::new())),
@@ -291,7 +306,7 @@ mod tests {
         let numbered = (2_u64..).zip(entries);
         numbered
             .map(|(version, (path, node))| {
-                (path.to_owned(), Copied { node, version, modified: 100 + version })
+                (path.to_owned(), Entry { node, version, modified: 100 + version })
             })
             .collect()
     }
@@ -323,9 +338,9 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
     }
 
-    fn is_a_tree(copy: &Copy) -> bool {
-        let is_directory = |path: &str| copy.get(path).is_some_and(|entry| entry.node == Node::Directory);
-        copy.keys().all(|path| {
+    fn is_a_tree(snapshot: &Snapshot) -> bool {
+        let is_directory = |path: &str| snapshot.get(path).is_some_and(|entry| entry.node == Node::Directory);
+        snapshot.keys().all(|path| {
             path_problem(path).is_none()
                 && path.rsplit_once('/').is_none_or(|(parent, _)| is_directory(parent))
         })
@@ -339,13 +354,13 @@ mod tests {
                 0..5,
             ),
         ) {
-            let made: Vec<Made<'_>> = (1_i64..)
+            let parsed: Vec<TestRow<'_>> = (1_i64..)
                 .zip(&rows)
                 .map(|(inode, (parent, kind, name))| (inode, *parent, *kind, name.as_str(), None))
                 .collect();
-            if let Ok(copy) = imported(&made) {
-                prop_assert!(is_a_tree(&copy));
-                prop_assert_eq!(copy.len(), rows.len());
+            if let Ok(snapshot) = imported(&parsed) {
+                prop_assert!(is_a_tree(&snapshot));
+                prop_assert_eq!(snapshot.len(), rows.len());
             }
         }
 
@@ -363,8 +378,8 @@ mod tests {
                 bytes[*at.get(&used)] = byte;
             }
             std::fs::write(&path, bytes).unwrap();
-            if let Ok(copy) = read(&path) {
-                prop_assert!(is_a_tree(&copy));
+            if let Ok(snapshot) = read(&path) {
+                prop_assert!(is_a_tree(&snapshot));
             }
         }
     }

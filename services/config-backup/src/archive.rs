@@ -1,62 +1,63 @@
-//! A copy of the tree as a tar archive that everybody can open: a manifest, then the files.
+//! The backup format of the config store: a plain tar archive with a manifest, followed by the files.
 //!
 //! | name | content |
 //! |---|---|
-//! | `MANIFEST.json` | what the copy is of, and every entry with its SHA-256 |
-//! | `tree/PATH` | files (mode 0600) and directories (0700), with the times of their last changes |
+//! | `MANIFEST.json` | cluster, node and store version, and every entry with its SHA-256 |
+//! | `tree/PATH` | files (mode 0600) and directories (0700), with their modification times |
 
 use std::{
     collections::BTreeMap,
+    fs::OpenOptions,
     io::{self, Read, Write},
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
 };
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use quorate_proto::config::v1::backup_response::Header;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tar::EntryType;
 
-use super::{
-    copy::{BYTES_MAX, Copied, Copy, ENTRIES_MAX, FILE_MAX, Node, path_problem},
-    version::hex,
-};
+use crate::{BYTES_MAX, ENTRIES_MAX, Entry, FILE_MAX, Node, Snapshot, paths::path_problem};
 
 const MANIFEST: &str = "MANIFEST.json";
 const TREE: &str = "tree/";
 const FORMAT: u32 = 1;
-/// Longest manifest: 256 bytes and a path for each entry there may be.
+/// Maximum size of the manifest in bytes.
 const MANIFEST_MAX: u64 = 256 << 20;
 
-/// Why an archive cannot be used.
+/// A failure to read or write an archive.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ArchiveError {
-    /// It cannot be read or written.
-    #[error("it cannot be read or written as a tar archive")]
+pub enum ArchiveError {
+    /// An I/O error, or input that is not a tar archive.
+    #[error("cannot read or write the tar archive")]
     Io(#[from] io::Error),
-    /// It is from a newer release.
+    /// The archive was written by a newer release.
     #[error(transparent)]
     Newer(#[from] quorate_state::Newer),
-    /// It is of another kind.
-    #[error("it is no backup of a tree: {0}")]
-    NoBackup(String),
-    /// It is damaged.
-    #[error("it is damaged: {0}")]
-    Damaged(String),
+    /// The archive is not a backup of a config store.
+    #[error("not a config store backup: {0}")]
+    NotABackup(String),
+    /// The content does not match the manifest.
+    #[error("the backup is corrupt: {0}")]
+    Corrupt(String),
 }
 
-/// What an archive says of itself.
+/// The content of `MANIFEST.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Manifest {
+pub struct Manifest {
     format: u32,
-    /// Empty outside a cluster.
-    pub(super) cluster: String,
-    /// Name of the node that made it.
-    pub(super) node: String,
-    /// Version of the tree.
-    pub(super) version: u64,
-    /// Of the tree, in hex.
-    pub(super) checksum: String,
-    entries: BTreeMap<String, Line>,
+    /// Name of the cluster; empty for a standalone node.
+    pub cluster: String,
+    /// Name of the node that wrote the archive.
+    pub node: String,
+    /// Version of the store.
+    pub version: u64,
+    /// Checksum of the store, in hex.
+    pub checksum: String,
+    entries: BTreeMap<String, ManifestEntry>,
 }
 
 /// The field that the manifests of all releases have.
@@ -65,24 +66,38 @@ struct Versioned {
     format: u64,
 }
 
-/// What the manifest says of an entry.
+/// The manifest's record of one file or directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Line {
+struct ManifestEntry {
     version: u64,
-    /// Whole UTC seconds.
+    /// Seconds since the Unix epoch.
     modified: u64,
-    /// Of a file, in hex; absent for a directory.
+    /// SHA-256 of a file's content, in hex; absent for a directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     sha256: Option<String>,
 }
 
-/// Writes a copy.
-pub(super) fn write(out: impl Write, header: &Header, copy: &Copy) -> Result<Manifest, ArchiveError> {
-    let line = |copied: &Copied| Line {
-        version: copied.version,
-        modified: copied.modified,
-        sha256: match &copied.node {
-            Node::File(content) => Some(hex(&Sha256::digest(content))),
+/// Writes an archive to a new file with mode 0600 and syncs it.
+///
+/// # Errors
+/// [`ArchiveError::Io`], also if the file exists.
+pub fn create(path: &Path, header: &Header, snapshot: &Snapshot) -> Result<Manifest, ArchiveError> {
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let manifest = write(io::BufWriter::new(&file), header, snapshot)?;
+    file.sync_all()?;
+    Ok(manifest)
+}
+
+/// Writes an archive to a stream.
+///
+/// # Errors
+/// [`ArchiveError::Io`].
+pub fn write(out: impl Write, header: &Header, snapshot: &Snapshot) -> Result<Manifest, ArchiveError> {
+    let line = |entry: &Entry| ManifestEntry {
+        version: entry.version,
+        modified: entry.modified,
+        sha256: match &entry.node {
+            Node::File(content) => Some(sha256(content)),
             Node::Directory => None,
         },
     };
@@ -92,18 +107,18 @@ pub(super) fn write(out: impl Write, header: &Header, copy: &Copy) -> Result<Man
         node: header.node.clone(),
         version: header.version,
         checksum: header.checksum.clone(),
-        entries: copy.iter().map(|(path, copied)| (path.clone(), line(copied))).collect(),
+        entries: snapshot.iter().map(|(path, entry)| (path.clone(), line(entry))).collect(),
     };
     let mut archive = tar::Builder::new(out);
     let json = serde_json::to_vec_pretty(&manifest).map_err(io::Error::other)?;
-    let newest = copy.values().map(|copied| copied.modified).max().unwrap_or_default();
+    let newest = snapshot.values().map(|entry| entry.modified).max().unwrap_or_default();
     append(&mut archive, MANIFEST, EntryType::Regular, newest, &json)?;
-    for (path, copied) in copy {
-        let (kind, content) = match &copied.node {
+    for (path, entry) in snapshot {
+        let (kind, content) = match &entry.node {
             Node::File(content) => (EntryType::Regular, &content[..]),
             Node::Directory => (EntryType::Directory, &[][..]),
         };
-        append(&mut archive, &format!("{TREE}{path}"), kind, copied.modified, content)?;
+        append(&mut archive, &format!("{TREE}{path}"), kind, entry.modified, content)?;
     }
     archive.into_inner()?.flush()?;
     Ok(manifest)
@@ -124,41 +139,51 @@ fn append(
     Ok(archive.append_data(&mut head, name, content)?)
 }
 
-/// Reads a copy, and checks every file.
-pub(super) fn read(input: impl Read) -> Result<(Manifest, Copy), ArchiveError> {
+fn sha256(content: &[u8]) -> String {
+    HEXLOWER.encode(&Sha256::digest(content))
+}
+
+/// Reads an archive and verifies every file against the manifest.
+///
+/// # Errors
+/// [`ArchiveError`].
+pub fn read(input: impl Read) -> Result<(Manifest, Snapshot), ArchiveError> {
     let mut archive = tar::Archive::new(input);
     let mut manifest: Option<Manifest> = None;
-    let mut copy = Copy::new();
+    let mut snapshot = Snapshot::new();
     let mut bytes = 0;
     for entry in archive.entries()? {
         let entry = entry?;
         let name = String::from_utf8(entry.path_bytes().into_owned())
-            .map_err(|_| ArchiveError::Damaged("a name is no text".to_owned()))?;
+            .map_err(|_| ArchiveError::Corrupt("a file name is not valid UTF-8".to_owned()))?;
         let kind = entry.header().entry_type();
         if name == MANIFEST && manifest.is_none() {
             manifest = Some(read_manifest(entry)?);
             continue;
         }
         let Some(manifest) = &manifest else {
-            return Err(ArchiveError::NoBackup(format!("it does not begin with {MANIFEST}")));
+            return Err(ArchiveError::NotABackup(format!("the archive does not begin with {MANIFEST}")));
         };
         let path = name.strip_prefix(TREE).map(|path| path.trim_end_matches('/'));
-        let path = path.ok_or_else(|| ArchiveError::NoBackup(format!("'{name}' is not below {TREE}")))?;
+        let path = path.ok_or_else(|| ArchiveError::NotABackup(format!("'{name}' is not below {TREE}")))?;
         let line = manifest.entries.get(path);
-        let line = line.ok_or_else(|| ArchiveError::Damaged(format!("'{path}' is not in the manifest")))?;
+        let line = line.ok_or_else(|| ArchiveError::Corrupt(format!("'{path}' is not in the manifest")))?;
         let node = node(entry, kind, path, line)?;
         if let Node::File(content) = &node {
             bytes += content.len();
         }
-        copy.insert(path.to_owned(), Copied { node, version: line.version, modified: line.modified });
-        if bytes > BYTES_MAX || copy.len() > ENTRIES_MAX {
-            return Err(ArchiveError::NoBackup("it has more than any tree may have".to_owned()));
+        snapshot.insert(path.to_owned(), Entry { node, version: line.version, modified: line.modified });
+        if bytes > BYTES_MAX || snapshot.len() > ENTRIES_MAX {
+            return Err(ArchiveError::NotABackup(format!(
+                "the archive exceeds the limit of {ENTRIES_MAX} entries or {BYTES_MAX} bytes"
+            )));
         }
     }
-    let manifest = manifest.ok_or_else(|| ArchiveError::NoBackup(format!("it has no {MANIFEST}")))?;
-    match manifest.entries.keys().find(|path| !copy.contains_key(*path)) {
-        Some(missing) => Err(ArchiveError::Damaged(format!("'{missing}' is missing"))),
-        None => Ok((manifest, copy)),
+    let manifest =
+        manifest.ok_or_else(|| ArchiveError::NotABackup(format!("the archive has no {MANIFEST}")))?;
+    match manifest.entries.keys().find(|path| !snapshot.contains_key(*path)) {
+        Some(missing) => Err(ArchiveError::Corrupt(format!("'{missing}' is missing"))),
+        None => Ok((manifest, snapshot)),
     }
 }
 
@@ -174,18 +199,18 @@ fn read_manifest(entry: impl Read) -> Result<Manifest, ArchiveError> {
         );
     }
     let manifest: Manifest = serde_json::from_slice(&json)
-        .map_err(|error| ArchiveError::NoBackup(format!("{MANIFEST} cannot be read: {error}")))?;
+        .map_err(|error| ArchiveError::NotABackup(format!("invalid {MANIFEST}: {error}")))?;
     if manifest.format != FORMAT {
-        let why = format!("it has format {}, this program knows {FORMAT}", manifest.format);
-        return Err(ArchiveError::NoBackup(why));
+        let why = format!("unsupported format {}, expected {FORMAT}", manifest.format);
+        return Err(ArchiveError::NotABackup(why));
     }
     Ok(manifest)
 }
 
-fn node(entry: impl Read, kind: EntryType, path: &str, line: &Line) -> Result<Node, ArchiveError> {
-    let damaged = |why: &str| ArchiveError::Damaged(format!("'{path}': {why}"));
+fn node(entry: impl Read, kind: EntryType, path: &str, line: &ManifestEntry) -> Result<Node, ArchiveError> {
+    let corrupt = |why: &str| ArchiveError::Corrupt(format!("'{path}': {why}"));
     if let Some(problem) = path_problem(path) {
-        return Err(damaged(problem));
+        return Err(corrupt(problem));
     }
     match (kind, &line.sha256) {
         (EntryType::Directory, None) => Ok(Node::Directory),
@@ -193,14 +218,14 @@ fn node(entry: impl Read, kind: EntryType, path: &str, line: &Line) -> Result<No
             let mut content = Vec::new();
             entry.take(FILE_MAX as u64 + 1).read_to_end(&mut content)?;
             if content.len() > FILE_MAX {
-                return Err(damaged("it has more than 4 MiB"));
+                return Err(corrupt("the file exceeds 4 MiB"));
             }
-            if hex(&Sha256::digest(&content)) != *digest {
-                return Err(damaged("its content is not what the manifest says"));
+            if sha256(&content) != *digest {
+                return Err(corrupt("the SHA-256 does not match the manifest"));
             }
             Ok(Node::File(Bytes::from(content)))
         }
-        _ => Err(damaged("it is not of the kind that the manifest says")),
+        _ => Err(corrupt("the file type does not match the manifest")),
     }
 }
 
@@ -214,10 +239,10 @@ mod tests {
         Header { cluster: "lab".to_owned(), node: "hp1".to_owned(), version: 17, ..Header::default() }
     }
 
-    fn copies() -> impl Strategy<Value = Copy> {
+    fn snapshots() -> impl Strategy<Value = Snapshot> {
         let content = proptest::collection::vec(any::<u8>(), 0..600);
         let file =
-            (content, any::<u64>(), 0..u64::from(u32::MAX)).prop_map(|(content, version, modified)| Copied {
+            (content, any::<u64>(), 0..u64::from(u32::MAX)).prop_map(|(content, version, modified)| Entry {
                 node: Node::File(content.into()),
                 version,
                 modified,
@@ -227,24 +252,24 @@ mod tests {
         proptest::collection::btree_map(path, file, 0..6).prop_map(|files| {
             let parents =
                 files.keys().flat_map(|path| path.match_indices('/').map(|(at, _)| path[..at].to_owned()));
-            let directory = Copied { node: Node::Directory, version: 3, modified: 4 };
+            let directory = Entry { node: Node::Directory, version: 3, modified: 4 };
             let directories: Vec<String> = parents.collect();
             directories.into_iter().map(|path| (path, directory.clone())).chain(files).collect()
         })
     }
 
-    fn written(copy: &Copy) -> Vec<u8> {
+    fn written(snapshot: &Snapshot) -> Vec<u8> {
         let mut out = Vec::new();
-        write(&mut out, &header(), copy).unwrap();
+        write(&mut out, &header(), snapshot).unwrap();
         out
     }
 
     proptest! {
         #[test]
-        fn every_copy_is_read_back_as_written(copy in copies()) {
-            let (manifest, read) = read(&written(&copy)[..]).unwrap();
+        fn every_snapshot_is_read_back_as_written(snapshot in snapshots()) {
+            let (manifest, read) = read(&written(&snapshot)[..]).unwrap();
             prop_assert_eq!((manifest.cluster.as_str(), manifest.version), ("lab", 17));
-            prop_assert_eq!(read, copy);
+            prop_assert_eq!(read, snapshot);
         }
 
         #[test]
@@ -252,31 +277,31 @@ mod tests {
             let _ = read(&bytes[..]);
         }
 
-        /// Damage is found, or is in what nobody reads: padding, owner, mode.
+        /// Corruption is detected unless it hits ignored bytes: padding, owner, mode.
         #[test]
-        fn a_damaged_archive_never_gives_other_contents(copy in copies(), at in any::<prop::sample::Index>(), bit in 0..8) {
-            let mut bytes = written(&copy);
+        fn a_damaged_archive_never_gives_other_contents(snapshot in snapshots(), at in any::<prop::sample::Index>(), bit in 0..8) {
+            let mut bytes = written(&snapshot);
             let at = at.index(bytes.len());
             bytes[at] ^= 1_u8 << bit;
             if let Ok((manifest, read)) = read(&bytes[..]) {
-                for (path, copied) in read {
-                    let Node::File(content) = copied.node else { continue };
-                    prop_assert_eq!(manifest.entries[&path].sha256.clone(), Some(hex(&Sha256::digest(&content))));
+                for (path, entry) in read {
+                    let Node::File(content) = entry.node else { continue };
+                    prop_assert_eq!(manifest.entries[&path].sha256.clone(), Some(sha256(&content)));
                 }
             }
         }
 
         #[test]
-        fn an_archive_that_was_cut_is_refused(copy in copies(), at in any::<prop::sample::Index>()) {
-            let bytes = written(&copy);
-            // Two empty blocks end an archive; without them it is as good.
+        fn a_truncated_archive_is_rejected(snapshot in snapshots(), at in any::<prop::sample::Index>()) {
+            let bytes = written(&snapshot);
+            // The two empty blocks that end an archive are optional.
             let end = at.index(bytes.len().saturating_sub(1024).max(1));
             prop_assert!(read(&bytes[..end]).is_err());
         }
     }
 
     #[test]
-    fn another_archive_is_told_from_a_damaged_one() {
+    fn another_kind_of_archive_is_not_reported_as_corrupt() {
         let mut out = Vec::new();
         let mut archive = tar::Builder::new(&mut out);
         append(&mut archive, "etc/passwd", EntryType::Regular, 0, b"root").unwrap();
