@@ -122,7 +122,10 @@ async fn a_rule_of_the_cluster_holds_on_all_nodes_and_nothing_takes_it_away_but_
     // A mistake changes nothing, and is told with its line.
     cli::put(nodes[0], "firewall/cluster.fw", "[OPTIONS]\nenable: 1\n[RULES]\nIN HTPS(ACCEPT)\n").await;
     let told = firewall(nodes[1], &["status"]).await;
-    assert!(told.out.contains("firewall/cluster.fw:4: there is no macro 'HTPS'; is it HTTPS?"), "{told:?}");
+    assert!(
+        told.out.contains("firewall/cluster.fw:4: unknown macro 'HTPS'; did you mean HTTPS?"),
+        "{told:?}"
+    );
     assert_eq!(told.code, Some(2));
     assert!(!reaches(nodes[0], nodes[1], 8081) && reaches(nodes[0], nodes[1], 8080));
 
@@ -240,11 +243,11 @@ async fn a_node_that_shares_the_machines_network_never_touches_its_rules() {
     cli::put(node, "firewall/cluster.fw", "[OPTIONS]\nenable: 1\n").await;
     let status = firewall(node, &["status"]).await;
     assert!(
-        status.out.contains("shares its network with the machine") && status.code == Some(2),
+        status.out.contains("shares the host's network namespace") && status.code == Some(2),
         "{status:?}"
     );
     let compiled = firewall(node, &["compile"]).await;
-    assert!(compiled.out.contains("the ring between the nodes") && compiled.code == Some(0), "{compiled:?}");
+    assert!(compiled.out.contains("cluster ring") && compiled.code == Some(0), "{compiled:?}");
     if networks::possible() && possible() {
         let tables = Command::new("nft").args(["list", "tables"]).output().expect("nft runs").stdout;
         assert!(!String::from_utf8_lossy(&tables).contains("quorate-firewall"));
@@ -284,7 +287,7 @@ async fn an_invalid_line_without_an_earlier_version_is_skipped_and_the_rest_appl
     assert!(doctor.out.contains("FIREWALL_FILE_INVALID"), "{doctor:?}");
     for file in ["firewall/100.fw", "firewall/cluster.fw"] {
         let report =
-            format!("{file}:5: ports need a protocol that has them: add -p tcp or -p udp (line skipped)");
+            format!("{file}:5: ports require a protocol with ports; add -p tcp or -p udp (line skipped)");
         for output in [&status.out, &compiled.err, &doctor.out] {
             assert!(output.contains(&report) && !output.contains("last valid"), "{output}");
         }

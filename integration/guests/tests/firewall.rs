@@ -82,7 +82,7 @@ async fn only_the_vm_whose_rules_cannot_be_installed_does_not_start() {
     run_ok(node, "nft", &["flush", "ruleset"]).await;
     done(node, &["start", "101"]).await;
     let rules = run_ok(node, "nft", &["list", "ruleset"]).await;
-    for expected in ["firewall/101.fw:5", "drop comment \"rejected by nft\"", "the ring between the nodes"] {
+    for expected in ["firewall/101.fw:5", "drop comment \"rejected by nft\"", "cluster ring"] {
         assert!(rules.contains(expected), "{expected}: {rules}");
     }
     done(node, &["stop", "101"]).await;

@@ -10,7 +10,7 @@ use std::{
 
 use firewall_core::{
     Addresses, Facts, Keeper,
-    facts::{Card, Guest},
+    facts::{Guest, Nic},
     keeper::{Memory, Texts},
     ruleset::{Kernel, Tracking},
     service::Ports,
@@ -45,7 +45,7 @@ fn sysctl(namespace: &Namespace, name: &str, value: &str) {
 }
 
 fn install(node: &Namespace, [cluster, host, guest]: [&str; 3], tracking: Tracking) {
-    let card = Card { number: 0, interface: "tap100i0".into(), mac: Some(MAC.into()), addresses: Vec::new() };
+    let nic = Nic { number: 0, interface: "tap100i0".into(), mac: Some(MAC.into()), addresses: Vec::new() };
     let facts = Facts {
         members: Vec::new(),
         ring_ports: Ports::new(&[(5405, 5405)]),
@@ -53,7 +53,7 @@ fn install(node: &Namespace, [cluster, host, guest]: [&str; 3], tracking: Tracki
         gateway_port: 8006,
         local_network: Addresses::default(),
         migration_network: Addresses::default(),
-        guests: vec![Guest { vmid: 100, cards: vec![card] }],
+        guests: vec![Guest { vmid: 100, nics: vec![nic] }],
     };
     let texts = Texts { cluster: cluster.into(), host: host.into(), guests: [(100, guest.into())].into() };
     let compiled = Keeper::new("hp1", &Memory::default()).compile(&texts, &facts, Instant::now());

@@ -62,6 +62,8 @@ pub enum Priority {
     Error = 3,
     /// `LOG_WARNING`.
     Warning = 4,
+    /// `LOG_NOTICE`.
+    Notice = 5,
     /// `LOG_INFO`.
     Info = 6,
 }

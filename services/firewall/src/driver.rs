@@ -1,4 +1,4 @@
-//! One loop that looks at the tree, decides, and gives the kernel its rules.
+//! The reconciliation loop: reads the files, compiles the rules and installs them in the kernel.
 
 use std::{
     sync::Arc,
@@ -11,6 +11,7 @@ use firewall_core::{
     keeper::{Compiled, Memory},
     ruleset::{Kernel, Nft},
 };
+use quorate_client::{ConfigStore, Priority};
 use quorate_daemon::{Daemon, Health, telemetry::chain};
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
@@ -21,113 +22,114 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     SERVICE,
     error::Error,
-    facts::Surroundings,
+    facts::FactCollector,
+    files::{FileCache, Files},
     metrics::FirewallMetrics,
     namespace,
     nft::{self, NftError},
     rejected::Rejected,
     state::State,
-    tree::{Files, Tree},
 };
 
-/// How often interfaces are looked at, and whether the kernel still has our rules: who restarts nftables flushes them.
-const LOOK: Duration = Duration::from_secs(10);
-/// Calls that wait for the loop.
+/// Interval at which the interfaces and the installed rules are checked; a restart of nftables flushes the rules.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
+/// Capacity of the request queue.
 const CALLS: usize = 16;
-/// Changes of guests that wait for the loop; with more of them it looks at everything.
+/// Capacity of the queue of changed guest configs. When it is full, all files are read again.
 const GUEST_CHANGES: usize = 16;
 
-/// What the tasks that watch tell the loop.
+/// Notifications from the watch tasks.
 #[derive(Clone)]
 pub(crate) struct Signals {
     /// This node's name.
     pub(crate) node: Arc<str>,
-    /// Something changed in the tree.
+    /// All files must be read again.
     pub(crate) changed: Arc<Notify>,
-    /// Only the configuration of a guest did, at this path.
+    /// Only the guest config at this path changed.
     pub(crate) guest_changed: mpsc::Sender<String>,
     /// Whether this node has quorum; `None`: not known.
     pub(crate) quorate: watch::Sender<Option<bool>>,
 }
 
-/// What the firewall of this node does.
+/// The state of this node's firewall.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Doing {
+pub(crate) enum FirewallState {
     /// Nothing is to be filtered.
     Disabled,
-    /// The rules are in force.
+    /// The rules are installed.
     Enabled,
     /// An operator has stopped it.
     Stopped,
-    /// Rules are wanted and cannot be had, for this reason.
+    /// The configured rules cannot be installed, for this reason.
     Failed(String),
 }
 
-/// What is so after a look.
+/// The result of one reconciliation.
 #[derive(Debug, Clone)]
 pub(crate) struct View {
-    pub(crate) doing: Doing,
+    pub(crate) firewall: FirewallState,
     pub(crate) compiled: Arc<Compiled>,
     pub(crate) nft: Nft,
     pub(crate) facts: Option<Facts>,
-    pub(crate) surroundings: Seen,
+    pub(crate) network: NodeNetwork,
     pub(crate) changed: Option<SystemTime>,
-    /// The files were read just now; otherwise they are from an earlier look.
+    /// The files were read just now; otherwise they are from an earlier reconciliation.
     pub(crate) is_current: bool,
 }
 
-/// This node's place in the network.
+/// This node's name, address and detected network.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Seen {
+pub(crate) struct NodeNetwork {
     pub(crate) node: String,
     pub(crate) address: String,
     pub(crate) detected: String,
 }
 
-/// What somebody asks for.
+/// A request to the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wish {
-    /// To know how things are.
-    Look,
+pub(crate) enum RequestKind {
+    /// Reconcile and report the state.
+    Status,
     /// The same, after checking that the kernel still has the rules.
     Verify,
-    /// The rules, all anew.
+    /// Install all rules again.
     Start,
-    /// No rules.
+    /// Remove the rules.
     Stop,
 }
 
-type Call = (Wish, oneshot::Sender<Result<View, Error>>);
+type Call = (RequestKind, oneshot::Sender<Result<View, Error>>);
 
-/// The way to the loop.
+/// Sends requests to the driver.
 #[derive(Clone)]
 pub(crate) struct Handle(mpsc::Sender<Call>);
 
 impl Handle {
-    /// Does what is wished for, and says how things are then.
-    pub(crate) async fn ask(&self, wish: Wish) -> Result<View, Error> {
+    /// Executes a request and returns the resulting state.
+    pub(crate) async fn request(&self, kind: RequestKind) -> Result<View, Error> {
         let (answer, answered) = oneshot::channel();
-        self.0.send((wish, answer)).await.map_err(|_| Error::Stopping)?;
+        self.0.send((kind, answer)).await.map_err(|_| Error::Stopping)?;
         answered.await.map_err(|_| Error::Stopping)?
     }
 }
 
-/// What of ours the kernel has.
+/// The content of filterd's tables in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum InForce {
+enum KernelRules {
     /// Whatever an earlier process left.
     Unknown,
     Nothing,
     Rules(Nft),
 }
 
-/// The loop's own.
+/// The state of the reconciliation loop.
 pub struct Driver {
     signals: Signals,
     calls: mpsc::Receiver<Call>,
     changed_guests: mpsc::Receiver<String>,
-    tree: Tree,
-    surroundings: Surroundings,
+    store: ConfigStore,
+    cache: FileCache,
+    collector: FactCollector,
     keeper: Keeper,
     memory: Memory,
     state: State,
@@ -136,7 +138,7 @@ pub struct Driver {
     /// Why this node may filter nothing.
     forbidden: Option<String>,
     kernel: Option<Kernel>,
-    in_force: InForce,
+    kernel_rules: KernelRules,
     /// The rules that this process installed last.
     installed: Ruleset,
     /// The mark of a ruleset that nft rejected, and the parts that caused it.
@@ -149,7 +151,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Nothing runs yet, but after a boot the last rules are in force.
+    /// Creates the driver. After a boot, this restores the saved rules.
     pub(crate) async fn new(daemon: &Daemon, health: Health) -> (Self, Handle) {
         let node = daemon.node.name.to_string();
         let (sender, calls) = mpsc::channel(CALLS);
@@ -166,12 +168,14 @@ impl Driver {
         if let Some(rules) = state.rules().filter(|_| forbidden.is_none() && !state.is_stopped()) {
             restore(&rules).await;
         }
+        let store = ConfigStore::local(&daemon.root);
         let driver = Self {
             signals,
             calls,
             changed_guests,
-            tree: Tree::new(&daemon.root, &node),
-            surroundings: Surroundings::new(&daemon.root, &daemon.node),
+            cache: FileCache::new(store.clone(), &node),
+            store,
+            collector: FactCollector::new(&daemon.root, &daemon.node),
             keeper: Keeper::new(&node, &memory),
             memory,
             state,
@@ -179,7 +183,7 @@ impl Driver {
             health,
             forbidden,
             kernel: None,
-            in_force: InForce::Unknown,
+            kernel_rules: KernelRules::Unknown,
             installed: Ruleset::default(),
             rejected: None,
             logged: Vec::new(),
@@ -195,7 +199,7 @@ impl Driver {
 
     /// Runs until shutdown. The rules stay.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
-        let mut every = interval(LOOK);
+        let mut every = interval(RECONCILE_INTERVAL);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut quorate = self.signals.quorate.subscribe();
         let changed = self.signals.changed.clone();
@@ -209,10 +213,10 @@ impl Driver {
             };
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = changed.notified() => drop(self.look(false).await),
+                () = changed.notified() => drop(self.reconcile(false).await),
                 Some(path) = self.changed_guests.recv() => {
-                    if self.tree.has_other_cards(path).await {
-                        self.look(false).await;
+                    if self.cache.nics_changed(path).await {
+                        self.reconcile(false).await;
                     }
                 }
                 Ok(()) = quorate.changed() => {
@@ -221,10 +225,10 @@ impl Driver {
                     }
                 }
                 () = due => self.tick().await,
-                _ = every.tick() => drop(self.look(true).await),
-                Some((wish, answer)) = self.calls.recv() => {
-                    let view = self.fulfil(wish).await;
-                    // Who asked may have gone.
+                _ = every.tick() => drop(self.reconcile(true).await),
+                Some((kind, answer)) = self.calls.recv() => {
+                    let view = self.handle(kind).await;
+                    // The caller may have disconnected.
                     let _ = answer.send(view);
                 }
             }
@@ -233,71 +237,75 @@ impl Driver {
 
     async fn tick(&mut self) {
         match self.keeper.tick(Instant::now()) {
-            Some(Advice::TakeBack) => {
+            Some(Advice::RollBack) => {
                 self.metrics.taken_back.inc();
-                let message = "changed rules of the firewall were taken back on this node: it lost its quorum with them";
+                let message =
+                    "rolled back the firewall rules on this node: it lost quorum after they were applied";
                 tracing::error!("{message}");
-                self.look(false).await;
-                self.tree.log(message.to_owned()).await;
+                self.reconcile(false).await;
+                self.store.log(crate::NAME, Priority::Error, message).await;
             }
-            Some(Advice::TryAgain) => {
+            Some(Advice::Reapply) => {
                 tracing::warn!(
-                    "the quorum did not come back without the changed rules: they are in force again"
+                    "quorum did not return after the rollback; applying the new firewall rules again"
                 );
-                self.look(false).await;
+                self.reconcile(false).await;
             }
             None => {}
         }
     }
 
-    async fn fulfil(&mut self, wish: Wish) -> Result<View, Error> {
-        match wish {
-            Wish::Look => Ok(self.look(false).await),
-            Wish::Verify => Ok(self.look(true).await),
-            Wish::Start => {
+    async fn handle(&mut self, kind: RequestKind) -> Result<View, Error> {
+        match kind {
+            RequestKind::Status => Ok(self.reconcile(false).await),
+            RequestKind::Verify => Ok(self.reconcile(true).await),
+            RequestKind::Start => {
                 self.state.set_stopped(false).map_err(Error::Mark)?;
-                self.keeper.forgive();
+                self.keeper.clear_rollback();
                 // A module of the kernel may have been loaded since.
-                (self.kernel, self.in_force, self.rejected) = (None, InForce::Unknown, None);
-                Ok(self.look(true).await)
+                (self.kernel, self.kernel_rules, self.rejected) = (None, KernelRules::Unknown, None);
+                Ok(self.reconcile(true).await)
             }
-            Wish::Stop => {
+            RequestKind::Stop => {
                 self.state.set_stopped(true).map_err(Error::Mark)?;
-                let view = self.look(false).await;
-                match &view.doing {
-                    Doing::Failed(reason) => Err(Error::Failed(reason.clone())),
+                let view = self.reconcile(false).await;
+                match &view.firewall {
+                    FirewallState::Failed(reason) => Err(Error::Failed(reason.clone())),
                     _ => Ok(view),
                 }
             }
         }
     }
 
-    /// Looks at everything and sets the kernel's rules; `check`: also whether somebody else took them away.
-    async fn look(&mut self, check: bool) -> View {
+    /// Reads the files and installs the rules. With `check`, also verifies that no other program has removed them.
+    async fn reconcile(&mut self, check: bool) -> View {
         let mut is_current = false;
-        match self.tree.read().await {
-            // A member's tree has corosync.conf. Without it the tree is just being filled, and says nothing yet.
-            Ok(files) if files.corosync_conf.is_none() && self.surroundings.is_member() => {}
+        match self.cache.read().await {
+            // A member's config store has a corosync.conf. Without it, the first synchronization is not complete.
+            Ok(files) if files.corosync_conf.is_none() && self.collector.is_member() => {}
             Ok(files) => (self.files, is_current) = (Some(files), true),
-            Err(status) => {
-                tracing::warn!(reason = status.message(), "the tree cannot be read, the rules stay")
+            Err(error) => {
+                tracing::warn!(
+                    reason = error.to_string(),
+                    "cannot read the firewall files; keeping the current rules"
+                )
             }
         }
         self.health.set(SERVICE, self.files.is_some()).await;
-        let seen = |surroundings: &Surroundings, node: &str| Seen {
+        let node_network = |collector: &FactCollector, node: &str| NodeNetwork {
             node: node.to_owned(),
-            address: surroundings.address.map(|address| address.to_string()).unwrap_or_default(),
-            detected: surroundings.network.to_string(),
+            address: collector.address.map(|address| address.to_string()).unwrap_or_default(),
+            detected: collector.network.to_string(),
         };
         let Some(files) = self.files.clone() else {
-            let doing = Doing::Failed(
-                "configd does not tell what the tree has; the rules stay as they are".to_owned(),
+            let firewall = FirewallState::Failed(
+                "cannot read the firewall files from configd; the current rules are unchanged".to_owned(),
             );
-            let (compiled, surroundings) = (Arc::default(), seen(&self.surroundings, &self.node));
+            let (compiled, network) = (Arc::default(), node_network(&self.collector, &self.node));
             let nft = Nft::default();
-            return View { doing, compiled, nft, facts: None, surroundings, changed: None, is_current };
+            return View { firewall, compiled, nft, facts: None, network, changed: None, is_current };
         };
-        let facts = self.surroundings.look(&files).await;
+        let facts = self.collector.collect(&files).await;
         let mut compiled = self.keeper.compile(&files.texts, &facts, Instant::now());
         let unread = |(path, why): &(String, &str)| Problem::warning(path, 0, why);
         compiled.problems.extend(files.unread.iter().map(unread));
@@ -306,51 +314,43 @@ impl Driver {
             self.state.remember(&memory);
             self.memory = memory;
         }
-        let (nft, doing) = self.install(&mut compiled, check).await;
+        let (nft, firewall) = self.install(&mut compiled, check).await;
         self.log(&compiled.problems);
         let errors = compiled.problems.iter().filter(|problem| !problem.is_warning).count();
-        self.metrics.see(&doing, errors);
-        let surroundings = seen(&self.surroundings, &self.node);
-        let changed = self.state.changed().filter(|_| doing == Doing::Enabled);
-        View {
-            doing,
-            compiled: Arc::new(compiled),
-            nft,
-            facts: Some(facts),
-            surroundings,
-            changed,
-            is_current,
-        }
+        self.metrics.update(&firewall, errors);
+        let network = node_network(&self.collector, &self.node);
+        let changed = self.state.changed().filter(|_| firewall == FirewallState::Enabled);
+        View { firewall, compiled: Arc::new(compiled), nft, facts: Some(facts), network, changed, is_current }
     }
 
     /// Installs the rules. If nft rejects them, replaces the parts that cause it and installs the rest.
-    async fn install(&mut self, compiled: &mut Compiled, check: bool) -> (Nft, Doing) {
+    async fn install(&mut self, compiled: &mut Compiled, check: bool) -> (Nft, FirewallState) {
         let kernel = self.kernel(compiled).await;
         let wanted = compiled.rules.to_nft(kernel);
         self.rejected.take_if(|(mark, _)| *mark != wanted.mark);
         if self.rejected.is_none() {
             match self.enforce(compiled, &wanted, check).await {
-                Ok(doing) => return (wanted, doing),
-                Err(error @ NftError::Refused(_)) => {
+                Ok(firewall) => return (wanted, firewall),
+                Err(error @ NftError::Rejected(_)) => {
                     let found =
                         Rejected::find(&compiled.rules, |part| nft::rejection(part.to_nft(kernel).text))
                             .await;
-                    let Some(found) = found else { return (wanted, Doing::Failed(chain(&error))) };
+                    let Some(found) = found else { return (wanted, FirewallState::Failed(chain(&error))) };
                     self.rejected = Some((wanted.mark, found));
                 }
-                Err(error) => return (wanted, Doing::Failed(chain(&error))),
+                Err(error) => return (wanted, FirewallState::Failed(chain(&error))),
             }
         }
         if let Some((_, rejected)) = &self.rejected {
             rejected.replace(compiled, &self.installed);
         }
         let rest = compiled.rules.to_nft(kernel);
-        let doing = self.enforce(compiled, &rest, check).await.unwrap_or_else(|error| {
+        let firewall = self.enforce(compiled, &rest, check).await.unwrap_or_else(|error| {
             // The cause was not in those parts, and may be gone next time.
             self.rejected = None;
-            Doing::Failed(chain(&error))
+            FirewallState::Failed(chain(&error))
         });
-        (rest, doing)
+        (rest, firewall)
     }
 
     /// Logs each problem when it appears.
@@ -363,7 +363,7 @@ impl Driver {
         }
     }
 
-    /// What this node's kernel can do; what is usual, if it is not to be touched.
+    /// The kernel's capabilities; the defaults if no rules are to be installed.
     async fn kernel(&mut self, compiled: &Compiled) -> Kernel {
         match self.kernel {
             Some(kernel) => kernel,
@@ -372,59 +372,72 @@ impl Driver {
         }
     }
 
-    /// Lets the kernel have these rules, or none.
-    async fn enforce(&mut self, compiled: &Compiled, nft: &Nft, check: bool) -> Result<Doing, NftError> {
+    /// Installs these rules, or removes all if the firewall is stopped or disabled.
+    async fn enforce(
+        &mut self,
+        compiled: &Compiled,
+        nft: &Nft,
+        check: bool,
+    ) -> Result<FirewallState, NftError> {
         let is_stopped = self.state.is_stopped();
         if is_stopped || compiled.rules.is_empty() {
-            if self.in_force != InForce::Nothing && self.forbidden.is_none() {
+            if self.kernel_rules != KernelRules::Nothing && self.forbidden.is_none() {
                 match nft::remove().await {
                     Ok(()) => {}
                     // Without nft there never were rules.
                     Err(NftError::Run(_)) if !is_stopped => {}
-                    Err(error) => return Ok(Doing::Failed(chain(&error))),
+                    Err(error) => return Ok(FirewallState::Failed(chain(&error))),
                 }
-                if matches!(self.in_force, InForce::Rules(_)) {
-                    tracing::info!(is_stopped, "this node and its guests are no longer filtered");
+                if matches!(self.kernel_rules, KernelRules::Rules(_)) {
+                    tracing::info!(
+                        is_stopped,
+                        "firewall rules removed; this node and its guests are no longer filtered"
+                    );
                 }
                 self.state.keep_rules(None);
             }
-            (self.in_force, self.installed) = (InForce::Nothing, Ruleset::default());
-            return Ok(if is_stopped { Doing::Stopped } else { Doing::Disabled });
+            (self.kernel_rules, self.installed) = (KernelRules::Nothing, Ruleset::default());
+            return Ok(if is_stopped { FirewallState::Stopped } else { FirewallState::Disabled });
         }
         if let Some(reason) = &self.forbidden {
-            return Ok(Doing::Failed(reason.clone()));
+            return Ok(FirewallState::Failed(reason.clone()));
         }
-        let is_there = match &self.in_force {
-            InForce::Rules(rules) if rules == nft => !check || nft::has(nft).await,
-            InForce::Unknown => nft::has(nft).await,
+        let is_there = match &self.kernel_rules {
+            KernelRules::Rules(rules) if rules == nft => !check || nft::has(nft).await,
+            KernelRules::Unknown => nft::has(nft).await,
             _ => false,
         };
         if !is_there {
             let began = Instant::now();
             if let Err(error) = nft::apply(&nft.text).await {
                 self.metrics.failures.inc();
-                tracing::error!(error = chain(&error), "the rules stay as they are");
+                tracing::error!(
+                    error = chain(&error),
+                    "cannot apply the firewall rules; keeping the current ones"
+                );
                 return Err(error);
             }
             self.metrics.applied(began.elapsed());
             self.state.keep_rules(Some(&nft.text));
-            let (guests, problems) = (compiled.rules.cards.len(), compiled.problems.len());
-            tracing::info!(took = ?began.elapsed(), guests, problems, "new rules are in force");
+            let (guests, problems) = (compiled.rules.nics.len(), compiled.problems.len());
+            tracing::info!(took = ?began.elapsed(), guests, problems, "firewall rules applied");
         }
-        if !matches!(&self.in_force, InForce::Rules(rules) if rules.mark == nft.mark) {
-            (self.in_force, self.installed) = (InForce::Rules(nft.clone()), compiled.rules.clone());
+        if !matches!(&self.kernel_rules, KernelRules::Rules(rules) if rules.mark == nft.mark) {
+            (self.kernel_rules, self.installed) = (KernelRules::Rules(nft.clone()), compiled.rules.clone());
         }
-        Ok(Doing::Enabled)
+        Ok(FirewallState::Enabled)
     }
 }
 
-/// After a boot: what was in force before it.
+/// Installs the saved rules unless the kernel already has our tables, that is, after a boot.
 async fn restore(rules: &str) {
     if nft::is_there().await {
         return;
     }
     match nft::apply(rules).await {
-        Ok(()) => tracing::info!("the rules from before the boot are in force"),
-        Err(error) => tracing::warn!(error = chain(&error), "the rules from before the boot cannot be used"),
+        Ok(()) => tracing::info!("restored the firewall rules saved before the reboot"),
+        Err(error) => {
+            tracing::warn!(error = chain(&error), "cannot restore the firewall rules saved before the reboot")
+        }
     }
 }

@@ -1,21 +1,22 @@
-//! What can go wrong in a call, and the gRPC status of each.
+//! filterd's errors and their gRPC statuses.
 
 use std::io;
 
 use quorate_daemon::{status, telemetry::chain};
+use quorate_types::Reason;
 use tonic::{Code, Status};
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// The daemon ends.
-    #[error("filterd of this node is stopping; the rules stay")]
+    /// The daemon is shutting down.
+    #[error("filterd on this node is shutting down; the rules stay active")]
     Stopping,
     /// The rules may be out of date.
     #[error("filterd cannot read the firewall files from the config store")]
     Stale,
-    /// Whether the firewall is stopped cannot be remembered.
-    #[error("cannot remember in run/quorate whether the firewall is stopped; nothing was changed")]
+    /// The marker file of a stopped firewall cannot be created or removed.
+    #[error("cannot update run/quorate/firewall-stopped; nothing was changed")]
     Mark(#[source] io::Error),
     /// The kernel's rules cannot be changed.
     #[error("{0}")]
@@ -32,15 +33,13 @@ pub(crate) enum Error {
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
-        let none: [(&str, &str); 0] = [];
-        match &error {
-            Error::Field { field, reason } => status::invalid_field(*field, reason),
-            Error::Stopping => status::error(Code::Unavailable, "STOPPING", chain(&error), none),
-            Error::Stale => status::error(Code::Unavailable, "FIREWALL_STALE", chain(&error), none),
-            Error::Mark(_) => status::error(Code::Internal, "FILE_FAILED", chain(&error), none),
-            Error::Failed(_) => {
-                status::error(Code::FailedPrecondition, "FIREWALL_FAILED", chain(&error), none)
-            }
-        }
+        let (code, reason) = match &error {
+            Error::Field { field, reason } => return status::invalid_field(*field, reason),
+            Error::Stopping => (Code::Unavailable, Reason::Stopping),
+            Error::Stale => (Code::Unavailable, Reason::FirewallStale),
+            Error::Mark(_) => (Code::Internal, Reason::FileFailed),
+            Error::Failed(_) => (Code::FailedPrecondition, Reason::FirewallFailed),
+        };
+        status::plain(code, reason, chain(&error))
     }
 }

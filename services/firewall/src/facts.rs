@@ -1,4 +1,4 @@
-//! What the rules need to know of the cluster: its nodes, their ring, the network in which they are.
+//! Collects the cluster facts that the rules depend on: members, ring ports and networks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,21 +10,22 @@ use std::{
 use corosync_conf::{ClusterConf, Transport};
 use firewall_core::{Addresses, Facts, facts::Member, service::Ports};
 use quorate_daemon::{NodeConfig, Root, interfaces::Configured};
+use quorate_formats::datacenter::DatacenterConfig;
 
-use crate::tree::Files;
+use crate::files::Files;
 
 /// UDP port of the ring's first link. Source: corosync.conf(5), `mcastport`.
 const RING_PORT: u16 = 5405;
 /// How long a name may take to resolve.
 const RESOLVE: Duration = Duration::from_secs(2);
 
-/// Finds out, and remembers what cannot be found out again.
-pub(crate) struct Surroundings {
+/// Collects the facts, and falls back to the last known values when a lookup fails.
+pub(crate) struct FactCollector {
     root: Root,
     node: NodeConfig,
-    /// What names resolved to last.
+    /// The last addresses of each host name.
     names: BTreeMap<String, Vec<IpAddr>>,
-    /// The last configurations that made sense: the tree's and this node's.
+    /// The last valid corosync.conf of the config store and of this node.
     confs: [Option<ClusterConf>; 2],
     /// This node's address, once it is known.
     pub(crate) address: Option<IpAddr>,
@@ -32,7 +33,7 @@ pub(crate) struct Surroundings {
     pub(crate) network: Addresses,
 }
 
-impl Surroundings {
+impl FactCollector {
     pub(crate) fn new(root: &Root, node: &NodeConfig) -> Self {
         let (root, node) = (root.clone(), node.clone());
         let (names, confs, address, network) = Default::default();
@@ -44,13 +45,13 @@ impl Surroundings {
         self.root.corosync_conf().exists()
     }
 
-    /// What is so now. Nodes that only the tree's corosync.conf has are in it: they are let in before they send.
-    pub(crate) async fn look(&mut self, files: &Files) -> Facts {
+    /// The current facts. They include nodes that only the config store's corosync.conf lists, so these are allowed before they send.
+    pub(crate) async fn collect(&mut self, files: &Files) -> Facts {
         let own = fs::read_to_string(self.root.corosync_conf()).ok();
         for (last, text) in self.confs.iter_mut().zip([files.corosync_conf.as_deref(), own.as_deref()]) {
             match text.map(ClusterConf::parse) {
                 Some(Ok(conf)) => *last = Some(conf),
-                // The file in force stays in force, too.
+                // The ring also keeps its last valid configuration.
                 Some(Err(_)) => {}
                 None => *last = None,
             }
@@ -93,7 +94,7 @@ impl Surroundings {
         }
     }
 
-    /// An address as it is; all of a name, or what it had last.
+    /// Parses an address or resolves a host name; after a failed lookup, returns the last result.
     async fn resolve(&mut self, name: &str) -> Vec<IpAddr> {
         let literal = name.split('%').next().unwrap_or_default();
         if let Ok(address) = literal.parse() {
@@ -108,7 +109,7 @@ impl Surroundings {
                 found
             }
             _ => self.names.get(name).cloned().unwrap_or_else(|| {
-                tracing::warn!(name, "does not resolve: the rules do not know this address");
+                tracing::warn!(name, "cannot resolve the host name; the rules do not include its address");
                 Vec::new()
             }),
         }
@@ -131,12 +132,10 @@ impl Surroundings {
     }
 }
 
-/// The network in `migration: secure,network=10.1.0.0/24` of `datacenter.cfg`; none if it is not named, or is no network.
+/// The migration network of `datacenter.cfg`, as migrationd reads it; empty if it is not set or the setting is invalid.
 fn migration_network(text: &str) -> Addresses {
-    let value = text.trim_start_matches('\u{feff}').lines().find_map(|line| line.strip_prefix("migration:"));
-    let network =
-        value.and_then(|value| value.split(',').find_map(|part| part.trim().strip_prefix("network=")));
-    network.and_then(|network| Addresses::parse(network).ok()).unwrap_or_default()
+    let network = DatacenterConfig::parse(text).migration().ok().and_then(|settings| settings.network);
+    network.map(|network| network.0.into()).unwrap_or_default()
 }
 
 /// UDP ports of a link.
@@ -151,8 +150,8 @@ fn port(conf: &ClusterConf, link: u8) -> (u16, u16) {
 /// The network of each address that an interface of this node has.
 fn networks() -> BTreeMap<IpAddr, Addresses> {
     let all = quorate_daemon::interfaces::configured().unwrap_or_default();
-    let network = |it: Configured| (it.address, Addresses::network(it.address, it.prefix));
-    all.into_iter().map(network).collect()
+    let network = |it: Configured| Some((it.address, Addresses::network(it.address, it.prefix)?));
+    all.into_iter().filter_map(network).collect()
 }
 
 #[cfg(test)]
@@ -162,8 +161,8 @@ mod tests {
     const CONF: &str = "totem {\n version: 2\n cluster_name: lab\n config_version: 3\n}\nnodelist {\n node {\n  name: hp1\n  \
                         nodeid: 1\n  ring0_addr: 127.0.0.1\n  ring1_addr: 10.1.0.1\n }\n}\nquorum {\n provider: corosync_votequorum\n}\n";
 
-    fn surroundings(dir: &tempfile::TempDir) -> Surroundings {
-        Surroundings::new(&Root::new(dir.path()), &NodeConfig::named("hp1".parse().unwrap()))
+    fn collector(dir: &tempfile::TempDir) -> FactCollector {
+        FactCollector::new(&Root::new(dir.path()), &NodeConfig::named("hp1".parse().unwrap()))
     }
 
     #[test]
@@ -171,20 +170,21 @@ mod tests {
         let of = |text| migration_network(text).to_string();
         assert_eq!(of("\u{feff}migration: secure,network=10.1.0.1/24\r\n"), "10.1.0.0/24");
         assert_eq!(of("keyboard: de\nmigration: secure,network=10.1.0.1/24\n"), "10.1.0.0/24");
+        assert_eq!(of("migration: secure\n  migration : secure, network=10.1.0.0/24,\n"), "10.1.0.0/24");
         assert_eq!((of("migration: secure\n"), of("migration: network=x\n")), (String::new(), String::new()));
     }
 
     #[tokio::test]
     async fn a_node_that_only_one_of_the_two_files_has_is_a_member() {
         let dir = tempfile::tempdir().unwrap();
-        let mut surroundings = surroundings(&dir);
-        let own = surroundings.root.corosync_conf();
+        let mut collector = collector(&dir);
+        let own = collector.root.corosync_conf();
         fs::create_dir_all(own.parent().unwrap()).unwrap();
         fs::write(&own, CONF).unwrap();
         let new = CONF.replace("hp1", "hp2").replace("nodeid: 1", "nodeid: 2").replace(".0.1", ".0.2");
         let files = Files { corosync_conf: Some(new.as_str().into()), ..Files::default() };
 
-        let facts = surroundings.look(&files).await;
+        let facts = collector.collect(&files).await;
 
         let names: Vec<&str> = facts.members.iter().map(|member| member.name.as_str()).collect();
         assert_eq!(names, ["hp1", "hp2"]);
@@ -192,6 +192,6 @@ mod tests {
         assert_eq!(facts.local_network.to_string(), "127.0.0.0/8");
 
         let broken = Files { corosync_conf: Some("totem {".into()), ..Files::default() };
-        assert_eq!(surroundings.look(&broken).await.members.len(), 2, "the last that made sense");
+        assert_eq!(collector.collect(&broken).await.members.len(), 2, "the last that made sense");
     }
 }

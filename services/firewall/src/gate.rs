@@ -1,7 +1,7 @@
 //! Answers guestd's question before a start: are the rules of these interfaces in the kernel?
 
 use crate::{
-    driver::{Doing, View},
+    driver::{FirewallState, View},
     error::Error,
 };
 
@@ -12,11 +12,11 @@ pub(crate) fn check(view: &View, vmid: u32, interfaces: &[String]) -> Result<(),
     }
     let compiled = &view.compiled;
     let is_missing = |interface: &&String| {
-        !compiled.rules.cards.iter().any(|card| card.vmid == vmid && card.interface == **interface)
+        !compiled.rules.nics.iter().any(|nic| nic.vmid == vmid && nic.interface == **interface)
     };
-    let reason = match &view.doing {
-        Doing::Failed(reason) => reason.clone(),
-        Doing::Stopped => "the firewall is stopped on this node; run 'pve-firewall start'".to_owned(),
+    let reason = match &view.firewall {
+        FirewallState::Failed(reason) => reason.clone(),
+        FirewallState::Stopped => "the firewall is stopped on this node; run 'pve-firewall start'".to_owned(),
         _ if compiled.blocked.contains(&vmid) => {
             let file = format!("firewall/{vmid}.fw");
             let mut causes =
@@ -41,23 +41,23 @@ pub(crate) fn check(view: &View, vmid: u32, interfaces: &[String]) -> Result<(),
 mod tests {
     use std::sync::Arc;
 
-    use firewall_core::{Problem, keeper::Compiled, ruleset::Card};
+    use firewall_core::{Problem, keeper::Compiled, ruleset::Nic};
 
     use super::*;
 
     #[test]
     fn only_rules_that_are_current_and_installed_let_a_guest_start() {
         let mut compiled = Compiled::default();
-        compiled.rules.cards =
-            vec![Card::blocked(100, 0, "tap100i0", ""), Card::blocked(101, 0, "tap101i0", "")];
+        compiled.rules.nics =
+            vec![Nic::blocked(100, 0, "tap100i0", ""), Nic::blocked(101, 0, "tap101i0", "")];
         compiled.blocked.insert(101);
         compiled.problems.push(Problem::error("firewall/101.fw", 0, "too many rules"));
         let good = View {
-            doing: Doing::Enabled,
+            firewall: FirewallState::Enabled,
             compiled: Arc::new(compiled),
             nft: Default::default(),
             facts: None,
-            surroundings: Default::default(),
+            network: Default::default(),
             changed: None,
             is_current: true,
         };
@@ -69,8 +69,18 @@ mod tests {
             (good.clone(), 100, "tap100i1", "no rules for tap100i1"),
             (good.clone(), 101, "tap101i0", "firewall/101.fw: too many rules"),
             (View { is_current: false, ..good.clone() }, 100, "tap100i0", "config store"),
-            (View { doing: Doing::Stopped, ..good.clone() }, 100, "tap100i0", "pve-firewall start"),
-            (View { doing: Doing::Failed("no nft".into()), ..good.clone() }, 100, "tap100i0", "no nft"),
+            (
+                View { firewall: FirewallState::Stopped, ..good.clone() },
+                100,
+                "tap100i0",
+                "pve-firewall start",
+            ),
+            (
+                View { firewall: FirewallState::Failed("no nft".into()), ..good.clone() },
+                100,
+                "tap100i0",
+                "no nft",
+            ),
         ] {
             let error = ask(&view, vmid, interface).unwrap_err();
             assert!(error.contains(cause), "{error}");

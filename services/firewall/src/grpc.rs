@@ -1,4 +1,4 @@
-//! `FirewallService`: converts, and asks the driver.
+//! `FirewallService`: converts messages and calls the driver.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,15 +12,15 @@ use quorate_proto::firewall::v1::{self as api, firewall_service_server::Firewall
 use tonic::{Request, Response, Status};
 
 use crate::{
-    driver::{Doing, Handle, View, Wish},
+    driver::{FirewallState, Handle, RequestKind, View},
     error::Error,
     gate,
 };
 
 /// An address that no rule names by chance. Source: RFC 5737, RFC 3849.
-const NOBODY: (Ipv4Addr, Ipv6Addr) =
+const UNRELATED: (Ipv4Addr, Ipv6Addr) =
     (Ipv4Addr::new(203, 0, 113, 1), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
-/// A source port as programs have it.
+/// An ephemeral source port.
 const SOURCE_PORT: u16 = 50_000;
 
 /// The service.
@@ -45,13 +45,13 @@ fn problems(problems: &[Problem]) -> Vec<api::Problem> {
 }
 
 fn status(view: &View) -> api::GetStatusResponse {
-    let (state, reason) = match &view.doing {
-        Doing::Disabled => (api::State::Disabled, ""),
-        Doing::Enabled => (api::State::Enabled, ""),
-        Doing::Stopped => (api::State::Stopped, ""),
-        Doing::Failed(reason) => (api::State::Failed, reason.as_str()),
+    let (state, reason) = match &view.firewall {
+        FirewallState::Disabled => (api::State::Disabled, ""),
+        FirewallState::Enabled => (api::State::Enabled, ""),
+        FirewallState::Stopped => (api::State::Stopped, ""),
+        FirewallState::Failed(reason) => (api::State::Failed, reason.as_str()),
     };
-    let mut guests: Vec<u32> = view.compiled.rules.cards.iter().map(|card| card.vmid).collect();
+    let mut guests: Vec<u32> = view.compiled.rules.nics.iter().map(|nic| nic.vmid).collect();
     guests.dedup();
     api::GetStatusResponse {
         state: state.into(),
@@ -70,13 +70,13 @@ const fn action(policy: Policy) -> api::Action {
     }
 }
 
-/// The packet that somebody describes.
+/// The packet that a request describes.
 fn packet(request: &api::SimulateRequest) -> Result<Packet, Error> {
     let wrong = |field| move |reason: String| Error::Field { field, reason };
     let address = |field, text: &str| match text {
         "" => Ok(None),
         text => {
-            text.parse::<IpAddr>().map(Some).map_err(|_| wrong(field)(format!("'{text}' is no IP address")))
+            text.parse::<IpAddr>().map(Some).map_err(|_| wrong(field)(format!("invalid IP address '{text}'")))
         }
     };
     let (source, destination) =
@@ -92,12 +92,12 @@ fn packet(request: &api::SimulateRequest) -> Result<Packet, Error> {
     }
     let port = |field, port: u32| {
         u16::try_from(port)
-            .map_err(|_| wrong(field)(format!("{port} is no port: that is a number up to 65535")))
+            .map_err(|_| wrong(field)(format!("invalid port {port}: expected a number up to 65535")))
     };
-    let nobody: IpAddr = if is_v6 { NOBODY.1.into() } else { NOBODY.0.into() };
+    let unrelated: IpAddr = if is_v6 { UNRELATED.1.into() } else { UNRELATED.0.into() };
     Ok(Packet {
-        source: source.unwrap_or(nobody),
-        destination: destination.unwrap_or(nobody),
+        source: source.unwrap_or(unrelated),
+        destination: destination.unwrap_or(unrelated),
         protocol,
         source_port: match request.source_port {
             0 => SOURCE_PORT,
@@ -112,8 +112,8 @@ fn end(field: &'static str, place: Option<api::Place>) -> Result<Place, Error> {
     match place.and_then(|place| place.place) {
         Some(place::Place::Outside(_)) => Ok(Place::Outside),
         Some(place::Place::Node(_)) => Ok(Place::Host),
-        Some(place::Place::Guest(guest)) => Ok(Place::Guest { vmid: guest.vmid, card: guest.card }),
-        None => Err(Error::Field { field, reason: "say where: outside, this node, or a guest".to_owned() }),
+        Some(place::Place::Guest(guest)) => Ok(Place::Guest { vmid: guest.vmid, nic: guest.card }),
+        None => Err(Error::Field { field, reason: "required: outside, this node or a guest".to_owned() }),
     }
 }
 
@@ -123,14 +123,14 @@ impl FirewallService for Service {
         &self,
         _request: Request<api::GetStatusRequest>,
     ) -> Result<Response<api::GetStatusResponse>, Status> {
-        Ok(Response::new(status(&self.driver.ask(Wish::Look).await?)))
+        Ok(Response::new(status(&self.driver.request(RequestKind::Status).await?)))
     }
 
     async fn compile(
         &self,
         _request: Request<api::CompileRequest>,
     ) -> Result<Response<api::CompileResponse>, Status> {
-        let view = self.driver.ask(Wish::Look).await?;
+        let view = self.driver.request(RequestKind::Status).await?;
         let problems = problems(&view.compiled.problems);
         Ok(Response::new(api::CompileResponse { ruleset: view.nft.text, problems }))
     }
@@ -142,7 +142,7 @@ impl FirewallService for Service {
         let request = request.into_inner();
         let packet = packet(&request)?;
         let (from, to) = (end("from", request.from)?, end("to", request.to)?);
-        let view = self.driver.ask(Wish::Look).await?;
+        let view = self.driver.request(RequestKind::Status).await?;
         let steps = view.compiled.rules.simulate(from, to, &packet);
         let last = steps.last().map_or(Policy::Accept, |last| last.action);
         let step = |step: firewall_core::ruleset::Step| api::simulate_response::Step {
@@ -158,13 +158,13 @@ impl FirewallService for Service {
         &self,
         _request: Request<api::GetNetworkRequest>,
     ) -> Result<Response<api::GetNetworkResponse>, Status> {
-        let view = self.driver.ask(Wish::Look).await?;
+        let view = self.driver.request(RequestKind::Status).await?;
         let members = view.facts.into_iter().flat_map(|facts| facts.members);
         let member = |member: firewall_core::facts::Member| api::get_network_response::Member {
             name: member.name,
             addresses: member.addresses.iter().map(ToString::to_string).collect(),
         };
-        let seen = view.surroundings;
+        let seen = view.network;
         Ok(Response::new(api::GetNetworkResponse {
             node: seen.node,
             address: seen.address,
@@ -179,7 +179,7 @@ impl FirewallService for Service {
         request: Request<api::CheckGuestRequest>,
     ) -> Result<Response<api::CheckGuestResponse>, Status> {
         let api::CheckGuestRequest { vmid, interfaces } = request.into_inner();
-        gate::check(&self.driver.ask(Wish::Verify).await?, vmid, &interfaces)?;
+        gate::check(&self.driver.request(RequestKind::Verify).await?, vmid, &interfaces)?;
         Ok(Response::new(api::CheckGuestResponse {}))
     }
 
@@ -187,12 +187,12 @@ impl FirewallService for Service {
         &self,
         _request: Request<api::StartRequest>,
     ) -> Result<Response<api::StartResponse>, Status> {
-        let view = self.driver.ask(Wish::Start).await?;
+        let view = self.driver.request(RequestKind::Start).await?;
         Ok(Response::new(api::StartResponse { status: Some(status(&view)) }))
     }
 
     async fn stop(&self, _request: Request<api::StopRequest>) -> Result<Response<api::StopResponse>, Status> {
-        self.driver.ask(Wish::Stop).await?;
+        self.driver.request(RequestKind::Stop).await?;
         Ok(Response::new(api::StopResponse {}))
     }
 }
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn a_packet_that_is_not_described_is_tcp_from_nobody() {
         let made = packet(&api::SimulateRequest { port: 22, ..Default::default() }).unwrap();
-        assert_eq!((made.protocol, made.port, made.source), (TCP, 22, NOBODY.0.into()));
+        assert_eq!((made.protocol, made.port, made.source), (TCP, 22, UNRELATED.0.into()));
         let six = api::SimulateRequest { source: "fd00::1".into(), ..Default::default() };
         assert!(packet(&six).unwrap().destination.is_ipv6());
     }

@@ -1,25 +1,26 @@
-//! filterd: keeps the firewall's rules in force on this node and for its guests.
+//! filterd: installs the firewall rules of this node and of its guests.
 //!
-//! - **Owns** the tables `quorate-firewall` of nftables in the families `inet` and `bridge`, and touches no other.
-//! - **Calls** configd, whose tree has the files, and quorumd, to notice rules that cost the node its quorum.
-//! - **Called by** gatewayd for `pve-firewall`, and guestd before it starts a guest that has a firewall.
-//! - **The rules outlive it**: they are the kernel's. A stop, a crash or a restart of this process changes nothing; after a boot the last
-//!   rules are in force before the tree can be read.
-//! - **Only where it may**: a node below another root than `/` shares the machine with others. It filters nothing unless it has a
-//!   network namespace of its own, see `namespace.rs`.
+//! - **Owns** the nftables tables `quorate-firewall` in the families `inet` and `bridge`, and touches no others.
+//! - **Calls** configd for the files, and quorumd to detect rules that cost the node its quorum.
+//! - **Called by** gatewayd for `pve-firewall`, and by guestd before it starts a guest that has a firewall.
+//! - **The rules outlive it**, because they are in the kernel. After a boot, the saved rules are restored before the config store
+//!   can be read.
+//! - A node with a root other than `/` installs rules only if it has its own network namespace; see `namespace.rs`.
 //!
 //! | file | holds |
 //! |---|---|
-//! | `driver.rs` | [`driver::Driver`]: one loop that reads, decides and acts |
-//! | `tree.rs`, `nics.rs`, `facts.rs` | the files; the NICs to filter; what the rules need to know of the cluster |
-//! | `nft.rs`, `namespace.rs` | the kernel; whether its rules are ours to change |
-//! | `rejected.rs`, `gate.rs` | whose rules nft rejects; whether a guest may start |
-//! | `state.rs` | what is found again after a restart |
-//! | `grpc.rs`, `error.rs`, `metrics.rs` | the service, its errors, the numbers |
+//! | `driver.rs` | [`driver::Driver`]: the reconciliation loop |
+//! | `watch.rs` | the watches of the config store and the quorum |
+//! | `files.rs`, `nics.rs`, `facts.rs` | the file cache; the NICs to filter; the cluster's members and networks |
+//! | `nft.rs`, `namespace.rs` | calls of `nft`; whether this node may change the kernel's rules |
+//! | `rejected.rs`, `gate.rs` | finds the rules that nft rejects; whether a guest may start |
+//! | `state.rs` | persistent state |
+//! | `grpc.rs`, `error.rs`, `metrics.rs` | the gRPC service, its errors, the metrics |
 
 pub mod driver;
 mod error;
 mod facts;
+mod files;
 mod gate;
 mod grpc;
 mod metrics;
@@ -28,7 +29,7 @@ mod nft;
 mod nics;
 mod rejected;
 mod state;
-mod tree;
+mod watch;
 
 use quorate_daemon::{Daemon, Failure, Server, Tasks};
 use quorate_proto::firewall::v1::firewall_service_server::FirewallServiceServer;
@@ -60,8 +61,8 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let signals = driver.signals();
     let mut tasks = Tasks::new(shutdown.clone());
     tasks.spawn("grpc", server.serve(shutdown.clone()));
-    tasks.spawn("tree", tree::watch(daemon.root.clone(), signals.clone(), shutdown.clone()));
-    tasks.spawn("quorum", tree::watch_quorum(daemon.root.clone(), signals, shutdown.clone()));
+    tasks.spawn("store-watch", watch::store(daemon.root.clone(), signals.clone(), shutdown.clone()));
+    tasks.spawn("quorum", watch::quorum(daemon.root.clone(), signals, shutdown.clone()));
     tasks.spawn("driver", driver.run(shutdown));
     Ok(tasks.run().await?)
 }

@@ -7,7 +7,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use crate::driver::Doing;
+use crate::driver::FirewallState;
 
 /// Upper bounds of the time that new rules take, in seconds.
 const APPLY: [f64; 8] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0];
@@ -19,7 +19,7 @@ pub(crate) struct FirewallMetrics {
     failed: Gauge,
     problems: Gauge,
     apply: Histogram,
-    /// Rules that the kernel refused.
+    /// Rule updates that nft failed to apply.
     pub(crate) failures: Counter,
     /// Changes that cost the node its quorum.
     pub(crate) taken_back: Counter,
@@ -36,24 +36,31 @@ impl FirewallMetrics {
             taken_back: Counter::default(),
         };
         let registry = registry.sub_registry_with_prefix("firewall");
-        registry.register("enabled", "1 while rules are in force on this node", metrics.enabled.clone());
-        let failed =
-            "1 while rules are wanted on this node that are not in force: pve-firewall status says why";
+        registry.register(
+            "enabled",
+            "1 while firewall rules are installed on this node",
+            metrics.enabled.clone(),
+        );
+        let failed = "1 while the configured rules cannot be installed on this node; pve-firewall status shows the cause";
         registry.register("failed", failed, metrics.failed.clone());
-        let problems = "Errors in the firewall's files: pve-firewall status lists them";
+        let problems = "Errors in the firewall files; pve-firewall status lists them";
         registry.register("problems", problems, metrics.problems.clone());
-        let apply = "Time in which the kernel took new rules";
+        let apply = "Time taken to install new rules";
         registry.register("apply_duration_seconds", apply, metrics.apply.clone());
-        registry.register("apply_failures", "Rules that the kernel refused", metrics.failures.clone());
-        let taken_back = "Changed rules that were taken back, as the node lost its quorum with them";
+        registry.register(
+            "apply_failures",
+            "Rule updates that nft failed to apply",
+            metrics.failures.clone(),
+        );
+        let taken_back = "Rule changes that were rolled back because the node lost quorum";
         registry.register("taken_back", taken_back, metrics.taken_back.clone());
         metrics
     }
 
-    /// After each look.
-    pub(crate) fn see(&self, doing: &Doing, errors: usize) {
-        self.enabled.set((*doing == Doing::Enabled).into());
-        self.failed.set(matches!(doing, Doing::Failed(_)).into());
+    /// Called after each reconciliation.
+    pub(crate) fn update(&self, firewall: &FirewallState, errors: usize) {
+        self.enabled.set((*firewall == FirewallState::Enabled).into());
+        self.failed.set(matches!(firewall, FirewallState::Failed(_)).into());
         self.problems.set(errors.try_into().unwrap_or(i64::MAX));
     }
 

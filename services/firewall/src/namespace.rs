@@ -18,8 +18,8 @@ pub(crate) fn forbidden(root: &Root) -> Option<String> {
     match (of("self"), machines()) {
         (Some(own), Some(machines)) if own != machines => None,
         _ => Some(format!(
-            "this node lies below {} and shares its network with the machine, whose rules are left alone; on a playground: \
-             playground up --netns",
+            "this node runs with root {} and shares the host's network namespace, so no rules are installed; for a playground, \
+             use 'playground up --netns'",
             root.as_path().display()
         )),
     }

@@ -15,14 +15,14 @@ const QUOTE_MAX: usize = 200;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NftError {
     /// The program cannot be run.
-    #[error("cannot run nft, which sets the rules: install the package nftables")]
+    #[error("cannot run nft; install the package nftables")]
     Run(#[source] io::Error),
     /// It hangs.
-    #[error("nft does not end within {} s; the rules are those from before", LIMIT.as_secs())]
-    Silent,
+    #[error("nft timed out after {} s; the previous rules stay active", LIMIT.as_secs())]
+    Timeout,
     /// The rules were refused, all together.
-    #[error("the kernel refuses the rules, those from before stay: {0}")]
-    Refused(String),
+    #[error("nft rejected the rules; the previous rules stay active: {0}")]
+    Rejected(String),
 }
 
 /// Runs nft with a text on its standard input, and returns its standard output.
@@ -36,7 +36,7 @@ async fn run(arguments: &[&str], input: &str) -> Result<String, NftError> {
         let _ = stdin.write_all(input.as_bytes()).await;
     };
     let work = async { tokio::join!(write, child.wait_with_output()).1 };
-    let output = tokio::time::timeout(LIMIT, work).await.map_err(|_| NftError::Silent)?;
+    let output = tokio::time::timeout(LIMIT, work).await.map_err(|_| NftError::Timeout)?;
     let output = output.map_err(NftError::Run)?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
@@ -45,7 +45,7 @@ async fn run(arguments: &[&str], input: &str) -> Result<String, NftError> {
     // The error, and the rule that it is about, which may hold a long list.
     let first: Vec<String> =
         said.lines().take(2).map(|line| line.trim().chars().take(QUOTE_MAX).collect()).collect();
-    Err(NftError::Refused(first.join(" ")))
+    Err(NftError::Rejected(first.join(" ")))
 }
 
 /// Replaces our tables in one transaction.
@@ -56,7 +56,7 @@ pub(crate) async fn apply(text: &str) -> Result<(), NftError> {
 /// nft's error if it would reject this transaction. Changes nothing.
 pub(crate) async fn rejection(text: String) -> Option<String> {
     match run(&["--check", "-f", "-"], &text).await {
-        Err(NftError::Refused(error)) => Some(error),
+        Err(NftError::Rejected(error)) => Some(error),
         _ => None,
     }
 }
@@ -66,7 +66,7 @@ pub(crate) async fn remove() -> Result<(), NftError> {
     for family in ["inet", "bridge"] {
         match run(&["list", "table", family, TABLE], "").await {
             Ok(_) => return apply(&removal()).await,
-            Err(NftError::Refused(_)) => {}
+            Err(NftError::Rejected(_)) => {}
             Err(error) => return Err(error),
         }
     }

@@ -5,53 +5,35 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use firewall_core::facts::Card;
-use guest_core::{Kind, Vmid, command_line, network, property};
-
-/// The kind and VMID of the guest whose config has this path.
-pub(crate) fn guest_of(path: &str) -> Option<(Kind, Vmid)> {
-    let [node, directory, name] = path.strip_prefix("nodes/")?.split('/').collect::<Vec<_>>()[..] else {
-        return None;
-    };
-    let kind = match directory {
-        "qemu-server" => Kind::Machine,
-        "lxc" => Kind::Container,
-        _ => return None,
-    };
-    Vmid::of_file(name).filter(|_| !node.is_empty()).map(|vmid| (kind, vmid))
-}
+use firewall_core::facts::Nic;
+use quorate_formats::{
+    guest::{config::current_entries, network},
+    syntax::property,
+};
+use quorate_types::{GuestKind, Vmid};
 
 /// The NICs to filter, by number. Snapshots and pending changes do not count.
-pub(crate) fn filtered(kind: Kind, vmid: Vmid, config: &str) -> Vec<Card> {
-    let lines = config.lines().map(|line| line.trim_start_matches('\u{feff}').trim());
-    let current = lines.take_while(|line| !(line.starts_with('[') && line.ends_with(']')));
-    let entry = |line| {
-        let (key, value) = str::split_once(line, ':')?;
-        Some((network::number_of(key.trim())?, value))
-    };
+pub(crate) fn filtered(kind: GuestKind, vmid: Vmid, config: &str) -> Vec<Nic> {
     // As in guestd, the last line of a key counts.
-    let nics: BTreeMap<u32, &str> = current.filter_map(entry).collect();
+    let nics: BTreeMap<u32, &str> =
+        current_entries(config).filter_map(|(key, value)| Some((network::number_of(key)?, value))).collect();
     nics.into_iter().filter_map(|(number, value)| nic(kind, vmid, number, value)).collect()
 }
 
-fn nic(kind: Kind, vmid: Vmid, number: u32, value: &str) -> Option<Card> {
-    let options = value.split(',').map(|part| part.split_once('=').unwrap_or((part, "")));
-    let options = options.map(|(key, value)| (key.trim(), value.trim()));
-    // An invalid value counts as on.
+fn nic(kind: GuestKind, vmid: Vmid, number: u32, value: &str) -> Option<Nic> {
+    let options =
+        property::parts(value).map(|part| part.key.map_or((part.value, ""), |key| (key, part.value)));
+    // An invalid or missing value counts as on.
     options.clone().find(|(key, value)| *key == "firewall" && property::boolean(value) != Some(false))?;
     let address = |(key, value): (&str, &str)| -> Option<IpAddr> {
-        value
-            .split('/')
-            .next()
-            .filter(|_| kind == Kind::Container && ["ip", "ip6"].contains(&key))?
-            .parse()
-            .ok()
+        let is_address = kind == GuestKind::Container && ["ip", "ip6"].contains(&key);
+        value.split('/').next().filter(|_| is_address)?.parse().ok()
     };
-    Some(Card {
+    Some(Nic {
         number,
         interface: match kind {
-            Kind::Machine => command_line::tap_name(vmid, number),
-            Kind::Container => format!("veth{vmid}i{number}"),
+            GuestKind::Vm => network::tap_name(vmid, number),
+            GuestKind::Container => network::veth_name(vmid, number),
         },
         // The key is the model, `macaddr` or `hwaddr`; no other option has a value of this form.
         mac: options.clone().map(|(_, value)| value).find(|value| is_mac(value)).map(str::to_owned),
@@ -68,7 +50,7 @@ fn is_mac(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn found(kind: Kind, config: &str) -> Vec<String> {
+    fn found(kind: GuestKind, config: &str) -> Vec<String> {
         let nics = filtered(kind, "100".parse().unwrap(), config).into_iter();
         nics.map(|nic| format!("{} {} {:?}", nic.interface, nic.mac.unwrap_or_default(), nic.addresses))
             .collect()
@@ -78,9 +60,9 @@ mod tests {
     fn marked_nics_of_vms_and_containers_are_filtered() {
         let vm = "net0: virtio=BC:24:11:00:00:01,bridge=vmbr0,firewall=1\nnet1: virtio,bridge=vmbr0\n\
                   net2: e1000,bridge=vmbr0,firewall=0\n[PENDING]\nnet3: virtio,bridge=vmbr0,firewall=1\n";
-        assert_eq!(found(Kind::Machine, vm), ["tap100i0 BC:24:11:00:00:01 []"]);
+        assert_eq!(found(GuestKind::Vm, vm), ["tap100i0 BC:24:11:00:00:01 []"]);
         let container = "net1: name=eth0,bridge=vmbr0,hwaddr=BC:24:11:00:00:02,ip=10.0.0.5/24,gw=10.0.0.1,ip6=auto,firewall=1\n";
-        assert_eq!(found(Kind::Container, container), ["veth100i1 BC:24:11:00:00:02 [10.0.0.5]"]);
+        assert_eq!(found(GuestKind::Container, container), ["veth100i1 BC:24:11:00:00:02 [10.0.0.5]"]);
     }
 
     #[test]
@@ -92,9 +74,10 @@ mod tests {
             format!("{nic}\n[old]\n[old]\n"),
             format!("{nic},bridge=vmbr1,tag=x\n"),
             nic.replace("firewall=1", "firewall=maybe"),
+            nic.replace("firewall=1", "firewall"),
             nic.replace("virtio", "i82551"),
         ] {
-            assert_eq!(found(Kind::Machine, &config), ["tap100i0 BC:24:11:00:00:01 []"], "{config}");
+            assert_eq!(found(GuestKind::Vm, &config), ["tap100i0 BC:24:11:00:00:01 []"], "{config}");
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use firewall_core::{Problem, Ruleset, keeper::Compiled, ruleset::Card};
+use firewall_core::{Problem, Ruleset, keeper::Compiled, ruleset::Nic};
 
 /// Runs of `nft --check` in one search: enough for a dozen rejected guests among thousands.
 const CHECKS_MAX: usize = 256;
@@ -21,12 +21,12 @@ impl Rejected {
         rules: &Ruleset,
         mut check: impl FnMut(Ruleset) -> F,
     ) -> Option<Self> {
-        let part = |host, cards| Ruleset { host, cards, log_limit: rules.log_limit.clone() };
+        let part = |host, nics| Ruleset { host, nics, log_limit: rules.log_limit.clone() };
         let mut found = Self::default();
         if rules.host.is_some() {
             found.host = check(part(rules.host.clone(), Vec::new())).await;
         }
-        let guests: Vec<&[Card]> = rules.cards.chunk_by(|one, two| one.vmid == two.vmid).collect();
+        let guests: Vec<&[Nic]> = rules.nics.chunk_by(|one, two| one.vmid == two.vmid).collect();
         let mut suspects = vec![&guests[..]];
         for _ in 0..CHECKS_MAX {
             let Some(some) = suspects.pop().filter(|some| !some.is_empty()) else { break };
@@ -49,10 +49,10 @@ impl Rejected {
             let text = format!("nft rejects the rules of this node: {error}");
             compiled.problems.push(Problem::error("", 0, text).with_effect(effect));
         }
-        for card in compiled.rules.cards.iter_mut().filter(|card| self.guests.contains_key(&card.vmid)) {
-            let earlier = installed.cards.iter().find(|earlier| earlier.interface == card.interface).cloned();
-            *card = earlier
-                .unwrap_or_else(|| Card::blocked(card.vmid, card.number, &card.interface, "rejected by nft"));
+        for nic in compiled.rules.nics.iter_mut().filter(|nic| self.guests.contains_key(&nic.vmid)) {
+            let earlier = installed.nics.iter().find(|earlier| earlier.interface == nic.interface).cloned();
+            *nic = earlier
+                .unwrap_or_else(|| Nic::blocked(nic.vmid, nic.number, &nic.interface, "rejected by nft"));
         }
         for (vmid, error) in &self.guests {
             compiled.blocked.insert(*vmid);
@@ -72,32 +72,26 @@ mod tests {
 
     use super::*;
 
-    fn card(vmid: u32, origin: &str) -> Card {
-        Card::blocked(vmid, 0, &format!("tap{vmid}i0"), origin)
+    fn nic(vmid: u32, origin: &str) -> Nic {
+        Nic::blocked(vmid, 0, &format!("tap{vmid}i0"), origin)
     }
 
     #[tokio::test]
     async fn only_the_rejected_guests_lose_their_new_rules() {
         let mut compiled = Compiled::default();
         let origin = |vmid| if [107, 900].contains(&vmid) { "bad" } else { "new" };
-        compiled.rules.cards = (100..1100).map(|vmid| card(vmid, origin(vmid))).collect();
+        compiled.rules.nics = (100..1100).map(|vmid| nic(vmid, origin(vmid))).collect();
         let mut checks = 0;
         let check = |rules: Ruleset| {
             checks += 1;
-            ready(
-                rules
-                    .cards
-                    .iter()
-                    .any(|card| card.sent[0].origin == "bad")
-                    .then(|| "syntax error".to_owned()),
-            )
+            ready(rules.nics.iter().any(|nic| nic.sent[0].origin == "bad").then(|| "syntax error".to_owned()))
         };
         let rejected = Rejected::find(&compiled.rules, check).await.unwrap();
         assert!(checks < 45, "{checks}");
 
-        rejected.replace(&mut compiled, &Ruleset { cards: vec![card(107, "old")], ..Ruleset::default() });
+        rejected.replace(&mut compiled, &Ruleset { nics: vec![nic(107, "old")], ..Ruleset::default() });
 
-        let origins = compiled.rules.cards.iter().map(|card| (card.vmid, card.sent[0].origin.as_str()));
+        let origins = compiled.rules.nics.iter().map(|nic| (nic.vmid, nic.sent[0].origin.as_str()));
         let replaced: Vec<_> = origins.filter(|(_, origin)| *origin != "new").collect();
         assert_eq!(replaced, [(107, "old"), (900, "rejected by nft")]);
         assert_eq!(compiled.blocked, [107, 900].into());

@@ -1,14 +1,9 @@
-//! What is found again after a restart: the texts that were good, and the rules of the last day for the next boot.
+//! Persistent state: the last valid firewall files, and the installed rules for the next boot.
 
-use std::{
-    fs,
-    io::{self, Write as _},
-    path::{Path, PathBuf},
-    time::SystemTime,
-};
+use std::{fs, io, path::PathBuf, time::SystemTime};
 
 use firewall_core::keeper::Memory;
-use quorate_daemon::Daemon;
+use quorate_daemon::{AtomicWrite, Daemon, atomic_file};
 use quorate_state::{Format, Newer};
 
 /// Files of this daemon.
@@ -34,7 +29,7 @@ impl State {
         let path = self.directory.join("accepted.json");
         match fs::read(&path) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
-                tracing::warn!(path = %path.display(), %error, "is not used");
+                tracing::warn!(path = %path.display(), %error, "ignoring the invalid state file");
                 Memory::default()
             }),
             Err(_) => Memory::default(),
@@ -61,7 +56,12 @@ impl State {
     pub(crate) fn keep_rules(&self, rules: Option<&str>) {
         match rules {
             Some(rules) => self.write("rules.nft", rules.as_bytes()),
-            None => drop(fs::remove_file(self.directory.join("rules.nft"))),
+            None => {
+                let path = self.directory.join("rules.nft");
+                if let Err(error) = atomic_file::remove(&path) {
+                    tracing::warn!(path = %path.display(), %error, "cannot remove the saved rules; the next boot may restore them");
+                }
+            }
         }
     }
 
@@ -81,29 +81,20 @@ impl State {
         }
     }
 
-    /// Without it a restart knows less: that is no reason to have no rules now.
+    /// A failure is only logged: it must not keep the rules from being installed.
     fn write(&self, name: &str, content: &[u8]) {
         let path = self.directory.join(name);
-        if let Err(error) = replace(&path, content) {
-            tracing::warn!(path = %path.display(), %error, "cannot be written; a restart may not find the last good rules");
+        if let Err(error) = AtomicWrite::new().create_parents().write(&path, content) {
+            tracing::warn!(path = %path.display(), %error, "cannot write the state file; a restart may lose the last valid rules");
         }
     }
-}
-
-fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
-    let staged = path.with_extension("new");
-    let mut file = fs::File::create(&staged)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&staged, path)
 }
 
 #[cfg(test)]
 mod tests {
     use firewall_core::{
         Facts, Keeper,
-        facts::{Card, Guest},
+        facts::{Guest, Nic},
         keeper::Texts,
         ruleset::Kernel,
     };
@@ -133,8 +124,8 @@ mod tests {
             host: invalid(),
             guests: [(100, invalid())].into(),
         };
-        let cards = vec![Card { number: 0, interface: "tap100i0".into(), mac: None, addresses: Vec::new() }];
-        let facts = Facts { guests: vec![Guest { vmid: 100, cards }], ..facts() };
+        let nics = vec![Nic { number: 0, interface: "tap100i0".into(), mac: None, addresses: Vec::new() }];
+        let facts = Facts { guests: vec![Guest { vmid: 100, nics }], ..facts() };
 
         let rules =
             keeper.compile(&texts, &facts, std::time::Instant::now()).rules.to_nft(Kernel::USUAL).text;

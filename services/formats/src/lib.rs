@@ -12,6 +12,7 @@
 //! | [`datacenter`] | `datacenter.cfg` |
 //! | [`users`] | `user.cfg` |
 //! | [`limits`] | `limits.cfg` |
+//! | [`firewall`] | `firewall/*.fw`, `nodes/NODE/host.fw` |
 //! | [`ha`] | `ha/*`, `lrm_status`, the node's HA lease |
 //! | [`migration`] | `migrations/VMID.json` |
 //! | [`settings`] | which keys of these files are implemented, ignored or rejected |
@@ -19,6 +20,7 @@
 
 pub mod cidr;
 pub mod datacenter;
+pub mod firewall;
 pub mod guest;
 pub mod ha;
 pub mod limits;

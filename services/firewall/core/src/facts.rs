@@ -32,18 +32,18 @@ pub struct Member {
     pub addresses: Vec<IpAddr>,
 }
 
-/// A guest whose cards may be filtered.
+/// A guest whose NICs may be filtered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Guest {
     /// Its number.
     pub vmid: u32,
-    /// Its cards with `firewall=1`.
-    pub cards: Vec<Card>,
+    /// Its NICs with `firewall=1`.
+    pub nics: Vec<Nic>,
 }
 
-/// A network card of a guest.
+/// A NIC of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Card {
+pub struct Nic {
     /// Its number: 0 for `net0`.
     pub number: u32,
     /// The host's end of it.

@@ -21,9 +21,9 @@ pub const RETURN: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Advice {
     /// Go back to the rules before.
-    TakeBack,
+    RollBack,
     /// The rules that were taken back were innocent.
-    TryAgain,
+    Reapply,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -91,11 +91,11 @@ impl Guard {
         match (self.phase, self.lost) {
             (Phase::Trial { until }, Some(lost)) if lost < until => {
                 self.phase = Phase::TakenBack { until: now + RETURN };
-                Some(Advice::TakeBack)
+                Some(Advice::RollBack)
             }
             (Phase::TakenBack { .. }, _) => {
                 self.phase = Phase::Calm;
-                Some(Advice::TryAgain)
+                Some(Advice::Reapply)
             }
             _ => {
                 self.phase = Phase::Calm;
@@ -125,7 +125,7 @@ mod tests {
         guard.quorate(false, now + SECOND);
         assert_eq!(guard.tick(now + 2 * SECOND), None);
         assert_eq!(guard.deadline(), Some(now + SECOND + GRACE));
-        assert_eq!(guard.tick(now + SECOND + GRACE), Some(Advice::TakeBack));
+        assert_eq!(guard.tick(now + SECOND + GRACE), Some(Advice::RollBack));
         guard.quorate(true, now + 9 * SECOND);
         assert_eq!((guard.deadline(), guard.tick(now + 2 * RETURN)), (None, None));
     }
@@ -136,8 +136,8 @@ mod tests {
         let mut guard = quorate(now);
         guard.changed(now);
         guard.quorate(false, now);
-        assert_eq!(guard.tick(now + GRACE), Some(Advice::TakeBack));
-        assert_eq!(guard.tick(now + GRACE + RETURN), Some(Advice::TryAgain));
+        assert_eq!(guard.tick(now + GRACE), Some(Advice::RollBack));
+        assert_eq!(guard.tick(now + GRACE + RETURN), Some(Advice::Reapply));
         guard.changed(now + GRACE + RETURN);
         assert_eq!(guard.deadline(), None, "without quorum there is no trial");
     }

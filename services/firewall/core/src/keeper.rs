@@ -11,6 +11,7 @@ use std::{
     time::Instant,
 };
 
+pub use quorate_formats::firewall::CLUSTER_FILE;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -20,11 +21,8 @@ use crate::{
     file::{File, Kind},
     guard::{Advice, Guard},
     problem,
-    ruleset::{Card, Host, Kernel},
+    ruleset::{Host, Kernel, Nic},
 };
-
-/// Path of the cluster's file in the tree.
-pub const CLUSTER_FILE: &str = "firewall/cluster.fw";
 
 /// Guests that one message names.
 const NAMED_MAX: usize = 20;
@@ -126,7 +124,7 @@ impl Run<'_> {
         compile::host(&self.cluster(&pair.cluster), &own, self.facts)
     }
 
-    fn guest(&mut self, guest: &Guest, pair: &Pair) -> Outcome<Vec<Card>> {
+    fn guest(&mut self, guest: &Guest, pair: &Pair) -> Outcome<Vec<Nic>> {
         let own = File::parse(Kind::Guest, &format!("firewall/{}.fw", guest.vmid), &pair.own);
         compile::guest(&self.cluster(&pair.cluster), &own, guest, &mut self.pool)
     }
@@ -146,7 +144,7 @@ impl Run<'_> {
             self.kept.extend((more > 0).then(|| format!("and {more} more")));
             let names = self.kept.join(", ");
             let text =
-                format!("until the errors are corrected, the last valid rules stay in force for {names}");
+                format!("until the errors are corrected, the last valid rules stay active for {names}");
             self.problems.push(Problem::warning("", 0, text));
         }
         self.problems
@@ -198,28 +196,28 @@ impl Keeper {
             is_newest_used: false,
         };
         let host = self.compile_host(texts, now, &mut run);
-        let (mut cards, mut blocked) = (Vec::new(), BTreeSet::new());
+        let (mut nics, mut blocked) = (Vec::new(), BTreeSet::new());
         let guests: BTreeMap<u32, &Guest> = facts.guests.iter().map(|guest| (guest.vmid, guest)).collect();
         self.guests.retain(|vmid, _| guests.contains_key(vmid) && texts.guests.contains_key(vmid));
         for (vmid, own) in &texts.guests {
             let newest = Pair { cluster: texts.cluster.clone(), own: own.clone() };
             let Some(guest) = guests.get(vmid) else {
                 // The errors are worth knowing before a NIC gets `firewall=1`.
-                let problems = run.guest(&Guest { vmid: *vmid, cards: Vec::new() }, &newest).problems;
+                let problems = run.guest(&Guest { vmid: *vmid, nics: Vec::new() }, &newest).problems;
                 let warning = |problem| Problem { is_warning: true, ..problem };
                 run.report(problems.into_iter().map(warning).collect(), false);
                 continue;
             };
             let outcome = self.compile_guest(guest, newest, &mut run);
             blocked.extend((outcome.is_blocked && !outcome.rules.is_empty()).then_some(*vmid));
-            cards.extend(outcome.rules);
+            nics.extend(outcome.rules);
         }
         let newest = run.cluster(&texts.cluster);
         run.report(newest.problems.list(), run.is_newest_used);
         let in_force = self.host.as_ref().map_or(newest, |pair| run.cluster(&pair.cluster));
         Compiled {
             fallback: host.as_ref().and_then(|_| compile::policies_only(&in_force, facts)),
-            rules: Ruleset { host, cards, log_limit: in_force.options.log_limit.clone() },
+            rules: Ruleset { host, nics, log_limit: in_force.options.log_limit.clone() },
             problems: run.finish(),
             local_network: Addresses::clone(&in_force.local_network()),
             blocked,
@@ -265,7 +263,7 @@ impl Keeper {
         outcome.rules
     }
 
-    fn compile_guest(&mut self, guest: &Guest, newest: Pair, run: &mut Run<'_>) -> Outcome<Vec<Card>> {
+    fn compile_guest(&mut self, guest: &Guest, newest: Pair, run: &mut Run<'_>) -> Outcome<Vec<Nic>> {
         let mut outcome = run.guest(guest, &newest);
         let last = self.guests.get(&guest.vmid).filter(|_| !outcome.is_valid);
         let last = last.map(|last| run.guest(guest, last));
@@ -297,14 +295,14 @@ impl Keeper {
     pub fn tick(&mut self, now: Instant) -> Option<Advice> {
         let advice = self.guard.tick(now)?;
         match advice {
-            Advice::TakeBack => self.taken_back = std::mem::replace(&mut self.host, self.before.take()),
-            Advice::TryAgain => self.taken_back = None,
+            Advice::RollBack => self.taken_back = std::mem::replace(&mut self.host, self.before.take()),
+            Advice::Reapply => self.taken_back = None,
         }
         Some(advice)
     }
 
     /// Gives rules that were taken back another chance: an operator asks for it.
-    pub fn forgive(&mut self) {
+    pub fn clear_rollback(&mut self) {
         self.taken_back = None;
     }
 }
@@ -315,8 +313,8 @@ fn mark(host: Option<&Host>) -> String {
 }
 
 fn taken_back() -> Problem {
-    let text = "the rules of this node were taken back: it lost its quorum when they came into force, and got it back without \
-                them. Correct cluster.fw or host.fw; or, if something else was the cause: pve-firewall restart";
+    let text = "the rules of this node were rolled back: it lost quorum after they were applied and regained it without \
+                them. Fix cluster.fw or host.fw, or run 'pve-firewall restart' if the cause was something else";
     Problem::error("", 0, text)
 }
 

@@ -1,39 +1,32 @@
-//! The firewall, without input and output: what its files mean, the rules that follow from them, and what these do to a packet.
+//! The firewall's logic, without I/O: compiles the parsed files into rules, and evaluates those for a packet.
 //!
 //! ```text
-//! files -> file::File -> compile -> ruleset::Ruleset -> text for nft
-//!                          ^                       \--> what happens to a packet (simulate)
-//!                   facts of the cluster
+//! files -> file::File -> compile -> ruleset::Ruleset -> nft script
+//!                          ^                       \--> verdict for a packet (simulate)
+//!                    cluster facts
 //! ```
 //!
-//! Everything is a pure function, but for [`Keeper`]: it remembers which texts were good, so that a mistake in a file never
-//! takes rules away, and goes back to them when new rules cost the node its quorum.
+//! Everything is a pure function except [`Keeper`]. It remembers the last valid files, so that an error in a file never removes
+//! rules, and rolls back new rules that cost the node its quorum. The parser is [`quorate_formats::firewall`].
 //!
 //! | file | holds |
 //! |---|---|
-//! | `address.rs`, `service.rs`, `macros.rs` | addresses; protocols and ports; names for services |
-//! | `file/` | [`file::File`]: `cluster.fw`, `host.fw`, `VMID.fw`, and what is wrong in them |
-//! | `problem.rs` | [`Problem`]: errors and warnings about the files |
-//! | `facts.rs` | [`Facts`]: what the rules need to know of the cluster |
+//! | `facts.rs` | [`Facts`]: the cluster's members, networks and guests |
 //! | `compile/` | from files and facts to rules |
-//! | `ruleset/` | [`ruleset::Ruleset`]: the rules; as text for nft; asked about a packet |
-//! | `keeper.rs`, `guard.rs` | which rules are in force; whether new ones cost the quorum |
+//! | `ruleset/` | [`ruleset::Ruleset`]: the rules, their nft script and the packet simulator |
+//! | `keeper.rs`, `guard.rs` | which rules are active; the rollback after a loss of quorum |
 //!
-//! Sources: the files are those of Proxmox VE's firewall, as its handbook documents them; nft(8).
+//! Source: nft(8).
 
-pub mod address;
 pub mod compile;
 pub mod facts;
-pub mod file;
 pub mod guard;
 pub mod keeper;
-pub mod macros;
-pub mod problem;
 pub mod ruleset;
-pub mod service;
 
 pub use address::Addresses;
 pub use facts::Facts;
 pub use keeper::Keeper;
 pub use problem::Problem;
+pub use quorate_formats::firewall::{address, file, macros, problem, service};
 pub use ruleset::Ruleset;

@@ -7,7 +7,7 @@ use std::{
 
 use firewall_core::{
     Facts, Keeper,
-    facts::{Card, Guest},
+    facts::{Guest, Nic},
     file::Policy,
     keeper::{Compiled, Memory, Texts},
     ruleset::Kernel,
@@ -51,10 +51,10 @@ fn measure(cluster: &str, guest: &str, facts: &Facts, is_edit: bool) -> Compiled
 
 fn many_guests(count: u32) -> Facts {
     let mac = Some("BC:24:11:00:00:01".to_owned());
-    let card =
-        |vmid| Card { number: 0, interface: format!("tap{vmid}i0"), mac: mac.clone(), addresses: Vec::new() };
+    let nic =
+        |vmid| Nic { number: 0, interface: format!("tap{vmid}i0"), mac: mac.clone(), addresses: Vec::new() };
     Facts {
-        guests: (100..100 + count).map(|vmid| Guest { vmid, cards: vec![card(vmid)] }).collect(),
+        guests: (100..100 + count).map(|vmid| Guest { vmid, nics: vec![nic(vmid)] }).collect(),
         ..support::facts()
     }
 }
@@ -75,7 +75,7 @@ fn a_large_set_is_resolved_once_for_all_rules_and_guests() {
     let cluster = format!("{ON}{}[RULES]\n{rules}", set("management", 40_000));
     let compiled =
         measure(&cluster, &format!("{ON}[RULES]\nIN DROP -source +management\n"), &many_guests(1000), true);
-    assert_eq!((errors(&compiled), compiled.rules.cards.len()), (Vec::new(), 1000));
+    assert_eq!((errors(&compiled), compiled.rules.nics.len()), (Vec::new(), 1000));
 }
 
 #[test]
@@ -95,9 +95,9 @@ fn rules_past_the_limit_block_traffic_and_name_the_limit() {
             "{errors:?}"
         );
         assert_eq!(compiled.blocked, [100].into());
-        let (host, card) = (compiled.rules.host.unwrap(), &compiled.rules.cards[0]);
+        let (host, nic) = (compiled.rules.host.unwrap(), &compiled.rules.nics[0]);
         assert_eq!(host.input.last().unwrap().action, Policy::Drop);
-        assert!(card.received.iter().chain(&card.sent).all(|rule| rule.action == Policy::Drop));
+        assert!(nic.received.iter().chain(&nic.sent).all(|rule| rule.action == Policy::Drop));
     }
 }
 
@@ -115,6 +115,6 @@ fn garbage_gives_a_short_printable_report() {
         let compiled = compile(&format!("{ON}{garbage}"), ON, &many_guests(1));
         let report: String = compiled.problems.iter().map(ToString::to_string).collect();
         assert!(!errors(&compiled).is_empty() && report.len() < 50_000 && !report.contains('\u{1b}'));
-        assert!(compiled.rules.host.is_some() && compiled.rules.cards.len() == 1);
+        assert!(compiled.rules.host.is_some() && compiled.rules.nics.len() == 1);
     }
 }

@@ -92,7 +92,7 @@ proptest! {
             port: 8443,
             interface: String::new(),
         };
-        for to in [Place::Host, Place::Guest { vmid: 100, card: 0 }] {
+        for to in [Place::Host, Place::Guest { vmid: 100, nic: 0 }] {
             let action = rules.simulate(Place::Outside, to, &packet).pop().map(|step| step.action);
             prop_assert_eq!(action, Some(Policy::Drop), "{:?}", text);
         }

@@ -1,4 +1,4 @@
-//! The `[OPTIONS]` sections of the firewall files. Values are validated by firewall-core, which also parses the rules.
+//! The `[OPTIONS]` sections of the firewall files. Values are validated by [`crate::firewall`], which also parses the rules.
 
 use super::schema::{
     Schema,

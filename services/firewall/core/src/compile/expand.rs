@@ -14,7 +14,7 @@ use crate::{
 pub(super) struct Expand<'a> {
     pub(super) direction: Direction,
     /// The guest's NIC, such as `net0`. Rules for other NICs are left out.
-    pub(super) card: Option<&'a str>,
+    pub(super) nic: Option<&'a str>,
     /// The prefix of log lines.
     pub(super) log: &'a str,
 }
@@ -41,8 +41,8 @@ impl Expand<'_> {
         }
         let mut tests = Vec::new();
         for interface in [outer, rule.interface.as_deref()].into_iter().flatten() {
-            match (self.card, direction) {
-                (Some(card), _) if card != interface => return Vec::new(),
+            match (self.nic, direction) {
+                (Some(nic), _) if nic != interface => return Vec::new(),
                 (Some(_), _) => {}
                 (None, Direction::Out) => tests.push(Test::To(interface.to_owned())),
                 (None, _) => tests.push(Test::From(interface.to_owned())),

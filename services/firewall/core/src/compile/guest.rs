@@ -1,4 +1,4 @@
-//! The rules of a guest: one list for what a card sends, one for what it receives.
+//! The rules of a guest: one list for what a NIC sends, one for what it receives.
 //!
 //! Frames with a VLAN's tag are dropped: no rule could judge what is in them.
 
@@ -18,7 +18,7 @@ use crate::{
     facts,
     file::{Direction, File, GuestOptions, Policy},
     problem::Problem,
-    ruleset::{Card, Chain, Rule, Test},
+    ruleset::{Chain, Nic, Rule, Test},
 };
 
 /// The effect of exceeding a limit.
@@ -26,9 +26,9 @@ const BLOCKED: &str = "all traffic of the guest is dropped, and it does not star
 
 /// The rules of a guest's NICs; none if it is not to be filtered.
 #[must_use]
-pub fn guest(cluster: &Cluster, own: &File, guest: &facts::Guest, pool: &mut Pool) -> Outcome<Vec<Card>> {
+pub fn guest(cluster: &Cluster, own: &File, guest: &facts::Guest, pool: &mut Pool) -> Outcome<Vec<Nic>> {
     let options = GuestOptions::from(&own.options);
-    let nics = if cluster.options.enable && options.enable { &guest.cards[..] } else { &[] };
+    let nics = if cluster.options.enable && options.enable { &guest.nics[..] } else { &[] };
     let (mut problems, mut budget) = (own.problems.clone(), pool.budget());
     let scope = Scope::of_guest(own, &cluster.scope, &mut problems);
     let names = Names { cluster: &cluster.scope, guest: Some(&scope) };
@@ -44,9 +44,9 @@ pub fn guest(cluster: &Cluster, own: &File, guest: &facts::Guest, pool: &mut Poo
         let text = format!("macfilter has no effect on net{}: its config has no MAC address", nic.number);
         problems.push(Problem::warning(&own.path, 0, text));
     }
-    let rules = |nic: &facts::Card| match &list {
-        Some(list) => Maker { cluster, scope: &scope, options: &options, list }.card(guest.vmid, nic),
-        None => Card::blocked(guest.vmid, nic.number, &nic.interface, "the limit on rules"),
+    let rules = |nic: &facts::Nic| match &list {
+        Some(list) => Maker { cluster, scope: &scope, options: &options, list }.nic(guest.vmid, nic),
+        None => Nic::blocked(guest.vmid, nic.number, &nic.interface, "rule limit exceeded"),
     };
     let is_complete = list.as_ref().is_some_and(|list| !list.is_partial);
     Outcome {
@@ -66,21 +66,21 @@ struct Maker<'a> {
 }
 
 impl Maker<'_> {
-    fn card(&self, vmid: u32, card: &facts::Card) -> Card {
+    fn nic(&self, vmid: u32, nic: &facts::Nic) -> Nic {
         let Self { cluster, options, .. } = *self;
-        let name = format!("net{}", card.number);
+        let name = format!("net{}", nic.number);
         let list = |direction, way: &str| {
             let log = format!("quorate {vmid} {name} {way}");
-            (Expand { direction, card: Some(&name), log: &log }.list(self.list), log)
+            (Expand { direction, nic: Some(&name), log: &log }.list(self.list), log)
         };
         let (sent, received) = (list(Direction::Out, "out"), list(Direction::In, "in"));
-        let own_addresses = own_addresses(self.scope, options, card);
-        Card {
+        let own_addresses = own_addresses(self.scope, options, nic);
+        Nic {
             vmid,
-            number: card.number,
-            interface: card.interface.clone(),
+            number: nic.number,
+            interface: nic.interface.clone(),
             sent: chain(
-                [identity(card, options, cluster.options.ebtables, own_addresses), known(options)],
+                [identity(nic, options, cluster.options.ebtables, own_addresses), known(options)],
                 sent.0,
                 policy("policy_out", options.policy_out, options.log_out, &sent.1),
             ),
@@ -100,21 +100,21 @@ fn chain(first: [Chain; 2], written: Chain, policy: Chain) -> Chain {
 /// What is not judged by its content.
 fn frames() -> Chain {
     vec![
-        Rule::new(Policy::Drop, "a VLAN's tag", odd("ether type { 8021q, 8021ad }")),
-        Rule::new(Policy::Accept, "no IP", odd("ether type != { ip, ip6 }")),
+        Rule::new(Policy::Drop, "VLAN-tagged frames", odd("ether type { 8021q, 8021ad }")),
+        Rule::new(Policy::Accept, "non-IP frames", odd("ether type != { ip, ip6 }")),
     ]
 }
 
-/// That a card sends as nobody else.
+/// That a NIC sends as nobody else.
 fn identity(
-    card: &facts::Card,
+    nic: &facts::Nic,
     options: &GuestOptions,
     looks_at_frames: bool,
     own: Option<Addresses>,
 ) -> Chain {
     let drop = |origin: &str, words: &str| Rule::new(Policy::Drop, origin, odd(words));
     let mut rules = Vec::new();
-    if let Some(mac) = card.mac.as_ref().filter(|_| options.macfilter) {
+    if let Some(mac) = nic.mac.as_ref().filter(|_| options.macfilter) {
         let mac = mac.to_ascii_lowercase();
         rules.push(drop("macfilter", &format!("ether saddr != {mac}")));
         if looks_at_frames {
@@ -147,18 +147,18 @@ fn identity(
 
 /// The addresses from which a NIC may send: the set `ipfilter-netN`, its IPv6 link-local address and, with `ipfilter: 1`, those in a
 /// container's config. `None`: any.
-fn own_addresses(scope: &Scope, options: &GuestOptions, card: &facts::Card) -> Option<Addresses> {
-    let set = scope.sets.get(&format!("ipfilter-net{}", card.number));
+fn own_addresses(scope: &Scope, options: &GuestOptions, nic: &facts::Nic) -> Option<Addresses> {
+    let set = scope.sets.get(&format!("ipfilter-net{}", nic.number));
     if set.is_none() && !options.ipfilter {
         return None;
     }
     let named = set.map(|set| Addresses::clone(set)).unwrap_or_default();
-    let configured = card.addresses.iter().copied().filter(|_| options.ipfilter).collect();
-    let link_local = card.mac.as_deref().and_then(link_local).map(Addresses::from).unwrap_or_default();
+    let configured = nic.addresses.iter().copied().filter(|_| options.ipfilter).collect();
+    let link_local = nic.mac.as_deref().and_then(link_local).map(Addresses::from).unwrap_or_default();
     Some([named, configured, link_local].into_iter().collect())
 }
 
-/// The address of IPv6 that follows from a card's own. Source: RFC 4291, appendix A.
+/// The address of IPv6 that follows from a NIC's own. Source: RFC 4291, appendix A.
 fn link_local(mac: &str) -> Option<std::net::IpAddr> {
     let bytes: Vec<u8> =
         mac.split(':').map(|part| u8::from_str_radix(part, 16).ok()).collect::<Option<_>>()?;
@@ -177,9 +177,9 @@ fn received_first(options: &GuestOptions) -> Chain {
 
 fn known(options: &GuestOptions) -> Chain {
     let mut rules = established();
-    rules.push(Rule::new(Policy::Drop, "no connection", [Test::Invalid]));
+    rules.push(Rule::new(Policy::Drop, "invalid conntrack state", [Test::Invalid]));
     if options.ndp {
-        rules.push(Rule::new(Policy::Accept, "neighbours of IPv6", [NEIGHBOURS]));
+        rules.push(Rule::new(Policy::Accept, "IPv6 neighbor discovery", [NEIGHBOURS]));
     }
     rules
 }

@@ -101,13 +101,13 @@ impl Maker<'_> {
         let tcp = Ports::new(&[(facts.gateway_port, facts.gateway_port), MIGRATION]);
         let of = |protocol, ports| [towards(members.clone()), Test::Protocol(protocol), Test::Ports(ports)];
         let mut rules = vec![
-            Rule::new(Policy::Accept, "the ring between the nodes", of(UDP, facts.ring_ports.clone())),
-            Rule::new(Policy::Accept, "gateways and migrations between the nodes", of(TCP, tcp)),
+            Rule::new(Policy::Accept, "cluster ring", of(UDP, facts.ring_ports.clone())),
+            Rule::new(Policy::Accept, "cluster API and migration", of(TCP, tcp)),
         ];
         if !facts.migration_network.is_empty() {
             let network = towards(Arc::new(facts.migration_network.clone()));
             let tests = [network, Test::Protocol(TCP), Test::Ports(Ports::new(&[MIGRATION]))];
-            rules.push(Rule::new(Policy::Accept, "the migration network", tests));
+            rules.push(Rule::new(Policy::Accept, "migration network", tests));
         }
         rules
     }
@@ -116,17 +116,17 @@ impl Maker<'_> {
     fn known(&self, allow_invalid: bool) -> Chain {
         let mut rules = established();
         if !allow_invalid {
-            rules.push(Rule::new(Policy::Drop, "no connection", [Test::Invalid]));
+            rules.push(Rule::new(Policy::Drop, "invalid conntrack state", [Test::Invalid]));
         }
         if self.options.ndp {
-            rules.push(Rule::new(Policy::Accept, "neighbours of IPv6", [NEIGHBOURS]));
+            rules.push(Rule::new(Policy::Accept, "IPv6 neighbor discovery", [NEIGHBOURS]));
         }
-        rules.push(Rule::new(Policy::Accept, "who wants multicast", [Test::Protocol(IGMP)]));
+        rules.push(Rule::new(Policy::Accept, "IGMP", [Test::Protocol(IGMP)]));
         rules
     }
 
     fn written(&self, direction: Direction, log: &str) -> Chain {
-        let expand = Expand { direction, card: None, log };
+        let expand = Expand { direction, nic: None, log };
         self.written.into_iter().flatten().flat_map(|list| expand.list(list)).collect()
     }
 
@@ -138,7 +138,7 @@ impl Maker<'_> {
             [towards(self.cluster.local_network()), Test::Protocol(UDP), Test::Ports(Ports::new(&RINGS))];
         vec![
             Rule::new(Policy::Accept, "administration", tests),
-            Rule::new(Policy::Accept, "rings in the cluster's network", ring),
+            Rule::new(Policy::Accept, "ring ports from the local network", ring),
         ]
     }
 
@@ -164,7 +164,7 @@ impl Maker<'_> {
         for (address, port) in &self.facts.arbiters {
             let ports = Test::Ports(Ports::new(&[(*port, *port)]));
             let tests = [Test::Destination(Arc::new((*address).into())), Test::Protocol(TCP), ports];
-            rules.push(Rule::new(Policy::Accept, "the quorum device", tests));
+            rules.push(Rule::new(Policy::Accept, "QDevice", tests));
         }
         rules.extend(self.known(true));
         rules.extend(dhcp(Direction::Out));
@@ -254,8 +254,7 @@ pub fn warnings(cluster: &Cluster, host: &ruleset::Host, facts: &Facts) -> Vec<P
         if decisions.iter().all(|rule| rule.action != Policy::Accept) {
             let (file, line) = first.origin.rsplit_once(':').unwrap_or(("", "0"));
             let text = format!(
-                "with this rule nobody of the set {MANAGEMENT} reaches {what} of this node (TCP {port}): put a rule \
-                 that lets somebody in before it"
+                "this rule locks the set {MANAGEMENT} out of {what} on this node (TCP {port}); add an ACCEPT rule before it"
             );
             let line = line.parse().unwrap_or(0);
             warnings.push(Problem::warning(file, line, text));

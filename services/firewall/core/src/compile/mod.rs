@@ -38,8 +38,8 @@ const DHCP: [(u16, u16); 2] = [(68, 67), (546, 547)];
 /// What belongs to a connection that was let pass. Errors come before what belongs to none: those that this node itself answers
 /// with on a bridge are not tracked.
 fn established() -> Chain {
-    let errors = ERRORS.map(|errors| ruleset::Rule::new(Policy::Accept, "errors of a path", [errors]));
-    let known = ruleset::Rule::new(Policy::Accept, "known connections", [Test::Established]);
+    let errors = ERRORS.map(|errors| ruleset::Rule::new(Policy::Accept, "ICMP errors", [errors]));
+    let known = ruleset::Rule::new(Policy::Accept, "established connections", [Test::Established]);
     [known].into_iter().chain(errors).collect()
 }
 
@@ -55,7 +55,7 @@ fn dhcp(direction: Direction) -> Chain {
         Direction::Out => udp(client, server),
         _ => udp(server, client),
     };
-    DHCP.map(|pair| ruleset::Rule::new(Policy::Accept, "addresses by DHCP", ports(pair))).into()
+    DHCP.map(|pair| ruleset::Rule::new(Policy::Accept, "DHCP", ports(pair))).into()
 }
 
 /// The rules that follow from `cluster.fw` and one other file.
@@ -124,7 +124,7 @@ impl Cluster {
     /// Drops what comes from the set `blacklist`.
     fn blacklist(&self) -> Option<ruleset::Rule> {
         let set = &self.scope.sets[BLACKLIST];
-        let drop = || ruleset::Rule::new(Policy::Drop, "the set blacklist", [Test::Source(set.clone())]);
+        let drop = || ruleset::Rule::new(Policy::Drop, "IP set blacklist", [Test::Source(set.clone())]);
         (!set.is_empty()).then(drop)
     }
 }

@@ -12,7 +12,7 @@ use crate::{
 const ON: &str = "[OPTIONS]\nenable: 1\n";
 
 fn facts() -> Facts {
-    let card = |vmid| facts::Card {
+    let nic = |vmid| facts::Nic {
         number: 0,
         interface: format!("tap{vmid}i0"),
         mac: Some("BC:24:11:00:00:01".into()),
@@ -25,7 +25,7 @@ fn facts() -> Facts {
         gateway_port: 8006,
         local_network: Addresses::parse("10.0.0.0/24").unwrap(),
         migration_network: Addresses::default(),
-        guests: [100, 101].map(|vmid| Guest { vmid, cards: vec![card(vmid)] }).into(),
+        guests: [100, 101].map(|vmid| Guest { vmid, nics: vec![nic(vmid)] }).into(),
     }
 }
 
@@ -38,10 +38,10 @@ fn rules(keeper: &mut Keeper, texts: &Texts) -> Compiled {
     keeper.compile(texts, &facts(), Instant::now())
 }
 
-/// Where the rules of a card that somebody wrote come from.
+/// Where the rules of a NIC that somebody wrote come from.
 fn origins(compiled: &Compiled, vmid: u32) -> Vec<&str> {
-    let cards = compiled.rules.cards.iter().filter(|card| card.vmid == vmid);
-    let origins = cards.flat_map(|card| &card.received).map(|rule| rule.origin.as_str());
+    let nics = compiled.rules.nics.iter().filter(|nic| nic.vmid == vmid);
+    let origins = nics.flat_map(|nic| &nic.received).map(|rule| rule.origin.as_str());
     origins.filter(|origin| origin.contains(".fw:")).collect()
 }
 
@@ -63,13 +63,13 @@ fn a_mistake_keeps_the_last_good_rules_of_whom_it_concerns_also_over_a_restart()
     let mut restarted = Keeper::new("hp1", &keeper.memory());
     for keeper in [&mut keeper, &mut restarted] {
         let kept = rules(keeper, &wrong);
-        assert_eq!(kept.problems[0].to_string(), "firewall/100.fw:4: there is no macro 'SHH'; is it SSH?");
-        assert!(kept.problems[1].text.ends_with("the last valid rules stay in force for guest 100"));
+        assert_eq!(kept.problems[0].to_string(), "firewall/100.fw:4: unknown macro 'SHH'; did you mean SSH?");
+        assert!(kept.problems[1].text.ends_with("the last valid rules stay active for guest 100"));
         assert_eq!(origins(&kept, 100), ["firewall/100.fw:4"], "the last good rule");
         assert_eq!(origins(&kept, 101), ["firewall/101.fw:5"], "the newest rule");
     }
     let broken = rules(&mut keeper, &texts("[OPTIONS]\nenable: 0\nenable\n", [&guest, &guest]));
-    assert!(broken.rules.host.is_some() && broken.rules.cards.len() == 2, "{:?}", broken.problems);
+    assert!(broken.rules.host.is_some() && broken.rules.nics.len() == 2, "{:?}", broken.problems);
     let off = rules(&mut keeper, &texts("", [&guest, &guest]));
     assert!(off.rules.is_empty() && off.problems.is_empty());
 }
@@ -81,7 +81,7 @@ fn an_earlier_version_that_filtered_nothing_is_not_kept() {
         let mut keeper = Keeper::new("hp1", &Memory::default());
         rules(&mut keeper, &earlier);
         let compiled = rules(&mut keeper, &texts(&bad, [&bad, ON]));
-        assert!(compiled.rules.host.is_some() && compiled.rules.cards.len() == 2, "{:?}", compiled.problems);
+        assert!(compiled.rules.host.is_some() && compiled.rules.nics.len() == 2, "{:?}", compiled.problems);
         assert_eq!(origins(&compiled, 100), ["firewall/100.fw:5"]);
         assert!(compiled.problems.iter().all(|problem| problem.effect == "line skipped"));
 
@@ -95,7 +95,7 @@ fn an_earlier_version_that_filtered_nothing_is_not_kept() {
 #[test]
 fn ipfilter_allows_the_addresses_in_the_config_of_a_container() {
     let mut facts = facts();
-    facts.guests[0].cards[0].addresses = vec!["192.0.2.5".parse().unwrap()];
+    facts.guests[0].nics[0].addresses = vec!["192.0.2.5".parse().unwrap()];
     let texts = texts(ON, [&format!("{ON}ipfilter: 1\n"), ""]);
     let compiled = Keeper::new("hp1", &Memory::default()).compile(&texts, &facts, Instant::now());
     let text = compiled.rules.to_nft(crate::ruleset::Kernel::USUAL).text;
@@ -113,15 +113,15 @@ fn rules_that_cost_the_quorum_are_taken_back_until_the_file_is_corrected() {
     assert_eq!(last_out(&keeper.compile(&second, &facts(), now)), Policy::Drop);
 
     keeper.quorate(false, now);
-    assert_eq!(keeper.tick(now + GRACE), Some(Advice::TakeBack));
+    assert_eq!(keeper.tick(now + GRACE), Some(Advice::RollBack));
     let back = keeper.compile(&second, &facts(), now + GRACE);
     assert_eq!(last_out(&back), Policy::Accept);
-    assert!(back.problems[0].text.contains("taken back"), "{:?}", back.problems);
+    assert!(back.problems[0].text.contains("rolled back"), "{:?}", back.problems);
 
     keeper.quorate(true, now + 2 * GRACE);
     let mut restarted = Keeper::new("hp1", &keeper.memory());
     assert_eq!(last_out(&restarted.compile(&second, &facts(), now + RETURN)), Policy::Accept);
-    restarted.forgive();
+    restarted.clear_rollback();
     assert_eq!(last_out(&restarted.compile(&second, &facts(), now + RETURN)), Policy::Drop);
 }
 

@@ -84,12 +84,12 @@ pub struct Host {
     pub forward: Chain,
 }
 
-/// What holds for a network card of a guest.
+/// What holds for a NIC of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Card {
+pub struct Nic {
     /// The guest.
     pub vmid: u32,
-    /// The card's number.
+    /// The NIC's number.
     pub number: u32,
     /// The host's end of it.
     pub interface: String,
@@ -99,7 +99,7 @@ pub struct Card {
     pub received: Chain,
 }
 
-impl Card {
+impl Nic {
     /// A NIC that drops everything, because its rules cannot be installed.
     #[must_use]
     pub fn blocked(vmid: u32, number: u32, interface: &str, origin: &str) -> Self {
@@ -113,8 +113,8 @@ impl Card {
 pub struct Ruleset {
     /// The node itself, if it is filtered.
     pub host: Option<Host>,
-    /// Cards of guests that are filtered.
-    pub cards: Vec<Card>,
+    /// NICs of guests that are filtered.
+    pub nics: Vec<Nic>,
     /// How much each rule may log.
     pub log_limit: Option<RateLimit>,
 }
@@ -123,6 +123,6 @@ impl Ruleset {
     /// Whether nothing is filtered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.host.is_none() && self.cards.is_empty()
+        self.host.is_none() && self.nics.is_empty()
     }
 }

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
-use super::{Card, Chain, Rule, Ruleset, Test};
+use super::{Chain, Nic, Rule, Ruleset, Test};
 use crate::{
     address::{Addresses, Family},
     file::Policy,
@@ -72,13 +72,13 @@ impl Ruleset {
             host.base_chain("forward", "forward priority filter", &rules.forward);
         }
         let mut guests = Printer::new(self, Side::Sent, kernel);
-        if !self.cards.is_empty() {
-            guests.guests(&self.cards);
+        if !self.nics.is_empty() {
+            guests.guests(&self.nics);
         }
         let (host, guests) = (host.finish(), guests.finish());
         let mark = format!("rules-{:016x}", hash(host.as_bytes()) ^ hash(guests.as_bytes()).rotate_left(1));
         let mut text = removal();
-        let families: &[&str] = match (&self.host, &self.cards[..]) {
+        let families: &[&str] = match (&self.host, &self.nics[..]) {
             (None, []) => &[],
             (_, []) => &["inet"],
             _ => &["inet", "bridge"],
@@ -140,7 +140,7 @@ impl<'a> Printer<'a> {
         }
     }
 
-    fn guests(&mut self, cards: &[Card]) {
+    fn guests(&mut self, nics: &[Nic]) {
         if self.kernel.tracking == Tracking::Sets {
             self.chains.push_str(FLOWS);
         } else {
@@ -153,16 +153,16 @@ impl<'a> Printer<'a> {
         ];
         for (side, name, hook, interface, suffix) in sides {
             self.side = side;
-            for card in cards {
-                let _ = writeln!(self.chains, "  chain {}-{suffix} {{", card.interface);
+            for nic in nics {
+                let _ = writeln!(self.chains, "  chain {}-{suffix} {{", nic.interface);
                 if side == Side::Received && self.kernel.tracking == Tracking::Kernel {
                     self.chains.push_str(TO_LATER_FRAGMENTS);
                 }
-                self.rules(if side == Side::Sent { &card.sent } else { &card.received });
+                self.rules(if side == Side::Sent { &nic.sent } else { &nic.received });
                 self.chains.push_str("  }\n");
             }
-            let jump = |card: &Card| format!("\"{0}\" : goto {0}-{suffix}", card.interface);
-            let jumps = cards.iter().map(jump).collect::<Vec<_>>().join(",\n      ");
+            let jump = |nic: &Nic| format!("\"{0}\" : goto {0}-{suffix}", nic.interface);
+            let jumps = nics.iter().map(jump).collect::<Vec<_>>().join(",\n      ");
             let _ = writeln!(
                 self.chains,
                 "  chain {name} {{\n    type filter hook {hook} priority -1; policy accept;\n    \

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{Card, Chain, Rule, Ruleset, Test};
+use super::{Chain, Nic, Rule, Ruleset, Test};
 use crate::{
     address::Family,
     file::Policy,
@@ -40,12 +40,12 @@ pub enum Place {
     Outside,
     /// This node.
     Host,
-    /// A card of a guest on this node.
+    /// A NIC of a guest on this node.
     Guest {
         /// The guest.
         vmid: u32,
-        /// The number of its card.
-        card: u32,
+        /// The number of its NIC.
+        nic: u32,
     },
 }
 
@@ -65,9 +65,8 @@ impl Ruleset {
     /// filtered on its way.
     #[must_use]
     pub fn simulate(&self, from: Place, to: Place, packet: &Packet) -> Vec<Step> {
-        let sent = |card: &Card| (format!("guest {} net{} out", card.vmid, card.number), card.sent.clone());
-        let received =
-            |card: &Card| (format!("guest {} net{} in", card.vmid, card.number), card.received.clone());
+        let sent = |nic: &Nic| (format!("guest {} net{} out", nic.vmid, nic.number), nic.sent.clone());
+        let received = |nic: &Nic| (format!("guest {} net{} in", nic.vmid, nic.number), nic.received.clone());
         let host = self.host.as_ref();
         let own = |name: &str, chain: fn(&super::Host) -> &Chain| {
             host.map(|host| (format!("node {name}"), chain(host).clone()))
@@ -79,7 +78,7 @@ impl Ruleset {
             _ => None,
         };
         // What a node sends to a guest passes the node's list first, what it gets from one the guest's.
-        let lists = [self.card(from).map(sent), node, self.card(to).map(received)];
+        let lists = [self.nic(from).map(sent), node, self.nic(to).map(received)];
         let mut steps = Vec::new();
         for (list, chain) in lists.into_iter().flatten() {
             let rule = chain.iter().find(|rule| rule.matches(packet, from == Place::Host));
@@ -92,9 +91,9 @@ impl Ruleset {
         steps
     }
 
-    fn card(&self, place: Place) -> Option<&Card> {
-        let Place::Guest { vmid, card: number } = place else { return None };
-        self.cards.iter().find(|card| card.vmid == vmid && card.number == number)
+    fn nic(&self, place: Place) -> Option<&Nic> {
+        let Place::Guest { vmid, nic: number } = place else { return None };
+        self.nics.iter().find(|nic| nic.vmid == vmid && nic.number == number)
     }
 }
 

@@ -7,7 +7,7 @@ use std::{net::IpAddr, sync::Arc, time::Instant};
 
 use firewall_core::{
     Addresses, Facts, Keeper,
-    facts::{Card, Guest, Member},
+    facts::{Guest, Member, Nic},
     keeper::{Memory, Texts},
     ruleset::{Packet, Place},
     service::{self, IcmpType, Ports},
@@ -20,13 +20,13 @@ pub(crate) fn facts() -> Facts {
         addresses: vec![IpAddr::from([10, 0, 0, number]), format!("fd00::{number}").parse().unwrap()],
     };
     let guest = |vmid: u32| {
-        let card = |number| Card {
+        let nic = |number| Nic {
             number,
             interface: format!("tap{vmid}i{number}"),
             mac: Some(format!("BC:24:11:00:{number:02}:01")),
             addresses: Vec::new(),
         };
-        Guest { vmid, cards: vec![card(0), card(1)] }
+        Guest { vmid, nics: vec![nic(0), nic(1)] }
     };
     Facts {
         members: [1, 2, 3].map(member).into(),
@@ -130,8 +130,8 @@ fn end(word: &str) -> (Option<IpAddr>, Place) {
         return (None, Place::Host);
     }
     if let Some(guest) = word.strip_prefix("vm") {
-        let (vmid, card) = guest.split_once("/net").unwrap_or((guest, "0"));
-        return (None, Place::Guest { vmid: vmid.parse().unwrap(), card: card.parse().unwrap() });
+        let (vmid, nic) = guest.split_once("/net").unwrap_or((guest, "0"));
+        return (None, Place::Guest { vmid: vmid.parse().unwrap(), nic: nic.parse().unwrap() });
     }
     (Some(word.parse().unwrap_or_else(|_| panic!("'{word}' is no end"))), Place::Outside)
 }

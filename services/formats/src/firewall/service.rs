@@ -1,8 +1,8 @@
-//! Protocols, ports and types of ICMP, by number and by name.
+//! Protocols, ports and ICMP types, by number and by name.
 
 use std::fmt;
 
-use crate::address::Family;
+use crate::firewall::address::Family;
 
 /// ICMP.
 pub const ICMP: u8 = 1;
@@ -43,7 +43,7 @@ const PROTOCOLS: [(&str, u8); 22] = [
 /// Protocols with ports.
 const WITH_PORTS: [u8; 5] = [TCP, UDP, 33, 132, 136];
 
-/// Ports by name, as far as people write them in rules. Source: IANA, Service Name and Port Number Registry.
+/// Common service names. Source: IANA, Service Name and Port Number Registry.
 const PORTS: [(&str, u16); 42] = [
     ("ftp-data", 20),
     ("ftp", 21),
@@ -89,7 +89,7 @@ const PORTS: [(&str, u16); 42] = [
     ("http-alt", 8080),
 ];
 
-/// Types of ICMP: name, type, code. Source: RFC 792.
+/// ICMP types: name, type, code. Source: RFC 792.
 const ICMP_TYPES: [(&str, u8, Option<u8>); 21] = [
     ("echo-reply", 0, None),
     ("pong", 0, None),
@@ -134,21 +134,21 @@ const ICMPV6_TYPES: [(&str, u8, Option<u8>); 17] = [
     ("neighbour-advertisement", 136, None),
 ];
 
-/// Why a word of a rule is no service.
+/// An invalid protocol, port or ICMP type.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
     /// A protocol.
     #[error(
-        "'{0}' is no protocol; write tcp, udp, icmp, icmpv6, sctp, gre, esp or another name, or a number up to 255"
+        "invalid protocol '{0}': expected a name such as tcp, udp, icmp, icmpv6, sctp, gre or esp, or a number up to 255"
     )]
     Protocol(String),
     /// A port.
     #[error(
-        "'{0}' is no port; write a number up to 65535, a range as 8000:8100, or a name such as https; several with commas"
+        "invalid port '{0}': expected a number up to 65535, a range such as 8000:8100, a name such as https, or a comma-separated list"
     )]
     Port(String),
-    /// A type of ICMP.
-    #[error("'{0}' is no type of ICMP; write a name such as echo-request, or a number such as 3 or 3/4")]
+    /// An ICMP type.
+    #[error("invalid ICMP type '{0}': expected a name such as echo-request, or a number such as 3 or 3/4")]
     Icmp(String),
 }
 
@@ -191,7 +191,7 @@ impl Ports {
     pub fn new(ranges: &[(u16, u16)]) -> Self {
         let mut ranges = ranges.to_vec();
         ranges.sort_unstable();
-        // nft refuses a set whose elements overlap.
+        // nft rejects a set whose elements overlap.
         ranges.dedup_by(|next, last| {
             let joins = next.0 <= last.1.saturating_add(1);
             if joins {
@@ -228,7 +228,7 @@ impl Ports {
         self.0.len()
     }
 
-    /// Whether this is one of them.
+    /// Whether the set contains a port.
     #[must_use]
     pub fn contains(&self, port: u16) -> bool {
         let after = self.0.partition_point(|(first, _)| *first <= port);
@@ -249,10 +249,10 @@ impl fmt::Display for Ports {
     }
 }
 
-/// A type of ICMP.
+/// An ICMP type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IcmpType {
-    /// Of which family.
+    /// The address family.
     pub family: Family,
     /// Its number.
     pub number: u8,

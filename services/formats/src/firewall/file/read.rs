@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::{AddressWord, File, Kind, Line, Place, Problem, Reason, Rule, rule, text};
-use crate::address::Addresses;
+use crate::firewall::address::Addresses;
 
 /// The effect of most errors.
-pub(crate) const SKIPPED: &str = "line skipped";
+pub const SKIPPED: &str = "line skipped";
 /// The effect of an error in a rule or an exception that restricts traffic.
-pub(crate) const SKIPPED_RESTRICTION: &str = "line skipped: traffic that it should block may pass";
+pub const SKIPPED_RESTRICTION: &str = "line skipped: traffic that it should block may pass";
 
-/// Where the next line belongs.
+/// The section that the next line belongs to.
 enum Section {
     None,
     Options,

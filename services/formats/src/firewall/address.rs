@@ -5,6 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// IPv4 or IPv6.
@@ -58,30 +59,29 @@ pub struct Addresses {
     v6: Vec<Interval>,
 }
 
-/// Why a text is no address, network or range.
+/// An invalid address, network or range.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// It has no such form.
+    /// The syntax is invalid.
     #[error(
-        "'{0}' is no address; write it as 10.0.0.1, 10.0.0.0/24 or 10.0.0.1-10.0.0.9, or the same with IPv6"
+        "invalid address '{0}': expected 10.0.0.1, 10.0.0.0/24, 10.0.0.1-10.0.0.9 or the IPv6 equivalent"
     )]
     Form(String),
-    /// The length of the network's prefix.
-    #[error("'{text}' has no such prefix: it is a number from 0 to {max}")]
+    /// The prefix length is invalid.
+    #[error("invalid prefix length in '{text}': expected a number from 0 to {max}")]
     Prefix {
-        /// What was written.
+        /// The input.
         text: String,
-        /// The longest.
+        /// The longest prefix of the address family.
         max: u32,
     },
-    /// A range that ends before it begins, or in the other family.
-    #[error("'{0}' is no range: its end lies before its begin, or in the other family")]
+    /// The range is reversed or mixes address families.
+    #[error("invalid address range '{0}': the end is before the start or in another address family")]
     Range(String),
 }
 
 impl Addresses {
-    /// Reads an address, a network (`10.0.0.0/24`; what lies behind the prefix does not count) or a range
-    /// (`10.0.0.1-10.0.0.9`).
+    /// Parses an address, a network (`10.0.0.0/24`; host bits are ignored) or a range (`10.0.0.1-10.0.0.9`).
     ///
     /// # Errors
     /// [`AddressError`].
@@ -93,24 +93,17 @@ impl Addresses {
             let range = || Self::interval(Family::of(first), (number(first), number(last)));
             return if fits { Ok(range()) } else { Err(AddressError::Range(text.to_owned())) };
         }
+        // Not `IpNet::from_str`: it rejects blanks around the slash and accepts octets with leading zeros.
         let Some((address, prefix)) = text.split_once('/') else { return Ok(ip(text)?.into()) };
         let address = ip(address)?;
-        let max = Family::of(address).bits();
-        let length = prefix.trim().parse::<u32>().ok().filter(|length| *length <= max);
-        let length = length.ok_or_else(|| AddressError::Prefix { text: text.to_owned(), max })?;
-        Ok(Self::network(address, length))
+        let network = prefix.trim().parse().ok().and_then(|length| Self::network(address, length));
+        network.ok_or_else(|| AddressError::Prefix { text: text.to_owned(), max: Family::of(address).bits() })
     }
 
-    /// The network of an address, with this many bits in common.
+    /// The network that contains an address; `None` if the prefix is too long for its family.
     #[must_use]
-    pub fn network(address: IpAddr, length: u32) -> Self {
-        let family = Family::of(address);
-        let hosts = match family.bits().saturating_sub(length) {
-            128 => u128::MAX,
-            bits => (1 << bits) - 1,
-        };
-        let first = number(address) & !hosts;
-        Self::interval(family, (first, first | hosts))
+    pub fn network(address: IpAddr, prefix_length: u32) -> Option<Self> {
+        IpNet::new(address, prefix_length.try_into().ok()?).ok().map(Self::from)
     }
 
     fn interval(family: Family, interval: Interval) -> Self {
@@ -135,7 +128,7 @@ impl Addresses {
         }
     }
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.v4.is_empty() && self.v6.is_empty()
@@ -147,7 +140,7 @@ impl Addresses {
         self.v4.len() + self.v6.len()
     }
 
-    /// Whether this is one of them.
+    /// Whether the set contains an address.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         let intervals = self.of(Family::of(address));
@@ -164,7 +157,7 @@ impl Addresses {
         self.v4.iter().map(sample(Family::V4)).chain(self.v6.iter().map(sample(Family::V6)))
     }
 
-    /// These without others.
+    /// The set difference.
     #[must_use]
     pub fn without(&self, others: &Self) -> Self {
         let mut left = Self::default();
@@ -188,13 +181,13 @@ impl Addresses {
         left
     }
 
-    /// One family's as words that nft understands: addresses, networks, ranges.
+    /// One family's intervals in nft syntax: addresses, networks and ranges.
     pub fn words(&self, family: Family) -> impl Iterator<Item = String> {
         self.of(family).iter().map(move |interval| word(family, *interval))
     }
 }
 
-/// The shortest word for an interval.
+/// The shortest notation of an interval.
 fn word(family: Family, (first, last): Interval) -> String {
     let free = first ^ last;
     let begin = family.address(first);
@@ -203,6 +196,12 @@ fn word(family: Family, (first, last): Interval) -> String {
         0 => begin.to_string(),
         hosts if is_network => format!("{begin}/{}", family.bits() - hosts),
         _ => format!("{begin}-{}", family.address(last)),
+    }
+}
+
+impl From<IpNet> for Addresses {
+    fn from(network: IpNet) -> Self {
+        Self::interval(Family::of(network.addr()), (number(network.network()), number(network.broadcast())))
     }
 }
 
@@ -269,19 +268,30 @@ mod tests {
     }
 
     #[test]
-    fn what_is_excepted_leaves_a_hole() {
+    fn a_network_may_have_host_bits_and_blanks_but_no_octal_octets() {
+        for text in ["10.0.0.9/24", "10.0.0.0 / 24", "10.0.0.0/024"] {
+            assert_eq!(set(&[text]).to_string(), "10.0.0.0/24");
+        }
+        assert_eq!(set(&["10.0.0.9/32", "fd00::9/128"]).to_string(), "10.0.0.9, fd00::9");
+        for text in ["010.0.0.0/8", "10.0.0.0/", "10.0.0.0/264", "::/129"] {
+            assert!(Addresses::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_exception_leaves_a_hole() {
         let left = set(&["10.0.0.0/24"]).without(&set(&["10.0.0.7", "10.0.0.255", "::1"]));
         assert_eq!(left.to_string(), "10.0.0.0-10.0.0.6, 10.0.0.8-10.0.0.254");
         assert!(set(&["10.0.0.0/24"]).without(&set(&["0.0.0.0/0"])).is_empty());
     }
 
     #[test]
-    fn what_is_no_address_says_why() {
+    fn an_invalid_address_is_rejected_with_the_cause() {
         for (text, why) in [
-            ("10.0.0", "is no address"),
+            ("10.0.0", "invalid address '"),
             ("10.0.0.1/33", "a number from 0 to 32"),
-            ("10.0.0.9-10.0.0.1", "is no range"),
-            ("10.0.0.1-::1", "is no range"),
+            ("10.0.0.9-10.0.0.1", "invalid address range"),
+            ("10.0.0.1-::1", "invalid address range"),
         ] {
             let error = Addresses::parse(text).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");

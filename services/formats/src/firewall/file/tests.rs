@@ -1,10 +1,10 @@
-//! What files may say, and what is said about mistakes.
+//! Valid files, and the messages for invalid ones.
 
 use proptest::prelude::*;
 
 use super::*;
 
-fn mistakes(kind: Kind, text: &str) -> Vec<String> {
+fn problems(kind: Kind, text: &str) -> Vec<String> {
     let problems = File::parse(kind, "x.fw", text).problems.list().into_iter();
     problems.map(|problem| problem.with_effect("").to_string()).collect()
 }
@@ -38,7 +38,7 @@ OUT REJECT --dest +dc/management,2001:db8::1 --log warning
 }
 
 #[test]
-fn all_mistakes_are_told_with_their_line_and_a_way_out() {
+fn every_error_is_reported_with_its_line_and_a_remedy() {
     let text = "\
 IN ACCEPT
 [OPTIONS]
@@ -58,30 +58,46 @@ IN ACCEPT -p tcp -dport
 [rules]
 ";
     let expected = [
-        "x.fw:1: this stands in no section; begin one above it, such as [RULES]",
-        "x.fw:3: there is no option 'polcy_in' in this file; it may have enable, ebtables, policy_in, policy_out, \
+        "x.fw:1: this line is outside any section; add a header above it, such as [RULES]",
+        "x.fw:3: unknown option 'polcy_in'; this file allows enable, ebtables, policy_in, policy_out, \
          policy_forward, log_ratelimit",
-        "x.fw:4: enable: 'maybe' is not possible; it may be 0 or 1",
-        "x.fw:6: 'enable' stands twice, first in line 5; remove one of them",
-        "x.fw:7: '1a' is no name: that is a letter, then letters, digits, '-' and '_', 64 of them at most",
+        "x.fw:4: enable: invalid value 'maybe': expected 0 or 1",
+        "x.fw:6: duplicate 'enable', first defined in line 5; remove one of them",
+        "x.fw:7: invalid name '1a': expected a letter followed by letters, digits, '-' or '_', at most 64 characters",
         "x.fw:8: this line is in a section whose header is invalid",
-        "x.fw:10: there is no macro 'HTPS'; is it HTTPS?",
-        "x.fw:11: ports need a protocol that has them: add -p tcp or -p udp",
-        "x.fw:12: 'ALLOW' is no action; write ACCEPT, DROP, REJECT, or a macro with one of them: SSH(ACCEPT)",
-        "x.fw:13: '10.0.0.300' is no address; write it as 10.0.0.1, 10.0.0.0/24 or 10.0.0.1-10.0.0.9, or the same with IPv6",
-        "x.fw:14: a rule begins with IN, OUT, FORWARD or GROUP, not with 'UP'",
-        "x.fw:15: -dport has no value",
-        "x.fw:16: '[rules]' stands twice, first in line 9; remove one of them",
+        "x.fw:10: unknown macro 'HTPS'; did you mean HTTPS?",
+        "x.fw:11: ports require a protocol with ports; add -p tcp or -p udp",
+        "x.fw:12: invalid action 'ALLOW': expected ACCEPT, DROP, REJECT, or a macro such as SSH(ACCEPT)",
+        "x.fw:13: invalid address '10.0.0.300': expected 10.0.0.1, 10.0.0.0/24, 10.0.0.1-10.0.0.9 or the IPv6 equivalent",
+        "x.fw:14: invalid direction 'UP': expected IN, OUT, FORWARD or GROUP",
+        "x.fw:15: -dport needs a value",
+        "x.fw:16: duplicate '[rules]', first defined in line 9; remove one of them",
     ];
-    assert_eq!(mistakes(Kind::Cluster, text), expected);
+    assert_eq!(problems(Kind::Cluster, text), expected);
 }
 
 #[test]
 fn each_file_has_its_own_sections_and_interfaces() {
-    assert!(mistakes(Kind::Host, "[GROUP web]\n")[0].contains("it may have [OPTIONS], [RULES]"));
-    assert!(mistakes(Kind::Guest, "[RULES]\nIN ACCEPT -i vmbr0\n")[0].contains("net0 to net31"));
-    assert!(mistakes(Kind::Guest, "[RULES]\nFORWARD DROP\n")[0].contains("cluster.fw"));
-    assert!(mistakes(Kind::Guest, "[RULES]\nIN ACCEPT -i net3\n").is_empty());
+    assert!(problems(Kind::Host, "[GROUP web]\n")[0].contains("this file allows [OPTIONS], [RULES]"));
+    assert!(problems(Kind::Guest, "[RULES]\nIN ACCEPT -i vmbr0\n")[0].contains("net0 to net31"));
+    assert!(problems(Kind::Guest, "[RULES]\nFORWARD DROP\n")[0].contains("cluster.fw"));
+    assert!(problems(Kind::Guest, "[RULES]\nIN ACCEPT -i net3\n").is_empty());
+}
+
+#[test]
+fn a_rate_limit_is_a_property_string() {
+    let file = File::parse(Kind::Cluster, "x", "[OPTIONS]\nlog_ratelimit: 1, rate = 2/hour,\n");
+    assert_eq!(
+        ClusterOptions::from(&file.options).log_limit,
+        Some(RateLimit { rate: "2/hour".into(), burst: 5 })
+    );
+    for value in ["", ",", "burst=0", "=1"] {
+        assert_eq!(
+            problems(Kind::Cluster, &format!("[OPTIONS]\nlog_ratelimit: {value}\n")).len(),
+            1,
+            "{value}"
+        );
+    }
 }
 
 #[test]

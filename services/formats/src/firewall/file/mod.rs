@@ -1,4 +1,4 @@
-//! The files: sections of options, aliases, sets of addresses, groups of rules, and rules.
+//! The parser of a firewall file: options, aliases, IP sets, security groups and rules.
 //!
 //! ```text
 //! [OPTIONS]
@@ -11,7 +11,7 @@
 //! IN SSH(ACCEPT) -source +management   # a comment
 //! ```
 //!
-//! Names are the same in upper and lower case. Reading never fails: a [`File`] holds the valid lines and a list of the others.
+//! Names are case-insensitive. Reading never fails: a [`File`] holds the valid lines and a list of the others.
 
 mod options;
 mod read;
@@ -21,15 +21,15 @@ mod text;
 use std::collections::BTreeMap;
 
 pub use options::{ClusterOptions, GuestOptions, HostOptions, LogLevel, Options, Policy, RateLimit};
-pub(crate) use read::{SKIPPED, SKIPPED_RESTRICTION};
+pub use read::{SKIPPED, SKIPPED_RESTRICTION};
 pub use rule::{Action, AddressWord, Direction, Group, Place, Rule, RuleKind};
 pub use text::decode;
 
-use crate::address::{AddressError, Addresses};
-use crate::problem::{Problem, Problems};
-use crate::service::ServiceError;
+use crate::firewall::address::{AddressError, Addresses};
+use crate::firewall::problem::{Problem, Problems};
+use crate::firewall::service::ServiceError;
 
-/// Which of the files it is: they differ in sections and options.
+/// The kind of file; it determines the valid sections and options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// `firewall/cluster.fw`.
@@ -40,11 +40,11 @@ pub enum Kind {
     Guest,
 }
 
-/// What is wrong with a line.
+/// Why a line is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
-    /// It begins with `[` and is no section that this file may have.
-    #[error("there is no section {0} in this file; it may have {1}")]
+    /// The section is not valid in this kind of file.
+    #[error("invalid section {0}; this file allows {1}")]
     Section(String, &'static str),
     /// A section header lacks a bracket.
     #[error("the section header '{0}' needs both brackets, as in [RULES]")]
@@ -61,87 +61,87 @@ pub enum Reason {
          instead of lists"
     )]
     TooManyRules(usize),
-    /// A section, name or option stands twice.
-    #[error("'{0}' stands twice, first in line {1}; remove one of them")]
+    /// A section, name or option is repeated.
+    #[error("duplicate '{0}', first defined in line {1}; remove one of them")]
     Twice(String, usize),
-    /// Something stands before the first section.
-    #[error("this stands in no section; begin one above it, such as [RULES]")]
+    /// A line precedes the first section header.
+    #[error("this line is outside any section; add a header above it, such as [RULES]")]
     NoSection,
     /// A name of a group, a set or an alias.
-    #[error("'{0}' is no name: that is a letter, then letters, digits, '-' and '_', 64 of them at most")]
+    #[error(
+        "invalid name '{0}': expected a letter followed by letters, digits, '-' or '_', at most 64 characters"
+    )]
     Name(String),
-    /// A line of a section is no `key: value`.
-    #[error("this is no option; write it as 'policy_in: DROP'")]
+    /// A line in `[OPTIONS]` is not `key: value`.
+    #[error("invalid option line: expected 'key: value', such as 'policy_in: DROP'")]
     NoOption,
     /// An option that is not known.
-    #[error("there is no option '{0}' in this file; it may have {1}")]
+    #[error("unknown option '{0}'; this file allows {1}")]
     UnknownOption(String, String),
     /// The value of an option.
-    #[error("{0}: '{1}' is not possible; it may be {2}")]
+    #[error("{0}: invalid value '{1}': expected {2}")]
     Value(String, String, &'static str),
     /// An alias without an address.
-    #[error("this is no alias; write a name and an address or network: 'office 192.0.2.0/24'")]
+    #[error("invalid alias: expected a name and an address or network, such as 'office 192.0.2.0/24'")]
     NoAlias,
     /// An address.
     #[error(transparent)]
     Address(#[from] AddressError),
     /// A set as a member of a set.
-    #[error("a set holds addresses, networks, ranges and aliases, no other set; write its members here")]
+    #[error("an IP set cannot contain another set; list its addresses, networks, ranges and aliases here")]
     SetInSet,
-    /// A protocol, port or type of ICMP.
+    /// A protocol, port or ICMP type.
     #[error(transparent)]
     Service(#[from] ServiceError),
     /// The first word of a rule.
-    #[error("a rule begins with IN, OUT, FORWARD or GROUP, not with '{0}'")]
+    #[error("invalid direction '{0}': expected IN, OUT, FORWARD or GROUP")]
     Direction(String),
     /// A direction that this file does not have.
-    #[error(
-        "FORWARD is for cluster.fw and host.fw: what a guest sends and receives is IN and OUT of that guest"
-    )]
+    #[error("FORWARD is valid only in cluster.fw and host.fw; use IN and OUT for a guest's traffic")]
     Forward,
     /// The second word of a rule.
-    #[error("'{0}' is no action; write ACCEPT, DROP, REJECT, or a macro with one of them: SSH(ACCEPT)")]
+    #[error("invalid action '{0}': expected ACCEPT, DROP, REJECT, or a macro such as SSH(ACCEPT)")]
     Action(String),
     /// The second word is missing.
     #[error("the rule has no {0}")]
     Missing(&'static str),
     /// A macro that is not known.
-    #[error("there is no macro '{name}'{}", similar.map(|name| format!("; is it {name}?")).unwrap_or_default())]
+    #[error("unknown macro '{name}'{}", similar.map(|name| format!("; did you mean {name}?")).unwrap_or_default())]
     Macro {
-        /// What was written.
+        /// The input.
         name: String,
-        /// One with nearly this name.
+        /// A macro with a similar name.
         similar: Option<&'static str>,
     },
     /// An option of a rule.
     #[error(
-        "a rule has no option '{0}'; it may have -i, -source, -dest, -p, -sport, -dport, -icmp-type, -log"
+        "unknown rule option '{0}'; valid options are -i, -source, -dest, -p, -sport, -dport, -icmp-type, -log"
     )]
     RuleOption(String),
     /// An option of a rule without a value.
-    #[error("{0} has no value")]
+    #[error("{0} needs a value")]
     NoValue(String),
     /// Ports without a protocol that has them.
-    #[error("ports need a protocol that has them: add -p tcp or -p udp")]
+    #[error("ports require a protocol with ports; add -p tcp or -p udp")]
     PortsWithoutProtocol,
-    /// A type of ICMP without ICMP.
-    #[error("a type of ICMP needs -p icmp or -p icmpv6")]
+    /// An ICMP type without an ICMP protocol.
+    #[error("an ICMP type requires -p icmp or -p icmpv6")]
     TypeWithoutProtocol,
     /// An interface.
-    #[error("'{0}' is no interface: {1}")]
+    #[error("invalid interface '{0}': {1}")]
     Interface(String, &'static str),
-    /// What a rule refers to is not there.
-    #[error("there is no {what} '{name}'; add it to {place}, or correct the name")]
+    /// A rule refers to an undefined name.
+    #[error("unknown {what} '{name}'; add it to {place}, or correct the name")]
     Unknown {
         /// Alias, set or group.
         what: &'static str,
         /// Its name.
         name: String,
-        /// Where it would be.
+        /// Where to define it.
         place: &'static str,
     },
     /// Source and destination have no family in common.
-    #[error("this matches no packet: one address is IPv4, the other IPv6")]
+    #[error("this rule matches no packet: one address is IPv4, the other IPv6")]
     NoFamily,
 }
 
@@ -154,19 +154,19 @@ pub struct Line<T> {
     pub content: T,
 }
 
-/// Addresses by a name.
+/// A named set of addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IpSet {
-    /// What belongs to it.
+    /// The members.
     pub members: Vec<Line<AddressWord>>,
-    /// What is excepted: lines that begin with `!`.
+    /// The exceptions: lines that begin with `!`.
     pub except: Vec<Line<AddressWord>>,
 }
 
-/// A file, read.
+/// A parsed file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct File {
-    /// Its path in the tree.
+    /// Its path in the config store.
     pub path: String,
     /// `[OPTIONS]`.
     pub options: Options,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{LogLevel, Policy, Reason};
-use crate::{
+use crate::firewall::{
     address::{Addresses, Family},
     macros::{self, Service},
     service::{self, ICMP, ICMPV6, IcmpType, Ports},
@@ -14,7 +14,7 @@ const NAME_MAX: usize = 64;
 /// The longest name of an interface. Source: `IFNAMSIZ` of the kernel, with the zero at its end.
 const INTERFACE_MAX: usize = 15;
 
-/// Where a rule stands: interfaces have other names there.
+/// The section that holds a rule; it determines the valid interface names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     /// `[RULES]` of a node or the cluster.
@@ -25,7 +25,7 @@ pub enum Place {
     Group,
 }
 
-/// Which way a packet goes.
+/// The direction of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     /// To the node or guest.
@@ -36,10 +36,10 @@ pub enum Direction {
     Forward,
 }
 
-/// What a rule does: the same words as a policy's.
+/// The action of a rule: the same values as a policy.
 pub type Action = Policy;
 
-/// A word for addresses.
+/// One item of an address list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AddressWord {
     /// The addresses themselves.
@@ -50,7 +50,7 @@ pub enum AddressWord {
     Alias(Name),
 }
 
-/// A name, perhaps with the file in which it is looked for.
+/// A name with an optional scope.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Name {
     /// `dc/`: in `cluster.fw`; `guest/`: in the guest's file; `None`: in the nearest that has it.
@@ -66,28 +66,28 @@ pub struct Group {
     pub name: String,
 }
 
-/// What a rule is.
+/// A plain rule or a reference to a security group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuleKind {
-    /// It decides itself.
+    /// A rule with its own action.
     Plain {
-        /// Which way the packet goes.
+        /// The direction that it matches.
         direction: Direction,
-        /// What happens to it.
+        /// The action.
         action: Action,
-        /// What the macro stands for; empty without one.
+        /// The services of the macro; empty without one.
         services: &'static [Service],
     },
-    /// It stands for those of a group.
+    /// A reference to the rules of a group.
     Group(Group),
 }
 
 /// A rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// Not switched off by a `|` at its begin.
+    /// Not disabled by a leading `|`.
     pub is_enabled: bool,
-    /// What it is.
+    /// The kind of rule.
     pub kind: RuleKind,
     /// `-i`: an interface of the node, or `net0` of a guest.
     pub interface: Option<String>,
@@ -226,7 +226,7 @@ impl Rule {
             .then_some("the ports have no effect on protocols of the macro that have none, such as ICMP")
     }
 
-    /// Ports and types need their protocol, which may stand behind them.
+    /// Ports and ICMP types are parsed last, because `-p` may follow them.
     fn set_services(
         &mut self,
         sport: Option<&str>,
@@ -238,7 +238,7 @@ impl Rule {
             Some(ICMPV6) => Some(Family::V6),
             _ => None,
         };
-        // Older files have the type of ICMP where ports are.
+        // Older files have the ICMP type in `-dport`.
         let (dport, icmp) = if family.is_some() && icmp.is_none() { (None, dport) } else { (dport, icmp) };
         if let Some(text) = icmp {
             self.icmp = IcmpType::parse(family.ok_or(Reason::TypeWithoutProtocol)?, text)?;
@@ -261,12 +261,12 @@ fn kind(place: Place, first: &str, second: Option<&str>) -> Result<RuleKind, Rea
         "FORWARD" if place == Place::Guest => return Err(Reason::Forward),
         "FORWARD" => Direction::Forward,
         "GROUP" if place != Place::Group => {
-            let name = name(second.ok_or(Reason::Missing("name of a group"))?)?;
+            let name = name(second.ok_or(Reason::Missing("group name"))?)?;
             return Ok(RuleKind::Group(Group { name }));
         }
         _ => return Err(Reason::Direction(first.to_owned())),
     };
-    let second = second.ok_or(Reason::Missing("action: ACCEPT, DROP or REJECT"))?;
+    let second = second.ok_or(Reason::Missing("action (ACCEPT, DROP or REJECT)"))?;
     let (services, action) = match second.split_once('(') {
         None => (&[][..], second),
         Some((name, action)) => {
@@ -282,14 +282,14 @@ fn kind(place: Place, first: &str, second: Option<&str>) -> Result<RuleKind, Rea
 fn interface(place: Place, text: &str) -> Result<String, Reason> {
     let wrong = |why| Reason::Interface(text.to_owned(), why);
     let number = text.strip_prefix("net").and_then(|number| number.parse::<u8>().ok());
-    let is_card = number.is_some_and(|number| number < 32 && text == format!("net{number}"));
-    if place == Place::Guest && !is_card {
-        return Err(wrong("cards of guests are called net0 to net31"));
+    let is_nic = number.is_some_and(|number| number < 32 && text == format!("net{number}"));
+    if place == Place::Guest && !is_nic {
+        return Err(wrong("expected a guest NIC, net0 to net31"));
     }
     let is_letter =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b':' | b'@');
     if !(1..=INTERFACE_MAX).contains(&text.len()) || !text.bytes().all(is_letter) {
-        return Err(wrong("a name has 1 to 15 letters, digits, '-', '_' or '.'"));
+        return Err(wrong("expected 1 to 15 letters, digits, '-', '_' or '.'"));
     }
     Ok(text.to_owned())
 }

@@ -1,20 +1,23 @@
-//! `[OPTIONS]`: which there are in which file, and their defaults.
+//! `[OPTIONS]`: the options of each kind of file, and their defaults.
 
 use std::collections::BTreeMap;
 
-use quorate_formats::settings::{FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST, Schema, Support, Values};
+use crate::settings::{FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST, Schema, Support, Values};
 
 use super::{Kind, Reason};
-use crate::macros::is_near;
+use crate::{
+    firewall::macros::is_near,
+    syntax::{key_value, property},
+};
 
-/// What happens to packets that no rule decides about.
+/// The action for packets that match no rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// They pass.
+    /// Accept them.
     Accept,
-    /// They vanish.
+    /// Discard them silently.
     Drop,
-    /// They are answered with an error.
+    /// Discard them and send an error.
     Reject,
 }
 
@@ -25,7 +28,7 @@ impl Policy {
     }
 }
 
-/// Levels of the system's log, by the words in the files and in nft.
+/// Syslog levels: the name in the files and the name in nft.
 const LEVELS: [(&str, &str); 8] = [
     ("emerg", "emerg"),
     ("alert", "alert"),
@@ -37,12 +40,12 @@ const LEVELS: [(&str, &str); 8] = [
     ("debug", "debug"),
 ];
 
-/// With which urgency a packet is logged: nft's word.
+/// The syslog level at which a packet is logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogLevel(&'static str);
 
 impl LogLevel {
-    /// nft's word.
+    /// The name in nft.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         self.0
@@ -58,12 +61,12 @@ impl LogLevel {
     }
 }
 
-/// How much is logged: `log_ratelimit`.
+/// The rate limit for logging: `log_ratelimit`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RateLimit {
-    /// Packets in a time: `1/second`.
+    /// Packets per unit of time: `1/second`.
     pub rate: String,
-    /// How many may come at once before the rate counts.
+    /// The burst size, in packets.
     pub burst: u32,
 }
 
@@ -76,11 +79,12 @@ impl Default for RateLimit {
 impl RateLimit {
     /// Reads `enable=1,rate=1/second,burst=5`; `None` inside: no limit.
     fn parse(text: &str) -> Option<Option<Self>> {
+        property::parts(text).next()?;
         let mut limit = Self::default();
         let mut is_on = true;
-        for part in text.split(',').map(str::trim) {
-            match part.split_once('=').unwrap_or(("enable", part)) {
-                ("enable", value) => is_on = switch(value)?,
+        for part in property::parts(text) {
+            match part.resolve(Some("enable")).ok()? {
+                ("enable", value) => is_on = property::boolean(value)?,
                 ("burst", value) => limit.burst = value.parse().ok().filter(|burst| *burst > 0)?,
                 ("rate", value) => {
                     let (count, unit) = value.split_once('/')?;
@@ -96,15 +100,7 @@ impl RateLimit {
     }
 }
 
-fn switch(text: &str) -> Option<bool> {
-    match text.to_ascii_lowercase().as_str() {
-        "1" | "yes" | "on" | "true" => Some(true),
-        "0" | "no" | "off" | "false" => Some(false),
-        _ => None,
-    }
-}
-
-/// What a value may be.
+/// The type of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Type {
     Switch,
@@ -121,7 +117,7 @@ enum Type {
 impl Type {
     fn allows(self, text: &str) -> bool {
         match self {
-            Self::Switch => switch(text).is_some(),
+            Self::Switch => property::boolean(text).is_some(),
             Self::Policy => Policy::parse(text).is_some(),
             Self::Forward => Policy::parse(text).is_some_and(|policy| policy != Policy::Reject),
             Self::Level => LogLevel::parse(text).is_some(),
@@ -137,7 +133,7 @@ impl Type {
             Self::Policy => "ACCEPT, DROP or REJECT",
             Self::Forward => "ACCEPT or DROP",
             Self::Level => "nolog, emerg, alert, crit, err, warning, notice, info or debug",
-            Self::Number => "a number above 0",
+            Self::Number => "a positive number",
             Self::RateLimit => "enable=1,rate=1/second,burst=5",
             Self::Any => "anything",
         }
@@ -171,7 +167,7 @@ const HOST: &[(&str, Type)] = &[
     ("nf_conntrack_tcp_timeout_syn_recv", Type::Any),
     ("nf_conntrack_helpers", Type::Any),
     ("log_nf_conntrack", Type::Any),
-    // There is no other way here.
+    // nftables is the only back end.
     ("nftables", Type::Switch),
 ];
 const GUEST: &[(&str, Type)] = &[
@@ -203,7 +199,7 @@ const CLOSED: [(&str, &str); 12] = [
     ("nf_conntrack_allow_invalid", "0"),
 ];
 
-/// What stands in a file's `[OPTIONS]`.
+/// The content of a file's `[OPTIONS]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     kind: Kind,
@@ -236,8 +232,7 @@ impl Options {
 
     /// Reads `key: value`.
     pub(super) fn add(&mut self, line: &str, number: usize) -> Result<(), Reason> {
-        let (key, value) = line.split_once(':').ok_or(Reason::NoOption)?;
-        let (key, value) = (key.trim(), value.trim());
+        let (key, value) = key_value::Line::parse(line).entry().ok_or(Reason::NoOption)?;
         let Some((name, kind)) = self.table().iter().find(|(name, _)| *name == key) else {
             let known: Vec<&str> = self.table().iter().map(|(name, _)| *name).collect();
             return Err(Reason::UnknownOption(key.to_owned(), known.join(", ")));
@@ -266,8 +261,8 @@ impl Options {
         let ((key, closed), rest): (_, &str) = near(first_word).or_else(|| near(line.rsplit_once(':')?))?;
         self.table().iter().find(|(name, _)| *name == key)?;
         let value = rest.trim_matches(|letter: char| !letter.is_ascii_alphanumeric());
-        let is_permissive = match switch(closed) {
-            Some(closed) => switch(value) == Some(!closed),
+        let is_permissive = match property::boolean(closed) {
+            Some(closed) => property::boolean(value) == Some(!closed),
             None => Policy::parse(value) == Some(Policy::Accept),
         };
         if is_permissive {
@@ -278,12 +273,12 @@ impl Options {
     }
 
     fn value(&self, key: &str) -> Option<&str> {
-        assert!(self.table().iter().any(|(name, _)| *name == key), "{key} is no option");
+        assert!(self.table().iter().any(|(name, _)| *name == key), "unknown option {key}");
         self.closed.get(key).copied().or_else(|| self.values.get(key).map(|(_, value)| value.as_str()))
     }
 
     fn switch(&self, key: &str, default: bool) -> bool {
-        self.value(key).and_then(switch).unwrap_or(default)
+        self.value(key).and_then(property::boolean).unwrap_or(default)
     }
 
     fn policy(&self, key: &str, default: Policy) -> Policy {
@@ -318,13 +313,13 @@ impl Options {
 pub struct ClusterOptions {
     /// The firewall is on. Default: no.
     pub enable: bool,
-    /// Frames that are no IP are looked at, too. Default: yes.
+    /// Non-IP frames are filtered too. Default: yes.
     pub ebtables: bool,
-    /// For what comes to a node. Default: DROP.
+    /// For incoming traffic of a node. Default: DROP.
     pub policy_in: Policy,
-    /// For what a node sends. Default: ACCEPT.
+    /// For outgoing traffic of a node. Default: ACCEPT.
     pub policy_out: Policy,
-    /// For what a node routes. Default: ACCEPT.
+    /// For forwarded traffic. Default: ACCEPT.
     pub policy_forward: Policy,
     /// How much each rule logs. Default: one packet a second after the first five.
     pub log_limit: Option<RateLimit>,
@@ -349,25 +344,25 @@ impl From<&Options> for ClusterOptions {
 pub struct HostOptions {
     /// This node is filtered. Default: yes.
     pub enable: bool,
-    /// Logs what the policy drops on its way in.
+    /// Log level for incoming packets that the policy drops.
     pub log_in: Option<LogLevel>,
-    /// The same on its way out.
+    /// The same for outgoing packets.
     pub log_out: Option<LogLevel>,
-    /// The same for what is routed.
+    /// The same for forwarded packets.
     pub log_forward: Option<LogLevel>,
-    /// IPv6 finds its neighbours. Default: yes.
+    /// Allows IPv6 neighbor discovery. Default: yes.
     pub ndp: bool,
     /// Drops packets that claim to come from a broadcast address. Default: yes.
     pub nosmurfs: bool,
     /// Logs them.
     pub log_smurfs: Option<LogLevel>,
-    /// Drops TCP with flags that make no sense. Default: no.
+    /// Drops TCP segments with invalid flag combinations. Default: no.
     pub tcpflags: bool,
     /// Logs them.
     pub log_flags: Option<LogLevel>,
-    /// New connections of one address in a second, and at once. Default: no limit.
+    /// Rate (per second) and burst of new connections per source address. Default: no limit.
     pub synflood: Option<(u32, u32)>,
-    /// Packets of no known connection are judged by the rules, not dropped. Default: no.
+    /// Packets in conntrack state INVALID go to the rules instead of being dropped. Default: no.
     pub allow_invalid: bool,
 }
 
@@ -398,23 +393,23 @@ impl From<&Options> for HostOptions {
 pub struct GuestOptions {
     /// The guest is filtered. Default: no.
     pub enable: bool,
-    /// It may get its address by DHCP. Default: yes.
+    /// Allows DHCP. Default: yes.
     pub dhcp: bool,
-    /// IPv6 finds its neighbours. Default: yes.
+    /// Allows IPv6 neighbor discovery. Default: yes.
     pub ndp: bool,
-    /// It may tell others that it is a router. Default: no.
+    /// Allows the guest to send router advertisements. Default: no.
     pub radv: bool,
-    /// It sends with its own card's address alone. Default: yes.
+    /// Drops frames whose source is not the NIC's MAC address. Default: yes.
     pub macfilter: bool,
-    /// It sends from its own addresses alone. Default: no, unless there is a set `ipfilter-netN`.
+    /// Drops packets whose source is not one of the guest's IP addresses. Default: no, unless there is a set `ipfilter-netN`.
     pub ipfilter: bool,
-    /// For what comes to it. Default: DROP.
+    /// For incoming traffic. Default: DROP.
     pub policy_in: Policy,
-    /// For what it sends. Default: ACCEPT.
+    /// For outgoing traffic. Default: ACCEPT.
     pub policy_out: Policy,
-    /// Logs what the policy drops on its way in.
+    /// Log level for incoming packets that the policy drops.
     pub log_in: Option<LogLevel>,
-    /// The same on its way out.
+    /// The same for outgoing packets.
     pub log_out: Option<LogLevel>,
 }
 

@@ -111,7 +111,7 @@ impl Problems {
 }
 
 /// Sorts by file and line, lists each problem once, and applies the limit, which drops warnings before errors.
-pub(crate) fn tidy(problems: &mut Vec<Problem>) {
+pub fn tidy(problems: &mut Vec<Problem>) {
     problems.sort();
     problems.dedup_by(|next, kept| {
         let is_same = (&next.file, next.line, &next.text) == (&kept.file, kept.line, &kept.text);

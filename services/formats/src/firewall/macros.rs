@@ -1,15 +1,15 @@
-//! Names for services, as in `SSH(ACCEPT)`: protocols and ports that belong together.
+//! Service macros, as in `SSH(ACCEPT)`: named lists of protocols and ports.
 //!
 //! Sources: the names are those that Proxmox VE's firewall documents; the numbers are IANA's.
 
-/// One of the things that a macro stands for.
+/// One entry of a macro.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Service {
     /// Protocol, by name or number.
     pub protocol: &'static str,
     /// Source ports; empty for any.
     pub source: &'static str,
-    /// Destination ports, or the type of ICMP; empty for any.
+    /// Destination ports, or the ICMP type; empty for any.
     pub destination: &'static str,
 }
 
@@ -120,13 +120,13 @@ const MACROS: &[(&str, &[Service])] = &[
     ("Whois", &[to("tcp", "43")]),
 ];
 
-/// What a macro stands for; upper and lower case are the same.
+/// Looks up a macro, ignoring case.
 #[must_use]
 pub fn find(name: &str) -> Option<&'static [Service]> {
     MACROS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, services)| *services)
 }
 
-/// The name that is most like this one, for somebody who mistyped it: one letter more, less or different.
+/// A macro name within one typo of `name`, as a suggestion.
 #[must_use]
 pub fn similar(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_lowercase();
@@ -134,7 +134,7 @@ pub fn similar(name: &str) -> Option<&'static str> {
 }
 
 /// Whether two words differ by at most one added, missing or changed letter, or by two swapped ones.
-pub(crate) fn is_near(one: &str, two: &str) -> bool {
+pub(super) fn is_near(one: &str, two: &str) -> bool {
     let (one, two) = (one.as_bytes(), two.as_bytes());
     let same = one.iter().zip(two).take_while(|(a, b)| a == b).count();
     let (one, two) = (&one[same..], &two[same..]);
@@ -151,7 +151,7 @@ pub(crate) fn is_near(one: &str, two: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
+    use crate::firewall::{
         address::Family,
         service::{self, ICMP, ICMPV6, IcmpType, Ports},
     };
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_a_mistake_has_a_proposal() {
+    fn a_misspelled_name_gets_a_suggestion() {
         assert_eq!(find("ssh"), Some(&[to("tcp", "22")][..]));
         assert_eq!((similar("HTPS"), similar("SHH"), similar("Quake")), (Some("HTTPS"), Some("SSH"), None));
     }
