@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn another_name_an_old_version_and_a_list_without_this_node_are_refused() {
         let refused = |text: String| judged(&put("corosync.conf", Expect::Any, &text)).unwrap_err();
-        assert!(refused(text("evil", 4, "hp1")).contains("it is 'lab', not 'evil'"));
+        assert!(refused(text("evil", 4, "hp1")).contains("from 'lab' to 'evil'"));
         assert!(refused(text("lab", 3, "hp1") + "\n").ends_with("set it to 4"));
         assert!(refused(text("lab", 4, "hp2")).contains("does not list this node, 'hp1'"));
     }
@@ -269,7 +269,7 @@ mod tests {
         let good = put("new", Expect::Any, &text("lab", 4, "hp1"));
         let bad = put("new", Expect::Any, &text("evil", 4, "hp1"));
         assert_eq!(together(&[good.clone(), rename("new", "corosync.conf")]), Ok(()));
-        assert!(together(&[bad, rename("new", "corosync.conf")]).unwrap_err().contains("not 'evil'"));
+        assert!(together(&[bad, rename("new", "corosync.conf")]).unwrap_err().contains("to 'evil'"));
         let removed = Err(ConfRefusal::Removed.to_string());
         assert_eq!(together(&[rename("corosync.conf", "away"), rename("away", "corosync.conf")]), removed);
         let twice = put("corosync.conf", Expect::Any, &text("lab", 4, "hp1"));
