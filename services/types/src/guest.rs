@@ -68,10 +68,6 @@ impl GuestKind {
     /// Both kinds, the more frequent one first.
     pub const ALL: [Self; 2] = [Self::Vm, Self::Container];
 
-    /// The former name of [`Self::Vm`].
-    #[allow(non_upper_case_globals, reason = "it stands in for a variant")]
-    pub const Machine: Self = Self::Vm;
-
     /// The directory below `nodes/NODE` that holds the configurations of this kind, as in Proxmox VE.
     #[must_use]
     pub const fn folder(self) -> &'static str {
