@@ -224,5 +224,5 @@ systemctl start quorate.target
 until_true pvecm create lab
 until_true pvecm status
 systemctl restart quorate-guestd
-! grep 'the host goes down' /guestd.log || fail "it was stopped alone"
+! grep 'the host is shutting down' /guestd.log || fail "it was stopped alone"
 touch /passed

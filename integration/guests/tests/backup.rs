@@ -170,7 +170,7 @@ async fn a_backup_is_one_moment_of_a_guest_that_writes_on_and_nothing_harms_the_
     let why =
         run_refused(node, "qmrestore", &[&half.to_string_lossy(), "100", "--force"], "ARCHIVE_UNUSABLE")
             .await;
-    assert!(why.contains("ends in the middle"), "{why}");
+    assert!(why.contains("corrupt archive: it is truncated"), "{why}");
     assert_eq!(ring(&disk(node, "100", 0)), newest);
     assert!(!disk(node, "100", 4).exists() && !done(node, &["config", "100"]).await.contains("lock"));
     run_ok(node, "qmrestore", &[&archive, "100", "--force"]).await;

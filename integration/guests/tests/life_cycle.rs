@@ -117,10 +117,10 @@ async fn a_guest_outlives_its_daemon_and_its_own_end_is_told() {
     kill(Pid::from_raw(guest), Signal::SIGKILL).expect("it runs");
     status_is(node, "100", "stopped").await;
     let told = done(node, &["status", "100"]).await;
-    assert!(told.contains("failure: QEMU ended unasked"), "{told}");
+    assert!(told.contains("failure: QEMU exited unexpectedly"), "{told}");
     wait::until("an entry of the cluster log", async || {
         let log = cli::done(node, &["log"]).await;
-        if log.contains("guest 100: QEMU ended unasked") { Ok(()) } else { Err(log) }
+        if log.contains("guest 100: QEMU exited unexpectedly") { Ok(()) } else { Err(log) }
     })
     .await;
     assert!(counts(node, "100").len() >= before);
@@ -173,7 +173,8 @@ async fn when_the_host_reboots_its_guests_are_shut_down_in_reverse_order_and_not
     }
     let log = std::fs::read_to_string(node.log("guestd")).expect("guestd has a log");
     let end_of = |vmid: &str| {
-        let ended = |line: &&str| line.contains("was ended") && line.contains(&format!("vmid={vmid}"));
+        let ended =
+            |line: &&str| line.contains("stopped it by force") && line.contains(&format!("vmid={vmid}"));
         log.lines().position(|line| ended(&line)).unwrap_or_else(|| panic!("no end of {vmid}: {log}"))
     };
     assert!(end_of("102") < end_of("101") && end_of("101") < end_of("100"), "{log}");

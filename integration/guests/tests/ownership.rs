@@ -39,7 +39,7 @@ async fn after_a_cold_start_guests_wait_for_quorum_and_then_start_in_their_order
     first.start().await.expect("the node starts");
     wait::until("guestd waits for quorum", async || {
         let log = std::fs::read_to_string(first.log("guestd")).unwrap_or_default();
-        if log.contains("no guest is started before this node has quorum") { Ok(()) } else { Err("not yet") }
+        if log.contains("waiting for quorum before starting onboot guests") { Ok(()) } else { Err("not yet") }
     })
     .await;
     refused(first, &["start", "102"], "NOT_QUORATE").await;
@@ -57,7 +57,7 @@ async fn after_a_cold_start_guests_wait_for_quorum_and_then_start_in_their_order
 
     // The quorum is lost before all have started: the rest follows when it is back.
     second.kill(None).await.expect("the node runs");
-    let waits = |log: &str| log.matches("no guest is started before this node has quorum").count();
+    let waits = |log: &str| log.matches("waiting for quorum before starting onboot guests").count();
     wait::until("guestd waits for quorum again", async || {
         let now = std::fs::read_to_string(first.log("guestd")).unwrap_or_default();
         if waits(&now) > waits(&log) { Ok(()) } else { Err("not yet") }

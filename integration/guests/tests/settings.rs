@@ -233,7 +233,7 @@ async fn clone_and_restore_respect_the_content_of_a_storage() {
     let restore = run(node, "qmrestore", &[&archive, "102", "--storage", "isos"]).await;
 
     for said in [clone, restore] {
-        assert!(!said.ok && said.err.contains("does not have 'images'"), "{said:?}");
+        assert!(!said.ok && said.err.contains("does not include 'images'"), "{said:?}");
     }
     assert!(!node.root().as_path().join("srv/isos/images").exists());
 }

@@ -1,8 +1,9 @@
-//! Authorization of requests from web sessions. The allow-list is in [`guest_core::session`]; root and other daemons are not restricted.
+//! Authorization of requests from web sessions. The allow-list is in [`quorate_formats::guest::session`]; root and other daemons are not restricted.
 
-use guest_core::{Kind, VmConfig, Vmid, container, keys, session};
 use quorate_daemon::caller;
+use quorate_formats::guest::{VmConfig, container, keys, session};
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
+use quorate_types::{GuestKind, Vmid};
 use tonic::Request;
 
 use crate::{error::Error, guests::Guests};
@@ -29,9 +30,9 @@ impl Access {
         }
         let vmid = Vmid::try_from(request.vmid)?;
         if request.r#type() != api::GuestType::Container {
-            return check_entries(Kind::Machine, vmid, &request.entries);
+            return check_entries(GuestKind::Vm, vmid, &request.entries);
         }
-        check_entries(Kind::Container, vmid, &request.entries)?;
+        check_entries(GuestKind::Container, vmid, &request.entries)?;
         let entries = request.entries.iter().map(|entry| (&*entry.key, &*entry.value));
         session::check_new_container(entries).map_err(Error::OperatorOnly)
     }
@@ -46,11 +47,11 @@ impl Access {
             return Ok(());
         }
         let vmid = Vmid::try_from(request.vmid)?;
-        let read = guests.read_any_newest(vmid).await?;
-        check_entries(read.kind, vmid, &request.entries)?;
-        let mut entries = request.entries.iter().filter(|_| read.kind == Kind::Container);
+        let loaded = guests.load_latest_config(vmid).await?;
+        check_entries(loaded.kind, vmid, &request.entries)?;
+        let mut entries = request.entries.iter().filter(|_| loaded.kind == GuestKind::Container);
         entries
-            .try_for_each(|entry| session::check_container_key(&read.config, &entry.key))
+            .try_for_each(|entry| session::check_container_key(&loaded.config, &entry.key))
             .map_err(Error::OperatorOnly)
     }
 
@@ -65,7 +66,7 @@ impl Access {
             return Ok(());
         }
         let vmid = Vmid::try_from(request.vmid)?;
-        let config = guests.read_newest(vmid).await?.config;
+        let config = guests.load_latest_vm_config(vmid).await?.config;
         let Some(snapshot) = config.snapshot(&request.name) else { return Ok(()) };
         session::check_rollback(vmid, &config, &snapshot).map_err(Error::OperatorOnly)
     }
@@ -88,13 +89,13 @@ impl Access {
     }
 }
 
-fn check_entries(kind: Kind, vmid: Vmid, entries: &[ConfigEntry]) -> Result<(), Error> {
+fn check_entries(kind: GuestKind, vmid: Vmid, entries: &[ConfigEntry]) -> Result<(), Error> {
     for ConfigEntry { key, value } in entries {
         // A typo gets the same error as it does for root.
         match kind {
-            _ if keys::OF_THE_HOST.contains(&key.as_str()) => {}
-            Kind::Machine => keys::check(key, value)?,
-            Kind::Container => container::keys::check(key, value)?,
+            _ if keys::HOST_ACCESS_KEYS.contains(&key.as_str()) => {}
+            GuestKind::Vm => keys::check(key, value)?,
+            GuestKind::Container => container::keys::check(key, value)?,
         }
         session::check_entry(kind, vmid, key, value).map_err(Error::OperatorOnly)?;
     }

@@ -1,37 +1,39 @@
 //! Create, set, unlock, destroy: what changes a configuration.
 
-use std::{collections::BTreeSet, fmt::Write as _, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
-use guest_core::{
-    Drive, Kind, VmConfig, Vmid, VolumeId,
-    container::{self, Interface},
-    drive::{Medium, Slot},
-    keys,
-    network::{self, Card},
-    property,
-    references::{self, Target},
+use quorate_client::{Priority, Transaction};
+use quorate_formats::{
+    guest::{
+        Drive, ReadError, VmConfig, VolumeId,
+        container::{self, Interface},
+        drive::{Medium, Slot},
+        keys,
+        network::{self, Nic},
+        references::{self, Target},
+        settings,
+    },
+    syntax::property,
 };
-use quorate_proto::{
-    config::v1::transact_operation::{Delete, Operation},
-    guest::v1::ConfigEntry,
-};
+use quorate_proto::guest::v1::ConfigEntry;
+use quorate_types::{GuestKind, Vmid};
 use sha1::{Digest as _, Sha1};
 
 use crate::{
     error::Error,
-    guests::{Guests, Read},
+    guests::{Guests, LoadedConfig},
     life_cycle::check_lock,
-    tree::{INFO, is_version_mismatch},
+    migration,
 };
 
 /// GiB in thousandths.
 pub(crate) const THOUSANDTH_GIB: u64 = (1 << 30) / 1000;
 /// Sizes of new disks are multiples of this.
-pub(crate) const GRAIN: u64 = 1 << 20;
+pub(crate) const SIZE_ALIGNMENT: u64 = 1 << 20;
 
 /// What a change did.
 #[derive(Debug, Default)]
-pub(crate) struct Changed {
+pub(crate) struct ConfigUpdate {
     /// Keys that wait for the next start.
     pub(crate) pending: Vec<String>,
     /// Digest of the new file.
@@ -42,10 +44,7 @@ pub(crate) struct Changed {
 
 /// SHA-1 of a file, in hex: what callers compare.
 pub(crate) fn digest(text: &[u8]) -> String {
-    Sha1::digest(text).iter().fold(String::new(), |mut hex, byte| {
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    })
+    data_encoding::HEXLOWER.encode(&Sha1::digest(text))
 }
 
 /// Refuses keys and values that cannot be.
@@ -60,78 +59,92 @@ impl Guests {
     /// Makes a guest and its disks.
     pub(crate) async fn create(&self, vmid: Vmid, entries: &[ConfigEntry]) -> Result<(), Error> {
         check(entries)?;
-        let _turn = self.turn(vmid).await;
-        if let Some(place) = self.tree.place(vmid).await? {
-            return Err(Error::Exists { vmid: vmid.get(), node: place.node });
+        let _guest_lock = self.lock_guest(vmid).await;
+        if let Some(placement) = self.placement(vmid).await? {
+            return Err(Error::GuestExists { vmid: vmid.get(), node: placement.node });
         }
         let mut config = VmConfig::default();
         config.set("lock", "create");
-        // The tree refuses a number that any node has: whoever wrote first has the guest.
-        let path = self.config_path(vmid);
-        let version = self
-            .tree
-            .put(&path, config.to_string(), 0)
-            .await
-            .map_err(|status| exists(vmid, &self.node, status))?;
-        let mut made = Vec::new();
-        let filled = self.fill(vmid, &mut config, entries, &mut made).await;
+        // configd rejects a VMID that any node uses, so the first writer wins.
+        let path = self.vm_config_path(vmid);
+        let version = match self.store.create(&path, config.to_string()).await {
+            Ok(version) => version,
+            Err(error) => return Err(self.create_conflict(vmid, error).await),
+        };
+        let mut allocated = Vec::new();
+        let filled = self.apply_entries(vmid, &mut config, entries, &mut allocated).await;
         config.remove("lock");
         let written = match filled {
-            Ok(()) => self.tree.put(&path, config.to_string(), version).await.map(drop).map_err(Error::from),
+            Ok(()) => self
+                .store
+                .compare_and_swap(&path, config.to_string(), version)
+                .await
+                .map(drop)
+                .map_err(Error::from),
             Err(error) => Err(error),
         };
         if let Err(error) = written {
-            self.discard_new(&made).await;
-            let _ = self.tree.delete(&path, version).await;
+            self.discard_new(&allocated).await;
+            let _ = self.store.delete(&path, Some(version)).await;
             return Err(error);
         }
-        self.changed(vmid);
-        self.tree.log(INFO, format!("guest {vmid} was made")).await;
+        self.notify_changed(vmid);
+        self.cluster_log(Priority::Info, format!("guest {vmid} was created")).await;
         Ok(())
     }
 
-    async fn fill(
+    /// The error for a failed attempt to create a configuration, which may have lost a race for the VMID.
+    pub(crate) async fn create_conflict(&self, vmid: Vmid, error: quorate_client::Error) -> Error {
+        let node = if error.status().code() == tonic::Code::AlreadyExists {
+            self.placement(vmid).await.ok().flatten().map_or_else(|| "unknown".to_owned(), |owner| owner.node)
+        } else if error.is_version_mismatch() {
+            self.node.clone()
+        } else {
+            return error.into();
+        };
+        Error::GuestExists { vmid: vmid.get(), node }
+    }
+
+    async fn apply_entries(
         &self,
         vmid: Vmid,
         config: &mut VmConfig,
         entries: &[ConfigEntry],
-        made: &mut Vec<VolumeId>,
+        allocated: &mut Vec<VolumeId>,
     ) -> Result<(), Error> {
         for ConfigEntry { key, value } in entries {
-            config.set(key, &self.completed(vmid, key, value, made).await?);
+            config.set(key, &self.resolve_value(vmid, key, value, allocated).await?);
         }
         Ok(())
     }
 
-    /// A value with what is to be made for it: a new disk, an address of a card.
-    async fn completed(
+    /// Completes a value: allocates a new disk, or generates a NIC's MAC address.
+    async fn resolve_value(
         &self,
         vmid: Vmid,
         key: &str,
         value: &str,
-        made: &mut Vec<VolumeId>,
+        allocated: &mut Vec<VolumeId>,
     ) -> Result<String, Error> {
         if let Some(number) = network::number_of(key) {
-            let card = Card::parse(number, value)
-                .map_err(|source| guest_core::command_line::ReadError::Card { number, source })?;
-            let address = card.mac.clone().unwrap_or_else(|| network::address_of(rand::random()));
-            return Ok(card.with_address(&address));
+            let nic = Nic::parse(number, value).map_err(|source| ReadError::Nic { number, source })?;
+            let address = nic.mac.clone().unwrap_or_else(|| network::address_of(rand::random()));
+            return Ok(nic.with_address(&address));
         }
         let Some(slot) = Slot::of(key) else { return Ok(value.trim().to_owned()) };
-        let drive = Drive::parse(slot, value)
-            .map_err(|source| guest_core::command_line::ReadError::Drive { slot, source })?;
+        let drive = Drive::parse(slot, value).map_err(|source| ReadError::Drive { slot, source })?;
         let Medium::New { storage, size } = &drive.medium else {
             if let Some(volume) = drive.volume() {
-                self.checked(volume).await?;
+                self.check_volume(volume).await?;
             }
             return Ok(drive.to_string());
         };
         let format = drive.options.get("format").map(str::parse).transpose()?;
-        let bytes = (size * THOUSANDTH_GIB).next_multiple_of(GRAIN);
-        self.check_content(storage, Kind::Machine).await?;
+        let bytes = (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT);
+        self.check_content(storage, GuestKind::Vm).await?;
         let volume = self.allocate(storage, vmid, bytes, format, "").await?;
         let id: VolumeId = volume.volume_id.parse()?;
-        made.push(id.clone());
+        allocated.push(id.clone());
         Ok(drive.with_volume(id, Some(&property::print_size(bytes))).to_string())
     }
 
@@ -141,82 +154,88 @@ impl Guests {
         vmid: Vmid,
         entries: &[ConfigEntry],
         delete: &[String],
-        seen: &str,
+        expected_digest: &str,
         skip_lock: bool,
-    ) -> Result<Changed, Error> {
-        let _turn = self.turn(vmid).await;
-        let mut read = self.read_any_newest(vmid).await?;
-        match read.kind {
-            Kind::Machine => {
+    ) -> Result<ConfigUpdate, Error> {
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_latest_config(vmid).await?;
+        match loaded.kind {
+            GuestKind::Vm => {
                 check(entries)?;
                 delete.iter().try_for_each(|key| keys::check_delete(key))?;
             }
-            Kind::Container => {
+            GuestKind::Container => {
                 entries
                     .iter()
                     .try_for_each(|entry| container::keys::check_change(&entry.key, &entry.value))?;
                 delete.iter().try_for_each(|key| container::keys::check_delete(key))?;
             }
         }
-        if !seen.is_empty() && seen != digest(&read.text) {
-            return Err(Error::Digest(vmid.get()));
+        if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
+            return Err(Error::DigestMismatch(vmid.get()));
         }
-        check_lock(vmid, &read.config, skip_lock)?;
-        let runs = self.runs(vmid);
+        check_lock(vmid, &loaded.config, skip_lock)?;
+        let is_running = self.is_running(vmid);
         let template = entries.iter().rfind(|entry| entry.key == "template");
         let deletes_template = delete.iter().any(|key| key == "template").then_some(false);
         if let Some(is_template) =
             template.and_then(|entry| property::boolean(entry.value.trim())).or(deletes_template)
         {
-            self.check_template_change(vmid, &read.config, is_template).await?;
+            self.check_template_change(vmid, &loaded.config, is_template).await?;
         }
-        let mut made = Vec::new();
-        let mut completed = Vec::new();
+        let mut allocated = Vec::new();
+        let mut resolved = Vec::new();
         for ConfigEntry { key, value } in entries {
-            let value = match read.kind {
-                Kind::Machine => self.completed(vmid, key, value, &mut made).await,
-                Kind::Container => completed_for_container(key, value),
+            let value = match loaded.kind {
+                GuestKind::Vm => self.resolve_value(vmid, key, value, &mut allocated).await,
+                GuestKind::Container => resolve_container_value(key, value),
             };
             match value {
-                Ok(value) => completed.push((key.as_str(), value)),
+                Ok(value) => resolved.push((key.as_str(), value)),
                 Err(error) => {
-                    self.discard_new(&made).await;
+                    self.discard_new(&allocated).await;
                     return Err(error);
                 }
             }
         }
-        change(&mut read.config, &completed, delete, runs);
-        let pending = read.config.pending_keys();
-        let text = read.config.to_string();
+        apply_changes(&mut loaded.config, &resolved, delete, is_running);
+        let pending = loaded.config.pending_keys();
+        let text = loaded.config.to_string();
         let digest = digest(text.as_bytes());
-        if let Err(error) = self.write(vmid, &read, text).await {
-            self.discard_new(&made).await;
+        if let Err(error) = self.save_config(vmid, &loaded, text).await {
+            self.discard_new(&allocated).await;
             return Err(error);
         }
-        Ok(Changed { pending, digest, warnings: crate::settings::warnings_of(read.kind, entries) })
+        Ok(ConfigUpdate { pending, digest, warnings: crate::settings::warnings_of(loaded.kind, entries) })
     }
 
     /// Writes a configuration if it is still what was read.
-    pub(crate) async fn write(&self, vmid: Vmid, read: &Read, text: String) -> Result<(), Error> {
-        if text.as_bytes() == read.text {
+    pub(crate) async fn save_config(
+        &self,
+        vmid: Vmid,
+        loaded: &LoadedConfig,
+        text: String,
+    ) -> Result<(), Error> {
+        if text.as_bytes() == loaded.text {
             return Ok(());
         }
-        let put = self.tree.put(&self.file_of(read.kind, vmid), text, read.version).await;
-        put.map_err(
-            |status| if is_version_mismatch(&status) { Error::Digest(vmid.get()) } else { status.into() },
-        )?;
-        self.changed(vmid);
+        let put =
+            self.store.compare_and_swap(&self.config_path(loaded.kind, vmid), text, loaded.version).await;
+        put.map_err(|error| {
+            if error.is_version_mismatch() { Error::DigestMismatch(vmid.get()) } else { error.into() }
+        })?;
+        self.notify_changed(vmid);
         Ok(())
     }
 
     /// Removes the lock; says which one there was.
     pub(crate) async fn unlock(&self, vmid: Vmid) -> Result<String, Error> {
-        let _turn = self.turn(vmid).await;
-        let mut read = self.read_any_newest(vmid).await?;
-        let lock = read.config.remove("lock").unwrap_or_default();
-        read.config.remove("migrationid");
-        let text = read.config.to_string();
-        self.write(vmid, &read, text).await?;
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_latest_config(vmid).await?;
+        let lock = loaded.config.remove("lock").unwrap_or_default();
+        loaded.config.remove(migration::ID);
+        let text = loaded.config.to_string();
+        self.save_config(vmid, &loaded, text).await?;
         Ok(lock)
     }
 
@@ -228,17 +247,17 @@ impl Guests {
         skip_lock: bool,
     ) -> Result<Vec<String>, Error> {
         self.check_ha(vmid, false).await?;
-        let _turn = self.turn(vmid).await;
-        let read = self.read_any_newest(vmid).await?;
-        if self.runs(vmid) {
+        let _guest_lock = self.lock_guest(vmid).await;
+        let loaded = self.load_latest_config(vmid).await?;
+        if self.is_running(vmid) {
             return Err(Error::Running(vmid.get()));
         }
-        check_lock(vmid, &read.config, skip_lock)?;
-        if read.config.flag("protection") {
+        check_lock(vmid, &loaded.config, skip_lock)?;
+        if loaded.config.flag("protection") {
             return Err(Error::Protected(vmid.get()));
         }
         let mut volumes = BTreeSet::new();
-        for reference in references::all(&read.config).into_iter().filter(|one| one.owner() == Some(vmid)) {
+        for reference in references::all(&loaded.config).into_iter().filter(|one| one.owner() == Some(vmid)) {
             let Target::Volume(volume) = &reference.target else {
                 let remedy = "delete that volume yourself, and remove its line from the configuration";
                 return Err(self.unsupported(&reference, remedy).await);
@@ -251,44 +270,37 @@ impl Guests {
         let volumes: Vec<VolumeId> = volumes.into_iter().collect();
         self.check_removable(vmid, &volumes).await?;
         // First the configuration: a guest without disks could not be told from one whose disks are lost.
-        let delete = Delete { path: self.file_of(read.kind, vmid), expected_version: Some(read.version) };
-        let rules = crate::firewall::delete_rules(self, vmid).await?;
-        self.tree.transact([Operation::Delete(delete)].into_iter().chain(rules).collect()).await?;
-        self.changed(vmid);
+        let mut transaction = Transaction::default();
+        transaction.delete(self.config_path(loaded.kind, vmid), Some(loaded.version));
+        crate::firewall::delete_rules(self, vmid, &mut transaction).await?;
+        self.store.transact(transaction).await?;
+        self.notify_changed(vmid);
         let (freed, reasons) = self.free_and_report(&volumes).await;
-        self.tree.log(INFO, format!("guest {vmid} was removed")).await;
+        self.cluster_log(Priority::Info, format!("guest {vmid} was removed")).await;
         if reasons.is_empty() { Ok(freed) } else { Err(Error::VolumesLeft { vmid: vmid.get(), reasons }) }
     }
 }
 
-/// A value of a container with what is made for it: the address of a card.
-pub(crate) fn completed_for_container(key: &str, value: &str) -> Result<String, Error> {
+/// Completes a container's value: generates a NIC's MAC address.
+pub(crate) fn resolve_container_value(key: &str, value: &str) -> Result<String, Error> {
     let Some(number) = network::number_of(key) else { return Ok(value.trim().to_owned()) };
-    let card =
+    let nic =
         Interface::parse(number, value).map_err(|reason| keys::KeyError { key: key.to_owned(), reason })?;
-    let address = card.address().map_or_else(|| network::address_of(rand::random()), str::to_owned);
-    Ok(card.with_address(&address).to_string())
-}
-
-pub(crate) fn exists(vmid: Vmid, node: &str, status: tonic::Status) -> Error {
-    match status.code() {
-        tonic::Code::AlreadyExists => Error::Exists { vmid: vmid.get(), node: "another one".to_owned() },
-        _ if is_version_mismatch(&status) => Error::Exists { vmid: vmid.get(), node: node.to_owned() },
-        _ => status.into(),
-    }
+    let address = nic.address().map_or_else(|| network::address_of(rand::random()), str::to_owned);
+    Ok(nic.with_address(&address).to_string())
 }
 
 /// Removes and sets keys. A volume that loses its line stays the guest's as `unusedN`, unless that entry is removed.
-fn change(config: &mut VmConfig, entries: &[(&str, String)], delete: &[String], runs: bool) {
+fn apply_changes(config: &mut VmConfig, entries: &[(&str, String)], delete: &[String], is_running: bool) {
     let deleted: BTreeSet<&str> = delete.iter().map(String::as_str).collect();
     let mut former = references::active(config);
     former.retain(|reference| !(reference.is_unused() && deleted.contains(reference.key.as_str())));
-    let waits = |key: &str| runs && !keys::takes_effect_at_once(key);
+    let is_deferred = |key: &str| is_running && !keys::takes_effect_at_once(key);
     for key in delete {
-        if waits(key) { config.remove_pending(key) } else { drop(config.remove(key)) }
+        if is_deferred(key) { config.remove_pending(key) } else { drop(config.remove(key)) }
     }
     for (key, value) in entries {
-        if waits(key) { config.set_pending(key, value) } else { config.set(key, value) }
+        if is_deferred(key) { config.set_pending(key, value) } else { config.set(key, value) }
     }
     references::keep_as_unused(config, &former);
 }
@@ -300,7 +312,7 @@ pub(crate) fn apply_pending(config: &mut VmConfig) -> bool {
 
 /// The same for the start of a VM: rejected changes stay pending.
 pub(crate) fn apply_supported_pending(config: &mut VmConfig) -> bool {
-    keeping_volumes(config, |config| guest_core::settings::apply_supported_pending(Kind::Machine, config))
+    keeping_volumes(config, |config| settings::apply_supported_pending(GuestKind::Vm, config))
 }
 
 /// Keeps the volumes that `apply` detaches as unused ones.
@@ -319,12 +331,12 @@ mod tests {
         VmConfig::parse(text.as_bytes()).unwrap()
     }
 
-    fn set(config: &mut VmConfig, key: &str, value: &str, runs: bool) {
-        change(config, &[(key, value.to_owned())], &[], runs);
+    fn set(config: &mut VmConfig, key: &str, value: &str, is_running: bool) {
+        apply_changes(config, &[(key, value.to_owned())], &[], is_running);
     }
 
-    fn remove(config: &mut VmConfig, key: &str, runs: bool) {
-        change(config, &[], &[key.to_owned()], runs);
+    fn remove(config: &mut VmConfig, key: &str, is_running: bool) {
+        apply_changes(config, &[], &[key.to_owned()], is_running);
     }
 
     #[test]

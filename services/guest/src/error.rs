@@ -1,44 +1,45 @@
-//! What can go wrong, and the gRPC status of each.
+//! The errors of guestd, and their gRPC statuses.
 
 use std::{io, path::PathBuf, time::Duration};
 
-use guest_core::{
-    Kind, command_line::ReadError, config::ConfigError, keys::KeyError, storage::StorageError,
-    vmid::VmidError, volume::VolumeError,
-};
 use quorate_daemon::{status, telemetry::chain};
+use quorate_formats::{
+    guest::{ReadError, config::ConfigError, keys::KeyError, volume::VolumeError},
+    storage::StorageError,
+};
+use quorate_types::{GuestKind, Reason, Vmid, VmidError};
 use tonic::{Code, Status};
 
-use crate::{archive::dump::CopyError, qmp::QmpError};
+use crate::{backup::vma_writer::CopyError, qemu::qmp::QmpError};
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A number is no guest's.
+    /// A VMID is out of range.
     #[error(transparent)]
     Vmid(#[from] VmidError),
-    /// No node has the guest.
-    #[error("there is no guest {0} in this cluster; `qm list` and `pvecm guests` show those that there are")]
-    Unknown(u32),
-    /// Another node has the guest.
-    #[error("guest {vmid} belongs to node '{node}': run the command there, or move the guest first")]
-    Elsewhere {
+    /// The guest does not exist in the cluster.
+    #[error("guest {0} does not exist in this cluster; 'qm list' and 'pvecm guests' list the guests")]
+    GuestUnknown(u32),
+    /// Another node owns the guest.
+    #[error("guest {vmid} belongs to node '{node}': run the command there, or migrate the guest first")]
+    OnOtherNode {
         /// The guest.
         vmid: u32,
         /// The owner.
         node: String,
     },
-    /// The guest is of the other kind.
-    #[error("guest {vmid} is a {is}: {}", other_command(*is, *vmid))]
-    OtherKind {
+    /// A VM command was used on a container, or the reverse.
+    #[error("guest {vmid} is a {is}: {}", command_hint(*is, *vmid))]
+    WrongGuestType {
         /// The guest.
         vmid: u32,
-        /// What it is.
-        is: Kind,
+        /// Its actual type.
+        is: GuestKind,
     },
-    /// The number is taken.
-    #[error("guest {vmid} already exists on node '{node}'; choose another number")]
-    Exists {
+    /// The VMID is in use.
+    #[error("guest {vmid} already exists on node '{node}'; choose another VMID")]
+    GuestExists {
         /// The guest.
         vmid: u32,
         /// The owner.
@@ -46,7 +47,8 @@ pub enum Error {
     },
     /// The configuration is locked.
     #[error(
-        "guest {vmid} is locked ({lock}): wait until that ends; if nothing does it any more: 'qm unlock {vmid}', or 'pct unlock {vmid}' for a container"
+        "guest {vmid} is locked ({lock}): wait for that operation to finish; if the lock is stale, run 'qm \
+         unlock {vmid}', or 'pct unlock {vmid}' for a container"
     )]
     Locked {
         /// The guest.
@@ -54,111 +56,112 @@ pub enum Error {
         /// The lock.
         lock: String,
     },
-    /// The guest has a process.
-    #[error("guest {0} runs; shut it down first")]
+    /// The guest is running.
+    #[error("guest {0} is running; shut it down first")]
     Running(u32),
-    /// The guest has no process.
-    #[error("guest {0} does not run; start it first")]
-    Stopped(u32),
+    /// The guest is not running.
+    #[error("guest {0} is not running; start it first")]
+    NotRunning(u32),
     /// The guest may not be removed.
-    #[error("guest {0} is protected; to remove it nevertheless set its key 'protection' to 0")]
+    #[error("guest {0} is protected; to remove it, first set 'protection' to 0")]
     Protected(u32),
     /// Another node may run the guest.
     #[error(
-        "guest {vmid} may still run on node '{node}', which has its lease: start that node, it gives the lease back if \
-         the guest does not run there; if it is certainly off, start the guest with --node-is-off {node}"
+        "guest {vmid} may still be running on node '{node}', which holds its lease: start that node, which \
+         releases the lease if the guest is not running there; if the node is definitely powered off, start \
+         the guest with --node-is-off {node}"
     )]
     LeaseHeld {
         /// The guest.
         vmid: u32,
-        /// Who has the lease.
+        /// The lease holder.
         node: String,
     },
-    /// Who has the lease is there.
+    /// `--node-is-off` names a lease holder that is online.
     #[error(
-        "node '{node}' is not off, it is in the ring: it gives back the lease of guest {vmid} as soon as the guest does not run there"
+        "node '{node}' is online: it releases the lease of guest {vmid} as soon as the guest is not running there"
     )]
-    NodePresent {
+    LeaseHolderOnline {
         /// The guest.
         vmid: u32,
         /// The node.
         node: String,
     },
-    /// High availability decides about the guest.
+    /// Only the HA agent may do this to the guest.
     #[error(
-        "guest {0} is under high availability, which decides where it runs and whether: say what is wanted with 'ha-manager set \
-         vm:{0} --state ...', or 'ha-manager migrate vm:{0} NODE'"
+        "guest {0} is managed by HA, which controls its state and node: use 'ha-manager set vm:{0} --state \
+         ...' or 'ha-manager migrate vm:{0} NODE'"
     )]
     HaManaged(u32),
-    /// This node may not run guests under high availability now.
-    #[error(
-        "guest {0} is under high availability, and this node has no lease to run it: 'ha-manager status' shows why"
-    )]
+    /// This node holds no valid HA lease.
+    #[error("guest {0} is managed by HA, and this node holds no HA lease to run it: see 'ha-manager status'")]
     HaNoLease(u32),
-    /// A guest has no guard.
-    #[error("the guard of guest {vmid} does not stand: {reason}")]
-    Guard {
+    /// The HA guard could not be started.
+    #[error("cannot start the HA guard of guest {vmid}: {reason}")]
+    GuardFailed {
         /// The guest.
         vmid: u32,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// Who has the guest is there, and ends its migration itself.
-    #[error("node '{node}' is in the ring: it ends the migration of guest {vmid} itself")]
-    OwnerPresent {
+    /// A migration's source is online, so the target may not abort the migration.
+    #[error("node '{node}' is online and finishes or aborts the migration of guest {vmid} itself")]
+    OwnerOnline {
         /// The guest.
         vmid: u32,
         /// The node.
         node: String,
     },
-    /// A configuration cannot be read.
+    /// A configuration cannot be parsed.
     #[error("the configuration of guest {vmid} cannot be used: {source}")]
-    Config {
+    ConfigSyntax {
         /// The guest.
         vmid: u32,
-        /// Why.
+        /// The cause.
         source: ConfigError,
     },
-    /// A configuration cannot be run.
+    /// No QEMU command line can be built from a configuration.
     #[error(transparent)]
-    Read(#[from] ReadError),
+    CommandLine(#[from] ReadError),
     /// A key cannot be set.
     #[error(transparent)]
     Key(#[from] KeyError),
     /// A web session asks for something that is reserved for root.
     #[error("{0}; only root can do this, with 'qm', 'pct' or 'vzdump' on a node")]
-    OperatorOnly(guest_core::session::Denied),
+    OperatorOnly(quorate_formats::guest::session::Denied),
     /// The configuration is not the one that the caller saw.
-    #[error("the configuration of guest {0} was changed by somebody else: read it again")]
-    Digest(u32),
-    /// A text is no volume.
+    #[error(
+        "the configuration of guest {0} was modified concurrently (digest mismatch): read it again and retry"
+    )]
+    DigestMismatch(u32),
+    /// A volume ID is invalid.
     #[error(transparent)]
     VolumeName(#[from] VolumeError),
-    /// `storage.cfg` makes no sense.
+    /// `storage.cfg` is invalid.
     #[error("storage.cfg: {0}")]
     StorageConfig(#[from] StorageError),
     /// There is no such storage.
-    #[error("there is no storage '{0}' in storage.cfg")]
+    #[error("storage '{0}' does not exist in storage.cfg")]
     StorageUnknown(String),
     /// The storage cannot be used here.
-    #[error("the storage '{name}' cannot be used on this node: {reason}")]
+    #[error("storage '{name}' cannot be used on this node: {reason}")]
     StorageUnusable {
         /// Its name.
         name: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
     /// There is no such volume.
-    #[error("there is no volume '{0}' on this node")]
+    #[error("volume '{0}' does not exist on this node")]
     VolumeUnknown(String),
-    /// There is such a volume.
-    #[error("there is a volume '{0}' already")]
+    /// The volume already exists.
+    #[error("volume '{0}' already exists")]
     VolumeExists(String),
     /// A guest uses the volume.
-    #[error("the volume '{0}' is in use by a guest that runs")]
+    #[error("volume '{0}' is in use by a running guest")]
     VolumeInUse(String),
     /// Another guest or image needs the volume.
-    #[error("the volume '{volume}' {reason}")]
+    #[error("volume '{volume}' {reason}")]
     VolumeReferenced {
         /// Its name.
         volume: String,
@@ -166,9 +169,7 @@ pub enum Error {
         reason: String,
     },
     /// A template's image would be opened for writing.
-    #[error(
-        "the volume '{0}' is a template's base image and is never written to; use a clone of the template"
-    )]
+    #[error("volume '{0}' is a template's base image and is read-only; use a clone of the template")]
     VolumeReadOnly(String),
     /// A command cannot handle one of a guest's volumes.
     #[error("{key} ({volume}): {reason}")]
@@ -182,12 +183,12 @@ pub enum Error {
     },
     /// Opening an image could reach a file outside its storage.
     #[error(
-        "'{volume}' is not opened: {reason}; if you trust it, replace it with a standalone copy (qemu-img convert)"
+        "unsafe image '{volume}': {reason}; if you trust it, replace it with a standalone copy (qemu-img convert)"
     )]
     ImageUnsafe {
         /// The volume or file.
         volume: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
     /// A guest was destroyed, but not all of its volumes were deleted.
@@ -199,98 +200,98 @@ pub enum Error {
         reasons: Vec<String>,
     },
     /// The guest is a template.
-    #[error("guest {0} is a template: it does not run and its disks do not change; use a clone of it")]
+    #[error("guest {0} is a template: it cannot be started and its disks are read-only; use a clone of it")]
     Template(u32),
-    /// A volume cannot be made or read.
-    #[error("the volume '{volume}': {reason}")]
+    /// A volume cannot be created or read.
+    #[error("volume '{volume}': {reason}")]
     VolumeFailed {
         /// Its name.
         volume: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// A field of the request.
+    /// A field of the request is invalid.
     #[error("{field}: {reason}")]
-    Field {
+    InvalidField {
         /// Its name.
         field: &'static str,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// LXC did not start.
-    #[error("LXC did not start guest {vmid}: {reason}")]
+    /// An LXC command failed.
+    #[error("LXC failed for guest {vmid}: {reason}")]
     Lxc {
         /// The guest.
         vmid: u32,
-        /// LXC's words, or the operating system's.
+        /// The error output of LXC, or the OS error.
         reason: String,
     },
-    /// A container is still ending.
+    /// A container is still shutting down.
     #[error("guest {0} is still shutting down")]
-    Ending(u32),
+    ShuttingDown(u32),
     /// The file system of a container that has ended is still in use.
     #[error("the file system of guest {0} is still mounted by another process of this node")]
     StillMounted(u32),
-    /// A line of a configuration, mostly a container's, cannot be used.
+    /// A configuration has an invalid or rejected setting.
     #[error("the configuration of guest {vmid} cannot be used: {key}: {reason}")]
-    Container {
+    InvalidSetting {
         /// The guest.
         vmid: u32,
         /// The key.
         key: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// QEMU did not start.
-    #[error("QEMU did not start guest {vmid}: {reason}")]
+    /// QEMU failed to start, or a snapshot job failed.
+    #[error("QEMU failed for guest {vmid}: {reason}")]
     Qemu {
         /// The guest.
         vmid: u32,
-        /// QEMU's words, or the operating system's.
+        /// The error output of QEMU, or the OS error.
         reason: String,
     },
-    /// QEMU's control socket.
-    #[error("QEMU of guest {vmid}")]
+    /// A QMP command failed.
+    #[error("QMP error for guest {vmid}")]
     Qmp {
         /// The guest.
         vmid: u32,
-        /// Why.
+        /// The cause.
         source: QmpError,
     },
-    /// QEMU refused a command of the operator's.
+    /// QEMU rejected a `qm monitor` command.
     #[error("{0}")]
-    MonitorRefused(String),
-    /// The guest did not switch itself off.
-    #[error("guest {vmid} did not switch itself off within {} s; to end it at once: qm stop {vmid}", within.as_secs())]
+    MonitorRejected(String),
+    /// The guest did not shut down in time.
+    #[error("shutdown of guest {vmid} timed out after {} s; to stop it immediately: qm stop {vmid}", timeout.as_secs())]
     ShutdownTimeout {
         /// The guest.
         vmid: u32,
-        /// The time it was given.
-        within: Duration,
+        /// The timeout.
+        timeout: Duration,
     },
-    /// The migration is another one.
-    #[error("guest {vmid} takes part in another migration, or in none: {reason}")]
-    Migration {
+    /// The request does not match the guest's current migration.
+    #[error("migration mismatch for guest {vmid}: {reason}")]
+    MigrationMismatch {
         /// The guest.
         vmid: u32,
         /// What was found.
         reason: String,
     },
-    /// Something works on the guest already.
-    #[error("something works on guest {0} already: wait for it to end")]
+    /// The guest already has a task.
+    #[error("a task is already running for guest {0}; wait for it to finish")]
     TaskRunning(u32),
-    /// Nothing works on the guest.
-    #[error("nothing works on guest {0} that could be taken back")]
+    /// The guest has no task.
+    #[error("guest {0} has no running task to cancel")]
     TaskUnknown(u32),
-    /// Somebody took it back.
-    #[error("it was taken back; guest {0} is as it was")]
+    /// The task was cancelled.
+    #[error("the task was cancelled; guest {0} is unchanged")]
     Cancelled(u32),
     /// Disks cannot be read or written.
-    #[error("the disks of guest {vmid} were not copied")]
+    #[error("cannot copy the disks of guest {vmid}")]
     Copy {
         /// The guest.
         vmid: u32,
-        /// Why.
+        /// The cause.
         source: CopyError,
     },
     /// An archive cannot be used.
@@ -298,19 +299,19 @@ pub enum Error {
     Archive {
         /// The archive.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: CopyError,
     },
     /// A disk cannot keep a snapshot.
-    #[error("guest {vmid} can have no snapshots: {}", no_snapshots(disks))]
+    #[error("cannot snapshot guest {vmid}: {}", snapshot_obstacle(disks))]
     SnapshotImpossible {
         /// The guest.
         vmid: u32,
         /// The disks that cannot.
         disks: Vec<String>,
     },
-    /// There is such a snapshot.
-    #[error("guest {vmid} has a snapshot '{name}' already")]
+    /// The snapshot already exists.
+    #[error("snapshot '{name}' of guest {vmid} already exists")]
     SnapshotExists {
         /// The guest.
         vmid: u32,
@@ -318,189 +319,209 @@ pub enum Error {
         name: String,
     },
     /// There is no such snapshot.
-    #[error("guest {vmid} has no snapshot '{name}'; 'qm listsnapshot {vmid}' shows those that it has")]
+    #[error("guest {vmid} has no snapshot '{name}'; 'qm listsnapshot {vmid}' lists its snapshots")]
     SnapshotUnknown {
         /// The guest.
         vmid: u32,
         /// Its name.
         name: String,
     },
-    /// Somebody else reads the serial port.
+    /// Another console is attached to the serial port.
     #[error("the serial port of guest {0} is in use by another console")]
     ConsoleInUse(u32),
-    /// A file of this node.
-    #[error("cannot use {}", path.display())]
+    /// I/O on a local file failed.
+    #[error("cannot access {}", path.display())]
     File {
         /// The file.
         path: PathBuf,
-        /// What the operating system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// The tree: what configd said.
+    /// A call to configd or another daemon failed. Its status is passed on unchanged.
     #[error("{}", .0.message())]
-    Tree(Box<Status>),
+    ConfigStore(Box<Status>),
 }
 
 impl Error {
-    /// For `map_err`: what the operating system says of a file.
+    /// For `map_err`: an I/O error on this path.
     pub(crate) fn file(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { path, source }
     }
 
-    /// For `map_err`: what QEMU's control socket says.
-    pub(crate) fn qmp(vmid: guest_core::Vmid) -> impl Fn(QmpError) -> Self {
+    /// For `map_err`: a QMP error of this VM.
+    pub(crate) fn qmp(vmid: Vmid) -> impl Fn(QmpError) -> Self {
         move |source| Self::Qmp { vmid: vmid.get(), source }
     }
 
-    /// For `map_err`: why disks were not copied.
-    pub(crate) fn copy(vmid: guest_core::Vmid) -> impl Fn(CopyError) -> Self {
+    /// For `map_err`: a failed copy of this VM's disks.
+    pub(crate) fn copy(vmid: Vmid) -> impl Fn(CopyError) -> Self {
         move |source| match source {
             CopyError::Cancelled => Self::Cancelled(vmid.get()),
             source => Self::Copy { vmid: vmid.get(), source },
         }
     }
 
-    /// A refusal with a reason and what it is about.
-    fn words(&self) -> (Code, &'static str, Vec<(&'static str, String)>) {
+    /// The gRPC code, the reason and the metadata.
+    fn classify(&self) -> (Code, Reason, Vec<(&'static str, String)>) {
         use Code::{
             Aborted, AlreadyExists, DeadlineExceeded, FailedPrecondition, Internal, InvalidArgument,
             NotFound, PermissionDenied, ResourceExhausted,
         };
         let vmid = |vmid: &u32| ("vmid", vmid.to_string());
         match self {
-            Self::Vmid(_) => (InvalidArgument, "VMID_INVALID", vec![]),
-            Self::Unknown(id) => (NotFound, "GUEST_UNKNOWN", vec![vmid(id)]),
-            Self::Elsewhere { vmid: id, node } => {
-                (FailedPrecondition, "GUEST_ELSEWHERE", vec![vmid(id), ("node", node.clone())])
+            Self::Vmid(_) => (InvalidArgument, Reason::VmidInvalid, vec![]),
+            Self::GuestUnknown(id) => (NotFound, Reason::GuestUnknown, vec![vmid(id)]),
+            Self::OnOtherNode { vmid: id, node } => {
+                (FailedPrecondition, Reason::GuestElsewhere, vec![vmid(id), ("node", node.clone())])
             }
-            Self::OtherKind { vmid: id, .. } => (FailedPrecondition, "GUEST_TYPE", vec![vmid(id)]),
-            Self::Exists { vmid: id, node } => {
-                (AlreadyExists, "GUEST_EXISTS", vec![vmid(id), ("node", node.clone())])
+            Self::WrongGuestType { vmid: id, .. } => (FailedPrecondition, Reason::GuestType, vec![vmid(id)]),
+            Self::GuestExists { vmid: id, node } => {
+                (AlreadyExists, Reason::GuestExists, vec![vmid(id), ("node", node.clone())])
             }
             Self::Locked { vmid: id, lock } => {
-                (FailedPrecondition, "GUEST_LOCKED", vec![vmid(id), ("lock", lock.clone())])
+                (FailedPrecondition, Reason::GuestLocked, vec![vmid(id), ("lock", lock.clone())])
             }
-            Self::Running(id) => (FailedPrecondition, "GUEST_RUNNING", vec![vmid(id)]),
-            Self::Stopped(id) => (FailedPrecondition, "GUEST_STOPPED", vec![vmid(id)]),
-            Self::Protected(id) => (FailedPrecondition, "GUEST_PROTECTED", vec![vmid(id)]),
+            Self::Running(id) => (FailedPrecondition, Reason::GuestRunning, vec![vmid(id)]),
+            Self::NotRunning(id) => (FailedPrecondition, Reason::GuestStopped, vec![vmid(id)]),
+            Self::Protected(id) => (FailedPrecondition, Reason::GuestProtected, vec![vmid(id)]),
             Self::LeaseHeld { vmid: id, node } => {
-                (FailedPrecondition, "LEASE_HELD", vec![vmid(id), ("node", node.clone())])
+                (FailedPrecondition, Reason::LeaseHeld, vec![vmid(id), ("node", node.clone())])
             }
-            Self::NodePresent { vmid: id, node } | Self::OwnerPresent { vmid: id, node } => {
-                (FailedPrecondition, "NODE_PRESENT", vec![vmid(id), ("node", node.clone())])
+            Self::LeaseHolderOnline { vmid: id, node } | Self::OwnerOnline { vmid: id, node } => {
+                (FailedPrecondition, Reason::NodePresent, vec![vmid(id), ("node", node.clone())])
             }
-            Self::HaManaged(id) => (FailedPrecondition, "HA_MANAGED", vec![vmid(id)]),
-            Self::HaNoLease(id) => (FailedPrecondition, "HA_NO_LEASE", vec![vmid(id)]),
-            Self::Guard { vmid: id, .. } => (FailedPrecondition, "HA_GUARD_FAILED", vec![vmid(id)]),
-            Self::Config { vmid: id, .. } => (FailedPrecondition, "CONFIG_MALFORMED", vec![vmid(id)]),
-            Self::Read(_) => (FailedPrecondition, "CONFIG_MALFORMED", vec![]),
-            Self::Key(why) => (InvalidArgument, "KEY_INVALID", vec![("key", why.key.clone())]),
-            Self::OperatorOnly(why) => (PermissionDenied, "OPERATOR_ONLY", vec![("key", why.key.clone())]),
-            Self::Digest(id) => (Aborted, "DIGEST_MISMATCH", vec![vmid(id)]),
-            Self::VolumeName(_) => (InvalidArgument, "VOLUME_INVALID", vec![]),
-            Self::StorageConfig(_) => (FailedPrecondition, "STORAGE_CONFIG_MALFORMED", vec![]),
-            Self::StorageUnknown(name) => (NotFound, "STORAGE_UNKNOWN", vec![("storage", name.clone())]),
+            Self::HaManaged(id) => (FailedPrecondition, Reason::HaManaged, vec![vmid(id)]),
+            Self::HaNoLease(id) => (FailedPrecondition, Reason::HaNoLease, vec![vmid(id)]),
+            Self::GuardFailed { vmid: id, .. } => (FailedPrecondition, Reason::HaGuardFailed, vec![vmid(id)]),
+            Self::ConfigSyntax { vmid: id, .. } => {
+                (FailedPrecondition, Reason::ConfigMalformed, vec![vmid(id)])
+            }
+            Self::CommandLine(_) => (FailedPrecondition, Reason::ConfigMalformed, vec![]),
+            Self::Key(error) => (InvalidArgument, Reason::KeyInvalid, vec![("key", error.key.clone())]),
+            Self::OperatorOnly(error) => {
+                (PermissionDenied, Reason::OperatorOnly, vec![("key", error.key.clone())])
+            }
+            Self::DigestMismatch(id) => (Aborted, Reason::DigestMismatch, vec![vmid(id)]),
+            Self::VolumeName(_) => (InvalidArgument, Reason::VolumeInvalid, vec![]),
+            Self::StorageConfig(_) => (FailedPrecondition, Reason::StorageConfigMalformed, vec![]),
+            Self::StorageUnknown(name) => (NotFound, Reason::StorageUnknown, vec![("storage", name.clone())]),
             Self::StorageUnusable { name, .. } => {
-                (FailedPrecondition, "STORAGE_UNUSABLE", vec![("storage", name.clone())])
+                (FailedPrecondition, Reason::StorageUnusable, vec![("storage", name.clone())])
             }
-            Self::VolumeUnknown(volume) => (NotFound, "VOLUME_UNKNOWN", vec![("volume", volume.clone())]),
-            Self::VolumeExists(volume) => (AlreadyExists, "VOLUME_EXISTS", vec![("volume", volume.clone())]),
+            Self::VolumeUnknown(volume) => {
+                (NotFound, Reason::VolumeUnknown, vec![("volume", volume.clone())])
+            }
+            Self::VolumeExists(volume) => {
+                (AlreadyExists, Reason::VolumeExists, vec![("volume", volume.clone())])
+            }
             Self::VolumeInUse(volume) => {
-                (FailedPrecondition, "VOLUME_IN_USE", vec![("volume", volume.clone())])
+                (FailedPrecondition, Reason::VolumeInUse, vec![("volume", volume.clone())])
             }
             Self::VolumeReferenced { volume, .. } => {
-                (FailedPrecondition, "VOLUME_REFERENCED", vec![("volume", volume.clone())])
+                (FailedPrecondition, Reason::VolumeReferenced, vec![("volume", volume.clone())])
             }
             Self::VolumeReadOnly(volume) => {
-                (FailedPrecondition, "VOLUME_READ_ONLY", vec![("volume", volume.clone())])
+                (FailedPrecondition, Reason::VolumeReadOnly, vec![("volume", volume.clone())])
             }
             Self::VolumeUnsupported { key, volume, .. } => (
                 FailedPrecondition,
-                "VOLUME_UNSUPPORTED",
+                Reason::VolumeUnsupported,
                 vec![("key", key.clone()), ("volume", volume.clone())],
             ),
             Self::ImageUnsafe { volume, .. } => {
-                (FailedPrecondition, "IMAGE_UNSAFE", vec![("volume", volume.clone())])
+                (FailedPrecondition, Reason::ImageUnsafe, vec![("volume", volume.clone())])
             }
-            Self::VolumesLeft { vmid: id, .. } => (FailedPrecondition, "VOLUMES_LEFT", vec![vmid(id)]),
-            Self::Template(id) => (FailedPrecondition, "GUEST_IS_TEMPLATE", vec![vmid(id)]),
+            Self::VolumesLeft { vmid: id, .. } => (FailedPrecondition, Reason::VolumesLeft, vec![vmid(id)]),
+            Self::Template(id) => (FailedPrecondition, Reason::GuestIsTemplate, vec![vmid(id)]),
             Self::VolumeFailed { volume, .. } => {
-                (FailedPrecondition, "VOLUME_FAILED", vec![("volume", volume.clone())])
+                (FailedPrecondition, Reason::VolumeFailed, vec![("volume", volume.clone())])
             }
-            Self::Field { field, .. } => {
-                (InvalidArgument, "FIELD_INVALID", vec![("field", (*field).to_owned())])
+            Self::InvalidField { field, .. } => {
+                (InvalidArgument, Reason::FieldInvalid, vec![("field", (*field).to_owned())])
             }
-            Self::Lxc { vmid: id, .. } => (FailedPrecondition, "LXC_FAILED", vec![vmid(id)]),
-            Self::Ending(id) => (FailedPrecondition, "GUEST_ENDING", vec![vmid(id)]),
-            Self::StillMounted(id) => (FailedPrecondition, "ROOT_MOUNTED", vec![vmid(id)]),
-            Self::Container { vmid: id, key, .. } => {
-                (FailedPrecondition, "CONFIG_MALFORMED", vec![vmid(id), ("key", key.clone())])
+            Self::Lxc { vmid: id, .. } => (FailedPrecondition, Reason::LxcFailed, vec![vmid(id)]),
+            Self::ShuttingDown(id) => (FailedPrecondition, Reason::GuestEnding, vec![vmid(id)]),
+            Self::StillMounted(id) => (FailedPrecondition, Reason::RootMounted, vec![vmid(id)]),
+            Self::InvalidSetting { vmid: id, key, .. } => {
+                (FailedPrecondition, Reason::ConfigMalformed, vec![vmid(id), ("key", key.clone())])
             }
-            Self::Qemu { vmid: id, .. } => (FailedPrecondition, "QEMU_FAILED", vec![vmid(id)]),
-            Self::Qmp { vmid: id, .. } => (FailedPrecondition, "QMP_FAILED", vec![vmid(id)]),
-            Self::MonitorRefused(_) => (InvalidArgument, "MONITOR_REFUSED", vec![]),
-            Self::ShutdownTimeout { vmid: id, .. } => (DeadlineExceeded, "SHUTDOWN_TIMEOUT", vec![vmid(id)]),
-            Self::Migration { vmid: id, .. } => (Aborted, "MIGRATION_MISMATCH", vec![vmid(id)]),
-            Self::ConsoleInUse(id) => (ResourceExhausted, "CONSOLE_IN_USE", vec![vmid(id)]),
-            Self::TaskRunning(id) => (FailedPrecondition, "TASK_RUNNING", vec![vmid(id)]),
-            Self::TaskUnknown(id) => (NotFound, "TASK_UNKNOWN", vec![vmid(id)]),
-            Self::Cancelled(id) => (Aborted, "TASK_CANCELLED", vec![vmid(id)]),
+            Self::Qemu { vmid: id, .. } => (FailedPrecondition, Reason::QemuFailed, vec![vmid(id)]),
+            Self::Qmp { vmid: id, .. } => (FailedPrecondition, Reason::QmpFailed, vec![vmid(id)]),
+            Self::MonitorRejected(_) => (InvalidArgument, Reason::MonitorRefused, vec![]),
+            Self::ShutdownTimeout { vmid: id, .. } => {
+                (DeadlineExceeded, Reason::ShutdownTimeout, vec![vmid(id)])
+            }
+            Self::MigrationMismatch { vmid: id, .. } => (Aborted, Reason::MigrationMismatch, vec![vmid(id)]),
+            Self::ConsoleInUse(id) => (ResourceExhausted, Reason::ConsoleInUse, vec![vmid(id)]),
+            Self::TaskRunning(id) => (FailedPrecondition, Reason::TaskRunning, vec![vmid(id)]),
+            Self::TaskUnknown(id) => (NotFound, Reason::TaskUnknown, vec![vmid(id)]),
+            Self::Cancelled(id) => (Aborted, Reason::TaskCancelled, vec![vmid(id)]),
             Self::Copy { vmid: id, source } => match source.is_full() {
-                true => (ResourceExhausted, "STORAGE_FULL", vec![vmid(id)]),
-                false => (FailedPrecondition, "COPY_FAILED", vec![vmid(id)]),
+                true => (ResourceExhausted, Reason::StorageFull, vec![vmid(id)]),
+                false => (FailedPrecondition, Reason::CopyFailed, vec![vmid(id)]),
             },
             Self::Archive { path, .. } => {
-                (InvalidArgument, "ARCHIVE_UNUSABLE", vec![("path", path.display().to_string())])
+                (InvalidArgument, Reason::ArchiveUnusable, vec![("path", path.display().to_string())])
             }
             Self::SnapshotImpossible { vmid: id, disks } => {
-                (FailedPrecondition, "SNAPSHOT_IMPOSSIBLE", vec![vmid(id), ("disks", disks.join(","))])
+                (FailedPrecondition, Reason::SnapshotImpossible, vec![vmid(id), ("disks", disks.join(","))])
             }
-            Self::SnapshotExists { vmid: id, .. } => (AlreadyExists, "SNAPSHOT_EXISTS", vec![vmid(id)]),
-            Self::SnapshotUnknown { vmid: id, .. } => (NotFound, "SNAPSHOT_UNKNOWN", vec![vmid(id)]),
-            Self::File { path, .. } => (Internal, "FILE_FAILED", vec![("path", path.display().to_string())]),
-            Self::Tree(status) => (status.code(), "TREE", vec![]),
+            Self::SnapshotExists { vmid: id, .. } => (AlreadyExists, Reason::SnapshotExists, vec![vmid(id)]),
+            Self::SnapshotUnknown { vmid: id, .. } => (NotFound, Reason::SnapshotUnknown, vec![vmid(id)]),
+            Self::File { path, .. } => {
+                (Internal, Reason::FileFailed, vec![("path", path.display().to_string())])
+            }
+            Self::ConfigStore(status) => (status.code(), Reason::Tree, vec![]),
         }
     }
 }
 
-/// The command of a guest, and those that only the other kind knows.
-fn other_command(is: Kind, vmid: u32) -> String {
+/// Names the command for this type of guest.
+fn command_hint(is: GuestKind, vmid: u32) -> String {
     match is {
-        Kind::Machine => format!("its command is 'qm', such as 'qm status {vmid}'"),
-        Kind::Container => {
-            format!("its command is 'pct', such as 'pct status {vmid}'; it cannot do all that machines can")
+        GuestKind::Vm => format!("use 'qm', for example 'qm status {vmid}'"),
+        GuestKind::Container => {
+            format!(
+                "use 'pct', for example 'pct status {vmid}'; containers do not support every VM operation"
+            )
         }
     }
 }
 
-fn no_snapshots(disks: &[String]) -> String {
+fn snapshot_obstacle(disks: &[String]) -> String {
     match disks {
-        [] => "it has no disk that could keep the memory".to_owned(),
-        disks => format!("only qcow2 keeps them, {} is another format", disks.join(", ")),
+        [] => "it has no disk to store the memory state".to_owned(),
+        disks => format!("snapshots need qcow2 disks; not qcow2: {}", disks.join(", ")),
     }
 }
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
-        Self::Tree(Box::new(status))
+        Self::ConfigStore(Box::new(status))
+    }
+}
+
+impl From<quorate_client::Error> for Error {
+    fn from(error: quorate_client::Error) -> Self {
+        error.into_status().into()
     }
 }
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
         match error {
-            Error::Tree(status) => *status,
+            Error::ConfigStore(status) => *status,
             Error::File { ref source, ref path } if source.kind() == io::ErrorKind::StorageFull => {
                 status::error(
                     Code::ResourceExhausted,
-                    "STORAGE_FULL",
+                    Reason::StorageFull,
                     chain(&error),
                     [("path", path.display())],
                 )
             }
             error => {
-                let (code, reason, metadata) = error.words();
+                let (code, reason, metadata) = error.classify();
                 status::error(code, reason, chain(&error), metadata)
             }
         }
@@ -512,24 +533,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_carries_its_reason_and_what_it_is_about() {
-        let refused = Status::from(Error::LeaseHeld { vmid: 100, node: "hp3".into() });
-        let reason = status::reason(&refused).unwrap();
-        assert_eq!((refused.code(), reason.reason.as_str()), (Code::FailedPrecondition, "LEASE_HELD"));
+    fn a_status_carries_the_reason_and_metadata() {
+        let rejected = Status::from(Error::LeaseHeld { vmid: 100, node: "hp3".into() });
+        let reason = status::reason(&rejected).unwrap();
+        assert_eq!((rejected.code(), reason.reason.as_str()), (Code::FailedPrecondition, "LEASE_HELD"));
         assert_eq!((&*reason.metadata["vmid"], &*reason.metadata["node"]), ("100", "hp3"));
-        assert!(refused.message().contains("--node-is-off hp3"));
+        assert!(rejected.message().contains("--node-is-off hp3"));
     }
 
     #[test]
-    fn a_full_disk_is_told_apart() {
+    fn a_full_disk_has_its_own_reason() {
         let full = Error::File { path: "/x".into(), source: io::ErrorKind::StorageFull.into() };
         assert_eq!(status::reason(&Status::from(full)).unwrap().reason, "STORAGE_FULL");
     }
 
     #[test]
-    fn what_configd_says_is_passed_on() {
-        let said = status::error(Code::FailedPrecondition, "NOT_QUORATE", "1 of 2", [("votes", 1)]);
-        let passed = Status::from(Error::from(said));
+    fn the_status_of_configd_is_passed_on() {
+        let original = status::error(Code::FailedPrecondition, Reason::NotQuorate, "1 of 2", [("votes", 1)]);
+        let passed = Status::from(Error::from(original));
         assert_eq!(status::reason(&passed).unwrap().reason, "NOT_QUORATE");
     }
 }

@@ -5,30 +5,37 @@
 
 use std::time::Duration;
 
-use firewall_core::{file, keeper::CLUSTER_FILE};
-use guest_core::{Kind, VmConfig, Vmid, command_line, network, property::Properties};
+use quorate_client::Transaction;
 use quorate_daemon::{
     client::{daemon_channel, deadline},
     status,
 };
-use quorate_proto::{
-    config::v1::transact_operation::{Delete, Operation},
-    firewall::v1::{CheckGuestRequest, firewall_service_client::FirewallServiceClient},
+use quorate_formats::{
+    firewall,
+    guest::{VmConfig, network},
+    syntax::property::Properties,
 };
+use quorate_proto::firewall::v1::{CheckGuestRequest, firewall_service_client::FirewallServiceClient};
+use quorate_types::{GuestKind, Reason, Vmid};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use crate::{error::Error, guests::Guests};
 
 /// Deadline of one call: longer than filterd allows nft to run.
-const CALL: Duration = Duration::from_secs(40);
+const CALL_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long an unavailable filterd is retried, which covers its restart.
 const RETRY_FOR: Duration = Duration::from_secs(5);
 /// Pause between two attempts.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Succeeds if the guest needs no filter, or if filterd confirms that it is installed.
-pub(crate) async fn check(guests: &Guests, kind: Kind, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+pub(crate) async fn check(
+    guests: &Guests,
+    kind: GuestKind,
+    vmid: Vmid,
+    config: &VmConfig,
+) -> Result<(), Error> {
     let nic = |(key, value): (&str, &str)| {
         let (number, options) = (network::number_of(key)?, Properties::parse(value, Some("model")).ok()?);
         options.boolean("firewall", false).unwrap_or(true).then(|| (number, options.get("bridge").is_some()))
@@ -40,71 +47,80 @@ pub(crate) async fn check(guests: &Guests, kind: Kind, vmid: Vmid, config: &VmCo
     let rejected = |reason: &str| {
         let message =
             format!("guest {vmid} is not started, because its firewall cannot be installed: {reason}");
-        status::error(Code::FailedPrecondition, "FIREWALL_NOT_INSTALLED", message, [("vmid", vmid)]).into()
+        status::error(Code::FailedPrecondition, Reason::FirewallNotInstalled, message, [("vmid", vmid)])
+            .into()
     };
     if let Some((number, _)) = nics.iter().find(|(_, has_bridge)| !has_bridge) {
         let remedy = "only NICs on a bridge are filtered; add bridge= or remove firewall=1";
         return Err(rejected(&format!("net{number} has no bridge, and {remedy}")));
     }
     let interface = |(number, _): &(u32, bool)| match kind {
-        Kind::Machine => command_line::tap_name(vmid, *number),
-        Kind::Container => format!("veth{vmid}i{number}"),
+        GuestKind::Vm => network::tap_name(vmid, *number),
+        GuestKind::Container => network::veth_name(vmid, *number),
     };
     let request = CheckGuestRequest { vmid: vmid.get(), interfaces: nics.iter().map(interface).collect() };
-    ask(guests, request).await.map_err(|status| match status.code() {
+    query_filterd(guests, request).await.map_err(|status| match status.code() {
         Code::FailedPrecondition => rejected(status.message()),
-        _ => {
-            rejected(&format!("filterd does not confirm it ({}); start or restart filterd", status.message()))
-        }
+        _ => rejected(&format!(
+            "filterd did not confirm the rules ({}); start or restart filterd",
+            status.message()
+        )),
     })
 }
 
 /// Gives a clone the firewall file of its original.
 pub(crate) async fn copy_rules(guests: &Guests, from: Vmid, to: Vmid) -> Result<(), Error> {
-    match guests.tree.read(&path(from)).await? {
-        Some(file) => give_rules(guests, to, &file.content).await,
+    match guests.store.get(&path(from)).await? {
+        Some(file) => install_rules(guests, to, &file.content).await,
         None => Ok(()),
     }
 }
 
 /// Gives a guest a firewall file, unless it has one.
-pub(crate) async fn give_rules(guests: &Guests, vmid: Vmid, content: &[u8]) -> Result<(), Error> {
-    if guests.tree.read(&path(vmid)).await?.is_none() {
-        guests.tree.put(&path(vmid), file::decode(content), 0).await?;
+pub(crate) async fn install_rules(guests: &Guests, vmid: Vmid, content: &[u8]) -> Result<(), Error> {
+    if guests.store.get(&path(vmid)).await?.is_none() {
+        guests.store.create(&path(vmid), firewall::decode(content)).await?;
     }
     Ok(())
 }
 
-/// The operation that deletes a guest's firewall file, which the next guest with that VMID must not inherit.
-pub(crate) async fn delete_rules(guests: &Guests, vmid: Vmid) -> Result<Option<Operation>, Error> {
-    let file = guests.tree.read_newest(&path(vmid)).await?;
-    Ok(file.map(|file| Operation::Delete(Delete { path: path(vmid), expected_version: Some(file.version) })))
+/// Adds the deletion of a guest's firewall file, which the next guest with that VMID must not inherit.
+pub(crate) async fn delete_rules(
+    guests: &Guests,
+    vmid: Vmid,
+    transaction: &mut Transaction,
+) -> Result<(), Error> {
+    if let Some(file) = guests.store.get_linearizable(&path(vmid)).await? {
+        transaction.delete(path(vmid), Some(file.version));
+    }
+    Ok(())
 }
 
-fn path(vmid: Vmid) -> String {
+/// The config store path of a guest's firewall file.
+pub(crate) fn path(vmid: Vmid) -> String {
     format!("firewall/{vmid}.fw")
 }
 
 /// Whether the files enable the guest's firewall.
 async fn is_enabled(guests: &Guests, vmid: Vmid) -> Result<bool, Status> {
-    let Some(own) = guests.tree.read(&path(vmid)).await? else { return Ok(false) };
-    let Some(cluster) = guests.tree.read(CLUSTER_FILE).await? else { return Ok(false) };
-    Ok(file::is_guest_enabled(&file::decode(&cluster.content), &file::decode(&own.content)))
+    let Some(own) = guests.store.get(&path(vmid)).await? else { return Ok(false) };
+    let Some(cluster) = guests.store.get(firewall::CLUSTER_FILE).await? else { return Ok(false) };
+    Ok(firewall::is_guest_enabled(&firewall::decode(&cluster.content), &firewall::decode(&own.content)))
 }
 
-async fn ask(guests: &Guests, request: CheckGuestRequest) -> Result<(), Status> {
+async fn query_filterd(guests: &Guests, request: CheckGuestRequest) -> Result<(), Status> {
     let mut filterd = FirewallServiceClient::new(daemon_channel(&guests.root, "filterd"));
     let until = Instant::now() + RETRY_FOR;
     loop {
-        match filterd.check_guest(deadline(request.clone(), CALL)).await {
+        match filterd.check_guest(deadline(request.clone(), CALL_TIMEOUT)).await {
             // During an upgrade, a filterd without this call may not have been restarted yet.
             Err(status)
                 if matches!(status.code(), Code::Unavailable | Code::Unimplemented)
                     && Instant::now() < until =>
             {
-                sleep(PAUSE).await
+                sleep(RETRY_INTERVAL).await
             }
-            answer => return answer.map(drop),
+            response => return response.map(drop),
         }
     }
 }

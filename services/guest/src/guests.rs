@@ -1,4 +1,4 @@
-//! What all calls share: who runs, whose turn it is with a guest, and who is told of changes.
+//! State shared by all requests: running guests, per-guest locks and change notifications.
 
 use std::{
     collections::BTreeMap,
@@ -6,50 +6,33 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use guest_core::{Kind, VmConfig, Vmid};
+use quorate_client::{ConfigStore, File, Priority};
 use quorate_daemon::{Daemon, Root};
+use quorate_formats::{guest::VmConfig, paths};
+use quorate_types::{GuestKind, Vmid};
 use tokio::sync::{Notify, OwnedMutexGuard, broadcast};
 
 use crate::{
     container::Containers,
     error::Error,
-    found::Hung,
-    lease,
-    machine::Machine,
     metrics::GuestMetrics,
+    qemu::{reattach::HungVm, vm::Vm},
     task::Tasks,
-    tree::{ERROR, INFO, Tree},
 };
 
-/// Changes that a slow watcher may be behind.
+/// Capacity of the change channel. A watcher that falls further behind is sent a full snapshot.
 const CHANGES_MAX: usize = 1024;
-/// The guest, or somebody at its controls, has switched it off: QEMU ends.
-const SHUTDOWN: &str = "SHUTDOWN";
-/// Events after which QEMU is asked what it does.
-const TELLING: [&str; 11] = [
-    "STOP",
-    "RESUME",
-    "SHUTDOWN",
-    "POWERDOWN",
-    "RESET",
-    "SUSPEND",
-    "WAKEUP",
-    "MIGRATION",
-    "GUEST_PANICKED",
-    "BLOCK_IO_ERROR",
-    "WATCHDOG",
-];
 
-/// A configuration as it was read.
+/// A guest configuration with the version that it was read at, for compare-and-swap.
 #[derive(Debug, Clone)]
-pub(crate) struct Read {
-    /// What it is of.
-    pub(crate) kind: Kind,
-    /// What it says.
+pub(crate) struct LoadedConfig {
+    /// VM or container.
+    pub(crate) kind: GuestKind,
+    /// The parsed configuration.
     pub(crate) config: VmConfig,
-    /// The file.
+    /// The file's original content.
     pub(crate) text: bytes::Bytes,
-    /// Its version in the tree.
+    /// The file's version in the config store.
     pub(crate) version: u64,
 }
 
@@ -57,132 +40,142 @@ pub(crate) struct Read {
 pub struct Guests {
     pub(crate) root: Root,
     pub(crate) node: String,
-    pub(crate) tree: Tree,
+    pub(crate) store: ConfigStore,
     pub(crate) metrics: GuestMetrics,
     pub(crate) changes: broadcast::Sender<Vmid>,
-    /// A lease could not be given back: try again.
-    pub(crate) leases_left: Notify,
-    /// What works on guests for long.
+    /// Wakes the task that releases stale leases.
+    pub(crate) lease_sweep_needed: Notify,
+    /// Long-running tasks.
     pub(crate) tasks: Tasks,
-    /// Containers that run.
+    /// Running containers.
     pub(crate) containers: Containers,
-    machines: Mutex<BTreeMap<Vmid, Arc<Machine>>>,
+    vms: Mutex<BTreeMap<Vmid, Arc<Vm>>>,
     failures: Mutex<BTreeMap<Vmid, String>>,
-    turns: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
-    /// Processes that run and do not answer.
-    hung: Mutex<BTreeMap<Vmid, Arc<Hung>>>,
+    guest_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
+    /// QEMU processes that do not respond on QMP.
+    hung: Mutex<BTreeMap<Vmid, Arc<HungVm>>>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Guests {
-    /// None runs as far as is known.
+    /// Creates the state with no running guests; reattaching fills it.
     #[must_use]
     pub fn new(daemon: &Daemon) -> Self {
         Self {
             root: daemon.root.clone(),
             node: daemon.node.name.to_string(),
-            tree: Tree::new(&daemon.root),
+            store: ConfigStore::local(&daemon.root),
             metrics: daemon.metrics.register(GuestMetrics::register),
             changes: broadcast::Sender::new(CHANGES_MAX),
-            leases_left: Notify::new(),
+            lease_sweep_needed: Notify::new(),
             tasks: Tasks::new(&daemon.state_dir()),
             containers: Containers::default(),
-            machines: Mutex::default(),
+            vms: Mutex::default(),
             failures: Mutex::default(),
-            turns: Mutex::default(),
+            guest_locks: Mutex::default(),
             hung: Mutex::default(),
         }
     }
 
-    /// Waits for the turn with a guest: one change at a time.
-    pub(crate) async fn turn(&self, vmid: Vmid) -> OwnedMutexGuard<()> {
-        self.turns(vmid).lock_owned().await
+    /// Takes the in-memory lock that serializes operations on one guest. It is unrelated to the `lock` key of a
+    /// configuration.
+    pub(crate) async fn lock_guest(&self, vmid: Vmid) -> OwnedMutexGuard<()> {
+        self.guest_mutex(vmid).lock_owned().await
     }
 
-    /// The turn with a guest, if nobody has it.
-    pub(crate) fn turn_now(&self, vmid: Vmid) -> Option<OwnedMutexGuard<()>> {
-        self.turns(vmid).try_lock_owned().ok()
+    /// Like [`Self::lock_guest`], but returns `None` instead of waiting.
+    pub(crate) fn try_lock_guest(&self, vmid: Vmid) -> Option<OwnedMutexGuard<()>> {
+        self.guest_mutex(vmid).try_lock_owned().ok()
     }
 
-    fn turns(&self, vmid: Vmid) -> Arc<tokio::sync::Mutex<()>> {
-        locked(&self.turns).entry(vmid).or_default().clone()
+    fn guest_mutex(&self, vmid: Vmid) -> Arc<tokio::sync::Mutex<()>> {
+        lock(&self.guest_locks).entry(vmid).or_default().clone()
     }
 
-    /// The process of a guest that does not answer. Whoever waits for its answer has the guest's turn; whoever ends it must
-    /// not wait for that.
-    pub(crate) fn hung(&self, vmid: Vmid) -> Option<Arc<Hung>> {
-        locked(&self.hung).get(&vmid).cloned()
+    /// The guest's QEMU, if it is hung. The task that retries it holds the guest lock, so kill it before taking that lock.
+    pub(crate) fn hung(&self, vmid: Vmid) -> Option<Arc<HungVm>> {
+        lock(&self.hung).get(&vmid).cloned()
     }
 
-    /// Notes that a process does not answer, or that it does, or is dead.
-    pub(crate) fn set_hung(&self, vmid: Vmid, hung: Option<Arc<Hung>>) {
+    /// Marks a QEMU as hung, or clears the mark.
+    pub(crate) fn set_hung(&self, vmid: Vmid, hung: Option<Arc<HungVm>>) {
         match hung {
-            Some(hung) => drop(locked(&self.hung).insert(vmid, hung)),
-            None => drop(locked(&self.hung).remove(&vmid)),
+            Some(hung) => drop(lock(&self.hung).insert(vmid, hung)),
+            None => drop(lock(&self.hung).remove(&vmid)),
         }
     }
 
-    /// The directory of all guests' sockets.
+    /// The parent of all guests' run directories.
     pub(crate) fn run_dir(&self) -> PathBuf {
         self.root.run_dir().join("guests")
     }
 
-    /// The directory of one guest's sockets.
-    pub(crate) fn directory(&self, vmid: Vmid) -> PathBuf {
+    /// The run directory of one guest.
+    pub(crate) fn guest_run_dir(&self, vmid: Vmid) -> PathBuf {
         self.run_dir().join(vmid.to_string())
     }
 
-    /// The path of a machine's configuration of this node.
-    pub(crate) fn config_path(&self, vmid: Vmid) -> String {
-        self.file_of(Kind::Machine, vmid)
+    /// The config store path of a local VM's configuration.
+    pub(crate) fn vm_config_path(&self, vmid: Vmid) -> String {
+        self.config_path(GuestKind::Vm, vmid)
     }
 
-    /// The path of a configuration of this node.
-    pub(crate) fn file_of(&self, kind: Kind, vmid: Vmid) -> String {
-        config_path(&self.node, kind, vmid)
+    /// The config store path of a local guest's configuration.
+    pub(crate) fn config_path(&self, kind: GuestKind, vmid: Vmid) -> String {
+        paths::guest_config(&self.node, kind, vmid)
     }
 
-    /// The process of a guest.
-    pub(crate) fn machine(&self, vmid: Vmid) -> Option<Arc<Machine>> {
-        locked(&self.machines).get(&vmid).cloned()
+    /// The VM, if it has a QEMU process.
+    pub(crate) fn vm(&self, vmid: Vmid) -> Option<Arc<Vm>> {
+        lock(&self.vms).get(&vmid).cloned()
     }
 
-    /// The process of a guest, which must have one.
-    pub(crate) fn running(&self, vmid: Vmid) -> Result<Arc<Machine>, Error> {
-        self.machine(vmid).ok_or(Error::Stopped(vmid.get()))
+    /// Adds a VM to the running ones.
+    pub(crate) fn register_vm(&self, vm: Arc<Vm>) {
+        lock(&self.vms).insert(vm.vmid, vm);
     }
 
-    /// All guests that have a process.
-    pub(crate) fn machines(&self) -> Vec<Arc<Machine>> {
-        locked(&self.machines).values().cloned().collect()
+    /// Removes a VM whose process has exited.
+    pub(crate) fn unregister_vm(&self, vmid: Vmid) {
+        lock(&self.vms).remove(&vmid);
+    }
+
+    /// Like [`Self::vm`], but fails with [`Error::NotRunning`].
+    pub(crate) fn running_vm(&self, vmid: Vmid) -> Result<Arc<Vm>, Error> {
+        self.vm(vmid).ok_or(Error::NotRunning(vmid.get()))
+    }
+
+    /// All VMs that have a QEMU process.
+    pub(crate) fn vms(&self) -> Vec<Arc<Vm>> {
+        lock(&self.vms).values().cloned().collect()
     }
 
     /// Whether a guest, of either kind, has a process.
-    pub(crate) fn runs(&self, vmid: Vmid) -> bool {
-        self.machine(vmid).is_some() || self.containers.get(vmid).is_some()
+    pub(crate) fn is_running(&self, vmid: Vmid) -> bool {
+        self.vm(vmid).is_some() || self.containers.get(vmid).is_some()
     }
 
     /// The guests of both kinds that have a process.
     pub(crate) fn running_vmids(&self) -> Vec<Vmid> {
-        let mut vmids: Vec<Vmid> = self.machines().iter().map(|machine| machine.vmid).collect();
+        let mut vmids: Vec<Vmid> = self.vms().iter().map(|vm| vm.vmid).collect();
         vmids.extend(self.containers.all().iter().map(|container| container.vmid));
         vmids
     }
 
-    /// Counts those that have a process.
-    pub(crate) fn count_running(&self) {
+    /// Updates the `guest_running` metric.
+    pub(crate) fn update_running_gauge(&self) {
         self.metrics.running.set(self.running_vmids().len().try_into().unwrap_or(i64::MAX));
     }
 
-    /// Takes note of why a guest's process ended, or that it has a new one.
+    /// Records why a guest's process exited unexpectedly; `None` clears that.
     pub(crate) fn set_failure(&self, vmid: Vmid, failure: Option<String>) {
-        let mut failures = locked(&self.failures);
+        let mut failures = lock(&self.failures);
         match failure {
             Some(failure) => {
-                tracing::error!(vmid = vmid.get(), failure, "a guest's process ended");
+                tracing::error!(vmid = vmid.get(), failure, "guest process failed");
                 self.metrics.failures.inc();
                 failures.insert(vmid, failure);
             }
@@ -190,164 +183,80 @@ impl Guests {
         }
     }
 
-    /// Why a guest's last process ended, if it was not to.
+    /// The cause of the guest's last unexpected exit, or an empty string.
     pub(crate) fn failure(&self, vmid: Vmid) -> String {
-        locked(&self.failures).get(&vmid).cloned().unwrap_or_default()
+        lock(&self.failures).get(&vmid).cloned().unwrap_or_default()
     }
 
-    /// Tells watchers that a guest changed.
-    pub(crate) fn changed(&self, vmid: Vmid) {
-        // Nobody may be watching.
+    /// Notifies watchers that a guest changed.
+    pub(crate) fn notify_changed(&self, vmid: Vmid) {
+        // Fails only if there are no watchers.
         let _ = self.changes.send(vmid);
     }
 
-    /// Reads a machine's configuration from this node's replica.
-    pub(crate) async fn read(&self, vmid: Vmid) -> Result<Read, Error> {
-        of_machine(vmid, self.read_any(vmid).await?)
+    /// Like [`Self::load_config`], but rejects a container.
+    pub(crate) async fn load_vm_config(&self, vmid: Vmid) -> Result<LoadedConfig, Error> {
+        require_vm(vmid, self.load_config(vmid).await?)
     }
 
-    /// Reads a machine's configuration as the cluster has it now: needs quorum.
-    pub(crate) async fn read_newest(&self, vmid: Vmid) -> Result<Read, Error> {
-        of_machine(vmid, self.read_any_newest(vmid).await?)
+    /// Like [`Self::load_latest_config`], but rejects a container.
+    pub(crate) async fn load_latest_vm_config(&self, vmid: Vmid) -> Result<LoadedConfig, Error> {
+        require_vm(vmid, self.load_latest_config(vmid).await?)
     }
 
-    /// Reads the configuration of a machine or container from this node's replica.
-    pub(crate) async fn read_any(&self, vmid: Vmid) -> Result<Read, Error> {
-        for kind in Kind::ALL {
-            if let Some(file) = self.tree.read(&self.file_of(kind, vmid)).await? {
-                return understood(vmid, kind, file);
+    /// Reads a local guest's configuration from this node's replica.
+    pub(crate) async fn load_config(&self, vmid: Vmid) -> Result<LoadedConfig, Error> {
+        for kind in GuestKind::ALL {
+            if let Some(file) = self.store.get(&self.config_path(kind, vmid)).await? {
+                return parse_config(vmid, kind, file);
             }
         }
-        Err(self.not_here(vmid).await?)
+        Err(self.not_local_error(vmid).await?)
     }
 
-    /// Reads the configuration of a machine or container as the cluster has it now: needs quorum.
-    pub(crate) async fn read_any_newest(&self, vmid: Vmid) -> Result<Read, Error> {
-        for kind in Kind::ALL {
-            if let Some(file) = self.tree.read_newest(&self.file_of(kind, vmid)).await? {
-                return understood(vmid, kind, file);
+    /// Reads a local guest's configuration linearizably, which requires quorum.
+    pub(crate) async fn load_latest_config(&self, vmid: Vmid) -> Result<LoadedConfig, Error> {
+        for kind in GuestKind::ALL {
+            if let Some(file) = self.store.get_linearizable(&self.config_path(kind, vmid)).await? {
+                return parse_config(vmid, kind, file);
             }
         }
-        Err(self.not_here(vmid).await?)
+        Err(self.not_local_error(vmid).await?)
     }
 
-    async fn not_here(&self, vmid: Vmid) -> Result<Error, Error> {
-        Ok(match self.tree.place(vmid).await? {
-            Some(place) if place.node != self.node => Error::Elsewhere { vmid: vmid.get(), node: place.node },
-            _ => Error::Unknown(vmid.get()),
+    async fn not_local_error(&self, vmid: Vmid) -> Result<Error, Error> {
+        Ok(match self.placement(vmid).await? {
+            Some(placement) if placement.node != self.node => {
+                Error::OnOtherNode { vmid: vmid.get(), node: placement.node }
+            }
+            _ => Error::GuestUnknown(vmid.get()),
         })
     }
 
-    /// Takes note of a process, and follows it to its end.
-    pub(crate) fn follow(self: &Arc<Self>, machine: Arc<Machine>) {
-        locked(&self.machines).insert(machine.vmid, machine.clone());
-        self.set_failure(machine.vmid, None);
-        self.count_running();
-        self.changed(machine.vmid);
-        tokio::spawn(keep(self.clone(), machine));
+    /// Appends to the cluster log, on a best-effort basis.
+    pub(crate) async fn cluster_log(&self, priority: Priority, message: String) {
+        self.store.log(crate::NAME, priority, message).await;
     }
 
-    /// Clears away what is left of a process that is dead.
-    async fn ended(&self, machine: &Machine) {
-        let vmid = machine.vmid;
-        let failure = (!machine.was_asked_to_end()).then(|| why(&machine.stderr()));
-        if machine.facts().incoming.is_none() {
-            lease::give_back(self, vmid).await;
-        }
-        if failure.is_some() {
-            self.set_failure(vmid, failure.clone());
-        }
-        locked(&self.machines).remove(&vmid);
-        self.count_running();
-        clear(&machine.directory);
-        self.changed(vmid);
-        machine.gone.cancel();
-        self.log_end(vmid, failure).await;
-    }
-
-    /// Tells the cluster that a guest is off.
-    pub(crate) async fn log_end(&self, vmid: Vmid, failure: Option<String>) {
+    /// Writes to the cluster log that a guest has stopped.
+    pub(crate) async fn log_stopped(&self, vmid: Vmid, failure: Option<String>) {
         match failure {
-            Some(failure) => self.tree.log(ERROR, format!("guest {vmid}: {failure}")).await,
-            None => self.tree.log(INFO, format!("guest {vmid} is off")).await,
+            Some(failure) => self.cluster_log(Priority::Error, format!("guest {vmid}: {failure}")).await,
+            None => self.cluster_log(Priority::Info, format!("guest {vmid} has stopped")).await,
         }
     }
 }
 
-/// The path of a configuration.
-pub(crate) fn config_path(node: &str, kind: Kind, vmid: Vmid) -> String {
-    format!("nodes/{node}/{}/{vmid}.conf", kind.folder())
-}
-
-fn understood(vmid: Vmid, kind: Kind, file: crate::tree::File) -> Result<Read, Error> {
+fn parse_config(vmid: Vmid, kind: GuestKind, file: File) -> Result<LoadedConfig, Error> {
     let config = VmConfig::parse(&file.content);
-    let config = config.map_err(|source| Error::Config { vmid: vmid.get(), source })?;
-    Ok(Read { kind, config, text: file.content, version: file.version })
+    let config = config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+    Ok(LoadedConfig { kind, config, text: file.content, version: file.version })
 }
 
-fn of_machine(vmid: Vmid, read: Read) -> Result<Read, Error> {
-    if read.kind == Kind::Machine {
-        Ok(read)
+fn require_vm(vmid: Vmid, loaded: LoadedConfig) -> Result<LoadedConfig, Error> {
+    if loaded.kind == GuestKind::Vm {
+        Ok(loaded)
     } else {
-        Err(Error::OtherKind { vmid: vmid.get(), is: read.kind })
-    }
-}
-
-fn why(stderr: &str) -> String {
-    match stderr.lines().last() {
-        Some(line) => format!("QEMU ended unasked: {line}"),
-        None => "QEMU ended unasked, it was killed or crashed".to_owned(),
-    }
-}
-
-/// Removes sockets and process id. Logs stay until the next start.
-pub(crate) fn clear(directory: &std::path::Path) {
-    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
-        let keeps = entry.path().extension().is_some_and(|ending| ending == "log");
-        if !keeps {
-            let _ = std::fs::remove_file(entry.path());
-        }
-    }
-}
-
-/// Follows a process: what it does, until it ends.
-async fn keep(guests: Arc<Guests>, machine: Arc<Machine>) {
-    let mut events = machine.qmp.subscribe();
-    loop {
-        tokio::select! {
-            () = machine.process.ended() => break,
-            event = events.recv() => match event {
-                Ok(event) => told(&guests, &machine, &event).await,
-                Err(broadcast::error::RecvError::Lagged(_)) => refresh(&guests, &machine).await,
-                Err(broadcast::error::RecvError::Closed) => {
-                    machine.process.ended().await;
-                    break;
-                }
-            },
-        }
-    }
-    // The news of its end may overtake its last words.
-    machine.qmp.closed().await;
-    while let Ok(event) = events.try_recv() {
-        if event.name == SHUTDOWN {
-            machine.is_asked_to_end();
-        }
-    }
-    guests.ended(&machine).await;
-}
-
-async fn told(guests: &Guests, machine: &Machine, event: &guest_core::qmp::Event) {
-    tracing::debug!(vmid = machine.vmid.get(), event = event.name, data = %event.data, "QEMU");
-    if event.name == SHUTDOWN {
-        machine.is_asked_to_end();
-    }
-    if TELLING.contains(&event.name.as_str()) {
-        refresh(guests, machine).await;
-    }
-}
-
-async fn refresh(guests: &Guests, machine: &Machine) {
-    if machine.ask_status().await.is_ok() {
-        guests.changed(machine.vmid);
+        Err(Error::WrongGuestType { vmid: vmid.get(), is: loaded.kind })
     }
 }

@@ -5,14 +5,12 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use guest_core::{
-    Vmid,
-    startup::{self, Startup},
-};
 use quorate_daemon::{HostPower, ServiceManager, host_power};
+use quorate_formats::guest::startup::{self, Startup};
+use quorate_types::Vmid;
 use tokio::task::JoinSet;
 
-use crate::{cold_start, error::Error, guests::Guests};
+use crate::{error::Error, guests::Guests, onboot};
 
 /// What more than its own time a guest may take: to be ended, and to be cleared away.
 const MARGIN: Duration = Duration::from_secs(30);
@@ -26,63 +24,65 @@ pub(crate) async fn run(guests: &Arc<Guests>, manager: &ServiceManager) {
     tracing::info!(
         ?power,
         guests = guests.running_vmids().len(),
-        "the host goes down: shutting down its guests"
+        "the host is shutting down: shutting down its guests"
     );
-    cold_start::forget(guests);
-    let mut told = BTreeSet::new();
+    onboot::remove_marker(guests);
+    let mut requested = BTreeSet::new();
     loop {
-        let first = startup::first_down(&running(guests, &told).await);
-        let Some(longest) = first.iter().map(|(_, within)| *within).max() else { break };
-        told.extend(first.iter().map(|(vmid, _)| *vmid));
+        let first = startup::first_down(&running(guests, &requested).await);
+        let Some(longest) = first.iter().map(|(_, timeout)| *timeout).max() else { break };
+        requested.extend(first.iter().map(|(vmid, _)| *vmid));
         manager.needs_time(longest + 2 * MARGIN);
         manager.status(&format!("shutting down {} guests", first.len()));
         let mut together = JoinSet::new();
-        for (vmid, within) in first {
+        for (vmid, timeout) in first {
             let guests = guests.clone();
-            together.spawn(async move { shut_down(&guests, vmid, within).await });
+            together.spawn(async move { shut_down(&guests, vmid, timeout).await });
         }
         together.join_all().await;
     }
 }
 
 /// Guests that run and were not yet told.
-async fn running(guests: &Guests, told: &BTreeSet<Vmid>) -> Vec<(Vmid, Startup)> {
+async fn running(guests: &Guests, requested: &BTreeSet<Vmid>) -> Vec<(Vmid, Startup)> {
     let mut running = Vec::new();
-    for vmid in guests.running_vmids().into_iter().filter(|vmid| !told.contains(vmid)) {
+    for vmid in guests.running_vmids().into_iter().filter(|vmid| !requested.contains(vmid)) {
         // What arrives and may not run yet belongs to another node.
-        let arrives = guests.machine(vmid).is_some_and(|machine| machine.facts().incoming.is_some());
-        if !arrives {
-            let read = guests.read_any(vmid).await.ok();
-            let value = read.as_ref().and_then(|read| read.config.get("startup")).unwrap_or_default();
+        let is_incoming = guests.vm(vmid).is_some_and(|vm| vm.run_state().incoming.is_some());
+        if !is_incoming {
+            let loaded = guests.load_config(vmid).await.ok();
+            let value = loaded.as_ref().and_then(|loaded| loaded.config.get("startup")).unwrap_or_default();
             running.push((vmid, Startup::parse(value).unwrap_or_default()));
         }
     }
     running
 }
 
-async fn shut_down(guests: &Guests, vmid: Vmid, within: Duration) {
-    let ended = tokio::time::timeout(within + MARGIN, switch_off(guests, vmid, within)).await;
+async fn shut_down(guests: &Guests, vmid: Vmid, timeout: Duration) {
+    let ended = tokio::time::timeout(timeout + MARGIN, power_down(guests, vmid, timeout)).await;
     let vmid = vmid.get();
     match ended {
-        Ok(Ok(false)) => tracing::info!(vmid, "has shut down"),
-        Ok(Ok(true)) => tracing::warn!(vmid, ?within, "did not shut down in time and was ended"),
+        Ok(Ok(false)) => tracing::info!(vmid, "guest shut down"),
+        Ok(Ok(true)) => {
+            tracing::warn!(vmid, within = ?timeout, "guest shutdown timed out; stopped it by force")
+        }
         Ok(Err(error)) => {
             let error = quorate_daemon::telemetry::chain(&error);
-            tracing::error!(vmid, error, "cannot be shut down");
+            tracing::error!(vmid, error, "cannot shut down the guest");
         }
-        Err(_) => tracing::error!(vmid, "does not end, and loses its power"),
+        Err(_) => tracing::error!(vmid, "cannot stop the guest; it will be killed with the host"),
     }
 }
 
-async fn switch_off(guests: &Guests, vmid: Vmid, within: Duration) -> Result<bool, Error> {
-    let turn = guests.turn(vmid).await;
-    if let Some(machine) = guests.machine(vmid) {
-        machine.ask_status().await.map_err(Error::qmp(vmid))?;
-        if machine.status() != "running" {
+async fn power_down(guests: &Guests, vmid: Vmid, timeout: Duration) -> Result<bool, Error> {
+    let guest_lock = guests.lock_guest(vmid).await;
+    if let Some(vm) = guests.vm(vmid) {
+        vm.query_status().await.map_err(Error::qmp(vmid))?;
+        if vm.status() != "running" {
             // It stands still, and would hear nothing.
-            machine.end().await?;
+            vm.terminate().await?;
             return Ok(true);
         }
     }
-    guests.switch_off(vmid, turn, within, true).await
+    guests.power_down(vmid, guest_lock, timeout, true).await
 }

@@ -1,47 +1,51 @@
-//! Leases in the tree: a guest runs on one node only. See `guest_core::lease`.
+//! Guest leases in the config store, which keep a guest from running on two nodes. See `quorate_formats::guest::lease`.
 
 use std::{sync::Arc, time::Duration};
 
-use guest_core::{Lease, Vmid, lease};
+use quorate_client::Transaction;
 use quorate_daemon::client::{daemon_channel, deadline};
-use quorate_proto::{
-    config::v1::transact_operation::{Check, Operation, Put},
-    quorum::v1::{GetStatusRequest, quorum_node::State, quorum_service_client::QuorumServiceClient},
+use quorate_formats::{
+    guest::{Lease, lease},
+    paths,
 };
+use quorate_proto::quorum::v1::{
+    GetStatusRequest, quorum_node::State, quorum_service_client::QuorumServiceClient,
+};
+use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::{
+    clock::now,
     error::Error,
-    guard::Ha,
-    guests::{Guests, Read},
-    launch::now,
+    guests::{Guests, LoadedConfig},
+    ha::HaState,
 };
 
-/// Pause between attempts to give back leases.
-const AGAIN: Duration = Duration::from_secs(2);
-/// Attempts of a transaction that somebody else was faster than.
+/// Interval between attempts to release stale leases.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Attempts of a transaction that conflicts on the lease file.
 const ATTEMPTS: usize = 4;
 
-/// Takes the lease of a guest, in one step with a look at its configuration, which is written if it has changed.
-/// `node_is_off` is the node of which the operator says that it is off.
+/// Acquires a guest's lease. The same transaction checks the configuration's version, or writes `changed`. `node_is_off` is
+/// a node that the operator declares powered off, whose lease may be taken over.
 ///
 /// # Errors
-/// [`Error::LeaseHeld`]; [`Error::NodePresent`]; [`Error::Tree`] without quorum, or if `ha` is not true any more.
-pub(crate) async fn take(
+/// [`Error::LeaseHeld`]; [`Error::LeaseHolderOnline`]; [`Error::ConfigStore`] without quorum, or if `ha` is outdated.
+pub(crate) async fn acquire(
     guests: &Guests,
     vmid: Vmid,
-    read: &Read,
+    loaded: &LoadedConfig,
     changed: Option<String>,
     node_is_off: &str,
-    ha: Ha,
+    ha: HaState,
 ) -> Result<(), Error> {
-    guests.tree.make_directory(lease::DIRECTORY).await?;
+    guests.store.ensure_dir(lease::DIRECTORY).await?;
     let path = lease::path(vmid);
     let mut attempt = 0;
     loop {
         attempt += 1;
-        let (held, version) = match guests.tree.read(&path).await? {
+        let (held, version) = match guests.store.get(&path).await? {
             Some(file) => (Lease::parse(&file.content).ok(), file.version),
             None => (None, 0),
         };
@@ -49,48 +53,38 @@ pub(crate) async fn take(
             if held.node != node_is_off {
                 return Err(Error::LeaseHeld { vmid: vmid.get(), node: held.node });
             }
-            if is_present(guests, &held.node).await? {
-                return Err(Error::NodePresent { vmid: vmid.get(), node: held.node });
+            if is_online(guests, &held.node).await? {
+                return Err(Error::LeaseHolderOnline { vmid: vmid.get(), node: held.node });
             }
         }
-        let config_path = guests.file_of(read.kind, vmid);
-        let look = match &changed {
-            Some(text) => Operation::Put(Put {
-                path: config_path,
-                content: text.clone().into(),
-                expected_version: Some(read.version),
-            }),
-            None => Operation::Check(Check {
-                path: config_path,
-                expected_version: Some(read.version),
-                ..Check::default()
-            }),
-        };
+        let config_path = guests.config_path(loaded.kind, vmid);
+        let mut transaction = Transaction::default();
+        match &changed {
+            Some(text) => transaction.put(config_path, text.clone(), Some(loaded.version)),
+            None => transaction.check(config_path, loaded.version),
+        }
         let ours = Lease { node: guests.node.clone(), since: now() };
-        let put = Put { path: path.clone(), content: ours.print().into(), expected_version: Some(version) };
-        // A guest that comes under high availability at this moment would run without a guard.
-        let same = Check {
-            path: ha_core::resources::PATH.to_owned(),
-            expected_version: Some(ha.version),
-            ..Check::default()
-        };
-        match guests.tree.transact(vec![look, Operation::Put(put), Operation::Check(same)]).await {
+        transaction.put(&path, ours.print(), Some(version));
+        // A guest that is added to HA concurrently would run without a guard.
+        transaction.check(paths::HA_RESOURCES, ha.version);
+        match guests.store.transact(transaction).await {
             Ok(_) => return Ok(()),
-            Err(status) if attempt < ATTEMPTS && is_about_lease(&status) => {}
-            Err(status) => return Err(status.into()),
+            Err(error) if attempt < ATTEMPTS && is_lease_conflict(&error) => {}
+            Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Whether the lease, not the configuration, was changed by somebody else.
-fn is_about_lease(status: &Status) -> bool {
-    let index =
-        quorate_daemon::status::reason(status).and_then(|reason| reason.metadata.get("index").cloned());
-    crate::tree::is_version_mismatch(status) && index.as_deref() == Some("1")
+/// Whether the conflict is on the lease, not on the configuration.
+fn is_lease_conflict(error: &quorate_client::Error) -> bool {
+    let info = quorate_daemon::status::reason(error.status());
+    // The lease is the second operation of the transaction.
+    error.is_version_mismatch()
+        && info.is_some_and(|info| info.metadata.get("index").is_some_and(|index| index == "1"))
 }
 
-/// Whether a node is in the ring now.
-pub(crate) async fn is_present(guests: &Guests, node: &str) -> Result<bool, Error> {
+/// Whether a node is a member of the ring.
+pub(crate) async fn is_online(guests: &Guests, node: &str) -> Result<bool, Error> {
     let mut quorum = QuorumServiceClient::new(daemon_channel(&guests.root, "quorumd"));
     let limit = quorate_daemon::client::DEADLINE;
     let status = quorum.get_status(deadline(GetStatusRequest {}, limit)).await?.into_inner().status;
@@ -98,28 +92,35 @@ pub(crate) async fn is_present(guests: &Guests, node: &str) -> Result<bool, Erro
     Ok(nodes.iter().any(|one| one.name == node && one.state() == State::Member))
 }
 
-/// Gives back the lease of a guest whose process is dead; tried again later if it cannot be done now.
-pub(crate) async fn give_back(guests: &Guests, vmid: Vmid) {
-    if let Err(status) = try_give_back(guests, vmid).await {
-        tracing::warn!(vmid = vmid.get(), reason = status.message(), "its lease is given back later");
-        guests.leases_left.notify_one();
+/// Releases the lease of a guest whose process has exited. On failure, [`release_stale`] retries.
+pub(crate) async fn release(guests: &Guests, vmid: Vmid) {
+    if let Err(status) = try_release(guests, vmid).await {
+        tracing::warn!(
+            vmid = vmid.get(),
+            reason = status.message(),
+            "cannot release the guest's lease; will retry"
+        );
+        guests.lease_sweep_needed.notify_one();
     }
 }
 
-async fn try_give_back(guests: &Guests, vmid: Vmid) -> Result<(), Status> {
+async fn try_release(guests: &Guests, vmid: Vmid) -> Result<(), Status> {
     let path = lease::path(vmid);
-    let Some(file) = guests.tree.read(&path).await? else { return Ok(()) };
+    let Some(file) = guests.store.get(&path).await? else { return Ok(()) };
     let ours = Lease::parse(&file.content).is_ok_and(|lease| lease.node == guests.node);
-    if ours { guests.tree.delete(&path, file.version).await } else { Ok(()) }
+    if ours {
+        guests.store.delete(&path, Some(file.version)).await?;
+    }
+    Ok(())
 }
 
-/// Gives back what an earlier run, or a time without quorum, has left.
-pub(crate) async fn keep_clean(guests: Arc<Guests>, shutdown: CancellationToken) {
-    guests.leases_left.notify_one();
-    while shutdown.run_until_cancelled(guests.leases_left.notified()).await.is_some() {
+/// Releases leases left over from an earlier run or from a loss of quorum, until shutdown.
+pub(crate) async fn release_stale(guests: Arc<Guests>, shutdown: CancellationToken) {
+    guests.lease_sweep_needed.notify_one();
+    while shutdown.run_until_cancelled(guests.lease_sweep_needed.notified()).await.is_some() {
         while let Err(reason) = sweep(&guests).await {
-            tracing::debug!(reason = reason.message(), "leases are given back later");
-            if shutdown.run_until_cancelled(tokio::time::sleep(AGAIN)).await.is_none() {
+            tracing::debug!(reason = reason.message(), "cannot release stale leases; will retry");
+            if shutdown.run_until_cancelled(tokio::time::sleep(RETRY_INTERVAL)).await.is_none() {
                 return;
             }
         }
@@ -127,26 +128,26 @@ pub(crate) async fn keep_clean(guests: Arc<Guests>, shutdown: CancellationToken)
 }
 
 async fn sweep(guests: &Guests) -> Result<(), Status> {
-    if !guests.tree.is_writable().await {
-        return Err(Status::unavailable("the tree cannot be written"));
+    if !guests.store.is_writable().await {
+        return Err(Status::unavailable("the config store is read-only"));
     }
     let mut busy = None;
-    for name in guests.tree.names(lease::DIRECTORY).await? {
+    for name in guests.store.names(lease::DIRECTORY).await? {
         let Ok(vmid) = name.parse::<Vmid>() else { continue };
-        if guests.runs(vmid) {
+        if guests.is_running(vmid) {
             continue;
         }
-        // A start that is under way has the lease and no process yet. The others do not wait for it.
-        let Some(_turn) = guests.turn_now(vmid) else {
+        // A start in progress holds the lease but has no process yet. Skip it without blocking the others.
+        let Some(_guest_lock) = guests.try_lock_guest(vmid) else {
             busy = Some(vmid);
             continue;
         };
-        if !guests.runs(vmid) {
-            try_give_back(guests, vmid).await?;
+        if !guests.is_running(vmid) {
+            try_release(guests, vmid).await?;
         }
     }
     match busy {
-        Some(vmid) => Err(Status::unavailable(format!("somebody works on guest {vmid}"))),
+        Some(vmid) => Err(Status::unavailable(format!("guest {vmid} is busy"))),
         None => Ok(()),
     }
 }
@@ -154,23 +155,23 @@ async fn sweep(guests: &Guests) -> Result<(), Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Configd, guests};
+    use crate::testing::{FakeStore, guests};
 
     #[tokio::test]
-    async fn a_guest_that_somebody_works_on_keeps_no_other_ones_lease() {
-        let configd = Configd::default();
+    async fn a_busy_guest_does_not_delay_the_release_of_other_leases() {
+        let configd = FakeStore::default();
         for vmid in [100, 101] {
             configd.put(&format!("priv/lease/{vmid}"), "node: hp1\nsince: 1\n");
         }
         let (_root, guests) = guests("hp1", &configd);
-        let turn = guests.turn(Vmid::try_from(100).unwrap()).await;
+        let guest_lock = guests.lock_guest(Vmid::try_from(100).unwrap()).await;
 
         let swept = tokio::time::timeout(Duration::from_secs(10), sweep(&guests)).await;
 
         assert!(swept.expect("it waits for nobody").is_err(), "it comes back for the other one");
         assert_eq!(configd.text("priv/lease/101"), None);
         assert!(configd.text("priv/lease/100").is_some());
-        drop(turn);
+        drop(guest_lock);
         sweep(&guests).await.unwrap();
         assert_eq!(configd.text("priv/lease/100"), None);
     }

@@ -1,61 +1,53 @@
-//! guestd: runs this node's virtual machines and containers.
+//! guestd: runs this node's VMs and containers.
 //!
-//! - **Owns** the QEMU processes of this node, their control sockets below `run/quorate/guests/VMID/`, and the volumes
-//!   on directory storages.
-//! - **Calls** configd: configurations, `storage.cfg`, leases and the cluster log live in the tree.
-//! - **Called by** gatewayd for `qm`, and by migrationd, which never touches QEMU but through here.
-//! - **A guest outlives it**: QEMU is no child of this process. After a restart it is found again by its process id,
-//!   whose command line must name this guest's control socket, and by that socket.
-//! - **One node only**: a guest starts where its configuration lies, with a lease that is written in the same step in which
-//!   the configuration is looked at (`guest_core::lease`). Without quorum that cannot be done, and nothing starts.
+//! - **Owns** the node's QEMU and LXC processes, their files in `run/quorate/guests/VMID/`, and the volumes on directory storages.
+//! - **Calls** configd: guest configurations, `storage.cfg`, leases and the cluster log are in the config store.
+//! - **Called by** gatewayd for `qm` and `pct`, by had, and by migrationd, which reaches QEMU only through this daemon.
+//! - **Guests outlive it**: QEMU is not its child. After a restart, it reattaches by PID, verified against the command line.
+//! - **One node only**: a guest starts on the node that owns its configuration, with a lease that is acquired in the same
+//!   transaction that checks the configuration. Without quorum, nothing starts.
+//!
+//! A VM start goes through `life_cycle.rs`, `settings.rs`, `lease.rs` and `qemu/launch.rs`.
 //!
 //! | file | holds |
 //! |---|---|
-//! | `guests.rs` | [`guests::Guests`]: all that the calls share; locks, states, the end of a process |
-//! | `launch.rs`, `process.rs`, `machine.rs`, `qmp.rs` | starting QEMU; its process; its control sockets |
-//! | `found.rs` | processes that an earlier guestd has started |
-//! | `life_cycle.rs`, `config_change.rs`, `status.rs` | what `qm` asks for |
-//! | `container/` | containers: the same rules, with LXC in place of QEMU |
-//! | `guard.rs` | guests under high availability: their guards, and who may start them |
-//! | `lease.rs` | leases in the tree |
-//! | `cold_start.rs`, `host_shutdown.rs` | what starts by itself after a boot; what is shut down before the host is |
-//! | `storage/`, `transfer.rs` | storages and volumes; their bytes |
-//! | `migration.rs`, `owner.rs`, `borrowed.rs` | what a migration needs of a node; who owns a guest; a connection for QEMU |
-//! | `task.rs` | what works on a guest for long: watched, taken back, undone after a crash |
-//! | `archive/` | archives of guests, guests from archives, copies of guests |
-//! | `disks/` | the bytes of disks, also while their guest changes them |
-//! | `snapshot.rs`, `resize.rs` | snapshots; larger disks, guests that stand still |
-//! | `firewall.rs` | no start without the firewall rules of the guest |
-//! | `settings.rs` | no start with a rejected setting; warnings about ignored ones |
-//! | `host.rs` | what this node can run |
-//! | `tree.rs` | the replicated tree |
-//! | `grpc/`, `error.rs`, `metrics.rs` | the services, their errors, the numbers |
+//! | `guests.rs` | [`guests::Guests`]: state shared by all requests, and per-guest locks |
+//! | `life_cycle.rs`, `status.rs` | start, shutdown, stop, suspend, reset; status |
+//! | `config_change.rs`, `snapshot.rs` | create, set, destroy; snapshots |
+//! | `qemu/`, `container/` | QEMU and LXC processes |
+//! | `migration/` | the source and target side of a migration |
+//! | `backup/`, `block/` | backup, restore and clone; NBD and image fleecing |
+//! | `storage/` | storages and volumes |
+//! | `task.rs` | long-running tasks: progress, cancellation, rollback after a crash |
+//! | `lease.rs`, `ha.rs` | guest leases; HA guards |
+//! | `onboot.rs`, `host_shutdown.rs` | guests at the host's boot and shutdown |
+//! | `settings.rs`, `firewall.rs`, `access.rs` | checks of settings, firewall rules and web sessions |
+//! | `host.rs`, `process.rs`, `run_dir.rs`, `clock.rs` | host capabilities, pidfds, run directories, time |
+//! | `guest_index.rs` | the node and type of each guest |
+//! | `grpc/`, `error.rs`, `metrics.rs` | the services, their errors and metrics |
 
 mod access;
-mod archive;
-mod borrowed;
-mod cold_start;
+mod backup;
+mod block;
+mod clock;
 mod config_change;
 mod container;
-mod disks;
 mod error;
 mod firewall;
-mod found;
 mod grpc;
-mod guard;
+mod guest_index;
 pub mod guests;
+mod ha;
 mod host;
 mod host_shutdown;
-mod launch;
 mod lease;
 mod life_cycle;
-mod machine;
 mod metrics;
 mod migration;
-mod owner;
+mod onboot;
 mod process;
-mod qmp;
-mod resize;
+mod qemu;
+mod run_dir;
 mod settings;
 mod snapshot;
 mod status;
@@ -63,8 +55,6 @@ mod storage;
 mod task;
 #[cfg(test)]
 mod testing;
-mod transfer;
-mod tree;
 
 use std::sync::Arc;
 
@@ -95,15 +85,15 @@ pub fn main() -> std::process::ExitCode {
     quorate_daemon::daemon_main(NAME, run)
 }
 
-/// Runs until shutdown. Guests go on without it, unless the whole machine goes down: then they are shut down first.
+/// Runs until shutdown. Guests keep running without it; only when the host shuts down are they shut down first.
 ///
 /// # Errors
 /// [`Failure::Run`] if the socket cannot be bound or a task ends early.
 pub async fn run(daemon: Daemon) -> Result<(), Failure> {
-    // The tasks go on for a while when the daemon is to stop: guests may come first.
+    // Cancelled later than `daemon.shutdown`: the guests may have to be shut down first.
     let ended = CancellationToken::new();
     let guests = Arc::new(Guests::new(&daemon));
-    found::check_formats(&guests).map_err(Failure::configuration)?;
+    qemu::reattach::check_formats(&guests).map_err(Failure::configuration)?;
     let server = Server::new(&daemon);
     let health = server.health();
     let server = server
@@ -112,17 +102,17 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         .service(MigrationSupportServiceServer::new(grpc::migration::Service::new(guests.clone())))
         .service(StorageServiceServer::new(grpc::storage::Service::new(guests.clone())))
         .bind(&daemon.socket())?;
-    // Before the first call: whoever asks must not be told that a guest that runs is stopped.
-    found::find_again(&guests).await;
-    container::find_again(&guests).await;
+    // Before serving, so that a running guest is never reported as stopped.
+    qemu::reattach::reattach_all(&guests).await;
+    container::reattach_all(&guests).await;
     for service in SERVICES {
         health.set(service, true).await;
     }
     let mut tasks = Tasks::new(ended.clone());
     tasks.spawn("grpc", server.serve(ended.clone()));
-    tasks.spawn("leases", lease::keep_clean(guests.clone(), ended.clone()));
-    tasks.spawn("guards", guard::keep(guests.clone(), ended.clone()));
-    tasks.spawn("clear-up", task::clear_up(guests.clone(), ended.clone()));
+    tasks.spawn("leases", lease::release_stale(guests.clone(), ended.clone()));
+    tasks.spawn("guards", ha::supervise_guards(guests.clone(), ended.clone()));
+    tasks.spawn("clear-up", task::recover_interrupted(guests.clone(), ended.clone()));
     tasks.spawn("host", from_boot_to_shutdown(daemon, guests, ended));
     Ok(tasks.run().await?)
 }
@@ -130,7 +120,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
 /// Starts guests after a boot and, when this daemon is to stop, shuts them down if the host is; then cancels `ended`.
 async fn from_boot_to_shutdown(daemon: Daemon, guests: Arc<Guests>, ended: CancellationToken) {
     let life = async {
-        cold_start::run(guests.clone(), daemon.shutdown.clone()).await;
+        onboot::run(guests.clone(), daemon.shutdown.clone()).await;
         host_shutdown::run(&guests, &daemon.manager).await;
     };
     ended.run_until_cancelled(life).await;

@@ -25,10 +25,10 @@ impl GuestMetrics {
         let metrics =
             Self { running: Gauge::default(), failures: Counter::default(), start: Histogram::new(START) };
         let registry = registry.sub_registry_with_prefix("guest");
-        registry.register("running", "Guests that have a process on this node", metrics.running.clone());
-        let failures = "Guests' processes that ended unasked; any is worth a look at the cluster log";
+        registry.register("running", "Guests with a running process on this node", metrics.running.clone());
+        let failures = "Unexpected exits of guest processes; the cluster log has the cause of each";
         registry.register("failures", failures, metrics.failures.clone());
-        let start = "From the call to start a guest until it runs";
+        let start = "Time from a start request until the guest is running";
         registry.register("start_duration_seconds", start, metrics.start.clone());
         metrics
     }

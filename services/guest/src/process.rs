@@ -17,7 +17,7 @@ pub(crate) struct Process {
 
 impl Process {
     /// The process that a file names, if it runs and its command line has the argument `mark`.
-    pub(crate) fn of_file(path: &Path, mark: &str) -> Option<Self> {
+    pub(crate) fn from_pid_file(path: &Path, mark: &str) -> Option<Self> {
         let pid = fs::read_to_string(path).ok()?.trim().parse().ok().filter(|pid: &i32| *pid > 0)?;
         let descriptor = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
         let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
@@ -36,13 +36,13 @@ impl Process {
     }
 
     /// Waits for its end.
-    pub(crate) async fn ended(&self) {
+    pub(crate) async fn exited(&self) {
         // A pidfd is readable from the end of the process on; an error means that it cannot be waited for.
         let _ = self.descriptor.readable().await;
     }
 
     /// Whether it runs and was not stopped.
-    pub(crate) fn is_awake(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
         // The state follows the program's name, which is in brackets and may hold brackets.
         let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
@@ -59,7 +59,7 @@ impl Process {
 }
 
 /// Whether any process has this argument on its command line.
-pub(crate) fn is_running(mark: &str) -> bool {
+pub(crate) fn any_has_argument(mark: &str) -> bool {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let commands = entries.filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
     commands.into_iter().any(|command| command.split(|byte| *byte == 0).any(|word| word == mark.as_bytes()))
@@ -86,26 +86,26 @@ mod tests {
         // A child has its command line a moment after it was started.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         let process = loop {
-            match Process::of_file(&path, "/dev/null") {
+            match Process::from_pid_file(&path, "/dev/null") {
                 Some(process) => break process,
                 None => assert!(std::time::Instant::now() < deadline, "it is found"),
             }
             tokio::task::yield_now().await;
         };
         process.kill().unwrap();
-        process.ended().await;
+        process.exited().await;
         child.wait().unwrap();
         assert!(process.kill().is_ok(), "killing what is gone is no error");
-        assert!(Process::of_file(&path, "/dev/null").is_none());
+        assert!(Process::from_pid_file(&path, "/dev/null").is_none());
     }
 
     #[tokio::test]
-    async fn a_number_that_another_program_has_is_not_taken_for_the_guests() {
+    async fn a_reused_pid_is_not_mistaken_for_the_guest() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
         fs::write(&path, std::process::id().to_string()).unwrap();
-        assert!(Process::of_file(&path, "unix:/run/g/qmp.sock").is_none());
+        assert!(Process::from_pid_file(&path, "unix:/run/g/qmp.sock").is_none());
         fs::write(&path, "-1").unwrap();
-        assert!(Process::of_file(&path, "x").is_none());
+        assert!(Process::from_pid_file(&path, "x").is_none());
     }
 }

@@ -4,32 +4,34 @@
 
 use std::{sync::Arc, time::Duration};
 
-use guest_core::{
-    VmConfig, Vmid,
+use quorate_client::Priority;
+use quorate_formats::guest::{
+    VmConfig,
     drive::Slot,
     references::{self, Disk, Reference},
+    runtime::escape_path,
     volume::Format,
 };
 use quorate_proto::guest::v1::Snapshot;
+use quorate_types::Vmid;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::{
+    clock::now,
     error::Error,
-    guests::{Guests, Read},
-    launch::now,
-    life_cycle::{Start, check_lock},
-    machine::Machine,
-    migration::machine_type,
-    storage::{check_not_template, output},
+    guests::{Guests, LoadedConfig},
+    life_cycle::{StartOptions, check_lock},
+    qemu::vm::Vm,
+    storage::{check_not_template, run_qemu_img},
 };
 
 /// The longest name. Source: qm.conf.
 const NAME_MAX: usize = 40;
 /// Pause between two looks at a job of QEMU's.
-const LOOK: Duration = Duration::from_millis(50);
+const JOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Keys that a snapshot has beside those of its guest.
-const OF_SNAPSHOTS: [&str; 4] = ["snaptime", "vmstate", "runningmachine", "snapstate"];
+const SNAPSHOT_KEYS: [&str; 4] = ["snaptime", "vmstate", "runningmachine", "snapstate"];
 
 fn check_name(name: &str) -> Result<(), Error> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -40,12 +42,12 @@ fn check_name(name: &str) -> Result<(), Error> {
         return Ok(());
     }
     let reason = format!(
-        "'{name}' is no name of a snapshot: a letter, then letters, digits, '-' and '_', {NAME_MAX} at most"
+        "invalid snapshot name '{name}': expected a letter, then letters, digits, '-' and '_', at most {NAME_MAX} characters"
     );
-    Err(Error::Field { field: "name", reason })
+    Err(Error::InvalidField { field: "name", reason })
 }
 
-fn known(vmid: Vmid, config: &VmConfig, name: &str) -> Result<VmConfig, Error> {
+fn find_snapshot(vmid: Vmid, config: &VmConfig, name: &str) -> Result<VmConfig, Error> {
     config.snapshot(name).ok_or_else(|| Error::SnapshotUnknown { vmid: vmid.get(), name: name.to_owned() })
 }
 
@@ -67,14 +69,14 @@ fn is_always_covered(disk: &Disk) -> bool {
 }
 
 /// The configuration that a rollback leads to. Volumes that the snapshot does not use stay, as `unusedN`.
-fn rolled_back(now: &VmConfig, name: &str, then: &VmConfig) -> VmConfig {
-    let mut config = now.back_to(then);
-    OF_SNAPSHOTS.iter().for_each(|key| drop(config.remove(key)));
+fn rolled_back(now: &VmConfig, name: &str, snapshot: &VmConfig) -> VmConfig {
+    let mut config = now.back_to(snapshot);
+    SNAPSHOT_KEYS.iter().for_each(|key| drop(config.remove(key)));
     // The description of a snapshot is not that of its guest.
     config.set("description", now.get("description").unwrap_or_default());
     config.set("parent", name);
     // What was unused then may have been deleted since.
-    for reference in references::active(then).iter().filter(|one| one.is_unused()) {
+    for reference in references::active(snapshot).iter().filter(|one| one.is_unused()) {
         config.remove(&reference.key);
     }
     let former = references::active(now);
@@ -94,43 +96,43 @@ impl Guests {
         memory: bool,
     ) -> Result<(), Error> {
         check_name(name)?;
-        let _turn = self.turn(vmid).await;
-        let mut read = self.read_newest(vmid).await?;
-        check_lock(vmid, &read.config, false)?;
-        if read.config.snapshot(name).is_some() {
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_latest_vm_config(vmid).await?;
+        check_lock(vmid, &loaded.config, false)?;
+        if loaded.config.snapshot(name).is_some() {
             return Err(Error::SnapshotExists { vmid: vmid.get(), name: name.to_owned() });
         }
-        check_not_template(vmid, &read.config)?;
-        let disks = self.disks(&read.config, is_covered, "detach it to take a snapshot").await?;
+        check_not_template(vmid, &loaded.config)?;
+        let disks = self.disks(&loaded.config, is_covered, "detach it to take a snapshot").await?;
         check_formats(vmid, &disks)?;
         for disk in &disks {
             self.check_writable(vmid, &disk.volume).await?;
-            self.checked(&disk.volume).await?;
+            self.check_volume(&disk.volume).await?;
         }
-        let mut then = read.config.without_sections();
-        then.set("description", description);
-        then.set("snaptime", &now().to_string());
-        let machine = self.machine(vmid);
+        let mut snapshot = loaded.config.without_sections();
+        snapshot.set("description", description);
+        snapshot.set("snaptime", &now().to_string());
+        let vm = self.vm(vmid);
         let (live, files): (Vec<Disk>, Vec<Disk>) =
-            disks.into_iter().partition(|disk| machine.is_some() && disk.is_live);
-        if let Some(machine) = machine.as_ref().filter(|_| memory) {
+            disks.into_iter().partition(|disk| vm.is_some() && disk.is_live);
+        if let Some(vm) = vm.as_ref().filter(|_| memory) {
             let first =
                 live.first().ok_or(Error::SnapshotImpossible { vmid: vmid.get(), disks: Vec::new() })?;
-            then.set("vmstate", &first.volume.to_string());
-            then.set("runningmachine", &machine_type(machine).await?);
+            snapshot.set("vmstate", &first.volume.to_string());
+            snapshot.set("runningmachine", &vm.machine_type().await?);
         }
         let mut done = Vec::new();
         let taken = async {
             for disk in &files {
-                self.with_image(disk, "-c", name).await?;
+                self.qemu_img_snapshot(disk, "-c", name).await?;
                 done.push(disk);
             }
-            match &machine {
-                Some(machine) if memory => job(machine, "snapshot-save", name, &live).await,
-                Some(machine) => {
+            match &vm {
+                Some(vm) if memory => run_job(vm, "snapshot-save", name, &live).await,
+                Some(vm) => {
                     let one = |disk: &Disk| json!({ "type": "blockdev-snapshot-internal-sync", "data": { "device": disk.block_node(), "name": name } });
                     let actions: Vec<Value> = live.iter().map(one).collect();
-                    machine.execute("transaction", json!({ "actions": actions })).await.map(drop)
+                    vm.execute("transaction", json!({ "actions": actions })).await.map(drop)
                 }
                 None => Ok(()),
             }
@@ -138,29 +140,29 @@ impl Guests {
         if let Err(error) = taken.await {
             // A later snapshot of this name would otherwise roll back to this attempt.
             for disk in done {
-                if let Err(error) = self.with_image(disk, "-d", name).await {
-                    tracing::warn!(%error, name, "a partial snapshot is left behind");
+                if let Err(error) = self.qemu_img_snapshot(disk, "-d", name).await {
+                    tracing::warn!(%error, name, "cannot remove a partial snapshot");
                 }
             }
             return Err(error);
         }
-        read.config.set_snapshot(name, &then);
-        read.config.set("parent", name);
-        let text = read.config.to_string();
-        self.write(vmid, &read, text).await
+        loaded.config.set_snapshot(name, &snapshot);
+        loaded.config.set("parent", name);
+        let text = loaded.config.to_string();
+        self.save_config(vmid, &loaded, text).await
     }
 
     /// The snapshots of a guest from the oldest to the newest, and the one from which its present state comes.
     pub(crate) async fn snapshots(&self, vmid: Vmid) -> Result<(Vec<Snapshot>, String), Error> {
-        let config = self.read(vmid).await?.config;
+        let config = self.load_vm_config(vmid).await?.config;
         let mut found: Vec<Snapshot> = config
             .snapshots()
-            .map(|(name, then)| Snapshot {
+            .map(|(name, snapshot)| Snapshot {
                 name: name.to_owned(),
-                parent: then.get("parent").unwrap_or_default().to_owned(),
-                time: then.number("snaptime", 0),
-                description: then.get("description").unwrap_or_default().to_owned(),
-                with_memory: then.get("vmstate").is_some(),
+                parent: snapshot.get("parent").unwrap_or_default().to_owned(),
+                time: snapshot.number("snaptime", 0),
+                description: snapshot.get("description").unwrap_or_default().to_owned(),
+                with_memory: snapshot.get("vmstate").is_some(),
             })
             .collect();
         found.sort_by_key(|snapshot| snapshot.time);
@@ -169,27 +171,27 @@ impl Guests {
 
     /// Removes a snapshot.
     pub(crate) async fn delete_snapshot(&self, vmid: Vmid, name: &str, force: bool) -> Result<(), Error> {
-        let _turn = self.turn(vmid).await;
-        let mut read = self.read_newest(vmid).await?;
-        check_lock(vmid, &read.config, false)?;
-        let then = known(vmid, &read.config, name)?;
-        let deleted = self.delete_from_images(vmid, &read.config, name, &then).await;
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_latest_vm_config(vmid).await?;
+        check_lock(vmid, &loaded.config, false)?;
+        let snapshot = find_snapshot(vmid, &loaded.config, name)?;
+        let deleted = self.delete_from_images(vmid, &loaded.config, name, &snapshot).await;
         if !force {
             deleted?;
         }
-        forget(&mut read, name, &then);
+        remove_section(&mut loaded, name, &snapshot);
         // Proxmox VE keeps the memory in a volume of its own.
-        for state in references::active(&then).iter().filter(|one| one.key == "vmstate") {
+        for state in references::active(&snapshot).iter().filter(|one| one.key == "vmstate") {
             let is_gone = match state.volume() {
                 Some(volume) => matches!(self.volume(volume).await, Err(Error::VolumeUnknown(_))),
                 None => false,
             };
             if !is_gone {
-                references::keep_as_unused(&mut read.config, [state]);
+                references::keep_as_unused(&mut loaded.config, [state]);
             }
         }
-        let text = read.config.to_string();
-        self.write(vmid, &read, text).await
+        let text = loaded.config.to_string();
+        self.save_config(vmid, &loaded, text).await
     }
 
     /// Deletes a snapshot from those of its images that are still attached.
@@ -198,10 +200,10 @@ impl Guests {
         vmid: Vmid,
         now: &VmConfig,
         name: &str,
-        then: &VmConfig,
+        snapshot: &VmConfig,
     ) -> Result<(), Error> {
         let covered: Vec<Reference> =
-            references::active(then).into_iter().filter(Reference::is_attached).collect();
+            references::active(snapshot).into_iter().filter(Reference::is_attached).collect();
         let is_in_snapshot = |one: &Reference| {
             let volume = one.volume().filter(|volume| volume.format() == Format::Qcow2);
             volume.is_some() && is_covered(one) && covered.iter().any(|old| old.volume() == volume)
@@ -216,20 +218,20 @@ impl Guests {
             }
             check_not_template(vmid, now)?;
             self.check_writable(vmid, &disk.volume).await?;
-            match self.machine(vmid).filter(|_| disk.is_live) {
-                Some(machine) => {
+            match self.vm(vmid).filter(|_| disk.is_live) {
+                Some(vm) => {
                     let arguments = json!({ "device": disk.block_node(), "name": name });
-                    machine.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
+                    vm.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
                 }
-                None => self.with_image(disk, "-d", name).await?,
+                None => self.qemu_img_snapshot(disk, "-d", name).await?,
             }
         }
         Ok(())
     }
 
     /// The disks that a rollback reverts. Fails, before anything is changed, if one of them cannot be reverted.
-    async fn disks_to_revert(&self, vmid: Vmid, name: &str, then: &VmConfig) -> Result<Vec<Disk>, Error> {
-        let covered = self.disks(then, is_covered, "this snapshot cannot be rolled back here").await?;
+    async fn disks_to_revert(&self, vmid: Vmid, name: &str, snapshot: &VmConfig) -> Result<Vec<Disk>, Error> {
+        let covered = self.disks(snapshot, is_covered, "this snapshot cannot be rolled back here").await?;
         check_formats(vmid, covered.iter().filter(|disk| is_always_covered(disk)))?;
         let mut disks = Vec::new();
         for disk in covered {
@@ -242,7 +244,7 @@ impl Guests {
             } else {
                 let message =
                     format!("guest {vmid}: snapshot '{name}' lacks {}, which is not rolled back", disk.key);
-                self.tree.log(crate::tree::ERROR, message).await;
+                self.cluster_log(Priority::Error, message).await;
             }
         }
         let volumes: Vec<_> = disks.iter().map(|disk| disk.volume.clone()).collect();
@@ -257,57 +259,60 @@ impl Guests {
         name: &str,
         start: bool,
     ) -> Result<(), Error> {
-        let _turn = self.turn(vmid).await;
-        let read = self.read_newest(vmid).await?;
-        check_lock(vmid, &read.config, false)?;
-        let then = known(vmid, &read.config, name)?;
-        check_not_template(vmid, &read.config)?;
-        let mut disks = self.disks_to_revert(vmid, name, &then).await?;
-        let next = rolled_back(&read.config, name, &then);
-        let has_memory = then.get("vmstate").is_some();
+        let _guest_lock = self.lock_guest(vmid).await;
+        let loaded = self.load_latest_vm_config(vmid).await?;
+        check_lock(vmid, &loaded.config, false)?;
+        let snapshot = find_snapshot(vmid, &loaded.config, name)?;
+        check_not_template(vmid, &loaded.config)?;
+        let mut disks = self.disks_to_revert(vmid, name, &snapshot).await?;
+        let next = rolled_back(&loaded.config, name, &snapshot);
+        let has_memory = snapshot.get("vmstate").is_some();
         if start || has_memory {
-            crate::launch::check_rollback(self, vmid, &read.config, &next).await?;
+            crate::qemu::launch::check_rollback(self, vmid, &loaded.config, &next).await?;
         }
-        if let Some(machine) = self.machine(vmid) {
-            machine.end().await?;
+        if let Some(vm) = self.vm(vmid) {
+            vm.terminate().await?;
         }
         for disk in &disks {
-            self.with_image(disk, "-a", name).await?;
+            self.qemu_img_snapshot(disk, "-a", name).await?;
         }
-        self.write(vmid, &read, next.to_string()).await?;
+        self.save_config(vmid, &loaded, next.to_string()).await?;
         if !start && !has_memory {
             return Ok(());
         }
-        let machine = then.get("runningmachine").map(str::to_owned);
-        self.start_in_turn(vmid, Start { paused: has_memory, machine, ..Start::default() }).await?;
+        let machine_type = snapshot.get("runningmachine").map(str::to_owned);
+        self.start_holding_lock(
+            vmid,
+            StartOptions { paused: has_memory, machine_type, ..StartOptions::default() },
+        )
+        .await?;
         if !has_memory {
             return Ok(());
         }
-        let machine = self.running(vmid)?;
+        let vm = self.running_vm(vmid)?;
         disks.retain(|disk| disk.is_live);
         let loaded = async {
-            job(&machine, "snapshot-load", name, &disks).await?;
-            machine.execute("cont", Value::Null).await?;
-            machine.ask_status().await.map_err(Error::qmp(vmid))
+            run_job(&vm, "snapshot-load", name, &disks).await?;
+            vm.execute("cont", Value::Null).await?;
+            vm.query_status().await.map_err(Error::qmp(vmid))
         };
         if let Err(error) = loaded.await {
             // What stands still with half a memory is of no use to anybody.
-            machine.end().await?;
+            vm.terminate().await?;
             return Err(error);
         }
         Ok(())
     }
 
     /// Creates (`-c`), applies (`-a`) or deletes (`-d`) a snapshot in a qcow2 image that no QEMU has open.
-    async fn with_image(&self, disk: &Disk, action: &str, name: &str) -> Result<(), Error> {
+    async fn qemu_img_snapshot(&self, disk: &Disk, action: &str, name: &str) -> Result<(), Error> {
         let path = self.volume_path(&disk.volume).await?;
         // `qemu-img snapshot` has no `-f`, and would probe the format of a plain path.
-        let image = format!(
-            "driver=qcow2,file.driver=file,file.filename={}",
-            path.to_string_lossy().replace(',', ",,")
-        );
+        let image = format!("driver=qcow2,file.driver=file,file.filename={}", escape_path(&path));
         let mut command = Command::new("qemu-img");
-        output(&disk.volume, command.args(["snapshot", "--image-opts", action, name, &image])).await.map(drop)
+        run_qemu_img(&disk.volume, command.args(["snapshot", "--image-opts", action, name, &image]))
+            .await
+            .map(drop)
     }
 
     /// Whether a qcow2 image holds a snapshot; QEMU may have it open.
@@ -316,23 +321,23 @@ impl Guests {
         command
             .args(["info", "--output=json", "-U", "-f", "qcow2"])
             .arg(self.volume_path(&disk.volume).await?);
-        let facts: Value =
-            serde_json::from_slice(&output(&disk.volume, &mut command).await?).map_err(|error| {
+        let info: Value =
+            serde_json::from_slice(&run_qemu_img(&disk.volume, &mut command).await?).map_err(|error| {
                 Error::VolumeFailed {
                     volume: disk.volume.to_string(),
                     reason: format!("qemu-img info: {error}"),
                 }
             })?;
-        Ok(facts["snapshots"]
+        Ok(info["snapshots"]
             .as_array()
             .is_some_and(|all| all.iter().any(|snapshot| snapshot["name"] == name)))
     }
 }
 
 /// Removes the section; what came after it has its parent then.
-fn forget(read: &mut Read, name: &str, then: &VmConfig) {
-    let parent = then.get("parent").map(str::to_owned);
-    let give = |config: &mut VmConfig| match &parent {
+fn remove_section(loaded: &mut LoadedConfig, name: &str, snapshot: &VmConfig) {
+    let parent = snapshot.get("parent").map(str::to_owned);
+    let reparent = |config: &mut VmConfig| match &parent {
         _ if config.get("parent") != Some(name) => false,
         Some(parent) => {
             config.set("parent", parent);
@@ -340,37 +345,37 @@ fn forget(read: &mut Read, name: &str, then: &VmConfig) {
         }
         None => config.remove("parent").is_some(),
     };
-    read.config.remove_snapshot(name);
-    give(&mut read.config);
+    loaded.config.remove_snapshot(name);
+    reparent(&mut loaded.config);
     let children: Vec<(String, VmConfig)> =
-        read.config.snapshots().map(|(name, config)| (name.to_owned(), config)).collect();
+        loaded.config.snapshots().map(|(name, config)| (name.to_owned(), config)).collect();
     for (child, mut config) in children {
-        if give(&mut config) {
-            read.config.set_snapshot(&child, &config);
+        if reparent(&mut config) {
+            loaded.config.set_snapshot(&child, &config);
         }
     }
 }
 
 /// Has QEMU write or read a snapshot with the memory; the guest stands still meanwhile.
-async fn job(machine: &Machine, what: &str, name: &str, disks: &[Disk]) -> Result<(), Error> {
+async fn run_job(vm: &Vm, command: &str, name: &str, disks: &[Disk]) -> Result<(), Error> {
     let nodes: Vec<String> = disks.iter().map(Disk::block_node).collect();
-    let arguments = json!({ "job-id": what, "tag": name, "vmstate": nodes.first(), "devices": nodes });
+    let arguments = json!({ "job-id": command, "tag": name, "vmstate": nodes.first(), "devices": nodes });
     // A migration leaves it switched on, and QEMU has no snapshots with it.
     let off = json!({ "capabilities": [{ "capability": "multifd", "state": false }] });
-    machine.execute("migrate-set-capabilities", off).await?;
-    machine.execute(what, arguments).await?;
+    vm.execute("migrate-set-capabilities", off).await?;
+    vm.execute(command, arguments).await?;
     let ended = loop {
-        let jobs = machine.execute("query-jobs", Value::Null).await?;
-        let ours = jobs.as_array().and_then(|jobs| jobs.iter().find(|job| job["id"] == what)).cloned();
+        let jobs = vm.execute("query-jobs", Value::Null).await?;
+        let ours = jobs.as_array().and_then(|jobs| jobs.iter().find(|job| job["id"] == command)).cloned();
         let ours = ours.unwrap_or_default();
         if ours["status"] == "concluded" || ours.is_null() {
             break ours;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(JOB_POLL_INTERVAL).await;
     };
-    machine.execute("job-dismiss", json!({ "id": what })).await?;
+    vm.execute("job-dismiss", json!({ "id": command })).await?;
     match ended["error"].as_str() {
-        Some(error) => Err(Error::Qemu { vmid: machine.vmid.get(), reason: error.to_owned() }),
+        Some(error) => Err(Error::Qemu { vmid: vm.vmid.get(), reason: error.to_owned() }),
         None => Ok(()),
     }
 }
@@ -382,24 +387,24 @@ mod tests {
     #[test]
     fn a_snapshots_children_get_its_parent_when_it_goes() {
         let text = "memory: 16\nparent: c\n\n[a]\nsnaptime: 1\n\n[b]\nparent: a\nsnaptime: 2\n\n[c]\nparent: b\nsnaptime: 3\n";
-        let mut read = Read {
-            kind: guest_core::Kind::Machine,
+        let mut loaded = LoadedConfig {
+            kind: quorate_types::GuestKind::Vm,
             config: VmConfig::parse(text.as_bytes()).unwrap(),
             text: text.into(),
             version: 1,
         };
-        let parents = |read: &Read| -> Vec<String> {
+        let parents = |loaded: &LoadedConfig| -> Vec<String> {
             let of = |config: &VmConfig| config.get("parent").unwrap_or("-").to_owned();
-            std::iter::once(of(&read.config))
-                .chain(read.config.snapshots().map(|(_, then)| of(&then)))
+            std::iter::once(of(&loaded.config))
+                .chain(loaded.config.snapshots().map(|(_, snapshot)| of(&snapshot)))
                 .collect()
         };
-        let then = read.config.snapshot("b").unwrap();
-        forget(&mut read, "b", &then);
-        assert_eq!(parents(&read), ["c", "-", "a"]);
-        let then = read.config.snapshot("c").unwrap();
-        forget(&mut read, "c", &then);
-        assert_eq!(parents(&read), ["a", "-"]);
+        let snapshot = loaded.config.snapshot("b").unwrap();
+        remove_section(&mut loaded, "b", &snapshot);
+        assert_eq!(parents(&loaded), ["c", "-", "a"]);
+        let snapshot = loaded.config.snapshot("c").unwrap();
+        remove_section(&mut loaded, "c", &snapshot);
+        assert_eq!(parents(&loaded), ["a", "-"]);
     }
 
     #[test]

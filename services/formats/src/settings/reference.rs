@@ -32,6 +32,9 @@ Remove the setting with `qm set` or `pct set`, for example `qm set 100 --delete 
 - If it already runs, it keeps running without the setting. It can be migrated and backed up, also in stop mode, and HA restarts
   and recovers it until it is stopped on request. Each such restart writes an error to the cluster log, and to the log of the
   backup. It applies pending changes, except rejected ones, which stay pending.
+- At such a restart, a NIC with `tag`, `trunks` or any other rejected option except `rate` starts with its link down, so that it
+  cannot join the wrong network, and the cluster log says so. Correct the NIC, then stop and start the VM. A live migration
+  neither connects nor disconnects a NIC.
 - A stop-mode backup fails before the shutdown if the VM has an invalid value or a custom CPU model. So does `pct migrate --restart`
   if the container has `tag`, `trunks`, `rate` or a mount point.
 - A rollback that would start it fails before anything is changed. Clone and restore keep the setting.

@@ -2,31 +2,35 @@
 
 use std::{path::Path, process::Stdio, sync::Arc, time::Duration};
 
-use guest_core::{
-    VmConfig, Vmid, VolumeId,
-    container::{FIRST_ID, IDS, Root, Template, TemplateError, keys},
-    drive::Medium,
-    property,
-    volume::Format,
+use guest_core::container::{FIRST_ID, IDS, Template, TemplateError};
+use quorate_client::Priority;
+use quorate_formats::{
+    guest::{
+        VmConfig, VolumeId,
+        container::{Root, keys},
+        drive::Medium,
+        volume::Format,
+    },
+    syntax::property,
 };
 use quorate_proto::guest::v1::ConfigEntry;
+use quorate_types::{GuestKind, Vmid};
 use tokio::process::Command;
 
 use crate::{
-    config_change::{GRAIN, THOUSANDTH_GIB, completed_for_container, exists},
+    config_change::{SIZE_ALIGNMENT, THOUSANDTH_GIB, resolve_container_value},
     error::Error,
-    guests::{Guests, Read},
-    task::{Task, Teller, Undo},
-    tree::INFO,
+    guests::{Guests, LoadedConfig},
+    task::{ProgressSink, Task, UndoRecord},
 };
 
 /// The root of a container for which nobody names one. Source: `pct create`.
-const ROOT: &str = "local:4";
+const DEFAULT_ROOTFS: &str = "local:4";
 /// How long a template may take to be unpacked.
-const PATIENCE: Duration = Duration::from_secs(30 * 60);
+const UNPACK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Makes a file system in an image ($1) that belongs to a user and group ($2), mounts it at a directory ($3) and unpacks a template
 /// ($4) in it, with what follows as the command for that. The mount is seen by these processes alone, and gone with them.
-const FILL: &str = r#"
+const UNPACK_SCRIPT: &str = r#"
 image="$1" owner="$2" directory="$3" template="$4"
 shift 4
 mkfs.ext4 -q -F -E "root_owner=$owner:$owner" "$image"
@@ -61,80 +65,87 @@ impl Guests {
         template: &str,
     ) -> Result<(), Error> {
         entries.iter().try_for_each(|entry| keys::check(&entry.key, &entry.value))?;
-        let bad = |why: TemplateError| Error::Field { field: "template", reason: why.to_string() };
+        let bad = |why: TemplateError| Error::InvalidField { field: "template", reason: why.to_string() };
         let template: Template = template.parse().map_err(bad)?;
         let archive = self.template_path(&template).await?;
-        let task = Task::begin(self, vmid, Teller::new(|_| {}))?;
+        let task = Task::begin(self, vmid, ProgressSink::new(|_| {}))?;
         let placeholder = self.reserve_container(&task, vmid).await?;
-        let mut undo = Undo::Make { volumes: Vec::new(), is_new: true };
-        let made = match self.fill_container(&task, vmid, entries, (&template, &archive), &mut undo).await {
-            Ok(config) => self.write(vmid, &placeholder, config.to_string()).await,
+        let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true };
+        let created = match self.create_rootfs(&task, vmid, entries, (&template, &archive), &mut undo).await {
+            Ok(config) => self.save_config(vmid, &placeholder, config.to_string()).await,
             Err(error) => Err(error),
         };
-        if let Err(error) = made {
+        if let Err(error) = created {
             task.undo(undo).await;
             return Err(error);
         }
-        task.is_settled();
-        self.tree.log(INFO, format!("guest {vmid} was made from {}", archive.display())).await;
+        task.commit();
+        self.cluster_log(Priority::Info, format!("guest {vmid} was created from {}", archive.display()))
+            .await;
         Ok(())
     }
 
     /// Takes a number that nobody has.
-    async fn reserve_container(&self, task: &Task, vmid: Vmid) -> Result<Read, Error> {
-        let _turn = self.turn(vmid).await;
-        if let Some(place) = self.tree.place(vmid).await? {
-            return Err(Error::Exists { vmid: vmid.get(), node: place.node });
+    async fn reserve_container(&self, task: &Task, vmid: Vmid) -> Result<LoadedConfig, Error> {
+        let _guest_lock = self.lock_guest(vmid).await;
+        if let Some(placement) = self.placement(vmid).await? {
+            return Err(Error::GuestExists { vmid: vmid.get(), node: placement.node });
         }
-        task.undo_if_broken_off(&Undo::Make { volumes: Vec::new(), is_new: true })?;
-        let kind = guest_core::Kind::Container;
+        task.record_undo(&UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true })?;
+        let kind = GuestKind::Container;
         let mut config = VmConfig::default();
         config.set("lock", "create");
-        // The tree refuses a number that any node has: whoever wrote first has the guest.
-        match self.tree.put(&self.file_of(kind, vmid), config.to_string(), 0).await {
+        // configd rejects a VMID that any node uses, so the first writer wins.
+        match self.store.create(&self.config_path(kind, vmid), config.to_string()).await {
             Ok(version) => {
-                self.changed(vmid);
+                self.notify_changed(vmid);
                 let text = config.to_string().into_bytes().into();
-                Ok(Read { kind, config, text, version })
+                Ok(LoadedConfig { kind, config, text, version })
             }
-            Err(status) => {
-                task.is_settled();
-                Err(exists(vmid, &self.node, status))
+            Err(error) => {
+                task.commit();
+                Err(self.create_conflict(vmid, error).await)
             }
         }
     }
 
     /// Makes the image, and gives the configuration that names it.
-    async fn fill_container(
+    async fn create_rootfs(
         &self,
         task: &Task,
         vmid: Vmid,
         entries: &[ConfigEntry],
         (template, archive): (&Template, &Path),
-        undo: &mut Undo,
+        undo: &mut UndoRecord,
     ) -> Result<VmConfig, Error> {
         let mut config = VmConfig::default();
         for ConfigEntry { key, value } in entries {
-            config.set(key, &completed_for_container(key, value)?);
+            config.set(key, &resolve_container_value(key, value)?);
         }
-        let bad = |reason| Error::Container { vmid: vmid.get(), key: "rootfs".to_owned(), reason };
-        let root = Root::parse(config.get("rootfs").unwrap_or(ROOT)).map_err(bad)?;
+        let bad = |reason| Error::InvalidSetting { vmid: vmid.get(), key: "rootfs".to_owned(), reason };
+        let root = Root::parse(config.get("rootfs").unwrap_or(DEFAULT_ROOTFS)).map_err(bad)?;
         let Medium::New { storage, size } = &root.medium else {
-            return Err(bad("a new container has a new volume".to_owned()));
+            return Err(bad("a new container needs a new volume: expected STORAGE:SIZE".to_owned()));
         };
-        let bytes = (size * THOUSANDTH_GIB).next_multiple_of(GRAIN);
-        self.check_content(storage, guest_core::Kind::Container).await?;
+        let bytes = (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT);
+        self.check_content(storage, GuestKind::Container).await?;
         let volume = self.allocate(storage, vmid, bytes, Some(Format::Raw), "").await?;
-        if let Undo::Make { volumes, .. } = undo {
+        if let UndoRecord::AbortCreate { volumes, .. } = undo {
             volumes.push(volume.volume_id.clone());
         }
-        task.undo_if_broken_off(undo)?;
+        task.record_undo(undo)?;
         let id: VolumeId = volume.volume_id.parse()?;
         let directory = self.run_dir().join(format!("{vmid}-root"));
         std::fs::create_dir_all(&directory).map_err(Error::file(&directory))?;
-        let filled =
-            fill(&id, Path::new(&volume.path), &directory, template, archive, config.flag("unprivileged"))
-                .await;
+        let filled = unpack_template(
+            &id,
+            Path::new(&volume.path),
+            &directory,
+            template,
+            archive,
+            config.flag("unprivileged"),
+        )
+        .await;
         let _ = std::fs::remove_dir(&directory);
         filled?;
         config.set("rootfs", &root.on(id, Some(&property::print_size(bytes))).to_string());
@@ -143,7 +154,7 @@ impl Guests {
 }
 
 /// Makes a file system in an image, with the files of a template.
-async fn fill(
+async fn unpack_template(
     volume: &VolumeId,
     image: &Path,
     directory: &Path,
@@ -154,7 +165,7 @@ async fn fill(
     let failed = |reason: String| Error::VolumeFailed { volume: volume.to_string(), reason };
     let owner = if is_unprivileged { FIRST_ID } else { 0 };
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-eu", "-c", FILL, "sh"]);
+    command.args(["--mount", "sh", "-eu", "-c", UNPACK_SCRIPT, "sh"]);
     command.arg(image).arg(owner.to_string()).arg(directory).arg(archive);
     if is_unprivileged {
         // Unpacked by the container's own root, the files are its own.
@@ -163,12 +174,12 @@ async fn fill(
     }
     command.args(UNPACK).args(ATTRIBUTES).args(template.packed);
     command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(PATIENCE, command.output()).await;
-    let output = output.map_err(|_| failed("unpacking the template takes too long".to_owned()))?;
+    let output = tokio::time::timeout(UNPACK_TIMEOUT, command.output()).await;
+    let output = output.map_err(|_| failed("unpacking the template timed out".to_owned()))?;
     let output = output.map_err(|error| failed(format!("cannot run unshare: {error}")))?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(failed(format!("cannot be filled from {}: {}", archive.display(), said.trim())))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(failed(format!("cannot unpack {}: {}", archive.display(), stderr.trim())))
 }

@@ -2,7 +2,7 @@
 
 use std::{process::Stdio, sync::Arc, time::Duration};
 
-use guest_core::Vmid;
+use quorate_types::Vmid;
 use tokio::process::Command;
 
 use super::{
@@ -11,50 +11,49 @@ use super::{
     restart,
 };
 use crate::{
+    clock::now,
     error::Error,
-    guard::Ha,
-    guests::{Guests, Read},
-    launch::now,
+    guests::{Guests, LoadedConfig},
+    ha::HaState,
     lease,
-    life_cycle::Start,
+    life_cycle::StartOptions,
+    migration,
 };
 
 /// The program that asks a container to end, or makes it.
-const STOP: &str = "lxc-stop";
+const LXC_STOP: &str = "lxc-stop";
 /// How long LXC may take for that.
-const SOON: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Guests {
-    /// Starts a container, for whoever has the turn with it; gives its monitor's process id.
+    /// Starts a container, with the guest lock held, and returns the PID of its monitor.
     pub(crate) async fn start_container(
         self: &Arc<Self>,
         vmid: Vmid,
-        mut read: Read,
-        how: &Start,
-        ha: Ha,
+        mut loaded: LoadedConfig,
+        options: &StartOptions,
+        ha: HaState,
     ) -> Result<u32, Error> {
-        let refused = |field, reason: &str| Err(Error::Field { field, reason: reason.to_owned() });
+        let reject = |field, reason: &str| Err(Error::InvalidField { field, reason: reason.to_owned() });
         if ha.is_managed {
-            return refused(
-                "vmid",
-                "containers cannot be under high availability yet: 'ha-manager remove' it first",
-            );
+            return reject("vmid", "HA does not support containers; run 'ha-manager remove' first");
         }
-        if how.paused {
-            return refused("paused", "a container cannot be started without running");
+        if options.paused {
+            return reject("paused", "a container cannot be started paused");
         }
         // Its files are being copied: with them changing, the copy would be worth nothing.
-        if let Some(lock) = read.config.lock().filter(|_| read.config.get(restart::ID).is_some()) {
+        if let Some(lock) = loaded.config.lock().filter(|_| loaded.config.get(migration::ID).is_some()) {
             return Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() });
         }
-        let is_changed = guest_core::settings::apply_supported_pending(read.kind, &mut read.config)
-            | read.config.remove(restart::RESTART).is_some();
-        let changed = is_changed.then(|| read.config.to_string());
-        lease::take(self, vmid, &read, changed, &how.node_is_off, ha).await?;
-        match launch(self, vmid, &read.config).await {
+        let is_changed =
+            quorate_formats::guest::settings::apply_supported_pending(loaded.kind, &mut loaded.config)
+                | loaded.config.remove(restart::RESTART).is_some();
+        let changed = is_changed.then(|| loaded.config.to_string());
+        lease::acquire(self, vmid, &loaded, changed, &options.node_is_off, ha).await?;
+        match launch(self, vmid, &loaded.config).await {
             Ok(container) => Ok(container.process.pid()),
             Err(error) => {
-                lease::give_back(self, vmid).await;
+                lease::release(self, vmid).await;
                 Err(error)
             }
         }
@@ -66,14 +65,14 @@ impl Container {
     ///
     /// # Errors
     /// [`Error::Lxc`] if LXC cannot pass that on.
-    pub(crate) async fn ask_to_shut_down(&self, within: Duration) -> Result<(), Error> {
-        self.set_ends_by(Some(now().saturating_add(within.as_secs().max(1))));
-        let mut command = lxc(STOP, self.vmid, &self.place);
+    pub(crate) async fn request_shutdown(&self, timeout: Duration) -> Result<(), Error> {
+        self.set_shutdown_deadline(Some(now().saturating_add(timeout.as_secs().max(1))));
+        let mut command = lxc(LXC_STOP, self.vmid, &self.lxc_path);
         command.args(["--nowait", "--nokill"]);
-        let asked = run(self.vmid, command).await;
-        if asked.is_err() && self.process.is_awake() {
-            self.set_ends_by(None);
-            return asked;
+        let result = run(self.vmid, command).await;
+        if result.is_err() && self.process.is_active() {
+            self.set_shutdown_deadline(None);
+            return result;
         }
         Ok(())
     }
@@ -82,15 +81,15 @@ impl Container {
     ///
     /// # Errors
     /// [`Error::ShutdownTimeout`], unless it is to be ended then.
-    pub(crate) async fn shut_down(&self, within: Duration, force: bool) -> Result<bool, Error> {
-        if tokio::time::timeout(within, self.gone.cancelled()).await.is_ok() {
+    pub(crate) async fn wait_for_shutdown(&self, timeout: Duration, force: bool) -> Result<bool, Error> {
+        if tokio::time::timeout(timeout, self.cleaned_up.cancelled()).await.is_ok() {
             return Ok(false);
         }
         if !force {
-            self.set_ends_by(None);
-            return Err(Error::ShutdownTimeout { vmid: self.vmid.get(), within });
+            self.set_shutdown_deadline(None);
+            return Err(Error::ShutdownTimeout { vmid: self.vmid.get(), timeout });
         }
-        self.end().await?;
+        self.terminate().await?;
         Ok(true)
     }
 
@@ -98,20 +97,20 @@ impl Container {
     ///
     /// # Errors
     /// [`Error::File`] if its monitor cannot be killed.
-    pub(crate) async fn end(&self) -> Result<(), Error> {
-        self.set_ends_by(Some(now()));
-        let mut command = lxc(STOP, self.vmid, &self.place);
+    pub(crate) async fn terminate(&self) -> Result<(), Error> {
+        self.set_shutdown_deadline(Some(now()));
+        let mut command = lxc(LXC_STOP, self.vmid, &self.lxc_path);
         command.arg("--kill");
         let killed = async {
             let _ = run(self.vmid, command).await;
-            self.process.ended().await;
+            self.process.exited().await;
         };
-        if tokio::time::timeout(SOON, killed).await.is_err() {
-            tracing::warn!(vmid = self.vmid.get(), "LXC does not end the container: its monitor is killed");
+        if tokio::time::timeout(STOP_TIMEOUT, killed).await.is_err() {
+            tracing::warn!(vmid = self.vmid.get(), "lxc-stop timed out; killing the container's monitor");
             // The kernel ends the container's first process with it, and all others with that one.
             self.process.kill().map_err(Error::file(format!("/proc/{}", self.process.pid())))?;
         }
-        self.gone.cancelled().await;
+        self.cleaned_up.cancelled().await;
         Ok(())
     }
 }
@@ -119,9 +118,9 @@ impl Container {
 async fn run(vmid: Vmid, mut command: Command) -> Result<(), Error> {
     let failed = |reason: String| Error::Lxc { vmid: vmid.get(), reason };
     command.stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(SOON, command.output()).await;
-    let output = output.map_err(|_| failed(format!("{STOP} does not end")))?;
-    let output = output.map_err(|error| failed(format!("cannot run {STOP}: {error}")))?;
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    if output.status.success() { Ok(()) } else { Err(failed(said)) }
+    let output = tokio::time::timeout(STOP_TIMEOUT, command.output()).await;
+    let output = output.map_err(|_| failed(format!("{LXC_STOP} timed out")))?;
+    let output = output.map_err(|error| failed(format!("cannot run {LXC_STOP}: {error}")))?;
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    if output.status.success() { Ok(()) } else { Err(failed(stderr)) }
 }

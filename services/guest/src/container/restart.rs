@@ -7,64 +7,65 @@
 
 use std::{path::Path, sync::Arc};
 
-use guest_core::{
-    Kind, VmConfig, Vmid,
-    container::{self, Root},
+use guest_core::container;
+use quorate_client::Priority;
+use quorate_formats::guest::{
+    VmConfig,
+    container::Root,
     references::{self, Reference, Section, Target},
     settings,
 };
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
+use quorate_types::{GuestKind, Vmid};
 
-use super::is_over;
+use super::has_passed;
 use crate::{
     error::Error,
-    guests::{Guests, Read},
-    life_cycle::{Start, check_lock},
+    guests::{Guests, LoadedConfig},
+    life_cycle::{StartOptions, check_lock},
+    migration::ID,
     storage::is_shared,
-    tree::ERROR,
 };
 
-/// The key under which a migration's id stands in a configuration.
-pub(super) const ID: &str = "migrationid";
 /// The key that says that the container is to be started when its migration is over.
 pub(super) const RESTART: &str = "migrationrestart";
 
 impl Guests {
-    /// Locks a container for a migration, for whoever has the turn with it. `restart`: it may be shut down for that.
-    pub(crate) async fn begin_with_container(
+    /// Locks a container for a migration, with the guest lock held. `restart`: it may be shut down for that.
+    pub(crate) async fn begin_container_migration(
         &self,
         vmid: Vmid,
         id: &str,
         restart: bool,
-        mut read: Read,
+        mut loaded: LoadedConfig,
     ) -> Result<BeginMigrationResponse, Error> {
-        let volumes = self.root_of(vmid, &read).await?;
-        let loose = self.loose_obstacles(&read.config, &volumes).await?;
-        let runs = self.containers.get(vmid).is_some();
-        if read.config.get(ID) != Some(id) {
-            check_lock(vmid, &read.config, false)?;
-            read.config.set("lock", "migrate");
-            read.config.set(ID, id);
+        let volumes = self.root_of(vmid, &loaded).await?;
+        let loose = self.loose_obstacles(&loaded.config, &volumes).await?;
+        let is_running = self.containers.get(vmid).is_some();
+        if loaded.config.get(ID) != Some(id) {
+            check_lock(vmid, &loaded.config, false)?;
+            loaded.config.set("lock", "migrate");
+            loaded.config.set(ID, id);
             // One that was left by a start that failed means nothing any more.
-            read.config.remove(RESTART);
-            if runs && restart {
-                read.config.set(RESTART, "1");
+            loaded.config.remove(RESTART);
+            if is_running && restart {
+                loaded.config.set(RESTART, "1");
             }
-            let text = read.config.to_string();
-            self.write(vmid, &read, text).await?;
+            let text = loaded.config.to_string();
+            self.save_config(vmid, &loaded, text).await?;
         }
-        let stays = (runs && !restart).then(|| {
+        let stays = (is_running && !restart).then(|| {
             format!(
-                "container {vmid} runs, and cannot move while it does: --restart shuts it down and starts it on the target"
+                "container {vmid} is running and cannot be live-migrated; --restart shuts it down and starts it on the target"
             )
         });
-        let stuck = if runs && restart { restart_obstacle(vmid, &read.config) } else { None };
-        let mount_points = read.config.values().filter(|(key, _)| is_numbered(key, "mp"));
+        let stuck = if is_running && restart { restart_obstacle(vmid, &loaded.config) } else { None };
+        let mount_points = loaded.config.values().filter(|(key, _)| is_numbered(key, "mp"));
         let left_behind: Vec<String> =
-            mount_points.map(|(key, value)| format!("{key} ({value}) is not moved yet")).collect();
+            mount_points.map(|(key, value)| format!("{key} ({value}) cannot be migrated")).collect();
         Ok(BeginMigrationResponse {
             status: Some(self.status(vmid).await?),
-            config: read.config.to_string().into_bytes().into(),
+            config: loaded.config.to_string().into_bytes().into(),
             volumes,
             machine: String::new(),
             obstacles: stays.into_iter().chain(stuck).chain(left_behind).chain(loose).collect(),
@@ -79,7 +80,7 @@ impl Guests {
             // The root moves, and each mount point is an obstacle of its own.
             let is_known = reference.section == Section::Current && reference.key.starts_with("mp");
             if !is_known && !is_shared(&storages, &reference) && self.stays_behind(&reference, moved).await? {
-                obstacles.push(format!("{reference} is not moved yet; remove it, or use a shared storage"));
+                obstacles.push(format!("{reference} cannot be migrated; remove it, or use a shared storage"));
             }
         }
         Ok(obstacles)
@@ -93,78 +94,84 @@ impl Guests {
         }
         match self.volume(volume).await {
             Err(Error::VolumeUnknown(_)) => Ok(false),
-            Err(error @ Error::Tree(_)) => Err(error),
+            Err(error @ Error::ConfigStore(_)) => Err(error),
             Ok(_) | Err(_) => Ok(true),
         }
     }
 
     /// The volume of a container, as a migration wants to know it.
-    async fn root_of(&self, vmid: Vmid, read: &Read) -> Result<Vec<GuestVolume>, Error> {
-        assert_eq!(read.kind, Kind::Container);
-        let bad = |reason: String| Error::Container { vmid: vmid.get(), key: "rootfs".to_owned(), reason };
-        let root = Root::of(&read.config).map_err(bad)?;
-        let volume = root.volume().ok_or_else(|| bad("it was never made".to_owned()))?;
-        let facts = self.volume(volume).await?;
+    async fn root_of(&self, vmid: Vmid, loaded: &LoadedConfig) -> Result<Vec<GuestVolume>, Error> {
+        assert_eq!(loaded.kind, GuestKind::Container);
+        let bad =
+            |reason: String| Error::InvalidSetting { vmid: vmid.get(), key: "rootfs".to_owned(), reason };
+        let root = Root::of(&loaded.config).map_err(bad)?;
+        let volume = root.volume().ok_or_else(|| bad("its volume was never allocated".to_owned()))?;
+        let info = self.volume(volume).await?;
         Ok(vec![GuestVolume {
             key: "rootfs".to_owned(),
-            volume_id: facts.volume_id,
-            virtual_bytes: facts.virtual_bytes,
-            file_bytes: facts.file_bytes,
-            allocated_bytes: facts.allocated_bytes,
-            format: facts.format,
-            shared: facts.shared || root.is_shared,
+            volume_id: info.volume_id,
+            virtual_bytes: info.virtual_bytes,
+            file_bytes: info.file_bytes,
+            allocated_bytes: info.allocated_bytes,
+            format: info.format,
+            shared: info.shared || root.is_shared,
             // Read-only for the container: its image has to move all the same.
             read_only: false,
             block_node: String::new(),
         }])
     }
 
-    /// Ends the part of a migration in a container that this node owns, and starts it if it ran before: for whoever has the turn.
-    pub(crate) async fn settle_container(
+    /// Ends the part of a migration in a container that this node owns, and starts it if it ran before. Needs the guest lock.
+    pub(crate) async fn finish_container_migration(
         self: &Arc<Self>,
         vmid: Vmid,
         id: &str,
-        mut read: Read,
+        mut loaded: LoadedConfig,
     ) -> Result<(), Error> {
-        if let Some(found) = read.config.get(ID)
+        if let Some(found) = loaded.config.get(ID)
             && found != id
         {
-            let reason = format!("its configuration names the migration '{found}'");
-            return Err(Error::Migration { vmid: vmid.get(), reason });
+            let reason = format!("its configuration is locked by migration '{found}'");
+            return Err(Error::MigrationMismatch { vmid: vmid.get(), reason });
         }
-        if let Some(container) = self.containers.get(vmid).filter(|_| read.config.flag(RESTART))
-            && let Some(ends_by) = container.ends_by()
+        if let Some(container) = self.containers.get(vmid).filter(|_| loaded.config.flag(RESTART))
+            && let Some(shutdown_deadline) = container.shutdown_deadline()
         {
             // The migration was taken back while the container shut down: that cannot be.
-            if !is_over(ends_by) {
-                return Err(Error::Ending(vmid.get()));
+            if !has_passed(shutdown_deadline) {
+                return Err(Error::ShuttingDown(vmid.get()));
             }
-            container.end().await?;
+            container.terminate().await?;
         }
-        if read.config.remove(ID).is_some() {
-            read.config.remove("lock");
+        if loaded.config.remove(ID).is_some() {
+            loaded.config.remove("lock");
         }
         if self.containers.get(vmid).is_some() {
-            read.config.remove(RESTART);
+            loaded.config.remove(RESTART);
         }
-        let text = read.config.to_string();
-        self.write(vmid, &read, text).await?;
-        if !read.config.flag(RESTART) {
+        let text = loaded.config.to_string();
+        self.save_config(vmid, &loaded, text).await?;
+        if !loaded.config.flag(RESTART) {
             return Ok(());
         }
-        match self.start_in_turn(vmid, Start { was_running: true, ..Start::default() }).await {
+        match self
+            .start_holding_lock(vmid, StartOptions { was_running: true, ..StartOptions::default() })
+            .await
+        {
             // Tried again by who asks.
-            Err(Error::Tree(status)) => Err(Error::Tree(status)),
+            Err(Error::ConfigStore(status)) => Err(Error::ConfigStore(status)),
             Err(error) => {
                 let error = quorate_daemon::telemetry::chain(&error);
-                self.set_failure(vmid, Some(format!("it was not started after its migration: {error}")));
-                self.tree
-                    .log(ERROR, format!("guest {vmid} was not started after its migration: {error}"))
-                    .await;
-                let mut read = self.read_any_newest(vmid).await?;
-                read.config.remove(RESTART);
-                let text = read.config.to_string();
-                self.write(vmid, &read, text).await
+                self.set_failure(vmid, Some(format!("failed to start after its migration: {error}")));
+                self.cluster_log(
+                    Priority::Error,
+                    format!("guest {vmid} failed to start after its migration: {error}"),
+                )
+                .await;
+                let mut loaded = self.load_latest_config(vmid).await?;
+                loaded.config.remove(RESTART);
+                let text = loaded.config.to_string();
+                self.save_config(vmid, &loaded, text).await
             }
             Ok(()) => Ok(()),
         }
@@ -174,7 +181,7 @@ impl Guests {
 /// The setting that would keep a running container from starting again. A mount point is an obstacle of its own.
 fn restart_obstacle(vmid: Vmid, config: &VmConfig) -> Option<String> {
     let mut next = config.clone();
-    settings::apply_supported_pending(Kind::Container, &mut next);
+    settings::apply_supported_pending(GuestKind::Container, &mut next);
     let (key, reason) = container::settings(vmid, &next, Path::new("/")).err()?;
     (!is_numbered(&key, "mp")).then(|| format!("container {vmid} would not start again: {key}: {reason}"))
 }

@@ -2,24 +2,24 @@
 
 use std::sync::Arc;
 
-use guest_core::Vmid;
 use quorate_proto::guest::v1::{self as api, TaskEvent, backup_service_server::BackupService};
+use quorate_types::Vmid;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tracing::Instrument as _;
 
-use super::Answers;
+use super::ResponseStream;
 use crate::{
     access::Access,
-    archive::{backup, copy, restore, store},
+    backup::{archives, clone, restore, vzdump},
     error::Error,
     guests::Guests,
-    task::{Task, Teller},
+    task::{ProgressSink, Task},
 };
 
 /// Events that a slow reader may be behind; it misses further ones, but never the end.
-const AHEAD: usize = 256;
+const CHANNEL_CAPACITY: usize = 256;
 
 /// Serves archives.
 pub(crate) struct Service {
@@ -33,24 +33,24 @@ impl Service {
 }
 
 /// Does the work, and tells what happens: events, then the end.
-fn tell<T: Send + 'static>(
+fn stream_task<T: Send + 'static>(
     event: impl Fn(TaskEvent) -> T + Send + Sync + 'static,
-    work: impl FnOnce(Teller) -> futures_util::future::BoxFuture<'static, Result<T, Error>>,
-) -> Response<Answers<T>> {
-    let (answers, stream) = mpsc::channel(AHEAD);
-    let told = answers.clone();
-    let teller = Teller::new(move |happened| {
+    work: impl FnOnce(ProgressSink) -> futures_util::future::BoxFuture<'static, Result<T, Error>>,
+) -> Response<ResponseStream<T>> {
+    let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
+    let progress = responses.clone();
+    let sink = ProgressSink::new(move |update| {
         // Nobody may be listening.
-        let _ = told.try_send(Ok(event(happened)));
+        let _ = progress.try_send(Ok(event(update)));
     });
-    let work = work(teller);
+    let work = work(sink);
     let whole = async move {
         let ended = work.await.map_err(|error| {
             let status = Status::from(error);
-            tracing::warn!(reason = status.message(), "the task failed");
+            tracing::warn!(reason = status.message(), "task failed");
             status
         });
-        let _ = answers.send(ended).await;
+        let _ = responses.send(ended).await;
     };
     tokio::spawn(whole.in_current_span());
     Response::new(Box::pin(ReceiverStream::new(stream)))
@@ -62,7 +62,7 @@ fn vmid(number: u32) -> Result<Vmid, Status> {
 
 #[tonic::async_trait]
 impl BackupService for Service {
-    type BackupStream = Answers<api::BackupResponse>;
+    type BackupStream = ResponseStream<api::BackupResponse>;
 
     async fn backup(
         &self,
@@ -72,16 +72,16 @@ impl BackupService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         let event = |event| api::BackupResponse { event: Some(event), archive: None };
-        Ok(tell(event, move |told| {
+        Ok(stream_task(event, move |progress| {
             Box::pin(async move {
-                let mut task = Task::begin(&guests, vmid, told)?;
-                let archive = backup::back_up(&guests, &mut task, &request).await?;
+                let mut task = Task::begin(&guests, vmid, progress)?;
+                let archive = vzdump::backup(&guests, &mut task, &request).await?;
                 Ok(api::BackupResponse { event: None, archive: Some(archive) })
             })
         }))
     }
 
-    type RestoreStream = Answers<api::RestoreResponse>;
+    type RestoreStream = ResponseStream<api::RestoreResponse>;
 
     async fn restore(
         &self,
@@ -90,16 +90,16 @@ impl BackupService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         let event = |event| api::RestoreResponse { event: Some(event), vmid: 0 };
-        Ok(tell(event, move |told| {
+        Ok(stream_task(event, move |progress| {
             Box::pin(async move {
-                let task = Task::begin(&guests, vmid, told)?;
+                let task = Task::begin(&guests, vmid, progress)?;
                 restore::restore(&guests, &task, &request).await?;
                 Ok(api::RestoreResponse { event: None, vmid: vmid.get() })
             })
         }))
     }
 
-    type CloneGuestStream = Answers<api::CloneGuestResponse>;
+    type CloneGuestStream = ResponseStream<api::CloneGuestResponse>;
 
     async fn clone_guest(
         &self,
@@ -107,14 +107,14 @@ impl BackupService for Service {
     ) -> Result<Response<Self::CloneGuestStream>, Status> {
         let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        let (vmid, copy) = (vmid(request.vmid)?, vmid(request.new_vmid)?);
+        let (vmid, new_vmid) = (vmid(request.vmid)?, vmid(request.new_vmid)?);
         let event = |event| api::CloneGuestResponse { event: Some(event), vmid: 0 };
-        Ok(tell(event, move |told| {
+        Ok(stream_task(event, move |progress| {
             Box::pin(async move {
-                let task = Task::begin(&guests, vmid, told)?;
-                let made = Task::begin(&guests, copy, Teller::new(|_| ()))?;
-                copy::copy(&guests, &task, &made, &request, access).await?;
-                Ok(api::CloneGuestResponse { event: None, vmid: copy.get() })
+                let task = Task::begin(&guests, vmid, progress)?;
+                let clone_task = Task::begin(&guests, new_vmid, ProgressSink::new(|_| ()))?;
+                clone::clone_vm(&guests, &task, &clone_task, &request, access).await?;
+                Ok(api::CloneGuestResponse { event: None, vmid: new_vmid.get() })
             })
         }))
     }
@@ -133,7 +133,7 @@ impl BackupService for Service {
     ) -> Result<Response<api::ListArchivesResponse>, Status> {
         let request = request.into_inner();
         let only = if request.vmid == 0 { None } else { Some(vmid(request.vmid)?) };
-        let archives = store::list(&self.guests, &request.storage, only).await?;
+        let archives = archives::list(&self.guests, &request.storage, only).await?;
         Ok(Response::new(api::ListArchivesResponse { archives }))
     }
 }

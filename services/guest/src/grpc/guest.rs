@@ -2,8 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use guest_core::{Kind, Vmid};
+use quorate_formats::guest::runtime::RuntimeFiles;
 use quorate_proto::guest::v1::{self as api, guest_service_server::GuestService, monitor_request::Command};
+use quorate_types::{GuestKind, Vmid};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UnixStream,
@@ -13,22 +14,22 @@ use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answers, finish};
+use super::{ResponseStream, run_to_completion};
 use crate::{
     access::Access,
     config_change::{apply_pending, digest},
     error::Error,
     guests::Guests,
-    life_cycle::{self, Start},
-    machine::Machine,
+    life_cycle::StartOptions,
+    qemu::{monitor, vm::Vm},
 };
 
 /// How long a guest has to switch itself off if the caller says nothing.
-const SHUTDOWN: Duration = Duration::from_secs(60);
+const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Answers that a slow reader may be behind.
-const AHEAD: usize = 16;
+const CHANNEL_CAPACITY: usize = 16;
 /// Bytes of a serial port that are told at a time.
-const CONSOLE: usize = 4096;
+const CONSOLE_BUFFER_BYTES: usize = 4096;
 
 /// Serves guests.
 pub(crate) struct Service {
@@ -46,11 +47,13 @@ impl Service {
         let vmid = vmid(number)?;
         let wanted = match wanted {
             api::GuestType::Unspecified => return Ok(vmid),
-            api::GuestType::VirtualMachine => Kind::Machine,
-            api::GuestType::Container => Kind::Container,
+            api::GuestType::VirtualMachine => GuestKind::Vm,
+            api::GuestType::Container => GuestKind::Container,
         };
-        match self.guests.read_any(vmid).await {
-            Ok(read) if read.kind != wanted => Err(Error::OtherKind { vmid: number, is: read.kind }.into()),
+        match self.guests.load_config(vmid).await {
+            Ok(loaded) if loaded.kind != wanted => {
+                Err(Error::WrongGuestType { vmid: number, is: loaded.kind }.into())
+            }
             // Whatever else is wrong is told by what was asked for.
             _ => Ok(vmid),
         }
@@ -73,15 +76,15 @@ impl GuestService for Service {
     ) -> Result<Response<api::GetConfigResponse>, Status> {
         let request = request.into_inner();
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        let mut read = self.guests.read_any(vmid).await?;
+        let mut loaded = self.guests.load_config(vmid).await?;
         if !request.current {
-            apply_pending(&mut read.config);
+            apply_pending(&mut loaded.config);
         }
-        let entries = read.config.entries().into_iter().map(|(key, value)| api::ConfigEntry { key, value });
+        let entries = loaded.config.entries().into_iter().map(|(key, value)| api::ConfigEntry { key, value });
         Ok(Response::new(api::GetConfigResponse {
             entries: entries.collect(),
-            digest: digest(&read.text),
-            text: read.text,
+            digest: digest(&loaded.text),
+            text: loaded.text,
             node: self.guests.node.clone(),
         }))
     }
@@ -93,14 +96,14 @@ impl GuestService for Service {
         Access::of(&request).check_create(request.get_ref())?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        finish(async move {
+        run_to_completion(async move {
             if request.r#type() == api::GuestType::Container {
                 guests.create_container(vmid, &request.entries, &request.template).await?;
             } else {
                 guests.create(vmid, &request.entries).await?;
             }
             if request.start {
-                guests.start(vmid, Start::default()).await?;
+                guests.start(vmid, StartOptions::default()).await?;
             }
             let warnings = guests.warnings(vmid).await?;
             Ok(api::CreateResponse { status: Some(guests.status(vmid).await?), warnings })
@@ -115,7 +118,7 @@ impl GuestService for Service {
         Access::of(&request).check_set(&self.guests, request.get_ref()).await?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        finish(async move {
+        run_to_completion(async move {
             let api::SetConfigRequest { entries, delete, digest, skip_lock, .. } = request;
             let changed = guests.set_config(vmid, &entries, &delete, &digest, skip_lock).await?;
             Ok(api::SetConfigResponse {
@@ -133,9 +136,14 @@ impl GuestService for Service {
     ) -> Result<Response<api::StartResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        finish(async move {
+        run_to_completion(async move {
             let api::StartRequest { skip_lock, paused, node_is_off, for_ha, .. } = request;
-            guests.start(vmid, Start { skip_lock, paused, node_is_off, for_ha, ..Start::default() }).await?;
+            guests
+                .start(
+                    vmid,
+                    StartOptions { skip_lock, paused, node_is_off, for_ha, ..StartOptions::default() },
+                )
+                .await?;
             let warnings = guests.warnings(vmid).await?;
             Ok(api::StartResponse { status: Some(guests.status(vmid).await?), warnings })
         })
@@ -147,18 +155,21 @@ impl GuestService for Service {
         request: Request<api::ShutdownRequest>,
     ) -> Result<Response<api::ShutdownResponse>, Status> {
         let request = request.into_inner();
-        let within =
-            if request.timeout_ms == 0 { SHUTDOWN } else { Duration::from_millis(request.timeout_ms) };
+        let timeout = if request.timeout_ms == 0 {
+            DEFAULT_SHUTDOWN_TIMEOUT
+        } else {
+            Duration::from_millis(request.timeout_ms)
+        };
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         let api::ShutdownRequest { force_stop, skip_lock, for_ha, .. } = request;
-        let forced = self.guests.shut_down(vmid, within, force_stop, skip_lock, for_ha).await?;
+        let forced = self.guests.shut_down(vmid, timeout, force_stop, skip_lock, for_ha).await?;
         Ok(Response::new(api::ShutdownResponse { forced }))
     }
 
     async fn stop(&self, request: Request<api::StopRequest>) -> Result<Response<api::StopResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        finish(async move {
+        run_to_completion(async move {
             let was_running = guests.stop(vmid, request.skip_lock, request.for_ha).await?;
             Ok(api::StopResponse { was_running })
         })
@@ -180,7 +191,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::DestroyResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        finish(async move {
+        run_to_completion(async move {
             let freed = guests.destroy(vmid, request.unreferenced_disks, request.skip_lock).await?;
             Ok(api::DestroyResponse { freed })
         })
@@ -192,7 +203,7 @@ impl GuestService for Service {
         request: Request<api::SuspendGuestRequest>,
     ) -> Result<Response<api::SuspendGuestResponse>, Status> {
         let request = request.into_inner();
-        self.guests.hold(vmid(request.vmid)?, true, request.skip_lock).await?;
+        self.guests.set_paused(vmid(request.vmid)?, true, request.skip_lock).await?;
         Ok(Response::new(api::SuspendGuestResponse {}))
     }
 
@@ -201,7 +212,7 @@ impl GuestService for Service {
         request: Request<api::ResumeGuestRequest>,
     ) -> Result<Response<api::ResumeGuestResponse>, Status> {
         let request = request.into_inner();
-        self.guests.hold(vmid(request.vmid)?, false, request.skip_lock).await?;
+        self.guests.set_paused(vmid(request.vmid)?, false, request.skip_lock).await?;
         Ok(Response::new(api::ResumeGuestResponse {}))
     }
 
@@ -211,7 +222,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::ResizeDiskResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        finish(async move {
+        run_to_completion(async move {
             let api::ResizeDiskRequest { disk, size, digest, skip_lock, .. } = request;
             let virtual_bytes = guests.resize(vmid, &disk, &size, &digest, skip_lock).await?;
             Ok(api::ResizeDiskResponse { virtual_bytes })
@@ -225,7 +236,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::CreateSnapshotResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        finish(async move {
+        run_to_completion(async move {
             guests.snapshot(vmid, &request.name, &request.description, request.with_memory).await?;
             Ok(api::CreateSnapshotResponse {})
         })
@@ -246,7 +257,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::DeleteSnapshotResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        finish(async move {
+        run_to_completion(async move {
             guests.delete_snapshot(vmid, &request.name, request.force).await?;
             Ok(api::DeleteSnapshotResponse {})
         })
@@ -260,7 +271,7 @@ impl GuestService for Service {
         Access::of(&request).check_rollback(&self.guests, request.get_ref()).await?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
-        finish(async move {
+        run_to_completion(async move {
             guests.roll_back(vmid, &request.name, request.start).await?;
             Ok(api::RollbackSnapshotResponse { status: Some(guests.status(vmid).await?) })
         })
@@ -285,7 +296,7 @@ impl GuestService for Service {
         Ok(Response::new(api::GetStatusResponse { status: Some(status) }))
     }
 
-    type WatchStream = Answers<api::WatchResponse>;
+    type WatchStream = ResponseStream<api::WatchResponse>;
 
     async fn watch(
         &self,
@@ -295,15 +306,15 @@ impl GuestService for Service {
             0 => None,
             number => Some(vmid(number)?),
         };
-        let (answers, stream) = mpsc::channel(AHEAD);
+        let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
         let (guests, shutdown) = (self.guests.clone(), self.shutdown.clone());
         tokio::spawn(async move {
             let ended = tokio::select! {
-                ended = tell(&guests, only, &answers) => ended,
+                ended = stream_statuses(&guests, only, &responses) => ended,
                 () = shutdown.cancelled() => Err(Status::unavailable("guestd is stopping")),
             };
             if let Err(status) = ended {
-                let _ = answers.send(Err(status)).await;
+                let _ = responses.send(Err(status)).await;
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -315,41 +326,41 @@ impl GuestService for Service {
     ) -> Result<Response<api::MonitorResponse>, Status> {
         let request = request.into_inner();
         let vmid = vmid(request.vmid)?;
-        self.guests.read(vmid).await?;
-        let machine = self.guests.running(vmid)?;
+        self.guests.load_vm_config(vmid).await?;
+        let vm = self.guests.running_vm(vmid)?;
         let output = match request.command {
-            Some(Command::Human(line)) => life_cycle::human_monitor(&machine, &line).await?,
-            Some(Command::Qmp(command)) => life_cycle::qmp_monitor(&machine, &command).await?,
-            None => return Err(quorate_daemon::status::invalid_field("command", "a command is needed")),
+            Some(Command::Human(line)) => monitor::human_monitor(&vm, &line).await?,
+            Some(Command::Qmp(command)) => monitor::qmp_monitor(&vm, &command).await?,
+            None => return Err(quorate_daemon::status::invalid_field("command", "a command is required")),
         };
         Ok(Response::new(api::MonitorResponse { output }))
     }
 
-    type ConsoleStream = Answers<api::ConsoleResponse>;
+    type ConsoleStream = ResponseStream<api::ConsoleResponse>;
 
     async fn console(
         &self,
         request: Request<Streaming<api::ConsoleRequest>>,
     ) -> Result<Response<Self::ConsoleStream>, Status> {
-        let mut typed = request.into_inner();
-        let first = typed
+        let mut input = request.into_inner();
+        let first = input
             .message()
             .await?
-            .ok_or_else(|| quorate_daemon::status::invalid_field("vmid", "a guest is needed"))?;
-        let machine = self.guests.running(vmid(first.vmid)?)?;
-        let port = guest_core::command_line::Files(&machine.directory).serial(0);
+            .ok_or_else(|| quorate_daemon::status::invalid_field("vmid", "a VMID is required"))?;
+        let vm = self.guests.running_vm(vmid(first.vmid)?)?;
+        let port = RuntimeFiles(&vm.directory).serial(0);
         if !port.exists() {
             let field = quorate_daemon::status::invalid_field(
                 "vmid",
-                "the guest has no serial port: qm set ID --serial0 socket",
+                "the guest has no serial port; add one with 'qm set ID --serial0 socket'",
             );
             return Err(field);
         }
         let port = UnixStream::connect(&port).await.map_err(Error::file(port))?;
-        let (answers, stream) = mpsc::channel(AHEAD);
+        let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
         tokio::spawn(async move {
-            if let Err(status) = talk(&machine, port, first, typed, &answers).await {
-                let _ = answers.send(Err(status)).await;
+            if let Err(status) = relay_console(&vm, port, first, input, &responses).await {
+                let _ = responses.send(Err(status)).await;
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -357,21 +368,21 @@ impl GuestService for Service {
 }
 
 /// Sends all states, then each that changes, until nobody listens.
-async fn tell(
+async fn stream_statuses(
     guests: &Guests,
     only: Option<Vmid>,
-    answers: &mpsc::Sender<Result<api::WatchResponse, Status>>,
+    responses: &mpsc::Sender<Result<api::WatchResponse, Status>>,
 ) -> Result<(), Status> {
     let mut changes = guests.changes.subscribe();
     loop {
         let wanted = |status: &api::GuestStatus| only.is_none_or(|vmid| vmid.get() == status.vmid);
         for status in guests.statuses().await?.into_iter().filter(wanted) {
-            let answer = api::WatchResponse { status: Some(status), initial_done: false };
-            if answers.send(Ok(answer)).await.is_err() {
+            let response = api::WatchResponse { status: Some(status), initial_done: false };
+            if responses.send(Ok(response)).await.is_err() {
                 return Ok(());
             }
         }
-        if answers.send(Ok(api::WatchResponse { status: None, initial_done: true })).await.is_err() {
+        if responses.send(Ok(api::WatchResponse { status: None, initial_done: true })).await.is_err() {
             return Ok(());
         }
         loop {
@@ -382,20 +393,20 @@ async fn tell(
                     Err(RecvError::Lagged(_)) => break,
                     Err(RecvError::Closed) => return Ok(()),
                 },
-                () = answers.closed() => return Ok(()),
+                () = responses.closed() => return Ok(()),
             };
             if only.is_some_and(|only| only != vmid) {
                 continue;
             }
             let status = match guests.status(vmid).await {
                 Ok(status) => status,
-                Err(Error::Unknown(_) | Error::Elsewhere { .. }) => {
+                Err(Error::GuestUnknown(_) | Error::OnOtherNode { .. }) => {
                     api::GuestStatus { vmid: vmid.get(), node: guests.node.clone(), ..Default::default() }
                 }
-                Err(error @ Error::Tree(_)) => return Err(error.into()),
+                Err(error @ Error::ConfigStore(_)) => return Err(error.into()),
                 Err(error) => guests.unreadable(vmid, &error),
             };
-            if answers
+            if responses
                 .send(Ok(api::WatchResponse { status: Some(status), initial_done: false }))
                 .await
                 .is_err()
@@ -407,30 +418,30 @@ async fn tell(
 }
 
 /// Carries bytes between a caller and a serial port until either ends.
-async fn talk(
-    machine: &Machine,
+async fn relay_console(
+    vm: &Vm,
     port: UnixStream,
     first: api::ConsoleRequest,
-    mut typed: Streaming<api::ConsoleRequest>,
-    answers: &mpsc::Sender<Result<api::ConsoleResponse, Status>>,
+    mut input: Streaming<api::ConsoleRequest>,
+    responses: &mpsc::Sender<Result<api::ConsoleResponse, Status>>,
 ) -> Result<(), Status> {
-    let Ok(_alone) = machine.console.try_lock() else {
-        return Err(Error::ConsoleInUse(machine.vmid.get()).into());
+    let Ok(_exclusive) = vm.console.try_lock() else {
+        return Err(Error::ConsoleInUse(vm.vmid.get()).into());
     };
     let (mut from_guest, mut to_guest) = port.into_split();
-    let broken = |error: std::io::Error| Status::unavailable(format!("the serial port is gone: {error}"));
+    let broken = |error: std::io::Error| Status::unavailable(format!("serial port disconnected: {error}"));
     to_guest.write_all(&first.data).await.map_err(broken)?;
-    let mut buffer = vec![0; CONSOLE];
+    let mut buffer = vec![0; CONSOLE_BUFFER_BYTES];
     loop {
         tokio::select! {
             read = from_guest.read(&mut buffer) => {
                 let read = read.map_err(broken)?;
                 let data = bytes::Bytes::copy_from_slice(&buffer[..read]);
-                if read == 0 || answers.send(Ok(api::ConsoleResponse { data })).await.is_err() {
+                if read == 0 || responses.send(Ok(api::ConsoleResponse { data })).await.is_err() {
                     return Ok(());
                 }
             }
-            next = typed.next() => match next {
+            next = input.next() => match next {
                 Some(next) => to_guest.write_all(&next?.data).await.map_err(broken)?,
                 None => return Ok(()),
             },

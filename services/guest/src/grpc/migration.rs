@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use guest_core::Vmid;
 use quorate_proto::guest::v1::{self as api, migration_support_service_server::MigrationSupportService};
+use quorate_types::Vmid;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answers, finish, qmp_stream};
+use super::{ResponseStream, qmp_stream, run_to_completion};
 use crate::{guests::Guests, host::Host};
 
 /// Serves migrationd.
@@ -35,7 +35,7 @@ impl MigrationSupportService for Service {
         request: Request<api::BeginMigrationRequest>,
     ) -> Result<Response<api::BeginMigrationResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        finish(async move {
+        run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
             guests.begin_migration(vmid, &request.migration_id, request.for_ha, request.restart).await
         })
@@ -47,10 +47,10 @@ impl MigrationSupportService for Service {
         request: Request<api::EndMigrationRequest>,
     ) -> Result<Response<api::EndMigrationResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        finish(async move {
+        run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
             if !request.owner.is_empty() && request.owner != guests.node {
-                guests.void_elsewhere(vmid, &request.migration_id, &request.owner).await?;
+                guests.abort_for_offline_source(vmid, &request.migration_id, &request.owner).await?;
                 return Ok(api::EndMigrationResponse::default());
             }
             guests.end_migration(vmid, &request.migration_id).await?;
@@ -64,7 +64,7 @@ impl MigrationSupportService for Service {
         request: Request<api::StartIncomingRequest>,
     ) -> Result<Response<api::StartIncomingResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        finish(async move { guests.start_incoming(request).await }).await
+        run_to_completion(async move { guests.start_incoming(request).await }).await
     }
 
     async fn stop_incoming(
@@ -72,7 +72,7 @@ impl MigrationSupportService for Service {
         request: Request<api::StopIncomingRequest>,
     ) -> Result<Response<api::StopIncomingResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        finish(async move {
+        run_to_completion(async move {
             let stopped = guests.stop_incoming(Vmid::try_from(request.vmid)?, &request.migration_id).await?;
             let (was_running, stderr) = stopped;
             Ok(api::StopIncomingResponse { was_running, stderr })
@@ -85,7 +85,7 @@ impl MigrationSupportService for Service {
         request: Request<api::CommitRequest>,
     ) -> Result<Response<api::CommitResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        finish(async move {
+        run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
             let version =
                 guests.commit(vmid, &request.migration_id, &request.target, &request.volumes).await?;
@@ -99,7 +99,7 @@ impl MigrationSupportService for Service {
         request: Request<api::GetOwnerRequest>,
     ) -> Result<Response<api::GetOwnerResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        finish(async move { guests.owner(Vmid::try_from(request.vmid)?).await }).await
+        run_to_completion(async move { guests.owner(Vmid::try_from(request.vmid)?).await }).await
     }
 
     async fn resume(
@@ -107,7 +107,7 @@ impl MigrationSupportService for Service {
         request: Request<api::ResumeRequest>,
     ) -> Result<Response<api::ResumeResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        finish(async move {
+        run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
             guests.resume(vmid, &request.migration_id, request.stay_paused, request.keep_lock).await?;
             Ok(api::ResumeResponse { status: Some(guests.status(vmid).await?) })
@@ -120,7 +120,7 @@ impl MigrationSupportService for Service {
         request: Request<api::ReleaseSourceRequest>,
     ) -> Result<Response<api::ReleaseSourceResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        finish(async move {
+        run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
             let api::ReleaseSourceRequest { migration_id, nocheck, free_volumes, .. } = request;
             let (was_running, left_over) =
@@ -130,7 +130,7 @@ impl MigrationSupportService for Service {
         .await
     }
 
-    type QmpStream = Answers<api::QmpResponse>;
+    type QmpStream = ResponseStream<api::QmpResponse>;
 
     async fn qmp(
         &self,

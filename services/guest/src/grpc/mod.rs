@@ -15,13 +15,13 @@ use tracing::Instrument as _;
 use crate::error::Error;
 
 /// A stream of answers.
-pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Finishes what was begun also when the caller goes away: a half-started guest would be nobody's.
-pub(crate) async fn finish<T: Send + 'static>(
+pub(crate) async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
     let done = tokio::spawn(work.in_current_span()).await;
-    let done = done.map_err(|broken| Status::internal(format!("the call broke: {broken}")))?;
+    let done = done.map_err(|error| Status::internal(format!("request handler failed: {error}")))?;
     Ok(Response::new(done?))
 }

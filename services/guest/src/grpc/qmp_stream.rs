@@ -2,34 +2,34 @@
 
 use std::{os::fd::AsRawFd as _, sync::Arc, time::Duration};
 
-use guest_core::{
-    Vmid,
-    qmp::{Event, Refusal},
-};
+use guest_core::qmp::{CommandError, Event};
 use prost_types::Timestamp;
 use quorate_proto::guest::v1::{
     QmpRequest, QmpResponse,
-    qmp_request::{Attach, Command, Request as Asked},
-    qmp_response::{self as answer, Response as Answer, reply::Result as Outcome},
+    qmp_request::{Attach, Command, Request as RequestKind},
+    qmp_response::{self, Response as ResponseKind, reply::Result as Outcome},
 };
+use quorate_types::Vmid;
 use serde_json::Value;
 use tokio::sync::{broadcast::error::RecvError, mpsc};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Status, Streaming};
 
-use super::Answers;
+use super::ResponseStream;
 use crate::{
-    borrowed::Borrowed,
     error::Error,
     guests::Guests,
-    machine::Machine,
-    qmp::{PATIENCE, QmpError},
+    migration::{self, fd_passing::PassedSocket},
+    qemu::{
+        qmp::{COMMAND_TIMEOUT, QmpError},
+        vm::Vm,
+    },
 };
 
 /// Answers that a slow reader may be behind.
-const AHEAD: usize = 64;
+const CHANNEL_CAPACITY: usize = 64;
 /// How long a process may take to end after it has closed its control socket.
-const DEATH: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The command with which QEMU takes a descriptor.
 const GETFD: &str = "getfd";
 
@@ -38,138 +38,142 @@ type Sender = mpsc::Sender<Result<QmpResponse, Status>>;
 /// Finds the guest and begins to carry commands, answers and events.
 pub(super) async fn open(
     guests: Arc<Guests>,
-    mut asked: Streaming<QmpRequest>,
-) -> Result<Answers<QmpResponse>, Status> {
-    let Some(QmpRequest { request: Some(Asked::Attach(attach)) }) = asked.message().await? else {
-        return Err(quorate_daemon::status::invalid_field("attach", "the first request says which guest"));
+    mut requests: Streaming<QmpRequest>,
+) -> Result<ResponseStream<QmpResponse>, Status> {
+    let Some(QmpRequest { request: Some(RequestKind::Attach(attach)) }) = requests.message().await? else {
+        return Err(quorate_daemon::status::invalid_field("attach", "the first request must be 'attach'"));
     };
-    let machine = find(&guests, &attach).await?;
-    let (answers, stream) = mpsc::channel(AHEAD);
+    let vm = find(&guests, &attach).await?;
+    let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
     // Events from before the first answer on: none is missed.
-    let events = machine.qmp.subscribe();
-    let block_nodes = block_nodes(&machine).await?;
-    let attached = answer::Attached {
-        status: Some(guests.status(machine.vmid).await?),
-        version: machine.qmp.version().to_owned(),
+    let events = vm.qmp.subscribe();
+    let block_nodes = block_nodes(&vm).await?;
+    let attached = qmp_response::Attached {
+        status: Some(guests.status(vm.vmid).await?),
+        version: vm.qmp.version().to_owned(),
         block_nodes,
-        socket_directory: machine.directory.display().to_string(),
+        socket_directory: vm.directory.display().to_string(),
     };
-    let _ = answers.send(Ok(QmpResponse { response: Some(Answer::Attached(attached)) })).await;
-    tokio::spawn(carry(machine, asked, events, answers));
+    let _ = responses.send(Ok(QmpResponse { response: Some(ResponseKind::Attached(attached)) })).await;
+    tokio::spawn(relay(vm, requests, events, responses));
     Ok(Box::pin(ReceiverStream::new(stream)))
 }
 
-async fn find(guests: &Guests, attach: &Attach) -> Result<Arc<Machine>, Error> {
+async fn find(guests: &Guests, attach: &Attach) -> Result<Arc<Vm>, Error> {
     let vmid = Vmid::try_from(attach.vmid)?;
-    let machine = guests.running(vmid)?;
-    if machine.facts().incoming.as_deref() == Some(attach.migration_id.as_str()) {
-        return Ok(machine);
+    let vm = guests.running_vm(vmid)?;
+    if vm.run_state().incoming.as_deref() == Some(attach.migration_id.as_str()) {
+        return Ok(vm);
     }
-    let found = guests.read(vmid).await?.config.get("migrationid").unwrap_or_default().to_owned();
+    let found = guests.load_vm_config(vmid).await?.config.get(migration::ID).unwrap_or_default().to_owned();
     if found == attach.migration_id && !found.is_empty() {
-        return Ok(machine);
+        return Ok(vm);
     }
-    let reason = if found.is_empty() { "no migration".to_owned() } else { format!("migration '{found}'") };
-    Err(Error::Migration { vmid: vmid.get(), reason })
+    let reason = if found.is_empty() {
+        "its configuration is not locked by a migration".to_owned()
+    } else {
+        format!("its configuration is locked by migration '{found}'")
+    };
+    Err(Error::MigrationMismatch { vmid: vmid.get(), reason })
 }
 
 /// Disks by key: nodes of the block graph that are called after their slots.
-async fn block_nodes(machine: &Machine) -> Result<std::collections::HashMap<String, String>, Error> {
-    let nodes = machine.execute("query-named-block-nodes", serde_json::json!({ "flat": true })).await?;
+async fn block_nodes(vm: &Vm) -> Result<std::collections::HashMap<String, String>, Error> {
+    let nodes = vm.execute("query-named-block-nodes", serde_json::json!({ "flat": true })).await?;
     let names = nodes.as_array().into_iter().flatten().filter_map(|node| node["node-name"].as_str());
     Ok(names.filter_map(|name| Some((name.strip_prefix("drive-")?.to_owned(), name.to_owned()))).collect())
 }
 
-async fn carry(
-    machine: Arc<Machine>,
-    mut asked: Streaming<QmpRequest>,
+async fn relay(
+    vm: Arc<Vm>,
+    mut requests: Streaming<QmpRequest>,
     mut events: tokio::sync::broadcast::Receiver<Event>,
-    answers: Sender,
+    responses: Sender,
 ) {
     loop {
         let response = tokio::select! {
-            next = asked.next() => match next {
-                Some(Ok(QmpRequest { request: Some(Asked::Command(command)) })) => {
-                    tokio::spawn(execute(machine.clone(), command, answers.clone()));
+            next = requests.next() => match next {
+                Some(Ok(QmpRequest { request: Some(RequestKind::Command(command)) })) => {
+                    tokio::spawn(execute(vm.clone(), command, responses.clone()));
                     continue;
                 }
-                Some(Ok(_)) => Err(quorate_daemon::status::invalid_field("command", "a command is expected")),
+                Some(Ok(_)) => Err(quorate_daemon::status::invalid_field("command", "expected a command")),
                 Some(Err(_)) | None => return,
             },
             event = events.recv() => match event {
-                Ok(event) => Ok(QmpResponse { response: Some(Answer::Event(told(event))) }),
+                Ok(event) => Ok(QmpResponse { response: Some(ResponseKind::Event(event_to_proto(event))) }),
                 Err(RecvError::Lagged(missed)) => {
-                    Err(Status::data_loss(format!("{missed} events were missed: ask QEMU for its state and attach again")))
+                    Err(Status::data_loss(format!("{missed} QMP events were lost: query QEMU's state and attach again")))
                 }
-                Err(RecvError::Closed) => closed(&machine).await,
+                Err(RecvError::Closed) => closed(&vm).await,
             },
-            () = machine.qmp.closed() => closed(&machine).await,
+            () = vm.qmp.closed() => closed(&vm).await,
         };
-        let is_last = !matches!(&response, Ok(QmpResponse { response: Some(Answer::Event(_)) }));
-        if answers.send(response).await.is_err() || is_last {
+        let is_last = !matches!(&response, Ok(QmpResponse { response: Some(ResponseKind::Event(_)) }));
+        if responses.send(response).await.is_err() || is_last {
             return;
         }
     }
 }
 
 /// The end of the process: whoever is told of it may let the guest go on elsewhere, so that a closed connection proves nothing.
-async fn closed(machine: &Machine) -> Result<QmpResponse, Status> {
-    if tokio::time::timeout(DEATH, machine.process.ended()).await.is_err() {
-        return Err(Status::unavailable("QEMU runs, and has closed its control socket"));
+async fn closed(vm: &Vm) -> Result<QmpResponse, Status> {
+    if tokio::time::timeout(EXIT_TIMEOUT, vm.process.exited()).await.is_err() {
+        return Err(Status::unavailable("QEMU is still running, but closed its QMP socket"));
     }
-    Ok(QmpResponse { response: Some(Answer::Closed(answer::Closed { stderr: machine.stderr() })) })
+    Ok(QmpResponse { response: Some(ResponseKind::Closed(qmp_response::Closed { stderr: vm.stderr() })) })
 }
 
-fn told(event: Event) -> answer::Event {
+fn event_to_proto(event: Event) -> qmp_response::Event {
     let data = if event.data.is_null() { String::new() } else { event.data.to_string() };
     let nanos = event.microseconds.saturating_mul(1000);
-    answer::Event { name: event.name, data, time: Some(Timestamp { seconds: event.seconds, nanos }) }
+    qmp_response::Event { name: event.name, data, time: Some(Timestamp { seconds: event.seconds, nanos }) }
 }
 
 /// No descriptor passes through gRPC: it is fetched at the socket that has the name which QEMU is to know it by.
-async fn give_connection(machine: &Machine, arguments: Value, within: Duration) -> Result<Value, QmpError> {
+async fn pass_socket(vm: &Vm, arguments: Value, timeout: Duration) -> Result<Value, QmpError> {
     let name = arguments["fdname"].as_str().unwrap_or_default();
-    let fetched = tokio::time::timeout(within, Borrowed::fetch(&machine.directory, name)).await;
-    let borrowed = fetched.unwrap_or_else(|late| Err(late.into())).map_err(|error| {
-        let source = Refusal { class: "GenericError".into(), description: format!("{name}: {error}") };
-        QmpError::Refused { command: GETFD.into(), source }
+    let received = tokio::time::timeout(timeout, PassedSocket::receive_from(&vm.directory, name)).await;
+    let socket = received.unwrap_or_else(|late| Err(late.into())).map_err(|error| {
+        let source = CommandError { class: "GenericError".into(), description: format!("{name}: {error}") };
+        QmpError::Rejected { command: GETFD.into(), source }
     })?;
-    let qmp = machine.qmp.clone();
-    let answer = qmp.execute_with(Some(borrowed.as_raw_fd()), GETFD, arguments, false, within).await?;
+    let qmp = vm.qmp.clone();
+    let response = qmp.execute_with(Some(socket.as_raw_fd()), GETFD, arguments, false, timeout).await?;
     tokio::spawn(async move {
         // The other node learns of QEMU's death only when nobody else has the connection.
         tokio::select! {
-            () = borrowed.keep() => {}
+            () = socket.hold() => {}
             () = qmp.closed() => {}
         }
     });
-    Ok(answer)
+    Ok(response)
 }
 
-async fn execute(machine: Arc<Machine>, command: Command, answers: Sender) {
+async fn execute(vm: Arc<Vm>, command: Command, responses: Sender) {
     let Command { id, execute, arguments, oob, timeout_ms } = command;
-    let within = if timeout_ms == 0 { PATIENCE } else { Duration::from_millis(timeout_ms) };
+    let timeout = if timeout_ms == 0 { COMMAND_TIMEOUT } else { Duration::from_millis(timeout_ms) };
     let arguments = if arguments.is_empty() { Ok(Value::Null) } else { serde_json::from_str(&arguments) };
-    let connection = if oob { &machine.oob } else { &machine.qmp };
+    let connection = if oob { &vm.oob } else { &vm.qmp };
     let result = match arguments {
-        Ok(arguments) if execute == GETFD => give_connection(&machine, arguments, within).await,
-        Ok(arguments) => connection.execute(&execute, arguments, oob, within).await,
+        Ok(arguments) if execute == GETFD => pass_socket(&vm, arguments, timeout).await,
+        Ok(arguments) => connection.execute(&execute, arguments, oob, timeout).await,
         Err(_) => {
             return drop(
-                answers.send(Err(quorate_daemon::status::invalid_field("arguments", "no JSON"))).await,
+                responses.send(Err(quorate_daemon::status::invalid_field("arguments", "invalid JSON"))).await,
             );
         }
     };
     let outcome = match result {
         Ok(value) => Outcome::Returned(value.to_string()),
-        Err(QmpError::Refused { source, .. }) => {
-            Outcome::Error(answer::Error { class: source.class, description: source.description })
+        Err(QmpError::Rejected { source, .. }) => {
+            Outcome::Error(qmp_response::Error { class: source.class, description: source.description })
         }
         Err(QmpError::TimedOut { .. }) => Outcome::TimedOut(true),
         // The end of the connection is told once, for all.
         Err(_) => return,
     };
-    let reply = answer::Reply { id, result: Some(outcome) };
+    let reply = qmp_response::Reply { id, result: Some(outcome) };
     // The caller may be gone.
-    let _ = answers.send(Ok(QmpResponse { response: Some(Answer::Reply(reply)) })).await;
+    let _ = responses.send(Ok(QmpResponse { response: Some(ResponseKind::Reply(reply)) })).await;
 }

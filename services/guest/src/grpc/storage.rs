@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use guest_core::{Vmid, VolumeId};
+use quorate_formats::guest::VolumeId;
 use quorate_proto::guest::v1::{self as api, storage_service_server::StorageService};
+use quorate_types::Vmid;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answers, finish};
-use crate::{error::Error, guests::Guests, transfer};
+use super::{ResponseStream, run_to_completion};
+use crate::{error::Error, guests::Guests, storage::transfer};
 
 /// Serves volumes.
 pub(crate) struct Service {
@@ -48,7 +49,7 @@ impl StorageService for Service {
         request: Request<api::AllocateVolumeRequest>,
     ) -> Result<Response<api::AllocateVolumeResponse>, Status> {
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        finish(async move {
+        run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
             let format = Some(request.format.as_str()).filter(|format| !format.is_empty());
             let format = format.map(str::parse).transpose()?;
@@ -76,7 +77,7 @@ impl StorageService for Service {
         Ok(Response::new(api::GetVolumeResponse { volume: Some(self.guests.volume(&volume).await?) }))
     }
 
-    type ReadVolumeStream = Answers<api::ReadVolumeResponse>;
+    type ReadVolumeStream = ResponseStream<api::ReadVolumeResponse>;
 
     async fn read_volume(
         &self,
@@ -95,7 +96,7 @@ impl StorageService for Service {
         let first = parts
             .message()
             .await?
-            .ok_or_else(|| quorate_daemon::status::invalid_field("volume_id", "a volume is needed"))?;
+            .ok_or_else(|| quorate_daemon::status::invalid_field("volume_id", "a volume ID is required"))?;
         let volume: VolumeId = first.volume_id.parse().map_err(Error::from)?;
         let path = self.guests.begin_import(&volume).await?;
         let bytes_written = transfer::write(path.clone(), first, parts).await?;

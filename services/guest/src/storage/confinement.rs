@@ -15,11 +15,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use guest_core::{
-    VolumeId,
-    qcow2::{self, Header},
-    volume::Format,
-};
+use guest_core::qcow2::{self, Header};
+use quorate_formats::guest::{VolumeId, volume::Format};
 
 use crate::error::Error;
 

@@ -10,9 +10,11 @@
 
 mod confinement;
 mod removal;
+mod resize;
 mod templates;
 #[cfg(test)]
 mod tests;
+pub(crate) mod transfer;
 mod volumes;
 
 use std::{
@@ -21,16 +23,21 @@ use std::{
 };
 
 use guest_core::{
-    StorageConfig, VmConfig,
     container::Template,
     location::{Location, Mount},
-    references::{self, Disk, Reference, Target},
-    storage::Storage as Entry,
 };
 use nix::sys::statvfs::statvfs;
+use quorate_formats::{
+    guest::{
+        VmConfig,
+        references::{self, Disk, Reference, Target},
+    },
+    paths,
+    storage::{Storage as Entry, StorageConfig},
+};
 use quorate_proto::guest::v1::Storage;
 
-pub(crate) use self::{templates::check_not_template, volumes::output};
+pub(crate) use self::{templates::check_not_template, volumes::run_qemu_img};
 use crate::{error::Error, guests::Guests};
 
 /// The mounts that this process sees.
@@ -38,7 +45,7 @@ const MOUNT_TABLE: &str = "/proc/self/mounts";
 
 /// A storage that was online when it was looked up.
 #[derive(Debug, Clone)]
-pub(crate) struct Online {
+pub(crate) struct OnlineStorage {
     /// Its section of `storage.cfg`.
     pub(crate) entry: Entry,
     /// Its directory, which need not exist before the first use.
@@ -46,7 +53,7 @@ pub(crate) struct Online {
     creates_subdirs: bool,
 }
 
-impl Online {
+impl OnlineStorage {
     /// A content directory such as `images`, which is created if the storage allows that.
     pub(crate) fn prepare(&self, subdir: &str) -> Result<PathBuf, Error> {
         let path = self.directory.join(subdir);
@@ -86,14 +93,14 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 impl Guests {
     pub(crate) async fn storage_config(&self) -> Result<StorageConfig, Error> {
-        match self.tree.read("storage.cfg").await? {
+        match self.store.get(paths::STORAGE_CFG).await? {
             Some(file) => Ok(StorageConfig::parse(&file.content)?),
             None => Ok(StorageConfig::default()),
         }
     }
 
     /// Looks up a storage and verifies that it is online. Every access to a storage's files starts here.
-    pub(crate) async fn storage(&self, name: &str) -> Result<Online, Error> {
+    pub(crate) async fn storage(&self, name: &str) -> Result<OnlineStorage, Error> {
         let config = self.storage_config().await?;
         let entry = config.get(name).ok_or_else(|| Error::StorageUnknown(name.to_owned()))?;
         self.activate(entry).await.map_err(|reason| unusable(entry, reason))
@@ -108,13 +115,13 @@ impl Guests {
         Ok(location)
     }
 
-    async fn activate(&self, entry: &Entry) -> Result<Online, String> {
+    async fn activate(&self, entry: &Entry) -> Result<OnlineStorage, String> {
         let location = self.location(entry)?;
         // Nodes that share a machine have the paths of storage.cfg below their roots.
         let root = self.root.as_path().to_owned();
         let (directory, creates_subdirs) = (root.join(&location.path), location.creates_subdirs);
         blocking(move || check_online(&root, &location)).await?;
-        Ok(Online { entry: entry.clone(), directory, creates_subdirs })
+        Ok(OnlineStorage { entry: entry.clone(), directory, creates_subdirs })
     }
 
     /// Whether this node is configured to keep VM disks on a storage, be it online or not.
@@ -162,12 +169,12 @@ impl Guests {
     }
 
     /// A storage that is online and takes backups.
-    pub(crate) async fn backup_storage(&self, name: &str) -> Result<Online, Error> {
+    pub(crate) async fn backup_storage(&self, name: &str) -> Result<OnlineStorage, Error> {
         let storage = self.storage(name).await?;
         if !storage.entry.content().contains(&"backup") {
             return Err(unusable(
                 &storage.entry,
-                "its content in storage.cfg does not have 'backup'".to_owned(),
+                "its content in storage.cfg does not include 'backup'".to_owned(),
             ));
         }
         Ok(storage)

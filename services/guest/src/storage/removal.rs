@@ -8,25 +8,25 @@ use std::{
     process::{Command, Stdio},
 };
 
-use guest_core::{
-    Kind, StorageConfig, Vmid, VolumeId,
-    location::Location,
-    qcow2,
-    references::{self, Reference},
-    volume::Format,
-};
+use guest_core::{location::Location, qcow2};
 use quorate_daemon::telemetry::chain;
+use quorate_formats::{
+    guest::{
+        VolumeId,
+        references::{self, Reference},
+        volume::Format,
+    },
+    storage::StorageConfig,
+};
+use quorate_types::Vmid;
 
 use super::{
-    Online, blocking,
+    OnlineStorage, blocking,
     confinement::{self, Fault},
     is_shared,
     volumes::list,
 };
-use crate::{
-    error::Error,
-    guests::{Guests, config_path},
-};
+use crate::{error::Error, guests::Guests};
 
 /// A guest whose configuration needs a volume.
 #[derive(Debug)]
@@ -40,12 +40,12 @@ struct User {
 }
 
 /// The guests that need each volume of this node.
-pub(crate) struct Users {
+pub(crate) struct VolumeUsers {
     storages: StorageConfig,
     by_file: BTreeMap<PathBuf, Vec<User>>,
 }
 
-impl Users {
+impl VolumeUsers {
     /// Identifies a volume by its path, as two storages may have the same directory.
     fn file(&self, volume: &VolumeId) -> Option<PathBuf> {
         Some(Location::of(self.storages.get(volume.storage())?).ok()?.path.join(volume.relative_path()))
@@ -92,20 +92,20 @@ impl Users {
 
 impl Guests {
     /// Reads the configuration of every guest in the cluster from this node's replica.
-    pub(crate) async fn users(&self) -> Result<Users, Error> {
-        let mut users = Users { storages: self.storage_config().await?, by_file: BTreeMap::new() };
-        for (vmid, listed) in self.tree.places().await? {
-            let mut place = Some(listed);
-            while let Some(here) = place {
-                let path = config_path(&here.node, Kind::of_index(&here.kind), vmid);
-                if let Some(file) = self.tree.read(&path).await? {
+    pub(crate) async fn volume_users(&self) -> Result<VolumeUsers, Error> {
+        let mut users = VolumeUsers { storages: self.storage_config().await?, by_file: BTreeMap::new() };
+        for (vmid, listed) in self.placements().await? {
+            let mut placement = Some(listed);
+            while let Some(here) = placement {
+                let path = here.config_path(vmid);
+                if let Some(file) = self.store.get(&path).await? {
                     for reference in references::in_file(&file.content) {
                         users.add(vmid, here.node == self.node, &reference);
                     }
                     break;
                 }
                 // It has migrated or was destroyed since the list was made.
-                place = self.tree.place(vmid).await?.filter(|now| *now != here);
+                placement = self.placement(vmid).await?.filter(|now| *now != here);
             }
         }
         Ok(users)
@@ -116,7 +116,7 @@ impl Guests {
         if volumes.is_empty() {
             return Ok(());
         }
-        let users = self.users().await?;
+        let users = self.volume_users().await?;
         volumes.iter().try_for_each(|volume| users.check(volume, Some(vmid)))?;
         for volume in volumes {
             let storage = self.storage(volume.storage()).await.map_err(|error| with_remedy(error, volume))?;
@@ -145,13 +145,13 @@ impl Guests {
         let file = volume.without_base();
         let is_it = |reference: &Reference| reference.volume().is_some_and(|one| one.without_base() == file);
         for vmid in self.running_vmids() {
-            if for_import && self.machine(vmid).is_some_and(|machine| machine.facts().incoming.is_some()) {
+            if for_import && self.vm(vmid).is_some_and(|vm| vm.run_state().incoming.is_some()) {
                 continue;
             }
             // The owner's configuration may have been edited since it started, so only an import trusts it.
             let uses = (volume.owner() == Some(vmid) && !for_import)
-                || self.read_any(vmid).await.is_ok_and(|read| {
-                    references::active(&read.config).iter().any(|one| one.is_attached() && is_it(one))
+                || self.load_config(vmid).await.is_ok_and(|loaded| {
+                    references::active(&loaded.config).iter().any(|one| one.is_attached() && is_it(one))
                 });
             if uses {
                 return Err(Error::VolumeInUse(volume.to_string()));
@@ -164,10 +164,10 @@ impl Guests {
     pub(crate) async fn free_requested(&self, volume: &VolumeId) -> Result<bool, Error> {
         if volume.is_iso() {
             let reason = "an ISO image belongs to no guest".to_owned();
-            return Err(Error::Field { field: "volume_id", reason });
+            return Err(Error::InvalidField { field: "volume_id", reason });
         }
         self.check_not_running(volume, false).await?;
-        self.users().await?.check(volume, volume.owner())?;
+        self.volume_users().await?.check(volume, volume.owner())?;
         self.check_no_overlays(std::slice::from_ref(volume)).await?;
         self.remove(volume).await
     }
@@ -180,7 +180,7 @@ impl Guests {
         if volumes.is_empty() {
             return Ok(Vec::new());
         }
-        let users = self.users().await?;
+        let users = self.volume_users().await?;
         // One scan of each storage suffices unless it finds something.
         let has_no_overlays = self.check_no_overlays(volumes).await.is_ok();
         let mut outcomes = Vec::new();
@@ -222,20 +222,22 @@ impl Guests {
         if volumes.is_empty() {
             return;
         }
-        let users = match self.users().await {
+        let users = match self.volume_users().await {
             Ok(users) => users,
-            Err(error) => return tracing::warn!(?volumes, %error, "left behind"),
+            Err(error) => {
+                return tracing::warn!(?volumes, %error, "cannot delete the volumes of a failed request");
+            }
         };
         for volume in volumes.iter().filter(|volume| users.check(volume, None).is_ok()) {
             if let Err(error) = self.remove(volume).await {
-                tracing::warn!(%volume, %error, "left behind");
+                tracing::warn!(%volume, %error, "cannot delete a volume of a failed request");
             }
         }
     }
 
     /// A guest's volumes on this node's storages that no configuration refers to.
     pub(crate) async fn unreferenced(&self, vmid: Vmid) -> Result<Vec<VolumeId>, Error> {
-        let users = self.users().await?;
+        let users = self.volume_users().await?;
         let mut found = Vec::new();
         for entry in users.storages.all() {
             let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
@@ -259,7 +261,7 @@ impl Guests {
     }
 }
 
-fn check_no_overlays(storage: &Online, volumes: &BTreeSet<VolumeId>) -> Result<(), Error> {
+fn check_no_overlays(storage: &OnlineStorage, volumes: &BTreeSet<VolumeId>) -> Result<(), Error> {
     let path_of = |volume: &VolumeId| storage.directory.join(volume.relative_path());
     let by_file: BTreeMap<PathBuf, &VolumeId> =
         volumes.iter().filter_map(|volume| Some((path_of(volume).canonicalize().ok()?, volume))).collect();

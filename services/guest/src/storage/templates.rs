@@ -1,11 +1,9 @@
 //! A template's images never change: each write to one would corrupt the linked clones that have it as their base.
 
-use guest_core::{Kind, VmConfig, Vmid, VolumeId, references};
+use quorate_formats::guest::{VmConfig, VolumeId, references};
+use quorate_types::Vmid;
 
-use crate::{
-    error::Error,
-    guests::{Guests, config_path},
-};
+use crate::{error::Error, guests::Guests};
 
 /// Rejects a template.
 pub(crate) fn check_not_template(vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
@@ -38,8 +36,8 @@ impl Guests {
     }
 
     async fn is_template(&self, vmid: Vmid) -> Result<bool, Error> {
-        let Some(place) = self.tree.place(vmid).await? else { return Ok(false) };
-        let file = self.tree.read(&config_path(&place.node, Kind::of_index(&place.kind), vmid)).await?;
+        let Some(placement) = self.placement(vmid).await? else { return Ok(false) };
+        let file = self.store.get(&placement.config_path(vmid)).await?;
         Ok(file
             .is_some_and(|file| VmConfig::parse(&file.content).is_ok_and(|config| config.flag("template"))))
     }
@@ -52,7 +50,7 @@ impl Guests {
         is_template: bool,
     ) -> Result<(), Error> {
         match (config.flag("template"), is_template) {
-            (false, true) if self.runs(vmid) => Err(Error::Running(vmid.get())),
+            (false, true) if self.is_running(vmid) => Err(Error::Running(vmid.get())),
             (true, false) => self.check_no_linked_clones(vmid, config).await,
             _ => Ok(()),
         }
@@ -63,7 +61,7 @@ impl Guests {
         let all = references::all(config);
         let owned = all.iter().filter(|one| one.owner() == Some(vmid));
         let volumes: Vec<VolumeId> = owned.filter_map(|one| one.volume().cloned()).collect();
-        let users = self.users().await?;
+        let users = self.volume_users().await?;
         volumes.iter().try_for_each(|volume| users.check_no_clones(volume))?;
         self.check_no_overlays(&volumes).await
     }

@@ -2,22 +2,23 @@
 
 use std::{os::unix::fs::symlink, process::Command, sync::Arc};
 
-use guest_core::{Vmid, VolumeId, volume::Format};
 use quorate_daemon::status;
+use quorate_formats::guest::{VolumeId, volume::Format};
+use quorate_types::Vmid;
 use tempfile::TempDir;
 
 use super::*;
-use crate::testing::{Configd, guests};
+use crate::testing::{FakeStore, guests};
 
 struct Node {
     root: TempDir,
-    configd: Configd,
+    configd: FakeStore,
     guests: Arc<Guests>,
 }
 
 impl Node {
     fn new() -> Self {
-        let configd = Configd::default();
+        let configd = FakeStore::default();
         let (root, guests) = guests("hp1", &configd);
         Self { root, configd, guests }
     }
@@ -194,7 +195,7 @@ async fn an_image_is_opened_only_if_its_whole_chain_is_inside_its_storage() {
     node.raw("100/base.raw");
     node.overlay("100/good.qcow2", "base.raw", "raw");
     node.overlay("101/chain.qcow2", "../100/good.qcow2", "qcow2");
-    let image = node.guests.checked(&local("101/chain.qcow2")).await.unwrap();
+    let image = node.guests.check_volume(&local("101/chain.qcow2")).await.unwrap();
     assert_eq!((image.virtual_bytes, image.has_backing_file), (1 << 20, true));
 
     node.overlay("100/absolute.qcow2", absolute, "raw");
@@ -228,11 +229,11 @@ async fn an_image_is_opened_only_if_its_whole_chain_is_inside_its_storage() {
 
     node.overlay("100/a.qcow2", "b.qcow2", "qcow2");
     node.overlay("100/b.qcow2", "a.qcow2", "qcow2");
-    assert_fails(node.guests.checked(&local("100/a.qcow2")).await, "VOLUME_FAILED", "loops");
+    assert_fails(node.guests.check_volume(&local("100/a.qcow2")).await, "VOLUME_FAILED", "loops");
 
     // A guest may write any header into its raw disk: that is data.
     fs::copy(node.image("100/absolute.qcow2"), node.image("100/guest.raw")).unwrap();
-    assert!(!node.guests.checked(&local("100/guest.raw")).await.unwrap().has_backing_file);
+    assert!(!node.guests.check_volume(&local("100/guest.raw")).await.unwrap().has_backing_file);
 
     let (imported, path) = (local("100/absolute.qcow2"), node.image("100/absolute.qcow2"));
     assert_fails(node.guests.finish_import(&imported, &path).await, "IMAGE_UNSAFE", "outside the storage");

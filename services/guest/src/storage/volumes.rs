@@ -8,11 +8,12 @@ use std::{
     process::Stdio,
 };
 
-use guest_core::{Vmid, VolumeId, references, volume::Format};
+use quorate_formats::guest::{VolumeId, references, volume::Format};
 use quorate_proto::guest::v1::Volume;
+use quorate_types::{GuestKind, Vmid};
 use tokio::process::Command;
 
-use super::{Online, blocking, confinement, names};
+use super::{OnlineStorage, blocking, confinement, names};
 use crate::{error::Error, guests::Guests};
 
 /// The program that creates and changes images.
@@ -24,7 +25,7 @@ const SECTOR: u64 = 512;
 
 /// A volume that refers to no file outside its storage, and so may be given to QEMU, its tools or LXC.
 #[derive(Debug, Clone)]
-pub(crate) struct Checked {
+pub(crate) struct CheckedVolume {
     /// Its file.
     pub(crate) path: PathBuf,
     /// Size of the disk as QEMU presents it: whole sectors.
@@ -35,23 +36,23 @@ pub(crate) struct Checked {
 
 impl Guests {
     /// Checks a volume and its backing chain before anything opens it.
-    pub(crate) async fn checked(&self, volume: &VolumeId) -> Result<Checked, Error> {
+    pub(crate) async fn check_volume(&self, volume: &VolumeId) -> Result<CheckedVolume, Error> {
         let (directory, id) = (self.storage(volume.storage()).await?.directory, volume.clone());
-        let check = move || -> Result<Checked, confinement::Fault> {
+        let check = move || -> Result<CheckedVolume, confinement::Fault> {
             let (path, header) = confinement::check_image(&directory, &id)?;
             let virtual_bytes = match &header {
                 Some(header) => header.virtual_bytes / SECTOR * SECTOR,
                 None => fs::metadata(&path)?.len().next_multiple_of(SECTOR),
             };
             let has_backing_file = header.is_some_and(|header| header.backing_file.is_some());
-            Ok(Checked { path, virtual_bytes, has_backing_file })
+            Ok(CheckedVolume { path, virtual_bytes, has_backing_file })
         };
         blocking(check).await.map_err(|fault| fault.about(volume))
     }
 
-    /// The file of a volume that passed [`Self::checked`].
+    /// The file of a volume that passed [`Self::check_volume`].
     pub(crate) async fn volume_path(&self, volume: &VolumeId) -> Result<PathBuf, Error> {
-        Ok(self.checked(volume).await?.path)
+        Ok(self.check_volume(volume).await?.path)
     }
 
     /// The file of a volume whose bytes are copied without being interpreted.
@@ -70,7 +71,7 @@ impl Guests {
 
     /// Checks what was imported into `path`, and empties the file if it is rejected.
     pub(crate) async fn finish_import(&self, volume: &VolumeId, path: &Path) -> Result<(), Error> {
-        let checked = self.checked(volume).await.map(drop);
+        let checked = self.check_volume(volume).await.map(drop);
         if matches!(checked, Err(Error::ImageUnsafe { .. })) {
             fs::OpenOptions::new().write(true).truncate(true).open(path).map_err(Error::file(path))?;
         }
@@ -87,8 +88,8 @@ impl Guests {
         name: &str,
     ) -> Result<Volume, Error> {
         if bytes == 0 || !bytes.is_multiple_of(SECTOR) {
-            let reason = "a multiple of 512, more than 0".to_owned();
-            return Err(Error::Field { field: "virtual_bytes", reason });
+            let reason = "expected a positive multiple of 512".to_owned();
+            return Err(Error::InvalidField { field: "virtual_bytes", reason });
         }
         let named = match name {
             "" => None,
@@ -99,8 +100,8 @@ impl Guests {
                 || volume.base().is_some()
                 || format.is_some_and(|format| format != volume.format()))
         {
-            let reason = "another guest's, or another format".to_owned();
-            return Err(Error::Field { field: "name", reason });
+            let reason = "the volume name does not match the VMID or the format".to_owned();
+            return Err(Error::InvalidField { field: "name", reason });
         }
         let online = self.storage(storage).await?;
         let folder = online.prepare("images")?.join(vmid.to_string());
@@ -121,7 +122,7 @@ impl Guests {
             let _ = fs::remove_file(&path);
             return Err(error);
         }
-        tracing::info!(%volume, bytes, "volume made");
+        tracing::info!(%volume, bytes, "volume allocated");
         self.volume(&volume).await
     }
 
@@ -129,8 +130,8 @@ impl Guests {
     /// line would then point at the new disk.
     async fn referenced_names(&self, vmid: Vmid, storage: &str) -> Result<BTreeSet<String>, Error> {
         let mut found = BTreeSet::new();
-        for kind in guest_core::Kind::ALL {
-            let Some(file) = self.tree.read(&self.file_of(kind, vmid)).await? else { continue };
+        for kind in GuestKind::ALL {
+            let Some(file) = self.store.get(&self.config_path(kind, vmid)).await? else { continue };
             let references = references::in_file(&file.content);
             let volumes = references.iter().filter_map(|reference| reference.volume());
             let volumes = volumes.filter(|volume| volume.storage() == storage);
@@ -139,7 +140,7 @@ impl Guests {
         Ok(found)
     }
 
-    /// Describes a volume. Its content is not validated: see [`Self::checked`].
+    /// Describes a volume. Its content is not validated: see [`Self::check_volume`].
     pub(crate) async fn volume(&self, volume: &VolumeId) -> Result<Volume, Error> {
         let (storage, volume) = (self.storage(volume.storage()).await?, volume.clone());
         blocking(move || describe(&storage, &volume)).await
@@ -158,7 +159,7 @@ impl Guests {
 }
 
 /// The volumes in a storage's `images`, by name.
-pub(super) fn list(storage: &Online, vmid: Option<Vmid>) -> Result<Vec<VolumeId>, Error> {
+pub(super) fn list(storage: &OnlineStorage, vmid: Option<Vmid>) -> Result<Vec<VolumeId>, Error> {
     let images = storage.directory.join("images");
     let folders = match vmid {
         Some(vmid) => vec![vmid.to_string()],
@@ -173,17 +174,17 @@ pub(super) fn list(storage: &Online, vmid: Option<Vmid>) -> Result<Vec<VolumeId>
     Ok(found)
 }
 
-fn describe(storage: &Online, volume: &VolumeId) -> Result<Volume, Error> {
+fn describe(storage: &OnlineStorage, volume: &VolumeId) -> Result<Volume, Error> {
     let path = storage.directory.join(volume.relative_path());
-    let facts = match fs::metadata(&path) {
-        Ok(facts) => facts,
+    let metadata = match fs::metadata(&path) {
+        Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Err(Error::VolumeUnknown(volume.to_string()));
         }
         Err(source) => return Err(Error::File { path, source }),
     };
     let virtual_bytes = match volume.format() {
-        Format::Raw => facts.len(),
+        Format::Raw => metadata.len(),
         // An image that is incomplete or damaged must still be listed, so that it can be deleted.
         Format::Qcow2 => confinement::read_header(&path).map_or(0, |header| header.virtual_bytes),
     };
@@ -192,15 +193,15 @@ fn describe(storage: &Online, volume: &VolumeId) -> Result<Volume, Error> {
         path: path.display().to_string(),
         format: volume.format().name().to_owned(),
         virtual_bytes,
-        file_bytes: facts.len(),
-        allocated_bytes: facts.blocks() * SECTOR,
+        file_bytes: metadata.len(),
+        allocated_bytes: metadata.blocks() * SECTOR,
         vmid: volume.owner().map_or(0, Vmid::get),
         shared: storage.entry.is_shared(),
     })
 }
 
 /// Creates a volume's empty file; `false` if it exists.
-fn reserve(storage: &Online, volume: &VolumeId) -> Result<bool, Error> {
+fn reserve(storage: &OnlineStorage, volume: &VolumeId) -> Result<bool, Error> {
     let path = storage.directory.join(volume.relative_path());
     match fs::File::create_new(&path) {
         Ok(_) => Ok(true),
@@ -211,7 +212,7 @@ fn reserve(storage: &Online, volume: &VolumeId) -> Result<bool, Error> {
 
 /// Creates an empty file with the lowest disk number that no name in `taken` has, in any format.
 fn reserve_next(
-    storage: &Online,
+    storage: &OnlineStorage,
     vmid: Vmid,
     format: Format,
     taken: &BTreeSet<String>,
@@ -224,7 +225,10 @@ fn reserve_next(
             return Ok(volume);
         }
     }
-    Err(Error::Field { field: "storage", reason: format!("guest {vmid} has {DISKS_MAX} disks there") })
+    Err(Error::InvalidField {
+        field: "storage",
+        reason: format!("guest {vmid} has reached the limit of {DISKS_MAX} disks on this storage"),
+    })
 }
 
 async fn initialize(volume: &VolumeId, path: &Path, bytes: u64) -> Result<(), Error> {
@@ -237,13 +241,13 @@ async fn initialize(volume: &VolumeId, path: &Path, bytes: u64) -> Result<(), Er
         Format::Qcow2 => {
             let mut command = Command::new(QEMU_IMG);
             command.args(["create", "-q", "-f", "qcow2"]).arg(path).arg(bytes.to_string());
-            output(volume, &mut command).await.map(drop)
+            run_qemu_img(volume, &mut command).await.map(drop)
         }
     }
 }
 
 /// Runs `qemu-img` on a volume and returns its standard output.
-pub(crate) async fn output(volume: &VolumeId, command: &mut Command) -> Result<Vec<u8>, Error> {
+pub(crate) async fn run_qemu_img(volume: &VolumeId, command: &mut Command) -> Result<Vec<u8>, Error> {
     let failed = |reason: String| Error::VolumeFailed { volume: volume.to_string(), reason };
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
     let output = output.map_err(|error| {

@@ -1,0 +1,167 @@
+//! Backup archives on a storage: destination, listing and pruning.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, Read as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use guest_core::archive::{Name, Retention, name::Timestamp};
+use quorate_proto::guest::v1 as api;
+use quorate_types::Vmid;
+
+use crate::{error::Error, guests::Guests};
+
+/// Maximum size of an archive's notes, in bytes.
+pub(crate) const NOTES_MAX: usize = 64 << 10;
+
+/// The content directory of a storage that holds archives.
+pub(crate) const DUMP: &str = "dump";
+
+/// The destination of a backup.
+pub(crate) struct Destination {
+    /// The directory.
+    pub(crate) directory: PathBuf,
+    /// The storage; `None` if the request named a directory.
+    pub(crate) storage: Option<String>,
+    /// The retention policy; `None` keeps all archives.
+    pub(crate) keep: Option<Retention>,
+}
+
+/// Resolves the destination of a backup request.
+pub(crate) async fn destination(guests: &Guests, request: &api::BackupRequest) -> Result<Destination, Error> {
+    let keep = |text: &str| {
+        text.parse::<Retention>()
+            .map_err(|why| Error::InvalidField { field: "prune_backups", reason: why.to_string() })
+    };
+    let requested =
+        Some(request.prune_backups.as_str()).filter(|text| !text.is_empty()).map(keep).transpose()?;
+    let (directory, storage, keep) = if request.directory.is_empty() {
+        let storage = Some(request.storage.as_str()).filter(|name| !name.is_empty()).unwrap_or("local");
+        let online = guests.backup_storage(storage).await?;
+        let keep = match requested {
+            None => online.entry.settings.get("prune-backups").map(|text| keep(text)).transpose()?,
+            requested => requested,
+        };
+        (online.prepare(DUMP)?, Some(storage.to_owned()), keep)
+    } else {
+        let directory = PathBuf::from(&request.directory);
+        if !directory.is_absolute() || !directory.is_dir() {
+            let reason =
+                format!("'{}' is not a directory on this node; expected an absolute path", request.directory);
+            return Err(Error::InvalidField { field: "directory", reason });
+        }
+        (directory, None, requested)
+    };
+    Ok(Destination { directory, storage, keep })
+}
+
+/// Opens a file of a backup. Others may write to its directory, so a symbolic link is not followed, nor a FIFO waited for.
+pub(crate) fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    options.custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK).open(path)
+}
+
+/// Deletes a guest's archives that the retention policy does not keep, and returns their names.
+pub(crate) fn prune(directory: &Path, vmid: Vmid, keep: &Retention) -> Result<Vec<String>, Error> {
+    let is_protected = |name: &Name| directory.join(format!("{name}.protected")).exists();
+    let mut names = names(directory);
+    names.retain(|name| name.vmid == vmid && !is_protected(name));
+    let moments: Vec<Timestamp> = names.iter().map(|name| name.begun).collect();
+    let mut removed = Vec::new();
+    for index in keep.superfluous(&moments) {
+        let name = names[index];
+        let path = directory.join(name.to_string());
+        fs::remove_file(&path).map_err(Error::file(path))?;
+        for beside in [format!("{name}.notes"), format!("{}.log", name.stem())] {
+            let _ = fs::remove_file(directory.join(beside));
+        }
+        removed.push(name.to_string());
+    }
+    Ok(removed)
+}
+
+/// The archives in a directory.
+fn names(directory: &Path) -> Vec<Name> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+}
+
+/// The archives on a storage, of one guest or of all, by name.
+pub(crate) async fn list(
+    guests: &Guests,
+    storage: &str,
+    only: Option<Vmid>,
+) -> Result<Vec<api::Archive>, Error> {
+    let directory = guests.backup_storage(storage).await?.directory.join(DUMP);
+    let mut found = Vec::new();
+    for name in names(&directory).into_iter().filter(|name| only.is_none_or(|vmid| vmid == name.vmid)) {
+        let path = directory.join(name.to_string());
+        // Skip an archive that was deleted concurrently.
+        let Ok(metadata) = fs::metadata(&path) else { continue };
+        let notes = read_notes(&directory.join(format!("{name}.notes"))).unwrap_or_default();
+        found.push(describe(guests, Some(storage), &path, name, metadata.len(), notes));
+    }
+    found.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(found)
+}
+
+fn read_notes(path: &Path) -> io::Result<String> {
+    let mut notes = Vec::new();
+    open(OpenOptions::new().read(true), path)?.take(NOTES_MAX as u64).read_to_end(&mut notes)?;
+    Ok(String::from_utf8_lossy(&notes).into_owned())
+}
+
+/// The API representation of an archive.
+pub(crate) fn describe(
+    guests: &Guests,
+    storage: Option<&str>,
+    path: &Path,
+    name: Name,
+    bytes: u64,
+    notes: String,
+) -> api::Archive {
+    api::Archive {
+        path: path.display().to_string(),
+        volume_id: storage.map(|storage| format!("{storage}:backup/{name}")).unwrap_or_default(),
+        vmid: name.vmid.get(),
+        file_bytes: bytes,
+        node: guests.node.clone(),
+        notes,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pruning_deletes_notes_and_logs_and_keeps_protected_archives() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str| dir.path().join(name);
+        let name = |vmid: u32, day: u32| format!("vzdump-qemu-{vmid}-2026_12_{day}-18_00_00");
+        for (vmid, day) in [(100, 10), (100, 11), (100, 12), (101, 10)] {
+            fs::write(file(&format!("{}.vma.zst", name(vmid, day))), "").unwrap();
+            fs::write(file(&format!("{}.vma.zst.notes", name(vmid, day))), "").unwrap();
+            fs::write(file(&format!("{}.log", name(vmid, day))), "").unwrap();
+        }
+        fs::write(file(&format!("{}.vma.zst.protected", name(100, 10))), "").unwrap();
+        let removed = prune(dir.path(), 100.try_into().unwrap(), &"keep-last=1".parse().unwrap()).unwrap();
+        assert_eq!(removed, [format!("{}.vma.zst", name(100, 11))]);
+        let mut left: Vec<String> = names(dir.path()).iter().map(Name::stem).collect();
+        left.sort();
+        assert_eq!(left, [name(100, 10), name(100, 12), name(101, 10)]);
+        assert!(!file(&format!("{}.log", name(100, 11))).exists());
+    }
+
+    #[test]
+    fn a_symbolic_link_beside_an_archive_is_neither_read_nor_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let (other, link) = (dir.path().join("other"), dir.path().join("a.notes"));
+        fs::write(&other, "text").unwrap();
+        std::os::unix::fs::symlink(&other, &link).unwrap();
+        assert!(read_notes(&link).is_err());
+        assert!(open(OpenOptions::new().write(true).create(true).truncate(true), &link).is_err());
+        assert_eq!(read_notes(&other).unwrap(), "text");
+    }
+}

@@ -1,0 +1,198 @@
+//! Compression through gzip, zstd and lzop. They run as child processes, so an untrusted archive cannot crash this daemon.
+
+use std::{
+    fs::File,
+    io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write},
+    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+};
+
+use guest_core::archive::name::Compression;
+
+/// Buffer size.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// A child process that is killed on drop.
+struct Program {
+    name: &'static str,
+    child: Child,
+}
+
+/// Compresses a stream into a file.
+pub(crate) struct Compressor {
+    out: Output,
+    file: File,
+}
+
+enum Output {
+    Plain(BufWriter<File>),
+    /// Field order matters: the process is killed before the buffer would be flushed on drop.
+    Piped(Program, BufWriter<ChildStdin>),
+}
+
+/// Decompresses a file into a stream.
+pub(crate) enum Decompressor {
+    /// An uncompressed file.
+    Plain(BufReader<File>),
+    /// The output of a child process.
+    Piped(DecompressorPipe),
+}
+
+/// A decompressing process and its output.
+pub(crate) struct DecompressorPipe {
+    out: BufReader<ChildStdout>,
+    program: Program,
+}
+
+impl Program {
+    fn start(name: &'static str, arguments: &[&str], stdin: Stdio, stdout: Stdio) -> io::Result<Self> {
+        let mut command = Command::new(name);
+        command.args(arguments).stdin(stdin).stdout(stdout).stderr(Stdio::piped());
+        let child = command.spawn().map_err(|error| {
+            io::Error::new(
+                error.kind(),
+                format!("cannot run {name}: {error}; is the package '{name}' installed?"),
+            )
+        })?;
+        Ok(Self { name, child })
+    }
+
+    /// Waits for the exit. On failure, the error contains the process's stderr.
+    fn wait(&mut self) -> io::Result<()> {
+        let mut message = String::new();
+        if let Some(mut stderr) = self.child.stderr.take() {
+            let _ = stderr.by_ref().take(4096).read_to_string(&mut message);
+        }
+        if self.child.wait()?.success() {
+            return Ok(());
+        }
+        let full = message.contains("No space left");
+        let kind = if full { io::ErrorKind::StorageFull } else { io::ErrorKind::InvalidData };
+        Err(io::Error::new(kind, format!("{}: {}", self.name, message.trim())))
+    }
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        // Both fail harmlessly if it has exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+impl Compressor {
+    /// Compresses into an empty file. Fails if the program cannot be started.
+    pub(crate) fn new(file: File, compression: Compression) -> io::Result<Self> {
+        let out = match compression.program() {
+            None => Output::Plain(BufWriter::with_capacity(CHUNK_BYTES, file.try_clone()?)),
+            Some(name) => {
+                let mut program =
+                    Program::start(name, &["-q", "-c"], Stdio::piped(), file.try_clone()?.into())?;
+                let stdin = program.child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
+                Output::Piped(program, BufWriter::with_capacity(CHUNK_BYTES, stdin))
+            }
+        };
+        Ok(Self { out, file })
+    }
+
+    /// Flushes, waits for the compressor and syncs the file.
+    pub(crate) fn finish(self) -> io::Result<()> {
+        match self.out {
+            Output::Plain(mut out) => out.flush()?,
+            Output::Piped(mut program, mut out) => {
+                let flushed = out.flush();
+                drop(out);
+                // The compressor's stderr explains a broken pipe, so its error comes first.
+                program.wait()?;
+                flushed?;
+            }
+        }
+        self.file.sync_all()
+    }
+
+    /// Replaces a broken pipe with the compressor's own error.
+    pub(crate) fn explain(&mut self, error: io::Error) -> io::Error {
+        match &mut self.out {
+            Output::Piped(program, _) if error.kind() == io::ErrorKind::BrokenPipe => {
+                program.wait().err().unwrap_or(error)
+            }
+            _ => error,
+        }
+    }
+}
+
+impl Write for Compressor {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        match &mut self.out {
+            Output::Plain(out) => out.write(data),
+            Output::Piped(_, out) => out.write(data),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        match &mut self.out {
+            Output::Plain(out) => out.flush(),
+            Output::Piped(_, out) => out.flush(),
+        }
+    }
+}
+
+impl Decompressor {
+    /// Detects the compression from the magic bytes. Fails if the file cannot be read or the program cannot be started.
+    pub(crate) fn new(mut file: File) -> io::Result<Self> {
+        let mut begin = Vec::new();
+        Read::by_ref(&mut file).take(16).read_to_end(&mut begin)?;
+        file.seek(SeekFrom::Start(0))?;
+        let Some(name) = Compression::of_bytes(&begin).program() else {
+            return Ok(Self::Plain(BufReader::with_capacity(CHUNK_BYTES, file)));
+        };
+        let mut program = Program::start(name, &["-q", "-d", "-c"], file.into(), Stdio::piped())?;
+        let out = program.child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok(Self::Piped(DecompressorPipe { out: BufReader::with_capacity(CHUNK_BYTES, out), program }))
+    }
+
+    /// Fails if the decompressor reported an error. Call it after the last byte.
+    pub(crate) fn finish(self) -> io::Result<()> {
+        match self {
+            Self::Plain(_) => Ok(()),
+            Self::Piped(mut pipe) => pipe.program.wait(),
+        }
+    }
+}
+
+impl Read for Decompressor {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Plain(file) => file.read(into),
+            Self::Piped(pipe) => pipe.out.read(into),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compression_round_trips_and_truncation_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        let content: Vec<u8> =
+            (0..3_000_000_u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+        for compression in [Compression::None, Compression::Gzip] {
+            let path = dir.path().join("packed");
+            let mut compressor = Compressor::new(File::create(&path).unwrap(), compression).unwrap();
+            compressor.write_all(&content).unwrap();
+            compressor.finish().unwrap();
+            let mut read = Vec::new();
+            let mut decompressor = Decompressor::new(File::open(&path).unwrap()).unwrap();
+            decompressor.read_to_end(&mut read).unwrap();
+            decompressor.finish().unwrap();
+            assert!(read == content, "{compression:?}");
+
+            let half = std::fs::metadata(&path).unwrap().len() / 2;
+            File::options().write(true).open(&path).unwrap().set_len(half).unwrap();
+            let mut decompressor = Decompressor::new(File::open(&path).unwrap()).unwrap();
+            let _ = decompressor.read_to_end(&mut read);
+            assert_eq!(decompressor.finish().is_err(), compression != Compression::None, "{compression:?}");
+        }
+    }
+}

@@ -1,0 +1,325 @@
+//! `qmrestore`: restores a VM from an archive.
+//!
+//! Existing data is untouched until the whole archive has been read and verified. A new VM reserves its VMID with `lock:
+//! create`; a VM that is overwritten keeps its disks until the new ones are complete. Then only the disks that the archive
+//! replaces are deleted: every other volume stays, as `unusedN`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    path::PathBuf,
+    sync::Arc,
+};
+
+use guest_core::archive::{
+    Header, Name,
+    config::{self, ArchivedConfig, FIREWALL},
+};
+use quorate_client::Priority;
+use quorate_formats::guest::{
+    VmConfig, VolumeId,
+    keys::KeyError,
+    references::{self, Reference},
+};
+use quorate_proto::guest::v1 as api;
+use quorate_types::{GuestKind, Vmid};
+
+use super::{
+    archives::DUMP,
+    vma_reader::{Target, VmaReader},
+    vma_writer::{CopyError, Throttle},
+};
+use crate::{
+    error::Error,
+    guests::{Guests, LoadedConfig},
+    life_cycle::{StartOptions, check_lock},
+    task::{Task, UndoRecord},
+};
+
+/// The config lock during a restore.
+const LOCK: &str = "create";
+/// The storage of last resort for restored disks.
+const DEFAULT_STORAGE: &str = "local";
+
+/// A VMID that is locked for a restore or clone.
+pub(crate) struct Reservation {
+    /// The locked configuration in the config store.
+    placeholder: LoadedConfig,
+    /// The guest that is replaced.
+    old: Option<VmConfig>,
+}
+
+/// New disks of a guest, by their keys, with their sizes in bytes.
+pub(crate) type Volumes = BTreeMap<String, (VolumeId, u64)>;
+
+/// Restores a VM from an archive.
+pub(crate) async fn restore(
+    guests: &Arc<Guests>,
+    task: &Task,
+    request: &api::RestoreRequest,
+) -> Result<(), Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    let path = find(guests, &request.archive).await?;
+    let file = File::open(&path).map_err(Error::file(&path))?;
+    let unusable = |source| Error::Archive { path: path.clone(), source };
+    let opened = tokio::task::spawn_blocking(move || VmaReader::open(file)).await;
+    let reader = opened.map_err(|_| unusable(CopyError::Cancelled))?.map_err(unusable)?;
+    let archived = read_config(&reader.header, vmid).map_err(|why| match why {
+        Some(error) => error,
+        None => Error::InvalidField {
+            field: "archive",
+            reason: "the archive contains no VM configuration".to_owned(),
+        },
+    })?;
+    archived.remarks.iter().for_each(|remark| task.progress.log(remark.replace("VMID", &vmid.to_string())));
+    for device in &reader.header.devices {
+        if archived.disks.iter().all(|disk| disk.device != device.name) {
+            task.progress
+                .log(format!("skipping {}: the archive maps it to no disk", device.name.escape_debug()));
+        }
+    }
+    let reservation = reserve(guests, task, vmid, request.force).await?;
+    let is_new = reservation.old.is_none();
+    let header = reader.header.clone();
+    let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new };
+    let restored = async {
+        let replaced = replaced_volumes(guests, vmid, reservation.old.as_ref(), &archived).await?;
+        let volumes = restore_disks(guests, task, request, reader, &archived, &mut undo).await?;
+        // While the guest is still locked, so that it can never start without its rules.
+        if let Some(rules) = header.file(FIREWALL) {
+            crate::firewall::install_rules(guests, vmid, rules).await?;
+        }
+        finish(guests, task, request, &archived, reservation, &volumes, &replaced).await
+    };
+    let restored = restored.await;
+    if let Err(error) = restored {
+        task.undo(undo).await;
+        return Err(match error {
+            Error::Copy { source, .. } if !matches!(source, CopyError::Disk(..)) => unusable(source),
+            other => other,
+        });
+    }
+    let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    guests.cluster_log(Priority::Info, format!("guest {vmid} was restored from {name}")).await;
+    if request.start {
+        guests.start(vmid, StartOptions::default()).await?;
+    }
+    Ok(())
+}
+
+/// Parses the configuration in an archive; `Err(None)` if it has none.
+fn read_config(header: &Header, vmid: Vmid) -> Result<ArchivedConfig, Option<Error>> {
+    let bytes = header.file(config::FILE).ok_or(None)?;
+    let mut archived = ArchivedConfig::parse(bytes)
+        .map_err(|source| Some(Error::ConfigSyntax { vmid: vmid.get(), source }))?;
+    archived.disks.retain(|disk| header.devices.iter().any(|device| device.name == disk.device));
+    Ok(archived)
+}
+
+/// The file of an archive: a path, or `STORAGE:backup/NAME`.
+async fn find(guests: &Guests, archive: &str) -> Result<PathBuf, Error> {
+    if archive.starts_with('/') {
+        return Ok(archive.into());
+    }
+    let parts = archive
+        .split_once(":backup/")
+        .and_then(|(storage, name)| Some((storage, name.parse::<Name>().ok()?)));
+    let (storage, name) = parts.ok_or_else(|| {
+        let reason = format!("'{archive}' is neither an absolute path nor STORAGE:backup/NAME");
+        Error::InvalidField { field: "archive", reason }
+    })?;
+    let storage = guests.backup_storage(storage).await?;
+    let path = storage.directory.join(DUMP).join(name.to_string());
+    match storage.check_file(&path) {
+        // Opening it reports that.
+        Ok(()) | Err(Error::VolumeUnknown(_)) => Ok(path),
+        Err(error) => Err(error),
+    }
+}
+
+/// The volumes of the old guest that the archive's disks replace; fails if something else still needs one of them.
+async fn replaced_volumes(
+    guests: &Guests,
+    vmid: Vmid,
+    old: Option<&VmConfig>,
+    archived: &ArchivedConfig,
+) -> Result<Vec<VolumeId>, Error> {
+    let Some(old) = old else { return Ok(Vec::new()) };
+    if old.flag("template") {
+        guests.check_no_linked_clones(vmid, old).await?;
+    }
+    // A disk with `backup=0` is in no archive, even if an earlier disk of its slot is.
+    let (replaced, others): (Vec<Reference>, Vec<Reference>) =
+        references::active(old).into_iter().filter(Reference::is_attached).partition(|one| {
+            one.is_backed_up
+                && one.owner() == Some(vmid)
+                && archived.disks.iter().any(|disk| disk.key == one.key)
+        });
+    let others: BTreeSet<String> = others.iter().filter_map(Reference::identity).collect();
+    let mut volumes = Vec::new();
+    for volume in replaced.iter().filter_map(Reference::volume).map(VolumeId::without_base) {
+        // The loss of a storage is a reason to restore, and must not prevent it.
+        if !others.contains(&volume.to_string()) && guests.storage(volume.storage()).await.is_ok() {
+            volumes.push(volume);
+        }
+    }
+    guests.check_removable(vmid, &volumes).await?;
+    Ok(volumes)
+}
+
+/// Reserves a free VMID, or locks the VM that is to be overwritten.
+pub(crate) async fn reserve(
+    guests: &Guests,
+    task: &Task,
+    vmid: Vmid,
+    force: bool,
+) -> Result<Reservation, Error> {
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let placement = guests.placement(vmid).await?;
+    let old = match placement {
+        None => None,
+        Some(placement) if !force || placement.node != guests.node => {
+            return Err(Error::GuestExists { vmid: vmid.get(), node: placement.node });
+        }
+        Some(_) => {
+            let loaded = guests.load_latest_vm_config(vmid).await?;
+            if guests.vm(vmid).is_some() {
+                return Err(Error::Running(vmid.get()));
+            }
+            check_lock(vmid, &loaded.config, false)?;
+            if loaded.config.flag("protection") {
+                return Err(Error::Protected(vmid.get()));
+            }
+            Some(loaded)
+        }
+    };
+    let undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: old.is_none() };
+    task.record_undo(&undo)?;
+    let mut locked = old.as_ref().map(|loaded| loaded.config.clone()).unwrap_or_default();
+    locked.set("lock", LOCK);
+    let path = guests.vm_config_path(vmid);
+    let version = old.as_ref().map_or(0, |loaded| loaded.version);
+    match guests.store.compare_and_swap(&path, locked.to_string(), version).await {
+        Ok(version) => {
+            guests.notify_changed(vmid);
+            let text = locked.to_string().into_bytes().into();
+            Ok(Reservation {
+                placeholder: LoadedConfig { kind: GuestKind::Vm, config: locked, text, version },
+                old: old.map(|loaded| loaded.config),
+            })
+        }
+        Err(error) => {
+            task.commit();
+            Err(guests.create_conflict(vmid, error).await)
+        }
+    }
+}
+
+/// Allocates the volumes and extracts the disks into them.
+async fn restore_disks(
+    guests: &Guests,
+    task: &Task,
+    request: &api::RestoreRequest,
+    reader: VmaReader,
+    archived: &ArchivedConfig,
+    undo: &mut UndoRecord,
+) -> Result<Volumes, Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    let mut volumes = Volumes::new();
+    let mut targets = BTreeMap::new();
+    for disk in &archived.disks {
+        let Some(device) = reader.header.devices.iter().find(|device| device.name == disk.device) else {
+            continue;
+        };
+        let storage = storage_for(guests, &request.storage, &disk.storage).await?;
+        let volume = guests.allocate(&storage, vmid, device.bytes, Some(disk.format), "").await?;
+        task.progress.log(format!("{}: {} bytes to {}", disk.key, device.bytes, volume.volume_id));
+        let id: VolumeId = volume.volume_id.parse()?;
+        if let UndoRecord::AbortCreate { volumes, .. } = undo {
+            volumes.push(volume.volume_id);
+        }
+        task.record_undo(undo)?;
+        targets.insert(device.id, target(guests, vmid, &disk.key, &id).await?);
+        volumes.insert(disk.key.clone(), (id, device.bytes));
+    }
+    let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
+    let filled = tokio::task::spawn_blocking(move || reader.extract(targets, throttle)).await;
+    filled.map_err(|_| Error::Cancelled(vmid.get()))?.map_err(Error::copy(vmid))?;
+    Ok(volumes)
+}
+
+/// Describes a newly allocated volume as a write target.
+pub(crate) async fn target(
+    guests: &Guests,
+    vmid: Vmid,
+    key: &str,
+    volume: &VolumeId,
+) -> Result<Target, Error> {
+    let socket = guests.run_dir().join(format!("{vmid}-{key}.sock"));
+    std::fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
+    Ok(Target { path: guests.volume_path(volume).await?, format: volume.format(), socket })
+}
+
+/// The requested storage; else the disk's original one, if that is configured for this node; else `local`. Fails unless its
+/// `content` allows disks.
+pub(crate) async fn storage_for(guests: &Guests, requested: &str, former: &str) -> Result<String, Error> {
+    // An offline storage fails later: its disks must not silently go elsewhere.
+    if requested.is_empty() && guests.takes_images(former).await? {
+        return Ok(former.to_owned());
+    }
+    let storage = if requested.is_empty() { DEFAULT_STORAGE } else { requested };
+    guests.check_content(storage, GuestKind::Vm).await?;
+    Ok(storage.to_owned())
+}
+
+/// Commits the configuration, then deletes the replaced volumes.
+async fn finish(
+    guests: &Guests,
+    task: &Task,
+    request: &api::RestoreRequest,
+    archived: &ArchivedConfig,
+    reservation: Reservation,
+    volumes: &Volumes,
+    replaced: &[VolumeId],
+) -> Result<(), Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    let mut config = with_volumes(vmid, archived, volumes)?;
+    if request.unique {
+        config::make_unique(&mut config, rand::random)?;
+    }
+    let mut former = reservation.old.as_ref().map(references::all).unwrap_or_default();
+    former.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(&volume.without_base())));
+    let kept = references::keep_as_unused(&mut config, &former);
+    commit_config(guests, task, vmid, &reservation, &config).await?;
+    for (key, volume) in kept {
+        task.progress.log(format!("{volume} was not replaced and is kept as {key}"));
+    }
+    for reason in guests.free_and_report(replaced).await.1 {
+        task.progress.log(format!("an old disk could not be deleted: {reason}"));
+    }
+    Ok(())
+}
+
+/// The archived configuration with the new volumes in it.
+pub(crate) fn with_volumes(
+    vmid: Vmid,
+    archived: &ArchivedConfig,
+    volumes: &Volumes,
+) -> Result<VmConfig, Error> {
+    let config = archived.with_volumes(volumes);
+    config.map_err(|KeyError { key, reason }| Error::InvalidSetting { vmid: vmid.get(), key, reason })
+}
+
+/// Replaces the placeholder with the final configuration, and commits the task.
+pub(crate) async fn commit_config(
+    guests: &Guests,
+    task: &Task,
+    vmid: Vmid,
+    reservation: &Reservation,
+    config: &VmConfig,
+) -> Result<(), Error> {
+    let _guest_lock = guests.lock_guest(vmid).await;
+    guests.save_config(vmid, &reservation.placeholder, config.to_string()).await?;
+    task.commit();
+    Ok(())
+}

@@ -1,0 +1,300 @@
+//! `vzdump`: backs up a VM's configuration and disks into an archive.
+//!
+//! 1. Record the undo action, and set `lock: backup`.
+//! 2. Export a point-in-time view of the disks ([`fleecing`]), or open the images of a stopped VM.
+//! 3. Write `NAME.part`, sync it and rename it.
+//! 4. On every path, tear down the exports and remove the lock.
+
+use std::{
+    fs::{self, OpenOptions},
+    io::Write as _,
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use guest_core::archive::{
+    Header, Name,
+    config::{self, FIREWALL},
+    name::{Compression, Timestamp},
+};
+use quorate_client::Priority;
+use quorate_daemon::atomic_file;
+use quorate_formats::guest::{
+    VmConfig,
+    references::{self, Disk},
+    settings,
+};
+use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
+use quorate_types::{GuestKind, Vmid};
+
+use super::{
+    archives::{NOTES_MAX, describe, destination, open, prune},
+    vma_writer::{self, Source, Throttle, device, write_archive},
+};
+use crate::{
+    block::fleecing,
+    clock::now,
+    error::Error,
+    guests::Guests,
+    life_cycle::{StartOptions, check_lock},
+    qemu::{isolation, vm::Vm},
+    task::{ProgressSink, Task, UndoRecord},
+};
+
+/// The config lock during a backup.
+const LOCK: &str = "backup";
+/// Default shutdown timeout in stop mode.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Backs up a VM.
+pub(crate) async fn backup(
+    guests: &Arc<Guests>,
+    task: &mut Task,
+    request: &api::BackupRequest,
+) -> Result<api::Archive, Error> {
+    let started = Instant::now();
+    let vmid = Vmid::try_from(request.vmid)?;
+    let destination = destination(guests, request).await?;
+    if request.notes.len() > NOTES_MAX {
+        return Err(Error::InvalidField {
+            field: "notes",
+            reason: format!("too long: the limit is {NOTES_MAX} bytes"),
+        });
+    }
+    let name = Name { vmid, begun: wall_clock(), compression: compression(request.compression()) };
+    let path = destination.directory.join(name.to_string());
+    let part = destination.directory.join(format!("{name}.part"));
+    let undo = UndoRecord::Unlock { lock: LOCK.to_owned(), file: Some(part.clone()) };
+    let config = lock_config(guests, task, vmid, &undo).await?;
+    let log = destination.directory.join(format!("{}.log", name.stem()));
+    task.progress = tee_to_file(&log, &task.progress);
+    task.progress.log(format!("starting backup of VM {vmid} on node {}", guests.node));
+    task.progress.log(format!("creating vzdump archive '{}'", path.display()));
+    let written = dump_vm(guests, task, request, &config, &part).await;
+    let finished = match &written {
+        Ok(()) => publish(&part, &path),
+        Err(_) => Ok(()),
+    };
+    task.undo(undo).await;
+    if let Err(error) = written.and(finished) {
+        let _ = fs::remove_file(log);
+        return Err(error);
+    }
+    let notes = notes(&request.notes, guests, vmid, &config);
+    if !notes.is_empty() {
+        let file = destination.directory.join(format!("{name}.notes"));
+        let opened = open(OpenOptions::new().write(true).create(true).truncate(true), &file);
+        opened.and_then(|mut file| file.write_all(notes.as_bytes())).map_err(Error::file(file))?;
+    }
+    let bytes = fs::metadata(&path).map_err(Error::file(&path))?.len();
+    let took = started.elapsed().as_secs_f32();
+    task.progress.log(format!("archive file size: {:.2} MB, in {took:.1} s", bytes as f64 / 1e6));
+    if let Some(keep) = &destination.keep {
+        for removed in prune(&destination.directory, vmid, keep)? {
+            task.progress.log(format!("pruned old archive '{removed}'"));
+        }
+    }
+    guests.cluster_log(Priority::Info, format!("guest {vmid} was backed up to {}", path.display())).await;
+    Ok(describe(guests, destination.storage.as_deref(), &path, name, bytes, notes))
+}
+
+/// Sets the config lock that `undo` names, unless the VM is locked. Returns the configuration without the lock.
+pub(crate) async fn lock_config(
+    guests: &Guests,
+    task: &Task,
+    vmid: Vmid,
+    undo: &UndoRecord,
+) -> Result<VmConfig, Error> {
+    let UndoRecord::Unlock { lock, .. } = undo else {
+        unreachable!("a backup or clone is undone by unlocking")
+    };
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let loaded = guests.load_latest_vm_config(vmid).await?;
+    check_lock(vmid, &loaded.config, false)?;
+    task.record_undo(undo)?;
+    let mut locked = loaded.config.clone();
+    locked.set("lock", lock);
+    let text = locked.to_string();
+    if let Err(error) = guests.save_config(vmid, &loaded, text).await {
+        task.undo(undo.clone()).await;
+        return Err(error);
+    }
+    Ok(loaded.config)
+}
+
+async fn dump_vm(
+    guests: &Arc<Guests>,
+    task: &Task,
+    request: &api::BackupRequest,
+    config: &VmConfig,
+    part: &Path,
+) -> Result<(), Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    let disks = guests.disks(config, |one| one.is_backed_up, "exclude it with backup=0").await?;
+    log_omitted(task, config, &disks, "the archive");
+    let mut header = Header { id: rand::random(), time: now(), ..Header::default() };
+    header.files.push((config::FILE.to_owned(), config::to_archive(config, &disks).into_bytes()));
+    if let Some(rules) = guests.store.get(&crate::firewall::path(vmid)).await? {
+        header.files.push((FIREWALL.to_owned(), rules.content.to_vec()));
+    }
+    for (index, disk) in disks.iter().enumerate() {
+        let bytes = guests.check_volume(&disk.volume).await?.virtual_bytes;
+        header.devices.push(device(index, disk.block_node(), bytes)?);
+    }
+    task.check_cancelled()?;
+    let compression = compression(request.compression());
+    let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
+    let opened = open(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600), part);
+    let file = opened.map_err(Error::file(part))?;
+    let work = move |sources| write_archive(&header, sources, file, compression, throttle);
+    // The shutdown comes last, so that no failing step can leave the VM stopped.
+    let vm = match guests.vm(vmid) {
+        Some(vm) if request.mode() == BackupMode::Stop => {
+            crate::qemu::launch::check_restart(guests, vmid, config).await?;
+            let found = settings::of_restart(GuestKind::Vm, config);
+            for finding in found.iter().filter(|finding| finding.is_rejected()) {
+                task.progress.log(format!("the VM restarts without a rejected setting: {finding}"));
+            }
+            Some(restart_paused(guests, task, &vm, request).await?)
+        }
+        other => other,
+    };
+    read_disks(guests, task, vmid, vm, &disks, work).await
+}
+
+/// Names each volume of the current configuration that is not among the copied disks.
+pub(crate) fn log_omitted(task: &Task, config: &VmConfig, disks: &[Disk], copy: &str) {
+    for reference in references::active(config) {
+        let is_copied = reference.is_attached() && disks.iter().any(|disk| disk.key == reference.key);
+        if !is_copied && reference.target != references::Target::Iso {
+            task.progress.log(format!("{reference} is not included in {copy}"));
+        }
+    }
+}
+
+/// Runs `work` on a blocking thread with a point-in-time view of these disks.
+pub(crate) async fn read_disks(
+    guests: &Guests,
+    task: &Task,
+    vmid: Vmid,
+    vm: Option<Arc<Vm>>,
+    disks: &[Disk],
+    work: impl FnOnce(Vec<(String, Source)>) -> Result<(), vma_writer::CopyError> + Send + 'static,
+) -> Result<(), Error> {
+    fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
+    let mut sources = Vec::new();
+    for disk in disks {
+        let socket = guests.run_dir().join(format!("{vmid}-{}.sock", disk.key));
+        let path = guests.volume_path(&disk.volume).await?;
+        sources.push((disk.key.clone(), Source::File(path, disk.volume.format(), socket)));
+    }
+    if let Some(vm) = &vm {
+        // The others do not change while the VM runs, and are read from their files.
+        let live: Vec<Disk> = disks.iter().filter(|disk| disk.is_live).cloned().collect();
+        if !live.is_empty() {
+            let began = Instant::now();
+            let exports = fleecing::start(guests, vm, &live).await?;
+            task.progress.log(format!(
+                "point-in-time snapshot of the disks taken in {} ms",
+                began.elapsed().as_millis()
+            ));
+            for (key, source) in &mut sources {
+                if let Some(export) = exports.iter().find(|export| export.key == *key) {
+                    *source = Source::Fleecing(export.clone());
+                }
+            }
+        }
+        if vm.run_state().paused_by_daemon {
+            vm.execute("cont", serde_json::Value::Null).await?;
+            vm.set_paused_by_daemon(false)?;
+        }
+    }
+    let copied = tokio::task::spawn_blocking(move || work(sources)).await;
+    let torn_down = match &vm {
+        Some(vm) if !vm.cleaned_up.is_cancelled() => fleecing::teardown(vm).await,
+        _ => Ok(()),
+    };
+    let copied = copied.map_err(|_| Error::InvalidField {
+        field: "vmid",
+        reason: "the thread that reads the disks panicked".to_owned(),
+    })?;
+    copied.map_err(Error::copy(vmid))?;
+    torn_down
+}
+
+/// Stop mode: shuts the VM down and starts it again, paused.
+async fn restart_paused(
+    guests: &Arc<Guests>,
+    task: &Task,
+    vm: &Vm,
+    request: &api::BackupRequest,
+) -> Result<Arc<Vm>, Error> {
+    let vmid = vm.vmid;
+    let timeout = match request.stop_timeout_ms {
+        0 => SHUTDOWN_TIMEOUT,
+        milliseconds => Duration::from_millis(milliseconds),
+    };
+    task.progress.log("shutting down the guest (stop mode)");
+    // Not cancellable: the guest may still complete its shutdown, and must then be restarted.
+    guests.shut_down(vmid, timeout, false, true, false).await?;
+    let options =
+        StartOptions { skip_lock: true, paused: true, was_running: true, ..StartOptions::default() };
+    guests.start(vmid, options).await?;
+    let vm = guests.running_vm(vmid)?;
+    vm.set_paused_by_daemon(true)?;
+    for number in vm.run_state().isolated_nics {
+        task.progress.log(isolation::describe(vmid, number));
+    }
+    Ok(vm)
+}
+
+/// Also appends the task's messages to a log file, on a best-effort basis.
+fn tee_to_file(path: &Path, progress: &ProgressSink) -> ProgressSink {
+    let progress = progress.clone();
+    let file = open(OpenOptions::new().append(true).create(true).mode(0o600), path).ok();
+    ProgressSink::new(move |event| {
+        if let (Some(Event::Message(message)), Some(mut file)) = (&event.event, file.as_ref()) {
+            let now = jiff::ZonedDateTime::now().strftime("%Y-%m-%d %H:%M:%S").to_string();
+            let _ = writeln!(file, "{now} INFO: {message}");
+        }
+        progress.send(event);
+    })
+}
+
+/// Renames a complete archive to its final name, durably.
+fn publish(part: &Path, path: &Path) -> Result<(), Error> {
+    fs::rename(part, path).map_err(Error::file(path))?;
+    atomic_file::sync_parent(path).map_err(Error::file(path.parent().unwrap_or(path)))
+}
+
+fn compression(wanted: api::Compression) -> Compression {
+    match wanted {
+        api::Compression::Unspecified => Compression::None,
+        api::Compression::Gzip => Compression::Gzip,
+        api::Compression::Zstd => Compression::Zstd,
+        api::Compression::Lzo => Compression::Lzo,
+    }
+}
+
+fn notes(template: &str, guests: &Guests, vmid: Vmid, config: &VmConfig) -> String {
+    let name = config.get("name").unwrap_or_default();
+    template
+        .replace("{{guestname}}", name)
+        .replace("{{node}}", &guests.node)
+        .replace("{{vmid}}", &vmid.to_string())
+}
+
+fn wall_clock() -> Timestamp {
+    let now = jiff::ZonedDateTime::now();
+    let small = |number: i8| number.unsigned_abs();
+    Timestamp {
+        year: now.year().unsigned_abs(),
+        month: small(now.month()),
+        day: small(now.day()),
+        hour: small(now.hour()),
+        minute: small(now.minute()),
+        second: small(now.second()),
+    }
+}

@@ -1,0 +1,185 @@
+//! HA-managed VMs: their guards, and the rule that only the HA agent starts and stops them.
+//!
+//! Such a VM may run only while its node holds the HA lease, which had renews. A separate process, `quorate-guard`, is armed
+//! before the VM's first instruction and kills QEMU when the lease expires. This module starts guards and replaces dead or
+//! stopped ones. As a second line of defense, it also kills VMs whose lease has expired.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Stdio,
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_daemon::clock::since_boot;
+use quorate_formats::ha::{LocalLease, Sid, resources};
+use quorate_types::Vmid;
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::Command,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{error::Error, guests::Guests, process::Process, qemu::vm::Vm};
+
+/// The program.
+const GUARD: &str = "quorate-guard";
+/// Interval between checks of the guards.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a guard may take to report that it is armed.
+const ARM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum remaining lease time for starting a guard, which would otherwise kill the VM immediately.
+const MIN_LEASE_LEFT: Duration = Duration::from_secs(2);
+
+/// The file in a VM's run directory with the lease epoch in which its guard was first armed.
+const EPOCH_FILE: &str = "guard.epoch";
+
+/// The HA state of a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct HaState {
+    /// The guest is an HA resource.
+    pub(crate) is_managed: bool,
+    /// Version of `ha/resources.cfg`; 0 if it does not exist.
+    pub(crate) version: u64,
+    /// The epoch of this node's lease at the time of the query.
+    pub(crate) epoch: u64,
+}
+
+impl HaState {
+    /// The epoch in which the guest is started, if it needs a guard.
+    pub(crate) fn guard_epoch(self) -> Option<u64> {
+        self.is_managed.then_some(self.epoch)
+    }
+}
+
+impl Guests {
+    /// This node's HA lease, as published by its agent.
+    pub(crate) fn ha_lease(&self) -> LocalLease {
+        let path = self.root.run_dir().join(LocalLease::FILE);
+        LocalLease::parse(&fs::read_to_string(path).unwrap_or_default())
+    }
+
+    /// The guest's HA state, according to this node's replica.
+    pub(crate) async fn ha(&self, vmid: Vmid) -> Result<HaState, Error> {
+        // Read the lease first, so that the result is never attributed to a later epoch.
+        let lease = self.ha_lease();
+        let epoch = lease.epoch;
+        let Some(file) = self.store.get(resources::PATH).await? else {
+            return Ok(HaState { is_managed: false, version: 0, epoch });
+        };
+        let sid = vmid.into();
+        // If the file is invalid, the agent's last valid version applies.
+        let is_managed = managed_resources(&file.content)
+            .map_or_else(|| lease.guarded.contains(&sid), |all| all.contains(&sid));
+        Ok(HaState { is_managed, version: file.version, epoch })
+    }
+
+    /// Rejects a request for an HA-managed guest unless it comes from the HA agent.
+    pub(crate) async fn check_ha(&self, vmid: Vmid, for_ha: bool) -> Result<HaState, Error> {
+        let ha = self.ha(vmid).await?;
+        if ha.is_managed && !for_ha { Err(Error::HaManaged(vmid.get())) } else { Ok(ha) }
+    }
+}
+
+/// The HA-managed resources; `None` if the file is invalid.
+fn managed_resources(file: &[u8]) -> Option<Vec<Sid>> {
+    let resources = resources::Resources::parse(std::str::from_utf8(file).ok()?).ok()?;
+    Some(resources.all().into_keys().collect())
+}
+
+/// The guard's path: next to this executable, else in `PATH`.
+fn program() -> PathBuf {
+    let own = std::env::current_exe().ok();
+    let beside = own.and_then(|own| Some(own.parent()?.join(GUARD))).filter(|path| path.exists());
+    beside.unwrap_or_else(|| GUARD.into())
+}
+
+/// Starts a guard for a VM in this lease epoch, and waits until it is armed.
+///
+/// # Errors
+/// [`Error::HaNoLease`]; [`Error::GuardFailed`].
+pub(crate) async fn start_guard(guests: &Guests, vm: &Vm, epoch: u64) -> Result<(), Error> {
+    let vmid = vm.vmid.get();
+    if guests.ha_lease().left_in(epoch, since_boot()) < MIN_LEASE_LEFT {
+        return Err(Error::HaNoLease(vmid));
+    }
+    let failed = |reason: String| Error::GuardFailed { vmid, reason };
+    let log_path = vm.directory.join("guard.log");
+    let log = fs::OpenOptions::new().create(true).append(true).open(&log_path);
+    let log = log.map_err(Error::file(&log_path))?;
+    let mut command = Command::new(program());
+    command.arg("--root").arg(guests.root.as_path()).arg(&vm.directory).arg(epoch.to_string());
+    // It outlives this daemon.
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).process_group(0);
+    let mut child = command.spawn().map_err(|error| failed(format!("cannot run {GUARD}: {error}")))?;
+    let pid = child.id().unwrap_or_default();
+    let path = vm.directory.join("guard.pid");
+    fs::write(&path, pid.to_string()).map_err(Error::file(&path))?;
+    let path = vm.directory.join(EPOCH_FILE);
+    fs::write(&path, epoch.to_string()).map_err(Error::file(&path))?;
+    let mut line = String::new();
+    let output = child.stdout.take().expect("it is piped");
+    let armed = tokio::time::timeout(ARM_TIMEOUT, BufReader::new(output).read_line(&mut line)).await;
+    if !matches!(armed, Ok(Ok(_))) || line.trim() != "armed" {
+        let _ = child.kill().await;
+        let output = fs::read_to_string(&log_path).unwrap_or_default();
+        return Err(failed(output.lines().last().unwrap_or("not armed within 10 s").to_owned()));
+    }
+    vm.set_guard(find_guard(&vm.directory));
+    tracing::info!(vmid, pid, "HA guard armed");
+    Ok(())
+}
+
+/// The VM's guard process, which an earlier guestd may have started.
+pub(crate) fn find_guard(directory: &Path) -> Option<Process> {
+    Process::from_pid_file(&directory.join("guard.pid"), &directory.to_string_lossy())
+}
+
+/// Checks all guards periodically, until shutdown.
+pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: CancellationToken) {
+    while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
+        let vms = guests.vms();
+        if vms.is_empty() {
+            continue;
+        }
+        let lease = guests.ha_lease();
+        let file = guests.store.get(resources::PATH).await;
+        // If the file cannot be read, no guard is removed.
+        let managed =
+            file.ok().and_then(|file| file.map_or(Some(Vec::new()), |file| managed_resources(&file.content)));
+        for vm in vms {
+            check_guard(&guests, &vm, &lease, managed.as_deref()).await;
+        }
+    }
+}
+
+async fn check_guard(guests: &Guests, vm: &Vm, lease: &LocalLease, managed: Option<&[Sid]>) {
+    let sid = Sid::from(vm.vmid);
+    let vmid = vm.vmid.get();
+    let epoch_file = vm.directory.join(EPOCH_FILE);
+    let epoch = fs::read_to_string(&epoch_file).ok().and_then(|text| text.parse::<u64>().ok());
+    let left = lease.left_in(epoch.unwrap_or(lease.epoch), since_boot());
+    if left.is_zero() && epoch.is_some() {
+        tracing::error!(vmid, "this node's HA lease has expired; killing the VM");
+        let _ = vm.process.kill();
+        return;
+    }
+    let is_needed = lease.guarded.contains(&sid) || managed.is_some_and(|managed| managed.contains(&sid));
+    if is_needed && !vm.is_guarded() && left >= MIN_LEASE_LEFT {
+        // A stopped (SIGSTOP) guard would kill the VM too late.
+        vm.stop_guard();
+        if let Err(error) = start_guard(guests, vm, epoch.unwrap_or(lease.epoch)).await {
+            tracing::error!(
+                vmid,
+                error = quorate_daemon::telemetry::chain(&error),
+                "cannot start the HA guard"
+            );
+        }
+        guests.notify_changed(vm.vmid);
+    } else if !is_needed && managed.is_some() && epoch.is_some() {
+        let _ = fs::remove_file(&epoch_file);
+        vm.stop_guard();
+        guests.notify_changed(vm.vmid);
+    }
+}

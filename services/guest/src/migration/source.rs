@@ -1,0 +1,220 @@
+//! Source side of a migration: lock the guest, commit the move of its configuration, then release the old process and volumes.
+
+use std::{collections::HashMap, sync::Arc};
+
+use quorate_client::Transaction;
+use quorate_formats::{
+    guest::{Lease, VmConfig, VolumeId, lease},
+    migration::{Record, State},
+    paths,
+};
+use quorate_proto::guest::v1::{BeginMigrationResponse, GuestState};
+use quorate_types::{GuestKind, Vmid};
+
+use super::{ID, check_config, check_id, conflict_error, mismatch, volumes::map_volumes};
+use crate::{
+    clock::now,
+    error::Error,
+    guests::Guests,
+    life_cycle::check_lock,
+    qemu::{isolation, vm::Vm},
+};
+
+impl Guests {
+    /// Locks a guest for a migration, and reports its volumes and obstacles. Idempotent.
+    pub(crate) async fn begin_migration(
+        &self,
+        vmid: Vmid,
+        id: &str,
+        for_ha: bool,
+        restart: bool,
+    ) -> Result<BeginMigrationResponse, Error> {
+        check_id(id)?;
+        self.check_ha(vmid, for_ha).await?;
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_latest_config(vmid).await?;
+        if loaded.kind == GuestKind::Container {
+            let mut begun = self.begin_container_migration(vmid, id, restart, loaded).await?;
+            let of_others = self.foreign_volume_obstacles(vmid, &begun.volumes).await?;
+            begun.obstacles.extend(of_others);
+            return Ok(begun);
+        }
+        // Before the lock is set, so that missing disks leave the guest unlocked.
+        let volumes = self.guest_volumes(&loaded.config).await?;
+        let unsupported = self.unsupported_volume_obstacles(&loaded.config).await?;
+        // A retry finds its own ID and gets the same response.
+        if loaded.config.get(ID) != Some(id) {
+            check_lock(vmid, &loaded.config, false)?;
+            loaded.config.set("lock", "migrate");
+            loaded.config.set(ID, id);
+            let text = loaded.config.to_string();
+            self.save_config(vmid, &loaded, text).await?;
+        }
+        let machine_type = match self.vm(vmid) {
+            Some(vm) => vm.machine_type().await?,
+            None => String::new(),
+        };
+        let mut obstacles = local_device_obstacles(&loaded.config);
+        obstacles.extend(unsupported);
+        obstacles.extend(self.foreign_volume_obstacles(vmid, &volumes).await?);
+        let status = self.status(vmid).await?;
+        let is_online = matches!(status.state(), GuestState::Running | GuestState::Paused);
+        obstacles.extend(self.backing_file_obstacles(&volumes, is_online).await?);
+        // A drive mirror copies only the current state, not internal snapshots.
+        if self.vm(vmid).is_some()
+            && loaded.config.snapshots().next().is_some()
+            && volumes.iter().any(|v| !v.shared)
+        {
+            let lost = "it has snapshots on local disks, which a live migration would lose; migrate it offline to keep them";
+            obstacles.push(lost.to_owned());
+        }
+        if let Some(vm) = self.vm(vmid) {
+            isolation::mark_link_down(&mut loaded.config, &vm.run_state().isolated_nics);
+        }
+        Ok(BeginMigrationResponse {
+            status: Some(status),
+            config: loaded.config.to_string().into_bytes().into(),
+            volumes,
+            machine: machine_type,
+            obstacles,
+        })
+    }
+
+    /// Removes the migration lock. Does nothing if the guest has none.
+    pub(crate) async fn end_migration(self: &Arc<Self>, vmid: Vmid, id: &str) -> Result<(), Error> {
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_latest_config(vmid).await?;
+        if loaded.kind == GuestKind::Container {
+            return self.finish_container_migration(vmid, id, loaded).await;
+        }
+        if loaded.config.get(ID).is_none() && loaded.config.lock() != Some("migrate") {
+            return Ok(());
+        }
+        check_config(vmid, &loaded.config, id)?;
+        self.remove_lock(vmid, &mut loaded).await
+    }
+
+    /// The commit point: one transaction moves the configuration and the lease to the target.
+    pub(crate) async fn commit(
+        &self,
+        vmid: Vmid,
+        id: &str,
+        target: &str,
+        volumes: &HashMap<String, String>,
+    ) -> Result<u64, Error> {
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_latest_config(vmid).await?;
+        check_config(vmid, &loaded.config, id)?;
+        map_volumes(&mut loaded.config, volumes)?;
+        self.store.ensure_dir(&paths::guest_directory(target, loaded.kind)).await?;
+        let (from, to) =
+            (self.config_path(loaded.kind, vmid), paths::guest_config(target, loaded.kind, vmid));
+        let mut transaction = Transaction::default();
+        transaction.put(&from, loaded.config.to_string(), Some(loaded.version));
+        transaction.rename(from, to);
+        let path = lease::path(vmid);
+        if let Some(file) = self.store.get(&path).await? {
+            let theirs = Lease { node: target.to_owned(), since: now() };
+            transaction.put(path, theirs.print(), Some(file.version));
+        }
+        self.mark_record_committed(vmid, id, &mut transaction).await?;
+        let response = self.store.transact(transaction).await.map_err(|error| conflict_error(vmid, error))?;
+        self.notify_changed(vmid);
+        Ok(response.version)
+    }
+
+    /// Adds a write that marks the migration record as committed. It distinguishes a commit from a configuration moved by
+    /// hand, in which case the source's disks are the only copy.
+    async fn mark_record_committed(
+        &self,
+        vmid: Vmid,
+        id: &str,
+        transaction: &mut Transaction,
+    ) -> Result<(), Error> {
+        let path = Record::path(vmid.get());
+        let Some(file) = self.store.get(&path).await? else { return Ok(()) };
+        let newer = |error: quorate_state::Newer| mismatch(vmid, error.to_string());
+        let record =
+            Record::of_guest(vmid.get(), &file.content).map_err(newer)?.filter(|record| record.id == id);
+        if let Some(record) = record {
+            transaction.put(path, Record { state: State::Committed, ..record }.encode(), Some(file.version));
+        }
+        Ok(())
+    }
+
+    /// Stops the source process of a migrated guest and deletes `volumes`. Returns whether there was a process, and the
+    /// volumes that could not be deleted.
+    pub(crate) async fn release_source(
+        &self,
+        vmid: Vmid,
+        id: &str,
+        nocheck: bool,
+        volumes: &[String],
+    ) -> Result<(bool, Vec<String>), Error> {
+        check_id(id)?;
+        if let Some(hung) = self.hung(vmid).filter(|hung| hung.run_state.incoming.is_none())
+            && (nocheck || !self.is_owned_here(vmid).await?)
+        {
+            hung.terminate().await?;
+        }
+        let _guest_lock = self.lock_guest(vmid).await;
+        let vm = self.vm(vmid);
+        let is_ours = !nocheck && self.is_owned_here(vmid).await?;
+        if is_ours && !is_postmigrate(vm.as_deref()).await {
+            return Err(mismatch(vmid, "this node still owns it"));
+        }
+        if let Some(vm) = &vm {
+            if vm.run_state().incoming.is_some() {
+                return Err(mismatch(vmid, "its QEMU on this node is the target of an incoming migration"));
+            }
+            vm.terminate().await?;
+        }
+        let (mut moved, mut left) = (Vec::new(), Vec::new());
+        // A guest that has returned to this node still needs them.
+        for volume in volumes.iter().filter(|_| !is_ours) {
+            match volume.parse::<VolumeId>() {
+                Ok(parsed) if !parsed.is_iso() => moved.push(parsed),
+                _ => left.push(format!("{volume}: not a guest's volume")),
+            }
+        }
+        left.extend(self.free_and_report(&moved).await.1);
+        Ok((vm.is_some(), left))
+    }
+}
+
+/// Whether QEMU has sent its VM away, which makes its state stale.
+async fn is_postmigrate(vm: Option<&Vm>) -> bool {
+    let Some(vm) = vm else { return false };
+    vm.query_status().await.is_ok() && vm.status() == "postmigrate"
+}
+
+/// An obstacle for each passed-through host device.
+fn local_device_obstacles(config: &VmConfig) -> Vec<String> {
+    let is_passed_through =
+        |key: &str| ["hostpci", "usb", "parallel", "ivshmem"].iter().any(|name| key.starts_with(name));
+    let devices = config.values().filter(|(key, _)| is_passed_through(key));
+    devices.map(|(key, value)| format!("{key} ({value}) is a local device of this node")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_commit_updates_the_record_configuration_and_lease_together() {
+        let configd = FakeStore::default();
+        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\nlock: migrate\nmigrationid: m-1\n");
+        configd.put("priv/lease/100", "node: hp1\nsince: 1\n");
+        let record = r#"{"id":"m-1","vmid":100,"source":"hp1","target":"hp2","state":"switching","online":true,"started":1}"#;
+        configd.put("migrations/100.json", record);
+        let (_root, guests) = guests("hp1", &configd);
+
+        guests.commit(Vmid::try_from(100).unwrap(), "m-1", "hp2", &HashMap::new()).await.unwrap();
+
+        let record = Record::parse(configd.text("migrations/100.json").unwrap().as_bytes()).unwrap();
+        assert_eq!(record.state, State::Committed);
+        assert!(configd.text("nodes/hp2/qemu-server/100.conf").is_some());
+        assert!(configd.text("priv/lease/100").unwrap().starts_with("node: hp2\n"));
+    }
+}

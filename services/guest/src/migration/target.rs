@@ -1,0 +1,186 @@
+//! Target side of a migration. The incoming QEMU resumes only after the config store shows that this node owns the VM.
+
+use std::sync::Arc;
+
+use quorate_formats::{
+    guest::{Lease, VmConfig, settings},
+    paths,
+};
+use quorate_proto::guest::v1::{StartIncomingRequest, StartIncomingResponse};
+use quorate_types::{GuestKind, Vmid};
+use serde_json::Value;
+
+use super::{ID, check_config, check_id, conflict_error, mismatch, volumes::map_volumes};
+use crate::{
+    clock::now,
+    error::Error,
+    guests::Guests,
+    lease,
+    qemu::{
+        launch::{LaunchOptions, block_nodes, launch},
+        vm::{self, Vm},
+    },
+};
+
+impl Guests {
+    /// Starts a QEMU that waits for an incoming migration.
+    pub(crate) async fn start_incoming(
+        self: &Arc<Self>,
+        request: StartIncomingRequest,
+    ) -> Result<StartIncomingResponse, Error> {
+        let vmid = Vmid::try_from(request.vmid)?;
+        check_id(&request.migration_id)?;
+        let _guest_lock = self.lock_guest(vmid).await;
+        if self.vm(vmid).is_some() {
+            return Err(Error::Running(vmid.get()));
+        }
+        let config = VmConfig::parse(&request.config);
+        let mut config = config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+        check_config(vmid, &config, &request.migration_id)?;
+        map_volumes(&mut config, &request.volumes)?;
+        let machine_type = Some(request.machine).filter(|name| !name.is_empty());
+        let guard_epoch = self.ha(vmid).await?.guard_epoch();
+        let what = LaunchOptions {
+            vmid,
+            config: &config,
+            machine_type,
+            incoming: Some(request.migration_id),
+            guard_epoch,
+        };
+        let vm = launch(self, what).await?;
+        let running = settings::of_next_start(GuestKind::Vm, &config.without_sections());
+        self.log_findings(vmid, &running).await;
+        Ok(StartIncomingResponse {
+            pid: vm.process.pid(),
+            block_nodes: block_nodes(&config)?,
+            socket_directory: vm.directory.display().to_string(),
+        })
+    }
+
+    /// Stops an incoming QEMU. Returns whether there was one, and its stderr.
+    pub(crate) async fn stop_incoming(&self, vmid: Vmid, id: &str) -> Result<(bool, String), Error> {
+        if let Some(hung) = self.hung(vmid).filter(|hung| hung.run_state.incoming.as_deref() == Some(id)) {
+            hung.terminate().await?;
+        }
+        let _guest_lock = self.lock_guest(vmid).await;
+        let Some(vm) = self.vm(vmid) else {
+            // The log stays until the next start.
+            return Ok((false, vm::stderr(&self.guest_run_dir(vmid))));
+        };
+        if vm.run_state().incoming.as_deref() != Some(id) {
+            return Err(mismatch(vmid, "its QEMU on this node does not belong to this migration"));
+        }
+        vm.terminate().await?;
+        Ok((true, vm.stderr()))
+    }
+
+    /// Resumes a migrated guest after the commit. If the configuration was moved here by hand instead, the incoming QEMU has
+    /// incomplete state and is stopped.
+    pub(crate) async fn resume(
+        self: &Arc<Self>,
+        vmid: Vmid,
+        id: &str,
+        stay_paused: bool,
+        keep_lock: bool,
+    ) -> Result<(), Error> {
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_latest_config(vmid).await?;
+        if loaded.kind == GuestKind::Container {
+            return self.finish_container_migration(vmid, id, loaded).await;
+        }
+        let vm = self.vm(vmid);
+        let incoming = vm.as_ref().and_then(|vm| vm.run_state().incoming);
+        let is_unlocked = loaded.config.get(ID).is_none();
+        if is_unlocked && incoming.is_none() {
+            // A retry of a completed request.
+            return Ok(());
+        }
+        if !is_unlocked {
+            check_config(vmid, &loaded.config, id)?;
+        }
+        if incoming.as_ref().is_some_and(|incoming| incoming != id) {
+            return Err(mismatch(vmid, "its QEMU on this node does not belong to this migration"));
+        }
+        match vm {
+            Some(vm) if incoming.is_some() && !self.may_resume(&vm, is_unlocked).await? => {
+                tracing::warn!(
+                    vmid = vmid.get(),
+                    "the incoming migration is incomplete or uncommitted; stopping its QEMU"
+                );
+                vm.terminate().await?;
+            }
+            Some(vm) => {
+                self.ensure_lease(vmid).await?;
+                if !stay_paused {
+                    vm.execute("cont", Value::Null).await?;
+                }
+                vm.clear_incoming()?;
+                vm.query_status().await.map_err(Error::qmp(vmid))?;
+                self.notify_changed(vmid);
+            }
+            // The lease came with the commit, but the process has since exited.
+            None => lease::release(self, vmid).await,
+        }
+        if keep_lock || is_unlocked { Ok(()) } else { self.remove_lock(vmid, &mut loaded).await }
+    }
+
+    /// Whether the incoming QEMU has the complete state and no other node holds the lease. If the lock and the migration ID
+    /// were removed by hand, only the lease proves the commit.
+    async fn may_resume(&self, vm: &Vm, is_unlocked: bool) -> Result<bool, Error> {
+        if !has_received_state(vm).await? {
+            return Ok(false);
+        }
+        let lease = self.store.get(&quorate_formats::guest::lease::path(vm.vmid)).await?;
+        let lease = lease.and_then(|file| Lease::parse(&file.content).ok());
+        Ok(lease.map_or(!is_unlocked, |lease| lease.node == self.node))
+    }
+
+    async fn ensure_lease(&self, vmid: Vmid) -> Result<(), Error> {
+        let path = quorate_formats::guest::lease::path(vmid);
+        let file = self.store.get(&path).await?;
+        let held = file.as_ref().and_then(|file| Lease::parse(&file.content).ok());
+        match held {
+            Some(held) if held.node == self.node => Ok(()),
+            Some(held) => Err(Error::LeaseHeld { vmid: vmid.get(), node: held.node }),
+            None => {
+                let ours = Lease { node: self.node.clone(), since: now() };
+                let version = file.map_or(0, |file| file.version);
+                Ok(self.store.compare_and_swap(&path, ours.print(), version).await.map(drop)?)
+            }
+        }
+    }
+
+    /// Aborts a migration whose source is not in the ring by unlocking its configuration. Without quorum the source cannot
+    /// commit, and it sees the abort when it returns.
+    pub(crate) async fn abort_for_offline_source(
+        &self,
+        vmid: Vmid,
+        id: &str,
+        owner: &str,
+    ) -> Result<(), Error> {
+        check_id(id)?;
+        if lease::is_online(self, owner).await? {
+            return Err(Error::OwnerOnline { vmid: vmid.get(), node: owner.to_owned() });
+        }
+        let kind = self
+            .placement(vmid)
+            .await?
+            .map_or(GuestKind::Vm, |placement| GuestKind::of_index(&placement.kind));
+        let path = paths::guest_config(owner, kind, vmid);
+        let file = self.store.get_linearizable(&path).await?;
+        let file = file.ok_or_else(|| mismatch(vmid, format!("node '{owner}' no longer owns it")))?;
+        let config = VmConfig::parse(&file.content);
+        let mut config = config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+        check_config(vmid, &config, id)?;
+        config.remove("lock");
+        config.remove(ID);
+        let written = self.store.compare_and_swap(&path, config.to_string(), file.version).await;
+        written.map(drop).map_err(|error| conflict_error(vmid, error))
+    }
+}
+
+/// Whether an incoming QEMU has left `inmigrate`. Before that, QEMU would remember a `cont` and could run an incomplete VM.
+async fn has_received_state(vm: &Vm) -> Result<bool, Error> {
+    vm.query_status().await.map_err(Error::qmp(vm.vmid))?;
+    Ok(vm.status() != "inmigrate")
+}

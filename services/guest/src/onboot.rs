@@ -1,0 +1,148 @@
+//! Starts guests with `onboot: 1` after a boot, in `startup` order, once the node has quorum.
+//!
+//! A marker in `run/`, which a boot empties, records completion, so a restart of guestd does not start guests that were
+//! stopped since.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use quorate_client::Priority;
+use quorate_formats::guest::startup::{self, Startup};
+use quorate_types::Vmid;
+use tokio_util::sync::CancellationToken;
+
+use crate::{error::Error, guests::Guests, life_cycle::StartOptions};
+
+/// Interval for polling the config store.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// How long a start waits for the rollback of an interrupted task or migration.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Retries of a start that fails on a writable config store: quorum may have just returned.
+const RETRIES: u32 = 10;
+
+/// The marker's name in the run directory.
+const MARKER_FILE: &str = "started";
+
+/// Removes the marker at host shutdown: `systemctl soft-reboot` does not empty `run/`.
+pub(crate) fn remove_marker(guests: &Guests) {
+    let marker = guests.run_dir().join(MARKER_FILE);
+    if let Err(error) = std::fs::remove_file(&marker)
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, path = %marker.display(), "cannot remove the onboot marker; no guest will start after a soft reboot");
+    }
+}
+
+/// Runs until shutdown.
+pub(crate) async fn run(guests: Arc<Guests>, shutdown: CancellationToken) {
+    let marker = guests.run_dir().join(MARKER_FILE);
+    if !marker.exists() {
+        let work = async {
+            start_all(&guests).await;
+            let marked = std::fs::create_dir_all(guests.run_dir()).and_then(|()| std::fs::write(&marker, ""));
+            if let Err(error) = marked {
+                tracing::warn!(%error, path = %marker.display(), "cannot write the onboot marker; a restart of guestd will start onboot guests again");
+            }
+        };
+        if shutdown.run_until_cancelled(work).await.is_none() {
+            return;
+        }
+    }
+    shutdown.cancelled().await;
+}
+
+/// Waits until the config store is writable, and returns whether it had to wait.
+async fn wait_for_quorum(guests: &Guests) -> bool {
+    let mut waited = false;
+    while !guests.store.is_writable().await {
+        if !std::mem::replace(&mut waited, true) {
+            tracing::info!("waiting for quorum before starting onboot guests");
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    waited
+}
+
+async fn start_all(guests: &Arc<Guests>) {
+    wait_for_quorum(guests).await;
+    let selected = loop {
+        match onboot_guests(guests).await {
+            Ok(selected) => break selected,
+            Err(error) => tracing::warn!(%error, "cannot read the guest configurations; will retry"),
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
+    tracing::info!(guests = selected.len(), "starting onboot guests");
+    for step in startup::plan(selected) {
+        match start(guests, step.vmid).await {
+            Ok(()) => tokio::time::sleep(step.then_wait).await,
+            Err(Error::Running(_)) => {}
+            Err(error) => {
+                let error = quorate_daemon::telemetry::chain(&error);
+                tracing::error!(vmid = step.vmid.get(), error, "onboot start failed");
+                guests
+                    .cluster_log(
+                        Priority::Error,
+                        format!("guest {} failed to start at boot: {error}", step.vmid),
+                    )
+                    .await;
+            }
+        }
+    }
+}
+
+/// Starts a guest. If a power failure interrupted its migration or backup, waits until that is rolled back and the lock
+/// removed.
+async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
+    let (mut until, mut retries) = (Instant::now() + RECOVERY_TIMEOUT, 0);
+    loop {
+        // Checked before the start: the rollback may finish right after the start is rejected.
+        let is_being_undone = guests.tasks.is_busy(vmid);
+        match guests.start(vmid, StartOptions::default()).await {
+            Err(Error::Locked { lock, .. })
+                if (is_being_undone || lock == "migrate") && Instant::now() < until =>
+            {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            Err(error @ Error::ConfigStore(_)) => {
+                if wait_for_quorum(guests).await {
+                    // No rollback could progress without quorum.
+                    until = Instant::now() + RECOVERY_TIMEOUT;
+                } else if retries == RETRIES {
+                    return Err(error);
+                } else {
+                    retries += 1;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+            }
+            started => return started,
+        }
+    }
+}
+
+/// The local guests to start, with their `startup` settings.
+async fn onboot_guests(guests: &Guests) -> Result<Vec<(Vmid, Startup)>, Error> {
+    let mut selected = Vec::new();
+    for vmid in guests.own_vmids().await? {
+        if guests.ha(vmid).await?.is_managed {
+            // HA starts it, possibly on another node.
+            continue;
+        }
+        let config = match guests.load_config(vmid).await {
+            Ok(loaded) => loaded.config,
+            Err(Error::ConfigStore(status)) => return Err(Error::ConfigStore(status)),
+            Err(error) => {
+                tracing::error!(vmid = vmid.get(), %error, "onboot start failed");
+                continue;
+            }
+        };
+        if config.flag("onboot") && !config.flag("template") {
+            // An invalid `startup` draws a warning elsewhere, and must not prevent the start.
+            selected
+                .push((vmid, Startup::parse(config.get("startup").unwrap_or_default()).unwrap_or_default()));
+        }
+    }
+    Ok(selected)
+}

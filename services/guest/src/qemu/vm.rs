@@ -1,0 +1,240 @@
+//! The handle of a running VM: its QEMU process, QMP connections and persisted run state.
+
+use std::{
+    path::PathBuf,
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_daemon::atomic_file::AtomicWrite;
+use quorate_formats::guest::runtime::RuntimeFiles;
+use quorate_state::Format;
+use quorate_types::Vmid;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    error::Error,
+    process::Process,
+    qemu::qmp::{Qmp, QmpError},
+};
+
+/// Timeout of commands that normally take microseconds.
+const QUICK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of bytes of QEMU's stderr in an error.
+const STDERR_MAX: usize = 4096;
+
+/// The file with [`RunState`] in a VM's run directory.
+pub(crate) const RUN_STATE_FILE: &str = "facts.json";
+
+/// The state that a restarted guestd needs in order to reattach.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RunState {
+    /// Start time, in Unix seconds.
+    pub(crate) started: u64,
+    /// The ID of the incoming migration, until the VM is resumed on this node.
+    pub(crate) incoming: Option<String>,
+    /// The start is incomplete and the VM has not run yet. Reattaching kills it.
+    #[serde(default)]
+    pub(crate) starting: bool,
+    /// guestd paused the VM briefly, not the operator. Reattaching resumes it.
+    #[serde(default, rename = "stands_still_for_us")]
+    pub(crate) paused_by_daemon: bool,
+    /// The numbers of the NICs whose link is down because of a rejected option.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) isolated_nics: Vec<u32>,
+}
+
+/// A running QEMU.
+#[derive(Debug)]
+pub(crate) struct Vm {
+    /// The guest.
+    pub(crate) vmid: Vmid,
+    /// Its run directory.
+    pub(crate) directory: PathBuf,
+    /// Its process.
+    pub(crate) process: Process,
+    /// The connection for ordinary commands.
+    pub(crate) qmp: Qmp,
+    /// The connection for out-of-band commands, which work while the other one is blocked.
+    pub(crate) oob: Qmp,
+    /// Cancelled after the process has exited and been cleaned up.
+    pub(crate) cleaned_up: CancellationToken,
+    /// Held by the console that is attached to the serial port.
+    pub(crate) console: tokio::sync::Mutex<()>,
+    run_state: Mutex<RunState>,
+    /// The HA guard, which kills QEMU when this node's lease expires.
+    guard: Mutex<Option<Process>>,
+    status: Mutex<String>,
+    exit_expected: AtomicBool,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Vm {
+    /// Connects to the QMP sockets of a process.
+    pub(crate) async fn attach(
+        vmid: Vmid,
+        directory: PathBuf,
+        process: Process,
+        run_state: RunState,
+    ) -> Result<Self, QmpError> {
+        let files = RuntimeFiles(&directory);
+        let qmp = Qmp::connect(&files.qmp()).await?;
+        let oob = Qmp::connect(&files.oob()).await?;
+        let vm = Self {
+            vmid,
+            process,
+            qmp,
+            oob,
+            cleaned_up: CancellationToken::new(),
+            console: tokio::sync::Mutex::new(()),
+            run_state: Mutex::new(run_state),
+            guard: Mutex::default(),
+            status: Mutex::default(),
+            exit_expected: AtomicBool::new(false),
+            directory,
+        };
+        vm.set_guard(crate::ha::find_guard(&vm.directory));
+        vm.query_status().await?;
+        Ok(vm)
+    }
+
+    /// Records the VM's HA guard.
+    pub(crate) fn set_guard(&self, guard: Option<Process>) {
+        *lock(&self.guard) = guard;
+    }
+
+    /// Whether its HA guard is alive and not stopped.
+    pub(crate) fn is_guarded(&self) -> bool {
+        lock(&self.guard).as_ref().is_some_and(Process::is_active)
+    }
+
+    /// Kills the HA guard, if any.
+    pub(crate) fn stop_guard(&self) {
+        if let Some(guard) = lock(&self.guard).take() {
+            let _ = guard.kill();
+        }
+    }
+
+    /// Executes a QMP command in band, with the default timeout.
+    pub(crate) async fn execute(&self, name: &str, arguments: Value) -> Result<Value, Error> {
+        let response = self.qmp.execute(name, arguments, false, crate::qemu::qmp::COMMAND_TIMEOUT).await;
+        response.map_err(Error::qmp(self.vmid))
+    }
+
+    /// Runs `query-status` and caches the result.
+    pub(crate) async fn query_status(&self) -> Result<(), QmpError> {
+        let response = self.qmp.execute("query-status", Value::Null, false, QUICK_TIMEOUT).await?;
+        response["status"].as_str().unwrap_or_default().clone_into(&mut lock(&self.status));
+        Ok(())
+    }
+
+    /// The versioned machine type of a running QEMU.
+    pub(crate) async fn machine_type(&self) -> Result<String, Error> {
+        let response = self.execute("qom-get", json!({ "path": "/machine", "property": "type" })).await?;
+        let name = response.as_str().unwrap_or_default();
+        Ok(name.strip_suffix("-machine").unwrap_or(name).to_owned())
+    }
+
+    /// The cached QMP status, such as `running` or `postmigrate`.
+    pub(crate) fn status(&self) -> String {
+        lock(&self.status).clone()
+    }
+
+    /// A copy of the persisted state.
+    pub(crate) fn run_state(&self) -> RunState {
+        lock(&self.run_state).clone()
+    }
+
+    /// Persists that the incoming migration is complete.
+    pub(crate) fn clear_incoming(&self) -> Result<(), Error> {
+        let mut run_state = lock(&self.run_state);
+        run_state.incoming = None;
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// Persists that the start is complete, before the VM runs. `will_resume`: guestd is about to send `cont`.
+    pub(crate) fn mark_started(&self, will_resume: bool) -> Result<(), Error> {
+        let mut run_state = lock(&self.run_state);
+        run_state.starting = false;
+        run_state.paused_by_daemon = will_resume;
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// Persists whether guestd has paused the VM.
+    pub(crate) fn set_paused_by_daemon(&self, paused: bool) -> Result<(), Error> {
+        let mut run_state = lock(&self.run_state);
+        run_state.paused_by_daemon = paused;
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// Whether the exit was requested, and so is not a failure.
+    pub(crate) fn is_exit_expected(&self) -> bool {
+        self.exit_expected.load(Ordering::Relaxed)
+    }
+
+    /// Marks the coming exit as requested.
+    pub(crate) fn expect_exit(&self) {
+        self.exit_expected.store(true, Ordering::Relaxed);
+    }
+
+    /// Sends `quit`, kills the process if that times out, and waits for the cleanup.
+    pub(crate) async fn terminate(&self) -> Result<(), Error> {
+        self.expect_exit();
+        let quits = async {
+            let _ = self.qmp.execute("quit", Value::Null, false, QUICK_TIMEOUT).await;
+            self.process.exited().await;
+        };
+        if tokio::time::timeout(QUICK_TIMEOUT, quits).await.is_err() {
+            tracing::warn!(vmid = self.vmid.get(), "QEMU did not quit in time; killing it");
+            self.process.kill().map_err(Error::file(format!("/proc/{}", self.process.pid())))?;
+        }
+        self.cleaned_up.cancelled().await;
+        Ok(())
+    }
+
+    /// The tail of QEMU's stderr.
+    pub(crate) fn stderr(&self) -> String {
+        stderr(&self.directory)
+    }
+}
+
+/// The tail of the stderr log in a run directory.
+pub(crate) fn stderr(directory: &std::path::Path) -> String {
+    let bytes = std::fs::read(RuntimeFiles(directory).stderr()).unwrap_or_default();
+    let end = &bytes[bytes.len().saturating_sub(STDERR_MAX)..];
+    String::from_utf8_lossy(end).trim().to_owned()
+}
+
+/// Writes the run state atomically.
+pub(crate) fn save_run_state(directory: &std::path::Path, run_state: &RunState) -> Result<(), Error> {
+    let path = directory.join(RUN_STATE_FILE);
+    let text = serde_json::to_vec(&Format::V1.marked(run_state)).expect("strings and numbers are JSON");
+    AtomicWrite::new().no_sync().write(&path, text).map_err(Error::file(path))
+}
+
+/// Reads the run state; the default if it is missing or invalid.
+pub(crate) fn load_run_state(directory: &std::path::Path) -> RunState {
+    let bytes = std::fs::read(directory.join(RUN_STATE_FILE)).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_run_state_keeps_the_field_names_of_the_first_release() {
+        let text = r#"{"started":7,"incoming":"m-1","starting":false,"stands_still_for_us":true}"#;
+        let state: RunState = serde_json::from_str(text).unwrap();
+        assert!(state.paused_by_daemon && state.isolated_nics.is_empty());
+        assert_eq!(serde_json::to_string(&state).unwrap(), text);
+    }
+}

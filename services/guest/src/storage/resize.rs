@@ -1,0 +1,97 @@
+//! `qm resize`.
+
+use quorate_formats::{
+    guest::{Drive, ReadError, drive::Slot},
+    syntax::property,
+};
+use quorate_types::Vmid;
+use serde_json::json;
+use tokio::process::Command;
+
+use crate::{
+    config_change::digest,
+    error::Error,
+    guests::Guests,
+    life_cycle::check_lock,
+    storage::{check_not_template, run_qemu_img},
+};
+
+impl Guests {
+    /// Grows a disk, and returns its new size in bytes.
+    pub(crate) async fn resize(
+        &self,
+        vmid: Vmid,
+        disk: &str,
+        size: &str,
+        expected_digest: &str,
+        skip_lock: bool,
+    ) -> Result<u64, Error> {
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_latest_vm_config(vmid).await?;
+        if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
+            return Err(Error::DigestMismatch(vmid.get()));
+        }
+        check_lock(vmid, &loaded.config, skip_lock)?;
+        check_not_template(vmid, &loaded.config)?;
+        let field = |field, reason: String| Error::InvalidField { field, reason };
+        let slot = Slot::of(disk)
+            .ok_or_else(|| field("disk", format!("invalid disk '{disk}': expected a key such as virtio0")))?;
+        let line =
+            loaded.config.get(disk).ok_or_else(|| field("disk", format!("the guest has no disk {disk}")))?;
+        let drive = Drive::parse(slot, line).map_err(|source| ReadError::Drive { slot, source })?;
+        let volume = drive.volume().filter(|_| !drive.is_read_only).cloned();
+        let volume = volume.ok_or_else(|| field("disk", format!("{disk} is read-only or has no volume")))?;
+        self.check_writable(vmid, &volume).await?;
+        let present = self.check_volume(&volume).await?.virtual_bytes;
+        let bytes = grown_size(present, size).ok_or_else(|| {
+            let reason = format!(
+                "invalid size '{size}': expected at least the current {}, as a total (40G) or an increment (+8G)",
+                property::print_size(present)
+            );
+            field("size", reason)
+        })?;
+        match self.vm(vmid) {
+            Some(vm) => {
+                vm.execute("block_resize", json!({ "node-name": drive.block_node(), "size": bytes })).await?;
+            }
+            None => {
+                let mut command = Command::new("qemu-img");
+                command
+                    .args(["resize", "-q", "-f", volume.format().name()])
+                    .arg(self.volume_path(&volume).await?);
+                run_qemu_img(&volume, command.arg(bytes.to_string())).await?;
+            }
+        }
+        let line = drive.with_volume(volume, Some(&property::print_size(bytes))).to_string();
+        loaded.config.set(disk, &line);
+        let text = loaded.config.to_string();
+        self.save_config(vmid, &loaded, text).await?;
+        Ok(bytes)
+    }
+}
+
+/// The new size in bytes: a whole number of sectors, not below the present one.
+fn grown_size(present: u64, size: &str) -> Option<u64> {
+    let bytes = match size.strip_prefix('+') {
+        Some(more) => present.checked_add(property::size(more)?)?,
+        None => property::size(size)?,
+    };
+    let bytes = bytes.checked_next_multiple_of(512)?;
+    (bytes >= present && bytes > 0).then_some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disks_only_grow() {
+        const GIB: u64 = 1 << 30;
+        assert_eq!(grown_size(GIB, "+1G"), Some(2 * GIB));
+        assert_eq!(grown_size(GIB, "3G"), Some(3 * GIB));
+        assert_eq!(grown_size(GIB, "1G"), Some(GIB));
+        for bad in ["512M", "-1G", "+x", "", "+99999999T"] {
+            assert_eq!(grown_size(GIB, bad), None, "{bad}");
+        }
+    }
+}
