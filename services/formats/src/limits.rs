@@ -1,4 +1,4 @@
-//! How much a tree may hold. It says so itself, in `limits.cfg`, so that every replica refuses the same:
+//! `limits.cfg`: the size limits of the config store. They are in the store itself, so that all replicas reject the same writes.
 //!
 //! ```text
 //! file: 4M
@@ -6,7 +6,10 @@
 //! entries: 1000000
 //! ```
 //!
-//! Numbers of bytes may end in `K`, `M` or `G`, powers of 1024. Without the file, or a line of it, the limits are those of pmxcfs.
+//! Sizes may end in `K`, `M` or `G` (powers of 1024). A missing line has pmxcfs's limit.
+//!
+//! The replicated state machine reads this file, so every release must accept the same files and derive the same values. Unlike the
+//! other schemas, this one therefore rejects unknown keys and a byte order mark.
 
 use crate::syntax::key_value::{self, Line};
 
@@ -21,7 +24,7 @@ pub const FILE_CEILING: usize = 4 * 1024 * 1024;
 /// The maximum size of `limits.cfg`, which is read for every operation that grows the store.
 pub const TEXT_MAX: usize = 4096;
 
-/// How much a tree may hold. What is there already stays when a limit falls below it; it can only shrink then.
+/// The limits. Content that exceeds a lowered limit stays, and can only shrink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes of one file.
@@ -32,24 +35,26 @@ pub struct Limits {
     pub entries: usize,
 }
 
-/// What is wrong with a `limits.cfg`.
+/// An invalid `limits.cfg`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LimitsError {
-    /// It is no text, or far too long.
-    #[error("it is no text of at most {TEXT_MAX} bytes")]
+    /// The file is too long or not UTF-8.
+    #[error("the file must be UTF-8 text of at most {TEXT_MAX} bytes")]
     Text,
-    /// A line makes no sense.
-    #[error("line {line}: '{text}' is none of 'file: 4M', 'total: 1G', 'entries: 1000000'")]
+    /// A line is malformed, or has an unknown key or an invalid value.
+    #[error(
+        "line {line}: invalid setting '{text}'; expected a line such as 'file: 4M', 'total: 1G' or 'entries: 1000000'"
+    )]
     Line {
-        /// Which one, from 1.
+        /// The line number, from 1.
         line: usize,
-        /// What it says.
+        /// The line, trimmed.
         text: String,
     },
-    /// A file may not be so large.
-    #[error("line {line}: a file has at most {} MiB, as it travels in one piece", FILE_CEILING >> 20)]
+    /// `file` exceeds [`FILE_CEILING`].
+    #[error("line {line}: 'file' cannot exceed {} MiB, because a file is replicated in one transaction", FILE_CEILING >> 20)]
     File {
-        /// Which line, from 1.
+        /// The line number, from 1.
         line: usize,
     },
 }
@@ -61,7 +66,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Reads a `limits.cfg`. Empty lines and those that begin with `#` say nothing.
+    /// Reads the file.
     ///
     /// # Errors
     /// [`LimitsError`].
@@ -116,20 +121,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_file_does_not_say_is_as_pmxcfs_has_it() {
+    fn a_missing_line_has_the_limit_of_pmxcfs() {
         let limits = Limits::parse(b"# larger\n\ntotal: 1G\nfile:4M\n").unwrap();
         assert_eq!(limits, Limits { file: 4 << 20, total: 1 << 30, ..Limits::default() });
         assert_eq!(Limits::parse(b""), Ok(Limits::default()));
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_line() {
+    fn an_error_names_its_line() {
         let error = |text: &str| Limits::parse(text.as_bytes()).unwrap_err().to_string();
-        let none = "is none of 'file: 4M', 'total: 1G', 'entries: 1000000'";
-        assert_eq!(error("total: 1G\nfiles: 3"), format!("line 2: 'files: 3' {none}"));
-        assert_eq!(error("total: -1"), format!("line 1: 'total: -1' {none}"));
-        assert_eq!(error("total: 99999999999G"), format!("line 1: 'total: 99999999999G' {none}"));
-        assert_eq!(error("file: 5M"), "line 1: a file has at most 4 MiB, as it travels in one piece");
+        let hint = "expected a line such as 'file: 4M', 'total: 1G' or 'entries: 1000000'";
+        assert_eq!(error("total: 1G\nfiles: 3"), format!("line 2: invalid setting 'files: 3'; {hint}"));
+        assert_eq!(error("total: -1"), format!("line 1: invalid setting 'total: -1'; {hint}"));
+        assert_eq!(
+            error("total: 99999999999G"),
+            format!("line 1: invalid setting 'total: 99999999999G'; {hint}")
+        );
+        assert_eq!(
+            error("file: 5M"),
+            "line 1: 'file' cannot exceed 4 MiB, because a file is replicated in one transaction"
+        );
     }
 
     proptest! {

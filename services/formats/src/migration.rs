@@ -1,28 +1,28 @@
-//! What the cluster's tree keeps of a migration: `migrations/VMID.json`, one file for each guest on its way.
+//! `migrations/VMID.json`: the record of a running migration in the config store.
 
 use quorate_state::{Format, Newer};
 use serde::{Deserialize, Serialize};
 
-/// How far a migration has come.
+/// The phase of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// The guest is locked, the target gets ready; offline, the disks are copied.
+    /// The guest is locked and the target prepares. An offline migration copies the disks.
     Preparing,
     /// The disks are copied while the guest runs.
     Mirroring,
     /// The memory is copied while the guest runs.
     Precopy,
-    /// The guest is stopped; the rest is copied, and then the owner changes.
+    /// The guest is paused for the final copy, after which the owner changes.
     Switching,
     /// The target owns the guest.
     Committed,
-    /// It does not take place; what was done is undone.
+    /// The migration is being rolled back.
     Aborting,
 }
 
 impl State {
-    /// The word for it.
+    /// The value in the file.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -36,20 +36,20 @@ impl State {
     }
 }
 
-/// A migration as every node sees it.
+/// The record of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// Its id.
     pub id: String,
     /// The guest.
     pub vmid: u32,
-    /// Where it is.
+    /// The source node.
     pub source: String,
-    /// Where it goes.
+    /// The target node.
     pub target: String,
-    /// How far it has come.
+    /// The phase.
     pub state: State,
-    /// The guest runs meanwhile.
+    /// It is a live migration.
     pub online: bool,
     /// The guest was paused when it began.
     #[serde(default)]
@@ -57,24 +57,24 @@ pub struct Record {
     /// Disks that are copied: keys of the configuration.
     #[serde(default)]
     pub disks: Vec<String>,
-    /// Volumes that get another name: the source's, and the target's.
+    /// Renamed volumes: from the ID on the source to that on the target.
     #[serde(default)]
     pub volumes: std::collections::BTreeMap<String, String>,
     /// Volumes of the source that are deleted once the guest runs on the target.
     #[serde(default)]
     pub free_volumes: Vec<String>,
-    /// When it began: seconds since 1970, by the source's clock.
+    /// The start, in Unix seconds by the source's clock.
     pub started: u64,
-    /// Context of the trace that it belongs to; empty if there is none.
+    /// The W3C trace context; empty if there is none.
     #[serde(default)]
     pub traceparent: String,
 }
 
-/// The file holds no migration.
+/// An unreadable record.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     /// It is damaged.
-    #[error("the record of a migration cannot be read")]
+    #[error("invalid migration record")]
     Invalid(#[from] serde_json::Error),
     /// It is from a newer release.
     #[error(transparent)]
@@ -82,16 +82,16 @@ pub enum RecordError {
 }
 
 impl Record {
-    /// Where it lies in the tree.
+    /// The path of a guest's record.
     #[must_use]
     pub fn path(vmid: u32) -> String {
         format!("migrations/{vmid}.json")
     }
 
-    /// Reads one.
+    /// Reads a record.
     ///
     /// # Errors
-    /// [`RecordError`] if it is none.
+    /// [`RecordError`].
     pub fn parse(content: &[u8]) -> Result<Self, RecordError> {
         Format::V1.check("the migration record", content)?;
         Ok(serde_json::from_slice(content)?)
@@ -109,7 +109,7 @@ impl Record {
     /// The file's content.
     ///
     /// # Panics
-    /// Never: all keys are text.
+    /// Never: all keys are strings.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut text = serde_json::to_vec_pretty(self).expect("all keys are text");

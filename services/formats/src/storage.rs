@@ -1,4 +1,4 @@
-//! `storage.cfg`: which storages there are.
+//! `storage.cfg`: the storage definitions.
 //!
 //! ```text
 //! dir: local
@@ -6,8 +6,8 @@
 //!         content iso,images
 //! ```
 //!
-//! A section for each storage, its settings indented. Without the file there is `local`, as above. Types that are not
-//! known, and settings that are not, are no error: other tools may know them.
+//! The storage `local` exists even if the file does not define it. Unknown types and keys are not errors here; the [support
+//! table](crate::settings) reports them. A repeated storage is an error, whereas Proxmox VE silently takes the last.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -27,7 +27,7 @@ pub struct Storage {
     pub name: String,
     /// Its type, such as `dir`.
     pub kind: String,
-    /// Its settings.
+    /// Its settings. The first line of a repeated key applies.
     pub settings: BTreeMap<String, String>,
     /// The later lines of repeated keys. They have no effect here, but the first release used the last of them.
     pub repeated: Vec<(String, String)>,
@@ -41,11 +41,11 @@ pub struct StorageConfig {
     index: BTreeMap<String, usize>,
 }
 
-/// Why a text is no `storage.cfg`.
+/// An invalid `storage.cfg`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
-    /// It is no text.
-    #[error("it is no UTF-8")]
+    /// The file is not UTF-8.
+    #[error("the file is not valid UTF-8")]
     NoText,
     /// A line is malformed.
     #[error(transparent)]
@@ -61,10 +61,10 @@ pub enum StorageError {
         /// The name.
         name: String,
     },
-    /// A storage stands twice.
-    #[error("line {line}: the storage '{name}' stands twice")]
-    Twice {
-        /// The line, from 1.
+    /// A storage is repeated.
+    #[error("line {line}: duplicate storage '{name}'")]
+    Duplicate {
+        /// The line number, from 1.
         line: usize,
         /// Its name.
         name: String,
@@ -96,7 +96,7 @@ impl StorageConfig {
                 return Err(StorageError::Name { line, name });
             }
             if positions.insert(name.clone(), storages.len()).is_some() {
-                return Err(StorageError::Twice { line, name });
+                return Err(StorageError::Duplicate { line, name });
             }
             storages.push(Storage::of(section));
         }
@@ -107,7 +107,7 @@ impl StorageConfig {
         Ok(Self { storages, index: positions })
     }
 
-    /// All, in the order of the file.
+    /// All storages, in file order.
     #[must_use]
     pub fn all(&self) -> &[Storage] {
         &self.storages
@@ -138,13 +138,13 @@ impl Storage {
         self.settings.iter().chain(repeated).map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
-    /// Where it lies, as the file says it.
+    /// The value of `path`.
     #[must_use]
     pub fn path(&self) -> Option<&str> {
         self.settings.get("path").map(String::as_str)
     }
 
-    /// What it may hold.
+    /// The content types that it allows.
     #[must_use]
     pub fn content(&self) -> Vec<&str> {
         let content =
@@ -152,14 +152,14 @@ impl Storage {
         text::list(content).collect()
     }
 
-    /// Whether all nodes see the same.
+    /// Whether all nodes see the same files.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         let declared = self.settings.get("shared").and_then(|value| boolean(value)).unwrap_or(false);
         declared || matches!(self.kind.as_str(), "nfs" | "cifs" | "cephfs" | "glusterfs")
     }
 
-    /// Whether a node may use it.
+    /// Whether it is enabled for a node.
     #[must_use]
     pub fn is_for(&self, node: &str) -> bool {
         let disabled = self.settings.get("disable").and_then(|value| boolean(value)).unwrap_or(false);
@@ -179,7 +179,7 @@ mod tests {
         \tpath /mnt/pve/shared-nfs\n\tnodes node1,node2\n\nlvmthin: fast\n\tvgname pve\n\tdisable\n";
 
     #[test]
-    fn a_file_is_read_with_types_and_settings_that_nobody_knows() {
+    fn a_file_is_read_with_unknown_types_and_keys() {
         let config = StorageConfig::parse(FILE.as_bytes()).unwrap();
         let local = config.get("local").unwrap();
         assert_eq!(
@@ -198,10 +198,10 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_told_with_its_line() {
+    fn an_error_names_its_line() {
         let error = |text: &str| StorageConfig::parse(text.as_bytes()).unwrap_err().to_string();
         assert_eq!(error("\tpath /x\n"), "line 1: 'path /x' is neither 'TYPE: NAME' nor an indented setting");
-        assert_eq!(error("dir: a\ndir: a\n"), "line 2: the storage 'a' stands twice");
+        assert_eq!(error("dir: a\ndir: a\n"), "line 2: duplicate storage 'a'");
         assert!(error("dir: a/b\n").starts_with("line 1: invalid storage name 'a/b': expected a letter"));
     }
 

@@ -1,6 +1,6 @@
 //! `user.cfg` of Proxmox VE: reading its lines, and editing it without touching any byte of other users' lines.
 //!
-//! `acl.rs` derives a user's role from it. Source: the Proxmox VE Administration Guide, "User Management".
+//! The gateway derives a user's role from it. Source: the Proxmox VE Administration Guide, "User Management".
 
 pub use crate::paths::USER_CFG;
 use crate::syntax::{
@@ -8,7 +8,7 @@ use crate::syntax::{
     text::{self, percent_decode},
 };
 
-/// The operator, who needs no line.
+/// The superuser, who needs no line.
 pub const ROOT: &str = "root@pam";
 /// Realm of the users that have a password in the config store.
 pub const REALM: &str = "pve";
@@ -85,7 +85,7 @@ pub struct UserConfig {
 /// An invalid user name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "'{0}' is no name of a user: letters, digits, '.', '_' and '-', at most {NAME_MAX} with the realm, such as alice@pve"
+    "invalid user name '{0}': expected letters, digits, '.', '_' or '-', at most {NAME_MAX} characters with the realm, such as alice@pve"
 )]
 pub struct NameError(pub String);
 
@@ -191,7 +191,7 @@ impl UserConfig {
         self.lines.iter().any(|line| user_of(&line.text()) == Some(name))
     }
 
-    /// Adds the user if it is missing, and gives it this role on `/` in place of its own others there. Its entries on other paths stay.
+    /// Adds the user if it is missing, and replaces its own roles on `/` with the role of this name. Its entries on other paths stay.
     pub fn set(&mut self, name: &str, role: Option<&str>) {
         if !self.has_user(name) {
             let after =

@@ -1,3 +1,5 @@
 //! The integration tests of `quorate-formats`, linked into one executable.
 
+mod schemas;
 mod settings;
+mod syntax;

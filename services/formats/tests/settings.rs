@@ -103,7 +103,12 @@ fn a_finding_names_key_option_and_consequence_but_no_secret() {
 
 #[test]
 fn sections_are_checked_by_type_and_key() {
-    assert_eq!(HA_RESOURCES.check("vm", "100", [("state", "started"), ("#", "a comment")]), []);
+    let file = quorate_formats::syntax::section::parse("vm: 100\n\tstate started\n\t# a comment\n").unwrap();
+    assert_eq!(HA_RESOURCES.check("vm", "100", file[0].entries()), []);
+    assert_eq!(
+        lines(&HA_RESOURCES.check("vm", "100", [("state", "started"), ("state", "stopped")])),
+        ["ignored vm:100: 'state' is repeated: only the first line applies"]
+    );
     assert_eq!(
         lines(&HA_RESOURCES.check("ct", "100", [("state", "started")])),
         ["rejected ct:100: not supported: HA does not start or recover containers"]

@@ -1,11 +1,10 @@
-//! A machine's configuration file.
+//! The config file of a VM or a container.
 //!
-//! Lines of `key: value`; before them `#` lines, which are the description; after them sections: `[PENDING]` holds what
-//! takes effect at the next start, others (snapshots, `[special:...]`) are kept as they are. So is every line that is not
-//! understood, and every key that is not known: somebody else's tools may know it. The lines from a malformed section
-//! header up to the next valid one are kept too, and have no effect.
+//! The file has `#` lines, which are the description, then `key: value` lines, then sections. `[PENDING]` holds the changes for
+//! the next start; snapshots and `[special:...]` sections are kept verbatim. Unknown keys and malformed lines are kept too,
+//! since other tools may use them. Lines between a malformed section header and the next valid one are kept and have no effect.
 //!
-//! Printing sorts: description, keys, lines that were not understood, pending changes, the other sections.
+//! The writer's order is: description, sorted keys, malformed lines, pending changes, other sections.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,47 +22,47 @@ const DELETE: &str = "delete";
 /// Key under which the description is set and shown.
 pub const DESCRIPTION: &str = "description";
 
-/// Why a text is no configuration.
+/// An invalid config file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// A section stands twice.
-    #[error("line {line}: the section [{section}] stands twice")]
-    SectionTwice {
-        /// The line, from 1.
+    /// A section is repeated.
+    #[error("line {line}: duplicate section [{section}]")]
+    DuplicateSection {
+        /// The line number, from 1.
         line: usize,
         /// The section.
         section: String,
     },
-    /// It is no text.
-    #[error("it is no UTF-8")]
+    /// The file is not UTF-8.
+    #[error("the file is not valid UTF-8")]
     NoText,
 }
 
-/// A machine's configuration.
+/// The config of a VM or a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VmConfig {
     description: String,
     values: BTreeMap<String, String>,
-    not_understood: Vec<String>,
+    unparsed: Vec<String>,
     /// Malformed section headers, each followed by its lines.
     malformed_sections: Vec<String>,
     pending: BTreeMap<String, String>,
     pending_delete: BTreeSet<String>,
     /// Malformed lines under `[PENDING]`. They stay there and never take effect.
-    pending_not_understood: Vec<String>,
+    pending_unparsed: Vec<String>,
     sections: Vec<Section>,
     /// Positions in `sections`, by name.
     index: BTreeMap<String, usize>,
 }
 
-/// A section that is kept as it is.
+/// A section that is kept verbatim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Section {
     name: String,
     lines: Vec<String>,
 }
 
-/// Where the next line belongs.
+/// The part of the file that the parser is in.
 enum Place {
     Current,
     Pending,
@@ -83,7 +82,7 @@ impl VmConfig {
         let mut pending_seen = false;
         for (index, line) in text.lines().enumerate() {
             if let Some(name) = section(line) {
-                let twice = || ConfigError::SectionTwice { line: index + 1, section: name.to_owned() };
+                let twice = || ConfigError::DuplicateSection { line: index + 1, section: name.to_owned() };
                 place = if name.eq_ignore_ascii_case("pending") {
                     if std::mem::replace(&mut pending_seen, true) {
                         return Err(twice());
@@ -136,7 +135,7 @@ impl VmConfig {
                     if is_key(word) {
                         self.pending_delete.insert(word.to_owned());
                     } else {
-                        self.pending_not_understood.push(format!("{DELETE}: {word}"));
+                        self.pending_unparsed.push(format!("{DELETE}: {word}"));
                     }
                 }
             }
@@ -144,13 +143,13 @@ impl VmConfig {
                 let values = if is_pending { &mut self.pending } else { &mut self.values };
                 values.insert(key.to_owned(), value.to_owned());
             }
-            _ if !is_pending => self.not_understood.push(line.to_owned()),
-            (None, None) => self.pending_not_understood.push(line.to_owned()),
+            _ if !is_pending => self.unparsed.push(line.to_owned()),
+            (None, None) => self.pending_unparsed.push(line.to_owned()),
             (Some(_), _) => {}
         }
     }
 
-    /// A value that is in effect.
+    /// The current value of a key.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
         if key == DESCRIPTION {
@@ -159,13 +158,13 @@ impl VmConfig {
         self.values.get(key).map(String::as_str)
     }
 
-    /// A value as a number; the default if it is absent or none.
+    /// A value as a number; `default` if it is missing or invalid.
     #[must_use]
     pub fn number(&self, key: &str, default: u64) -> u64 {
         self.get(key).and_then(|value| value.parse().ok()).unwrap_or(default)
     }
 
-    /// A value as a boolean; false if it is absent or none.
+    /// A value as a boolean; false if it is missing or invalid.
     #[must_use]
     pub fn flag(&self, key: &str) -> bool {
         self.get(key).and_then(property::boolean).unwrap_or(false)
@@ -177,7 +176,7 @@ impl VmConfig {
         self.get("lock").filter(|lock| !lock.is_empty())
     }
 
-    /// What is in effect, by key, with the description.
+    /// The current keys and values, including the description.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, String> {
         let mut entries = self.values.clone();
@@ -187,24 +186,24 @@ impl VmConfig {
         entries
     }
 
-    /// Keys and values that are in effect, without the description.
+    /// The current keys and values, without the description.
     pub fn values(&self) -> impl Iterator<Item = (&str, &str)> {
         self.values.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
-    /// Lines of LXC's own, `lxc.KEY: VALUE` or `lxc.KEY = VALUE`, as key and value, in the order of the file.
+    /// The raw LXC lines (`lxc.KEY: VALUE` or `lxc.KEY = VALUE`) as key and value, in file order.
     pub fn lxc_lines(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.not_understood.iter().filter_map(|line| lxc_entry(line))
+        self.unparsed.iter().filter_map(|line| lxc_entry(line))
     }
 
     /// The lines before the first section that are not `key: value`, including those of LXC.
     pub fn unparsed_lines(&self) -> impl Iterator<Item = &str> {
-        self.not_understood.iter().map(String::as_str)
+        self.unparsed.iter().map(String::as_str)
     }
 
     /// The lines under `[PENDING]` that are not `key: value`, and each entry of its `delete` list that is not a key.
     pub fn unparsed_pending_lines(&self) -> impl Iterator<Item = &str> {
-        self.pending_not_understood.iter().map(String::as_str)
+        self.pending_unparsed.iter().map(String::as_str)
     }
 
     /// The first malformed section header.
@@ -213,7 +212,7 @@ impl VmConfig {
         self.malformed_sections.first().map(String::as_str)
     }
 
-    /// Sets a value at once; a pending change of it is forgotten.
+    /// Sets a value immediately and discards a pending change of it.
     pub fn set(&mut self, key: &str, value: &str) {
         self.forget_pending(key);
         if key == DESCRIPTION {
@@ -223,7 +222,7 @@ impl VmConfig {
         }
     }
 
-    /// Removes a value at once; a pending change of it is forgotten.
+    /// Removes a value immediately and discards a pending change of it.
     pub fn remove(&mut self, key: &str) -> Option<String> {
         self.forget_pending(key);
         if key == DESCRIPTION {
@@ -232,7 +231,7 @@ impl VmConfig {
         self.values.remove(key)
     }
 
-    /// Sets a value from the next start on.
+    /// Sets a value at the next start.
     pub fn set_pending(&mut self, key: &str, value: &str) {
         self.forget_pending(key);
         if self.get(key) != Some(value.trim()) {
@@ -240,7 +239,7 @@ impl VmConfig {
         }
     }
 
-    /// Removes a value from the next start on.
+    /// Removes a value at the next start.
     pub fn remove_pending(&mut self, key: &str) {
         self.forget_pending(key);
         if self.get(key).is_some() {
@@ -253,19 +252,19 @@ impl VmConfig {
         self.pending_delete.remove(key);
     }
 
-    /// Keys whose change waits for the next start.
+    /// The keys with a pending change.
     #[must_use]
     pub fn pending_keys(&self) -> Vec<String> {
         self.pending.keys().cloned().chain(self.pending_delete.iter().cloned()).collect()
     }
 
-    /// What pending changes set, and nothing else.
+    /// A config of the pending values alone.
     #[must_use]
     pub fn pending(&self) -> Self {
         Self { values: self.pending.clone(), ..Self::default() }
     }
 
-    /// Puts pending changes into effect; says whether there were any.
+    /// Applies the pending changes and returns whether there were any.
     pub fn apply_pending(&mut self) -> bool {
         let any = !self.pending.is_empty() || !self.pending_delete.is_empty();
         for key in std::mem::take(&mut self.pending_delete) {
@@ -277,7 +276,7 @@ impl VmConfig {
         any
     }
 
-    /// Puts pending changes into effect, except the values that `stays` selects; returns whether it applied any.
+    /// Applies the pending changes, except the values that `stays` selects, and returns whether it applied any.
     pub fn apply_pending_except(&mut self, stays: impl Fn(&str, &str) -> bool) -> bool {
         let (kept, applied): (BTreeMap<_, _>, _) = std::mem::take(&mut self.pending)
             .into_iter()
@@ -288,16 +287,15 @@ impl VmConfig {
         any
     }
 
-    /// The same without pending changes, snapshots and other sections.
+    /// A copy without pending changes, snapshots and other sections.
     #[must_use]
     pub fn without_sections(&self) -> Self {
         let (description, values) = (self.description.clone(), self.values.clone());
-        let (not_understood, malformed_sections) =
-            (self.not_understood.clone(), self.malformed_sections.clone());
-        Self { description, values, not_understood, malformed_sections, ..Self::default() }
+        let (unparsed, malformed_sections) = (self.unparsed.clone(), self.malformed_sections.clone());
+        Self { description, values, unparsed, malformed_sections, ..Self::default() }
     }
 
-    /// What was in effect when a snapshot was made; `None` if there is none of this name.
+    /// The config stored in a snapshot.
     #[must_use]
     pub fn snapshot(&self, name: &str) -> Option<Self> {
         let section = self.sections.get(*self.index.get(name)?)?;
@@ -306,13 +304,13 @@ impl VmConfig {
         Some(config)
     }
 
-    /// The snapshots with what was in effect then, in the order of the file.
+    /// The snapshots with their configs, in file order.
     pub fn snapshots(&self) -> impl Iterator<Item = (&str, Self)> {
         let names = self.section_names().filter(|name| !name.contains(':'));
         names.filter_map(|name| Some((name, self.snapshot(name)?)))
     }
 
-    /// Adds a snapshot, or replaces that of its name.
+    /// Adds or replaces a snapshot.
     pub fn set_snapshot(&mut self, name: &str, config: &Self) {
         let own = Self { malformed_sections: Vec::new(), ..config.without_sections() };
         let lines = own.to_string().lines().map(str::to_owned).collect();
@@ -330,7 +328,7 @@ impl VmConfig {
         self.index.values_mut().filter(|position| **position > removed).for_each(|position| *position -= 1);
     }
 
-    /// Takes what was in effect in another configuration; the snapshots stay.
+    /// The result of a rollback to `then`. The snapshots are kept.
     #[must_use]
     pub fn back_to(&self, then: &Self) -> Self {
         let (sections, index) = (self.sections.clone(), self.index.clone());
@@ -358,13 +356,10 @@ impl fmt::Display for VmConfig {
         for (key, value) in &self.values {
             writeln!(f, "{}", key_value::entry(key, value))?;
         }
-        for line in self.not_understood.iter().chain(&self.malformed_sections) {
+        for line in self.unparsed.iter().chain(&self.malformed_sections) {
             writeln!(f, "{line}")?;
         }
-        if !(self.pending.is_empty()
-            && self.pending_delete.is_empty()
-            && self.pending_not_understood.is_empty())
-        {
+        if !(self.pending.is_empty() && self.pending_delete.is_empty() && self.pending_unparsed.is_empty()) {
             writeln!(f, "\n[PENDING]")?;
             if !self.pending_delete.is_empty() {
                 let keys: Vec<&str> = self.pending_delete.iter().map(String::as_str).collect();
@@ -373,7 +368,7 @@ impl fmt::Display for VmConfig {
             for (key, value) in &self.pending {
                 writeln!(f, "{}", key_value::entry(key, value))?;
             }
-            self.pending_not_understood.iter().try_for_each(|line| writeln!(f, "{line}"))?;
+            self.pending_unparsed.iter().try_for_each(|line| writeln!(f, "{line}"))?;
         }
         for Section { name, lines } in &self.sections {
             writeln!(f, "\n[{name}]")?;
@@ -407,7 +402,7 @@ fn entry(line: &str) -> Option<(&str, &str)> {
     Line::parse(line).entry().filter(|(key, value)| is_key(key) && !value.is_empty())
 }
 
-/// Whether this is the name of a key: small letters, `_` and `-`, then digits.
+/// Whether this is a valid key: lowercase letters, `_` and `-`, then digits.
 #[must_use]
 pub fn is_key(text: &str) -> bool {
     let name = text.trim_end_matches(|c: char| c.is_ascii_digit());
@@ -447,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_and_printed_as_it_was_with_keys_that_nobody_knows() {
+    fn a_file_is_read_and_printed_as_it_was_with_unknown_keys() {
         let config = parse(FILE);
         assert_eq!(config.get("description"), Some("web server: one"));
         assert_eq!(config.get("something-new"), Some("x,y=z"));
@@ -474,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_not_understood_stay() {
+    fn lines_that_are_unparsed_stay() {
         let config = parse("Memory: 3\nmemory: 16\nnot a line\n[bad section\n");
         assert_eq!(config.to_string(), "memory: 16\nMemory: 3\nnot a line\n[bad section\n");
     }
@@ -543,10 +538,10 @@ mod tests {
     }
 
     #[test]
-    fn a_section_that_stands_twice_is_refused_with_its_line() {
+    fn a_duplicate_section_is_rejected_with_its_line() {
         let twice = |text: &str| VmConfig::parse(text.as_bytes()).unwrap_err().to_string();
-        assert_eq!(twice("[a]\n[a]\n"), "line 2: the section [a] stands twice");
-        assert_eq!(twice("[PENDING]\n[pending]\n"), "line 2: the section [pending] stands twice");
+        assert_eq!(twice("[a]\n[a]\n"), "line 2: duplicate section [a]");
+        assert_eq!(twice("[PENDING]\n[pending]\n"), "line 2: duplicate section [pending]");
         assert_eq!(VmConfig::parse(&[0xff]), Err(ConfigError::NoText));
     }
 

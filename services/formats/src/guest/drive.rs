@@ -7,14 +7,15 @@ use crate::{
         ReadError, VmConfig,
         volume::{VolumeError, VolumeId},
     },
+    settings::excerpt,
     syntax::property::{Properties, PropertyError, boolean},
 };
 
-/// Controllers with the number of disks that each may have. Source: qm.conf.
+/// The buses, each with its maximum number of drives. Source: qm.conf(5).
 const BUSES: [(&str, Bus, u32); 4] =
     [("ide", Bus::Ide, 4), ("sata", Bus::Sata, 6), ("scsi", Bus::Scsi, 31), ("virtio", Bus::Virtio, 16)];
 
-/// What a disk hangs on.
+/// The bus of a drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Bus {
     /// IDE.
@@ -27,68 +28,68 @@ pub enum Bus {
     Virtio,
 }
 
-/// Where a disk hangs: the key of its line.
+/// The position of a drive, which is also the key of its line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Slot {
-    /// The controller.
+    /// The bus.
     pub bus: Bus,
-    /// The number on it.
+    /// The index on the bus.
     pub number: u32,
 }
 
-/// What is in a drive.
+/// The content of a drive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Medium {
     /// Nothing: an empty CD drive.
     Empty,
     /// A volume.
     Volume(VolumeId),
-    /// A volume to be made: so many GiB on this storage.
+    /// A volume that is yet to be allocated.
     New {
         /// The storage.
         storage: String,
-        /// GiB; thousandths are allowed.
+        /// The size in thousandths of a GiB.
         size: u64,
     },
 }
 
-/// A drive of a machine.
+/// A drive of a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drive {
-    /// Where it hangs.
+    /// The bus and index.
     pub slot: Slot,
-    /// What is in it.
+    /// The content.
     pub medium: Medium,
-    /// It is a CD drive.
+    /// `media=cdrom`.
     pub is_cdrom: bool,
-    /// The guest may not write.
+    /// `ro=1`, a CD or an ISO image.
     pub is_read_only: bool,
-    /// The operator says that all nodes see this volume.
+    /// `shared=1`: all nodes see this volume, whatever its storage says.
     pub is_shared: bool,
-    /// The other settings.
+    /// The other options.
     pub options: Properties,
 }
 
-/// Why a line is no drive.
+/// An invalid drive.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DriveError {
-    /// It is no property string.
+    /// The property string is malformed.
     #[error(transparent)]
     Property(#[from] PropertyError),
-    /// It names no volume.
+    /// The volume ID is invalid.
     #[error(transparent)]
     Volume(#[from] VolumeError),
-    /// Nothing is in it.
-    #[error("no volume is given")]
+    /// The volume is missing.
+    #[error("the volume is missing; write STORAGE:GIB for a new one")]
     NoVolume,
-    /// A setting has a value that it cannot have.
-    #[error("'{key}={value}' cannot be: {expected}")]
+    /// An option has an invalid value.
+    #[error("invalid value '{key}={}'; expected {expected}", excerpt(value))]
     Setting {
-        /// The setting.
+        /// The option.
         key: &'static str,
         /// Its value.
         value: String,
-        /// What it may be.
+        /// The valid values.
         expected: &'static str,
     },
 }
@@ -133,13 +134,13 @@ impl Drive {
         Ok(Self { slot, medium, is_cdrom, is_read_only, is_shared, options })
     }
 
-    /// The volume in it.
+    /// The volume, if it exists already.
     #[must_use]
     pub fn volume(&self) -> Option<&VolumeId> {
         if let Medium::Volume(volume) = &self.medium { Some(volume) } else { None }
     }
 
-    /// The same with another volume, and its size if that is known.
+    /// Replaces the volume, and the size if one is given.
     #[must_use]
     pub fn with_volume(mut self, volume: VolumeId, size: Option<&str>) -> Self {
         self.medium = Medium::Volume(volume);
@@ -150,7 +151,7 @@ impl Drive {
         self
     }
 
-    /// Name of the node of QEMU's block graph that is this disk.
+    /// The name of the drive's node in QEMU's block graph.
     #[must_use]
     pub fn block_node(&self) -> String {
         format!("drive-{}", self.slot)
@@ -190,7 +191,7 @@ fn setting(key: &'static str, value: &str, expected: &'static str) -> DriveError
     DriveError::Setting { key, value: value.to_owned(), expected }
 }
 
-/// Checks those settings that QEMU is given; others are kept for whoever knows them.
+/// Validates the options that QEMU receives. Others are kept unchanged.
 fn check(options: &Properties) -> Result<(), DriveError> {
     let one_of: [(&str, &[&str], &str); 4] = [
         (
@@ -218,7 +219,7 @@ fn check(options: &Properties) -> Result<(), DriveError> {
     Ok(())
 }
 
-/// What stands first in the line of a disk, or of a container's root.
+/// Parses the volume part of a drive or of a container's `rootfs`.
 pub(crate) fn medium(file: &str) -> Result<Medium, DriveError> {
     if file == "none" {
         return Ok(Medium::Empty);
@@ -291,15 +292,15 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_named() {
+    fn an_invalid_option_is_named() {
         let error = |text: &str| drive(text).unwrap_err().to_string();
         assert_eq!(
             error("local:1,cache=fast"),
-            "'cache=fast' cannot be: none, directsync, writethrough, writeback or unsafe"
+            "invalid value 'cache=fast'; expected none, directsync, writethrough, writeback or unsafe"
         );
-        assert_eq!(error("local:1,media=tape"), "'media=tape' cannot be: disk or cdrom");
-        assert!(error("/dev/sda").contains("is no volume"));
-        assert_eq!(error("size=1G"), "no volume is given");
+        assert_eq!(error("local:1,media=tape"), "invalid value 'media=tape'; expected disk or cdrom");
+        assert!(error("/dev/sda").starts_with("invalid volume ID '/dev/sda'"));
+        assert_eq!(error("size=1G"), "the volume is missing; write STORAGE:GIB for a new one");
     }
 
     proptest! {

@@ -1,4 +1,4 @@
-//! Which keys may be set, to what, and which of them take effect while the guest runs.
+//! The keys of a VM that a user may set, their valid values, and which of them apply without a restart.
 
 use quorate_types::GuestKind;
 
@@ -14,8 +14,8 @@ use crate::{
     syntax::property::{self, Properties, boolean},
 };
 
-/// Keys that QEMU is not told: they take effect at once.
-const AT_ONCE: [&str; 13] = [
+/// Keys that QEMU does not receive, so a change applies immediately.
+const IMMEDIATE_KEYS: [&str; 13] = [
     "name",
     "description",
     "onboot",
@@ -31,7 +31,7 @@ const AT_ONCE: [&str; 13] = [
     "migrationid",
 ];
 /// Keys that only the daemons set.
-const OURS: [&str; 10] = [
+const INTERNAL_KEYS: [&str; 10] = [
     "digest",
     "migrationid",
     "migrationrestart",
@@ -44,38 +44,42 @@ const OURS: [&str; 10] = [
     "running-nets-host-mtu",
 ];
 
-/// Keys that let a guest reach files and programs of its node: only an operator of the node sets them.
-pub const OF_THE_HOST: [&str; 2] = ["args", "hookscript"];
+/// Keys that give a guest access to the files and programs of its node. Only root may set them.
+pub const HOST_ACCESS_KEYS: [&str; 2] = ["args", "hookscript"];
 
-/// Why a key cannot be set to a value.
+/// An invalid key or value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {reason}")]
 pub struct KeyError {
     /// The key.
     pub key: String,
-    /// Why.
+    /// The cause.
     pub reason: String,
 }
 
 /// Whether a change of this key takes effect while the guest runs.
 #[must_use]
 pub fn takes_effect_at_once(key: &str) -> bool {
-    AT_ONCE.contains(&key) || key.starts_with("unused")
+    IMMEDIATE_KEYS.contains(&key) || key.starts_with("unused")
 }
 
-/// Whether a key may be removed by a user.
+/// Checks that a user may remove a key.
 ///
 /// # Errors
 /// [`KeyError`].
 pub fn check_delete(key: &str) -> Result<(), KeyError> {
     let error = |reason: &str| Err(KeyError { key: key.to_owned(), reason: reason.to_owned() });
     if !is_key(key) {
-        return error("no key is called so: small letters, '_', '-', then digits");
+        return error("invalid key: expected lowercase letters, '_' or '-', then digits");
     }
-    if OURS.contains(&key) { error("only the daemons change it") } else { Ok(()) }
+    if INTERNAL_KEYS.contains(&key) {
+        error("the key is maintained by the daemons and cannot be changed")
+    } else {
+        Ok(())
+    }
 }
 
-/// Whether a key may be set to a value by a user. Unknown keys and rejected settings may not; ignored ones may.
+/// Checks that a user may set a key to a value. Unknown keys and rejected settings fail; ignored settings pass.
 ///
 /// # Errors
 /// [`KeyError`].
@@ -92,15 +96,15 @@ pub fn check(key: &str, value: &str) -> Result<(), KeyError> {
 pub fn check_value(key: &str, value: &str) -> Result<(), KeyError> {
     let error = |reason: String| KeyError { key: key.to_owned(), reason };
     if key != "description" && value.contains(['\n', '\r']) || value.contains('\0') {
-        return Err(error("a value is one line".to_owned()));
+        return Err(error("the value must not contain a line break or NUL".to_owned()));
     }
     if value.trim().is_empty() {
         return Err(error("the value is empty; use --delete to remove the key".to_owned()));
     }
-    value_fits(key, value.trim()).map_err(error)
+    validate(key, value.trim()).map_err(error)
 }
 
-fn value_fits(key: &str, value: &str) -> Result<(), String> {
+fn validate(key: &str, value: &str) -> Result<(), String> {
     if let Some(slot) = Slot::of(key) {
         return Drive::parse(slot, value).map(drop).map_err(|why| why.to_string());
     }
@@ -109,15 +113,17 @@ fn value_fits(key: &str, value: &str) -> Result<(), String> {
     }
     match key {
         "memory" => number(memory_text(value), 16, 4 << 20, "MiB"),
-        "cores" | "sockets" => number(value, 1, 512, "processors"),
-        "vcpus" => number(value, 1, 4096, "processors"),
+        "cores" | "sockets" => number(value, 1, 512, "CPUs"),
+        "vcpus" => number(value, 1, 4096, "CPUs"),
         "migrate_speed" => number(value, 0, 1 << 30, "MB/s"),
         "migrate_downtime" => seconds(value),
         "onboot" | "protection" | "kvm" | "acpi" | "tablet" | "numa" | "template" | "freeze" => flag(value),
         "name" => name(value),
         "startup" => Startup::parse(value).map(drop).map_err(|why| why.to_string()),
         "boot" | "cpu" | "agent" | "smbios1" => properties(key, value),
-        "bootdisk" => Slot::of(value).map(drop).ok_or_else(|| format!("'{value}' is no drive")),
+        "bootdisk" => Slot::of(value)
+            .map(drop)
+            .ok_or_else(|| format!("invalid value '{value}'; expected a drive, such as scsi0")),
         "scsihw" => {
             one_of(value, &["lsi", "lsi53c810", "virtio-scsi-pci", "virtio-scsi-single", "megasas", "pvscsi"])
         }
@@ -167,20 +173,24 @@ fn unused(key: &str) -> bool {
 
 pub(crate) fn number(value: &str, min: u64, max: u64, unit: &str) -> Result<(), String> {
     let fits = value.parse::<u64>().is_ok_and(|number| (min..=max).contains(&number));
-    if fits { Ok(()) } else { Err(format!("'{value}' is no number of {unit} from {min} to {max}")) }
+    if fits { Ok(()) } else { Err(format!("invalid value '{value}'; expected {min} to {max} {unit}")) }
 }
 
 fn seconds(value: &str) -> Result<(), String> {
     let fits = value.parse::<f64>().is_ok_and(|seconds| (0.0..=2000.0).contains(&seconds));
-    if fits { Ok(()) } else { Err(format!("'{value}' is no number of seconds up to 2000")) }
+    if fits { Ok(()) } else { Err(format!("invalid value '{value}'; expected 0 to 2000 seconds")) }
 }
 
 pub(crate) fn flag(value: &str) -> Result<(), String> {
-    boolean(value).map(drop).ok_or_else(|| format!("'{value}' is neither 0 nor 1"))
+    boolean(value).map(drop).ok_or_else(|| format!("invalid value '{value}'; expected 0 or 1"))
 }
 
 pub(crate) fn one_of(value: &str, known: &[&str]) -> Result<(), String> {
-    if known.contains(&value) { Ok(()) } else { Err(format!("'{value}' is none of {}", known.join(", "))) }
+    if known.contains(&value) {
+        Ok(())
+    } else {
+        Err(format!("invalid value '{value}'; expected one of {}", known.join(", ")))
+    }
 }
 
 /// QEMU would take a type such as `kernel=/path` for an option.
@@ -188,7 +198,11 @@ fn machine(value: &str) -> Result<(), String> {
     let properties = Properties::parse(value, Some("type")).map_err(|why| why.to_string())?;
     let kind = properties.get("type").unwrap_or("pc");
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'+');
-    if kind.bytes().all(plain) { Ok(()) } else { Err(format!("'{kind}' is not a machine type, such as q35")) }
+    if kind.bytes().all(plain) {
+        Ok(())
+    } else {
+        Err(format!("invalid machine type '{kind}'; expected a name such as q35"))
+    }
 }
 
 fn vga(value: &str) -> Result<(), String> {
@@ -209,7 +223,7 @@ fn properties(key: &str, value: &str) -> Result<(), String> {
     Properties::parse(value, Some(default)).map(drop).map_err(|why| why.to_string())
 }
 
-/// A DNS name: what the guest may be called.
+/// Validates a guest's name, which is a DNS name.
 pub(crate) fn name(value: &str) -> Result<(), String> {
     if value.len() > 253 || value.split('.').any(|label| label.len() > 63) {
         let length = value.len();
@@ -224,7 +238,7 @@ pub(crate) fn name(value: &str) -> Result<(), String> {
     if value.split('.').all(label) {
         return Ok(());
     }
-    Err(format!("'{value}' is no DNS name: letters, digits and '-', in parts divided by dots"))
+    Err(format!("invalid DNS name '{value}'; expected dot-separated labels of letters, digits and '-'"))
 }
 
 #[cfg(test)]
@@ -254,11 +268,11 @@ mod tests {
     #[test]
     fn a_bad_value_is_refused_with_key_value_and_reason() {
         let error = |key: &str, value: &str| check(key, value).unwrap_err().to_string();
-        assert_eq!(error("memory", "8"), "memory: '8' is no number of MiB from 16 to 4194304");
+        assert_eq!(error("memory", "8"), "memory: invalid value '8'; expected 16 to 4194304 MiB");
         assert_eq!(error("onboot", "maybe"), "onboot: invalid value 'maybe'; expected 0 or 1");
         assert_eq!(
             error("name", "a_b"),
-            "name: 'a_b' is no DNS name: letters, digits and '-', in parts divided by dots"
+            "name: invalid DNS name 'a_b'; expected dot-separated labels of letters, digits and '-'"
         );
         for long in ["n".repeat(64), "n.".repeat(127)] {
             assert!(error("name", &long).ends_with("the limit is 253, and 63 between two dots"));
@@ -267,13 +281,13 @@ mod tests {
         assert!(error("net0", "virtio,tag=20").starts_with("net0: 'tag' is not supported"));
         assert!(error("efidisk0", "local:1").contains("cannot be created"));
         assert!(error("cipassword", "secret").contains("clear text"));
-        assert!(error("digest", "1").contains("only the daemons"));
-        assert!(error("tags", "a\nlock: x").contains("one line"));
+        assert!(error("digest", "1").contains("maintained by the daemons"));
+        assert!(error("tags", "a\nlock: x").contains("line break"));
         assert!(error("name", " ").contains("--delete"));
     }
 
     #[test]
-    fn what_qemu_is_told_waits_for_the_next_start() {
+    fn a_key_that_qemu_receives_waits_for_the_next_start() {
         assert!(takes_effect_at_once("name") && takes_effect_at_once("unused0"));
         assert!(!takes_effect_at_once("memory") && !takes_effect_at_once("virtio0"));
     }

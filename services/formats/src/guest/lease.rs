@@ -1,31 +1,31 @@
-//! The lease of a guest: the file `priv/lease/VMID`, by which it runs on one node only.
+//! A guest's lease, `priv/lease/VMID`, which lets it run on one node only.
 //!
-//! It is written, in one step with a look at the configuration, before a guest's process is started, and removed after
-//! the process is known to be dead. Whoever finds another node's lease does not start the guest, whatever the
-//! configuration says: it may have been moved while the guest ran on a node that could not be asked.
+//! The lease is written before the guest's process starts, in a transaction that also checks the config, and removed once the
+//! process is known to be dead. A node that finds another node's lease does not start the guest, even if it owns the config: the
+//! config may have been moved while the guest was running on an unreachable node.
 
 use quorate_types::Vmid;
 
 use crate::{paths, syntax::key_value};
 
-/// Who may run a guest.
+/// The node that may run a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
     /// Name of the node.
     pub node: String,
-    /// Since when, in seconds since 1970, by that node's clock.
+    /// When it was acquired, in Unix seconds by that node's clock.
     pub since: u64,
 }
 
-/// Why a text is no lease.
+/// An invalid lease file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("it is no lease: lines 'node: NAME' and 'since: SECONDS' are expected")]
+#[error("invalid lease file: expected the lines 'node: NAME' and 'since: SECONDS'")]
 pub struct LeaseError;
 
-/// The directory of all leases in the tree.
+/// The directory of the leases in the config store.
 pub const DIRECTORY: &str = paths::LEASES;
 
-/// Where a guest's lease is.
+/// The path of a guest's lease.
 #[must_use]
 pub fn path(vmid: Vmid) -> String {
     format!("{DIRECTORY}/{vmid}")
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_lease_is_none() {
+    fn an_incomplete_lease_is_invalid() {
         for bad in ["", "node: \nsince: 1\n", "node: hp1\n", "node: hp1\nsince: now\n"] {
             assert_eq!(Lease::parse(bad.as_bytes()), Err(LeaseError), "{bad}");
         }

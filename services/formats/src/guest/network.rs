@@ -1,13 +1,14 @@
-//! A network card's line: `net0: virtio=BC:24:11:00:00:01,bridge=vmbr0`.
+//! A VM's NIC: `net0: virtio=BC:24:11:00:00:01,bridge=vmbr0`.
 
 use quorate_types::Vmid;
 
 use crate::{
     guest::{ReadError, VmConfig},
+    settings::excerpt,
     syntax::property::{Properties, PropertyError},
 };
 
-/// Models of cards, and QEMU's device for each. Source: qm.conf.
+/// The NIC models, each with its QEMU device. Source: qm.conf(5).
 const MODELS: [(&str, &str); 6] = [
     ("virtio", "virtio-net-pci"),
     ("e1000", "e1000"),
@@ -16,45 +17,45 @@ const MODELS: [(&str, &str); 6] = [
     ("vmxnet3", "vmxnet3"),
     ("ne2k_pci", "ne2k_pci"),
 ];
-/// Cards that a machine may have.
+/// The maximum number of NICs.
 const MAX: u32 = 32;
 
-/// A network card.
+/// A NIC of a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Nic {
-    /// Its number.
+    /// The number in its key.
     pub number: u32,
     /// QEMU's device.
     pub device: &'static str,
-    /// Its address; `None`: one is to be made.
+    /// The MAC address; `None` if one is yet to be generated.
     pub mac: Option<String>,
-    /// The bridge of the host that it is plugged into; `None`: behind the host's address.
+    /// The host's bridge; `None` for user-mode networking (NAT).
     pub bridge: Option<String>,
-    /// `firewall=1`: the firewall looks at what passes it.
+    /// `firewall=1`: its traffic is filtered.
     pub is_filtered: bool,
     /// The line without its model and address.
     options: Properties,
     model: &'static str,
 }
 
-/// Why a line is no card.
+/// An invalid NIC.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NicError {
-    /// It is no property string.
+    /// The property string is malformed.
     #[error(transparent)]
     Property(#[from] PropertyError),
-    /// It has no model that is known.
-    #[error("no model is given: virtio, e1000, e1000e, rtl8139, vmxnet3 or ne2k_pci")]
+    /// The model is missing or unknown.
+    #[error("missing or unknown NIC model: expected virtio, e1000, e1000e, rtl8139, vmxnet3 or ne2k_pci")]
     Model,
-    /// Its address is none.
-    #[error("'{0}' is no address of a card: that is XX:XX:XX:XX:XX:XX with an even second digit")]
+    /// The MAC address is invalid.
+    #[error("invalid MAC address '{}': expected six hex pairs, the first one even (unicast)", excerpt(.0))]
     Address(String),
-    /// Its bridge has a name that no interface can have.
-    #[error("'{0}' is no bridge: that is a name of 1 to 15 letters, digits, '-', '_' or '.'")]
+    /// The bridge's name is invalid.
+    #[error("invalid bridge name '{}': expected 1 to 15 letters, digits, '-', '_' or '.'", excerpt(.0))]
     Bridge(String),
 }
 
-/// The number of a card that a key such as `net0` names.
+/// The number in a key such as `net0`.
 #[must_use]
 pub fn number_of(key: &str) -> Option<u32> {
     let number = key.strip_prefix("net")?.parse().ok().filter(|number| *number < MAX)?;
@@ -96,7 +97,7 @@ impl Nic {
         self.options.boolean("link_down", false).unwrap_or(false)
     }
 
-    /// The line's value with this address.
+    /// The line's value with this MAC address.
     #[must_use]
     pub fn with_address(&self, mac: &str) -> String {
         self.options.print_after(format_args!("{}={mac}", self.model))
@@ -128,7 +129,7 @@ pub fn veth_name(vmid: Vmid, number: u32) -> String {
     format!("veth{vmid}i{number}")
 }
 
-/// A card's address with the prefix that Proxmox owns, from three random bytes.
+/// A MAC address from Proxmox's OUI and three random bytes.
 #[must_use]
 pub fn address_of(random: [u8; 3]) -> String {
     format!("BC:24:11:{:02X}:{:02X}:{:02X}", random[0], random[1], random[2])
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_to_write_a_card_are_read() {
+    fn both_nic_notations_are_read() {
         let old = Nic::parse(0, "virtio=BC:24:11:00:00:01,bridge=vmbr0,firewall=1").unwrap();
         let new = Nic::parse(0, "model=virtio,macaddr=BC:24:11:00:00:01,bridge=vmbr0,firewall=1").unwrap();
         assert_eq!(old, new);
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_card_says_why() {
+    fn an_invalid_nic_is_rejected_with_the_cause() {
         let error = |text: &str| Nic::parse(0, text).unwrap_err();
         assert_eq!(error("bridge=vmbr0"), NicError::Model);
         assert_eq!(error("virtio=01:24:11:00:00:01"), NicError::Address("01:24:11:00:00:01".into()));
@@ -178,7 +179,7 @@ mod tests {
         }
 
         #[test]
-        fn an_address_that_is_made_is_one(random in any::<[u8; 3]>()) {
+        fn a_generated_mac_address_is_valid(random in any::<[u8; 3]>()) {
             prop_assert!(is_address(&address_of(random)));
         }
     }

@@ -36,7 +36,7 @@ pub enum Section {
     Named(String),
 }
 
-/// The kind of thing that a line refers to.
+/// The target of a reference.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
     /// A raw or qcow2 image on a directory storage.

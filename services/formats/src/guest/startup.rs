@@ -1,7 +1,7 @@
-//! In which order guests start after a cold start: `startup: order=1,up=30,down=60`.
+//! The start and shutdown order of guests: `startup: order=1,up=30,down=60`.
 //!
-//! Guests with an order come first, the smallest order before the others, then those without; equal ones by number.
-//! After each the next one waits for the seconds that `up` gives. When the host goes down it is the other way round.
+//! Guests start by ascending order, those without one last, and ties by VMID. `up` delays the next guest. They shut down in the
+//! reverse order.
 
 use std::time::Duration;
 
@@ -15,22 +15,22 @@ const DELAY_MAX: u64 = 86_400;
 /// The value of `startup`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Startup {
-    /// The place; `None`: after all that have one.
+    /// The position; `None` is after all guests that have one.
     pub order: Option<u32>,
-    /// How long the next guest waits after this one was started.
+    /// The delay before the next guest starts.
     pub up: Duration,
-    /// How long this guest may take to switch itself off; `None`: the default.
+    /// The shutdown timeout; `None` for [`DOWN`].
     pub down: Option<Duration>,
 }
 
-/// Why a text is no such value.
+/// An invalid value of `startup`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StartupError {
-    /// It is no property string.
+    /// The property string is malformed.
     #[error(transparent)]
     Property(#[from] PropertyError),
-    /// A part is none.
-    #[error("'{0}' is none of order=N, up=SECONDS, down=SECONDS")]
+    /// An option is unknown or has an invalid value.
+    #[error("invalid option '{0}'; expected order=N, up=SECONDS or down=SECONDS")]
     Part(String),
 }
 
@@ -63,7 +63,7 @@ impl Startup {
 pub struct Step {
     /// The guest.
     pub vmid: Vmid,
-    /// How long to wait afterwards.
+    /// The delay before the next step.
     pub then_wait: Duration,
 }
 
@@ -74,11 +74,11 @@ pub fn plan(mut guests: Vec<(Vmid, Startup)>) -> Vec<Step> {
     guests.into_iter().map(|(vmid, startup)| Step { vmid, then_wait: startup.up }).collect()
 }
 
-/// How long a guest may take to switch itself off if its `startup` does not say.
+/// The default shutdown timeout.
 pub const DOWN: Duration = Duration::from_secs(180);
 
-/// Of guests that run, those that are shut down first, together, and how long each may take: what has no order, else what has
-/// the largest one.
+/// The running guests that shut down next, in parallel, each with its timeout: those without an order, else those with the
+/// highest.
 #[must_use]
 pub fn first_down(running: &[(Vmid, Startup)]) -> Vec<(Vmid, Duration)> {
     let place = |startup: &Startup| (startup.order.is_none(), startup.order);
@@ -125,11 +125,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_order_is_named() {
+    fn an_invalid_option_is_named() {
         let error = |text: &str| Startup::parse(text).unwrap_err().to_string();
-        assert_eq!(error("order=first"), "'order=first' is none of order=N, up=SECONDS, down=SECONDS");
-        assert_eq!(error("up=-1"), "'up=-1' is none of order=N, up=SECONDS, down=SECONDS");
-        assert_eq!(error("later=1"), "'later=1' is none of order=N, up=SECONDS, down=SECONDS");
+        assert_eq!(
+            error("order=first"),
+            "invalid option 'order=first'; expected order=N, up=SECONDS or down=SECONDS"
+        );
+        assert_eq!(error("up=-1"), "invalid option 'up=-1'; expected order=N, up=SECONDS or down=SECONDS");
+        assert_eq!(
+            error("later=1"),
+            "invalid option 'later=1'; expected order=N, up=SECONDS or down=SECONDS"
+        );
     }
 
     proptest! {

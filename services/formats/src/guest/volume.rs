@@ -1,35 +1,37 @@
-//! Names of volumes: `local:100/vm-100-disk-0.raw`.
+//! Volume IDs: `local:100/vm-100-disk-0.raw`.
 //!
-//! On a directory storage images lie in `images/VMID/`, ISO images in `template/iso/`. The name of a linked clone
-//! begins with that of its base image: `local:100/base-100-disk-0.raw/101/vm-101-disk-0.qcow2`.
+//! A directory storage has disk images in `images/VMID/` and ISO images in `template/iso/`. The name of a linked clone starts
+//! with that of its base image: `local:100/base-100-disk-0.raw/101/vm-101-disk-0.qcow2`.
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
 use quorate_types::Vmid;
 
-/// A volume: the storage, and its name on it.
+/// A volume ID: a storage and a name on it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VolumeId {
     storage: String,
     name: String,
 }
 
-/// Why a text is no volume.
+/// An invalid volume ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no volume: that is STORAGE:VMID/NAME.raw, STORAGE:VMID/NAME.qcow2 or STORAGE:iso/NAME.iso")]
+#[error(
+    "invalid volume ID '{0}': expected STORAGE:VMID/NAME.raw, STORAGE:VMID/NAME.qcow2 or STORAGE:iso/NAME.iso"
+)]
 pub struct VolumeError(String);
 
-/// How a volume's file is laid out.
+/// The format of a disk image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// The disk's bytes as they are.
+    /// A raw image.
     Raw,
     /// QEMU's own format.
     Qcow2,
 }
 
 impl Format {
-    /// Its name for QEMU, and the ending of files.
+    /// QEMU's name for it, which is also the file extension.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -52,7 +54,7 @@ impl FromStr for Format {
 }
 
 impl VolumeId {
-    /// The name of a guest's disk of this number.
+    /// The ID of a guest's disk with this number.
     #[must_use]
     pub fn disk(storage: &str, vmid: Vmid, number: u32, format: Format) -> Self {
         let name = format!("{vmid}/vm-{vmid}-disk-{number}.{}", format.name());
@@ -65,7 +67,7 @@ impl VolumeId {
         &self.storage
     }
 
-    /// The name on it.
+    /// The name on the storage.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -121,7 +123,7 @@ impl VolumeId {
         if self.name.ends_with(".qcow2") { Format::Qcow2 } else { Format::Raw }
     }
 
-    /// Where it lies below the storage's directory.
+    /// Its path relative to the storage's directory.
     #[must_use]
     pub fn relative_path(&self) -> PathBuf {
         PathBuf::from(if self.is_iso() { "template" } else { "images" }).join(self.parts().1)
@@ -160,7 +162,7 @@ impl fmt::Display for VolumeId {
     }
 }
 
-/// Whether a storage may be called so: a letter, then letters, digits, `-`, `_`, `.`.
+/// Whether this is a valid storage name: a letter, then letters, digits, `-`, `_` or `.`.
 #[must_use]
 pub fn is_storage_name(text: &str) -> bool {
     let goes_on = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');

@@ -1,4 +1,4 @@
-//! `ha/groups.cfg`: on which nodes guests prefer to run.
+//! `ha/groups.cfg`: the nodes on which HA resources prefer to run.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-/// Where the file is.
+/// The path of the file.
 pub const PATH: &str = paths::HA_GROUPS;
 
 /// A group of nodes.
@@ -18,9 +18,9 @@ pub const PATH: &str = paths::HA_GROUPS;
 pub struct Group {
     /// Its nodes, each with its priority: the highest is preferred.
     pub nodes: BTreeMap<String, u32>,
-    /// Its guests run on no other node.
+    /// Its resources run on no other node.
     pub restricted: bool,
-    /// Its guests stay where they are when a node comes that they like better.
+    /// Its resources stay where they are when a node of higher priority comes online.
     pub no_failback: bool,
 }
 
@@ -43,7 +43,7 @@ impl Groups {
         self.0.to_string()
     }
 
-    /// The group of this name.
+    /// The group of this name. The last section of a repeated name applies.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<Group> {
         let section = self.0.iter().rfind(|section| is_group(section, name))?;
@@ -59,12 +59,12 @@ impl Groups {
         self.0.iter().filter(|section| section.kind == "group")
     }
 
-    /// The section of a group, to change it; made if it is not there.
+    /// The section of a group, for editing. It is created if it is missing.
     pub fn section_mut(&mut self, name: &str) -> &mut Section {
         self.0.find_or_insert(|section| is_group(section, name), Section::new("group", name))
     }
 
-    /// Removes a group; whether it was there.
+    /// Removes a group and returns whether it existed.
     pub fn remove(&mut self, name: &str) -> bool {
         self.0.remove_matching(|section| is_group(section, name))
     }
@@ -74,7 +74,7 @@ fn is_group(section: &Section, name: &str) -> bool {
     section.kind == "group" && section.name == name
 }
 
-/// `hp1:2,hp2`: nodes with their priorities, 0 where none is given.
+/// Parses a list of nodes with priorities, such as `hp1:2,hp2`. The default priority is 0.
 #[must_use]
 pub fn nodes(list: &str) -> BTreeMap<String, u32> {
     text::list(list)

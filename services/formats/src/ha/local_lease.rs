@@ -1,7 +1,7 @@
-//! What the agent tells the guards of its node, and guestd: until when guests may run, and which of them it vouches for.
+//! The node's HA lease, which the agent publishes to the guards and to guestd: until when guests may run, and which are guarded.
 //!
-//! A small file in `run/`, replaced as a whole. Guards read it once a second; nobody has to be reached, and nobody has to be
-//! alive, for guests to end. What cannot be read has ended.
+//! It is a small file under `/run` that is replaced atomically. Guards read it once a second, so they stop their guests even if
+//! no daemon is alive. An unreadable file counts as an expired lease.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,19 +16,19 @@ pub const LEASE_MAX: Duration = Duration::from_secs(120);
 /// The lease during a planned restart of the agent, such as an upgrade.
 pub const RESTART: Duration = Duration::from_secs(600);
 
-/// The lease as this machine knows it.
+/// The lease, on the node's own clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalLease {
-    /// Guests end at this moment, by this machine's clock.
+    /// Guarded guests are killed at this time.
     pub until: Moment,
-    /// Grows whenever a lease had ended before the next one began: what was started under an earlier one may run elsewhere by now.
+    /// Incremented after each expiry. A guest that was started in an earlier epoch may run elsewhere by now.
     pub epoch: u64,
-    /// Guests that have a guard for as long as they stand here, also when nobody wants them under high availability any more.
+    /// Guests that keep their guard while they are listed, even if they are no longer HA resources.
     pub guarded: BTreeSet<Sid>,
 }
 
 impl LocalLease {
-    /// Where the file is, below the node's `run/quorate`.
+    /// The file's name in the node's `run/quorate`.
     pub const FILE: &str = "ha-lease";
 
     /// The file's text.
@@ -42,11 +42,11 @@ impl LocalLease {
         ])
     }
 
-    /// Reads the file; one that makes no sense is a lease that has ended.
+    /// Reads the file. An invalid one is an expired lease.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let value = |key| key_value::get(text, key);
-        // All lines, so that half a file is none.
+        // All keys are required, so that a truncated file is invalid.
         let all = value("until_ms").zip(value("epoch")).zip(value("guarded"));
         let Some(((until, epoch), guarded)) = all else { return Self::default() };
         Self {
@@ -56,13 +56,13 @@ impl LocalLease {
         }
     }
 
-    /// What is left of it for a guest that was started in this epoch.
+    /// The remaining time for a guest that was started in this epoch.
     #[must_use]
     pub fn left_in(&self, epoch: u64, now: Moment) -> Duration {
         if self.epoch == epoch { self.left(now) } else { Duration::ZERO }
     }
 
-    /// What is left of it. More than any lease has is none: the file is from before a boot that did not empty `run/`.
+    /// The remaining time. More than the longest lease counts as zero: the file is from before a boot that did not clear `run/`.
     #[must_use]
     pub fn left(&self, now: Moment) -> Duration {
         Some(self.until.saturating_sub(now))

@@ -1,4 +1,4 @@
-//! `ha/resources.cfg`: the guests under high availability, and what is wanted of them.
+//! `ha/resources.cfg`: the guests that HA manages, and their requested states.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -8,25 +8,25 @@ use crate::{
     syntax::section::{self, Section, SectionConfig, SectionError},
 };
 
-/// Where the file is.
+/// The path of the file.
 pub const PATH: &str = paths::HA_RESOURCES;
 
-/// What is wanted of a guest.
+/// The requested state of a resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Wanted {
-    /// It runs, somewhere. `enabled` is an old word for it.
+pub enum RequestedState {
+    /// Running on some node. `enabled` is an older name.
     #[default]
     Started,
-    /// It is off, and belongs to a node that lives.
+    /// Stopped, and still recovered from a failed node.
     Stopped,
-    /// It is off and left alone, whatever happens to its node. The way out of the state `error`.
+    /// Stopped and not recovered. This also clears the state `error`.
     Disabled,
-    /// Nothing is done with it.
+    /// Not managed.
     Ignored,
 }
 
-impl Wanted {
-    /// Its word in the file.
+impl RequestedState {
+    /// The value in the file.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -38,13 +38,13 @@ impl Wanted {
     }
 }
 
-impl fmt::Display for Wanted {
+impl fmt::Display for RequestedState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.word())
     }
 }
 
-impl FromStr for Wanted {
+impl FromStr for RequestedState {
     type Err = ResourceError;
 
     fn from_str(text: &str) -> Result<Self, ResourceError> {
@@ -62,59 +62,57 @@ impl FromStr for Wanted {
     }
 }
 
-/// Why a setting is refused.
+/// An invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ResourceError {
-    /// A value makes no sense.
-    #[error("{key}: '{value}' is not {expected}")]
+    /// The value is invalid.
+    #[error("{key}: invalid value '{value}'; expected {expected}")]
     Value {
-        /// The setting.
+        /// The key.
         key: &'static str,
-        /// What was given.
+        /// The value.
         value: String,
-        /// What is expected.
+        /// The valid values.
         expected: &'static str,
     },
-    /// There is no such setting.
-    #[error(
-        "there is no setting '{0}': state, group, max_restart, max_relocate, failback and comment can be set"
-    )]
+    /// The key is unknown.
+    #[error("unknown option '{0}'; expected state, group, max_restart, max_relocate, failback or comment")]
     Key(String),
 }
 
-/// A guest under high availability.
+/// An HA resource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resource {
-    /// What is wanted.
-    pub wanted: Wanted,
+    /// The requested state.
+    pub wanted: RequestedState,
     /// The group of nodes that it prefers.
     pub group: Option<String>,
-    /// Starts that may fail on one node before another is tried, the first not counted.
+    /// Retries of a failed start on one node before another node is tried.
     pub max_restart: u32,
-    /// Other nodes that are tried before the guest is given up.
+    /// Other nodes that are tried before the resource enters the state `error`.
     pub max_relocate: u32,
-    /// It goes back to a node that it likes better.
+    /// It moves back when a node of higher priority comes online.
     pub failback: bool,
 }
 
-/// All of them.
+/// The file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resources(SectionConfig);
 
-/// Refuses a setting that cannot be, or has no such value.
+/// Validates a setting.
 ///
 /// # Errors
 /// [`ResourceError`].
 pub fn check(key: &str, value: &str) -> Result<(), ResourceError> {
-    let refused = |key, expected| ResourceError::Value { key, value: value.to_owned(), expected };
-    let counts = |key| value.parse::<u8>().map(drop).map_err(|_| refused(key, "a number up to 255"));
+    let invalid = |key, expected| ResourceError::Value { key, value: value.to_owned(), expected };
+    let counts = |key| value.parse::<u8>().map(drop).map_err(|_| invalid(key, "a number from 0 to 255"));
     match key {
-        "state" => value.parse::<Wanted>().map(drop),
+        "state" => value.parse::<RequestedState>().map(drop),
         "max_restart" => counts("max_restart"),
         "max_relocate" => counts("max_relocate"),
-        "failback" if !["0", "1"].contains(&value) => Err(refused("failback", "0 or 1")),
-        "comment" if value.contains(['\n', '\r']) => Err(refused("comment", "one line")),
-        "group" if value.contains(char::is_whitespace) => Err(refused("group", "a name")),
+        "failback" if !["0", "1"].contains(&value) => Err(invalid("failback", "0 or 1")),
+        "comment" if value.contains(['\n', '\r']) => Err(invalid("comment", "one line")),
+        "group" if value.contains(char::is_whitespace) => Err(invalid("group", "a name without blanks")),
         "group" | "comment" | "failback" => Ok(()),
         _ => Err(ResourceError::Key(key.to_owned())),
     }
@@ -135,13 +133,13 @@ impl Resources {
         self.0.to_string()
     }
 
-    /// The section of a guest.
+    /// The section of a resource. The last of repeated sections applies.
     #[must_use]
     pub fn section(&self, sid: Sid) -> Option<&Section> {
         self.0.iter().rfind(|section| sid_of(section) == Some(sid))
     }
 
-    /// The same, to change it; made if it is not there.
+    /// The section of a resource, for editing. It is created if it is missing.
     pub fn section_mut(&mut self, sid: Sid) -> &mut Section {
         self.0.find_or_insert(
             |section| sid_of(section) == Some(sid),
@@ -149,12 +147,12 @@ impl Resources {
         )
     }
 
-    /// Removes a guest; whether it was there.
+    /// Removes a resource and returns whether it existed.
     pub fn remove(&mut self, sid: Sid) -> bool {
         self.0.remove_matching(|section| sid_of(section) == Some(sid))
     }
 
-    /// All guests, by number. Sections of types that are not known are left out.
+    /// All VM resources, by VMID. Sections of other types are skipped.
     #[must_use]
     pub fn all(&self) -> BTreeMap<Sid, Resource> {
         self.0.iter().filter_map(|section| Some((sid_of(section)?, resource(section)))).collect()
@@ -166,8 +164,10 @@ fn sid_of(section: &Section) -> Option<Sid> {
 }
 
 fn resource(section: &Section) -> Resource {
-    // A value that makes no sense, written by hand: leave the guest alone.
-    let wanted = section.get("state").map_or(Wanted::Started, |word| word.parse().unwrap_or(Wanted::Ignored));
+    // An invalid state must neither start nor stop the guest.
+    let wanted = section
+        .get("state")
+        .map_or(RequestedState::Started, |word| word.parse().unwrap_or(RequestedState::Ignored));
     Resource {
         wanted,
         group: section.get("group").map(str::to_owned),
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_those_of_the_original() {
+    fn defaults_are_those_of_proxmox_ve() {
         let resources =
             Resources::parse("vm: 100\n\nct: 101\n\nvm: 102\n\tstate enabled\n\tfailback 0\n").unwrap();
         let all = resources.all();
@@ -190,7 +190,7 @@ mod tests {
         let first = &all[&"100".parse().unwrap()];
         assert_eq!(
             (first.wanted, first.max_restart, first.max_relocate, first.failback),
-            (Wanted::Started, 1, 1, true)
+            (RequestedState::Started, 1, 1, true)
         );
         assert!(!all[&"102".parse().unwrap()].failback);
     }
@@ -207,7 +207,16 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_make_no_sense_are_refused_by_name() {
+    fn an_edit_changes_the_repeated_section_that_applies() {
+        let mut resources =
+            Resources::parse("vm: 100\n\tstate ignored\n\nvm: 100\n\tstate started\n").unwrap();
+        let sid = "vm:100".parse().unwrap();
+        resources.section_mut(sid).set("state", "stopped");
+        assert_eq!(resources.all()[&sid].wanted, RequestedState::Stopped);
+    }
+
+    #[test]
+    fn an_invalid_setting_is_rejected_by_name() {
         for (key, value) in [("state", "on"), ("max_restart", "-1"), ("failback", "yes"), ("stat", "started")]
         {
             assert!(check(key, value).unwrap_err().to_string().contains(key), "{key}");

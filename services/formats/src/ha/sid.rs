@@ -1,34 +1,34 @@
-//! The name of a guest under high availability: `vm:100`.
+//! The ID of an HA resource: `vm:100`.
 
 use std::{fmt, str::FromStr};
 
 use quorate_types::Vmid;
 use serde::{Deserialize, Serialize};
 
-/// A virtual machine under high availability, printed as `vm:100`.
+/// The service ID of a VM that HA manages, written `vm:100`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Sid(u32);
 
-/// Why a text is no [`Sid`].
+/// An invalid [`Sid`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no guest: 'vm:100' or '100' is expected; containers ('ct:') are not there yet")]
+#[error("invalid HA resource '{0}': expected 'vm:VMID' or a VMID; containers ('ct:') are not supported yet")]
 pub struct SidError(String);
 
 impl Sid {
-    /// The guest's number.
+    /// The VMID as a number.
     #[must_use]
     pub fn vmid(self) -> u32 {
         self.0
     }
 
-    /// The same as the rest of the node knows it.
+    /// The VMID.
     ///
     /// # Panics
-    /// Never: a [`Sid`] is made of a valid number only.
+    /// Never: the number was validated on construction.
     #[must_use]
     pub fn guest(self) -> Vmid {
-        Vmid::try_from(self.0).expect("it was checked when it was made")
+        Vmid::try_from(self.0).expect("validated on construction")
     }
 }
 

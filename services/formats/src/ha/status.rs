@@ -1,5 +1,5 @@
-//! The files `ha/manager_status` and `nodes/NODE/lrm_status`: JSON with the original's keys, and some of our own. Keys that are
-//! not known stay.
+//! `ha/manager_status` and `nodes/NODE/lrm_status`: JSON with the keys of Proxmox VE and some of Quorate's own. Unknown keys
+//! survive a rewrite.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,44 +12,44 @@ use serde_json::{Map, Value};
 use super::Sid;
 use crate::paths;
 
-/// Where the manager's file is.
+/// The path of the manager's status.
 pub const MANAGER: &str = paths::HA_MANAGER_STATUS;
 
-/// Where the file of a node's agent is.
+/// The path of an agent's status.
 #[must_use]
 pub fn agent_path(node: &str) -> String {
     format!("nodes/{node}/lrm_status")
 }
 
-/// What a guest is in, as the manager has decided.
+/// The state of a resource, as decided by the manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// It is off.
+    /// Stopped.
     #[default]
     Stopped,
-    /// It is to be switched off.
+    /// Being stopped.
     RequestStop,
-    /// It runs, or is to be started, on its node.
+    /// Running or being started on its node.
     Started,
-    /// It is on its way to `target`, running.
+    /// Being live-migrated to `target`.
     Migrate,
-    /// It is to be switched off, and started on `target`.
+    /// Being stopped, to start on `target`.
     Relocate,
-    /// Its node does not answer; it may still run there.
+    /// Its node is unresponsive, and it may still run there.
     Fence,
-    /// It certainly does not run; a node is looked for.
+    /// Known to be stopped, and waiting for a new node.
     Recovery,
-    /// Its node's agent is being restarted: everything stays as it is.
+    /// Left unchanged while its node's agent restarts.
     Freeze,
-    /// Nothing is done with it.
+    /// Not managed.
     Ignored,
-    /// It could not be started anywhere. `disabled` is the way out.
+    /// It failed to start on every node that was tried. Requesting `disabled` clears this.
     Error,
 }
 
 impl State {
-    /// All of them.
+    /// All states.
     pub const ALL: [Self; 10] = [
         Self::Stopped,
         Self::RequestStop,
@@ -63,7 +63,7 @@ impl State {
         Self::Error,
     ];
 
-    /// Its word in the file.
+    /// The value in the file.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -81,56 +81,56 @@ impl State {
     }
 }
 
-/// What the manager knows of a guest.
+/// The manager's record of a resource.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// The node that has it.
+    /// The node that owns it.
     pub node: String,
-    /// What it is in.
+    /// The state.
     pub state: State,
-    /// Number of the last order to the node's agent: the answer carries it.
+    /// The ID of the last command to the node's agent, which the result refers to.
     pub uid: String,
-    /// Where it is to go.
+    /// The target of a migration or relocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
     /// Nodes on which it could not be started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed_nodes: Vec<String>,
-    /// It has run under HA and nobody has stopped it since: a start continues its life, even with a setting that a first start rejects.
+    /// It has run under HA and was not stopped on request since, so a start is a restart and tolerates rejected settings.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_run: bool,
-    /// Why it is not where it should be, in a sentence; empty if it is.
+    /// Why the requested state has not been reached; otherwise empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// What is not known here.
+    /// Unknown keys.
     #[serde(flatten)]
     pub other: Map<String, Value>,
 }
 
-/// What the manager thinks of a node.
+/// The state of a node, as seen by the manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// Its agent answers.
+    /// Its agent is alive.
     Online,
-    /// Its guests go elsewhere, and none come.
+    /// Its resources are moved away, and it receives none.
     Maintenance,
-    /// Its agent does not answer; its lease may last.
+    /// Its agent is unresponsive, but its lease may still be valid.
     Unknown,
-    /// It has lost its lease, and its guests.
+    /// It is fenced: its lease has expired and its resources are recovered.
     Fence,
 }
 
 /// The manager's file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManagerStatus {
-    /// The node whose manager decides.
+    /// The node of the active manager.
     #[serde(default)]
     pub master_node: String,
-    /// When it last said so, in seconds since 1970 by its clock: for people.
+    /// The last heartbeat, in Unix seconds by its clock. Informational.
     #[serde(default)]
     pub timestamp: u64,
-    /// The last order's number.
+    /// The ID of the last command.
     #[serde(default)]
     pub last_uid: u64,
     /// All nodes.
@@ -139,76 +139,76 @@ pub struct ManagerStatus {
     /// Nodes that an operator has put into maintenance.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub maintenance: BTreeSet<String>,
-    /// All guests.
+    /// All resources.
     #[serde(default)]
     pub service_status: BTreeMap<Sid, Service>,
-    /// What is not known here.
+    /// Unknown keys.
     #[serde(flatten)]
     pub other: Map<String, Value>,
 }
 
-/// What an agent is in.
+/// The state of an agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AgentState {
-    /// It has no guests and no lease.
+    /// Idle, without resources or a lease.
     #[default]
     WaitForAgentLock,
     /// It has a lease.
     Active,
-    /// A manager has taken its lease: what ran there runs no more.
+    /// The manager has revoked its lease, and its guests have stopped.
     Fenced,
 }
 
-/// What an agent is about to do.
+/// The operating mode of an agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {
-    /// Nothing special.
+    /// Normal operation.
     #[default]
     Active,
-    /// It is being restarted, as by an upgrade: its guests go on.
+    /// The agent is restarting, as in an upgrade. Its guests keep running.
     Restart,
-    /// The machine is being switched off: its guests go elsewhere.
+    /// The host is shutting down. Its guests are recovered elsewhere.
     Shutdown,
-    /// The machine is being restarted: its guests wait for it.
+    /// The host is rebooting. Its guests wait for it.
     Reboot,
 }
 
-/// How an order ended.
+/// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
     /// The guest.
     pub sid: Sid,
-    /// 0 if it went well.
+    /// 0 on success.
     pub exit_code: u8,
-    /// Why it did not.
+    /// The error message.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
 
-/// An agent's file. Written by it alone, but for [`AgentState::Fenced`].
+/// An agent's status. Only the agent writes it, except that the manager sets [`AgentState::Fenced`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentStatus {
-    /// What it is in.
+    /// The state.
     #[serde(default)]
     pub state: AgentState,
-    /// What it is about to do.
+    /// The operating mode.
     #[serde(default)]
     pub mode: Mode,
-    /// When it was written, in seconds since 1970 by the node's clock: for people.
+    /// When it was written, in Unix seconds by the node's clock. Informational.
     #[serde(default)]
     pub timestamp: u64,
     /// How long the node may run its guests from when this was written, in milliseconds.
     #[serde(default)]
     pub lifetime_ms: u64,
-    /// Guests that end with the lease, or do not run.
+    /// Guests that are killed when the lease expires, or are not running.
     #[serde(default)]
     pub guarded: BTreeSet<Sid>,
-    /// How orders ended, by their numbers.
+    /// The results of commands, by their IDs.
     #[serde(default)]
     pub results: BTreeMap<String, Outcome>,
-    /// What is not known here.
+    /// Unknown keys.
     #[serde(flatten)]
     pub other: Map<String, Value>,
 }
@@ -229,7 +229,7 @@ pub fn print(status: &impl Serialize) -> String {
     serde_json::to_string(status).expect("strings and numbers are JSON")
 }
 
-/// Reads a file; what makes no sense counts as not there.
+/// Reads a file; `None` if it is invalid.
 #[must_use]
 pub fn parse<T: for<'a> Deserialize<'a>>(text: &str) -> Option<T> {
     serde_json::from_str(text).ok()
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_the_original_is_read_and_its_other_keys_stay() {
+    fn a_file_of_proxmox_ve_is_read_and_its_other_keys_stay() {
         let text = r#"{"master_node":"hp1","node_status":{"hp1":"online","hp2":"maintenance"},"timestamp":7,
             "service_status":{"vm:100":{"node":"hp1","state":"request_stop","uid":"a","running":1}},"new":[1]}"#;
         let status: ManagerStatus = parse(text).unwrap();

@@ -46,6 +46,15 @@ Remove the setting with `qm set` or `pct set`, for example `qm set 100 --delete 
 The first row that matches a key and its value applies. `0 or 1` includes `yes`, `on`, `true` and `no`, `off`, `false`.
 [corosync.conf](../operations/corosync-conf.md) and [user.cfg](../security.md) have pages of their own; `pvecm doctor` checks them too.
 
+In the cluster-wide files:
+
+- CRLF, a byte order mark, blanks around keys and values, and a trailing comma change nothing. `nodes` and `content` lists split at
+  commas, semicolons and blanks. An edit keeps comments and unknown keys.
+- Of a repeated key, the last line applies in `datacenter.cfg` and the first in a section of `storage.cfg` or `ha/*.cfg`, as in
+  Proxmox VE. `pvecm doctor` warns about the others.
+- Of a repeated HA section the last applies. A repeated storage makes `storage.cfg` invalid.
+- `limits.cfg` is stricter: an unknown key or a byte order mark is rejected when the file is written.
+
 In the configuration of a guest:
 
 - `create` and `set` also reject unknown keys, keys that the daemons maintain, `efidisk0` and `cipassword`.

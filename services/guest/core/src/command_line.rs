@@ -8,28 +8,21 @@ use std::path::{Path, PathBuf};
 
 use quorate_formats::{
     guest::{
-        VmConfig,
+        ReadError, VmConfig,
         drive::{Bus, Drive, Slot},
         keys,
-        network::Nic,
-        runtime::{escape_path, socket_option},
+        network::{Nic, tap_name},
+        runtime::{RuntimeFiles, escape_path, socket_option},
         volume::Format,
     },
     syntax::property::{self, Properties},
 };
 use quorate_types::Vmid;
 
-pub use quorate_formats::guest::{
-    ReadError,
-    drive::drives,
-    network::{nics as cards, tap_name},
-    runtime::RuntimeFiles as Files,
-};
-
 /// Memory of a machine without `memory`, in MiB.
 pub const MEMORY_DEFAULT: u64 = 512;
 
-/// What the caller found out beside the configuration.
+/// The inputs of a command line other than the config.
 #[derive(Debug, Clone)]
 pub struct LaunchContext {
     /// The guest.
@@ -40,7 +33,7 @@ pub struct LaunchContext {
     pub has_kvm: bool,
     /// The drives, in any order.
     pub disks: Vec<Disk>,
-    /// The network cards.
+    /// The NICs.
     pub nics: Vec<Nic>,
     /// The machine type, instead of the configuration's.
     pub machine: Option<String>,
@@ -72,7 +65,7 @@ pub fn memory_mib(config: &VmConfig) -> u64 {
 /// # Errors
 /// [`ReadError::Quote`].
 pub fn arguments(config: &VmConfig, context: &LaunchContext) -> Result<Vec<String>, ReadError> {
-    let files = Files(&context.directory);
+    let files = RuntimeFiles(&context.directory);
     let mut line = Line(Vec::new());
     let name = config.get("name").map_or_else(|| format!("VM{}", context.vmid), |name| word(name).to_owned());
     line.option("-name", &name);
@@ -104,7 +97,7 @@ pub fn arguments(config: &VmConfig, context: &LaunchContext) -> Result<Vec<Strin
     let boot = BootOrder::of(config, context);
     disks(config, context, &boot, &mut line);
     for card in &context.nics {
-        network_card(card, context.vmid, &boot, &mut line);
+        nic_options(card, context.vmid, &boot, &mut line);
     }
     if context.is_incoming {
         line.option("-incoming", "defer");
@@ -293,7 +286,7 @@ impl BootOrder {
     }
 }
 
-fn network_card(card: &Nic, vmid: Vmid, boot: &BootOrder, line: &mut Line) {
+fn nic_options(card: &Nic, vmid: Vmid, boot: &BootOrder, line: &mut Line) {
     let number = card.number;
     let backend = match card.bridge {
         Some(_) => format!("tap,id=net{number},ifname={},script=no,downscript=no", tap_name(vmid, number)),
@@ -333,9 +326,9 @@ mod tests {
 
     fn line(text: &str, incoming: bool) -> String {
         let config = VmConfig::parse(text.as_bytes()).unwrap();
-        let disks = drives(&config).unwrap().into_iter().map(|drive| Disk {
+        let disks = quorate_formats::guest::drive::drives(&config).unwrap().into_iter().map(|drive| Disk {
             file: drive.volume().map(|volume| Path::new("/s").join(volume.relative_path())),
-            format: drive.volume().map_or(Format::Raw, crate::VolumeId::format),
+            format: drive.volume().map_or(Format::Raw, quorate_formats::guest::VolumeId::format),
             drive,
             is_direct: true,
         });
@@ -344,7 +337,7 @@ mod tests {
             directory: "/run/g".into(),
             has_kvm: false,
             disks: disks.collect(),
-            nics: cards(&config).unwrap(),
+            nics: quorate_formats::guest::network::nics(&config).unwrap(),
             machine: None,
             is_incoming: incoming,
         };

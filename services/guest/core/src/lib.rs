@@ -19,18 +19,3 @@ pub mod qcow2;
 pub mod qmp;
 #[cfg(test)]
 mod support_tests;
-
-pub use quorate_formats::{
-    guest::{
-        Drive, Lease, VmConfig, VolumeId, config, drive, keys, lease, references, session, settings, startup,
-        volume,
-    },
-    storage::{self, StorageConfig},
-    syntax::property,
-};
-pub use quorate_types::{self as vmid, GuestKind as Kind, Vmid};
-
-/// The NIC lines of a VM.
-pub mod network {
-    pub use quorate_formats::guest::network::{Nic as Card, NicError as CardError, *};
-}

@@ -2,9 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use quorate_formats::settings::STORAGE;
-
-use crate::{property::boolean, storage::Storage};
+use quorate_formats::{settings::STORAGE, storage::Storage, syntax::property::boolean};
 
 /// Storage types that are a network share, with the file system types that the kernel reports for them.
 const SHARE_TYPES: [(&str, &[&str]); 4] = [
@@ -112,8 +110,9 @@ fn unescape(field: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use quorate_formats::storage::StorageConfig;
+
     use super::*;
-    use crate::StorageConfig;
 
     fn location(text: &str) -> Result<Location, String> {
         Location::of(StorageConfig::parse(text.as_bytes()).unwrap().get("s").unwrap())

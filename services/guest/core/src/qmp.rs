@@ -17,10 +17,10 @@ pub enum Message {
         /// The id.
         id: u64,
         /// What it returned, or the refusal.
-        result: Result<Value, Refusal>,
+        result: Result<Value, CommandError>,
     },
     /// A refusal of something that had no id: it was no command.
-    Unasked(Refusal),
+    Unasked(CommandError),
     /// An event.
     Event(Event),
 }
@@ -28,7 +28,7 @@ pub enum Message {
 /// A command that was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{description}")]
-pub struct Refusal {
+pub struct CommandError {
     /// QEMU's class, such as `GenericError`.
     pub class: String,
     /// QEMU's words.
@@ -50,7 +50,7 @@ pub struct Event {
 
 /// A line that is no message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("QEMU sent what is no message of QMP")]
+#[error("QEMU sent an invalid QMP message")]
 pub struct MessageError;
 
 impl Message {
@@ -93,9 +93,9 @@ fn event(name: String, object: &mut Map<String, Value>) -> Event {
     Event { name, data, seconds: time["seconds"].as_i64().unwrap_or(0), microseconds }
 }
 
-fn refusal(error: &Value) -> Refusal {
+fn refusal(error: &Value) -> CommandError {
     let text = |key: &str| error[key].as_str().unwrap_or_default().to_owned();
-    Refusal { class: text("class"), description: text("desc") }
+    CommandError { class: text("class"), description: text("desc") }
 }
 
 /// A command's line, with its end.
@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(greeting, Message::Greeting { version: "7.2.22".into(), oob: true });
         let reply = parse(r#"{"return": {"running": true}, "id": 7}"#);
         assert_eq!(reply, Message::Reply { id: 7, result: Ok(json!({"running": true})) });
-        let refused = Refusal { class: "GenericError".into(), description: "no".into() };
+        let refused = CommandError { class: "GenericError".into(), description: "no".into() };
         let error = parse(r#"{"id": 8, "error": {"class": "GenericError", "desc": "no"}}"#);
         assert_eq!(error, Message::Reply { id: 8, result: Err(refused.clone()) });
         assert_eq!(parse(r#"{"error": {"class": "GenericError", "desc": "no"}}"#), Message::Unasked(refused));

@@ -1,21 +1,21 @@
-//! A container's network card: `net0: name=eth0,bridge=vmbr0,hwaddr=BC:24:11:00:00:01,ip=10.0.0.5/24,gw=10.0.0.1`.
+//! A container's NIC: `net0: name=eth0,bridge=vmbr0,hwaddr=BC:24:11:00:00:01,ip=10.0.0.5/24,gw=10.0.0.1`.
 
 use std::{fmt, net::IpAddr};
 
 use quorate_types::Vmid;
 
 use crate::{
-    guest::network::{is_address, is_interface, veth_name},
+    guest::network::{NicError, is_address, is_interface, veth_name},
     syntax::property::Properties,
 };
 
-/// What nobody here does: a card that needs it is refused rather than plugged in without it.
-const MISSING: [&str; 3] = ["tag", "trunks", "rate"];
+/// Options that are not implemented. A NIC with one of them is rejected, not attached without it.
+const UNSUPPORTED: [&str; 3] = ["tag", "trunks", "rate"];
 
-/// A network card.
+/// A NIC of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interface {
-    /// Its number.
+    /// The number in its key.
     pub number: u32,
     options: Properties,
 }
@@ -24,36 +24,34 @@ impl Interface {
     /// Reads a line's value.
     ///
     /// # Errors
-    /// Why it is none, in a sentence's part.
+    /// The cause, as a clause for a message.
     pub fn parse(number: u32, value: &str) -> Result<Self, String> {
         let options = Properties::parse(value, None).map_err(|why| why.to_string())?;
-        let card = Self { number, options };
-        let name = card.get("name").ok_or("no name is given, such as name=eth0")?;
-        for (key, value) in [("name", Some(name)), ("bridge", card.get("bridge"))] {
+        let nic = Self { number, options };
+        let name = nic.get("name").ok_or("the option 'name' is missing; add name=eth0, for example")?;
+        for (key, value) in [("name", Some(name)), ("bridge", nic.get("bridge"))] {
             if let Some(value) = value.filter(|value| !is_interface(value)) {
                 return Err(format!(
-                    "'{key}={value}' is no interface: 1 to 15 letters, digits, '-', '_' or '.'"
+                    "invalid interface name '{key}={value}': expected 1 to 15 letters, digits, '-', '_' or '.'"
                 ));
             }
         }
-        if card.get("type").is_some_and(|kind| kind != "veth") {
-            return Err("the only type is veth".to_owned());
+        if nic.get("type").is_some_and(|kind| kind != "veth") {
+            return Err("invalid 'type': only veth is supported".to_owned());
         }
-        if let Some(address) = card.get("hwaddr").filter(|address| !is_address(address)) {
-            return Err(format!(
-                "'{address}' is no address of a card: that is XX:XX:XX:XX:XX:XX with an even second digit"
-            ));
+        if let Some(address) = nic.get("hwaddr").filter(|address| !is_address(address)) {
+            return Err(NicError::Address(address.to_owned()).to_string());
         }
-        if card.get("mtu").is_some_and(|mtu| !mtu.parse().is_ok_and(|mtu: u32| (64..=65535).contains(&mtu))) {
-            return Err("mtu is a number from 64 to 65535".to_owned());
+        if nic.get("mtu").is_some_and(|mtu| !mtu.parse().is_ok_and(|mtu: u32| (64..=65535).contains(&mtu))) {
+            return Err("invalid 'mtu': expected a number from 64 to 65535".to_owned());
         }
-        if let Some(key) = MISSING.into_iter().find(|key| card.get(key).is_some()) {
+        if let Some(key) = UNSUPPORTED.into_iter().find(|key| nic.get(key).is_some()) {
             return Err(format!("'{key}' is not supported"));
         }
-        card.check_addresses()?;
-        card.options.boolean("firewall", false).map_err(|why| why.to_string())?;
-        card.options.boolean("link_down", false).map_err(|why| why.to_string())?;
-        Ok(card)
+        nic.check_addresses()?;
+        nic.options.boolean("firewall", false).map_err(|why| why.to_string())?;
+        nic.options.boolean("link_down", false).map_err(|why| why.to_string())?;
+        Ok(nic)
     }
 
     fn get(&self, key: &str) -> Option<&str> {
@@ -81,29 +79,34 @@ impl Interface {
             })
         };
         if let Some(text) = self.get(ip).filter(|text| !is_automatic(text) && !is_network(text)) {
-            return Err(format!("'{ip}={text}' is neither ADDRESS/LENGTH, dhcp, auto nor manual"));
+            return Err(format!(
+                "invalid value '{ip}={text}'; expected ADDRESS/LENGTH, dhcp, auto or manual"
+            ));
         }
         match self.get(gateway).filter(|text| !fits(text)) {
-            Some(text) => Err(format!("'{gateway}={text}' is no address")),
+            Some(text) => Err(format!(
+                "invalid value '{gateway}={text}'; expected an IPv{} address",
+                if longest == 32 { 4 } else { 6 }
+            )),
             None => Ok(()),
         }
     }
 
-    /// Its address on the wire.
+    /// The MAC address.
     #[must_use]
     pub fn address(&self) -> Option<&str> {
         self.get("hwaddr")
     }
 
-    /// The same with this address.
+    /// Sets the MAC address.
     #[must_use]
     pub fn with_address(mut self, address: &str) -> Self {
         self.options.set("hwaddr", address);
         self
     }
 
-    /// What LXC is told of it: keys below `lxc.net.N.`, and values. Addresses that are given are set by LXC; for others the
-    /// container's own system asks.
+    /// Its LXC settings, as keys below `lxc.net.N.` and values. LXC sets static addresses; automatic ones are left to the
+    /// container.
     #[must_use]
     pub fn settings(&self, vmid: Vmid) -> Vec<(&'static str, String)> {
         let is_down = self.options.boolean("link_down", false).unwrap_or(false);
@@ -134,7 +137,7 @@ impl Interface {
     }
 }
 
-/// The container's own system takes care of it.
+/// Whether the container configures the address itself.
 fn is_automatic(text: &str) -> bool {
     matches!(text, "dhcp" | "auto" | "manual")
 }
@@ -152,35 +155,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_card_becomes_the_settings_of_lxc() {
-        let card = Interface::parse(0, "name=eth0,bridge=vmbr0,ip=10.0.0.5/24,gw=10.0.0.1,ip6=auto").unwrap();
-        let card = card.with_address("BC:24:11:00:00:01");
-        let settings = card.settings(101.try_into().unwrap());
+    fn a_nic_becomes_the_settings_of_lxc() {
+        let nic = Interface::parse(0, "name=eth0,bridge=vmbr0,ip=10.0.0.5/24,gw=10.0.0.1,ip6=auto").unwrap();
+        let nic = nic.with_address("BC:24:11:00:00:01");
+        let settings = nic.settings(101.try_into().unwrap());
         let lines: Vec<String> = settings.iter().map(|(key, value)| format!("{key} = {value}")).collect();
         let expected = "type = veth\nveth.pair = veth101i0\nflags = up\nname = eth0\nlink = vmbr0\nhwaddr = BC:24:11:00:00:01\n\
             ipv4.address = 10.0.0.5/24\nipv4.gateway = 10.0.0.1";
         assert_eq!(lines.join("\n"), expected);
         assert_eq!(
-            card.to_string(),
+            nic.to_string(),
             "bridge=vmbr0,gw=10.0.0.1,hwaddr=BC:24:11:00:00:01,ip=10.0.0.5/24,ip6=auto,name=eth0"
         );
     }
 
     #[test]
     fn a_nic_that_is_down_is_not_attached_to_its_bridge() {
-        let card =
+        let nic =
             Interface::parse(0, "name=eth0,bridge=vmbr0,link_down=1,ip=10.0.0.5/24,gw=10.0.0.1").unwrap();
-        let keys: Vec<&str> =
-            card.settings(101.try_into().unwrap()).into_iter().map(|(key, _)| key).collect();
+        let keys: Vec<&str> = nic.settings(101.try_into().unwrap()).into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, ["type", "veth.pair", "name", "ipv4.address"]);
     }
 
     #[test]
-    fn what_cannot_be_or_is_not_there_is_named() {
+    fn an_invalid_or_unsupported_option_is_named() {
         for (bad, word) in [
             ("bridge=vmbr0", "name"),
             ("name=../x", "'name=../x'"),
-            ("name=eth0,hwaddr=01:00:00:00:00:00", "address of a card"),
+            ("name=eth0,hwaddr=01:00:00:00:00:00", "invalid MAC address"),
             ("name=eth0,ip=10.0.0.5", "'ip=10.0.0.5'"),
             ("name=eth0,ip=fd00::1/64", "'ip=fd00::1/64'"),
             ("name=eth0,gw=x", "'gw=x'"),

@@ -1,4 +1,4 @@
-//! Which keys of a container may be set, and to what.
+//! The keys of a container that a user may set, and their valid values.
 
 use super::{Interface, Root, root};
 use quorate_types::GuestKind;
@@ -10,22 +10,22 @@ use crate::guest::{
     startup::Startup,
 };
 
-/// Keys that are decided once: the files on the disk follow from them.
-const MADE_WITH: [&str; 3] = [root::KEY, "unprivileged", "arch"];
+/// Keys that are fixed at creation, because the root file system depends on them.
+const FIXED_KEYS: [&str; 3] = [root::KEY, "unprivileged", "arch"];
 
-/// Whether a user may remove a key.
+/// Checks that a user may remove a key.
 ///
 /// # Errors
 /// [`KeyError`].
 pub fn check_delete(key: &str) -> Result<(), KeyError> {
     keys::check_delete(key)?;
-    if MADE_WITH.contains(&key) {
-        return Err(error(key, "it is decided when the container is made".to_owned()));
+    if FIXED_KEYS.contains(&key) {
+        return Err(error(key, "the key cannot be changed after the container is created".to_owned()));
     }
     Ok(())
 }
 
-/// Whether a key of a container that is there may be set to a value.
+/// Checks that a user may set a key of an existing container.
 ///
 /// # Errors
 /// [`KeyError`].
@@ -34,7 +34,7 @@ pub fn check_change(key: &str, value: &str) -> Result<(), KeyError> {
     check(key, value)
 }
 
-/// Whether a container may be made with this value.
+/// Checks a key of a new container.
 ///
 /// # Errors
 /// [`KeyError`].
@@ -42,45 +42,49 @@ pub fn check(key: &str, value: &str) -> Result<(), KeyError> {
     keys::check_delete(key)?;
     settings::check_supported(GuestKind::Container, key, value)?;
     if key != "description" && value.contains(['\n', '\r']) || value.contains('\0') {
-        return Err(error(key, "a value is one line".to_owned()));
+        return Err(error(key, "the value must not contain a line break or NUL".to_owned()));
     }
     if value.trim().is_empty() {
         return Err(error(key, "the value is empty; use --delete to remove the key".to_owned()));
     }
-    value_fits(key, value.trim()).map_err(|reason| error(key, reason))
+    validate(key, value.trim()).map_err(|reason| error(key, reason))
 }
 
 fn error(key: &str, reason: String) -> KeyError {
     KeyError { key: key.to_owned(), reason }
 }
 
-fn value_fits(key: &str, value: &str) -> Result<(), String> {
+fn validate(key: &str, value: &str) -> Result<(), String> {
     if let Some(number) = network::number_of(key) {
         return Interface::parse(number, value).map(drop);
     }
     match key {
         root::KEY => match Root::parse(value)?.medium {
             Medium::New { .. } => Ok(()),
-            _ => Err("a new container has a new volume: STORAGE:SIZE, in GiB".to_owned()),
+            _ => Err("a new container needs a new volume; write STORAGE:SIZE, in GiB".to_owned()),
         },
         "hostname" => keys::name(value),
         "memory" => number(value, 16, 4 << 20, "MiB"),
         "swap" => number(value, 0, 4 << 20, "MiB"),
-        "cores" => number(value, 1, 8192, "processors"),
+        "cores" => number(value, 1, 8192, "CPUs"),
         "cpuunits" => number(value, 1, 10_000, "shares"),
-        "cpulimit" => cpu_limit(value).map(drop).ok_or_else(|| format!("'{value}' is no number up to 8192")),
+        "cpulimit" => cpu_limit(value)
+            .map(drop)
+            .ok_or_else(|| format!("invalid value '{value}'; expected a number from 0 to 8192")),
         "tty" => number(value, 0, 6, "terminals"),
         "arch" => one_of(value, &["amd64", "i386", "arm64", "armhf"]),
         "onboot" | "protection" | "template" | "unprivileged" => flag(value),
         "startup" => Startup::parse(value).map(drop).map_err(|why| why.to_string()),
         "lock" => keys::check_value(key, value).map_err(|why| why.reason),
-        _ if key.starts_with("unused") => Err("only the daemons set it".to_owned()),
+        _ if key.starts_with("unused") => {
+            Err("the key is maintained by the daemons and cannot be set".to_owned())
+        }
         // The support table has validated it, or it has no effect.
         _ => Ok(()),
     }
 }
 
-/// Processors that a container may keep busy, from 0 (no limit) to 8192.
+/// Parses a number of CPUs, from 0 (unlimited) to 8192.
 #[must_use]
 pub fn cpu_limit(value: &str) -> Option<f64> {
     value.parse().ok().filter(|limit| (0.0..=8192.0).contains(limit))
@@ -115,12 +119,12 @@ mod tests {
         assert!(error("rootfs", "local:101/vm-101-disk-0.raw").contains("new volume"));
         assert!(error("memory", "8").contains("MiB"));
         assert!(error("features", "nestng=1").contains("unknown option 'nestng'"));
-        assert!(error("tags", "a\nlock: x").contains("one line"));
+        assert!(error("tags", "a\nlock: x").contains("line break"));
     }
 
     #[test]
-    fn what_the_files_on_the_disk_follow_from_stays() {
-        for key in MADE_WITH {
+    fn keys_that_are_fixed_at_creation_cannot_change() {
+        for key in FIXED_KEYS {
             assert!(check_delete(key).is_err(), "{key}");
         }
         assert!(check_change("unprivileged", "0").is_err());

@@ -1,4 +1,4 @@
-//! The volume with a container's file system: `rootfs: local:101/vm-101-disk-0.raw,size=8G`.
+//! A container's root file system: `rootfs: local:101/vm-101-disk-0.raw,size=8G`.
 
 use std::fmt;
 
@@ -14,14 +14,14 @@ use crate::{
 /// Its key.
 pub(super) const KEY: &str = "rootfs";
 
-/// A container's root.
+/// A container's root file system.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Root {
-    /// The volume, or the one that is to be made.
+    /// The volume, existing or yet to be allocated.
     pub medium: Medium,
-    /// The container may not write to it.
+    /// `ro=1`.
     pub is_read_only: bool,
-    /// The operator says that all nodes see this volume.
+    /// `shared=1`: all nodes see this volume, whatever its storage says.
     pub is_shared: bool,
     options: Properties,
 }
@@ -30,16 +30,19 @@ impl Root {
     /// Reads a line's value.
     ///
     /// # Errors
-    /// Why it is none, in a sentence's part.
+    /// The cause, as a clause for a message.
     pub fn parse(value: &str) -> Result<Self, String> {
         let mut options = Properties::parse(value, Some("volume")).map_err(|why| why.to_string())?;
-        let volume = options.take("volume").ok_or("no volume is given")?;
+        let volume =
+            options.take("volume").ok_or("the volume is missing; write STORAGE:GIB for a new one")?;
         let medium = drive::medium(&volume).map_err(|why| why.to_string())?;
         match &medium {
             Medium::Volume(volume) if volume.is_iso() || volume.format() != Format::Raw => {
-                return Err(format!("'{volume}' is no image with a file system: STORAGE:VMID/NAME.raw"));
+                return Err(format!(
+                    "invalid root volume '{volume}': expected a raw image, STORAGE:VMID/NAME.raw"
+                ));
             }
-            Medium::Empty => return Err("a container has a root".to_owned()),
+            Medium::Empty => return Err("'none' is not allowed: a container needs a root volume".to_owned()),
             Medium::Volume(_) | Medium::New { .. } => {}
         }
         let flag = |key| options.boolean(key, false).map_err(|why| why.to_string());
@@ -47,12 +50,12 @@ impl Root {
         Ok(Self { medium, is_read_only, is_shared, options })
     }
 
-    /// That of a configuration.
+    /// The root file system of a config.
     ///
     /// # Errors
     /// As [`Self::parse`].
     pub fn of(config: &VmConfig) -> Result<Self, String> {
-        Self::parse(config.get(KEY).ok_or("a container has a root, this one has none")?)
+        Self::parse(config.get(KEY).ok_or("the container has no root volume")?)
     }
 
     /// The volume, if there is one already.
@@ -61,7 +64,7 @@ impl Root {
         if let Medium::Volume(volume) = &self.medium { Some(volume) } else { None }
     }
 
-    /// The same on another volume; with its size, in the form of [`crate::syntax::property::print_size`], if that is new.
+    /// Replaces the volume, and the size if one is given, as [`crate::syntax::property::print_size`] formats it.
     #[must_use]
     pub fn on(mut self, volume: VolumeId, size: Option<&str>) -> Self {
         self.medium = Medium::Volume(volume);
@@ -71,7 +74,7 @@ impl Root {
         self
     }
 
-    /// A setting that only others need, such as `size`.
+    /// Any other option, such as `size`.
     #[must_use]
     pub fn option(&self, key: &str) -> Option<&str> {
         self.options.get(key)
@@ -105,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_file_system_is_no_root() {
+    fn only_a_raw_image_can_be_the_root() {
         for bad in
             ["none", "", "local:iso/a.iso", "local:101/a.qcow2", "/srv/root", "local:8,ro=maybe", "size=8G"]
         {

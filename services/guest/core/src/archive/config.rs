@@ -7,15 +7,17 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use crate::{
-    command_line::ReadError,
-    config::{ConfigError, VmConfig},
-    drive::{Drive, Slot},
-    keys::{KeyError, OF_THE_HOST},
-    network::{self, Card},
-    property::Properties,
-    references::{self, Disk},
-    volume::{Format, VolumeId},
+use quorate_formats::{
+    guest::{
+        ReadError,
+        config::{ConfigError, VmConfig},
+        drive::{Drive, Slot},
+        keys::{self, HOST_ACCESS_KEYS, KeyError},
+        network,
+        references::{self, Disk},
+        volume::{Format, VolumeId},
+    },
+    syntax::property::{Properties, print_size},
 };
 
 /// Name of the configuration in an archive.
@@ -27,7 +29,7 @@ const MAP: &str = "#qmdump#map:";
 /// Lines of an archive that are no description.
 const REMARK: &str = "#qmdump#";
 /// Keys that belong to a guest's life on its node, not to the guest.
-const OF_ITS_LIFE: [&str; 9] = [
+const RUNTIME_KEYS: [&str; 9] = [
     "lock",
     "migrationid",
     "parent",
@@ -39,14 +41,14 @@ const OF_ITS_LIFE: [&str; 9] = [
     "digest",
 ];
 /// Keys whose values stand on QEMU's command line as they are: only those that could be set here.
-const GIVEN_TO_QEMU: [&str; 9] =
+const QEMU_KEYS: [&str; 9] =
     ["name", "machine", "memory", "cores", "sockets", "scsihw", "vga", "cpu", "smbios1"];
 
 /// The file for an archive with these disks.
 #[must_use]
 pub fn to_archive(config: &VmConfig, disks: &[Disk]) -> String {
     let mut config = config.without_sections();
-    for key in OF_ITS_LIFE {
+    for key in RUNTIME_KEYS {
         config.remove(key);
     }
     let mut text = config.to_string();
@@ -72,7 +74,7 @@ pub struct ArchivedDisk {
 
 /// What an archive says of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Archived {
+pub struct ArchivedConfig {
     config: VmConfig,
     /// Its disks.
     pub disks: Vec<ArchivedDisk>,
@@ -80,7 +82,7 @@ pub struct Archived {
     pub remarks: Vec<String>,
 }
 
-impl Archived {
+impl ArchivedConfig {
     /// Reads the file of an archive.
     ///
     /// # Errors
@@ -100,23 +102,22 @@ impl Archived {
             .fold(String::new(), |text, line| text + line + "\n");
         let mut archived =
             Self { config: VmConfig::parse(own.as_bytes())?.without_sections(), disks, remarks: Vec::new() };
-        for key in OF_ITS_LIFE {
+        for key in RUNTIME_KEYS {
             archived.config.remove(key);
         }
-        for key in OF_THE_HOST {
+        for key in HOST_ACCESS_KEYS {
             if let Some(value) = archived.config.remove(key) {
                 archived.remarks.push(format!(
-                    "{key} is left out, since it reaches into this host; if you trust the archive: qm set VMID --{key} '{}'",
+                    "{key} was not restored, because it gives access to the host; if you trust the archive: qm set VMID --{key} '{}'",
                     value.replace('\'', r"'\''")
                 ));
             }
         }
-        for key in GIVEN_TO_QEMU {
-            let refused =
-                archived.config.get(key).and_then(|value| crate::keys::check_value(key, value).err());
+        for key in QEMU_KEYS {
+            let refused = archived.config.get(key).and_then(|value| keys::check_value(key, value).err());
             if let Some(refused) = refused {
                 archived.config.remove(key);
-                archived.remarks.push(format!("{key} is left out: {}", refused.reason));
+                archived.remarks.push(format!("{key} was not restored: {}", refused.reason));
             }
         }
         archived.keep_known_drives();
@@ -130,12 +131,12 @@ impl Archived {
     pub fn parse_own(text: &str) -> Result<Self, ConfigError> {
         let mut archived = Self::parse(text.as_bytes())?;
         let own = VmConfig::parse(text.as_bytes())?;
-        for key in OF_THE_HOST {
+        for key in HOST_ACCESS_KEYS {
             if let Some(value) = own.get(key) {
                 archived.config.set(key, value);
             }
         }
-        archived.remarks.retain(|remark| !OF_THE_HOST.iter().any(|key| remark.starts_with(key)));
+        archived.remarks.retain(|remark| !HOST_ACCESS_KEYS.iter().any(|key| remark.starts_with(key)));
         Ok(archived)
     }
 
@@ -146,12 +147,13 @@ impl Archived {
         for (key, value) in lines {
             let stays = !references::is_volume_key(&key)
                 || self.disks.iter().any(|disk| disk.key == key)
-                || is_nobodys(&key, &value);
+                || is_plain_cdrom(&key, &value);
             if !stays {
                 self.config.remove(&key);
                 if !key.starts_with("unused") {
-                    self.remarks
-                        .push(format!("{key} is left out: it is not in the archive, or cannot be used here"));
+                    self.remarks.push(format!(
+                        "{key} was not restored: its volume is not in the archive, or is not supported"
+                    ));
                 }
             }
         }
@@ -173,7 +175,7 @@ impl Archived {
         for disk in &self.disks {
             let value = self.config.get(&disk.key).unwrap_or_default();
             let Some((volume, bytes)) = volumes.get(&disk.key) else {
-                if !is_nobodys(&disk.key, value) {
+                if !is_plain_cdrom(&disk.key, value) {
                     config.remove(&disk.key);
                 }
                 continue;
@@ -187,8 +189,7 @@ impl Archived {
                 // It described the old storage.
                 options.take("shared");
             }
-            let options: String = options.iter().map(|(key, value)| format!(",{key}={value}")).collect();
-            let mut line = format!("{volume}{options},size={}", crate::property::print_size(*bytes));
+            let mut line = format!("{},size={}", options.print_after(volume), print_size(*bytes));
             if let Some(slot) = Slot::of(&disk.key) {
                 line = Drive::parse(slot, &line).map_err(|why| error(why.to_string()))?.to_string();
             }
@@ -203,20 +204,18 @@ impl Archived {
 /// # Errors
 /// [`ReadError`] if a card's line cannot be used.
 pub fn make_unique(config: &mut VmConfig, mut random: impl FnMut() -> [u8; 16]) -> Result<(), ReadError> {
-    for card in crate::command_line::cards(config)? {
+    for card in network::nics(config)? {
         let bytes = random();
         let address = network::address_of([bytes[0], bytes[1], bytes[2]]);
-        config.set(&format!("net{}", card.number), &Card::with_address(&card, &address));
+        config.set(&format!("net{}", card.number), &card.with_address(&address));
     }
     if config.get("vmgenid").is_some() {
         config.set("vmgenid", &uuid(random()));
     }
-    let smbios =
+    let mut smbios =
         Properties::parse(config.get("smbios1").unwrap_or_default(), Some("uuid")).unwrap_or_default();
-    if smbios.get("uuid").is_some() {
-        let others = smbios.iter().filter(|(key, _)| *key != "uuid");
-        let others: String = others.map(|(key, value)| format!(",{key}={value}")).collect();
-        config.set("smbios1", &format!("uuid={}{others}", uuid(random())));
+    if smbios.take("uuid").is_some() {
+        config.set("smbios1", &smbios.print_after(format_args!("uuid={}", uuid(random()))));
     }
     Ok(())
 }
@@ -233,7 +232,7 @@ fn uuid(mut bytes: [u8; 16]) -> String {
 }
 
 /// A CD drive that is empty, or has an ISO image.
-fn is_nobodys(key: &str, value: &str) -> bool {
+fn is_plain_cdrom(key: &str, value: &str) -> bool {
     let drive = Slot::of(key).and_then(|slot| Drive::parse(slot, value).ok());
     drive.is_some_and(|drive| drive.is_cdrom && drive.volume().is_none_or(VolumeId::is_iso))
 }
@@ -263,7 +262,7 @@ mod tests {
 
     #[test]
     fn a_guest_of_proxmox_gets_its_disks_and_loses_what_is_not_its_own() {
-        let archived = Archived::parse(PROXMOX.as_bytes()).unwrap();
+        let archived = ArchivedConfig::parse(PROXMOX.as_bytes()).unwrap();
         let volume = |number| format!("local:200/vm-200-disk-{number}.raw").parse().unwrap();
         let volumes = [("scsi0".into(), (volume(0), 32 << 30)), ("efidisk0".into(), (volume(1), 4 << 20))];
         let config = archived.with_volumes(&volumes.into()).unwrap();
@@ -275,7 +274,7 @@ mod tests {
              scsi0: local:200/vm-200-disk-0.raw,discard=on,iothread=1,size=32G\nsmbios1: uuid=11111111-2222-3333-4444-555555555555\n"
         );
         let remarks = archived.remarks.join("\n");
-        for told in ["args is left out", "scsi1", "ide3"] {
+        for told in ["args was not restored", "scsi1", "ide3"] {
             assert!(remarks.contains(told), "{remarks}");
         }
     }
@@ -288,7 +287,7 @@ mod tests {
         let disks = references::disks(&config, |one| one.is_backed_up).unwrap();
         let archived = to_archive(&config, &disks);
         assert!(archived.ends_with("#qmdump#map:virtio0:drive-virtio0:local:qcow2:\n"), "{archived}");
-        let read = Archived::parse(archived.as_bytes()).unwrap();
+        let read = ArchivedConfig::parse(archived.as_bytes()).unwrap();
         assert_eq!((read.name(), read.disks[0].format), (Some("a"), Format::Qcow2));
         let volumes =
             [(disks[0].key.clone(), ("local:7000/vm-7000-disk-0.qcow2".parse().unwrap(), 1 << 30))].into();
@@ -301,10 +300,12 @@ mod tests {
 
     #[test]
     fn an_archive_cannot_name_a_host_file_as_its_machine_type() {
-        let archived = Archived::parse(b"machine: type=kernel=/boot/vmlinuz\n").unwrap();
+        let archived = ArchivedConfig::parse(b"machine: type=kernel=/boot/vmlinuz\n").unwrap();
         assert_eq!(archived.with_volumes(&BTreeMap::new()).unwrap().to_string(), "");
-        assert!(archived.remarks[0].starts_with("machine is left out"), "{:?}", archived.remarks);
-        assert!(Archived::parse(b"machine: pc-q35-7.2+pve0,viommu=intel\n").unwrap().remarks.is_empty());
+        assert!(archived.remarks[0].starts_with("machine was not restored"), "{:?}", archived.remarks);
+        assert!(
+            ArchivedConfig::parse(b"machine: pc-q35-7.2+pve0,viommu=intel\n").unwrap().remarks.is_empty()
+        );
     }
 
     #[test]
@@ -325,7 +326,7 @@ mod tests {
             "(virtio[0-3]|unused0|ide2|efidisk0|scsi31|mp0): (local:101/vm-101-disk-0\\.raw|none|local:iso/a\\.iso|x)(,media=cdrom)?|#qmdump#map:virtio[0-3]:drive-virtio0:local:raw:|.{0,20}",
             0..8,
         )) {
-            let Ok(read) = Archived::parse(lines.join("\n").as_bytes()) else { return Ok(()) };
+            let Ok(read) = ArchivedConfig::parse(lines.join("\n").as_bytes()) else { return Ok(()) };
             let volumes = read.disks.iter().map(|disk| {
                 (disk.key.clone(), ("local:200/vm-200-disk-0.raw".parse().unwrap(), 512))
             });

@@ -86,10 +86,10 @@ impl Extent {
     /// [`ArchiveError`].
     pub fn parse(bytes: &[u8; HEADER], id: &[u8; 16]) -> Result<Vec<Cluster>, ArchiveError> {
         if !bytes.starts_with(b"VMAE") {
-            return Err(ArchiveError::Malformed("a part does not begin where it should"));
+            return Err(ArchiveError::Malformed("an extent has no valid signature"));
         }
         if checksum(bytes, CHECKSUM) != bytes[CHECKSUM] {
-            return Err(ArchiveError::Checksum("a part"));
+            return Err(ArchiveError::Checksum("an extent"));
         }
         if bytes[8..24] != id[..] {
             return Err(ArchiveError::Foreign);
@@ -102,7 +102,7 @@ impl Extent {
         let clusters: Vec<Cluster> = clusters.filter(|cluster| cluster.device != 0).collect();
         let count: u32 = clusters.iter().map(|cluster| cluster.mask.count_ones()).sum();
         if count != u32::from(u16::from_be_bytes([bytes[6], bytes[7]])) {
-            return Err(ArchiveError::Malformed("a part has another number of blocks than it says"));
+            return Err(ArchiveError::Malformed("an extent's block count does not match its content"));
         }
         Ok(clusters)
     }
@@ -174,7 +174,7 @@ mod tests {
         let mut header: [u8; HEADER] = bytes[..512].try_into().unwrap();
         assert_eq!(Extent::parse(&header, &[0; 16]), Err(ArchiveError::Foreign));
         header[47] = 3;
-        assert_eq!(Extent::parse(&header, &ID), Err(ArchiveError::Checksum("a part")));
+        assert_eq!(Extent::parse(&header, &ID), Err(ArchiveError::Checksum("an extent")));
     }
 
     proptest! {

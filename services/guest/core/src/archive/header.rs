@@ -83,7 +83,7 @@ impl Header {
         }
         let length = number(begin, 56) as usize;
         let fits = (FIXED..=SIZE_MAX).contains(&length);
-        if fits { Ok(length) } else { Err(ArchiveError::Malformed("its header has an impossible size")) }
+        if fits { Ok(length) } else { Err(ArchiveError::Malformed("invalid header size")) }
     }
 
     /// Reads a header, all of it.
@@ -93,13 +93,13 @@ impl Header {
     pub fn parse(bytes: &[u8]) -> Result<Self, ArchiveError> {
         let length = Self::length(bytes)?;
         let malformed = ArchiveError::Malformed;
-        let bytes = bytes.get(..length).ok_or(malformed("its header is not complete"))?;
+        let bytes = bytes.get(..length).ok_or(malformed("truncated header"))?;
         if checksum(bytes, CHECKSUM) != bytes[CHECKSUM] {
             return Err(ArchiveError::Checksum("the header"));
         }
         let (begin, size) = (number(bytes, 48) as usize, number(bytes, 52) as usize);
         let blobs = bytes.get(begin..begin.saturating_add(size)).filter(|_| begin >= FIXED);
-        let blobs = blobs.ok_or(malformed("its header has files outside of itself"))?;
+        let blobs = blobs.ok_or(malformed("the blob area extends beyond the header"))?;
         let mut header = Self {
             id: bytes[8..24].try_into().expect("16 bytes"),
             time: u64::from_be_bytes(bytes[24..32].try_into().expect("8 bytes")),
@@ -108,7 +108,8 @@ impl Header {
         for entry in 0..ENTRIES {
             let (name, content) = (number(bytes, NAMES + 4 * entry), number(bytes, CONTENTS + 4 * entry));
             if name != 0 && content != 0 {
-                let content = blob(blobs, content).ok_or(malformed("a file lies outside of its header"))?;
+                let content =
+                    blob(blobs, content).ok_or(malformed("a config file extends beyond the header"))?;
                 header.files.push((text(blobs, name)?, content.to_vec()));
             }
         }
@@ -120,7 +121,7 @@ impl Header {
                 continue;
             }
             if bytes_of_disk > DISK_MAX || !bytes_of_disk.is_multiple_of(SECTOR as u64) {
-                return Err(malformed("a disk has an impossible size"));
+                return Err(malformed("invalid disk size"));
             }
             header.devices.push(Device { id, name: text(blobs, name)?, bytes: bytes_of_disk });
         }
@@ -133,7 +134,7 @@ impl Header {
     /// [`ArchiveError::Malformed`] if a file or a name is too long, or there are too many.
     pub fn print(&self) -> Result<Vec<u8>, ArchiveError> {
         if self.files.len() > ENTRIES {
-            return Err(ArchiveError::Malformed("too many files"));
+            return Err(ArchiveError::Malformed("too many config files"));
         }
         let mut bytes = vec![0; FIXED];
         // Place 0 means none.
@@ -148,7 +149,9 @@ impl Header {
             bytes[at + 8..at + 16].copy_from_slice(&device.bytes.to_be_bytes());
         }
         blobs.resize(blobs.len().next_multiple_of(SECTOR), 0);
-        let size = |length: usize| u32::try_from(length).map_err(|_| ArchiveError::Malformed("too long"));
+        let size = |length: usize| {
+            u32::try_from(length).map_err(|_| ArchiveError::Malformed("the header is too long"))
+        };
         bytes[..4].copy_from_slice(b"VMA\0");
         put(&mut bytes, 4, 1);
         bytes[8..24].copy_from_slice(&self.id);
@@ -193,8 +196,8 @@ fn terminated(text: &str) -> Vec<u8> {
 /// Adds a blob; gives its place.
 fn add(blobs: &mut Vec<u8>, content: &[u8]) -> Result<u32, ArchiveError> {
     let length = u16::try_from(content.len());
-    let length = length.map_err(|_| ArchiveError::Malformed("a file of more than 64 KiB"))?;
-    let place = u32::try_from(blobs.len()).map_err(|_| ArchiveError::Malformed("too many files"))?;
+    let length = length.map_err(|_| ArchiveError::Malformed("a config file exceeds 64 KiB"))?;
+    let place = u32::try_from(blobs.len()).map_err(|_| ArchiveError::Malformed("too many config files"))?;
     blobs.extend(length.to_le_bytes());
     blobs.extend(content);
     Ok(place)
@@ -208,7 +211,7 @@ fn blob(blobs: &[u8], place: u32) -> Option<&[u8]> {
 
 /// A name: up to its first zero.
 fn text(blobs: &[u8], place: u32) -> Result<String, ArchiveError> {
-    let malformed = ArchiveError::Malformed("a name is none");
+    let malformed = ArchiveError::Malformed("invalid device or file name");
     let bytes = blob(blobs, place).ok_or(malformed.clone())?;
     let end = bytes.iter().position(|byte| *byte == 0).ok_or(malformed.clone())?;
     let name = std::str::from_utf8(&bytes[..end]).map_err(|_| malformed.clone())?;
@@ -251,10 +254,7 @@ mod tests {
         let mut bytes = header().print().unwrap();
         bytes[9000] ^= 1;
         assert_eq!(Header::parse(&bytes), Err(ArchiveError::Checksum("the header")));
-        assert_eq!(
-            Header::parse(&bytes[..12300]),
-            Err(ArchiveError::Malformed("its header is not complete"))
-        );
+        assert_eq!(Header::parse(&bytes[..12300]), Err(ArchiveError::Malformed("truncated header")));
         assert_eq!(Header::parse(b"PK"), Err(ArchiveError::Magic));
     }
 

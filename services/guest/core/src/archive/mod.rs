@@ -4,10 +4,10 @@
 //! |---|---|
 //! | `header.rs` | [`Header`]: which disks there are, and the files that go with them |
 //! | `extent.rs` | [`Extent`]: up to 59 clusters of the disks, without the zeros |
-//! | `seen.rs` | [`Seen`]: whether each cluster has come once |
+//! | `tracker.rs` | [`ClusterTracker`]: checks that each cluster occurs once |
 //! | `config.rs` | the guest's configuration on its way into an archive and out of it |
 //! | `name.rs` | [`Name`]: `vzdump-qemu-100-2026_12_17-18_00_00.vma.zst` |
-//! | `keep.rs` | [`Keep`]: which archives stay when old ones are removed |
+//! | `retention.rs` | [`Retention`]: which archives a prune keeps |
 //!
 //! Numbers are big-endian, but for the lengths of blobs. An archive has checksums over its headers alone; those over the data
 //! are the compression's.
@@ -17,15 +17,15 @@
 pub mod config;
 pub mod extent;
 pub mod header;
-pub mod keep;
 pub mod name;
-pub mod seen;
+pub mod retention;
+pub mod tracker;
 
 pub use extent::Extent;
 pub use header::Header;
-pub use keep::Keep;
 pub use name::Name;
-pub use seen::Seen;
+pub use retention::Retention;
+pub use tracker::ClusterTracker;
 
 /// Bytes of a block: what is left out if it is zero.
 pub const BLOCK: usize = 4096;
@@ -34,40 +34,40 @@ pub const BLOCKS: usize = 16;
 /// Bytes of a cluster.
 pub const CLUSTER: usize = BLOCK * BLOCKS;
 
-/// Why bytes are no archive.
+/// An invalid archive.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ArchiveError {
-    /// It begins with something else.
-    #[error("it is no VMA archive")]
+    /// The signature is missing.
+    #[error("not a VMA archive")]
     Magic,
     /// A later format.
-    #[error("it is a VMA archive of version {0}; 1 is known")]
+    #[error("unsupported VMA version {0}; expected 1")]
     Version(u32),
     /// A header is damaged.
-    #[error("it is damaged: the checksum of {0} is wrong")]
+    #[error("corrupt archive: checksum mismatch in {0}")]
     Checksum(&'static str),
-    /// Something in a header cannot be.
-    #[error("it is damaged: {0}")]
+    /// A header has an invalid field.
+    #[error("corrupt archive: {0}")]
     Malformed(&'static str),
-    /// A part of another archive.
-    #[error("it is damaged: a part belongs to another archive")]
+    /// An extent of another archive.
+    #[error("corrupt archive: an extent belongs to another archive")]
     Foreign,
-    /// A cluster came twice.
-    #[error("it is damaged: cluster {number} of '{device}' is there twice")]
+    /// A cluster is repeated.
+    #[error("corrupt archive: duplicate cluster {number} of '{device}'")]
     Twice {
         /// The disk.
         device: String,
         /// The cluster.
         number: u32,
     },
-    /// A cluster did not come.
-    #[error("it is not complete: '{device}' has {there} of {needed} clusters")]
+    /// Clusters are missing.
+    #[error("incomplete archive: '{device}' has {there} of {needed} clusters")]
     Missing {
         /// The disk.
         device: String,
-        /// Clusters that came.
+        /// The clusters found.
         there: u64,
-        /// Clusters that it has.
+        /// The clusters expected.
         needed: u64,
     },
 }

@@ -2,11 +2,11 @@
 
 use std::{fmt, str::FromStr};
 
-use crate::vmid::Vmid;
+use quorate_types::Vmid;
 
-/// A moment as the clock on the wall shows it.
+/// A local date and time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Moment {
+pub struct Timestamp {
     /// The year, up to 9999.
     pub year: u16,
     /// 1 to 12.
@@ -40,14 +40,14 @@ pub struct Name {
     /// The guest.
     pub vmid: Vmid,
     /// When the backup began.
-    pub begun: Moment,
+    pub begun: Timestamp,
     /// How it is compressed.
     pub compression: Compression,
 }
 
 /// A text is no archive's name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no name of an archive, such as vzdump-qemu-100-2026_12_17-18_00_00.vma.zst")]
+#[error("invalid archive name '{0}': expected a name such as vzdump-qemu-100-2026_12_17-18_00_00.vma.zst")]
 pub struct NameError(String);
 
 impl Compression {
@@ -92,7 +92,7 @@ impl Name {
     /// The same without its endings: what its log and its notes are called, with others.
     #[must_use]
     pub fn stem(&self) -> String {
-        let Moment { year, month, day, hour, minute, second } = self.begun;
+        let Timestamp { year, month, day, hour, minute, second } = self.begun;
         let vmid = self.vmid;
         format!("vzdump-qemu-{vmid}-{year:04}_{month:02}_{day:02}-{hour:02}_{minute:02}_{second:02}")
     }
@@ -124,13 +124,13 @@ impl FromStr for Name {
     }
 }
 
-fn moment(text: &str) -> Option<Moment> {
+fn moment(text: &str) -> Option<Timestamp> {
     let mut parts = text.split(['_', '-']).map(|part| part.parse::<u16>().ok());
     let mut next = |min: u16, max: u16| parts.next()?.filter(|number| (min..=max).contains(number));
     let year = next(1, 9999)?;
     let mut small = |min, max| next(min, max).and_then(|number| u8::try_from(number).ok());
     let (month, day) = (small(1, 12)?, small(1, 31)?);
-    Some(Moment { year, month, day, hour: small(0, 23)?, minute: small(0, 59)?, second: small(0, 60)? })
+    Some(Timestamp { year, month, day, hour: small(0, 23)?, minute: small(0, 59)?, second: small(0, 60)? })
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@ pub fn failure(log: &str) -> Option<String> {
     match (word("ended on signal "), word("ended on error ")) {
         // The kernel's word for a container that was halted or powered off.
         (Some(signal), _) if signal.starts_with("Interrupt") => None,
-        (Some(signal), _) => Some(format!("its first process was ended: {signal}")),
-        (_, Some(error)) => Some(format!("its first process failed: {error}")),
+        (Some(signal), _) => Some(format!("its init process was terminated by a signal: {signal}")),
+        (_, Some(error)) => Some(format!("its init process failed: {error}")),
         _ if last.contains("Container init process") => None,
         _ => Some("its monitor was killed or crashed".to_owned()),
     }
@@ -33,7 +33,10 @@ mod tests {
 
     #[test]
     fn an_end_in_order_is_told_from_a_failure() {
-        assert_eq!(failure(KILLED).as_deref(), Some("its first process was ended: Killed(9)"));
+        assert_eq!(
+            failure(KILLED).as_deref(),
+            Some("its init process was terminated by a signal: Killed(9)")
+        );
         assert_eq!(failure(&KILLED.replace("Killed(9)", "Interrupt(2)")), None);
         assert_eq!(failure(KILLED.lines().next().unwrap()), None, "it has returned 0");
         let restarted = KILLED.replace("Killed(9)", "Hangup(1)");

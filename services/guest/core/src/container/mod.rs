@@ -12,6 +12,5 @@ pub mod log;
 mod settings;
 mod template;
 
-pub use quorate_formats::guest::container::{Interface, Root, keys};
 pub use settings::{FIRST_ID, IDS, MEMORY, settings};
 pub use template::{Template, TemplateError};

@@ -2,8 +2,15 @@
 
 use std::{fmt::Write as _, path::Path};
 
-use super::{Interface, Root, keys::cpu_limit};
-use crate::{VmConfig, network, property::Properties, vmid::Vmid};
+use quorate_formats::{
+    guest::{
+        VmConfig,
+        container::{Interface, Root, keys::cpu_limit},
+        network,
+    },
+    syntax::property::Properties,
+};
+use quorate_types::Vmid;
 
 /// Memory in MiB if the configuration does not say. Source: pct.conf.
 pub const MEMORY: u64 = 512;
@@ -29,7 +36,7 @@ pub fn settings(vmid: Vmid, config: &VmConfig, image: &Path) -> Result<String, (
     };
     if let Some((key, _)) = config.values().find(|(key, _)| is_mount_point(key)) {
         return Err(bad(key)(
-            "mount points are not supported: the container would miss its files".to_owned(),
+            "mount points are not supported: the container would start without their files".to_owned(),
         ));
     }
     let root = Root::of(config).map_err(bad("rootfs"))?;

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, str::FromStr};
 
-use crate::volume::is_storage_name;
+use quorate_formats::guest::volume::is_storage_name;
 
 /// Endings, and what `tar` is told of each.
 const ENDINGS: [(&str, Option<&str>); 4] =
@@ -20,7 +20,7 @@ pub struct Template {
 
 /// Why a text is no template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no template: that is STORAGE:vztmpl/NAME.tar.zst, or .tar.gz, .tar.xz, .tar")]
+#[error("invalid template '{0}': expected STORAGE:vztmpl/NAME.tar.zst, or .tar.gz, .tar.xz, .tar")]
 pub struct TemplateError(String);
 
 impl Template {

@@ -8,13 +8,13 @@ use super::{ArchiveError, extent::Cluster, header::Device};
 
 /// The clusters of one disk that have come.
 #[derive(Debug)]
-pub struct Seen {
+pub struct ClusterTracker {
     device: Device,
     /// First cluster of a stretch, and the one behind it.
     stretches: BTreeMap<u64, u64>,
 }
 
-impl Seen {
+impl ClusterTracker {
     /// None yet.
     #[must_use]
     pub fn new(device: Device) -> Self {
@@ -28,7 +28,7 @@ impl Seen {
     pub fn note(&mut self, cluster: &Cluster) -> Result<(), ArchiveError> {
         let number = u64::from(cluster.number);
         if number >= self.device.clusters() {
-            return Err(ArchiveError::Malformed("a cluster lies behind the end of its disk"));
+            return Err(ArchiveError::Malformed("a cluster is beyond the end of its disk"));
         }
         let before = self.stretches.range(..=number).next_back().map(|(begin, end)| (*begin, *end));
         if before.is_some_and(|(_, end)| end > number) {
@@ -58,8 +58,8 @@ mod tests {
 
     use super::*;
 
-    fn seen(clusters: u64) -> Seen {
-        Seen::new(Device { id: 1, name: "drive-virtio0".into(), bytes: clusters << 16 })
+    fn seen(clusters: u64) -> ClusterTracker {
+        ClusterTracker::new(Device { id: 1, name: "drive-virtio0".into(), bytes: clusters << 16 })
     }
 
     fn cluster(number: u32) -> Cluster {

@@ -1,16 +1,16 @@
-//! Which archives stay: `keep-last=3,keep-daily=7`.
+//! The retention policy for backups: `keep-last=3,keep-daily=7`.
 //!
-//! The newest of each hour, day, week, month and year may be kept, so many of each. The options are looked at from the shortest
-//! time to the longest; an archive that one of them keeps also stands for its day, week and so on in those that follow.
+//! Each option keeps the newest archive of so many hours, days, weeks, months or years. The options apply from the shortest
+//! period to the longest, and an archive that one keeps also covers its period for the later ones.
 
 use std::{collections::BTreeSet, str::FromStr};
 
-use super::name::Moment;
-use crate::property::{Properties, PropertyError};
+use super::name::Timestamp;
+use quorate_formats::syntax::property::{Properties, PropertyError};
 
-/// How many of each kind are kept.
+/// The number of archives to keep for each period.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Keep {
+pub struct Retention {
     counts: [usize; 6],
 }
 
@@ -20,25 +20,25 @@ const OPTIONS: [&str; 6] =
 /// Keeps all; stands alone.
 const ALL: &str = "keep-all";
 
-/// Why a text says nothing about what is kept.
+/// An invalid retention policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum KeepError {
-    /// It is no property string.
+pub enum RetentionError {
+    /// The property string is malformed.
     #[error(transparent)]
     Property(#[from] PropertyError),
-    /// An option is not known, or has no number.
+    /// An option is unknown or not a number.
     #[error(
-        "'{0}' cannot be: keep-last=N, keep-hourly, keep-daily, keep-weekly, keep-monthly, keep-yearly, or keep-all=1 alone"
+        "invalid option '{0}'; expected keep-last=N, keep-hourly, keep-daily, keep-weekly, keep-monthly, keep-yearly, or keep-all=1 alone"
     )]
     Option(String),
 }
 
-impl FromStr for Keep {
-    type Err = KeepError;
+impl FromStr for Retention {
+    type Err = RetentionError;
 
-    fn from_str(text: &str) -> Result<Self, KeepError> {
+    fn from_str(text: &str) -> Result<Self, RetentionError> {
         let options = Properties::parse(text, None)?;
-        let wrong = |key: &str, value: &str| KeepError::Option(format!("{key}={value}"));
+        let wrong = |key: &str, value: &str| RetentionError::Option(format!("{key}={value}"));
         let mut keep = Self { counts: [0; 6] };
         for (key, value) in options.iter() {
             let number = value.parse().map_err(|_| wrong(key, value))?;
@@ -52,10 +52,10 @@ impl FromStr for Keep {
     }
 }
 
-impl Keep {
-    /// Which of these may go: their places. None if nothing is said about what stays.
+impl Retention {
+    /// The indexes of the archives to prune; none if the policy is empty.
     #[must_use]
-    pub fn superfluous(&self, archives: &[Moment]) -> Vec<usize> {
+    pub fn superfluous(&self, archives: &[Timestamp]) -> Vec<usize> {
         if self.counts == [0; 6] {
             return Vec::new();
         }
@@ -80,7 +80,7 @@ impl Keep {
 }
 
 /// A number that archives of the same hour, day, week, month or year have in common; for `keep-last` none have.
-fn time(option: usize, moment: Moment, index: usize) -> i64 {
+fn time(option: usize, moment: Timestamp, index: usize) -> i64 {
     let (year, month) = (i64::from(moment.year), i64::from(moment.month));
     let day = days(year, month, i64::from(moment.day));
     match option {
@@ -107,12 +107,12 @@ mod tests {
 
     use super::*;
 
-    fn at(day: u8, hour: u8) -> Moment {
-        Moment { year: 2026, month: 12, day, hour, minute: 0, second: 0 }
+    fn at(day: u8, hour: u8) -> Timestamp {
+        Timestamp { year: 2026, month: 12, day, hour, minute: 0, second: 0 }
     }
 
-    fn goes(options: &str, archives: &[Moment]) -> Vec<usize> {
-        options.parse::<Keep>().unwrap().superfluous(archives)
+    fn goes(options: &str, archives: &[Timestamp]) -> Vec<usize> {
+        options.parse::<Retention>().unwrap().superfluous(archives)
     }
 
     #[test]
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn weeks_begin_with_monday_also_over_the_end_of_a_year() {
-        let day = |year, month, day| Moment { year, month, day, ..at(1, 0) };
+        let day = |year, month, day| Timestamp { year, month, day, ..at(1, 0) };
         // Thursday and Friday of one week in two years; 13 December 2026 is a Sunday.
         assert_eq!(goes("keep-weekly=9", &[day(2026, 12, 31), day(2027, 1, 1)]), [0]);
         assert_eq!(goes("keep-weekly=9", &[at(13, 0), at(14, 0)]), [0; 0]);
@@ -137,9 +137,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_option_is_named() {
-        let error = |text: &str| text.parse::<Keep>().unwrap_err().to_string();
-        assert!(error("keep-lats=3").starts_with("'keep-lats=3' cannot be"));
+    fn an_invalid_option_is_named() {
+        let error = |text: &str| text.parse::<Retention>().unwrap_err().to_string();
+        assert!(error("keep-lats=3").starts_with("invalid option 'keep-lats=3'"));
         assert!(error("keep-all=1,keep-last=1").contains("keep-all"));
         assert!(error("keep-last=x").contains("keep-last=x"));
     }
@@ -147,7 +147,7 @@ mod tests {
     proptest! {
         #[test]
         fn the_newest_always_stays(count in 1_usize..4, days in prop::collection::vec((1_u8..28, 0_u8..24), 1..12), option in 0_usize..6) {
-            let archives: Vec<Moment> = days.into_iter().map(|(day, hour)| at(day, hour)).collect();
+            let archives: Vec<Timestamp> = days.into_iter().map(|(day, hour)| at(day, hour)).collect();
             let gone = goes(&format!("{}={count}", OPTIONS[option]), &archives);
             let newest = archives.iter().max().unwrap();
             let stays = |index: &usize| !gone.contains(index);
