@@ -34,9 +34,9 @@ const FORBIDDEN_IN_CORES: [&str; 14] = [
 const FORBIDDEN_DEPENDENCIES: [&str; 8] =
     ["tokio", "tonic", "nix", "socket2", "rand", "rocksdb", "quorate-daemon", "quorate-proto"];
 
-/// The daemons' crates and folders: none may link another.
-const SERVICES: [&str; 9] =
-    ["membership", "quorum", "config-store", "gateway", "guest", "firewall", "migration", "ha", "node"];
+/// The directories under `services/` that every crate may depend on. Each other directory is one service.
+const SHARED: [&str; 8] =
+    ["client", "config-backup", "corosync-conf", "daemon", "formats", "pki", "state", "types"];
 
 fn all(ending: &str) -> Vec<Source> {
     sources(ending).expect("the sources can be read")
@@ -69,7 +69,8 @@ fn nothing_is_marked_as_unfinished() {
 }
 
 fn is_in_core(path: &str) -> bool {
-    let is_core = path.contains("/core/src/") || path.starts_with("services/types/src/");
+    let is_core = path.contains("/core/src/")
+        || ["services/types/src/", "services/formats/src/"].iter().any(|shared| path.starts_with(shared));
     let is_test = path.contains("/tests/") || path.ends_with("/tests.rs");
     path.starts_with("services/") && is_core && !is_test
 }
@@ -96,7 +97,8 @@ fn dependencies(manifest: &Source) -> Vec<String> {
 #[test]
 fn cores_depend_on_nothing_that_does_input_or_output() {
     let mut found = Vec::new();
-    for manifest in all("Cargo.toml").into_iter().filter(|file| file.path.ends_with("/core/Cargo.toml")) {
+    let is_core = |path: &str| path.ends_with("/core/Cargo.toml") || path == "services/formats/Cargo.toml";
+    for manifest in all("Cargo.toml").into_iter().filter(|file| is_core(&file.path)) {
         for name in
             dependencies(&manifest).iter().filter(|name| FORBIDDEN_DEPENDENCIES.contains(&name.as_str()))
         {
@@ -106,25 +108,30 @@ fn cores_depend_on_nothing_that_does_input_or_output() {
     refuse("cores must not depend on", &found);
 }
 
+/// This includes cores, dev-dependencies and the shared crates. Only `services/programs` links the services together.
 #[test]
 fn no_service_links_another_service() {
     let manifests = all("Cargo.toml");
-    let manifest = |folder: &str| {
-        let path = format!("services/{folder}/Cargo.toml");
-        manifests.iter().find(|file| file.path == path)
-    };
-    let name = |file: &Source| {
-        let table: toml::Table = file.text.parse().expect("cargo has read it, too");
-        table["package"]["name"].as_str().unwrap_or_default().to_owned()
-    };
-    let daemons: Vec<String> = SERVICES.iter().filter_map(|folder| manifest(folder)).map(name).collect();
+    let crates: Vec<(&str, toml::Table)> = manifests
+        .iter()
+        .filter_map(|file| {
+            let (directory, _) = file.path.strip_prefix("services/")?.split_once('/')?;
+            Some((directory, file.text.parse().expect("cargo has read it, too")))
+        })
+        .collect();
+    assert!(crates.len() > SHARED.len(), "the manifests were found");
     let mut found = Vec::new();
-    for file in SERVICES.iter().filter_map(|folder| manifest(folder)) {
-        for other in dependencies(file).iter().filter(|other| daemons.contains(other)) {
-            found.push(format!("{} links {other}", file.path));
+    for (directory, manifest) in crates.iter().filter(|(directory, _)| *directory != "programs") {
+        for (_, other) in crates.iter().filter(|(other, _)| other != directory && !SHARED.contains(other)) {
+            let name = other["package"]["name"].as_str().expect("a package has a name");
+            for table in ["dependencies", "dev-dependencies", "build-dependencies"] {
+                if manifest.get(table).is_some_and(|table| table.get(name).is_some()) {
+                    found.push(format!("{}: [{table}] has {name}", manifest["package"]["name"]));
+                }
+            }
         }
     }
-    refuse("services talk gRPC", &found);
+    refuse("services use each other only through gRPC; move common code to a shared crate", &found);
 }
 
 #[test]
