@@ -84,7 +84,9 @@ async fn a_container_outlives_its_daemon_and_its_own_end_is_told() {
     assert_eq!((monitor(node, "101").await, first_process(node, "101").await), before, "the same processes");
     counted(node, "101", 3).await;
 
-    for (victim, word) in [(before.1, "its first process was ended: Killed"), (0, "its monitor was killed")] {
+    for (victim, word) in
+        [(before.1, "its init process was terminated by a signal: Killed"), (0, "its monitor was killed")]
+    {
         let victim = if victim == 0 { monitor(node, "101").await } else { victim };
         kill(Pid::from_raw(victim), Signal::SIGKILL).expect("it runs");
         status_is(node, "101", "stopped").await;

@@ -94,7 +94,7 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
     let broken = "memory: 16\n[old]\n[old]\n";
     cli::put(first, "nodes/hp1/qemu-server/101.conf", broken).await;
     let why = refused(first, &["migrate", "101", "hp2"], "CONFIG_MALFORMED").await;
-    assert!(why.contains("line 3: the section [old] stands twice"), "{why}");
+    assert!(why.contains("line 3: duplicate section [old]"), "{why}");
     assert_eq!(cli::done(first, &["cfg", "get", "nodes/hp1/qemu-server/101.conf"]).await, broken);
     is_unharmed(first, process).await;
 
