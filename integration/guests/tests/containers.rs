@@ -91,7 +91,7 @@ async fn a_container_outlives_its_daemon_and_its_own_end_is_told() {
         kill(Pid::from_raw(victim), Signal::SIGKILL).expect("it runs");
         status_is(node, "101", "stopped").await;
         let told = pct(node, &["status", "101"]).await;
-        assert!(told.contains("failure: the container ended unasked") && told.contains(word), "{told}");
+        assert!(told.contains("failure: the container exited unexpectedly") && told.contains(word), "{told}");
         pct(node, &["start", "101"]).await;
         counted(node, "101", 2).await;
     }
