@@ -10,13 +10,13 @@ PASSWORD = "correct horse"
 PATIENT = ["--token-coefficient", "4000"]
 # Each view, and what is there once it has everything.
 VIEWS = {
-    "Overview": ["Quorum", "Online", "Health", "Last in the cluster log"],
-    "Machines": ["web", "hp2", "Running", "Shut down"],
-    "Migrations": ["No machine is on its way"],
+    "Overview": ["Quorum", "Online", "Health", "Recent log entries"],
+    "Guests": ["web", "hp2", "Running", "Shut down"],
+    "Migrations": ["No running migrations"],
     "Configuration": ["datacenter.cfg", "corosync.conf"],
     "Cluster log": ["guest 100 was started"],
-    "Access": ["bob@pve", "No token waits", "End all sessions"],
-    "Health": ["Examine again"],
+    "Access": ["bob@pve", "No active join tokens", "End all sessions"],
+    "Health": ["Check again"],
 }
 
 
@@ -35,20 +35,20 @@ class Page(unittest.TestCase):
             link = cluster.pvecm("hp1", "web").strip()
             with self.subTest("a link logs in, and the page shows all nodes"):
                 page.open(link)
-                page.sees("Quorate 3 of 3 votes", "hp1", "hp2", "hp3", "Any one node may be lost", "as root@pam")
+                page.sees("Quorate 3 of 3 votes", "hp1", "hp2", "hp3", "Quorum survives the failure of any one node", "as root@pam")
                 self.assertNotIn("login", page.run("return location.href"))
 
             with self.subTest("a machine is started and migrated"):
                 cluster.qm("hp1", "create", "100", "--name", "web", "--memory", "16", "--vga", "none", "--kvm", "0")
-                page.click("Machines")
+                page.click("Guests")
                 page.sees("web", "hp1", "Stopped")
                 page.click("Start")
-                page.sees("web runs on hp1", "Running")
+                page.sees("web was started on hp1", "Running")
                 page.click("Migrate")
-                page.sees("From hp1, while it runs", "Nothing stands in the way")
+                page.sees("Live migration from hp1", "All checks passed")
                 page.picture("dialog")
                 page.click("Migrate", css="dialog button")
-                page.sees("web is on hp2")
+                page.sees("web was migrated to hp2")
                 self.assertIn("running", cluster.qm("hp2", "status", "100"))
 
             with self.subTest("a file is changed in the browser and read on another node"):
@@ -61,10 +61,10 @@ class Page(unittest.TestCase):
                 # Somebody else is faster: nothing is lost, neither theirs nor ours.
                 cluster.pvecm("hp3", "cfg", "put", "datacenter.cfg", stdin="keyboard: it\n")
                 page.click("Save")
-                page.sees("Somebody changed this file after you began", "keyboard: it")
+                page.sees("This file was modified while you were editing it", "keyboard: it")
                 page.picture("conflict")
-                page.click("Replace their version")
-                page.sees("datacenter.cfg was written")
+                page.click("Overwrite")
+                page.sees("datacenter.cfg was saved")
                 self.assertEqual(cluster.pvecm("hp2", "cfg", "get", "datacenter.cfg"), "keyboard: fr")
                 self.assertIn("root@pam", cluster.pvecm("hp2", "cfg", "history", "datacenter.cfg"))
 
@@ -74,7 +74,7 @@ class Page(unittest.TestCase):
                 page.fill("input[name=name]", "bob")
                 page.fill("input[name=password]", PASSWORD)
                 page.click("Add", css="dialog button")
-                page.sees("bob@pve may log in", "Auditor: may look")
+                page.sees("bob@pve was saved", "Auditor (read-only)")
                 self.fits_windows_of_all_sizes(page)
                 page.click("Log out")
                 log_in(page, "bob", "wrong horse")
@@ -101,23 +101,23 @@ class Page(unittest.TestCase):
                 page.open(cluster.pvecm("hp1", "web").strip())
                 page.sees("3 of 3 votes")
                 cluster.playground("kill", "hp3")
-                page.sees("Quorate 2 of 3 votes", "Missing: hp3 (lost", "If one more node is lost")
+                page.sees("Quorate 2 of 3 votes", "Missing: hp3 (lost", "If one more node fails")
                 page.picture("lost")
                 page.click("Health")
-                page.sees("its gateway was not heard")
+                page.sees("its gateway did not respond")
                 cluster.playground("start", "hp3")
                 page.sees("Quorate 3 of 3 votes")
-                page.misses("its gateway was not heard")
+                page.misses("its gateway did not respond")
                 page.click("Overview")
 
             with self.subTest("the node that is talked to dies, and its neighbour goes on without a login"):
                 cluster.playground("kill", "hp3")
                 page.sees("Quorate 2 of 3 votes")
                 cluster.playground("kill", "hp1")
-                page.sees("hp1 does not answer", "Go on at hp2")
+                page.sees("hp1 has not responded", "Continue on hp2")
                 page.picture("silent")
                 page.click("hp2")
-                page.sees("at hp2 as root@pam", "No quorum", "1 of 3 votes")
+                page.sees("on hp2 as root@pam", "No quorum", "1 of 3 votes")
                 page.picture("no-quorum")
                 page.click("Configuration")
                 page.click("datacenter.cfg")

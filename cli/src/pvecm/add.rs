@@ -1,10 +1,7 @@
 //! `pvecm add`: make this node a member of an existing cluster. Source: pvecm(1), with a token in place of
 //! the password.
 
-use std::{
-    io::{self, IsTerminal, Write},
-    path::Path,
-};
+use std::io::{self, IsTerminal, Write};
 
 use clap::ArgAction;
 use quorate_daemon::client::deadline;
@@ -12,11 +9,7 @@ use quorate_proto::gateway::v1::{JoinClusterRequest, JoinClusterResponse};
 use serde::Serialize;
 use tonic::{Request, Status};
 
-use super::{
-    cfg,
-    links::{LinkOptions, Links},
-    ssh_keys,
-};
+use super::links::{LinkOptions, Links};
 use crate::{
     client::Client,
     error::Error,
@@ -130,38 +123,23 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         validate_only: args.dry_run,
     };
     let within = client.timeout_or(TIMEOUT);
-    if args.dry_run {
-        return join(client, deadline(request, within), None, out).await;
-    }
-    let copy = cfg::backup::before(client, "join");
-    cfg::backup::write(client, &copy).await?;
-    let joining = join(client, deadline(request, within), Some(&copy), out);
+    let joining = join(client, deadline(request, within), out);
     let expired = |_| Status::deadline_exceeded(format!("not joined within {} s", within.as_secs_f32()));
-    let joined = tokio::time::timeout(within, joining).await.map_err(expired).map_err(Error::from).flatten();
-    if let Err(Error::Call(status)) = &joined
-        && quorate_daemon::status::reason(status).is_some()
-    {
-        // gatewayd says that it refused or took it back: the tree is what it was. Without its word nobody knows, and the copy stays.
-        let _ = std::fs::remove_file(&copy);
-    }
-    let exit = joined?;
-    ssh_keys::publish_after(client).await;
-    Ok(exit)
+    tokio::time::timeout(within, joining).await.map_err(expired).map_err(Error::from).flatten()
 }
 
-/// Prints each step until the last one, and before that where the copy of the tree is.
+/// Prints the steps of the join, and the path of the backup that it made.
 async fn join(
     client: &Client,
     request: Request<JoinClusterRequest>,
-    copy: Option<&Path>,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
     let mut steps = client.cluster().join_cluster(request).await.map_err(client.failure())?.into_inner();
     while let Some(step) = steps.message().await? {
-        let step = Step::from(step);
-        if let Some(copy) = copy.filter(|_| step.done) {
-            remark("note", &format!("this node's files as they were are in {}", copy.display()));
+        if !step.backup_path.is_empty() {
+            remark("note", &format!("this node's previous files are in {}", step.backup_path));
         }
+        let step = Step::from(step);
         step.warnings.iter().for_each(|warning| remark("warning", warning));
         out.line(&step, || step.message.clone())?;
         if step.done {

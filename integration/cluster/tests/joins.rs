@@ -126,10 +126,10 @@ async fn all_survive(victim: usize, steps: [&str; 2]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_daemon_is_killed_while_it_joins_is_a_member_or_as_before() {
-    all_survive(3, ["starting the ring", "asking for this node's votes"]).await;
+    all_survive(3, ["starting the ring", "requesting this node's votes"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_join_whose_member_loses_a_daemon_is_complete_or_undone() {
-    all_survive(1, ["admitted as", "waiting for the configuration tree"]).await;
+    all_survive(1, ["admitted as", "waiting for the config store"]).await;
 }

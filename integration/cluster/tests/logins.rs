@@ -5,9 +5,9 @@
 use std::{fmt::Debug, time::SystemTime};
 
 use cluster_tests::{Lab, PATIENCE, cli};
-use gatewayd::{ca::Subject, identity::IdentityStore, member, tls};
 use playground::{Node, shell};
 use quorate_daemon::{client::DaemonChannel, status};
+use quorate_pki::{ca::Subject, identity::IdentityStore, peer, tls};
 use quorate_proto::{
     config::v1::{
         self as config, TransactOperation,
@@ -41,8 +41,8 @@ impl Session {
         let subject = Subject { name: node.name().parse().unwrap(), addresses: Vec::new() };
         let store = IdentityStore::open(node.root().state_dir(gatewayd::NAME), &subject, SystemTime::now());
         let config = tls::client_config(store.unwrap().current().ca_fingerprint().unwrap(), None).unwrap();
-        let address = member::with_port(&node.address().to_string());
-        let channel = member::connect(&address, config, PATIENCE).await.unwrap();
+        let address = peer::with_port(&node.address().to_string());
+        let channel = peer::connect(&address, config, PATIENCE).await.unwrap();
         let mut session = Self { channel, cookie: String::new() };
         let proof = Some(Proof::Password(Password { user: user.into(), password: PASSWORD.into() }));
         let request = session.request(LogInRequest { proof });

@@ -69,7 +69,7 @@ async fn the_page_has_the_documented_names_and_no_others() {
         missing.is_empty() && untold.is_empty(),
         "documented, not there: {missing:?}; not documented: {untold:?}"
     );
-    for daemon in ["membershipd", "quorumd", "configd", "gatewayd"] {
+    for daemon in ["membershipd", "quorumd", "configd", "clusterd", "gatewayd"] {
         let up = format!("quorate_daemon_up{{daemon=\"{daemon}\"}}");
         assert_eq!(page.value(&up), Some(1.0), "{daemon}");
     }

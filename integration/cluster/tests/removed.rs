@@ -95,7 +95,7 @@ async fn a_removed_node_that_starts_again_changes_nothing() {
     let before = ring(rest[0]).await;
 
     let dry = cli::done(rest[0], &["delnode", "hp4", "--dry-run"]).await;
-    assert!(dry.contains("the ring gets a new key"), "{dry}");
+    assert!(dry.contains("the ring key is rotated"), "{dry}");
     let said = cli::pvecm(rest[0], &["delnode", "hp4"]).await;
 
     assert_eq!((said.code, said.out.as_str()), (Some(0), ""), "{}", said.err);

@@ -58,7 +58,7 @@ async fn a_separated_node_goes_on_alone_and_joins_another_cluster_with_nothing_o
     assert!(refused.code == Some(255) && refused.err.contains("error[DISKS_SHARED]"), "{}", refused.err);
     assert!(refused.err.contains("103 (nas)"), "{}", refused.err);
     let dry = cli::done(gone, &["separate", "--force", "--dry-run"]).await;
-    assert!(dry.contains("the directories of hp1, hp2 go") && dry.contains("101 (hp1)"), "{dry}");
+    assert!(dry.contains("the directories of hp1, hp2 are deleted") && dry.contains("101 (hp1)"), "{dry}");
     let unasked = cli::pvecm(gone, &["separate", "--force"]).await;
     assert!(unasked.err.contains("error[NOT_CONFIRMED]"), "{}", unasked.err);
     lab.settled(&[hp1, hp2, gone]).await;
@@ -67,7 +67,7 @@ async fn a_separated_node_goes_on_alone_and_joins_another_cluster_with_nothing_o
     let said = cli::pvecm(gone, &["separate", "--force", "--yes"]).await;
     assert_eq!(said.code, Some(0), "{}", said.err);
     assert!(
-        said.err.contains("sharing these storages: nas") && said.err.contains("pvecm delnode hp3"),
+        said.err.contains("share these storages: nas") && said.err.contains("pvecm delnode hp3"),
         "{}",
         said.err
     );
@@ -134,7 +134,7 @@ async fn a_separation_that_is_interrupted_completes_itself() {
     kill(ring, Signal::SIGSTOP).expect("it runs");
     let interrupted = async {
         wait::until("the beginning", async || if note.exists() { Ok(()) } else { Err("no note") }).await;
-        gone.kill(Some("gatewayd")).await.expect("it runs");
+        gone.kill(Some("clusterd")).await.expect("it runs");
         // Its supervisor may have started another one by now.
         let _ = kill(ring, Signal::SIGCONT);
     };

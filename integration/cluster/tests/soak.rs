@@ -13,11 +13,8 @@ use bytes::{Buf as _, BufMut as _};
 use cluster_tests::{Lab, PATIENCE, cli, wait};
 use gatewayd::{
     auth::{self, Caller, Rule},
-    ca::Subject,
     client::{BESIDES, DAEMONS},
     elsewhere,
-    identity::IdentityStore,
-    member, tls,
 };
 use playground::{Node, shell};
 use prost::Message as _;
@@ -26,6 +23,7 @@ use quorate_daemon::{
     client::{DaemonChannel, traced},
     status,
 };
+use quorate_pki::{ca::Subject, identity::IdentityStore, peer, tls};
 use quorate_proto::{
     config::v1::{WatchRequest, config_service_client::ConfigServiceClient},
     guest::v1::{self as guest, guest_service_client::GuestServiceClient},
@@ -201,7 +199,7 @@ async fn member_channel(from: &Node, node: &Node) -> DaemonChannel {
     let identity = IdentityStore::open(from.root().state_dir(gatewayd::NAME), &subject, SystemTime::now());
     let identity = identity.unwrap().current();
     let config = tls::client_config(identity.ca_fingerprint().unwrap(), Some(&identity)).unwrap();
-    member::connect(&member::with_port(&node.address().to_string()), config, PATIENCE).await.unwrap()
+    peer::connect(&peer::with_port(&node.address().to_string()), config, PATIENCE).await.unwrap()
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -23,12 +23,12 @@ pub mod totem;
 pub mod totempg;
 pub mod votequorum;
 
-// The gateway's own sources, without the gateway.
+// The sources of quorate-pki that need no TLS stack.
 #[allow(dead_code)]
-#[path = "../../../services/gateway/src/fingerprint.rs"]
+#[path = "../../../services/pki/src/fingerprint.rs"]
 pub mod fingerprint;
 #[allow(dead_code)]
-#[path = "../../../services/gateway/src/token.rs"]
+#[path = "../../../services/pki/src/token.rs"]
 pub mod token;
 
 /// A target's check.

@@ -137,8 +137,8 @@ impl Setup {
         }
     }
 
-    /// The same with the timers that `pvecm create` writes. Source: the gateway's
-    /// `life_cycle/conf.rs`.
+    /// The same with the timers that `pvecm create` writes. Source:
+    /// `services/cluster/src/corosync.rs`.
     ///
     /// # Panics
     /// If `count` is 0.

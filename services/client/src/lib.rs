@@ -6,6 +6,7 @@
 //! | `transaction.rs` | [`Transaction`]: operations that are applied atomically |
 //! | `watch.rs` | [`Watch`]: a server stream that reconnects and, for the config store, resumes |
 //! | `error.rs` | [`Error`]: a classified failure that keeps the server's status |
+//! | `unavailable.rs` | the error for a daemon that does not respond |
 //! | `fake/` | an in-memory configd for the tests of other crates |
 
 mod error;
@@ -14,6 +15,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod transaction;
+pub mod unavailable;
 mod watch;
 
 pub use error::{Error, ErrorKind};

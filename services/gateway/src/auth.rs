@@ -4,14 +4,12 @@
 //! A test walks the descriptors of all services and fails on a method without a rule.
 
 use quorate_daemon::{caller, status};
+use quorate_pki::token::TokenId;
 use quorate_types::NodeName;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status, transport::server::UdsConnectInfo};
 
-use crate::{
-    token::{JoinToken, TokenRecord},
-    web::ticket::Ticket,
-};
+use crate::web::ticket::Ticket;
 
 /// Who a method is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,20 +67,9 @@ pub enum Caller {
         session: Option<Ticket>,
     },
     /// The holder of a token that is valid now.
-    Joiner(Box<PresentedToken>),
+    Joiner(TokenId),
     /// Nobody we know.
     Anonymous,
-}
-
-/// A token that was presented and found valid.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PresentedToken {
-    /// The token.
-    pub token: JoinToken,
-    /// What the tree knows of it.
-    pub record: TokenRecord,
-    /// The version of its file in the tree: whoever deletes that version has used the token.
-    pub version: u64,
 }
 
 /// The rule of every method, by full service name and method.
@@ -136,7 +123,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 ("RemoveQdevice", LocalOrNodeCertificate),
             ],
         ),
-        ("quorate.cluster.v1.SshKeyService", &[("UpdateSshKeys", LocalOrNodeCertificate)]),
+        ("quorate.cluster.v1.SshKeyService", &[("UpdateSshKeys", Local)]),
         (
             "quorate.cluster.v1.RestoreService",
             &[("PlanRestore", LocalOrNodeCertificate), ("ApplyRestore", LocalOrNodeCertificate)],
@@ -392,7 +379,7 @@ impl Caller {
             }
             Self::Node { name } => format!("node:{name}"),
             Self::User { name, .. } => name.clone(),
-            Self::Joiner(presented) => format!("token:{}", presented.token.id),
+            Self::Joiner(id) => format!("token:{id}"),
             Self::Anonymous => String::new(),
         }
     }
@@ -407,7 +394,7 @@ impl Caller {
             Self::User { name, role: Role::Auditor, .. } => {
                 format!("'{name}', who may look and change nothing")
             }
-            Self::Joiner(presented) => format!("the holder of join token {}", presented.token.id),
+            Self::Joiner(id) => format!("the holder of join token {id}"),
             Self::Anonymous => "somebody unknown".to_owned(),
         }
     }
@@ -418,25 +405,12 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::{
-        fingerprint::Fingerprint,
-        token::{Secret, TokenId},
-    };
 
     fn callers() -> [Caller; 7] {
-        let token = JoinToken {
-            cluster: "demo".into(),
-            addresses: Vec::new(),
-            fingerprint: Fingerprint([0; 32]),
-            id: TokenId([0; 8]),
-            secret: Secret([0; 32]),
-            expires: 0,
-        };
-        let record = TokenRecord::of(&token, "", "n1");
         [
             Caller::Local { uid: 0 },
             Caller::Node { name: "n1".parse().unwrap() },
-            Caller::Joiner(Box::new(PresentedToken { token, record, version: 1 })),
+            Caller::Joiner(TokenId([0; 8])),
             Caller::Anonymous,
             user(Role::Auditor, true),
             user(Role::Administrator, true),

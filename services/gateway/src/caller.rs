@@ -4,16 +4,17 @@ use std::time::SystemTime;
 
 use http::{HeaderMap, header, request::Parts};
 use quorate_daemon::status;
+use quorate_pki::token::{JoinToken, RecordError, TokenRecord};
+use quorate_types::Reason;
 use tonic::{
     Code, Status,
     transport::server::{TcpConnectInfo, TlsConnectInfo, UdsConnectInfo},
 };
 
 use crate::{
-    auth::{Caller, PresentedToken},
+    auth::Caller,
     remote,
     roster::Roster,
-    token::{JoinToken, RecordError, TokenRecord},
     tree::Tree,
     web::{
         old_nodes,
@@ -108,19 +109,21 @@ impl Identifier {
         let Some(file) = file else { return Err(self.unknown(&token, &id).await) };
         let record = TokenRecord::from_json(&file.content).map_err(|error| {
             let (code, reason) = match error {
-                RecordError::Invalid(_) => (Code::DataLoss, "TOKEN_RECORD_DAMAGED"),
-                RecordError::Newer(_) => (Code::FailedPrecondition, quorate_state::REASON_NEWER),
+                RecordError::Invalid(_) => (Code::DataLoss, Reason::TokenRecordDamaged),
+                RecordError::Newer(_) => (Code::FailedPrecondition, Reason::StateFormatNewer),
             };
             status::error(code, reason, error.to_string(), [("token_id", &id)])
         })?;
-        if !record.belongs_to(&token) {
+        let is_foreign =
+            self.roster.conf().await.is_some_and(|conf| conf.totem.cluster_name != token.cluster);
+        if is_foreign || !record.belongs_to(&token) {
             return Err(self.unknown(&token, &id).await);
         }
         if record.is_expired(SystemTime::now()) {
             let message = format!("join token {id} has expired; issue a new one on a member");
             return Err(refused("TOKEN_EXPIRED", message, &id));
         }
-        Ok(Caller::Joiner(Box::new(PresentedToken { token, record, version: file.version })))
+        Ok(Caller::Joiner(token.id))
     }
 
     async fn unknown(&self, token: &JoinToken, id: &str) -> Status {

@@ -12,16 +12,14 @@ use prometheus_client::{
     registry::Unit,
 };
 use quorate_daemon::Metrics;
-use tokio::sync::watch;
-
-use crate::identity::Identity;
+use quorate_pki::identity::IdentityStore;
 
 /// Adds `gateway_certificate_expiry_seconds` to the daemon's registry; it follows every new certificate.
-pub fn register(metrics: &Metrics, identity: watch::Receiver<Arc<Identity>>) {
+pub fn register(metrics: &Metrics, identity: Arc<IdentityStore>) {
     metrics.register(|registry| registry.register_collector(Box::new(Expiry(identity))));
 }
 
-struct Expiry(watch::Receiver<Arc<Identity>>);
+struct Expiry(Arc<IdentityStore>);
 
 impl std::fmt::Debug for Expiry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -31,11 +29,11 @@ impl std::fmt::Debug for Expiry {
 
 impl Collector for Expiry {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let gauge = ConstGauge::new(unix_seconds(self.0.borrow().facts.not_after));
+        let gauge = ConstGauge::new(unix_seconds(self.0.current().facts.not_after));
         let kind = gauge.metric_type();
         gauge.encode(encoder.encode_descriptor(
             "gateway_certificate_expiry",
-            "When this node's certificate ends, in Unix seconds; gatewayd renews it 30 days before, so that less means trouble",
+            "When this node's certificate ends, in Unix seconds; clusterd renews it 30 days before, so that less means trouble",
             Some(&Unit::Seconds),
             kind,
         )?)
@@ -48,16 +46,17 @@ fn unix_seconds(time: SystemTime) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use quorate_pki::ca::Subject;
+
     use super::*;
-    use crate::{ca::Subject, identity::IdentityStore};
 
     #[test]
     fn the_metric_says_when_the_certificate_ends() {
         let directory = tempfile::tempdir().unwrap();
         let subject = Subject { name: "n1".parse().unwrap(), addresses: Vec::new() };
         let store = IdentityStore::open(directory.path().to_owned(), &subject, SystemTime::now()).unwrap();
-        let metrics = Metrics::new();
-        register(&metrics, store.subscribe());
+        let (store, metrics) = (Arc::new(store), Metrics::new());
+        register(&metrics, store.clone());
         let expected = unix_seconds(store.current().facts.not_after);
         let page = metrics.encode();
         let value = page.lines().find_map(|line| line.strip_prefix("gateway_certificate_expiry_seconds "));

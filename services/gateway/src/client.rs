@@ -12,15 +12,15 @@ use quorate_daemon::{
     client::{DaemonChannel, traced},
     transport,
 };
+use quorate_pki::peer::STREAM_WINDOW;
 use quorate_proto::{
     config::v1::config_service_client::ConfigServiceClient,
     membership::v1::membership_service_client::MembershipServiceClient,
-    quorum::v1::quorum_service_client::QuorumServiceClient,
 };
 use tonic::transport::{Channel, Uri};
 
 /// The daemons behind the gateway, in the order in which they depend on each other.
-pub const DAEMONS: [&str; 3] = ["membershipd", "quorumd", "configd"];
+pub const DAEMONS: [&str; 4] = ["membershipd", "quorumd", "configd", "clusterd"];
 /// Daemons to which calls pass, and without which the node is whole all the same: nothing of the cluster depends on them.
 pub const BESIDES: [&str; 4] = ["guestd", "migrationd", "had", "filterd"];
 
@@ -28,13 +28,9 @@ pub const BESIDES: [&str; 4] = ["guestd", "migrationd", "had", "filterd"];
 pub const READ: Duration = quorate_daemon::client::DEADLINE;
 /// Deadline of a write to the tree: it waits for a synchronisation in progress, and for a majority.
 pub const WRITE: Duration = Duration::from_secs(20);
-/// Deadline of a reload: configd sets aside and opens trees in it.
-pub const RELOAD: Duration = Duration::from_secs(20);
 
 /// How long a local connection may take.
 const CONNECT: Duration = Duration::from_secs(5);
-/// Flow-control window of a forwarded response, in bytes: what the gateway buffers for a client that does not read.
-pub const STREAM_WINDOW: u32 = 256 * 1024;
 
 /// Channels to all daemons of this node.
 #[derive(Clone)]
@@ -82,12 +78,6 @@ impl Daemons {
         ConfigServiceClient::new(self.channel("configd"))
     }
 
-    /// quorumd's own API.
-    #[must_use]
-    pub fn quorum(&self) -> QuorumServiceClient<DaemonChannel> {
-        QuorumServiceClient::new(self.channel("quorumd"))
-    }
-
     /// membershipd's own API.
     #[must_use]
     pub fn membership(&self) -> MembershipServiceClient<DaemonChannel> {
@@ -113,6 +103,8 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         | "quorate.guest.v1.MigrationSupportService"
         | "quorate.guest.v1.StorageService" => Some("guestd"),
         "quorate.ha.v1.HaService" => Some("had"),
+        "quorate.gateway.v1.ClusterService" | "quorate.gateway.v1.DiagnosticsService" => Some("clusterd"),
+        _ if service.starts_with("quorate.cluster.v1.") => Some("clusterd"),
         _ => None,
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | path | goes to |
 //! |---|---|
-//! | `/quorate.gateway.v1.ClusterService/*`, health, reflection | this daemon |
+//! | `/quorate.gateway.v1.AccessService/*`, health, reflection | this daemon |
 //! | the services of the other daemons | their Unix sockets, see `route.rs` |
 //! | what is about another node's guest, or has the header `quorate-node` | that node's gateway, see `elsewhere.rs`, `remote.rs` |
 //! | `GET /metrics`, `GET /metrics/<daemon>` | all daemons merged, or one as it is |

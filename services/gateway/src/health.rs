@@ -22,7 +22,7 @@ use tonic_health::pb::{
 use crate::client::{DAEMONS, Daemons, daemon_of};
 
 /// The gateway's own service.
-const OWN: &str = "quorate.gateway.v1.ClusterService";
+const OWN: &str = "quorate.gateway.v1.AccessService";
 /// How long a daemon may take to say how it is.
 const CHECK: Duration = Duration::from_secs(2);
 /// First pause before a daemon that went away is asked again; doubles up to [`PAUSE_MAX`].

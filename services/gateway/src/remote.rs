@@ -11,17 +11,17 @@ use std::{
 };
 
 use http::{HeaderMap, HeaderValue, Request, Response};
-use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER, status, telemetry::chain};
+use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER, status};
+use quorate_pki::{paths, peer};
 use quorate_types::NodeName;
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
 
 use crate::{
     auth::{Caller, Role, Rule},
-    life_cycle::{ThisNode, token::gateway_of},
-    member,
+    node::LocalNode,
     roster::Roster,
-    route, tls,
+    route,
     web::old_nodes,
 };
 
@@ -30,11 +30,13 @@ pub const BEHALF_HEADER: &str = "quorate-behalf";
 
 /// How long a connection is used for further calls: then address and certificate are looked up again.
 const KNOWN: Duration = Duration::from_secs(30);
+/// Timeout for connecting to another node, including the TLS handshake.
+const DIAL: Duration = Duration::from_secs(5);
 
 /// The ways to the other nodes' gateways. Cheap to clone.
 #[derive(Clone)]
 pub struct Nodes {
-    node: Arc<ThisNode>,
+    node: Arc<LocalNode>,
     roster: Roster,
     known: Arc<Mutex<BTreeMap<String, (Instant, DaemonChannel)>>>,
 }
@@ -83,7 +85,7 @@ fn behalf(caller: &Caller) -> Option<HeaderValue> {
 impl Nodes {
     /// The nodes of this node's cluster.
     #[must_use]
-    pub fn new(node: Arc<ThisNode>, roster: Roster) -> Self {
+    pub fn new(node: Arc<LocalNode>, roster: Roster) -> Self {
         Self { node, roster, known: Arc::default() }
     }
 
@@ -153,22 +155,13 @@ impl Nodes {
             let message = format!("the cluster has no node '{node}'; 'pvecm nodes' shows those that it has");
             status::error(Code::NotFound, "NODE_UNKNOWN", message, [("node", node)])
         })?;
-        let first = listed.addresses.values().next().map(|address| member::with_port(address));
-        connect(&self.node, node.as_str(), first).await.map_err(|why| unreachable(node, &why))
+        let published = self.node.tree.read(&paths::gateway(node.as_str())).await.ok().flatten();
+        let published =
+            published.map(|file| file.text().trim().to_owned()).filter(|address| !address.is_empty());
+        let link = listed.addresses.values().next().map(String::as_str);
+        let connected = peer::connect_to_member(&self.node.identity.current(), published, link, DIAL).await;
+        connected.map_err(|why| unreachable(node, &why))
     }
-}
-
-/// Connects to the gateway of a member: where it said that it listens, else at `address`.
-///
-/// # Errors
-/// Why it cannot be reached.
-pub async fn connect(node: &ThisNode, name: &str, address: Option<String>) -> Result<DaemonChannel, String> {
-    let address = gateway_of(&node.tree, name).await.or(address);
-    let address = address.ok_or("it has no address in corosync.conf")?;
-    let identity = node.identity.current();
-    let authority = identity.ca_fingerprint().ok_or("this node has no certificate of the cluster")?;
-    let config = tls::client_config(authority, Some(&identity)).map_err(|error| chain(&error))?;
-    member::connect(&address, config, node.patience.dial).await.map_err(|error| chain(&error))
 }
 
 fn unreachable(node: &NodeName, why: &str) -> Status {

@@ -6,14 +6,14 @@
 
 use corosync_conf::ClusterConf;
 use quorate_daemon::{Root, status};
+use quorate_pki::{
+    ca::{self, CertificateFacts},
+    paths,
+};
 use quorate_types::NodeName;
 use tonic::{Code, Status};
 
-use crate::{
-    ca::{self, CertificateFacts},
-    files,
-    tree::{self, Tree},
-};
+use crate::tree::{self, Tree};
 
 /// Knows the nodes of the cluster.
 #[derive(Clone)]
@@ -72,7 +72,7 @@ impl Roster {
     /// Whether the certificate that is published for the node has the same key as this one.
     pub async fn is_renewed(&self, certificate: &[u8]) -> bool {
         let Ok(shown) = CertificateFacts::from_der(certificate) else { return false };
-        let Ok(Some(file)) = self.tree.read(&tree::certificate_path(&shown.common_name)).await else {
+        let Ok(Some(file)) = self.tree.read(&paths::certificate(&shown.common_name)).await else {
             return false;
         };
         let published =
@@ -82,7 +82,7 @@ impl Roster {
 
     /// Whether another certificate is published for the node. Not so while configd does not answer.
     async fn is_superseded(&self, name: &NodeName, certificate: &[u8]) -> bool {
-        let Ok(Some(file)) = self.tree.read(&tree::certificate_path(name.as_str())).await else {
+        let Ok(Some(file)) = self.tree.read(&paths::certificate(name.as_str())).await else {
             return false;
         };
         ca::certificates(&file.text()).is_ok_and(|published| published[0].as_ref() != certificate)
@@ -92,6 +92,6 @@ impl Roster {
 /// This node's own copy of corosync.conf, as text; `None` if there is none.
 #[must_use]
 pub fn local_conf(root: &Root) -> Option<String> {
-    let content = files::read(&root.corosync_conf()).ok().flatten()?;
+    let content = std::fs::read(root.corosync_conf()).ok()?;
     Some(String::from_utf8_lossy(&content).into_owned())
 }

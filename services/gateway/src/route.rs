@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use http::{HeaderValue, Request, Response, header};
+use quorate_client::unavailable;
 pub use quorate_daemon::rpc::names::is_stream;
 use quorate_daemon::{
     caller::{ACCESS_HEADER, CALLER_HEADER, PUBLIC},
@@ -18,10 +19,15 @@ use quorate_daemon::{
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
 
-use crate::{absent, client::Daemons, framing::WithoutEmptyFrames};
+use crate::{
+    client::{Daemons, daemon_of},
+    framing::WithoutEmptyFrames,
+};
 
 /// Deadline of a call that answers once, if the caller set none: longer than any such call should take.
 const UNARY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for clusterd, whose calls wait for the ring and may roll back.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The service and the method that a path names; `None` if it names none.
 #[must_use]
@@ -51,6 +57,8 @@ pub async fn forward(
 /// The call without what is between caller and gateway, and with a deadline that is a little shorter.
 pub(crate) fn prepare(mut request: Request<Body>, caller: &str) -> Request<Body> {
     let unary = !is_stream(request.uri().path());
+    let daemon = split(request.uri().path()).and_then(|(service, _)| daemon_of(service));
+    let default = if daemon == Some("clusterd") { CLUSTER_TIMEOUT } else { UNARY_TIMEOUT };
     // What the connection left here (peer, certificates, upgrades) is not the daemon's business.
     request.extensions_mut().clear();
     // gRPC-Web may have come over HTTP/1.1.
@@ -66,7 +74,7 @@ pub(crate) fn prepare(mut request: Request<Body>, caller: &str) -> Request<Body>
     }
     if unary {
         let wanted = headers.get(GRPC_TIMEOUT).and_then(|value| timeout::parse(value.to_str().ok()?));
-        let shorter = timeout::print(timeout::ahead_of(wanted.unwrap_or(UNARY_TIMEOUT)));
+        let shorter = timeout::print(timeout::ahead_of(wanted.unwrap_or(default)));
         let shorter = HeaderValue::from_str(&shorter).expect("digits and a letter");
         headers.insert(GRPC_TIMEOUT, shorter);
     }
@@ -77,10 +85,10 @@ fn unreachable(daemons: &Daemons, daemon: &'static str, error: BoxError) -> Stat
     let why = Status::from_error(error);
     match why.code() {
         Code::DeadlineExceeded => {
-            let message = absent::silent(daemons.root(), daemon);
+            let message = unavailable::timed_out(daemons.root(), daemon);
             status::error(Code::DeadlineExceeded, "DAEMON_TIMEOUT", message, [("daemon", daemon)])
         }
-        _ => absent::status(daemons.root(), daemon, why.message()),
+        _ => unavailable::status(daemons.root(), daemon, why.message()),
     }
 }
 

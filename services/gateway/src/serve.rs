@@ -25,11 +25,9 @@ use quorate_daemon::{
     timeout::{self, GRPC_TIMEOUT},
     transport,
 };
-use rustls::ServerConfig;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream, UnixListener},
-    sync::watch,
     task::JoinSet,
 };
 use tokio_rustls::TlsAcceptor;
@@ -43,6 +41,7 @@ use tower::{Service, ServiceExt as _};
 use crate::{
     connections::{Connection, Connections},
     limits::{HANDSHAKE_TIMEOUT, Limits},
+    server_tls::ServerTls,
 };
 
 /// How long running calls may take to end once the daemon stops.
@@ -90,12 +89,12 @@ pub async fn local_calls(
 pub async fn tls_calls(
     router: Router,
     listener: TcpListener,
-    config: watch::Receiver<Arc<ServerConfig>>,
+    config: Arc<ServerTls>,
     limits: Limits,
     shutdown: CancellationToken,
 ) {
     let serve = |stream: TcpStream, connection: Arc<Connection>| -> Boxed<()> {
-        let acceptor = TlsAcceptor::from(config.borrow().clone());
+        let acceptor = TlsAcceptor::from(config.current());
         let (router, shutdown) = (router.clone(), shutdown.clone());
         Box::pin(async move {
             let peer = stream.peer_addr().ok();

@@ -1,6 +1,7 @@
 //! The replicated tree as the gateway uses it: whole files, by path and version.
 
 use bytes::Bytes;
+use quorate_client::unavailable;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, deadline},
@@ -13,38 +14,15 @@ use quorate_proto::config::v1::{
 use tonic::{Code, Status};
 
 use crate::{
-    absent,
     batch::Batch,
     client::{Daemons, READ, WRITE},
 };
 
 /// The cluster's configuration.
 pub const COROSYNC_CONF: &str = "corosync.conf";
-/// The cluster CA's certificate.
-pub const CA_CERTIFICATE: &str = "pve-root-ca.pem";
-/// The cluster CA's key.
-pub const CA_KEY: &str = "priv/pve-root-ca.key";
 
 /// Entries per page of a listing: the most that configd gives.
 const PAGE: u32 = 10_000;
-
-/// A node's published certificate.
-#[must_use]
-pub fn certificate_path(node: &str) -> String {
-    format!("nodes/{node}/pve-ssl.pem")
-}
-
-/// Where a node's gateway listens, as `address:port`.
-#[must_use]
-pub fn gateway_path(node: &str) -> String {
-    format!("nodes/{node}/gateway")
-}
-
-/// That a node was admitted and has not been confirmed: its id.
-#[must_use]
-pub fn joining_path(node: &str) -> String {
-    format!("nodes/{node}/joining")
-}
 
 /// A file of the tree.
 #[derive(Debug, Clone)]
@@ -85,7 +63,7 @@ impl Tree {
 
     /// What configd said, or that it does not answer.
     fn failed(&self, status: Status) -> Status {
-        absent::explained(&self.root, "configd", status)
+        unavailable::explained(&self.root, "configd", status)
     }
 
     /// Reads a file; `None` if there is none.

@@ -89,14 +89,14 @@ impl Daemon {
             Ok(run) => run,
             Err(error) => {
                 let error = quorate_daemon::telemetry::chain(&error);
-                tracing::error!(daemon = self.name, error, "did not start");
+                tracing::error!(daemon = self.name, error, "failed to start");
                 return Some(None);
             }
         };
         tokio::select! {
             status = run.child.wait() => Some(status.ok()),
             silent = self.hangs() => {
-                tracing::error!(daemon = self.name, ?silent, "gives no sign of life and is killed");
+                tracing::error!(daemon = self.name, ?silent, "failed its liveness probes; killing it");
                 let _ = run.child.kill().await;
                 Some(run.child.wait().await.ok())
             }
@@ -138,7 +138,7 @@ impl Daemon {
     async fn stop(&self, child: &mut Child) {
         let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) else { return };
         if let Err(error) = kill(Pid::from_raw(pid), Signal::SIGTERM) {
-            tracing::warn!(daemon = self.name, %error, "cannot be told to stop");
+            tracing::warn!(daemon = self.name, %error, "cannot send SIGTERM");
         }
         let grace = match (host_power::planned().await, self.name) {
             (HostPower::Reboots | HostPower::GoesOff, "guestd") => GRACE_OF_GUESTS,
@@ -148,7 +148,7 @@ impl Daemon {
         match tokio::time::timeout(grace, child.wait()).await {
             Ok(_) => tracing::info!(daemon = self.name, "stopped"),
             Err(_) => {
-                tracing::warn!(daemon = self.name, after = ?grace, "did not stop in time and is killed");
+                tracing::warn!(daemon = self.name, after = ?grace, "did not stop in time; killing it");
                 let _ = child.kill().await;
             }
         }
@@ -161,10 +161,10 @@ impl Daemon {
         if status.code() == Some(i32::from(EXIT_CONFIGURATION)) {
             let log = self.root.log(daemon);
             let log = log.display();
-            tracing::error!(daemon, ?pause, %log, "its configuration makes no sense; correct it, its log says where");
+            tracing::error!(daemon, ?pause, %log, "exited with a configuration error; see its log");
         } else {
             let (code, signal) = (status.code(), status.signal());
-            tracing::warn!(daemon, code, signal, ?pause, "ended and will be started again");
+            tracing::warn!(daemon, code, signal, ?pause, "exited; restarting");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! All daemons of one node under one supervisor.
 //!
-//! It starts `membershipd`, `quorumd`, `configd`, `filterd`, `guestd`, `migrationd`, `had` and `gatewayd`, starts again
+//! It starts `membershipd`, `quorumd`, `configd`, `filterd`, `guestd`, `migrationd`, `had`, `clusterd` and `gatewayd`, starts again
 //! what ends, and stops them in the opposite order. It makes no decision of the cluster and keeps no state but process ids; a service
 //! manager that runs the daemons one by one does as well.
 //!
@@ -41,8 +41,8 @@ use tokio_util::sync::CancellationToken;
 pub const NAME: &str = "quorate-node";
 
 /// The daemons in the order in which they are started: each knows only those before it.
-pub const DAEMONS: [&str; 8] =
-    ["membershipd", "quorumd", "configd", "filterd", "guestd", "migrationd", "had", "gatewayd"];
+pub const DAEMONS: [&str; 9] =
+    ["membershipd", "quorumd", "configd", "filterd", "guestd", "migrationd", "had", "clusterd", "gatewayd"];
 
 /// Why a node cannot be supervised.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +56,7 @@ pub enum Error {
         source: io::Error,
     },
     /// Another supervisor has this root.
-    #[error("another quorate-node is running here: {} is locked", path.display())]
+    #[error("another quorate-node is already running: {} is locked", path.display())]
     Running {
         /// The lock.
         path: PathBuf,
@@ -81,7 +81,7 @@ pub enum Error {
     #[error("cannot find the directory of the daemons; use --bin-dir")]
     FindDaemons(#[source] io::Error),
     /// Signals cannot be received.
-    #[error("cannot receive SIGHUP")]
+    #[error("cannot install the SIGHUP handler")]
     Signal(#[source] io::Error),
 }
 
@@ -92,7 +92,7 @@ struct Running {
     task: JoinHandle<()>,
 }
 
-/// Runs all daemons of the node until `shutdown`, then stops them one after the other: first the door, last the
+/// Runs all daemons of the node until `shutdown`, then stops them one after the other: first the gateway, last the
 /// ring, so that each can finish with those that it depends on.
 ///
 /// # Errors
@@ -116,7 +116,7 @@ pub async fn run(settings: &Settings, shutdown: CancellationToken) -> Result<(),
     for Running { name, stop, task } in running.into_iter().rev() {
         stop.cancel();
         if let Err(error) = task.await {
-            tracing::error!(daemon = name, %error, "its supervision broke");
+            tracing::error!(daemon = name, %error, "the supervisor task failed");
         }
     }
     drop((pid_file, lock));
@@ -126,7 +126,7 @@ pub async fn run(settings: &Settings, shutdown: CancellationToken) -> Result<(),
 /// Reloads at each SIGHUP, until `shutdown`.
 async fn reload_until(hangup: &mut Signal, root: &quorate_daemon::Root, shutdown: &CancellationToken) {
     while shutdown.run_until_cancelled(hangup.recv()).await.is_some() {
-        tracing::info!("SIGHUP: the daemons read corosync.conf again");
+        tracing::info!("SIGHUP received; reloading corosync.conf");
         reload::reload(root).await;
     }
 }

@@ -27,7 +27,7 @@ fn tell(daemon: &str, answer: Result<(), Status>) {
     match answer {
         Ok(()) => tracing::info!(daemon, "reloaded"),
         Err(status) => {
-            tracing::warn!(daemon, code = ?status.code(), error = status.message(), "not reloaded")
+            tracing::warn!(daemon, code = ?status.code(), error = status.message(), "reload failed")
         }
     }
 }

@@ -7,24 +7,24 @@ use quorate_daemon::Root;
 
 use crate::Error;
 
-/// Runs all daemons of one node, and starts again what ends.
+/// Runs all daemons of one node, and restarts any that exits.
 ///
-/// Logs go to var/log/quorate/DAEMON.log below the root, process ids to run/quorate/DAEMON.pid. SIGTERM stops the
-/// node, SIGHUP makes the daemons read corosync.conf again.
+/// Logs go to var/log/quorate/DAEMON.log below the root, PIDs to run/quorate/DAEMON.pid. SIGTERM stops the
+/// node; SIGHUP reloads corosync.conf.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "quorate-node", version)]
 pub struct Settings {
     /// Prefix of all paths of this node
     #[arg(long, env = "QUORATE_ROOT", default_value = "/", value_name = "DIR")]
     pub root: PathBuf,
-    /// Where the daemons' programs lie [default: next to this one]
+    /// Directory of the daemon executables [default: that of quorate-node]
     #[arg(long, env = "QUORATE_BIN_DIR", value_name = "DIR")]
     pub bin_dir: Option<PathBuf>,
     /// Let the daemons log to standard error instead of files
     #[arg(long)]
     pub foreground_logs: bool,
-    /// Seconds between two questions for a sign of life of each daemon, and for an answer; one that has answered before
-    /// and misses three in a row is killed and started again; 0: nobody is asked
+    /// Interval and timeout of liveness probes, in seconds; a daemon that has responded before and then fails three in a
+    /// row is killed and restarted; 0 disables the probes
     #[arg(long, default_value_t = 5, value_name = "SECONDS")]
     pub probe_every: u32,
 }

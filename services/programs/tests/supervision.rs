@@ -112,7 +112,17 @@ async fn sigterm_stops_the_daemons_in_the_order_opposite_to_their_start() {
     assert!(status.success());
     assert_eq!(
         node.lines("stopped"),
-        ["gatewayd", "had", "migrationd", "guestd", "filterd", "configd", "quorumd", "membershipd"]
+        [
+            "gatewayd",
+            "clusterd",
+            "had",
+            "migrationd",
+            "guestd",
+            "filterd",
+            "configd",
+            "quorumd",
+            "membershipd"
+        ]
     );
     assert_eq!(node.pid("quorumd"), None);
     assert_eq!(node.pid("quorate-node"), None);
@@ -189,6 +199,7 @@ async fn daemons_end_when_their_supervisor_is_killed() {
     assert_eq!(
         stopped,
         [
+            "clusterd alone",
             "configd alone",
             "filterd alone",
             "gatewayd alone",
@@ -209,7 +220,7 @@ async fn a_second_supervisor_of_the_same_root_is_refused() {
     let second = supervisor(node.dir.path()).output().await.unwrap();
 
     assert_eq!(second.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&second.stderr).contains("another quorate-node is running here"));
+    assert!(String::from_utf8_lossy(&second.stderr).contains("another quorate-node is already running"));
 }
 
 #[tokio::test]

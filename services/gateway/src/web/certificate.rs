@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_daemon::telemetry::chain;
+use quorate_pki::ca;
 use rustls::{
     ServerConfig,
     crypto::ring,
@@ -14,7 +15,7 @@ use rustls::{
 };
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject as _};
 
-use crate::{ca, tree::Tree};
+use crate::tree::Tree;
 
 /// How often the tree is asked for another one.
 pub const LOOK: Duration = Duration::from_secs(60);

@@ -7,6 +7,8 @@ use std::{
 };
 
 use quorate_daemon::status;
+use quorate_pki::fingerprint::Fingerprint;
+use quorate_pki::token::unix_seconds;
 use quorate_proto::gateway::v1::{
     CreateLoginLinkRequest, CreateLoginLinkResponse, Role as WireRole, Session, log_in_request::Proof,
 };
@@ -22,18 +24,11 @@ use super::{
     ticket::{HANDOVER, Purpose, Ticket},
     users::{REALM, ROOT, full_name},
 };
-use crate::{
-    auth::Role,
-    fingerprint::Fingerprint,
-    life_cycle::{ThisNode, journal, token::timestamp},
-    refusal::prefixed,
-    roster::Roster,
-    token::unix_seconds,
-};
+use crate::{auth::Role, node::LocalNode, refusal::prefixed, roster::Roster};
 
 /// Who may log in at this node, and how.
 pub struct Logins {
-    pub(super) node: Arc<ThisNode>,
+    pub(super) node: Arc<LocalNode>,
     pub(super) sessions: Sessions,
     roster: Roster,
     links: Links,
@@ -71,6 +66,10 @@ pub fn role(wire: WireRole) -> Option<Role> {
     }
 }
 
+fn timestamp(unix_seconds: u64) -> prost_types::Timestamp {
+    prost_types::Timestamp { seconds: unix_seconds.min(u64::from(u32::MAX) * 2).cast_signed(), nanos: 0 }
+}
+
 /// One answer for every reason: it does not tell which users there are.
 fn refused() -> Status {
     let message = "user and password do not fit, or this user may not log in here";
@@ -91,7 +90,7 @@ fn link_refused() -> Status {
 impl Logins {
     /// Logins at this node.
     #[must_use]
-    pub fn new(node: Arc<ThisNode>, roster: Roster, sessions: Sessions) -> Self {
+    pub fn new(node: Arc<LocalNode>, roster: Roster, sessions: Sessions) -> Self {
         let hashes = HashQueue::default();
         Self { node, sessions, roster, links: Links::default(), attempts: Mutex::default(), hashes }
     }
@@ -121,7 +120,7 @@ impl Logins {
         let ticket = self.sessions.begin(&user, most).await?;
         tracing::info!(user, ?from, "logged in");
         let from = from.map(|from| format!(" from {from}")).unwrap_or_default();
-        journal::note(&self.node, &user, &format!("logged in at {}{from}", self.node.name)).await;
+        self.node.log(&user, &format!("logged in at {}{from}", self.node.name)).await;
         self.open(&ticket, role).await
     }
 
@@ -146,7 +145,7 @@ impl Logins {
                 let denial = verdict.err().filter(|_| right);
                 tracing::warn!(user, ?from, ?denial, "login refused");
                 let from = from.map_or_else(|| "somewhere".to_owned(), |from| from.to_string());
-                journal::note(&self.node, &user, &format!("authentication failure; rhost={from}")).await;
+                self.node.log(&user, &format!("authentication failure; rhost={from}")).await;
                 return Err(denial.map_or_else(refused, |denial| denied(&user, &denial)));
             }
         };
@@ -184,7 +183,7 @@ impl Logins {
 
     /// Ends a session; says whether all nodes know.
     pub async fn end(&self, ticket: &Ticket) -> bool {
-        journal::note(&self.node, &ticket.user, &format!("logged out at {}", self.node.name)).await;
+        self.node.log(&ticket.user, &format!("logged out at {}", self.node.name)).await;
         self.sessions.end(ticket).await
     }
 
@@ -200,7 +199,7 @@ impl Logins {
         let ended = self.sessions.end_all(&user).await;
         ended.map_err(|status| prefixed("cannot end the sessions", &status))?;
         let whose = if user.is_empty() { "everybody" } else { &user };
-        journal::note(&self.node, caller, &format!("all sessions of {whose} were ended")).await;
+        self.node.log(caller, &format!("all sessions of {whose} were ended")).await;
         Ok(())
     }
 
@@ -227,7 +226,7 @@ impl Logins {
         let certificate = Fingerprint::of(&self.node.identity.current().chain[0]);
         Ok(CreateLoginLinkResponse {
             // Behind the #: browsers keep this part to themselves, so that no log has it.
-            url: format!("https://{}/#login={secret}", self.node.gateway()),
+            url: format!("https://{}/#login={secret}", self.node.address),
             expires: Some((SystemTime::now() + lifetime).into()),
             certificate_fingerprint: certificate.to_string(),
         })

@@ -6,12 +6,13 @@ use quorate_daemon::{
     client::{DaemonChannel, deadline},
     status,
 };
+use quorate_pki::token::unix_seconds;
 use quorate_proto::config::v1::{GetStatusRequest, config_service_client::ConfigServiceClient};
 use quorate_types::NodeName;
 use tonic::{Code, Status};
 
 use super::{accounts::Denial, login, sessions::Sessions, users::ROOT};
-use crate::{auth::Caller, client::READ, refusal::prefixed, route, token::unix_seconds};
+use crate::{auth::Caller, client::READ, refusal::prefixed, route};
 
 /// Checks a user for whom another node calls, and lowers its role to the one that it has here. A user that this replica does not know
 /// yet keeps the role that the other node gave it.

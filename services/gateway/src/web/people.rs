@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use quorate_daemon::status;
+use quorate_pki::token::unix_seconds;
 use quorate_proto::gateway::v1::{SetUserRequest, User};
 use tonic::{Code, Status};
 
@@ -14,9 +15,7 @@ use super::{
 };
 use crate::{
     batch::Batch,
-    life_cycle::journal,
     refusal::prefixed,
-    token::unix_seconds,
     tree::{File, is_stale},
 };
 
@@ -116,7 +115,7 @@ impl Logins {
             .user(&name)
             .ok_or_else(|| Status::internal("the user that was added is not there"))?;
         let user = user(&accounts, &files.shadow, line);
-        journal::note(&self.node, caller, &format!("user {name} was set: {}", said(&user))).await;
+        self.node.log(caller, &format!("user {name} was set: {}", said(&user))).await;
         Ok(user)
     }
 
@@ -143,7 +142,7 @@ impl Logins {
         });
         changed.await.map_err(|status| prefixed(&format!("cannot remove user '{name}'"), &status))?;
         self.sessions.end_all(&name).await?;
-        journal::note(&self.node, caller, &format!("user {name} was removed")).await;
+        self.node.log(caller, &format!("user {name} was removed")).await;
         Ok(())
     }
 }

@@ -11,7 +11,10 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quorate_daemon::status;
+use quorate_pki::token::unix_seconds;
 use quorate_state::Format;
+use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
@@ -22,8 +25,6 @@ use super::{
 };
 use crate::{
     auth::Role,
-    life_cycle::state_file,
-    token::unix_seconds,
     tree::{Tree, is_version_mismatch},
 };
 
@@ -62,7 +63,14 @@ impl Record {
 
     /// `None` if the content is empty or damaged; an error if it is from a newer release.
     fn parse(content: &[u8]) -> Result<Option<Self>, Status> {
-        Format::V1.check(SESSIONS, content).map_err(state_file::newer)?;
+        Format::V1.check(SESSIONS, content).map_err(|newer| {
+            status::error(
+                Code::FailedPrecondition,
+                Reason::StateFormatNewer,
+                newer.to_string(),
+                [("path", SESSIONS)],
+            )
+        })?;
         Ok(serde_json::from_slice(content).ok())
     }
 

@@ -11,7 +11,7 @@ import { session } from "./session.js";
 
 const ROLES: Record<Role, string> = {
   [Role.UNSPECIFIED]: "None",
-  [Role.AUDITOR]: "Auditor: may look",
+  [Role.AUDITOR]: "Auditor (read-only)",
   [Role.ADMINISTRATOR]: "Administrator",
 };
 
@@ -24,7 +24,7 @@ function Edit({ user, close, done }: { user: User | undefined; close: () => void
     const wanted = { name, role: Number(form.get("role")) as Role, password: String(form.get("password")) };
     try {
       const answer = await access.setUser(wanted, { timeoutMs: 30_000 });
-      tell(`${answer.user?.name} may log in.`);
+      tell(`${answer.user?.name} was saved.`);
       await done();
       close();
     } catch (error) {
@@ -32,7 +32,7 @@ function Edit({ user, close, done }: { user: User | undefined; close: () => void
     }
   };
   return (
-    <Dialog title={user ? `Change ${user.name}` : "Add a user"} close={close}>
+    <Dialog title={user ? `Edit ${user.name}` : "Add a user"} close={close}>
       <form onSubmit={(event) => void submit(event)}>
         {!user && (
           <label>
@@ -41,14 +41,14 @@ function Edit({ user, close, done }: { user: User | undefined; close: () => void
           </label>
         )}
         <label>
-          May
+          Role
           <select name="role" defaultValue={String(user?.role || Role.AUDITOR)}>
-            <option value={Role.AUDITOR}>look (auditor)</option>
-            <option value={Role.ADMINISTRATOR}>do everything (administrator)</option>
+            <option value={Role.AUDITOR}>Auditor (read-only)</option>
+            <option value={Role.ADMINISTRATOR}>Administrator</option>
           </select>
         </label>
         <label>
-          {user ? "New password, if it is to change" : "Password"}
+          {user ? "New password (leave empty to keep it)" : "Password"}
           <input name="password" type="password" minLength={8} maxLength={64} required={!user} autocomplete="new-password" />
         </label>
         <p class="refusal" role="alert">
@@ -58,7 +58,7 @@ function Edit({ user, close, done }: { user: User | undefined; close: () => void
           <button type="button" class="plain" onClick={close}>
             Cancel
           </button>
-          <button class="primary">{user ? "Change" : "Add"}</button>
+          <button class="primary">{user ? "Save" : "Add"}</button>
         </footer>
       </form>
     </Dialog>
@@ -78,7 +78,7 @@ function Users() {
   return (
     <Panel title="Users" aside={<Act run={async () => setEdited("new")} off={readOnly.value}>Add a user</Act>}>
       {typeof users === "string" && <Empty>{users}</Empty>}
-      {users && known.length === 0 && <Empty>Nobody has a password. Who can open a shell on a node gets in with <code>pvecm web</code>.</Empty>}
+      {users && known.length === 0 && <Empty>No users. To log in without a password, run <code>pvecm web</code> on a node.</Empty>}
       {known.length > 0 && (
         <div class="scroll">
           <table>
@@ -111,7 +111,7 @@ function Users() {
                   <td class="actions">
                     {user.name.endsWith("@pve") && (
                       <>
-                        <Act run={async () => setEdited(user)} off={readOnly.value}>Change</Act>
+                        <Act run={async () => setEdited(user)} off={readOnly.value}>Edit</Act>
                         <Act run={async () => setRemoved(user)} off={readOnly.value}>Remove</Act>
                       </>
                     )}
@@ -130,7 +130,7 @@ function Users() {
           run={() => access.deleteUser({ name: removed.name }, { timeoutMs: READ }).then(ask)}
           close={() => setRemoved(undefined)}
         >
-          <p>Its sessions end at all nodes.</p>
+          <p>The user's sessions are revoked on all nodes.</p>
         </Confirm>
       )}
     </Panel>
@@ -144,19 +144,19 @@ function Tokens() {
   return (
     <Panel title="Join tokens">
       <div class="how">
-        <p>A node joins with a token that works once. Only a shell on a node of the cluster issues one:</p>
+        <p>A node joins with a single-use token. Create one in a shell on a cluster node:</p>
         <Copy text="pvecm token create" />
       </div>
-      {tokens.length === 0 && <Empty>No token waits for a node.</Empty>}
+      {tokens.length === 0 && <Empty>No active join tokens.</Empty>}
       {tokens.length > 0 && (
         <div class="scroll">
           <table>
             <thead>
               <tr>
-                <th>Id</th>
-                <th>For</th>
+                <th>ID</th>
+                <th>Node</th>
                 <th>Issued by</th>
-                <th>Ends</th>
+                <th>Expires</th>
                 <th>
                   <span class="hidden">Actions</span>
                 </th>
@@ -168,9 +168,9 @@ function Tokens() {
                   <th scope="row">
                     <code>{token.tokenId}</code>
                   </th>
-                  <td data-of="For">{token.nodeName || "any node"}</td>
+                  <td data-of="Node">{token.nodeName || "any node"}</td>
                   <td data-of="Issued by">{token.issuedBy}</td>
-                  <td data-of="Ends">
+                  <td data-of="Expires">
                     {when(millis(token.expires))} <span class="faint">(in {lasting(millis(token.expires) - Date.now())})</span>
                   </td>
                   <td class="actions">
@@ -193,12 +193,12 @@ function Sessions() {
   return (
     <Panel title="Sessions">
       <p class="empty">
-        Yours ends {when(millis(session.value?.expires))}, later while this page is open. It is good at every node, and in this browser alone.{" "}
+        Your session expires at {when(millis(session.value?.expires))} and is renewed while this page is open. It is valid on every node, in this browser only.{" "}
         <Act run={async () => setAsked(true)} off={readOnly.value}>End all sessions</Act>
       </p>
       {asked && (
-        <Confirm title="End all sessions?" action="End them" run={() => access.endSessions({}, { timeoutMs: READ })} close={() => setAsked(false)}>
-          <p>Everybody has to log in again, you as well.</p>
+        <Confirm title="End all sessions?" action="End sessions" run={() => access.endSessions({}, { timeoutMs: READ })} close={() => setAsked(false)}>
+          <p>All users, including you, must log in again.</p>
         </Confirm>
       )}
     </Panel>

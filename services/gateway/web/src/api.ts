@@ -37,7 +37,7 @@ export function at(node: string): { headers: HeadersInit } {
 /** What went wrong, in the words of the node that said so. */
 export function said(error: unknown): string {
   const { code, rawMessage } = ConnectError.from(error);
-  if (code === Code.Unknown && /fetch|network/i.test(rawMessage)) return "the node does not answer";
+  if (code === Code.Unknown && /fetch|network/i.test(rawMessage)) return "the node is not responding";
   return rawMessage;
 }
 

@@ -15,7 +15,7 @@ function cut(lines: string[], first: boolean, last: boolean): string[] {
 /** What was removed and added. */
 export function Changes({ before, after }: { before: string; after: string }) {
   const parts = diffLines(before, after);
-  if (parts.every((part) => !part.added && !part.removed)) return <p class="empty">Both are the same.</p>;
+  if (parts.every((part) => !part.added && !part.removed)) return <p class="empty">No differences.</p>;
   return (
     <pre class="changes" tabIndex={0}>
       {parts.flatMap((part, index) => {

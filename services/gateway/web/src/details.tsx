@@ -27,7 +27,7 @@ export function Details() {
     return () => void (current = false);
   }, [vmid, node, version]);
   if (!vmid) return null;
-  if (!machine) return <Panel title={`Machine ${vmid}`}><Empty>There is no machine {vmid}.</Empty></Panel>;
+  if (!machine) return <Panel title={`Guest ${vmid}`}><Empty>Guest {vmid} does not exist.</Empty></Panel>;
   return (
     <Panel title={`${nameOf(machine)} (${vmid})`} aside={<a href="#/machines">Close</a>}>
       {typeof found === "string" && <Empty>{found}</Empty>}
@@ -42,7 +42,7 @@ export function Details() {
         </dl>
       )}
       <p class="empty">
-        <a href={`#/tree/nodes/${machine.node}/qemu-server/${vmid}.conf`}>Its file and history</a>
+        <a href={`#/tree/nodes/${machine.node}/qemu-server/${vmid}.conf`}>Config file and history</a>
       </p>
     </Panel>
   );

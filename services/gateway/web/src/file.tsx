@@ -41,7 +41,7 @@ function Editor(props: { base: Read; done: () => void; saved: () => void }) {
     const expectedVersion = (theirs ?? base).entry.version;
     try {
       await config.put({ path: base.entry.path, content, expectedVersion }, { timeoutMs: 30_000 });
-      tell(`${base.entry.path} was written.`);
+      tell(`${base.entry.path} was saved.`);
       props.saved();
     } catch (error) {
       if (!isStale(error)) throw error;
@@ -52,9 +52,9 @@ function Editor(props: { base: Read; done: () => void; saved: () => void }) {
     <div class="editor">
       {theirs && (
         <div class="conflict" role="alert">
-          <State tone="warn">Somebody changed this file after you began. Your text was not written. What they changed:</State>
+          <State tone="warn">This file was modified while you were editing it, so your text was not saved. The other changes:</State>
           <Changes before={base.text ?? ""} after={theirs.text ?? ""} />
-          <p>Work it into your text below; saving then replaces their version.</p>
+          <p>Merge them into your text below. Saving overwrites the other version.</p>
         </div>
       )}
       <textarea ref={area} spellcheck={false} aria-label={`Content of ${base.entry.path}`} defaultValue={base.text} />
@@ -63,7 +63,7 @@ function Editor(props: { base: Read; done: () => void; saved: () => void }) {
           Cancel
         </button>
         <Act kind="primary" run={save} off={readOnly.value}>
-          {theirs ? "Replace their version" : "Save"}
+          {theirs ? "Overwrite" : "Save"}
         </Act>
       </footer>
     </div>
@@ -80,7 +80,7 @@ export function NewFile({ done }: { done: (path: string) => void }) {
       await config.put({ path, expectedVersion: 0n, makeParents: true }, { timeoutMs: 30_000 });
       done(path);
     } catch (error) {
-      setProblem(isStale(error) ? `There is a file '${path}' already.` : said(error));
+      setProblem(isStale(error) ? `File '${path}' already exists.` : said(error));
     }
   };
   return (
@@ -97,7 +97,7 @@ export function NewFile({ done }: { done: (path: string) => void }) {
           <button type="button" class="plain" onClick={() => done("")}>
             Cancel
           </button>
-          <button class="primary">Make it</button>
+          <button class="primary">Create</button>
         </footer>
       </form>
     </Dialog>
@@ -112,7 +112,7 @@ export function File({ path }: { path: string }) {
   const [doomed, setDoomed] = useState(false);
   const version = treeVersion.value;
   const look = () =>
-    read(path).then(setFound, (error: unknown) => setFound(isMissing(error) ? "There is no such file any more." : said(error)));
+    read(path).then(setFound, (error: unknown) => setFound(isMissing(error) ? "This file does not exist." : said(error)));
   useEffect(() => void look(), [path, version]);
   const file = typeof found === "object" ? found : undefined;
   const buttons = (
@@ -136,7 +136,7 @@ export function File({ path }: { path: string }) {
     <Panel title={path} aside={buttons}>
       {file && (
         <p class="about faint">
-          {bytes(file.entry.size)}, version {String(file.entry.version)}, changed <Since ms={millis(file.entry.modified)} />
+          {bytes(file.entry.size)}, version {String(file.entry.version)}, modified <Since ms={millis(file.entry.modified)} />
         </p>
       )}
       {typeof found === "string" && <Empty>{found}</Empty>}
@@ -147,14 +147,14 @@ export function File({ path }: { path: string }) {
           run={() => config.delete({ path, expectedVersion: file.entry.version }, { timeoutMs: 30_000 })}
           close={() => setDoomed(false)}
         >
-          <p>It goes on all nodes. Its history stays, and brings it back.</p>
+          <p>The file is deleted on all nodes. It can be restored from its history.</p>
         </Confirm>
       )}
       {past && <Past path={path} />}
       {edited ? (
         <Editor base={edited} done={() => setEdited(undefined)} saved={() => (setEdited(undefined), void look())} />
       ) : (
-        !past && file && (file.text === undefined ? <Empty>This is no text.</Empty> : <pre tabIndex={0}>{file.text || " "}</pre>)
+        !past && file && (file.text === undefined ? <Empty>Binary file (not valid UTF-8).</Empty> : <pre tabIndex={0}>{file.text || " "}</pre>)
       )}
     </Panel>
   );

@@ -29,7 +29,7 @@ interface View {
 
 const VIEWS: View[] = [
   { path: "", name: "Overview", view: Overview },
-  { path: "machines", name: "Machines", view: Machines, badge: () => machines.value.length },
+  { path: "machines", name: "Guests", view: Machines, badge: () => machines.value.length },
   { path: "moves", name: "Migrations", view: Moves, badge: () => moves.value.length || undefined },
   { path: "tree", name: "Configuration", view: Tree },
   { path: "log", name: "Cluster log", view: Log },
@@ -70,8 +70,8 @@ function keys(event: KeyboardEvent): void {
 /** The state of the cluster in a word, and its numbers. */
 function Quorum() {
   const status = votes.value;
-  if (silentSince.value) return <State tone="bad">No answer</State>;
-  if (!status) return <State tone="busy">Votes not known</State>;
+  if (silentSince.value) return <State tone="bad">Not responding</State>;
+  if (!status) return <State tone="busy">Quorum unknown</State>;
   if (!status.ringPresent) return <State tone="off">No ring</State>;
   return (
     <State tone={status.quorate ? (missing(status).length ? "warn" : "good") : "bad"}>
@@ -92,12 +92,12 @@ function Lost() {
   return (
     <div class="banner bad" role="alert">
       <p>
-        <strong>{own?.node} does not answer</strong>, for {lasting(now.value - silentSince.value)} now. What you see is as it was
-        before; this page goes on by itself when the node is back.
+        <strong>{own?.node} has not responded</strong> for {lasting(now.value - silentSince.value)}. The data shown may be
+        stale; this page reconnects when the node is back.
       </p>
       {others.length > 0 && (
         <p>
-          Go on at{" "}
+          Continue on{" "}
           {others.map((node) => (
             <a key={node.name} class="button" rel="noreferrer" href={`https://${node.gatewayAddress}/#continue=${own?.handover}`}>
               {node.name}
@@ -121,7 +121,7 @@ function Banner({ path }: { path: string }) {
       </div>
     );
   }
-  if (status && !status.ringPresent) return <div class="banner warn">{status.reason || "This node is in no cluster."}</div>;
+  if (status && !status.ringPresent) return <div class="banner warn">{status.reason || "This node is not in a cluster."}</div>;
   return null;
 }
 
@@ -142,7 +142,7 @@ export function Frame() {
   return (
     <div class="frame">
       <a class="skip" href="#view" onClick={(event) => (event.preventDefault(), document.getElementById("view")?.focus())}>
-        Skip to the content
+        Skip to content
       </a>
       <header class="top">
         <h1>
@@ -150,7 +150,7 @@ export function Frame() {
         </h1>
         <Quorum />
         <span class="who">
-          <span class="faint">at</span> {user?.node}
+          <span class="faint">on</span> {user?.node}
           <span class="faint"> as</span> {user?.user}
           {user?.role !== Role.ADMINISTRATOR && <span class="tag">read-only</span>}
         </span>
@@ -161,7 +161,7 @@ export function Frame() {
       </header>
       <nav aria-label="Views">
         {VIEWS.map(({ path, name, badge, alarming }, index) => (
-          <a key={path} href={`#/${path}`} aria-current={current.path === path ? "page" : undefined} title={`Key ${index + 1}`}>
+          <a key={path} href={`#/${path}`} aria-current={current.path === path ? "page" : undefined} title={`Shortcut: ${index + 1}`}>
             {name}
             {badge?.() !== undefined && <span class={alarming ? "badge alarming" : "badge"}>{badge()}</span>}
           </a>

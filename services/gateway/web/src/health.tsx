@@ -9,11 +9,11 @@ export function Health() {
   useEffect(() => void examine().catch(() => {}), []);
   const found = findings.value;
   return (
-    <Panel title="Health" aside={<Act run={examine}>Examine again</Act>}>
-      {!found && <Empty>Every node is being asked …</Empty>}
+    <Panel title="Health" aside={<Act run={examine}>Check again</Act>}>
+      {!found && <Empty>Checking all nodes …</Empty>}
       {found?.length === 0 && (
         <p class="empty">
-          <State tone="good">Nothing is wrong: all nodes answer, and agree on configuration, versions and time.</State>
+          <State tone="good">No problems found: all nodes respond and agree on configuration, versions and time.</State>
         </p>
       )}
       <ul class="findings">

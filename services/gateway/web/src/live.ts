@@ -50,9 +50,9 @@ export const online = computed(() =>
 );
 /** Why nothing can be changed at present; empty if it can. */
 export const readOnly = computed(() => {
-  if (silentSince.value) return "The node does not answer.";
-  if (votes.value && !votes.value.quorate && votes.value.ringPresent) return "No quorum: nothing can be changed.";
-  return isAdministrator() ? "" : "You may look, and change nothing.";
+  if (silentSince.value) return "The node is not responding.";
+  if (votes.value && !votes.value.quorate && votes.value.ringPresent) return "No quorum: the cluster is read-only.";
+  return isAdministrator() ? "" : "Your role is read-only.";
 });
 
 /** A machine, wherever it is. */

@@ -20,7 +20,7 @@ export function Log() {
   });
   return (
     <Panel title="Cluster log" aside={<Filter value={filter} set={setFilter} what="entries" />}>
-      {shown.length === 0 && <Empty>{log.value.length ? `None fits "${filter}".` : "Nothing was logged yet."}</Empty>}
+      {shown.length === 0 && <Empty>{log.value.length ? `No entries match "${filter}".` : "The cluster log is empty."}</Empty>}
       {shown.length > 0 && (
         <div class="scroll">
           <table class="log">
@@ -28,9 +28,9 @@ export function Log() {
               <tr>
                 <th>Time</th>
                 <th>Node</th>
-                <th>Who</th>
+                <th>User</th>
                 <th>Program</th>
-                <th>What</th>
+                <th>Message</th>
               </tr>
             </thead>
             <tbody>

@@ -16,16 +16,16 @@ const SHUTDOWN = 180_000;
 
 /** A machine's state in a word. */
 export function stateOf({ status, node }: Machine): [Tone, string] {
-  if (!status) return online.value.includes(node) ? ["busy", "Asking"] : ["off", "Unknown: node is gone"];
+  if (!status) return online.value.includes(node) ? ["busy", "Loading"] : ["off", "Unknown (node offline)"];
   switch (status.state) {
     case GuestState.RUNNING:
       return ["good", "Running"];
     case GuestState.PAUSED:
       return ["warn", status.qmpStatus ? `Paused (${status.qmpStatus})` : "Paused"];
     case GuestState.INCOMING:
-      return ["busy", "Arriving"];
+      return ["busy", "Incoming migration"];
     case GuestState.POSTMIGRATE:
-      return ["busy", "Sent"];
+      return ["busy", "Migrated"];
     default:
       return status.failure ? ["bad", "Failed"] : ["off", "Stopped"];
   }
@@ -56,17 +56,17 @@ function Row({ machine, choose }: { machine: Machine; choose: (what: Chosen) => 
   const [tone, word] = stateOf(machine);
   const alive = isAlive(status);
   const move = moves.value.find((move) => move.vmid === vmid);
-  const why = readOnly.value || (status?.lock ? `Locked: ${status.lock}` : !status && "Its node does not answer.");
+  const why = readOnly.value || (status?.lock ? `Locked: ${status.lock}` : !status && "The guest's node is not responding.");
   const options = { ...at(node), timeoutMs: 60_000 };
-  const start = () => guests.start({ vmid }, options).then(() => tell(`${nameOf(machine)} runs on ${node}.`));
+  const start = () => guests.start({ vmid }, options).then(() => tell(`${nameOf(machine)} was started on ${node}.`));
   const shutdown = async () => {
-    tell(`${nameOf(machine)} is asked to switch itself off.`, "busy");
+    tell(`Shutting down ${nameOf(machine)} …`, "busy");
     await guests.shutdown({ vmid, timeoutMs: BigInt(SHUTDOWN) }, { ...options, timeoutMs: SHUTDOWN + 10_000 });
-    tell(`${nameOf(machine)} is off.`);
+    tell(`${nameOf(machine)} was shut down.`);
   };
   return (
     <tr>
-      <td class="number" data-of="Id">{vmid}</td>
+      <td class="number" data-of="ID">{vmid}</td>
       <th scope="row">
         <a href={`#/machines/${vmid}`}>{nameOf(machine)}</a>
       </th>
@@ -79,12 +79,12 @@ function Row({ machine, choose }: { machine: Machine; choose: (what: Chosen) => 
       </td>
       <td class="number" data-of="Memory">{status ? bytes(Number(status.memoryMib) * 1024 ** 2) : "–"}</td>
       <td class="number" data-of="Disk">{status?.bootDiskBytes ? bytes(status.bootDiskBytes) : "–"}</td>
-      <td class="number" data-of="Up for">{alive && status?.started ? lasting(now.value - millis(status.started)) : "–"}</td>
+      <td class="number" data-of="Uptime">{alive && status?.started ? lasting(now.value - millis(status.started)) : "–"}</td>
       <td class="actions">
         {!alive && <Act run={start} off={why}>Start</Act>}
         {alive && <Act run={shutdown} off={why}>Shut down</Act>}
         {alive && <Act run={async () => choose({ machine, what: "stop" })} off={why}>Stop</Act>}
-        <Act run={async () => choose({ machine, what: "move" })} off={why || (online.value.length < 2 && "There is no other node.")}>
+        <Act run={async () => choose({ machine, what: "move" })} off={why || (online.value.length < 2 && "No other node is online.")}>
           Migrate
         </Act>
       </td>
@@ -101,8 +101,8 @@ function Stop({ machine, close }: { machine: Machine; close: () => void }) {
   const stop = () =>
     guests.stop({ vmid: machine.vmid }, { ...at(machine.node), timeoutMs: 60_000 }).then(() => tell(`${nameOf(machine)} was stopped.`));
   return (
-    <Confirm title={`Stop ${nameOf(machine)} (${machine.vmid})?`} action="Stop it now" run={stop} close={close}>
-      <p>This is like pulling its plug: what it has not written to its disks is lost. "Shut down" asks it to end by itself.</p>
+    <Confirm title={`Stop ${nameOf(machine)} (${machine.vmid})?`} action="Stop now" run={stop} close={close}>
+      <p>The guest is powered off immediately, and data not yet written to disk is lost. Use "Shut down" for a clean shutdown.</p>
     </Confirm>
   );
 }
@@ -132,10 +132,10 @@ export function Machines() {
   const heading = { sort, set: setSort };
   return (
     <div class="split">
-      <Panel title="Machines" aside={<Filter value={filter} set={setFilter} what="machines" />}>
+      <Panel title="Guests" aside={<Filter value={filter} set={setFilter} what="guests" />}>
         {machines.value.length === 0 && (
           <Empty>
-            {Object.keys(hosts.value).length ? "There is no machine yet." : "Asking the nodes …"} <code>qm create</code> makes one.
+            {Object.keys(hosts.value).length ? "No guests." : "Loading …"} Create a VM with <code>qm create</code>.
           </Empty>
         )}
         {machines.value.length > 0 && (
@@ -143,13 +143,13 @@ export function Machines() {
             <table>
               <thead>
                 <tr>
-                  <Heading column="vmid" number {...heading}>Id</Heading>
+                  <Heading column="vmid" number {...heading}>ID</Heading>
                   <Heading column="name" {...heading}>Name</Heading>
                   <Heading column="node" {...heading}>Node</Heading>
                   <Heading column="state" {...heading}>State</Heading>
                   <Heading column="memory" number {...heading}>Memory</Heading>
                   <th class="number">Disk</th>
-                  <Heading column="up" number {...heading}>Up for</Heading>
+                  <Heading column="up" number {...heading}>Uptime</Heading>
                   <th>
                     <span class="hidden">Actions</span>
                   </th>
@@ -163,7 +163,7 @@ export function Machines() {
             </table>
           </div>
         )}
-        {machines.value.length > 0 && shown.length === 0 && <Empty>None fits "{filter}".</Empty>}
+        {machines.value.length > 0 && shown.length === 0 && <Empty>No guests match "{filter}".</Empty>}
       </Panel>
       <Details />
       {chosen.value?.what === "stop" && <Stop machine={chosen.value.machine} close={close} />}

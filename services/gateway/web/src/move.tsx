@@ -20,8 +20,8 @@ async function begin(machine: Machine, wanted: { target: string; online: boolean
           begun();
           if (event.case !== "ended") continue;
           const { moved, message, problems } = event.value;
-          if (moved) tell(`${nameOf(machine)} is on ${wanted.target}.${problems.length ? ` ${problems.join(" ")}` : ""}`, problems.length ? "warn" : "good");
-          else tell(`${nameOf(machine)} stays on ${machine.node}: ${message}`, "bad");
+          if (moved) tell(`${nameOf(machine)} was migrated to ${wanted.target}.${problems.length ? ` ${problems.join(" ")}` : ""}`, problems.length ? "warn" : "good");
+          else tell(`${nameOf(machine)} was not migrated and remains on ${machine.node}: ${message}`, "bad");
         }
       } catch (error) {
         refused(error);
@@ -53,11 +53,11 @@ export function Move({ machine, close }: { machine: Machine; close: () => void }
     void check();
     return () => ((current = false), clearTimeout(later));
   }, [target, withLocalDisks]);
-  const off = !obstacles ? "Being checked" : obstacles.length > 0 && "Something stands in the way";
+  const off = !obstacles ? "Checks are running" : obstacles.length > 0 && "The migration checks failed";
   return (
     <Dialog title={`Migrate ${nameOf(machine)} (${machine.vmid})`} close={close}>
       <p>
-        From {machine.node}, {runs ? "while it runs: it stops for a moment only" : "switched off"}.
+        {runs ? "Live" : "Offline"} migration from {machine.node}{runs && ", with a brief downtime"}.
       </p>
       <label>
         To
@@ -70,12 +70,12 @@ export function Move({ machine, close }: { machine: Machine; close: () => void }
       {runs && (
         <label class="check">
           <input type="checkbox" checked={withLocalDisks} onChange={(event) => setWithLocalDisks(event.currentTarget.checked)} />
-          Copy disks that only {machine.node} has
+          Copy local disks from {machine.node}
         </label>
       )}
       <div aria-live="polite">
         {!obstacles && <State tone="busy">Checking both nodes …</State>}
-        {obstacles?.length === 0 && <State tone="good">Nothing stands in the way.</State>}
+        {obstacles?.length === 0 && <State tone="good">All checks passed.</State>}
         <ul class="obstacles">
           {obstacles?.map((obstacle) => (
             <li key={obstacle}>

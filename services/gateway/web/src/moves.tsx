@@ -11,8 +11,8 @@ const WORDS: Record<string, string> = {
   mirroring: "Copying disks",
   precopy: "Copying memory",
   switching: "Switching over",
-  committed: "Arrived",
-  aborting: "Being undone",
+  committed: "Committed",
+  aborting: "Rolling back",
 };
 
 function share({ memoryTransferred, memoryRemaining, diskDone, diskTotal }: Progress): number | undefined {
@@ -39,22 +39,22 @@ export function Bar({ told, target }: { told: MigrateResponse | undefined; targe
 
 /** The view. */
 export function Moves() {
-  const cancel = (vmid: number) => migrations.cancel({ vmid }, { timeoutMs: READ }).then(() => tell("The migration is being undone.", "busy"));
+  const cancel = (vmid: number) => migrations.cancel({ vmid }, { timeoutMs: READ }).then(() => tell("Cancelling the migration …", "busy"));
   return (
-    <Panel title="Migrations under way">
-      {moves.value.length === 0 && <Empty>No machine is on its way. Those that were are in the cluster log.</Empty>}
+    <Panel title="Running migrations">
+      {moves.value.length === 0 && <Empty>No running migrations. Finished ones are in the cluster log.</Empty>}
       {moves.value.length > 0 && (
         <div class="scroll">
           <table>
             <thead>
               <tr>
-                <th>Machine</th>
+                <th>Guest</th>
                 <th>From</th>
                 <th>To</th>
                 <th>Progress</th>
                 <th class="number">Rate</th>
-                <th class="number" title="How long the machine would stop if it were now">Stop</th>
-                <th class="number">Since</th>
+                <th class="number" title="Expected downtime if the switchover happened now">Downtime</th>
+                <th class="number">Elapsed</th>
                 <th>
                   <span class="hidden">Actions</span>
                 </th>
@@ -76,8 +76,8 @@ export function Moves() {
                       <Bar told={told} target={move.target} />
                     </td>
                     <td class="number" data-of="Rate">{far?.bytesPerSecond ? `${bytes(far.bytesPerSecond)}/s` : "–"}</td>
-                    <td class="number" data-of="Stop">{far?.expectedDowntimeMs ? `${far.expectedDowntimeMs} ms` : "–"}</td>
-                    <td class="number" data-of="Since">{lasting(now.value - Number(move.started) * 1000)}</td>
+                    <td class="number" data-of="Downtime">{far?.expectedDowntimeMs ? `${far.expectedDowntimeMs} ms` : "–"}</td>
+                    <td class="number" data-of="Elapsed">{lasting(now.value - Number(move.started) * 1000)}</td>
                     <td class="actions">
                       <Act run={() => cancel(move.vmid)} off={readOnly.value}>
                         Cancel

@@ -20,7 +20,7 @@ function Ballot({ status }: { status: QuorumStatus }) {
   if (device) {
     const granted = device.vote === DeviceVote.GRANTED;
     const place = granted ? boxes.filter((box) => box.present).length : boxes.length;
-    boxes.splice(place, 0, ...Array.from({ length: device.votes }, (_, index) => ({ name: index ? "" : "device", present: granted })));
+    boxes.splice(place, 0, ...Array.from({ length: device.votes }, (_, index) => ({ name: index ? "" : "QDevice", present: granted })));
   }
   return (
     <div class="ballot" role="img" aria-label={arithmetic(status)}>
@@ -47,7 +47,7 @@ function Quorum({ status }: { status: QuorumStatus }) {
         {override && (
           <p>
             <Sign tone="warn">
-              An operator set the expected votes to {override.expectedVotes}
+              Expected votes are overridden to {override.expectedVotes}
               {override.expires ? ` until ${when(millis(override.expires))}` : " until the next restart"}.
             </Sign>
           </p>
@@ -72,7 +72,7 @@ function Links({ node }: { node: QuorumNode }) {
   return (
     <span class="links">
       {own.map((link) => (
-        <span key={link.link} title={`link ${link.link}: ${link.localAddress} to ${link.remoteAddress}, largest packet ${link.mtu || "?"} bytes`}>
+        <span key={link.link} title={`link ${link.link}: ${link.localAddress} to ${link.remoteAddress}, MTU ${link.mtu || "?"} bytes`}>
           {link.connected ? (
             <Sign tone="good">{link.latency ? latency(span(link.latency)) : "up"}</Sign>
           ) : (
@@ -131,8 +131,8 @@ function NodeRow({ node, remove }: { node: QuorumNode; remove: (name: string) =>
           "–"
         )}
       </td>
-      <td class="number" data-of="Machines">{own.length ? `${present ? runs : "?"} / ${own.length}` : "–"}</td>
-      <td class="number" data-of="Up for">{load ? lasting(Number(load.uptimeSeconds) * 1000) : "–"}</td>
+      <td class="number" data-of="Guests">{own.length ? `${present ? runs : "?"} / ${own.length}` : "–"}</td>
+      <td class="number" data-of="Uptime">{load ? lasting(Number(load.uptimeSeconds) * 1000) : "–"}</td>
       <td data-of="Version">{said?.version ?? (present && member?.featureLevel === 0 ? "corosync" : "–")}</td>
       <td class="faint" data-of="Address">{node.address}</td>
     </tr>
@@ -152,11 +152,11 @@ function Nodes({ status }: { status: QuorumStatus }) {
               <th>Node</th>
               <th>State</th>
               <th class="number">Votes</th>
-              <th title="Round trip from the node that you talk to">Links</th>
-              <th class="number" title="Average of the last minute, and processors">Load</th>
+              <th title="Round-trip time from the node that serves this page">Links</th>
+              <th class="number" title="1-minute load average / CPUs">Load</th>
               <th class="number">Memory</th>
-              <th class="number" title="Running, and all">Machines</th>
-              <th class="number">Up for</th>
+              <th class="number" title="Running / total">Guests</th>
+              <th class="number">Uptime</th>
               <th>Version</th>
               <th>Address</th>
             </tr>
@@ -176,8 +176,8 @@ function Nodes({ status }: { status: QuorumStatus }) {
 function Recent() {
   const entries = log.value.slice(0, 8);
   return (
-    <Panel title="Last in the cluster log" aside={<a href="#/log">All</a>}>
-      {entries.length === 0 && <Empty>Nothing was logged yet.</Empty>}
+    <Panel title="Recent log entries" aside={<a href="#/log">All</a>}>
+      {entries.length === 0 && <Empty>The cluster log is empty.</Empty>}
       <ul class="recent entries">
         {entries.map((entry, index) => (
           <li key={index}>
@@ -195,10 +195,10 @@ function Wrong() {
   const found = findings.value;
   return (
     <Panel title="Health" aside={<a href="#/health">Details</a>}>
-      {!found && <Empty>Looking …</Empty>}
+      {!found && <Empty>Checking …</Empty>}
       {found?.length === 0 && (
         <p class="empty">
-          <Sign tone="good">Nothing is wrong on any node.</Sign>
+          <Sign tone="good">No problems found.</Sign>
         </p>
       )}
       <ul class="recent">
@@ -219,12 +219,12 @@ function Wrong() {
 /** The view. */
 export function Overview() {
   const status = votes.value;
-  if (!status) return <Empty>Asking the node …</Empty>;
+  if (!status) return <Empty>Loading …</Empty>;
   if (!status.ringPresent && status.nodes.length === 0) {
     return (
       <Panel title="No cluster">
         <p class="empty">
-          {session.value?.node} is in no cluster. <code>pvecm create NAME</code> on it makes one, <code>pvecm add</code> joins one.
+          {session.value?.node} is not in a cluster. Create one with <code>pvecm create NAME</code>, or join one with <code>pvecm add</code>.
         </p>
       </Panel>
     );

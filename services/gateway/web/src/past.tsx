@@ -10,18 +10,18 @@ import { treeVersion } from "./live.js";
 import { Empty } from "./parts.js";
 
 const KINDS: Partial<Record<Kind, string>> = {
-  [Kind.CREATED]: "made",
-  [Kind.WRITTEN]: "written",
+  [Kind.CREATED]: "created",
+  [Kind.WRITTEN]: "modified",
   [Kind.MOVED_HERE]: "moved here",
   [Kind.MOVED_AWAY]: "moved away",
   [Kind.DELETED]: "deleted",
-  [Kind.FOUND]: "found",
+  [Kind.FOUND]: "first recorded",
 };
 
 async function contentOf(version: FileVersion | undefined): Promise<string> {
   if (!version?.contentKept) return "";
   const { content } = await history.getVersion({ path: version.path, version: version.version }, { timeoutMs: READ });
-  return textOf(content) ?? "(no text)";
+  return textOf(content) ?? "(binary file)";
 }
 
 function Step({ versions, index }: { versions: FileVersion[]; index: number }) {

@@ -39,9 +39,9 @@ export function arithmetic(status: QuorumStatus): string {
 export function outlook(status: QuorumStatus): string {
   if (!status.quorate) {
     const more = Math.max(1, status.quorum - status.totalVotes);
-    return `Until ${count(more, "more vote is", "more votes are")} back, files cannot be changed and machines neither started nor moved. Those that run go on.`;
+    return `Until ${count(more, "more vote is", "more votes are")} back, the configuration is read-only and guests cannot be started or migrated. Running guests keep running.`;
   }
   const nodes = spare(status);
-  if (nodes === 0) return "If one more node is lost, nothing can be changed until it is back.";
-  return `Any ${nodes === 1 ? "one node" : `${nodes} nodes`} may be lost and the rest goes on.`;
+  if (nodes === 0) return "If one more node fails, the cluster loses quorum and becomes read-only.";
+  return `Quorum survives the failure of any ${nodes === 1 ? "one node" : `${nodes} nodes`}.`;
 }

@@ -21,8 +21,8 @@ export function Remove({ node, close }: { node: string; close: () => void }) {
   const steps = typeof plan === "object" ? plan : undefined;
   return (
     <Dialog title={`Remove ${node} from the cluster?`} close={close}>
-      <p>Only for a node that is off for good. If it starts again, the others ignore it.</p>
-      {!plan && <Empty>Looking what it would change …</Empty>}
+      <p>Remove only a node that is permanently powered off. If it starts again, the other nodes ignore it.</p>
+      {!plan && <Empty>Planning the removal …</Empty>}
       {typeof plan === "string" && <State tone="bad">{plan}</State>}
       {steps && (
         <ul class="steps">
@@ -31,12 +31,12 @@ export function Remove({ node, close }: { node: string; close: () => void }) {
           ))}
         </ul>
       )}
-      {steps && steps.guests.length > 0 && <State tone="warn">Machines that are still configured there: {list(steps.guests)}</State>}
+      {steps && steps.guests.length > 0 && <State tone="warn">Guests still configured on this node: {list(steps.guests)}</State>}
       <footer>
         <button type="button" class="plain" onClick={close}>
           Cancel
         </button>
-        <Act kind="danger" run={remove} off={!steps && "It cannot be removed now"}>
+        <Act kind="danger" run={remove} off={!steps && "The node cannot be removed now"}>
           Remove {node}
         </Act>
       </footer>

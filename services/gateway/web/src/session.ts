@@ -74,7 +74,7 @@ export function ended(): void {
 /** Ends the session. */
 export async function logOut(): Promise<void> {
   const answer = await access.logOut({}, { timeoutMs: READ });
-  reason.value = answer.onlyHere ? "Logged out here. Other nodes learn of it when there is quorum again." : "";
+  reason.value = answer.onlyHere ? "Logged out on this node only: the session could not be revoked on the other nodes." : "";
   session.value = null;
 }
 

@@ -116,7 +116,7 @@ export function Tree() {
           ) : (
             <Branch below={below} path="" current={current} />
           )}
-          {filter && found.length === 0 && <Empty>No path has "{filter}" in it.</Empty>}
+          {filter && found.length === 0 && <Empty>No paths match "{filter}".</Empty>}
           {!filter && known.length > 0 && (
             <p class="new">
               <Act run={async () => setMaking(true)} off={readOnly.value}>New file</Act>
@@ -128,8 +128,8 @@ export function Tree() {
       {current ? (
         <File key={current} path={current} />
       ) : (
-        <Panel title="No file chosen">
-          <Empty>These files are the same on every node, where they are mounted as /etc/pve. Every version is kept.</Empty>
+        <Panel title="No file selected">
+          <Empty>These files are replicated to every node and mounted at /etc/pve. Earlier versions are kept in the history.</Empty>
         </Panel>
       )}
     </div>

@@ -1,0 +1,18 @@
+//! Real gatewayd and clusterd in one process, in front of fake ring, quorum and store daemons.
+
+#![allow(clippy::unwrap_used)]
+
+mod accounts;
+mod callers;
+mod create;
+mod door;
+mod join;
+mod limits;
+mod newer_data;
+mod refusals;
+mod remove;
+mod revocation;
+mod separate;
+mod testing;
+mod tokens;
+mod web;

@@ -1,0 +1,129 @@
+//! Open streams end when their credentials are revoked, and only then.
+
+use std::time::Duration;
+
+use clusterd::lifecycle::maintenance;
+use futures_util::{future::join_all, stream};
+use gatewayd::abort::RECHECK;
+use quorate_daemon::client::DaemonChannel;
+use quorate_proto::{
+    gateway::v1::{
+        DeleteUserRequest, EndSessionsRequest, GetNodeRequest, RemoveNodeRequest, Role,
+        cluster_service_client::ClusterServiceClient,
+    },
+    membership::v1::{WatchConfigurationsRequest, membership_service_client::MembershipServiceClient},
+};
+use tonic::{Code, Request, Status, Streaming};
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+
+use super::web::{Page, link, operator, password, set_user};
+use crate::testing::{TIMEOUTS, pair, reason};
+
+/// The documented time within which a stream ends.
+const LIMIT: Duration = Duration::from_secs(15);
+
+async fn watch(
+    channel: DaemonChannel,
+    request: Request<WatchConfigurationsRequest>,
+) -> Streaming<impl Sized> {
+    let mut stream =
+        MembershipServiceClient::new(channel).watch_configurations(request).await.unwrap().into_inner();
+    stream.message().await.unwrap().unwrap();
+    stream
+}
+
+async fn end_of<T>(mut stream: Streaming<T>) -> Status {
+    let end = async {
+        loop {
+            match stream.message().await {
+                Ok(message) => assert!(message.is_some(), "the stream ended without an error"),
+                Err(status) => return status,
+            }
+        }
+    };
+    tokio::time::timeout(LIMIT, end).await.expect("the stream is still open")
+}
+
+/// Discards the messages that writes to the tree cause.
+async fn assert_open_for<T>(duration: Duration, stream: &mut Streaming<T>) {
+    let drain = async { while stream.message().await.unwrap().is_some() {} };
+    assert!(tokio::time::timeout(duration, drain).await.is_err(), "the stream ended");
+}
+
+#[tokio::test]
+async fn the_streams_of_a_removed_node_end() {
+    let (_world, n1, n2) = pair().await;
+    let channel = n1.remote(Some(&n2.identity())).await;
+    let own = watch(channel.clone(), Request::new(WatchConfigurationsRequest {})).await;
+    let mut for_user = Request::new(WatchConfigurationsRequest {});
+    for_user.metadata_mut().insert(gatewayd::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
+    let for_user = watch(channel.clone(), for_user).await;
+    let health = HealthClient::new(channel.clone()).watch(HealthCheckRequest::default()).await.unwrap();
+    let bidirectional =
+        ServerReflectionClient::new(channel).server_reflection_info(stream::pending()).await.unwrap();
+
+    let request = RemoveNodeRequest { node: "n2".into(), force: true, validate_only: false };
+    n1.operator().remove_node(request).await.unwrap();
+
+    let ends: [Status; 4] = tokio::join!(
+        end_of(own),
+        end_of(for_user),
+        end_of(health.into_inner()),
+        end_of(bidirectional.into_inner())
+    )
+    .into();
+    for status in ends {
+        assert_eq!((status.code(), reason(&status).as_str()), (Code::PermissionDenied, "NODE_REMOVED"));
+    }
+}
+
+#[tokio::test]
+async fn the_streams_of_a_revoked_session_end_on_every_node_and_others_continue() {
+    let (world, n1, n2) = pair().await;
+    let mut revoked = Vec::new();
+    for user in ["alice", "bob"] {
+        set_user(&n1, user, Role::Auditor, "correct horse").await;
+        let mut page = Page::open(&n2).await;
+        page.log_in(password(user, "correct horse")).await.unwrap();
+        for channel in [page.channel.clone(), page.channel.clone().at(&n1.name.parse().unwrap())] {
+            revoked.push(watch(channel, page.request(WatchConfigurationsRequest {})).await);
+        }
+    }
+    let mut page = Page::open(&n2).await;
+    page.log_in(link(&n2, Role::Auditor).await).await.unwrap();
+    let mut other = watch(page.channel.clone(), page.request(WatchConfigurationsRequest {})).await;
+
+    operator(&n1).delete_user(DeleteUserRequest { name: "alice".into() }).await.unwrap();
+    operator(&n1).end_sessions(EndSessionsRequest { user: "bob".into() }).await.unwrap();
+
+    for status in join_all(revoked.into_iter().map(end_of)).await {
+        assert_eq!(status.code(), Code::Unauthenticated, "{status:?}");
+    }
+    assert_open_for(RECHECK, &mut other).await;
+    world.changed.send_modify(|count| *count += 1);
+    other.message().await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_certificate_renewal_does_not_end_the_streams_of_a_node() {
+    let (world, n1, n2) = pair().await;
+    let before = n2.identity();
+    let mut stream = watch(n1.remote(Some(&before)).await, Request::new(WatchConfigurationsRequest {})).await;
+
+    maintenance::renew(&n2.node).await.unwrap();
+
+    let superseded = async {
+        let mut client = ClusterServiceClient::new(n1.remote(Some(&before)).await);
+        loop {
+            match client.get_node(GetNodeRequest {}).await {
+                Ok(_) => tokio::time::sleep(TIMEOUTS.pause).await,
+                Err(status) => return reason(&status),
+            }
+        }
+    };
+    assert_eq!(tokio::time::timeout(TIMEOUTS.sync, superseded).await.unwrap(), "CERTIFICATE_SUPERSEDED");
+    assert_open_for(RECHECK * 3 / 2, &mut stream).await;
+    world.changed.send_modify(|count| *count += 1);
+    stream.message().await.unwrap().unwrap();
+}

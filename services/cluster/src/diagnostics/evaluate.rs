@@ -1,0 +1,395 @@
+//! Derives findings from the collected facts. No I/O.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
+
+use quorate_proto::{
+    firewall::v1 as firewall,
+    gateway::v1::{Finding, NodeFacts},
+};
+use quorate_types::Reason;
+
+use super::policies;
+
+/// Tolerated clock skew in seconds.
+const SKEW_MAX: f64 = 1.0;
+/// Tolerated round-trip time on a link.
+const LATENCY_MAX: Duration = Duration::from_millis(2);
+/// Tolerated fsync latency.
+const SYNC_MAX: Duration = Duration::from_millis(100);
+/// Recommended free space in bytes: four times what a join needs.
+const FREE_MIN: u64 = 256 << 20;
+/// Renewal starts 30 days before expiry, so less validity than this means that it failed.
+const CERTIFICATE_LEFT: Duration = Duration::from_secs(14 * 24 * 3600);
+/// The CA is not renewed automatically, so its expiry is reported this early.
+const AUTHORITY_LEFT: Duration = Duration::from_secs(90 * 24 * 3600);
+
+/// The result of examining one node.
+#[derive(Debug, Clone)]
+pub(super) struct NodeReport {
+    /// Its name in corosync.conf.
+    pub(super) name: String,
+    /// Its link addresses in corosync.conf.
+    pub(super) addresses: Vec<String>,
+    /// Its response.
+    pub(super) answer: Result<Answer, NodeFailure>,
+}
+
+/// Why a node was not examined.
+#[derive(Debug, Clone)]
+pub(super) enum NodeFailure {
+    /// Its gateway did not respond, or rejected the call.
+    Unreachable(String),
+    /// Its gateway responded, but its clusterd did not.
+    ClusterdDown(String),
+}
+
+/// A node's response.
+#[derive(Debug, Clone)]
+pub(super) struct Answer {
+    /// The facts that it reported.
+    pub(super) facts: NodeFacts,
+    /// Its clock relative to the local one; `None` for the local node.
+    pub(super) clock: Option<Clock>,
+    /// The status of its firewall; `None` if filterd did not respond.
+    pub(super) firewall: Option<firewall::GetStatusResponse>,
+}
+
+/// A clock offset, in seconds.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Clock {
+    /// Positive if the remote clock is ahead.
+    pub(super) ahead: f64,
+    /// Uncertainty of the measurement.
+    pub(super) error: f64,
+}
+
+/// The findings of each node, followed by the differences between nodes.
+pub(super) fn evaluate(reports: &[NodeReport], now: SystemTime) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for node in reports {
+        match &node.answer {
+            Ok(answer) => of_node(node, answer, now, &mut found),
+Err(NodeFailure::Unreachable(why)) => found.push(finding(
+Reason::NodeUnreachable,
+&node.name,
+format!("its gateway did not respond: {why}"),
+"start the node, or open TCP 8006 between the nodes; if it is permanently gone, run 'pvecm delnode'",
+)),
+Err(NodeFailure::ClusterdDown(why)) => found.push(finding(
+Reason::DaemonNotServing,
+&node.name,
+format!("clusterd is not serving, so the node was not examined: {why}"),
+SEE_LOG,
+)),
+        }
+    }
+    let heard: Vec<&NodeFacts> =
+        reports.iter().filter_map(|node| Some(&node.answer.as_ref().ok()?.facts)).collect();
+    between(&heard, &mut found);
+    let firewalls = reports
+        .iter()
+        .filter_map(|node| Some((node.name.as_str(), node.answer.as_ref().ok()?.firewall.as_ref()?)));
+    found.extend(policies::of_firewalls(&firewalls.collect::<Vec<_>>()));
+    found
+}
+
+const SEE_LOG: &str = "see its log in the journal or in var/log/quorate";
+
+pub(super) fn finding(id: Reason, node: &str, reason: String, remedy: &str) -> Finding {
+    Finding { id: id.into(), node: node.to_owned(), reason, way_out: remedy.to_owned() }
+}
+
+fn of_node(node: &NodeReport, answer: &Answer, now: SystemTime, found: &mut Vec<Finding>) {
+    let facts = &answer.facts;
+    let mut add =
+        |id: Reason, reason: String, way_out: &str| found.push(finding(id, &node.name, reason, way_out));
+    for daemon in facts.daemons.iter().filter(|daemon| !daemon.serving) {
+        let reason = format!("{} is not serving: {}", daemon.name, daemon.reason);
+        add(Reason::DaemonNotServing, reason, SEE_LOG);
+    }
+    if !node.addresses.is_empty() && !facts.quorate {
+        add(
+            Reason::NotQuorate,
+            "it has no quorum and is read-only".to_owned(),
+            "bring the missing nodes back; 'pvecm status' lists them",
+        );
+    }
+    if let Some(clock) = answer.clock.filter(|clock| clock.ahead.abs() - clock.error > SKEW_MAX) {
+        let reason = format!("its clock is {:.1} s ahead of the local node's", clock.ahead);
+        add(Reason::ClockSkew, reason, "run a time service (chrony) on all nodes");
+    }
+    if facts.name != node.name {
+        let reason =
+            format!("its node name is '{}', but corosync.conf lists it as '{}'", facts.name, node.name);
+        add(
+            Reason::NameDiffers,
+            reason,
+            "restore the previous host name, or set 'name' in etc/quorate/node.toml",
+        );
+    }
+    if !facts.missing_addresses.is_empty() {
+        let missing = facts.missing_addresses.join(" and ");
+        add(
+            Reason::AddressDiffers,
+            format!("corosync.conf lists it with {missing}, which none of its interfaces has"),
+            "assign the address to an interface, or correct ringX_addr in corosync.conf",
+        );
+    } else if !facts.conf_problem.is_empty() {
+        add(
+            Reason::ConfNotUsable,
+            facts.conf_problem.clone(),
+            "correct corosync.conf, or provide what it requires on this node",
+        );
+    }
+    if !facts.cluster_conf.is_empty() && facts.local_conf != facts.cluster_conf {
+        let reason = "etc/corosync/corosync.conf differs from the cluster's corosync.conf".to_owned();
+        add(
+            Reason::ConfDiffers,
+            reason,
+            "increment config_version in the cluster's file; every node then rewrites its local copy",
+        );
+    }
+    of_host(facts, now, &mut add);
+    of_links(facts, &mut add);
+}
+
+fn of_host(facts: &NodeFacts, now: SystemTime, add: &mut impl FnMut(Reason, String, &str)) {
+    if let Some(free) = facts.free_bytes.filter(|free| *free < FREE_MIN) {
+        let reason = format!(
+            "var/lib/quorate has {} MiB free, at least {} MiB are recommended",
+            free >> 20,
+            FREE_MIN >> 20
+        );
+        add(Reason::DiskFull, reason, "free up disk space");
+    }
+    match facts.sync_time.and_then(|time| Duration::try_from(time).ok()) {
+        None => add(
+            Reason::DiskFailed,
+            "a test write to its disk failed".to_owned(),
+            "free up disk space, or replace the disk",
+        ),
+        Some(time) if time > SYNC_MAX => {
+            let reason = format!(
+                "a write with fsync takes {} ms, limit {} ms",
+                time.as_millis(),
+                SYNC_MAX.as_millis()
+            );
+            add(Reason::DiskSlow, reason, "move var/lib/quorate to a faster disk, or reduce the disk's load");
+        }
+        Some(_) => {}
+    }
+    let ends = [
+        (
+            Reason::CertificateExpires,
+            "its certificate",
+            facts.certificate_ends,
+            CERTIFICATE_LEFT,
+            "clusterd renews it while the node is quorate; see its log",
+        ),
+        (
+            Reason::AuthorityExpires,
+            "the cluster CA",
+            facts.authority_ends,
+            AUTHORITY_LEFT,
+            "plan to replace the cluster CA before then",
+        ),
+    ];
+    for (id, what, end, least, way_out) in ends {
+        let Some(end) = end.and_then(|end| SystemTime::try_from(end).ok()) else { continue };
+        let left = end.duration_since(now).unwrap_or_default();
+        if left < least {
+            add(id, format!("{what} expires in {} days", left.as_secs() / (24 * 3600)), way_out);
+        }
+    }
+}
+
+fn of_links(facts: &NodeFacts, add: &mut impl FnMut(Reason, String, &str)) {
+    let mut mtus: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+    for link in &facts.links {
+        let to = format!("link {} to node {}", link.link, link.node_id);
+        if !link.connected {
+            add(
+                Reason::LinkDown,
+                format!("{to} is down"),
+                "check cable, switch, address and firewall (UDP 5405)",
+            );
+            continue;
+        }
+        let latency = link.latency.and_then(|time| Duration::try_from(time).ok());
+        if let Some(latency) = latency.filter(|latency| *latency >= LATENCY_MAX) {
+            let reason =
+                format!("{to} has a round trip of {:.1} ms, limit 2 ms", latency.as_secs_f64() * 1e3);
+            add(Reason::LatencyHigh, reason, "use a dedicated cluster network; 'pvecm netcheck' measures it");
+        }
+        if link.mtu > 0 {
+            mtus.entry(link.link).or_default().push(link.mtu);
+        }
+    }
+    for (link, mtus) in mtus {
+        if let (Some(least), Some(most)) = (mtus.iter().min(), mtus.iter().max())
+            && least != most
+        {
+            let reason = format!("the MTU of link {link} is {least} to {most} bytes, depending on the peer");
+            add(Reason::MtuDiffers, reason, "set the same MTU on all NICs and switch ports of the link");
+        }
+    }
+}
+
+/// Differences between nodes.
+fn between(nodes: &[&NodeFacts], found: &mut Vec<Finding>) {
+    let versions = groups(nodes.iter().map(|node| (node.version.as_str(), node.name.as_str())));
+    if versions.len() > 1 {
+        let way_out = "upgrade the nodes to the same version, one at a time";
+        found.push(finding(Reason::VersionDiffers, "", listed("versions", &versions), way_out));
+    }
+    let confs = nodes.iter().filter(|node| !node.local_conf.is_empty());
+    let confs = groups(confs.map(|node| (node.local_conf.as_str(), node.name.as_str())));
+    if confs.len() > 1 {
+        let way_out =
+            "increment config_version in the cluster's file; without quorum, copy one file to all nodes";
+        let reason = listed("local corosync.conf, by the first digits of SHA-256:", &confs);
+        found.push(finding(Reason::ConfDiffersBetweenNodes, "", reason, way_out));
+    }
+    let mut trees: BTreeMap<u64, Vec<(&str, &str)>> = BTreeMap::new();
+    for node in nodes.iter().filter(|node| node.tree_synchronised) {
+        trees.entry(node.tree_version).or_default().push((&node.tree_checksum, &node.name));
+    }
+    for (version, sums) in trees {
+        let sums = groups(sums.into_iter());
+        if sums.len() > 1 {
+            let reason = listed(&format!("checksums of the config store at version {version}"), &sums);
+            let way_out =
+                "stop the node whose checksum differs, delete its var/lib/quorate/configd, and start it";
+            found.push(finding(Reason::TreeDiffers, "", reason, way_out));
+        }
+    }
+}
+
+/// Groups node names by value.
+fn groups<'a>(of: impl Iterator<Item = (&'a str, &'a str)>) -> BTreeMap<&'a str, Vec<&'a str>> {
+    let mut groups: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    of.for_each(|(value, name)| groups.entry(value).or_default().push(name));
+    groups
+}
+
+fn listed(what: &str, groups: &BTreeMap<&str, Vec<&str>>) -> String {
+    let short = |value: &str| value.chars().take(12).collect::<String>();
+    let each = groups.iter().map(|(value, names)| format!("{} ({})", short(value), names.join(", ")));
+    format!("{what} {}", each.collect::<Vec<_>>().join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::gateway::v1::{DaemonState, LinkFacts};
+
+    use super::*;
+
+    fn now() -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000)
+    }
+
+    fn healthy(name: &str) -> NodeReport {
+        let in_days = |days: u64| Some((now() + Duration::from_secs(days * 24 * 3600)).into());
+        let facts = NodeFacts {
+            name: name.to_owned(),
+            version: "1.0.0".to_owned(),
+            address: "10.0.0.1".to_owned(),
+            local_conf: "aa".to_owned(),
+            cluster_conf: "aa".to_owned(),
+            tree_synchronised: true,
+            tree_version: 7,
+            tree_checksum: "cc".to_owned(),
+            free_bytes: Some(FREE_MIN),
+            sync_time: Duration::from_millis(1).try_into().ok(),
+            certificate_ends: in_days(100),
+            authority_ends: in_days(1000),
+            quorate: true,
+            ..NodeFacts::default()
+        };
+        let addresses = vec!["10.0.0.1".to_owned()];
+        NodeReport {
+            name: name.to_owned(),
+            addresses,
+            answer: Ok(Answer { facts, clock: None, firewall: None }),
+        }
+    }
+
+    fn ids(reports: &[NodeReport]) -> Vec<String> {
+        evaluate(reports, now()).into_iter().map(|finding| finding.id).collect()
+    }
+
+    /// The findings after a change of the second of two nodes.
+    fn after(change: impl FnOnce(&mut Answer)) -> Vec<String> {
+        let mut nodes = [healthy("n1"), healthy("n2")];
+        change(nodes[1].answer.as_mut().unwrap());
+        ids(&nodes)
+    }
+
+    #[test]
+    fn nothing_is_wrong_with_nodes_in_order() {
+        assert_eq!(after(|_| {}), [""; 0]);
+    }
+
+    #[test]
+    fn a_ring_may_have_a_network_of_its_own() {
+        assert_eq!(after(|node| node.facts.address = "192.168.30.2".into()), [""; 0]);
+    }
+
+    #[test]
+    fn each_fault_has_its_finding_and_no_other() {
+        let link = |connected, milliseconds, mtu| LinkFacts {
+            node_id: 1,
+            connected,
+            latency: Duration::from_millis(milliseconds).try_into().ok(),
+            mtu,
+            ..LinkFacts::default()
+        };
+        assert_eq!(after(|node| node.facts.version = "2".into()), ["VERSION_DIFFERS"]);
+        assert_eq!(after(|node| node.facts.name = "x".into()), ["NAME_DIFFERS"]);
+        assert_eq!(after(|node| node.facts.missing_addresses = vec!["10.1.0.9".into()]), ["ADDRESS_DIFFERS"]);
+        assert_eq!(after(|node| node.facts.conf_problem = "no key".into()), ["CONF_NOT_USABLE"]);
+        assert_eq!(after(|node| node.facts.quorate = false), ["NOT_QUORATE"]);
+        assert_eq!(after(|node| node.facts.free_bytes = Some(FREE_MIN - 1)), ["DISK_FULL"]);
+        assert_eq!(after(|node| node.facts.sync_time = None), ["DISK_FAILED"]);
+        assert_eq!(
+            after(|node| node.facts.sync_time = Duration::from_secs(1).try_into().ok()),
+            ["DISK_SLOW"]
+        );
+        assert_eq!(after(|node| node.facts.certificate_ends = Some(now().into())), ["CERTIFICATE_EXPIRES"]);
+        assert_eq!(after(|node| node.facts.authority_ends = Some(now().into())), ["AUTHORITY_EXPIRES"]);
+        assert_eq!(after(|node| node.facts.tree_checksum = "dd".into()), ["TREE_DIFFERS"]);
+        assert_eq!(after(|node| node.facts.links = vec![link(false, 0, 0)]), ["LINK_DOWN"]);
+        assert_eq!(after(|node| node.facts.links = vec![link(true, 2, 1500)]), ["LATENCY_HIGH"]);
+        let mixed = vec![link(true, 1, 1500), link(true, 1, 9000)];
+        assert_eq!(after(|node| node.facts.links = mixed), ["MTU_DIFFERS"]);
+        let down = DaemonState { name: "configd".into(), serving: false, reason: "full".into() };
+        assert_eq!(after(|node| node.facts.daemons = vec![down]), ["DAEMON_NOT_SERVING"]);
+        let conf = after(|node| node.facts.local_conf = "bb".into());
+        assert_eq!(conf, ["CONF_DIFFERS", "CONF_DIFFERS_BETWEEN_NODES"]);
+    }
+
+    #[test]
+    fn a_clock_is_wrong_when_it_is_so_beyond_the_error_of_the_measurement() {
+        let clock = |ahead, error| after(|node| node.clock = Some(Clock { ahead, error }));
+        assert_eq!(clock(-1.6, 0.5), ["CLOCK_SKEW"]);
+        assert_eq!(clock(1.4, 0.5), [""; 0]);
+    }
+
+    #[test]
+    fn trees_of_different_versions_are_not_compared_and_a_silent_node_is_named() {
+        assert_eq!(
+            after(|node| (node.facts.tree_version, node.facts.tree_checksum) = (8, "dd".into())),
+            [""; 0]
+        );
+        let mut nodes = [healthy("n1"), healthy("n2")];
+        nodes[1].answer = Err(NodeFailure::Unreachable("connection refused".to_owned()));
+        let found = evaluate(&nodes, now());
+        assert_eq!((found.len(), found[0].node.as_str()), (1, "n2"));
+        assert!(!found[0].way_out.is_empty() && found[0].reason.contains("connection refused"));
+        nodes[1].answer = Err(NodeFailure::ClusterdDown("connection refused".to_owned()));
+        assert_eq!(ids(&nodes), ["DAEMON_NOT_SERVING"]);
+    }
+}

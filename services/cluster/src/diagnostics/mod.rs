@@ -1,0 +1,89 @@
+//! `DiagnosticsService`, behind `pvecm doctor`. Read-only.
+//!
+//! | module | holds |
+//! |---|---|
+//! | `facts` | what this node determines about itself |
+//! | `collect` | querying all nodes, and measuring their clocks |
+//! | `evaluate` | findings from the facts, without I/O |
+//! | `logins` | users who are denied login |
+//! | `policies` | firewall and HA configuration that is not in effect |
+//! | `settings` | ignored and unsupported settings |
+
+mod collect;
+mod evaluate;
+mod facts;
+mod logins;
+mod policies;
+mod settings;
+
+use std::{sync::Arc, time::SystemTime};
+
+use quorate_proto::gateway::v1::{
+    ExamineClusterRequest, ExamineClusterResponse, ExamineNodeRequest, ExamineNodeResponse,
+    diagnostics_service_server::DiagnosticsService,
+};
+use quorate_types::Reason;
+use tonic::{Code, Request, Response, Status};
+
+use crate::{
+    LocalNode,
+    caller::Caller,
+    error::{Error, Result},
+};
+
+/// The gRPC service.
+pub struct Service {
+    node: Arc<LocalNode>,
+}
+
+impl Service {
+    /// The service of this node.
+    #[must_use]
+    pub fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+}
+
+/// To examine a proposed corosync.conf, the nodes open its key file and resolve its host names. Only root may choose those.
+fn check_proposal(caller: &Caller, proposed: &str) -> Result<()> {
+    if proposed.is_empty() || !matches!(caller, Caller::User(_)) {
+        return Ok(());
+    }
+    let message =
+        "corosync_conf: a proposed file can name host paths; only root can have one examined, on a node";
+    Err(Error::new(Code::PermissionDenied, Reason::OperatorOnly, message).with("key", "corosync_conf"))
+}
+
+#[tonic::async_trait]
+impl DiagnosticsService for Service {
+    async fn examine_node(
+        &self,
+        request: Request<ExamineNodeRequest>,
+    ) -> Result<Response<ExamineNodeResponse>, Status> {
+        let proposed = &request.get_ref().corosync_conf;
+        check_proposal(&Caller::of(&request), proposed)?;
+        Ok(Response::new(ExamineNodeResponse { facts: Some(facts::collect(&self.node, proposed).await) }))
+    }
+
+    async fn examine_cluster(
+        &self,
+        request: Request<ExamineClusterRequest>,
+    ) -> Result<Response<ExamineClusterResponse>, Status> {
+        let proposed = &request.get_ref().corosync_conf;
+        check_proposal(&Caller::of(&request), proposed)?;
+        let (mut reports, of_ha, mut settings) = tokio::join!(
+            collect::all(&self.node, proposed),
+            policies::of_ha(self.node.daemons.channel("had")),
+            settings::examine(&self.node.store, proposed)
+        );
+        reports.sort_by(|a, b| a.name.cmp(&b.name));
+        let mut findings = evaluate::evaluate(&reports, SystemTime::now());
+        findings.extend(of_ha);
+        findings.extend(logins::findings(&self.node).await);
+        settings.add_firewalls(&reports);
+        let (unsupported, warnings) = settings.finish();
+        findings.extend(unsupported);
+        let nodes = reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();
+        Ok(Response::new(ExamineClusterResponse { nodes, findings, warnings }))
+    }
+}

@@ -1,0 +1,112 @@
+//! Findings about firewall and HA configuration that is not in effect.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_daemon::client::{DaemonChannel, deadline};
+use quorate_proto::{
+    firewall::v1::{self as firewall, State, firewall_service_client::FirewallServiceClient},
+    gateway::v1::Finding,
+    ha::v1::{self as ha, ha_service_client::HaServiceClient},
+};
+use quorate_types::Reason;
+
+use super::evaluate::finding;
+
+/// Timeout of a status call.
+const LIMIT: Duration = Duration::from_secs(8);
+
+/// The status of the firewall behind a channel: to filterd, or to another node's gateway.
+pub(super) async fn firewall_status(channel: DaemonChannel) -> Option<firewall::GetStatusResponse> {
+    let request = deadline(firewall::GetStatusRequest {}, LIMIT);
+    FirewallServiceClient::new(channel).get_status(request).await.ok().map(tonic::Response::into_inner)
+}
+
+/// The HA entries that had does not apply. All nodes have the same files.
+pub(super) async fn of_ha(had: DaemonChannel) -> Vec<Finding> {
+    let answer = HaServiceClient::new(had).get_status(deadline(ha::GetStatusRequest {}, LIMIT)).await;
+    let errors = answer.map(|answer| answer.into_inner().mistakes).unwrap_or_default();
+    let way_out = "correct or remove the entries; 'ha-manager status' shows what is managed";
+    errors.into_iter().map(|reason| finding(Reason::HaConfigNotInForce, "", reason, way_out)).collect()
+}
+
+/// The findings of each node's firewall. An error that all nodes report is listed once.
+pub(super) fn of_firewalls(nodes: &[(&str, &firewall::GetStatusResponse)]) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let mut errors: BTreeMap<(&str, u32, &str), Vec<&str>> = BTreeMap::new();
+    for &(node, status) in nodes {
+        match status.state() {
+            State::Failed => {
+                let reason = format!("its firewall rules cannot be installed: {}", status.reason);
+                found.push(finding(
+                    Reason::FirewallFailed,
+                    node,
+                    reason,
+                    "remove the cause, then run 'pve-firewall restart' there",
+                ));
+            }
+            State::Stopped => {
+                let reason =
+                    "its firewall is stopped: nothing is filtered, and guests with a firewall cannot start";
+                found.push(finding(
+                    Reason::FirewallStopped,
+                    node,
+                    reason.to_owned(),
+                    "run 'pve-firewall start' there",
+                ));
+            }
+            State::Unspecified | State::Disabled | State::Enabled => {}
+        }
+        for problem in status.problems.iter().filter(|problem| !problem.warning) {
+            errors.entry((&problem.file, problem.line, &problem.text)).or_default().push(node);
+        }
+    }
+    for ((file, line, text), reporters) in errors {
+        let reason = located(file, line, text);
+        let reporters = if reporters.len() == nodes.len() { vec![""] } else { reporters };
+        let way_out = "correct the file; 'pve-firewall status' shows which rules apply until then";
+        found.extend(
+            reporters.iter().map(|node| finding(Reason::FirewallFileInvalid, node, reason.clone(), way_out)),
+        );
+    }
+    found
+}
+
+/// The text of a firewall problem, prefixed with its file and line if it has any.
+pub(super) fn located(file: &str, line: u32, text: &str) -> String {
+    match (file, line) {
+        ("", _) => text.to_owned(),
+        (file, 0) => format!("{file}: {text}"),
+        (file, line) => format!("{file}:{line}: {text}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_of_all_nodes_is_listed_once_and_a_warning_is_not_listed() {
+        let problem = |file: &str, warning| firewall::Problem {
+            file: file.into(),
+            line: 4,
+            text: "bad".into(),
+            warning,
+        };
+        let status = |state: State, problems| firewall::GetStatusResponse {
+            state: state.into(),
+            problems,
+            ..Default::default()
+        };
+        let first = status(State::Enabled, vec![problem("cluster.fw", false), problem("100.fw", true)]);
+        let second = status(State::Stopped, vec![problem("cluster.fw", false), problem("host.fw", false)]);
+
+        let found = of_firewalls(&[("hp1", &first), ("hp2", &second)]);
+
+        let ids: Vec<_> = found.iter().map(|found| (found.id.as_str(), found.node.as_str())).collect();
+        assert_eq!(
+            ids,
+            [("FIREWALL_STOPPED", "hp2"), ("FIREWALL_FILE_INVALID", ""), ("FIREWALL_FILE_INVALID", "hp2")]
+        );
+        assert_eq!([&found[1].reason, &found[2].reason], ["cluster.fw:4: bad", "host.fw:4: bad"]);
+    }
+}

@@ -1,0 +1,212 @@
+//! Checks the files of the config store against the support table: rejected settings are findings, ignored ones warnings.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use corosync_conf::ClusterConf;
+use futures_util::{StreamExt as _, stream};
+use quorate_client::ConfigStore;
+use quorate_formats::settings::{
+    self as table, DATACENTER, HA_GROUPS, HA_RESOURCES, JOBS, STORAGE, SectionSchema, Support, UNREAD,
+    excerpt,
+};
+use quorate_formats::{
+    guest::VmConfig,
+    paths::{DATACENTER_CFG, GuestPath},
+    storage::StorageConfig,
+    syntax::section::{self, Section},
+};
+use quorate_proto::gateway::v1::Finding;
+use quorate_types::Reason;
+
+use super::evaluate::{NodeReport, finding};
+use crate::{
+    corosync::COROSYNC_CONF,
+    error::{Error, Result},
+};
+
+/// Time for reading and checking all files.
+const LIMIT: Duration = Duration::from_secs(8);
+/// Files that are read concurrently.
+const CONCURRENCY: usize = 8;
+/// The most findings, and separately warnings, that are listed. The rest are counted.
+const LISTED_MAX: usize = 500;
+const REMOVE: &str = "remove or change the setting; docs/reference/settings.md lists what is supported";
+const REMOVE_FROM_GUEST: &str = "remove or change the setting with 'qm set' or 'pct set'; until then the guest does not start, but keeps running if it runs";
+
+/// The result of the check.
+#[derive(Debug, Default)]
+pub(super) struct Report {
+    findings: Bounded,
+    warnings: Bounded,
+}
+
+#[derive(Debug, Default)]
+struct Bounded {
+    listed: Vec<Finding>,
+    omitted: usize,
+}
+
+impl Bounded {
+    fn push(&mut self, found: Finding) {
+        if self.listed.len() < LISTED_MAX { self.listed.push(found) } else { self.omitted += 1 }
+    }
+
+    fn finish(mut self, id: Reason) -> Vec<Finding> {
+        let reason = format!("{} more are not listed; the limit is {LISTED_MAX}", self.omitted);
+        self.listed.extend((self.omitted > 0).then(|| finding(id, "", reason, REMOVE)));
+        self.listed
+    }
+}
+
+/// Checks all files. `proposed` replaces the cluster's corosync.conf unless it is empty.
+pub(super) async fn examine(store: &ConfigStore, proposed: &str) -> Report {
+    let mut report = Report::default();
+    let reason = match tokio::time::timeout(LIMIT, report.add_tree(store, proposed)).await {
+        Ok(Ok(())) => return report,
+        Ok(Err(error)) => error.message().to_owned(),
+        Err(_) => format!("it takes more than {} s", LIMIT.as_secs()),
+    };
+    let reason = format!("not all files were checked for unsupported settings: {reason}");
+    report
+        .warnings
+        .listed
+        .insert(0, finding(Reason::SettingsNotChecked, "", reason, "run 'pvecm doctor' again"));
+    report
+}
+
+impl Report {
+    async fn add_tree(&mut self, store: &ConfigStore, proposed: &str) -> Result<()> {
+        let conf = match proposed {
+            "" => store.get(COROSYNC_CONF).await?.map(|file| file.text()).unwrap_or_default(),
+            proposed => proposed.to_owned(),
+        };
+        // Its errors are findings of the nodes.
+        for warning in ClusterConf::parse(&conf).map(|conf| conf.warnings).unwrap_or_default() {
+            let reason = format!("{COROSYNC_CONF}: {warning}");
+            self.warnings.push(finding(Reason::CorosyncConfWarning, "", reason, "correct or remove the key"));
+        }
+        let shared = [DATACENTER_CFG, STORAGE.path, HA_RESOURCES.path, HA_GROUPS.path, JOBS.path];
+        let shared = shared.into_iter().chain(UNREAD.iter().map(|file| file.path));
+        let mut paths: Vec<String> = shared.map(str::to_owned).collect();
+        let entries = store.list_recursive("nodes").await?;
+        paths.extend(
+            entries.into_iter().map(|entry| entry.path).filter(|path| GuestPath::parse(path).is_some()),
+        );
+        let mut files = stream::iter(paths).map(|path| read_and_check(store, path)).buffered(CONCURRENCY);
+        while let Some(file) = files.next().await {
+            let (path, found) = file?;
+            found.iter().for_each(|one| self.add(&path, one));
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, path: &str, found: &table::Finding) {
+        let node = GuestPath::parse(path).map(|guest| guest.node);
+        let reason = if found.key == path { found.to_string() } else { format!("{path}: {found}") };
+        if found.is_rejected() {
+            let remedy = if node.is_some() { REMOVE_FROM_GUEST } else { REMOVE };
+            self.findings.push(finding(Reason::SettingUnsupported, node.unwrap_or_default(), reason, remedy));
+        } else {
+            self.warnings.push(finding(Reason::SettingIgnored, node.unwrap_or_default(), reason, REMOVE));
+        }
+    }
+
+    /// Adds the warnings of all firewalls, each once.
+    pub(super) fn add_firewalls(&mut self, reports: &[NodeReport]) {
+        let firewalls = reports.iter().filter_map(|node| node.answer.as_ref().ok()?.firewall.as_ref());
+        let warnings = firewalls.flat_map(|error| &error.problems).filter(|problem| problem.warning);
+        let distinct: BTreeSet<_> =
+            warnings.map(|one| (one.file.as_str(), one.line, one.text.as_str())).collect();
+        for (file, line, text) in distinct {
+            let reason = super::policies::located(file, line, text);
+            self.warnings.push(finding(Reason::FirewallWarning, "", reason, "see 'pve-firewall status'"));
+        }
+    }
+
+    /// The findings and the warnings.
+    pub(super) fn finish(self) -> (Vec<Finding>, Vec<Finding>) {
+        (self.findings.finish(Reason::SettingUnsupported), self.warnings.finish(Reason::SettingIgnored))
+    }
+}
+
+async fn read_and_check(store: &ConfigStore, path: String) -> Result<(String, Vec<table::Finding>)> {
+    let Some(file) = store.get(&path).await? else { return Ok((path, Vec::new())) };
+    let checked = tokio::task::spawn_blocking(move || {
+        let found = check(&path, &file.content).unwrap_or_else(|error| {
+            let reason = format!("the file cannot be parsed: {}", excerpt(&error));
+            vec![table::Finding { key: path.clone(), support: Support::Rejected, reason, is_invalid: false }]
+        });
+        (path, found)
+    });
+    checked.await.map_err(|error| Error::internal(error.to_string()))
+}
+
+/// The findings of one file, or its syntax error.
+fn check(path: &str, content: &[u8]) -> Result<Vec<table::Finding>, String> {
+    if let Some(GuestPath { kind, .. }) = GuestPath::parse(path) {
+        let config = VmConfig::parse(content).map_err(|error| error.to_string())?;
+        return Ok(quorate_formats::guest::settings::of_next_start(kind, &config));
+    }
+    let text = String::from_utf8_lossy(content);
+    if path == DATACENTER_CFG {
+        Ok(DATACENTER.check_lines(&text))
+    } else if path == STORAGE.path {
+        let config = StorageConfig::parse(content).map_err(|error| error.to_string())?;
+        let found = config
+            .all()
+            .iter()
+            .flat_map(|storage| STORAGE.check(&storage.kind, &storage.name, storage.entries()));
+        Ok(found.collect())
+    } else if path == JOBS.path {
+        let jobs = section::parse(&text).map_err(|error| error.to_string())?;
+        Ok(of_sections(&JOBS, &jobs))
+    } else if let Some(schema) = [&HA_RESOURCES, &HA_GROUPS].into_iter().find(|schema| schema.path == path) {
+        // had reports syntax errors, rules, and the resources that it does not manage.
+        let mut sections = section::parse(&text).unwrap_or_default();
+        sections.retain(|section| path != HA_RESOURCES.path || schema.implements(&section.kind));
+        Ok(of_sections(schema, &sections))
+    } else {
+        Ok(UNREAD.iter().filter(|file| file.path == path).filter_map(|file| file.check(&text)).collect())
+    }
+}
+
+fn of_sections(schema: &SectionSchema, sections: &[Section]) -> Vec<table::Finding> {
+    let found =
+        sections.iter().flat_map(|section| schema.check(&section.kind, &section.name, section.entries()));
+    found.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_file_is_checked_against_its_own_table() {
+        for (path, text, expected) in [
+            ("nodes/a/qemu-server/100.conf", "bios: ovmf\nballoon: 64\n", "rejected bios, ignored balloon"),
+            ("nodes/a/lxc/101.conf", "hostname: a\ndev0: /dev/null\n", "rejected dev0"),
+            ("datacenter.cfg", "migration: secure\nmax_workers: 4\n", "ignored max_workers"),
+            ("storage.cfg", "lvmthin: thin\n\tvgname pve\n", "rejected lvmthin:thin"),
+            ("jobs.cfg", "\u{feff}vzdump: daily\r\n\tall 1\r\n", "rejected vzdump:daily"),
+            ("ha/resources.cfg", "ct: 100\n\nvm: 101\n\tstate startd\n", "rejected vm:101"),
+            ("ha/groups.cfg", "group: a\n\tnodes x\n\trestricted yes\n", "rejected group:a"),
+            ("replication.cfg", "local: 100-0\n\ttarget b\n", "rejected replication.cfg"),
+            ("replication.cfg", "\n", ""),
+        ] {
+            let found = check(path, text.as_bytes()).unwrap();
+            let found: Vec<String> = found.iter().map(|one| format!("{} {}", one.support, one.key)).collect();
+            assert_eq!(found.join(", "), expected, "{path}");
+        }
+        assert!(check("storage.cfg", b"nonsense\n").unwrap_err().starts_with("line 1"));
+    }
+
+    #[test]
+    fn entries_beyond_the_limit_are_counted() {
+        let mut report = Report::default();
+        let found = table::Finding::new("bios", Support::Rejected, "no");
+        (0..LISTED_MAX + 7).for_each(|_| report.add("nodes/a/qemu-server/100.conf", &found));
+        let (findings, warnings) = report.finish();
+        assert_eq!((findings.len(), warnings.len(), findings[0].node.as_str()), (LISTED_MAX + 1, 0, "a"));
+        assert!(findings[LISTED_MAX].reason.starts_with("7 more"));
+    }
+}

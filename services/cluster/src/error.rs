@@ -1,0 +1,267 @@
+//! The error type of clusterd, and its mapping to a gRPC status.
+
+use quorate_daemon::{status, telemetry::chain};
+use quorate_pki::{ca::CaError, identity::IdentityError, peer::DialError};
+use quorate_types::Reason;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+use crate::checks::{self, NOTHING_CHANGED, Violation};
+
+/// Result of an operation of clusterd.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// A failed operation. The message reads `operation: cause; remedy; resulting state`.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    code: Code,
+    message: String,
+    kind: Box<Kind>,
+}
+
+/// The machine-readable part of an error.
+#[derive(Debug, Clone)]
+enum Kind {
+    Unclassified,
+    Rejected {
+        reason: Reason,
+        metadata: Vec<(&'static str, String)>,
+    },
+    InvalidField {
+        field: String,
+        description: String,
+    },
+    Preconditions(Vec<Violation>),
+    /// The error of another daemon or node. Its details are relayed unchanged, even if this release does not know them.
+    Upstream(Status),
+}
+
+impl Error {
+    fn of_kind(code: Code, message: impl Into<String>, kind: Kind) -> Self {
+        Self { code, message: message.into(), kind: Box::new(kind) }
+    }
+
+    /// An error with a reason.
+    pub fn new(code: Code, reason: Reason, message: impl Into<String>) -> Self {
+        Self::of_kind(code, message, Kind::Rejected { reason, metadata: Vec::new() })
+    }
+
+    /// An error for which the API defines no reason.
+    pub fn without_reason(code: Code, message: impl Into<String>) -> Self {
+        Self::of_kind(code, message, Kind::Unclassified)
+    }
+
+    /// INTERNAL.
+    pub fn internal(message: impl Into<String>) -> Self {
+        Self::without_reason(Code::Internal, message)
+    }
+
+    /// INVALID_ARGUMENT for one field of the request.
+    pub fn invalid_field(field: impl Into<String>, description: impl Into<String>) -> Self {
+        let (field, description) = (field.into(), description.into());
+        let message = format!("{field}: {description}");
+        Self::of_kind(Code::InvalidArgument, message, Kind::InvalidField { field, description })
+    }
+
+    pub(crate) fn preconditions(message: String, violations: Vec<Violation>) -> Self {
+        Self::of_kind(Code::FailedPrecondition, message, Kind::Preconditions(violations))
+    }
+
+    /// The error after every address of a cluster failed. A fingerprint mismatch takes precedence: it is not transient.
+    ///
+    /// # Panics
+    /// If `errors` is empty.
+    pub(crate) fn from_dial_errors(what: &str, errors: &[DialError]) -> Self {
+        let all: Vec<String> = errors.iter().map(|error| chain(error)).collect();
+        let message = format!("{what}: {}; {NOTHING_CHANGED}", all.join("; "));
+        let mismatch = errors.iter().find_map(|error| match error {
+            DialError::OtherCluster { mismatch, .. } => Some(mismatch),
+            _ => None,
+        });
+        match mismatch {
+            Some(mismatch) => Self::new(Code::FailedPrecondition, Reason::FingerprintMismatch, message)
+                .with("expected", mismatch.expected)
+                .with("found", mismatch.found),
+            None => Self::new(Code::Unavailable, errors[0].reason(), message),
+        }
+    }
+
+    /// Adds metadata to an error from [`Error::new`].
+    #[must_use]
+    pub fn with(self, key: &'static str, value: impl ToString) -> Self {
+        self.with_all([(key, value)])
+    }
+
+    /// Adds several entries of metadata.
+    #[must_use]
+    pub fn with_all(mut self, entries: impl IntoIterator<Item = (&'static str, impl ToString)>) -> Self {
+        if let Kind::Rejected { metadata, .. } = &mut *self.kind {
+            metadata.extend(entries.into_iter().map(|(key, value)| (key, value.to_string())));
+        }
+        self
+    }
+
+    /// Prefixes the message with the operation that failed.
+    #[must_use]
+    pub fn context(self, what: impl AsRef<str>) -> Self {
+        Self { message: format!("{}: {}", what.as_ref(), self.message), ..self }
+    }
+
+    /// Appends the resulting state to the message.
+    #[must_use]
+    pub fn outcome(self, state: impl AsRef<str>) -> Self {
+        Self { message: format!("{}; {}", self.message, state.as_ref()), ..self }
+    }
+
+    /// The gRPC code.
+    #[must_use]
+    pub fn code(&self) -> Code {
+        self.code
+    }
+
+    /// The message.
+    #[must_use]
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// The reason, if there is one that this release knows.
+    #[must_use]
+    pub fn reason(&self) -> Option<Reason> {
+        status::reason_of(&self.clone().into())
+    }
+
+    /// Whether the error has this reason.
+    #[must_use]
+    pub fn is(&self, reason: Reason) -> bool {
+        self.reason() == Some(reason)
+    }
+
+    /// An entry of the metadata.
+    #[must_use]
+    pub fn metadata(&self, key: &str) -> Option<String> {
+        status::reason(&self.clone().into())?.metadata.remove(key)
+    }
+
+    /// The failed checks, if the error lists any.
+    #[must_use]
+    pub fn violations(&self) -> Vec<Violation> {
+        match &*self.kind {
+            Kind::Preconditions(violations) => violations.clone(),
+            Kind::Upstream(status) => {
+                let listed =
+                    status.get_details_precondition_failure().into_iter().flat_map(|it| it.violations);
+                listed
+                    .map(|one| Violation {
+                        reason: one.r#type,
+                        subject: one.subject,
+                        description: one.description,
+                        metadata: Vec::new(),
+                    })
+                    .collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether a check with this reason is among the failed ones.
+    #[must_use]
+    pub fn has_violation(&self, reason: Reason) -> bool {
+        self.violations().iter().any(|violation| reason.is(&violation.reason))
+    }
+}
+
+impl From<Error> for Status {
+    fn from(Error { code, message, kind }: Error) -> Self {
+        match *kind {
+            Kind::Unclassified => Self::new(code, message),
+            Kind::Rejected { reason, metadata } => status::error(code, reason, message, metadata),
+            Kind::InvalidField { field, description } => Self::with_error_details(
+                code,
+                message,
+                ErrorDetails::with_bad_request_violation(field, description),
+            ),
+            Kind::Preconditions(violations) => {
+                Self::with_error_details(code, message, checks::details(violations))
+            }
+            Kind::Upstream(status) => Self::with_details(code, message, status.details().to_vec().into()),
+        }
+    }
+}
+
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        Self::of_kind(status.code(), status.message().to_owned(), Kind::Upstream(status))
+    }
+}
+
+impl From<quorate_client::Error> for Error {
+    fn from(error: quorate_client::Error) -> Self {
+        error.into_status().into()
+    }
+}
+
+impl From<CaError> for Error {
+    fn from(error: CaError) -> Self {
+        Self::new(Code::FailedPrecondition, Reason::CertificateFailed, chain(&error))
+    }
+}
+
+impl From<IdentityError> for Error {
+    fn from(error: IdentityError) -> Self {
+        Self::new(Code::Internal, Reason::IdentityNotChanged, chain(&error))
+    }
+}
+
+impl From<quorate_state::Newer> for Error {
+    fn from(error: quorate_state::Newer) -> Self {
+        Self::new(Code::FailedPrecondition, Reason::StateFormatNewer, error.to_string())
+            .with("path", &error.file)
+    }
+}
+
+/// [`Error::context`] for results.
+pub trait Context<T> {
+    /// Converts the error and prefixes its message with the operation that failed.
+    ///
+    /// # Errors
+    /// The error of `self`.
+    fn context(self, what: impl AsRef<str>) -> Result<T>;
+}
+
+impl<T, E: Into<Error>> Context<T> for Result<T, E> {
+    fn context(self, what: impl AsRef<str>) -> Result<T> {
+        self.map_err(|error| Error::context(error.into(), what))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_pki::{fingerprint::Fingerprint, tls::FingerprintMismatch};
+
+    use super::*;
+
+    #[test]
+    fn a_relayed_error_keeps_a_reason_of_a_newer_release() {
+        let upstream = status::error_named(Code::Aborted, "FROM_THE_FUTURE", "no");
+
+        let status = Status::from(Error::from(upstream).context("cannot join").outcome("rolled back"));
+
+        assert_eq!((status.code(), status.message()), (Code::Aborted, "cannot join: no; rolled back"));
+        assert_eq!(status::reason(&status).unwrap().reason, "FROM_THE_FUTURE");
+    }
+
+    #[test]
+    fn a_fingerprint_mismatch_takes_precedence_over_other_dial_errors() {
+        let mismatch = FingerprintMismatch { expected: Fingerprint([1; 32]), found: Fingerprint([2; 32]) };
+        let errors = [
+            DialError::Unresolvable { address: "n1:8006".into() },
+            DialError::OtherCluster { address: "n2:8006".into(), mismatch },
+        ];
+        let error = Error::from_dial_errors("cannot join", &errors);
+        assert_eq!(error.reason(), Some(Reason::FingerprintMismatch));
+        assert_eq!(error.metadata("found"), Some(Fingerprint([2; 32]).to_string()));
+        assert!(error.message().contains("'n1:8006' does not resolve"), "{error}");
+    }
+}

@@ -1,0 +1,197 @@
+//! clusterd: the cluster's life cycle, its journaled maintenance procedures, and diagnostics.
+//!
+//! It serves only its Unix socket. The gateway authenticates and authorizes each call and names the [caller](caller::Caller).
+//! clusterd calls the node's other daemons, and other nodes through their gateways.
+//!
+//! | module | holds |
+//! |---|---|
+//! | `lifecycle/` | `ClusterService`: create, join, remove, separate, adopt, tokens, certificates |
+//! | `diagnostics/` | `DiagnosticsService`: `pvecm doctor` |
+//! | `procedure/` | the journaled runner of the following modules, and `ProcedureService` |
+//! | `links/`, `qdevice/`, `ssh_keys/` | `LinkService`, `QdeviceService`, `SshKeyService` |
+//! | `restore/`, `evacuate/` | `RestoreService`, `EvacuationService` |
+//! | `name_probe/` | detection of another cluster with the same name |
+//! | `corosync.rs` | compare-and-swap updates of corosync.conf |
+//! | `node.rs`, `daemons.rs`, `files.rs` | [`LocalNode`], the context of every operation |
+//! | `caller.rs` | the authenticated caller |
+//! | `error.rs`, `checks.rs` | the error type; preconditions that are reported together |
+//!
+//! Source: pvecm(1).
+
+pub mod caller;
+pub mod checks;
+pub mod corosync;
+pub mod daemons;
+pub mod diagnostics;
+pub mod error;
+pub mod evacuate;
+pub mod files;
+pub mod lifecycle;
+pub mod links;
+pub mod name_probe;
+pub mod node;
+pub mod procedure;
+pub mod qdevice;
+pub mod restore;
+pub mod ssh_keys;
+
+use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
+
+use quorate_daemon::{BoundServer, Daemon, Failure, Health, Server, Tasks, tasks::TaskError};
+use quorate_proto::cluster::v1::{
+    evacuation_service_server::EvacuationServiceServer, link_service_server::LinkServiceServer,
+    procedure_service_server::ProcedureServiceServer, qdevice_service_server::QdeviceServiceServer,
+    restore_service_server::RestoreServiceServer, ssh_key_service_server::SshKeyServiceServer,
+};
+use quorate_proto::gateway::v1::{
+    cluster_service_server::{self, ClusterServiceServer},
+    diagnostics_service_server::{self, DiagnosticsServiceServer},
+};
+
+pub use crate::node::{LocalNode, Settings, Timeouts};
+
+/// The daemon's name, as in its socket and its state directory.
+pub const NAME: &str = "clusterd";
+
+/// Entry point of the `clusterd` program.
+pub fn main() -> ExitCode {
+    quorate_daemon::daemon_main(NAME, run)
+}
+
+/// Runs the daemon until its shutdown.
+///
+/// # Errors
+/// If the socket or the node's identity is unusable, or a task fails.
+pub async fn run(daemon: Daemon) -> Result<(), Failure> {
+    Ok(Clusterd::build(&daemon, Settings::default()).await?.run().await?)
+}
+
+/// The daemon, bound to its socket but not running yet.
+pub struct Clusterd {
+    node: Arc<LocalNode>,
+    procedures: ProcedureServices,
+    server: BoundServer,
+    health: Health,
+}
+
+impl Clusterd {
+    /// Opens the node's identity and binds the socket.
+    ///
+    /// # Errors
+    /// See [`run`].
+    pub async fn build(daemon: &Daemon, settings: Settings) -> Result<Self, Failure> {
+        let node = Arc::new(LocalNode::open(daemon, settings).await?);
+        let procedures = ProcedureServices::open(&node)?;
+        let server = procedures.add_to(services(daemon, &node));
+        Ok(Self { node, procedures, health: server.health(), server: server.bind(&daemon.socket())? })
+    }
+
+    /// The context of the daemon's operations.
+    #[must_use]
+    pub fn node(&self) -> Arc<LocalNode> {
+        self.node.clone()
+    }
+
+    /// Serves until the shutdown, then waits for running operations within the grace period.
+    ///
+    /// # Errors
+    /// The task that failed.
+    pub async fn run(self) -> Result<(), TaskError> {
+        let Self { node, procedures, server, health } = self;
+        // Before serving, so that a client cannot cancel a procedure that has no task yet to roll it back.
+        procedures.resume();
+        let mut tasks = Tasks::new(node.shutdown.clone());
+        // No service has state to load: each call reports by itself what it is missing.
+        for service in service_names() {
+            health.set(service, true).await;
+        }
+        tasks.spawn("grpc", server.serve(node.shutdown.clone()));
+        if !node.timeouts.probe.is_zero() {
+            tasks.spawn("name-probe", name_probe::respond(node.clone(), node.shutdown.clone()));
+        }
+        tasks.spawn("maintenance", {
+            let node = node.clone();
+            async move {
+                resume(&node).await;
+                lifecycle::maintenance::run(&node).await;
+            }
+        });
+        tasks.spawn("operations", async move {
+            node.shutdown.cancelled().await;
+            node.tasks.close();
+            node.tasks.wait().await;
+        });
+        tasks.run().await
+    }
+}
+
+/// Registers the gRPC services.
+fn services(daemon: &Daemon, node: &Arc<LocalNode>) -> Server {
+    Server::new(daemon)
+        .service(ClusterServiceServer::new(lifecycle::Service::new(node.clone())))
+        .service(DiagnosticsServiceServer::new(diagnostics::Service::new(node.clone())))
+}
+
+/// The services whose operations are journaled procedures.
+struct ProcedureServices {
+    runner: procedure::Runner,
+    links: links::Links,
+    qdevice: qdevice::Qdevice,
+    ssh_keys: ssh_keys::SshKeys,
+    restore: restore::Service,
+    evacuate: evacuate::Service,
+}
+
+impl ProcedureServices {
+    fn open(node: &LocalNode) -> Result<Self, Failure> {
+        let directory = node.state_dir().join("procedures");
+        let runner = procedure::Runner::open(directory.clone(), node.shutdown.clone()).map_err(|error| {
+            std::io::Error::other(format!("cannot read the journal in {}: {error}", directory.display()))
+        })?;
+        Ok(Self {
+            links: links::Links::new(&node.root, runner.clone()),
+            qdevice: qdevice::Qdevice::new(&node.root, runner.clone()),
+            ssh_keys: ssh_keys::SshKeys::new(&node.root, node.name.as_str(), runner.clone()),
+            restore: restore::Service::new(
+                node.store.clone(),
+                runner.clone(),
+                node.state_dir().join("uploads"),
+            ),
+            evacuate: evacuate::Service::new(&node.root, node.store.clone(), runner.clone()),
+            runner,
+        })
+    }
+
+    fn add_to(&self, server: Server) -> Server {
+        server
+            .service(ProcedureServiceServer::new(procedure::Procedures(self.runner.clone())))
+            .service(LinkServiceServer::new(self.links.clone()))
+            .service(QdeviceServiceServer::new(self.qdevice.clone()))
+            .service(SshKeyServiceServer::new(self.ssh_keys.clone()))
+            .service(RestoreServiceServer::new(self.restore.clone()))
+            .service(EvacuationServiceServer::new(self.evacuate.clone()))
+    }
+
+    fn resume(&self) {
+        self.links.resume();
+        self.qdevice.resume();
+        self.ssh_keys.resume();
+        self.restore.resume();
+        self.evacuate.resume();
+    }
+}
+
+/// The names of all gRPC services.
+fn service_names() -> BTreeSet<&'static str> {
+    let all = quorate_proto::METHODS.iter().filter_map(|(method, _)| method.split('/').next());
+    let procedures = all.filter(|service| service.starts_with("quorate.cluster."));
+    procedures
+        .chain([cluster_service_server::SERVICE_NAME, diagnostics_service_server::SERVICE_NAME])
+        .collect()
+}
+
+/// Resumes what the previous run left unfinished.
+async fn resume(node: &Arc<LocalNode>) {
+    lifecycle::separate::journal::resume(node, node.shutdown.clone()).await;
+    lifecycle::join::journal::resume(node, node.shutdown.clone()).await;
+}

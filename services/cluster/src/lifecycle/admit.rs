@@ -1,0 +1,209 @@
+//! Member side of a join, phase one: adds the new node as a non-voting member, like a learner in etcd.
+//!
+//! A node without votes cannot cost the cluster its quorum if the join fails. It is [promoted](super::promote) once it is
+//! in the ring and its replica is in sync.
+
+use std::{
+    net::IpAddr,
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use corosync_conf::{ClusterConf, NewNode};
+use quorate_daemon::telemetry::chain;
+use quorate_pki::{
+    ca::{CaError, ClusterCa, Subject},
+    paths::{self, CA_CERTIFICATE, CA_KEY},
+};
+use quorate_proto::gateway::v1::{AdmitNodeRequest, AdmitNodeResponse, CheckNodeResponse, ClusterNode};
+use quorate_types::{NodeId, Reason};
+use tonic::Code;
+
+use super::{
+    candidate::{Candidate, ClusterView, Validated, check, skew, validate},
+    create::make_guest_directories,
+    link_probe, rekey,
+    tokens::{self, PresentedToken},
+    withdraw,
+};
+use crate::{
+    LocalNode,
+    checks::Checks,
+    corosync::{self, Change, CurrentConf},
+    error::{Context as _, Error, Result},
+    files,
+};
+
+/// Clock skew above which the join returns a warning.
+const CLOCK_SKEW: Duration = Duration::from_millis(500);
+
+/// Validates the candidate, consumes its token, signs its certificate and adds it to corosync.conf without votes.
+///
+/// # Errors
+/// INVALID_ARGUMENT for a malformed request; FAILED_PRECONDITION with all failed checks, or `NOT_IN_CLUSTER`, `NOT_QUORATE`
+/// or `TOKEN_USED`; a config store error.
+pub async fn admit(
+    node: &LocalNode,
+    presented: &PresentedToken,
+    request: AdmitNodeRequest,
+) -> Result<AdmitNodeResponse> {
+    let what = format!("cannot admit node '{}'", request.node_name);
+    let Validated { candidate, current, view, .. } = validate(node, &what, presented, &request).await?;
+    let (ca, certificate) = sign(node, &what, &request, &candidate).await?;
+
+    tokens::consume(&node.store, &what, presented).await?;
+    let listed = add_non_voter(node, &what, &candidate, &view, &certificate).await;
+    let listed = match listed {
+        Ok(listed) => listed,
+        Err(error) if tokens::restore(&node.store, presented).await => {
+            return Err(error.outcome("the join token can be used again"));
+        }
+        Err(error) => return Err(error.outcome("the join token is used up; issue a new one")),
+    };
+    tracing::info!(name = %candidate.name, node_id = %listed.value, config_version = listed.config_version, "node admitted");
+    Ok(AdmitNodeResponse {
+        node_id: listed.value.get(),
+        authkey: authkey(node, &what, &current.conf, listed.config_version).await?,
+        corosync_conf: listed.text,
+        ca_pem: ca,
+        certificate_pem: certificate,
+        warnings: warnings(&request, &current.conf),
+    })
+}
+
+/// Dry run of [`admit`].
+///
+/// # Errors
+/// As [`admit`].
+pub async fn would_admit(
+    node: &LocalNode,
+    presented: &PresentedToken,
+    request: &AdmitNodeRequest,
+) -> Result<CheckNodeResponse> {
+    let what = format!("cannot admit node '{}'", request.node_name);
+    let Validated { current, view, node_id, .. } = validate(node, &what, presented, request).await?;
+    let here = |known: &&corosync_conf::Node| view.online.contains(&known.id.get());
+    let nodes = current.conf.nodes.iter().filter(here).map(|known| ClusterNode {
+        name: known.name.to_string(),
+        node_id: known.id.get(),
+        votes: known.votes,
+        link_addresses: known.addresses.values().cloned().collect(),
+        gateway_address: view.gateways.get(known.name.as_str()).cloned().unwrap_or_default(),
+        certificate_expires: None,
+    });
+    Ok(CheckNodeResponse {
+        node_id: node_id.map_or(0, NodeId::get),
+        warnings: warnings(request, &current.conf),
+        nodes: nodes.collect(),
+        ring_ports: link_probe::ports(&current.conf).into_iter().map(u32::from).collect(),
+    })
+}
+
+/// Returns the CA certificate and the node's new certificate, in PEM.
+async fn sign(
+    node: &LocalNode,
+    what: &str,
+    request: &AdmitNodeRequest,
+    candidate: &Candidate,
+) -> Result<(String, String)> {
+    let certificate = node.store.get(CA_CERTIFICATE).await.context(what)?;
+    let key = node.store.get(CA_KEY).await.context(what)?;
+    let (Some(certificate), Some(key)) = (certificate, key) else {
+        let message = format!("{what}: {CA_CERTIFICATE} or {CA_KEY} is missing from the config store");
+        return Err(Error::new(Code::FailedPrecondition, Reason::CaMissing, message));
+    };
+    let ca = ClusterCa::from_pem(&certificate.text(), &key.text()).context(what)?;
+    let mut addresses = candidate.addresses.clone();
+    if !addresses.contains(&candidate.gateway.ip()) {
+        addresses.push(candidate.gateway.ip());
+    }
+    let subject = Subject { name: candidate.name.clone(), addresses };
+    let signed = ca.sign(&request.csr_pem, &subject, SystemTime::now());
+    let signed = signed.map_err(|error| match error {
+        CaError::Request(_) => Error::invalid_field("csr_pem", chain(&error)),
+        error => Error::from(error).context(what),
+    })?;
+    Ok((ca.certificate_pem().to_owned(), signed))
+}
+
+/// Adds the node to corosync.conf, then publishes its certificate. In this order, a candidate that is rejected at the last
+/// moment never overwrites the certificate of an existing member.
+async fn add_non_voter(
+    node: &LocalNode,
+    what: &str,
+    candidate: &Candidate,
+    view: &ClusterView,
+    certificate: &str,
+) -> Result<corosync::Changed<NodeId>> {
+    let listed = corosync::update(node, what, |current: &mut CurrentConf| {
+        // Other nodes may have joined since the first validation.
+        let mut checks = Checks::default();
+        let id = check(&current.conf, candidate, view, &mut checks);
+        checks.finish(what)?;
+        let id = id.ok_or_else(|| Error::without_reason(Code::ResourceExhausted, "no node ID is free"))?;
+        let addresses = (0..).zip(candidate.addresses.iter().map(IpAddr::to_string)).collect();
+        let new = NewNode { name: candidate.name.clone(), id, votes: 0, addresses };
+        current
+            .tree
+            .add_node(&new)
+            .map_err(|error| Error::without_reason(Code::InvalidArgument, error.to_string()))?;
+        Ok(Change::Write(id))
+    })
+    .await?;
+    if let Err(error) = publish(node, candidate, listed.value, certificate).await {
+        let error = error.context(what);
+        return Err(match withdraw::unlist(node, what, &candidate.name).await {
+            Ok(_) => error,
+            Err(_) => {
+                let name = &candidate.name;
+                error.outcome(format!(
+"the node stays in corosync.conf without votes; if its next join is rejected, run 'pvecm delnode {name}'"
+                    ))
+            }
+        });
+    }
+    Ok(listed)
+}
+
+async fn publish(node: &LocalNode, candidate: &Candidate, id: NodeId, certificate: &str) -> Result<()> {
+    let name = candidate.name.as_str();
+    // Written only after corosync.conf: the marker lets a later candidate of this name replace the entry.
+    node.store.put(&paths::joining(name), format!("{id}\n"), None).await?;
+    node.store.put(&paths::certificate(name), certificate.to_owned(), None).await?;
+    node.store.put(&paths::gateway(name), format!("{}\n", candidate.gateway), None).await?;
+    make_guest_directories(node, name).await
+}
+
+/// The ring key for the new node: a rotated key that this member is about to activate, else the current one.
+async fn authkey(node: &LocalNode, what: &str, conf: &ClusterConf, version: u64) -> Result<Bytes> {
+    if !conf.totem.is_protected() {
+        return Ok(Bytes::new());
+    }
+    let local = node.local_conf().and_then(|text| ClusterConf::parse(&text).ok());
+    let local = local.map_or(0, |conf| conf.totem.config_version);
+    let newer = rekey::newer(&node.store, local, version).await;
+    if let Some(key) = newer.context(what)? {
+        return Ok(key);
+    }
+    let key = files::read(&node.root.authkey())?;
+    Ok(key.unwrap_or_default().into())
+}
+
+fn warnings(request: &AdmitNodeRequest, conf: &ClusterConf) -> Vec<String> {
+    let mut warnings: Vec<String> =
+        conf.check_for_join().warnings.iter().map(|warning| format!("corosync.conf: {warning}")).collect();
+    if let Some(skew) = skew(request, SystemTime::now()).filter(|skew| *skew > CLOCK_SKEW) {
+        warnings.push(format!(
+"the node's clock differs from this member's by {:.1} s (more than {:.1} s); synchronize both with an NTP \
+             server",
+            skew.as_secs_f64(),
+            CLOCK_SKEW.as_secs_f64()
+        ));
+    }
+    let ours = env!("CARGO_PKG_VERSION");
+    if !request.software_version.is_empty() && request.software_version != ours {
+        let theirs = &request.software_version;
+        warnings.push(format!("the node runs version {theirs}, this member {ours}"));
+    }
+    warnings
+}

@@ -1,0 +1,180 @@
+//! Overrides the expected votes (`pvecm expected`) and records that in the cluster log and an audit file.
+//!
+//! quorumd validates and applies the override. It may be what makes this node quorate, so the audit entry is written
+//! afterwards, as soon as the store is writable.
+
+use std::time::{Duration, SystemTime};
+
+use quorate_daemon::client::deadline;
+use quorate_pki::token::unix_seconds;
+use quorate_proto::{
+    gateway::v1::{OverrideVotesRequest, OverrideVotesResponse},
+    quorum::v1::{QuorumStatus, SetExpectedRequest, quorum_node::State},
+};
+use quorate_types::Reason;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+
+use crate::{
+    LocalNode,
+    checks::NOTHING_CHANGED,
+    daemons::WRITE,
+    error::{Context as _, Error, Result},
+};
+
+/// Default lifetime of an override: long enough to remove or restore nodes.
+pub const LIFETIME_DEFAULT: Duration = Duration::from_secs(30 * 60);
+/// Audit file of overrides, one per line.
+pub const AUDIT_FILE: &str = "priv/quorate/overrides.log";
+/// Lines retained in the audit file.
+const AUDIT_LINES_MAX: usize = 200;
+
+/// Overrides the expected votes on behalf of `caller`.
+///
+/// # Errors
+/// INVALID_ARGUMENT, reason `TOO_FEW_EXPECTED_VOTES` and others of quorumd; FAILED_PRECONDITION, reason `NO_RING`.
+pub async fn set(
+    node: &LocalNode,
+    caller: &str,
+    request: &OverrideVotesRequest,
+) -> Result<OverrideVotesResponse> {
+    let votes = request.expected_votes;
+    let what = format!("cannot set the expected votes to {votes}");
+    let lifetime = request.lifetime.map_or(LIFETIME_DEFAULT, |it| Duration::try_from(it).unwrap_or_default());
+    let before = node.daemons.quorum_status().await.context(&what)?;
+    if request.validate_only {
+        return dry_run(&what, votes, lifetime, &before);
+    }
+    let lifetime = prost_types::Duration::try_from(lifetime).ok();
+    let message = SetExpectedRequest { expected_votes: votes, lifetime };
+    let answer = node.daemons.quorum().set_expected(deadline(message, WRITE)).await;
+    let after = answer.context(&what)?.into_inner().status.unwrap_or_default();
+    let missing = missing(&before);
+    let note = note(node, caller, votes, &missing, &after);
+    node.log(caller, &note).await;
+    if after.quorate && !audit(node, &note).await {
+        tracing::warn!(path = AUDIT_FILE, "cannot write the override to the audit file");
+    }
+    Ok(response(&after, expires(&after), missing))
+}
+
+fn expires(status: &QuorumStatus) -> Option<prost_types::Timestamp> {
+    status.expected_override?.expires
+}
+
+fn response(
+    status: &QuorumStatus,
+    expires: Option<prost_types::Timestamp>,
+    missing: Vec<String>,
+) -> OverrideVotesResponse {
+    OverrideVotesResponse {
+        expected_votes: status.expected_votes,
+        total_votes: status.total_votes,
+        quorum: status.quorum,
+        quorate: status.quorate,
+        expires,
+        missing,
+    }
+}
+
+/// Dry run, by the rules of `corosync-quorumtool -e`.
+fn dry_run(what: &str, votes: u32, lifetime: Duration, now: &QuorumStatus) -> Result<OverrideVotesResponse> {
+    let present = now.total_votes;
+    let quorum = votes.max(present) / 2 + 1;
+    let rejected = |code, reason, why: String| {
+        let metadata = [("expected_votes", votes), ("present_votes", present)];
+        Err(Error::new(code, reason, format!("{what}: {why}; {NOTHING_CHANGED}")).with_all(metadata))
+    };
+    if !now.ring_present {
+        let why = format!("the number of votes present is unknown: {}", now.reason);
+        return rejected(Code::FailedPrecondition, Reason::NoRing, why);
+    }
+    if votes < present.max(1) {
+        let why = format!("that is less than the {present} votes present; specify {present} or more");
+        return rejected(Code::InvalidArgument, Reason::TooFewExpectedVotes, why);
+    }
+    if now.quorate && quorum > present {
+        let why =
+            format!("the quorum would be {quorum}, more than the {present} votes present; specify fewer");
+        return rejected(Code::InvalidArgument, Reason::TooManyExpectedVotes, why);
+    }
+    let after = QuorumStatus {
+        expected_votes: votes,
+        total_votes: present,
+        quorum,
+        quorate: present >= quorum,
+        ..QuorumStatus::default()
+    };
+    let expires = (!lifetime.is_zero()).then(|| SystemTime::now().checked_add(lifetime)).flatten();
+    Ok(response(&after, expires.map(Into::into), missing(now)))
+}
+
+/// Names of the configured nodes that are offline.
+fn missing(status: &QuorumStatus) -> Vec<String> {
+    let missing = status.nodes.iter().filter(|node| node.state() != State::Member && !node.name.is_empty());
+    missing.map(|node| node.name.clone()).collect()
+}
+
+fn note(node: &LocalNode, caller: &str, votes: u32, missing: &[String], after: &QuorumStatus) -> String {
+    let until = match expires(after) {
+        Some(end) => format!("until {} (Unix seconds)", end.seconds),
+        None => "until the next restart or configuration change".to_owned(),
+    };
+    let missing = if missing.is_empty() { "none".to_owned() } else { missing.join(", ") };
+    format!("expected votes set to {votes} on '{}' by {caller}, {until}; missing: {missing}", node.name)
+}
+
+/// Appends to the audit file once the store is writable. Returns `false` on a timeout.
+async fn audit(node: &LocalNode, note: &str) -> bool {
+    let written = async {
+        loop {
+            let writable = node.daemons.store_status().await.is_ok_and(|store| store.reason.is_empty());
+            if writable && add(node, note).await.is_ok() {
+                return;
+            }
+            sleep(node.timeouts.pause).await;
+        }
+    };
+    timeout(node.timeouts.confirm, written).await.is_ok()
+}
+
+async fn add(node: &LocalNode, note: &str) -> Result<()> {
+    let present = node.store.get(AUDIT_FILE).await?;
+    let (text, version) = present.map_or((String::new(), 0), |file| (file.text(), file.version));
+    let line = format!("{} {note}", unix_seconds(SystemTime::now()));
+    let lines: Vec<&str> = text.lines().chain([line.as_str()]).collect();
+    let kept = &lines[lines.len().saturating_sub(AUDIT_LINES_MAX)..];
+    node.store.put(AUDIT_FILE, kept.join("\n") + "\n", Some(version)).await?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::quorum::v1::QuorumNode;
+
+    use super::*;
+
+    fn status(total_votes: u32, quorate: bool) -> QuorumStatus {
+        let node = |name: &str, state: State| QuorumNode {
+            name: name.into(),
+            state: state.into(),
+            ..QuorumNode::default()
+        };
+        let nodes = vec![node("n1", State::Member), node("n2", State::Dead)];
+        QuorumStatus { total_votes, quorate, ring_present: true, nodes, ..QuorumStatus::default() }
+    }
+
+    #[test]
+    fn a_dry_run_judges_as_quorumd_does() {
+        let dry_run = |votes, status: &QuorumStatus| dry_run("x", votes, Duration::from_secs(60), status);
+        let reason = |result: Result<_>| result.err().unwrap().reason().unwrap();
+        let blocked = status(1, false);
+        let answer = dry_run(1, &blocked).unwrap();
+        assert_eq!((answer.quorate, answer.quorum, answer.missing), (true, 1, vec!["n2".to_owned()]));
+        assert!(answer.expires.is_some());
+        assert_eq!(reason(dry_run(1, &status(2, true))), Reason::TooFewExpectedVotes);
+        assert_eq!(reason(dry_run(4, &status(2, true))), Reason::TooManyExpectedVotes);
+        assert!(!dry_run(4, &status(2, false)).unwrap().quorate, "it is not quorate before, either");
+        assert_eq!(reason(dry_run(1, &QuorumStatus::default())), Reason::NoRing);
+    }
+}

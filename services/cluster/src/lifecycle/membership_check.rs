@@ -1,0 +1,148 @@
+//! Checks whether this node is still a member (`VerifyMembership`).
+//!
+//! A node that was removed while offline starts with its old configuration and must ask its peers. It persists a denial,
+//! because the peers may be unreachable later.
+
+use std::{path::Path, time::Duration};
+
+use corosync_conf::{ClusterConf, Node};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use quorate_daemon::{client::deadline, telemetry::chain};
+use quorate_pki::fingerprint::Fingerprint;
+use quorate_proto::gateway::v1::{
+    GetClusterRequest, VerifyMembershipResponse, cluster_service_client::ClusterServiceClient,
+};
+use quorate_state::Format;
+use quorate_types::Reason;
+use serde::{Deserialize, Serialize};
+
+use super::STATE_DIR;
+use crate::{LocalNode, error::Error, files};
+
+/// Timeout for the peers' responses.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The last denial, in [`STATE_DIR`].
+const FILE: &str = "denied.json";
+
+/// A peer's statement that this node is not a member.
+#[derive(Debug, Serialize, Deserialize)]
+struct Denial {
+    /// Name of the peer.
+    by: String,
+    /// The peer's `totem.config_version`.
+    config_version: u64,
+    /// SHA-256 of the certificate that this node had.
+    certificate: String,
+}
+
+impl Denial {
+    /// A denial expires by itself: create, join and separate replace the certificate, and a member reaches the version.
+    fn holds(&self, certificate: &str, config_version: u64) -> bool {
+        self.certificate == certificate && self.config_version > config_version
+    }
+
+    /// An unreadable file is ignored, and the peers are asked again.
+    fn read(path: &Path) -> Option<Self> {
+        Format::V1.parse(path.display(), &files::read(path).ok().flatten()?).ok()
+    }
+
+    fn store(&self, path: &Path) {
+        if let Err(error) = Format::V1.check_file(path) {
+            return tracing::error!(%error, "cannot record that this node was removed");
+        }
+        let text = serde_json::to_vec(&Format::V1.marked(self)).expect("texts and numbers can be written");
+        if let Err(error) = files::replace(path, &text, files::PUBLIC) {
+            tracing::error!(error = chain(&error), "cannot record that this node was removed");
+        }
+    }
+}
+
+/// Returns the peer that denies, or has denied, this node's membership.
+pub async fn verify(node: &LocalNode) -> VerifyMembershipResponse {
+    let certificate = Fingerprint::of(&node.identity.current().chain[0]).to_string();
+    let Some(conf) = node.cluster_conf().await else { return VerifyMembershipResponse::default() };
+    let version = conf.totem.config_version;
+    // A node that was removed while online already has the version that omits it.
+    let is_listed = conf.node_named(node.name.as_str()).is_some();
+    let as_member = if is_listed { version } else { version.saturating_sub(1) };
+    let path = node.root.state_dir(STATE_DIR).join(FILE);
+    if let Some(denial) = Denial::read(&path).filter(|denial| denial.holds(&certificate, as_member)) {
+        return VerifyMembershipResponse { denied_by: denial.by };
+    }
+    let denied = if is_listed { ask_all(node, &conf).await } else { Some((node.name.to_string(), version)) };
+    let Some((by, config_version)) = denied else { return VerifyMembershipResponse::default() };
+    tracing::warn!(by, "this node was removed from the cluster; run 'pvecm separate' or reinstall it");
+    let denial = Denial { by, config_version, certificate };
+    denial.store(&path);
+    VerifyMembershipResponse { denied_by: denial.by }
+}
+
+/// The first denying peer and its version. An acceptance proves nothing: it may come from another removed node.
+async fn ask_all(node: &LocalNode, conf: &ClusterConf) -> Option<(String, u64)> {
+    let others = conf.nodes.iter().filter(|other| other.name != node.name);
+    let mut asked: FuturesUnordered<_> =
+        others.map(|other| ask(node, other, conf.totem.config_version)).collect();
+    let denied = async {
+        while let Some(denied) = asked.next().await {
+            if denied.is_some() {
+                return denied;
+            }
+        }
+        None
+    };
+    tokio::time::timeout(TIMEOUT, denied).await.unwrap_or_default()
+}
+
+async fn ask(node: &LocalNode, other: &Node, own_version: u64) -> Option<(String, u64)> {
+    let name = other.name.as_str();
+    let channel = node.connect(other).await.ok()?;
+    let answer =
+        ClusterServiceClient::new(channel).get_cluster(deadline(GetClusterRequest {}, TIMEOUT)).await;
+    Some((name.to_owned(), denying_version(&answer.err()?.into(), own_version)?))
+}
+
+/// The peer's `config_version`, if the error is a denial. It must be newer than ours: a lagging peer knows neither new
+/// members nor renewed certificates.
+fn denying_version(error: &Error, own_version: u64) -> Option<u64> {
+    let version: u64 = error.metadata("config_version")?.parse().ok()?;
+    let denies = error.is(Reason::NodeRemoved) || error.is(Reason::CertificateSuperseded);
+    (denies && version > own_version).then_some(version)
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn only_a_node_with_a_newer_configuration_can_deny() {
+        let error = |reason| Error::new(Code::PermissionDenied, reason, "no").with("config_version", 7);
+        for reason in [Reason::NodeRemoved, Reason::CertificateSuperseded] {
+            assert_eq!([6, 7, 8].map(|own| denying_version(&error(reason), own)), [Some(7), None, None]);
+        }
+        assert_eq!(denying_version(&error(Reason::CertificateUnusable), 6), None);
+    }
+
+    #[test]
+    fn a_denial_is_kept_until_there_is_another_certificate_or_its_version() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FILE);
+        Denial { by: "n1".into(), config_version: 7, certificate: "old".into() }.store(&path);
+        let denial = Denial::read(&path).unwrap();
+        assert!(denial.holds("old", 6));
+        assert!(!denial.holds("new", 1));
+        assert!(!denial.holds("old", 7));
+    }
+
+    #[test]
+    fn a_denial_of_a_newer_release_is_not_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FILE);
+        let newer = r#"{"format_version":2,"by":"n1","config_version":7,"certificate":"old"}"#;
+        std::fs::write(&path, newer).unwrap();
+        assert!(Denial::read(&path).is_none());
+        Denial { by: "n2".into(), config_version: 8, certificate: "old".into() }.store(&path);
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), newer);
+    }
+}

@@ -1,0 +1,145 @@
+//! Waits until this node is ready: the ring is operational, the node is quorate, and its replica is in sync.
+
+use std::time::Duration;
+
+use quorate_client::unavailable;
+use quorate_client::{Event, Watch};
+use quorate_proto::{
+    config::v1::get_status_response::State,
+    membership::v1::{self as membership, RingState},
+    quorum::v1::QuorumStatus,
+};
+use quorate_types::Reason;
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::Code;
+
+use super::{online, progress::Progress};
+use crate::{
+    Timeouts,
+    checks::Checks,
+    daemons::Daemons,
+    error::{Error, Result},
+};
+
+/// Waits until this node is ready, and reports each stage to `progress`.
+///
+/// # Errors
+/// DEADLINE_EXCEEDED with `RING_TIMEOUT`, `QUORUM_TIMEOUT` or `SYNC_TIMEOUT`, and the state at that time.
+pub async fn wait(daemons: &Daemons, timeouts: &Timeouts, progress: Option<&Progress>) -> Result<()> {
+    let timed_out = |reason, state| Err(Error::new(Code::DeadlineExceeded, reason, state));
+    let end = Instant::now() + timeouts.ring;
+    report(progress, "waiting for the ring").await;
+    if timeout_at(end, ring(daemons)).await.is_err() {
+        return timed_out(Reason::RingTimeout, ring_state(daemons, timeouts.ring).await);
+    }
+    report(progress, "waiting for quorum").await;
+    if timeout_at(end, wait_for_quorum_state(daemons, |quorum| quorum.quorate)).await.is_err() {
+        return timed_out(Reason::QuorumTimeout, quorum_state(daemons, timeouts.ring).await);
+    }
+    report(progress, "waiting for the config store to synchronize").await;
+    if timeout(timeouts.sync, in_sync(daemons, timeouts.pause)).await.is_err() {
+        return timed_out(Reason::SyncTimeout, store_state(daemons, timeouts.sync).await);
+    }
+    Ok(())
+}
+
+async fn report(progress: Option<&Progress>, step: &str) {
+    if let Some(progress) = progress {
+        progress.step(step).await;
+    }
+}
+
+async fn ring(daemons: &Daemons) {
+    let mut watch = Watch::configurations(daemons.channel("membershipd"));
+    loop {
+        if matches!(watch.next().await, Event::Message(_))
+            && daemons.ring_status().await.is_ok_and(|ring| is_operational(&ring))
+        {
+            return;
+        }
+    }
+}
+
+fn is_operational(ring: &membership::GetStatusResponse) -> bool {
+    ring.state() == RingState::Operational && ring.synchronised && ring.node_id != 0
+}
+
+/// Watches quorumd until its status satisfies `wanted`.
+pub(super) async fn wait_for_quorum_state(daemons: &Daemons, wanted: impl Fn(&QuorumStatus) -> bool) {
+    let mut watch = Watch::quorum(daemons.channel("quorumd"));
+    while !matches!(watch.next().await, Event::Message(quorum) if wanted(&quorum)) {}
+}
+
+/// Polls, because configd has no stream of its state.
+async fn in_sync(daemons: &Daemons, pause: Duration) {
+    while !daemons.store_status().await.is_ok_and(|store| store.state() == State::Synchronised) {
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Checks that membershipd, quorumd and configd respond.
+pub async fn check_daemons(daemons: &Daemons, checks: &mut Checks) {
+    let (ring, votes, store) =
+        tokio::join!(daemons.ring_status(), daemons.quorum_status(), daemons.store_status());
+    for (daemon, answer) in [("membershipd", ring.err()), ("quorumd", votes.err()), ("configd", store.err())]
+    {
+        if let Some(error) = answer {
+            let why = unavailable::message(daemons.root(), daemon, error.message());
+            checks.fail(Reason::DaemonUnavailable, daemon, why);
+        }
+    }
+}
+
+async fn ring_state(daemons: &Daemons, limit: Duration) -> String {
+    let now = match daemons.ring_status().await {
+        Ok(ring) => {
+            let state = ring.state().as_str_name().trim_start_matches("RING_STATE_").to_lowercase();
+            format!("it is in state {state} with members {:?}", ring.members)
+        }
+        Err(error) => format!("membershipd: {}", error.message()),
+    };
+    format!("the ring did not form within {} s; {now}", limit.as_secs())
+}
+
+/// A ring with only this node usually means that the network blocks its packets.
+async fn quorum_state(daemons: &Daemons, limit: Duration) -> String {
+    let votes = match daemons.quorum_status().await {
+        Ok(votes) => votes,
+        Err(error) => {
+            return format!("no quorum within {} s; quorumd: {}", limit.as_secs(), error.message());
+        }
+    };
+    let numbers = format!(
+        "no quorum within {} s: {} of {} expected votes are present, {} are needed",
+        limit.as_secs(),
+        votes.total_votes,
+        votes.expected_votes,
+        votes.quorum
+    );
+    let members = online(&votes);
+    if members.len() < 2 && votes.nodes.len() > 1 {
+        let others: Vec<String> = votes
+            .nodes
+            .iter()
+            .filter(|node| node.node_id != votes.node_id)
+            .map(|node| format!("{} ({})", node.name, node.address))
+            .collect();
+        return format!(
+            "{numbers}; this node's ring has no other member: no packets arrive from {}. Check that UDP \
+             port 5405 is open in both directions",
+            others.join(", ")
+        );
+    }
+    format!("{numbers}; {}", votes.reason)
+}
+
+async fn store_state(daemons: &Daemons, limit: Duration) -> String {
+    let now = match daemons.store_status().await {
+        Ok(store) => {
+            let state = store.state().as_str_name().trim_start_matches("STATE_").to_lowercase();
+            format!("it is {state} at version {}: {}", store.version, store.reason)
+        }
+        Err(error) => format!("configd: {}", error.message()),
+    };
+    format!("the config store did not synchronize within {} s; {now}", limit.as_secs())
+}

@@ -1,0 +1,40 @@
+//! HA guests block a separation: the cluster would treat this node as failed and start them elsewhere while they still run here.
+
+use quorate_formats::{
+    ha::resources::{PATH, Resources},
+    paths::guest_config,
+};
+use quorate_types::{GuestKind, Reason};
+
+use crate::{LocalNode, checks::Checks, error::Result};
+
+/// Checks that this node has no HA guests. `force` does not override this.
+///
+/// # Errors
+/// A config store error.
+pub(super) async fn check(node: &LocalNode, checks: &mut Checks) -> Result<()> {
+    let Some(file) = node.store.get(PATH).await? else { return Ok(()) };
+    let resources = match Resources::parse(&file.text()) {
+        Ok(resources) => resources.all(),
+        Err(error) => {
+            let why = format!("cannot determine the HA guests: {error}; correct the file");
+            checks.fail(Reason::HaUnreadable, PATH, why);
+            return Ok(());
+        }
+    };
+    let mut found = Vec::new();
+    for sid in resources.into_keys() {
+        if node.store.get(&guest_config(node.name.as_str(), GuestKind::Vm, sid.guest())).await?.is_some() {
+            found.push(sid.to_string());
+        }
+    }
+    if let Some(first) = found.first() {
+        let why = format!(
+            "this node has HA guests, which the cluster would start elsewhere while they still run here: {}; \
+             remove them from HA ('ha-manager remove {first}') or migrate them",
+            found.join(", ")
+        );
+        checks.fail(Reason::HaGuests, found.len(), why);
+    }
+    Ok(())
+}

@@ -1,0 +1,336 @@
+//! The context of every operation: this node's identity, its daemons and its peers.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    time::{Duration, SystemTime},
+};
+
+use corosync_conf::{ClusterConf, Node};
+use quorate_client::{ConfigStore, unavailable};
+use quorate_daemon::{
+    Daemon, Failure, Root,
+    client::{DaemonChannel, deadline},
+};
+use quorate_pki::{
+    ca::Subject,
+    identity::{self, IdentityStore},
+    paths, peer,
+};
+use quorate_proto::{
+    config::v1::AppendLogRequest,
+    quorum::v1::{QuorumStatus, quorum_node::State},
+};
+use quorate_types::{NodeName, Protocols, Reason};
+use tokio::sync::{Mutex, MutexGuard, Notify};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tonic::Code;
+use tracing::Instrument as _;
+
+use crate::{
+    checks::NOTHING_CHANGED,
+    corosync::COROSYNC_CONF,
+    daemons::{Daemons, READ},
+    error::{Context as _, Error, Result},
+    files,
+};
+
+/// Syslog priority of cluster log entries.
+const NOTICE: u32 = 5;
+
+/// Timeouts of the life cycle operations.
+#[derive(Debug, Clone, Copy)]
+pub struct Timeouts {
+    /// Until the ring has formed and is quorate; a ring re-forms within a few token timeouts.
+    pub ring: Duration,
+    /// Until the replica is in sync; 128 MiB take most of it. Together with `ring` it stays below the CLI's two minutes, so
+    /// that the CLI shows the cause of a failure.
+    pub sync: Duration,
+    /// Connecting to a member, including the TLS handshake.
+    pub dial: Duration,
+    /// `AdmitNode`, `ConfirmNode` or `WithdrawNode` at a member.
+    pub member: Duration,
+    /// The promotion, including its retries.
+    pub confirm: Duration,
+    /// Until the supervisor has restarted a daemon that must reload.
+    pub restart: Duration,
+    /// Interval of retries and polls.
+    pub pause: Duration,
+    /// Waiting for a reply to a name or link probe. Zero disables the probes and the port checks.
+    pub probe: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Self {
+            ring: Duration::from_secs(30),
+            sync: Duration::from_secs(45),
+            dial: Duration::from_secs(5),
+            member: Duration::from_secs(45),
+            confirm: Duration::from_secs(30),
+            restart: Duration::from_secs(10),
+            pause: Duration::from_millis(100),
+            probe: Duration::from_millis(500),
+        }
+    }
+}
+
+/// Parameters that only tests change.
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    /// Timeouts.
+    pub timeouts: Timeouts,
+    /// Supported versions of the protocol between nodes.
+    pub protocols: Protocols,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self { timeouts: Timeouts::default(), protocols: Protocols::OURS }
+    }
+}
+
+/// This node.
+pub struct LocalNode {
+    /// Prefix of all paths.
+    pub root: Root,
+    /// Node name.
+    pub name: NodeName,
+    /// Address of the gateway, and the default address of link 0.
+    pub address: IpAddr,
+    /// Port of the gateway.
+    pub gateway_port: u16,
+    /// The other daemons.
+    pub daemons: Daemons,
+    /// The config store.
+    pub store: ConfigStore,
+    /// The TLS identity. The gateway uses a new certificate from its next handshake on.
+    pub identity: IdentityStore,
+    /// Timeouts.
+    pub timeouts: Timeouts,
+    /// Supported versions of the protocol between nodes.
+    pub protocols: Protocols,
+    /// Notified when clusterd writes or removes the local corosync.conf.
+    pub conf_changed: Notify,
+    /// Operations that the daemon waits for when it stops.
+    pub tasks: TaskTracker,
+    /// Cancelled when the daemon stops.
+    pub shutdown: CancellationToken,
+    lifecycle_lock: Mutex<()>,
+}
+
+impl LocalNode {
+    /// Resolves the node's address and opens its identity.
+    ///
+    /// # Errors
+    /// If the address does not resolve, or the key or certificate is unusable.
+    pub async fn open(daemon: &Daemon, settings: Settings) -> Result<Self, Failure> {
+        let (root, name) = (daemon.root.clone(), daemon.node.name.clone());
+        let address = daemon.node.resolve_address().await?;
+        let subject = Subject { name: name.clone(), addresses: vec![address] };
+        let identity = IdentityStore::open(identity::directory(&root), &subject, SystemTime::now())?;
+        let daemons = Daemons::new(&root);
+        let store = ConfigStore::new(daemons.channel("configd")).with_error_hook({
+            let root = root.clone();
+            move |status| unavailable::explained(&root, "configd", status)
+        });
+        Ok(Self {
+            root,
+            name,
+            address,
+            gateway_port: daemon.node.gateway_port,
+            daemons,
+            store,
+            identity,
+            timeouts: settings.timeouts,
+            protocols: settings.protocols,
+            conf_changed: Notify::new(),
+            tasks: TaskTracker::new(),
+            shutdown: daemon.shutdown.clone(),
+            lifecycle_lock: Mutex::new(()),
+        })
+    }
+
+    /// `var/lib/quorate/clusterd`.
+    #[must_use]
+    pub fn state_dir(&self) -> PathBuf {
+        self.root.state_dir(crate::NAME)
+    }
+
+    /// The subject of this node's certificate.
+    #[must_use]
+    pub fn subject(&self) -> Subject {
+        Subject { name: self.name.clone(), addresses: vec![self.address] }
+    }
+
+    /// The gateway's `address:port`.
+    #[must_use]
+    pub fn gateway(&self) -> String {
+        SocketAddr::new(self.address, self.gateway_port).to_string()
+    }
+
+    /// Runs `work` to completion even if the caller disconnects.
+    ///
+    /// # Errors
+    /// The error of `work`; INTERNAL if it panics.
+    pub async fn detach<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let finished = self.tasks.spawn(work.in_current_span()).await;
+        finished.map_err(|_| Error::internal("the operation panicked; see the log of clusterd"))?
+    }
+
+    /// Takes the lock that serializes changes of this node's own membership.
+    ///
+    /// # Errors
+    /// ABORTED with `LIFE_CYCLE_BUSY`.
+    pub fn begin(&self, what: &str) -> Result<MutexGuard<'_, ()>> {
+        self.lifecycle_lock.try_lock().map_err(|_| {
+            let message = format!("{what}: another create, join or separation is in progress on this node; retry when it has finished");
+            Error::new(Code::Aborted, Reason::LifeCycleBusy, message).with("node", &self.name)
+        })
+    }
+
+    /// The votes, if this node is quorate.
+    ///
+    /// # Errors
+    /// FAILED_PRECONDITION with `NOT_QUORATE` and the counts; UNAVAILABLE if quorumd is down.
+    pub async fn require_quorum(&self, what: &str) -> Result<QuorumStatus> {
+        let votes =
+            self.daemons.quorum_status().await.context(format!("{what}: quorumd is not responding"))?;
+        if votes.quorate { Ok(votes) } else { Err(not_quorate(what, &votes)) }
+    }
+
+    /// The text of the local corosync.conf, if there is one.
+    #[must_use]
+    pub fn local_conf(&self) -> Option<String> {
+        let content = files::read(&self.root.corosync_conf()).ok().flatten()?;
+        Some(String::from_utf8_lossy(&content).into_owned())
+    }
+
+    /// The cluster's corosync.conf, or the local copy while configd is down. `None` if it is missing or invalid.
+    pub async fn cluster_conf(&self) -> Option<ClusterConf> {
+        let text = match self.store.get(COROSYNC_CONF).await {
+            Ok(file) => file?.text(),
+            Err(_) => self.local_conf()?,
+        };
+        ClusterConf::parse(&text).ok()
+    }
+
+    /// The gateway address that a node has published.
+    pub async fn gateway_of(&self, name: &str) -> Option<String> {
+        let file = self.store.get(&paths::gateway(name)).await.ok()??;
+        Some(file.text().trim().to_owned()).filter(|address| !address.is_empty())
+    }
+
+    /// Connects to a member's gateway with this node's certificate.
+    ///
+    /// # Errors
+    /// The cause, as text.
+    pub async fn connect(&self, member: &Node) -> Result<DaemonChannel, String> {
+        let published = self.gateway_of(member.name.as_str()).await;
+        let link = member.addresses.values().next().map(String::as_str);
+        peer::connect_to_member(&self.identity.current(), published, link, self.timeouts.dial).await
+    }
+
+    /// [`LocalNode::connect`] by node name.
+    ///
+    /// # Errors
+    /// `NODE_UNKNOWN` or `NODE_UNREACHABLE`.
+    pub async fn peer(&self, name: &str) -> Result<DaemonChannel> {
+        let conf = self.cluster_conf().await;
+        let member = conf.as_ref().and_then(|conf| conf.node_named(name)).ok_or_else(|| {
+            let message = format!("the cluster has no node '{name}'; 'pvecm nodes' lists its nodes");
+            Error::new(Code::NotFound, Reason::NodeUnknown, message).with("node", name)
+        })?;
+        self.connect(member).await.map_err(|why| {
+            let message = format!("node '{name}' cannot be reached: {why}");
+            Error::new(Code::Unavailable, Reason::NodeUnreachable, message).with("node", name)
+        })
+    }
+
+    /// Appends to the cluster log. A failure is only logged: the operation has already happened.
+    pub async fn log(&self, caller: impl ToString, message: &str) {
+        let entry = AppendLogRequest {
+            user: caller.to_string(),
+            tag: "pvecm".to_owned(),
+            pid: std::process::id(),
+            priority: NOTICE,
+            message: message.to_owned(),
+        };
+        if let Err(status) = self.store.status_client().append_log(deadline(entry, READ)).await {
+            tracing::warn!(reason = status.message(), message, "cannot append to the cluster log");
+        }
+    }
+}
+
+fn not_quorate(what: &str, votes: &QuorumStatus) -> Error {
+    let error = |message| Error::new(Code::FailedPrecondition, Reason::NotQuorate, message);
+    if !votes.ring_present && !votes.reason.is_empty() {
+        // The other nodes' state is unknown, so suggesting an override would be unsafe.
+        return error(format!("{what}: no quorum: {}; {NOTHING_CHANGED}", votes.reason));
+    }
+    let missing: Vec<&str> = votes
+        .nodes
+        .iter()
+        .filter(|node| node.state() != State::Member)
+        .map(|node| node.name.as_str())
+        .collect();
+    let absent =
+        if missing.is_empty() { String::new() } else { format!("; missing: {}", missing.join(", ")) };
+    let message = format!(
+        "{what}: no quorum: {} of {} expected votes are present, {} are needed{absent}; {NOTHING_CHANGED}. \
+         Bring missing nodes back, or, if they are certainly powered off, run 'pvecm expected {}'",
+        votes.total_votes,
+        votes.expected_votes,
+        votes.quorum,
+        votes.total_votes.max(1),
+    );
+    error(message)
+        .with("votes", votes.total_votes)
+        .with("expected_votes", votes.expected_votes)
+        .with("quorum", votes.quorum)
+        .with("missing", missing.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::quorum::v1::QuorumNode;
+
+    use super::*;
+
+    #[test]
+    fn a_node_without_a_ring_is_told_why_and_never_to_override_votes() {
+        let reason = "membershipd is not reachable: Connection refused".to_owned();
+        let votes = QuorumStatus { expected_votes: 3, quorum: 2, reason, ..QuorumStatus::default() };
+        let error = not_quorate("cannot issue a join token", &votes);
+        assert!(error.message().contains("membershipd is not reachable"), "{error}");
+        assert!(!error.message().contains("expected"), "{error}");
+    }
+
+    #[test]
+    fn a_missing_quorum_is_told_with_votes_and_missing_nodes() {
+        let node = |name: &str, state: State| QuorumNode {
+            name: name.into(),
+            state: state.into(),
+            ..QuorumNode::default()
+        };
+        let votes = QuorumStatus {
+            total_votes: 1,
+            expected_votes: 3,
+            quorum: 2,
+            nodes: vec![node("n1", State::Member), node("n2", State::Dead), node("n3", State::Unseen)],
+            ring_present: true,
+            ..QuorumStatus::default()
+        };
+
+        let error = not_quorate("cannot remove node 'n2'", &votes);
+
+        assert_eq!(
+            (error.reason(), error.metadata("missing")),
+            (Some(Reason::NotQuorate), Some("n2,n3".into()))
+        );
+        assert!(error.message().contains("1 of 3 expected votes are present, 2 are needed"));
+    }
+}

@@ -1,0 +1,5 @@
+//! `clusterd`: see the crate of that name.
+
+fn main() -> std::process::ExitCode {
+    clusterd::main()
+}
