@@ -21,8 +21,8 @@ x-node: &node
     interval: 5s
     timeout: 5s
     retries: 2
-  # Each of the eight daemons may take 15 s to end.
-  stop_grace_period: 125s
+  # Each of the nine daemons may take 15 s to end.
+  stop_grace_period: 140s
   restart: unless-stopped
 
 services:

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use playground::Playground;
 
-const DAEMONS: [&str; 5] = ["quorate-node", "membershipd", "quorumd", "configd", "gatewayd"];
+const DAEMONS: [&str; 6] = ["quorate-node", "membershipd", "quorumd", "configd", "clusterd", "gatewayd"];
 /// Clock ticks per second of /proc/PID/stat: fixed by Linux for user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 

@@ -98,7 +98,7 @@ impl Node {
     /// # Errors
     /// As [`Node::start`].
     pub async fn start_for_pvecm(&mut self) -> anyhow::Result<()> {
-        for daemon in DAEMONS.into_iter().chain(["configd", "gatewayd"]) {
+        for daemon in DAEMONS.into_iter().chain(["configd", "clusterd", "gatewayd"]) {
             self.start_daemon(daemon).await?;
         }
         Ok(())
@@ -181,7 +181,7 @@ impl Node {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr))
     }
 
-    /// Runs `pvecm` on a Quorate node, to its end; its gatewayd must run.
+    /// Runs `pvecm` on a Quorate node, to its end; its gatewayd and clusterd must run.
     ///
     /// # Errors
     /// It cannot be run, or fails.
@@ -266,7 +266,7 @@ impl Node {
     /// # Errors
     /// One does not end in time.
     pub async fn stop(&mut self) -> anyhow::Result<()> {
-        for daemon in ["gatewayd", "configd", "quorumd", "membershipd", "corosync"] {
+        for daemon in ["gatewayd", "clusterd", "configd", "quorumd", "membershipd", "corosync"] {
             if let Some(process) = self.processes.remove(daemon) {
                 process.stop(STOP).await?;
             }

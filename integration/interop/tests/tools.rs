@@ -155,7 +155,7 @@ async fn corosync_cpgtool_shows_the_processes_of_our_nodes_in_a_group() -> anyho
 #[tokio::test]
 async fn pvecm_on_our_node_shows_theirs_as_its_own() -> anyhow::Result<()> {
     let Some(mut ring) = Ring::formed(&MIX, Timers::SHORT.over(Knet)).await? else { return Ok(()) };
-    for daemon in ["configd", "gatewayd"] {
+    for daemon in ["configd", "clusterd", "gatewayd"] {
         ring[2].start_daemon(daemon).await?;
     }
     ring[4].stop().await?;
@@ -223,7 +223,7 @@ async fn pvecm_shows(ring: &Ring, joined: &[GroupMember]) -> anyhow::Result<()> 
 #[tokio::test]
 async fn pvecm_shows_the_links_and_processes_of_their_nodes_and_that_one_is_gone() -> anyhow::Result<()> {
     let Some(mut ring) = Ring::formed(&MIX, Timers::SHORT.over(KnetTwoLinks)).await? else { return Ok(()) };
-    for daemon in ["configd", "gatewayd"] {
+    for daemon in ["configd", "clusterd", "gatewayd"] {
         ring[2].start_daemon(daemon).await?;
     }
     let mut joined = Vec::new();

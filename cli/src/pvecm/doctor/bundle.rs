@@ -16,8 +16,8 @@ use crate::{client::Client, error::Error};
 /// Of each log, its end.
 const LOG_MAX: u64 = 1 << 20;
 /// The daemons of a node.
-const DAEMONS: [&str; 8] =
-    ["membershipd", "quorumd", "configd", "gatewayd", "guestd", "migrationd", "had", "filterd"];
+const DAEMONS: [&str; 9] =
+    ["membershipd", "quorumd", "configd", "clusterd", "gatewayd", "guestd", "migrationd", "had", "filterd"];
 /// Lines of the journal that are read for each: more than [`LOG_MAX`] has, as a rule.
 const JOURNAL_LINES: &str = "10000";
 
