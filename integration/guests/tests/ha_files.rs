@@ -15,7 +15,7 @@ async fn containers_and_affinity_rules_are_reported_as_not_in_force() {
     )
     .await;
     let expected =
-        ["ha/resources.cfg: not in force: ct:100.", "ha/rules.cfg: not in force: node-affinity:only-there."];
+        ["ha/resources.cfg: not applied: ct:100.", "ha/rules.cfg: not applied: node-affinity:only-there."];
     let names_both = |text: &str| expected.iter().all(|message| text.contains(message));
 
     wait::until("ha-manager status names both", async || {

@@ -1,14 +1,14 @@
-//! The task that has the manager and the agent of this node: hands them what is seen, and does what they want.
+//! The main loop: feeds snapshots to the manager and the agent, and executes their outputs.
 //!
-//! It waits for nobody: writes, starts and migrations run beside it and report back. So a lease is renewed in time, whatever
-//! a guest needs.
+//! It never blocks. Writes, starts and migrations run in their own tasks and report back, so a slow guest cannot delay a
+//! lease renewal.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use ha_core::{
     Agent, Edit, Files, Manager, Moment, Sid,
-    agent::{Output, Written},
-    manager::Around,
+    agent::{Output, WriteResult},
+    manager::ClusterView,
     times,
 };
 use quorate_daemon::{Daemon, Failure, clock::since_boot, telemetry::chain};
@@ -16,155 +16,156 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    hands::{Hands, Obeyed},
+    executor::{Executor, Outcome},
     lease_file::LeaseFile,
-    leaving,
     metrics::HaMetrics,
     processes::Processes,
+    shutdown,
     snapshot::Snapshot,
-    status::View,
-    tree::{Tree, is_refusal},
+    status::StatusView,
+    store::Store,
     watchdog::Watchdog,
 };
 
 /// The longest time between two rounds.
-const EVERY: Duration = Duration::from_millis(500);
-/// Results that wait: one for each guest, and two writes.
-const RESULTS: usize = 1024;
-/// Syslog's priority of what is worth knowing.
-const NOTICE: u32 = 5;
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// Capacity of the completion channel: one per guest, plus two writes.
+const COMPLETIONS_MAX: usize = 1024;
 
-/// What has ended beside the driver.
-enum Done {
-    /// The agent's renewal.
-    Renewed(Written),
-    /// The manager's transaction.
-    Managed,
-    /// What the agent wanted of a guest.
-    Obeyed(Output, Obeyed),
+/// The result of a background task.
+enum Completion {
+    Renewal(WriteResult),
+    ManagerTransaction,
+    /// A start, stop or migration.
+    Command(Output, Outcome),
 }
 
-/// The driver.
+/// Runs this node's manager and agent.
 pub(crate) struct Driver {
     name: String,
     agent: Agent,
     manager: Manager,
-    is_managing: bool,
-    tree: Tree,
-    hands: Hands,
+    transaction_pending: bool,
+    store: Store,
+    executor: Executor,
     lease: LeaseFile,
     watchdog: Watchdog,
     metrics: HaMetrics,
     snapshots: watch::Receiver<Arc<Snapshot>>,
     processes: watch::Receiver<Processes>,
-    shown: watch::Sender<View>,
-    results: mpsc::Sender<Done>,
-    done: mpsc::Receiver<Done>,
-    /// Guests that wait for something, and what was told about it.
-    waits: BTreeMap<Sid, String>,
+    view: watch::Sender<StatusView>,
+    completion_sender: mpsc::Sender<Completion>,
+    completions: mpsc::Receiver<Completion>,
+    /// Guests whose command is being retried, with the last logged cause.
+    retrying: BTreeMap<Sid, String>,
 }
 
 impl Driver {
     pub(crate) fn new(
         daemon: &Daemon,
-        tree: Tree,
+        store: Store,
         snapshots: watch::Receiver<Arc<Snapshot>>,
         processes: watch::Receiver<Processes>,
-        shown: watch::Sender<View>,
+        view: watch::Sender<StatusView>,
     ) -> Result<Self, Failure> {
         let name = daemon.node.name.to_string();
         let lease = LeaseFile::new(&daemon.root);
-        let (results, done) = mpsc::channel(RESULTS);
+        let (completion_sender, completions) = mpsc::channel(COMPLETIONS_MAX);
         Ok(Self {
             agent: Agent::new(&name, times::LEASE, lease.read()),
             manager: Manager::new(&name),
-            is_managing: false,
-            hands: Hands::new(&daemon.root, &name),
+            transaction_pending: false,
+            executor: Executor::new(&daemon.root, &name),
             watchdog: Watchdog::open(daemon)?,
             metrics: daemon.metrics.register(HaMetrics::register),
             name,
-            tree,
+            store,
             lease,
             snapshots,
             processes,
-            shown,
-            results,
-            done,
-            waits: BTreeMap::new(),
+            view,
+            completion_sender,
+            completions,
+            retrying: BTreeMap::new(),
         })
     }
 
-    /// Runs until `stop`, and then until this node's guests are taken care of; cancels `ended` at last.
-    pub(crate) async fn run(mut self, stop: CancellationToken, ended: CancellationToken) {
-        let mut leaves_at: Option<Moment> = None;
+    /// Runs until `stop`, applies the shutdown policy, then cancels `drained`.
+    pub(crate) async fn run(mut self, stop: CancellationToken, drained: CancellationToken) {
+        let mut stop_deadline: Option<Moment> = None;
         loop {
-            if let Some(by) = leaves_at.filter(|by| self.agent.has_left() || since_boot() >= *by) {
-                tracing::info!(in_time = since_boot() < by, "the guests of this node are taken care of");
+            if let Some(deadline) =
+                stop_deadline.filter(|deadline| self.agent.is_drained() || since_boot() >= *deadline)
+            {
+                tracing::info!(in_time = since_boot() < deadline, "finished handling HA guests for shutdown");
                 break;
             }
             self.round();
             tokio::select! {
-                Some(done) = self.done.recv() => self.take(done),
+                Some(completion) = self.completions.recv() => self.handle_completion(completion),
                 _ = self.snapshots.changed() => {}
                 _ = self.processes.changed() => {}
-                () = tokio::time::sleep(EVERY) => {}
-                () = stop.cancelled(), if leaves_at.is_none() => {
+                () = tokio::time::sleep(ROUND_INTERVAL) => {}
+                () = stop.cancelled(), if stop_deadline.is_none() => {
                     let files = self.snapshots.borrow().files.clone();
-                    let (mode, patience) = leaving::decide(&files, &self.tree).await;
+                    let (mode, timeout) = shutdown::plan(&files, &self.store).await;
                     tracing::info!(?mode, "stopping");
                     self.agent.set_mode(mode);
-                    leaves_at = Some(since_boot() + patience);
+                    stop_deadline = Some(since_boot() + timeout);
                 }
             }
         }
-        // A timer that runs on would reset a healthy node before the next daemon is there. Guards keep the long lease meanwhile.
-        if self.agent.lease().guarded.is_empty() || self.agent.has_left() {
+        // An armed watchdog would reset a healthy node before the next daemon starts. The guards enforce the extended lease
+        // meanwhile.
+        if self.agent.lease().guarded.is_empty() || self.agent.is_drained() {
             self.watchdog.close();
         }
-        ended.cancel();
+        drained.cancel();
     }
 
-    /// One look at everything.
+    /// Runs one round of the manager and the agent.
     fn round(&mut self) {
-        let seen = self.snapshots.borrow_and_update().clone();
+        let snapshot = self.snapshots.borrow_and_update().clone();
         let processes = self.processes.borrow_and_update().clone();
-        // After the files were read, and before anything that follows from them is done: see `Manager::round`, `Agent::round`.
+        // Sampled after the files were read and before any output is executed: see `Manager::round` and `Agent::round`.
         let now = since_boot();
-        let clock = seconds();
-        let around = Around { members: seen.members.clone(), usable: seen.usable.clone(), clock };
-        if !(seen.writable && seen.quorate && seen.in_cluster) {
-            self.manager.cannot_write();
-        } else if !self.is_managing {
-            let edits = self.manager.round(now, &seen.files, &around);
+        let clock = unix_time();
+        let cluster =
+            ClusterView { members: snapshot.members.clone(), usable: snapshot.usable.clone(), clock };
+        if !(snapshot.writable && snapshot.quorate && snapshot.in_cluster) {
+            self.manager.store_not_writable();
+        } else if !self.transaction_pending {
+            let edits = self.manager.round(now, &snapshot.files, &cluster);
             if !edits.is_empty() {
-                self.manage(&seen.files, edits);
+                self.commit_manager_edits(&snapshot.files, edits);
             }
         }
-        let lifetime = self.watchdog.lifetime(times::lease(seen.ring_worst_case));
+        let lifetime = self.watchdog.lifetime(times::lease(snapshot.ring_worst_case));
         self.agent.set_lifetime(lifetime);
-        self.agent.set_writable(seen.writable && seen.quorate);
+        self.agent.set_writable(snapshot.writable && snapshot.quorate);
         if let Some(processes) = processes {
-            // Without a cluster no lease is renewed, whoever may write to the tree: guards end what they guard.
-            if seen.in_cluster {
-                let outputs = self.agent.round(now, &seen.files, &processes, clock);
-                self.carry_out(outputs, &seen.files);
+            // A standalone node never renews its lease, although its store is writable. The guards then stop their guests.
+            if snapshot.in_cluster {
+                let outputs = self.agent.round(now, &snapshot.files, &processes, clock);
+                self.execute(outputs, &snapshot.files);
             }
             let runs = processes.values().filter(|process| process.guarded).count();
             self.watchdog.feed(self.agent.lease().left(now), runs > 0);
         }
         self.metrics.lease(self.agent.lease().left(now), lifetime);
-        let health = self.manager.healths(now, &seen.files, &around);
-        self.metrics.services(&seen.files.manager());
-        self.shown.send_replace(View { node: self.name.clone(), seen, health });
+        let health = self.manager.node_health(now, &snapshot.files, &cluster);
+        self.metrics.services(&snapshot.files.manager());
+        self.view.send_replace(StatusView { node: self.name.clone(), snapshot, health });
     }
 
-    /// Lets a transaction of the manager go its way; one at a time.
-    fn manage(&mut self, files: &Files, edits: Vec<Edit>) {
-        self.is_managing = true;
-        let (tree, results, before) = (self.tree.clone(), self.results.clone(), files.manager());
+    /// Commits the manager's edits in the background, one transaction at a time.
+    fn commit_manager_edits(&mut self, files: &Files, edits: Vec<Edit>) {
+        self.transaction_pending = true;
+        let (store, completion_sender, before) =
+            (self.store.clone(), self.completion_sender.clone(), files.manager());
         let metrics = self.metrics.clone();
         tokio::spawn(async move {
-            match tree.transact(&edits).await {
+            match store.transact(&edits).await {
                 Ok(_) => {
                     let new = edits.iter().find_map(|edit| match edit {
                         Edit::Put { path, text, .. } if path == ha_core::status::MANAGER => {
@@ -174,38 +175,39 @@ impl Driver {
                     });
                     for line in crate::status::changes(&before, &new.unwrap_or_default()) {
                         tracing::info!("{line}");
-                        tree.log(NOTICE, line).await;
+                        store.log(line).await;
                     }
                     metrics.fenced(&edits);
                 }
-                Err(status) if is_refusal(&status) => {
-                    tracing::debug!(reason = status.message(), "somebody was faster than the manager");
+                Err(error) if error.is_conflict() => {
+                    tracing::debug!(reason = %error, "the manager's transaction conflicted with a concurrent write");
                 }
-                Err(status) => tracing::warn!(reason = status.message(), "the manager cannot write"),
+                Err(error) => tracing::warn!(reason = %error, "the manager's transaction failed"),
             }
-            let _ = results.send(Done::Managed).await;
+            let _ = completion_sender.send(Completion::ManagerTransaction).await;
         });
     }
 
-    fn carry_out(&mut self, outputs: Vec<Output>, files: &Files) {
+    fn execute(&mut self, outputs: Vec<Output>, files: &Files) {
         for output in outputs {
             match output {
-                Output::Hold(lease) => {
+                Output::PublishLease(lease) => {
                     if let Err(error) = self.lease.write(&lease) {
                         let error = chain(&error);
-                        tracing::error!(error, "guards cannot be told about the lease: it is not renewed");
-                        // What follows depends on it.
-                        let _ = self.agent.wrote(Written::Unknown);
+                        tracing::error!(error, "cannot write the lease file; the lease is not renewed");
+                        // The remaining outputs depend on the lease file.
+                        let _ = self.agent.handle_write_result(WriteResult::Unknown);
                         return;
                     }
                 }
                 Output::Write(edit) => self.renew(edit),
                 output => {
-                    tracing::info!(?output, "as the manager wants");
-                    let (hands, results, files) = (self.hands.clone(), self.results.clone(), files.clone());
+                    tracing::info!(?output, "executing HA command");
+                    let (executor, completion_sender, files) =
+                        (self.executor.clone(), self.completion_sender.clone(), files.clone());
                     tokio::spawn(async move {
-                        let obeyed = hands.obey(&output, &files).await;
-                        let _ = results.send(Done::Obeyed(output, obeyed)).await;
+                        let outcome = executor.execute(&output, &files).await;
+                        let _ = completion_sender.send(Completion::Command(output, outcome)).await;
                     });
                 }
             }
@@ -213,32 +215,31 @@ impl Driver {
     }
 
     fn renew(&self, edit: Edit) {
-        let (tree, results) = (self.tree.clone(), self.results.clone());
+        let (store, completion_sender) = (self.store.clone(), self.completion_sender.clone());
         tokio::spawn(async move {
-            let written = match tree.transact(std::slice::from_ref(&edit)).await {
-                Ok(version) => Written::Acknowledged(version),
-                Err(status) => {
-                    tracing::warn!(reason = status.message(), "the lease is not renewed");
-                    if is_refusal(&status) { Written::Refused } else { Written::Unknown }
+            let written = match store.transact(std::slice::from_ref(&edit)).await {
+                Ok(version) => WriteResult::Acknowledged(version),
+                Err(error) => {
+                    tracing::warn!(reason = %error, "lease renewal failed");
+                    if error.is_conflict() { WriteResult::Conflict } else { WriteResult::Unknown }
                 }
             };
-            if written == Written::Unknown {
-                // Nobody answers faster for being asked more often.
-                tokio::time::sleep(EVERY).await;
+            if written == WriteResult::Unknown {
+                // Back off before the next renewal.
+                tokio::time::sleep(ROUND_INTERVAL).await;
             }
-            let _ = results.send(Done::Renewed(written)).await;
+            let _ = completion_sender.send(Completion::Renewal(written)).await;
         });
     }
 
-    /// Hands over what has ended.
-    fn take(&mut self, done: Done) {
-        match done {
-            Done::Managed => self.is_managing = false,
-            Done::Renewed(written) => {
-                let outputs = self.agent.wrote(written);
-                self.carry_out(outputs, &Files::default());
+    fn handle_completion(&mut self, completion: Completion) {
+        match completion {
+            Completion::ManagerTransaction => self.transaction_pending = false,
+            Completion::Renewal(written) => {
+                let outputs = self.agent.handle_write_result(written);
+                self.execute(outputs, &Files::default());
             }
-            Done::Obeyed(output, obeyed) => {
+            Completion::Command(output, outcome) => {
                 let (Output::Start(sid) | Output::Stop(sid) | Output::Kill(sid) | Output::Migrate(sid, _)) =
                     output
                 else {
@@ -246,37 +247,36 @@ impl Driver {
                 };
                 let resources = self.snapshots.borrow().files.resources().all();
                 let max_restart = resources.get(&sid).map_or(0, |resource| resource.max_restart);
-                let waited = self.waits.remove(&sid);
-                let result = match obeyed {
-                    Obeyed::Done => Ok(()),
-                    Obeyed::Failed(why) => {
-                        self.tell(sid, &output, &why);
+                let previous_cause = self.retrying.remove(&sid);
+                let result = match outcome {
+                    Outcome::Done => Ok(()),
+                    Outcome::Failed(why) => {
+                        self.log_failure(sid, &output, &why);
                         Err(why)
                     }
-                    Obeyed::NotNow(why) => {
-                        // It is tried every second, for as long as it takes: once is enough.
-                        if waited.as_ref() != Some(&why) {
-                            self.tell(sid, &output, &why);
+                    Outcome::Retryable(why) => {
+                        // Retried every second indefinitely, so each cause is logged only once.
+                        if previous_cause.as_ref() != Some(&why) {
+                            self.log_failure(sid, &output, &why);
                         }
-                        self.waits.insert(sid, why);
+                        self.retrying.insert(sid, why);
                         Ok(())
                     }
                 };
-                self.agent.done(sid, &output, result, max_restart);
+                self.agent.handle_command_result(sid, &output, result, max_restart);
             }
         }
     }
 
-    /// Says why something was not done, here and in the cluster log.
-    fn tell(&self, sid: Sid, output: &Output, why: &str) {
-        tracing::warn!(%sid, ?output, why, "not done");
-        let (tree, line) = (self.tree.clone(), format!("{sid} on {}: {why}", self.name));
-        tokio::spawn(async move { tree.log(NOTICE, line).await });
+    /// Logs a failed command locally and in the cluster log.
+    fn log_failure(&self, sid: Sid, output: &Output, why: &str) {
+        tracing::warn!(%sid, ?output, why, "HA command failed");
+        let (store, line) = (self.store.clone(), format!("{sid} on {}: {why}", self.name));
+        tokio::spawn(async move { store.log(line).await });
     }
 }
 
-/// Seconds since 1970.
-fn seconds() -> u64 {
+fn unix_time() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.map_or(0, |since| since.as_secs())
 }
@@ -291,7 +291,7 @@ mod tests {
 
     use super::*;
 
-    /// An agent whose guest goes on under a long lease, as the others know.
+    /// An agent with an acknowledged extended lease that covers one guest.
     fn restarting(sid: Sid) -> Agent {
         let service =
             Service { node: "hp1".into(), state: State::Started, uid: "1".into(), ..Service::default() };
@@ -304,7 +304,7 @@ mod tests {
         let mut agent = Agent::new("hp1", times::LEASE, ha_core::LocalLease::default());
         agent.set_mode(Mode::Restart);
         let _ = agent.round(since_boot(), &files, &BTreeMap::new(), 0);
-        let _ = agent.wrote(Written::Acknowledged(2));
+        let _ = agent.handle_write_result(WriteResult::Acknowledged(2));
         agent
     }
 
@@ -313,19 +313,19 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let root = Root::new(directory.path());
         let daemon = Daemon::new("had", root.clone(), NodeConfig::named("hp1".parse().unwrap()));
-        let (_seen, snapshots) = watch::channel(Arc::default());
-        let (_told, processes) = watch::channel(None);
-        let (shown, _views) = watch::channel(View::default());
-        let mut driver = Driver::new(&daemon, Tree::new(&root), snapshots, processes, shown).unwrap();
+        let (_snapshot, snapshots) = watch::channel(Arc::default());
+        let (_processes, processes) = watch::channel(None);
+        let (view, _views) = watch::channel(StatusView::default());
+        let mut driver = Driver::new(&daemon, Store::new(&root), snapshots, processes, view).unwrap();
         let device = tempfile::NamedTempFile::new().unwrap();
         driver.watchdog = Watchdog::on(device.reopen().unwrap(), Duration::from_secs(10));
         let sid = "vm:100".parse().unwrap();
         driver.agent = restarting(sid);
         assert!(driver.agent.lease().guarded.contains(&sid));
 
-        let (stop, ended) = (CancellationToken::new(), CancellationToken::new());
+        let (stop, drained) = (CancellationToken::new(), CancellationToken::new());
         stop.cancel();
-        driver.run(stop, ended).await;
+        driver.run(stop, drained).await;
 
         assert_eq!(std::fs::read(device.path()).unwrap(), b"V", "its timer is stopped, not left alone");
     }

@@ -1,69 +1,51 @@
-//! Changes of `ha/resources.cfg`, `ha/groups.cfg` and `ha/crm_commands`: read, edited, and written if nobody was faster.
+//! Read-modify-write of `ha/resources.cfg`, `ha/groups.cfg` and `ha/crm_commands`.
 
-use ha_core::{Edit, Groups, Resources, Sid, groups, manager, resources, section::SectionError};
-use quorate_daemon::status;
+use ha_core::{Edit, manager};
+use quorate_formats::{
+    ha::{Groups, Resources, Sid, groups, resources},
+    syntax::section::SectionError,
+};
 use quorate_proto::ha::v1::Setting;
-use tonic::{Code, Status};
 
-use crate::tree::{Tree, is_refusal};
+use crate::{
+    error::{Error, Result},
+    store::Store,
+};
 
-/// Attempts, if others write the same file.
+/// Compare-and-swap attempts under concurrent writes.
 const ATTEMPTS: usize = 8;
 
-/// Edits a file: the function gets its text and gives the new one.
-pub(crate) async fn file(
-    tree: &Tree,
-    path: &str,
-    change: impl Fn(&str) -> Result<String, Status>,
-) -> Result<(), Status> {
+/// Replaces a file's text by `change(text)`, retrying on conflicts.
+pub(crate) async fn update(store: &Store, path: &str, change: impl Fn(&str) -> Result<String>) -> Result<()> {
     let mut attempt = 0;
     loop {
         attempt += 1;
-        let file = tree.read(path).await?;
+        let file = store.read(path).await?;
         let (text, expected) = file.map_or((String::new(), 0), |file| (file.text.to_string(), file.version));
         let new = change(&text)?;
         let edit = Edit::Put { path: path.to_owned(), text: new, expected };
-        match tree.transact(&[edit]).await {
+        match store.transact(&[edit]).await {
             Ok(_) => return Ok(()),
-            Err(status) if attempt < ATTEMPTS && is_refusal(&status) => {}
-            Err(status) => return Err(status),
+            Err(error) if attempt < ATTEMPTS && error.is_conflict() => {}
+            Err(error) => return Err(error),
         }
     }
 }
 
-/// Why a file cannot be edited.
-fn malformed(path: &'static str) -> impl Fn(SectionError) -> Status {
-    move |error| {
-        let message = format!("{path}: {error}; correct it, by 'pvecm cfg' or in /etc/pve, and try again");
-        status::error(Code::FailedPrecondition, "HA_CONFIG_MALFORMED", message, [("path", path)])
-    }
+fn malformed(path: &'static str) -> impl Fn(SectionError) -> Error {
+    move |error| Error::MalformedConfig { path, error }
 }
 
-fn refused(reason: impl std::fmt::Display) -> Status {
-    status::error(Code::InvalidArgument, "HA_SETTING_INVALID", reason.to_string(), [("domain", "ha")])
+fn invalid(message: impl ToString) -> Error {
+    Error::InvalidSetting(message.to_string())
 }
 
-/// A guest that is not under high availability.
-pub(crate) fn unknown(sid: Sid) -> Status {
-    let message = format!("{sid} is not under high availability; 'ha-manager add {sid}' puts it there");
-    status::error(Code::NotFound, "HA_RESOURCE_UNKNOWN", message, [("sid", sid)])
-}
-
-fn group_unknown(name: &str) -> Status {
-    let message = format!("there is no group '{name}'; 'ha-manager groupconfig' shows those that there are");
-    status::error(Code::NotFound, "HA_GROUP_UNKNOWN", message, [("group", name)])
-}
-
-/// `ha/resources.cfg` with settings of a guest.
-pub(crate) fn set_resource(text: &str, sid: Sid, settings: &[Setting], add: bool) -> Result<String, Status> {
+/// Adds or changes a resource in the text of `ha/resources.cfg`.
+pub(crate) fn set_resource(text: &str, sid: Sid, settings: &[Setting], add: bool) -> Result<String> {
     let mut resources = Resources::parse(text).map_err(malformed(resources::PATH))?;
     match (add, resources.section(sid).is_some()) {
-        (true, true) => {
-            let message =
-                format!("{sid} is under high availability already; 'ha-manager set {sid}' changes it");
-            return Err(status::error(Code::AlreadyExists, "HA_RESOURCE_EXISTS", message, [("sid", sid)]));
-        }
-        (false, false) => return Err(unknown(sid)),
+        (true, true) => return Err(Error::ResourceExists(sid)),
+        (false, false) => return Err(Error::UnknownResource(sid)),
         _ => {}
     }
     let section = resources.section_mut(sid);
@@ -72,26 +54,24 @@ pub(crate) fn set_resource(text: &str, sid: Sid, settings: &[Setting], add: bool
     }
     for Setting { key, value } in settings {
         if !value.is_empty() {
-            resources::check(key, value).map_err(refused)?;
+            resources::check(key, value).map_err(invalid)?;
         }
         section.set(key, value);
     }
     Ok(resources.print())
 }
 
-/// `ha/resources.cfg` without a guest.
-pub(crate) fn remove_resource(text: &str, sid: Sid) -> Result<String, Status> {
+/// Removes a resource from the text of `ha/resources.cfg`.
+pub(crate) fn remove_resource(text: &str, sid: Sid) -> Result<String> {
     let mut resources = Resources::parse(text).map_err(malformed(resources::PATH))?;
-    if resources.remove(sid) { Ok(resources.print()) } else { Err(unknown(sid)) }
+    if resources.remove(sid) { Ok(resources.print()) } else { Err(Error::UnknownResource(sid)) }
 }
 
-/// `ha/groups.cfg` with settings of a group.
-pub(crate) fn set_group(text: &str, name: &str, settings: &[Setting]) -> Result<String, Status> {
+/// Adds or changes a group in the text of `ha/groups.cfg`.
+pub(crate) fn set_group(text: &str, name: &str, settings: &[Setting]) -> Result<String> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     if name.is_empty() || !name.bytes().all(plain) {
-        return Err(refused(format!(
-            "'{name}' is no name of a group: letters, digits, '-' and '_' are expected"
-        )));
+        return Err(invalid(format!("invalid group name '{name}': expected letters, digits, '-' and '_'")));
     }
     let mut groups = Groups::parse(text).map_err(malformed(groups::PATH))?;
     let section = groups.section_mut(name);
@@ -101,46 +81,43 @@ pub(crate) fn set_group(text: &str, name: &str, settings: &[Setting]) -> Result<
             "nodes" | "comment" if !value.contains(['\n', '\r']) => {}
             "restricted" | "nofailback" if flag => {}
             "restricted" | "nofailback" => {
-                return Err(refused(format!("{key}: '{value}' is neither 0 nor 1")));
+                return Err(invalid(format!("invalid value '{value}' for {key}: expected 0 or 1")));
             }
             _ => {
-                return Err(refused(format!(
-                    "there is no setting '{key}': nodes, restricted, nofailback and comment can be set"
+                return Err(invalid(format!(
+                    "invalid group option '{key}': expected nodes, restricted, nofailback or comment, with a single-line value"
                 )));
             }
         }
         section.set(key, value);
     }
     if section.get("nodes").is_none() {
-        return Err(refused(format!("the group '{name}' needs nodes, such as 'hp1:2,hp2'")));
+        return Err(invalid(format!("group '{name}' needs a node list, such as 'hp1:2,hp2'")));
     }
     Ok(groups.print())
 }
 
-/// `ha/groups.cfg` without a group that no guest names.
-pub(crate) fn remove_group(text: &str, name: &str, resources: &Resources) -> Result<String, Status> {
+/// Removes an unused group from the text of `ha/groups.cfg`.
+pub(crate) fn remove_group(text: &str, name: &str, resources: &Resources) -> Result<String> {
     let uses = resources.all().into_iter().find(|(_, resource)| resource.group.as_deref() == Some(name));
     if let Some((sid, _)) = uses {
-        let message =
-            format!("{sid} names the group '{name}'; 'ha-manager set {sid} --delete group' ends that");
-        let metadata = [("group", name.to_owned()), ("sid", sid.to_string())];
-        return Err(status::error(Code::FailedPrecondition, "HA_GROUP_IN_USE", message, metadata));
+        return Err(Error::GroupInUse { group: name.to_owned(), sid });
     }
     let mut groups = Groups::parse(text).map_err(malformed(groups::PATH))?;
-    if groups.remove(name) { Ok(groups.print()) } else { Err(group_unknown(name)) }
+    if groups.remove(name) { Ok(groups.print()) } else { Err(Error::UnknownGroup(name.to_owned())) }
 }
 
-/// Whether a group that a guest shall have is there.
-pub(crate) fn check_group(groups: &str, settings: &[Setting]) -> Result<(), Status> {
+/// Checks that the group named in the settings exists.
+pub(crate) fn check_group(groups: &str, settings: &[Setting]) -> Result<()> {
     let groups = Groups::parse(groups).map_err(malformed(groups::PATH))?;
     let wanted = settings.iter().find(|setting| setting.key == "group" && !setting.value.is_empty());
     match wanted.filter(|wanted| groups.get(&wanted.value).is_none()) {
-        Some(wanted) => Err(group_unknown(&wanted.value)),
+        Some(wanted) => Err(Error::UnknownGroup(wanted.value.clone())),
         None => Ok(()),
     }
 }
 
-/// `ha/crm_commands` with one more.
+/// Appends a command to the text of `ha/crm_commands`.
 pub(crate) fn add_command(text: &str, command: &manager::Command) -> String {
     format!("{text}{command}\n")
 }
@@ -153,8 +130,8 @@ mod tests {
         Setting { key: key.to_owned(), value: value.to_owned() }
     }
 
-    fn reason(refused: Result<String, Status>) -> String {
-        status::reason(&refused.unwrap_err()).unwrap().reason
+    fn reason(result: Result<String>) -> String {
+        quorate_daemon::status::reason(&result.unwrap_err().into()).unwrap().reason
     }
 
     #[test]

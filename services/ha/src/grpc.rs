@@ -1,52 +1,53 @@
-//! The service for `ha-manager`: shows what this node sees, and writes what is asked for to the tree.
+//! `HaService`, the API behind `ha-manager`: serves this node's view and writes changes to the config store.
 
-use ha_core::{Groups, Resources, Sid, groups, manager, resources, section::Section};
-use quorate_daemon::status;
+use ha_core::manager;
+use quorate_formats::{
+    ha::{Groups, Resources, Sid, groups, resources},
+    syntax::section::Section,
+};
 use quorate_proto::ha::v1::{self as api, command_request::Command, ha_service_server::HaService};
 use tokio::sync::watch;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
-use crate::{edit, status::View, tree::Tree};
+use crate::{
+    edit,
+    error::{Error, Result},
+    status::StatusView,
+    store::Store,
+};
 
 pub(crate) struct Service {
-    tree: Tree,
-    views: watch::Receiver<View>,
+    store: Store,
+    views: watch::Receiver<StatusView>,
 }
 
 impl Service {
-    pub(crate) fn new(tree: Tree, views: watch::Receiver<View>) -> Self {
-        Self { tree, views }
+    pub(crate) fn new(store: Store, views: watch::Receiver<StatusView>) -> Self {
+        Self { store, views }
     }
 
-    async fn text(&self, path: &str) -> Result<String, Status> {
-        Ok(self.tree.read(path).await?.map(|file| file.text.to_string()).unwrap_or_default())
+    /// The HA resources; the last valid version if the file is invalid.
+    async fn resources(&self) -> Result<Resources> {
+        let read = Resources::parse(&self.store.text(resources::PATH).await?);
+        Ok(read.unwrap_or_else(|_| self.views.borrow().snapshot.files.resources()))
     }
 
-    /// The guests under high availability: as the file says, or as it did before somebody made a mistake in it.
-    async fn resources(&self) -> Result<Resources, Status> {
-        let read = Resources::parse(&self.text(resources::PATH).await?);
-        Ok(read.unwrap_or_else(|_| self.views.borrow().seen.files.resources()))
-    }
-
-    /// Refuses a node that the cluster does not have.
-    fn check_node(&self, node: &str) -> Result<(), Status> {
-        if self.views.borrow().seen.nodes.contains(node) {
-            return Ok(());
-        }
-        let message = format!("there is no node '{node}' in this cluster; 'pvecm nodes' shows all");
-        Err(status::error(Code::NotFound, "NODE_UNKNOWN", message, [("node", node)]))
+    /// Rejects a node that is not in the cluster.
+    fn check_node(&self, node: &str) -> Result<()> {
+        let is_known = self.views.borrow().snapshot.nodes.contains(node);
+        if is_known { Ok(()) } else { Err(Error::UnknownNode(node.to_owned())) }
     }
 }
 
-fn sid(text: &str) -> Result<Sid, Status> {
-    text.parse().map_err(|error: ha_core::sid::SidError| {
-        status::error(Code::InvalidArgument, "SID_INVALID", error.to_string(), [("sid", text)])
-    })
+fn sid(text: &str) -> Result<Sid> {
+    text.parse().map_err(|error| Error::InvalidSid { text: text.to_owned(), error })
 }
 
 fn settings(section: &Section) -> Vec<api::Setting> {
-    let settings = section.settings.iter().cloned();
-    settings.map(|(key, value)| api::Setting { key, value }).collect()
+    section
+        .entries()
+        .map(|(key, value)| api::Setting { key: key.to_owned(), value: value.to_owned() })
+        .collect()
 }
 
 #[tonic::async_trait]
@@ -55,7 +56,7 @@ impl HaService for Service {
         &self,
         _: Request<api::GetStatusRequest>,
     ) -> Result<Response<api::GetStatusResponse>, Status> {
-        Ok(Response::new(self.views.borrow().answer()))
+        Ok(Response::new(self.views.borrow().to_response()))
     }
 
     async fn list_resources(
@@ -75,19 +76,15 @@ impl HaService for Service {
     ) -> Result<Response<api::SetResourceResponse>, Status> {
         let api::SetResourceRequest { sid: name, settings, add } = request.into_inner();
         let sid = sid(&name)?;
-        if add && !self.views.borrow().seen.in_cluster {
-            let message = "this node is in no cluster: there is no other that could start the guest; 'pvecm create' makes one";
-            return Err(status::error(Code::FailedPrecondition, "NOT_IN_CLUSTER", message, [("", ""); 0]));
+        if add && !self.views.borrow().snapshot.in_cluster {
+            return Err(Error::NotInCluster.into());
         }
-        if add && !self.tree.has_guest(sid).await? {
-            let message = format!(
-                "there is no virtual machine {} in this cluster; 'pvecm guests' shows all",
-                sid.vmid()
-            );
-            return Err(status::error(Code::NotFound, "GUEST_UNKNOWN", message, [("vmid", sid.vmid())]));
+        if add && !self.store.has_vm(sid).await? {
+            return Err(Error::UnknownVm(sid.vmid()).into());
         }
-        edit::check_group(&self.text(groups::PATH).await?, &settings)?;
-        edit::file(&self.tree, resources::PATH, |text| edit::set_resource(text, sid, &settings, add)).await?;
+        edit::check_group(&self.store.text(groups::PATH).await?, &settings)?;
+        edit::update(&self.store, resources::PATH, |text| edit::set_resource(text, sid, &settings, add))
+            .await?;
         Ok(Response::new(api::SetResourceResponse {}))
     }
 
@@ -96,7 +93,7 @@ impl HaService for Service {
         request: Request<api::RemoveResourceRequest>,
     ) -> Result<Response<api::RemoveResourceResponse>, Status> {
         let sid = sid(&request.into_inner().sid)?;
-        edit::file(&self.tree, resources::PATH, |text| edit::remove_resource(text, sid)).await?;
+        edit::update(&self.store, resources::PATH, |text| edit::remove_resource(text, sid)).await?;
         Ok(Response::new(api::RemoveResourceResponse {}))
     }
 
@@ -104,8 +101,8 @@ impl HaService for Service {
         &self,
         _: Request<api::ListGroupsRequest>,
     ) -> Result<Response<api::ListGroupsResponse>, Status> {
-        let read = Groups::parse(&self.text(groups::PATH).await?);
-        let groups = read.unwrap_or_else(|_| self.views.borrow().seen.files.groups());
+        let read = Groups::parse(&self.store.text(groups::PATH).await?);
+        let groups = read.unwrap_or_else(|_| self.views.borrow().snapshot.files.groups());
         let all =
             groups.sections().map(|group| api::Group { name: group.name.clone(), settings: settings(group) });
         Ok(Response::new(api::ListGroupsResponse { groups: all.collect() }))
@@ -120,7 +117,7 @@ impl HaService for Service {
         for node in groups::nodes(nodes.map_or("", |nodes| &nodes.value)).keys() {
             self.check_node(node)?;
         }
-        edit::file(&self.tree, groups::PATH, |text| edit::set_group(text, &name, &settings)).await?;
+        edit::update(&self.store, groups::PATH, |text| edit::set_group(text, &name, &settings)).await?;
         Ok(Response::new(api::SetGroupResponse {}))
     }
 
@@ -130,7 +127,7 @@ impl HaService for Service {
     ) -> Result<Response<api::RemoveGroupResponse>, Status> {
         let name = request.into_inner().name;
         let resources = self.resources().await?;
-        edit::file(&self.tree, groups::PATH, |text| edit::remove_group(text, &name, &resources)).await?;
+        edit::update(&self.store, groups::PATH, |text| edit::remove_group(text, &name, &resources)).await?;
         Ok(Response::new(api::RemoveGroupResponse {}))
     }
 
@@ -139,7 +136,7 @@ impl HaService for Service {
         request: Request<api::CommandRequest>,
     ) -> Result<Response<api::CommandResponse>, Status> {
         let Some(command) = request.into_inner().command else {
-            return Err(status::invalid_field("command", "one is needed"));
+            return Err(Error::MissingCommand.into());
         };
         let command = match command {
             Command::Migrate(to) => manager::Command::Migrate(sid(&to.sid)?, to.node),
@@ -151,15 +148,15 @@ impl HaService for Service {
             manager::Command::Migrate(sid, node) | manager::Command::Relocate(sid, node) => {
                 let resources = self.resources().await?;
                 if resources.section(*sid).is_none() {
-                    return Err(edit::unknown(*sid));
+                    return Err(Error::UnknownResource(*sid).into());
                 }
                 self.check_node(node)?;
             }
             manager::Command::EnableMaintenance(node) => self.check_node(node)?,
-            // Also for a node that was removed meanwhile.
+            // Allowed for a node that has since been removed.
             manager::Command::DisableMaintenance(_) => {}
         }
-        edit::file(&self.tree, manager::COMMANDS, |text| Ok(edit::add_command(text, &command))).await?;
+        edit::update(&self.store, manager::COMMANDS, |text| Ok(edit::add_command(text, &command))).await?;
         Ok(Response::new(api::CommandResponse {}))
     }
 }

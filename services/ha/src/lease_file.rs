@@ -1,11 +1,11 @@
-//! The file by which guards know until when guests may run. Replaced as a whole.
+//! The lease file, from which the guards read when the node's lease expires.
 
 use std::{fs, io, path::PathBuf};
 
 use ha_core::LocalLease;
-use quorate_daemon::Root;
+use quorate_daemon::{Root, atomic_file::AtomicWrite};
 
-/// The file of one node.
+/// This node's lease file.
 #[derive(Debug, Clone)]
 pub(crate) struct LeaseFile(PathBuf);
 
@@ -14,18 +14,14 @@ impl LeaseFile {
         Self(root.run_dir().join(LocalLease::FILE))
     }
 
-    /// What an earlier daemon has left.
+    /// The lease that a previous daemon left; expired if there is none.
     pub(crate) fn read(&self) -> LocalLease {
         LocalLease::parse(&fs::read_to_string(&self.0).unwrap_or_default())
     }
 
-    /// Tells all guards.
-    ///
-    /// # Errors
-    /// The operating system's. The guards then go by what was there before.
+    /// Replaces the file atomically. On an error, the guards keep the previous lease.
     pub(crate) fn write(&self, lease: &LocalLease) -> io::Result<()> {
-        let staged = self.0.with_extension("new");
-        fs::write(&staged, lease.print())?;
-        fs::rename(&staged, &self.0)
+        // No fsync: it would delay renewals, and a lease does not outlive a reboot.
+        AtomicWrite::new().no_sync().write(&self.0, lease.print())
     }
 }

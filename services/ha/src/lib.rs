@@ -1,38 +1,39 @@
-//! had: guests of a dead node start again on another one, and never run twice.
+//! had: restarts the guests of a failed node on another node, and never lets a guest run twice.
 //!
-//! - **Owns** the node's lease: the file `run/quorate/ha-lease`, by which guards know until when guests may run.
-//! - **Calls** configd, where all state is; quorumd and membershipd, to know who is there and how long the ring may need to heal; guestd and
-//!   migrationd, which start, stop and move guests.
-//! - **Called by** gatewayd for `ha-manager`. Any node answers: what is asked for is written to the tree.
-//! - **Nothing depends on it for safety**: when it hangs or is gone, the lease ends, and guards end the guests.
+//! - **Owns** the node's lease, and the file `run/quorate/ha-lease` from which the guards read its expiry.
+//! - **Calls** configd, which holds all state; quorumd and membershipd for the members and the ring's worst-case recovery
+//!   time; guestd and migrationd to start, stop and migrate guests.
+//! - **Called by** gatewayd for `ha-manager`. Any node can serve a request, since requests are written to the config store.
+//! - **Safety does not depend on it**: if it hangs or dies, the lease expires and the guards kill the guests.
 //!
-//! All decisions are made in `ha-core`; the files here carry them out:
+//! `ha-core` makes all decisions; this crate executes them:
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `driver.rs` | the task that has the manager and the agent; all that they want is done here |
-//! | `snapshot.rs`, `tree.rs` | what the node sees: files, members, how fast the ring is; edits of files |
-//! | `mistakes.rs` | files that make no sense: what they said before stays in force |
-//! | `unsupported.rs` | entries that are not applied: containers, affinity rules |
-//! | `processes.rs`, `hands.rs` | guests' processes, as guestd tells them; starting, stopping, moving |
-//! | `lease_file.rs`, `watchdog.rs` | what guards read; the hardware that resets the node if all else fails |
-//! | `leaving.rs` | what is to become of the guests when this daemon is to stop |
-//! | `grpc.rs`, `edit.rs`, `status.rs` | the service: files changed and shown |
-//! | `metrics.rs` | the numbers |
+//! | `driver.rs` | the main loop, which runs the manager and the agent |
+//! | `snapshot.rs`, `processes.rs` | their inputs: files, members, ring timing; local guest processes |
+//! | `store.rs` | loads files from the config store and commits edits |
+//! | `validation.rs`, `unsupported.rs` | invalid files; entries that are not applied (containers, affinity rules) |
+//! | `executor.rs` | starts, stops and migrates guests |
+//! | `lease_file.rs`, `watchdog.rs` | self-fencing: the file that the guards read; the watchdog as the last resort |
+//! | `shutdown.rs` | the shutdown policy |
+//! | `grpc.rs`, `edit.rs`, `status.rs` | the API: configuration changes and status |
+//! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
 
 mod driver;
 mod edit;
+mod error;
+mod executor;
 mod grpc;
-mod hands;
 mod lease_file;
-mod leaving;
 mod metrics;
-mod mistakes;
 mod processes;
+mod shutdown;
 mod snapshot;
 mod status;
-mod tree;
+mod store;
 mod unsupported;
+mod validation;
 mod watchdog;
 
 use std::sync::Arc;
@@ -45,7 +46,7 @@ use tokio_util::sync::CancellationToken;
 /// Name of the daemon.
 pub const NAME: &str = "had";
 
-/// Its service, by its full name.
+/// Full name of the gRPC service.
 const SERVICE: &str = "quorate.ha.v1.HaService";
 
 /// Entry point of the `had` program.
@@ -53,27 +54,27 @@ pub fn main() -> std::process::ExitCode {
     quorate_daemon::daemon_main(NAME, run)
 }
 
-/// Runs until shutdown, and until this node's guests are taken care of.
+/// Runs until shutdown has been requested and the shutdown policy applied.
 ///
 /// # Errors
-/// [`Failure::Run`] if the socket cannot be bound, the watchdog cannot be opened, or a task ends early.
+/// [`Failure::Run`] if the socket cannot be bound, the watchdog cannot be opened, or a task exits early.
 pub async fn run(daemon: Daemon) -> Result<(), Failure> {
-    // The tasks go on for a while when the daemon is to stop: guests come first.
-    let ended = CancellationToken::new();
-    let tree = tree::Tree::new(&daemon.root);
-    let (seen, snapshots) = watch::channel(Arc::default());
-    let (told, processes) = watch::channel(None);
-    let (shown, views) = watch::channel(status::View::default());
+    // The tasks outlive the shutdown signal until the driver has dealt with the guests.
+    let drained = CancellationToken::new();
+    let store = store::Store::new(&daemon.root);
+    let (snapshot_sender, snapshots) = watch::channel(Arc::default());
+    let (process_sender, processes) = watch::channel(None);
+    let (view_sender, views) = watch::channel(status::StatusView::default());
     let server = Server::new(&daemon);
     let health = server.health();
-    let service = grpc::Service::new(tree.clone(), views);
+    let service = grpc::Service::new(store.clone(), views);
     let server = server.service(HaServiceServer::new(service)).bind(&daemon.socket())?;
     health.set(SERVICE, true).await;
-    let driver = driver::Driver::new(&daemon, tree.clone(), snapshots, processes, shown)?;
-    let mut tasks = Tasks::new(ended.clone());
-    tasks.spawn("grpc", server.serve(ended.clone()));
-    tasks.spawn("snapshots", snapshot::keep_looking(daemon.root.clone(), tree, seen, ended.clone()));
-    tasks.spawn("processes", processes::keep_watching(daemon.root.clone(), told, ended.clone()));
-    tasks.spawn("driver", driver.run(daemon.shutdown.clone(), ended));
+    let driver = driver::Driver::new(&daemon, store.clone(), snapshots, processes, view_sender)?;
+    let mut tasks = Tasks::new(drained.clone());
+    tasks.spawn("grpc", server.serve(drained.clone()));
+    tasks.spawn("snapshots", snapshot::run(daemon.root.clone(), store, snapshot_sender, drained.clone()));
+    tasks.spawn("processes", processes::run(daemon.root.clone(), process_sender, drained.clone()));
+    tasks.spawn("driver", driver.run(daemon.shutdown.clone(), drained));
     Ok(tasks.run().await?)
 }

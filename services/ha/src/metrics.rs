@@ -1,4 +1,4 @@
-//! The numbers that dashboards show and alerts watch.
+//! Prometheus metrics.
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
@@ -13,16 +13,16 @@ use prometheus_client::{
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct In {
+struct StateLabel {
     state: &'static str,
 }
 
-/// Metrics of had, prefix `ha_`. Labels are there from the start, with 0.
+/// Metrics of had, prefix `ha_`. Every label value is initialized to 0.
 #[derive(Debug, Clone)]
 pub(crate) struct HaMetrics {
     lease: Gauge<f64, AtomicU64>,
     lifetime: Gauge<f64, AtomicU64>,
-    services: Family<In, Gauge>,
+    services: Family<StateLabel, Gauge>,
     fenced: Counter,
 }
 
@@ -36,33 +36,34 @@ impl HaMetrics {
         };
         new.services(&ManagerStatus::default());
         let registry = registry.sub_registry_with_prefix("ha");
-        let lease = "What is left of this node's lease: near 0 with guests, it is about to lose them; 0 without a lease";
+        let lease =
+            "Remaining time of this node's lease; its HA guests are killed at 0. Also 0 without a lease";
         registry.register_with_unit("lease", lease, Unit::Seconds, new.lease.clone());
-        let lifetime = "How long this node's leases last, from one renewal on";
+        let lifetime = "Lifetime of this node's lease, counted from a renewal";
         registry.register_with_unit("lease_lifetime", lifetime, Unit::Seconds, new.lifetime.clone());
-        let services = "Guests under high availability in the cluster, by state; the same on every node";
+        let services = "HA resources in the cluster, by state; identical on every node";
         registry.register("services", services, new.services.clone());
-        let fenced = "Nodes whose lease this node's manager has taken: each has lost its guests";
+        let fenced = "Nodes that this node's manager has fenced";
         registry.register("fenced", fenced, new.fenced.clone());
         new
     }
 
-    /// What is left of the lease, and how long one lasts.
+    /// Sets the remaining and the full lease time.
     pub(crate) fn lease(&self, left: Duration, lifetime: Duration) {
         self.lease.set(left.as_secs_f64());
         self.lifetime.set(lifetime.as_secs_f64());
     }
 
-    /// What all guests are in.
+    /// Sets the number of services in each state.
     pub(crate) fn services(&self, status: &ManagerStatus) {
         for state in State::ALL {
             let count = status.service_status.values().filter(|service| service.state == state).count();
-            let gauge = self.services.get_or_create(&In { state: state.word() });
+            let gauge = self.services.get_or_create(&StateLabel { state: state.word() });
             gauge.set(count.try_into().unwrap_or(i64::MAX));
         }
     }
 
-    /// The manager's edits were made.
+    /// Counts the fences in a committed manager transaction.
     pub(crate) fn fenced(&self, edits: &[Edit]) {
         let is_fence = |edit: &&Edit| matches!(edit, Edit::Put { path, .. } if path.ends_with("/lrm_status"));
         self.fenced.inc_by(edits.iter().filter(is_fence).count() as u64);

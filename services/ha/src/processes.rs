@@ -1,66 +1,53 @@
-//! Which guests have a process on this node, and whether a guard stands beside it: as guestd tells it.
+//! Tracks which guests have a process on this node, and whether it has a guard, by watching guestd.
 //!
-//! While guestd is away what it said last is true, but for processes that have ended: nobody else starts any.
+//! While guestd is down, the last state remains safe to use: processes may exit, but nothing else starts one.
 
 use std::collections::BTreeMap;
 
 use ha_core::{Sid, agent::Process};
-use quorate_daemon::{Root, backoff::Backoff, client::daemon_channel};
+use quorate_client::{Event, Watch};
+use quorate_daemon::{Root, client::daemon_channel};
 use quorate_proto::guest::v1::{GuestStatus, WatchRequest, guest_service_client::GuestServiceClient};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 
-/// All guests with a process; `None` until guestd has told them.
+/// All guests with a process; `None` until guestd has sent its initial state.
 pub(crate) type Processes = Option<BTreeMap<Sid, Process>>;
 
-/// Follows guestd until shutdown.
-pub(crate) async fn keep_watching(root: Root, told: watch::Sender<Processes>, shutdown: CancellationToken) {
-    let mut backoff = Backoff::new();
+/// Publishes guestd's state until shutdown.
+pub(crate) async fn run(root: Root, processes: watch::Sender<Processes>, shutdown: CancellationToken) {
     let client = GuestServiceClient::new(daemon_channel(&root, "guestd"));
-    loop {
-        let watching = watch_once(client.clone(), &told);
-        match shutdown.run_until_cancelled(watching).await {
-            None => return,
-            Some(Err(status)) => {
-                tracing::debug!(reason = status.message(), "guestd does not tell its guests")
+    let mut guests = Watch::new(move || {
+        let mut client = client.clone();
+        async move { client.watch(WatchRequest { vmid: 0 }).await }
+    });
+    // The initial state of a connection replaces the known state, but only once it is complete.
+    let mut initial = None;
+    while let Some(event) = shutdown.run_until_cancelled(guests.next()).await {
+        match event {
+            Event::Connected => initial = Some(BTreeMap::new()),
+            Event::Disconnected(error) => tracing::debug!(reason = error.message(), "cannot watch guestd"),
+            Event::Message(response) if response.initial_done => {
+                if let Some(all) = initial.take() {
+                    processes.send_replace(Some(all));
+                }
             }
-            Some(Ok(())) => {}
-        }
-        if !backoff.wait(&shutdown).await {
-            return;
+            Event::Message(response) => match (response.status, &mut initial) {
+                (Some(status), Some(all)) => update(all, &status),
+                (Some(status), None) => {
+                    processes.send_modify(|all| update(all.get_or_insert_default(), &status))
+                }
+                (None, _) => {}
+            },
         }
     }
 }
 
-async fn watch_once(
-    mut client: GuestServiceClient<quorate_daemon::client::DaemonChannel>,
-    told: &watch::Sender<Processes>,
-) -> Result<(), Status> {
-    let mut states = client.watch(WatchRequest { vmid: 0 }).await?.into_inner();
-    // The first states replace all that was known, once they are complete.
-    let mut first = Some(BTreeMap::new());
-    while let Some(answer) = states.message().await? {
-        if answer.initial_done {
-            if let Some(all) = first.take() {
-                told.send_replace(Some(all));
-            }
-            continue;
-        }
-        let Some(status) = answer.status else { continue };
-        match &mut first {
-            Some(all) => note(all, &status),
-            None => told.send_modify(|known| note(known.get_or_insert_default(), &status)),
-        }
-    }
-    Ok(())
-}
-
-fn note(known: &mut BTreeMap<Sid, Process>, status: &GuestStatus) {
+fn update(processes: &mut BTreeMap<Sid, Process>, status: &GuestStatus) {
     let Ok(sid) = status.vmid.to_string().parse::<Sid>() else { return };
     if status.pid == 0 {
-        known.remove(&sid);
+        processes.remove(&sid);
     } else {
-        known.insert(sid, Process { guarded: status.guarded });
+        processes.insert(sid, Process { guarded: status.guarded });
     }
 }

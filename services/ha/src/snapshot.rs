@@ -1,4 +1,4 @@
-//! What this node sees: files of the tree, who is in the ring, and how fast the ring is. Looked at with every change of these files,
+//! Reads the cluster state for the manager and the agent: files, members and ring timing. Refreshed on every relevant change
 //! and once a second.
 
 use std::{
@@ -7,11 +7,16 @@ use std::{
     time::Duration,
 };
 
-use guest_core::{StorageConfig, VmConfig, command_line};
 use ha_core::{Files, Sid};
+use quorate_client::Event;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
+};
+use quorate_formats::{
+    guest::{VmConfig, drive},
+    paths::STORAGE_CFG,
+    storage::StorageConfig,
 };
 use quorate_proto::{
     config::v1::Change,
@@ -20,28 +25,22 @@ use quorate_proto::{
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 
-use crate::{
-    mistakes::Mistakes,
-    tree::{STORAGES, Tree},
-};
+use crate::{error::Result, store::Store, validation::ConfigErrors};
 
-/// How often is looked without a change.
-const EVERY: Duration = Duration::from_secs(1);
-/// Deadline of a question to another daemon.
-const ASK: Duration = Duration::from_secs(2);
+/// Refresh interval in the absence of changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Deadline of queries to quorumd and membershipd.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What this node sees.
+/// The cluster state as this node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Snapshot {
-    /// This node is in a cluster. Elsewhere the files speak of one that it has left: its guests may run on other nodes by now.
+    /// False after the node has left its cluster. The files then describe guests that may run on other nodes.
     pub(crate) in_cluster: bool,
-    /// The files.
     pub(crate) files: Files,
-    /// What is wrong with them.
-    pub(crate) mistakes: Mistakes,
-    /// The tree can be written.
+    pub(crate) config_errors: ConfigErrors,
+    /// The config store accepts writes.
     pub(crate) writable: bool,
     /// This node has quorum.
     pub(crate) quorate: bool,
@@ -49,94 +48,95 @@ pub(crate) struct Snapshot {
     pub(crate) members: BTreeSet<String>,
     /// Names of all nodes of the cluster.
     pub(crate) nodes: BTreeSet<String>,
-    /// Longest time from the death of a node until the ring goes on.
+    /// Worst-case time from a node's failure until the ring is operational again.
     pub(crate) ring_worst_case: Duration,
-    /// Where guests find their disks; those that find them everywhere are left out.
+    /// The nodes that can access each guest's disks. A guest without an entry is unrestricted.
     pub(crate) usable: BTreeMap<Sid, BTreeSet<String>>,
 }
 
-struct Eyes {
+struct SnapshotReader {
     root: Root,
-    tree: Tree,
+    store: Store,
     quorum: QuorumServiceClient<DaemonChannel>,
     ring: MembershipServiceClient<DaemonChannel>,
     version: u64,
     last: Arc<Snapshot>,
 }
 
-/// Tells each new snapshot, until shutdown.
-pub(crate) async fn keep_looking(
+/// Publishes each new snapshot until shutdown.
+pub(crate) async fn run(
     root: Root,
-    tree: Tree,
-    seen: watch::Sender<Arc<Snapshot>>,
+    store: Store,
+    snapshots: watch::Sender<Arc<Snapshot>>,
     shutdown: CancellationToken,
 ) {
-    let mut eyes = Eyes {
-        tree: tree.clone(),
+    let mut reader = SnapshotReader {
+        store: store.clone(),
         quorum: QuorumServiceClient::new(daemon_channel(&root, "quorumd")),
         ring: MembershipServiceClient::new(daemon_channel(&root, "membershipd")),
         root,
         version: 0,
         last: Arc::default(),
     };
-    let looking = async {
-        let mut changes = None;
+    let reading = async {
+        let mut changes = store.watch();
         loop {
-            match eyes.look().await {
-                Ok(snapshot) if snapshot != *eyes.last => {
-                    eyes.last = Arc::new(snapshot);
-                    seen.send_replace(eyes.last.clone());
+            match reader.read().await {
+                Ok(snapshot) if snapshot != *reader.last => {
+                    reader.last = Arc::new(snapshot);
+                    snapshots.send_replace(reader.last.clone());
                 }
                 Ok(_) => {}
-                Err(status) => {
-                    tracing::debug!(reason = status.message(), "the tree or the votes cannot be read");
-                    seen.send_if_modified(|snapshot| {
+                Err(error) => {
+                    tracing::debug!(reason = %error, "cannot read the config store or the quorum status");
+                    snapshots.send_if_modified(|snapshot| {
                         let changed = snapshot.writable;
                         *snapshot =
                             Arc::new(Snapshot { writable: false, quorate: false, ..(**snapshot).clone() });
-                        eyes.last = snapshot.clone();
+                        reader.last = snapshot.clone();
                         changed
                     });
                 }
             }
-            if changes.is_none() {
-                changes = tree.watch().await.ok();
-            }
-            // Not for signs of life, nor for guests while none is under its care: each look is a dozen questions.
-            let has_guests = !eyes.last.files.resources().all().is_empty();
-            let matters = |change: &Change| {
+
+            // A refresh costs a dozen RPCs. Without HA resources, skip it for heartbeats and guest configs.
+            let has_guests = !reader.last.files.resources().all().is_empty();
+            let is_relevant = |change: &Change| {
                 let is_own = |path: &str| path.starts_with("ha") || path.ends_with("/lrm_status");
                 has_guests || change.entry.as_ref().is_none_or(|entry| is_own(&entry.path))
             };
-            let change = async {
-                let Some(stream) = &mut changes else { return std::future::pending().await };
+            let relevant_change = async {
                 loop {
-                    match stream.message().await {
-                        Ok(Some(told)) if !told.changes.iter().any(matters) => {}
-                        told => return told,
+                    match changes.next().await {
+                        Event::Connected => {}
+                        Event::Message(batch) if !batch.resync && !batch.changes.iter().any(is_relevant) => {}
+                        Event::Message(_) | Event::Disconnected(_) => return,
                     }
                 }
             };
-            if let Ok(Ok(None) | Err(_)) = tokio::time::timeout(EVERY, change).await {
-                changes = None;
-                tokio::time::sleep(EVERY / 10).await;
-            }
+            let _ = tokio::time::timeout(POLL_INTERVAL, relevant_change).await;
         }
     };
-    shutdown.run_until_cancelled(looking).await;
+    shutdown.run_until_cancelled(reading).await;
 }
 
-impl Eyes {
-    async fn look(&mut self) -> Result<Snapshot, Status> {
-        let (version, writable) = self.tree.state().await?;
-        let votes = self.quorum.get_status(deadline(quorum::GetStatusRequest {}, ASK)).await?.into_inner();
+impl SnapshotReader {
+    async fn read(&mut self) -> Result<Snapshot> {
+        let store_status = self.store.client.status().await?;
+        let (version, writable) = (store_status.version, quorate_client::is_writable(&store_status));
+        let votes =
+            self.quorum.get_status(deadline(quorum::GetStatusRequest {}, QUERY_TIMEOUT)).await?.into_inner();
         let votes = votes.status.unwrap_or_default();
-        let ring = self.ring.get_status(deadline(membership::GetStatusRequest {}, ASK)).await?.into_inner();
+        let ring = self
+            .ring
+            .get_status(deadline(membership::GetStatusRequest {}, QUERY_TIMEOUT))
+            .await?
+            .into_inner();
         let is_member = |node: &&quorum::QuorumNode| node.state() == State::Member;
-        let (files, mistakes) = if version == self.version && version > 0 {
-            (self.last.files.clone(), self.last.mistakes.clone())
+        let (files, config_errors) = if version == self.version && version > 0 {
+            (self.last.files.clone(), self.last.config_errors.clone())
         } else {
-            self.tree.files(&self.last.files, &self.last.mistakes).await?
+            self.store.load(&self.last.files, &self.last.config_errors).await?
         };
         for newer in files.newer().filter(|newer| self.last.files.check_format(&newer.file).is_ok()) {
             tracing::error!("{newer}");
@@ -146,9 +146,9 @@ impl Eyes {
         let worst = ring.detection_worst_case.and_then(|time| time.try_into().ok());
         Ok(Snapshot {
             in_cluster: self.root.corosync_conf().exists(),
-            usable: usable(&files, &nodes),
+            usable: nodes_with_disks(&files, &nodes),
             files,
-            mistakes,
+            config_errors,
             writable,
             quorate: votes.quorate,
             members: votes.nodes.iter().filter(is_member).map(|node| node.name.clone()).collect(),
@@ -158,16 +158,17 @@ impl Eyes {
     }
 }
 
-/// Which nodes have the disks of a guest: the one that owns it has all; others only what is shared, and theirs to use.
-fn usable(files: &Files, nodes: &BTreeSet<String>) -> BTreeMap<Sid, BTreeSet<String>> {
-    let storages = StorageConfig::parse(files.text(STORAGES).as_bytes()).unwrap_or_default();
+/// The nodes that can access all disks of each guest. A storage must be enabled for the node, and shared unless the node
+/// owns the guest.
+fn nodes_with_disks(files: &Files, nodes: &BTreeSet<String>) -> BTreeMap<Sid, BTreeSet<String>> {
+    let storages = StorageConfig::parse(files.text(STORAGE_CFG).as_bytes()).unwrap_or_default();
     let guests = files.resources().all().into_keys();
     guests
         .filter_map(|sid| {
-            let place = files.place(sid)?;
+            let owner = files.owner(sid)?;
             let config =
-                VmConfig::parse(files.text(&ha_core::tree::config_path(place, sid)).as_bytes()).ok()?;
-            let drives = command_line::drives(&config).ok()?;
+                VmConfig::parse(files.text(&ha_core::files::config_path(owner, sid)).as_bytes()).ok()?;
+            let drives = drive::drives(&config).ok()?;
             let disks: Vec<_> = drives
                 .iter()
                 .filter_map(|drive| Some((drive.volume()?.storage(), drive.is_shared)))
@@ -176,7 +177,7 @@ fn usable(files: &Files, nodes: &BTreeSet<String>) -> BTreeMap<Sid, BTreeSet<Str
                 disks.iter().all(|(name, declared)| {
                     let storage = storages.get(name);
                     storage.is_some_and(|storage| {
-                        storage.is_for(node) && (node == place || *declared || storage.is_shared())
+                        storage.is_for(node) && (node == owner || *declared || storage.is_shared())
                     })
                 })
             };
@@ -195,20 +196,28 @@ mod tests {
     fn a_guest_goes_only_where_its_disks_are() {
         let file = |text: &str| File { text: text.into(), version: 1 };
         let files = Files(BTreeMap::from([
-            ("ha/resources.cfg".to_owned(), file("vm: 100\n\nvm: 101\n\nvm: 102\n")),
-            (STORAGES.to_owned(), file("nfs: san\n\tpath /san\n\tnodes hp1,hp2\n\ndir: local\n\tpath /x\n")),
+            ("ha/resources.cfg".to_owned(), file("vm: 100\n\nvm: 101\n\nvm: 102\n\nvm: 103\n")),
+            (
+                STORAGE_CFG.to_owned(),
+                file("nfs: san\n\tpath /san\n\tnodes hp1,hp2\n\ndir: local\n\tpath /x\n"),
+            ),
             ("nodes/hp1/qemu-server/100.conf".to_owned(), file("scsi0: san:100/vm-100-disk-0.raw,size=1G\n")),
             (
                 "nodes/hp1/qemu-server/101.conf".to_owned(),
                 file("scsi0: local:101/vm-101-disk-0.raw,size=1G\n"),
             ),
             ("nodes/hp1/qemu-server/102.conf".to_owned(), file("cores: 1\n")),
+            (
+                "nodes/hp1/qemu-server/103.conf".to_owned(),
+                file("scsi0: size=32G,file=san:103/vm-103-disk-0.raw\n"),
+            ),
         ]));
         let nodes = BTreeSet::from(["hp1", "hp2", "hp3"].map(str::to_owned));
-        let usable = usable(&files, &nodes);
+        let usable = nodes_with_disks(&files, &nodes);
         let of = |vmid: &str| usable[&vmid.parse().unwrap()].iter().map(String::as_str).collect::<Vec<_>>();
         assert_eq!(of("100"), ["hp1", "hp2"]);
         assert_eq!(of("101"), ["hp1"], "its disk is on one node only");
         assert_eq!(of("102"), ["hp1", "hp2", "hp3"]);
+        assert_eq!(of("103"), ["hp1", "hp2"], "the volume need not be the first property");
     }
 }

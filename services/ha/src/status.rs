@@ -1,4 +1,4 @@
-//! What `ha-manager status` shows: the manager's file and the agents', with what this node sees of their age.
+//! The data behind `ha-manager status`, and the cluster log entries for state changes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,11 +12,11 @@ use quorate_proto::ha::v1::{GetStatusResponse, Node, Service};
 
 use crate::snapshot::Snapshot;
 
-/// What this node sees, and what follows.
+/// The latest snapshot and the node health derived from it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct View {
+pub(crate) struct StatusView {
     pub(crate) node: String,
-    pub(crate) seen: Arc<Snapshot>,
+    pub(crate) snapshot: Arc<Snapshot>,
     pub(crate) health: BTreeMap<String, Health>,
 }
 
@@ -28,20 +28,20 @@ fn duration(duration: Duration) -> Option<prost_types::Duration> {
     duration.try_into().ok()
 }
 
-/// The word for an agent, as the original has it where there is one.
-fn word(agent: &AgentStatus, health: Health, in_maintenance: bool) -> &'static str {
+/// An agent's state, in Proxmox VE's wording where it has one.
+fn agent_state(agent: &AgentStatus, health: Health, in_maintenance: bool) -> &'static str {
     match (health, agent.mode) {
         (Health::Fenced | Health::Expired, _) => "fenced",
         (_, Mode::Restart) => "restarting",
         (_, Mode::Reboot | Mode::Shutdown) => "shutting down",
-        (Health::Silent | Health::Waking, _) => "old timestamp - dead?",
+        (Health::Unresponsive | Health::GracePeriod, _) => "old timestamp - dead?",
         _ if in_maintenance => "maintenance mode",
         _ if agent.state == AgentState::Active => "active",
         _ => "idle",
     }
 }
 
-fn manager_word(state: Option<&NodeState>) -> &'static str {
+fn node_state(state: Option<&NodeState>) -> &'static str {
     match state {
         Some(NodeState::Online) => "online",
         Some(NodeState::Maintenance) => "maintenance",
@@ -50,51 +50,50 @@ fn manager_word(state: Option<&NodeState>) -> &'static str {
     }
 }
 
-impl View {
-    /// The answer to `GetStatus`.
-    pub(crate) fn answer(&self) -> GetStatusResponse {
-        let seen = &self.seen;
-        let manager = seen.files.manager();
-        let agents = seen.files.agents().filter_map(|name| Some((name, seen.files.agent(name)?.0)));
-        let mut slowest = times::lease(seen.ring_worst_case);
+impl StatusView {
+    pub(crate) fn to_response(&self) -> GetStatusResponse {
+        let snapshot = &self.snapshot;
+        let manager = snapshot.files.manager();
+        let agents = snapshot.files.agents().filter_map(|name| Some((name, snapshot.files.agent(name)?.0)));
+        let mut slowest = times::lease(snapshot.ring_worst_case);
         let mut nodes = Vec::new();
         for (name, agent) in agents {
-            let health = self.health.get(name).copied().unwrap_or(Health::Silent);
+            let health = self.health.get(name).copied().unwrap_or(Health::Unresponsive);
             slowest = slowest.max(if agent.mode == Mode::Active { agent.lifetime() } else { Duration::ZERO });
             nodes.push(Node {
                 name: name.to_owned(),
-                state: word(&agent, health, manager.maintenance.contains(name)).to_owned(),
+                state: agent_state(&agent, health, manager.maintenance.contains(name)).to_owned(),
                 time: time(agent.timestamp),
-                manager_state: manager_word(manager.node_status.get(name)).to_owned(),
+                manager_state: node_state(manager.node_status.get(name)).to_owned(),
                 lease: if agent.lifetime_ms > 0 { duration(agent.lifetime()) } else { None },
             });
         }
         GetStatusResponse {
             node: self.node.clone(),
-            quorate: seen.quorate,
-            master_active: seen.quorate && seen.members.contains(&manager.master_node),
+            quorate: snapshot.quorate,
+            master_active: snapshot.quorate && snapshot.members.contains(&manager.master_node),
             master_time: time(manager.timestamp),
             services: self.services(&manager),
             master: manager.master_node,
             nodes,
             takeover: duration(times::takeover(slowest)),
-            ring_worst_case: duration(seen.ring_worst_case),
-            mistakes: seen
-                .mistakes
+            ring_worst_case: duration(snapshot.ring_worst_case),
+            mistakes: snapshot
+                .config_errors
                 .values()
                 .cloned()
-                .chain(seen.files.newer().map(|newer| newer.to_string()))
+                .chain(snapshot.files.newer().map(|newer| newer.to_string()))
                 .collect(),
         }
     }
 
     fn services(&self, manager: &ManagerStatus) -> Vec<Service> {
-        let resources = self.seen.files.resources().all().into_iter();
+        let resources = self.snapshot.files.resources().all().into_iter();
         resources
             .map(|(sid, resource)| {
                 let known = manager.service_status.get(&sid).cloned();
                 let service = known.clone().unwrap_or_default();
-                let node = self.seen.files.place(sid).unwrap_or(&service.node).to_owned();
+                let node = self.snapshot.files.owner(sid).unwrap_or(&service.node).to_owned();
                 Service {
                     sid: sid.to_string(),
                     node,
@@ -108,16 +107,16 @@ impl View {
     }
 }
 
-/// What a manager has changed, a line for each guest and node: for the cluster log.
+/// One cluster log line for each change of the master, a node or a service.
 pub(crate) fn changes(before: &ManagerStatus, after: &ManagerStatus) -> Vec<String> {
     let mut lines = Vec::new();
     if before.master_node != after.master_node {
-        lines.push(format!("node '{}' decides about high availability", after.master_node));
+        lines.push(format!("node '{}' is now the HA master", after.master_node));
     }
     for (node, state) in &after.node_status {
         let old = before.node_status.get(node);
         if old != Some(state) && (old.is_some() || *state != NodeState::Online) {
-            lines.push(format!("node '{node}': {} -> {}", manager_word(old), manager_word(Some(state))));
+            lines.push(format!("node '{node}': {} -> {}", node_state(old), node_state(Some(state))));
         }
     }
     for (sid, service) in &after.service_status {

@@ -1,15 +1,15 @@
 //! Entries of the HA files that parse but are not applied. Each is named, so that nobody relies on it.
 
-use ha_core::{
-    Files, Sid, resources,
-    section::{self, Section},
+use ha_core::Files;
+use quorate_formats::{
+    ha::{Sid, resources},
+    paths::HA_RULES,
+    syntax::section::{self, Section},
 };
 
-use crate::mistakes::Mistakes;
+use crate::validation::ConfigErrors;
 
-/// Affinity rules of Proxmox VE 9.
-const RULES: &str = "ha/rules.cfg";
-/// The key in [`Mistakes`] for entries of `resources.cfg`; the path itself is for its syntax errors.
+/// The key in [`ConfigErrors`] for entries of `resources.cfg`; the path itself is for its syntax errors.
 const RESOURCES: &str = "ha/resources.cfg, entries";
 /// Entries that one message names. The rest are counted.
 const NAMED_MAX: usize = 100;
@@ -17,15 +17,15 @@ const NAMED_MAX: usize = 100;
 const NAME_MAX: usize = 80;
 
 /// Adds a message for each file with such entries, and logs it unless it is `known`.
-pub(crate) fn report(files: &Files, known: &Mistakes, mistakes: &mut Mistakes) {
+pub(crate) fn report(files: &Files, known: &ConfigErrors, config_errors: &mut ConfigErrors) {
     for (key, message) in
-        [(RESOURCES, of_resources(files.text(resources::PATH))), (RULES, of_rules(files.text(RULES)))]
+        [(RESOURCES, of_resources(files.text(resources::PATH))), (HA_RULES, of_rules(files.text(HA_RULES)))]
     {
         let Some(message) = message else { continue };
         if known.get(key) != Some(&message) {
             tracing::warn!("{message}");
         }
-        mistakes.insert(key, message);
+        config_errors.insert(key, message);
     }
 }
 
@@ -33,7 +33,7 @@ fn of_resources(text: &str) -> Option<String> {
     let is_managed = |section: &&Section| section.kind == "vm" && section.name.parse::<Sid>().is_ok();
     let names = names(section::parse(text).ok()?.iter().filter(|section| !is_managed(section)))?;
     Some(format!(
-        "{}: not in force: {names}. HA manages only VMs ('vm: VMID'), so these are neither started nor recovered",
+        "{}: not applied: {names}. HA manages only VMs ('vm: VMID'), so these are neither started nor recovered",
         resources::PATH
     ))
 }
@@ -45,7 +45,7 @@ fn of_rules(text: &str) -> Option<String> {
         Err(error) => format!("the whole file (line {} is invalid)", error.line),
     };
     Some(format!(
-        "{RULES}: not in force: {names}. Affinity rules are not supported, so guests are placed without them; a group in \
+        "{HA_RULES}: not applied: {names}. Affinity rules are not supported, so guests are placed without them; a group in \
          ha/groups.cfg restricts a VM to certain nodes"
     ))
 }
@@ -70,7 +70,7 @@ mod tests {
     fn every_resource_that_is_not_managed_is_named() {
         assert_eq!(of_resources("vm: 100\n\tstate started\n"), None);
         let message = of_resources("ct: 100\n\tstate started\n\nvm: 101\n\nvm: web\n\nVM: 102\n").unwrap();
-        assert!(message.starts_with("ha/resources.cfg: not in force: ct:100, vm:web, VM:102. "), "{message}");
+        assert!(message.starts_with("ha/resources.cfg: not applied: ct:100, vm:web, VM:102. "), "{message}");
         assert!(of_resources(&"ct: 100\n".repeat(50_000)).unwrap().contains("ct:100, and 49900 more. "));
     }
 
@@ -83,7 +83,7 @@ mod tests {
             of_rules("\u{feff}node-affinity: there\r\n\tdisable 0\r\n\r\nresource-affinity: apart\r\n")
                 .unwrap();
         assert!(
-            message.starts_with("ha/rules.cfg: not in force: node-affinity:there, resource-affinity:apart. "),
+            message.starts_with("ha/rules.cfg: not applied: node-affinity:there, resource-affinity:apart. "),
             "{message}"
         );
         assert!(of_rules("nonsense\n").unwrap().contains("the whole file (line 1 is invalid)"));

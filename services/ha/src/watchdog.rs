@@ -1,8 +1,8 @@
-//! The hardware watchdog, or softdog: resets the machine if it is not fed. For what no process can do: a kernel that hangs, a guest that
-//! cannot be killed, a machine that stands still and wakes up again.
+//! The hardware watchdog or softdog, which resets the host unless it is fed. It covers what the guards cannot: a hung
+//! kernel, an unkillable guest, a host that freezes and later continues.
 //!
-//! It is fed while the lease outlasts its timeout, or no guest runs that the lease is for. So the reset comes at the end of the lease
-//! at the latest, and a node whose guests are dead is not reset.
+//! It is fed while the remaining lease exceeds its timeout, or while no guarded guest runs. So the reset happens no later
+//! than the lease's expiry, and a node whose guests are already dead is not reset.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -14,26 +14,26 @@ use std::{
 use ha_core::times::RENEW;
 use quorate_daemon::{Daemon, Failure};
 
-/// What tells the driver that nobody has died: the device is then closed without a reset. Source: the kernel's watchdog API.
+/// Written before closing the device, this disarms it. Source: the kernel's watchdog API.
 const MAGIC_CLOSE: &[u8] = b"V";
 
 /// Why the watchdog cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WatchdogError {
-    /// Its timeout is not told.
-    #[error("the timeout of {} is not known: there is no {}", device.display(), path.display())]
+    /// The timeout cannot be read from sysfs.
+    #[error("cannot read the timeout of watchdog {} from {}", device.display(), path.display())]
     Timeout {
         /// The device.
         device: PathBuf,
-        /// Where it should stand.
+        /// The sysfs attribute.
         path: PathBuf,
     },
     /// It cannot be opened.
-    #[error("cannot open {}; is the module of the hardware, or softdog, loaded, and nobody else using it?", device.display())]
+    #[error("cannot open watchdog {}; check that its driver or softdog is loaded and that no other process uses it", device.display())]
     Open {
         /// The device.
         device: PathBuf,
-        /// What the operating system said.
+        /// The cause.
         source: io::Error,
     },
 }
@@ -57,42 +57,42 @@ impl Watchdog {
         let Some(seconds) = seconds else { return Err(WatchdogError::Timeout { device, path }.into()) };
         let opened = OpenOptions::new().write(true).open(&device);
         let opened = opened.map_err(|source| WatchdogError::Open { device: device.clone(), source })?;
-        tracing::info!(device = %device.display(), seconds, "this node is reset if its guests cannot be ended otherwise");
+        tracing::info!(device = %device.display(), seconds, "watchdog armed; it resets this node if HA guests outlive the lease");
         Ok(Self { device: Some(opened), timeout: Duration::from_secs(seconds) })
     }
 
-    /// One that writes to a file what it would tell the device.
+    /// A watchdog that writes to a regular file.
     #[cfg(test)]
     pub(crate) fn on(file: File, timeout: Duration) -> Self {
         Self { device: Some(file), timeout }
     }
 
-    /// How long a lease must last for the reset to come before its end.
+    /// The lease lifetime, extended so that the watchdog can expire within it.
     pub(crate) fn lifetime(&self, lease: Duration) -> Duration {
         if self.device.is_some() { lease.max(self.timeout + RENEW * 3) } else { lease }
     }
 
-    /// Puts the reset off, if that is safe.
+    /// Feeds the watchdog if that is safe.
     pub(crate) fn feed(&mut self, left: Duration, has_guests: bool) {
         if let Some(device) = &mut self.device
             && (left >= self.timeout || !has_guests)
             && let Err(error) = device.write_all(b"\0")
         {
-            tracing::error!(%error, "the watchdog cannot be fed: this node will be reset");
+            tracing::error!(%error, "cannot feed the watchdog; this node will be reset");
         }
     }
 
-    /// Nobody has died: no reset.
+    /// Disarms the watchdog.
     pub(crate) fn close(&mut self) {
         if let Some(mut device) = self.device.take()
             && let Err(error) = device.write_all(MAGIC_CLOSE)
         {
-            tracing::error!(%error, "the watchdog cannot be closed: this node will be reset");
+            tracing::error!(%error, "cannot disarm the watchdog; this node will be reset");
         }
     }
 }
 
-/// Where the kernel tells a watchdog's timeout in seconds. `/dev/watchdog` is the first one.
+/// The sysfs attribute with the timeout in seconds. `/dev/watchdog` is an alias of `watchdog0`.
 fn timeout_path(device: &Path) -> PathBuf {
     let name = device.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     let name = if name == "watchdog" { "watchdog0".to_owned() } else { name };

@@ -1,152 +1,153 @@
-//! What waits on this node for its memory, and by whose word it goes on or ends: the cluster's.
+//! Target side of a migration. The paused QEMU resumes only after the config store shows the migration as committed.
 //!
-//! A journal on this node's disk names the volumes that were made for each migration, so that a daemon that was killed
-//! deletes what never came to be used. The source's daemon leads; but this node asks the cluster, too, who owns the guest, and
-//! acts on that alone: a network that is cut after the commit keeps no guest waiting.
+//! A journal on local disk lists the volumes allocated for each migration, so that a restarted daemon can delete unused
+//! ones. The source drives the migration, but the target also polls the guest's owner and acts on that alone. So a partition
+//! after the commit does not leave the guest paused.
 //!
-//! | the configuration lies | and names this migration | the waiting QEMU |
+//! | config is on | carries this migration's ID | incoming QEMU |
 //! |---|---|---|
-//! | here | | goes on, if all of the guest has arrived |
-//! | at the source | yes | waits: the source may still commit |
-//! | elsewhere | | ends, its volumes are deleted |
+//! | this node | | resumed, if the guest's state is complete |
+//! | the source | yes | waits: the source may still commit |
+//! | otherwise | | stopped, and its volumes deleted |
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use quorate_daemon::client::deadline;
+use quorate_daemon::{atomic_file, client::deadline, status::has_reason};
 use quorate_proto::guest::v1::{
     FreeVolumeRequest, GetConfigRequest, GetOwnerRequest, GetOwnerResponse, GuestState, ListVolumesRequest,
     ResumeRequest, StopIncomingRequest,
 };
 use quorate_state::Format;
+use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 
 use crate::{
     Node,
-    error::{Error, reason},
-    local::{READ, SLOW, WRITE},
+    error::{Error, Result},
+    local::{READ_TIMEOUT, SLOW_TIMEOUT, WRITE_TIMEOUT},
 };
 
-/// How often what waits here is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Interval between owner checks.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A guest that is to come.
+/// The journal entry of an incoming migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) id: String,
     pub(crate) vmid: u32,
     pub(crate) source: String,
     pub(crate) online: bool,
-    /// Its operator has paused it.
+    /// The guest was paused before the migration.
     #[serde(default)]
     pub(crate) paused: bool,
-    /// Volumes that were made here for it.
+    /// Volumes allocated for the guest.
     pub(crate) volumes: Vec<String>,
-    /// One more that is being made.
-    #[serde(default)]
-    pub(crate) making: Option<Making>,
+    /// An allocation in progress.
+    #[serde(default, rename = "making")]
+    pub(crate) pending_volume: Option<PendingVolume>,
 }
 
-/// A volume that is being made: its name is known to nobody yet.
+/// A volume allocation whose resulting name is not known yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Making {
+pub(crate) struct PendingVolume {
     storage: String,
-    /// The guest's volumes that are there already.
+    /// The guest's volumes before the allocation.
     before: Vec<String>,
 }
 
-impl Making {
-    /// Looks at what is there.
-    pub(crate) async fn begin(node: &Node, vmid: u32, storage: &str) -> Result<Self, Status> {
+impl PendingVolume {
+    /// Lists the existing volumes.
+    pub(crate) async fn begin(node: &Node, vmid: u32, storage: &str) -> Result<Self> {
         Ok(Self { storage: storage.to_owned(), before: volumes(node, vmid, storage).await? })
     }
 
-    /// What has come since, if whoever wanted it was killed before he was told its name.
-    async fn since(&self, node: &Node, vmid: u32) -> Result<Vec<String>, Status> {
+    /// Volumes that appeared since; finds the allocation if the daemon died before it learned the name.
+    async fn created_since(&self, node: &Node, vmid: u32) -> Result<Vec<String>> {
         let now = volumes(node, vmid, &self.storage).await?;
         Ok(now.into_iter().filter(|volume| !self.before.contains(volume)).collect())
     }
 }
 
-/// A guest's volumes on a storage that only this node sees: on others its owner may make some, too.
-async fn volumes(node: &Node, vmid: u32, storage: &str) -> Result<Vec<String>, Status> {
+/// The guest's volumes on a local storage. On shared storage the source may allocate concurrently.
+async fn volumes(node: &Node, vmid: u32, storage: &str) -> Result<Vec<String>> {
     let list = ListVolumesRequest { storage: storage.to_owned(), vmid };
-    let found = node.local.storage().list_volumes(deadline(list, READ)).await?.into_inner().volumes;
+    let found = node.local.storage().list_volumes(deadline(list, READ_TIMEOUT)).await?.into_inner().volumes;
     Ok(found.into_iter().filter(|volume| !volume.shared).map(|volume| volume.volume_id).collect())
 }
 
-/// All that waits here.
-pub(crate) struct Incoming {
+/// The journal of incoming migrations.
+pub(crate) struct Journal {
     directory: PathBuf,
     entries: Mutex<BTreeMap<String, Entry>>,
-    /// Whoever prepares, ends or lets go on waits for the others.
-    turns: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// Per-migration locks that serialize prepare, discard and resume.
+    locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Incoming {
+impl Journal {
     /// Reads the journal. An entry of a newer release is an error.
-    pub(crate) fn open(state: &Path) -> Result<Self, Error> {
+    pub(crate) fn open(state: &Path) -> Result<Self> {
         let directory = state.join("incoming");
         let error = |source| Error::Journal { path: directory.clone(), source };
         fs::create_dir_all(&directory).map_err(error)?;
         let mut entries = BTreeMap::new();
         for file in fs::read_dir(&directory).map_err(error)? {
             let path = file.map_err(error)?.path();
+            // The temporary file of an interrupted write. It was never acknowledged, and would outlive its migration.
+            if path.extension().is_some_and(|extension| extension == "new") {
+                fs::remove_file(&path).map_err(error)?;
+                continue;
+            }
             let content = fs::read(&path).map_err(error)?;
             Format::V1.check(path.display(), &content)?;
             match serde_json::from_slice::<Entry>(&content) {
                 Ok(entry) => drop(entries.insert(entry.id.clone(), entry)),
                 Err(problem) => {
-                    tracing::warn!(path = %path.display(), %problem, "is no entry of the journal")
+                    tracing::warn!(path = %path.display(), %problem, "ignoring an invalid journal entry")
                 }
             }
         }
-        Ok(Self { directory, entries: Mutex::new(entries), turns: Mutex::default() })
+        Ok(Self { directory, entries: Mutex::new(entries), locks: Mutex::default() })
     }
 
-    /// Waits for the turn with a migration: what is being made is not deleted, and forgotten, at the same time.
-    pub(crate) async fn turn(&self, id: &str) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut turns = locked(&self.turns);
-            // Those that nobody has, or waits for.
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-            turns.entry(id.to_owned()).or_default().clone()
+    /// Locks a migration, so that an allocation cannot race with a discard.
+    pub(crate) async fn lock_migration(&self, id: &str) -> OwnedMutexGuard<()> {
+        let guard = {
+            let mut locks = locked(&self.locks);
+            // Drop the locks that are neither held nor awaited.
+            locks.retain(|_, guard| Arc::strong_count(guard) > 1);
+            locks.entry(id.to_owned()).or_default().clone()
         };
-        turn.lock_owned().await
+        guard.lock_owned().await
     }
 
     fn path(&self, id: &str) -> PathBuf {
         self.directory.join(format!("{id}.json"))
     }
 
-    /// Notes a guest, or what was made for it since; on disk before it returns.
-    pub(crate) fn note(&self, entry: &Entry) -> io::Result<()> {
+    /// Creates or updates an entry, durably.
+    pub(crate) fn write(&self, entry: &Entry) -> Result<()> {
         let path = self.path(&entry.id);
-        let new = path.with_extension("new");
-        let content = serde_json::to_vec(&Format::V1.marked(entry)).map_err(io::Error::other)?;
-        let mut file = fs::File::create(&new)?;
-        io::Write::write_all(&mut file, &content)?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        fs::File::open(&self.directory)?.sync_all()?;
+        let content = serde_json::to_vec(&Format::V1.marked(entry)).map_err(std::io::Error::other);
+        let written = content.and_then(|content| atomic_file::write(&path, &content));
+        written.map_err(|source| Error::Journal { path, source })?;
         self.lock().insert(entry.id.clone(), entry.clone());
         Ok(())
     }
 
     fn is_busy(&self, id: &str) -> bool {
-        locked(&self.turns).get(id).is_some_and(|turn| turn.try_lock().is_err())
+        locked(&self.locks).get(id).is_some_and(|guard| guard.try_lock().is_err())
     }
 
     /// The entry of a migration.
@@ -154,22 +155,22 @@ impl Incoming {
         self.lock().get(id).cloned()
     }
 
-    /// Whether a guest is to come.
+    /// Whether the guest has an incoming migration.
     pub(crate) fn expects(&self, vmid: u32) -> bool {
         self.lock().values().any(|entry| entry.vmid == vmid)
     }
 
-    /// How many wait here.
+    /// The number of incoming migrations.
     pub(crate) fn count(&self) -> usize {
         self.lock().len()
     }
 
-    fn forget(&self, id: &str) {
+    fn remove(&self, id: &str) {
         if self.lock().remove(id).is_none() {
             return;
         }
         if let Err(error) = fs::remove_file(self.path(id)) {
-            tracing::warn!(id, %error, "cannot be removed from the journal");
+            tracing::warn!(id, %error, "cannot remove the journal entry");
         }
     }
 
@@ -178,83 +179,86 @@ impl Incoming {
     }
 }
 
-/// Ends or finishes what waits here as the cluster says, until shutdown.
-pub(crate) async fn look_after(node: Arc<Node>, shutdown: CancellationToken) {
-    while shutdown.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
+/// Resumes or discards incoming guests according to the config store, until shutdown.
+pub(crate) async fn reconcile_loop(node: Arc<Node>, shutdown: CancellationToken) {
+    while shutdown.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
         let waiting: Vec<Entry> = node.incoming.lock().values().cloned().collect();
-        // One that is being prepared or ended is left alone: the others need not wait for it.
+        // Skip locked migrations so that they do not delay the others.
         for entry in waiting.into_iter().filter(|entry| !node.incoming.is_busy(&entry.id)) {
-            if let Err(status) = settle(&node, &entry).await {
-                tracing::info!(vmid = entry.vmid, error = status.message(), "waits for the cluster's word");
+            if let Err(error) = reconcile(&node, &entry).await {
+                tracing::info!(
+                    vmid = entry.vmid,
+                    error = error.message(),
+                    "cannot resume or discard the incoming guest yet; retrying"
+                );
             }
         }
     }
 }
 
-async fn settle(node: &Node, entry: &Entry) -> Result<(), Status> {
-    match ask(node, entry).await? {
-        Verdict::GoesOn => resume(node, &entry.id, entry.vmid, entry.paused, !entry.online).await.map(drop),
-        Verdict::Ends => {
-            let _turn = node.incoming.turn(&entry.id).await;
-            // Whoever had the turn may have let it go on: what is ended here may be all that there is of the guest.
-            let is_there = node.incoming.get(&entry.id).is_some();
-            if is_there && ask(node, entry).await? == Verdict::Ends {
-                discard_in_turn(node, entry).await?;
+async fn reconcile(node: &Node, entry: &Entry) -> Result<()> {
+    match query_action(node, entry).await? {
+        Action::Resume => resume(node, &entry.id, entry.vmid, entry.paused, !entry.online).await.map(drop),
+        Action::Discard => {
+            let _guard = node.incoming.lock_migration(&entry.id).await;
+            // Check again under the lock: the previous holder may have resumed the guest, and this may be its only copy.
+            let is_pending = node.incoming.get(&entry.id).is_some();
+            if is_pending && query_action(node, entry).await? == Action::Discard {
+                discard_locked(node, entry).await?;
             }
             Ok(())
         }
-        Verdict::Undecided => Ok(()),
+        Action::Wait => Ok(()),
     }
 }
 
-async fn ask(node: &Node, entry: &Entry) -> Result<Verdict, Status> {
-    let ask = deadline(GetOwnerRequest { vmid: entry.vmid }, WRITE);
-    let owner = node.local.support().get_owner(ask).await?.into_inner();
-    Ok(verdict(&owner, &node.name, entry))
+async fn query_action(node: &Node, entry: &Entry) -> Result<Action> {
+    let request = deadline(GetOwnerRequest { vmid: entry.vmid }, WRITE_TIMEOUT);
+    let owner = node.local.support().get_owner(request).await?.into_inner();
+    Ok(decide(&owner, &node.name, entry))
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
-    GoesOn,
-    Ends,
-    Undecided,
+enum Action {
+    Resume,
+    Discard,
+    Wait,
 }
 
-/// What becomes of a guest that waits here.
-fn verdict(owner: &GetOwnerResponse, here: &str, entry: &Entry) -> Verdict {
+fn decide(owner: &GetOwnerResponse, here: &str, entry: &Entry) -> Action {
     if owner.node == here {
-        Verdict::GoesOn
+        Action::Resume
     } else if owner.node == entry.source && owner.migration_id == entry.id {
-        Verdict::Undecided
+        Action::Wait
     } else {
-        Verdict::Ends
+        Action::Discard
     }
 }
 
-/// Lets a guest go on that has arrived; `false` if its process is dead.
+/// Resumes a migrated guest; returns `false` if its process has died.
 pub(crate) async fn resume(
     node: &Node,
     id: &str,
     vmid: u32,
     stay_paused: bool,
     offline: bool,
-) -> Result<bool, Status> {
-    let _turn = node.incoming.turn(id).await;
+) -> Result<bool> {
+    let _guard = node.incoming.lock_migration(id).await;
     let request = ResumeRequest { vmid, migration_id: id.to_owned(), stay_paused, keep_lock: false };
-    let resumed = node.local.support().resume(deadline(request, WRITE)).await?.into_inner();
+    let resumed = node.local.support().resume(deadline(request, WRITE_TIMEOUT)).await?.into_inner();
     let state = resumed.status.map(|status| status.state()).unwrap_or_default();
     let alive = offline || state != GuestState::Stopped;
     if !alive && let Some(entry) = node.incoming.get(id) {
         free_unused(node, &entry).await?;
     }
-    node.incoming.forget(id);
+    node.incoming.remove(id);
     Ok(alive)
 }
 
-/// Deletes volumes that were made here for a guest that came in another way, without them.
-async fn free_unused(node: &Node, entry: &Entry) -> Result<(), Status> {
-    let ask = GetConfigRequest { vmid: entry.vmid, ..GetConfigRequest::default() };
-    let config = node.local.guests().get_config(deadline(ask, READ)).await?.into_inner();
+/// Deletes allocated volumes that the config does not use, as when the guest was reassigned here without a commit.
+async fn free_unused(node: &Node, entry: &Entry) -> Result<()> {
+    let request = GetConfigRequest { vmid: entry.vmid, ..GetConfigRequest::default() };
+    let config = node.local.guests().get_config(deadline(request, READ_TIMEOUT)).await?.into_inner();
     let config = String::from_utf8_lossy(&config.text).into_owned();
     for volume_id in entry.volumes.iter().filter(|volume| !config.contains(volume.as_str())) {
         free(node, volume_id).await?;
@@ -262,48 +266,48 @@ async fn free_unused(node: &Node, entry: &Entry) -> Result<(), Status> {
     Ok(())
 }
 
-/// Deletes a volume unless a guest refers to it: one that did arrive may have moved on, with it on a shared storage.
-async fn free(node: &Node, volume_id: &str) -> Result<(), Status> {
+/// Deletes a volume unless a guest references it: a migrated guest may have moved on and use it on shared storage.
+async fn free(node: &Node, volume_id: &str) -> Result<()> {
     let request = FreeVolumeRequest { volume_id: volume_id.to_owned() };
-    match node.local.storage().free_volume(deadline(request, SLOW)).await {
-        Err(status) if reason(&status) == "VOLUME_REFERENCED" => {
-            tracing::info!(volume_id, reason = status.message(), "the volume is kept");
+    match node.local.storage().free_volume(deadline(request, SLOW_TIMEOUT)).await {
+        Err(status) if has_reason(&status, Reason::VolumeReferenced) => {
+            tracing::info!(volume_id, reason = status.message(), "keeping a volume that is still referenced");
             Ok(())
         }
-        freed => freed.map(drop),
+        freed => Ok(freed.map(drop)?),
     }
 }
 
-/// Ends what was received and deletes its volumes, for its source, which has the guest. Gives QEMU's last words.
-pub(crate) async fn discard(node: &Node, id: &str) -> Result<String, Status> {
-    let _turn = node.incoming.turn(id).await;
+/// Stops the incoming QEMU and deletes its volumes. Returns QEMU's stderr.
+pub(crate) async fn discard(node: &Node, id: &str) -> Result<String> {
+    let _guard = node.incoming.lock_migration(id).await;
     match node.incoming.get(id) {
-        Some(entry) => discard_in_turn(node, &entry).await,
+        Some(entry) => discard_locked(node, &entry).await,
         None => Ok(String::new()),
     }
 }
 
-/// The same for whoever has the turn.
-pub(crate) async fn discard_in_turn(node: &Node, entry: &Entry) -> Result<String, Status> {
+/// Like [`discard`], for a caller that holds the migration's lock.
+pub(crate) async fn discard_locked(node: &Node, entry: &Entry) -> Result<String> {
     let mut stderr = String::new();
     if entry.online {
         let request = StopIncomingRequest { vmid: entry.vmid, migration_id: entry.id.clone() };
-        match node.local.support().stop_incoming(deadline(request, SLOW)).await {
+        match node.local.support().stop_incoming(deadline(request, SLOW_TIMEOUT)).await {
             Ok(stopped) => stopped.into_inner().stderr.clone_into(&mut stderr),
-            // The process on this node is of another migration: this one's is dead.
-            Err(status) if reason(&status) == "MIGRATION_MISMATCH" => {}
-            Err(status) => return Err(status),
+            // The local process belongs to another migration, so this one's has exited.
+            Err(status) if has_reason(&status, Reason::MigrationMismatch) => {}
+            Err(status) => return Err(status.into()),
         }
     }
-    let nameless = match &entry.making {
-        Some(making) => making.since(node, entry.vmid).await?,
+    let unrecorded = match &entry.pending_volume {
+        Some(pending_volume) => pending_volume.created_since(node, entry.vmid).await?,
         None => Vec::new(),
     };
-    for volume_id in entry.volumes.iter().chain(&nameless) {
+    for volume_id in entry.volumes.iter().chain(&unrecorded) {
         free(node, volume_id).await?;
     }
-    node.incoming.forget(&entry.id);
-    tracing::info!(vmid = entry.vmid, migration = entry.id, "what had been received is gone");
+    node.incoming.remove(&entry.id);
+    tracing::info!(vmid = entry.vmid, migration = entry.id, "discarded the incoming guest and its volumes");
     Ok(stderr)
 }
 
@@ -319,50 +323,61 @@ mod tests {
             online: true,
             paused: false,
             volumes: vec!["local:x".into()],
-            making: None,
+            pending_volume: None,
         }
     }
 
     #[test]
-    fn the_journal_survives_a_restart_and_forgets_what_is_settled() {
+    fn the_journal_survives_a_restart() {
         let directory = tempfile::tempdir().expect("a directory");
-        let incoming = Incoming::open(directory.path()).expect("opened");
-        incoming.note(&entry("m-1")).expect("written");
-        incoming.note(&entry("m-2")).expect("written");
-        incoming.forget("m-1");
-        let again = Incoming::open(directory.path()).expect("opened");
+        let incoming = Journal::open(directory.path()).expect("opened");
+        incoming.write(&entry("m-1")).expect("written");
+        incoming.write(&entry("m-2")).expect("written");
+        incoming.remove("m-1");
+        let again = Journal::open(directory.path()).expect("opened");
         assert_eq!(again.get("m-1"), None);
         assert_eq!(again.get("m-2"), Some(entry("m-2")));
+        assert!(fs::read_to_string(again.path("m-2")).expect("readable").contains(r#""making":null"#));
     }
 
     #[test]
-    fn what_waits_here_goes_on_or_ends_by_where_its_configuration_lies() {
+    fn an_interrupted_write_does_not_revive_a_finished_migration() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let journal = Journal::open(directory.path()).expect("opened");
+        journal.write(&entry("m-1")).expect("written");
+        fs::copy(journal.path("m-1"), journal.path("m-1").with_extension("json.new")).expect("copied");
+        journal.remove("m-1");
+        assert_eq!(Journal::open(directory.path()).expect("opened").get("m-1"), None);
+    }
+
+    #[test]
+    fn the_owner_of_the_config_decides_between_resume_and_discard() {
         let owner = |node: &str, id: &str| GetOwnerResponse {
             node: node.to_owned(),
             migration_id: id.to_owned(),
             ..GetOwnerResponse::default()
         };
-        let of = |owner| verdict(&owner, "hp2", &entry("m-1"));
-        assert_eq!(of(owner("hp2", "m-1")), Verdict::GoesOn);
-        assert_eq!(of(owner("hp2", "")), Verdict::GoesOn, "unlocked after the commit");
-        assert_eq!(of(owner("hp1", "m-1")), Verdict::Undecided);
-        assert_eq!(of(owner("hp1", "")), Verdict::Ends);
-        assert_eq!(of(owner("hp1", "m-2")), Verdict::Ends);
-        assert_eq!(of(owner("hp3", "m-1")), Verdict::Ends, "given to a third node");
-        assert_eq!(of(owner("", "")), Verdict::Ends, "removed");
+        let of = |owner| decide(&owner, "hp2", &entry("m-1"));
+        assert_eq!(of(owner("hp2", "m-1")), Action::Resume);
+        assert_eq!(of(owner("hp2", "")), Action::Resume, "unlocked after the commit");
+        assert_eq!(of(owner("hp1", "m-1")), Action::Wait);
+        assert_eq!(of(owner("hp1", "")), Action::Discard);
+        assert_eq!(of(owner("hp1", "m-2")), Action::Discard);
+        assert_eq!(of(owner("hp3", "m-1")), Action::Discard, "given to a third node");
+        assert_eq!(of(owner("", "")), Action::Discard, "removed");
     }
 
     #[test]
     fn a_journal_of_a_newer_release_is_rejected_untouched() {
         let directory = tempfile::tempdir().expect("a directory");
-        let incoming = Incoming::open(directory.path()).expect("opened");
-        incoming.note(&entry("m-1")).expect("written");
+        let incoming = Journal::open(directory.path()).expect("opened");
+        incoming.write(&entry("m-1")).expect("written");
         let path = incoming.path("m-1");
         let written = fs::read_to_string(&path).expect("readable");
         let newer = written.replace(r#""format_version":1"#, r#""format_version":2"#);
         fs::write(&path, &newer).expect("writable");
 
-        let error = Incoming::open(directory.path()).map(drop).expect_err("newer").to_string();
+        let error = Journal::open(directory.path()).map(drop).expect_err("newer").to_string();
 
         assert!(error.contains("m-1.json was written by a newer version"), "{error}");
         assert_eq!(fs::read_to_string(&path).expect("readable"), newer);

@@ -1,40 +1,41 @@
-//! migrationd: moves guests between nodes.
+//! migrationd: migrates guests between nodes.
 //!
-//! - **Owns** the plan of a move, the connections that carry memory and disks, and its undoing.
-//! - **Calls** guestd of its node, which alone starts, stops and lets go on; configd; quorumd; and other nodes' migrationd
-//!   through their gateways, with this node's certificate.
-//! - **Called by** `qm migrate` through the gateway, and by other nodes' migrationd.
+//! - **Owns** the migration records, the tunnel for memory and disks, and the rollback.
+//! - **Calls** the local guestd (which alone starts, stops and resumes guests), configd and quorumd, and other nodes'
+//!   migrationd through their gateways, with this node's certificate.
+//! - **Called by** `qm migrate` through the gateway, by had, and by other nodes' migrationd.
 //!
-//! All decisions are made in `migration-core`; the files here carry them out:
+//! `migration-core` makes all decisions; this crate executes them. In the order of a migration:
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `source.rs`, `source/` | the driver of one migration at the source: outputs carried out, answers fed back |
-//! | `left_behind.rs` | migrations whose daemon was killed, or whose source is gone |
-//! | `begin.rs` | checks and the lock, before a migration has its driver |
-//! | `incoming.rs`, `receive.rs` | the target: what waits here, and whose word lets it go on or ends it |
-//! | `tunnel.rs`, `throttle.rs`, `lend.rs` | the connections between the nodes, both ends; how much may go through them; one that QEMU has to itself |
-//! | `tls.rs`, `peer.rs` | certificates of the cluster; the way to another node's migrationd |
-//! | `local.rs`, `records.rs` | this node's daemons; the records in the tree |
-//! | `told.rs` | what is told to who follows a migration |
-//! | `grpc.rs`, `peer_grpc.rs`, `error.rs`, `metrics.rs` | the services, their errors, the numbers |
+//! | `grpc.rs` | the public service |
+//! | `preflight.rs` | creates the record, locks the guest, checks both nodes |
+//! | `source.rs`, `source/` | source side: the driver of the state machine and the executor of its outputs |
+//! | `peer_grpc.rs`, `receive.rs` | target side: the peer service; volume allocation and the incoming QEMU |
+//! | `tunnel.rs`, `throttle.rs`, `fd_passing.rs` | data connections, bandwidth limit, handing a connection to QEMU |
+//! | `incoming.rs` | target side: the journal, and the decision to resume or discard |
+//! | `recovery.rs` | migrations interrupted by a daemon restart or the loss of the source |
+//! | `records.rs`, `events.rs` | migration records in the config store; progress events |
+//! | `local.rs`, `peer.rs`, `tls.rs` | clients of local daemons and of other nodes |
+//! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
 
-mod begin;
 mod error;
+mod events;
+mod fd_passing;
 mod grpc;
 mod incoming;
-mod left_behind;
-mod lend;
 mod local;
 mod metrics;
 mod peer;
 mod peer_grpc;
+mod preflight;
 mod receive;
 mod records;
+mod recovery;
 mod source;
 mod throttle;
 mod tls;
-mod told;
 mod tunnel;
 
 use std::sync::{Arc, OnceLock};
@@ -49,16 +50,16 @@ use tonic::service::Routes;
 /// Name of the daemon.
 pub const NAME: &str = "migrationd";
 
-/// What every part of the daemon needs.
+/// State shared by all tasks of the daemon.
 struct Node {
     name: String,
     config: quorate_daemon::NodeConfig,
-    local: local::Local,
+    local: local::LocalClients,
     peers: peer::Peers,
-    running: source::Running,
-    incoming: incoming::Incoming,
+    active: source::ActiveMigrations,
+    incoming: incoming::Journal,
     metrics: metrics::MigrationMetrics,
-    /// What is served on the connections of a migration, for the bytes of volumes; set before the first call.
+    /// The gRPC routes served on a tunnel's `volumes` channel; set before the first request.
     volumes: OnceLock<Routes>,
 }
 
@@ -70,16 +71,16 @@ pub fn main() -> std::process::ExitCode {
 /// Runs until shutdown.
 ///
 /// # Errors
-/// [`Failure::Run`] if the socket or the journal cannot be had, or a task ends early.
+/// [`Failure::Run`] if the socket or the journal cannot be opened, or a task exits early.
 pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let shutdown = daemon.shutdown.clone();
-    let local = local::Local::new(&daemon.root);
+    let local = local::LocalClients::new(&daemon.root);
     let node = Arc::new(Node {
         name: daemon.node.name.to_string(),
         config: daemon.node.clone(),
         peers: peer::Peers::new(&daemon.root, local.clone()),
-        running: source::Running::default(),
-        incoming: incoming::Incoming::open(&daemon.state_dir()).map_err(|error| match error {
+        active: source::ActiveMigrations::default(),
+        incoming: incoming::Journal::open(&daemon.state_dir()).map_err(|error| match error {
             error::Error::Newer(_) => Failure::configuration(error),
             error => error.into(),
         })?,
@@ -95,7 +96,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         .bind(&daemon.socket())?;
     let mut tasks = Tasks::new(shutdown.clone());
     tasks.spawn("grpc", server.serve(shutdown.clone()));
-    tasks.spawn("left-behind", left_behind::look_after(node.clone(), shutdown.clone()));
-    tasks.spawn("incoming", incoming::look_after(node, shutdown));
+    tasks.spawn("recovery", recovery::reconcile_loop(node.clone(), shutdown.clone()));
+    tasks.spawn("incoming", incoming::reconcile_loop(node, shutdown));
     Ok(tasks.run().await?)
 }

@@ -1,13 +1,13 @@
-//! The other daemons of this node.
+//! Clients of the other daemons on this node.
 
 use std::time::Duration;
 
+use quorate_client::{ConfigStore, Timeouts};
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
 };
 use quorate_proto::{
-    config::v1::{config_service_client::ConfigServiceClient, status_service_client::StatusServiceClient},
     gateway::v1::cluster_service_client::ClusterServiceClient,
     guest::v1::{
         guest_service_client::GuestServiceClient,
@@ -16,30 +16,32 @@ use quorate_proto::{
     },
     quorum::v1::{GetStatusRequest, quorum_node::State, quorum_service_client::QuorumServiceClient},
 };
-use tonic::Status;
 
-/// For calls that read memory.
-pub(crate) const READ: Duration = quorate_daemon::client::DEADLINE;
-/// For calls that write to the tree.
-pub(crate) const WRITE: Duration = Duration::from_secs(8);
-/// For calls that start or end a process, or make a volume.
-pub(crate) const SLOW: Duration = Duration::from_secs(60);
+use crate::error::Result;
+
+/// Deadline of reads.
+pub(crate) const READ_TIMEOUT: Duration = quorate_daemon::client::DEADLINE;
+/// Deadline of calls that need a quorum.
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Deadline of calls that start or stop a process, or allocate a volume.
+pub(crate) const SLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Clients of this node's daemons.
 #[derive(Clone)]
-pub(crate) struct Local {
+pub(crate) struct LocalClients {
+    pub(crate) store: ConfigStore,
     guestd: DaemonChannel,
-    configd: DaemonChannel,
     gatewayd: DaemonChannel,
     quorumd: DaemonChannel,
 }
 
-impl Local {
+impl LocalClients {
     pub(crate) fn new(root: &Root) -> Self {
         let channel = |daemon| daemon_channel(root, daemon);
         Self {
+            store: ConfigStore::local(root)
+                .with_timeouts(Timeouts { read: READ_TIMEOUT, write: WRITE_TIMEOUT }),
             guestd: channel("guestd"),
-            configd: channel("configd"),
             gatewayd: channel("gatewayd"),
             quorumd: channel("quorumd"),
         }
@@ -57,19 +59,11 @@ impl Local {
         StorageServiceClient::new(self.guestd.clone())
     }
 
-    pub(crate) fn config(&self) -> ConfigServiceClient<DaemonChannel> {
-        ConfigServiceClient::new(self.configd.clone())
-    }
-
-    pub(crate) fn status(&self) -> StatusServiceClient<DaemonChannel> {
-        StatusServiceClient::new(self.configd.clone())
-    }
-
-    /// Whether a node is in the ring now.
-    pub(crate) async fn is_present(&self, node: &str) -> Result<bool, Status> {
-        let ask = deadline(GetStatusRequest {}, READ);
+    /// Whether a node is currently a cluster member.
+    pub(crate) async fn is_member(&self, node: &str) -> Result<bool> {
+        let request = deadline(GetStatusRequest {}, READ_TIMEOUT);
         let status =
-            QuorumServiceClient::new(self.quorumd.clone()).get_status(ask).await?.into_inner().status;
+            QuorumServiceClient::new(self.quorumd.clone()).get_status(request).await?.into_inner().status;
         let nodes = status.map(|status| status.nodes).unwrap_or_default();
         Ok(nodes.iter().any(|one| one.name == node && one.state() == State::Member))
     }

@@ -1,4 +1,4 @@
-//! The numbers that dashboards show and alerts watch.
+//! Prometheus metrics.
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
@@ -8,10 +8,11 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::{Registry, Unit},
 };
+use quorate_types::Reason;
 
-/// Upper bounds of whole migrations, in seconds.
+/// Buckets of the migration duration, in seconds.
 const DURATION: [f64; 11] = [0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0, 300.0, 900.0, 3600.0, 14_400.0];
-/// Upper bounds of the time for which a guest is stopped, in seconds.
+/// Buckets of the downtime, in seconds.
 const DOWNTIME: [f64; 9] = [0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -20,7 +21,7 @@ struct Role {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Result {
+struct OutcomeLabel {
     outcome: &'static str,
 }
 
@@ -29,12 +30,12 @@ struct Content {
     content: &'static str,
 }
 
-/// Metrics of migrationd, prefix `migration_`. Labels are there from the start, with 0.
+/// Metrics of migrationd, prefix `migration_`. Every label value is initialized to 0.
 #[derive(Debug)]
 pub(crate) struct MigrationMetrics {
     under_way: Family<Role, Gauge>,
     idle: Gauge<f64, AtomicU64>,
-    ended: Family<Result, Counter>,
+    ended: Family<OutcomeLabel, Counter>,
     duration: Histogram,
     downtime: Histogram,
     sent: Family<Content, Counter>,
@@ -50,58 +51,58 @@ impl MigrationMetrics {
             downtime: Histogram::new(DOWNTIME),
             sent: Family::default(),
         };
-        new.under_way(0, 0, Duration::ZERO);
+        new.set_active(0, 0, Duration::ZERO);
         for outcome in ["moved", "failed", "cancelled"] {
-            drop(new.ended.get_or_create(&Result { outcome }));
+            drop(new.ended.get_or_create(&OutcomeLabel { outcome }));
         }
         for content in ["memory", "disks"] {
             drop(new.sent.get_or_create(&Content { content }));
         }
         let registry = registry.sub_registry_with_prefix("migration");
-        let under_way = "Migrations in which this node is the source or the target";
+        let under_way = "Active migrations, by this node's role";
         registry.register("under_way", under_way, new.under_way.clone());
-        let idle = "How long the most stuck migration of this source has got no further; 0 without any";
+        let idle = "Longest time without progress among this node's outgoing migrations; 0 if there are none";
         registry.register_with_unit("idle", idle, Unit::Seconds, new.idle.clone());
-        let ended = "Migrations of this source that ended, by how";
+        let ended = "Finished outgoing migrations, by outcome";
         registry.register("ended", ended, new.ended.clone());
-        let duration = "From the first step until all is done, of migrations that moved their guest";
+        let duration = "Duration of successful migrations";
         registry.register_with_unit("duration", duration, Unit::Seconds, new.duration.clone());
-        let downtime = "How long guests that were moved while they ran were stopped";
+        let downtime = "Guest downtime of successful live migrations";
         registry.register_with_unit("downtime", downtime, Unit::Seconds, new.downtime.clone());
-        let sent = "Bytes of memory and disks that this source has sent";
+        let sent = "Memory and disk bytes sent by outgoing migrations";
         registry.register_with_unit("sent", sent, Unit::Bytes, new.sent.clone());
         new
     }
 
-    /// How many there are now, and for how long the most stuck one has got no further.
-    pub(crate) fn under_way(&self, source: usize, target: usize, idle: Duration) {
+    /// Sets the number of active migrations and the longest time without progress.
+    pub(crate) fn set_active(&self, source: usize, target: usize, idle: Duration) {
         for (role, count) in [("source", source), ("target", target)] {
             self.under_way.get_or_create(&Role { role }).set(i64::try_from(count).unwrap_or(i64::MAX));
         }
         self.idle.set(idle.as_secs_f64());
     }
 
-    /// So many bytes more were sent.
+    /// Counts transferred bytes.
     pub(crate) fn sent(&self, memory: u64, disks: u64) {
         for (content, bytes) in [("memory", memory), ("disks", disks)] {
             self.sent.get_or_create(&Content { content }).inc_by(bytes);
         }
     }
 
-    /// One has ended.
+    /// Counts a finished migration.
     pub(crate) fn ended(&self, outcome: &Outcome, took: Duration) {
-        let word = match outcome {
-            Outcome::Moved { downtime_ms, .. } => {
+        let label = match outcome {
+            Outcome::Migrated { downtime_ms, .. } => {
                 self.duration.observe(took.as_secs_f64());
                 if *downtime_ms > 0 {
                     self.downtime.observe(Duration::from_millis(*downtime_ms).as_secs_f64());
                 }
                 "moved"
             }
-            Outcome::Stayed(failure) if failure.reason == "MIGRATION_CANCELLED" => "cancelled",
-            Outcome::Stayed(_) => "failed",
+            Outcome::Failed(failure) if failure.reason == Reason::MigrationCancelled => "cancelled",
+            Outcome::Failed(_) => "failed",
         };
-        self.ended.get_or_create(&Result { outcome: word }).inc();
+        self.ended.get_or_create(&OutcomeLabel { outcome: label }).inc();
     }
 }
 
@@ -116,8 +117,8 @@ mod tests {
     fn what_is_zero_is_there_and_ends_are_counted_by_how() {
         let mut registry = Registry::default();
         let metrics = MigrationMetrics::register(&mut registry);
-        metrics.ended(&Outcome::Stayed(Failure::new("MIGRATION_CANCELLED", "")), Duration::ZERO);
-        let moved = Outcome::Moved { downtime_ms: 40, transferred: 7, problems: Vec::new() };
+        metrics.ended(&Outcome::Failed(Failure::new(Reason::MigrationCancelled, "")), Duration::ZERO);
+        let moved = Outcome::Migrated { downtime_ms: 40, transferred: 7, problems: Vec::new() };
         metrics.ended(&moved, Duration::from_secs(2));
         metrics.sent(7, 0);
         let mut text = String::new();

@@ -1,4 +1,4 @@
-//! The way to another node's migrationd: through its gateway, with this node's certificate.
+//! Clients of other nodes' migrationd, reached through their gateways with this node's certificate.
 
 use std::{
     collections::BTreeMap,
@@ -22,103 +22,99 @@ use quorate_proto::{
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
-use tonic::{Status, transport::Uri};
+use tonic::transport::Uri;
 
 use crate::{
-    error,
-    local::{Local, READ},
+    error::{Error, Result},
+    local::{LocalClients, READ_TIMEOUT},
     tls,
 };
 
-/// How long a connection may take.
-const CONNECT: Duration = Duration::from_secs(5);
-/// How often the other end is asked for a sign of life while calls are open, and how long it may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval and timeout of HTTP/2 keepalive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-/// How long a connection is used for further calls: then address and certificates are looked up again.
-const KNOWN: Duration = Duration::from_secs(30);
+/// A cached channel expires after this time, so that address and certificates are looked up again.
+const CHANNEL_TTL: Duration = Duration::from_secs(30);
 
-/// The nodes of the cluster.
+/// Connections to the other nodes.
 pub(crate) struct Peers {
     root: Root,
-    local: Local,
-    /// Since when there is a connection to a node.
-    known: Mutex<BTreeMap<String, (Instant, DaemonChannel)>>,
+    local: LocalClients,
+    /// Cached channels with their creation time, by node.
+    channels: Mutex<BTreeMap<String, (Instant, DaemonChannel)>>,
 }
 
 impl Peers {
-    pub(crate) fn new(root: &Root, local: Local) -> Self {
-        Self { root: root.clone(), local, known: Mutex::default() }
+    pub(crate) fn new(root: &Root, local: LocalClients) -> Self {
+        Self { root: root.clone(), local, channels: Mutex::default() }
     }
 
-    /// Where this node's files are.
+    /// This node's root directory.
     pub(crate) fn root(&self) -> &Root {
         &self.root
     }
 
-    /// What the cluster knows of a member.
-    pub(crate) async fn member(&self, node: &str) -> Result<ClusterNode, Status> {
-        let answer = self.local.cluster().get_cluster(deadline(GetClusterRequest {}, READ)).await?;
-        let nodes = answer.into_inner().nodes;
+    /// Looks up a node of the cluster.
+    pub(crate) async fn member(&self, node: &str) -> Result<ClusterNode> {
+        let response = self.local.cluster().get_cluster(deadline(GetClusterRequest {}, READ_TIMEOUT)).await?;
+        let nodes = response.into_inner().nodes;
         nodes.iter().find(|member| member.name == node).cloned().ok_or_else(|| {
             let names: Vec<&str> = nodes.iter().map(|member| member.name.as_str()).collect();
-            error::peer(node, &format!("the cluster has no such node; it has {}", names.join(", ")))
+            Error::peer(node, &format!("no such node in the cluster (nodes: {})", names.join(", ")))
         })
     }
 
     /// Where the gateway of a member listens.
-    async fn gateway(&self, node: &str) -> Result<String, Status> {
+    async fn gateway(&self, node: &str) -> Result<String> {
         let found = self.member(node).await?;
         if found.gateway_address.is_empty() {
-            return Err(error::peer(node, "it has not told where its gateway listens"));
+            return Err(Error::peer(node, "its gateway address is not published yet"));
         }
         Ok(found.gateway_address)
     }
 
-    /// The connection to a node: one for all calls of a migration, so that no guest waits for a handshake.
-    async fn channel(&self, node: &str) -> Result<DaemonChannel, Status> {
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        known().retain(|_, (since, _)| since.elapsed() < KNOWN);
-        if let Some((_, channel)) = known().get(node) {
+    /// The channel to a node. It is cached so that a paused guest never waits for a TLS handshake.
+    async fn channel(&self, node: &str) -> Result<DaemonChannel> {
+        let channels = || self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        channels().retain(|_, (since, _)| since.elapsed() < CHANNEL_TTL);
+        if let Some((_, channel)) = channels().get(node) {
             return Ok(channel.clone());
         }
         let channel = self.connect(node).await?;
-        known().insert(node.to_owned(), (Instant::now(), channel.clone()));
+        channels().insert(node.to_owned(), (Instant::now(), channel.clone()));
         Ok(channel)
     }
 
-    async fn connect(&self, node: &str) -> Result<DaemonChannel, Status> {
+    async fn connect(&self, node: &str) -> Result<DaemonChannel> {
         let address = self.gateway(node).await?;
         let name = ServerName::try_from(node.to_owned());
-        let name = name.map_err(|_| error::peer(node, "its name cannot stand in a certificate"))?;
+        let name = name.map_err(|_| Error::peer(node, "its name is not a valid TLS server name"))?;
         let config = tls::client(&self.root, &[b"h2"]);
-        let config = config.map_err(|error| error::peer(node, &quorate_daemon::telemetry::chain(&error)))?;
+        let config = config.map_err(|error| Error::peer(node, &error.message()))?;
         let connect = tower::service_fn(move |_: Uri| {
             let (address, name, config) = (address.clone(), name.clone(), config.clone());
             async move {
                 let connected = dial(address, name, TlsConnector::from(config));
-                let stream = tokio::time::timeout(CONNECT, connected).await;
+                let stream = tokio::time::timeout(CONNECT_TIMEOUT, connected).await;
                 stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(TokioIo::new)
             }
         });
         let channel = quorate_daemon::transport::endpoint("http://member")
-            .connect_timeout(CONNECT)
+            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .connect_with_connector_lazy(connect);
         Ok(traced(channel))
     }
 
-    /// What the other node serves for this one.
-    pub(crate) async fn migration(
-        &self,
-        node: &str,
-    ) -> Result<MigrationPeerServiceClient<DaemonChannel>, Status> {
+    /// The node's peer service.
+    pub(crate) async fn migration(&self, node: &str) -> Result<MigrationPeerServiceClient<DaemonChannel>> {
         Ok(MigrationPeerServiceClient::new(self.channel(node).await?))
     }
 
-    /// What the other node serves for everybody.
-    pub(crate) async fn service(&self, node: &str) -> Result<MigrationServiceClient<DaemonChannel>, Status> {
+    /// The node's public service.
+    pub(crate) async fn service(&self, node: &str) -> Result<MigrationServiceClient<DaemonChannel>> {
         Ok(MigrationServiceClient::new(self.channel(node).await?))
     }
 }

@@ -1,9 +1,10 @@
-//! The service for other nodes' migrationd.
+//! `MigrationPeerService`: the target's API, called by the source's migrationd.
 
 use std::sync::Arc;
 
-use migration_core::host::{self, Processor};
-use quorate_daemon::{client::deadline, status};
+use migration_core::host::Cpu;
+use quorate_daemon::client::deadline;
+use quorate_formats::version;
 use quorate_proto::{
     guest::v1::{
         GetHostRequest, GetHostResponse, GetOwnerRequest, GetVolumeRequest, ListStoragesRequest,
@@ -17,19 +18,21 @@ use quorate_proto::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
 use crate::{
-    Node, incoming,
-    local::{READ, WRITE},
+    Node,
+    error::{Error, Result},
+    incoming,
+    local::{READ_TIMEOUT, WRITE_TIMEOUT},
     receive,
 };
 
-/// Memory that is left to the host when a guest arrives.
+/// Memory that must remain available to the host after the guest has arrived.
 const SPARE_MEMORY_MIB: u64 = 64;
-/// Parts of a volume that may be under way.
-const PARTS_MAX: usize = 4;
+/// Volume chunks buffered on the way to guestd.
+const CHUNKS_IN_FLIGHT: usize = 4;
 
 pub(crate) struct Service {
     node: Arc<Node>,
@@ -40,15 +43,15 @@ impl Service {
         Self { node }
     }
 
-    /// What this node's storages have against the guest's disks.
-    async fn storages(&self, wanted: &InspectRequest, obstacles: &mut Vec<String>) -> Result<(), Status> {
-        let ask = deadline(ListStoragesRequest {}, READ);
-        let storages = self.node.local.storage().list_storages(ask).await?.into_inner().storages;
+    /// Checks that this node's storages can hold the guest's disks.
+    async fn check_storages(&self, request: &InspectRequest, obstacles: &mut Vec<String>) -> Result<()> {
+        let query = deadline(ListStoragesRequest {}, READ_TIMEOUT);
+        let storages = self.node.local.storage().list_storages(query).await?.into_inner().storages;
         let name = &self.node.name;
-        for (storage, bytes) in &wanted.storages {
+        for (storage, bytes) in &request.storages {
             match storages.iter().find(|known| &known.name == storage) {
                 None => obstacles.push(format!(
-                    "node '{name}' has no storage '{storage}'; name another with --targetstorage"
+                    "node '{name}' has no storage '{storage}'; choose another with --targetstorage"
                 )),
                 Some(known) if !known.active => {
                     obstacles.push(format!(
@@ -59,7 +62,7 @@ impl Service {
                 Some(known)
                     if !known.content.iter().any(|content| content == "images" || content == "rootdir") =>
                 {
-                    obstacles.push(format!("storage '{storage}' on node '{name}' takes no disks of guests"));
+                    obstacles.push(format!("storage '{storage}' on node '{name}' does not allow content type 'images' or 'rootdir'"));
                 }
                 Some(known) if known.free_bytes < *bytes => obstacles.push(format!(
                     "storage '{storage}' on node '{name}' has {} MiB free, {} MiB are needed",
@@ -73,55 +76,58 @@ impl Service {
     }
 }
 
-/// What this node's QEMU has against the guest's process.
-fn process(name: &str, wanted: &InspectRequest, host: &GetHostResponse) -> Vec<String> {
+/// Checks that this node's QEMU, KVM or LXC can run the guest.
+fn check_runtime(name: &str, request: &InspectRequest, host: &GetHostResponse) -> Vec<String> {
     let mut obstacles = Vec::new();
-    if !wanted.machine.is_empty() {
-        let too_old = host::too_old(&host.qemu_version, &wanted.machine);
+    if !request.machine.is_empty() {
+        let too_old = version::too_old(&host.qemu_version, &request.machine);
         obstacles.extend(too_old.map(|why| format!("node '{name}' {why}")));
-        let would_use_kvm = host.kvm && !wanted.kvm_refused;
-        if would_use_kvm != wanted.kvm {
-            let (has, needs) = if host.kvm { ("runs guests with", "without") } else { ("has no", "with") };
-            obstacles.push(format!("node '{name}' {has} KVM, and the guest runs {needs} it"));
+        let would_use_kvm = host.kvm && !request.kvm_refused;
+        if would_use_kvm != request.kvm {
+            obstacles.push(if host.kvm {
+                format!("node '{name}' uses KVM, but the guest runs without it")
+            } else {
+                format!("node '{name}' has no KVM, but the guest runs with it")
+            });
         }
     }
-    if wanted.container && host.lxc_version.is_empty() {
+    if request.container && host.lxc_version.is_empty() {
         obstacles.push(format!("node '{name}' cannot run containers: the package lxc is not installed"));
     }
-    if host.processes.contains(&wanted.vmid) {
-        let (vmid, command) = (wanted.vmid, if wanted.container { "pct" } else { "qm" });
+    if host.processes.contains(&request.vmid) {
+        let (vmid, command) = (request.vmid, if request.container { "pct" } else { "qm" });
         obstacles.push(format!(
-            "node '{name}' still has a process of guest {vmid}; '{command} --at {name} stop {vmid}' ends it"
+            "node '{name}' has a leftover process of guest {vmid}; stop it with '{command} --at {name} stop {vmid}'"
         ));
     }
     obstacles
 }
 
-/// This node's processor.
-pub(crate) fn processor() -> Processor {
-    Processor::parse(&std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default())
+/// This node's CPU.
+pub(crate) fn host_cpu() -> Cpu {
+    Cpu::parse(&std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default())
 }
 
-/// What this node's processor and bridges have against the guest.
-fn hardware(name: &str, wanted: &InspectRequest) -> Vec<String> {
+/// Checks this node's CPU and bridges.
+fn check_hardware(name: &str, request: &InspectRequest) -> Vec<String> {
     let mut obstacles = Vec::new();
-    let seen = Processor { vendor: wanted.cpu_vendor.clone(), flags: wanted.cpu_flags.clone() };
-    if let Some(why) = processor().cannot_replace(&seen) {
+    let guest_cpu = Cpu { vendor: request.cpu_vendor.clone(), flags: request.cpu_flags.clone() };
+    if let Some(why) = host_cpu().incompatibility_with(&guest_cpu) {
         obstacles.push(format!(
-            "node '{name}' {why}; move it while it is off, or start it with a 'cpu' that both nodes have"
+            "node '{name}' {why}; migrate offline, or restart the guest with a 'cpu' type that both nodes support"
         ));
     }
-    // Unlike /sys it always shows the network namespace of this process.
+    // Unlike /sys, this file always reflects the network namespace of this process.
     if let Ok(table) = std::fs::read_to_string("/proc/net/dev") {
         let known: Vec<&str> =
             table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim())).collect();
-        let missing = wanted.bridges.iter().filter(|bridge| !known.contains(&bridge.as_str()));
+        let missing = request.bridges.iter().filter(|bridge| !known.contains(&bridge.as_str()));
         obstacles.extend(missing.map(|bridge| format!("node '{name}' has no bridge '{bridge}'")));
     }
     obstacles
 }
 
-/// Memory that this host can still give, in MiB. Source: proc(5), `MemAvailable`.
+/// Available memory in MiB. Source: proc(5), `MemAvailable`.
 fn available_mib() -> Option<u64> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
@@ -133,32 +139,33 @@ impl MigrationPeerService for Service {
     type ReceiveStream = ReceiverStream<Result<ReceiveResponse, Status>>;
 
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
-        let wanted = request.into_inner();
+        let request = request.into_inner();
         let mut obstacles = Vec::new();
-        let address = match receive::address(&self.node, &wanted.migration_network).await {
+        let address = match receive::address(&self.node, &request.migration_network).await {
             Ok(address) => address.to_string(),
             Err(why) => {
                 obstacles.push(why);
                 String::new()
             }
         };
-        self.storages(&wanted, &mut obstacles).await?;
-        for volume_id in &wanted.volumes {
-            let ask = deadline(GetVolumeRequest { volume_id: volume_id.clone() }, READ);
-            if let Err(status) = self.node.local.storage().get_volume(ask).await {
+        self.check_storages(&request, &mut obstacles).await?;
+        for volume_id in &request.volumes {
+            let query = deadline(GetVolumeRequest { volume_id: volume_id.clone() }, READ_TIMEOUT);
+            if let Err(status) = self.node.local.storage().get_volume(query).await {
                 let name = &self.node.name;
                 obstacles.push(format!("node '{name}' cannot use {volume_id}: {}", status.message()));
             }
         }
-        let host = self.node.local.support().get_host(deadline(GetHostRequest {}, READ)).await?;
-        obstacles.extend(process(&self.node.name, &wanted, &host.into_inner()));
-        obstacles.extend(hardware(&self.node.name, &wanted));
-        let needed = wanted.memory_mib + SPARE_MEMORY_MIB;
-        let has_too_little = |available: &u64| wanted.memory_mib > 0 && *available < needed;
+        let host = self.node.local.support().get_host(deadline(GetHostRequest {}, READ_TIMEOUT)).await?;
+        obstacles.extend(check_runtime(&self.node.name, &request, &host.into_inner()));
+        obstacles.extend(check_hardware(&self.node.name, &request));
+        let needed = request.memory_mib + SPARE_MEMORY_MIB;
+        let has_too_little = |available: &u64| request.memory_mib > 0 && *available < needed;
         if let Some(available) = available_mib().filter(has_too_little) {
             let name = &self.node.name;
-            obstacles
-                .push(format!("node '{name}' has {available} MiB of memory left, {needed} MiB are needed"));
+            obstacles.push(format!(
+                "node '{name}' has {available} MiB of memory available, {needed} MiB are needed"
+            ));
         }
         let software_version = env!("CARGO_PKG_VERSION").to_owned();
         Ok(Response::new(InspectResponse { obstacles, address, software_version }))
@@ -168,61 +175,55 @@ impl MigrationPeerService for Service {
         &self,
         request: Request<Streaming<ReceiveRequest>>,
     ) -> Result<Response<Self::ReceiveStream>, Status> {
-        let mut asked = request.into_inner();
-        let begin = receive::first(&mut asked).await?;
-        let (answers, told) = receive::answers();
-        tokio::spawn(receive::receive(self.node.clone(), begin, asked, answers).in_current_span());
-        Ok(Response::new(told))
+        let mut requests = request.into_inner();
+        let begin = receive::read_begin(&mut requests).await?;
+        let (responses, stream) = receive::response_channel();
+        tokio::spawn(receive::receive(self.node.clone(), begin, requests, responses).in_current_span());
+        Ok(Response::new(stream))
     }
 
     async fn write_volume(
         &self,
         request: Request<Streaming<WriteVolumeRequest>>,
     ) -> Result<Response<WriteVolumeResponse>, Status> {
-        let mut parts = request.into_inner();
-        let Some(first) = parts.next().await.transpose()? else {
-            return Err(status::invalid_field("volume_id", "the first message names the volume"));
+        let mut chunks = request.into_inner();
+        let Some(first) = chunks.next().await.transpose()? else {
+            return Err(Error::invalid_field("volume_id", "required in the first message").into());
         };
-        // Only what was made for this very migration.
+        // Accept only volumes that were allocated for this migration.
         let known = self.node.incoming.get(&first.migration_id);
         if !known.is_some_and(|entry| entry.volumes.contains(&first.volume_id)) {
-            let message = format!("volume '{}' was not made for this migration", first.volume_id);
-            return Err(status::error(
-                Code::PermissionDenied,
-                "VOLUME_FOREIGN",
-                message,
-                [("volume", first.volume_id)],
-            ));
+            return Err(Error::ForeignVolume(first.volume_id).into());
         }
-        let (sender, stream) = mpsc::channel(PARTS_MAX);
+        let (sender, stream) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let mut storage = self.node.local.storage();
         let written = async move { storage.write_volume(ReceiverStream::new(stream)).await };
         let written = tokio::spawn(written.in_current_span());
         let mut next = Some(first);
-        while let Some(part) = next {
-            let part = GuestWriteVolumeRequest {
-                volume_id: part.volume_id,
-                file_bytes: part.file_bytes,
-                offset: part.offset,
-                data: part.data,
-                complete: part.complete,
+        while let Some(chunk) = next {
+            let chunk = GuestWriteVolumeRequest {
+                volume_id: chunk.volume_id,
+                file_bytes: chunk.file_bytes,
+                offset: chunk.offset,
+                data: chunk.data,
+                complete: chunk.complete,
             };
-            if sender.send(part).await.is_err() {
+            if sender.send(chunk).await.is_err() {
                 break;
             }
-            next = parts.next().await.transpose()?;
+            next = chunks.next().await.transpose()?;
         }
         drop(sender);
-        let written = written.await.map_err(|error| Status::internal(error.to_string()))??.into_inner();
+        let written = written.await.map_err(Error::from)??.into_inner();
         Ok(Response::new(WriteVolumeResponse { bytes_written: written.bytes_written }))
     }
 
     async fn discard(&self, request: Request<DiscardRequest>) -> Result<Response<DiscardResponse>, Status> {
         let DiscardRequest { migration_id, vmid } = request.into_inner();
-        let owner = self.node.local.support().get_owner(deadline(GetOwnerRequest { vmid }, WRITE)).await?;
+        let owner =
+            self.node.local.support().get_owner(deadline(GetOwnerRequest { vmid }, WRITE_TIMEOUT)).await?;
         if owner.into_inner().node == self.node.name {
-            let message = format!("guest {vmid} belongs to this node: it is not discarded");
-            return Err(status::error(Code::FailedPrecondition, "GUEST_IS_HERE", message, [("vmid", vmid)]));
+            return Err(Error::GuestIsHere(vmid).into());
         }
         let stderr = incoming::discard(&self.node, &migration_id).await?;
         Ok(Response::new(DiscardResponse { stderr }))
@@ -244,9 +245,9 @@ mod tests {
         let fits = |has_kvm: bool, kvm: bool, kvm_refused: bool| {
             let host =
                 GetHostResponse { qemu_version: "7.2.0".into(), kvm: has_kvm, ..GetHostResponse::default() };
-            let wanted =
+            let request =
                 InspectRequest { machine: "pc".into(), kvm, kvm_refused, ..InspectRequest::default() };
-            process("hp2", &wanted, &host).is_empty()
+            check_runtime("hp2", &request, &host).is_empty()
         };
         assert!(fits(true, false, true) && fits(false, false, true), "'kvm: 0' runs anywhere");
         assert!(fits(true, true, false) && fits(false, false, false));

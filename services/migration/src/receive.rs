@@ -1,9 +1,11 @@
-//! Taking a guest: volumes, a QEMU that waits, the entrance of the tunnel, and the source's commands to that QEMU.
+//! The target's end of the `Receive` stream: allocates volumes, starts the incoming QEMU, opens the tunnel and relays QMP.
 
 use std::{net::IpAddr, path::Path, sync::Arc};
 
-use migration_core::{network::Cidr, network::only_address, qmp::allowed_at_target};
-use quorate_daemon::{client::deadline, status};
+use data_encoding::HEXLOWER;
+use migration_core::{network::only_address, qmp::allowed_at_target};
+use quorate_daemon::client::deadline;
+use quorate_formats::cidr::Cidr;
 use quorate_proto::{
     guest::v1::{
         AllocateVolumeRequest, QmpRequest, QmpResponse, StartIncomingRequest, StartIncomingResponse,
@@ -12,106 +14,106 @@ use quorate_proto::{
     },
     migration::v1::{
         MigrationType, ReceiveRequest, ReceiveResponse,
-        receive_request::{Begin, Command, Request as Asked},
-        receive_response::{Event, Ready, Reply, Response as Told, reply::Result as Returned},
+        receive_request::{Begin, Command, Request as PeerRequest},
+        receive_response::{Event, Ready, Reply, Response as PeerResponse, reply::Result as PeerResult},
     },
 };
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use crate::{
-    Node, error,
-    incoming::{self, Entry, Making},
-    local::SLOW,
+    Node,
+    error::{Error, Result},
+    incoming::{self, Entry, PendingVolume},
+    local::SLOW_TIMEOUT,
     tls,
-    tunnel::{self, Entrance, Sockets},
+    tunnel::{self, Sockets, TunnelServer},
 };
 
-/// Answers and events that may wait for the source.
-const WAITING_MAX: usize = 64;
+/// Responses and events buffered for the source.
+const CHANNEL_CAPACITY: usize = 64;
 
-pub(crate) type Answers = mpsc::Sender<Result<ReceiveResponse, Status>>;
+pub(crate) type ResponseSender = mpsc::Sender<Result<ReceiveResponse, Status>>;
 
-/// The addresses of this node's links; names are looked up.
-async fn links(node: &Node) -> Result<Vec<IpAddr>, String> {
-    let member = node.peers.member(&node.name).await.map_err(|status| status.message().to_owned())?;
+/// The addresses of this node's cluster links, with host names resolved.
+async fn link_addresses(node: &Node) -> Result<Vec<IpAddr>, String> {
+    let member = node.peers.member(&node.name).await.map_err(|error| error.message())?;
     let mut found = Vec::new();
     for name in member.link_addresses {
         let addresses = tokio::net::lookup_host((name.as_str(), 0)).await;
-        let addresses =
-            addresses.map_err(|error| format!("this node's address '{name}' is unknown: {error}"))?;
+        let addresses = addresses
+            .map_err(|error| format!("cannot resolve this node's link address '{name}': {error}"))?;
         found.extend(addresses.map(|address| address.ip()).next());
     }
     Ok(found)
 }
 
-/// Where this node takes data: its one address in the network, or without one that in the cluster network.
+/// This node's address in the migration network, or its first link address if no network is set.
 pub(crate) async fn address(node: &Node, network: &str) -> Result<IpAddr, String> {
-    let links = links(node).await?;
-    let cluster = links.first().copied().ok_or("this node has no address in the cluster network")?;
+    let link_addresses = link_addresses(node).await?;
+    let cluster = link_addresses.first().copied().ok_or("this node has no address in the cluster network")?;
     if network.is_empty() {
         return Ok(cluster);
     }
-    let network: Cidr =
-        network.parse().map_err(|error: migration_core::network::CidrError| error.to_string())?;
+    let network = network.parse::<Cidr>().map_err(|error| error.to_string())?;
     only_address(&node.name, network, &node.config.own_addresses()).map_err(|error| error.to_string())
 }
 
-/// Takes a guest until the source's stream ends.
+/// Serves one incoming migration until the source's stream ends.
 pub(crate) async fn receive(
     node: Arc<Node>,
     begin: Begin,
-    mut asked: Streaming<ReceiveRequest>,
-    answers: Answers,
+    mut requests: Streaming<ReceiveRequest>,
+    responses: ResponseSender,
 ) {
     let closed = CancellationToken::new();
-    let served = serve(&node, begin, &mut asked, &answers, &closed).await;
+    let served = serve(&node, begin, &mut requests, &responses, &closed).await;
     closed.cancel();
-    if let Err(status) = served {
-        let _ = answers.send(Err(status)).await;
+    if let Err(error) = served {
+        let _ = responses.send(Err(error.into())).await;
     }
 }
 
 async fn serve(
     node: &Arc<Node>,
     begin: Begin,
-    asked: &mut Streaming<ReceiveRequest>,
-    answers: &Answers,
+    requests: &mut Streaming<ReceiveRequest>,
+    responses: &ResponseSender,
     closed: &CancellationToken,
-) -> Result<(), Status> {
-    let turn = node.incoming.turn(&begin.migration_id).await;
-    let (ready, qmp) = match get_ready(node, &begin, closed).await {
+) -> Result<()> {
+    let guard = node.incoming.lock_migration(&begin.migration_id).await;
+    let (ready, qmp) = match prepare(node, &begin, closed).await {
         Ok(ready) => ready,
-        Err(status) => {
-            // Nothing has come yet: what was made for it goes at once.
+        Err(error) => {
+            // No data has arrived yet, so the allocations can be discarded immediately.
             if let Some(entry) = node.incoming.get(&begin.migration_id) {
-                let _ = incoming::discard_in_turn(node, &entry).await;
+                let _ = incoming::discard_locked(node, &entry).await;
             }
-            return Err(status);
+            return Err(error);
         }
     };
-    drop(turn);
-    tell(answers, Told::Ready(ready)).await;
-    let Some((commands, mut said)) = qmp else {
-        // Offline there is no QEMU: the stream only says that the source is there.
-        while asked.next().await.is_some() {}
+    drop(guard);
+    respond(responses, PeerResponse::Ready(ready)).await;
+    let Some((commands, mut qmp_output)) = qmp else {
+        // An offline migration has no QEMU; the stream only signals that the source is alive.
+        while requests.next().await.is_some() {}
         return Ok(());
     };
     loop {
         tokio::select! {
-            request = asked.next() => match request {
-                Some(Ok(ReceiveRequest { request: Some(Asked::Command(command)) })) => {
-                    pass(command, &commands, answers).await;
+            request = requests.next() => match request {
+                Some(Ok(ReceiveRequest { request: Some(PeerRequest::Command(command)) })) => {
+                    forward_command(command, &commands, responses).await;
                 }
                 Some(Ok(_)) => {}
                 _ => return Ok(()),
             },
-            answer = said.next() => match answer {
-                Some(Ok(answer)) => translate(answer, answers).await,
+            output = qmp_output.next() => match output {
+                Some(Ok(output)) => forward_output(output, responses).await,
                 _ => {
-                    tell(answers, Told::Closed("its guest daemon went away".into())).await;
+                    respond(responses, PeerResponse::Closed("lost the connection to guestd on the target".into())).await;
                     return Ok(());
                 }
             },
@@ -121,12 +123,12 @@ async fn serve(
 
 type Qmp = (mpsc::Sender<QmpRequest>, Streaming<QmpResponse>);
 
-/// Everything that must be there before the source sends.
-async fn get_ready(
+/// Prepares everything that the source needs before it sends data.
+async fn prepare(
     node: &Arc<Node>,
     begin: &Begin,
     closed: &CancellationToken,
-) -> Result<(Ready, Option<Qmp>), Status> {
+) -> Result<(Ready, Option<Qmp>)> {
     let mut entry = Entry {
         id: begin.migration_id.clone(),
         vmid: begin.vmid,
@@ -134,13 +136,13 @@ async fn get_ready(
         online: begin.online,
         paused: begin.paused,
         volumes: Vec::new(),
-        making: None,
+        pending_volume: None,
     };
     let mut ready = Ready::default();
-    note(node, &entry)?;
+    node.incoming.write(&entry)?;
     for volume in &begin.volumes {
-        entry.making = Some(Making::begin(node, begin.vmid, &volume.storage).await?);
-        note(node, &entry)?;
+        entry.pending_volume = Some(PendingVolume::begin(node, begin.vmid, &volume.storage).await?);
+        node.incoming.write(&entry)?;
         let request = AllocateVolumeRequest {
             storage: volume.storage.clone(),
             vmid: begin.vmid,
@@ -148,33 +150,32 @@ async fn get_ready(
             format: volume.format.clone(),
             name: String::new(),
         };
-        let made = node.local.storage().allocate_volume(deadline(request, SLOW)).await?.into_inner();
-        let Some(made) = made.volume else { return Err(Status::internal("guestd made no volume")) };
-        entry.volumes.push(made.volume_id.clone());
-        entry.making = None;
-        note(node, &entry)?;
-        ready.volumes.insert(volume.volume_id.clone(), made.volume_id);
+        let allocated =
+            node.local.storage().allocate_volume(deadline(request, SLOW_TIMEOUT)).await?.into_inner();
+        let Some(allocated) = allocated.volume else {
+            return Err(Error::Internal("guestd returned no volume for the allocation".into()));
+        };
+        entry.volumes.push(allocated.volume_id.clone());
+        entry.pending_volume = None;
+        node.incoming.write(&entry)?;
+        ready.volumes.insert(volume.volume_id.clone(), allocated.volume_id);
     }
-    ready.secret = format!("{:032x}", rand::random::<u128>());
+    ready.secret = HEXLOWER.encode(&rand::random::<[u8; 16]>());
     if !begin.online {
         if !begin.volumes.is_empty() {
-            ready.endpoint = open(node, begin, &ready, closed).await?;
+            ready.endpoint = open_tunnel(node, begin, &ready, closed).await?;
         }
         return Ok((ready, None));
     }
     let started = start_incoming(node, begin, &ready).await?;
     ready.block_nodes = started.block_nodes;
     ready.socket_directory = started.socket_directory;
-    ready.endpoint = open(node, begin, &ready, closed).await?;
+    ready.endpoint = open_tunnel(node, begin, &ready, closed).await?;
     let qmp = attach(node, begin).await?;
     Ok((ready, Some(qmp)))
 }
 
-fn note(node: &Node, entry: &Entry) -> Result<(), Status> {
-    node.incoming.note(entry).map_err(|error| Status::internal(format!("cannot write the journal: {error}")))
-}
-
-async fn start_incoming(node: &Node, begin: &Begin, ready: &Ready) -> Result<StartIncomingResponse, Status> {
+async fn start_incoming(node: &Node, begin: &Begin, ready: &Ready) -> Result<StartIncomingResponse> {
     let request = StartIncomingRequest {
         vmid: begin.vmid,
         migration_id: begin.migration_id.clone(),
@@ -183,23 +184,22 @@ async fn start_incoming(node: &Node, begin: &Begin, ready: &Ready) -> Result<Sta
         machine: begin.machine.clone(),
         source: begin.source.clone(),
     };
-    Ok(node.local.support().start_incoming(deadline(request, SLOW)).await?.into_inner())
+    Ok(node.local.support().start_incoming(deadline(request, SLOW_TIMEOUT)).await?.into_inner())
 }
 
-/// Opens the entrance of the tunnel.
-async fn open(
+/// Starts listening for tunnel connections; returns the address.
+async fn open_tunnel(
     node: &Node,
     begin: &Begin,
     ready: &Ready,
     closed: &CancellationToken,
-) -> Result<String, Status> {
-    let refuse =
-        |why: String| status::error(Code::FailedPrecondition, "NO_ENTRANCE", why, [("node", &node.name)]);
-    let address = address(node, &begin.migration_network).await.map_err(refuse)?;
+) -> Result<String> {
+    let failed = |cause: String| Error::Listen { node: node.name.clone(), cause };
+    let address = address(node, &begin.migration_network).await.map_err(failed)?;
     let tls = tls::server(node.peers.root());
-    let tls = tls.map_err(|error| refuse(quorate_daemon::telemetry::chain(&error)))?;
+    let tls = tls.map_err(|error| failed(error.message()))?;
     let directory = Path::new(&ready.socket_directory);
-    let entrance = Entrance {
+    let server = TunnelServer {
         id: begin.migration_id.clone(),
         secret: ready.secret.clone(),
         qemu: begin
@@ -209,27 +209,27 @@ async fn open(
         plain_memory: begin.migration_type() == MigrationType::Insecure,
         tls,
     };
-    let bound = tunnel::accept(address, entrance, closed.clone()).await;
-    let bound =
-        bound.map_err(|error| refuse(format!("no port of 60000 to 60050 is free at {address}: {error}")))?;
+    let bound = tunnel::accept(address, server, closed.clone()).await;
+    let bound = bound
+        .map_err(|error| failed(format!("cannot bind a port from 60000 to 60050 on {address}: {error}")))?;
     Ok(bound.to_string())
 }
 
-async fn attach(node: &Node, begin: &Begin) -> Result<Qmp, Status> {
-    let (commands, to_guestd) = mpsc::channel(WAITING_MAX);
+async fn attach(node: &Node, begin: &Begin) -> Result<Qmp> {
+    let (commands, to_guestd) = mpsc::channel(CHANNEL_CAPACITY);
     let attach = Attach { vmid: begin.vmid, migration_id: begin.migration_id.clone() };
     let first = QmpRequest { request: Some(ToQmp::Attach(attach)) };
     let _ = commands.send(first).await;
-    let said = node.local.support().qmp(ReceiverStream::new(to_guestd)).await?.into_inner();
-    Ok((commands, said))
+    let qmp_output = node.local.support().qmp(ReceiverStream::new(to_guestd)).await?.into_inner();
+    Ok((commands, qmp_output))
 }
 
-/// Passes a command on, if it is one that a source may send.
-async fn pass(command: Command, commands: &mpsc::Sender<QmpRequest>, answers: &Answers) {
+/// Forwards a QMP command if it is on the allowlist.
+async fn forward_command(command: Command, commands: &mpsc::Sender<QmpRequest>, responses: &ResponseSender) {
     if !allowed_at_target(&command.execute) {
-        let error = format!("'{}' is not for the source to send", command.execute);
-        let reply = Reply { id: command.id, result: Some(Returned::Error(error)) };
-        return tell(answers, Told::Reply(reply)).await;
+        let error = format!("QMP command '{}' is not allowed from the migration source", command.execute);
+        let reply = Reply { id: command.id, result: Some(PeerResult::Error(error)) };
+        return respond(responses, PeerResponse::Reply(reply)).await;
     }
     let command = QmpCommand {
         id: command.id,
@@ -241,45 +241,46 @@ async fn pass(command: Command, commands: &mpsc::Sender<QmpRequest>, answers: &A
     let _ = commands.send(QmpRequest { request: Some(ToQmp::Command(command)) }).await;
 }
 
-async fn translate(answer: QmpResponse, answers: &Answers) {
-    let told = match answer.response {
-        Some(FromQmp::Reply(reply)) => Told::Reply(plain(reply)),
-        Some(FromQmp::Event(event)) => Told::Event(Event { name: event.name, data: event.data }),
-        Some(FromQmp::Closed(closed)) => Told::Closed(format!("QEMU ended: {}", closed.stderr.trim())),
+async fn forward_output(output: QmpResponse, responses: &ResponseSender) {
+    let response = match output.response {
+        Some(FromQmp::Reply(reply)) => PeerResponse::Reply(peer_reply(reply)),
+        Some(FromQmp::Event(event)) => PeerResponse::Event(Event { name: event.name, data: event.data }),
+        Some(FromQmp::Closed(closed)) => {
+            PeerResponse::Closed(format!("QEMU exited: {}", closed.stderr.trim()))
+        }
         Some(FromQmp::Attached(_)) | None => return,
     };
-    tell(answers, told).await;
+    respond(responses, response).await;
 }
 
-/// An answer of QEMU in few words.
-fn plain(reply: QmpReply) -> Reply {
+/// Converts guestd's QMP reply for the source.
+fn peer_reply(reply: QmpReply) -> Reply {
     let result = match reply.result {
-        Some(QmpResult::Returned(json)) => Returned::Returned(json),
-        Some(QmpResult::Error(error)) => Returned::Error(error.description),
-        Some(QmpResult::TimedOut(_)) | None => Returned::Error("QEMU does not answer".into()),
+        Some(QmpResult::Returned(json)) => PeerResult::Returned(json),
+        Some(QmpResult::Error(error)) => PeerResult::Error(error.description),
+        Some(QmpResult::TimedOut(_)) | None => PeerResult::Error("the QMP command timed out".into()),
     };
     Reply { id: reply.id, result: Some(result) }
 }
 
-async fn tell(answers: &Answers, told: Told) {
-    let _ = answers.send(Ok(ReceiveResponse { response: Some(told) })).await;
+async fn respond(responses: &ResponseSender, response: PeerResponse) {
+    let _ = responses.send(Ok(ReceiveResponse { response: Some(response) })).await;
 }
 
-/// A stream for answers.
-pub(crate) fn answers() -> (Answers, ReceiverStream<Result<ReceiveResponse, Status>>) {
-    let (sender, receiver) = mpsc::channel(WAITING_MAX);
+pub(crate) fn response_channel() -> (ResponseSender, ReceiverStream<Result<ReceiveResponse, Status>>) {
+    let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
     (sender, ReceiverStream::new(receiver))
 }
 
-/// The first request must say which guest.
-pub(crate) async fn first(asked: &mut Streaming<ReceiveRequest>) -> Result<Begin, Status> {
-    match asked.next().await {
-        Some(Ok(ReceiveRequest { request: Some(Asked::Begin(begin)) })) => {
-            let good = begin.migration_id.parse::<migration_core::MigrationId>();
-            good.map_err(|error| status::invalid_field("migration_id", error.to_string()))?;
+/// Reads the first request, which must be `Begin`.
+pub(crate) async fn read_begin(requests: &mut Streaming<ReceiveRequest>) -> Result<Begin> {
+    match requests.next().await {
+        Some(Ok(ReceiveRequest { request: Some(PeerRequest::Begin(begin)) })) => {
+            let parsed = begin.migration_id.parse::<migration_core::MigrationId>();
+            parsed.map_err(|error| Error::invalid_field("migration_id", error))?;
             Ok(begin)
         }
-        Some(Err(status)) => Err(status),
-        _ => Err(error::peer("source", "its first message does not say which guest comes")),
+        Some(Err(status)) => Err(status.into()),
+        _ => Err(Error::peer("source", "the first message of the stream is not 'begin'")),
     }
 }

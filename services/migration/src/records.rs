@@ -1,199 +1,180 @@
-//! The records of migrations in the cluster's tree.
+//! Migration records in the config store.
 
-use migration_core::{Record, State};
-use quorate_daemon::client::deadline;
-use quorate_proto::config::v1::{
-    DeleteRequest, GetRequest, ListRequest, MkdirRequest, PutRequest, TransactOperation, TransactRequest,
-    transact_operation::{Operation, Rename},
-};
-use tonic::{Code, Status};
+use quorate_client::{ConfigStore, File, Transaction};
+use quorate_formats::migration::{Record, State};
+use quorate_proto::config::v1::transact_operation::{Operation, Rename};
+use tonic::Code;
 
-use crate::{
-    error::reason,
-    local::{Local, READ, WRITE},
-};
+use crate::error::{Error, Result};
 
-/// Directory of all records.
 const DIRECTORY: &str = "migrations";
-/// Directory of records whose guest has left for good while its source was away: that has yet to delete its disks.
-const SET_ASIDE: &str = "migrations/left";
+/// Records of committed migrations whose source went down before it deleted its disks.
+const ARCHIVE: &str = "migrations/left";
 
-/// A record, and which version of its file is known to be this migration's: a write that comes late, after the end of the
-/// migration, must not bring the record back, nor take away that of the next one.
+/// A record and the last known version of its file. All writes are conditional, so that a delayed one can neither recreate
+/// a deleted record nor overwrite that of the guest's next migration.
 #[derive(Debug, Clone)]
-pub(crate) struct Kept {
+pub(crate) struct StoredRecord {
     pub(crate) record: Record,
     version: Option<u64>,
 }
 
-impl Kept {
-    /// One that was found in the tree.
-    pub(crate) fn found(record: Record) -> Self {
+impl StoredRecord {
+    /// Wraps a record that was read from the store.
+    pub(crate) fn existing(record: Record) -> Self {
         Self { record, version: None }
     }
 
-    /// Writes the first one of a migration: only if there is none for this guest.
-    pub(crate) async fn create(local: &Local, record: Record) -> Result<Self, Status> {
-        let version = put(local, &record, 0).await?;
-        Ok(Self { record, version: Some(version) })
+    /// Creates the record; fails if the guest already has one.
+    pub(crate) async fn create(store: &ConfigStore, record: Record) -> Result<Self> {
+        match store.create(&Record::path(record.vmid), record.encode()).await {
+            Ok(version) => Ok(Self { record, version: Some(version) }),
+            Err(error) if matches!(error.status().code(), Code::Aborted | Code::AlreadyExists) => {
+                Err(Error::AlreadyRunning(record.vmid))
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
-    /// Writes it as it is now.
-    pub(crate) async fn write(&mut self, local: &Local) -> Result<(), Status> {
+    /// Writes the current content of the record.
+    pub(crate) async fn write(&mut self, store: &ConfigStore) -> Result<()> {
+        let path = Record::path(self.record.vmid);
         if let Some(version) = self.version.take() {
-            match put(local, &self.record, version).await {
+            match store.compare_and_swap(&path, self.record.encode(), version).await {
                 Ok(version) => {
                     self.version = Some(version);
                     return Ok(());
                 }
-                // An earlier write whose answer was missed.
-                Err(status) if reason(&status) == "VERSION_MISMATCH" => {}
-                Err(status) => return Err(status),
+                // An earlier write was applied, but its response was lost.
+                Err(error) if error.is_version_mismatch() => {}
+                Err(error) => return Err(error.into()),
             }
         }
-        let Some(version) = self.newest(local).await? else {
-            return Err(Status::aborted("the record of this migration is gone"));
-        };
-        self.version = Some(put(local, &self.record, version).await?);
+        let version = self.current_version(store).await?.ok_or(Error::RecordDeleted)?;
+        self.version = Some(store.compare_and_swap(&path, self.record.encode(), version).await?);
         Ok(())
     }
 
-    /// Removes it; it is no error if it is gone.
-    pub(crate) async fn forget(&mut self, local: &Local) -> Result<(), Status> {
-        let Some(version) = self.newest(local).await? else {
-            return forget_aside(local, &self.record.id).await.map(drop);
+    /// Deletes the record, archived or not. Idempotent.
+    pub(crate) async fn delete(&self, store: &ConfigStore) -> Result<()> {
+        match self.current_version(store).await? {
+            Some(version) => store.delete(&Record::path(self.record.vmid), Some(version)).await?,
+            None => delete_archived(store, &self.record.id).await?,
         };
-        let path = Record::path(self.record.vmid);
-        let delete = DeleteRequest { path, expected_version: Some(version), ..DeleteRequest::default() };
-        match local.config().delete(deadline(delete, WRITE)).await {
-            Err(status) if status.code() != Code::NotFound => Err(status),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
-    /// Takes it out of the way of the guest's next migration: its source finds there, when it is back, which disks to delete.
-    pub(crate) async fn set_aside(&self, local: &Local) -> Result<(), Status> {
-        let Some(version) = self.newest(local).await? else { return Ok(()) };
-        let directory = MkdirRequest { path: SET_ASIDE.to_owned(), parents: true, ..MkdirRequest::default() };
-        local.config().mkdir(deadline(directory, WRITE)).await?;
-        let rename = Rename {
+    /// Moves the record to the archive, where it does not block the guest's next migration. When the source returns, it
+    /// finds there which disks to delete.
+    pub(crate) async fn archive(&self, store: &ConfigStore) -> Result<()> {
+        let Some(version) = self.current_version(store).await? else { return Ok(()) };
+        store.create_dir_all(ARCHIVE).await?;
+        let rename = Operation::Rename(Rename {
             from: Record::path(self.record.vmid),
-            to: aside(&self.record.id),
+            to: archive_path(&self.record.id),
             expected_version: Some(version),
-            ..Rename::default()
+            no_replace: false,
+        });
+        store.transact(Transaction::from(vec![rename])).await?;
+        Ok(())
+    }
+
+    /// The file's version, read linearizably; `None` unless the file belongs to this migration.
+    async fn current_version(&self, store: &ConfigStore) -> Result<Option<u64>> {
+        let Some(file) = store.get_linearizable(&Record::path(self.record.vmid)).await? else {
+            return Ok(None);
         };
-        let operations = vec![TransactOperation { operation: Some(Operation::Rename(rename)) }];
-        let transact = TransactRequest { operations, ..TransactRequest::default() };
-        local.config().transact(deadline(transact, WRITE)).await.map(drop)
-    }
-
-    /// The version of the file as the cluster has it, if it is of this migration.
-    async fn newest(&self, local: &Local) -> Result<Option<u64>, Status> {
-        let get = GetRequest { path: Record::path(self.record.vmid), linearizable: true };
-        let file = match local.config().get(deadline(get, WRITE)).await {
-            Ok(answer) => answer.into_inner(),
-            Err(status) if status.code() == Code::NotFound => return Ok(None),
-            Err(status) => return Err(status),
-        };
-        let is_ours =
-            parse(self.record.vmid, &file.content)?.is_some_and(|record| record.id == self.record.id);
-        Ok(file.entry.filter(|_| is_ours).map(|entry| entry.version))
+        let record = Record::of_guest(self.record.vmid, &file.content)?;
+        Ok(record.filter(|record| record.id == self.record.id).map(|_| file.version))
     }
 }
 
-async fn put(local: &Local, record: &Record, version: u64) -> Result<u64, Status> {
-    let put = PutRequest {
-        path: Record::path(record.vmid),
-        content: record.encode().into(),
-        expected_version: Some(version),
-        request_id: Vec::new().into(),
-        make_parents: true,
-    };
-    let answer = local.config().put(deadline(put, WRITE)).await?.into_inner();
-    Ok(answer.entry.map_or(0, |entry| entry.version))
+/// A guest's record in the local replica; `None` if it is missing or corrupt.
+pub(crate) async fn get(store: &ConfigStore, vmid: u32) -> Result<Option<Record>> {
+    parse(vmid, store.get(&Record::path(vmid)).await?)
 }
 
-/// The record of a guest's migration, as this node's replica has it; `None` if there is none that can be read.
-pub(crate) async fn of(local: &Local, vmid: u32) -> Result<Option<Record>, Status> {
-    read(local, vmid, false).await
+/// Like [`get`], but never stale. Needs quorum.
+pub(crate) async fn get_linearizable(store: &ConfigStore, vmid: u32) -> Result<Option<Record>> {
+    parse(vmid, store.get_linearizable(&Record::path(vmid)).await?)
 }
 
-/// The same as the cluster has it: needs quorum.
-pub(crate) async fn newest(local: &Local, vmid: u32) -> Result<Option<Record>, Status> {
-    read(local, vmid, true).await
+fn parse(vmid: u32, file: Option<File>) -> Result<Option<Record>> {
+    let Some(file) = file else { return Ok(None) };
+    Ok(Record::of_guest(vmid, &file.content)?)
 }
 
-async fn read(local: &Local, vmid: u32, linearizable: bool) -> Result<Option<Record>, Status> {
-    let get = GetRequest { path: Record::path(vmid), linearizable };
-    let limit = if linearizable { WRITE } else { READ };
-    match local.config().get(deadline(get, limit)).await {
-        Ok(answer) => parse(vmid, &answer.into_inner().content),
-        Err(status) if status.code() == Code::NotFound => Ok(None),
-        Err(status) => Err(status),
-    }
+fn archive_path(id: &str) -> String {
+    format!("{ARCHIVE}/{id}.json")
 }
 
-/// `None` if the record is damaged; FAILED_PRECONDITION if it is from a newer release.
-fn parse(vmid: u32, content: &[u8]) -> Result<Option<Record>, Status> {
-    Record::of_guest(vmid, content).map_err(|error| {
-        let (message, path) = (error.to_string(), [("path", error.file)]);
-        quorate_daemon::status::error(Code::FailedPrecondition, quorate_state::REASON_NEWER, message, path)
-    })
-}
-
-fn aside(id: &str) -> String {
-    format!("{SET_ASIDE}/{id}.json")
-}
-
-/// Whether a migration's commit took place, as the cluster knows it now.
-pub(crate) async fn is_committed(local: &Local, vmid: u32, id: &str) -> Result<bool, Status> {
-    if let Some(record) = newest(local, vmid).await?.filter(|record| record.id == id) {
+/// Whether a migration has committed, read linearizably.
+pub(crate) async fn is_committed(store: &ConfigStore, vmid: u32, id: &str) -> Result<bool> {
+    if let Some(record) = get_linearizable(store, vmid).await?.filter(|record| record.id == id) {
         return Ok(record.state == State::Committed);
     }
-    let get = GetRequest { path: aside(id), linearizable: true };
-    match local.config().get(deadline(get, WRITE)).await {
-        Ok(_) => Ok(true),
-        Err(status) if status.code() == Code::NotFound => Ok(false),
-        Err(status) => Err(status),
-    }
+    Ok(store.get_linearizable(&archive_path(id)).await?.is_some())
 }
 
-/// Removes a record that was set aside; says whether there was one.
-pub(crate) async fn forget_aside(local: &Local, id: &str) -> Result<bool, Status> {
-    let delete = DeleteRequest { path: aside(id), ..DeleteRequest::default() };
-    match local.config().delete(deadline(delete, WRITE)).await {
-        Ok(_) => Ok(true),
-        Err(status) if status.code() == Code::NotFound => Ok(false),
-        Err(status) => Err(status),
-    }
+/// Deletes an archived record; returns whether it existed.
+pub(crate) async fn delete_archived(store: &ConfigStore, id: &str) -> Result<bool> {
+    Ok(store.delete(&archive_path(id), None).await?)
 }
 
-/// All records, as this node's replica has them.
-pub(crate) async fn all(local: &Local) -> Result<Vec<Record>, Status> {
-    all_in(local, DIRECTORY).await
+/// All records in the local replica, except archived ones.
+pub(crate) async fn list(store: &ConfigStore) -> Result<Vec<Record>> {
+    list_directory(store, DIRECTORY).await
 }
 
-/// Those that were set aside.
-pub(crate) async fn all_aside(local: &Local) -> Result<Vec<Record>, Status> {
-    all_in(local, SET_ASIDE).await
+/// All archived records in the local replica.
+pub(crate) async fn list_archived(store: &ConfigStore) -> Result<Vec<Record>> {
+    list_directory(store, ARCHIVE).await
 }
 
-async fn all_in(local: &Local, directory: &str) -> Result<Vec<Record>, Status> {
-    let list = ListRequest { path: directory.to_owned(), page_size: 10_000, ..ListRequest::default() };
-    let entries = match local.config().list(deadline(list, READ)).await {
-        Ok(answer) => answer.into_inner().entries,
-        Err(status) if status.code() == Code::NotFound => return Ok(Vec::new()),
-        Err(status) => return Err(status),
-    };
+async fn list_directory(store: &ConfigStore, directory: &str) -> Result<Vec<Record>> {
     let mut records = Vec::new();
-    for entry in entries {
-        let get = GetRequest { path: entry.path.clone(), linearizable: false };
-        // It may have been removed since, or be a directory.
-        let Ok(answer) = local.config().get(deadline(get, READ)).await else { continue };
-        match Record::parse(&answer.into_inner().content) {
+    for entry in store.list(directory).await? {
+        // The entry may be a directory, or have been deleted since the listing.
+        let Ok(Some(file)) = store.get(&entry.path).await else { continue };
+        match Record::parse(&file.content) {
             Ok(record) => records.push(record),
-            Err(error) => tracing::warn!(path = entry.path, %error, "is no record of a migration"),
+            Err(error) => tracing::warn!(path = entry.path, %error, "ignoring an invalid migration record"),
         }
     }
     Ok(records)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::fake::FakeStore;
+    use quorate_daemon::Root;
+
+    use super::*;
+
+    fn record(id: &str, state: &str) -> Record {
+        let text = format!(
+            r#"{{"id":"{id}","vmid":100,"source":"hp1","target":"hp2","state":"{state}","online":true,"started":1}}"#
+        );
+        Record::parse(text.as_bytes()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_finished_migration_cannot_touch_the_record_of_the_next_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let _server = FakeStore::default().serve(&root).drop_guard();
+        let store = ConfigStore::local(&root);
+        let mut first = StoredRecord::create(&store, record("m1", "committed")).await.unwrap();
+        let next = record("m2", "preparing");
+        assert!(matches!(StoredRecord::create(&store, next.clone()).await, Err(Error::AlreadyRunning(100))));
+
+        first.archive(&store).await.unwrap();
+        StoredRecord::create(&store, next.clone()).await.unwrap();
+
+        assert!(is_committed(&store, 100, "m1").await.unwrap());
+        assert!(matches!(first.write(&store).await, Err(Error::RecordDeleted)));
+        first.delete(&store).await.unwrap();
+        assert_eq!(list(&store).await.unwrap(), [next]);
+        assert_eq!(list_archived(&store).await.unwrap(), []);
+    }
 }

@@ -1,7 +1,7 @@
-//! The migrations of which this node is the source: each has a driver that owns its machine.
+//! Source side of a migration: one driver task per migration runs the state machine.
 
-mod links;
-mod steps;
+mod executor;
+mod qmp_links;
 mod volumes;
 
 use std::{
@@ -11,197 +11,217 @@ use std::{
 };
 
 use migration_core::{
-    Input, Migration, MigrationId, Outcome, Output, Record, Side, State, Timings,
+    Input, Migration, MigrationId, Outcome, Output, Side, Timings,
     qmp::{self, Command},
 };
 use quorate_daemon::trace_context;
+use quorate_formats::migration::{Record, State};
 use quorate_proto::migration::v1::{self as proto, MigrateResponse, migrate_response::Event};
 use tokio::sync::mpsc;
 use tracing::{Instrument as _, Span};
 
-use self::steps::Steps;
+use self::executor::Executor;
 use crate::{
     Node,
-    begin::{self, Begun},
-    records::Kept,
-    told::{Ends, Told, Voice},
+    events::{EventPublisher, EventStream, RecentResults},
+    preflight::{self, Preflight},
+    records::StoredRecord,
 };
 
-/// Answers that may wait for the driver: QEMU's events come in bursts of a few.
+/// Capacity of the driver's input channel. QMP events come in short bursts.
 const INPUTS_MAX: usize = 256;
 
-/// One that is under way.
+/// A migration with a running driver.
 #[derive(Clone)]
 struct Handle {
-    voice: Voice,
+    publisher: EventPublisher,
     inputs: mpsc::Sender<Input>,
 }
 
-/// One that is being checked.
-struct Checked {
+/// A migration in preflight.
+struct Reserved {
     id: String,
     is_cancelled: bool,
 }
 
-/// Those that are under way, by guest.
+/// This node's outgoing migrations, by VMID.
 #[derive(Default)]
-pub(crate) struct Running {
+pub(crate) struct ActiveMigrations {
     handles: Mutex<BTreeMap<u32, Handle>>,
-    /// Guests whose migration is being checked: there is a record already, and no driver yet.
-    beginning: Mutex<BTreeMap<u32, Checked>>,
-    ends: Ends,
+    /// Migrations in preflight: they have a record but no driver yet.
+    reserved: Mutex<BTreeMap<u32, Reserved>>,
+    results: RecentResults,
 }
 
-/// A guest whose migration is being checked, until this is dropped.
-pub(crate) struct Beginning<'a>(&'a Running, u32);
+/// Reserves a guest during preflight, until dropped.
+pub(crate) struct Reservation<'a>(&'a ActiveMigrations, u32);
 
-impl Beginning<'_> {
-    /// Whether it was asked to end while it had no driver.
+impl Reservation<'_> {
+    /// Whether a cancel arrived during preflight.
     pub(crate) fn is_cancelled(&self) -> bool {
-        let beginning = self.0.beginning.lock().unwrap_or_else(PoisonError::into_inner);
-        beginning.get(&self.1).is_some_and(|checked| checked.is_cancelled)
+        let reserved = self.0.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        reserved.get(&self.1).is_some_and(|entry| entry.is_cancelled)
     }
 }
 
-impl Drop for Beginning<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.0.beginning.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        self.0.reserved.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
     }
 }
 
-impl Running {
+impl ActiveMigrations {
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<u32, Handle>> {
         self.handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a guest for a migration that begins; `None` if it has one.
-    pub(crate) fn begin(&self, vmid: u32, id: &MigrationId) -> Option<Beginning<'_>> {
-        let mut beginning = self.beginning.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.lock().contains_key(&vmid) || beginning.contains_key(&vmid) {
+    /// Reserves a guest; `None` if it is already being migrated.
+    pub(crate) fn reserve(&self, vmid: u32, id: &MigrationId) -> Option<Reservation<'_>> {
+        let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.lock().contains_key(&vmid) || reserved.contains_key(&vmid) {
             return None;
         }
-        beginning.insert(vmid, Checked { id: id.to_string(), is_cancelled: false });
-        Some(Beginning(self, vmid))
+        reserved.insert(vmid, Reserved { id: id.to_string(), is_cancelled: false });
+        Some(Reservation(self, vmid))
     }
 
-    /// Asks one to end; gives its id.
+    /// Requests cancellation; returns the migration ID.
     pub(crate) async fn cancel(&self, vmid: u32) -> Option<String> {
         let handle = {
-            let mut beginning = self.beginning.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
             let Some(handle) = self.lock().get(&vmid).cloned() else {
-                let checked = beginning.get_mut(&vmid)?;
-                checked.is_cancelled = true;
-                return Some(checked.id.clone());
+                let entry = reserved.get_mut(&vmid)?;
+                entry.is_cancelled = true;
+                return Some(entry.id.clone());
             };
             handle
         };
         let _ = handle.inputs.send(Input::Cancel).await;
-        Some(handle.voice.id)
+        Some(handle.publisher.id)
     }
 
-    /// Follows the guest's migration, if it is the one that is meant: any, or that with this id.
-    pub(crate) fn follow(&self, vmid: u32, id: &str) -> Option<Told> {
+    /// Subscribes to the guest's migration. An empty `id` matches any.
+    pub(crate) fn subscribe(&self, vmid: u32, id: &str) -> Option<EventStream> {
         let handle = self.lock().get(&vmid).cloned();
-        handle.filter(|handle| id.is_empty() || handle.voice.id == id).map(|handle| handle.voice.follow())
+        handle
+            .filter(|handle| id.is_empty() || handle.publisher.id == id)
+            .map(|handle| handle.publisher.subscribe())
     }
 
-    /// How many there are, and for how long the most stuck one has got no further.
+    /// The number of running migrations, and their longest time without progress.
     pub(crate) fn count(&self) -> (usize, Duration) {
         let handles = self.lock();
-        let idle = handles.values().map(|handle| handle.voice.idle()).max().unwrap_or_default();
+        let idle = handles.values().map(|handle| handle.publisher.idle()).max().unwrap_or_default();
         (handles.len(), idle)
     }
 
-    /// How a migration ended, if it was one of the last.
-    pub(crate) fn end_of(&self, id: &str) -> Option<MigrateResponse> {
-        self.ends.of(id)
+    /// The result of a recent migration.
+    pub(crate) fn result_of(&self, id: &str) -> Option<MigrateResponse> {
+        self.results.get(id)
     }
 
-    /// Whether this daemon has one under way for the guest.
+    /// Whether the guest has a migration in preflight or running.
     pub(crate) fn has(&self, vmid: u32) -> bool {
-        let beginning = self.beginning.lock().unwrap_or_else(PoisonError::into_inner);
-        beginning.contains_key(&vmid) || self.lock().contains_key(&vmid)
+        let reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        reserved.contains_key(&vmid) || self.lock().contains_key(&vmid)
     }
 }
 
-/// What the driver owns.
+/// Runs the state machine of one migration.
 struct Driver {
     node: Arc<Node>,
-    machine: Migration,
-    steps: Steps,
+    state_machine: Migration,
+    executor: Executor,
     inputs: mpsc::Receiver<Input>,
-    voice: Voice,
+    publisher: EventPublisher,
     started: Instant,
-    /// The state that was told last, and its span: what is done in it belongs there.
+    /// The last published state. `phase` is its tracing span.
     state: Option<State>,
     phase: Span,
-    /// Bytes of memory and disks that were told last.
+    /// The last published byte counts of memory and disks.
     sent: (u64, u64),
 }
 
-/// Starts a driver, and follows it.
-pub(crate) fn start(node: Arc<Node>, begun: Begun) -> Told {
+/// Starts a driver and subscribes to its events.
+pub(crate) fn start(node: Arc<Node>, preflight: Preflight) -> EventStream {
     let mut timings = Timings::default();
-    // A container shuts down while everything is prepared.
-    timings.prepare += begun.shut_down.unwrap_or_default();
-    let machine = Migration::new(Instant::now(), begun.plan.clone(), timings);
-    let kept = begun.kept.clone();
-    spawn(node, machine, kept, Some(begun))
+    // Preparation includes the shutdown of a container.
+    timings.prepare += preflight.shutdown_timeout.unwrap_or_default();
+    let state_machine = Migration::new(Instant::now(), preflight.plan.clone(), timings);
+    let stored = preflight.stored.clone();
+    spawn(node, state_machine, stored, Some(preflight))
 }
 
-fn spawn(node: Arc<Node>, machine: Migration, kept: Kept, begun: Option<Begun>) -> Told {
-    let record = &kept.record;
+fn spawn(
+    node: Arc<Node>,
+    state_machine: Migration,
+    stored: StoredRecord,
+    preflight: Option<Preflight>,
+) -> EventStream {
+    let record = &stored.record;
     let (sender, inputs) = mpsc::channel(INPUTS_MAX);
     let (vmid, id) = (record.vmid, record.id.clone());
-    let voice = Voice::new(id.clone(), node.name.clone());
-    let told = voice.follow();
+    let publisher = EventPublisher::new(id.clone(), node.name.clone());
+    let events = publisher.subscribe();
     let span = tracing::info_span!("migration", vmid, id, source = record.source, target = record.target);
-    if begun.is_none() {
-        // Taken up after a restart: it goes on in the trace in which it began.
+    if preflight.is_none() {
+        // A recovered migration continues its original trace.
         trace_context::set_remote_parent(&span, &record.traceparent);
     }
-    node.running.lock().insert(vmid, Handle { voice: voice.clone(), inputs: sender.clone() });
-    let steps = Steps::new(node.clone(), sender, voice.clone(), kept, begun);
+    node.active.lock().insert(vmid, Handle { publisher: publisher.clone(), inputs: sender.clone() });
+    let executor = Executor::new(node.clone(), sender, publisher.clone(), stored, preflight);
     let (started, phase) = (Instant::now(), Span::none());
-    let driver = Driver { node, machine, steps, inputs, voice, started, state: None, phase, sent: (0, 0) };
+    let driver = Driver {
+        node,
+        state_machine,
+        executor,
+        inputs,
+        publisher,
+        started,
+        state: None,
+        phase,
+        sent: (0, 0),
+    };
     tokio::spawn(driver.run().instrument(span));
-    told
+    events
 }
 
 impl Driver {
     async fn run(mut self) {
-        let vmid = self.machine.plan().vmid;
+        let vmid = self.state_machine.plan().vmid;
         loop {
-            while let Some(output) = self.machine.poll_output() {
+            while let Some(output) = self.state_machine.poll_output() {
                 if let Output::Ended(outcome) = output {
-                    self.steps.forget(&outcome).await;
+                    self.executor.clean_up(&outcome).await;
                     self.node.metrics.ended(&outcome, self.started.elapsed());
                     let ended = Event::Ended(self.end(outcome));
-                    self.node.running.ends.note(self.voice.says(ended.clone()));
-                    self.node.running.lock().remove(&vmid);
-                    self.voice.tell(ended);
+                    self.node.active.results.push(self.publisher.response(ended.clone()));
+                    self.node.active.lock().remove(&vmid);
+                    self.publisher.publish(ended);
                     return;
                 }
                 let phase = self.phase_of(&output);
-                phase.in_scope(|| self.perform(output));
+                phase.in_scope(|| self.execute(output));
             }
-            let due =
-                self.machine.poll_timeout().unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
+            let due = self
+                .state_machine
+                .poll_timeout()
+                .unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
             tokio::select! {
                 input = self.inputs.recv() => {
                     let Some(input) = input else { return };
-                    self.note(&input);
-                    if is_stopped(&input) {
-                        self.steps.lift_limit();
+                    self.trace_input(&input);
+                    if is_switchover(&input) {
+                        self.executor.lift_limit();
                     }
-                    self.machine.handle_input(Instant::now(), input);
+                    self.state_machine.handle_input(Instant::now(), input);
                 }
-                () = tokio::time::sleep_until(due.into()) => self.machine.handle_timeout(Instant::now()),
+                () = tokio::time::sleep_until(due.into()) => self.state_machine.handle_timeout(Instant::now()),
             }
         }
     }
 
-    /// The span of what is being done: a new one with each state.
+    /// The span of the current state; each state change opens a new one.
     fn phase_of(&mut self, output: &Output) -> Span {
         if let Output::Progress(progress) = output
             && self.state != Some(progress.state)
@@ -212,46 +232,46 @@ impl Driver {
         self.phase.clone()
     }
 
-    fn note(&self, input: &Input) {
+    fn trace_input(&self, input: &Input) {
         if !matches!(input, Input::Reply { command: Command::QueryMigrate | Command::QueryJobs, .. }) {
             tracing::debug!(?input, "input");
         }
     }
 
-    fn perform(&mut self, output: Output) {
+    fn execute(&mut self, output: Output) {
         match output {
-            Output::Prepare => self.steps.prepare(),
-            Output::Copy => self.steps.copy(),
-            Output::Write(state) => self.steps.write(state),
+            Output::Prepare => self.executor.prepare(),
+            Output::Copy => self.executor.copy(),
+            Output::WriteRecord(state) => self.executor.write_record(state),
             Output::Qmp { side: Side::Source, command } => {
-                let undoing = self.machine.state() == State::Aborting;
-                self.steps.to_source(command, undoing);
+                let rolling_back = self.state_machine.state() == State::Aborting;
+                self.executor.to_source(command, rolling_back);
             }
-            Output::Qmp { side: Side::Target, command } => self.steps.to_target(command),
-            Output::CloseTunnel => self.steps.close_tunnel(),
-            Output::Commit => self.steps.commit(),
-            Output::Void => self.steps.void(),
-            Output::AskOwner => self.steps.ask_owner(),
-            Output::StopTarget => self.steps.stop_target(),
-            Output::ResumeTarget => self.steps.resume_target(),
-            Output::ReleaseSource { with_disks } => self.steps.release_source(with_disks),
-            // With the end, which follows.
-            Output::Forget | Output::Ended(_) => {}
-            Output::Progress(progress) => self.tell_progress(&progress),
+            Output::Qmp { side: Side::Target, command } => self.executor.to_target(command),
+            Output::CloseTunnel => self.executor.close_tunnel(),
+            Output::Commit => self.executor.commit(),
+            Output::Abort => self.executor.abort(),
+            Output::QueryOwner => self.executor.query_owner(),
+            Output::StopTarget => self.executor.stop_target(),
+            Output::ResumeTarget => self.executor.resume_target(),
+            Output::ReleaseSource { with_disks } => self.executor.release_source(with_disks),
+            // The record is deleted together with `Ended`, which follows.
+            Output::DeleteRecord | Output::Ended(_) => {}
+            Output::Progress(progress) => self.publish_progress(&progress),
         }
     }
 
-    fn tell_progress(&mut self, progress: &migration_core::Progress) {
+    fn publish_progress(&mut self, progress: &migration_core::Progress) {
         let (memory, disks) = (progress.ram.transferred, progress.disk_done);
-        let (told_memory, told_disks) = std::mem::replace(&mut self.sent, (memory, disks));
-        self.node.metrics.sent(memory.saturating_sub(told_memory), disks.saturating_sub(told_disks));
+        let (previous_memory, previous_disks) = std::mem::replace(&mut self.sent, (memory, disks));
+        self.node.metrics.sent(memory.saturating_sub(previous_memory), disks.saturating_sub(previous_disks));
         let elapsed_ms = millis(self.started.elapsed());
         if self.state != Some(progress.state) {
             self.state = Some(progress.state);
             let message = format!("{} (after {elapsed_ms} ms)", progress.state.as_str());
-            self.voice.tell(Event::Message(message));
+            self.publisher.publish(Event::Message(message));
         }
-        self.voice.tell(Event::Progress(proto::Progress {
+        self.publisher.publish(Event::Progress(proto::Progress {
             state: progress.state.as_str().to_owned(),
             memory_transferred: progress.ram.transferred,
             memory_remaining: progress.ram.remaining,
@@ -269,9 +289,9 @@ impl Driver {
     fn end(&self, outcome: Outcome) -> proto::Ended {
         let duration_ms = millis(self.started.elapsed());
         match outcome {
-            Outcome::Moved { downtime_ms, transferred, problems } => {
-                let downtime_ms = downtime_ms.max(millis(self.steps.was_off()));
-                tracing::info!(downtime_ms, duration_ms, transferred, ?problems, "moved");
+            Outcome::Migrated { downtime_ms, transferred, problems } => {
+                let downtime_ms = downtime_ms.max(millis(self.executor.restart_downtime()));
+                tracing::info!(downtime_ms, duration_ms, transferred, ?problems, "migration finished");
                 proto::Ended {
                     moved: true,
                     downtime_ms,
@@ -281,17 +301,22 @@ impl Driver {
                     ..proto::Ended::default()
                 }
             }
-            Outcome::Stayed(failure) => {
-                tracing::warn!(reason = failure.reason, message = failure.message, duration_ms, "not moved");
-                let (reason, message) = (failure.reason.to_owned(), failure.message);
+            Outcome::Failed(failure) => {
+                tracing::warn!(
+                    reason = failure.reason.as_str(),
+                    message = failure.message,
+                    duration_ms,
+                    "migration failed"
+                );
+                let (reason, message) = (failure.reason.into(), failure.message);
                 proto::Ended { moved: false, reason, message, duration_ms, ..proto::Ended::default() }
             }
         }
     }
 }
 
-/// The guest is stopped from now on.
-fn is_stopped(input: &Input) -> bool {
+/// Whether the input reports that QEMU has paused the guest.
+fn is_switchover(input: &Input) -> bool {
     let Input::Event { side: Side::Source, event: qmp::Event::Migration(status) } = input else {
         return false;
     };
@@ -302,17 +327,16 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Takes up a migration that a daemon before this one left. False if its record makes no sense.
+/// Starts a driver for a migration interrupted by a restart. Returns `false` if the record is invalid.
 pub(crate) fn recover(node: &Arc<Node>, record: Record) -> bool {
-    let Some(plan) = begin::plan_of(&record) else { return false };
-    tracing::warn!(vmid = record.vmid, state = record.state.as_str(), "takes up what was left behind");
-    let machine = Migration::recover(Instant::now(), plan, Timings::default(), record.state);
-    drop(spawn(node.clone(), machine, Kept::found(record), None));
+    let Some(plan) = preflight::plan_from_record(&record) else { return false };
+    tracing::warn!(vmid = record.vmid, state = record.state.as_str(), "recovering an interrupted migration");
+    let state_machine = Migration::recover(Instant::now(), plan, Timings::default(), record.state);
+    drop(spawn(node.clone(), state_machine, StoredRecord::existing(record), None));
     true
 }
 
-/// Reads an event of QEMU.
-fn event(name: &str, data: &str) -> Option<qmp::Event> {
+fn parse_event(name: &str, data: &str) -> Option<qmp::Event> {
     qmp::Event::read(name, &serde_json::from_str(data).unwrap_or_default())
 }
 
@@ -321,15 +345,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_that_is_being_checked_keeps_out_a_second_and_can_be_cancelled() {
-        let (running, id) = (Running::default(), begin::new_id(100));
-        let first = running.begin(100, &id).unwrap();
-        assert!(running.begin(100, &begin::new_id(100)).is_none());
-        assert!(running.has(100) && !first.is_cancelled());
-        assert_eq!(running.cancel(100).await, Some(id.to_string()));
+    async fn a_reservation_excludes_a_second_migration_and_can_be_cancelled() {
+        let (active, id) = (ActiveMigrations::default(), preflight::new_id(100));
+        let first = active.reserve(100, &id).unwrap();
+        assert!(active.reserve(100, &preflight::new_id(100)).is_none());
+        assert!(active.has(100) && !first.is_cancelled());
+        assert_eq!(active.cancel(100).await, Some(id.to_string()));
         assert!(first.is_cancelled());
         drop(first);
-        assert_eq!(running.cancel(100).await, None);
-        assert!(!running.begin(100, &id).unwrap().is_cancelled());
+        assert_eq!(active.cancel(100).await, None);
+        assert!(!active.reserve(100, &id).unwrap().is_cancelled());
     }
 }

@@ -1,4 +1,4 @@
-//! The limit of a migration's bandwidth: one for its memory and all its disks, on whatever connection they go.
+//! The bandwidth limit of a migration, shared by its memory and disk connections.
 
 use std::{
     io,
@@ -8,74 +8,73 @@ use std::{
     time::{Duration, Instant},
 };
 
-use migration_core::bandwidth::Budget;
+use migration_core::bandwidth::TokenBucket;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
-/// With a limit no more than this share of a second's bytes is sent at a time, so that no pause is long.
-const PARTS_PER_SECOND: u64 = 20;
-/// The least that is worth a system call.
-const PART_MIN: u64 = 4096;
+/// Under a limit, data is sent in this many chunks per second, which keeps pauses short.
+const CHUNKS_PER_SECOND: u64 = 20;
+/// The smallest chunk worth a system call.
+const CHUNK_MIN: u64 = 4096;
 
-/// What may be sent.
+/// A shared rate limiter.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Throttle(Option<Arc<Limit>>);
 
 #[derive(Debug)]
 struct Limit {
     per_second: u64,
-    budget: Mutex<Budget>,
+    bucket: Mutex<TokenBucket>,
     lifted: CancellationToken,
 }
 
 impl Throttle {
-    /// `None`: as fast as it goes.
+    /// `None` means unlimited.
     pub(crate) fn new(per_second: Option<u64>) -> Self {
         Self(per_second.map(|per_second| {
-            let budget = Mutex::new(Budget::new(per_second));
-            Arc::new(Limit { per_second, budget, lifted: CancellationToken::new() })
+            let bucket = Mutex::new(TokenBucket::new(per_second));
+            Arc::new(Limit { per_second, bucket, lifted: CancellationToken::new() })
         }))
     }
 
-    /// Whether somebody must count the bytes.
     pub(crate) fn has_limit(&self) -> bool {
         self.0.is_some()
     }
 
-    /// No limit from now on: a guest that is stopped is not kept waiting.
+    /// Removes the limit, so that it does not prolong the downtime.
     pub(crate) fn lift(&self) {
         if let Some(limit) = &self.0 {
             limit.lifted.cancel();
         }
     }
 
-    /// The most that should be sent at a time; `usual` where there is no limit.
-    pub(crate) fn part(&self, usual: usize) -> usize {
-        let limited = self.0.as_ref().map(|limit| (limit.per_second / PARTS_PER_SECOND).max(PART_MIN));
-        limited.and_then(|part| usize::try_from(part).ok()).map_or(usual, |part| part.min(usual))
+    /// The maximum size of one write; `default` if there is no limit.
+    pub(crate) fn chunk_size(&self, default: usize) -> usize {
+        let limited = self.0.as_ref().map(|limit| (limit.per_second / CHUNKS_PER_SECOND).max(CHUNK_MIN));
+        limited.and_then(|chunk| usize::try_from(chunk).ok()).map_or(default, |chunk| chunk.min(default))
     }
 
-    /// To be awaited between these bytes, which are sent now, and the next.
+    /// Accounts for `bytes`; returns the delay before the next write, if any.
     fn pause(&self, bytes: usize) -> Option<impl Future<Output = ()> + Send + 'static> {
         let limit = self.0.clone().filter(|limit| !limit.lifted.is_cancelled())?;
         let pause = {
-            let mut budget = limit.budget.lock().unwrap_or_else(PoisonError::into_inner);
-            budget.take(Instant::now(), u64::try_from(bytes).unwrap_or(u64::MAX))
+            let mut bucket = limit.bucket.lock().unwrap_or_else(PoisonError::into_inner);
+            bucket.take(Instant::now(), u64::try_from(bytes).unwrap_or(u64::MAX))
         };
         (pause > Duration::ZERO).then_some(async move {
             let _ = limit.lifted.run_until_cancelled(tokio::time::sleep(pause)).await;
         })
     }
 
-    /// These bytes are sent: waits until more may be.
-    pub(crate) async fn sent(&self, bytes: usize) {
+    /// Accounts for `bytes` and waits until more may be sent.
+    pub(crate) async fn consume(&self, bytes: usize) {
         if let Some(pause) = self.pause(bytes) {
             pause.await;
         }
     }
 }
 
-/// A connection that is read no faster than its throttle allows, and written without any limit.
+/// A stream whose reads are rate-limited. Writes are not.
 pub(crate) struct Throttled<S> {
     stream: S,
     throttle: Throttle,
@@ -133,9 +132,9 @@ mod tests {
             let (mut near, far) = tokio::io::duplex(1 << 16);
             let mut far = Throttled::new(far, throttle.clone());
             tokio::spawn(async move { near.write_all(&vec![0; bytes]).await });
-            let part = throttle.part(1 << 16);
+            let chunk = throttle.chunk_size(1 << 16);
             tokio::spawn(async move {
-                let (mut buffer, mut read) = (vec![0; part], 0);
+                let (mut buffer, mut read) = (vec![0; chunk], 0);
                 while read < bytes {
                     read += far.read(&mut buffer).await.expect("bytes");
                 }

@@ -1,4 +1,4 @@
-//! TLS with the certificates of the cluster: both ends show theirs, and a node's name counts.
+//! Mutual TLS with the cluster's certificates. The client verifies the server's node name.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -13,14 +13,14 @@ use crate::error::Error;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The key and the chain that the gateway keeps: the node's certificate, then the authority's.
+/// The node's key and certificate chain as gatewayd stores them: the node's certificate first, the CA's last.
 struct Identity {
     key: PrivateKeyDer<'static>,
     chain: Vec<CertificateDer<'static>>,
     roots: Arc<RootCertStore>,
 }
 
-/// What this node demands of a caller and shows it.
+/// The server configuration; requires a client certificate.
 pub(crate) fn server(root: &Root) -> Result<Arc<ServerConfig>, Error> {
     with_identity(root, |identity| {
         let provider = Arc::new(default_provider());
@@ -34,10 +34,10 @@ pub(crate) fn server(root: &Root) -> Result<Arc<ServerConfig>, Error> {
     })
 }
 
-/// What this node demands of the node that it calls and shows it. `protocols` as in ALPN.
+/// The client configuration. `protocols` is the ALPN list.
 pub(crate) fn client(root: &Root, protocols: &[&[u8]]) -> Result<Arc<ClientConfig>, Error> {
     with_identity(root, |identity| {
-        // The cipher is the largest part of what a migration costs; this one is as strong as the exchange of keys before it.
+        // Encryption dominates the CPU cost of a migration, and AES-128 is as strong as the key exchange.
         let mut provider = default_provider();
         provider
             .cipher_suites
@@ -51,7 +51,7 @@ pub(crate) fn client(root: &Root, protocols: &[&[u8]]) -> Result<Arc<ClientConfi
     })
 }
 
-/// Read anew each time: a certificate may have been renewed since.
+/// The files are read on every call, since the certificate may have been renewed.
 fn with_identity<T>(root: &Root, make: impl FnOnce(Identity) -> Result<T, BoxError>) -> Result<T, Error> {
     let directory = root.state_dir("gatewayd");
     let made = read(&directory).and_then(make);
@@ -62,10 +62,10 @@ fn read(directory: &Path) -> Result<Identity, BoxError> {
     let key = PrivateKeyDer::from_pem_slice(&fs::read(directory.join("node.key"))?)?;
     let pem = fs::read(directory.join("node.pem"))?;
     let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>()?;
-    let [_, .., authority] = &chain[..] else {
-        return Err("the certificate is not signed by a cluster's authority".into());
+    let [_, .., ca] = &chain[..] else {
+        return Err("the certificate is not signed by a cluster CA".into());
     };
     let mut roots = RootCertStore::empty();
-    roots.add(authority.clone())?;
+    roots.add(ca.clone())?;
     Ok(Identity { key, chain, roots: Arc::new(roots) })
 }

@@ -1,19 +1,19 @@
-//! The agent of a node: holds the node's lease, and does with its guests what the manager wants.
+//! The agent (Proxmox VE's LRM): renews the node's lease and executes the manager's commands.
 //!
 //! # The lease
 //!
-//! A renewal is a write of `nodes/NODE/lrm_status` in the version that was there. Acknowledged, it is a lease of its lifetime, from
-//! the moment *before* it was sent. Not acknowledged, it may be in the tree all the same; so whatever a renewal takes back
-//! (time, or a guest that is not vouched for any more) is taken back here before it is sent, and what it gives is used when
-//! it was acknowledged. A renewal that is refused was written in vain: a manager had been faster.
+//! A renewal is a compare-and-swap of `nodes/NODE/lrm_status`. Once acknowledged, it grants a lease for its lifetime,
+//! counted from *before* it was sent. An unacknowledged renewal may still have been applied. So whatever a renewal reduces
+//! (lease time, guarded guests) takes effect locally before it is sent, and whatever it extends takes effect only after the
+//! acknowledgement. A conflict means that a manager wrote the file first.
 //!
-//! While the config store is not writable, no renewal that would shorten the lease is sent: it could only fail, and would cost the
-//! guests the long lease of an upgrade.
+//! While the config store is not writable, no renewal that would shorten the lease is sent: it could only fail, and would
+//! cost the guests the extended lease of an upgrade.
 //!
-//! # The run loop
+//! # Driving the agent
 //!
-//! Call [`Agent::round`] when something has changed, and at least once a second; carry out its outputs in order; tell [`Agent::wrote`] and
-//! [`Agent::done`] what became of them, however late.
+//! Call [`Agent::round`] on every change and at least once a second. Execute its outputs in order, and report their results
+//! to [`Agent::handle_write_result`] and [`Agent::handle_command_result`], however late.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,45 +21,45 @@ use std::{
 };
 
 use crate::{
+    files::{Edit, Files},
     local_lease::LocalLease,
     sid::Sid,
     status::{self, AgentState, AgentStatus, Mode, Outcome, Service, State},
     times::{IDLE, Moment, RENEW, RESTART, START},
-    tree::{Edit, Files},
 };
 
 /// A guest's process on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
-    /// A guard will end it with the lease.
+    /// A guard kills it when the lease expires.
     pub guarded: bool,
 }
 
-/// What must be done.
+/// An action for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Tell the guards, before anything that follows.
-    Hold(LocalLease),
-    /// Change the tree; the answer goes to [`Agent::wrote`].
+    /// Write the lease file for the guards, before executing any later output.
+    PublishLease(LocalLease),
+    /// Write to the config store; report to [`Agent::handle_write_result`].
     Write(Edit),
-    /// Start a guest; the answer goes to [`Agent::done`].
+    /// Start a guest; report to [`Agent::handle_command_result`].
     Start(Sid),
-    /// Switch a guest off, by force if it does not obey.
+    /// Shut a guest down, forcibly after a timeout.
     Stop(Sid),
-    /// End a guest at once: it has no business here.
+    /// Kill a guest that must not run on this node.
     Kill(Sid),
-    /// Move a guest to a node while it runs.
+    /// Live-migrate a guest to a node.
     Migrate(Sid, String),
 }
 
-/// What became of a write.
+/// The result of a lease renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Written {
-    /// It is in the tree for good, in this version.
+pub enum WriteResult {
+    /// Committed with this version.
     Acknowledged(u64),
-    /// Somebody else has changed the file.
-    Refused,
-    /// Nobody knows, or it was never made.
+    /// Rejected, because the file changed concurrently.
+    Conflict,
+    /// Not sent, or the outcome is unknown.
     Unknown,
 }
 
@@ -74,27 +74,27 @@ struct Renewal {
 #[derive(Debug, Clone)]
 pub struct Agent {
     name: String,
-    /// How long a lease lasts.
+    /// The lifetime of the next lease.
     lifetime: Duration,
     mode: Mode,
     /// Whether the config store accepts writes, as far as this node knows.
     writable: bool,
-    /// What the guards know.
+    /// The lease as published to the guards.
     lease: LocalLease,
     /// The last renewal that was acknowledged.
     last: Option<Renewal>,
-    /// The version to which the next renewal refers, if that is newer than what was read.
+    /// The expected version of the next renewal, if newer than the snapshot's.
     version: u64,
-    /// The newest version that was acknowledged: what is read may be older.
+    /// The newest acknowledged version; the snapshot may be older.
     acknowledged: u64,
-    writing: Option<Renewal>,
-    busy: BTreeMap<Sid, String>,
+    pending_renewal: Option<Renewal>,
+    in_flight: BTreeMap<Sid, String>,
     results: BTreeMap<String, Outcome>,
     failures: BTreeMap<Sid, u32>,
 }
 
 impl Agent {
-    /// The agent of a node, with what an earlier one told the guards.
+    /// Creates an agent. `lease` is the content of the lease file that a previous agent left.
     #[must_use]
     pub fn new(name: &str, lifetime: Duration, lease: LocalLease) -> Self {
         Self {
@@ -106,19 +106,19 @@ impl Agent {
             last: None,
             version: 0,
             acknowledged: 0,
-            writing: None,
-            busy: BTreeMap::new(),
+            pending_renewal: None,
+            in_flight: BTreeMap::new(),
             results: BTreeMap::new(),
             failures: BTreeMap::new(),
         }
     }
 
-    /// How long its next leases last.
+    /// Sets the lifetime of future leases.
     pub fn set_lifetime(&mut self, lifetime: Duration) {
         self.lifetime = lifetime;
     }
 
-    /// What it is about to do; told to the manager with the next renewal.
+    /// Sets the mode, which the next renewal announces to the manager.
     pub fn set_mode(&mut self, mode: Mode) {
         self.mode = mode;
     }
@@ -128,13 +128,13 @@ impl Agent {
         self.writable = writable;
     }
 
-    /// The lease as the guards know it.
+    /// The lease as published to the guards.
     #[must_use]
     pub fn lease(&self) -> &LocalLease {
         &self.lease
     }
 
-    /// Looks at everything, and says what is to be done. `now` must be taken before any of it is.
+    /// Runs one reconciliation round. `now` must be sampled before any of its outputs is executed.
     pub fn round(
         &mut self,
         now: Moment,
@@ -142,7 +142,7 @@ impl Agent {
         processes: &BTreeMap<Sid, Process>,
         clock: u64,
     ) -> Vec<Output> {
-        // Orders or a lease in a newer format cannot be read. Without renewals, the guards stop the guests in time.
+        // Commands or a lease in a newer format cannot be read. Without renewals, the guards stop the guests in time.
         if files
             .check_format(status::MANAGER)
             .and(files.check_format(&status::agent_path(&self.name)))
@@ -152,13 +152,13 @@ impl Agent {
         }
         let resources = files.resources().all();
         let status = files.manager();
-        let mine = |service: &Service| {
+        let is_local = |service: &Service| {
             service.node == self.name || service.target.as_ref().is_some_and(|target| *target == self.name)
         };
         let services: BTreeMap<Sid, Service> = status
             .service_status
             .into_iter()
-            .filter(|(sid, service)| resources.contains_key(sid) && mine(service))
+            .filter(|(sid, service)| resources.contains_key(sid) && is_local(service))
             .collect();
         let wanted: BTreeSet<Sid> = services
             .iter()
@@ -166,11 +166,11 @@ impl Agent {
             .map(|(sid, _)| *sid)
             .collect();
         let mut outputs = Vec::new();
-        if self.is_lost(now, files) {
-            self.lose(&mut outputs);
+        if self.is_fenced(now, files) {
+            self.drop_lease(&mut outputs);
         }
         if self.lease.left(now).is_zero() {
-            // A new lease is for guests that start anew: nothing of an old one may run on into it.
+            // No process from an expired lease may survive into a new one.
             let old = processes.iter().filter(|(_, process)| process.guarded);
             let old: Vec<Output> = old.map(|(sid, _)| Output::Kill(*sid)).collect();
             if !old.is_empty() {
@@ -178,70 +178,69 @@ impl Agent {
                 return outputs;
             }
         }
-        let leaves = matches!(self.mode, Mode::Shutdown | Mode::Reboot);
-        if leaves {
-            self.leave(processes, &mut outputs);
+        let host_is_stopping = matches!(self.mode, Mode::Shutdown | Mode::Reboot);
+        if host_is_stopping {
+            self.stop_guests(processes, &mut outputs);
         }
-        let mut vouched = self.vouched(&wanted, files, processes);
-        if leaves {
-            vouched.retain(|sid| processes.contains_key(sid));
+        let mut guardable = self.guardable(&wanted, files, processes);
+        if host_is_stopping {
+            guardable.retain(|sid| processes.contains_key(sid));
         }
-        let has_guests = if leaves { !vouched.is_empty() } else { !wanted.is_empty() };
+        let has_guests = if host_is_stopping { !guardable.is_empty() } else { !wanted.is_empty() };
         self.prune(&services);
-        if self.writing.is_none() {
+        if self.pending_renewal.is_none() {
             let is_needed = !resources.is_empty() || !self.lease.guarded.is_empty();
             if is_needed {
-                self.renew(now, files, vouched, has_guests, clock, &mut outputs);
+                self.renew(now, files, guardable, has_guests, clock, &mut outputs);
             }
         }
         if self.lease.left(now) > START && self.mode == Mode::Active {
             let name = self.name.clone();
             for (sid, service) in services.iter().filter(|(_, service)| service.node == name) {
-                self.obey(*sid, service, files, processes, &mut outputs);
+                self.reconcile(*sid, service, files, processes, &mut outputs);
             }
         }
         outputs
     }
 
-    /// The machine is being switched off: its guests are first.
-    fn leave(&mut self, processes: &BTreeMap<Sid, Process>, outputs: &mut Vec<Output>) {
+    /// Stops all guarded guests, because the host is shutting down.
+    fn stop_guests(&mut self, processes: &BTreeMap<Sid, Process>, outputs: &mut Vec<Output>) {
         for (sid, _) in processes.iter().filter(|(_, process)| process.guarded) {
-            if !self.busy.contains_key(sid) {
-                self.busy.insert(*sid, String::new());
+            if !self.in_flight.contains_key(sid) {
+                self.in_flight.insert(*sid, String::new());
                 outputs.push(Output::Stop(*sid));
             }
         }
     }
 
-    /// Whether nothing of this node is anybody's business any more: its guests are off, or go on under a lease that is long enough, and
-    /// the manager knows it.
+    /// Whether the daemon may exit: the guests are stopped or hold the extended lease, and the manager has been notified.
     #[must_use]
-    pub fn has_left(&self) -> bool {
-        if self.last.is_none() && self.writing.is_none() && self.lease.guarded.is_empty() {
+    pub fn is_drained(&self) -> bool {
+        if self.last.is_none() && self.pending_renewal.is_none() && self.lease.guarded.is_empty() {
             return true;
         }
-        let told = self.last.as_ref().filter(|last| last.status.mode == self.mode);
-        told.is_some_and(|last| {
+        let announced = self.last.as_ref().filter(|last| last.status.mode == self.mode);
+        announced.is_some_and(|last| {
             self.mode == Mode::Restart || last.status.state == AgentState::WaitForAgentLock
         })
     }
 
-    /// Whether a manager has taken the lease.
-    fn is_lost(&self, now: Moment, files: &Files) -> bool {
+    /// Whether a manager has fenced this node while its lease still appears valid.
+    fn is_fenced(&self, now: Moment, files: &Files) -> bool {
         let fenced = files
             .agent(&self.name)
             .is_some_and(|(agent, version)| agent.state == AgentState::Fenced && version > self.acknowledged);
         fenced && !self.lease.left(now).is_zero()
     }
 
-    fn lose(&mut self, outputs: &mut Vec<Output>) {
+    fn drop_lease(&mut self, outputs: &mut Vec<Output>) {
         self.lease.until = Duration::ZERO;
         self.last = None;
-        outputs.push(Output::Hold(self.lease.clone()));
+        outputs.push(Output::PublishLease(self.lease.clone()));
     }
 
-    /// Guests for which this node can vouch: they have a guard, or do not run.
-    fn vouched(
+    /// The guests that the lease can cover: they have a guard or no process.
+    fn guardable(
         &self,
         wanted: &BTreeSet<Sid>,
         files: &Files,
@@ -249,23 +248,23 @@ impl Agent {
     ) -> BTreeSet<Sid> {
         let is_safe = |sid: &Sid| match processes.get(sid) {
             Some(process) => process.guarded,
-            // Its lease is taken before it has a process; one that was vouched for is started under a guard.
+            // The guest lease is taken before the process appears. A guest that is already listed starts with a guard.
             None => {
                 self.lease.guarded.contains(sid)
-                    || files.holder(*sid).is_none_or(|holder| holder != self.name)
+                    || files.lease_holder(*sid).is_none_or(|holder| holder != self.name)
             }
         };
         wanted.iter().copied().filter(is_safe).collect()
     }
 
-    /// Forgets what nobody will ask for any more.
+    /// Drops the results of obsolete commands.
     fn prune(&mut self, services: &BTreeMap<Sid, Service>) {
         let uids: BTreeSet<&String> = services.values().map(|service| &service.uid).collect();
         self.results.retain(|uid, _| uids.contains(uid));
         self.failures.retain(|sid, _| services.contains_key(sid));
     }
 
-    /// Writes the agent's file, if it is time or something has changed.
+    /// Sends a renewal if one is due or the status has changed.
     fn renew(
         &mut self,
         now: Moment,
@@ -275,7 +274,7 @@ impl Agent {
         clock: u64,
         outputs: &mut Vec<Output>,
     ) {
-        let (state, lifetime, pause) = match self.mode {
+        let (state, lifetime, interval) = match self.mode {
             _ if !has_guests && self.lease.guarded.is_empty() => {
                 (AgentState::WaitForAgentLock, Duration::ZERO, IDLE)
             }
@@ -294,7 +293,7 @@ impl Agent {
         };
         let is_due = self.last.as_ref().is_none_or(|last| {
             let same = AgentStatus { timestamp: clock, ..last.status.clone() } == status;
-            !same || now.saturating_sub(last.sent) >= pause
+            !same || now.saturating_sub(last.sent) >= interval
         });
         if !is_due || (!self.writable && self.lease.left(now) > lifetime) {
             return;
@@ -304,21 +303,21 @@ impl Agent {
         if self.lease.until > until || self.lease.guarded != both {
             self.lease.until = self.lease.until.min(until);
             self.lease.guarded = both;
-            outputs.push(Output::Hold(self.lease.clone()));
+            outputs.push(Output::PublishLease(self.lease.clone()));
         }
         let path = status::agent_path(&self.name);
         let text = status::print(&status);
         outputs.push(Output::Write(Edit::Put { path, text, expected: version.max(self.version) }));
         let epoch = self.lease.epoch + u64::from(self.lease.left(now).is_zero());
-        self.writing = Some(Renewal { sent: now, epoch, status });
+        self.pending_renewal = Some(Renewal { sent: now, epoch, status });
     }
 
-    /// What became of the write.
+    /// Processes the result of the pending renewal.
     #[must_use]
-    pub fn wrote(&mut self, written: Written) -> Vec<Output> {
-        let Some(renewal) = self.writing.take() else { return Vec::new() };
-        let Written::Acknowledged(version) = written else {
-            // Try again with the version that is there then.
+    pub fn handle_write_result(&mut self, written: WriteResult) -> Vec<Output> {
+        let Some(renewal) = self.pending_renewal.take() else { return Vec::new() };
+        let WriteResult::Acknowledged(version) = written else {
+            // Retry with the version of the next snapshot.
             self.version = 0;
             self.last = None;
             return Vec::new();
@@ -328,11 +327,11 @@ impl Agent {
         self.lease.epoch = renewal.epoch;
         self.lease.guarded.clone_from(&renewal.status.guarded);
         self.last = Some(renewal);
-        vec![Output::Hold(self.lease.clone())]
+        vec![Output::PublishLease(self.lease.clone())]
     }
 
-    /// Does what the manager wants of a guest.
-    fn obey(
+    /// Executes the manager's current command for a guest.
+    fn reconcile(
         &mut self,
         sid: Sid,
         service: &Service,
@@ -340,62 +339,71 @@ impl Agent {
         processes: &BTreeMap<Sid, Process>,
         outputs: &mut Vec<Output>,
     ) {
-        let vouches = self.last.as_ref().is_some_and(|last| last.status.guarded.contains(&sid));
-        if !vouches
-            || self.busy.contains_key(&sid)
+        let is_guarded = self.last.as_ref().is_some_and(|last| last.status.guarded.contains(&sid));
+        if !is_guarded
+            || self.in_flight.contains_key(&sid)
             || self.results.contains_key(&service.uid) && service.state != State::Started
         {
             return;
         }
         let runs = processes.contains_key(&sid);
-        let is_off = !runs && files.holder(sid).is_none();
+        let is_off = !runs && files.lease_holder(sid).is_none();
         let failed = self.results.get(&service.uid).is_some_and(|result| result.exit_code != 0);
         let output = match service.state {
             State::Started if failed => return,
             State::Started if runs => {
                 self.failures.remove(&sid);
-                return self.answer(sid, &service.uid, Ok(()));
+                return self.record_result(sid, &service.uid, Ok(()));
             }
-            State::Started if files.place(sid) == Some(self.name.as_str()) => Output::Start(sid),
-            State::RequestStop | State::Relocate if is_off => return self.answer(sid, &service.uid, Ok(())),
+            State::Started if files.owner(sid) == Some(self.name.as_str()) => Output::Start(sid),
+            State::RequestStop | State::Relocate if is_off => {
+                return self.record_result(sid, &service.uid, Ok(()));
+            }
             State::RequestStop | State::Relocate if runs => Output::Stop(sid),
             State::Migrate if !runs => {
-                return self.answer(sid, &service.uid, Err("it does not run".to_owned()));
+                return self.record_result(sid, &service.uid, Err("the guest is not running".to_owned()));
             }
             State::Migrate => {
                 let target = service.target.clone().unwrap_or_default();
-                // The target vouches for the guest before it arrives.
-                let expects = files.agent(&target).is_some_and(|(agent, _)| agent.guarded.contains(&sid));
-                if !expects {
+                // The target's lease must cover the guest before it arrives.
+                let target_is_ready =
+                    files.agent(&target).is_some_and(|(agent, _)| agent.guarded.contains(&sid));
+                if !target_is_ready {
                     return;
                 }
                 Output::Migrate(sid, target)
             }
             _ => return,
         };
-        self.busy.insert(sid, service.uid.clone());
+        self.in_flight.insert(sid, service.uid.clone());
         outputs.push(output);
     }
 
-    /// A guest was started, stopped or moved, or could not be. `max_restart`: starts that may fail beside the first.
-    pub fn done(&mut self, sid: Sid, what: &Output, result: Result<(), String>, max_restart: u32) {
-        let Some(uid) = self.busy.remove(&sid) else { return };
-        match (what, result) {
+    /// Processes the result of a start, stop or migration. `max_restart` is the number of retries after a failed start.
+    pub fn handle_command_result(
+        &mut self,
+        sid: Sid,
+        command: &Output,
+        result: Result<(), String>,
+        max_restart: u32,
+    ) {
+        let Some(uid) = self.in_flight.remove(&sid) else { return };
+        match (command, result) {
             (Output::Start(_), Err(why)) => {
                 let failures = self.failures.entry(sid).or_default();
                 *failures += 1;
                 if *failures > max_restart {
                     self.failures.remove(&sid);
-                    self.answer(sid, &uid, Err(why));
+                    self.record_result(sid, &uid, Err(why));
                 }
             }
-            (Output::Migrate(..), result) => self.answer(sid, &uid, result),
-            // Whether it worked is seen by what runs.
+            (Output::Migrate(..), result) => self.record_result(sid, &uid, result),
+            // The process list shows whether these succeeded.
             _ => {}
         }
     }
 
-    fn answer(&mut self, sid: Sid, uid: &str, result: Result<(), String>) {
+    fn record_result(&mut self, sid: Sid, uid: &str, result: Result<(), String>) {
         match result {
             Ok(()) => {
                 self.results.entry(uid.to_owned()).or_insert(Outcome {
@@ -404,7 +412,7 @@ impl Agent {
                     message: String::new(),
                 });
             }
-            // Also after it had run for a while.
+            // A failure replaces an earlier success: the guest may have crashed and failed to restart.
             Err(message) => {
                 self.results.insert(uid.to_owned(), Outcome { sid, exit_code: 1, message });
             }

@@ -1,53 +1,46 @@
-//! High availability of guests, without input and output: which node runs what, and who may take over when.
+//! The sans-IO state machines of high availability: guest placement, leases, fencing and recovery.
 //!
-//! Two state machines. The [`Agent`] of each node holds the node's *lease* and does what the manager wants of its node. The
-//! [`Manager`] of one node at a time decides where each guest is to run. They talk through files of the replicated tree
-//! alone, and every change is a transaction that is refused if what it was based on has changed: so it does no harm if
-//! two managers believe to be the one, or if one was asleep.
+//! The [`Agent`] of each node (Proxmox VE's LRM) holds the node's *lease* and executes commands. The [`Manager`] of one node
+//! at a time (the CRM master) decides where each guest runs. They communicate only through files in the config store, and
+//! every change is a transaction conditional on the versions it was based on. So two concurrent masters, or one that was
+//! suspended, are harmless.
 //!
 //! # Why no guest runs twice
 //!
-//! 1. An agent writes `nodes/NODE/lrm_status` every two seconds. A write that was acknowledged is a lease: it lasts for the
-//!    `lifetime_ms` that stands in it, counted from *before* the write was sent ([`Agent`]).
-//! 2. The file lists the guests that the agent vouches for: they run under a guard that ends them when the lease ends, or not at
-//!    all ([`LocalLease`]). A guest is listed after it has its guard, and before it is started.
-//!    Guards know the *epoch* in which their guest was started: a new lease is not theirs if the one before had ended.
-//! 3. A manager counts the lifetime from when its node *saw* the file, which is later, adds [`times::MARGIN`], and then writes the
-//!    file itself, in the version that it saw. If the agent was faster, the transaction is refused; if not, the agent's
-//!    next write is. Only then, and again only in that version, configurations and guests' leases move.
+//! 1. An agent writes `nodes/NODE/lrm_status` every two seconds. An acknowledged write is a lease for its `lifetime_ms`,
+//!    counted from *before* the write was sent ([`Agent`]).
+//! 2. The file lists the *guarded* guests: each is either stopped or has a guard that kills it when the lease expires
+//!    ([`LocalLease`]). A running guest is listed only once it has a guard, and a stopped one before it is started. A guard
+//!    is bound to the lease *epoch* in which its guest started, so a new lease does not revive an expired one.
+//! 3. A manager counts the lifetime from when it *observed* the file, which is later, and adds [`times::MARGIN`]. It then
+//!    fences the node by a compare-and-swap on the observed version. If the agent renewed first, that transaction fails;
+//!    otherwise the agent's next write does. Only then, and again conditional on that version, do configs and guest leases
+//!    move.
 //!
-//! No two clocks are compared; only their pace must be the same to one percent. Exploration in `tests/explore.rs` looks for a
-//! counterexample.
+//! Clocks are never compared; only their rates must agree within one percent. `tests/explore.rs` searches for
+//! counterexamples.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `sid.rs` | [`Sid`]: `vm:100` |
-//! | `section.rs`, `resources.rs`, `groups.rs` | the files `ha/resources.cfg` and `ha/groups.cfg` |
-//! | `status.rs` | the files `ha/manager_status` and `nodes/NODE/lrm_status` |
-//! | `tree.rs` | the files as they were read, and edits of them |
-//! | `manager/` | [`Manager`]: one round, from files to edits; where a guest goes |
-//! | `agent.rs` | [`Agent`]: the lease of a node, and what is done with its guests |
-//! | `local_lease.rs` | [`LocalLease`]: what the agent tells the guards of its node |
-//! | `times.rs` | all times, and how they depend on each other |
+//! | `manager/` | [`Manager`]: node health, fencing, the service state machine, placement |
+//! | `agent.rs` | [`Agent`]: lease renewal and command execution |
+//! | `files.rs` | a snapshot of the config store, and edits to it |
+//! | `times.rs` | all timeouts and their relations |
 //!
-//! Source: the states, files and commands are those of Proxmox VE's `ha-manager`; leases and guards replace its watchdog.
+//! The file formats are in `quorate_formats::ha`. States, files and commands follow Proxmox VE's `ha-manager`; leases and
+//! guards replace its watchdog.
 
 pub mod agent;
-pub mod groups;
-pub mod local_lease;
+pub mod files;
 pub mod manager;
-pub mod resources;
-pub mod section;
-pub mod sid;
-pub mod status;
 pub mod times;
-pub mod tree;
 
 pub use agent::Agent;
+pub use files::{Edit, File, Files};
 pub use groups::Groups;
 pub use local_lease::LocalLease;
 pub use manager::Manager;
+pub use quorate_formats::ha::{groups, local_lease, resources, sid, status};
 pub use resources::Resources;
 pub use sid::Sid;
 pub use times::Moment;
-pub use tree::{Edit, File, Files};

@@ -1,49 +1,43 @@
-//! All times of high availability, and how they depend on each other.
+//! The timeouts of high availability and their relations.
 //!
 //! ```text
-//! node dies          lease has ended          others may start
+//! node fails         lease expires            recovery may start
 //!    |--- up to LEASE ----|------- MARGIN -----------|
 //! ```
 //!
-//! The lease must outlast what the ring needs to go on after the death of *another* node: otherwise one death ends the guests of
-//! all. [`lease`] derives it from what the ring says of itself.
+//! A lease must outlast the ring's recovery from the failure of *another* node; otherwise one failure would kill the guests
+//! of all nodes. [`lease`] derives it from the ring's worst-case recovery time.
 
 use std::time::Duration;
 
-/// A moment by this machine's own clock: time since it was switched on, sleep included. Never sent to another machine.
-pub type Moment = Duration;
+pub use quorate_formats::ha::local_lease::{LEASE_MAX, Moment, RESTART};
 
-/// Shortest lease of a node. After it has ended, none of the node's guests runs.
+/// Minimum lease lifetime. None of a node's HA guests runs after its lease has expired.
 pub const LEASE: Duration = Duration::from_secs(10);
-/// Longest lease: with a ring that needs longer to heal than this allows, high availability makes no sense.
-pub const LEASE_MAX: Duration = Duration::from_secs(120);
-/// Pause between two renewals of a lease.
+/// Interval between lease renewals.
 pub const RENEW: Duration = Duration::from_secs(2);
-/// What must be left of a lease for a guest to be started.
+/// Minimum remaining lease for starting a guest.
 pub const START: Duration = Duration::from_secs(3);
-/// After the end of a lease, before others take over: for guards that look once a second, for killing, and for clocks whose pace
-/// differs.
+/// Delay between lease expiry and takeover. Covers the guards' polling interval, the kill, and clock drift.
 pub const MARGIN: Duration = Duration::from_secs(3);
-/// How often an agent without guests says that it lives.
+/// Heartbeat interval of an agent without guests.
 pub const IDLE: Duration = Duration::from_secs(10);
-/// An agent without guests that was silent for so long gets none.
-pub const IDLE_SILENT: Duration = Duration::from_secs(25);
-/// How often the manager says that it lives.
-pub const BEAT: Duration = Duration::from_secs(5);
-/// A manager that was silent for so long is replaced.
-pub const MANAGER_SILENT: Duration = Duration::from_secs(12);
-/// Lease while the agent is restarted on purpose, as by an upgrade: guards stay, with more patience.
-pub const RESTART: Duration = Duration::from_secs(600);
-/// After the tree could not be written: time for the other agents to renew their leases before they are judged.
+/// An idle agent without a heartbeat for this long receives no guests.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
+/// Heartbeat interval of the master.
+pub const MANAGER_HEARTBEAT: Duration = Duration::from_secs(5);
+/// A master without a heartbeat for this long is replaced.
+pub const MANAGER_TIMEOUT: Duration = Duration::from_secs(12);
+/// Time for agents to renew their leases after the config store becomes writable again.
 pub const GRACE: Duration = Duration::from_secs(6);
 
-/// The lease for a ring that needs up to so long until it goes on after a death: twice that, and room for three renewals.
+/// The lease lifetime for a ring with this worst-case recovery time: twice that time plus three renewals.
 #[must_use]
 pub fn lease(ring_worst_case: Duration) -> Duration {
     (ring_worst_case * 2 + RENEW * 3).clamp(LEASE, LEASE_MAX)
 }
 
-/// From the death of a node until its guests may start elsewhere, at the most.
+/// Maximum time from a node's failure until its guests may start elsewhere.
 ///
 /// The margin grows by a second per 100 s of lease, so that clock rates may differ by a percent during a long lease too.
 #[must_use]

@@ -1,11 +1,11 @@
 //! Looks for a guest that runs twice: random faults at every step, many seeds; and for one that does not come back.
 //!
-//! Deliberate mistakes, [`world::Mistake`], must be found: that proves the eyes of the search. A failure names its seed:
+//! Deliberate mistakes, [`world::InjectedBug`], must be found: that proves the eyes of the search. A failure names its seed:
 //! `HA_SEED=4711 cargo test -p ha-core --test explore -- --nocapture` tells it step by step.
 
 mod world;
 
-use world::{Mistake, World};
+use world::{InjectedBug, World};
 
 /// Seeds of one test. More with `HA_SEEDS=100000`.
 const SEEDS: u64 = 40;
@@ -37,22 +37,22 @@ fn a_node_without_quorum_after_an_upgrade_keeps_its_guest_until_the_long_lease_e
 }
 
 /// Searches for a guest that runs twice.
-fn must_be_found(mistake: Mistake) {
+fn must_be_found(injected_bug: InjectedBug) {
     let found = (1..=SEEDS_MAX).find_map(|seed| {
-        let problem = World::new(seed, Some(mistake)).run().err()?;
+        let problem = World::new(seed, Some(injected_bug)).run().err()?;
         problem.contains("runs on").then_some((seed, problem))
     });
-    let (seed, problem) = found.unwrap_or_else(|| panic!("{mistake:?} was not found"));
-    println!("{mistake:?}: seed {seed}: {problem}");
+    let (seed, problem) = found.unwrap_or_else(|| panic!("{injected_bug:?} was not found"));
+    println!("{injected_bug:?}: seed {seed}: {problem}");
 }
 
 #[test]
 fn a_manager_in_a_hurry_and_guards_that_sleep_make_a_guest_run_twice() {
-    [Mistake::Hasty, Mistake::NoGuards].into_iter().for_each(must_be_found);
+    [InjectedBug::Hasty, InjectedBug::NoGuards].into_iter().for_each(must_be_found);
 }
 
 #[test]
 #[ignore = "searches for many minutes: subtle mistakes need rare coincidences"]
 fn subtle_mistakes_make_a_guest_run_twice() {
-    Mistake::SUBTLE.into_iter().for_each(must_be_found);
+    InjectedBug::SUBTLE.into_iter().for_each(must_be_found);
 }

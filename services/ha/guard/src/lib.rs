@@ -1,16 +1,16 @@
-//! `quorate-guard`: stands beside the QEMU of one guest under high availability, and ends it when the node's lease has ended.
+//! `quorate-guard`: kills the QEMU of one HA guest when the node's lease expires.
 //!
-//! It needs nobody: no daemon, no socket, no network. Once a second, and when the lease that it knows ends, it reads the file in which
-//! the agent says until when guests may run (`ha_core::LocalLease`); a file that is not renewed, is gone or makes no sense is an
-//! end. So a guest ends in time whatever hangs, was killed or stands still beside it. guestd starts it before the guest runs, and
-//! replaces one that is gone or was stopped; where there is a hardware watchdog, that covers the rest (docs/operations/ha.md).
+//! It depends on no daemon, socket or network. Once a second, and at the known expiry, it reads the lease file that had
+//! writes ([`LocalLease`]). A stale, missing or invalid file counts as expired, so the guest is killed in time whichever
+//! daemon hangs or dies. guestd starts the guard before the guest runs, and replaces one that has exited or was stopped. A
+//! hardware watchdog, if present, covers the remaining cases.
 //!
-//! The clock goes on while the machine sleeps, and wakes the guard at once when it wakes up. Signals that can be ignored are; its
-//! memory is locked, and it runs before ordinary processes, where it may.
+//! Its clock counts suspended time, so the guard fires immediately after a resume. It blocks all signals, and locks its
+//! memory and uses real-time priority where permitted.
 //!
-//! `quorate-guard --root ROOT DIRECTORY EPOCH`: the node's root, the guest's directory of sockets, and the epoch of the lease under which
-//! the guest was started. Prints `armed` when it stands. Exit
-//! codes: 0 the guest has ended, 1 it cannot stand guard, 3 there is no lease.
+//! Usage: `quorate-guard --root ROOT DIRECTORY EPOCH`, with the node's root, the guest's run directory, and the lease epoch
+//! in which the guest was started. Prints `armed` when ready. Exit codes: 0 the guest has exited, 1 setup failed, 3 there is
+//! no lease.
 
 use std::{
     fs,
@@ -21,8 +21,6 @@ use std::{
     time::Duration,
 };
 
-use guest_core::command_line::Files;
-use ha_core::{LocalLease, Moment};
 use nix::{
     sys::{
         mman::{MlockAllFlags, mlockall},
@@ -33,6 +31,10 @@ use nix::{
     },
     time::ClockId as Clock,
 };
+use quorate_formats::{
+    guest::runtime::RuntimeFiles,
+    ha::local_lease::{LocalLease, Moment},
+};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use thread_priority::{
     RealtimeThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy, set_thread_priority_and_policy,
@@ -40,8 +42,8 @@ use thread_priority::{
 };
 use tokio::io::{Interest, unix::AsyncFd};
 
-/// How often the lease is looked at.
-const EVERY: Duration = Duration::from_secs(1);
+/// Interval between reads of the lease file.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Exit code without a lease.
 const NO_LEASE: u8 = 3;
 
@@ -67,13 +69,11 @@ pub fn main() -> ExitCode {
 }
 
 fn usage() -> ExitCode {
-    eprintln!(
-        "usage: quorate-guard --root ROOT DIRECTORY EPOCH; guestd starts it beside each guest under high availability"
-    );
+    eprintln!("usage: quorate-guard --root ROOT DIRECTORY EPOCH (started by guestd for each HA guest)");
     ExitCode::FAILURE
 }
 
-/// Time since this machine was switched on, its sleep included.
+/// Time since boot, including suspend.
 fn now() -> io::Result<Moment> {
     Ok(Clock::CLOCK_BOOTTIME.now()?.into())
 }
@@ -95,34 +95,34 @@ impl AsRawFd for Timer {
 }
 
 #[expect(deprecated, reason = "both keep their descriptors valid; what replaces it needs unsafe code")]
-fn watched<T: AsRawFd>(what: T) -> io::Result<AsyncFd<T>> {
-    AsyncFd::with_interest(what, Interest::READABLE)
+fn register<T: AsRawFd>(fd: T) -> io::Result<AsyncFd<T>> {
+    AsyncFd::with_interest(fd, Interest::READABLE)
 }
 
 async fn guard(root: &Path, directory: &Path, epoch: u64) -> io::Result<ExitCode> {
-    let guest = watched(open(directory)?)?;
+    let guest = register(open_pidfd(directory)?)?;
     let path = root.join("run/quorate").join(LocalLease::FILE);
     let lease = || LocalLease::parse(&fs::read_to_string(&path).unwrap_or_default());
     let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
-    let timer = watched(Timer(TimerFd::new(ClockId::CLOCK_BOOTTIME, flags)?))?;
+    let timer = register(Timer(TimerFd::new(ClockId::CLOCK_BOOTTIME, flags)?))?;
     if lease().left_in(epoch, now()?).is_zero() {
         eprintln!("quorate-guard: this node has no lease");
         return Ok(ExitCode::from(NO_LEASE));
     }
-    hold_on();
-    // Whoever started it may be gone already.
+    harden();
+    // guestd may have exited already.
     let _ = writeln!(io::stdout(), "armed");
     loop {
         let now = now()?;
         let left = lease().left_in(epoch, now);
         if left.is_zero() {
             eprintln!(
-                "quorate-guard: at {} ms the lease of this node has ended, and the guest with it",
+                "quorate-guard: at {} ms the lease of this node has expired; killing the guest",
                 now.as_millis()
             );
             let _ = pidfd_send_signal(guest.get_ref(), Signal::KILL);
         }
-        let next = now + if left.is_zero() { EVERY } else { left.min(EVERY) };
+        let next = now + if left.is_zero() { POLL_INTERVAL } else { left.min(POLL_INTERVAL) };
         let next = Expiration::OneShot(TimeSpec::from(next));
         timer.get_ref().0.set(next, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
         tokio::select! {
@@ -135,20 +135,20 @@ async fn guard(root: &Path, directory: &Path, epoch: u64) -> io::Result<ExitCode
     }
 }
 
-/// The guest's process: opened first and looked at then, so that it cannot be another one's number.
-fn open(directory: &Path) -> io::Result<OwnedFd> {
-    let files = Files(directory);
-    let missing = || io::Error::new(io::ErrorKind::NotFound, "the guest has no process");
+/// Opens the guest's process and then verifies its identity, which rules out PID reuse.
+fn open_pidfd(directory: &Path) -> io::Result<OwnedFd> {
+    let files = RuntimeFiles(directory);
+    let missing = || io::Error::new(io::ErrorKind::NotFound, "the guest's QEMU is not running");
     let pid =
         fs::read_to_string(files.pid())?.trim().parse().ok().and_then(Pid::from_raw).ok_or_else(missing)?;
     let process = pidfd_open(pid, PidfdFlags::empty())?;
     let command = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()))?;
-    let is_it = command.split(|byte| *byte == 0).any(|word| word == files.mark().as_bytes());
-    if is_it { Ok(process) } else { Err(missing()) }
+    let is_qemu = command.split(|byte| *byte == 0).any(|word| word == files.mark().as_bytes());
+    if is_qemu { Ok(process) } else { Err(missing()) }
 }
 
-/// Neither a lack of memory nor a busy machine shall hold it up, where that can be had.
-fn hold_on() {
+/// Protects the guard against memory and CPU pressure, best effort.
+fn harden() {
     if getrlimit(Resource::RLIMIT_MEMLOCK).is_ok_and(|(soft, _)| soft == RLIM_INFINITY) {
         let _ = mlockall(MlockAllFlags::MCL_CURRENT);
     }

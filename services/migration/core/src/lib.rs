@@ -1,52 +1,50 @@
-//! Moving a guest from one node to another: who does what next, and what is undone when something breaks.
+//! The migration state machine: decides the next step of a migration, and what to roll back on failure.
 //!
-//! No sockets, no clock, no files. The driver hands in what happened ([`Migration::handle_input`],
-//! [`Migration::handle_timeout`]) and carries out what comes back ([`Migration::poll_output`]), in order, until there
-//! is nothing more; then it waits for the next input or for [`Migration::poll_timeout`].
+//! Sans-IO. The driver feeds in events ([`Migration::handle_input`], [`Migration::handle_timeout`]), executes the outputs of
+//! [`Migration::poll_output`] in order, then waits for the next input or for [`Migration::poll_timeout`].
 //!
-//! # The one rule
+//! # Invariant
 //!
-//! A guest belongs to the node under which its configuration lies. The move of the configuration ([`Output::Commit`]) is
-//! the moment at which it changes its owner, and [`Output::Void`] makes that move impossible for ever: of the two, the
-//! cluster accepts the one that comes first. Hence
+//! A guest is owned by the node whose directory holds its config. [`Output::Commit`] moves the config and thereby transfers
+//! ownership; [`Output::Abort`] makes that commit impossible for good. The config store accepts whichever comes first.
+//! Hence:
 //!
-//! - the target never runs the guest before the commit: its QEMU is paused, and its own daemon asks the cluster first;
-//! - the source never runs the guest again after a commit that may have happened: it asks first, or makes it void.
+//! - The target never runs the guest before the commit: its QEMU is paused, and its daemon checks the owner before resuming.
+//! - The source never resumes the guest while a commit may have happened: it first queries the owner or aborts.
 //!
 //! # States
 //!
-//! | state | owner | if anything breaks |
+//! | state | owner | on failure |
 //! |---|---|---|
-//! | `preparing`, `mirroring`, `precopy` | source | undone: the guest has never stopped |
-//! | `switching` (the guest is stopped) | source | undone, and the guest goes on at the source |
-//! | `committed` | target | finished: the target goes on, the source only ends its process |
+//! | `preparing`, `mirroring`, `precopy` | source | roll back; the guest was never paused |
+//! | `switching` (the guest is paused) | source | roll back and resume on the source |
+//! | `committed` | target | roll forward: resume on the target, stop the source's QEMU |
 //!
-//! Each is written to the cluster's tree before the step that it names is taken, so that a daemon that was killed knows
-//! what may have happened: see [`Migration::recover`].
+//! Each state is written to the config store before its step, so that a restarted daemon knows what may have happened: see
+//! [`Migration::recover`].
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `machine/` | [`Migration`]: one file for each part of the way |
-//! | `plan.rs`, `record.rs` | what is to be done; what the tree keeps of it |
-//! | `qmp.rs` | the commands, answers and events of QEMU that matter here |
-//! | `host.rs` | whether a node can run a process that runs elsewhere |
-//! | `network.rs` | which of a node's addresses carries the data |
-//! | `bandwidth.rs`, `rate.rs` | how much may be sent; how fast it goes |
-//! | `greeting.rs` | the first bytes on a connection between two nodes |
+//! | `state_machine/` | [`Migration`], one file per phase |
+//! | `plan.rs` | the parameters of one migration |
+//! | `qmp.rs` | the QMP commands, responses and events in use |
+//! | `host.rs` | CPU and QEMU compatibility of the target |
+//! | `network.rs` | selection of a node's address in the migration network |
+//! | `bandwidth.rs`, `rate.rs` | the bandwidth limit; the measured transfer rate |
+//! | `handshake.rs` | the header of a tunnel connection |
 
 pub mod bandwidth;
-pub mod greeting;
+pub mod handshake;
 pub mod host;
-mod machine;
 pub mod network;
 mod plan;
 pub mod qmp;
 pub mod rate;
-mod record;
+mod state_machine;
 
-pub use machine::{
-    Channel, Failure, Input, Migration, Outcome, Output, Owner, Progress, Ready, Resumed, Side, Sockets,
-    Timings, Written,
-};
 pub use plan::{Disk, MigrationId, MigrationIdError, Plan};
-pub use record::{Record, RecordError, State};
+pub use quorate_formats::migration::State;
+pub use state_machine::{
+    Channel, Failure, Input, Migration, Outcome, Output, Owner, Progress, Ready, ResumeResult, Side, Sockets,
+    Timings, WriteResult,
+};

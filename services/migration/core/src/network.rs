@@ -2,10 +2,7 @@
 
 use std::net::IpAddr;
 
-pub use quorate_formats::{
-    cidr::{Cidr, CidrError},
-    datacenter::{MigrationSettings as Settings, MigrationType as Kind},
-};
+use quorate_formats::cidr::Cidr;
 
 /// A node has none or several addresses in the network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

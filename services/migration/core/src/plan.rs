@@ -1,4 +1,4 @@
-//! What is to be moved, where, and how.
+//! The parameters of one migration.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -7,13 +7,13 @@ use quorate_types::NodeName;
 /// Longest id of a migration.
 const ID_MAX: usize = 64;
 
-/// Names one migration for ever.
+/// The unique ID of a migration; never reused.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MigrationId(String);
 
-/// The text is no id of a migration.
+/// A malformed migration ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a migration's id has 1 to {ID_MAX} characters of a-z, 0-9 and '-'")]
+#[error("invalid migration ID: expected 1 to {ID_MAX} characters of a-z, 0-9 and '-'")]
 pub struct MigrationIdError;
 
 impl MigrationId {
@@ -40,7 +40,7 @@ impl fmt::Display for MigrationId {
     }
 }
 
-/// A disk that only the source has: its content travels, too.
+/// A local disk, which must be copied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disk {
     /// The configuration's key, such as `virtio0`.
@@ -53,30 +53,30 @@ pub struct Disk {
     pub storage: String,
 }
 
-/// What is to be done.
+/// The parameters of one migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// Which migration.
+    /// The migration ID.
     pub id: MigrationId,
-    /// Which guest.
+    /// The guest.
     pub vmid: u32,
-    /// Where it is.
+    /// The source node.
     pub source: NodeName,
-    /// Where it goes.
+    /// The target node.
     pub target: NodeName,
-    /// It runs, and goes on running.
+    /// Live migration.
     pub online: bool,
-    /// It was paused by its operator and stays so.
+    /// The guest was paused before the migration and stays paused.
     pub paused: bool,
     /// Disks that are copied: while the guest runs if it is online, else as files.
     pub disks: Vec<Disk>,
-    /// The guest runs and has volumes that it has not open: their files are copied first.
-    pub loose: bool,
-    /// Bytes per second for memory and all disks together, to which the driver keeps; `None`: as fast as it goes.
+    /// The running guest has volumes that QEMU has not opened. They are copied as files first.
+    pub has_detached_volumes: bool,
+    /// Bandwidth limit in bytes per second, for memory and disks together; enforced by the driver.
     pub speed: Option<u64>,
-    /// How long the guest may be stopped: raised step by step up to `downtime_max` if the memory changes too fast.
+    /// The configured downtime limit. Raised up to `downtime_max` if precopy does not converge.
     pub downtime: Duration,
-    /// The longest stop that is accepted: a guest that needs a longer one is not moved.
+    /// The highest acceptable downtime. A migration that needs more is aborted.
     pub downtime_max: Duration,
 }
 

@@ -1,29 +1,27 @@
-//! The commands, answers and events of QEMU that a migration needs.
+//! The QMP commands, responses and events that a migration uses.
 //!
-//! Works with QEMU 7.2 and later. Names are QEMU's own, `migrate_cancel` with its underscore included. What is not known
-//! in an answer or an event is ignored.
+//! Works with QEMU 7.2 and later. Unknown fields in responses and events are ignored.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// "No limit" for the memory's stream: QEMU's own default would be 128 MiB/s. What is wanted is kept to outside of QEMU, for memory
-/// and disks together.
+/// Overrides QEMU's default of 128 MiB/s. The real limit is enforced outside QEMU, for memory and disks together.
 const UNLIMITED: u64 = 16 << 30;
 
 /// A command to one of the two QEMUs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// Sets what both sides must agree on before anything else.
+    /// Sets the migration capabilities, which must match on both sides.
     SetCapabilities {
-        /// Pages go over two more connections, straight from one guest's memory into the other's.
+        /// Send pages over two additional connections.
         multifd: bool,
     },
-    /// As fast as it goes; and how long the guest may be stopped.
+    /// Sets the downtime limit and removes QEMU's bandwidth limit.
     SetParameters {
         /// Milliseconds.
         downtime_ms: u64,
     },
-    /// Takes the connection that is lent at a socket of the guest's directory.
+    /// Receives the connection that is passed through a socket in the guest's run directory.
     GetFd {
         /// Name of the socket, and from now on of the connection.
         name: String,
@@ -38,27 +36,27 @@ pub enum Command {
         /// `unix:PATH` or `fd:NAME`.
         uri: String,
     },
-    /// Goes on after `pre-switchover`.
+    /// Continues after `pre-switchover`.
     Continue,
-    /// Ends a migration; the guest goes on.
+    /// Cancels the migration; the guest keeps running.
     Cancel,
-    /// How far it is.
+    /// Queries migration status and progress.
     QueryMigrate,
-    /// What the guest does.
+    /// Queries the run state.
     QueryStatus,
-    /// The block jobs.
+    /// Queries the block jobs.
     QueryJobs,
-    /// Serves disks.
+    /// Starts the NBD server.
     NbdStart {
         /// Path of the socket.
         socket: String,
     },
-    /// Lets the source write to a disk.
+    /// Exports a disk for writing.
     ExportAdd {
         /// The disk's node.
         node: String,
     },
-    /// Ends the service.
+    /// Stops the NBD server.
     NbdStop,
     /// Connects to the target's disk.
     BlockdevAdd {
@@ -69,7 +67,7 @@ pub enum Command {
         /// The export: the target's node.
         export: String,
     },
-    /// Copies a disk and keeps the copy equal.
+    /// Starts a mirror job.
     Mirror {
         /// The job.
         job: String,
@@ -78,14 +76,14 @@ pub enum Command {
         /// To.
         target: String,
     },
-    /// Ends a job: one that is ready leaves a complete copy behind.
+    /// Cancels a job. Cancelling a ready mirror leaves a complete copy.
     JobCancel {
         /// The job.
         job: String,
         /// Without finishing it.
         force: bool,
     },
-    /// Forgets a job that has ended.
+    /// Dismisses a concluded job.
     JobDismiss {
         /// The job.
         job: String,
@@ -95,12 +93,12 @@ pub enum Command {
         /// Its name here.
         name: String,
     },
-    /// Lets the guest go on at the source.
+    /// Resumes the guest on the source.
     Cont,
     /// Pauses it there.
     Stop,
-    /// Breaks one connection of a QEMU that does not answer any more; out of band. QEMU breaks none if one of several is
-    /// not there.
+    /// Force-closes one connection of a blocked QEMU, out of band. One at a time, because QEMU closes none if any listed
+    /// instance is missing.
     Yank {
         /// Name of the block node whose connection it is; `None`: the memory's.
         node: Option<String>,
@@ -159,7 +157,7 @@ impl Command {
         match self {
             Self::SetCapabilities { multifd } => {
                 let on = ["events", "return-path", "pause-before-switchover"];
-                // Off is said, too: a QEMU keeps what its last migration has set.
+                // Disable explicitly, since QEMU keeps the capabilities of its previous migration.
                 let all = on.into_iter().map(|name| (name, true)).chain([("multifd", *multifd)]);
                 let all: Vec<Value> =
                     all.map(|(name, state)| json!({ "capability": name, "state": state })).collect();
@@ -209,7 +207,7 @@ impl Command {
     }
 }
 
-/// What the migrating source may send to the target's QEMU through the target's daemon. `cont` is not among it.
+/// The allowlist of commands that the source may send to the target's QEMU. It excludes `cont`.
 #[must_use]
 pub fn allowed_at_target(name: &str) -> bool {
     const ALLOWED: [&str; 8] = [
@@ -235,7 +233,7 @@ pub struct Ram {
     pub remaining: u64,
     /// All of the guest's memory.
     pub total: u64,
-    /// How often all of it was looked at.
+    /// Number of dirty bitmap synchronizations, that is, passes.
     pub dirty_sync_count: u64,
     /// Pages that the guest changes per second.
     pub dirty_pages_rate: u64,

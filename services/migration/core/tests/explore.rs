@@ -5,6 +5,7 @@
 use crate::world;
 
 use migration_core::{Outcome, Output, Plan, State};
+use quorate_types::Reason;
 use world::{FAULTS, Fault, Mutation, World, plan};
 
 /// What is moved, and how.
@@ -13,7 +14,7 @@ struct Kind {
     disks: usize,
     guest: Guest,
     slow_commit: bool,
-    loose: bool,
+    has_detached_volumes: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -25,12 +26,12 @@ enum Guest {
 
 impl Kind {
     const fn new(disks: usize, guest: Guest) -> Self {
-        Self { disks, guest, slow_commit: false, loose: false }
+        Self { disks, guest, slow_commit: false, has_detached_volumes: false }
     }
 
     /// It has a volume that it has not open, too.
-    const fn loose(self) -> Self {
-        Self { loose: true, ..self }
+    const fn has_detached_volumes(self) -> Self {
+        Self { has_detached_volumes: true, ..self }
     }
 
     const fn slow(self) -> Self {
@@ -39,7 +40,11 @@ impl Kind {
 
     fn world(self, mutation: Option<Mutation>) -> World {
         let paused = self.guest == Guest::IsPaused;
-        let plan = Plan { paused, loose: self.loose, ..plan(self.disks, self.guest != Guest::IsOff) };
+        let plan = Plan {
+            paused,
+            has_detached_volumes: self.has_detached_volumes,
+            ..plan(self.disks, self.guest != Guest::IsOff)
+        };
         let mut world = World::new(plan, mutation);
         world.slow_commit = self.slow_commit;
         world
@@ -50,7 +55,7 @@ const KINDS: [Kind; 8] = [
     Kind::new(0, Guest::Runs),
     Kind::new(0, Guest::Runs).slow(),
     Kind::new(2, Guest::Runs),
-    Kind::new(1, Guest::Runs).loose(),
+    Kind::new(1, Guest::Runs).has_detached_volumes(),
     Kind::new(1, Guest::IsPaused),
     Kind::new(0, Guest::IsOff),
     Kind::new(1, Guest::IsOff),
@@ -147,7 +152,7 @@ fn without_a_fault_every_kind_of_guest_is_moved() {
         world.check_end(None);
         assert_eq!(world.violation, None, "{kind:?}");
         assert!(
-            matches!(&world.outcome, Some(Outcome::Moved { problems, .. }) if problems.is_empty()),
+            matches!(&world.outcome, Some(Outcome::Migrated { problems, .. }) if problems.is_empty()),
             "{kind:?}"
         );
     }
@@ -162,18 +167,18 @@ fn a_guest_that_was_given_to_a_third_node_never_runs_at_the_source_again_and_kee
         assert!(world.step(until), "it is never committed");
     }
     world.inject(Fault::TargetNode);
-    while world.machine.as_ref().is_some_and(|machine| machine.state() != State::Committed) {
+    while world.migration.as_ref().is_some_and(|migration| migration.state() != State::Committed) {
         assert!(world.step(until), "nobody knows that it is committed");
     }
 
     // When: a manager of high availability gives it to another one.
-    world.tree.taken = true;
+    world.store.taken = true;
     world.settle();
 
     // Then:
     assert_eq!(world.violation, None);
     assert!(
-        matches!(&world.outcome, Some(Outcome::Stayed(why)) if why.reason == "GUEST_TAKEN"),
+        matches!(&world.outcome, Some(Outcome::Failed(why)) if why.reason == Reason::GuestTaken),
         "{:?}",
         world.outcome
     );
@@ -195,12 +200,12 @@ fn a_guest_that_was_started_elsewhere_before_any_commit_ends_at_the_source_and_k
                 break;
             }
 
-            world.tree.taken = true;
+            world.store.taken = true;
             world.settle();
 
             let (violation, outcome) = (&world.violation, &world.outcome);
             assert_eq!(violation, &None, "{kind:?} at step {at}");
-            assert!(matches!(outcome, Some(Outcome::Stayed(_))), "{kind:?} at step {at}: {outcome:?}");
+            assert!(matches!(outcome, Some(Outcome::Failed(_))), "{kind:?} at step {at}: {outcome:?}");
             assert!(world.a.is_none() && !world.source_disks_deleted, "{kind:?} at step {at}");
         }
     }

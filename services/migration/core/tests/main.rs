@@ -1,5 +1,5 @@
 //! The integration tests of `migration-core`, linked into one executable.
 
 mod explore;
-mod forward;
+mod transfer;
 mod world;

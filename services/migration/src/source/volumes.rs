@@ -1,4 +1,4 @@
-//! The bytes of volumes, from this node's guestd to the target's: over the migration network, encrypted.
+//! Offline copy of volumes from the local guestd to the target's, over an encrypted tunnel connection.
 
 use std::{
     collections::BTreeMap,
@@ -21,54 +21,64 @@ use tonic::{
 
 use crate::{
     Node,
-    local::Local,
-    tunnel::{VOLUMES, Way},
+    error::Result,
+    local::LocalClients,
+    tunnel::{TunnelClient, VOLUMES},
 };
 
-/// Parts of a volume that may be under way.
-const PARTS_MAX: usize = 4;
-/// Bytes of the largest part. Source: `WriteVolumeRequest`.
-const PART: usize = 1 << 20;
-/// Between two looks at the progress.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Volume chunks buffered on the way to the target.
+const CHUNKS_IN_FLIGHT: usize = 4;
+/// Maximum chunk size in bytes. Source: `WriteVolumeRequest`.
+const CHUNK_MAX: usize = 1 << 20;
+/// Minimum interval between progress reports.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Copies files, and tells how far it is.
-pub(super) struct Copy<'a> {
-    local: &'a Local,
+/// Copies volumes and reports progress.
+pub(super) struct VolumeCopier<'a> {
+    local: &'a LocalClients,
     migration_id: &'a str,
     target: MigrationPeerServiceClient<DaemonChannel>,
-    way: Way,
+    tunnel_client: TunnelClient,
     inputs: mpsc::Sender<Input>,
     done: u64,
     total: u64,
-    told: Option<Instant>,
+    last_report: Option<Instant>,
 }
 
-impl<'a> Copy<'a> {
-    /// `total`: bytes of all files, as far as they are known.
+impl<'a> VolumeCopier<'a> {
+    /// `total` is the estimated size of all volumes in bytes.
     pub(super) fn new(
         node: &'a Node,
         migration_id: &'a str,
-        way: Way,
+        tunnel_client: TunnelClient,
         inputs: mpsc::Sender<Input>,
         total: u64,
     ) -> Self {
-        let target = client(way.clone());
-        Self { local: &node.local, migration_id, target, way, inputs, done: 0, total, told: None }
+        let target = client(tunnel_client.clone());
+        Self {
+            local: &node.local,
+            migration_id,
+            target,
+            tunnel_client,
+            inputs,
+            done: 0,
+            total,
+            last_report: None,
+        }
     }
 
-    /// Copies volumes to those of other names, one after the other.
-    pub(super) async fn all(&mut self, volumes: &BTreeMap<String, String>) -> Result<(), Status> {
+    /// Copies each source volume to its target volume, sequentially.
+    pub(super) async fn copy_all(&mut self, volumes: &BTreeMap<String, String>) -> Result<()> {
         for (from, to) in volumes {
-            self.one(from, to).await?;
+            self.copy_volume(from, to).await?;
         }
         Ok(())
     }
 
-    async fn one(&mut self, from: &str, to: &str) -> Result<(), Status> {
+    async fn copy_volume(&mut self, from: &str, to: &str) -> Result<()> {
         let read = ReadVolumeRequest { volume_id: from.to_owned() };
-        let mut parts = self.local.storage().read_volume(read).await?.into_inner();
-        let (sender, stream) = mpsc::channel(PARTS_MAX);
+        let mut chunks = self.local.storage().read_volume(read).await?.into_inner();
+        let (sender, stream) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let mut target = self.target.clone();
         let written = async move { target.write_volume(ReceiverStream::new(stream)).await };
         let written = tokio::spawn(tracing::Instrument::in_current_span(written));
@@ -77,27 +87,29 @@ impl<'a> Copy<'a> {
             volume_id: to.to_owned(),
             ..WriteVolumeRequest::default()
         };
-        while let Some(part) = parts.next().await {
-            // Dropping the sender without `complete` makes the target refuse the file.
-            let mut part = part?;
-            let mut offset = part.offset;
+        while let Some(chunk) = chunks.next().await {
+            // Dropping the sender without `complete` makes the target reject the volume.
+            let mut chunk = chunk?;
+            let mut offset = chunk.offset;
             loop {
-                let data = part.data.split_to(part.data.len().min(self.way.throttle.part(PART)));
+                let data = chunk
+                    .data
+                    .split_to(chunk.data.len().min(self.tunnel_client.throttle.chunk_size(CHUNK_MAX)));
                 let sent = data.len();
                 let request = WriteVolumeRequest {
-                    file_bytes: part.file_bytes,
+                    file_bytes: chunk.file_bytes,
                     offset,
                     data,
                     ..std::mem::take(&mut first)
                 };
                 if sender.send(request).await.is_err() {
-                    // The target says why.
+                    // The RPC's result has the cause.
                     return finish(written).await;
                 }
                 offset += sent as u64;
-                self.tell(sent);
-                self.way.throttle.sent(sent).await;
-                if part.data.is_empty() {
+                self.report_progress(sent);
+                self.tunnel_client.throttle.consume(sent).await;
+                if chunk.data.is_empty() {
                     break;
                 }
             }
@@ -109,31 +121,32 @@ impl<'a> Copy<'a> {
         finish(written).await
     }
 
-    fn tell(&mut self, sent: usize) {
+    fn report_progress(&mut self, sent: usize) {
         self.done += sent as u64;
-        // Blocks that were allocated and hold no data are not sent; files may have grown since they were looked at.
+        // The total is an estimate: allocated zero blocks are skipped, and files may have grown.
         self.total = self.total.max(self.done);
-        if self.told.is_none_or(|told| told.elapsed() >= LOOK_EVERY) {
-            self.told = Some(Instant::now());
+        if self.last_report.is_none_or(|last_report| last_report.elapsed() >= POLL_INTERVAL) {
+            self.last_report = Some(Instant::now());
             let _ =
                 self.inputs.try_send(Input::Copying { done: self.done, total: self.total, storing: false });
         }
     }
 }
 
-type Written = tokio::task::JoinHandle<
+type WriteTask = tokio::task::JoinHandle<
     Result<tonic::Response<quorate_proto::migration::v1::WriteVolumeResponse>, Status>,
 >;
 
-async fn finish(written: Written) -> Result<(), Status> {
-    written.await.map_err(|error| Status::internal(error.to_string()))?.map(drop)
+async fn finish(written: WriteTask) -> Result<()> {
+    written.await??;
+    Ok(())
 }
 
 /// The target's migrationd, through the tunnel.
-fn client(way: Way) -> MigrationPeerServiceClient<DaemonChannel> {
+fn client(tunnel_client: TunnelClient) -> MigrationPeerServiceClient<DaemonChannel> {
     let connect = tower::service_fn(move |_: Uri| {
-        let way = way.clone();
-        async move { way.secured(VOLUMES).await.map(TokioIo::new) }
+        let tunnel_client = tunnel_client.clone();
+        async move { tunnel_client.connect_tls(VOLUMES).await.map(TokioIo::new) }
     });
     let channel = Endpoint::from_static("http://target").connect_with_connector_lazy(connect);
     MigrationPeerServiceClient::new(traced(channel))

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::*;
-use crate::{status::ManagerStatus, times::LEASE, tree::File};
+use crate::{files::File, status::ManagerStatus, times::LEASE};
 
 const S: Duration = Duration::from_secs(1);
 
@@ -37,8 +37,8 @@ fn renewed(agent: &mut Agent, files: &mut Files, outputs: &[Output]) -> LocalLea
     let (path, text, expected) = edit.unwrap_or_else(|| panic!("a renewal, not {outputs:?}"));
     assert_eq!(expected, files.version(&path));
     write(files, &path, text);
-    let told = agent.wrote(Written::Acknowledged(files.version(&path)));
-    let [Output::Hold(lease)] = &told[..] else { panic!("{told:?}") };
+    let told = agent.handle_write_result(WriteResult::Acknowledged(files.version(&path)));
+    let [Output::PublishLease(lease)] = &told[..] else { panic!("{told:?}") };
     lease.clone()
 }
 
@@ -47,7 +47,7 @@ fn a_guest_is_started_after_the_lease_was_acknowledged_and_not_before() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     let none = BTreeMap::new();
     let first = agent.round(100 * S, &files, &none, 0);
-    let [Output::Hold(told), Output::Write(_)] = &first[..] else { panic!("{first:?}") };
+    let [Output::PublishLease(told), Output::Write(_)] = &first[..] else { panic!("{first:?}") };
     assert!(told.guarded.contains(&sid()) && told.until.is_zero(), "guards know what is vouched for first");
     assert_eq!(agent.round(101 * S, &files, &none, 0), [], "the answer is waited for");
     let lease = renewed(&mut agent, &mut files, &first);
@@ -88,9 +88,9 @@ fn a_shorter_lease_is_told_to_the_guards_before_it_is_asked_for() {
     let (mut agent, files) = (Agent::new("hp1", LEASE, old), files(State::Started));
     let runs = BTreeMap::from([(sid(), Process { guarded: true })]);
     let outputs = agent.round(101 * S, &files, &runs, 0);
-    let [Output::Hold(told), Output::Write(_)] = &outputs[..] else { panic!("{outputs:?}") };
+    let [Output::PublishLease(told), Output::Write(_)] = &outputs[..] else { panic!("{outputs:?}") };
     assert_eq!(told.until, 111 * S);
-    assert_eq!(agent.wrote(Written::Unknown), []);
+    assert_eq!(agent.handle_write_result(WriteResult::Unknown), []);
     assert_eq!(agent.lease().until, 111 * S, "nothing was gained");
 }
 
@@ -121,7 +121,7 @@ fn a_start_that_fails_is_tried_again_and_then_told() {
     renewed(&mut agent, &mut files, &first);
     for _ in 0..2 {
         assert_eq!(agent.round(101 * S, &files, &BTreeMap::new(), 0), [Output::Start(sid())]);
-        agent.done(sid(), &Output::Start(sid()), Err("no disk".to_owned()), 1);
+        agent.handle_command_result(sid(), &Output::Start(sid()), Err("no disk".to_owned()), 1);
     }
     let told = agent.round(101 * S, &files, &BTreeMap::new(), 0);
     renewed(&mut agent, &mut files, &told);
@@ -133,7 +133,7 @@ fn a_start_that_fails_is_tried_again_and_then_told() {
 fn a_node_without_high_availability_writes_nothing() {
     let mut agent = Agent::new("hp1", LEASE, LocalLease::default());
     assert_eq!(agent.round(100 * S, &Files::default(), &BTreeMap::new(), 0), []);
-    assert!(agent.has_left());
+    assert!(agent.is_drained());
 }
 
 #[test]
@@ -146,10 +146,10 @@ fn guests_are_switched_off_before_the_machine_is() {
     let leaving = agent.round(101 * S, &files, &runs, 0);
     assert_eq!(leaving[0], Output::Stop(sid()));
     renewed(&mut agent, &mut files, &leaving);
-    assert!(!agent.has_left());
+    assert!(!agent.is_drained());
     for _ in 0..2 {
         let told = agent.round(102 * S, &files, &BTreeMap::new(), 0);
         renewed(&mut agent, &mut files, &told);
     }
-    assert!(agent.has_left(), "{:?}", files.agent("hp1"));
+    assert!(agent.is_drained(), "{:?}", files.agent("hp1"));
 }

@@ -1,30 +1,29 @@
-//! `ha/crm_commands`: what operators ask of the manager, a line for each. The manager deletes the file in the same step in which it
-//! obeys.
+//! `ha/crm_commands`: user requests to the manager, one per line. The transaction that applies them also deletes the file.
 
 use std::{fmt, str::FromStr};
 
 use super::Round;
-use crate::{sid::Sid, status::State, tree::Edit};
+use crate::{files::Edit, sid::Sid, status::State};
 
-/// Where the file is.
+/// The file's path in the config store.
 pub const PATH: &str = "ha/crm_commands";
 
-/// What can be asked.
+/// A user request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// Move a guest while it runs.
+    /// Live-migrate a guest.
     Migrate(Sid, String),
     /// Stop a guest, and start it on another node.
     Relocate(Sid, String),
-    /// Empty a node, and leave it empty.
+    /// Evacuate a node and keep it empty.
     EnableMaintenance(String),
-    /// The node may have guests again.
+    /// Allow guests on the node again.
     DisableMaintenance(String),
 }
 
-/// Why a line is no command.
+/// An invalid command line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no command of high availability")]
+#[error("invalid HA command '{0}'")]
 pub struct CommandError(String);
 
 impl fmt::Display for Command {
@@ -43,27 +42,27 @@ impl FromStr for Command {
 
     fn from_str(line: &str) -> Result<Self, CommandError> {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let wrong = || CommandError(line.to_owned());
-        let sid = |word: &str| word.parse().map_err(|_| wrong());
+        let invalid = || CommandError(line.to_owned());
+        let sid = |word: &str| word.parse().map_err(|_| invalid());
         match words[..] {
             ["migrate", guest, node] => Ok(Self::Migrate(sid(guest)?, node.to_owned())),
             ["relocate", guest, node] => Ok(Self::Relocate(sid(guest)?, node.to_owned())),
             ["enable-node-maintenance", node] => Ok(Self::EnableMaintenance(node.to_owned())),
             ["disable-node-maintenance", node] => Ok(Self::DisableMaintenance(node.to_owned())),
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 }
 
 impl Round<'_> {
-    /// Obeys what was asked, and deletes it. What cannot be done, or makes no sense, is dropped.
-    pub(super) fn commands(&mut self) {
+    /// Applies the queued commands and deletes the file. Invalid and inapplicable commands are dropped.
+    pub(super) fn apply_commands(&mut self) {
         let Some(file) = self.files.0.get(PATH) else { return };
         self.edits.push(Edit::Delete { path: PATH.to_owned(), expected: file.version });
         for command in file.text.lines().filter_map(|line| line.parse().ok()) {
             match command {
-                Command::Migrate(sid, node) => self.send(sid, node, State::Migrate),
-                Command::Relocate(sid, node) => self.send(sid, node, State::Relocate),
+                Command::Migrate(sid, node) => self.request_move(sid, node, State::Migrate),
+                Command::Relocate(sid, node) => self.request_move(sid, node, State::Relocate),
                 Command::EnableMaintenance(node) => {
                     self.new.maintenance.insert(node);
                 }
@@ -74,20 +73,20 @@ impl Round<'_> {
         }
     }
 
-    fn send(&mut self, sid: Sid, node: String, how: State) {
+    fn request_move(&mut self, sid: Sid, node: String, state: State) {
         let Some(resource) = self.files.resources().all().remove(&sid) else { return };
         let Some(mut service) = self.new.service_status.get(&sid).cloned() else { return };
-        let how = match service.state {
-            State::Started => how,
-            // What is off has nothing that could move while it runs.
+        let state = match service.state {
+            State::Started => state,
+            // A stopped guest cannot be live-migrated.
             State::Stopped => State::Relocate,
             _ => return,
         };
-        if service.node != node && self.may(&node, sid, &self.group(&resource)) {
-            self.order(&mut service, how, Some(node));
+        if service.node != node && self.is_eligible(&node, sid, &self.group(&resource)) {
+            self.issue_command(&mut service, state, Some(node));
         } else if service.node != node {
             service.reason = format!(
-                "node '{node}' cannot have it: it does not answer, is in maintenance, lacks its disks or is not in its group"
+                "node '{node}' is not eligible: it is unresponsive, in maintenance, lacks the guest's disks or is outside its group"
             );
         }
         self.new.service_status.insert(sid, service);

@@ -1,38 +1,38 @@
-//! What the manager thinks of a node, from its agent's file and since when that has been there.
+//! A node's health, derived from its agent's status file and that file's age.
 
 use super::Round;
 use crate::{
     status::{AgentState, Mode},
-    times::{GRACE, IDLE_SILENT, RESTART, takeover},
+    times::{GRACE, IDLE_TIMEOUT, RESTART, takeover},
 };
 
-/// What an agent's file says, together with its age.
+/// The manager's assessment of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    /// It renews, and takes orders.
+    /// The agent renews its lease and accepts commands.
     Online,
-    /// It said that it will be back: its guests stay as they are.
+    /// The agent announced a restart or reboot; its guests are left alone.
     Frozen,
-    /// Nobody could write until a moment ago: it is about to renew, and nothing is decided before.
-    Waking,
-    /// It does not answer; its guests may run.
-    Silent,
-    /// Its lease has ended, and nobody has written that down: its guests do not run any more, unless it is renewing just now.
+    /// The config store only just became writable. No decision is made until the agent had time to renew.
+    GracePeriod,
+    /// The agent does not renew; its guests may still be running.
+    Unresponsive,
+    /// The lease has expired but the node is not fenced yet. Its guests are dead, unless a renewal is in flight.
     Expired,
-    /// It was written down: its guests do not run, and will not, before it has a new lease.
+    /// The fence is committed. Its guests are dead and stay so until the node has a new lease.
     Fenced,
 }
 
 impl Round<'_> {
-    /// Judges a node.
     pub(super) fn health(&self, node: &str) -> Health {
-        let is_member = self.around.members.contains(node);
-        // After a time without quorum all leases have ended at once, and before the first guest there were none: who is there gets
-        // time to renew.
+        let is_member = self.cluster.members.contains(node);
+        // All leases expire together during a loss of quorum, and none exist before the first resource. Members get time to
+        // renew.
         let writable = self.manager.writable_since.map_or(self.now, |since| self.now.saturating_sub(since));
-        let silent = if is_member && writable < GRACE { Health::Waking } else { Health::Silent };
+        let unresponsive =
+            if is_member && writable < GRACE { Health::GracePeriod } else { Health::Unresponsive };
         let (Some((agent, _)), Some(seen)) = (self.files.agent(node), self.manager.agents.get(node)) else {
-            return silent;
+            return unresponsive;
         };
         if agent.state == AgentState::Fenced {
             return Health::Fenced;
@@ -42,11 +42,11 @@ impl Round<'_> {
             return Health::Frozen;
         }
         if agent.state != AgentState::Active {
-            let answers = is_member && age < IDLE_SILENT && agent.mode == Mode::Active;
-            return if answers { Health::Online } else { silent };
+            let is_responsive = is_member && age < IDLE_TIMEOUT && agent.mode == Mode::Active;
+            return if is_responsive { Health::Online } else { unresponsive };
         }
-        if age >= agent.lifetime() && silent == Health::Waking {
-            return silent;
+        if age >= agent.lifetime() && unresponsive == Health::GracePeriod {
+            return unresponsive;
         }
         if age >= takeover(agent.lifetime()) {
             return Health::Expired;
@@ -54,7 +54,7 @@ impl Round<'_> {
         match agent.mode {
             Mode::Restart => Health::Frozen,
             _ if is_member && age < agent.lifetime() => Health::Online,
-            _ => Health::Silent,
+            _ => Health::Unresponsive,
         }
     }
 }

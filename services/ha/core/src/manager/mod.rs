@@ -1,12 +1,12 @@
-//! The manager: decides where guests run, and takes over those of nodes that have lost their lease.
+//! The manager (Proxmox VE's CRM): places guests, fences nodes whose lease has expired, and recovers their guests.
 //!
-//! The daemon of every node has one and calls [`Manager::round`] whenever a file has changed, and now and then; one of them acts. It
-//! remembers nothing but since when it has seen what: all else stands in the tree. So another one goes on at once where the last
-//! one has ended, and a takeover does not begin anew.
+//! Every node runs one and calls [`Manager::round`] on each change and periodically; only the master acts. Its only memory
+//! is when it first observed each file version. All other state is in the config store, so a new master continues
+//! immediately, without restarting a takeover.
 
 mod command;
 mod health;
-mod place;
+mod placement;
 mod service;
 
 use std::{
@@ -18,29 +18,29 @@ pub use command::{Command, PATH as COMMANDS};
 pub use health::Health;
 
 use crate::{
+    files::{Edit, Files},
     sid::Sid,
     status::{self, AgentState, ManagerStatus, NodeState, Service, State},
-    times::{BEAT, MANAGER_SILENT, Moment},
-    tree::{Edit, Files},
+    times::{MANAGER_HEARTBEAT, MANAGER_TIMEOUT, Moment},
 };
 
-/// After a move that failed: no other of the same guest by the manager's own will.
-const PAUSE: Duration = Duration::from_secs(60);
+/// After a failed migration, the manager does not migrate that guest on its own for this long.
+const MIGRATION_BACKOFF: Duration = Duration::from_secs(60);
 
-/// What a node sees beside the files.
+/// The inputs of a round besides the files.
 #[derive(Debug, Clone, Default)]
-pub struct Around {
-    /// Nodes in the ring.
+pub struct ClusterView {
+    /// The current cluster members.
     pub members: BTreeSet<String>,
-    /// Where a guest finds its disks; a guest that is missing here finds them everywhere.
+    /// The nodes that can access a guest's disks. No entry means all nodes.
     pub usable: BTreeMap<Sid, BTreeSet<String>>,
-    /// Seconds since 1970, for people.
+    /// Unix time, for display only.
     pub clock: u64,
 }
 
-/// Since when a version of a file has been seen.
+/// When a file version was first observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seen {
+struct Observation {
     version: u64,
     since: Moment,
 }
@@ -49,54 +49,60 @@ struct Seen {
 #[derive(Debug, Clone)]
 pub struct Manager {
     name: String,
-    agents: BTreeMap<String, Seen>,
-    master: Seen,
+    agents: BTreeMap<String, Observation>,
+    master: Observation,
     writable_since: Option<Moment>,
-    paused: BTreeMap<Sid, Moment>,
+    failed_migrations: BTreeMap<Sid, Moment>,
 }
 
-/// What one round works on.
+/// The working state of one round.
 struct Round<'a> {
     manager: &'a mut Manager,
     now: Moment,
     files: &'a Files,
-    around: &'a Around,
-    /// The manager's file as it will be.
+    cluster: &'a ClusterView,
+    /// The next content of `ha/manager_status`.
     new: ManagerStatus,
     edits: Vec<Edit>,
 }
 
 impl Manager {
-    /// The manager of a node, which has seen nothing.
+    /// Creates a manager without observations.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
             agents: BTreeMap::new(),
-            master: Seen { version: 0, since: Duration::ZERO },
+            master: Observation { version: 0, since: Duration::ZERO },
             writable_since: None,
-            paused: BTreeMap::new(),
+            failed_migrations: BTreeMap::new(),
         }
     }
 
-    /// The tree cannot be written: no agent can renew its lease now.
-    pub fn cannot_write(&mut self) {
+    /// Reports that the config store is not writable, so that no agent can renew its lease.
+    pub fn store_not_writable(&mut self) {
         self.writable_since = None;
     }
 
-    /// How all nodes are that have an agent.
-    pub fn healths(&mut self, now: Moment, files: &Files, around: &Around) -> BTreeMap<String, Health> {
-        self.see(now, files);
-        let round = Round { manager: self, now, files, around, new: files.manager(), edits: Vec::new() };
+    /// The health of every node that has an agent.
+    pub fn node_health(
+        &mut self,
+        now: Moment,
+        files: &Files,
+        cluster: &ClusterView,
+    ) -> BTreeMap<String, Health> {
+        self.observe(now, files);
+        let round = Round { manager: self, now, files, cluster, new: files.manager(), edits: Vec::new() };
         files.agents().map(|node| (node.to_owned(), round.health(node))).collect()
     }
 
-    /// Looks at the files, and gives what is to be changed, in one transaction. Empty: nothing, or it is not this node's turn.
+    /// Runs one round and returns its edits, to be applied in one transaction. Empty if nothing changes or this node is not
+    /// the master.
     ///
-    /// `now` must be taken after the files were read: what is counted from it must have begun before. Whether the transaction
-    /// succeeds does not matter here: the next round sees.
-    pub fn round(&mut self, now: Moment, files: &Files, around: &Around) -> Vec<Edit> {
-        self.see(now, files);
+    /// `now` must be sampled after the files were read, so that observed ages are lower bounds. The transaction's result
+    /// need not be reported: the next round reads it.
+    pub fn round(&mut self, now: Moment, files: &Files, cluster: &ClusterView) -> Vec<Edit> {
+        self.observe(now, files);
         // A decision based on a misread file could run a guest twice. A newer node's manager takes over.
         if files.newer().next().is_some() {
             return Vec::new();
@@ -105,23 +111,23 @@ impl Manager {
         let resources = files.resources().all();
         let has_work = !resources.is_empty() || !old.service_status.is_empty();
         if !has_work {
-            // Agents say nothing then: they need time to begin.
+            // Agents are idle without resources, so they get a grace period when the first one appears.
             self.writable_since = None;
         }
-        if !has_work || !self.may_decide(now, &old, around) {
+        if !has_work || !self.is_acting_master(now, &old, cluster) {
             return Vec::new();
         }
         let new = ManagerStatus { master_node: self.name.clone(), ..old.clone() };
-        let mut round = Round { manager: self, now, files, around, new, edits: Vec::new() };
-        round.commands();
-        round.nodes();
-        round.services(&resources);
+        let mut round = Round { manager: self, now, files, cluster, new, edits: Vec::new() };
+        round.apply_commands();
+        round.update_nodes();
+        round.update_services(&resources);
         let (mut new, mut edits) = (round.new, round.edits);
         let age = now.saturating_sub(self.master.since);
-        if new == old && edits.is_empty() && age < BEAT {
+        if new == old && edits.is_empty() && age < MANAGER_HEARTBEAT {
             return Vec::new();
         }
-        new.timestamp = around.clock;
+        new.timestamp = cluster.clock;
         let text = status::print(&new);
         edits.insert(
             0,
@@ -130,42 +136,42 @@ impl Manager {
         edits
     }
 
-    /// Remembers since when each version is there.
-    fn see(&mut self, now: Moment, files: &Files) {
+    /// Records when each file version was first observed.
+    fn observe(&mut self, now: Moment, files: &Files) {
         self.writable_since.get_or_insert(now);
         self.agents.retain(|node, _| files.0.contains_key(&status::agent_path(node)));
         for node in files.agents() {
             let version = files.version(&status::agent_path(node));
-            let seen = self.agents.entry(node.to_owned()).or_insert(Seen { version, since: now });
+            let seen = self.agents.entry(node.to_owned()).or_insert(Observation { version, since: now });
             if seen.version != version {
-                *seen = Seen { version, since: now };
+                *seen = Observation { version, since: now };
             }
         }
         let version = files.version(status::MANAGER);
         if self.master.version != version || self.master.since.is_zero() {
-            self.master = Seen { version, since: now };
+            self.master = Observation { version, since: now };
         }
     }
 
-    /// Whether this node decides: it did, or who did is gone or silent. Two that believe it are no danger.
-    fn may_decide(&self, now: Moment, old: &ManagerStatus, around: &Around) -> bool {
-        if !around.members.contains(&self.name) {
+    /// Whether this node acts as master: it already is, or the master has left or is unresponsive. Two masters are safe.
+    fn is_acting_master(&self, now: Moment, old: &ManagerStatus, cluster: &ClusterView) -> bool {
+        if !cluster.members.contains(&self.name) {
             return false;
         }
-        let silent = now.saturating_sub(self.master.since) >= MANAGER_SILENT;
+        let silent = now.saturating_sub(self.master.since) >= MANAGER_TIMEOUT;
         let is_master = old.master_node == self.name;
-        let master_is_there = around.members.contains(&old.master_node);
-        // The first member succeeds who is gone: the others need not try.
-        is_master || silent || (!master_is_there && around.members.first() == Some(&self.name))
+        let master_is_there = cluster.members.contains(&old.master_node);
+        // The first member succeeds a master that has left, which avoids a race.
+        is_master || silent || (!master_is_there && cluster.members.first() == Some(&self.name))
     }
 }
 
 impl Round<'_> {
-    /// Judges all nodes; takes the lease of those whose time is over.
-    fn nodes(&mut self) {
+    /// Updates the state of all nodes, and fences those whose lease has expired.
+    fn update_nodes(&mut self) {
         let services = self.new.service_status.values().map(|service| service.node.clone());
         let known = self.files.agents().map(str::to_owned).chain(services);
-        let nodes: BTreeSet<String> = known.chain(self.around.members.iter().cloned()).collect();
+        let nodes: BTreeSet<String> = known.chain(self.cluster.members.iter().cloned()).collect();
         self.new.node_status.clear();
         for node in nodes {
             let health = self.health(&node);
@@ -175,15 +181,15 @@ impl Round<'_> {
             let state = match health {
                 _ if self.new.maintenance.contains(&node) => NodeState::Maintenance,
                 Health::Online | Health::Frozen => NodeState::Online,
-                Health::Silent | Health::Waking => NodeState::Unknown,
+                Health::Unresponsive | Health::GracePeriod => NodeState::Unknown,
                 Health::Expired | Health::Fenced => NodeState::Fence,
             };
             self.new.node_status.insert(node, state);
         }
     }
 
-    /// Writes an agent's file in the version whose lease has ended: if the agent was faster, nothing of this round happens;
-    /// if not, its next renewal is refused.
+    /// Fences a node by a compare-and-swap on the version whose lease has expired. If the agent renewed first, the whole
+    /// transaction fails; otherwise its next renewal does.
     fn fence(&mut self, node: &str) {
         let Some((mut agent, expected)) = self.files.agent(node) else { return };
         agent.state = AgentState::Fenced;
@@ -191,25 +197,25 @@ impl Round<'_> {
         self.edits.push(Edit::Put { path, text: status::print(&agent), expected });
     }
 
-    /// Decides about all guests.
-    fn services(&mut self, resources: &BTreeMap<Sid, crate::resources::Resource>) {
+    /// Updates all services.
+    fn update_services(&mut self, resources: &BTreeMap<Sid, crate::resources::Resource>) {
         self.new.service_status.retain(|sid, _| resources.contains_key(sid));
         for (sid, resource) in resources {
             let known = self.new.service_status.get(sid).cloned();
             let mut service = known.unwrap_or_else(|| Service {
-                node: self.files.place(*sid).unwrap_or_default().to_owned(),
+                node: self.files.owner(*sid).unwrap_or_default().to_owned(),
                 state: State::Stopped,
                 ..Service::default()
             });
-            self.decide(*sid, resource, &mut service);
+            self.update_service(*sid, resource, &mut service);
             service.has_run &=
                 !matches!(service.state, State::RequestStop | State::Stopped | State::Ignored | State::Error);
             self.new.service_status.insert(*sid, service);
         }
     }
 
-    /// A new order for the guest's agent.
-    fn order(&mut self, service: &mut Service, state: State, target: Option<String>) {
+    /// Issues a new command to the service's agent.
+    fn issue_command(&mut self, service: &mut Service, state: State, target: Option<String>) {
         self.new.last_uid += 1;
         service.uid = self.new.last_uid.to_string();
         service.state = state;

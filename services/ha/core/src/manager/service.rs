@@ -1,78 +1,82 @@
-//! One guest: from what it is in, what is wanted, and how its node is, to what it is in next.
+//! The state machine of one service: its next state from the current state, the requested state and its node's health.
 
-use guest_core::lease;
+use quorate_formats::guest::{config::without_lock, lease};
 
-use super::{Health, PAUSE, Round};
+use super::{Health, MIGRATION_BACKOFF, Round};
 use crate::{
-    resources::{Resource, Wanted},
+    files::{Edit, config_path},
+    resources::{RequestedState, Resource},
     sid::Sid,
     status::{self, AgentState, Service, State},
-    tree::{Edit, config_path, without_lock},
 };
 
 impl Round<'_> {
-    /// Decides about a guest.
-    pub(super) fn decide(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
-        let Some(place) = self.files.place(sid).map(str::to_owned) else {
-            "no node has this guest".clone_into(&mut service.reason);
+    /// Advances a service's state.
+    pub(super) fn update_service(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
+        let Some(owner) = self.files.owner(sid).map(str::to_owned) else {
+            "the guest's config does not exist on any node".clone_into(&mut service.reason);
             return;
         };
-        if place != service.node {
-            self.was_moved(resource, service, place);
+        if owner != service.node {
+            self.follow_config(resource, service, owner);
         }
-        if resource.wanted == Wanted::Ignored {
+        if resource.wanted == RequestedState::Ignored {
             (service.state, service.target) = (State::Ignored, None);
             return;
         }
         let health = self.health(&service.node);
-        if health == Health::Waking {
+        if health == Health::GracePeriod {
             return;
         }
-        let stops = matches!(resource.wanted, Wanted::Stopped | Wanted::Disabled);
+        let stops = matches!(resource.wanted, RequestedState::Stopped | RequestedState::Disabled);
         match service.state {
-            State::Ignored => self.order(service, State::Started, None),
+            State::Ignored => self.issue_command(service, State::Started, None),
             State::Stopped if stops => {}
             State::Stopped if health == Health::Online => {
                 service.failed_nodes.clear();
-                self.order(service, State::Started, None);
+                self.issue_command(service, State::Started, None);
             }
-            // Its node is gone, and it did not run there: another one can start it.
-            State::Stopped => self.order(service, State::Fence, None),
-            State::Error if resource.wanted == Wanted::Disabled => {
+            // The node is down and the guest was stopped, so another node can start it.
+            State::Stopped => self.issue_command(service, State::Fence, None),
+            State::Error if resource.wanted == RequestedState::Disabled => {
                 service.failed_nodes.clear();
-                self.order(service, State::RequestStop, None);
+                self.issue_command(service, State::RequestStop, None);
             }
             State::Error => {}
             State::Freeze if health == Health::Frozen => {}
             State::Fence | State::Recovery | State::Freeze if health == Health::Online => {
-                self.order(service, if stops { State::RequestStop } else { State::Started }, None);
+                self.issue_command(service, if stops { State::RequestStop } else { State::Started }, None);
             }
-            State::Fence | State::Recovery if stops && resource.wanted == Wanted::Disabled => {}
+            State::Fence | State::Recovery if stops && resource.wanted == RequestedState::Disabled => {}
             State::Fence | State::Freeze | State::Recovery => self.recover(sid, resource, service),
             State::Started | State::RequestStop | State::Migrate | State::Relocate => match health {
-                Health::Online => self.go_on(sid, resource, service, stops),
-                Health::Frozen => self.order(service, State::Freeze, None),
-                Health::Waking => {}
-                Health::Silent | Health::Expired | Health::Fenced => self.order(service, State::Fence, None),
+                Health::Online => self.update_online_service(sid, resource, service, stops),
+                Health::Frozen => self.issue_command(service, State::Freeze, None),
+                Health::GracePeriod => {}
+                Health::Unresponsive | Health::Expired | Health::Fenced => {
+                    self.issue_command(service, State::Fence, None)
+                }
             },
         }
     }
 
     /// A migration has committed, or an operator has moved the configuration.
-    fn was_moved(&mut self, resource: &Resource, service: &mut Service, place: String) {
-        service.node = place;
+    fn follow_config(&mut self, resource: &Resource, service: &mut Service, owner: String) {
+        service.node = owner;
         match service.state {
             State::Ignored | State::Error | State::Stopped => {}
-            _ if resource.wanted == Wanted::Started => self.order(service, State::Started, None),
-            _ => self.order(service, State::RequestStop, None),
+            _ if resource.wanted == RequestedState::Started => {
+                self.issue_command(service, State::Started, None)
+            }
+            _ => self.issue_command(service, State::RequestStop, None),
         }
     }
 
-    /// Its node answers.
-    fn go_on(&mut self, sid: Sid, resource: &Resource, service: &mut Service, stops: bool) {
+    /// Advances a service whose node is online.
+    fn update_online_service(&mut self, sid: Sid, resource: &Resource, service: &mut Service, stops: bool) {
         let agent = self.files.agent(&service.node).map(|(agent, _)| agent).unwrap_or_default();
         let result = agent.results.get(&service.uid).cloned();
-        let is_off = self.files.holder(sid).is_none();
+        let is_off = self.files.lease_holder(sid).is_none();
         match service.state {
             State::RequestStop if is_off => {
                 (service.state, service.target) = (State::Stopped, None);
@@ -80,29 +84,29 @@ impl Round<'_> {
             State::RequestStop => {}
             State::Relocate if is_off && result.is_some() => {
                 let target = service.target.clone().unwrap_or_default();
-                self.move_to(sid, resource, service, target);
+                self.reassign(sid, resource, service, target);
             }
             State::Relocate => {}
-            _ if stops => self.order(service, State::RequestStop, None),
+            _ if stops => self.issue_command(service, State::RequestStop, None),
             State::Migrate => {
                 let target = service.target.clone().unwrap_or_default();
-                let refused = result.filter(|result| result.exit_code != 0).map(|result| result.message);
+                let failed = result.filter(|result| result.exit_code != 0).map(|result| result.message);
                 let lost = (self.health(&target) != Health::Online)
-                    .then(|| format!("node '{target}' does not answer"));
-                if let Some(reason) = refused.or(lost) {
-                    self.manager.paused.insert(sid, self.now);
-                    self.order(service, State::Started, None);
-                    service.reason = format!("it was not moved to '{target}': {reason}");
+                    .then(|| format!("node '{target}' is unresponsive"));
+                if let Some(reason) = failed.or(lost) {
+                    self.manager.failed_migrations.insert(sid, self.now);
+                    self.issue_command(service, State::Started, None);
+                    service.reason = format!("migration to '{target}' failed: {reason}");
                 }
             }
             State::Started => match result {
                 Some(result) if result.exit_code != 0 => {
-                    self.try_elsewhere(sid, resource, service, result.message)
+                    self.handle_start_failure(sid, resource, service, result.message)
                 }
                 Some(_) => {
                     service.has_run = true;
                     service.failed_nodes.clear();
-                    self.improve(sid, resource, service);
+                    self.rebalance(sid, resource, service);
                 }
                 None => {}
             },
@@ -110,45 +114,48 @@ impl Round<'_> {
         }
     }
 
-    /// It runs: is there a better place?
-    fn improve(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
-        let waits =
-            self.manager.paused.get(&sid).is_some_and(|since| self.now.saturating_sub(*since) < PAUSE);
-        let leaves = self.new.maintenance.contains(&service.node);
-        if waits {
+    /// Migrates a running guest for maintenance or failback.
+    fn rebalance(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
+        let in_backoff = self
+            .manager
+            .failed_migrations
+            .get(&sid)
+            .is_some_and(|since| self.now.saturating_sub(*since) < MIGRATION_BACKOFF);
+        let in_maintenance = self.new.maintenance.contains(&service.node);
+        if in_backoff {
             return;
         }
-        let target = if leaves {
-            let but = [service.node.clone()];
-            self.choose(sid, resource, &but)
+        let target = if in_maintenance {
+            let excluded = [service.node.clone()];
+            self.select_node(sid, resource, &excluded)
         } else {
-            self.better(sid, resource, &service.node)
+            self.failback_node(sid, resource, &service.node)
         };
         match target {
-            Some(target) => self.order(service, State::Migrate, Some(target)),
-            None if leaves => {
-                "its node is to be emptied, and no other can have it".clone_into(&mut service.reason)
+            Some(target) => self.issue_command(service, State::Migrate, Some(target)),
+            None if in_maintenance => {
+                "the node is in maintenance, but no other node is eligible".clone_into(&mut service.reason)
             }
             None => {}
         }
     }
 
-    /// It could not be started: on to the next node, as often as it may.
-    fn try_elsewhere(&mut self, sid: Sid, resource: &Resource, service: &mut Service, reason: String) {
+    /// Relocates a guest that failed to start, up to `max_relocate` times.
+    fn handle_start_failure(&mut self, sid: Sid, resource: &Resource, service: &mut Service, reason: String) {
         service.failed_nodes.push(service.node.clone());
-        let may = service.failed_nodes.len() <= resource.max_relocate as usize;
-        let target = if may { self.choose(sid, resource, &service.failed_nodes) } else { None };
+        let may_relocate = service.failed_nodes.len() <= resource.max_relocate as usize;
+        let target = if may_relocate { self.select_node(sid, resource, &service.failed_nodes) } else { None };
         match target {
-            Some(target) => self.order(service, State::Relocate, Some(target)),
-            None => self.order(service, State::Error, None),
+            Some(target) => self.issue_command(service, State::Relocate, Some(target)),
+            None => self.issue_command(service, State::Error, None),
         }
         service.reason = reason;
     }
 
-    /// Its node does not answer: as soon as it certainly runs no more, another node gets it.
+    /// Recovers a guest from an unresponsive node, as soon as it provably no longer runs there.
     fn recover(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
         let node = service.node.clone();
-        if self.proof(sid).is_none() {
+        if self.stopped_preconditions(sid).is_none() {
             if service.state == State::Freeze {
                 return;
             }
@@ -156,30 +163,32 @@ impl Round<'_> {
             service.reason = match self.health(&node) {
                 Health::Fenced => {
                     format!(
-                        "it may still run on '{node}', which did not vouch for its end: if that node is certainly off, 'qm start {} --node-is-off {node}' once its configuration was moved",
+                        "the guest was not guarded and may still be running on '{node}'; if that node is definitely powered off, move the guest's config and run 'qm start {} --node-is-off {node}'",
                         sid.vmid()
                     )
                 }
-                _ => format!("it may still run on '{node}' until that node's lease has ended"),
+                _ => format!(
+                    "the guest may still be running on '{node}'; waiting for that node's lease to expire"
+                ),
             };
             return;
         }
         service.state = State::Recovery;
-        match self.choose(sid, resource, std::slice::from_ref(&node)) {
-            Some(target) => self.move_to(sid, resource, service, target),
+        match self.select_node(sid, resource, std::slice::from_ref(&node)) {
+            Some(target) => self.reassign(sid, resource, service, target),
             None => {
-                "no node that answers can have it: its group, its disks or maintenance stand in the way"
+                "no recovery node: every online node is outside the guest's group, lacks its disks or is in maintenance"
                     .clone_into(&mut service.reason);
             }
         }
     }
 
-    /// What proves that a guest does not run, as edits that are refused if it is not true any more: its lease was given back; or who
-    /// has it was fenced, and had vouched for the guest's end.
-    fn proof(&self, sid: Sid) -> Option<Vec<Edit>> {
+    /// Edits that fail the transaction unless the guest is provably stopped: its lease was released, or the holder is fenced
+    /// and had the guest guarded. `None` if neither holds.
+    fn stopped_preconditions(&self, sid: Sid) -> Option<Vec<Edit>> {
         let path = lease::path(sid.guest());
         let expected = self.files.version(&path);
-        let Some(holder) = self.files.holder(sid) else {
+        let Some(holder) = self.files.lease_holder(sid) else {
             return Some(vec![Edit::Check { path, expected: 0 }]);
         };
         let (agent, version) = self.files.agent(&holder)?;
@@ -190,17 +199,18 @@ impl Round<'_> {
         Some(vec![fenced, Edit::Delete { path, expected }])
     }
 
-    /// Gives a guest that does not run to another node.
-    fn move_to(&mut self, sid: Sid, resource: &Resource, service: &mut Service, target: String) {
-        let Some(proof) = self.proof(sid) else { return };
+    /// Moves a stopped guest's config to another node and removes any stale lock.
+    fn reassign(&mut self, sid: Sid, resource: &Resource, service: &mut Service, target: String) {
+        let Some(preconditions) = self.stopped_preconditions(sid) else { return };
         let (from, to) = (config_path(&service.node, sid), config_path(&target, sid));
         let text = without_lock(self.files.text(&from));
         let expected = self.files.version(&from);
-        self.edits.extend(proof);
+        self.edits.extend(preconditions);
         self.edits.push(Edit::Put { path: from.clone(), text, expected });
         self.edits.push(Edit::Rename { from, to });
         service.node = target;
-        let next = if resource.wanted == Wanted::Started { State::Started } else { State::RequestStop };
-        self.order(service, next, None);
+        let next =
+            if resource.wanted == RequestedState::Started { State::Started } else { State::RequestStop };
+        self.issue_command(service, next, None);
     }
 }

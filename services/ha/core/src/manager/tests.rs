@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::{
+    files::File,
     status::{AgentStatus, Mode, Outcome},
     times::{LEASE, MARGIN},
-    tree::File,
 };
 
 const S: Duration = Duration::from_secs(1);
@@ -19,15 +19,15 @@ fn sid() -> Sid {
 struct Lab {
     manager: Manager,
     files: Files,
-    around: Around,
+    cluster: ClusterView,
     now: Moment,
 }
 
 impl Lab {
     fn new(resource: &str) -> Self {
         let members = BTreeSet::from(["hp1", "hp2", "hp3"].map(str::to_owned));
-        let around = Around { members, ..Around::default() };
-        let mut lab = Self { manager: Manager::new("hp1"), files: Files::default(), around, now: 100 * S };
+        let cluster = ClusterView { members, ..ClusterView::default() };
+        let mut lab = Self { manager: Manager::new("hp1"), files: Files::default(), cluster, now: 100 * S };
         lab.write("ha/resources.cfg", resource);
         lab.write("nodes/hp2/qemu-server/100.conf", "cores: 1\nlock: backup\n");
         lab.agents_renew();
@@ -53,7 +53,7 @@ impl Lab {
 
     /// All that are in the ring.
     fn agents_renew(&mut self) {
-        for node in self.around.members.clone() {
+        for node in self.cluster.members.clone() {
             self.agent(&node, |_| ());
         }
     }
@@ -67,7 +67,7 @@ impl Lab {
 
     /// One round, carried out.
     fn round(&mut self) {
-        for edit in self.manager.round(self.now, &self.files, &self.around) {
+        for edit in self.manager.round(self.now, &self.files, &self.cluster) {
             match edit {
                 Edit::Put { path, text, expected } => {
                     assert_eq!(expected, self.files.version(&path), "{path}");
@@ -105,7 +105,7 @@ fn a_guest_of_a_dead_node_goes_elsewhere_when_its_lease_has_ended_and_not_before
     lab.round();
     assert_eq!(lab.is(), on(State::Started, "hp2"));
     lab.write("priv/lease/100", "node: hp2\nsince: 1\n");
-    lab.around.members.remove("hp2");
+    lab.cluster.members.remove("hp2");
     lab.now += LEASE + MARGIN - S / 10;
     lab.agents_renew();
     lab.round();
@@ -126,7 +126,7 @@ fn a_guest_counts_as_having_run_through_a_recovery_until_it_is_stopped() {
     assert!(!lab.service().has_run, "it was only ordered to start");
     lab.result(0);
     lab.round();
-    lab.around.members.remove("hp2");
+    lab.cluster.members.remove("hp2");
     lab.now += 100 * S;
     lab.agents_renew();
     for _ in 0..3 {
@@ -145,29 +145,29 @@ fn a_guest_for_which_nobody_vouched_stays_until_an_operator_says_so() {
     lab.write("priv/lease/100", "node: hp2\nsince: 1\n");
     lab.agent("hp2", |status| status.guarded.clear());
     lab.round();
-    lab.around.members.remove("hp2");
+    lab.cluster.members.remove("hp2");
     lab.now += 100 * S;
     lab.agents_renew();
     for _ in 0..4 {
         lab.round();
     }
     assert_eq!(lab.is(), on(State::Fence, "hp2"));
-    assert!(lab.service().reason.contains("did not vouch"), "{}", lab.service().reason);
+    assert!(lab.service().reason.contains("was not guarded"), "{}", lab.service().reason);
 }
 
 #[test]
 fn a_guest_whose_disks_are_nowhere_else_waits_for_its_node() {
     let mut lab = Lab::new("vm: 100\n");
     lab.round();
-    lab.around.usable.insert(sid(), ["hp2".to_owned()].into());
-    lab.around.members.remove("hp2");
+    lab.cluster.usable.insert(sid(), ["hp2".to_owned()].into());
+    lab.cluster.members.remove("hp2");
     lab.now += 20 * S;
     lab.agents_renew();
     lab.round();
     lab.round();
     assert_eq!(lab.is(), on(State::Recovery, "hp2"));
     assert!(lab.service().reason.contains("its disks"), "{}", lab.service().reason);
-    lab.around.members.insert("hp2".to_owned());
+    lab.cluster.members.insert("hp2".to_owned());
     lab.agents_renew();
     lab.round();
     assert_eq!(lab.is(), on(State::Started, "hp2"));
@@ -226,16 +226,16 @@ fn a_guest_goes_back_to_the_node_that_its_group_prefers() {
 fn who_is_not_the_manager_does_nothing_while_it_lives_and_goes_on_when_it_is_gone() {
     let mut lab = Lab::new("vm: 100\n");
     let mut other = Manager::new("hp2");
-    assert_eq!(other.round(lab.now, &lab.files, &lab.around), []);
-    lab.around.members.remove("hp1");
-    assert!(!other.round(lab.now, &lab.files, &lab.around).is_empty());
+    assert_eq!(other.round(lab.now, &lab.files, &lab.cluster), []);
+    lab.cluster.members.remove("hp1");
+    assert!(!other.round(lab.now, &lab.files, &lab.cluster).is_empty());
 }
 
 #[test]
 fn after_a_time_without_quorum_the_living_get_time_to_renew() {
     let mut lab = Lab::new("vm: 100\n");
     lab.round();
-    lab.manager.cannot_write();
+    lab.manager.store_not_writable();
     lab.now += 60 * S;
     lab.round();
     assert!(lab.files.agents().all(|node| lab.files.agent(node).unwrap().0.state == AgentState::Active));
@@ -251,8 +251,8 @@ fn status_files_of_a_newer_release_are_neither_used_nor_replaced() {
         let acts = |lab: &mut Lab| {
             // A manager without news writes only when its file is a beat old.
             let decides = (0..2).any(|_| {
-                lab.now += BEAT;
-                !lab.manager.round(lab.now, &lab.files, &lab.around).is_empty()
+                lab.now += MANAGER_HEARTBEAT;
+                !lab.manager.round(lab.now, &lab.files, &lab.cluster).is_empty()
             });
             let mut agent = crate::Agent::new("hp2", LEASE, Default::default());
             let outputs = agent.round(lab.now, &lab.files, &Default::default(), 0);

@@ -4,23 +4,23 @@
 //! Writes are delayed, refused, lost, or acknowledged to nobody; replicas are behind; daemons stand still for up to a minute; nodes
 //! lose their power or the others. Guards are as slow as they may be.
 
-mod chance;
 mod node;
-mod tree;
+mod rng;
+mod store;
 
 use std::{collections::BTreeMap, time::Duration};
 
 use ha_core::{
     Edit, LocalLease, Sid,
-    agent::{Output, Written},
-    manager::Around,
+    agent::{Output, WriteResult},
+    manager::ClusterView,
     status::Mode,
     times,
 };
 
-use chance::Chance;
 use node::{Act, Node, Qemu};
-use tree::Tree;
+use rng::Rng;
+use store::Store;
 
 /// A step.
 pub(crate) const STEP: Duration = Duration::from_millis(100);
@@ -33,7 +33,7 @@ const NODES: usize = 3;
 
 /// A mistake in the protocol, or in what it relies on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mistake {
+pub(crate) enum InjectedBug {
     /// The manager takes over a few seconds too early.
     Hasty,
     /// A lease is counted from when it was acknowledged.
@@ -50,7 +50,7 @@ pub(crate) enum Mistake {
     NoEpochs,
 }
 
-impl Mistake {
+impl InjectedBug {
     /// Those that need a rare coincidence to do harm.
     pub(crate) const SUBTLE: [Self; 5] = [
         Self::Unconditional,
@@ -63,10 +63,10 @@ impl Mistake {
 
 /// The world.
 pub(crate) struct World {
-    chance: Chance,
-    mistake: Option<Mistake>,
+    rng: Rng,
+    injected_bug: Option<InjectedBug>,
     now: Duration,
-    tree: Tree,
+    store: Store,
     nodes: Vec<Node>,
     is_loud: bool,
 }
@@ -77,22 +77,22 @@ fn sid(vmid: u32) -> Sid {
 
 impl World {
     /// A quiet cluster with three guests under high availability, and one that runs without.
-    pub(crate) fn new(seed: u64, mistake: Option<Mistake>) -> Self {
-        let mut chance = Chance::new(seed);
-        let mut tree = Tree::default();
-        tree.write("ha/resources.cfg", "vm: 100\n\nvm: 101\n\tmax_relocate 9\n\nvm: 102\n\tgroup g\n");
-        tree.write("ha/groups.cfg", "group: g\n\tnodes hp2:1\n");
+    pub(crate) fn new(seed: u64, injected_bug: Option<InjectedBug>) -> Self {
+        let mut rng = Rng::new(seed);
+        let mut store = Store::default();
+        store.write("ha/resources.cfg", "vm: 100\n\nvm: 101\n\tmax_relocate 9\n\nvm: 102\n\tgroup g\n");
+        store.write("ha/groups.cfg", "group: g\n\tnodes hp2:1\n");
         for (vmid, node) in [(100, "hp1"), (101, "hp2"), (102, "hp3"), (103, "hp1")] {
-            tree.write(&format!("nodes/{node}/qemu-server/{vmid}.conf"), "cores: 1\n");
+            store.write(&format!("nodes/{node}/qemu-server/{vmid}.conf"), "cores: 1\n");
         }
-        tree.write("priv/lease/103", "node: hp1\nsince: 1\n");
-        let mut nodes: Vec<Node> = (1..=NODES).map(|number| Node::new(number, &mut chance)).collect();
+        store.write("priv/lease/103", "node: hp1\nsince: 1\n");
+        let mut nodes: Vec<Node> = (1..=NODES).map(|number| Node::new(number, &mut rng)).collect();
         nodes[0].processes.insert(sid(103), Qemu::new(None));
         let is_loud = std::env::var_os("HA_SEED").is_some();
-        Self { chance, mistake, now: Duration::from_secs(100), tree, nodes, is_loud }
+        Self { rng, injected_bug, now: Duration::from_secs(100), store, nodes, is_loud }
     }
 
-    fn tell(&self, what: impl FnOnce() -> String) {
+    fn send_input(&self, what: impl FnOnce() -> String) {
         if self.is_loud {
             println!("{:>7.1} {}", self.now.as_secs_f64(), what());
         }
@@ -107,15 +107,15 @@ impl World {
         for node in &mut self.nodes {
             node.mend(self.now);
         }
-        self.chance.is_calm = true;
-        self.tell(|| "calm".to_owned());
+        self.rng.is_calm = true;
+        self.send_input(|| "calm".to_owned());
         for _ in 0..CALM {
             self.step(false)?;
         }
-        for sid in self.tree.files().resources().all().into_keys() {
+        for sid in self.store.files().resources().all().into_keys() {
             let where_it_runs = self.runs(sid);
             if where_it_runs.len() != 1 {
-                let status = self.tree.files().text("ha/manager_status").to_owned();
+                let status = self.store.files().text("ha/manager_status").to_owned();
                 return Err(format!("after all is well {sid} runs nowhere: {status}"));
             }
         }
@@ -125,7 +125,7 @@ impl World {
     /// `hp1` is upgraded and returns without quorum, with the slowest clock against the fastest. Its guest must run until the long
     /// lease ends, and only then on another node.
     pub(crate) fn run_isolated_upgrade(mut self) -> Result<(), String> {
-        self.chance.is_calm = true;
+        self.rng.is_calm = true;
         for (node, rate) in self.nodes.iter_mut().zip([0.995, 1.005, 1.005]) {
             node.rate = rate;
         }
@@ -155,12 +155,12 @@ impl World {
 
     /// Now and then something breaks, or heals.
     fn strike(&mut self) {
-        if !self.chance.one_in(40) {
+        if !self.rng.one_in(40) {
             return;
         }
-        let index = self.chance.below(NODES);
-        let until = self.now + Duration::from_millis(self.chance.below(40_000) as u64);
-        let what = self.chance.below(8);
+        let index = self.rng.below(NODES);
+        let until = self.now + Duration::from_millis(self.rng.below(40_000) as u64);
+        let what = self.rng.below(8);
         let node = &mut self.nodes[index];
         let told = match what {
             0 => {
@@ -184,17 +184,17 @@ impl World {
                 "its agent is restarted on purpose"
             }
             _ => {
-                let text = self.tree.files().text("ha/resources.cfg").to_owned();
+                let text = self.store.files().text("ha/resources.cfg").to_owned();
                 let text = match text.strip_suffix("\n\nvm: 103\n") {
                     Some(without) => format!("{without}\n"),
                     None => format!("{text}\nvm: 103\n"),
                 };
-                self.tree.write("ha/resources.cfg", &text);
+                self.store.write("ha/resources.cfg", &text);
                 "103 comes under high availability, or goes"
             }
         };
         let name = self.nodes[index].name.clone();
-        self.tell(|| format!("{name} {told} until {:.1}", until.as_secs_f64()));
+        self.send_input(|| format!("{name} {told} until {:.1}", until.as_secs_f64()));
     }
 
     /// Whether a node and those that it reaches are a majority.
@@ -211,11 +211,11 @@ impl World {
             }
             self.guards(index);
             self.acts(index, storm);
-            if self.is_quorate(index) && !self.chance.one_in(4) {
-                self.nodes[index].seen = self.tree.files().clone();
+            if self.is_quorate(index) && !self.rng.one_in(4) {
+                self.nodes[index].seen = self.store.files().clone();
             }
             self.tidy(index);
-            if self.nodes[index].agent_sleeps_until <= self.now && self.chance.one_in(3) {
+            if self.nodes[index].agent_sleeps_until <= self.now && self.rng.one_in(3) {
                 self.round(index);
             }
         }
@@ -234,10 +234,10 @@ impl World {
 
     /// Guards end what may not run any more: up to two seconds late.
     fn guards(&mut self, index: usize) {
-        if self.mistake == Some(Mistake::NoGuards) {
+        if self.injected_bug == Some(InjectedBug::NoGuards) {
             return;
         }
-        let (now, no_epochs) = (self.now, self.mistake == Some(Mistake::NoEpochs));
+        let (now, no_epochs) = (self.now, self.injected_bug == Some(InjectedBug::NoEpochs));
         let node = &mut self.nodes[index];
         let clock = node.clock(now);
         let mut ended = Vec::new();
@@ -249,7 +249,7 @@ impl World {
                 continue;
             }
             let since = *process.overdue.get_or_insert(now);
-            if now - since >= Duration::from_secs(2) || self.chance.one_in(10) {
+            if now - since >= Duration::from_secs(2) || self.rng.one_in(10) {
                 ended.push(*sid);
             }
         }
@@ -265,13 +265,13 @@ impl World {
     /// guestd: gives back leases of what is dead, and puts guards beside what runs without.
     fn tidy(&mut self, index: usize) {
         let name = self.nodes[index].name.clone();
-        if self.is_quorate(index) && self.chance.one_in(10) {
+        if self.is_quorate(index) && self.rng.one_in(10) {
             for vmid in 100..=103 {
                 let path = format!("priv/lease/{vmid}");
-                let ours = self.tree.files().holder(sid(vmid)).is_some_and(|holder| holder == name);
+                let ours = self.store.files().lease_holder(sid(vmid)).is_some_and(|holder| holder == name);
                 let node = &self.nodes[index];
                 if ours && !node.processes.contains_key(&sid(vmid)) && !node.is_starting(sid(vmid)) {
-                    self.tree.delete(&path);
+                    self.store.delete(&path);
                 }
             }
         }
@@ -293,21 +293,22 @@ impl World {
         let members = self.nodes.iter().enumerate().filter(|(other, _)| self.is_quorate(*other));
         let members = members.map(|(_, node)| node.name.clone()).collect();
         let quorate = self.is_quorate(index);
-        let hasty = self.mistake == Some(Mistake::Hasty);
-        let vouches_for_all = self.mistake == Some(Mistake::VouchesForAll);
+        let hasty = self.injected_bug == Some(InjectedBug::Hasty);
+        let vouches_for_all = self.injected_bug == Some(InjectedBug::VouchesForAll);
         let now = self.now;
         let node = &mut self.nodes[index];
         let clock = node.clock(now);
         if quorate {
             // Too early: its clock runs twice as fast as the others'.
             let clock = if hasty { clock * 2 } else { clock };
-            let edits = node.manager.round(clock, &node.seen, &Around { members, ..Around::default() });
+            let edits =
+                node.manager.round(clock, &node.seen, &ClusterView { members, ..ClusterView::default() });
             if !edits.is_empty() && !node.acts.iter().any(|(_, act)| matches!(act, Act::Manage(_))) {
-                let at = now + self.chance.delay();
+                let at = now + self.rng.delay();
                 node.acts.push((at, Act::Manage(edits)));
             }
         } else {
-            node.manager.cannot_write();
+            node.manager.store_not_writable();
         }
         let mut processes: BTreeMap<Sid, ha_core::agent::Process> = node
             .processes
@@ -326,15 +327,15 @@ impl World {
         let now = self.now;
         for output in outputs {
             let name = self.nodes[index].name.clone();
-            if !matches!(output, Output::Hold(_) | Output::Write(_)) {
-                self.tell(|| format!("{name}: {output:?}"));
+            if !matches!(output, Output::PublishLease(_) | Output::Write(_)) {
+                self.send_input(|| format!("{name}: {output:?}"));
             }
-            let at = now + self.chance.delay();
+            let at = now + self.rng.delay();
             let node = &mut self.nodes[index];
             match output {
-                Output::Hold(lease) => {
+                Output::PublishLease(lease) => {
                     let shortens = lease.until < node.lease.until;
-                    if !(shortens && self.mistake == Some(Mistake::ToldTooLate)) {
+                    if !(shortens && self.injected_bug == Some(InjectedBug::ToldTooLate)) {
                         node.lease = lease;
                     }
                 }
@@ -353,28 +354,28 @@ impl World {
             match act {
                 Act::Manage(edits) => {
                     if self.is_quorate(index) {
-                        let unconditional = self.mistake == Some(Mistake::Unconditional);
-                        let done = self.tree.transact(&edits, unconditional);
+                        let unconditional = self.injected_bug == Some(InjectedBug::Unconditional);
+                        let done = self.store.transact(&edits, unconditional);
                         let name = self.nodes[index].name.clone();
-                        self.tell(|| {
+                        self.send_input(|| {
                             format!(
                                 "{name} manages: {done:?} {}",
-                                self.tree.files().text("ha/manager_status")
+                                self.store.files().text("ha/manager_status")
                             )
                         });
                     }
                 }
                 Act::Renew(sent, edit) => {
                     let result = if !self.is_quorate(index) {
-                        Written::Unknown
+                        WriteResult::Unknown
                     } else {
-                        match self.tree.transact(std::slice::from_ref(&edit), false) {
-                            Some(_) if storm && self.chance.one_in(10) => Written::Unknown,
-                            Some(version) => Written::Acknowledged(version),
-                            None => Written::Refused,
+                        match self.store.transact(std::slice::from_ref(&edit), false) {
+                            Some(_) if storm && self.rng.one_in(10) => WriteResult::Unknown,
+                            Some(version) => WriteResult::Acknowledged(version),
+                            None => WriteResult::Conflict,
                         }
                     };
-                    let at = now + if storm { self.chance.long_delay() } else { self.chance.delay() };
+                    let at = now + if storm { self.rng.long_delay() } else { self.rng.delay() };
                     self.nodes[index].acts.push((at, Act::Answer(sent, result)));
                 }
                 Act::Answer(sent, result) => {
@@ -383,10 +384,10 @@ impl World {
                         self.nodes[index].acts.push((at, Act::Answer(sent, result)));
                         continue;
                     }
-                    let mut outputs = self.nodes[index].agent.wrote(result);
-                    if self.mistake == Some(Mistake::CountedFromAnswer) {
+                    let mut outputs = self.nodes[index].agent.handle_write_result(result);
+                    if self.injected_bug == Some(InjectedBug::CountedFromAnswer) {
                         for output in &mut outputs {
-                            if let Output::Hold(LocalLease { until, .. }) = output {
+                            if let Output::PublishLease(LocalLease { until, .. }) = output {
                                 *until += now - sent;
                             }
                         }
@@ -408,16 +409,16 @@ impl World {
             Output::Start(guest) => {
                 let lease = &self.nodes[index].lease;
                 let (is_held, epoch) = (!lease.left(clock).is_zero(), lease.epoch);
-                let has = self.tree.files().place(*guest) == Some(name.as_str());
-                let free = self.tree.files().holder(*guest).is_none_or(|holder| holder == name);
+                let has = self.store.files().owner(*guest) == Some(name.as_str());
+                let free = self.store.files().lease_holder(*guest).is_none_or(|holder| holder == name);
                 let is_off = !self.nodes[index].processes.contains_key(guest)
                     && !self.nodes[index].is_starting(*guest);
                 if quorate && has && free && is_held && is_off {
-                    self.tree
+                    self.store
                         .write(&format!("priv/lease/{}", guest.vmid()), &format!("node: {name}\nsince: 1\n"));
                     // A machine that has much to do needs long for it.
-                    let most = if storm && self.chance.one_in(4) { 40_000 } else { 500 };
-                    let at = self.now + Duration::from_millis(self.chance.below(most) as u64);
+                    let most = if storm && self.rng.one_in(4) { 40_000 } else { 500 };
+                    let at = self.now + Duration::from_millis(self.rng.below(most) as u64);
                     self.nodes[index].acts.push((at, Act::Launch(*guest, epoch)));
                     return;
                 }
@@ -431,20 +432,20 @@ impl World {
             Output::Migrate(guest, target) => (*guest, self.migrate(index, *guest, target)),
             _ => return,
         };
-        self.nodes[index].agent.done(guest, &output, result, 3);
+        self.nodes[index].agent.handle_command_result(guest, &output, result, 3);
     }
 
     /// QEMU is there. Its guard stands only in the epoch in which the start began.
     fn launched(&mut self, index: usize, guest: Sid, epoch: u64) {
         let now = self.now;
-        let no_epochs = self.mistake == Some(Mistake::NoEpochs);
+        let no_epochs = self.injected_bug == Some(InjectedBug::NoEpochs);
         let node = &mut self.nodes[index];
         let epoch = if no_epochs { node.lease.epoch } else { epoch };
         let stands = !node.lease.left_in(epoch, node.clock(now)).is_zero();
         if stands {
             node.processes.insert(guest, Qemu::new(Some(epoch)));
         }
-        node.agent.done(guest, &Output::Start(guest), Ok(()), 3);
+        node.agent.handle_command_result(guest, &Output::Start(guest), Ok(()), 3);
     }
 
     /// The source stands still, the configuration moves together with the lease, the target goes on under its guard.
@@ -457,13 +458,13 @@ impl World {
             && self.nodes[to].lease.left(clock) > Duration::ZERO;
         let name = self.nodes[index].name.clone();
         let runs = self.nodes[index].processes.contains_key(&guest);
-        if !ready || !runs || self.tree.files().place(guest) != Some(name.as_str()) {
+        if !ready || !runs || self.store.files().owner(guest) != Some(name.as_str()) {
             return no();
         }
         let (from, to_path) =
-            (ha_core::tree::config_path(&name, guest), ha_core::tree::config_path(target, guest));
-        self.tree.transact(&[Edit::Rename { from, to: to_path }], false).ok_or("no")?;
-        self.tree.write(&format!("priv/lease/{}", guest.vmid()), &format!("node: {target}\nsince: 1\n"));
+            (ha_core::files::config_path(&name, guest), ha_core::files::config_path(target, guest));
+        self.store.transact(&[Edit::Rename { from, to: to_path }], false).ok_or("no")?;
+        self.store.write(&format!("priv/lease/{}", guest.vmid()), &format!("node: {target}\nsince: 1\n"));
         self.nodes[index].processes.remove(&guest);
         let epoch = self.nodes[to].lease.epoch;
         self.nodes[to].processes.insert(guest, Qemu::new(Some(epoch)));

@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use ha_core::{
     Agent, Edit, Files, LocalLease, Manager, Sid,
-    agent::{Output, Written},
+    agent::{Output, WriteResult},
     status::Mode,
 };
 
-use super::{LEASE, chance::Chance};
+use super::{LEASE, rng::Rng};
 
 /// A guest's process.
 pub(crate) struct Qemu {
@@ -31,7 +31,7 @@ pub(crate) enum Act {
     /// The agent's renewal, with when it was sent.
     Renew(Duration, Edit),
     /// Its answer.
-    Answer(Duration, Written),
+    Answer(Duration, WriteResult),
     /// What the agent wants of guestd or migrationd.
     Obey(Output),
     /// A guest that has its lease, started in this epoch, and needs a while until it runs.
@@ -57,7 +57,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn new(number: usize, chance: &mut Chance) -> Self {
+    pub(crate) fn new(number: usize, rng: &mut Rng) -> Self {
         let name = format!("hp{number}");
         Self {
             agent: Agent::new(&name, LEASE, LocalLease::default()),
@@ -69,8 +69,8 @@ impl Node {
             off_until: Duration::ZERO,
             cut_until: Duration::ZERO,
             agent_sleeps_until: Duration::ZERO,
-            ahead: Duration::from_secs(chance.below(100_000) as u64),
-            rate: 0.995 + chance.below(100) as f64 / 10_000.0,
+            ahead: Duration::from_secs(rng.below(100_000) as u64),
+            rate: 0.995 + rng.below(100) as f64 / 10_000.0,
             name,
         }
     }

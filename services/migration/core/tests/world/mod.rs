@@ -3,7 +3,7 @@
 #![allow(dead_code, reason = "each test uses a part of it")]
 
 mod qemu;
-mod tree;
+mod store;
 
 use std::{
     collections::BTreeMap,
@@ -11,11 +11,13 @@ use std::{
 };
 
 use migration_core::{
-    Disk, Failure, Input, Migration, Outcome, Output, Plan, Ready, Resumed, Side, Sockets, State, Timings,
+    Disk, Failure, Input, Migration, Outcome, Output, Plan, Ready, ResumeResult, Side, Sockets, State,
+    Timings,
     qmp::{Command, Event},
 };
 pub(crate) use qemu::{Qemu, Run};
-pub(crate) use tree::Tree;
+use quorate_types::Reason;
+pub(crate) use store::Store;
 
 /// What may break.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,10 +118,10 @@ const RESTART: Duration = Duration::from_millis(40);
 pub(crate) struct World {
     pub(crate) now: Instant,
     pub(crate) start: Instant,
-    pub(crate) machine: Option<Migration>,
+    pub(crate) migration: Option<Migration>,
     pub(crate) plan: Plan,
     incarnation: u32,
-    pub(crate) tree: Tree,
+    pub(crate) store: Store,
     pub(crate) a: Option<Qemu>,
     pub(crate) b: Option<Qemu>,
     pub(crate) target_daemon: bool,
@@ -164,7 +166,7 @@ pub(crate) fn plan(disks: usize, online: bool) -> Plan {
         online,
         paused: false,
         disks: (0..disks).map(disk).collect(),
-        loose: false,
+        has_detached_volumes: false,
         speed: None,
         downtime: Duration::from_millis(100),
         downtime_max: Duration::from_secs(1),
@@ -174,13 +176,13 @@ pub(crate) fn plan(disks: usize, online: bool) -> Plan {
 impl World {
     pub(crate) fn new(plan: Plan, mutation: Option<Mutation>) -> Self {
         let now = Instant::now();
-        let machine = Migration::new(now, plan.clone(), Timings::default());
+        let migration = Migration::new(now, plan.clone(), Timings::default());
         let mut world = Self {
             now,
             start: now,
-            machine: Some(machine),
+            migration: Some(migration),
             incarnation: 0,
-            tree: Tree::new(),
+            store: Store::new(),
             a: plan.online.then(|| Qemu::at_source(plan.paused)),
             b: None,
             target_daemon: true,
@@ -212,14 +214,14 @@ impl World {
         self.pending.insert((self.now + after, self.count), what);
     }
 
-    pub(crate) fn tell(&mut self, input: Input) {
+    pub(crate) fn send_input(&mut self, input: Input) {
         self.later(LATENCY, Pending::Input(self.incarnation, input));
     }
 
     /// One thing happens; `false` when the time is over.
     pub(crate) fn step(&mut self, until: Instant) -> bool {
         self.drain();
-        let timer = self.machine.as_ref().and_then(Migration::poll_timeout);
+        let timer = self.migration.as_ref().and_then(Migration::poll_timeout);
         let next = self.pending.keys().next().map(|(at, _)| *at);
         let at = [timer, next].into_iter().flatten().min();
         let Some(at) = at.filter(|at| *at <= until) else {
@@ -230,8 +232,8 @@ impl World {
         if next == Some(at) {
             let (_, what) = self.pending.pop_first().expect("it was looked at");
             self.happen(what);
-        } else if let Some(machine) = &mut self.machine {
-            machine.handle_timeout(self.now);
+        } else if let Some(migration) = &mut self.migration {
+            migration.handle_timeout(self.now);
         }
         self.drain();
         self.check();
@@ -242,9 +244,9 @@ impl World {
         match what {
             Pending::Input(incarnation, input) => {
                 if incarnation == self.incarnation
-                    && let Some(machine) = &mut self.machine
+                    && let Some(migration) = &mut self.migration
                 {
-                    machine.handle_input(self.now, input);
+                    migration.handle_input(self.now, input);
                 }
             }
             Pending::Commit(who) => self.apply_commit(who),
@@ -260,7 +262,7 @@ impl World {
     }
 
     fn drain(&mut self) {
-        while let Some(output) = self.machine.as_mut().and_then(Migration::poll_output) {
+        while let Some(output) = self.migration.as_mut().and_then(Migration::poll_output) {
             if !matches!(output, Output::Progress(_)) {
                 self.sent.push(output.clone());
             }
@@ -280,98 +282,101 @@ impl World {
     fn perform(&mut self, output: Output) {
         match output {
             Output::Prepare => self.prepare(),
-            Output::Copy => self.tell(if self.target_reachable() {
+            Output::Copy => self.send_input(if self.target_reachable() {
                 Input::Copied(Ok(()))
             } else {
-                Input::Copied(Err(Failure::new("COPY_FAILED", "the target is away")))
+                Input::Copied(Err(Failure::new(Reason::CopyFailed, "the target is away")))
             }),
-            Output::Write(state) => self.write(state),
+            Output::WriteRecord(state) => self.write(state),
             Output::Qmp { side, command } => self.qmp(side, command),
             Output::CloseTunnel => self.close_tunnel(),
             Output::Commit => {
                 let takes = if self.slow_commit { 3 * RESTART } else { AGREEMENT };
                 self.later(takes, Pending::Commit(self.incarnation));
             }
-            Output::Void => {
+            Output::Abort => {
                 if self.mutation == Some(Mutation::VoidIsAssumed) {
-                    self.tell(Input::Void(migration_core::Written::Done));
+                    self.send_input(Input::Abort(migration_core::WriteResult::Done));
                 }
                 self.later(AGREEMENT, Pending::Void(self.incarnation));
             }
-            Output::AskOwner => self.later(AGREEMENT, Pending::Owner(self.incarnation)),
+            Output::QueryOwner => self.later(AGREEMENT, Pending::Owner(self.incarnation)),
             Output::StopTarget => {
                 let reached = self.target_reachable();
                 if reached {
                     self.b = None;
                 }
-                self.tell(Input::TargetStopped(reached.then_some(()).ok_or_else(|| "away".to_owned())));
+                self.send_input(Input::TargetStopped(reached.then_some(()).ok_or_else(|| "away".to_owned())));
             }
             Output::ResumeTarget => self.resume_target(),
             Output::ReleaseSource { with_disks } => self.release_source(with_disks),
-            Output::Forget => self.tree.record = None,
+            Output::DeleteRecord => self.store.record = None,
             Output::Progress(_) => {}
             Output::Ended(outcome) => {
                 self.outcome = Some(outcome);
-                self.machine = None;
+                self.migration = None;
             }
         }
     }
 
     fn prepare(&mut self) {
         if !self.target_reachable() {
-            return self.tell(Input::Prepared(Err(Failure::new("TARGET_UNREACHABLE", "the target is away"))));
+            return self
+                .send_input(Input::Prepared(Err(Failure::new(Reason::PrepareFailed, "the target is away"))));
         }
         self.b = self.plan.online.then(Qemu::incoming);
         let nodes = self.plan.disks.iter().map(|disk| (disk.key.clone(), disk.source_node.clone())).collect();
         // Some plans with a lent connection, the others with a carried one.
-        let sockets =
-            Sockets { lent: self.plan.disks.is_empty().then(|| "mig-memory".into()), ..Sockets::default() };
-        self.tell(Input::Prepared(Ok(Ready { sockets, nodes })));
+        let sockets = Sockets {
+            passed_fd: self.plan.disks.is_empty().then(|| "mig-memory".into()),
+            ..Sockets::default()
+        };
+        self.send_input(Input::Prepared(Ok(Ready { sockets, nodes })));
     }
 
     fn release_source(&mut self, with_disks: bool) {
         if !self.guestd[&Side::Source] {
-            return self.tell(Input::Released(Err("no guest daemon".into())));
+            return self.send_input(Input::Released(Err("no guest daemon".into())));
         }
-        let is_left = self.tree.taken || self.tree.owner == Side::Target;
+        let is_left = self.store.taken || self.store.owner == Side::Target;
         if !is_left && self.mutation != Some(Mutation::CommitIsAssumed) {
             self.violation = Some("the source is released while it owns the guest".into());
         }
         self.a = None;
         self.source_disks_deleted |= with_disks;
-        self.tell(Input::Released(Ok(Vec::new())));
+        self.send_input(Input::Released(Ok(Vec::new())));
     }
 
     fn resume_target(&mut self) {
         if !self.target_reachable() {
-            return self.tell(Input::Resumed(Resumed::Failed("away".into())));
+            return self.send_input(Input::Resumed(ResumeResult::Failed("away".into())));
         }
         let result = self.target_resumes();
-        self.tell(Input::Resumed(result));
+        self.send_input(Input::Resumed(result));
     }
 
     /// The target's guest daemon: only with the cluster's word.
-    fn target_resumes(&mut self) -> Resumed {
+    fn target_resumes(&mut self) -> ResumeResult {
         let asks = self.mutation != Some(Mutation::TargetDoesNotAsk);
-        if asks && (!self.target_quorate || self.tree.owner != Side::Target) {
-            return Resumed::Failed("the cluster does not say so".into());
+        if asks && (!self.target_quorate || self.store.owner != Side::Target) {
+            return ResumeResult::Failed("the cluster does not say so".into());
         }
         if !self.plan.online {
-            self.tree.locked = false;
-            return Resumed::Done;
+            self.store.locked = false;
+            return ResumeResult::Done;
         }
         match &mut self.b {
             None => {
-                self.tree.locked = false;
-                Resumed::Gone
+                self.store.locked = false;
+                ResumeResult::ProcessDied
             }
             Some(b) if b.completed || b.run == Run::Running => {
                 b.run = if self.plan.paused { Run::Paused } else { Run::Running };
                 self.target_was_seen_running = true;
-                self.tree.locked = false;
-                Resumed::Done
+                self.store.locked = false;
+                ResumeResult::Done
             }
-            Some(_) => Resumed::Failed("it has not arrived".into()),
+            Some(_) => ResumeResult::Failed("it has not arrived".into()),
         }
     }
 
@@ -382,13 +387,13 @@ impl World {
             return;
         }
         self.missing = if self.source_present { 0 } else { self.missing + 1 };
-        if self.missing >= LOOKS && self.tree.is_undecided() {
+        if self.missing >= LOOKS && self.store.is_undecided() {
             // Nobody will commit it, or he comes too late.
-            self.tree.locked = false;
+            self.store.locked = false;
         }
-        if self.tree.owner == Side::Target || self.mutation == Some(Mutation::TargetDoesNotAsk) {
+        if self.store.owner == Side::Target || self.mutation == Some(Mutation::TargetDoesNotAsk) {
             self.target_resumes();
-        } else if !self.tree.locked || self.tree.taken {
+        } else if !self.store.locked || self.store.taken {
             self.kill_target_qemu();
         }
     }
@@ -397,13 +402,13 @@ impl World {
     fn close_tunnel(&mut self) {
         let Some(a) = &mut self.a else { return };
         if a.break_stream(self.net) {
-            self.tell(Input::Event { side: Side::Source, event: Event::Migration("failed".into()) });
+            self.send_input(Input::Event { side: Side::Source, event: Event::Migration("failed".into()) });
         }
     }
 
     fn qmp(&mut self, side: Side, command: Command) {
         if side == Side::Target && !self.target_reachable() {
-            return self.tell(Input::Lost { side, why: "no connection".into() });
+            return self.send_input(Input::QemuLost { side, why: "no connection".into() });
         }
         if !self.guestd[&side] {
             return;
@@ -416,7 +421,7 @@ impl World {
             Fault::SourceDaemon => self.kill_source_daemon(RESTART),
             Fault::TargetDaemon => {
                 self.target_daemon = false;
-                self.tell(Input::Lost { side: Side::Target, why: "its daemon died".into() });
+                self.send_input(Input::QemuLost { side: Side::Target, why: "its daemon died".into() });
             }
             Fault::SourceQemu => self.kill_source_qemu(),
             Fault::TargetQemu => self.kill_target_qemu(),
@@ -434,18 +439,21 @@ impl World {
             }
             Fault::TargetAlone => (self.net, self.target_quorate) = (false, false),
             Fault::Quorum => (self.source_quorate, self.target_quorate) = (false, false),
-            Fault::Cancel => self.tell(Input::Cancel),
-            Fault::ByHand => self.tree.locked &= !self.tree.is_undecided(),
+            Fault::Cancel => self.send_input(Input::Cancel),
+            Fault::ByHand => self.store.locked &= !self.store.is_undecided(),
             Fault::SourceGuestd => {
                 self.kill_guestd(Side::Source);
-                self.tell(Input::Deaf("killed".into()));
+                self.send_input(Input::QmpDisconnected("killed".into()));
             }
             Fault::TargetGuestd => {
                 self.kill_guestd(Side::Target);
-                self.tell(Input::Lost { side: Side::Target, why: "its guest daemon was killed".into() });
+                self.send_input(Input::QemuLost {
+                    side: Side::Target,
+                    why: "its guest daemon was killed".into(),
+                });
             }
             Fault::SourceForGood => {
-                (self.a, self.machine, self.source_present) = (None, None, false);
+                (self.a, self.migration, self.source_present) = (None, None, false);
                 (self.source_lost, self.incarnation) = (true, self.incarnation + 1);
                 return self.check();
             }
@@ -460,7 +468,7 @@ impl World {
     }
 
     fn kill_source_daemon(&mut self, away: Duration) {
-        self.machine = None;
+        self.migration = None;
         self.incarnation += 1;
         // The connections were the daemon's.
         self.close_tunnel();
@@ -469,13 +477,13 @@ impl World {
 
     fn kill_source_qemu(&mut self) {
         if self.a.take().is_some() {
-            self.tell(Input::Lost { side: Side::Source, why: "killed".into() });
+            self.send_input(Input::QemuLost { side: Side::Source, why: "killed".into() });
         }
     }
 
     fn kill_target_qemu(&mut self) {
         if self.b.take().is_some() {
-            self.tell(Input::Lost { side: Side::Target, why: "killed".into() });
+            self.send_input(Input::QemuLost { side: Side::Target, why: "killed".into() });
             self.close_tunnel();
         }
     }
@@ -492,11 +500,11 @@ impl World {
             b.arrive(self.mutation == Some(Mutation::TargetRunsByItself));
         }
         let is_back = fault == Fault::SourceDaemon && !self.source_lost;
-        if is_back && self.machine.is_none() && self.outcome.is_none() {
+        if is_back && self.migration.is_none() && self.outcome.is_none() {
             // The record is gone: the daemon before this one had finished.
-            let Some(state) = self.tree.record else { return };
-            let machine = Migration::recover(self.now, self.plan.clone(), Timings::default(), state);
-            self.machine = Some(machine);
+            let Some(state) = self.store.record else { return };
+            let migration = Migration::recover(self.now, self.plan.clone(), Timings::default(), state);
+            self.migration = Some(migration);
         }
     }
 
@@ -506,9 +514,9 @@ impl World {
         let b_runs = self.b.as_ref().is_some_and(|b| b.run == Run::Running);
         let violation = if a_runs && b_runs {
             "the guest runs twice"
-        } else if b_runs && self.tree.owner == Side::Source {
+        } else if b_runs && self.store.owner == Side::Source {
             "the target runs a guest that is not its own"
-        } else if a_runs && self.tree.owner == Side::Target {
+        } else if a_runs && self.store.owner == Side::Target {
             "the source runs a guest that is not its own any more"
         } else if b_runs && self.b.as_ref().is_some_and(|b| b.exported) {
             "the target runs while the source may write to its disk"
@@ -536,11 +544,11 @@ impl World {
         let runs = |qemu: &Option<Qemu>| qemu.as_ref().is_some_and(|qemu| qemu.run == wanted);
         let (a_runs, b_runs) = (runs(&self.a), runs(&self.b));
         let online = self.plan.online;
-        let problem = match self.tree.owner {
-            _ if self.machine.is_some() => Some("it does not come to an end".to_owned()),
+        let problem = match self.store.owner {
+            _ if self.migration.is_some() => Some("it does not come to an end".to_owned()),
             // Whoever has the guest next, or the source when it is repaired, removes the record.
-            _ if self.tree.record.is_some() && !for_good => Some("a record is left behind".to_owned()),
-            _ if self.tree.locked => Some("the guest stays locked".to_owned()),
+            _ if self.store.record.is_some() && !for_good => Some("a record is left behind".to_owned()),
+            _ if self.store.locked => Some("the guest stays locked".to_owned()),
             Side::Source if online && !a_runs && !a_dead => {
                 Some("the guest does not run at the source".to_owned())
             }
@@ -550,7 +558,7 @@ impl World {
                 Some("the guest does not run on the target".to_owned())
             }
             Side::Target if self.a.is_some() => Some("the source's process is left behind".to_owned()),
-            Side::Target if !self.tree.disks_complete => {
+            Side::Target if !self.store.disks_complete => {
                 Some("the owner changed before the disks were complete".to_owned())
             }
             _ => None,
@@ -562,9 +570,9 @@ impl World {
         // By the migration daemon itself.
         let written = self.source_quorate;
         if written {
-            self.tree.record = Some(state);
+            self.store.record = Some(state);
         }
         let result = written.then_some(()).ok_or_else(|| "no quorum".to_owned());
-        self.later(AGREEMENT, Pending::Input(self.incarnation, Input::Wrote(state, result)));
+        self.later(AGREEMENT, Pending::Input(self.incarnation, Input::RecordWritten(state, result)));
     }
 }

@@ -84,17 +84,17 @@ impl Qemu {
 }
 
 fn reply(world: &mut World, side: Side, command: Command, result: Result<Value, &str>) {
-    world.tell(Input::Reply { side, command, result: result.map_err(ToOwned::to_owned) });
+    world.send_input(Input::Reply { side, command, result: result.map_err(ToOwned::to_owned) });
 }
 
 fn event(world: &mut World, side: Side, event: Event) {
-    world.tell(Input::Event { side, event });
+    world.send_input(Input::Event { side, event });
 }
 
 pub(super) fn command(world: &mut World, side: Side, command: Command) {
     let there = if side == Side::Source { world.a.is_some() } else { world.b.is_some() };
     if !there {
-        return world.tell(Input::Lost { side, why: "no process".into() });
+        return world.send_input(Input::QemuLost { side, why: "no process".into() });
     }
     if side == Side::Source { at_source(world, command) } else { at_target(world, command) }
 }

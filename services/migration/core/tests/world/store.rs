@@ -1,11 +1,11 @@
 //! The cluster's word: who owns the guest, and whether this migration may still change that.
 
-use migration_core::{Input, Owner, Side, State, Written};
+use migration_core::{Input, Owner, Side, State, WriteResult};
 
 use super::{Mutation, World};
 
 #[derive(Debug)]
-pub(crate) struct Tree {
+pub(crate) struct Store {
     pub(crate) record: Option<State>,
     pub(crate) owner: Side,
     /// The lock of this migration is in the configuration.
@@ -16,7 +16,7 @@ pub(crate) struct Tree {
     pub(crate) taken: bool,
 }
 
-impl Tree {
+impl Store {
     pub(crate) fn new() -> Self {
         Self {
             record: Some(State::Preparing),
@@ -40,40 +40,40 @@ impl World {
 
     pub(super) fn apply_commit(&mut self, who: u32) {
         if self.mutation == Some(Mutation::CommitIsAssumed) {
-            self.answer(who, Input::Commit(Written::Done));
+            self.answer(who, Input::Commit(WriteResult::Done));
         }
         if !self.source_writes() {
-            return self.answer(who, Input::Commit(Written::Failed("no quorum".into())));
+            return self.answer(who, Input::Commit(WriteResult::Failed("no quorum".into())));
         }
-        let open = self.tree.locked || self.mutation == Some(Mutation::VoidBindsNobody);
-        if !open || self.tree.taken || self.tree.owner == Side::Target {
-            return self.answer(who, Input::Commit(Written::Mismatch));
+        let open = self.store.locked || self.mutation == Some(Mutation::VoidBindsNobody);
+        if !open || self.store.taken || self.store.owner == Side::Target {
+            return self.answer(who, Input::Commit(WriteResult::Mismatch));
         }
-        self.tree.owner = Side::Target;
-        self.tree.disks_complete = self.plan.disks.is_empty()
+        self.store.owner = Side::Target;
+        self.store.disks_complete = self.plan.disks.is_empty()
             || !self.plan.online
             || self.a.as_ref().is_none_or(|a| a.jobs.is_empty() && a.copied);
-        self.answer(who, Input::Commit(Written::Done));
+        self.answer(who, Input::Commit(WriteResult::Done));
     }
 
     pub(super) fn apply_void(&mut self, who: u32) {
         if !self.source_writes() {
-            return self.answer(who, Input::Void(Written::Failed("no quorum".into())));
+            return self.answer(who, Input::Abort(WriteResult::Failed("no quorum".into())));
         }
-        if !self.tree.locked || self.tree.taken || self.tree.owner == Side::Target {
-            return self.answer(who, Input::Void(Written::Mismatch));
+        if !self.store.locked || self.store.taken || self.store.owner == Side::Target {
+            return self.answer(who, Input::Abort(WriteResult::Mismatch));
         }
-        self.tree.locked = false;
-        self.answer(who, Input::Void(Written::Done));
+        self.store.locked = false;
+        self.answer(who, Input::Abort(WriteResult::Done));
     }
 
     pub(super) fn answer_owner(&mut self, who: u32) {
-        let owner = match (self.source_writes(), self.tree.owner, self.tree.locked) {
-            (true, _, _) if self.tree.taken => Ok(Owner::Other),
+        let owner = match (self.source_writes(), self.store.owner, self.store.locked) {
+            (true, _, _) if self.store.taken => Ok(Owner::Other),
             (false, _, _) => Err("no quorum".to_owned()),
             (true, Side::Target, _) => Ok(Owner::Target),
             (true, Side::Source, true) => Ok(Owner::Source),
-            (true, Side::Source, false) => Ok(Owner::SourceVoid),
+            (true, Side::Source, false) => Ok(Owner::SourceAborted),
         };
         self.answer(who, Input::Owner(owner));
     }

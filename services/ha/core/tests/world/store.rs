@@ -4,12 +4,12 @@ use ha_core::{Edit, File, Files};
 
 /// The tree.
 #[derive(Default)]
-pub(crate) struct Tree {
+pub(crate) struct Store {
     files: Files,
     version: u64,
 }
 
-impl Tree {
+impl Store {
     /// All files.
     pub(crate) fn files(&self) -> &Files {
         &self.files

@@ -1,24 +1,22 @@
-//! From the beginning to the moment at which the guest stops: it runs at the source, and nothing is decided.
+//! Preparation, disk copy, mirroring and precopy. The guest keeps running on the source.
 
 use std::time::Duration;
+
+use quorate_formats::migration::State;
+use quorate_types::Reason;
 
 use super::{
     Failure, Input, Migration, Output, Phase, Ready, Side, Timer,
     backlog::Backlog,
-    convergence::{Advice, Convergence},
-    job, remote,
+    convergence::{Convergence, Decision},
+    job_id, nbd_node,
     switching::Switching,
 };
-use crate::{
-    qmp::{self, Command, Event, MigrateInfo},
-    record::State,
-};
+use crate::qmp::{self, Command, Event, MigrateInfo};
 
 impl Migration {
-    pub(super) fn forward(&mut self, input: Input) {
-        // Out of step with QEMU: as long as nothing was sent, its end is the end.
-        if let Some(failure) = Self::breakage(&input) {
-            // Before the disks are through the connection for them is all there is; QEMU says more of its own.
+    pub(super) fn handle_transfer_input(&mut self, input: Input) {
+        if let Some(failure) = Self::fatal_input(&input) {
             return self.fail(failure);
         }
         match input {
@@ -26,28 +24,28 @@ impl Migration {
             Input::Prepared(Err(failure)) | Input::Copied(Err(failure)) => self.fail(failure),
             Input::Copying { done, total, storing } => {
                 (self.disk_done, self.disk_total) = (done, total);
-                self.target_stores = storing;
-                self.tell();
+                self.target_flushing = storing;
+                self.report_progress();
             }
-            Input::Copied(Ok(())) => self.take_next_step(),
-            Input::Wrote(state, Ok(())) => self.step(state),
-            Input::Wrote(_, Err(why)) => self.fail(Failure::not_written(&why)),
+            Input::Copied(Ok(())) => self.record_next_state(),
+            Input::RecordWritten(state, Ok(())) => self.begin_state(state),
+            Input::RecordWritten(_, Err(why)) => self.fail(Failure::not_written(&why)),
             Input::Reply { side, command, result } => {
                 match self.script_reply(side, &command, &result) {
                     Some(Err(failure)) => self.fail(failure),
                     Some(Ok(_)) => {}
-                    None => self.seen(side, &command, &result.unwrap_or_default()),
+                    None => self.handle_query_reply(side, &command, &result.unwrap_or_default()),
                 };
             }
-            Input::Event { side: Side::Source, event } => self.event_forward(event),
+            Input::Event { side: Side::Source, event } => self.handle_transfer_event(event),
             _ => {}
         }
     }
 
-    pub(super) fn preparing_takes_too_long(&mut self) {
+    pub(super) fn prepare_timed_out(&mut self) {
         let (target, limit) = (&self.plan.target, self.timings.prepare.as_secs());
-        let message = format!("node '{target}' was not ready to take the guest within {limit} s");
-        self.fail(Failure::new("PREPARE_TIMEOUT", message));
+        let message = format!("node '{target}' was not ready to receive the guest within {limit} s");
+        self.fail(Failure::new(Reason::PrepareTimeout, message));
     }
 
     fn prepared(&mut self, ready: Ready) {
@@ -57,30 +55,30 @@ impl Migration {
                 disk.target_node.clone_from(node);
             }
         }
-        if self.plan.loose || (!self.plan.online && !self.plan.disks.is_empty()) {
+        if self.plan.has_detached_volumes || (!self.plan.online && !self.plan.disks.is_empty()) {
             self.enter(Phase::Copying);
-            self.set(Timer::Stall, self.timings.stall);
+            self.set_timer(Timer::Stall, self.timings.stall);
             return self.output(Output::Copy);
         }
-        self.take_next_step();
+        self.record_next_state();
     }
 
-    /// All files are there.
-    fn take_next_step(&mut self) {
+    /// Records the state that follows the offline copy.
+    fn record_next_state(&mut self) {
         let next = match (self.plan.online, !self.plan.disks.is_empty()) {
             (false, _) => State::Switching,
             (true, true) => State::Mirroring,
             (true, false) => State::Precopy,
         };
-        self.output(Output::Write(next));
+        self.output(Output::WriteRecord(next));
     }
 
-    /// The tree says so: the step may be taken.
-    fn step(&mut self, state: State) {
+    /// The state is recorded, so its step may begin.
+    fn begin_state(&mut self, state: State) {
         match state {
             State::Mirroring => self.begin_mirroring(),
             State::Precopy => self.begin_precopy(),
-            // Nothing runs: the disks are there, only the owner is to change.
+            // Offline: the disks are copied and only the commit remains.
             State::Switching => self.begin_commit(),
             _ => {}
         }
@@ -95,16 +93,16 @@ impl Migration {
             script.push((Side::Target, Command::ExportAdd { node: disk.target_node.clone() }));
         }
         for (index, disk) in self.plan.disks.iter().enumerate() {
-            let (name, socket) = (remote(index), self.sockets.source_disks.clone());
+            let (name, socket) = (nbd_node(index), self.sockets.source_disks.clone());
             script.push((
                 Side::Source,
                 Command::BlockdevAdd { name, socket, export: disk.target_node.clone() },
             ));
-            let (device, target) = (disk.source_node.clone(), remote(index));
-            script.push((Side::Source, Command::Mirror { job: job(index), device, target }));
+            let (device, target) = (disk.source_node.clone(), nbd_node(index));
+            script.push((Side::Source, Command::Mirror { job: job_id(index), device, target }));
         }
-        self.run(script);
-        self.watch();
+        self.run_script(script);
+        self.start_polling();
     }
 
     fn begin_precopy(&mut self) {
@@ -112,42 +110,43 @@ impl Migration {
         let downtime_ms = convergence.downtime_ms();
         self.enter(Phase::Precopy(convergence));
         self.migrating = true;
-        let (lent, multifd) = (self.sockets.lent.clone(), self.sockets.multifd);
-        let uri = |socket: &str| lent.as_ref().map_or(format!("unix:{socket}"), |name| format!("fd:{name}"));
+        let (passed_fd, multifd) = (self.sockets.passed_fd.clone(), self.sockets.multifd);
+        let uri =
+            |socket: &str| passed_fd.as_ref().map_or(format!("unix:{socket}"), |name| format!("fd:{name}"));
         let incoming = Command::Incoming { uri: uri(&self.sockets.target_memory) };
         let migrate = Command::Migrate { uri: uri(&self.sockets.source_memory) };
-        // The source first: the connection is made when it asks.
+        // The source first: its `getfd` opens the connection.
         let take = |name: &String| {
             [Side::Source, Side::Target].map(|side| (side, Command::GetFd { name: name.clone() }))
         };
-        self.run(lent.iter().flat_map(take).chain([
+        self.run_script(passed_fd.iter().flat_map(take).chain([
             (Side::Target, Command::SetCapabilities { multifd }),
             (Side::Source, Command::SetCapabilities { multifd }),
             (Side::Target, incoming),
             (Side::Source, Command::SetParameters { downtime_ms }),
             (Side::Source, migrate),
         ]));
-        self.watch();
+        self.start_polling();
     }
 
-    /// The guest is stopped. QEMU says so with an event, and to who asks: an event may be missed.
+    /// QEMU reached `pre-switchover`. Detected by event and by polling, since an event may be missed.
     fn begin_switching(&mut self) {
-        self.stopped = Some(self.now);
+        self.paused_at = Some(self.now);
         self.enter(Phase::Switching(Switching::default()));
-        // The commit waits for it, the rest of the memory does not: the guest is stopped.
-        self.output(Output::Write(State::Switching));
+        // Only the commit waits for this write. The final memory copy does not, because the guest is paused.
+        self.output(Output::WriteRecord(State::Switching));
         self.start_switching();
     }
 
-    fn watch(&mut self) {
-        self.moved = 0;
-        self.set(Timer::Poll, self.timings.poll);
-        self.set(Timer::Stall, self.timings.stall);
+    fn start_polling(&mut self) {
+        self.bytes_at_stall_check = 0;
+        self.set_timer(Timer::Poll, self.timings.poll);
+        self.set_timer(Timer::Stall, self.timings.stall);
     }
 
-    pub(super) fn poll_forward(&mut self) {
-        self.set(Timer::Poll, self.timings.poll);
-        // Until it is told to begin, QEMU tells how the migration before this one ended.
+    pub(super) fn poll_transfer(&mut self) {
+        self.set_timer(Timer::Poll, self.timings.poll);
+        // Until `migrate` is sent, QEMU reports the result of its previous migration.
         if !self.script.is_empty() {
             return;
         }
@@ -158,35 +157,35 @@ impl Migration {
         self.qmp(Side::Source, query);
     }
 
-    /// Nothing was moved since the last look: the network is cut, or the other end hangs.
-    pub(super) fn look_for_stall(&mut self) {
-        let moved = self.ram.transferred + self.disk_done;
-        // When all of a file was sent, the target's disk may take its time.
-        let copied = matches!(self.phase, Phase::Copying) && self.target_stores;
-        if moved == self.moved && !copied {
+    /// Aborts if nothing was transferred since the previous check, or if the mirror does not converge.
+    pub(super) fn check_for_stall(&mut self) {
+        let transferred = self.ram.transferred + self.disk_done;
+        // Flushing a complete file on the target is not a stall.
+        let copied = matches!(self.phase, Phase::Copying) && self.target_flushing;
+        if transferred == self.bytes_at_stall_check && !copied {
             let message = format!(
-                "nothing was transferred for {} s; is the migration network cut?",
+                "no data was transferred for {} s; check the migration network",
                 self.timings.stall.as_secs()
             );
-            return self.fail(Failure::new("MIGRATION_STALLED", message));
+            return self.fail(Failure::new(Reason::MigrationStalled, message));
         }
         if let Phase::Mirroring { ready: false, backlog } = &mut self.phase
-            && backlog.look(self.disk_done, self.disk_total)
+            && backlog.is_diverging(self.disk_done, self.disk_total)
         {
             let (sent, left) = (self.disk_done >> 20, self.disk_total.saturating_sub(self.disk_done) >> 20);
             let message = format!(
-                "the guest writes to its disks faster than they can be sent: {left} MiB are left after {sent} MiB; \
-                 give it more bandwidth, or move it when it writes less"
+                "the guest writes to its disks faster than they can be mirrored: {left} MiB remain after {sent} MiB; \
+                 raise the bandwidth limit or migrate under a lower write load"
             );
-            return self.fail(Failure::new("NOT_CONVERGING", message));
+            return self.fail(Failure::new(Reason::NotConverging, message));
         }
-        self.moved = moved;
-        self.set(Timer::Stall, self.timings.stall);
+        self.bytes_at_stall_check = transferred;
+        self.set_timer(Timer::Stall, self.timings.stall);
     }
 
-    fn event_forward(&mut self, event: Event) {
+    fn handle_transfer_event(&mut self, event: Event) {
         match (&self.phase, event) {
-            // Ready, or ended though it should go on until it is told to end: query-jobs says what it is, and why.
+            // A job that concludes by itself has failed; `query-jobs` has the error.
             (_, Event::JobReady(_) | Event::JobConcluded(_)) => self.qmp(Side::Source, Command::QueryJobs),
             (Phase::Precopy(_), Event::Migration(status)) => match status.as_str() {
                 "pre-switchover" => self.begin_switching(),
@@ -197,30 +196,30 @@ impl Migration {
         }
     }
 
-    fn seen(&mut self, side: Side, command: &Command, answer: &serde_json::Value) {
+    fn handle_query_reply(&mut self, side: Side, command: &Command, answer: &serde_json::Value) {
         match (side, command) {
-            (Side::Source, Command::QueryJobs) => self.seen_jobs(answer),
-            (Side::Source, Command::QueryMigrate) => self.seen_migration(&qmp::migrate_info(answer)),
+            (Side::Source, Command::QueryJobs) => self.handle_mirror_jobs(answer),
+            (Side::Source, Command::QueryMigrate) => self.handle_precopy_status(&qmp::migrate_info(answer)),
             _ => {}
         }
     }
 
-    fn seen_jobs(&mut self, answer: &serde_json::Value) {
+    fn handle_mirror_jobs(&mut self, answer: &serde_json::Value) {
         let jobs: Vec<_> = qmp::jobs(answer).into_iter().filter(|job| job.id.starts_with("mig")).collect();
         self.disk_done = jobs.iter().map(|job| job.current_progress).sum();
         self.disk_total = jobs.iter().map(|job| job.total_progress).sum();
         if let Some(failed) = jobs.iter().find(|job| job.status == "concluded") {
             let index: usize = failed.id.trim_start_matches("mig").parse().unwrap_or(0);
-            let why = failed.error.clone().unwrap_or_else(|| "it ended early".to_owned());
+            let why = failed.error.clone().unwrap_or_else(|| "the mirror job ended prematurely".to_owned());
             return self.fail(self.mirror_failed(index, &why));
         }
-        self.tell();
+        self.report_progress();
         let all = jobs.len() == self.plan.disks.len() && jobs.iter().all(|job| job.status == "ready");
         if let Phase::Mirroring { ready, .. } = &mut self.phase
             && all
             && !std::mem::replace(ready, true)
         {
-            self.output(Output::Write(State::Precopy));
+            self.output(Output::WriteRecord(State::Precopy));
         }
     }
 
@@ -229,43 +228,46 @@ impl Migration {
             self.plan.disks.get(index).map_or(("", ""), |disk| (disk.key.as_str(), disk.storage.as_str()));
         let target = &self.plan.target;
         let message = format!("disk {key} cannot be copied to storage '{storage}' of node '{target}': {why}");
-        Failure::new("MIRROR_FAILED", message)
+        Failure::new(Reason::MirrorFailed, message)
     }
 
-    fn seen_migration(&mut self, info: &MigrateInfo) {
+    fn handle_precopy_status(&mut self, info: &MigrateInfo) {
         match info.status.as_str() {
             "failed" | "cancelled" => {
                 let why = info.error_desc.clone().unwrap_or_else(|| info.status.clone());
-                self.fail(Failure::new("MIGRATION_FAILED", format!("QEMU cannot send the memory: {why}")));
+                self.fail(Failure::new(
+                    Reason::MigrationFailed,
+                    format!("QEMU failed to transfer the memory: {why}"),
+                ));
             }
             "pre-switchover" if matches!(self.phase, Phase::Precopy(_)) => self.begin_switching(),
             "active" => {
                 self.ram = info.ram;
                 self.expected_downtime_ms = info.expected_downtime;
-                self.tell();
-                self.judge_convergence(info);
+                self.report_progress();
+                self.check_convergence(info);
             }
             _ => {}
         }
     }
 
-    /// The guest changes its memory faster than it can be sent: it may be stopped for longer, up to what is accepted.
-    fn judge_convergence(&mut self, info: &MigrateInfo) {
-        let most = millis(self.plan.downtime_max);
+    /// Raises the downtime limit, or aborts, if memory is dirtied faster than it is sent.
+    fn check_convergence(&mut self, info: &MigrateInfo) {
+        let max = millis(self.plan.downtime_max);
         let Phase::Precopy(convergence) = &mut self.phase else { return };
-        match convergence.look(self.now, info, most) {
-            Advice::Wait => {}
-            Advice::StopFor(downtime_ms) => {
+        match convergence.observe(self.now, info, max) {
+            Decision::Wait => {}
+            Decision::SetDowntime(downtime_ms) => {
                 self.qmp(Side::Source, Command::SetParameters { downtime_ms });
             }
-            Advice::GiveUp => {
+            Decision::Abort => {
                 let rate = info.ram.dirty_pages_rate * info.ram.page_size.max(1) / (1 << 20);
                 let message = format!(
-                    "the guest changes {rate} MiB/s of its memory, faster than it can be sent; it would have to be stopped for \
-                     {} ms, {most} ms are accepted; give it more bandwidth, or a longer migrate_downtime",
+                    "the guest dirties {rate} MiB/s of its memory, faster than it can be sent: the expected downtime is \
+                     {} ms, the limit is {max} ms; raise the bandwidth limit or migrate_downtime",
                     info.expected_downtime
                 );
-                self.fail(Failure::new("NOT_CONVERGING", message));
+                self.fail(Failure::new(Reason::NotConverging, message));
             }
         }
     }

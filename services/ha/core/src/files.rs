@@ -1,15 +1,18 @@
-//! The files of the replicated tree as they were read, and edits of them.
+//! A snapshot of the HA files in the config store, and edits to them.
 //!
-//! What is read may be old. Therefore each edit names the version that it is based on, and all edits of a round happen together
-//! or not at all.
+//! A snapshot may be stale. So each edit names the version it is based on, and all edits of a round form one transaction.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-use guest_core::{Lease, lease};
+use quorate_formats::{
+    guest::{Lease, lease},
+    paths::{self, GuestPath},
+};
 use quorate_state::{Format, Newer};
+use quorate_types::GuestKind;
 
 use crate::{
     groups::{self, Groups},
@@ -27,10 +30,10 @@ pub struct File {
     pub version: u64,
 }
 
-/// An edit. All edits of a transaction are made, or none.
+/// One operation of an atomic transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// Writes a file that has this version; 0: that is not there.
+    /// Writes a file if it has the expected version; 0 means that it must not exist.
     Put {
         /// The file.
         path: String,
@@ -39,7 +42,7 @@ pub enum Edit {
         /// Its version.
         expected: u64,
     },
-    /// Renames a file. Nothing may have the new name.
+    /// Renames a file. The destination must not exist.
     Rename {
         /// The file.
         from: String,
@@ -53,7 +56,7 @@ pub enum Edit {
         /// Its version.
         expected: u64,
     },
-    /// Refuses everything unless the file has this version; 0: is not there.
+    /// Fails the transaction unless the file has the expected version; 0 means that it must not exist.
     Check {
         /// The file.
         path: String,
@@ -62,14 +65,14 @@ pub enum Edit {
     },
 }
 
-/// The files that high availability looks at: `ha/`, `nodes/NODE/lrm_status`, guests' configurations and leases.
+/// The files that HA reads, by path: `ha/`, `nodes/NODE/lrm_status`, guest configs and guest leases.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Files(pub BTreeMap<String, File>);
 
 /// The path of a guest's configuration.
 #[must_use]
 pub fn config_path(node: &str, sid: Sid) -> String {
-    format!("nodes/{node}/qemu-server/{}.conf", sid.vmid())
+    paths::guest_config(node, GuestKind::Vm, sid.guest())
 }
 
 impl Files {
@@ -85,7 +88,7 @@ impl Files {
         self.0.get(path).map_or(0, |file| file.version)
     }
 
-    /// The guests under high availability. A file that makes no sense has none: what runs stays as it is.
+    /// The HA resources. An invalid file has none, which leaves running guests untouched.
     #[must_use]
     pub fn resources(&self) -> Resources {
         Resources::parse(self.text(resources::PATH)).unwrap_or_default()
@@ -129,53 +132,32 @@ impl Files {
         self.0.keys().filter_map(|path| path.strip_prefix("nodes/")?.strip_suffix("/lrm_status"))
     }
 
-    /// The node that has a guest's configuration.
+    /// The node that owns a guest's config.
     #[must_use]
-    pub fn place(&self, sid: Sid) -> Option<&str> {
-        let name = format!("/qemu-server/{}.conf", sid.vmid());
-        self.0.keys().find_map(|path| path.strip_prefix("nodes/")?.strip_suffix(name.as_str()))
+    pub fn owner(&self, sid: Sid) -> Option<&str> {
+        let mut configs = self.0.keys().filter_map(|path| GuestPath::parse(path));
+        configs
+            .find(|config| config.kind == GuestKind::Vm && config.vmid == sid.guest())
+            .map(|config| config.node)
     }
 
-    /// The node on which a guest may have a process. A lease that makes no sense is somebody's.
+    /// The holder of a guest's lease: the node on which it may have a process. An invalid lease counts as held.
     #[must_use]
-    pub fn holder(&self, sid: Sid) -> Option<String> {
+    pub fn lease_holder(&self, sid: Sid) -> Option<String> {
         let file = self.0.get(&lease::path(sid.guest()))?;
         Some(Lease::parse(file.text.as_bytes()).map_or_else(|_| "?".to_owned(), |lease| lease.node))
     }
 
-    /// Guests whose lease a node has.
+    /// The guests in `of` whose lease the node holds.
     #[must_use]
     pub fn held_by(&self, node: &str, of: impl IntoIterator<Item = Sid>) -> BTreeSet<Sid> {
-        of.into_iter().filter(|sid| self.holder(*sid).as_deref() == Some(node)).collect()
+        of.into_iter().filter(|sid| self.lease_holder(*sid).as_deref() == Some(node)).collect()
     }
-}
-
-/// A configuration without the lock of what its dead node was doing: a guest that is recovered is nobody's business any more.
-#[must_use]
-pub fn without_lock(config: &str) -> String {
-    let mut is_current = true;
-    let mut text = String::with_capacity(config.len());
-    for line in config.trim_start_matches('\u{feff}').lines() {
-        is_current &= !line.starts_with('[');
-        let is_lock = ["lock:", "migrationid:"].iter().any(|key| line.starts_with(key));
-        if !(is_current && is_lock) {
-            text.push_str(line);
-            text.push('\n');
-        }
-    }
-    text
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_lock_goes_and_those_of_snapshots_stay() {
-        let config = "cores: 1\nlock: migrate\nmigrationid: 7\n\n[old]\nlock: x\n";
-        assert_eq!(without_lock(config), "cores: 1\n\n[old]\nlock: x\n");
-        assert_eq!(without_lock("\u{feff}lock: backup\ncores: 1\n"), "cores: 1\n");
-    }
 
     #[test]
     fn a_guest_is_found_by_its_configuration_and_its_holder_by_its_lease() {
@@ -187,9 +169,9 @@ mod tests {
             ("priv/lease/101".to_owned(), file("")),
         ]));
         let sid = |text: &str| text.parse::<Sid>().unwrap();
-        assert_eq!((files.place(sid("100")), files.place(sid("1001"))), (Some("hp1"), None));
-        assert_eq!(files.holder(sid("100")).as_deref(), Some("hp2"));
-        assert_eq!(files.holder(sid("101")).as_deref(), Some("?"), "unreadable is not free");
+        assert_eq!((files.owner(sid("100")), files.owner(sid("1001"))), (Some("hp1"), None));
+        assert_eq!(files.lease_holder(sid("100")).as_deref(), Some("hp2"));
+        assert_eq!(files.lease_holder(sid("101")).as_deref(), Some("?"), "unreadable is not free");
         assert_eq!(files.agents().collect::<Vec<_>>(), ["hp1"]);
     }
 }

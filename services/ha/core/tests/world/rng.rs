@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 /// A row of numbers.
-pub(crate) struct Chance {
+pub(crate) struct Rng {
     state: u64,
     /// Nothing takes long any more.
     pub(crate) is_calm: bool,
 }
 
-impl Chance {
+impl Rng {
     /// The row of a seed.
     pub(crate) fn new(seed: u64) -> Self {
         Self { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15), is_calm: false }

@@ -6,6 +6,7 @@ use migration_core::{
     Disk, Failure, Input, Migration, Outcome, Output, Plan, Ready, Side, State, Timings,
     qmp::{Command, Event},
 };
+use quorate_types::Reason;
 use serde_json::{Value, json};
 
 fn plan(disks: usize) -> Plan {
@@ -23,30 +24,30 @@ fn plan(disks: usize) -> Plan {
         online: true,
         paused: false,
         disks: (0..disks).map(disk).collect(),
-        loose: false,
+        has_detached_volumes: false,
         speed: None,
         downtime: Duration::from_millis(100),
         downtime_max: Duration::from_millis(400),
     }
 }
 
-fn outputs(machine: &mut Migration) -> Vec<Output> {
-    std::iter::from_fn(|| machine.poll_output()).collect()
+fn outputs(migration: &mut Migration) -> Vec<Output> {
+    std::iter::from_fn(|| migration.poll_output()).collect()
 }
 
 /// One that copies disks, or without any the memory.
 fn under_way(now: Instant, disks: usize) -> Migration {
-    let mut machine = Migration::new(now, plan(disks), Timings::default());
-    machine.handle_input(now, Input::Prepared(Ok(Ready::default())));
+    let mut migration = Migration::new(now, plan(disks), Timings::default());
+    migration.handle_input(now, Input::Prepared(Ok(Ready::default())));
     let first = if disks > 0 { State::Mirroring } else { State::Precopy };
-    machine.handle_input(now, Input::Wrote(first, Ok(())));
-    outputs(&mut machine);
-    machine
+    migration.handle_input(now, Input::RecordWritten(first, Ok(())));
+    outputs(&mut migration);
+    migration
 }
 
-fn answer(machine: &mut Migration, now: Instant, command: Command, answer: Value) -> Vec<Output> {
-    machine.handle_input(now, Input::Reply { side: Side::Source, command, result: Ok(answer) });
-    outputs(machine)
+fn answer(migration: &mut Migration, now: Instant, command: Command, answer: Value) -> Vec<Output> {
+    migration.handle_input(now, Input::Reply { side: Side::Source, command, result: Ok(answer) });
+    outputs(migration)
 }
 
 /// Memory of which the same is left after each pass.
@@ -59,15 +60,15 @@ fn active(pass: u64) -> Value {
 }
 
 /// Ends the roll-back of a migration whose guest never stopped; gives the reason.
-fn reason(machine: &mut Migration, now: Instant) -> Failure {
+fn reason(migration: &mut Migration, now: Instant) -> Failure {
     let status = |word: &str| json!({ "status": word });
-    answer(machine, now, Command::QueryMigrate, status("cancelled"));
-    answer(machine, now, Command::QueryJobs, json!([]));
-    answer(machine, now, Command::QueryStatus, status("running"));
-    machine.handle_input(now, Input::TargetStopped(Ok(())));
-    machine.handle_input(now, Input::Void(migration_core::Written::Done));
-    let ended = outputs(machine).into_iter().find_map(|output| match output {
-        Output::Ended(Outcome::Stayed(failure)) => Some(failure),
+    answer(migration, now, Command::QueryMigrate, status("cancelled"));
+    answer(migration, now, Command::QueryJobs, json!([]));
+    answer(migration, now, Command::QueryStatus, status("running"));
+    migration.handle_input(now, Input::TargetStopped(Ok(())));
+    migration.handle_input(now, Input::Abort(migration_core::WriteResult::Done));
+    let ended = outputs(migration).into_iter().find_map(|output| match output {
+        Output::Ended(Outcome::Failed(failure)) => Some(failure),
         _ => None,
     });
     ended.expect("it has ended, and the guest stayed")
@@ -76,15 +77,15 @@ fn reason(machine: &mut Migration, now: Instant) -> Failure {
 #[test]
 fn a_guest_that_changes_its_memory_too_fast_is_given_up_with_numbers() {
     let now = Instant::now();
-    let mut machine = under_way(now, 0);
+    let mut migration = under_way(now, 0);
     let mut passes = 0;
-    while machine.state() == State::Precopy {
+    while migration.state() == State::Precopy {
         passes += 1;
         assert!(passes < 100, "it goes on for ever");
-        answer(&mut machine, now + Duration::from_secs(passes), Command::QueryMigrate, active(passes));
+        answer(&mut migration, now + Duration::from_secs(passes), Command::QueryMigrate, active(passes));
     }
-    let failure = reason(&mut machine, now + Duration::from_secs(passes));
-    assert_eq!(failure.reason, "NOT_CONVERGING");
+    let failure = reason(&mut migration, now + Duration::from_secs(passes));
+    assert_eq!(failure.reason, Reason::NotConverging);
     for told in ["100 MiB/s", "3685 ms", "400 ms"] {
         assert!(failure.message.contains(told), "{}", failure.message);
     }
@@ -93,16 +94,16 @@ fn a_guest_that_changes_its_memory_too_fast_is_given_up_with_numbers() {
 /// Sends 10 MiB of a disk between two looks, at each of which so many MiB are left; gives why that was given up.
 fn mirror(left: impl Iterator<Item = u64>) -> Option<Failure> {
     let mut now = Instant::now();
-    let mut machine = under_way(now, 1);
+    let mut migration = under_way(now, 1);
     for (look, left) in (1_u64..).zip(left) {
         let (done, total) = ((look * 10) << 20, (look * 10 + left) << 20);
         let job =
             json!({ "id": "mig0", "status": "running", "current-progress": done, "total-progress": total });
-        answer(&mut machine, now, Command::QueryJobs, json!([job]));
+        answer(&mut migration, now, Command::QueryJobs, json!([job]));
         now += Timings::default().stall;
-        machine.handle_timeout(now);
-        if machine.state() != State::Mirroring {
-            return Some(reason(&mut machine, now));
+        migration.handle_timeout(now);
+        if migration.state() != State::Mirroring {
+            return Some(reason(&mut migration, now));
         }
     }
     None
@@ -112,7 +113,7 @@ fn mirror(left: impl Iterator<Item = u64>) -> Option<Failure> {
 fn a_guest_that_rewrites_its_disk_too_fast_is_given_up() {
     for left in [[50, 50], [50, 55]] {
         let failure = mirror(left.into_iter().cycle().take(30)).expect("it is given up");
-        assert_eq!(failure.reason, "NOT_CONVERGING");
+        assert_eq!(failure.reason, Reason::NotConverging);
     }
 }
 
@@ -125,44 +126,46 @@ fn a_slow_copy_that_gains_goes_on_although_what_is_left_grew_at_first() {
 #[test]
 fn qemu_is_not_asked_how_far_it_is_before_it_has_begun() {
     let now = Instant::now();
-    let mut machine = under_way(now, 0);
-    machine.handle_timeout(now + Timings::default().poll);
-    assert_eq!(outputs(&mut machine), []);
+    let mut migration = under_way(now, 0);
+    migration.handle_timeout(now + Timings::default().poll);
+    assert_eq!(outputs(&mut migration), []);
 }
 
 #[test]
 fn a_guest_that_was_stopped_is_seen_by_who_asks_although_the_event_was_missed() {
     let now = Instant::now();
-    let mut machine = under_way(now, 0);
-    let seen = answer(&mut machine, now, Command::QueryMigrate, json!({ "status": "pre-switchover" }));
+    let mut migration = under_way(now, 0);
+    let seen = answer(&mut migration, now, Command::QueryMigrate, json!({ "status": "pre-switchover" }));
     assert!(seen.contains(&Output::Qmp { side: Side::Source, command: Command::Continue }), "{seen:?}");
 }
 
 #[test]
 fn copies_are_complete_when_qemu_says_so_of_all_of_them_and_the_tree_is_told_once() {
     let now = Instant::now();
-    let mut machine = under_way(now, 2);
+    let mut migration = under_way(now, 2);
     let jobs =
         |second: &str| json!([{ "id": "mig0", "status": "ready" }, { "id": "mig1", "status": second }]);
-    let told = |outputs: &[Output]| outputs.contains(&Output::Write(State::Precopy));
-    assert!(!told(&answer(&mut machine, now, Command::QueryJobs, jobs("running"))));
-    machine.handle_input(now, Input::Event { side: Side::Source, event: Event::JobReady("mig1".into()) });
-    assert!(outputs(&mut machine).contains(&Output::Qmp { side: Side::Source, command: Command::QueryJobs }));
-    assert!(told(&answer(&mut machine, now, Command::QueryJobs, jobs("ready"))));
-    assert!(!told(&answer(&mut machine, now, Command::QueryJobs, jobs("ready"))));
+    let told = |outputs: &[Output]| outputs.contains(&Output::WriteRecord(State::Precopy));
+    assert!(!told(&answer(&mut migration, now, Command::QueryJobs, jobs("running"))));
+    migration.handle_input(now, Input::Event { side: Side::Source, event: Event::JobReady("mig1".into()) });
+    assert!(
+        outputs(&mut migration).contains(&Output::Qmp { side: Side::Source, command: Command::QueryJobs })
+    );
+    assert!(told(&answer(&mut migration, now, Command::QueryJobs, jobs("ready"))));
+    assert!(!told(&answer(&mut migration, now, Command::QueryJobs, jobs("ready"))));
 }
 
 #[test]
 fn a_full_disk_of_the_target_is_told_with_the_names_of_disk_storage_and_node() {
     let now = Instant::now();
-    let mut machine = under_way(now, 1);
+    let mut migration = under_way(now, 1);
     let full = json!([{ "id": "mig0", "status": "concluded", "error": "No space left on device" }]);
-    answer(&mut machine, now, Command::QueryJobs, full);
-    let failure = reason(&mut machine, now);
+    answer(&mut migration, now, Command::QueryJobs, full);
+    let failure = reason(&mut migration, now);
     assert_eq!(
         (failure.reason, failure.message.as_str()),
         (
-            "MIRROR_FAILED",
+            Reason::MirrorFailed,
             "disk virtio0 cannot be copied to storage 'fast' of node 'hp2': No space left on device"
         )
     );
@@ -171,20 +174,20 @@ fn a_full_disk_of_the_target_is_told_with_the_names_of_disk_storage_and_node() {
 #[test]
 fn a_target_that_is_never_ready_is_not_waited_for_for_ever() {
     let now = Instant::now();
-    let mut machine = Migration::new(now, plan(0), Timings::default());
-    let due = machine.poll_timeout().expect("there is a limit");
-    machine.handle_timeout(due);
-    outputs(&mut machine);
-    assert_eq!(reason(&mut machine, due).reason, "PREPARE_TIMEOUT");
+    let mut migration = Migration::new(now, plan(0), Timings::default());
+    let due = migration.poll_timeout().expect("there is a limit");
+    migration.handle_timeout(due);
+    outputs(&mut migration);
+    assert_eq!(reason(&mut migration, due).reason, Reason::PrepareTimeout);
 }
 
 #[test]
 fn each_connection_is_broken_by_a_command_of_its_own_as_qemu_breaks_none_if_one_is_missing() {
     let now = Instant::now();
-    let mut machine = under_way(now, 0);
-    answer(&mut machine, now, Command::QueryMigrate, json!({ "status": "pre-switchover" }));
-    machine.handle_timeout(now + Timings::default().switching + plan(0).downtime_max);
-    let yanked = outputs(&mut machine).into_iter().filter_map(|output| match output {
+    let mut migration = under_way(now, 0);
+    answer(&mut migration, now, Command::QueryMigrate, json!({ "status": "pre-switchover" }));
+    migration.handle_timeout(now + Timings::default().switching + plan(0).downtime_max);
+    let yanked = outputs(&mut migration).into_iter().filter_map(|output| match output {
         Output::Qmp { command: command @ Command::Yank { .. }, .. } => command.arguments(),
         _ => None,
     });

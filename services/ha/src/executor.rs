@@ -1,0 +1,174 @@
+//! Executes the agent's commands through guestd and migrationd.
+
+use std::time::Duration;
+
+use ha_core::{Files, Sid, agent::Output, files::config_path};
+use quorate_daemon::{
+    Root,
+    client::{DaemonChannel, daemon_channel, deadline},
+};
+use quorate_formats::guest::{VmConfig, startup::Startup};
+use quorate_proto::{
+    guest::v1::{ShutdownRequest, StartRequest, StopRequest, guest_service_client::GuestServiceClient},
+    migration::v1::{
+        MigrateRequest, migrate_response::Event, migration_service_client::MigrationServiceClient,
+    },
+};
+use quorate_types::Reason;
+use tonic::{Code, Status};
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Overridden by `down` in the guest's `startup` option.
+const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Deadline of a kill, and the margin that a shutdown request gets on top of the guest's timeout.
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Delay after a retryable failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Transient failures, which do not count towards `max_restart`.
+const RETRYABLE_REASONS: [Reason; 9] = [
+    Reason::NotQuorate,
+    Reason::Synchronising,
+    Reason::OutcomeUnknown,
+    Reason::VersionMismatch,
+    Reason::HaNoLease,
+    Reason::LeaseHeld,
+    Reason::GuestRunning,
+    Reason::GuestElsewhere,
+    // The lock of a running backup or migration, or a stale one that guestd or migrationd will remove.
+    Reason::GuestLocked,
+];
+
+/// The result of a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Done,
+    /// A transient failure, with its message.
+    Retryable(String),
+    /// A failure of the guest, with its message.
+    Failed(String),
+}
+
+impl From<Result<(), Status>> for Outcome {
+    fn from(result: Result<(), Status>) -> Self {
+        match result {
+            Ok(()) => Self::Done,
+            Err(status) if is_retryable(&status) => Self::Retryable(status.message().to_owned()),
+            Err(status) => Self::Failed(status.message().to_owned()),
+        }
+    }
+}
+
+/// Clients of the daemons that operate on guests.
+#[derive(Clone)]
+pub(crate) struct Executor {
+    node: String,
+    guests: GuestServiceClient<DaemonChannel>,
+    migrations: MigrationServiceClient<DaemonChannel>,
+}
+
+impl Executor {
+    pub(crate) fn new(root: &Root, node: &str) -> Self {
+        Self {
+            node: node.to_owned(),
+            guests: GuestServiceClient::new(daemon_channel(root, "guestd")),
+            migrations: MigrationServiceClient::new(daemon_channel(root, "migrationd")),
+        }
+    }
+
+    /// Executes a command. Sleeps after a retryable failure, because the agent repeats the command immediately.
+    pub(crate) async fn execute(mut self, output: &Output, files: &Files) -> Outcome {
+        let result = match output {
+            Output::Start(sid) => self.start(*sid).await,
+            Output::Stop(sid) => {
+                self.stop(*sid, shutdown_timeout(files.text(&config_path(&self.node, *sid)))).await
+            }
+            Output::Kill(sid) => self.kill(*sid).await,
+            Output::Migrate(sid, target) => {
+                return self.migrate(*sid, target).await.map_or_else(Outcome::Failed, |()| Outcome::Done);
+            }
+            Output::PublishLease(_) | Output::Write(_) => Ok(()),
+        };
+        let outcome = Outcome::from(result);
+        if matches!(outcome, Outcome::Retryable(_)) {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        outcome
+    }
+
+    async fn start(&mut self, sid: Sid) -> Result<(), Status> {
+        let request = StartRequest { vmid: sid.vmid(), for_ha: true, ..StartRequest::default() };
+        self.guests.start(deadline(request, START_TIMEOUT)).await.map(drop)
+    }
+
+    async fn stop(&mut self, sid: Sid, timeout: Duration) -> Result<(), Status> {
+        let timeout_ms = timeout.as_millis().try_into().unwrap_or(u64::MAX);
+        let request = ShutdownRequest {
+            vmid: sid.vmid(),
+            timeout_ms,
+            force_stop: true,
+            skip_lock: true,
+            for_ha: true,
+            ..ShutdownRequest::default()
+        };
+        self.guests.shutdown(deadline(request, timeout + KILL_TIMEOUT)).await.map(drop)
+    }
+
+    async fn kill(&mut self, sid: Sid) -> Result<(), Status> {
+        let request =
+            StopRequest { vmid: sid.vmid(), skip_lock: true, for_ha: true, ..StopRequest::default() };
+        self.guests.stop(deadline(request, KILL_TIMEOUT)).await.map(drop)
+    }
+
+    async fn migrate(&mut self, sid: Sid, target: &str) -> Result<(), String> {
+        let request = MigrateRequest {
+            vmid: sid.vmid(),
+            target: target.to_owned(),
+            online: true,
+            for_ha: true,
+            ..MigrateRequest::default()
+        };
+        let text = |status: Status| status.message().to_owned();
+        let mut events = self.migrations.migrate(request).await.map_err(text)?.into_inner();
+        while let Some(response) = events.message().await.map_err(text)? {
+            if let Some(Event::Ended(ended)) = response.event {
+                return if ended.moved { Ok(()) } else { Err(ended.message) };
+            }
+        }
+        Err("migrationd closed the stream without a result".to_owned())
+    }
+}
+
+fn is_retryable(status: &Status) -> bool {
+    quorate_daemon::status::reason_of(status).is_some_and(|reason| RETRYABLE_REASONS.contains(&reason))
+        || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
+}
+
+/// The time that a guest gets to shut down before it is killed.
+fn shutdown_timeout(config: &str) -> Duration {
+    let config = VmConfig::parse(config.as_bytes()).unwrap_or_default();
+    let startup = Startup::parse(config.get("startup").unwrap_or_default()).unwrap_or_default();
+    startup.down.unwrap_or(DEFAULT_SHUTDOWN_TIMEOUT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_is_waited_for_and_counts_as_no_failed_start() {
+        let outcome = |reason: Reason| {
+            let status =
+                quorate_daemon::status::error(Code::FailedPrecondition, reason, "no", [("vmid", 100)]);
+            Outcome::from(Err(status))
+        };
+        assert_eq!(outcome(Reason::GuestLocked), Outcome::Retryable("no".to_owned()));
+        assert_eq!(outcome(Reason::QemuFailed), Outcome::Failed("no".to_owned()));
+    }
+
+    #[test]
+    fn the_shutdown_timeout_comes_from_the_startup_option() {
+        assert_eq!(shutdown_timeout("startup: order=1,down=5\n"), Duration::from_secs(5));
+        assert_eq!(shutdown_timeout(""), DEFAULT_SHUTDOWN_TIMEOUT);
+    }
+}

@@ -1,0 +1,571 @@
+//! Executes the state machine's outputs. Each runs in its own task and feeds its result back as an input.
+
+use std::{
+    fs,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use migration_core::{
+    Channel, Failure, Input, Outcome, Owner, Ready, ResumeResult, Side, Sockets, WriteResult,
+    handshake::Transport, qmp::Command,
+};
+use quorate_daemon::{client::deadline, status::has_reason};
+use quorate_formats::{datacenter::MigrationType, migration::State};
+use quorate_proto::{
+    guest::v1::{
+        CommitRequest, EndMigrationRequest, GetOwnerRequest, GetOwnerResponse, MonitorRequest,
+        ReleaseSourceRequest, ShutdownRequest, monitor_request::Command as Monitor,
+    },
+    migration::v1::{
+        self as proto, DiscardRequest, ResumeRequest, migrate_response::Event, receive_request::Begin,
+        receive_response,
+    },
+};
+use quorate_types::Reason;
+use rustls_pki_types::ServerName;
+use tokio::sync::{Mutex, mpsc};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tonic::Status;
+
+use super::{
+    qmp_links::{SourceLink, TargetLink},
+    volumes::VolumeCopier,
+};
+use crate::{
+    Node,
+    error::{Error, Result, has_any_reason},
+    events::EventPublisher,
+    local::{SLOW_TIMEOUT, WRITE_TIMEOUT},
+    preflight::Preflight,
+    records::{self, StoredRecord},
+    throttle::Throttle,
+    tls,
+    tunnel::{self, TunnelClient},
+};
+
+/// Sockets in a guest's directory.
+const MEMORY: &str = "mig-memory";
+const DISKS: &str = "mig-disks";
+
+/// The QMP links and the tunnel.
+#[derive(Default)]
+struct Links {
+    source: Option<SourceLink>,
+    target: Option<TargetLink>,
+    tunnel_client: Option<TunnelClient>,
+}
+
+/// Executes the outputs of one migration.
+pub(super) struct Executor {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    node: Arc<Node>,
+    inputs: mpsc::Sender<Input>,
+    publisher: EventPublisher,
+    /// The mutex serializes record writes; cleanup waits for all of them through `writes`.
+    record: Mutex<StoredRecord>,
+    writes: TaskTracker,
+    preflight: Option<Preflight>,
+    links: std::sync::Mutex<Links>,
+    closed: CancellationToken,
+    /// For a container restart: when it was shut down, and its downtime once it runs on the target.
+    restart: std::sync::Mutex<(Option<Instant>, Duration)>,
+    /// Cancelled on rollback, to stop the volume copy or the container shutdown.
+    cancelled: CancellationToken,
+    throttle: Throttle,
+    id: String,
+    vmid: u32,
+    target: String,
+    paused: bool,
+    online: bool,
+}
+
+impl Executor {
+    pub(super) fn new(
+        node: Arc<Node>,
+        inputs: mpsc::Sender<Input>,
+        publisher: EventPublisher,
+        stored: StoredRecord,
+        preflight: Option<Preflight>,
+    ) -> Self {
+        let record = &stored.record;
+        let shared = Shared {
+            id: record.id.clone(),
+            vmid: record.vmid,
+            target: record.target.clone(),
+            paused: record.paused,
+            online: record.online,
+            throttle: Throttle::new(preflight.as_ref().and_then(|preflight| preflight.plan.speed)),
+            cancelled: CancellationToken::new(),
+            record: Mutex::new(stored),
+            writes: TaskTracker::new(),
+            node,
+            inputs,
+            publisher,
+            preflight,
+            links: std::sync::Mutex::default(),
+            closed: CancellationToken::new(),
+            restart: std::sync::Mutex::default(),
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// Spawns a step and sends its result to the state machine.
+    fn spawn<F: Future<Output = Input> + Send + 'static>(&self, step: impl FnOnce(Arc<Shared>) -> F) {
+        let inputs = self.shared.inputs.clone();
+        let work = step(self.shared.clone());
+        let work = async move {
+            let _ = inputs.send(work.await).await;
+        };
+        tokio::spawn(tracing::Instrument::instrument(work, tracing::Span::current()));
+    }
+
+    pub(super) fn prepare(&self) {
+        self.spawn(|shared| async move {
+            Input::Prepared(
+                shared.prepare().await.map_err(|error| Failure::new(Reason::PrepareFailed, error.message())),
+            )
+        });
+    }
+
+    pub(super) fn copy(&self) {
+        self.spawn(|shared| async move {
+            Input::Copied(
+                shared.copy().await.map_err(|error| Failure::new(Reason::CopyFailed, error.message())),
+            )
+        });
+    }
+
+    pub(super) fn write_record(&self, state: State) {
+        let token = self.shared.writes.token();
+        self.spawn(move |shared| async move {
+            let mut stored = shared.record.lock().await;
+            stored.record.state = state;
+            let written = stored.write(&shared.node.local.store).await;
+            drop(token);
+            Input::RecordWritten(state, written.map_err(|error| error.message()))
+        });
+    }
+
+    /// Sends a command to the source's QEMU. A rollback without a working link, as after a restart, uses the monitor RPC.
+    pub(super) fn to_source(&self, command: Command, rolling_back: bool) {
+        let link = self.shared.links().source.clone();
+        match link {
+            Some(link) if !link.is_broken() => link.command(command),
+            _ if rolling_back => self.send_through_monitor(command),
+            _ => {}
+        }
+    }
+
+    fn send_through_monitor(&self, command: Command) {
+        let shared = self.shared.clone();
+        tokio::spawn(async move {
+            let monitor = MonitorRequest { vmid: shared.vmid, command: Some(Monitor::Qmp(command.line())) };
+            let response = shared.node.local.guests().monitor(deadline(monitor, WRITE_TIMEOUT)).await;
+            let side = Side::Source;
+            let input = match response.map(tonic::Response::into_inner) {
+                Ok(response) => {
+                    let result = Ok(serde_json::from_str(&response.output).unwrap_or_default());
+                    Input::Reply { side, command, result }
+                }
+                Err(status) if has_reason(&status, Reason::GuestStopped) => {
+                    Input::QemuLost { side, why: status.message().to_owned() }
+                }
+                Err(status) if has_reason(&status, Reason::MonitorRefused) => {
+                    Input::Reply { side, command, result: Err(status.message().to_owned()) }
+                }
+                Err(status) => {
+                    return tracing::info!(
+                        error = status.message(),
+                        "cannot reach the source QEMU yet; retrying"
+                    );
+                }
+            };
+            let _ = shared.inputs.send(input).await;
+        });
+    }
+
+    pub(super) fn to_target(&self, command: Command) {
+        if let Some(link) = &self.shared.links().target {
+            link.command(command);
+        }
+    }
+
+    pub(super) fn close_tunnel(&self) {
+        self.shared.closed.cancel();
+    }
+
+    /// Lifts the bandwidth limit for the switchover.
+    pub(super) fn lift_limit(&self) {
+        self.shared.throttle.lift();
+    }
+
+    pub(super) fn commit(&self) {
+        self.spawn(|shared| async move {
+            let volumes = shared.record.lock().await.record.volumes.clone().into_iter().collect();
+            let request = CommitRequest {
+                vmid: shared.vmid,
+                migration_id: shared.id.clone(),
+                target: shared.target.clone(),
+                volumes,
+            };
+            let done = shared.node.local.support().commit(deadline(request, WRITE_TIMEOUT)).await;
+            Input::Commit(write_result(done.map(drop)))
+        });
+    }
+
+    pub(super) fn abort(&self) {
+        self.spawn(|shared| async move {
+            let request = EndMigrationRequest {
+                vmid: shared.vmid,
+                migration_id: shared.id.clone(),
+                ..EndMigrationRequest::default()
+            };
+            let done = shared.node.local.support().end_migration(deadline(request, WRITE_TIMEOUT)).await;
+            Input::Abort(write_result(done.map(drop)))
+        });
+    }
+
+    pub(super) fn query_owner(&self) {
+        self.spawn(
+            |shared| async move { Input::Owner(shared.owner().await.map_err(|error| error.message())) },
+        );
+    }
+
+    pub(super) fn stop_target(&self) {
+        self.shared.cancelled.cancel();
+        self.spawn(|shared| async move {
+            let request = DiscardRequest { migration_id: shared.id.clone(), vmid: shared.vmid };
+            let done = async {
+                let mut peer = shared.node.peers.migration(&shared.target).await?;
+                peer.discard(deadline(request, SLOW_TIMEOUT)).await.map_err(Error::from)
+            };
+            Input::TargetStopped(done.await.map(drop).map_err(|error| error.message()))
+        });
+    }
+
+    pub(super) fn resume_target(&self) {
+        self.spawn(|shared| async move {
+            let request = ResumeRequest {
+                migration_id: shared.id.clone(),
+                vmid: shared.vmid,
+                stay_paused: shared.paused,
+                // A guest that ran on the source must run on the target, or a warning is reported.
+                offline: !shared.online && !shared.restarts(),
+            };
+            let done = async {
+                let mut peer = shared.node.peers.migration(&shared.target).await?;
+                peer.resume(deadline(request, WRITE_TIMEOUT)).await.map_err(Error::from)
+            };
+            Input::Resumed(match done.await.map(tonic::Response::into_inner) {
+                Ok(response) if response.alive => {
+                    shared.record_restart_downtime();
+                    ResumeResult::Done
+                }
+                Ok(_) => ResumeResult::ProcessDied,
+                Err(error) => ResumeResult::Failed(error.message()),
+            })
+        });
+    }
+
+    /// The downtime of a restarted container; zero for other guests.
+    pub(super) fn restart_downtime(&self) -> Duration {
+        self.shared.restart().1
+    }
+
+    pub(super) fn release_source(&self, with_disks: bool) {
+        self.spawn(move |shared| async move {
+            let free_volumes = match with_disks {
+                true => shared.record.lock().await.record.free_volumes.clone(),
+                false => Vec::new(),
+            };
+            let request = ReleaseSourceRequest {
+                vmid: shared.vmid,
+                migration_id: shared.id.clone(),
+                nocheck: false,
+                free_volumes,
+            };
+            let done = shared.node.local.support().release_source(deadline(request, SLOW_TIMEOUT)).await;
+            Input::Released(match done {
+                Ok(released) => Ok(released.into_inner().left_over),
+                // The guest has migrated back, so the local process no longer belongs to this migration.
+                Err(status) if has_reason(&status, Reason::MigrationMismatch) => Ok(Vec::new()),
+                Err(status) => Err(status.message().to_owned()),
+            })
+        });
+    }
+
+    /// Removes the sockets and the record. If that fails, recovery finds the record later and deletes it.
+    pub(super) async fn clean_up(&self, outcome: &Outcome) {
+        self.shared.closed.cancel();
+        // Running steps still hold `Shared`, so close the links explicitly.
+        *self.shared.links() = Links::default();
+        self.shared.writes.close();
+        self.shared.writes.wait().await;
+        if self.shared.online && matches!(outcome, Outcome::Failed(_)) {
+            // Includes sockets left by a killed daemon. While the record exists, no other migration uses these names.
+            remove_sockets(
+                &self.shared.node.peers.root().run_dir().join(format!("guests/{}", self.shared.vmid)),
+            );
+        }
+        if let Err(error) = self.shared.record.lock().await.delete(&self.shared.node.local.store).await {
+            tracing::warn!(
+                error = error.message(),
+                "cannot delete the migration record; recovery will retry"
+            );
+        }
+    }
+}
+
+impl Shared {
+    fn links(&self) -> std::sync::MutexGuard<'_, Links> {
+        self.links.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    fn restart(&self) -> std::sync::MutexGuard<'_, (Option<Instant>, Duration)> {
+        self.restart.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    fn record_restart_downtime(&self) {
+        let mut restart = self.restart();
+        if let Some(since) = restart.0.take() {
+            restart.1 = since.elapsed();
+        }
+    }
+
+    async fn owner(&self) -> Result<Owner> {
+        let request = deadline(GetOwnerRequest { vmid: self.vmid }, WRITE_TIMEOUT);
+        let owner = self.node.local.support().get_owner(request).await?.into_inner();
+        // Read after the owner: the commit writes both in one transaction.
+        let is_committed = records::is_committed(&self.node.local.store, self.vmid, &self.id).await?;
+        Ok(owner_of(&owner, is_committed, &self.node.name, &self.target, &self.id))
+    }
+
+    /// Whether the guest is a container that restarts on the target.
+    fn restarts(&self) -> bool {
+        self.preflight.as_ref().is_some_and(|preflight| preflight.shutdown_timeout.is_some())
+    }
+
+    async fn prepare(&self) -> Result<Ready> {
+        let Some(preflight) = &self.preflight else {
+            return Err(Error::Internal("a recovered migration cannot be prepared again".into()));
+        };
+        let begin = Begin {
+            migration_id: self.id.clone(),
+            vmid: self.vmid,
+            source: self.node.name.clone(),
+            config: preflight.facts.config.clone(),
+            machine: preflight.facts.machine.clone(),
+            online: self.online,
+            volumes: preflight.volumes.clone(),
+            migration_network: preflight.network.clone(),
+            migration_type: match preflight.kind {
+                MigrationType::Secure => proto::MigrationType::Secure.into(),
+                MigrationType::Insecure => proto::MigrationType::Insecure.into(),
+            },
+            paused: self.paused,
+        };
+        let (peer, ready) = TargetLink::open(&self.node, &self.target, begin, self.inputs.clone()).await?;
+        self.links().target = Some(peer);
+        self.record.lock().await.record.volumes = ready.volumes.clone().into_iter().collect();
+        if !ready.endpoint.is_empty() {
+            self.links().tunnel_client = Some(self.tunnel_client(&ready)?);
+            let migration_type =
+                if self.online { preflight.kind.as_str() } else { MigrationType::Secure.as_str() };
+            self.publisher.publish(Event::Message(format!(
+                "sending data to {} at {} ({migration_type})",
+                self.target, ready.endpoint
+            )));
+        }
+        if !self.online {
+            if let Some(timeout) = preflight.shutdown_timeout {
+                // Shut down last, so that earlier failures do not affect the container.
+                let shut_down = self.cancelled.run_until_cancelled(self.shut_down(timeout)).await;
+                shut_down.unwrap_or(Err(Error::RolledBack))?;
+            }
+            return Ok(Ready::default());
+        }
+        let (link, attached) =
+            SourceLink::attach(&self.node, self.vmid, &self.id, self.inputs.clone()).await?;
+        self.links().source = Some(link);
+        let passes_fd = preflight.kind == MigrationType::Insecure && !self.throttle.has_limit();
+        // multifd saves both QEMUs a copy, which gains nothing under a bandwidth limit.
+        let multifd = !passes_fd
+            && !self.throttle.has_limit()
+            && migration_core::host::supports_multifd(&preflight.facts.machine);
+        let sockets =
+            Sockets { multifd, ..sockets(&attached.socket_directory, &ready.socket_directory, passes_fd) };
+        self.open_tunnel(&sockets, preflight.kind)?;
+        Ok(Ready { sockets, nodes: ready.block_nodes.into_iter().collect() })
+    }
+
+    fn tunnel_error(&self, cause: &str) -> Error {
+        Error::Tunnel { target: self.target.clone(), cause: cause.to_owned() }
+    }
+
+    fn tunnel_client(&self, ready: &receive_response::Ready) -> Result<TunnelClient> {
+        let target = ServerName::try_from(self.target.clone());
+        let target = target.map_err(|error| self.tunnel_error(&error.to_string()))?;
+        let tls = tls::client(self.node.peers.root(), &[]);
+        let tls = tls.map_err(|error| self.tunnel_error(&error.message()))?;
+        Ok(TunnelClient {
+            id: self.id.clone(),
+            secret: ready.secret.clone(),
+            endpoint: ready.endpoint.clone(),
+            target,
+            tls,
+            throttle: self.throttle.clone(),
+        })
+    }
+
+    fn open_tunnel(&self, sockets: &Sockets, kind: MigrationType) -> Result<()> {
+        let tunnel_client = self
+            .links()
+            .tunnel_client
+            .clone()
+            .ok_or_else(|| self.tunnel_error("the target has no tunnel endpoint"))?;
+        let memory = if kind == MigrationType::Insecure { Transport::Plain } else { Transport::Tls };
+        let memory_channel = if sockets.passed_fd.is_some() { tunnel::MEMORY_FD } else { "memory" };
+        let channels = [
+            (Channel::Memory, memory_channel, memory, &sockets.source_memory),
+            // Disk data is always encrypted.
+            (Channel::Disks, "disks", Transport::Tls, &sockets.source_disks),
+        ];
+        for (channel, name, transport, socket) in channels {
+            let inputs = self.inputs.clone();
+            let broken = move |why| drop(inputs.try_send(Input::TunnelBroken(channel, why)));
+            let opened = tunnel::listen(
+                tunnel_client.clone(),
+                name,
+                transport,
+                Path::new(socket),
+                self.closed.clone(),
+                broken,
+            );
+            opened.map_err(|error| self.tunnel_error(&format!("{socket}: {error}")))?;
+        }
+        Ok(())
+    }
+
+    /// Copies the files of all disks that no process has open, one after the other.
+    async fn copy(&self) -> Result<()> {
+        let mut volumes = self.record.lock().await.record.volumes.clone();
+        if self.online {
+            // QEMU mirrors the volumes that it has open.
+            let facts = self.preflight.iter().flat_map(|preflight| &preflight.facts.volumes);
+            let open: Vec<&str> = facts
+                .filter(|volume| !volume.block_node.is_empty())
+                .map(|volume| &*volume.volume_id)
+                .collect();
+            volumes.retain(|volume, _| !open.contains(&volume.as_str()));
+        }
+        let tunnel_client = self
+            .links()
+            .tunnel_client
+            .clone()
+            .ok_or_else(|| self.tunnel_error("the target has no tunnel endpoint"))?;
+        let facts = self.preflight.iter().flat_map(|preflight| &preflight.facts.volumes);
+        let copied = facts.filter(|volume| volumes.contains_key(&volume.volume_id));
+        let total = copied.map(|volume| volume.allocated_bytes).sum();
+        let mut copy = VolumeCopier::new(&self.node, &self.id, tunnel_client, self.inputs.clone(), total);
+        let copied = self.cancelled.run_until_cancelled(copy.copy_all(&volumes)).await;
+        copied.unwrap_or(Err(Error::RolledBack))
+    }
+
+    /// Shuts a container down. guestd restarts it on its owner when the migration ends.
+    async fn shut_down(&self, timeout: Duration) -> Result<()> {
+        self.publisher.publish(Event::Message("shutting down the container".to_owned()));
+        self.restart().0 = Some(Instant::now());
+        let request = ShutdownRequest {
+            vmid: self.vmid,
+            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+            force_stop: true,
+            skip_lock: true,
+            ..ShutdownRequest::default()
+        };
+        self.node.local.guests().shutdown(deadline(request, timeout + SLOW_TIMEOUT)).await?;
+        Ok(())
+    }
+}
+
+/// Determines the owner. If the config was moved manually while the process runs here, even to the target, the lease is
+/// still the source's. If the guest was then started from an older copy of its disks, the source's disks must be kept.
+fn owner_of(owner: &GetOwnerResponse, is_committed: bool, source: &str, target: &str, id: &str) -> Owner {
+    if owner.node == source && owner.migration_id == id {
+        Owner::Source
+    } else if owner.node == source || owner.lease == source {
+        Owner::SourceAborted
+    } else if owner.node == target && is_committed {
+        Owner::Target
+    } else {
+        Owner::Other
+    }
+}
+
+/// Removes the tunnel sockets from a guest's run directory.
+fn remove_sockets(directory: &Path) {
+    for name in [MEMORY, DISKS] {
+        let _ = fs::remove_file(directory.join(name));
+    }
+}
+
+fn sockets(source: &str, target: &str, passes_fd: bool) -> Sockets {
+    Sockets {
+        source_memory: format!("{source}/{MEMORY}"),
+        source_disks: format!("{source}/{DISKS}"),
+        target_memory: format!("{target}/{MEMORY}"),
+        target_disks: format!("{target}/{DISKS}"),
+        passed_fd: passes_fd.then(|| MEMORY.to_owned()),
+        multifd: false,
+    }
+}
+
+/// The write can never succeed if the config carries another migration ID or is on another node.
+fn write_result(done: Result<(), Status>) -> WriteResult {
+    match done {
+        Ok(()) => WriteResult::Done,
+        Err(status)
+            if has_any_reason(
+                &status,
+                &[Reason::MigrationMismatch, Reason::GuestElsewhere, Reason::GuestUnknown],
+            ) =>
+        {
+            WriteResult::Mismatch
+        }
+        Err(status) => WriteResult::Failed(status.message().to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_owner_of_a_guest_is_read_from_its_configuration_its_lease_and_the_record() {
+        let owner = |is_committed: bool, node: &str, id: &str, lease: &str| {
+            let (node, migration_id, lease) = (node.to_owned(), id.to_owned(), lease.to_owned());
+            let owner = GetOwnerResponse { node, migration_id, lease, ..GetOwnerResponse::default() };
+            owner_of(&owner, is_committed, "hp1", "hp2", "m1")
+        };
+        assert_eq!(owner(false, "hp1", "m1", "hp1"), Owner::Source);
+        assert_eq!(owner(false, "hp1", "", "hp1"), Owner::SourceAborted);
+        assert_eq!(owner(false, "hp1", "m2", ""), Owner::SourceAborted);
+        assert_eq!(owner(true, "hp2", "m1", "hp2"), Owner::Target);
+        assert_eq!(owner(true, "hp2", "", ""), Owner::Target, "it was off, or is by now");
+        // Given to another node after the target had it.
+        assert_eq!(owner(true, "hp3", "m1", "hp2"), Owner::Other);
+        for elsewhere in ["hp2", "hp3"] {
+            assert_eq!(
+                owner(false, elsewhere, "m1", "hp1"),
+                Owner::SourceAborted,
+                "moved by hand while it runs here"
+            );
+            assert_eq!(owner(false, elsewhere, "", elsewhere), Owner::Other, "and started there");
+            assert_eq!(owner(false, elsewhere, "m1", ""), Owner::Other, "moved by hand while it was off");
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! QMP links to the two QEMUs: the source's through guestd, the target's through its migrationd.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use migration_core::{Input, Side, qmp::Command};
+use quorate_daemon::status;
+use quorate_proto::{
+    guest::v1::{
+        QmpRequest, QmpResponse,
+        qmp_request::{Attach, Command as QmpCommand, Request as ToQmp},
+        qmp_response::{Attached, Response as FromQmp, reply::Result as QmpResult},
+    },
+    migration::v1::{
+        ReceiveRequest, ReceiveResponse,
+        receive_request::{Begin, Command as PeerCommand, Request as PeerRequest},
+        receive_response::{Ready, Response as PeerResponse, reply::Result as PeerResult},
+    },
+};
+use serde_json::Value;
+use tokio::sync::mpsc;
+use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
+use tonic::{Status, Streaming};
+
+use crate::{
+    Node,
+    error::{Error, Result},
+};
+
+/// Capacity of a link's command queue.
+const COMMANDS_MAX: usize = 64;
+/// Longer than the state machine's own timeouts.
+const COMMAND_TIMEOUT_MS: u64 = 15_000;
+
+/// Commands awaiting a reply, by ID.
+#[derive(Default)]
+struct PendingCommands {
+    next: AtomicU64,
+    open: Mutex<BTreeMap<u64, Command>>,
+}
+
+impl PendingCommands {
+    fn register(&self, command: Command) -> u64 {
+        let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
+        self.open.lock().unwrap_or_else(PoisonError::into_inner).insert(id, command);
+        id
+    }
+
+    fn complete(&self, id: u64) -> Option<Command> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&id)
+    }
+}
+
+/// The sending half of a QMP link.
+#[derive(Clone)]
+pub(super) struct Link<T> {
+    commands: mpsc::Sender<T>,
+    pending: Arc<PendingCommands>,
+    /// The link has failed.
+    broken: Arc<AtomicBool>,
+}
+
+impl<T> Link<T> {
+    fn new(commands: mpsc::Sender<T>) -> Self {
+        Self { commands, pending: Arc::default(), broken: Arc::default() }
+    }
+
+    fn reader(&self) -> QmpReader {
+        QmpReader { pending: self.pending.clone(), broken: self.broken.clone() }
+    }
+
+    pub(super) fn is_broken(&self) -> bool {
+        self.broken.load(Ordering::Relaxed)
+    }
+
+    fn send(&self, request: T) {
+        // A full queue means that the link is dead, or so far behind that the state machine will time out.
+        if self.commands.try_send(request).is_err() {
+            self.broken.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// The receiving half of a link. It holds no sender, so dropping the last [`Link`] closes the stream and the target's port.
+struct QmpReader {
+    pending: Arc<PendingCommands>,
+    broken: Arc<AtomicBool>,
+}
+
+fn arguments(command: &Command) -> String {
+    command.arguments().map(|arguments| arguments.to_string()).unwrap_or_default()
+}
+
+fn value(json: &str) -> Value {
+    serde_json::from_str(json).unwrap_or_default()
+}
+
+/// To the source's QEMU.
+pub(super) type SourceLink = Link<QmpRequest>;
+
+impl SourceLink {
+    /// Attaches to the guest's QEMU and forwards its replies and events to `inputs`.
+    pub(super) async fn attach(
+        node: &Node,
+        vmid: u32,
+        migration_id: &str,
+        inputs: mpsc::Sender<Input>,
+    ) -> Result<(Self, Attached)> {
+        let (commands, to_guestd) = mpsc::channel(COMMANDS_MAX);
+        let attach = Attach { vmid, migration_id: migration_id.to_owned() };
+        let _ = commands.send(QmpRequest { request: Some(ToQmp::Attach(attach)) }).await;
+        let mut responses = node.local.support().qmp(ReceiverStream::new(to_guestd)).await?.into_inner();
+        let link = Self::new(commands);
+        let Some(FromQmp::Attached(attached)) =
+            responses.next().await.transpose()?.and_then(|responses| responses.response)
+        else {
+            return Err(Error::Internal("guestd did not confirm the QMP attachment".into()));
+        };
+        tokio::spawn(link.reader().read_source(responses, inputs));
+        Ok((link, attached))
+    }
+
+    pub(super) fn command(&self, command: Command) {
+        let request = QmpCommand {
+            execute: command.name().to_owned(),
+            arguments: arguments(&command),
+            oob: command.out_of_band(),
+            timeout_ms: COMMAND_TIMEOUT_MS,
+            id: self.pending.register(command),
+        };
+        self.send(QmpRequest { request: Some(ToQmp::Command(request)) });
+    }
+}
+
+impl QmpReader {
+    async fn read_source(self, mut responses: Streaming<QmpResponse>, inputs: mpsc::Sender<Input>) {
+        let mut why = "lost the connection to guestd".to_owned();
+        let mut exited = false;
+        while let Some(Ok(response)) = responses.next().await {
+            let input = match response.response {
+                Some(FromQmp::Reply(reply)) => {
+                    let Some(command) = self.pending.complete(reply.id) else { continue };
+                    let result = match reply.result {
+                        Some(QmpResult::Returned(json)) => Ok(value(&json)),
+                        Some(QmpResult::Error(error)) => Err(error.description),
+                        Some(QmpResult::TimedOut(_)) | None => Err("the QMP command timed out".to_owned()),
+                    };
+                    Input::Reply { side: Side::Source, command, result }
+                }
+                Some(FromQmp::Event(event)) => match super::parse_event(&event.name, &event.data) {
+                    Some(event) => Input::Event { side: Side::Source, event },
+                    None => continue,
+                },
+                Some(FromQmp::Closed(closed)) => {
+                    why = format!("QEMU exited: {}", closed.stderr.trim());
+                    exited = true;
+                    break;
+                }
+                Some(FromQmp::Attached(_)) | None => continue,
+            };
+            if inputs.send(input).await.is_err() {
+                return;
+            }
+        }
+        self.broken.store(true, Ordering::Relaxed);
+        // Losing guestd does not imply that QEMU has exited; the rollback then uses the monitor RPC.
+        let input =
+            if exited { Input::QemuLost { side: Side::Source, why } } else { Input::QmpDisconnected(why) };
+        let _ = inputs.send(input).await;
+    }
+}
+
+/// To the target's QEMU.
+pub(super) type TargetLink = Link<ReceiveRequest>;
+
+impl TargetLink {
+    /// Opens the `Receive` stream and waits until the target is prepared.
+    pub(super) async fn open(
+        node: &Node,
+        target: &str,
+        begin: Begin,
+        inputs: mpsc::Sender<Input>,
+    ) -> Result<(Self, Ready)> {
+        let (commands, to_peer) = mpsc::channel(COMMANDS_MAX);
+        let _ = commands.send(ReceiveRequest { request: Some(PeerRequest::Begin(begin)) }).await;
+        let mut peer = node.peers.migration(target).await?;
+        // A status without a reason is a transport error, which does not name the node.
+        let with_node = |status: Status| {
+            if status::reason(&status).is_none() {
+                Error::peer(target, status.message())
+            } else {
+                status.into()
+            }
+        };
+        let mut responses = peer.receive(ReceiverStream::new(to_peer)).await.map_err(with_node)?.into_inner();
+        let first =
+            responses.next().await.transpose().map_err(with_node)?.and_then(|responses| responses.response);
+        let Some(PeerResponse::Ready(ready)) = first else {
+            return Err(Error::peer(target, "the stream ended before the target was ready"));
+        };
+        let link = Self::new(commands);
+        tokio::spawn(link.reader().read_target(responses, inputs));
+        Ok((link, ready))
+    }
+
+    pub(super) fn command(&self, command: Command) {
+        let request = PeerCommand {
+            execute: command.name().to_owned(),
+            arguments: arguments(&command),
+            id: self.pending.register(command),
+        };
+        self.send(ReceiveRequest { request: Some(PeerRequest::Command(request)) });
+    }
+}
+
+impl QmpReader {
+    async fn read_target(self, mut responses: Streaming<ReceiveResponse>, inputs: mpsc::Sender<Input>) {
+        let mut why = "the stream to the target closed".to_owned();
+        loop {
+            let response = match responses.next().await {
+                Some(Ok(response)) => response,
+                Some(Err(status)) => {
+                    status.message().clone_into(&mut why);
+                    break;
+                }
+                None => break,
+            };
+            let input = match response.response {
+                Some(PeerResponse::Reply(reply)) => {
+                    let Some(command) = self.pending.complete(reply.id) else { continue };
+                    let result = match reply.result {
+                        Some(PeerResult::Returned(json)) => Ok(value(&json)),
+                        Some(PeerResult::Error(error)) => Err(error),
+                        None => Err("empty QMP reply".to_owned()),
+                    };
+                    Input::Reply { side: Side::Target, command, result }
+                }
+                Some(PeerResponse::Event(event)) => match super::parse_event(&event.name, &event.data) {
+                    Some(event) => Input::Event { side: Side::Target, event },
+                    None => continue,
+                },
+                Some(PeerResponse::Closed(cause)) => {
+                    why = cause;
+                    break;
+                }
+                Some(PeerResponse::Ready(_)) | None => continue,
+            };
+            if inputs.send(input).await.is_err() {
+                return;
+            }
+        }
+        self.broken.store(true, Ordering::Relaxed);
+        let _ = inputs.send(Input::QemuLost { side: Side::Target, why }).await;
+    }
+}
