@@ -281,7 +281,7 @@ mod tests {
         let _hanging = tokio::net::UnixListener::bind(&client.socket).unwrap();
         let request = client.request(quorate_proto::quorum::v1::GetStatusRequest {});
         let failure = client.quorum().get_status(request).await.map_err(client.failure()).unwrap_err();
-        assert!(failure.report().message.starts_with("gatewayd of this node"), "{}", failure.report());
+        assert!(failure.report().message.starts_with("gatewayd on this node"), "{}", failure.report());
     }
 
     #[tokio::test]

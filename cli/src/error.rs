@@ -9,22 +9,21 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate_daemon::status::code_name;
+use quorate_types::Reason;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 /// What can be done about a node without a ring.
-const NEXT_NO_RING: &str =
-    "next: if it does not pass by itself, correct the cause; the daemons then go on without a restart";
+const NEXT_NO_RING: &str = "next: if this persists, fix the cause; the daemons recover without a restart";
 /// What is known of a write when nobody answered in time.
-const UNKNOWN_OUTCOME: &str = "what was asked for may have happened, or may still happen: look before you repeat it; --timeout sets how long to wait";
-/// The gateway's word for a daemon that takes calls and does not answer.
-const DAEMON_TIMEOUT: &str = "DAEMON_TIMEOUT";
+const UNKNOWN_OUTCOME: &str = "the outcome is unknown: the change may have been applied or may still be; check before retrying, or increase --timeout";
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The arguments contradict each other or the formats; one sentence per bad parameter.
-    #[error("the parameters are not valid, nothing was changed")]
+    #[error("invalid parameters; nothing was changed")]
     Parameters(Vec<String>),
     /// The node's gateway cannot be reached.
     #[error("cannot reach the gateway of this node at {}", socket.display())]
@@ -35,31 +34,31 @@ pub enum Error {
         status: Box<Status>,
     },
     /// The node's gateway did not answer in time. It answers for daemons that hang.
-    #[error("gatewayd of this node did not answer in time")]
+    #[error("gatewayd on this node did not respond in time")]
     Silent {
         /// Where it listens.
         socket: PathBuf,
     },
     /// The connection to the gateway broke before the answer was complete.
-    #[error("the connection to the gateway of this node broke before the answer was complete")]
+    #[error("the connection to this node's gateway was lost before the response was complete")]
     Broken(Box<Status>),
     /// A daemon refused a call or failed in it.
     #[error("{}", .0.message())]
     Call(Box<Status>),
     /// This node has no cluster configuration.
-    #[error("this node is in no cluster")]
+    #[error("this node is not part of a cluster")]
     NotClustered,
     /// This node is in a cluster, but in no ring.
-    #[error("this node is in a cluster, but has no ring")]
+    #[error("this node is part of a cluster but has no ring")]
     NoRing {
         /// Why, as the daemons tell it.
         reason: String,
     },
     /// A stream of answers ended before its last answer.
-    #[error("{0} ended before it was complete")]
+    #[error("{0} did not complete")]
     Incomplete(&'static str),
     /// No token was given, and nobody can be asked for it.
-    #[error("a join token is needed")]
+    #[error("a join token is required")]
     TokenMissing,
     /// The file to be sent cannot be read.
     #[error("cannot read {}", path.display())]
@@ -70,7 +69,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The file to be sent is longer than anything that can be sent.
-    #[error("{} is longer than {max} bytes, far more than a file of the tree may ever have; nothing was changed", path.display())]
+    #[error("{} is larger than {max} bytes, which exceeds the config store's file size limit; nothing was changed", path.display())]
     InputTooLong {
         /// Which file.
         path: PathBuf,
@@ -89,7 +88,7 @@ pub enum Error {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// A database cannot be imported.
-    #[error("cannot import {}, nothing was changed", path.display())]
+    #[error("cannot import {}; nothing was changed", path.display())]
     Database {
         /// The database.
         path: PathBuf,
@@ -105,36 +104,18 @@ pub enum Error {
         source: io::Error,
     },
     /// Files cannot be brought into the tree as it is; one sentence for each.
-    #[error("what stands in the tree is in the way, {} times; nothing was changed", .0.len())]
+    #[error("{} conflict(s) with the contents of /etc/pve; nothing was changed", .0.len())]
     Conflicts(Vec<String>),
-    /// A link of the ring does not connect all nodes.
-    #[error("link {link} of the ring does not connect all nodes; {state}")]
-    LinkNotUp {
-        /// Its number.
-        link: u8,
-        /// Who does not reach whom.
-        apart: Vec<String>,
-        /// How things stand now.
-        state: &'static str,
-    },
     /// Guests that could not be moved.
-    #[error("{} guest(s) could not be moved off node '{node}'", left.len())]
+    #[error("{} guest(s) could not be migrated off node '{node}'", left.len())]
     GuestsLeft {
         /// The node.
         node: String,
         /// Why, one sentence for each.
         left: Vec<String>,
     },
-    /// Somebody else has changed corosync.conf, or the nodes have taken a change back.
-    #[error("corosync.conf of config_version {version} was replaced by {now}")]
-    ConfReplaced {
-        /// What was written.
-        version: u64,
-        /// What stands there now.
-        now: u64,
-    },
     /// Nobody said yes.
-    #[error("this was not confirmed, nothing was changed")]
+    #[error("the operation was not confirmed; nothing was changed")]
     NotConfirmed,
     /// The key of the ring cannot be written.
     #[error("cannot write a key to {}", path.display())]
@@ -144,26 +125,8 @@ pub enum Error {
         /// Why.
         source: io::Error,
     },
-    /// A file of this node cannot be changed.
-    #[error("cannot change {}", path.display())]
-    ChangeFile {
-        /// Which file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// With a link to the shared file somebody would be locked out.
-    #[error("{} has lines that {} lacks; nothing was changed", from.display(), to.display())]
-    KeysNotShared {
-        /// The file that should become a link.
-        from: PathBuf,
-        /// The shared one.
-        to: PathBuf,
-        /// The lines.
-        missing: Vec<String>,
-    },
     /// The answer cannot be printed.
-    #[error("cannot write the answer")]
+    #[error("cannot write the output")]
     WriteOutput(#[from] io::Error),
     /// The network cannot be probed.
     #[error("cannot probe the network from UDP {address}")]
@@ -174,7 +137,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The process cannot be set up.
-    #[error("cannot start")]
+    #[error("cannot initialize the command")]
     Start(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
@@ -216,7 +179,10 @@ impl Error {
             Self::Silent { .. } | Self::Broken(_) => true,
             Self::Call(status) => {
                 status.code() == Code::DeadlineExceeded
-                    && matches!(report.reason.as_str(), DAEMON_TIMEOUT | "DEADLINE_EXCEEDED")
+                    && matches!(
+                        Reason::from_code(&report.reason),
+                        Some(Reason::DaemonTimeout | Reason::DeadlineExceeded)
+                    )
             }
             _ => false,
         };
@@ -231,60 +197,50 @@ impl Error {
     #[must_use]
     pub fn report(&self) -> Report {
         let message = self.to_string();
-        let report = |reason: &str, details: Vec<String>| Report { reason: reason.into(), message, details };
+        let report =
+            |reason: Reason, details: Vec<String>| Report { reason: reason.into(), message, details };
         match self {
-            Self::Parameters(problems) => report("INVALID_PARAMETERS", problems.clone()),
+            Self::Parameters(problems) => report(Reason::InvalidParameters, problems.clone()),
             Self::Gateway { socket, status } => {
-                report("GATEWAY_UNREACHABLE", gateway_details(socket, status))
+                report(Reason::GatewayUnreachable, gateway_details(socket, status))
             }
-            Self::Silent { socket } => report("DEADLINE_EXCEEDED", silent_details(socket)),
-            Self::Broken(status) => report("CONNECTION_BROKEN", broken_details(status)),
+            Self::Silent { socket } => report(Reason::DeadlineExceeded, silent_details(socket)),
+            Self::Broken(status) => report(Reason::ConnectionBroken, broken_details(status)),
             Self::Call(status) => Report::of_status(status),
-            Self::NotClustered => report("NOT_CLUSTERED", next_to_be_clustered()),
+            Self::NotClustered => report(Reason::NotClustered, next_to_be_clustered()),
             Self::NoRing { reason } => {
-                report("NO_RING", vec![format!("cause: {reason}"), NEXT_NO_RING.into()])
+                report(Reason::NoRing, vec![format!("cause: {reason}"), NEXT_NO_RING.into()])
             }
-            Self::Incomplete(_) => report("INCOMPLETE", vec!["next: pvecm status".into()]),
-            Self::TokenMissing => report("TOKEN_MISSING", next_for_token()),
+            Self::Incomplete(_) => report(Reason::Incomplete, vec!["next: pvecm status".into()]),
+            Self::TokenMissing => report(Reason::TokenMissing, next_for_token()),
             Self::ReadInput { .. } => {
-                report("READ_INPUT", [causes(self), vec!["nothing was changed".into()]].concat())
+                report(Reason::ReadInput, [causes(self), vec!["nothing was changed".into()]].concat())
             }
-            Self::InputTooLong { .. } => report("FILE_TOO_LARGE", Vec::new()),
+            Self::InputTooLong { .. } => report(Reason::FileTooLarge, Vec::new()),
             Self::ParentMissing(status) => {
                 let mut report = Report::of_status(status);
-                report.details.push("next: make the directories on the way as well, with --parents".into());
+                report.details.push("next: use --parents to create missing parent directories".into());
                 report
             }
-            Self::Archive { .. } => report("ARCHIVE", causes(self)),
-            Self::Database { .. } | Self::Export { .. } => report("DATABASE", causes(self)),
-            Self::Conflicts(conflicts) => report("CONFLICTS", conflicts.clone()),
-            Self::LinkNotUp { apart, .. } => report("LINK_NOT_UP", link_details(apart)),
+            Self::Archive { .. } => report(Reason::Archive, causes(self)),
+            Self::Database { .. } | Self::Export { .. } => report(Reason::Database, causes(self)),
+            Self::Conflicts(conflicts) => report(Reason::Conflicts, conflicts.clone()),
             Self::GuestsLeft { node, left } => {
-                let next = format!("next: remove the cause, then 'pvecm evacuate {node}' again: it goes on");
-                report("GUESTS_LEFT", [&left[..], &[next]].concat())
+                let next = format!("next: fix the cause, then run 'pvecm evacuate {node}' again to continue");
+                report(Reason::GuestsLeft, [&left[..], &[next]].concat())
             }
-            Self::ConfReplaced { .. } => report(
-                "CONF_REPLACED",
-                vec!["next: 'pvecm log' tells who did it and why, 'pvecm link list' what holds now".into()],
-            ),
-            Self::NotConfirmed => report(
-                "NOT_CONFIRMED",
+            Self::NotConfirmed => report(Reason::NotConfirmed,
                 vec![
-                    "next: answer what is asked on a terminal, or give --force (expected, separate: --yes); --dry-run shows what would change"
+                    "next: confirm the prompt on a terminal, or use --force (--yes for expected and separate); --dry-run shows what would change"
                         .into(),
                 ],
             ),
-            Self::WriteKey { .. } => report(
-                "WRITE_OUTPUT",
-                [causes(self), vec!["a key that exists is never overwritten: move it away first".into()]].concat(),
+            Self::WriteKey { .. } => report(Reason::WriteOutput,
+                [causes(self), vec!["an existing key is never overwritten: move or delete it first".into()]].concat(),
             ),
-            Self::ChangeFile { .. } => report("CHANGE_FILE", causes(self)),
-            Self::KeysNotShared { missing, .. } => {
-                report("KEYS_NOT_SHARED", [&missing[..], &["next: add them there, or try again".into()]].concat())
-            }
-            Self::WriteOutput(_) => report("WRITE_OUTPUT", causes(self)),
-            Self::Probe { .. } => report("PROBE", causes(self)),
-            Self::Start(_) => report("START", causes(self)),
+            Self::WriteOutput(_) => report(Reason::WriteOutput, causes(self)),
+            Self::Probe { .. } => report(Reason::Probe, causes(self)),
+            Self::Start(_) => report(Reason::Start, causes(self)),
         }
     }
 }
@@ -295,16 +251,15 @@ fn gateway_details(socket: &Path, status: &Status) -> Vec<String> {
     let mut details = vec![format!("cause: {cause}"), "nothing was changed".into()];
     if is_permission {
         details.push(
-            "next: run this as root, or as the user that runs the daemons: only they may use the socket"
+            "next: run this as root or as the user that runs the daemons; other users cannot access the socket"
                 .into(),
         );
         return details;
     }
-    let next =
-        "next: check that quorate-node runs on this node, and that --root (or QUORATE_ROOT) is its root";
+    let next = "next: check that quorate-node is running on this node and that --root (or QUORATE_ROOT) is its root directory";
     details.push(next.into());
     if let Some(log) = gateway_log(socket) {
-        details.push(format!("      if it does, {} says why", log.display()));
+        details.push(format!("      if it is running, see {}", log.display()));
     }
     details
 }
@@ -316,17 +271,12 @@ fn gateway_log(socket: &Path) -> Option<PathBuf> {
 }
 
 fn silent_details(socket: &Path) -> Vec<String> {
-    let why = "it hangs, or more time is needed than --timeout gives";
+    let why = "gatewayd is unresponsive, or the request needs a longer --timeout";
     vec![gateway_log(socket).map_or_else(|| why.to_owned(), |log| format!("{why}; see {}", log.display()))]
 }
 
 fn broken_details(status: &Status) -> Vec<String> {
     vec![format!("cause: {}", innermost(status)), "next: pvecm status".into()]
-}
-
-fn link_details(apart: &[String]) -> Vec<String> {
-    let next = "next: check cables, switch, netmask and firewall (UDP 5405 and one more for each link); pvecm netcheck helps";
-    vec![format!("not connected: {}", apart.join(", ")), next.into()]
 }
 
 fn next_to_be_clustered() -> Vec<String> {
@@ -370,8 +320,9 @@ impl Report {
     /// What a daemon said.
     fn of_status(status: &Status) -> Self {
         let details = status.get_error_details();
-        let reason =
-            details.error_info().map_or_else(|| code_name(status.code()), |info| info.reason.clone());
+        let reason = details
+            .error_info()
+            .map_or_else(|| code_name(status.code()).to_owned(), |info| info.reason.clone());
         let message = if status.message().is_empty() { "no message" } else { status.message() };
         Self { reason, message: message.to_owned(), details: detail_lines(&details, message) }
     }
@@ -442,19 +393,6 @@ fn facts(details: &ErrorDetails, message: &str) -> Vec<String> {
     lines
 }
 
-/// The gRPC code in the words of its specification.
-fn code_name(code: Code) -> String {
-    let camel = format!("{code:?}");
-    let mut name = String::new();
-    for (index, letter) in camel.char_indices() {
-        if letter.is_uppercase() && index > 0 {
-            name.push('_');
-        }
-        name.push(letter.to_ascii_uppercase());
-    }
-    name
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::HashMap;
@@ -491,7 +429,7 @@ mod tests {
         let local = Error::from(Status::from_error(Box::new(reset()))).report_of_change();
         assert_eq!(local.reason, "CONNECTION_BROKEN");
         assert_eq!(local.details[0], "cause: connection reset");
-        assert!(local.details[1].contains("may have happened"), "{local}");
+        assert!(local.details[1].contains("may have been applied"), "{local}");
         assert_eq!(Error::from(Status::unknown("the daemon's own words")).report().reason, "UNKNOWN");
     }
 
@@ -504,7 +442,7 @@ mod tests {
         let refused = failure(io::ErrorKind::PermissionDenied, "Permission denied (os error 13)");
         assert!(refused.details.last().unwrap().contains("as root"), "{refused}");
         let absent = failure(io::ErrorKind::NotFound, "No such file or directory");
-        assert!(absent.details.last().unwrap().contains("quorate-node runs"), "{absent}");
+        assert!(absent.details.last().unwrap().contains("quorate-node is running"), "{absent}");
     }
 
     #[test]
@@ -556,18 +494,18 @@ mod tests {
 
     #[test]
     fn an_answer_that_did_not_come_leaves_the_outcome_of_a_change_open_and_of_nothing_else() {
-        let details = ErrorDetails::with_error_info(DAEMON_TIMEOUT, "quorate", HashMap::new());
+        let details = ErrorDetails::with_error_info("DAEMON_TIMEOUT", "quorate", HashMap::new());
         let silent = Status::with_error_details(Code::DeadlineExceeded, "configd did not answer", details);
         for (error, reason) in [
             (Error::from(Status::deadline_exceeded("no answer within 10 s")), "DEADLINE_EXCEEDED"),
-            (Error::from(silent), DAEMON_TIMEOUT),
+            (Error::from(silent), "DAEMON_TIMEOUT"),
         ] {
             assert_eq!(error.report().details, Vec::<String>::new());
             assert_eq!(error.report_of_change().reason, reason);
             assert_eq!(error.report_of_change().details, [UNKNOWN_OUTCOME]);
         }
         let silent = Error::Silent { socket: "/nowhere/run/quorate/gatewayd.sock".into() };
-        assert!(!silent.report().to_string().contains("may have happened"));
+        assert!(!silent.report().to_string().contains("may have been applied"));
         assert_eq!(silent.report_of_change().details[1], UNKNOWN_OUTCOME);
         assert_eq!(Error::NotClustered.report_of_change(), Error::NotClustered.report());
     }

@@ -19,10 +19,10 @@ pub struct Global {
     /// Root directory of the node
     #[arg(long, global = true, env = "QUORATE_ROOT", default_value = "/", value_name = "DIR")]
     pub root: PathBuf,
-    /// Ask another node of the cluster, through this one
+    /// Run the command on another cluster node, through this node's gateway
     #[arg(long, global = true, value_name = "NODE")]
     pub at: Option<NodeName>,
-    /// Form of the answer
+    /// Output format
     #[arg(
         short = 'o',
         long = "output-format",
@@ -33,7 +33,7 @@ pub struct Global {
         value_name = "FORMAT"
     )]
     pub output: Format,
-    /// Longest time to wait for an answer, such as 500ms, 10s, 2m [default: 10s; add: 2m; cfg watch: none]
+    /// Maximum time to wait for a response, such as 500ms, 10s or 2m [default: 10s; add: 2m; cfg watch: none]
     #[arg(long, global = true, value_parser = parse_timeout, value_name = "DURATION")]
     pub timeout: Option<Duration>,
 }

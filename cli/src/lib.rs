@@ -1,24 +1,27 @@
-//! The command line of a Quorate cluster.
+//! The command-line tools of Quorate.
 //!
-//! A command here parses what was typed, makes a call or two, and prints the answer. It holds no state, reads no
-//! file of the cluster and decides nothing: whatever needs knowledge of the cluster is a question to a daemon.
-//! All calls go to one socket, `run/quorate/gatewayd.sock` below the node's root; the gateway passes them on.
+//! A command parses its arguments, calls the API and prints the response. Cluster procedures run in the daemons. All calls go to
+//! one socket, `run/quorate/gatewayd.sock` under the node's root, and the gateway routes them.
 //!
-//! One command is one trace: `client` opens a CLIENT span, and the daemons' spans become its children.
+//! Each command is one trace: `client` opens a CLIENT span, and the daemons' spans become its children.
 //!
-//! Map of the files
+//! Shared modules, which import no tool:
 //!
-//! - `args.rs`: the spellings of older `pvecm`s, rewritten before clap sees them
-//! - `global.rs`: the options of every command
-//! - `client.rs`: the channel to the gateway, deadlines, the runtime, the trace
-//! - `output.rs`: standard output, text or JSON; a closed pipe is not an error
-//! - `error.rs`, `exit.rs`: what went wrong, as `error[REASON]: message` and as an exit status
-//! - `time.rs`, `number.rs`: how times, durations and numbers are read and printed
-//! - `usage.rs`: all that is wrong with the arguments
-//! - `program.rs`: from arguments to exit status, for all but `pvecm`
-//! - `pvecm/`: one file per command, named as it is typed
-//! - `qm/`, `pct/`: virtual machines; containers
-//! - `ha/`: `ha-manager`, guests that start again elsewhere
+//! - `args.rs`: rewrites the legacy option spellings of `pvecm` before clap parses them
+//! - `global.rs`: the global options
+//! - `client.rs`: the channel to the gateway, deadlines, the runtime and the trace
+//! - `procedure.rs`: follows a procedure that runs in clusterd
+//! - `output.rs`: text or JSON on standard output; a closed pipe is not an error
+//! - `error.rs`, `exit.rs`: errors as `error[REASON]: message`, and exit statuses
+//! - `time.rs`, `number.rs`: parsing and formatting of times, durations and numbers
+//! - `usage.rs`: reports all invalid arguments at once
+//! - `program.rs`: the shared `main` of all tools except `pvecm`
+//!
+//! Tools:
+//!
+//! - `pvecm/`: one module per command; the probe engine of `netcheck` is the crate in `cli/netcheck`
+//! - `qm/`, `pct/`: VMs and containers
+//! - `ha/`: `ha-manager`
 //! - `firewall/`: `pve-firewall`
 //! - `archive/`: `vzdump` and `qmrestore`
 //!
@@ -35,6 +38,7 @@ pub mod ha;
 pub mod number;
 pub mod output;
 pub mod pct;
+mod procedure;
 mod program;
 pub mod pvecm;
 pub mod qm;

@@ -4,7 +4,7 @@ use std::{fmt::Display, ops::RangeInclusive, str::FromStr};
 
 /// Text that is no number of the range.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{text}' is no whole number from {min} to {max}")]
+#[error("invalid value '{text}': expected an integer from {min} to {max}")]
 pub struct NumberError {
     text: String,
     min: String,
@@ -57,7 +57,7 @@ mod tests {
     fn what_is_no_number_of_the_range_is_told_with_the_range() {
         for bad in ["0", "-1", "x", "", "1.5", "4294967296"] {
             let text = positive(bad).unwrap_err().to_string();
-            assert_eq!(text, format!("'{bad}' is no whole number from 1 to 4294967295"));
+            assert_eq!(text, format!("invalid value '{bad}': expected an integer from 1 to 4294967295"));
         }
         assert_eq!(
             (positive("1"), count("0"), version("18446744073709551615")),

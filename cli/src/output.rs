@@ -13,10 +13,10 @@ use serde::Serialize;
 /// What the answer should look like.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Format {
-    /// For people, and for parsers of the original program's output.
+    /// Human-readable text, compatible with parsers of the original tool's output
     #[default]
     Text,
-    /// One JSON document; streams give one document per line.
+    /// One JSON document; streaming commands print one document per line
     Json,
 }
 

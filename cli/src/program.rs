@@ -6,7 +6,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{CommandFactory as _, Parser};
+use clap::Parser;
 
 use crate::{
     client::{self, Client},
@@ -16,24 +16,6 @@ use crate::{
     output::Output,
     usage,
 };
-
-/// The names of all programs, in the order of [`all`].
-pub(crate) const NAMES: [&str; 7] =
-    ["pvecm", "qm", "pct", "ha-manager", "pve-firewall", "vzdump", "qmrestore"];
-
-/// The argument definitions of all programs.
-pub(crate) fn all() -> impl Iterator<Item = clap::Command> {
-    use crate::{archive, firewall, ha, pct, pvecm, qm};
-    [
-        pvecm::Cli::command(),
-        qm::Cli::command(),
-        pct::Cli::command(),
-        ha::Cli::command(),
-        firewall::Cli::command(),
-    ]
-    .into_iter()
-    .chain(archive::commands())
-}
 
 /// A program whose commands are calls to the daemons.
 pub(crate) trait Program: Parser {
@@ -89,11 +71,6 @@ mod tests {
     fn named<P: Program>(line: &str) -> (String, bool) {
         let (name, program) = parse::<P>(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).unwrap();
         (name, program.may_change())
-    }
-
-    #[test]
-    fn the_list_of_names_matches_the_programs() {
-        assert_eq!(all().map(|command| command.get_name().to_owned()).collect::<Vec<_>>(), NAMES);
     }
 
     #[test]

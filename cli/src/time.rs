@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use jiff::{Timestamp, ZonedDateTime, tz::TimeZone};
+use jiff::{Timestamp, ZonedDateTime, fmt::friendly::SpanParser, tz::TimeZone};
 
 /// `Sat Mar  7 09:15:02 2026`: the form of C's `ctime`, without its newline.
 #[must_use]
@@ -34,25 +34,19 @@ pub fn milliseconds(duration: Option<&prost_types::Duration>) -> Option<u64> {
 
 /// A duration that could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no duration: a number with ms, s, m or h, such as 500ms, 10s, 5m, 1h")]
+#[error(
+    "invalid duration '{0}': expected at least 1ms with a unit of ms, s, m or h, such as 500ms, 10s or 1h30m"
+)]
 pub struct DurationError(String);
 
-/// Reads `500ms`, `10s`, `5m`, `1h`, or a bare number of seconds.
+/// Parses `500ms`, `10s`, `1.5h`, `1h30m`, or a bare number of seconds.
 ///
 /// # Errors
-/// [`DurationError`] for anything else, and for 0.
+/// [`DurationError`] for anything else, and for less than a millisecond.
 pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
-    let error = || DurationError(text.to_owned());
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let number: u64 = text[..digits].parse().map_err(|_| error())?;
-    let duration = match &text[digits..] {
-        "ms" => Some(Duration::from_millis(number)),
-        "" | "s" => Some(Duration::from_secs(number)),
-        "m" => number.checked_mul(60).map(Duration::from_secs),
-        "h" => number.checked_mul(3600).map(Duration::from_secs),
-        _ => None,
-    };
-    duration.filter(|duration| !duration.is_zero()).ok_or_else(error)
+    let seconds = text.parse().ok().map(Duration::from_secs);
+    let duration = seconds.or_else(|| SpanParser::new().parse_unsigned_duration(text).ok());
+    duration.filter(|duration| duration.as_millis() > 0).ok_or_else(|| DurationError(text.to_owned()))
 }
 
 #[cfg(test)]
@@ -74,11 +68,14 @@ mod tests {
         assert_eq!(parse_duration("10s"), Ok(Duration::from_secs(10)));
         assert_eq!(parse_duration("5m"), Ok(Duration::from_secs(300)));
         assert_eq!(parse_duration("1h"), Ok(Duration::from_secs(3600)));
+        assert_eq!(parse_duration("1h30m"), Ok(Duration::from_secs(5400)));
+        assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
     }
 
     #[test]
     fn nonsense_and_zero_are_no_durations() {
-        for text in ["", "0", "0s", "s", "1d", "-1s", "1.5s", "99999999999999999999s", "9223372036854775807h"]
+        for text in
+            ["", "0", "0s", "s", "1d", "-1s", "500us", "99999999999999999999s", "9223372036854775807h"]
         {
             assert!(parse_duration(text).is_err(), "{text}");
         }

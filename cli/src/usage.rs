@@ -94,15 +94,15 @@ impl Refusal {
     fn problem(&self, error: &clap::Error) -> String {
         let (name, value) = (self.name().trim_start_matches('-').to_lowercase(), &self.value);
         if value.is_empty() {
-            return format!("{name}: the value is missing");
+            return format!("{name}: a value is required");
         }
         match (error.source(), error.get(ContextKind::ValidValue)) {
             (Some(source), _) if source.to_string().contains(value) => format!("{name}: {source}"),
             (Some(source), _) => format!("{name}: '{value}': {source}"),
             (None, Some(ContextValue::Strings(valid))) if !valid.is_empty() => {
-                format!("{name}: '{value}' is none of {}", valid.join(", "))
+                format!("{name}: invalid value '{value}': expected one of {}", valid.join(", "))
             }
-            (None, _) => format!("{name}: '{value}' is not valid"),
+            (None, _) => format!("{name}: invalid value '{value}'"),
         }
     }
 
@@ -160,13 +160,16 @@ mod tests {
         assert_eq!(
             problems("pvecm add --votes x 300 -o yaml --force=2"),
             [
-                "votes: 'x' is no whole number from 0 to 4294967295",
+                "votes: invalid value 'x': expected an integer from 0 to 4294967295",
                 "count: 300 is not in 0..=255",
-                "output: 'yaml' is none of text, json",
-                "force: '2' is none of true, false",
+                "output: invalid value 'yaml': expected one of text, json",
+                "force: invalid value '2': expected one of true, false",
             ]
         );
-        assert_eq!(problems("pvecm add 1 --votes=-"), ["votes: '-' is no whole number from 0 to 4294967295"]);
+        assert_eq!(
+            problems("pvecm add 1 --votes=-"),
+            ["votes: invalid value '-': expected an integer from 0 to 4294967295"]
+        );
     }
 
     #[test]

@@ -96,7 +96,7 @@ systemctl start pve-cluster
 until_true test -L /etc/pve/local
 [ ! -e /etc/pve/corosync.conf ] || fail "corosync.conf is back"
 echo alone >/etc/pve/own || fail "it cannot be written"
-has "$(pvecm status 2>&1 || true)" 'in no cluster'
+has "$(pvecm status 2>&1 || true)" 'not part of a cluster'
 until_true pvecm create mine
 until_true grep -q 'cluster_name: mine' /etc/pve/corosync.conf
 until_true pvecm status

@@ -7,10 +7,10 @@ use tonic::Request;
 use super::follow;
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output};
 
-/// Backs up virtual machines, also while they run.
+/// Back up VMs, including running ones.
 ///
-/// A machine that runs stands still for a few milliseconds; the archive has all its disks as they were then. One of another node is backed up by
-/// that node, on its own storage. Ctrl-C takes the backup back.
+/// A running VM pauses for a few milliseconds, and the archive contains all its disks as of that moment. A VM on another node is
+/// backed up by that node, to its own storage. Ctrl-C cancels the backup.
 #[derive(Debug, clap::Parser)]
 #[command(
     name = "vzdump",
@@ -23,42 +23,42 @@ Examples:
   vzdump 100 101 --storage backups --mode stop
   vzdump --all --dumpdir /mnt/usb --compress zstd --prune-backups keep-last=3,keep-weekly=4
 
-Exit status: 0 success, 255 any failure; machines behind one that fails are backed up all the same."
+Exit status: 0 success, 255 any failure; if one VM fails, the remaining VMs are still backed up."
 )]
 pub(super) struct Cli {
     #[command(flatten)]
     pub(super) global: Global,
-    /// Numbers of the machines
+    /// IDs of the VMs to back up
     #[arg(required_unless_present = "all")]
     vmids: Vec<u32>,
-    /// All machines of this node
+    /// Back up all VMs on this node
     #[arg(long, conflicts_with = "vmids", num_args = 0..=1, default_missing_value = "1", value_parser = ["0", "1"])]
     all: Option<String>,
-    /// With --all: but for these
+    /// With --all: skip these VMs
     #[arg(long, value_name = "VMIDS", value_delimiter = ',', requires = "all")]
     exclude: Vec<u32>,
-    /// What becomes of a machine that runs: snapshot and suspend let it run on, stop switches it off and on again
+    /// Backup mode for a running VM: snapshot and suspend keep it running; stop shuts it down and restarts it
     #[arg(long, value_parser = ["snapshot", "suspend", "stop"], default_value = "snapshot")]
     mode: String,
-    /// Minutes that mode stop waits for a machine to switch itself off
+    /// Minutes to wait for the VM to shut down in stop mode
     #[arg(long, value_name = "MINUTES", default_value_t = 10)]
     stopwait: u64,
     /// Storage for the archives [default: local]
     #[arg(long, default_value = "", hide_default_value = true, conflicts_with = "dumpdir")]
     storage: String,
-    /// Directory for the archives
+    /// Directory to write the archives to
     #[arg(long, value_name = "DIR")]
     dumpdir: Option<std::path::PathBuf>,
-    /// How the archives are compressed; 1 stands for lzo
+    /// Compression; 0 means none, 1 means lzo
     #[arg(long, value_parser = ["0", "1", "gzip", "lzo", "zstd"], default_value = "0")]
     compress: String,
-    /// Most KiB per second that are read; 0: no limit
+    /// Read bandwidth limit in KiB/s; 0 means unlimited
     #[arg(long, value_name = "KIB", default_value_t = 0)]
     bwlimit: u64,
-    /// Which older archives of the machine stay, such as keep-last=3,keep-daily=7 [default: as storage.cfg says, else all]
+    /// Retention of the VM's older archives, such as keep-last=3,keep-daily=7 [default: from storage.cfg, or keep all]
     #[arg(long, value_name = "KEEP", default_value = "", hide_default_value = true)]
     prune_backups: String,
-    /// Notes beside the archive; {{guestname}}, {{node}} and {{vmid}} are replaced
+    /// Notes to store with the archive; {{guestname}}, {{node}} and {{vmid}} are substituted
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     notes_template: String,
 }

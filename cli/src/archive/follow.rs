@@ -36,13 +36,13 @@ pub(crate) async fn follow<T, E>(
             _ = tokio::signal::ctrl_c() => {
                 // Whoever is in a hurry need not see the end.
                 if std::mem::replace(&mut asked, true) {
-                    return Err(Error::Incomplete("what works on the machine"));
+                    return Err(Error::Incomplete("the task"));
                 }
                 cancel(client, vmid).await.map_err(client.failure())?;
                 continue;
             }
         };
-        let Some(answer) = answer else { return Err(Error::Incomplete("what works on the machine")) };
+        let Some(answer) = answer else { return Err(Error::Incomplete("the task")) };
         let (event, end) = read(answer);
         if let Some(end) = end {
             return Ok(end);

@@ -7,9 +7,9 @@ use tonic::Request;
 use super::follow;
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output};
 
-/// Makes a virtual machine from an archive of `vzdump`, also of Proxmox VE's.
+/// Restore a VM from a vzdump archive, including one made by Proxmox VE.
 ///
-/// Nothing that is there is touched before all of the archive was read and found good. Ctrl-C takes the restore back.
+/// Existing data is not modified until the whole archive has been read and verified. Ctrl-C cancels the restore.
 #[derive(Debug, clap::Parser)]
 #[command(
     name = "qmrestore",
@@ -27,23 +27,23 @@ Exit status: 0 success, 255 any failure."
 pub(super) struct Cli {
     #[command(flatten)]
     pub(super) global: Global,
-    /// The archive: a file, or STORAGE:backup/NAME
+    /// Archive to restore: a file path or STORAGE:backup/NAME
     archive: String,
-    /// Number of the new machine
+    /// ID of the restored VM
     vmid: u32,
-    /// Storage for all its disks [default: the one that each was on, else local]
+    /// Target storage for all disks [default: each disk's original storage, or local]
     #[arg(long, default_value = "", hide_default_value = true)]
     storage: String,
-    /// Give it addresses and ids of its own, since the machine that the archive is of lives on
+    /// Generate new MAC addresses and IDs, so that the VM can run alongside the original
     #[arg(long)]
     unique: bool,
-    /// Replace a machine of this node that is off
+    /// Overwrite an existing stopped VM on this node
     #[arg(long)]
     force: bool,
-    /// Start it afterwards
+    /// Start the VM after the restore
     #[arg(long)]
     start: bool,
-    /// Most KiB per second that are read; 0: no limit
+    /// Read bandwidth limit in KiB/s; 0 means unlimited
     #[arg(long, value_name = "KIB", default_value_t = 0)]
     bwlimit: u64,
 }
@@ -63,7 +63,7 @@ pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> 
         client.archives().restore(Request::new(request)).await.map_err(client.failure())?.into_inner();
     let read = |answer: api::RestoreResponse| (answer.event, Some(answer.vmid).filter(|vmid| *vmid != 0));
     follow(client, vmid, answers, read, out).await?;
-    out.line(&json!({ "event": "restored", "vmid": vmid }), || format!("INFO: machine {vmid} is there"))?;
+    out.line(&json!({ "event": "restored", "vmid": vmid }), || format!("INFO: restored VM {vmid}"))?;
     Ok(Exit::Success)
 }
 

@@ -15,11 +15,11 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     program::main::<Cli>(arguments)
 }
 
-/// Shows and controls the firewall of this node and its guests.
+/// Inspect and control the firewall of this node and its guests.
 ///
-/// The rules are in the shared tree and hold on all nodes: firewall/cluster.fw, nodes/NODE/host.fw for one node, firewall/VMID.fw
-/// for a guest. A change is in force everywhere within a second; after an error the last valid rules stay, or else
-/// the invalid line is skipped.
+/// Rules are stored in /etc/pve: firewall/cluster.fw for the cluster, nodes/NODE/host.fw for a node and firewall/VMID.fw for a
+/// guest. Changes are applied on all nodes within a second. If a file has an error, its last valid rules stay active; if there
+/// are none, the invalid line is skipped.
 #[derive(Debug, Parser)]
 #[command(
     name = "pve-firewall",
@@ -34,7 +34,7 @@ Examples:
   pve-firewall simulate --source 192.0.2.7 --dport 22
   pve-firewall simulate --from vm100 --to outside --dport 25
 
-Exit status: 0 success; 2 status and compile: something is wrong, and told; 255 any other failure."
+Exit status: 0 success; 2 status or compile reported an error; 255 any other failure."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
@@ -46,17 +46,17 @@ pub(crate) struct Cli {
 /// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum Command {
-    /// Tells whether rules are in force, and what is wrong
+    /// Show whether the rules are active, and any errors
     Status,
-    /// Prints the rules as nft gets them, and what is wrong with the files
+    /// Print the generated nftables ruleset and any errors in the rule files
     Compile,
-    /// Puts the rules into force again, after stop or after this node has taken rules back
+    /// Apply the rules again after 'stop' or after an automatic rollback on this node
     Start,
-    /// Takes the rules of this node away until start or the next boot; the files stay
+    /// Remove this node's active rules until 'start' or the next boot; the rule files are kept
     Stop,
-    /// The same as start: all rules anew
+    /// Reapply all rules (same as 'start')
     Restart,
-    /// Tells the cluster's network, and whom this node lets into the ring
+    /// Show the cluster network and the addresses from which ring traffic is accepted
     Localnet,
     Simulate(simulate::Args),
 }

@@ -7,36 +7,36 @@ use serde::Serialize;
 
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Tells what the rules do to a packet that begins a connection; nothing is sent
+/// Simulate the first packet of a connection against the rules; nothing is sent
 ///
-/// The answer comes from the rules that follow from the files now, and names the one that decides.
+/// Uses the ruleset compiled from the current files, and shows the rule that decides.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Args {
-    /// Where it begins: outside, host, or a guest such as vm100, ct101 or vm100/net1
+    /// Source: outside, host, or a guest such as vm100, ct101 or vm100/net1
     #[arg(long, default_value = "outside", value_name = "PLACE")]
     from: End,
-    /// Where it ends
+    /// Destination, in the same format as --from
     #[arg(long, default_value = "host", value_name = "PLACE")]
     to: End,
     /// Protocol: tcp, udp, icmp, ...
     #[arg(long, short = 'p', default_value = "tcp")]
     protocol: String,
-    /// Destination port; of ICMP the type's number
+    /// Destination port, or the type number for ICMP
     #[arg(long, default_value_t = 0)]
     dport: u16,
     /// Source port
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     sport: u16,
-    /// Source address [default: one that no rule names]
+    /// Source address [default: an address that no rule refers to]
     #[arg(long, default_value = "", hide_default_value = true)]
     source: String,
-    /// Destination address [default: one that no rule names]
+    /// Destination address [default: an address that no rule refers to]
     #[arg(long, default_value = "", hide_default_value = true)]
     dest: String,
-    /// Interface of the node by which it comes or leaves [default: one that no rule names]
+    /// Host interface on which the packet arrives or leaves [default: one that no rule refers to]
     #[arg(long, short = 'i', default_value = "", hide_default_value = true, value_name = "NAME")]
     interface: String,
-    /// All lists of rules that it passes
+    /// Show every rule list that the packet traverses
     #[arg(long)]
     verbose: bool,
 }
@@ -62,7 +62,7 @@ impl FromStr for End {
             "outside" => Ok(Self::Outside),
             "host" => Ok(Self::Host),
             _ => guest()
-                .ok_or_else(|| "it is outside, host, or a guest such as vm100 or vm100/net1".to_owned()),
+                .ok_or_else(|| "expected outside, host, or a guest such as vm100 or vm100/net1".to_owned()),
         }
     }
 }
@@ -131,7 +131,7 @@ fn text(answer: &Answer, verbose: bool) -> String {
         let _ = writeln!(text, "  {}: {} by {}", step.list, step.action, step.origin);
     }
     if answer.steps.is_empty() {
-        text.push_str("  nothing is filtered on its way\n");
+        text.push_str("  no rules apply to this packet\n");
     }
     text
 }

@@ -112,7 +112,8 @@ fn text(status: &Status) -> String {
         let _ = writeln!(text, "error: {}", status.reason);
     }
     if let Some(changed) = &status.changed {
-        let _ = writeln!(text, "rules in force since {changed}, also for {} guest(s)", status.guests);
+        let _ =
+            writeln!(text, "rules active since {changed}, covering the host and {} guest(s)", status.guests);
     }
     for problem in &status.problems {
         let _ = writeln!(text, "{}: {}{}", problem.kind(), problem.place(), problem.text);
@@ -134,7 +135,7 @@ pub(super) async fn status(client: &Client, out: &mut Output<'_>) -> Result<Exit
 pub(super) async fn start(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let request = client.request(api::StartRequest {});
     let answer = client.firewall().start(request).await.map_err(client.failure())?.into_inner();
-    show(answer.status.ok_or(Error::Incomplete("the status"))?, out)
+    show(answer.status.ok_or(Error::Incomplete("the status request"))?, out)
 }
 
 pub(super) async fn stop(client: &Client) -> Result<Exit, Error> {

@@ -5,20 +5,21 @@ use quorate_proto::ha::v1::{
     CommandRequest, SetResourceRequest, Setting,
     command_request::{Command, Maintenance, Move},
 };
+use quorate_types::Reason;
 use tonic::Status;
 
 use crate::{client::Client, error::Error, exit::Exit, output};
 
-/// Asks for a guest to be moved to a node: `migrate` while it runs, `relocate` by a stop and a start.
+/// Request moving an HA guest to a node: `migrate` moves it live, `relocate` stops and restarts it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct MoveArgs {
-    /// The guest: vm:100, or 100
+    /// Resource ID, such as vm:100 or 100
     sid: String,
-    /// The node
+    /// Target node
     node: String,
 }
 
-/// Asks the manager for something.
+/// Send a command to the HA manager.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CrmArgs {
     #[command(subcommand)]
@@ -32,13 +33,13 @@ enum Crm {
     NodeMaintenance(MaintenanceArgs),
 }
 
-/// Empties a node and leaves it empty, or lets it have guests again.
+/// Enable or disable maintenance mode, which moves HA guests off a node and keeps them off.
 #[derive(Debug, clap::Args)]
 struct MaintenanceArgs {
-    /// Begin or end it
+    /// Whether to enable or disable maintenance mode
     #[arg(value_parser = ["enable", "disable"])]
     what: String,
-    /// The node
+    /// Node name
     node: String,
 }
 
@@ -68,7 +69,7 @@ pub(super) async fn crm(args: CrmArgs, client: &Client) -> Result<Exit, Error> {
 
 /// Whether a call was refused since high availability decides about the guest.
 pub(crate) fn is_managed(status: &Status) -> bool {
-    quorate_daemon::status::reason(status).is_some_and(|reason| reason.reason == "HA_MANAGED")
+    quorate_daemon::status::has_reason(status, Reason::HaManaged)
 }
 
 /// `qm start`, `shutdown` and `stop` of such a guest: changes what is wanted, and says so.
@@ -77,7 +78,7 @@ pub(crate) async fn want_for_qm(vmid: u32, state: &str, client: &Client) -> Resu
     let request = SetResourceRequest { sid: vmid.to_string(), settings, add: false };
     client.ha().set_resource(client.request(request)).await.map_err(client.failure())?;
     let text = format!(
-        "vm:{vmid} is under high availability, which was asked to have it {state}; 'ha-manager status' shows when it is"
+        "vm:{vmid} is managed by HA; requested state '{state}', see 'ha-manager status' for progress"
     );
     output::remark("note", &text);
     Ok(Exit::Success)
@@ -87,7 +88,7 @@ pub(crate) async fn want_for_qm(vmid: u32, state: &str, client: &Client) -> Resu
 pub(crate) async fn migrate_for_qm(vmid: u32, target: &str, client: &Client) -> Result<Exit, Error> {
     let exit = migrate(MoveArgs { sid: vmid.to_string(), node: target.to_owned() }, client).await?;
     let text = format!(
-        "vm:{vmid} is under high availability, which was asked to move it to '{target}'; 'qm migrations' and 'ha-manager status' show how far it is"
+        "vm:{vmid} is managed by HA; requested migration to '{target}', see 'qm migrations' and 'ha-manager status' for progress"
     );
     output::remark("note", &text);
     Ok(exit)

@@ -8,33 +8,33 @@ use serde::Serialize;
 use super::resources::section;
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Shows the groups of nodes that guests can prefer.
+/// List the HA groups.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfigArgs {}
 
-/// Makes or changes a group of nodes.
+/// Create or update an HA group.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SetArgs {
-    /// Name of the group
+    /// Group name
     name: String,
-    /// Its nodes, such as hp1:2,hp2: the highest number is preferred
+    /// Member nodes with optional priorities, such as hp1:2,hp2; the highest priority is preferred
     #[arg(long, value_name = "NODE[:N],...")]
     nodes: Option<String>,
-    /// 1: its guests run on no other node [default: 0]
+    /// 1: the group's guests may run only on its nodes [default: 0]
     #[arg(long, value_name = "0|1")]
     restricted: Option<String>,
-    /// 1: its guests stay where they are when a node comes that they like better [default: 0]
+    /// 1: do not move the group's guests when a node with a higher priority comes online [default: 0]
     #[arg(long, value_name = "0|1")]
     nofailback: Option<String>,
-    /// A line for people
+    /// Free-text comment
     #[arg(long, value_name = "TEXT")]
     comment: Option<String>,
 }
 
-/// Removes a group that no guest names.
+/// Remove an HA group that no resource uses.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
-    /// Name of the group
+    /// Group name
     name: String,
 }
 

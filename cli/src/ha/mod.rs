@@ -27,9 +27,9 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     program::main::<Cli>(arguments)
 }
 
-/// Manages guests that start again on another node when theirs dies.
+/// Manage high availability (HA): guests that are restarted on another node when their node fails.
 ///
-/// A guest needs its disks on a storage that other nodes have, too, and the cluster three nodes. Any node can be asked.
+/// HA requires guest disks on shared storage and a cluster of three nodes. Commands can be run on any node.
 #[derive(Debug, Parser)]
 #[command(
     name = "ha-manager",

@@ -7,29 +7,30 @@ use serde::Serialize;
 
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Shows the guests under high availability, and what is wanted of them.
+/// List the HA resources and their settings.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfigArgs {}
 
-/// What can be said of a guest.
+/// Settings of an HA resource.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Settings {
-    /// started; stopped: off, on a node that lives; disabled: off and left alone; ignored: not touched
+    /// Requested state: started; stopped (still recovered if its node fails); disabled (stopped, not recovered); ignored (not
+    /// managed)
     #[arg(long, value_name = "STATE")]
     state: Option<String>,
-    /// Group of nodes that it prefers
+    /// HA group that defines the preferred nodes
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
-    /// Starts that may fail on a node after the first, before another node is tried [default: 1]
+    /// Maximum number of restart attempts on a node after a failed start, before another node is tried [default: 1]
     #[arg(long = "max_restart", alias = "max-restart", value_name = "N")]
     max_restart: Option<String>,
-    /// Other nodes that are tried before it is given up [default: 1]
+    /// Maximum number of other nodes to try before giving up [default: 1]
     #[arg(long = "max_relocate", alias = "max-relocate", value_name = "N")]
     max_relocate: Option<String>,
-    /// 0: it stays where it is when a node comes that it likes better [default: 1]
+    /// 0: do not move the guest when a node with a higher priority comes online [default: 1]
     #[arg(long, value_name = "0|1")]
     failback: Option<String>,
-    /// A line for people
+    /// Free-text comment
     #[arg(long, value_name = "TEXT")]
     comment: Option<String>,
 }
@@ -49,31 +50,31 @@ impl Settings {
     }
 }
 
-/// Puts a guest under high availability; it is started unless --state says otherwise.
+/// Add a guest as an HA resource. It is started unless --state specifies otherwise.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AddArgs {
-    /// The guest: vm:100, or 100
+    /// Resource ID, such as vm:100 or 100
     sid: String,
     #[command(flatten)]
     settings: Settings,
 }
 
-/// Changes what is wanted of a guest.
+/// Update the settings of an HA resource.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SetArgs {
-    /// The guest: vm:100, or 100
+    /// Resource ID, such as vm:100 or 100
     sid: String,
     #[command(flatten)]
     settings: Settings,
-    /// Settings that are to have their defaults again
+    /// Settings to reset to their defaults
     #[arg(long, value_delimiter = ',', value_name = "SETTING,...")]
     delete: Vec<String>,
 }
 
-/// Takes a guest out of high availability. It stays as it is.
+/// Remove an HA resource. The guest itself is not changed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
-    /// The guest: vm:100, or 100
+    /// Resource ID, such as vm:100 or 100
     sid: String,
 }
 

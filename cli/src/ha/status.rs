@@ -12,12 +12,13 @@ use crate::{
     time,
 };
 
-/// Shows who decides, how the nodes are, and what the guests are in.
+/// Show the status of the HA manager, the nodes and the resources.
 ///
-/// Why a guest is not where it should be, and mistakes in the files that say what is wanted, are told on standard error.
+/// Errors in the HA configuration, and the reason why a guest is not in its requested state or location, are printed to standard
+/// error.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Also how long it takes until guests of a dead node start elsewhere
+    /// Also show the failover time after a node failure
     #[arg(long)]
     verbose: bool,
 }
@@ -133,7 +134,7 @@ fn text(status: &Status, verbose: bool, zone: &TimeZone) -> String {
     if verbose {
         let seconds = |time: Option<u64>| time.unwrap_or_default() as f64 / 1000.0;
         text += &format!(
-            "after the death of a node its guests start elsewhere within {:.0} s; the ring needs at most {:.1} s to go on\n",
+            "failover: guests of a failed node restart on another node within {:.0} s; the ring recovers within {:.1} s\n",
             seconds(status.takeover_ms),
             seconds(status.ring_worst_case_ms)
         );
@@ -181,7 +182,7 @@ mod tests {
              lrm node1 (active, Sat Mar  7 09:15:02 2026)\n\
              lrm node2 (idle, Sat Mar  7 09:15:02 2026)\n\
              service vm:100 (node1, started)\n\
-             after the death of a node its guests start elsewhere within 13 s; the ring needs at most 0.6 s to go on\n"
+             failover: guests of a failed node restart on another node within 13 s; the ring recovers within 0.6 s\n"
         );
     }
 }

@@ -27,25 +27,25 @@ const SHUTDOWN: Duration = Duration::from_secs(60);
 /// More than that for the answer.
 const ANSWER: Duration = Duration::from_secs(20);
 
-/// Lists the containers of this node.
+/// List the containers on this node.
 ///
-/// `pvecm guests` lists those of the whole cluster.
+/// Use `pvecm guests` to list the guests of the whole cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {}
 
-/// Tells what a container does.
+/// Show the status of a container.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Number of the container
+    /// Container ID
     vmid: u32,
-    /// All that is known
+    /// Show all details
     #[arg(long)]
     verbose: bool,
 }
 
-/// Makes a container from a template.
+/// Create a container from a template.
 ///
-/// Its files are on a new volume, --rootfs STORAGE:SIZE in GiB, or local:4 if none is given.
+/// The root file system is a new volume, specified as --rootfs STORAGE:SIZE in GiB (default: local:4).
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -53,121 +53,122 @@ Examples:
   pct create 102 local:vztmpl/alpine-3.20.tar.gz --unprivileged 1 --memory 128 \\
     --net0 name=eth0,bridge=vmbr0,ip=10.0.0.5/24,gw=10.0.0.1 --onboot 1 --start")]
 pub(crate) struct CreateArgs {
-    /// Number of the container: 100 to 999999999, unused in the cluster
+    /// Container ID: 100 to 999999999, unique in the cluster
     vmid: u32,
-    /// The template: STORAGE:vztmpl/NAME
+    /// OS template: STORAGE:vztmpl/NAME
     #[arg(value_name = "TEMPLATE")]
     template: String,
-    /// Keys of the configuration: --KEY VALUE; --start
+    /// Configuration options as --KEY VALUE; --start starts the guest after creating it
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     options: Vec<String>,
 }
 
-/// Prints the configuration of a container.
+/// Print the configuration of a container.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfigArgs {
-    /// Number of the container
+    /// Container ID
     vmid: u32,
-    /// Only what is in effect, without what waits for the next start
+    /// Show the active configuration, without pending changes
     #[arg(long)]
     current: bool,
 }
 
-/// Changes the configuration of a container.
+/// Update the configuration of a container.
 ///
-/// What cannot change while it runs waits for its next start.
+/// Changes that cannot be applied to a running container stay pending until its next start.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pct set 101 --memory 1024 --onboot 1
   pct set 101 --delete net1,startup")]
 pub(crate) struct SetArgs {
-    /// Number of the container
+    /// Container ID
     vmid: u32,
-    /// Keys of the configuration: --KEY VALUE; --delete KEY,...; --digest SHA1; --skiplock
+    /// Configuration options as --KEY VALUE; also --delete KEY,..., --digest SHA1 and --skiplock
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     options: Vec<String>,
 }
 
-/// Removes the lock of a container.
+/// Remove the lock of a container.
 ///
-/// For locks that were left by something that broke off. Make sure that nothing works on the container any more.
+/// Use this for a lock left behind by an interrupted task. Make sure that no task is still using the container.
 #[derive(Debug, clap::Args)]
 pub(crate) struct UnlockArgs {
-    /// Number of the container
+    /// Container ID
     vmid: u32,
 }
 
-/// Removes a container and its files.
+/// Destroy a container and its volumes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DestroyArgs {
-    /// Number of the container
+    /// Container ID
     vmid: u32,
-    /// Also volumes of its number that its configuration does not name
+    /// Also delete volumes with this ID that the configuration does not reference
     #[arg(long = "destroy-unreferenced-disks")]
     unreferenced: bool,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
 }
 
-/// Starts a container.
+/// Start a container.
 ///
-/// Needs quorum, and the container's lease: it may run on one node only.
+/// Requires quorum and the container's lease, which ensures that it runs on only one node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {
-    /// Number of the container
+    /// Container ID
     vmid: u32,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
-    /// You vouch that this node, which has the container's lease, is off
+    /// Confirm that NODE, which holds the container's lease, is powered off
     #[arg(long, value_name = "NODE", default_value = "", hide_default_value = true)]
     node_is_off: String,
 }
 
-/// Asks a container to shut down, and waits for it: --timeout, one minute if it is not given.
+/// Shut down a container and wait until it has stopped (--timeout, default 1m).
 #[derive(Debug, clap::Args)]
 pub(crate) struct ShutdownArgs {
-    /// Number of the container
+    /// Container ID
     vmid: u32,
-    /// End it when the time is over
+    /// Stop the container forcibly when the timeout expires
     #[arg(long = "forceStop", alias = "force-stop")]
     force_stop: bool,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
 }
 
-/// Ends a container at once, with all its processes. Works without quorum.
+/// Stop a container immediately by killing all its processes. Works without quorum.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StopArgs {
-    /// Number of the container
+    /// Container ID
     vmid: u32,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
 }
 
-/// Moves a container to another node; with --restart also one that runs.
+/// Migrate a container to another node. A running container requires --restart.
 ///
-/// A container cannot move while it runs: it is shut down (--timeout, three minutes if it is not given, then it is ended), moved,
-/// and started there. If it cannot be moved it is started again where it was. Its files travel encrypted. Ctrl-C takes the
-/// migration back as long as the container still belongs to its node; `qm migrations` shows it, `qm migrate-watch` follows it.
+/// Containers cannot be migrated live: the container is shut down (and killed after --timeout, default 3m), migrated and started
+/// on the target. If the migration fails, it is restarted on the source. Its data is encrypted in transit. Ctrl-C cancels the
+/// migration as long as the source node still owns the container. Use `qm migrations` to list migrations and `qm migrate-watch`
+/// to follow one.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pct migrate 101 hp2
   pct migrate 101 hp2 --restart --timeout 30s")]
 pub(crate) struct MigrateArgs {
-    /// Number of the container
+    /// Container ID
     vmid: u32,
-    /// Name of the node to which it goes
+    /// Target node
     target: String,
-    /// Shut it down if it runs, and start it there
+    /// Shut down a running container and restart it on the target
     #[arg(long)]
     restart: bool,
-    /// Storage for its files [default: the one of the same name]
+    /// Target storage for its volumes [default: the storage with the same name]
     #[arg(
         long = "target-storage",
         alias = "targetstorage",
@@ -176,10 +177,10 @@ pub(crate) struct MigrateArgs {
         hide_default_value = true
     )]
     target_storage: String,
-    /// Network that carries the data; each node must have one address in it [default: as datacenter.cfg says]
+    /// Network for migration traffic; each node must have one address in it [default: from datacenter.cfg]
     #[arg(long = "migration_network", value_name = "CIDR", default_value = "", hide_default_value = true)]
     migration_network: String,
-    /// Most KiB per second; 0: no limit [default: as datacenter.cfg and storage.cfg say]
+    /// Bandwidth limit in KiB/s; 0 means unlimited [default: from datacenter.cfg and storage.cfg]
     #[arg(long, value_name = "KIB")]
     bwlimit: Option<u64>,
 }
@@ -245,7 +246,7 @@ pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>
     let answer = client.guests().start(deadline(message, client.timeout_or(START))).await;
     let api::StartResponse { status, warnings } = answer.map_err(client.failure())?.into_inner();
     config::warn(&warnings);
-    out.answer(&list::Machine::from(status.ok_or(Error::Incomplete("the status"))?), String::new)?;
+    out.answer(&list::Machine::from(status.ok_or(Error::Incomplete("the status request"))?), String::new)?;
     Ok(Exit::Success)
 }
 

@@ -14,10 +14,10 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     program::main::<Cli>(arguments)
 }
 
-/// Manages the containers of this node.
+/// Manage the containers on this node.
 ///
-/// A container belongs to the node under which its configuration lies, nodes/NODE/lxc/VMID.conf in the shared tree.
-/// Changes and starts need quorum; containers that run go on without it.
+/// A container is owned by the node that holds its configuration, /etc/pve/nodes/NODE/lxc/VMID.conf. Changing or starting a
+/// container requires quorum; running containers keep running without it.
 #[derive(Debug, Parser)]
 #[command(
     name = "pct",
@@ -32,7 +32,7 @@ Examples:
   pct start 101
   pct migrate 101 hp2 --restart
 
-Options of every command, such as -o json, stand before the number of create and set.
+With create and set, put global options such as -o json before the container ID.
 
 Exit status: 0 success, 255 any failure."
 )]

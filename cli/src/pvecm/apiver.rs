@@ -5,9 +5,9 @@ use crate::{error::Error, exit::Exit, output::Output};
 /// Version of the join protocol, as the reference counts it.
 const VERSION: u32 = 1;
 
-/// Prints the version of the join protocol.
+/// Print the version of the join protocol.
 ///
-/// Works without a cluster and without a running daemon.
+/// Works without a cluster or a running daemon.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

@@ -3,25 +3,26 @@
 use clap::builder::PossibleValuesParser;
 use clap_complete::Shell;
 
-use crate::{error::Error, exit::Exit, output::Output, program};
+use super::programs;
+use crate::{error::Error, exit::Exit, output::Output};
 
-/// Prints a shell completion script for pvecm or another command.
+/// Print a shell completion script for pvecm or another tool.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm completion bash > /etc/bash_completion.d/pvecm
   pvecm completion zsh qm > ~/.zfunc/_qm")]
 pub(crate) struct Args {
-    /// Which shell
+    /// Shell to generate the script for
     #[arg(value_enum)]
     shell: Shell,
-    /// The command to complete
-    #[arg(default_value = "pvecm", value_parser = PossibleValuesParser::new(program::NAMES))]
+    /// Tool to generate the script for
+    #[arg(default_value = "pvecm", value_parser = PossibleValuesParser::new(programs::NAMES))]
     command: String,
 }
 
 pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let command = program::all().find(|command| command.get_name() == args.command);
+    let command = programs::all().find(|command| command.get_name() == args.command);
     let mut command = command.expect("clap accepts only the names of programs");
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, &args.command, &mut script);

@@ -20,23 +20,23 @@ use crate::{
 /// How long all nodes together may take: each has ten seconds, and five to be reached.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Examines all nodes: clocks, versions, names, addresses, links, disks, certificates, files that differ, unsupported settings.
+/// Check the health of all nodes: clocks, versions, names, addresses, links, disks, certificates, diverging files and unsupported
+/// settings.
 ///
-/// Changes nothing, and is safe at any time, also without quorum. The exit status is 0 if nothing is wrong, and 2
-/// otherwise; each finding has a stable name, the reason, and the way out. Warnings, such as ignored settings, do not
-/// change the exit status.
+/// Read-only and safe to run at any time, even without quorum. Each finding has a stable code, a cause and a remedy. The exit
+/// status is 0 without findings and 2 otherwise. Warnings, such as ignored settings, do not affect it.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm doctor
   pvecm doctor -o json
-  pvecm doctor --conf /etc/pve/corosync.conf.new   could all nodes use this file?
-  pvecm doctor --bundle /tmp/lab.tar      for those who help: findings, configuration, logs")]
+  pvecm doctor --conf /etc/pve/corosync.conf.new   validate this file on all nodes
+  pvecm doctor --bundle /tmp/lab.tar      support bundle: findings, configuration, logs")]
 pub(crate) struct Args {
-    /// Have all nodes judge this corosync.conf in place of the cluster's, before it takes its place
+    /// Validate this corosync.conf on all nodes instead of the active one, without applying it
     #[arg(long, value_name = "FILE")]
     conf: Option<PathBuf>,
-    /// Write findings, status, configuration and logs of this node to a tar archive; no keys, no tokens
+    /// Write this node's findings, status, configuration and logs to a tar archive, without keys or tokens
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
 }
@@ -126,7 +126,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
 }
 
 fn text(document: &Document) -> String {
-    let header = ["NODE", "VERSION", "ADDRESS", "QUORATE", "TREE", "DISK SYNC", "CERTIFICATE ENDS"];
+    let header = ["NODE", "VERSION", "ADDRESS", "QUORATE", "STORE", "DISK SYNC", "CERTIFICATE EXPIRES"];
     let row = |node: &Node| {
         let sync = node.sync_ms.map_or_else(|| "-".to_owned(), |time| format!("{time} ms"));
         let ends = node.certificate_ends.as_deref().and_then(|time| time.split('T').next()).unwrap_or("-");
@@ -151,7 +151,7 @@ fn text(document: &Document) -> String {
     }
     let counted = |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     text += &match (document.findings.len(), document.warnings.len()) {
-        (0, 0) => "\nnothing is wrong\n".to_owned(),
+        (0, 0) => "\nno problems found\n".to_owned(),
         (findings, 0) => format!("\n{}\n", counted(findings, "finding")),
         (findings, warnings) => {
             format!("\n{}, {}\n", counted(findings, "finding"), counted(warnings, "warning"))
@@ -196,6 +196,6 @@ mod tests {
         let json = serde_json::to_value(document(vec![about_all])).unwrap();
         assert_eq!(json["findings"][0]["node"], serde_json::Value::Null);
         assert_eq!(json["nodes"][0]["name"], "hp1");
-        assert!(text(&document(Vec::new())).ends_with("\nnothing is wrong\n"));
+        assert!(text(&document(Vec::new())).ends_with("\nno problems found\n"));
     }
 }

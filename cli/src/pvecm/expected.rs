@@ -20,41 +20,41 @@ use crate::{
 };
 
 /// What the operator takes upon himself.
-const WARNING: &str = "the expected votes are overridden on all members of this part of the cluster; if the missing nodes still run elsewhere, both parts may act, and what one of \
-    them writes is set aside when they meet, be it the majority (see 'pvecm cfg conflicts')";
+const WARNING: &str = "the expected votes are overridden on all members of this partition; if the missing nodes are still running, both partitions may be quorate, and when they merge, the writes of \
+    one of them, possibly the majority, are moved to conflict copies (see 'pvecm cfg conflicts')";
 
-/// Overrides the number of expected votes at run time.
+/// Override the number of expected votes at run time.
 ///
-/// For the one case that the missing nodes are certainly off: the members that are left become quorate when the new
-/// number makes their votes a majority. Nothing is written to the configuration. Not less than the votes that are
-/// present. It ends by itself after 30 minutes, or as --for says; with a restart or a change of the configuration, such
-/// as 'pvecm delnode'; and when the missing nodes return.
+/// Use this only if the missing nodes are known to be powered off. The remaining members become quorate if their votes are a
+/// majority of the new value, which cannot be lower than the votes present. The configuration is not modified. The override ends
+/// after 30 minutes (see --for), on a restart, on a configuration change such as 'pvecm delnode', or when the missing nodes
+/// return.
 ///
-/// If the missing nodes are quorate by themselves meanwhile, the files of one part win when they meet, whatever its votes
-/// and however much it wrote. Acknowledged writes of the other part are then only in 'pvecm cfg conflicts' on its nodes.
-/// So bring the missing nodes back one by one.
+/// If the missing nodes form a quorate partition of their own in the meantime, the files of one partition win when the two merge,
+/// regardless of its votes or how much it wrote. Acknowledged writes of the other partition are then available only through
+/// 'pvecm cfg conflicts' on its nodes. To avoid this, bring the missing nodes back one at a time.
 ///
-/// On a terminal, with nodes missing, their names must be typed. Scripts are not asked.
+/// On a terminal, you must confirm by typing the names of the missing nodes. Scripts are not prompted.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
-  pvecm expected 1                        the only survivor becomes quorate, for 30 minutes
+  pvecm expected 1                        make the last node quorate for 30 minutes
   pvecm expected 2 --for 2h --yes
-  pvecm expected 1 --for never            as corosync does it
-  pvecm expected 1 --dry-run              what would come of it
+  pvecm expected 1 --for never            no expiry, as in corosync
+  pvecm expected 1 --dry-run              preview the result
 
-Exit status: 0, or 1 if quorumd cannot be reached or refuses, or if the names were not typed.")]
+Exit status: 0 success; 1 quorumd is unreachable or rejects the value, or the override was not confirmed.")]
 pub(crate) struct Args {
-    /// The new number of expected votes
+    /// New number of expected votes
     #[arg(value_name = "VOTES", allow_negative_numbers = true, value_parser = positive)]
     votes: u32,
-    /// How long it counts, such as 45m or 2h; 'never' does not end by itself
+    /// Lifetime of the override, such as 45m or 2h, or 'never' for no expiry
     #[arg(long = "for", value_name = "DURATION", default_value = "30m")]
     lifetime: Lifetime,
-    /// Do not ask, also on a terminal
+    /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
-    /// Make all checks, print what would come of it, and change nothing
+    /// Run all checks and print the result without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -114,16 +114,16 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
 
 fn end(answer: &OverrideVotesResponse) -> String {
     match timestamp(answer.expires.as_ref()) {
-        Some(end) => format!("it ends by itself at {}; 'pvecm status' shows it until then", local(end)),
-        None => "it does not end by itself: a restart, a change of the configuration, or the return of the nodes ends it".into(),
+        Some(end) => format!("the override expires at {}; 'pvecm status' shows it until then", local(end)),
+        None => "the override does not expire; it ends on a restart, on a configuration change, or when the missing nodes return".into(),
     }
 }
 
 fn preview(answer: &OverrideVotesResponse) -> String {
     let quorate = if answer.quorate { "quorate" } else { "not quorate" };
-    let missing = if answer.missing.is_empty() { "nobody".to_owned() } else { answer.missing.join(", ") };
+    let missing = if answer.missing.is_empty() { "none".to_owned() } else { answer.missing.join(", ") };
     format!(
-        "nothing was changed; with {} expected votes, {} are needed and {} present: this part would be {quorate}\nmissing: {missing}\n",
+        "nothing was changed; with {} expected votes, {} are needed and {} present: this partition would be {quorate}\nmissing: {missing}\n",
         answer.expected_votes, answer.quorum, answer.total_votes
     )
 }
@@ -136,7 +136,7 @@ fn confirm(missing: Vec<String>) -> Result<(), Error> {
     let names = missing.join(", ");
     let line = ask(&format!(
         "These nodes are missing: {names}. {WARNING}.\nA node that was just upgraded or restarted its daemons \
-         may run its HA guests for ten minutes without quorum.\nIf they are certainly off, type their names: "
+         may run its HA guests for ten minutes without quorum.\nTo confirm that they are powered off, type their names: "
     ))?;
     if is_same(&missing, &line) { Ok(()) } else { Err(Error::NotConfirmed) }
 }
@@ -180,7 +180,7 @@ mod tests {
             expires: None,
             missing: vec!["hp2".into()],
         };
-        assert!(preview(&answer).contains("this part would be quorate\nmissing: hp2\n"));
-        assert!(end(&answer).contains("does not end by itself"));
+        assert!(preview(&answer).contains("this partition would be quorate\nmissing: hp2\n"));
+        assert!(end(&answer).contains("does not expire"));
     }
 }

@@ -13,9 +13,9 @@ use crate::{
     output::{Output, columns},
 };
 
-/// Lists the process groups of the ring, and the processes in them.
+/// List the process groups of the ring and their members.
 ///
-/// Those on nodes that run corosync are there, too. Works without quorum.
+/// Includes processes on nodes that run corosync. Works without quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

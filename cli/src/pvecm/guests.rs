@@ -10,10 +10,10 @@ use crate::{
     output::{Output, columns},
 };
 
-/// Lists all guests of the cluster with the node that owns each.
+/// List all guests of the cluster and the node that owns each.
 ///
-/// A guest is where its configuration lies: nodes/NODE/qemu-server/VMID.conf or nodes/NODE/lxc/VMID.conf. Works without
-/// quorum.
+/// A guest is owned by the node that holds its configuration: nodes/NODE/qemu-server/VMID.conf or nodes/NODE/lxc/VMID.conf. Works
+/// without quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

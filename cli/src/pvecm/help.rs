@@ -5,7 +5,7 @@ use clap::CommandFactory as _;
 use super::Cli;
 use crate::{error::Error, exit::Exit, output::Output};
 
-/// Explains pvecm or one of its commands.
+/// Show help for pvecm or one of its commands.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -13,10 +13,10 @@ Examples:
   pvecm help cfg put
   pvecm help create --verbose")]
 pub(crate) struct Args {
-    /// The command to explain, such as `cfg put` [default: pvecm itself]
+    /// Command to show help for, such as `cfg put` [default: pvecm]
     #[arg(value_name = "COMMAND")]
     command: Vec<String>,
-    /// With all details and examples
+    /// Include all details and examples
     #[arg(long, short)]
     verbose: bool,
 }
@@ -27,7 +27,7 @@ pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
     let mut command = &mut root;
     for word in &args.command {
         let unknown =
-            || Error::Parameters(vec![format!("command: there is no '{}'", args.command.join(" "))]);
+            || Error::Parameters(vec![format!("command: unknown command '{}'", args.command.join(" "))]);
         command = command.find_subcommand_mut(word).ok_or_else(unknown)?;
     }
     let text = if args.verbose { command.render_long_help() } else { command.render_help() };

@@ -18,16 +18,16 @@ const KEY_BYTES: usize = 256;
 /// Only its owner reads it, and nobody writes it.
 const MODE: u32 = 0o400;
 
-/// Writes a new key for the ring to a file, which must not exist.
+/// Generate a ring key and write it to a new file.
 ///
-/// 'pvecm create' makes a key by itself, and 'pvecm delnode' replaces it; this is for keys that are brought along, such as
-/// for a cluster together with corosync.
+/// 'pvecm create' generates a key and 'pvecm delnode' rotates it. This command is needed only for keys that you distribute
+/// yourself, for example in a ring shared with corosync.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm keygen /etc/corosync/authkey")]
 pub(crate) struct Args {
-    /// The file; directories on the way to it are made
+    /// Output file, which must not exist; parent directories are created
     #[arg(value_name = "FILENAME")]
     file: PathBuf,
 }

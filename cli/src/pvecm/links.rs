@@ -6,6 +6,7 @@
 use std::{net::IpAddr, str::FromStr};
 
 use quorate_daemon::interfaces::address_in_network_of;
+use quorate_formats::syntax::property;
 
 use crate::error::Error;
 
@@ -16,7 +17,7 @@ pub(super) struct LinkOptions {
     /// Address of this node on link 0: [address=]ADDR[,priority=N] [default: the node's address]
     #[arg(long, value_name = "LINK")]
     link0: Option<Link>,
-    /// Address of this node on link 1, and so on up to --link7
+    /// Address of this node on link 1; likewise --link2 to --link7
     #[arg(long, value_name = "LINK")]
     link1: Option<Link>,
     #[arg(long, value_name = "LINK", hide = true)]
@@ -31,10 +32,10 @@ pub(super) struct LinkOptions {
     link6: Option<Link>,
     #[arg(long, value_name = "LINK", hide = true)]
     link7: Option<Link>,
-    /// The same as --link0 ADDR
+    /// Same as --link0 ADDR
     #[arg(long = "ring0_addr", value_name = "ADDR")]
     ring0: Option<Address>,
-    /// The same as --link1 ADDR
+    /// Same as --link1 ADDR
     #[arg(long = "ring1_addr", value_name = "ADDR")]
     ring1: Option<Address>,
 }
@@ -43,13 +44,13 @@ pub(super) struct LinkOptions {
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Links")]
 pub(super) struct LegacyOptions {
-    /// Without --ring0_addr: the same as --ring0_addr with this node's address in that network
+    /// Without --ring0_addr: use this node's address in the given network for ring 0
     #[arg(long = "bindnet0_addr", value_name = "ADDR")]
     bindnet0: Option<Address>,
-    /// Accepted with --ring1_addr: the ring is bound to its address
+    /// Accepted with --ring1_addr for compatibility; the ring binds to --ring1_addr
     #[arg(long = "bindnet1_addr", value_name = "ADDR")]
     bindnet1: Option<Address>,
-    /// With two rings: one at a time (passive), or both at once (active)
+    /// With two rings: use one at a time (passive) or both at once (active)
     #[arg(long = "rrp_mode", value_enum, value_name = "MODE")]
     rrp_mode: Option<RrpMode>,
 }
@@ -68,7 +69,7 @@ struct Address(String);
 
 /// An address that cannot be one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no IP address or host name")]
+#[error("invalid address '{0}': expected an IP address or a host name")]
 pub(super) struct AddressError(String);
 
 impl Address {
@@ -107,10 +108,10 @@ pub(super) enum LinkError {
     #[error(transparent)]
     Address(#[from] AddressError),
     /// The priority.
-    #[error("priority '{0}' is no number from 0 to 255")]
+    #[error("invalid priority '{0}': expected an integer from 0 to 255")]
     Priority(String),
     /// Neither address nor priority, or one of them twice.
-    #[error("'{0}' is not [address=]ADDR[,priority=0..255]")]
+    #[error("invalid link '{0}': expected [address=]ADDR[,priority=0..255]")]
     Form(String),
 }
 
@@ -120,11 +121,10 @@ impl FromStr for Link {
     fn from_str(text: &str) -> Result<Self, LinkError> {
         let form = || LinkError::Form(text.to_owned());
         let (mut address, mut priority) = (None, None);
-        for part in text.split(',') {
-            match part.split_once('=') {
-                None if address.is_none() => address = Some(part.parse()?),
-                Some(("address", value)) if address.is_none() => address = Some(value.parse()?),
-                Some(("priority", value)) if priority.is_none() => {
+        for part in property::parts(text) {
+            match (part.key, part.value) {
+                (None | Some("address"), value) if address.is_none() => address = Some(value.parse()?),
+                (Some("priority"), value) if priority.is_none() => {
                     priority = Some(value.parse().map_err(|_| LinkError::Priority(value.to_owned()))?);
                 }
                 _ => return Err(form()),
@@ -155,9 +155,9 @@ impl LinkOptions {
     pub(super) fn links(&self) -> Result<Links, Error> {
         let mut links = self.links_with(&LegacyOptions::default())?;
         if !std::mem::take(&mut links.priorities).is_empty() {
-            links
-                .notes
-                .push("link priorities are those of the cluster's corosync.conf, not of one node".into());
+            links.notes.push(
+                "link priorities are ignored: they are set for the whole cluster in corosync.conf".into(),
+            );
         }
         Ok(links)
     }
@@ -172,8 +172,9 @@ impl LinkOptions {
         let rings = [self.ring0.as_ref(), self.ring1.as_ref()];
         let is_legacy = rings.iter().any(Option::is_some) || legacy.is_used();
         if is_legacy && links.iter().any(Option::is_some) {
-            problems
-                .push("link0..link7: not together with ring0_addr, ring1_addr, bindnet or rrp_mode".into());
+            problems.push(
+                "link0..link7: cannot be combined with ring0_addr, ring1_addr, bindnet or rrp_mode".into(),
+            );
         }
         let mut notes = Vec::new();
         let mut active = false;
@@ -223,7 +224,7 @@ impl LegacyOptions {
     fn check(&self, rings: [Option<&Address>; 2], problems: &mut Vec<String>, notes: &mut Vec<String>) {
         // 1. bindnet1 belongs to ring 1.
         if self.bindnet1.is_some() && rings[1].is_none() {
-            problems.push("bindnet1_addr: needs ring1_addr".into());
+            problems.push("bindnet1_addr: requires ring1_addr".into());
         }
         // 2. One IP family for all.
         let addresses = [rings[0], rings[1], self.bindnet0.as_ref(), self.bindnet1.as_ref()];
@@ -234,7 +235,9 @@ impl LegacyOptions {
         }
         // 3. rrp_mode fits the number of rings.
         match (self.rrp_mode, rings[1].is_some()) {
-            (Some(RrpMode::None), true) => problems.push("rrp_mode: 'none' does not fit two rings".into()),
+            (Some(RrpMode::None), true) => {
+                problems.push("rrp_mode: 'none' cannot be used with two rings".into())
+            }
             (Some(RrpMode::Active), true) => {
                 notes.push(
                     "rrp_mode active: every packet is sent on both rings, which doubles the traffic".into(),
@@ -255,23 +258,24 @@ impl LegacyOptions {
 /// there is none.
 fn own_address(network: &Address, problems: &mut Vec<String>, notes: &mut Vec<String>) -> Address {
     let Some(ip) = network.ip() else {
-        problems.push(format!("bindnet0_addr: '{}' is no IP address", network.0));
+        problems.push(format!("bindnet0_addr: '{}' is not an IP address", network.0));
         return network.clone();
     };
     match address_in_network_of(ip) {
         Ok(Some(own)) => {
-            notes.push(format!("ring 0 has this node's address in the network of {ip}: {own}"));
+            notes.push(format!("ring 0 uses this node's address in the network of {ip}: {own}"));
             Address(own.to_string())
         }
         Ok(None) => {
             problems.push(format!(
-                "bindnet0_addr: this node has no address in the network of {ip}; give ring0_addr"
+                "bindnet0_addr: this node has no address in the network of {ip}; specify ring0_addr"
             ));
             network.clone()
         }
         Err(error) => {
-            problems
-                .push(format!("bindnet0_addr: this node's addresses are unknown ({error}); give ring0_addr"));
+            problems.push(format!(
+                "bindnet0_addr: cannot list this node's addresses ({error}); specify ring0_addr"
+            ));
             network.clone()
         }
     }
@@ -291,7 +295,7 @@ fn priorities(links: &[Option<&Link>; 8]) -> Vec<u32> {
 fn contiguous(given: &[Option<&Address>], word: &str, problems: &mut Vec<String>) -> Vec<String> {
     let used = given.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
     for (number, _) in given[..used].iter().enumerate().filter(|(_, address)| address.is_none()) {
-        problems.push(format!("{word}{number}: missing, because {word}{} is given", used - 1));
+        problems.push(format!("{word}{number}: required when {word}{} is specified", used - 1));
     }
     given[..used].iter().flatten().map(|address| address.0.clone()).collect()
 }
@@ -361,8 +365,8 @@ mod tests {
         assert_eq!(
             problems,
             [
-                "link0..link7: not together with ring0_addr, ring1_addr, bindnet or rrp_mode",
-                "bindnet1_addr: needs ring1_addr",
+                "link0..link7: cannot be combined with ring0_addr, ring1_addr, bindnet or rrp_mode",
+                "bindnet1_addr: requires ring1_addr",
                 "ring and bindnet addresses: IPv4 and IPv6 cannot be mixed",
             ]
         );
@@ -372,20 +376,20 @@ mod tests {
     fn a_network_without_a_ring_address_stands_for_the_nodes_address_in_it() {
         let bound = links("--bindnet0_addr 127.0.0.0").unwrap();
         assert_eq!(bound.addresses, ["127.0.0.1"]);
-        assert_eq!(bound.notes, ["ring 0 has this node's address in the network of 127.0.0.0: 127.0.0.1"]);
+        assert_eq!(bound.notes, ["ring 0 uses this node's address in the network of 127.0.0.0: 127.0.0.1"]);
         let both = links("--bindnet0_addr 127.0.0.0 --ring0_addr 10.0.0.1").unwrap();
         assert_eq!(both.addresses, ["10.0.0.1"]);
         assert_eq!(
             links("--bindnet0_addr 198.51.100.0 --ring1_addr 10.0.0.1").unwrap_err(),
-            ["bindnet0_addr: this node has no address in the network of 198.51.100.0; give ring0_addr"]
+            ["bindnet0_addr: this node has no address in the network of 198.51.100.0; specify ring0_addr"]
         );
-        assert_eq!(links("--bindnet0_addr hp1").unwrap_err(), ["bindnet0_addr: 'hp1' is no IP address"]);
+        assert_eq!(links("--bindnet0_addr hp1").unwrap_err(), ["bindnet0_addr: 'hp1' is not an IP address"]);
     }
 
     #[test]
     fn a_second_link_needs_the_first() {
-        assert_eq!(links("--link1 10.0.0.1").unwrap_err(), ["link0: missing, because link1 is given"]);
-        assert_eq!(links("--ring1_addr 10.0.0.1").unwrap_err(), ["ring0: missing, because ring1 is given"]);
+        assert_eq!(links("--link1 10.0.0.1").unwrap_err(), ["link0: required when link1 is specified"]);
+        assert_eq!(links("--ring1_addr 10.0.0.1").unwrap_err(), ["ring0: required when ring1 is specified"]);
     }
 
     #[test]
@@ -393,11 +397,17 @@ mod tests {
         let two = "--ring0_addr 10.0.0.1 --ring1_addr 10.1.0.1";
         assert_eq!(
             links(&format!("{two} --rrp_mode none")).unwrap_err(),
-            ["rrp_mode: 'none' does not fit two rings"]
+            ["rrp_mode: 'none' cannot be used with two rings"]
         );
         assert!(links(&format!("{two} --rrp_mode passive")).unwrap().notes.is_empty());
         let one = links("--ring0_addr 10.0.0.1 --rrp_mode passive").unwrap();
         assert_eq!(one.notes, ["rrp_mode has no effect with one ring"]);
+    }
+
+    #[test]
+    fn blanks_and_a_trailing_comma_in_a_link_are_ignored() {
+        assert_eq!("10.0.0.1, priority=5,".parse::<Link>(), "address=10.0.0.1,priority=5".parse());
+        assert_eq!("10.0.0.1, priority=5,".parse::<Link>().unwrap().priority, Some(5));
     }
 
     #[test]

@@ -11,10 +11,10 @@ use crate::{
     time::{local, timestamp},
 };
 
-/// Shows what happened in the cluster, newest first.
+/// Show the cluster log, newest entry first.
 ///
-/// Each node keeps the newest entries of all nodes, 128 KiB of them, in memory. Works without quorum: then only what the
-/// nodes that see each other wrote is there.
+/// Each node keeps the most recent 128 KiB of all nodes' entries in memory. Works without quorum, but then shows only the entries
+/// of the nodes in this partition.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -22,10 +22,10 @@ Examples:
   pvecm log -n 5 --user root@pam
   pvecm log -o json")]
 pub(crate) struct Args {
-    /// At most so many entries
+    /// Maximum number of entries
     #[arg(long, short = 'n', value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     max: u32,
-    /// Only what this user caused [default: all]
+    /// Show only the entries of this user [default: all]
     #[arg(long, value_name = "USER", default_value = "", hide_default_value = true)]
     user: String,
 }

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::CommandFactory as _;
 use clap_mangen::Man;
 
-use super::Cli;
-use crate::{error::Error, exit::Exit, output::Output, program};
+use super::{Cli, programs};
+use crate::{error::Error, exit::Exit, output::Output};
 
-/// Prints the manual page of pvecm, or writes the pages of all commands of all programs (qm, pct, ...) to a directory.
+/// Print the pvecm man page, or write the man pages of all tools (qm, pct, ...) to a directory.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -16,7 +16,7 @@ Examples:
   pvecm man corosync.conf | man -l -
   pvecm man --dir /usr/local/share/man/man1")]
 pub(crate) struct Args {
-    /// Which page
+    /// Page to print
     #[arg(value_enum, value_name = "PAGE", default_value = "pvecm", conflicts_with = "dir")]
     page: Page,
     /// Write pvecm.1, pvecm-create.1, qm.1 and so on to this directory
@@ -27,9 +27,9 @@ pub(crate) struct Args {
 /// A page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Page {
-    /// This command
+    /// The pvecm command
     Pvecm,
-    /// The configuration of the cluster, each key of it
+    /// The cluster configuration file and all its keys
     #[value(name = "corosync.conf")]
     CorosyncConf,
 }
@@ -38,7 +38,7 @@ pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
     match &args.dir {
         None if args.page == Page::CorosyncConf => out.raw(corosync_conf::manual::man_page().as_bytes())?,
         Some(dir) => {
-            for program in program::all() {
+            for program in programs::all() {
                 clap_mangen::generate_to(program, dir)?;
             }
         }

@@ -8,7 +8,6 @@ mod apiver;
 mod ask;
 pub(crate) mod cfg;
 mod completion;
-mod conf;
 mod create;
 mod delnode;
 mod doctor;
@@ -25,10 +24,10 @@ mod man;
 mod netcheck;
 mod nodes;
 mod notices;
+mod programs;
 mod qdevice;
 mod run;
 mod separate;
-mod ssh_keys;
 mod status;
 mod token;
 mod updatecerts;
@@ -42,9 +41,9 @@ use clap::{Parser, Subcommand};
 
 use crate::global::Global;
 
-/// Manages a cluster of nodes: membership, votes, and the files that all nodes share.
+/// Manage the cluster: membership, quorum and the replicated config store (/etc/pve).
 ///
-/// Every command talks to the gateway of one node through its Unix socket, run/quorate/gatewayd.sock below --root.
+/// Commands connect to the node's gateway through its Unix socket, run/quorate/gatewayd.sock under --root.
 #[derive(Debug, Parser)]
 #[command(
     name = "pvecm",
@@ -64,19 +63,19 @@ pub(crate) struct Cli {
 
 const EXAMPLES: &str = "\
 Examples:
-  pvecm create lab                        make this node the first of a cluster
-  pvecm token create                      on a member: a token for one new node
-  pvecm add 10.0.0.1 --token TOKEN        on the new node: join
-  pvecm status                            who is there, and may this node act?
-  pvecm cfg put datacenter.cfg FILE       write a file that all nodes share
-  pvecm web                               a link that opens all of it in a browser
+  pvecm create lab                        create a cluster on this node
+  pvecm token create                      on a member: issue a join token
+  pvecm add 10.0.0.1 --token TOKEN        on the new node: join the cluster
+  pvecm status                            show members and quorum
+  pvecm cfg put datacenter.cfg FILE       write a file to the config store
+  pvecm web                               print a login link for the web UI
 
 Exit status:
   0    success; status: the node is quorate
-  1    status, nodes, expected: the engine cannot be reached or refuses
+  1    status, nodes, expected: a daemon is unreachable or rejects the request
   2    status: the node is not quorate
-  2    netcheck: the network does not keep to the limits; doctor: something is wrong
-  255  any other failure, wrong usage included
+  2    netcheck: the network exceeds the limits; doctor: problems were found
+  255  any other failure, including usage errors
 
 Options may also be written with one dash (-votes 1) and with '-' or '_' between their words.";
 

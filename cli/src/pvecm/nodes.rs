@@ -11,19 +11,19 @@ use crate::{
     time::{local, timestamp},
 };
 
-/// Lists the members of the present ring with their votes and names.
+/// List the members of the current ring with their votes and names.
 ///
-/// Works without quorum. Nodes that are configured but not in the ring are not listed; `pvecm status -o json` has
-/// them under "missing".
+/// Works without quorum. Configured nodes that are not in the ring are not listed; `pvecm status -o json` reports them under
+/// "missing".
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm nodes
   pvecm nodes -o json
 
-Exit status: 0, quorate or not; 1 if there is no ring, or the daemons cannot be reached.")]
+Exit status: 0 with or without quorum; 1 if there is no ring or the daemons are unreachable.")]
 pub(crate) struct Args {
-    /// Also tell, on standard error, when each node's certificate ends
+    /// Also print the expiry of each node's certificate to standard error
     #[arg(long, short)]
     verbose: bool,
 }
@@ -47,7 +47,7 @@ async fn certificates(client: &Client) -> Result<(), Error> {
     let answer = client.cluster().get_cluster(client.request(GetClusterRequest {})).await;
     for node in answer.map_err(client.failure())?.into_inner().nodes {
         let end = timestamp(node.certificate_expires.as_ref());
-        let end = end.map_or_else(|| "not published".to_owned(), |end| format!("good until {}", local(end)));
+        let end = end.map_or_else(|| "not published".to_owned(), |end| format!("valid until {}", local(end)));
         remark("certificate", &format!("{}: {end}", node.name));
     }
     Ok(())

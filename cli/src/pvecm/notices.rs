@@ -17,7 +17,7 @@ pub(super) fn of_override(votes: &QuorumStatus) -> Option<String> {
     let overridden = votes.expected_override.as_ref()?;
     let until = match timestamp(overridden.expires.as_ref()) {
         Some(end) => format!("until {}", local(end)),
-        None => "until a restart or a change of the configuration".to_owned(),
+        None => "until a restart or a configuration change".to_owned(),
     };
     Some(format!("the expected votes are overridden to {} {until}", overridden.expected_votes))
 }
@@ -35,7 +35,7 @@ impl Transmitting {
     /// The node for people.
     pub(super) fn text(&self) -> String {
         format!(
-            "removed node transmitting: '{}' ({}) runs with its old configuration, {} of its packets were dropped; switch it off, or \
+            "removed node transmitting: '{}' ({}) is still running with its old configuration, {} of its packets were dropped; power it off or \
              remove its etc/corosync",
             self.name,
             self.addresses.join(", "),

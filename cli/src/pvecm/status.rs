@@ -29,11 +29,11 @@ use crate::{
     time::ctime,
 };
 
-/// Shows the cluster, its votes and its members.
+/// Show cluster information, quorum and members.
 ///
-/// Works without quorum. The exit status says whether this node may act: 0 quorate, 2 not quorate, 1 unknown because
-/// a daemon cannot be reached. JSON also tells who is missing since when, and the longest time in which the silent
-/// death of a node is noticed; on a terminal a note tells that time, too.
+/// Works without quorum. The exit status is 0 if this node is quorate, 2 if it is not, and 1 if a daemon is unreachable. JSON
+/// output also includes the missing nodes, since when they are missing, and the worst-case failure detection time. On a terminal,
+/// that time is printed as a note.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -41,7 +41,7 @@ Examples:
   pvecm status -o json
   pvecm status > /dev/null && echo quorate")]
 pub(crate) struct Args {
-    /// Whose layout the text follows
+    /// Layout of the text output
     #[arg(long, value_enum, default_value_t, value_name = "LAYOUT")]
     layout: Layout,
 }
@@ -152,7 +152,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         && io::stdout().is_terminal()
         && let Some(worst) = status.ring.detection_worst_case_ms
     {
-        remark("note", &format!("a node that dies silently is noticed within {worst} ms"));
+        remark("note", &format!("worst-case failure detection time: {worst} ms"));
     }
     overridden.iter().for_each(|notice| remark("note", notice));
     status.removed_transmitting.iter().for_each(|node| remark("warning", &node.text()));

@@ -15,16 +15,16 @@ use crate::{
     time::{local, parse_duration, timestamp},
 };
 
-/// Issues, lists and revokes join tokens.
+/// Create, list and revoke join tokens.
 ///
-/// A token lets one node join once, until it expires. It contains the addresses of the members and the fingerprint of
-/// the cluster's certificate. The cluster stores only a hash of it.
+/// A token is valid for one join until it expires. It contains the member addresses and the fingerprint of the cluster's
+/// certificate. The cluster stores only its hash.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm token create
   pvecm token create --lifetime 10m --node hp4
-  TOKEN=$(pvecm token create)             standard output holds nothing but the token
+  TOKEN=$(pvecm token create)             standard output contains only the token
   pvecm token list
   pvecm token revoke ID")]
 pub(crate) struct Args {
@@ -50,21 +50,21 @@ impl Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Issue a token and print it: it is shown only now
+    /// Create a token and print it; it cannot be shown again
     #[command(after_long_help = "\
 Examples:
   pvecm token create
   pvecm token create --lifetime 10m --node hp4
-  TOKEN=$(pvecm token create)             standard output holds nothing but the token")]
+  TOKEN=$(pvecm token create)             standard output contains only the token")]
     Create {
-        /// How long it may be used: at most 24h
+        /// Validity period, at most 24h
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
         lifetime: Duration,
-        /// Name of the only node that may use it [default: any]
+        /// Restrict the token to the node with this name [default: any node]
         #[arg(long, value_name = "NAME")]
         node: Option<NodeName>,
     },
-    /// List the tokens that were neither used nor have expired
+    /// List the tokens that are unused and not expired
     #[command(
         visible_alias = "ls",
         after_long_help = "\
@@ -73,12 +73,12 @@ Examples:
   pvecm token list -o json"
     )]
     List,
-    /// Make a token worthless
+    /// Revoke a token
     #[command(after_long_help = "\
 Examples:
   pvecm token revoke 2bed202c9b2faca0")]
     Revoke {
-        /// Id of the token, as in the list
+        /// Token ID, as shown by 'pvecm token list'
         #[arg(value_name = "ID")]
         id: String,
     },
@@ -134,7 +134,10 @@ async fn create(
     if !out.is_json()
         && let Some(expires) = expires
     {
-        remark("note", &format!("works once, until {}; its id is {}", local(expires), answer.token_id));
+        remark(
+            "note",
+            &format!("single-use token, valid until {}; token ID {}", local(expires), answer.token_id),
+        );
     }
     let issued = Issued {
         token: answer.token,

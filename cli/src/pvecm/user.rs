@@ -15,17 +15,17 @@ use crate::{
     output::{Output, columns, printable, remark},
 };
 
-/// Adds, lists and removes users who log in to the page of any node with a password.
+/// Manage users who log in to the web UI of any node with a password.
 ///
-/// They are of the realm 'pve' and stand in user.cfg, their passwords hashed in priv/shadow.cfg. Who can open a shell on a
-/// node as root needs none: see 'pvecm web'.
+/// Users belong to the 'pve' realm and are stored in user.cfg, with password hashes in priv/shadow.cfg. With a root shell on a
+/// node, you can log in without a user account: see 'pvecm web'.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm user add alice --role administrator
-  pvecm user add bob                      may look and change nothing
+  pvecm user add bob                      read-only access
   pvecm user passwd alice
-  pvecm user logout                       everybody has to log in again")]
+  pvecm user logout                       end the sessions of all users")]
 pub(crate) struct Args {
     #[command(subcommand)]
     action: Action,
@@ -36,55 +36,55 @@ enum Action {
     /// List the users
     #[command(visible_alias = "ls")]
     List,
-    /// Add a user; its password is asked for, or read from standard input
+    /// Add a user; the password is prompted for or read from standard input
     Add {
-        /// Name, with or without '@pve'
+        /// User name, with or without '@pve'
         name: String,
-        /// What it may do
+        /// Role of the user
         #[arg(long, value_enum, default_value_t)]
-        role: May,
+        role: RoleArg,
     },
-    /// Give a user another password; its sessions end
+    /// Change a user's password and end the user's sessions
     Passwd {
-        /// Name, with or without '@pve'
+        /// User name, with or without '@pve'
         name: String,
     },
-    /// Give a user another role, at once
+    /// Change a user's role, effective immediately
     Role {
-        /// Name, with or without '@pve'
+        /// User name, with or without '@pve'
         name: String,
-        /// What it may do
+        /// New role
         #[arg(value_enum)]
-        role: May,
+        role: RoleArg,
     },
-    /// Remove a user; its sessions end
+    /// Remove a user and end the user's sessions
     #[command(visible_alias = "rm")]
     Remove {
-        /// Name, with or without '@pve'
+        /// User name, with or without '@pve'
         name: String,
     },
-    /// End all sessions of a user, or everybody's
+    /// End all sessions of one user or of all users
     Logout {
-        /// Name, with or without '@pve' [default: everybody]
+        /// User name, with or without '@pve' [default: all users]
         name: Option<String>,
     },
 }
 
 /// What a user may do.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-enum May {
-    /// See everything but secrets, and change nothing
+enum RoleArg {
+    /// Read-only access to everything except secrets
     #[default]
     Auditor,
-    /// Everything that the page offers
+    /// Full access to the web UI
     Administrator,
 }
 
-impl From<May> for Role {
-    fn from(may: May) -> Self {
-        match may {
-            May::Auditor => Self::Auditor,
-            May::Administrator => Self::Administrator,
+impl From<RoleArg> for Role {
+    fn from(role: RoleArg) -> Self {
+        match role {
+            RoleArg::Auditor => Self::Auditor,
+            RoleArg::Administrator => Self::Administrator,
         }
     }
 }
@@ -176,7 +176,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         if !user.restriction.is_empty() {
             user.warn_of_restriction();
         } else if user.enabled && user.has_password && user.role != "none" {
-            remark("note", &format!("{} is {} and may log in at every node", user.name, user.role));
+            remark("note", &format!("{} has the {} role and can log in on any node", user.name, user.role));
         } else {
             remark("warning", &format!("{} cannot log in; see 'pvecm user list'", user.name));
         }
@@ -195,9 +195,9 @@ fn password() -> Result<String, Error> {
         return given(line.trim_end_matches(['\r', '\n']).to_owned());
     }
     let first = rpassword::prompt_password("New password: ").map_err(unreadable)?;
-    let second = rpassword::prompt_password("The same again: ").map_err(unreadable)?;
+    let second = rpassword::prompt_password("Retype new password: ").map_err(unreadable)?;
     if first != second {
-        return Err(Error::Parameters(vec!["password: what was typed is not the same twice".into()]));
+        return Err(Error::Parameters(vec!["password: the passwords do not match".into()]));
     }
     given(first)
 }
@@ -205,7 +205,7 @@ fn password() -> Result<String, Error> {
 /// An empty password would mean "as before" to the node.
 fn given(password: String) -> Result<String, Error> {
     if password.is_empty() {
-        return Err(Error::Parameters(vec!["password: there is none on standard input".into()]));
+        return Err(Error::Parameters(vec!["password: no password was provided on standard input".into()]));
     }
     Ok(password)
 }

@@ -77,7 +77,7 @@ impl DeviceBlock {
     pub(super) fn text(&self) -> String {
         let encrypted = if self.encrypted { ", encrypted" } else { "" };
         let mut text = format!(
-            "Arbiter:          {} port {}\nAlgorithm:        {}\nVotes:            {}\nVote:             {}{encrypted}\n",
+            "QNetd server:     {} port {}\nAlgorithm:        {}\nVotes:            {}\nVote:             {}{encrypted}\n",
             self.host, self.port, self.algorithm, self.votes, self.vote
         );
         if !self.error.is_empty() {
@@ -193,7 +193,7 @@ pub(super) fn rfc3339(time: Option<&prost_types::Timestamp>) -> Option<String> {
 pub(super) async fn quorum_status(client: &Client) -> Result<QuorumStatus, Error> {
     let request = client.request(GetStatusRequest {});
     let answer = client.quorum().get_status(request).await.map_err(client.failure())?;
-    let status = answer.into_inner().status.ok_or(Error::Incomplete("the answer"))?;
+    let status = answer.into_inner().status.ok_or(Error::Incomplete("the status request"))?;
     if status.node_id == 0 { Err(no_ring(client, status.reason).await) } else { Ok(status) }
 }
 

@@ -13,21 +13,21 @@ use crate::{
     time::{local, parse_duration, timestamp},
 };
 
-/// Prints a link that opens the cluster in a browser, logged in as the operator.
+/// Print a link that logs in to the web UI as the operator.
 ///
-/// The link works once and for a few minutes, with and without quorum. Who has a password, see 'pvecm user', needs none:
-/// every node serves the page at https://NODE:8006/.
+/// The link can be used once, expires after a few minutes, and works with or without quorum. Users with a password (see 'pvecm
+/// user') can log in directly: every node serves the web UI at https://NODE:8006/.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm web
-  pvecm web --read-only                   for a screen on the wall, or somebody who is to look and not to touch
-  xdg-open \"$(pvecm web)\"                 standard output holds nothing but the link")]
+  pvecm web --read-only                   for a status display or a read-only visitor
+  xdg-open \"$(pvecm web)\"                 standard output contains only the link")]
 pub(crate) struct Args {
-    /// Who uses the link may look and change nothing
+    /// Grant read-only access
     #[arg(long)]
     read_only: bool,
-    /// How long the link can be used: at most 1h
+    /// Validity period of the link, at most 1h
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
     lifetime: Duration,
 }
@@ -52,13 +52,13 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let expires = timestamp(answer.expires.as_ref());
     if !out.is_json() {
         if let Some(expires) = expires {
-            remark("note", &format!("works once, until {}", local(expires)));
+            remark("note", &format!("single-use link, valid until {}", local(expires)));
         }
         let fingerprint = &answer.certificate_fingerprint;
         remark(
             "note",
             &format!(
-                "a browser that does not know the cluster's authority warns; the certificate is {fingerprint}"
+                "browsers that do not trust the cluster CA show a warning; the certificate fingerprint is {fingerprint}"
             ),
         );
     }

@@ -12,46 +12,46 @@ use crate::{archive::follow, client::Client, error::Error, exit::Exit, output::O
 /// Time for a larger disk.
 const RESIZE: Duration = Duration::from_secs(60);
 
-/// Makes a copy of a machine on its node, also while it runs. Ctrl-C takes it back.
+/// Clone a VM on its node, even while it is running. Ctrl-C cancels the clone.
 ///
-/// The copy has disks of its own, as they were at one moment, and its own addresses and ids.
+/// The clone gets a point-in-time copy of the disks, and new MAC addresses and IDs.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CloneArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Number of the copy, unused in the cluster
+    /// ID of the clone, unique in the cluster
     newid: u32,
-    /// Name of the copy [default: Copy-of-NAME]
+    /// Name of the clone [default: Copy-of-NAME]
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
-    /// Storage for all its disks [default: that of each]
+    /// Target storage for all disks [default: each disk's current storage]
     #[arg(long, default_value = "", hide_default_value = true)]
     storage: String,
-    /// Accepted for compatibility: copies are always full ones
+    /// Accepted for compatibility; clones are always full clones
     #[arg(long, num_args = 0..=1, default_missing_value = "1", value_parser = ["1"])]
     full: Option<String>,
-    /// Most KiB per second that are read; 0: no limit
+    /// Read bandwidth limit in KiB/s; 0 means unlimited
     #[arg(long, value_name = "KIB", default_value_t = 0)]
     bwlimit: u64,
 }
 
-/// Makes a disk of a machine larger, also while it runs.
+/// Grow a VM disk, even while the VM is running.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   qm resize 100 virtio0 +8G
   qm resize 100 virtio0 40G")]
 pub(crate) struct ResizeArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// The disk, such as virtio0
+    /// Disk to resize, such as virtio0
     disk: String,
-    /// The new size, or with '+' what is added
+    /// New size, or the amount to add if prefixed with '+'
     size: String,
-    /// The configuration must have this SHA-1
+    /// Fail unless the configuration has this SHA-1 digest
     #[arg(long, default_value = "", hide_default_value = true)]
     digest: String,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
 }
@@ -65,7 +65,7 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
     let read = |answer: api::CloneGuestResponse| (answer.event, Some(answer.vmid).filter(|vmid| *vmid != 0));
     follow(client, vmid, answers, read, out).await?;
     out.line(&json!({ "event": "cloned", "vmid": new_vmid }), || {
-        format!("INFO: machine {new_vmid} is there")
+        format!("INFO: cloned VM {vmid} to VM {new_vmid}")
     })?;
     Ok(Exit::Success)
 }

@@ -18,35 +18,35 @@ use crate::{
 const DISKS: Duration = Duration::from_secs(60);
 const MACHINE: GuestType = GuestType::VirtualMachine;
 
-/// Makes a machine, with its disks.
+/// Create a VM and its disks.
 ///
-/// A disk that is given as STORAGE:SIZE, in GiB, is made; format=qcow2 behind it chooses the format.
+/// A disk specified as STORAGE:SIZE (in GiB) is allocated; append format=qcow2 to select that format.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   qm create 100 --name web1 --memory 2048 --scsihw virtio-scsi-pci --scsi0 local:32,format=qcow2
   qm create 101 --memory 512 --virtio0 local:0.25 --net0 virtio,bridge=vmbr0 --onboot 1 --start")]
 pub(crate) struct CreateArgs {
-    /// Number of the machine: 100 to 999999999, unused in the cluster
+    /// VM ID: 100 to 999999999, unique in the cluster
     vmid: u32,
-    /// Keys of the configuration: --KEY VALUE; --start
+    /// Configuration options as --KEY VALUE; --start starts the guest after creating it
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     options: Vec<String>,
 }
 
-/// Prints the configuration of a machine.
+/// Print the configuration of a VM.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfigArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Only what is in effect, without what waits for the next start
+    /// Show the active configuration, without pending changes
     #[arg(long)]
     current: bool,
 }
 
-/// Changes the configuration of a machine.
+/// Update the configuration of a VM.
 ///
-/// What cannot change while it runs waits for its next start.
+/// Changes that cannot be applied to a running VM stay pending until its next start.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -54,31 +54,31 @@ Examples:
   qm set 100 --delete net1,startup
   qm set 100 --virtio1 local:8")]
 pub(crate) struct SetArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Keys of the configuration: --KEY VALUE; --delete KEY,...; --digest SHA1; --skiplock
+    /// Configuration options as --KEY VALUE; also --delete KEY,..., --digest SHA1 and --skiplock
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     options: Vec<String>,
 }
 
-/// Removes the lock of a machine.
+/// Remove the lock of a VM.
 ///
-/// For locks that were left by something that broke off. Make sure that nothing works on the machine any more.
+/// Use this for a lock left behind by an interrupted task. Make sure that no task is still using the VM.
 #[derive(Debug, clap::Args)]
 pub(crate) struct UnlockArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
 }
 
-/// Removes a machine and the disks that it owns.
+/// Destroy a VM and the disks that it owns.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DestroyArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Also disks of its number that its configuration does not name
+    /// Also delete disks with this ID that the configuration does not reference
     #[arg(long = "destroy-unreferenced-disks")]
     unreferenced: bool,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
 }
@@ -104,14 +104,14 @@ pub(crate) async fn make(
 ) -> Result<Exit, Error> {
     let read = entries::read(options)?;
     if !read.delete.is_empty() || !read.digest.is_empty() {
-        return Err(Error::Parameters(vec!["--delete and --digest are for `set`".to_owned()]));
+        return Err(Error::Parameters(vec!["--delete and --digest are valid only with `set`".to_owned()]));
     }
     let entries::Entries { set: entries, start, .. } = read;
     let message = api::CreateRequest { vmid, entries, start, r#type: kind.into(), template };
     let request = deadline(message, client.timeout_or(patience));
     let answer = client.guests().create(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);
-    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status"))?);
+    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
     out.answer(&machine, String::new)?;
     Ok(Exit::Success)
 }
@@ -158,7 +158,7 @@ pub(crate) async fn change(
     let read = entries::read(options)?;
     if read.set.is_empty() && read.delete.is_empty() {
         return Err(Error::Parameters(vec![
-            "nothing is to be changed: --KEY VALUE or --delete KEY".to_owned(),
+            "no changes specified: use --KEY VALUE or --delete KEY".to_owned(),
         ]));
     }
     let entries::Entries { set, delete, digest, skip_lock, .. } = read;
@@ -168,7 +168,10 @@ pub(crate) async fn change(
     let answer = client.guests().set_config(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);
     if !answer.pending.is_empty() {
-        remark("note", &format!("waits for the next start of {vmid}: {}", answer.pending.join(", ")));
+        remark(
+            "note",
+            &format!("pending until the next start of guest {vmid}: {}", answer.pending.join(", ")),
+        );
     }
     let document = json!({ "pending": answer.pending, "digest": answer.digest, "warnings": answer.warnings });
     out.answer(&document, String::new)?;

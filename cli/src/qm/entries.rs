@@ -26,7 +26,7 @@ pub(super) fn read(words: &[String]) -> Result<Entries, Error> {
     let mut words = words.iter();
     while let Some(word) = words.next() {
         let Some(option) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
-            mistakes.push(format!("'{word}' belongs to no option; --KEY VALUE is expected"));
+            mistakes.push(format!("unexpected argument '{word}': expected --KEY VALUE"));
             continue;
         };
         let (key, attached) = match option.split_once('=') {
@@ -38,7 +38,7 @@ pub(super) fn read(words: &[String]) -> Result<Entries, Error> {
             "skiplock" => entries.skip_lock = flag(attached, &mut words),
             _ => match attached.or_else(|| words.next().cloned()) {
                 Some(value) => put(&mut entries, key, value),
-                None => mistakes.push(format!("--{key} has no value")),
+                None => mistakes.push(format!("--{key} requires a value")),
             },
         }
     }
@@ -100,7 +100,7 @@ mod tests {
         let Err(Error::Parameters(mistakes)) = words(&["memory", "--name"]) else { panic!("refused") };
         assert_eq!(
             mistakes,
-            ["'memory' belongs to no option; --KEY VALUE is expected", "--name has no value"]
+            ["unexpected argument 'memory': expected --KEY VALUE", "--name requires a value"]
         );
     }
 }

@@ -1,13 +1,14 @@
 //! Following a migration to its end, also over a lost connection: the migration goes on without its watchers.
 
 use std::{
-    io::{self, IsTerminal as _},
+    io,
     time::{Duration, Instant},
 };
 
 use quorate_proto::migration::v1::{
     Ended, MigrateResponse, WatchRequest, WatchResponse, migrate_response::Event,
 };
+use quorate_types::Reason;
 use serde::Serialize;
 use tonic::{Code, Status, Streaming};
 
@@ -32,15 +33,15 @@ enum Line {
     Ended { moved: bool, downtime_ms: u64, duration_ms: u64, memory_transferred: u64, problems: Vec<String> },
 }
 
-/// Where it is heard.
-pub(super) enum Heard {
-    /// By who began it.
+/// The source of migration events.
+pub(super) enum EventStream {
+    /// The response stream of `Migrate`.
     First(Streaming<MigrateResponse>),
-    /// By who came later.
+    /// The response stream of `Watch`.
     Later(Streaming<WatchResponse>),
 }
 
-impl Heard {
+impl EventStream {
     async fn next(&mut self) -> Result<Option<MigrateResponse>, Status> {
         match self {
             Self::First(stream) => stream.message().await,
@@ -71,10 +72,10 @@ impl From<Status> for Failed {
 pub(super) async fn follow(
     client: &Client,
     vmid: u32,
-    heard: Heard,
+    events: EventStream,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let followed = to_the_end(client, vmid, heard, out).await;
+    let followed = to_the_end(client, vmid, events, out).await;
     followed.map_err(|failed| match failed {
         Failed::Output(error) => error.into(),
         Failed::Call(status) => client.failure()(status),
@@ -84,37 +85,37 @@ pub(super) async fn follow(
 async fn to_the_end(
     client: &Client,
     vmid: u32,
-    mut heard: Heard,
+    mut events: EventStream,
     out: &mut Output<'_>,
 ) -> Result<Exit, Failed> {
-    let mut display = Display::new(io::stdout().is_terminal() && !out.is_json());
+    let mut display = Display::new(!out.is_json());
     let mut known = WatchRequest { vmid, ..WatchRequest::default() };
     loop {
-        let told = match heard.next().await {
+        let told = match events.next().await {
             Ok(Some(told)) => told,
             // Before the first word nobody knows whether there is a migration; but who only watches may ask again.
             Err(status)
                 if known.migration_id.is_empty()
-                    && !(matches!(heard, Heard::Later(_)) && is_elsewhere(&status)) =>
+                    && !(matches!(events, EventStream::Later(_)) && is_remote_unavailable(&status)) =>
             {
                 return Err(status.into());
             }
             Ok(None) | Err(_) => {
-                display.clear(out)?;
-                heard = find_again(client, &known).await?;
+                display.clear();
+                events = reconnect(client, &known).await?;
                 continue;
             }
         };
         (known.migration_id, known.source) = (told.migration_id, told.source);
         match told.event {
             Some(Event::Message(message)) => {
-                display.clear(out)?;
+                display.clear();
                 out.line(&Line::Message { message: message.clone() }, || message)?;
             }
             Some(Event::Progress(progress)) => display.progress(&progress, out)?,
             Some(Event::Ended(ended)) => {
-                display.clear(out)?;
-                return tell_end(ended, out);
+                display.clear();
+                return report_result(ended, out);
             }
             None => {}
         }
@@ -122,41 +123,37 @@ async fn to_the_end(
 }
 
 /// Whether another node's daemon cannot be reached: it may be starting again. That of this node is told at once.
-pub(super) fn is_elsewhere(status: &Status) -> bool {
+pub(super) fn is_remote_unavailable(status: &Status) -> bool {
     status.code() == Code::Unavailable && std::error::Error::source(status).is_none()
 }
 
 /// Looks for a migration that goes on, or has ended meanwhile.
-pub(super) async fn find_again(client: &Client, known: &WatchRequest) -> Result<Heard, Status> {
+pub(super) async fn reconnect(client: &Client, known: &WatchRequest) -> Result<EventStream, Status> {
     let begun = Instant::now();
     loop {
         let failed = match client.migrations().watch(known.clone()).await {
-            Ok(answer) => return Ok(Heard::Later(answer.into_inner())),
+            Ok(answer) => return Ok(EventStream::Later(answer.into_inner())),
             Err(status) => status,
         };
         if failed.code() == Code::NotFound || begun.elapsed() > LOST {
             let lost = format!(
-                "the migration was lost out of sight ({}); 'qm migrations' shows whether it goes on, and 'pvecm guests' \
-                 where the machine is",
+                "lost track of the migration ({}); 'qm migrations' shows whether it is still running, and 'pvecm guests' \
+                 shows which node owns the guest",
                 failed.message()
             );
-            return Err(quorate_daemon::status::error_named(
-                Code::Unavailable,
-                "MIGRATION_OUT_OF_SIGHT",
-                lost,
-            ));
+            return Err(quorate_daemon::status::plain(Code::Unavailable, Reason::MigrationOutOfSight, lost));
         }
         tokio::time::sleep(AGAIN).await;
     }
 }
 
-fn tell_end(ended: Ended, out: &mut Output<'_>) -> Result<Exit, Failed> {
+fn report_result(ended: Ended, out: &mut Output<'_>) -> Result<Exit, Failed> {
     if !ended.moved {
-        let message = format!("{}; the machine stays where it was", ended.message);
+        let message = format!("{}; the guest remains on the source node", ended.message);
         return Err(quorate_daemon::status::error_named(Code::Aborted, &ended.reason, message).into());
     }
     let text = format!(
-        "moved in {} ms; it stood still for {} ms, {} MiB of memory were sent",
+        "migration finished in {} ms (downtime {} ms, {} MiB of memory transferred)",
         ended.duration_ms,
         ended.downtime_ms,
         ended.memory_transferred >> 20

@@ -7,9 +7,9 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
 const GIB: f64 = 1_073_741_824.0;
 
-/// Lists the machines of this node.
+/// List the VMs on this node.
 ///
-/// `pvecm guests` lists those of the whole cluster.
+/// Use `pvecm guests` to list the guests of the whole cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
     /// Accepted for compatibility
@@ -17,12 +17,12 @@ pub(crate) struct ListArgs {
     full: Option<Option<String>>,
 }
 
-/// Tells what a machine does.
+/// Show the status of a VM.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// All that is known
+    /// Show all details
     #[arg(long)]
     verbose: bool,
 }
@@ -115,7 +115,7 @@ pub(crate) async fn tell(
 ) -> Result<Exit, Error> {
     let request = client.request(api::GetStatusRequest { vmid, r#type: kind.into() });
     let answer = client.guests().get_status(request).await.map_err(client.failure())?.into_inner();
-    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status"))?);
+    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
     out.answer(&machine, || text(&machine, is_verbose))?;
     Ok(Exit::Success)
 }

@@ -6,7 +6,7 @@ use quorate_proto::migration::v1::{
 use serde::Serialize;
 use tonic::Request;
 
-use super::follow::{Heard, find_again, follow, is_elsewhere};
+use super::follow::{EventStream, follow, is_remote_unavailable, reconnect};
 use crate::{
     client::Client,
     error::Error,
@@ -15,10 +15,10 @@ use crate::{
     output::{self, Output},
 };
 
-/// Moves a machine to another node; with --online while it runs.
+/// Migrate a VM to another node. A running VM requires --online.
 ///
-/// Everything that stands in the way is told at once, before anything is changed. Ctrl-C takes the migration back as long as
-/// the machine still belongs to this node. A lost connection does not: `qm migrate-watch` follows it from any node.
+/// All failed preconditions are reported together, before anything is changed. Ctrl-C cancels the migration as long as the source
+/// node still owns the VM. A lost connection does not cancel it: use `qm migrate-watch` on any node to follow it.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -26,45 +26,45 @@ Examples:
   qm migrate 100 hp2 --online --migration_network 10.1.2.0/24
   qm migrate 100 hp2 --online --with-local-disks --targetstorage fast")]
 pub(crate) struct MigrateArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Name of the node to which it goes
+    /// Target node
     target: String,
-    /// Move it while it runs
+    /// Live-migrate a running VM
     #[arg(long)]
     online: bool,
-    /// Copy disks that only this node has while the machine runs
+    /// Copy local disks during a live migration
     #[arg(long)]
     with_local_disks: bool,
-    /// Storage for the copied disks [default: the one of the same name]
+    /// Target storage for copied disks [default: the storage with the same name]
     #[arg(long, value_name = "STORAGE", default_value = "", hide_default_value = true)]
     targetstorage: String,
-    /// Network that carries the data; each node must have one address in it [default: as datacenter.cfg says]
+    /// Network for migration traffic; each node must have one address in it [default: from datacenter.cfg]
     #[arg(long = "migration_network", value_name = "CIDR", default_value = "", hide_default_value = true)]
     migration_network: String,
-    /// How memory travels [default: as datacenter.cfg says, else secure]
+    /// Whether the memory transfer is encrypted [default: from datacenter.cfg, or secure]
     #[arg(long = "migration_type", value_name = "TYPE", value_parser = ["secure", "insecure"])]
     migration_type: Option<String>,
-    /// Most KiB per second for memory and disks together; 0: no limit [default: as datacenter.cfg and storage.cfg say]
+    /// Bandwidth limit in KiB/s for memory and disks combined; 0 means unlimited [default: from datacenter.cfg and storage.cfg]
     #[arg(long, value_name = "KIB")]
     bwlimit: Option<u64>,
 }
 
-/// Shows the migrations of the cluster that are under way.
+/// List the running migrations of the cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct MigrationsArgs {}
 
-/// Takes a migration back: the machine stays where it is. One that is committed goes on.
+/// Cancel a migration and keep the VM on its source node. A committed migration cannot be cancelled.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CancelArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
 }
 
-/// Follows a migration that is under way, from any node. Ctrl-C ends the watching, not the migration.
+/// Follow a running migration from any node. Ctrl-C stops following but does not cancel it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct WatchArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
 }
 
@@ -88,14 +88,14 @@ pub(crate) async fn carry_out(
             if has_options {
                 output::remark(
                     "note",
-                    "high availability moves it: network, type and limit are those of datacenter.cfg",
+                    "HA migrates this guest with the network, type and bandwidth limit from datacenter.cfg; those options are ignored",
                 );
             }
             return ha::migrate_for_qm(vmid, &target, client).await;
         }
         Err(status) => return Err(client.failure()(status)),
     };
-    let followed = follow(client, vmid, Heard::First(answers), out);
+    let followed = follow(client, vmid, EventStream::First(answers), out);
     tokio::pin!(followed);
     tokio::select! {
         ended = &mut followed => return ended,
@@ -106,7 +106,7 @@ pub(crate) async fn carry_out(
         let client = client.with_new_deadline();
         let cancel = client.request(CancelRequest { vmid });
         if let Err(status) = client.migrations().cancel(cancel).await {
-            output::remark("note", &format!("it cannot be taken back: {}", status.message()));
+            output::remark("note", &format!("cannot cancel the migration: {}", status.message()));
         }
         followed.await
     };
@@ -115,8 +115,9 @@ pub(crate) async fn carry_out(
         ended = taken_back => return ended,
         _ = tokio::signal::ctrl_c() => {}
     }
-    let left =
-        format!("the migration may go on: see 'qm migrate-watch {vmid}' and 'qm migrate-cancel {vmid}'");
+    let left = format!(
+        "the migration may still be running: see 'qm migrate-watch {vmid}' and 'qm migrate-cancel {vmid}'"
+    );
     output::remark("note", &left);
     Ok(Exit::Failed)
 }
@@ -143,14 +144,14 @@ fn wanted(args: MigrateArgs) -> MigrateRequest {
 pub(crate) async fn watch(args: &WatchArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let vmid = args.vmid;
     let request = WatchRequest { vmid, ..WatchRequest::default() };
-    let heard = match client.migrations().watch(request.clone()).await {
-        Ok(answer) => Heard::Later(answer.into_inner()),
-        Err(status) if is_elsewhere(&status) => {
-            find_again(client, &request).await.map_err(client.failure())?
+    let events = match client.migrations().watch(request.clone()).await {
+        Ok(answer) => EventStream::Later(answer.into_inner()),
+        Err(status) if is_remote_unavailable(&status) => {
+            reconnect(client, &request).await.map_err(client.failure())?
         }
         Err(status) => return Err(client.failure()(status)),
     };
-    follow(client, vmid, heard, out).await
+    follow(client, vmid, events, out).await
 }
 
 /// A migration, as `-o json` prints it.
@@ -196,7 +197,7 @@ pub(crate) async fn cancel(args: &CancelArgs, client: &Client, out: &mut Output<
     let request = client.request(CancelRequest { vmid: args.vmid });
     let answer = client.migrations().cancel(request).await.map_err(client.failure())?.into_inner();
     let id = answer.migration_id;
-    out.line(&serde_json::json!({ "migration_id": id }), || format!("{id} is being taken back"))?;
+    out.line(&serde_json::json!({ "migration_id": id }), || format!("cancelling migration {id}"))?;
     Ok(Exit::Success)
 }
 

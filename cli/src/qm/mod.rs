@@ -25,10 +25,10 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     program::main::<Cli>(arguments)
 }
 
-/// Manages the virtual machines of this node.
+/// Manage the VMs on this node.
 ///
-/// A machine belongs to the node under which its configuration lies, nodes/NODE/qemu-server/VMID.conf in the shared tree.
-/// Changes and starts need quorum; machines that run go on without it.
+/// A VM is owned by the node that holds its configuration, /etc/pve/nodes/NODE/qemu-server/VMID.conf. Changing or starting a VM
+/// requires quorum; running VMs keep running without it.
 #[derive(Debug, Parser)]
 #[command(
     name = "qm",
@@ -44,7 +44,7 @@ Examples:
   qm start 100
   qm shutdown 100 --timeout 2m --forceStop
 
-Options of every command, such as -o json, stand before the number of create and set.
+With create and set, put global options such as -o json before the VM ID.
 
 Exit status: 0 success, 255 any failure."
 )]

@@ -18,97 +18,97 @@ const SHUTDOWN: Duration = Duration::from_secs(60);
 const ANSWER: Duration = Duration::from_secs(20);
 const MACHINE: i32 = GuestType::VirtualMachine as i32;
 
-/// Starts a machine.
+/// Start a VM.
 ///
-/// Needs quorum, and the machine's lease: it may run on one node only.
+/// Requires quorum and the VM's lease, which ensures that it runs on only one node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
-    /// Do not run it yet: `qm monitor ID cont` lets it go
+    /// Start with the CPUs paused; continue with `qm monitor ID cont`
     #[arg(long)]
     paused: bool,
-    /// You vouch that this node, which has the machine's lease, is off
+    /// Confirm that NODE, which holds the VM's lease, is powered off
     #[arg(long, value_name = "NODE", default_value = "", hide_default_value = true)]
     node_is_off: String,
 }
 
-/// Asks a machine to switch itself off, and waits for it: --timeout, one minute if it is not given.
+/// Shut down a VM and wait until it has stopped (--timeout, default 1m).
 #[derive(Debug, clap::Args)]
 pub(crate) struct ShutdownArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// End it when the time is over
+    /// Stop the VM forcibly when the timeout expires
     #[arg(long = "forceStop", alias = "force-stop")]
     force_stop: bool,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
 }
 
-/// Ends a machine at once, as by pulling its plug. Works without quorum.
+/// Stop a VM immediately, like a power cut. Works without quorum.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StopArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
 }
 
-/// Presses a machine's reset button.
+/// Reset a VM, like pressing its reset button.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ResetArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
 }
 
-/// Holds a machine: its processors stand still, its memory stays.
+/// Suspend a VM: pause its CPUs and keep its memory.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SuspendArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
 }
 
-/// Lets a machine go on that is held.
+/// Resume a suspended VM.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ResumeArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Although it is locked
+    /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
 }
 
-/// Waits until a machine is off: --timeout, for ever if it is not given.
+/// Wait until a VM has stopped (--timeout, default: no limit).
 #[derive(Debug, clap::Args)]
 pub(crate) struct WaitArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
 }
 
-/// Gives a command to the monitor of a machine's QEMU, and prints the answer.
+/// Send a command to a VM's QEMU monitor and print the response.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   qm monitor 100 info status
   qm monitor 100 --qmp '{\"execute\": \"query-block\"}'")]
 pub(crate) struct MonitorArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// The command is one of QMP, in JSON
+    /// Treat the command as QMP (JSON)
     #[arg(long)]
     qmp: bool,
-    /// The command
+    /// Monitor command
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }
@@ -122,7 +122,7 @@ pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>
     }
     let answer = answer.map_err(client.failure())?.into_inner();
     super::config::warn(&answer.warnings);
-    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status"))?);
+    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
     out.answer(&machine, String::new)?;
     Ok(Exit::Success)
 }
@@ -198,12 +198,12 @@ pub(super) async fn wait(args: &WaitArgs, client: &Client, out: &mut Output<'_>)
                 return Ok(());
             }
         }
-        Err(Error::Incomplete("the watch of the machine"))
+        Err(Error::Incomplete("watching the VM"))
     };
     match client.timeout() {
-        Some(timeout) => {
-            tokio::time::timeout(timeout, off).await.unwrap_or(Err(Error::Incomplete("the wait")))?
-        }
+        Some(timeout) => tokio::time::timeout(timeout, off)
+            .await
+            .unwrap_or(Err(Error::Incomplete("waiting for the VM to stop")))?,
         None => off.await?,
     }
     out.answer(&json!({}), String::new)?;

@@ -1,55 +1,59 @@
-//! How far a migration is, for people: a bar that stays on its line on a terminal, plain lines elsewhere.
+//! Migration progress: a progress bar on a terminal, plain lines elsewhere.
 
 use std::{
     io,
     time::{Duration, Instant},
 };
 
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_proto::migration::v1::Progress;
 use serde::Serialize;
 
 use crate::output::Output;
 
-/// Between two lines with numbers where there is no terminal.
-const EVERY: Duration = Duration::from_secs(1);
-/// Cells of the bar.
-const CELLS: u64 = 20;
-/// To the beginning of the line, and nothing behind it.
-const CLEAR: &[u8] = b"\r\x1b[K";
+/// Minimum interval between two progress lines.
+const LINE_INTERVAL: Duration = Duration::from_secs(1);
+/// Fits 80 columns: `precopy    [#####---------------]  25 %  64/256 MiB  98 MiB/s  2 s left`.
+const TEMPLATE: &str = "{prefix:<10} [{bar:20}] {percent:>3} %{msg}";
 
-/// Shows what is told.
-#[derive(Debug)]
+/// Renders progress events.
 pub(super) struct Display {
-    is_terminal: bool,
-    /// There is a bar on the last line.
-    has_bar: bool,
-    last: Option<Instant>,
+    /// Opens the terminal for a new bar. A hidden target selects plain lines.
+    target: Box<dyn Fn() -> ProgressDrawTarget>,
+    bar: Option<ProgressBar>,
+    last_line: Option<Instant>,
 }
 
 impl Display {
-    /// `is_terminal`: somebody looks.
-    pub(super) fn new(is_terminal: bool) -> Self {
-        Self { is_terminal, has_bar: false, last: None }
+    /// Draws a bar only if `use_bar` is set and standard output is a terminal that can redraw a line.
+    pub(super) fn new(use_bar: bool) -> Self {
+        let target = if use_bar { ProgressDrawTarget::stdout } else { ProgressDrawTarget::hidden };
+        Self { target: Box::new(target), bar: None, last_line: None }
     }
 
-    /// Shows how far it is; without a terminal at most once a second.
+    /// Updates the bar, or prints a line at most once a second.
     pub(super) fn progress(&mut self, progress: &Progress, out: &mut Output<'_>) -> io::Result<()> {
-        if self.is_terminal {
-            self.clear(out)?;
-            self.has_bar = true;
-            return out.raw(bar(progress).as_bytes());
-        }
-        let says_nothing = progress.memory_total + progress.disk_total == 0 && !out.is_json();
-        if says_nothing || self.last.is_some_and(|last| last.elapsed() < EVERY) {
+        let bar = self.bar.get_or_insert_with(|| {
+            let style = ProgressStyle::with_template(TEMPLATE).expect("the template is valid");
+            ProgressBar::with_draw_target(Some(1), (self.target)()).with_style(style.progress_chars("#-"))
+        });
+        if !bar.is_hidden() {
+            draw(bar, progress);
             return Ok(());
         }
-        self.last = Some(Instant::now());
+        let is_empty = progress.memory_total + progress.disk_total == 0 && !out.is_json();
+        if is_empty || self.last_line.is_some_and(|last| last.elapsed() < LINE_INTERVAL) {
+            return Ok(());
+        }
+        self.last_line = Some(Instant::now());
         out.line(&Line::of(progress), || numbers(progress))
     }
 
-    /// Takes the bar away: something else is to be printed.
-    pub(super) fn clear(&mut self, out: &mut Output<'_>) -> io::Result<()> {
-        if std::mem::take(&mut self.has_bar) { out.raw(CLEAR) } else { Ok(()) }
+    /// Erases the bar before other output.
+    pub(super) fn clear(&mut self) {
+        if let Some(bar) = self.bar.take() {
+            bar.finish_and_clear();
+        }
     }
 }
 
@@ -93,7 +97,7 @@ fn mib(bytes: u64) -> u64 {
     bytes >> 20
 }
 
-/// Seconds as people say them: `3 s`, `4 min`.
+/// Rounds up to seconds or minutes: `3 s`, `4 min`.
 fn duration(millis: u64) -> String {
     match millis.div_ceil(1000) {
         seconds @ ..120 => format!("{seconds} s"),
@@ -118,10 +122,10 @@ fn numbers(progress: &Progress) -> String {
         parts.push(format!("{} MiB/s", mib(progress.bytes_per_second)));
     }
     if progress.dirty_bytes_per_second > 0 {
-        parts.push(format!("the machine changes {} MiB/s", mib(progress.dirty_bytes_per_second)));
+        parts.push(format!("dirty rate {} MiB/s", mib(progress.dirty_bytes_per_second)));
     }
     if progress.expected_downtime_ms > 0 {
-        parts.push(format!("would stand still for {} ms", progress.expected_downtime_ms));
+        parts.push(format!("expected downtime {} ms", progress.expected_downtime_ms));
     }
     parts.extend(progress.remaining_ms.map(|left| format!("{} left", duration(left))));
     if parts.is_empty() {
@@ -131,14 +135,10 @@ fn numbers(progress: &Progress) -> String {
     }
 }
 
-/// The same in less than 80 columns: `precopy    [#####---------------]  25 %  64/256 MiB  98 MiB/s  2 s left`.
-fn bar(progress: &Progress) -> String {
+fn draw(bar: &ProgressBar, progress: &Progress) {
     let total = progress.memory_total + progress.disk_total;
     let done = progress.memory_total.saturating_sub(progress.memory_remaining) + progress.disk_done;
-    let part = |of: u64| (done.min(total).saturating_mul(of)).checked_div(total).unwrap_or(0);
-    let full = usize::try_from(part(CELLS)).unwrap_or(0);
-    let cells = usize::try_from(CELLS).unwrap_or(0);
-    let mut text = format!("{:<10} [{:-<cells$}] {:>3} %", progress.state, "#".repeat(full), part(100));
+    let mut text = String::new();
     if total > 0 {
         text += &match total >> 30 {
             gib @ 100.. => format!("  {}/{gib} GiB", done >> 30),
@@ -151,11 +151,21 @@ fn bar(progress: &Progress) -> String {
     if let Some(left) = progress.remaining_ms {
         text += &format!("  {} left", duration(left));
     }
-    text
+    bar.update(|state| {
+        // A bar of length 0 would be drawn full.
+        state.set_len(total.max(1));
+        state.set_pos(done.min(total));
+    });
+    bar.set_prefix(progress.state.clone());
+    bar.set_message(text);
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use indicatif::TermLike;
+
     use super::*;
     use crate::output::Format;
 
@@ -171,14 +181,55 @@ mod tests {
         }
     }
 
-    fn shown(is_terminal: bool, format: Format) -> String {
+    /// A terminal with a single line.
+    #[derive(Debug, Clone, Default)]
+    struct Terminal(Arc<Mutex<String>>);
+
+    impl Terminal {
+        fn line(&self) -> String {
+            self.0.lock().unwrap().trim().to_owned()
+        }
+    }
+
+    impl TermLike for Terminal {
+        fn width(&self) -> u16 {
+            80
+        }
+        fn move_cursor_up(&self, _: usize) -> io::Result<()> {
+            Ok(())
+        }
+        fn move_cursor_down(&self, _: usize) -> io::Result<()> {
+            Ok(())
+        }
+        fn move_cursor_left(&self, _: usize) -> io::Result<()> {
+            Ok(())
+        }
+        fn move_cursor_right(&self, _: usize) -> io::Result<()> {
+            Ok(())
+        }
+        fn write_line(&self, text: &str) -> io::Result<()> {
+            panic!("the bar left its line: {text}")
+        }
+        fn write_str(&self, text: &str) -> io::Result<()> {
+            self.0.lock().unwrap().push_str(text);
+            Ok(())
+        }
+        fn clear_line(&self) -> io::Result<()> {
+            self.0.lock().unwrap().clear();
+            Ok(())
+        }
+        fn flush(&self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn lines(format: Format) -> String {
         let mut bytes = Vec::new();
         let mut out = Output::new(format, &mut bytes);
-        let mut display = Display::new(is_terminal);
+        let mut display = Display::new(false);
         display.progress(&halfway(), &mut out).unwrap();
         display.progress(&halfway(), &mut out).unwrap();
-        display.clear(&mut out).unwrap();
-        display.clear(&mut out).unwrap();
+        display.clear();
         String::from_utf8(bytes).unwrap()
     }
 
@@ -194,8 +245,18 @@ mod tests {
 
     #[test]
     fn the_bar_stays_on_its_line_and_leaves_nothing_behind() {
-        let bar = "precopy    [##########----------]  50 %  2/4 MiB  1 MiB/s  2 s left";
-        assert_eq!(shown(true, Format::Text), format!("{bar}\r\x1b[K{bar}\r\x1b[K"));
+        let terminal = Terminal::default();
+        let shared = terminal.clone();
+        let target = Box::new(move || ProgressDrawTarget::term_like(Box::new(shared.clone())));
+        let mut display = Display { target, ..Display::new(true) };
+        let mut bytes = Vec::new();
+        let mut out = Output::new(Format::Text, &mut bytes);
+        display.progress(&halfway(), &mut out).unwrap();
+        assert_eq!(terminal.line(), "precopy    [##########----------]  50 %  2/4 MiB  1 MiB/s  2 s left");
+        display.clear();
+        assert_eq!(terminal.line(), "");
+        display.progress(&Progress { state: "preparing".into(), ..Progress::default() }, &mut out).unwrap();
+        assert_eq!(terminal.line(), "preparing  [--------------------]   0 %");
         let long = Progress {
             state: "committed".into(),
             memory_total: 512 << 30,
@@ -204,14 +265,16 @@ mod tests {
             remaining_ms: Some(119_000),
             ..Progress::default()
         };
-        assert!(super::bar(&long).len() < 80, "{}", super::bar(&long));
+        display.progress(&long, &mut out).unwrap();
+        assert!(terminal.line().starts_with("committed") && terminal.line().len() < 80, "{terminal:?}");
+        assert!(bytes.is_empty());
     }
 
     #[test]
     fn without_a_terminal_there_are_plain_lines_and_not_too_many() {
-        let text = shown(false, Format::Text);
+        let text = lines(Format::Text);
         assert_eq!(text.lines().count(), 1);
         assert!(!text.contains(['\r', '\x1b']), "{text:?}");
-        assert!(shown(false, Format::Json).starts_with(r#"{"event":"progress","state":"precopy","#));
+        assert!(lines(Format::Json).starts_with(r#"{"event":"progress","state":"precopy","#));
     }
 }

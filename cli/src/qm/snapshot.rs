@@ -17,52 +17,52 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output, time::loca
 /// Time for a snapshot: with the memory all of it is written.
 const SNAPSHOT: Duration = Duration::from_secs(3600);
 
-/// Keeps the state of a machine's disks under a name; they must be qcow2.
+/// Create a snapshot of a VM. Its disks must be in qcow2 format.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
-  qm snapshot 100 before-upgrade --description 'as it came'
+  qm snapshot 100 before-upgrade --description 'fresh install'
   qm snapshot 100 running --vmstate")]
 pub(crate) struct SnapshotArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Name of the snapshot: a letter, then letters, digits, '-' and '_'
+    /// Snapshot name: a letter followed by letters, digits, '-' and '_'
     name: String,
-    /// What is to be said of it
+    /// Description of the snapshot
     #[arg(long, default_value = "", hide_default_value = true)]
     description: String,
-    /// Keep the memory as well: the machine stands still while that is written
+    /// Include the VM's memory; the VM is paused while it is saved
     #[arg(long, num_args = 0..=1, default_missing_value = "1", value_parser = ["0", "1"])]
     vmstate: Option<String>,
 }
 
-/// Shows the snapshots of a machine.
+/// List the snapshots of a VM.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
 }
 
-/// Removes a snapshot.
+/// Delete a snapshot.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeleteArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Name of the snapshot
+    /// Snapshot name
     name: String,
-    /// Also if a disk does not have it any more
+    /// Delete the snapshot even if it is missing from a disk
     #[arg(long)]
     force: bool,
 }
 
-/// Takes a machine back to a snapshot: what came later is lost.
+/// Roll back a VM to a snapshot, discarding all later changes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RollbackArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
-    /// Name of the snapshot
+    /// Snapshot name
     name: String,
-    /// Start it afterwards; with the memory it runs in any case
+    /// Start the VM afterwards; a snapshot that includes memory always resumes it
     #[arg(long)]
     start: bool,
 }
@@ -111,7 +111,7 @@ pub(super) async fn rollback(
     let RollbackArgs { vmid, name, start } = args;
     let request = deadline(api::RollbackSnapshotRequest { vmid, name, start }, client.timeout_or(SNAPSHOT));
     let answer = client.guests().rollback_snapshot(request).await.map_err(client.failure())?.into_inner();
-    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status"))?);
+    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
     out.answer(&machine, String::new)?;
     Ok(Exit::Success)
 }

@@ -21,12 +21,12 @@ const ESCAPE: u8 = 0x0f;
 /// What is typed ahead.
 const AHEAD: usize = 16;
 
-/// Opens the first serial port of a machine. Ctrl-O ends it.
+/// Connect to the first serial port of a VM. Press Ctrl-O to exit.
 ///
-/// The machine needs the port: `qm set VMID --serial0 socket`, and a system that uses it.
+/// The VM needs a serial port (`qm set VMID --serial0 socket`) and a guest OS that uses it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TerminalArgs {
-    /// Number of the machine
+    /// VM ID
     vmid: u32,
 }
 
@@ -66,12 +66,12 @@ pub(super) async fn terminal(
     let (typed, keys) = mpsc::channel(AHEAD);
     let first = ConsoleRequest { vmid, data: Default::default() };
     // The first word says whose port it is.
-    typed.send(first).await.map_err(|_| Error::Incomplete("the console"))?;
+    typed.send(first).await.map_err(|_| Error::Incomplete("the console session"))?;
     let answers = client.guests().console(ReceiverStream::new(keys)).await;
     let mut answers = answers.map_err(client.failure())?.into_inner();
     let raw = Raw::begin()?;
     if raw.is_some() {
-        remark("note", "Ctrl-O ends the terminal\r");
+        remark("note", "press Ctrl-O to exit\r");
     }
     let (end, ended) = tokio::sync::oneshot::channel();
     // Nobody waits for a key that is never pressed: the process ends without this thread.

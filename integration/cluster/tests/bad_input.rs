@@ -110,8 +110,8 @@ async fn a_join_that_is_refused_changes_nothing_on_either_side_and_uses_no_token
         (&[at, "--token", &token, "--link0", &taken], "ADDRESS_TAKEN", &["'hp2'", "--link0"]),
         (&[at, "--token", &token, "--link0", "nohost.invalid"], "ADDRESS_UNRESOLVABLE", &["specify an IP"]),
         (&[at, "--token", &token, "--link0", "192.0.2.9"], "ADDRESS_NOT_LOCAL", &["192.0.2.9"]),
-        (&[at, "--token", &token, "--nodeid", "0"], "INVALID_PARAMETERS", &["no whole number from 1"]),
-        (&[at, "--token", &token, "--votes", "-1"], "INVALID_PARAMETERS", &["no whole number from 0"]),
+        (&[at, "--token", &token, "--nodeid", "0"], "INVALID_PARAMETERS", &["expected an integer from 1"]),
+        (&[at, "--token", &token, "--votes", "-1"], "INVALID_PARAMETERS", &["expected an integer from 0"]),
     ];
     for (arguments, reason, words) in cases {
         refused(joining, &[&["add"], arguments].concat(), reason, words).await;
@@ -179,7 +179,7 @@ async fn files_that_cannot_be_are_refused_with_the_reason_and_leave_nothing_behi
         is_refusal(&said, 1, reason, &["specify fewer"], &["expected", votes]);
     }
     let said = cli::pvecm(node, &["expected", "0"]).await;
-    is_refusal(&said, 255, "INVALID_PARAMETERS", &["no whole number from 1"], &["expected", "0"]);
+    is_refusal(&said, 255, "INVALID_PARAMETERS", &["expected an integer from 1"], &["expected", "0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -265,7 +265,7 @@ async fn a_node_with_a_broken_corosync_conf_or_the_data_of_another_node_says_so_
     fs::copy(other.root().owner_mark(), &own).expect("writable");
     let start = try_to_start(node);
     until_logged(node, "configd", "belongs to node 'hp1', but this node is 'hp2'").await;
-    until_refused(node, &["status"], &["GATEWAY_UNREACHABLE", "gatewayd.log says why"]).await;
+    until_refused(node, &["status"], &["GATEWAY_UNREACHABLE", "if it is running, see", "gatewayd.log"]).await;
     fs::write(&own, mark).expect("writable");
     start.await.expect("no panic").expect("the node starts");
     lab.settled(&lab.all()).await;

@@ -75,7 +75,7 @@ async fn all_four_are_shown(node: &Node) {
     {
         assert!(status.contains(line), "{line} is not in {status}");
     }
-    let note = "note: a node that dies silently is noticed within ";
+    let note = "note: worst-case failure detection time: ";
     let seen = on_a_terminal(node, "pvecm status", "").await;
     assert!(seen.out.contains(note), "{seen:?}");
     let piped = on_a_terminal(node, "pvecm status | cat", "").await;
@@ -165,7 +165,7 @@ async fn without_quorum_nothing_is_removed_until_the_votes_are_overridden_which_
     let refused = cli::pvecm(survivor, &["delnode", "hp2"]).await;
     assert!(refused.code == Some(255) && refused.err.contains("NOT_QUORATE"), "{}", refused.err);
     let dry = cli::done(survivor, &["expected", "1", "--dry-run"]).await;
-    assert!(dry.contains("this part would be quorate\nmissing: hp2\n"), "{dry}");
+    assert!(dry.contains("this partition would be quorate\nmissing: hp2\n"), "{dry}");
 
     let unsure = on_a_terminal(survivor, "pvecm expected 1", "yes\n").await;
     assert!(unsure.code != Some(0) && unsure.out.contains("not confirmed"), "{unsure:?}");

@@ -165,7 +165,7 @@ async fn a_migration_whose_target_dies_leaves_the_guest_running_where_it_was() {
     let reasons =
         ["TARGET_LOST", "MIGRATION_FAILED", "TUNNEL_BROKEN"].map(|reason| format!("error[{reason}]"));
     assert!(!said.ok && reasons.iter().any(|reason| said.err.starts_with(reason)), "{said:?}");
-    assert!(said.err.contains("stays where it was"), "{said:?}");
+    assert!(said.err.contains("remains on the source node"), "{said:?}");
 
     assert_eq!(pid(first, "100").await, before);
     counted(first, "100", 5).await;

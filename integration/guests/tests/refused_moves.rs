@@ -65,7 +65,7 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
         done(third, &["migrate-cancel", "100"]).await;
     };
     let (why, ()) = tokio::join!(refused(first, &slow, "MIGRATION_CANCELLED"), cancel);
-    assert!(why.contains("stays where it was"), "{why}");
+    assert!(why.contains("remains on the source node"), "{why}");
 
     third.kill(None).await.expect("it runs");
     wait::quorate_with(&[first], &[1, 2]).await;
@@ -247,7 +247,10 @@ async fn a_target_whose_disk_is_full_midway_gives_back_all_of_it_and_the_guest_s
         };
         let reason = if online { "MIRROR_FAILED" } else { "COPY_FAILED" };
         let (why, ()) = tokio::join!(refused(first, &arguments, reason), strike);
-        assert!(why.contains("No space left on device") && why.contains("stays where it was"), "{why}");
+        assert!(
+            why.contains("No space left on device") && why.contains("remains on the source node"),
+            "{why}"
+        );
         wait::until(
             "what was copied is deleted",
             async || {

@@ -103,9 +103,12 @@ async fn a_ring_of_corosync_becomes_a_cluster_that_loses_and_gains_nodes() -> an
     // All three: the ring goes on as it is while they adopt it.
     ring[3].move_over().await?;
     let moved = ring.agree_with_expected(&[1, 2, 3], 3).await?;
-    for (id, then) in
-        [(2, "on node1, node3, too"), (1, "on node3, too"), (3, "so are all"), (3, "so are all")]
-    {
+    for (id, then) in [
+        (2, "remaining nodes: node1, node3"),
+        (1, "remaining nodes: node3"),
+        (3, "all nodes are adopted"),
+        (3, "all nodes are adopted"),
+    ] {
         says(&ring[id], &["adopt"], Ok(then)).await?;
     }
     for id in 1..=3 {

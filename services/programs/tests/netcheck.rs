@@ -74,7 +74,7 @@ fn a_node_that_is_alone_fails_and_says_who_is_absent() {
     let output = &outputs(vec![command])[0];
     let text = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(2), "{text}");
-    assert!(text.contains("127.43.22.2 did not appear"), "{text}");
+    assert!(text.contains("127.43.22.2 did not respond"), "{text}");
 }
 
 /// A network namespace; it is gone with the process that holds it.

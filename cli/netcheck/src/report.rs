@@ -9,13 +9,12 @@ use super::{
     summary::{Row, Summary},
     verdict::{Capacity, Limits, Verdict, milliseconds},
 };
-use crate::output::columns;
 
 /// The document of `pvecm netcheck -o json`.
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub struct Report {
     /// Of unicast, over all pairs.
-    pub(super) verdict: Verdict,
+    pub verdict: Verdict,
     /// Of multicast, over all pairs; absent if it was not measured.
     multicast_verdict: Option<Verdict>,
     /// The address of this node.
@@ -42,7 +41,7 @@ struct Pair {
     reasons: Vec<String>,
     /// Largest IP packet that passes unfragmented, in bytes; absent if unknown.
     mtu: Option<u32>,
-    /// Absent if the peer did not appear, or if `from` did not tell.
+    /// Absent if the peer did not respond, or if `from` did not report.
     unicast: Option<Way>,
     multicast_verdict: Option<Verdict>,
     /// What does not keep to the limits by multicast.
@@ -108,8 +107,8 @@ impl Pair {
     fn new(from: IpAddr, to: IpAddr, row: Option<&Row>, limits: Limits) -> Self {
         let reached = row.filter(|row| row.is_reached);
         let reasons = match (row, reached) {
-            (None, _) => vec![format!("{from} did not tell what it measured")],
-            (Some(_), None) => vec![format!("{to} did not appear")],
+            (None, _) => vec![format!("{from} did not report its measurements")],
+            (Some(_), None) => vec![format!("{to} did not respond")],
             (_, Some(row)) => limits.broken_by(&row.unicast),
         };
         let multicast = reached.and_then(|row| row.multicast.as_ref());
@@ -159,17 +158,23 @@ impl Report {
         }
     }
 
-    /// The text for people: a table of all pairs, what breaks the limits, the verdicts.
-    pub(super) fn text(&self) -> String {
+    /// The cells of the table of all pairs, header row first.
+    #[must_use]
+    pub fn table(&self) -> Vec<Vec<String>> {
         let heads = [
             "FROM", "TO", "CAST", "SENT", "RECV", "LOSS%", "DUP", "MIN", "P50", "P99", "MAX", "JITTER",
             "PKT/S", "SKEW", "MTU", "VERDICT",
         ];
         let mut table = vec![heads.map(str::to_owned).to_vec()];
         table.extend(self.pairs.iter().flat_map(rows_of));
-        let mut text = columns(&table);
-        text.push_str(
-            "times in ms: MIN to MAX of the round trip; SKEW: how far the clock of TO is ahead\n\n",
+        table
+    }
+
+    /// The text below the table: its legend, the exceeded limits and the verdicts.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let mut text = String::from(
+            "times in ms; MIN to MAX: round-trip time; SKEW: how far the clock of TO is ahead\n\n",
         );
         for pair in &self.pairs {
             for reason in &pair.reasons {
@@ -189,7 +194,7 @@ impl Report {
             let Capacity { nodes, hop_ms, rotation_max_ms, .. } = capacity;
             let _ = writeln!(
                 text,
-                "capacity:  up to {nodes} nodes by the rotation of the token ({hop_ms:.3} ms a node, {rotation_max_ms} ms a rotation)"
+                "capacity:  up to {nodes} nodes, limited by token rotation ({hop_ms:.3} ms per node, {rotation_max_ms} ms per rotation)"
             );
         }
         text.push_str(&self.dropped_text());
@@ -207,7 +212,7 @@ impl Report {
         let why = match silent {
             0 => String::new(),
             _ => format!(
-                "; nothing arrives on {silent} of {} ways: is it enabled on the switch, and is there an IGMP querier?",
+                "; no packets arrive on {silent} of {} paths: check that the switch forwards multicast and that an IGMP querier is running",
                 ways.len()
             ),
         };
@@ -220,8 +225,8 @@ impl Report {
             return String::new();
         }
         format!(
-            "dropped:   {foreign} foreign, {malformed} malformed, {other_run} with another list of addresses, {unasked} \
-             unasked, {too_many} too many\n"
+            "dropped:   {foreign} foreign, {malformed} malformed, {other_run} with a different address list, {unasked} \
+             unsolicited, {too_many} rate-limited\n"
         )
     }
 }
@@ -275,12 +280,12 @@ mod tests {
             rows.get_mut(&(0, 1)).unwrap().multicast = Some(Summary { sent: 100, ..Summary::default() });
         });
         assert_eq!((report.verdict, report.multicast_verdict), (Verdict::Pass, Some(Verdict::Fail)));
-        let text = report.text();
+        let text = report.summary();
         assert!(
             text.contains("FAIL 10.0.0.1 -> 10.0.0.2 by multicast: loss 100.00 % (100 of 100), limit 1 %"),
             "{text}"
         );
-        assert!(text.contains("need no multicast; nothing arrives on 1 of 2 ways: is it enabled"), "{text}");
+        assert!(text.contains("need no multicast; no packets arrive on 1 of 2 paths: check that"), "{text}");
     }
 
     #[test]
@@ -289,9 +294,9 @@ mod tests {
             let way = rows.get_mut(&(0, 1)).unwrap().multicast.as_mut().unwrap();
             way.rtt_p99 = 3_000_000;
         });
-        let text = report.text();
+        let text = report.summary();
         assert!(
-            text.contains("by multicast: 99th percentile of the round trip 3.000 ms, limit 2 ms"),
+            text.contains("by multicast: 99th percentile round-trip time 3.000 ms, limit 2 ms"),
             "{text}"
         );
         assert!(text.contains("multicast: FAIL (knet and udpu need no multicast)\n"), "{text}");
@@ -299,11 +304,11 @@ mod tests {
 
     #[test]
     fn a_pair_that_loses_one_that_is_absent_and_one_that_is_silent_are_told_apart() {
-        let loses = report(|rows| rows.get_mut(&(0, 1)).unwrap().unicast.received = 95).text();
+        let loses = report(|rows| rows.get_mut(&(0, 1)).unwrap().unicast.received = 95).summary();
         assert!(loses.contains("FAIL 10.0.0.1 -> 10.0.0.2: loss 5.00 % (5 of 100), limit 1 %"), "{loses}");
-        let absent = report(|rows| rows.get_mut(&(0, 1)).unwrap().is_reached = false).text();
-        assert!(absent.contains("FAIL 10.0.0.1 -> 10.0.0.2: 10.0.0.2 did not appear"), "{absent}");
-        let silent = report(|rows| rows.retain(|pair, _| *pair != (1, 0))).text();
-        assert!(silent.contains("FAIL 10.0.0.2 -> 10.0.0.1: 10.0.0.2 did not tell"), "{silent}");
+        let absent = report(|rows| rows.get_mut(&(0, 1)).unwrap().is_reached = false).summary();
+        assert!(absent.contains("FAIL 10.0.0.1 -> 10.0.0.2: 10.0.0.2 did not respond"), "{absent}");
+        let silent = report(|rows| rows.retain(|pair, _| *pair != (1, 0))).summary();
+        assert!(silent.contains("FAIL 10.0.0.2 -> 10.0.0.1: 10.0.0.2 did not report"), "{silent}");
     }
 }

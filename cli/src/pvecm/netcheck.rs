@@ -1,27 +1,7 @@
-//! `pvecm netcheck`: is this network good enough for a cluster? What `omping` was used for.
-//!
-//! It needs no cluster and no daemon: started with the same addresses on all nodes, each finds itself among them,
-//! probes the others and answers them. There is no secret before there is a cluster: the datagrams are not
-//! authenticated. They carry a hash of the list of addresses, only listed addresses are answered, no answer is longer
-//! than its question, and the rate of answers is bounded.
-//!
-//! - `check.rs`: one node's check, without sockets and clocks
-//! - `datagram.rs`: encode and decode
-//! - `summary.rs`: samples of one way, and their summary
-//! - `mtu.rs`: the search for the MTU
-//! - `verdict.rs`, `report.rs`: limits, capacity; JSON and text
-//! - `driver.rs`: the sockets, the clock, the progress
+//! `pvecm netcheck`: validates the arguments, runs [`quorate_netcheck`] and prints its report. It replaces `omping`.
 //!
 //! Source: the two `omping` commands in the Cluster Manager chapter of the Proxmox VE 4 and 5 guide:
 //! `-c 10000 -i 0.001 -F -q` and `-c 600 -i 1 -q`.
-
-mod check;
-mod datagram;
-mod driver;
-mod mtu;
-mod report;
-mod summary;
-mod verdict;
 
 use std::{
     io,
@@ -29,17 +9,13 @@ use std::{
     time::Duration,
 };
 
-use self::{
-    check::Plan,
-    driver::Places,
-    report::Report,
-    verdict::{Limits, Verdict},
-};
+use quorate_netcheck::{Endpoints, Limits, Plan, Verdict};
+
 use crate::{
     error::Error,
     exit::Exit,
     number::positive,
-    output::Output,
+    output::{Output, columns},
     time::{DurationError, parse_duration},
 };
 
@@ -53,24 +29,24 @@ const SOAK: (u32, Duration) = (600, Duration::from_secs(1));
 /// Bytes of the headers of IP and UDP.
 const OVERHEAD: [u32; 2] = [28, 48];
 
-/// Checks whether the network between these addresses is good enough for a cluster.
+/// Test whether the network between the given addresses is suitable for a cluster.
 ///
-/// Start the same command, with the same addresses, on all nodes: each finds its own address among them, waits for the
-/// others, probes them and answers them, by unicast and by multicast. All print the same table of all pairs: loss,
-/// round trip, jitter, rate, MTU and clock skew, with a verdict and the number of nodes such a network carries.
-/// Needs no cluster and no daemon. Ctrl-C ends the probes early.
+/// Run the same command with the same addresses on all nodes. Each node finds its own address in the list, waits for the others,
+/// and exchanges unicast and multicast probes with them. All nodes print the same table of loss, round-trip time, jitter, packet
+/// rate, MTU and clock skew for each pair, followed by a verdict and the number of nodes that the network can support. No cluster
+/// or daemon is required. Ctrl-C stops probing early.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm netcheck 10.0.0.1 10.0.0.2 10.0.0.3           10000 packets at 1 ms
-  pvecm netcheck 10.0.0.1 10.0.0.2 10.0.0.3 --soak    600 packets at 1 s: switches that forget the group
+  pvecm netcheck 10.0.0.1 10.0.0.2 10.0.0.3 --soak    600 packets at 1 s: detects IGMP snooping timeouts
 
 Exit status: 0 if every pair passes by unicast, 2 if one does not, 255 if nothing could be measured.")]
 pub(crate) struct Args {
-    /// Addresses of all nodes, this one included
+    /// Addresses of all nodes, including this one
     #[arg(required = true, num_args = 2..=NODES_MAX, value_name = "ADDRESS")]
     addresses: Vec<IpAddr>,
-    /// Which of the addresses is this node's, if several are
+    /// Local address to use if several of the addresses belong to this node
     #[arg(long, value_name = "ADDRESS")]
     local: Option<IpAddr>,
     /// UDP port, the same on all nodes
@@ -79,22 +55,22 @@ pub(crate) struct Args {
     /// Multicast group, the same on all nodes
     #[arg(long, default_value = "239.192.43.21", value_name = "ADDRESS")]
     group: Ipv4Addr,
-    /// Probes to each node [default: 10000; with --soak: 600]
+    /// Number of probes per node [default: 10000; with --soak: 600]
     #[arg(long, value_parser = positive, value_name = "COUNT")]
     count: Option<u32>,
-    /// Time between two probes to a node, 1ms or more [default: 1ms; with --soak: 1s]
+    /// Interval between probes to a node, at least 1ms [default: 1ms; with --soak: 1s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     interval: Option<Duration>,
-    /// For ten minutes, one probe a second
+    /// Send one probe per second for ten minutes
     #[arg(long)]
     soak: bool,
-    /// Longest time to wait for the other nodes to appear
+    /// Maximum time to wait for the other nodes
     #[arg(long, value_parser = duration, default_value = "2m", value_name = "DURATION")]
     wait: Duration,
-    /// Loss that fails, in percent
+    /// Packet loss in percent at which a pair fails
     #[arg(long, default_value_t = 1.0, value_name = "PERCENT")]
     loss_limit: f64,
-    /// Round trip that fails, average or 99th percentile
+    /// Round-trip time (average or 99th percentile) at which a pair fails
     #[arg(long, value_parser = duration, default_value = "2ms", value_name = "DURATION")]
     rtt_limit: Duration,
 }
@@ -104,37 +80,37 @@ fn duration(text: &str) -> Result<Duration, DurationError> {
 }
 
 pub(super) fn run(args: &Args, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let places = args.places()?;
-    let plan = args.plan(&places)?;
+    let endpoints = args.endpoints()?;
+    let plan = args.plan(&endpoints)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Error::Start(error.into()))?;
-    let check = runtime.block_on(driver::run(&places, plan)).map_err(|source| Error::Probe {
-        address: SocketAddr::new(places.nodes[usize::from(places.me)], places.port),
-        source,
-    })?;
     let limits = Limits { loss_percent: args.loss_limit, rtt_ms: args.rtt_limit.as_secs_f64() * 1000.0 };
-    let report = Report::new(&places.nodes, places.me, &check.rows(), limits, check.dropped());
-    out.answer(&report, || report.text())?;
+    let report =
+        runtime.block_on(quorate_netcheck::run(&endpoints, plan, limits)).map_err(|source| Error::Probe {
+            address: SocketAddr::new(endpoints.nodes[usize::from(endpoints.me)], endpoints.port),
+            source,
+        })?;
+    out.answer(&report, || columns(&report.table()) + &report.summary())?;
     Ok(if report.verdict == Verdict::Pass { Exit::Success } else { Exit::Unfit })
 }
 
 impl Args {
-    /// Who is where; all mistakes at once.
-    fn places(&self) -> Result<Places, Error> {
+    /// Sorts the addresses and finds the local one. Reports all invalid arguments at once.
+    fn endpoints(&self) -> Result<Endpoints, Error> {
         let mut nodes = self.addresses.clone();
         nodes.sort_unstable();
         let mut problems = Vec::new();
         if nodes.windows(2).any(|pair| pair[0] == pair[1]) {
-            problems.push("addresses: one of them is there twice".to_owned());
+            problems.push("addresses: an address is listed twice".to_owned());
         }
         if nodes.windows(2).any(|pair| pair[0].is_ipv4() != pair[1].is_ipv4()) {
             problems.push("addresses: IPv4 and IPv6 cannot be mixed".to_owned());
         }
         if !self.group.is_multicast() {
-            problems.push(format!("group: {} is no multicast address", self.group));
+            problems.push(format!("group: {} is not a multicast address", self.group));
         }
         if !(self.loss_limit > 0.0 && self.loss_limit <= 100.0) {
-            problems.push("loss-limit: more than 0 and at most 100".to_owned());
+            problems.push("loss-limit: must be greater than 0 and at most 100".to_owned());
         }
         let own: Vec<IpAddr> = match self.local {
             Some(local) => vec![local],
@@ -147,34 +123,34 @@ impl Args {
         match (place, own.len()) {
             (Some(me), _) if problems.is_empty() => {
                 let group = nodes[0].is_ipv4().then_some(self.group);
-                return Ok(Places { nodes, me, port: self.port, group });
+                return Ok(Endpoints { nodes, me, port: self.port, group });
             }
             (Some(_), _) => {}
             (None, 0) => problems.push("addresses: none of them is an address of this node".to_owned()),
-            (None, 1) => problems.push("local: it is not among the addresses".to_owned()),
+            (None, 1) => problems.push("local: the address is not among the listed addresses".to_owned()),
             (None, _) => {
-                problems.push("addresses: several are of this node; say which with --local".to_owned())
+                problems.push("addresses: several belong to this node; select one with --local".to_owned())
             }
         }
         Err(Error::Parameters(problems))
     }
 
-    fn plan(&self, places: &Places) -> Result<Plan, Error> {
+    fn plan(&self, endpoints: &Endpoints) -> Result<Plan, Error> {
         let (count, interval) = if self.soak { SOAK } else { BURST };
         let count = self.count.unwrap_or(count);
         if count > COUNT_MAX {
-            return Err(Error::Parameters(vec![format!("count: at most {COUNT_MAX}")]));
+            return Err(Error::Parameters(vec![format!("count: must be at most {COUNT_MAX}")]));
         }
-        let nodes = u8::try_from(places.nodes.len()).expect("clap has counted the addresses");
+        let nodes = u8::try_from(endpoints.nodes.len()).expect("clap has counted the addresses");
         Ok(Plan {
-            run: run_id(places),
+            run: run_id(endpoints),
             nodes,
-            me: places.me,
+            me: endpoints.me,
             count,
             interval: self.interval.unwrap_or(interval),
             wait: self.wait,
-            multicast: places.group.is_some(),
-            overhead: OVERHEAD[usize::from(places.nodes[0].is_ipv6())],
+            multicast: endpoints.group.is_some(),
+            overhead: OVERHEAD[usize::from(endpoints.nodes[0].is_ipv6())],
         })
     }
 }
@@ -193,10 +169,12 @@ fn is_own(address: IpAddr) -> bool {
 }
 
 /// A hash of all that the nodes must agree on: FNV-1a over addresses, port and group.
-fn run_id(places: &Places) -> u64 {
-    let nodes = places.nodes.iter().map(ToString::to_string);
-    let text =
-        nodes.chain([places.port.to_string(), format!("{:?}", places.group)]).collect::<Vec<_>>().join(" ");
+fn run_id(endpoints: &Endpoints) -> u64 {
+    let nodes = endpoints.nodes.iter().map(ToString::to_string);
+    let text = nodes
+        .chain([endpoints.port.to_string(), format!("{:?}", endpoints.group)])
+        .collect::<Vec<_>>()
+        .join(" ");
     text.bytes()
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
@@ -217,14 +195,14 @@ mod tests {
     }
 
     fn problem(line: &str) -> String {
-        args(line).places().unwrap_err().report().details.join("; ")
+        args(line).endpoints().unwrap_err().report().details.join("; ")
     }
 
     #[test]
     fn the_defaults_are_those_of_the_two_ompings() {
         let plan = |line: &str| {
             let args = args(line);
-            args.plan(&args.places().unwrap()).unwrap()
+            args.plan(&args.endpoints().unwrap()).unwrap()
         };
         let burst = plan("netcheck 127.0.0.1 198.51.100.1");
         assert_eq!((burst.count, burst.interval), (10_000, Duration::from_millis(1)));
@@ -234,11 +212,11 @@ mod tests {
 
     #[test]
     fn a_node_finds_itself_and_the_order_of_the_addresses_does_not_matter() {
-        let one = args("netcheck 198.51.100.1 127.0.0.1").places().unwrap();
-        let other = args("netcheck 127.0.0.1 198.51.100.1").places().unwrap();
+        let one = args("netcheck 198.51.100.1 127.0.0.1").endpoints().unwrap();
+        let other = args("netcheck 127.0.0.1 198.51.100.1").endpoints().unwrap();
         assert_eq!((one.me, run_id(&one)), (other.me, run_id(&other)));
         assert_eq!(one.nodes[usize::from(one.me)], IpAddr::from([127, 0, 0, 1]));
-        let third = args("netcheck 127.0.0.1 198.51.100.2").places().unwrap();
+        let third = args("netcheck 127.0.0.1 198.51.100.2").endpoints().unwrap();
         assert_ne!(run_id(&one), run_id(&third));
     }
 

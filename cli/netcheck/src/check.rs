@@ -36,23 +36,23 @@ const ANSWERS_PER_SECOND: u32 = 4000;
 
 /// What is to be checked.
 #[derive(Debug, Clone)]
-pub(super) struct Plan {
+pub struct Plan {
     /// A hash of everything that all nodes must agree on.
-    pub(super) run: u64,
+    pub run: u64,
     /// Nodes in the list, 2 to 64.
-    pub(super) nodes: u8,
+    pub nodes: u8,
     /// The place of this node in the sorted list.
-    pub(super) me: u8,
+    pub me: u8,
     /// Probes to each peer.
-    pub(super) count: u32,
+    pub count: u32,
     /// Time between two probes to the same peer.
-    pub(super) interval: Duration,
+    pub interval: Duration,
     /// Longest time to wait for the peers to appear.
-    pub(super) wait: Duration,
+    pub wait: Duration,
     /// Whether the group is probed, too.
-    pub(super) multicast: bool,
+    pub multicast: bool,
     /// Bytes of the headers of IP and UDP.
-    pub(super) overhead: u32,
+    pub overhead: u32,
 }
 
 /// What happened.

@@ -18,17 +18,17 @@ const NODES_MAX: u32 = 384;
 
 /// What a way must keep to.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(super) struct Limits {
+pub struct Limits {
     /// Loss must be less than this, in percent.
-    pub(super) loss_percent: f64,
+    pub loss_percent: f64,
     /// Average and 99th percentile of the round trip must be less than this, in milliseconds.
-    pub(super) rtt_ms: f64,
+    pub rtt_ms: f64,
 }
 
 /// Whether the limits are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Verdict {
+pub enum Verdict {
     /// They are.
     Pass,
     /// They are not.
@@ -63,7 +63,7 @@ impl Limits {
         for (what, time) in [("average", way.rtt_mean), ("99th percentile", way.rtt_p99)] {
             let time = milliseconds(time);
             if way.received > 0 && time >= rtt_ms {
-                reasons.push(format!("{what} of the round trip {time:.3} ms, limit {rtt_ms} ms"));
+                reasons.push(format!("{what} round-trip time {time:.3} ms, limit {rtt_ms} ms"));
             }
         }
         reasons
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(LIMITS.broken_by(&way(990, 100, 200)), ["loss 1.00 % (10 of 1000), limit 1 %"]);
         assert_eq!(
             LIMITS.broken_by(&way(1000, 100, 2000)),
-            ["99th percentile of the round trip 2.000 ms, limit 2 ms"]
+            ["99th percentile round-trip time 2.000 ms, limit 2 ms"]
         );
         assert_eq!(LIMITS.broken_by(&way(0, 0, 0)).len(), 1);
     }

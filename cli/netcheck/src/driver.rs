@@ -24,18 +24,18 @@ const PROGRESS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs
 
 /// Where the nodes are.
 #[derive(Debug, Clone)]
-pub(super) struct Places {
+pub struct Endpoints {
     /// The addresses of all nodes, sorted.
-    pub(super) nodes: Vec<IpAddr>,
+    pub nodes: Vec<IpAddr>,
     /// The place of this node among them.
-    pub(super) me: u8,
+    pub me: u8,
     /// The UDP port, on all nodes.
-    pub(super) port: u16,
+    pub port: u16,
     /// The multicast group; `None`: multicast is not measured.
-    pub(super) group: Option<Ipv4Addr>,
+    pub group: Option<Ipv4Addr>,
 }
 
-impl Places {
+impl Endpoints {
     fn address(&self, place: u8) -> SocketAddr {
         SocketAddr::new(self.nodes[usize::from(place)], self.port)
     }
@@ -106,8 +106,8 @@ impl Clock {
     }
 }
 
-fn open_group(places: &Places, group: Ipv4Addr, local: Ipv4Addr) -> io::Result<Port> {
-    Port::open((group, places.port).into(), |socket| {
+fn open_group(endpoints: &Endpoints, group: Ipv4Addr, local: Ipv4Addr) -> io::Result<Port> {
+    Port::open((group, endpoints.port).into(), |socket| {
         // Several nodes may be on one machine.
         socket.set_reuse_address(true)?;
         socket.join_multicast_v4(&group, &local)
@@ -118,17 +118,17 @@ fn open_group(places: &Places, group: Ipv4Addr, local: Ipv4Addr) -> io::Result<P
 ///
 /// # Errors
 /// When a socket cannot be opened or read.
-pub(super) async fn run(places: &Places, plan: Plan) -> io::Result<Check> {
-    let own = places.address(places.me);
-    let mut port = Port::open(own, |socket| match (places.group, own.ip()) {
+pub(super) async fn run(endpoints: &Endpoints, plan: Plan) -> io::Result<Check> {
+    let own = endpoints.address(endpoints.me);
+    let mut port = Port::open(own, |socket| match (endpoints.group, own.ip()) {
         (Some(_), IpAddr::V4(local)) => {
             socket.set_multicast_if_v4(&local)?;
             socket.set_multicast_ttl_v4(1)
         }
         _ => Ok(()),
     })?;
-    let mut group = match (places.group, own.ip()) {
-        (Some(group), IpAddr::V4(local)) => Some(open_group(places, group, local)?),
+    let mut group = match (endpoints.group, own.ip()) {
+        (Some(group), IpAddr::V4(local)) => Some(open_group(endpoints, group, local)?),
         _ => None,
     };
     let clock = Clock::start();
@@ -136,8 +136,8 @@ pub(super) async fn run(places: &Places, plan: Plan) -> io::Result<Check> {
     let mut check = Check::new(clock.now(), plan);
     check.handle_input(clock.now(), Input::Deadline);
     loop {
-        send_all(&mut check, &port, places, &clock);
-        progress.show(&check, places, clock.now());
+        send_all(&mut check, &port, endpoints, &clock);
+        progress.show(&check, endpoints, clock.now());
         if check.state() == State::Done {
             progress.clear();
             return Ok(check);
@@ -159,7 +159,7 @@ pub(super) async fn run(places: &Places, plan: Plan) -> io::Result<Check> {
         };
         let now = clock.now();
         for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
-            check.handle_input(now, Input::Datagram(places.place(meta.addr), datagram));
+            check.handle_input(now, Input::Datagram(endpoints.place(meta.addr), datagram));
         }
     }
 }
@@ -172,11 +172,11 @@ async fn receive_of(group: &mut Option<Port>) -> io::Result<RecvMeta> {
 }
 
 /// Sends what the check wants to be sent. What cannot be sent is lost, as on the way.
-fn send_all(check: &mut Check, port: &Port, places: &Places, clock: &Clock) {
+fn send_all(check: &mut Check, port: &Port, endpoints: &Endpoints, clock: &Clock) {
     while let Some(output) = check.poll_output() {
-        let to = match (output.to, places.group) {
-            (To::Peer(place), _) => places.address(place),
-            (To::Group, Some(group)) => (group, places.port).into(),
+        let to = match (output.to, endpoints.group) {
+            (To::Peer(place), _) => endpoints.address(place),
+            (To::Group, Some(group)) => (group, endpoints.port).into(),
             (To::Group, None) => continue,
         };
         let sent = port.send(to, &output.bytes);
@@ -200,12 +200,12 @@ impl Progress {
         Self { plan, is_terminal: io::stderr().is_terminal(), next: Duration::ZERO, last: String::new() }
     }
 
-    fn show(&mut self, check: &Check, places: &Places, now: Duration) {
+    fn show(&mut self, check: &Check, endpoints: &Endpoints, now: Duration) {
         if now < self.next {
             return;
         }
         self.next = now + PROGRESS[usize::from(!self.is_terminal)];
-        let line = self.line(check, places);
+        let line = self.line(check, endpoints);
         if line == self.last {
             return;
         }
@@ -215,22 +215,26 @@ impl Progress {
         self.last = line;
     }
 
-    fn line(&self, check: &Check, places: &Places) -> String {
+    fn line(&self, check: &Check, endpoints: &Endpoints) -> String {
         match check.state() {
             State::Waiting => {
                 let heard = check.heard();
                 let absent =
                     (0..self.plan.nodes).filter(|place| *place != self.plan.me && !heard.contains(place));
                 let absent: Vec<String> =
-                    absent.map(|place| places.address(place).ip().to_string()).collect();
+                    absent.map(|place| endpoints.address(place).ip().to_string()).collect();
                 format!(
-                    "waiting for {} (start the same command there)",
-                    if absent.is_empty() { "all to see all".to_owned() } else { absent.join(", ") }
+                    "waiting for {} (run the same command there)",
+                    if absent.is_empty() {
+                        "all nodes to reach each other".to_owned()
+                    } else {
+                        absent.join(", ")
+                    }
                 )
             }
             State::Probing(sent, _) => format!("probing: {sent} of {}", self.plan.count),
-            State::Draining(_) => "waiting for the last answers".into(),
-            State::Mtu => "looking for the MTU".into(),
+            State::Draining(_) => "waiting for the last replies".into(),
+            State::Mtu => "discovering the path MTU".into(),
             State::Exchanging(_) | State::Done => "exchanging results".into(),
         }
     }
