@@ -10,13 +10,13 @@ use crate::{interrupt::Interrupt, plan::GroupsError};
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// There is one already.
-    #[error("{} is a playground already; end it with: playground --dir {} down", dir.display(), dir.display())]
+    #[error("{} already contains a playground; remove it with: playground --dir {} down", dir.display(), dir.display())]
     Exists {
         /// The directory.
         dir: PathBuf,
     },
     /// A node that no playground knows of.
-    #[error("{} is there, but {} is no playground; remove it, or choose another directory with --dir", root.display(), dir.display())]
+    #[error("{} exists, but {} is not a playground; remove it, or choose another directory with --dir", root.display(), dir.display())]
     Leftover {
         /// The node's root.
         root: PathBuf,
@@ -24,13 +24,13 @@ pub enum Error {
         dir: PathBuf,
     },
     /// There is none.
-    #[error("{} is no playground; start one with: playground --dir {} up", dir.display(), dir.display())]
+    #[error("{} is not a playground; start one with: playground --dir {} up", dir.display(), dir.display())]
     Missing {
         /// The directory.
         dir: PathBuf,
     },
     /// The plan cannot be read.
-    #[error("{} is damaged", path.display())]
+    #[error("{} is corrupt", path.display())]
     ReadPlan {
         /// The file.
         path: PathBuf,
@@ -41,7 +41,7 @@ pub enum Error {
     #[error(transparent)]
     NewerPlan(#[from] quorate_state::Newer),
     /// More or fewer nodes than are possible.
-    #[error("a playground has 1 to {max} nodes, not {nodes}")]
+    #[error("a playground must have 1 to {max} nodes, not {nodes}")]
     NodeCount {
         /// What was asked for.
         nodes: u8,
@@ -59,7 +59,7 @@ pub enum Error {
         source: io::Error,
     },
     /// Unix sockets have short names.
-    #[error("{} is too long a path: the socket {} would have {length} bytes, at most {max} are possible", dir.display(), socket.display())]
+    #[error("the path {} is too long: the socket path {} would be {length} bytes, the limit is {max}", dir.display(), socket.display())]
     PathTooLong {
         /// The directory that was asked for.
         dir: PathBuf,
@@ -71,21 +71,21 @@ pub enum Error {
         max: usize,
     },
     /// No range of loopback addresses is free.
-    #[error("no free addresses: {0} is in use, and so are the others that were tried; see --subnet")]
+    #[error("no free address range: {0} and all other ranges tried are in use; see --subnet")]
     AddressesInUse(std::net::IpAddr),
     /// A subnet that is none.
     #[error(
-        "'{0}' does not name subnets, one for each of at most three networks: three numbers, such as 127.0.0, or 10.0.0 with namespaces"
+        "invalid subnets '{0}': expected up to three, one per network, each of three octets such as 127.0.0, or 10.0.0 with --netns"
     )]
     Subnet(String),
     /// Names that are none, are there twice, or are more than there are nodes.
-    #[error("'{0}' does not name the nodes: at most one name for each, all different, such as uno,due,tre")]
+    #[error("invalid node names '{0}': expected at most one unique name per node, such as uno,due,tre")]
     Names(String),
     /// There are fewer networks.
-    #[error("there is no network {0}: networks are numbered from 0 to {max}", max = crate::NETWORKS - 1)]
+    #[error("unknown network {0}: networks are numbered from 0 to {max}", max = crate::NETWORKS - 1)]
     NoSuchNetwork(u8),
     /// No node has this name.
-    #[error("there is no node '{name}'; there are {}", known.join(", "))]
+    #[error("unknown node '{name}'; the nodes are {}", known.join(", "))]
     NoSuchNode {
         /// What was asked for.
         name: String,
@@ -93,7 +93,7 @@ pub enum Error {
         known: Vec<String>,
     },
     /// No daemon has this name.
-    #[error("there is no daemon '{name}'; there are {}", known.join(", "))]
+    #[error("unknown daemon '{name}'; the daemons are {}", known.join(", "))]
     NoSuchDaemon {
         /// What was asked for.
         name: String,
@@ -101,7 +101,7 @@ pub enum Error {
         known: Vec<String>,
     },
     /// A daemon that should be killed does not run.
-    #[error("{daemon} of {node} does not run")]
+    #[error("{daemon} is not running on {node}")]
     NotRunning {
         /// The node.
         node: String,
@@ -127,7 +127,7 @@ pub enum Error {
         output: String,
     },
     /// Only root may do this.
-    #[error("{0} needs root")]
+    #[error("{0} requires root")]
     NeedsRoot(&'static str),
     /// The groups of a partition are not what they should be.
     #[error(transparent)]
@@ -141,7 +141,7 @@ pub enum Error {
         source: io::Error,
     },
     /// A daemon did not come up.
-    #[error("{daemon} of {node} did not answer within {} s; the end of {}:\n{end}", within.as_secs(), log.display())]
+    #[error("{daemon} on {node} did not respond within {} s; last lines of {}:\n{end}", within.as_secs(), log.display())]
     NoAnswer {
         /// The daemon.
         daemon: &'static str,
@@ -155,13 +155,13 @@ pub enum Error {
         end: String,
     },
     /// Signals cannot be received.
-    #[error("cannot receive signals")]
+    #[error("cannot install signal handlers")]
     Receive(#[source] io::Error),
     /// A signal came before all was done; what had been done is undone.
-    #[error("{0}: nothing is left running")]
+    #[error("interrupted by {0}; all nodes were stopped")]
     Interrupted(Interrupt),
     /// What had been done before an error could not be undone.
-    #[error("{}; and {} cannot be taken down, try: playground --dir {} down", chain(&**error), dir.display(), dir.display())]
+    #[error("{}; cleanup of {} also failed, run: playground --dir {} down", chain(&**error), dir.display(), dir.display())]
     Left {
         /// What went wrong first.
         error: Box<Error>,
@@ -171,7 +171,7 @@ pub enum Error {
         source: Box<Error>,
     },
     /// What was waited for did not happen.
-    #[error("gave up after {} s waiting for {what}", within.as_secs())]
+    #[error("timed out after {} s waiting for {what}", within.as_secs())]
     Timeout {
         /// What.
         what: String,

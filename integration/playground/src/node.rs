@@ -150,7 +150,7 @@ impl Node {
         command.arg("--root").arg(self.root.as_path()).arg("--bin-dir").arg(&self.bin_dir);
         // A process group of its own: Ctrl-C in the terminal is not meant for the node.
         command.stdin(Stdio::null()).stdout(stdout).stderr(stderr).process_group(0);
-        let hint = "build all of it first, with: cargo build --workspace";
+        let hint = "build all programs first: cargo build --workspace";
         command.spawn().map(drop).map_err(|source| Error::Program { program, hint, source })
     }
 
@@ -188,7 +188,7 @@ impl Node {
         }
         self.kill_all()?;
         // Again and again: one that was just being started may not have been seen.
-        let what = format!("the end of all processes of {}", self.name());
+        let what = format!("all processes of {} to exit", self.name());
         wait_until(&what, KILLED, || ready(self.kill_all().is_ok_and(|left| left == 0))).await?;
         self.unmount();
         // On a machine of its own it lies in memory. That guests start by themselves once in each boot is known by it.

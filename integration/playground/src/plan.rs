@@ -277,16 +277,16 @@ pub struct Groups(Vec<Vec<String>>);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GroupsError {
     /// Fewer than two groups, or one without a node.
-    #[error("'{0}' is no partition: groups are separated by '/', nodes by ',', such as hp1,hp2/hp3")]
+    #[error("invalid partition '{0}': separate groups with '/' and nodes with ',', such as hp1,hp2/hp3")]
     Form(String),
     /// A node twice.
     #[error("{0} is in two groups")]
     Twice(String),
     /// A node that is not mentioned.
-    #[error("{0} is in no group")]
+    #[error("{0} is not in any group")]
     Missing(String),
     /// A node that there is not.
-    #[error("there is no node '{0}'")]
+    #[error("unknown node '{0}'")]
     Unknown(String),
 }
 
@@ -387,7 +387,7 @@ mod tests {
     fn a_directory_that_is_too_long_for_sockets_is_refused_with_numbers() {
         let dir = format!("/tmp/{}", "d".repeat(80));
         let error = Plan::new(Path::new(&dir), &setup(1)).unwrap_err().to_string();
-        assert!(error.contains("membershipd.sock would have 118 bytes, at most 107"), "{error}");
+        assert!(error.contains("membershipd.sock would be 118 bytes, the limit is 107"), "{error}");
     }
 
     #[test]

@@ -80,7 +80,7 @@ impl Process {
 
     /// Waits for its end.
     pub(crate) async fn gone(self, within: Duration) -> Result<(), Error> {
-        let what = format!("the end of process {}", self.pid);
+        let what = format!("process {} to exit", self.pid);
         wait_until(&what, within, || ready(!self.is_running())).await
     }
 }

@@ -11,15 +11,15 @@ use crate::{
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_daemon::telemetry::chain;
 
-/// Runs whole nodes on this machine, with real processes.
+/// Run a multi-node cluster on this host, with the real daemons.
 ///
-/// Each node has a root of its own below the directory, and an address of its own: 127.x.y.N, or with --netns a
-/// network namespace and 10.77.0.N. Nodes are called hp1, hp2 and so on. Two more networks connect them:
-/// DIR/hp1/etc/quorate/node.toml has a node's addresses there.
+/// Each node has its own root under the playground directory and its own address: 127.x.y.N, or 10.77.0.N in a network namespace
+/// with --netns. Nodes are named hp1, hp2 and so on. Two additional networks connect them; DIR/hp1/etc/quorate/node.toml lists a
+/// node's addresses on those.
 #[derive(Debug, Parser)]
 #[command(name = "playground", version, after_long_help = EXAMPLES)]
 struct Cli {
-    /// Directory of the playground
+    /// Playground directory
     #[arg(
         long,
         global = true,
@@ -36,84 +36,84 @@ const EXAMPLES: &str = "\
 Examples:
   playground up --nodes 3
   playground exec hp1 -- pvecm create lab
-  playground exec hp1 -- bash              a shell on hp1
+  playground exec hp1 -- bash              open a shell on hp1
   playground status
-  playground kill hp3                      as a power failure would
+  playground kill hp3                      simulate a power failure
   playground start hp3
-  playground partition hp1,hp2/hp3         as root
-  playground partition --network 1         no node reaches another in the second network
+  playground partition hp1,hp2/hp3         requires root
+  playground partition --network 1         isolate all nodes on the second network
   playground heal
   playground down";
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Sets up the directory and starts its nodes
+    /// Create the playground and start its nodes
     Up {
         /// Number of nodes
         #[arg(long, default_value_t = 3)]
         nodes: u8,
-        /// Their names, such as uno,due,tre [default: hp1, hp2 and so on]
+        /// Node names, such as uno,due,tre [default: hp1, hp2 and so on]
         #[arg(long, value_delimiter = ',')]
         names: Vec<String>,
-        /// A network namespace for each node: needs root
+        /// Give each node its own network namespace (requires root)
         #[arg(long)]
         netns: bool,
-        /// First three numbers of the addresses in each network, such as 127.0.0 [default: chosen by the directory]
+        /// First three octets of each network, such as 127.0.0 [default: derived from the directory]
         #[arg(long = "subnet", value_delimiter = ',')]
         subnets: Vec<String>,
     },
-    /// Runs a command where a node is
+    /// Run a command on a node
     Exec {
-        /// The node
+        /// Node name
         node: String,
-        /// The command, after --
+        /// Command to run, after --
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
-    /// Shows the nodes, their daemons and what they say of themselves
+    /// Show each node's address, quorum state, config store version and daemons
     Status,
-    /// Kills a whole node, or one of its daemons, with SIGKILL
+    /// Kill a node, or one of its daemons, with SIGKILL
     Kill {
-        /// The node
+        /// Node name
         node: String,
-        /// The daemon, such as quorumd [default: all and their supervisor]
+        /// Daemon to kill, such as quorumd [default: all daemons and their supervisor]
         daemon: Option<String>,
     },
-    /// Starts a node that was stopped or killed
+    /// Start a stopped or killed node
     Start {
-        /// The node
+        /// Node name
         node: String,
     },
-    /// Stops a node in order
+    /// Shut down a node gracefully
     Stop {
-        /// The node
+        /// Node name
         node: String,
     },
-    /// Keeps groups of nodes apart: hp1,hp2/hp3
+    /// Partition the network into groups of nodes, such as hp1,hp2/hp3
     Partition {
-        /// The groups: '/' between groups, ',' between nodes; with --network may be left out: each node alone
+        /// Groups separated by '/', nodes by ','; with --network, omit it to isolate every node
         #[arg(value_parser = parse_groups, required_unless_present = "network")]
         groups: Option<Groups>,
-        /// In this network only, from 0
+        /// Partition only this network, numbered from 0
         #[arg(long, value_name = "NUMBER")]
         network: Option<u8>,
     },
-    /// Ends a partition
+    /// Remove the network partition
     Heal,
-    /// Stops all nodes and removes them with all that they stored
+    /// Stop all nodes and delete their data
     Down,
-    /// Shows a cluster's life in seven steps, each checked, in a directory of its own
+    /// Run a self-checking demo of seven steps in a temporary directory
     Demo {
         /// Leave the nodes running
         #[arg(long)]
         keep: bool,
     },
-    /// Prints a shell completion script
+    /// Print a shell completion script
     Completion {
-        /// Which shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Prints the manual page
+    /// Print the man page
     Man,
 }
 
@@ -196,7 +196,7 @@ async fn run(cli: Cli) -> Result<ExitCode, Box<dyn std::error::Error>> {
 fn exec(node: &crate::Node, command: &[String]) -> Result<ExitCode, Error> {
     let (program, arguments) = command.split_first().expect("clap wants at least one word");
     let source = node.command(program).args(arguments).exec();
-    Err(Error::Program { program: program.clone(), hint: "it is not in PATH, or not a program", source })
+    Err(Error::Program { program: program.clone(), hint: "it is not in PATH or not executable", source })
 }
 
 async fn print_status(playground: &Playground) {

@@ -49,7 +49,7 @@ pub async fn run_program(node: &Node, program: &str, arguments: &[&str], input: 
             Said { out: text(stdout), err: text(stderr), code: status.code() }
         }
         Err(error) => {
-            Said { out: String::new(), err: format!("{program} cannot be run: {error}\n"), code: None }
+            Said { out: String::new(), err: format!("cannot run {program}: {error}\n"), code: None }
         }
     }
 }

@@ -160,7 +160,7 @@ fn up_that_is_interrupted_half_way_leaves_nothing() {
 
     let output = end(up);
     assert_eq!(output.status.code(), Some(130), "{output:?}");
-    assert!(said(&output).contains("SIGINT: nothing is left running"), "{output:?}");
+    assert!(said(&output).contains("interrupted by SIGINT; all nodes were stopped"), "{output:?}");
     place.is_clean();
     assert!(!place.dir.path().join("new").exists());
 }
@@ -189,7 +189,7 @@ fn up_does_not_start_on_the_data_of_nodes_that_it_does_not_know() {
     let output = end(place.playground(&["--dir", &dir.to_string_lossy(), "up"]));
 
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    assert!(said(&output).contains("lab/hp2 is there, but"), "{output:?}");
+    assert!(said(&output).contains("lab/hp2 exists, but"), "{output:?}");
     assert!(dir.join("hp2/var").exists(), "it is not ours to remove");
     place.is_clean();
 }

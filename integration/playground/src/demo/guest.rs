@@ -17,13 +17,13 @@ const BOOT: Duration = Duration::from_secs(30);
 
 /// Moves a guest that counts over the second network.
 pub(super) async fn moves(from: &Node, to: &Node) -> Result<(), DemoError> {
-    let step = Step::begin(7, "a running guest moves over the second network, and goes on counting");
+    let step = Step::begin(7, "live-migrate a running VM over the second network");
     if !has_qemu() {
-        println!("\nleft out: there is no QEMU here (Debian: apt install qemu-system-x86 qemu-utils)");
+        println!("\nskipped: QEMU is not installed (Debian: apt install qemu-system-x86 qemu-utils)");
         return Ok(());
     }
     run(&step, from, &[&["create", VMID], &MACHINE[..]].concat()).await?;
-    install(from, VMID).map_err(|error| step.broken(format!("the guest cannot be installed: {error}")))?;
+    install(from, VMID).map_err(|error| step.broken(format!("cannot install the guest: {error}")))?;
     run(&step, from, &["start", VMID]).await?;
     counts(&step, from, "").await?;
 
@@ -36,9 +36,9 @@ pub(super) async fn moves(from: &Node, to: &Node) -> Result<(), DemoError> {
 
     let (first, last) = (all.first().copied().unwrap_or_default(), all.last().copied().unwrap_or_default());
     let gap = all.windows(2).find(|pair| pair[1] != pair[0] + 1);
-    step.holds(gap.is_none(), || format!("the guest lost count at {gap:?}"))?;
+    step.holds(gap.is_none(), || format!("the guest's counter has a gap at {gap:?}"))?;
     println!(
-        "\nthe guest counted from {first} to {} on {} and on to {last} on {}: no number is missing, none came twice",
+        "\nthe guest counted from {first} to {} on {} and on to {last} on {}: no number was skipped or repeated",
         counts_in(&before).last().copied().unwrap_or_default(),
         from.name(),
         to.name()
@@ -48,14 +48,14 @@ pub(super) async fn moves(from: &Node, to: &Node) -> Result<(), DemoError> {
 
 async fn run(step: &Step, node: &Node, arguments: &[&str]) -> Result<(), DemoError> {
     let code = qm(node, arguments).await.code;
-    step.holds(code == Some(0), || format!("qm {} ended with {code:?}", arguments[0]))
+    step.holds(code == Some(0), || format!("qm {} exited with {code:?}", arguments[0]))
 }
 
 /// Waits for more numbers on a node, and gives them with those of `before`: a line may be begun there and ended here.
 async fn counts(step: &Step, node: &Node, before: &str) -> Result<Vec<u32>, DemoError> {
     let all = || counts_in(&format!("{before}{}", printed(node, VMID)));
     let wanted = counts_in(before).len() + NUMBERS;
-    let what = format!("a guest that counts on {}", node.name());
+    let what = format!("the guest's counter to advance on {}", node.name());
     wait_until(&what, BOOT, || ready(all().len() >= wanted)).await.map_err(|error| step.broken(error))?;
     Ok(all())
 }

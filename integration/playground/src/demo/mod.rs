@@ -29,7 +29,7 @@ pub enum DemoError {
     #[error(transparent)]
     Playground(#[from] Error),
     /// A step did not hold.
-    #[error("step {step} does not hold: {what}")]
+    #[error("step {step} failed: {what}")]
     Broken {
         /// Which step, from 1.
         step: u8,
@@ -49,7 +49,7 @@ pub async fn run(keep: bool) -> Result<(), DemoError> {
     let dir = tempfile::Builder::new().prefix("quorate-demo-").tempdir();
     let dir = dir.map_err(Error::file("create", std::env::temp_dir()))?;
     let setup = Setup::default();
-    println!("Three nodes on this machine, in {}", dir.path().display());
+    println!("Three nodes on this host, in {}", dir.path().display());
     let playground = match Playground::up_unless(dir.path(), &setup, interrupts.next()).await {
         Ok(playground) => playground,
         Err(error) => {
@@ -70,7 +70,7 @@ pub async fn run(keep: bool) -> Result<(), DemoError> {
     };
     match result {
         Ok(Ok(())) if keep => {
-            println!("\nThe nodes go on: playground --dir {} status", dir.display());
+            println!("\nThe nodes are still running: playground --dir {} status", dir.display());
         }
         Ok(Ok(())) => take_down(&playground).await?,
         Ok(Err(error @ DemoError::Playground(Error::Interrupted(_)))) => {
@@ -87,7 +87,7 @@ pub async fn run(keep: bool) -> Result<(), DemoError> {
             std::panic::resume_unwind(panic);
         }
     }
-    println!("\nAll steps held, in {:.1} s.", started.elapsed().as_secs_f32());
+    println!("\nAll steps passed in {:.1} s.", started.elapsed().as_secs_f32());
     Ok(())
 }
 

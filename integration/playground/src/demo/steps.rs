@@ -56,7 +56,7 @@ impl Step {
 
     fn succeeded(&self, said: &Said, arguments: &[&str]) -> Result<(), DemoError> {
         let code = said.code;
-        self.holds(code == Some(0), || format!("pvecm {} ended with {code:?}", arguments.join(" ")))
+        self.holds(code == Some(0), || format!("pvecm {} exited with {code:?}", arguments.join(" ")))
     }
 
     /// Checks a line of `pvecm status`.
@@ -111,7 +111,7 @@ async fn create_and_join(hp1: &Node, joining: [&Node; 2]) -> Result<(), DemoErro
 }
 
 async fn count(hp1: &Node) -> Result<(), DemoError> {
-    let step = Step::begin(2, "who is there, and how many votes are needed?");
+    let step = Step::begin(2, "check membership and quorum");
     let status = step.run(hp1, &["status"]).await?;
     for (label, value) in [
         ("Name", "demo"),
@@ -135,7 +135,7 @@ async fn count(hp1: &Node) -> Result<(), DemoError> {
 }
 
 async fn replicate(playground: &Playground, hp1: &Node, hp2: &Node, hp3: &Node) -> Result<(), DemoError> {
-    let step = Step::begin(3, "a file written on one node is on all nodes");
+    let step = Step::begin(3, "a file written on one node is replicated to all nodes");
     let file = playground.dir().join("datacenter.cfg");
     fs::write(&file, DATACENTER_CFG).map_err(Error::file("write", &file))?;
     println!("\nhp2# cat {}\n{}", file.display(), DATACENTER_CFG.trim_end());
@@ -144,18 +144,18 @@ async fn replicate(playground: &Playground, hp1: &Node, hp2: &Node, hp3: &Node) 
     for node in [hp1, hp3] {
         // What hp2 acknowledged is on the disks of a majority; asking for the newest state covers the third node.
         let said = step.run(node, &["cfg", "get", "datacenter.cfg", "--linearizable"]).await?;
-        step.holds(said.out == DATACENTER_CFG, || format!("{} has another datacenter.cfg", node.name()))?;
+        step.holds(said.out == DATACENTER_CFG, || format!("{} has a different datacenter.cfg", node.name()))?;
     }
     fs::remove_file(&file).map_err(Error::file("remove", file))?;
     Ok(())
 }
 
 async fn lose_one(hp1: &Node, hp2: &Node, hp3: &Node, writer: &mut Writer) -> Result<(), DemoError> {
-    let step = Step::begin(4, "one of three dies: two stay quorate");
-    println!("\nfrom now on, small files are written through hp1, one after the other");
+    let step = Step::begin(4, "one of three nodes fails: the other two stay quorate");
+    println!("\nstarting a background writer that writes small files through hp1, one at a time");
     writer.until("acknowledged files", SETTLE, |record| record.acknowledged.len() >= OUTCOMES).await?;
     let mut votes = step.votes(hp1).await?;
-    println!("\nhp3 dies: SIGKILL to all of its daemons and their supervisor");
+    println!("\nkilling hp3: SIGKILL to all its daemons and their supervisor");
     let killed = Instant::now();
     hp3.kill(None).await?;
     votes
@@ -175,25 +175,25 @@ async fn lose_one(hp1: &Node, hp2: &Node, hp3: &Node, writer: &mut Writer) -> Re
 }
 
 async fn lose_quorum(hp1: &Node, hp2: &Node, writer: &mut Writer) -> Result<(), DemoError> {
-    let step = Step::begin(5, "two of three are dead: the last one reads and does not write");
+    let step = Step::begin(5, "two of three nodes are down: the last one is read-only");
     let mut votes = step.votes(hp1).await?;
-    println!("\nhp2 dies, too");
+    println!("\nkilling hp2");
     let killed = Instant::now();
     hp2.kill(None).await?;
     votes.until("not quorate", SETTLE, |status| !status.quorate).await?;
-    println!("hp1 knows that it is alone {} ms after the kill", killed.elapsed().as_millis());
+    println!("hp1 detected the loss of quorum {} ms after the kill", killed.elapsed().as_millis());
     let status = pvecm(hp1, &["status"]).await;
-    step.holds(status.code == Some(2), || format!("pvecm status ended with {:?}, not 2", status.code))?;
+    step.holds(status.code == Some(2), || format!("pvecm status exited with {:?}, not 2", status.code))?;
     step.check(&status, "Quorate", "No")?;
     step.check(&status, "Quorum", "2 Activity blocked")?;
     let refused = pipe(hp1, "one of three does not write", &["cfg", "put", "vzdump.cron"]).await;
-    step.holds(refused.code == Some(255), || format!("the write ended with {:?}, not 255", refused.code))?;
+    step.holds(refused.code == Some(255), || format!("the write exited with {:?}, not 255", refused.code))?;
     for told in ["NOT_QUORATE", "votes present 1", "2 needed", "hp2", "hp3", "since"] {
-        step.holds(refused.err.contains(told), || format!("the refusal does not tell '{told}'"))?;
+        step.holds(refused.err.contains(told), || format!("the error does not mention '{told}'"))?;
     }
     let read = step.run(hp1, &["cfg", "get", "datacenter.cfg"]).await?;
-    step.holds(read.out == DATACENTER_CFG, || "hp1 reads another datacenter.cfg".into())?;
-    writer.until("refused writes", SETTLE, |record| record.refused >= OUTCOMES).await?;
+    step.holds(read.out == DATACENTER_CFG, || "hp1 reads a different datacenter.cfg".into())?;
+    writer.until("rejected writes", SETTLE, |record| record.refused >= OUTCOMES).await?;
     Ok(())
 }
 
@@ -203,9 +203,9 @@ async fn come_back(
     returning: [&Node; 2],
     mut writer: Writer,
 ) -> Result<(), DemoError> {
-    let step = Step::begin(6, "both come back: one history, and nothing acknowledged is missing");
+    let step = Step::begin(6, "both nodes return: the replicas converge and no acknowledged write is lost");
     for node in returning {
-        println!("\n{} is switched on", node.name());
+        println!("\nstarting {}", node.name());
         node.start().await?;
     }
     step.quorate_with(hp1, &[1, 2, 3]).await?;
@@ -217,7 +217,7 @@ async fn come_back(
     writer.until("acknowledged files again", SETTLE, |record| record.acknowledged.len() >= more).await?;
     let record = writer.stop().await;
     println!(
-        "\nof the small files, {} were acknowledged, {} refused, {} left without an answer; the longest wait was {} ms",
+        "\nbackground writes: {} acknowledged, {} rejected, {} with unknown outcome; maximum latency {} ms",
         record.acknowledged.len(),
         record.refused,
         record.unknown,
@@ -226,8 +226,8 @@ async fn come_back(
     same_replicas(&step, playground).await?;
     for node in playground.nodes() {
         let lost = missing(node, &record.acknowledged).await;
-        step.holds(lost.is_empty(), || format!("{} misses acknowledged files: {lost:?}", node.name()))?;
-        println!("{}: all {} acknowledged files are there", node.name(), record.acknowledged.len());
+        step.holds(lost.is_empty(), || format!("{} is missing acknowledged files: {lost:?}", node.name()))?;
+        println!("{}: all {} acknowledged files are present", node.name(), record.acknowledged.len());
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Where nft comes from.
-const HINT: &str = "a partition in loopback mode is made with nftables (Debian: apt install nftables)";
+const HINT: &str = "partitions in loopback mode require nftables (Debian: apt install nftables)";
 
 fn table(plan: &Plan, network: u8) -> String {
     format!("quorate_{:08x}_{network}", plan.id)

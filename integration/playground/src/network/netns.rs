@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Where ip comes from.
-const HINT: &str = "network namespaces are made with iproute2 (Debian: apt install iproute2)";
+const HINT: &str = "network namespaces require iproute2 (Debian: apt install iproute2)";
 
 /// Runs a program with the control groups of the machine, which `ip netns exec` covers with a new `/sys`. Containers need
 /// them; where they cannot be mounted, only those are missing.
