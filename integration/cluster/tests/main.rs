@@ -21,6 +21,7 @@ mod qdevice;
 mod reload;
 mod removed;
 mod restart;
+mod restore;
 mod separate;
 mod soak;
 mod strangers;

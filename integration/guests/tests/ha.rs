@@ -76,7 +76,7 @@ async fn comes_back<'a>(lab: &'a Lab, lost: &Node, began: Instant) -> &'a Node {
 /// All processes of a node but its guests and their guards.
 fn daemons(node: &Node) -> Vec<Pid> {
     let names =
-        ["quorate-node", "membershipd", "quorumd", "configd", "guestd", "migrationd", "had", "gatewayd"];
+        ["quorate-node", "membershipd", "quorumd", "configd", "guestd", "migrationd", "had", "clusterd", "gatewayd"];
     names.iter().filter_map(|name| node.pid(name)).map(Pid::from_raw).collect()
 }
 
@@ -105,8 +105,8 @@ async fn a_guest_survives_the_loss_of_its_node_and_never_runs_twice() {
     let said =
         cli::pvecm(other, &["evacuate", has_it.name(), "--target", other.name(), "--bwlimit", "0"]).await;
     assert_eq!(said.code, Some(0), "{said:?}");
-    assert!(said.out.contains("1 guest(s) moved") && !said.out.contains("stood still"), "{said:?}");
-    assert!(said.err.contains("--bwlimit do not count"), "{said:?}");
+    assert!(said.out.contains("1 guest(s) migrated") && !said.out.contains("downtime"), "{said:?}");
+    assert!(said.err.contains("--bwlimit are ignored"), "{said:?}");
     counted_on(other).await;
 }
 

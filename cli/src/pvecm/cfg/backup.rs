@@ -1,4 +1,4 @@
-//! `pvecm cfg backup`: a copy of the whole tree.
+//! `pvecm cfg backup`: writes a snapshot of the config store to an archive.
 
 use std::{
     path::{Path, PathBuf},
@@ -14,19 +14,19 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output};
 /// Default time limit for reading the whole config store.
 pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Writes a copy of the whole shared tree, as it is at one version, to a tar archive.
+/// Writes a consistent snapshot of the config store to a tar archive.
 ///
-/// The cluster goes on meanwhile. The archive has the private keys of the cluster: keep it as safe as them (it is made
-/// readable for its owner only). It begins with a MANIFEST.json that tells cluster, version and the SHA-256 of every
-/// file. An existing file is not replaced. Works without quorum, with what this node has.
+/// The cluster keeps running meanwhile. The archive contains the cluster's private keys, so it is created with mode 0600
+/// and must be kept as safe as those. It starts with a MANIFEST.json that records the cluster, the version and the SHA-256
+/// of every file. An existing file is not replaced. Works without quorum, from this node's replica.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
-  pvecm cfg backup /root/tree.tar
-  pvecm cfg backup - | ssh backup 'cat > tree.tar'
-  tar -tf /root/tree.tar")]
+  pvecm cfg backup /root/config.tar
+  pvecm cfg backup - | ssh backup 'cat > config.tar'
+  tar -tf /root/config.tar")]
 pub(super) struct Args {
-    /// The archive; - for standard output
+    /// Archive to create; - for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
 }
@@ -48,16 +48,16 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     Ok(Exit::Success)
 }
 
-/// Where a copy that is made before a change goes, beside what the daemons keep: only root looks there.
+/// The path of the automatic backup before a change, in the state directory, which only root can read.
 pub(in crate::pvecm) fn before(client: &Client, change: &str) -> PathBuf {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     client.root().state_dir(&format!("before-{change}-{seconds}.tar"))
 }
 
-/// Writes a copy of the whole tree to a file that does not exist yet.
+/// Writes a backup to a new file.
 ///
 /// # Errors
-/// [`Error::Archive`], and what the daemons say.
+/// [`Error::Archive`], and configd's errors.
 pub(in crate::pvecm) async fn write(client: &Client, file: &Path) -> Result<(), Error> {
     let (header, snapshot) = snapshot(client).await?;
     archive::create(file, &header, &snapshot).map(drop).map_err(failed(file))

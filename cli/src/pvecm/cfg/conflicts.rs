@@ -15,10 +15,10 @@ use crate::{
     output::{Output, columns, printable},
 };
 
-/// Shows what this node wrote without the cluster, and the cluster's history replaced.
+/// Shows conflict copies: writes on this node that the cluster's history has replaced.
 ///
-/// It was never acknowledged, or the quorum was overridden when it was written; it lies aside until somebody removes it.
-/// To take over a file: show the copy with the file's path and put what is printed.
+/// These writes were never acknowledged, or were made while quorum was overridden. A conflict copy is kept until it is
+/// dropped. To recover a file, print it with 'show N PATH' and write it back with 'pvecm cfg put'.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -33,20 +33,20 @@ pub(super) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Lists the copies of this node
+    /// Lists this node's conflict copies
     List,
-    /// Shows the files and changes of a copy, or the content of one file
+    /// Shows the files and changes of a conflict copy, or the content of one file
     Show {
-        /// Number of the copy
+        /// Number of the conflict copy
         #[arg(value_name = "N", value_parser = crate::number::version)]
         number: u64,
         /// Print the content of this file
         #[arg(value_name = "PATH")]
         path: Option<String>,
     },
-    /// Removes a copy for good
+    /// Deletes a conflict copy permanently
     Drop {
-        /// Number of the copy
+        /// Number of the conflict copy
         #[arg(value_name = "N", value_parser = crate::number::version)]
         number: u64,
     },

@@ -15,10 +15,10 @@ use crate::{
 /// Lines around each change.
 const CONTEXT: usize = 3;
 
-/// Shows what changed in a file between two versions, as a unified diff.
+/// Shows the changes to a file between two versions, as a unified diff.
 ///
-/// With one version: from it to the file as it is now. Without: what its last change did. A version is one of the tree:
-/// the file is taken as it was then. Works without quorum.
+/// With one version, compares it with the current file. Without any, shows the last change. Versions are store versions:
+/// the file is taken as it was at that point. Works without quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -29,10 +29,10 @@ pub(super) struct Args {
     /// Path of the file
     #[arg(value_name = "PATH")]
     path: String,
-    /// The version to begin with [default: the one before the last]
+    /// Older version [default: the one before the last change]
     #[arg(value_name = "V1", value_parser = crate::number::version)]
     from: Option<u64>,
-    /// The version to end with [default: the file as it is now]
+    /// Newer version [default: the current file]
     #[arg(value_name = "V2", value_parser = crate::number::version)]
     to: Option<u64>,
 }
@@ -75,7 +75,7 @@ impl Difference {
         match &self.diff {
             Some(diff) => diff.clone(),
             None if self.same => String::new(),
-            None => format!("{} differs, and is no text\n", printable(&self.path)),
+            None => format!("binary file {} differs\n", printable(&self.path)),
         }
     }
 }

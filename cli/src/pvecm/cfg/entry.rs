@@ -49,7 +49,7 @@ impl Entry {
     /// # Errors
     /// [`Error::Incomplete`] if it has none.
     pub(super) fn of(entry: Option<proto::Entry>) -> Result<Self, Error> {
-        entry.map(Self::from).ok_or(Error::Incomplete("the answer"))
+        entry.map(Self::from).ok_or(Error::Incomplete("the response"))
     }
 
     /// Its path as a person reads it, with a slash behind a directory.

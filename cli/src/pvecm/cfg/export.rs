@@ -1,4 +1,4 @@
-//! `pvecm cfg export`: the tree for a Proxmox node.
+//! `pvecm cfg export`: exports the config store for a Proxmox VE node.
 
 use std::path::PathBuf;
 
@@ -15,17 +15,17 @@ use crate::{
 /// Largest file that pmxcfs writes.
 const PMXCFS_FILE_MAX: usize = 1 << 20;
 
-/// Writes the shared tree, as it is at one version, as the database of a Proxmox node.
+/// Exports a consistent snapshot of the config store as the database of a Proxmox VE node.
 ///
-/// Stop pve-cluster there, move /var/lib/pve-cluster/config.db away together with config.db-wal and config.db-shm, and
-/// put this file in its place. It has the private keys of the cluster, and is made readable for its owner only. Locks
-/// and other runtime state are left out. An existing file is not replaced. Works without quorum, with what this node has.
+/// On that node, stop pve-cluster, move /var/lib/pve-cluster/config.db away together with config.db-wal and config.db-shm,
+/// and put this file in its place. It contains the cluster's private keys and is created with mode 0600. Locks and other
+/// runtime state are omitted. An existing file is not replaced. Works without quorum, from this node's replica.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm cfg export /root/config.db")]
 pub(super) struct Args {
-    /// The database
+    /// Database to create
     #[arg(value_name = "CONFIG.DB")]
     file: PathBuf,
 }
@@ -37,7 +37,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let written = database::write(&args.file, version, &tree);
     written.map_err(|source| Error::Export { path: args.file.clone(), source })?;
     for (path, _) in tree.iter().filter(|(_, copied)| copied.node.size() > PMXCFS_FILE_MAX) {
-        remark("warning", &format!("'{}' has more than the 1 MiB that pmxcfs allows", printable(path)));
+        remark("warning", &format!("'{}' exceeds pmxcfs's limit of 1 MiB", printable(path)));
     }
     let text = || format!("{}: version {version}, {entries} entries\n", args.file.display());
     out.answer(&serde_json::json!({ "version": version, "entries": entries }), text)?;

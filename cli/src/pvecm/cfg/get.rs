@@ -10,11 +10,11 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output};
 /// Largest generated file that configd sends.
 const GENERATED_MAX: usize = 64 << 20;
 
-/// Prints a file of the shared tree.
+/// Prints a file of the config store.
 ///
-/// The answer is this node's replica, which may lie a moment behind; it works without quorum. JSON has the
-/// attributes and the content, as "content" if it is text and as bytes in "content_bytes" otherwise. A generated
-/// file, such as .members, is always this node's view, and has only "path" and "content".
+/// Reads from this node's replica, which works without quorum but may lag slightly behind. JSON output has the
+/// attributes and the content: "content" for UTF-8 text, "content_bytes" otherwise. A generated file, such as .members,
+/// always shows this node's view, and has only "path" and "content".
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -24,7 +24,7 @@ pub(super) struct Args {
     /// Path of the file
     #[arg(value_name = "PATH")]
     path: String,
-    /// Ask the cluster for the newest state first: needs quorum
+    /// Read the cluster's latest state instead of the local replica; requires quorum
     #[arg(long)]
     linearizable: bool,
 }

@@ -8,11 +8,11 @@ use crate::{
     output::{Output, columns},
 };
 
-/// Lists the versions of a file, the newest first: when, by whom, and how.
+/// Lists the versions of a file, newest first, with time, author and kind of change.
 ///
-/// A file that was deleted is found by its path. WRITER is the number of the node that wrote, CALLER who asked it to: a
-/// process of that node as user@unix:process/uid, or node:NAME. SIZE is - where this node does not have the content (any
-/// more); another node may have it. Works without quorum.
+/// Also works for deleted files. WRITER is the ID of the node that wrote the version. CALLER is the client that requested
+/// it: a local process as user@unix:pid/uid, or node:NAME. SIZE is - if this node does not have the content; another node
+/// may still have it. Works without quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -23,10 +23,10 @@ pub(super) struct Args {
     /// Path of the file
     #[arg(value_name = "PATH")]
     path: String,
-    /// At most so many versions, up to 1000 [default: 100]
+    /// Maximum number of versions, up to 1000 [default: 100]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = crate::number::positive, default_value = "100", hide_default_value = true)]
     limit: u32,
-    /// Only versions before this one
+    /// List only versions older than this one
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = crate::number::version, default_value = "0", hide_default_value = true)]
     before: u64,
 }

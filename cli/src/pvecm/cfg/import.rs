@@ -1,18 +1,27 @@
-//! `pvecm cfg import`: the tree of a Proxmox node.
+//! `pvecm cfg import`: imports the database of a Proxmox VE node.
 
-use std::path::PathBuf;
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::{Path, PathBuf},
+};
 
-use quorate_config_backup::database;
+use quorate_proto::cluster::v1::BackupFormat;
 
-use super::{backup, restore::How};
+use super::{
+    restore::Options,
+    upload::{Upload, unusable},
+};
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Writes the files of a Proxmox node's database into the shared tree.
+const FORMAT: BackupFormat = BackupFormat::PmxcfsDatabase;
+
+/// Imports the files of a Proxmox VE node's database into the config store.
 ///
-/// The database is /var/lib/pve-cluster/config.db of that node: stop pve-cluster there before you copy it, and copy
-/// config.db-wal with it if there is one. It is only read. Nothing is changed if a VMID of it is in use, if it
-/// uses one twice, or if a file stands where the other has a directory. corosync.conf is left alone unless it is
-/// asked for, and locks always are. Files that the database does not have stay. Needs quorum.
+/// The database is /var/lib/pve-cluster/config.db on that node. Stop pve-cluster there before you copy it, and copy
+/// config.db-wal with it if that exists. The database is only read. Nothing is changed if one of its VMIDs is in use or appears
+/// twice, or if a path is a file on one side and a directory on the other. corosync.conf is imported only on request, and
+/// locks never are. Files that are not in the database are kept. Requires quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -20,24 +29,47 @@ Examples:
   pvecm cfg import /root/config.db --prefix nodes/pve1
   pvecm cfg import /root/config.db --force")]
 pub(super) struct Args {
-    /// The database
+    /// Database to import
     #[arg(value_name = "CONFIG.DB")]
     file: PathBuf,
     #[command(flatten)]
-    how: How,
+    options: Options,
 }
 
 impl Args {
-    /// Whether the tree may be changed.
+    /// Whether the config store may be changed.
     pub(super) const fn may_change(&self) -> bool {
-        !self.how.dry_run
+        !self.options.dry_run
     }
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let wanted = database::read(&args.file);
-    let wanted =
-        wanted.map_err(|source| Error::Database { path: args.file.clone(), source: source.into() })?;
-    let (_, tree) = backup::snapshot(client).await?;
-    args.how.bring_in(&wanted, &tree, client, out).await
+    let upload = open(&args.file).map_err(|error| unusable(FORMAT, &args.file, error.into()))?;
+    args.options.restore(upload, client, out).await
+}
+
+/// Opens a database and its write-ahead log.
+fn open(path: &Path) -> io::Result<Upload> {
+    // SQLite keeps its auxiliary files next to the target of a symbolic link.
+    let database = path.canonicalize()?;
+    let auxiliary = |suffix: &str| {
+        let mut name = database.clone().into_os_string();
+        name.push(suffix);
+        match File::open(name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => opened.map(Some),
+        }
+    };
+    // A rollback journal with a header belongs to an interrupted transaction (https://sqlite.org/lockingv3.html, 4.0).
+    let mut first_byte = [0];
+    if let Some(mut journal) = auxiliary("-journal")?
+        && journal.read(&mut first_byte)? == 1
+        && first_byte != [0]
+    {
+        return Err(io::Error::other(
+            "its rollback journal shows an unfinished transaction; open the database with sqlite3 to recover it",
+        ));
+    }
+    let wal = auxiliary("-wal")?.map(|file| Box::new(file) as Box<dyn Read + Send>);
+    Ok(Upload { path: path.to_owned(), format: FORMAT, data: Box::new(File::open(&database)?), wal })
 }

@@ -10,23 +10,23 @@ use crate::{
     output::{Output, columns},
 };
 
-/// Lists a directory of the shared tree. Works without quorum.
+/// Lists a directory of the config store. Works without quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm cfg ls
   pvecm cfg ls nodes -r -l")]
 pub(super) struct Args {
-    /// Path of the directory [default: the root of the tree]
+    /// Path of the directory [default: the root directory]
     #[arg(value_name = "PATH", default_value = "", hide_default_value = true)]
     path: String,
-    /// With version, writer, size and time of the last change
+    /// Show version, writer, size and modification time
     #[arg(long, short)]
     long: bool,
-    /// All that is below, not only the direct entries
+    /// List subdirectories recursively
     #[arg(long, short)]
     recursive: bool,
-    /// Ask the cluster for the newest state first: needs quorum
+    /// Read the cluster's latest state instead of the local replica; requires quorum
     #[arg(long)]
     linearizable: bool,
 }

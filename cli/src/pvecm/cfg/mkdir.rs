@@ -5,7 +5,7 @@ use quorate_proto::config::v1::MkdirRequest;
 use super::entry::Entry;
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Makes a directory in the shared tree. Needs quorum.
+/// Creates a directory in the config store. Requires quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -15,7 +15,7 @@ pub(super) struct Args {
     /// Path of the directory
     #[arg(value_name = "PATH")]
     path: String,
-    /// Make missing parents, and accept that it exists
+    /// Create missing parents, and succeed if the directory exists
     #[arg(long, short)]
     parents: bool,
 }

@@ -1,4 +1,4 @@
-//! `pvecm cfg`: the files that all nodes share.
+//! `pvecm cfg`: the config store (`/etc/pve`).
 
 pub(super) mod backup;
 mod conflicts;
@@ -7,7 +7,6 @@ mod entry;
 mod export;
 mod get;
 mod history;
-mod identity;
 mod import;
 mod ls;
 mod mkdir;
@@ -17,8 +16,8 @@ mod put;
 mod restore;
 mod rm;
 mod rollback;
-mod room;
 mod status;
+mod upload;
 mod version;
 mod watch;
 
@@ -26,10 +25,10 @@ use clap::Subcommand;
 
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Reads, writes and watches the files that all nodes share.
+/// Reads, writes and watches the config store, the files in /etc/pve that all nodes share.
 ///
-/// Reading works without quorum. A write needs it, and is acknowledged when members with a majority of the votes
-/// have it on disk. Paths start at the root of the shared tree: datacenter.cfg, nodes/hp1/qemu-server/100.conf.
+/// Reads work without quorum. A write requires quorum, and is acknowledged once members with a majority of the votes
+/// have it on disk. Paths are relative to /etc/pve: datacenter.cfg, nodes/hp1/qemu-server/100.conf.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -38,7 +37,7 @@ Examples:
   pvecm cfg put datacenter.cfg FILE
   pvecm cfg watch nodes/hp1
   pvecm cfg history datacenter.cfg
-  pvecm cfg backup /root/tree.tar")]
+  pvecm cfg backup /root/config.tar")]
 pub(crate) struct Args {
     #[command(subcommand)]
     action: Action,
@@ -65,7 +64,7 @@ enum Action {
 }
 
 impl Args {
-    /// The command as the user knows it.
+    /// The full name of the command.
     pub(super) const fn name(&self) -> &'static str {
         match self.action {
             Action::Get(_) => "pvecm cfg get",
@@ -87,7 +86,7 @@ impl Args {
         }
     }
 
-    /// Whether it may change the tree.
+    /// Whether the command may change the config store.
     pub(super) const fn may_change(&self) -> bool {
         match &self.action {
             Action::Put(_) | Action::Mkdir(_) | Action::Mv(_) | Action::Rm(_) | Action::Rollback(_) => true,

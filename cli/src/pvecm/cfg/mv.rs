@@ -5,16 +5,16 @@ use quorate_proto::config::v1::RenameRequest;
 use super::entry::Entry;
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Renames a file or an empty directory of the shared tree; a file replaces a file in one step. Needs quorum.
+/// Renames a file or an empty directory in the config store; an existing file is replaced atomically. Requires quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm cfg mv corosync.conf.new corosync.conf")]
 pub(super) struct Args {
-    /// The present path
+    /// Source path
     #[arg(value_name = "FROM")]
     from: String,
-    /// The new path
+    /// Destination path
     #[arg(value_name = "TO")]
     to: String,
 }

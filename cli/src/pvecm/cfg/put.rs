@@ -14,28 +14,28 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output};
 /// The most that a call can carry: far more than a file may have, which the daemon decides.
 const READ_MAX: u64 = 4 << 20;
 
-/// Writes a whole file of the shared tree, and makes it if there is none.
+/// Creates or replaces a file in the config store.
 ///
-/// Ends when members with a majority of the votes have it on disk.
+/// Returns once members with a majority of the votes have it on disk.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm cfg put datacenter.cfg FILE
   echo 'keyboard: de' | pvecm cfg put datacenter.cfg
   pvecm cfg put new/path/file FILE -p
-  pvecm cfg put datacenter.cfg FILE --expected-version 17   only if nobody else wrote since
-  pvecm cfg put datacenter.cfg FILE --expected-version 0    only if there is none")]
+  pvecm cfg put datacenter.cfg FILE --expected-version 17   only if unchanged since version 17
+  pvecm cfg put datacenter.cfg FILE --expected-version 0    only if it does not exist")]
 pub(super) struct Args {
-    /// Path of the file in the shared tree
+    /// Path of the file in the config store
     #[arg(value_name = "PATH")]
     path: String,
-    /// Where the content comes from; - for standard input
+    /// Local file with the new content; - for standard input
     #[arg(value_name = "FILE", default_value = "-")]
     file: PathBuf,
-    /// Write only if the file's version is this; 0: only if there is no such file
+    /// Write only if the file has this version; 0 means that it must not exist
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = crate::number::version)]
     expected_version: Option<u64>,
-    /// Make missing parent directories
+    /// Create missing parent directories
     #[arg(long, short)]
     parents: bool,
 }

@@ -1,112 +1,159 @@
-//! `pvecm cfg restore`: files of a backup into the tree.
+//! `pvecm cfg restore`: restores files from a backup. `pvecm cfg import` shares the options and the procedure.
 
 use std::{
     fs::File,
     io::{self, Read},
     path::PathBuf,
+    pin::pin,
 };
 
-use quorate_proto::config::v1::{GetStatusRequest, get_status_response::State};
-
-use quorate_config_backup::{Snapshot, archive};
-
-use super::{
-    backup,
-    plan::{Choice, Plan, confirm},
+use quorate_daemon::client::deadline;
+use quorate_proto::cluster::v1::{
+    ApplyRestoreRequest, BackupFormat, ListProceduresRequest, RestoreOptions, RestoreResult,
+    procedure_event::Level, procedure_service_client::ProcedureServiceClient,
+    restore_service_client::RestoreServiceClient,
 };
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use tokio::sync::Notify;
+use tonic::Status;
 
-/// Writes the files of a backup into the shared tree.
+use super::{super::ask::ask, backup::SNAPSHOT_TIMEOUT, upload::Upload};
+use crate::{
+    client::Client,
+    error::Error,
+    exit::Exit,
+    output::{Output, printable, remark},
+    procedure,
+};
+
+/// Restores files from a backup into the config store.
 ///
-/// Files that the backup does not have stay. corosync.conf is left alone unless it is asked for, and locks always are.
-/// It is done in transactions of up to 200 files, each of which happens as a whole; a file that somebody else writes at
-/// the same moment makes its transaction fail. What was replaced can be had again with `pvecm cfg history` and
-/// `pvecm cfg rollback`. Needs quorum.
+/// Files that are not in the backup are kept. corosync.conf is restored only on request, and locks never are. The changes are
+/// applied in atomic transactions of up to 200 files; a concurrent write to a file makes its transaction fail. Once confirmed,
+/// the restore completes even if this command is interrupted. Replaced content stays available through `pvecm cfg history` and
+/// `pvecm cfg rollback`. Requires quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
-  pvecm cfg restore /root/tree.tar --dry-run
-  pvecm cfg restore /root/tree.tar --prefix nodes/hp1/qemu-server
-  pvecm cfg restore /root/tree.tar --force")]
+  pvecm cfg restore /root/config.tar --dry-run
+  pvecm cfg restore /root/config.tar --prefix nodes/hp1/qemu-server
+  pvecm cfg restore /root/config.tar --force")]
 pub(super) struct Args {
-    /// The archive; - for standard input
+    /// Archive to restore; - for standard input
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]
-    how: How,
+    options: Options,
 }
 
 impl Args {
-    /// Whether the tree may be changed.
+    /// Whether the config store may be changed.
     pub(super) const fn may_change(&self) -> bool {
-        !self.how.dry_run
+        !self.options.dry_run
     }
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let input: Box<dyn Read> = if args.file.as_os_str() == "-" {
-        Box::new(io::stdin().lock())
+    let data: Box<dyn Read + Send> = if args.file.as_os_str() == "-" {
+        Box::new(io::stdin())
     } else {
         let opened = File::open(&args.file);
         Box::new(opened.map_err(|source| Error::ReadInput { path: args.file.clone(), source })?)
     };
-    let read = archive::read(io::BufReader::new(input));
-    let (manifest, wanted) =
-        read.map_err(|source| Error::Archive { path: args.file.clone(), source: source.into() })?;
-    let (header, tree) = backup::snapshot(client).await?;
-    if manifest.cluster != header.cluster {
-        let text = format!("this backup is of cluster '{}', this is '{}'", manifest.cluster, header.cluster);
-        crate::output::remark("warning", &text);
-    }
-    args.how.bring_in(&wanted, &tree, client, out).await
+    let upload = Upload { path: args.file, format: BackupFormat::Archive, data, wal: None };
+    args.options.restore(upload, client, out).await
 }
 
-/// How a tree from outside is brought in: `pvecm cfg restore` and `pvecm cfg import`.
+/// Options of `pvecm cfg restore` and `pvecm cfg import`.
 #[derive(Debug, clap::Args)]
-pub(super) struct How {
-    /// Only print what would be done
+pub(super) struct Options {
+    /// Show the changes without applying them
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Only this path and what is below
+    /// Restrict the changes to this path and its descendants
     #[arg(long, value_name = "PATH")]
     prefix: Option<String>,
-    /// Also corosync.conf: the members and addresses of the cluster
+    /// Include corosync.conf, which lists the cluster's members and addresses
     #[arg(long)]
     with_corosync_conf: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
 }
 
-impl How {
-    /// Prints what there is to do, then does it.
-    pub(super) async fn bring_in(
+impl Options {
+    /// Uploads a backup, prints the plan, asks for confirmation and applies it.
+    pub(super) async fn restore(
         self,
-        wanted: &Snapshot,
-        tree: &Snapshot,
+        upload: Upload,
         client: &Client,
         out: &mut Output<'_>,
     ) -> Result<Exit, Error> {
-        let prefix = self.prefix.map(|prefix| prefix.trim_end_matches('/').to_owned());
-        let status = client.config().get_status(client.request(GetStatusRequest {})).await;
-        let alone = status.map_err(client.failure())?.into_inner().state() == State::Standalone;
-        let choice = Choice { prefix, corosync_conf: self.with_corosync_conf, alone };
-        let plan = Plan::of(wanted, tree, &choice);
+        let client = &serving_node(client).await?;
+        let options = RestoreOptions {
+            format: upload.format.into(),
+            prefix: self.prefix,
+            with_corosync_conf: self.with_corosync_conf,
+            dry_run: self.dry_run,
+        };
+        let plan = upload.plan(options, client).await?;
+        plan.warnings.iter().for_each(|warning| remark("warning", &printable(warning)));
         out.answer(&plan, || plan.text())?;
-        carry_out(&plan, client, self.dry_run, self.force).await
+        if self.dry_run || (plan.changes.is_empty() && plan.conflicts.is_empty()) {
+            return Ok(Exit::Success);
+        }
+        if !plan.conflicts.is_empty() {
+            return Err(Error::Conflicts(plan.conflicts));
+        }
+        if !self.force {
+            confirm(plan.changes.len()).await?;
+        }
+        let result = apply(plan.id, client).await?;
+        remark("done", &format!("the config store is at version {}", result.version));
+        crate::pvecm::user::warn_of_restrictions(&client.with_new_deadline()).await;
+        Ok(Exit::Success)
     }
 }
 
-/// Asks if need be, then performs a plan that was printed.
-async fn carry_out(plan: &Plan, client: &Client, dry_run: bool, force: bool) -> Result<Exit, Error> {
-    if dry_run || (plan.changes.is_empty() && plan.conflicts.is_empty()) {
-        return Ok(Exit::Success);
+/// The node of `--at`, or this node if that one has no clusterd. An upload from a pipe cannot be repeated, so this is probed first.
+async fn serving_node(client: &Client) -> Result<Client, Error> {
+    if client.local().is_none() {
+        return Ok(client.clone());
     }
-    if !force && plan.conflicts.is_empty() {
-        confirm(&format!("Make these {} changes?", plan.changes.len()))?;
+    procedure::on_capable_node(client, async |client| {
+        let request = client.request(ListProceduresRequest { running_only: true });
+        let response = ProcedureServiceClient::new(client.channel()).list_procedures(request).await;
+        response.map(|_| client.clone()).map_err(client.failure())
+    })
+    .await
+}
+
+/// Prompts on another thread, so that the connection to the gateway stays alive.
+async fn confirm(changes: usize) -> Result<(), Error> {
+    let line =
+        tokio::task::spawn_blocking(move || ask(&format!("Apply these {changes} changes? (yes/no): ")));
+    let line = line.await.map_err(|error| Error::Start(error.into()))??;
+    if matches!(line.trim(), "y" | "yes") { Ok(()) } else { Err(Error::NotConfirmed) }
+}
+
+/// Starts the restore and waits for it. `--timeout`, if given, limits the wait for each transaction.
+async fn apply(plan_id: String, client: &Client) -> Result<RestoreResult, Error> {
+    let request = deadline(ApplyRestoreRequest { plan_id }, client.timeout_or(SNAPSHOT_TIMEOUT));
+    let response = RestoreServiceClient::new(client.channel()).apply_restore(request).await;
+    let id = response.map_err(client.failure())?.into_inner().procedure_id;
+    let progress = Notify::new();
+    let mut result = pin!(procedure::follow(client, &id, |event| match event.level() {
+        Level::Step => progress.notify_one(),
+        _ => procedure::print_event(event),
+    }));
+    let Some(timeout) = client.timeout() else { return result.await };
+    loop {
+        tokio::select! {
+            result = &mut result => return result,
+            () = progress.notified() => {}
+            () = tokio::time::sleep(timeout) => {
+                let message = format!("the restore made no progress within --timeout; procedure {id} continues");
+                return Err(Status::deadline_exceeded(message).into());
+            }
+        }
     }
-    let version = plan.perform(client).await?;
-    crate::output::remark("done", &format!("the tree is at version {version}"));
-    crate::pvecm::user::warn_of_restrictions(client).await;
-    Ok(Exit::Success)
 }

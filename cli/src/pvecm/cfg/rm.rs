@@ -4,17 +4,17 @@ use quorate_proto::config::v1::DeleteRequest;
 
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Deletes a file or an empty directory of the shared tree. Needs quorum.
+/// Deletes a file or an empty directory from the config store. Requires quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm cfg rm old.cfg
-  pvecm cfg rm old.cfg --expected-version 17   only if nobody wrote since")]
+  pvecm cfg rm old.cfg --expected-version 17   only if unchanged since version 17")]
 pub(super) struct Args {
     /// Path of the file or directory
     #[arg(value_name = "PATH")]
     path: String,
-    /// Delete only if its version is this
+    /// Delete only if the entry has this version
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = crate::number::version)]
     expected_version: Option<u64>,
 }

@@ -5,10 +5,10 @@ use quorate_proto::config::v1::PutRequest;
 use super::{entry::Entry, version};
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Writes a file as it was at a version, as a new version: nothing is lost by it.
+/// Restores an earlier version of a file by writing it as a new version; the history is kept.
 ///
-/// Works for files that were deleted; missing directories are made. If somebody else writes the file at the same moment,
-/// nothing is changed. What it would change is shown by `pvecm cfg diff PATH VERSION`. Needs quorum.
+/// Also works for deleted files, and creates missing directories. If the file is written concurrently, nothing is changed.
+/// Preview the change with `pvecm cfg diff PATH VERSION`. Requires quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -19,7 +19,7 @@ pub(super) struct Args {
     /// Path of the file
     #[arg(value_name = "PATH")]
     path: String,
-    /// Version of the tree, from `pvecm cfg history`
+    /// Store version, from `pvecm cfg history`
     #[arg(value_name = "VERSION", value_parser = crate::number::version)]
     version: u64,
 }
@@ -38,6 +38,8 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let answer = client.config().put(request).await.map_err(client.failure())?.into_inner();
     let entry = Entry::of(answer.entry)?;
     let from = old.version.map_or(args.version, |old| old.version);
-    out.answer(&entry, || format!("{}: version {from} again, as version {}\n", entry.name(), entry.version))?;
+    out.answer(&entry, || {
+        format!("{}: restored version {from} as version {}\n", entry.name(), entry.version)
+    })?;
     Ok(Exit::Success)
 }

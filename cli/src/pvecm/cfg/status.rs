@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Shows version, checksum and state of this node's replica.
+/// Shows the version, checksum and state of this node's replica of the config store.
 ///
-/// Replicas of the same version have the same checksum.
+/// Replicas with the same version have the same checksum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

@@ -18,21 +18,21 @@ use crate::{
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Prints every change below a path, one per line, until it is interrupted.
+/// Prints every change below a path, one per line, until interrupted.
 ///
-/// A line has the version of the tree after the change, the kind of change, and the path. JSON prints one document per
-/// line. When a daemon is started again it goes on by itself where it was; to go on after an end of its own without missing
-/// anything, give the last version that was seen to --after. A line 'reloaded' says that the tree is another one than
-/// the watch knew: read again what you need. With --timeout it ends by itself, and that is no failure.
+/// Each line has the store version after the change, the kind of change and the path; JSON output has one document per
+/// line. The watch resumes automatically after a daemon restart. To continue an earlier watch without gaps, pass the last
+/// version that it printed to --after. A 'reloaded' line means that the store's content was replaced: read the files that
+/// you need again. With --timeout, the command exits successfully after that time.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm cfg watch
   pvecm cfg watch nodes/hp1 -o json
   pvecm cfg watch --after 17
-  pvecm cfg watch --timeout 10s           what changes in ten seconds")]
+  pvecm cfg watch --timeout 10s           watch for ten seconds")]
 pub(super) struct Args {
-    /// Changes at this path and below [default: all]
+    /// Watch only this path and its descendants [default: all paths]
     #[arg(value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
     /// Start with the changes after this version [default: from now on]
@@ -105,7 +105,7 @@ async fn watch(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit
         };
         // What never began is told; what has begun goes on, as long as it may take: it lasts until it is interrupted.
         let Some(wait) = pause.filter(|_| is_passing(&broke)) else { return Err(client.failure()(broke)) };
-        tracing::warn!(reason = broke.message(), ?after, "the watch broke and goes on");
+        tracing::warn!(reason = broke.message(), ?after, "watch interrupted, resuming");
         tokio::time::sleep(wait).await;
         pause = Some((wait * 2).min(PAUSE_MAX));
     }

@@ -1,0 +1,119 @@
+//! Calls to the daemons of this node, in the name and with the rights of the caller.
+
+use std::{collections::HashMap, time::Duration};
+
+use quorate_client::ConfigStore;
+use quorate_daemon::{
+    Root,
+    caller::{self, ACCESS_HEADER, CALLER_HEADER, PUBLIC},
+    client::{DaemonChannel, daemon_channel, deadline},
+};
+use quorate_formats::guest::keys::memory_text;
+use quorate_proto::{
+    config::v1::GetGuestPropertiesRequest,
+    ha::v1::ha_service_client::HaServiceClient,
+    migration::v1::migration_service_client::MigrationServiceClient,
+    quorum::v1::{GetStatusRequest, QuorumNode, quorum_service_client::QuorumServiceClient},
+};
+use serde::{Deserialize, Serialize};
+use tonic::{Request, Status, metadata::MetadataValue};
+
+use super::placement::Guest;
+
+/// Deadline of unary calls.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Memory of a guest whose configuration sets none, in MiB. Source: qm.conf(5).
+const DEFAULT_MEMORY: u64 = 512;
+
+/// The caller on whose behalf an evacuation runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Principal {
+    pub(super) name: String,
+    /// Whether the caller is a web session.
+    pub(super) is_session: bool,
+}
+
+impl Principal {
+    pub(super) fn of<T>(request: &Request<T>) -> Self {
+        Self { name: caller::of(request), is_session: !caller::sees_private(request) }
+    }
+
+    /// A request without a deadline, with the headers that the gateway would set for this caller.
+    pub(super) fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        // migrationd takes a call from a node as already forwarded, and would not pass it on to the guest's owner.
+        if let Ok(name) = self.name.parse()
+            && !self.name.starts_with("node:")
+        {
+            request.metadata_mut().insert(CALLER_HEADER, name);
+        }
+        if self.is_session {
+            request.metadata_mut().insert(ACCESS_HEADER, MetadataValue::from_static(PUBLIC));
+        }
+        request
+    }
+
+    /// Like [`Self::request`], with the default deadline.
+    pub(super) fn unary<T>(&self, message: T) -> Request<T> {
+        let mut request = self.request(message);
+        request.set_timeout(CALL_TIMEOUT);
+        request
+    }
+}
+
+/// Clients of the local daemons; cheap to clone.
+#[derive(Debug, Clone)]
+pub(super) struct Clients {
+    pub(super) store: ConfigStore,
+    root: Root,
+    quorumd: DaemonChannel,
+    migrationd: DaemonChannel,
+    had: DaemonChannel,
+}
+
+impl Clients {
+    pub(super) fn new(root: &Root, store: ConfigStore) -> Self {
+        let [quorumd, migrationd, had] =
+            ["quorumd", "migrationd", "had"].map(|name| daemon_channel(root, name));
+        Self { store, root: root.clone(), quorumd, migrationd, had }
+    }
+
+    pub(super) fn migrations(&self) -> MigrationServiceClient<DaemonChannel> {
+        MigrationServiceClient::new(self.migrationd.clone())
+    }
+
+    pub(super) fn ha(&self) -> HaServiceClient<DaemonChannel> {
+        HaServiceClient::new(self.had.clone())
+    }
+
+    /// Replaces a connection error with one that names the daemon.
+    pub(super) fn explain(&self, daemon: &str, status: Status) -> Status {
+        quorate_client::unavailable::explained(&self.root, daemon, status)
+    }
+
+    /// The nodes of the cluster.
+    pub(super) async fn nodes(&self) -> Result<Vec<QuorumNode>, Status> {
+        let mut quorum = QuorumServiceClient::new(self.quorumd.clone());
+        let response = quorum.get_status(deadline(GetStatusRequest {}, CALL_TIMEOUT)).await;
+        let status = response.map_err(|status| self.explain("quorumd", status))?.into_inner().status;
+        Ok(status.unwrap_or_default().nodes)
+    }
+
+    /// All guests of the cluster, with their memory.
+    pub(super) async fn guests(&self) -> Result<Vec<Guest>, Status> {
+        let guests = self.store.guests().await?;
+        let request = GetGuestPropertiesRequest { vmid: 0, properties: vec!["memory".to_owned()] };
+        let response =
+            self.store.status_client().get_guest_properties(deadline(request, CALL_TIMEOUT)).await?;
+        let memory: HashMap<u32, u64> = (response.into_inner().guests.into_iter())
+            .filter_map(|guest| {
+                Some((guest.vmid, memory_text(guest.properties.get("memory")?).parse().ok()?))
+            })
+            .collect();
+        let memory = |vmid| memory.get(&vmid).copied().unwrap_or(DEFAULT_MEMORY);
+        Ok(guests
+            .into_iter()
+            .map(|guest| Guest { memory: memory(guest.vmid), vmid: guest.vmid, node: guest.node })
+            .collect())
+    }
+}

@@ -1,0 +1,101 @@
+//! The gRPC service `EvacuationService`.
+
+use std::{pin::Pin, time::Duration};
+
+use futures_util::{Stream, StreamExt as _, stream};
+use quorate_client::ConfigStore;
+use quorate_daemon::{Root, status};
+use quorate_proto::{
+    cluster::v1::{
+        EvacuateNodeRequest, EvacuateNodeResponse, EvacuationOptions, PlanEvacuationRequest,
+        PlanEvacuationResponse, evacuation_service_server::EvacuationService,
+    },
+    migration::v1::{CheckRequest, MigrateRequest},
+};
+use quorate_types::Reason;
+use tonic::{Request, Response, Status};
+
+use super::{
+    clients::{Clients, Principal},
+    evacuation::Evacuation,
+    options::Options,
+};
+use crate::procedure::{Runner, invalid_parameters};
+
+/// Deadline of one guest's preflight checks.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Implements `EvacuationService`.
+#[derive(Debug, Clone)]
+pub struct Service {
+    clients: Clients,
+    runner: Runner,
+}
+
+impl Service {
+    /// Creates the service of the node under `root`.
+    #[must_use]
+    pub fn new(root: &Root, store: ConfigStore, runner: Runner) -> Self {
+        Self { clients: Clients::new(root, store), runner }
+    }
+
+    /// Resumes the interrupted evacuations.
+    pub fn resume(&self) {
+        self.runner.resume::<Evacuation>(&self.clients);
+    }
+
+    async fn validate(&self, options: Option<EvacuationOptions>) -> Result<Options, Status> {
+        let options = options.ok_or_else(|| status::invalid_field("options", "the options are required"))?;
+        Options::validate(options, &self.clients.nodes().await?).map_err(invalid_parameters)
+    }
+}
+
+#[tonic::async_trait]
+impl EvacuationService for Service {
+    type PlanEvacuationStream = Pin<Box<dyn Stream<Item = Result<PlanEvacuationResponse, Status>> + Send>>;
+
+    async fn plan_evacuation(
+        &self,
+        request: Request<PlanEvacuationRequest>,
+    ) -> Result<Response<Self::PlanEvacuationStream>, Status> {
+        let principal = Principal::of(&request);
+        let options = self.validate(request.into_inner().options).await?;
+        let placements = Evacuation::new(options.clone(), principal.clone()).place(&self.clients).await?;
+        let clients = self.clients.clone();
+        let checks = stream::iter(placements).then(move |placement| {
+            let migrate = options.migrate_request(placement.vmid, &placement.targets[0]);
+            check(clients.clone(), principal.clone(), migrate)
+        });
+        Ok(Response::new(Box::pin(checks.map(Ok))))
+    }
+
+    async fn evacuate_node(
+        &self,
+        request: Request<EvacuateNodeRequest>,
+    ) -> Result<Response<EvacuateNodeResponse>, Status> {
+        let principal = Principal::of(&request);
+        let options = self.validate(request.into_inner().options).await?;
+        let mut running = self.runner.running::<Evacuation>().into_iter();
+        if let Some((procedure_id, _)) = running.find(|(_, other)| other.options.node == options.node) {
+            return Ok(Response::new(EvacuateNodeResponse { procedure_id, already_running: true }));
+        }
+        let user = principal.name.clone();
+        let procedure_id =
+            self.runner.start(Evacuation::new(options, principal), self.clients.clone(), user).await?;
+        Ok(Response::new(EvacuateNodeResponse { procedure_id, already_running: false }))
+    }
+}
+
+/// Runs migrationd's preflight checks for one guest.
+async fn check(clients: Clients, principal: Principal, migrate: MigrateRequest) -> PlanEvacuationResponse {
+    let (vmid, target) = (migrate.vmid, migrate.target.clone());
+    let mut request = principal.request(CheckRequest { migrate: Some(migrate) });
+    request.set_timeout(CHECK_TIMEOUT);
+    let obstacles = match clients.migrations().check(request).await {
+        Ok(response) => response.into_inner().obstacles,
+        // The HA manager runs its own checks.
+        Err(status) if status::has_reason(&status, Reason::HaManaged) => Vec::new(),
+        Err(status) => vec![clients.explain("migrationd", status).message().to_owned()],
+    };
+    PlanEvacuationResponse { vmid, target, obstacles }
+}

@@ -1,0 +1,273 @@
+//! The procedure that commits a plan, one transaction at a time.
+//!
+//! The journal holds the plan's operations, encoded as a `TransactRequest`, and the number of those that are applied. Every
+//! operation has a precondition that it invalidates itself, so a transaction cannot commit twice. If one whose outcome is
+//! unknown is rejected on retry, the store's content shows whether the earlier attempt committed.
+
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prost::Message as _;
+use prost_types::Any;
+use quorate_client::{ConfigStore, ErrorKind};
+use quorate_config_backup::{Node, Snapshot};
+use quorate_daemon::status;
+use quorate_formats::paths::LIMITS_CFG;
+use quorate_proto::{
+    cluster::v1::{RestoreChangeKind as ChangeKind, RestoreResult},
+    config::v1::{
+        TransactOperation, TransactRequest,
+        transact_operation::{Delete, Mkdir, Operation, Put},
+    },
+};
+use quorate_types::Reason;
+use serde::{Deserialize, Serialize};
+use tonic::{Code, Status};
+
+use super::plan::{Change, Plan};
+use crate::procedure::{self, CONF_LOCK, CONF_PATH, Context, Procedure, Store, is_transient};
+
+/// The lock that allows one restore at a time.
+pub(super) const LOCK: &str = "restore";
+/// Operations and content bytes per transaction: within configd's limits, with room for the paths.
+const BATCH_OPERATIONS: usize = 200;
+const BATCH_BYTES: usize = 2 << 20;
+/// How long a transaction is retried after transient errors, such as a loss of quorum.
+const RETRY_PERIOD: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The journaled state of a restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Restore {
+    /// Number of operations.
+    total: usize,
+    /// Number of operations known to be committed.
+    applied: usize,
+    /// Store version after the last of them.
+    version: u64,
+    writes_corosync_conf: bool,
+    /// Set if the first operation raises `limits.cfg` and the last one replaces it again.
+    interim_limits: Option<InterimLimits>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct InterimLimits {
+    /// Content of `limits.cfg` before the restore, if it existed.
+    previous: Option<String>,
+    /// Version of the raised file, once it is written.
+    version: Option<u64>,
+}
+
+impl Restore {
+    /// The procedure for a plan that was made against `current`, and its input.
+    pub(super) fn of(plan: &Plan, current: &Snapshot) -> (Self, Bytes) {
+        let previous = current.get(LIMITS_CFG).and_then(|entry| match &entry.node {
+            Node::File(content) => Some(String::from_utf8_lossy(content).into_owned()),
+            Node::Directory => None,
+        });
+        let raises_limits = plan.changes.first().is_some_and(|change| change.kind == ChangeKind::Interim);
+        let restore = Self {
+            total: plan.changes.len(),
+            applied: 0,
+            version: 0,
+            writes_corosync_conf: plan.changes.iter().any(|change| change.path == CONF_PATH),
+            interim_limits: raises_limits.then_some(InterimLimits { previous, version: None }),
+        };
+        let operations = plan.changes.iter().map(operation).collect();
+        (restore, TransactRequest { operations, request_id: Bytes::new() }.encode_to_vec().into())
+    }
+
+    /// The next transaction; empty when all operations are applied.
+    fn next_batch(&self, operations: &[Operation]) -> Vec<Operation> {
+        let interim_version = self.interim_limits.as_ref().map(|limits| limits.version);
+        // The interim limits are committed alone, so that their version is that of their transaction.
+        let count = if interim_version == Some(None) { 1 } else { BATCH_OPERATIONS };
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for mut operation in operations.iter().skip(self.applied).take(count).cloned() {
+            if let Operation::Put(put) = &mut operation {
+                bytes += put.content.len();
+                if put.path == LIMITS_CFG {
+                    put.expected_version = interim_version.flatten().or(put.expected_version);
+                }
+            }
+            if bytes > BATCH_BYTES && !batch.is_empty() {
+                break;
+            }
+            batch.push(operation);
+        }
+        batch
+    }
+
+    fn advance(&mut self, operations: usize, version: u64) {
+        self.applied += operations;
+        self.version = version;
+        if let Some(limits) = &mut self.interim_limits {
+            limits.version.get_or_insert(version);
+        }
+    }
+
+    async fn apply(&mut self, writer: &Writer, context: &Context) -> Result<(), Status> {
+        let operations = decode(context.input().await?, self.total)?;
+        let mut in_doubt = context.is_resumed();
+        if in_doubt {
+            tokio::select! {
+                () = writer.store.wait_ready() => {}
+                () = context.cancelled() => {}
+            }
+        }
+        while self.applied < self.total {
+            let batch = self.next_batch(&operations);
+            let version = writer.commit(&batch, in_doubt, self.applied > 0, context).await?;
+            in_doubt = false;
+            self.advance(batch.len(), version);
+            context.step(format!("applied {} of {} changes", self.applied, self.total));
+            if self.applied < self.total {
+                context.save(self).await?;
+                if context.is_cancelled() {
+                    return Err(procedure::cancelled());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts the previous `limits.cfg` back after a failure. The restored files stay.
+    async fn roll_back_limits(&self, store: &Store) -> Result<(), Status> {
+        let Some(InterimLimits { previous, version: Some(version) }) = self.interim_limits.clone() else {
+            return Ok(());
+        };
+        let (path, expected_version) = (LIMITS_CFG.to_owned(), Some(version));
+        let operation = match previous {
+            Some(content) => Operation::Put(Put { path, content: content.into(), expected_version }),
+            None => Operation::Delete(Delete { path, expected_version }),
+        };
+        match store.transact(vec![operation]).await {
+            // If the file was replaced or deleted since, the interim limits are gone already.
+            Err(status) if !quorate_client::Error::from(status.clone()).is_conflict() => Err(status),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Procedure for Restore {
+    const KIND: &'static str = "restore";
+    type Env = ConfigStore;
+
+    fn description(&self) -> String {
+        format!("restore {} entries of the config store", self.total)
+    }
+
+    fn locks(&self) -> Vec<String> {
+        let conf = self.writes_corosync_conf.then_some(CONF_LOCK);
+        [LOCK].into_iter().chain(conf).map(str::to_owned).collect()
+    }
+
+    async fn run(mut self, client: ConfigStore, context: Context) -> Result<Any, Status> {
+        let writer = Writer { store: Store::from(client.clone()).as_user(context.user()), client };
+        let Err(error) = self.apply(&writer, &context).await else {
+            let result = RestoreResult { applied: self.applied as u64, version: self.version };
+            return Ok(procedure::pack("RestoreResult", &result));
+        };
+        if let Err(status) = self.roll_back_limits(&writer.store).await {
+            context.warn(format!("{LIMITS_CFG} is still raised: {}", status.message()));
+        }
+        if self.applied > 0 {
+            let (applied, total) = (self.applied, self.total);
+            context
+                .note(format!("{applied} of {total} changes were applied; repeat the restore for the rest"));
+        }
+        Err(error)
+    }
+}
+
+struct Writer {
+    /// Writes in the caller's name.
+    store: Store,
+    client: ConfigStore,
+}
+
+impl Writer {
+    /// Commits a transaction exactly once and returns the store version after it. `in_doubt` means that an earlier attempt may
+    /// have committed. A restore that has not started fails at once without quorum; any other waits for it.
+    async fn commit(
+        &self,
+        batch: &[Operation],
+        mut in_doubt: bool,
+        has_started: bool,
+        context: &Context,
+    ) -> Result<u64, Status> {
+        let mut first_failure = None;
+        loop {
+            let mut error = match self.store.transact(batch.to_vec()).await {
+                Ok(response) => return Ok(response.version),
+                Err(status) => status,
+            };
+            if is_transient(&error) {
+                in_doubt |= !status::has_reason(&error, Reason::NotQuorate);
+                if !in_doubt && !has_started {
+                    return Err(error);
+                }
+            } else if in_doubt {
+                match self.committed_version(batch).await {
+                    Ok(Some(version)) => return Ok(version),
+                    Err(status) if is_transient(&status) => error = status,
+                    Ok(None) | Err(_) => return Err(error),
+                }
+            } else {
+                return Err(error);
+            }
+            let since = *first_failure.get_or_insert_with(|| {
+                context.note(format!("retrying for up to {} s: {}", RETRY_PERIOD.as_secs(), error.message()));
+                Instant::now()
+            });
+            if since.elapsed() > RETRY_PERIOD || context.is_cancelled() {
+                return Err(error);
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// The version after a transaction, if the store shows the effect of all its operations.
+    async fn committed_version(&self, batch: &[Operation]) -> Result<Option<u64>, Status> {
+        let mut version = None;
+        for operation in batch {
+            version = match operation {
+                Operation::Put(put) => match self.client.get_linearizable(&put.path).await? {
+                    Some(file) if file.content == put.content => Some(file.version),
+                    _ => return Ok(None),
+                },
+                Operation::Mkdir(mkdir) => match self.client.get_linearizable(&mkdir.path).await {
+                    Err(error) if error.kind() == ErrorKind::IsADirectory => None,
+                    other => return other.map(|_| None).map_err(Status::from),
+                },
+                _ => return Ok(None),
+            };
+        }
+        match version {
+            Some(version) => Ok(Some(version)),
+            None => Ok(Some(self.client.status().await?.version)),
+        }
+    }
+}
+
+fn operation(change: &Change) -> TransactOperation {
+    let path = change.path.clone();
+    let operation = if change.kind == ChangeKind::Directory {
+        Operation::Mkdir(Mkdir { path })
+    } else {
+        Operation::Put(Put { path, content: change.content.clone(), expected_version: Some(change.replaces) })
+    };
+    TransactOperation { operation: Some(operation) }
+}
+
+fn decode(input: Bytes, total: usize) -> Result<Vec<Operation>, Status> {
+    let decoded = TransactRequest::decode(input).unwrap_or_default().operations;
+    let operations: Vec<Operation> = decoded.into_iter().filter_map(|decoded| decoded.operation).collect();
+    if operations.len() == total {
+        return Ok(operations);
+    }
+    Err(status::plain(Code::Internal, Reason::JournalFailed, "the journaled restore plan is corrupt"))
+}

@@ -1,0 +1,26 @@
+//! Restoring the config store from a backup, and importing the database of a Proxmox VE node.
+//!
+//! `PlanRestore` parses an upload and compares it with a snapshot of the store. The plan stays in memory until
+//! `ApplyRestore` turns it into a journaled procedure, so a client that disconnects earlier has changed nothing.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `service.rs` | [`Service`]: the gRPC service |
+//! | `upload.rs` | receiving and parsing an upload |
+//! | `plan.rs` | the planner: changes and conflicts, without I/O |
+//! | `identity.rs` | the files that identify a cluster and must not be replaced |
+//! | `capacity.rs` | the store's limits and usage |
+//! | `pending.rs` | plans that wait for `ApplyRestore` |
+//! | `apply.rs` | the procedure that commits a plan |
+//! | `backup.rs` | snapshots of the local store |
+
+mod apply;
+pub mod backup;
+mod capacity;
+mod identity;
+mod pending;
+mod plan;
+mod service;
+mod upload;
+
+pub use self::service::Service;

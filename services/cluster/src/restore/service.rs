@@ -1,0 +1,125 @@
+//! The gRPC service `RestoreService`.
+
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use quorate_client::ConfigStore;
+use quorate_daemon::{caller, status};
+use quorate_proto::{
+    cluster::v1::{
+        ApplyRestoreRequest, ApplyRestoreResponse, PlanRestoreRequest, PlanRestoreResponse, RestoreChange,
+        RestoreResult, RestoreSummary, plan_restore_request::Part, restore_service_server::RestoreService,
+    },
+    config::v1::get_status_response::State,
+};
+use quorate_types::Reason;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use super::{
+    apply::{self, Restore},
+    backup::{self, blocking},
+    pending::Pending,
+    plan::{Change, Plan, Selection},
+    upload::{self, UPLOAD_MAX},
+};
+use crate::procedure::Runner;
+
+/// Items per response. A conflict names up to two paths of 4 KiB, and clients accept messages of 4 MiB.
+const PAGE_SIZE: usize = 400;
+
+/// Implements `RestoreService`.
+#[derive(Debug, Clone)]
+pub struct Service {
+    store: ConfigStore,
+    runner: Runner,
+    spool: PathBuf,
+    pending: Pending<(Restore, Bytes)>,
+}
+
+impl Service {
+    /// Creates the service. It owns the directory `spool`, and deletes the uploads that a crash has left there.
+    #[must_use]
+    pub fn new(store: ConfigStore, runner: Runner, spool: PathBuf) -> Self {
+        upload::clear(&spool);
+        Self { store, runner, spool, pending: Pending::new() }
+    }
+
+    /// Resumes an interrupted restore.
+    pub fn resume(&self) {
+        self.runner.resume::<Restore>(&self.store);
+    }
+}
+
+#[tonic::async_trait]
+impl RestoreService for Service {
+    type PlanRestoreStream = tokio_stream::Iter<std::vec::IntoIter<Result<PlanRestoreResponse, Status>>>;
+
+    async fn plan_restore(
+        &self,
+        request: Request<Streaming<PlanRestoreRequest>>,
+    ) -> Result<Response<Self::PlanRestoreStream>, Status> {
+        let mut requests = request.into_inner();
+        let Some(Part::Options(options)) = requests.message().await?.and_then(|request| request.part) else {
+            return Err(status::invalid_field("options", "the first message must contain the options"));
+        };
+        let upload = upload::receive(options.format(), requests, UPLOAD_MAX, &self.spool).await?;
+        // A plan made against a half-restored store could not be applied. The outcome belongs to the other caller.
+        for (id, _) in self.runner.running::<Restore>() {
+            let _ = self.runner.wait::<RestoreResult>(&id).await;
+        }
+        // This call comes first because its error explains why configd is unreachable.
+        let standalone = self.store.status().await?.state() == State::Standalone;
+        let (header, current) = backup::snapshot(&self.store).await?;
+        let prefix = options.prefix.map(|prefix| prefix.trim_end_matches('/').to_owned());
+        let selection = Selection { prefix, corosync_conf: options.with_corosync_conf, standalone };
+        let (plan, procedure) = blocking(move || {
+            let plan = Plan::of(&upload.snapshot, &current, &selection);
+            let is_applicable = !options.dry_run && plan.conflicts.is_empty() && !plan.changes.is_empty();
+            let procedure = is_applicable.then(|| Restore::of(&plan, &current));
+            (plan, procedure)
+        })
+        .await?;
+        let foreign = upload.cluster.filter(|cluster| *cluster != header.cluster);
+        let warning =
+            |cluster| format!("the backup is from cluster '{cluster}', but this is '{}'", header.cluster);
+        let summary = RestoreSummary {
+            plan_id: procedure.map(|procedure| self.pending.insert(procedure)).unwrap_or_default(),
+            unchanged: plan.unchanged as u64,
+            only_in_store: plan.only_in_store as u64,
+            warnings: foreign.map(warning).into_iter().collect(),
+        };
+        Ok(Response::new(tokio_stream::iter(pages(&plan, summary).map(Ok).collect::<Vec<_>>())))
+    }
+
+    async fn apply_restore(
+        &self,
+        request: Request<ApplyRestoreRequest>,
+    ) -> Result<Response<ApplyRestoreResponse>, Status> {
+        self.runner.check_unlocked(apply::LOCK)?;
+        let (restore, operations) = self.pending.take(&request.get_ref().plan_id).ok_or_else(|| {
+            let message = "the restore plan has expired or was already applied; upload the backup again";
+            status::plain(Code::NotFound, Reason::RestorePlanUnknown, message)
+        })?;
+        let user = caller::of(&request);
+        let procedure_id =
+            self.runner.start_with_input(restore, self.store.clone(), user, operations).await?;
+        Ok(Response::new(ApplyRestoreResponse { procedure_id }))
+    }
+}
+
+fn pages(plan: &Plan, summary: RestoreSummary) -> impl Iterator<Item = PlanRestoreResponse> {
+    let empty = PlanRestoreResponse::default;
+    let change = |change: &Change| RestoreChange {
+        kind: change.kind.into(),
+        path: change.path.clone(),
+        size: change.content.len() as u64,
+    };
+    let changes = plan.changes.chunks(PAGE_SIZE);
+    let changes = changes
+        .map(move |page| PlanRestoreResponse { changes: page.iter().map(change).collect(), ..empty() });
+    let skipped = plan.skipped.chunks(PAGE_SIZE);
+    let skipped = skipped.map(move |page| PlanRestoreResponse { skipped: page.to_vec(), ..empty() });
+    let conflicts = plan.conflicts.chunks(PAGE_SIZE);
+    let conflicts = conflicts.map(move |page| PlanRestoreResponse { conflicts: page.to_vec(), ..empty() });
+    changes.chain(skipped).chain(conflicts).chain([PlanRestoreResponse { summary: Some(summary), ..empty() }])
+}

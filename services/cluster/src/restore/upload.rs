@@ -1,0 +1,278 @@
+//! Receives an uploaded backup and parses it into a snapshot.
+
+use std::{
+    io::{self, Read},
+    path::{Path, PathBuf},
+};
+
+use bytes::{Buf as _, Bytes};
+use quorate_config_backup::{Snapshot, archive, database};
+use quorate_daemon::{status, telemetry::chain};
+use quorate_proto::cluster::v1::{BackupFormat, PlanRestoreRequest, plan_restore_request::Part};
+use quorate_types::Reason;
+use tokio::{fs, io::AsyncWriteExt as _, sync::mpsc};
+use tokio_stream::{Stream, StreamExt as _};
+use tonic::{Code, Status};
+
+use super::backup::blocking;
+
+/// Largest upload in bytes: the largest snapshot, with room for the overhead of either format.
+pub(super) const UPLOAD_MAX: u64 = 16 << 30;
+/// Error messages travel in an HTTP/2 trailer, so a long list of problems is truncated to this many bytes.
+const MESSAGE_MAX: usize = 1500;
+/// Chunks buffered for the archive reader.
+const QUEUE: usize = 4;
+/// The first bytes of every SQLite database (<https://sqlite.org/fileformat.html>, section 1.3.1).
+const SQLITE_MAGIC: &[u8] = b"SQLite format 3\0";
+
+/// A parsed upload.
+#[derive(Debug)]
+pub(super) struct Backup {
+    pub(super) snapshot: Snapshot,
+    /// Name of the cluster that it was taken from; a database does not record one.
+    pub(super) cluster: Option<String>,
+}
+
+/// Reads the requests that follow the options, up to the end marker. A database is spooled below `spool`.
+pub(super) async fn receive(
+    format: BackupFormat,
+    requests: impl Stream<Item = Result<PlanRestoreRequest, Status>> + Unpin,
+    limit: u64,
+    spool: &Path,
+) -> Result<Backup, Status> {
+    let upload = |reason| Upload { requests, reason, limit, received: 0, is_complete: false };
+    match format {
+        BackupFormat::Archive => upload(Reason::Archive).into_archive().await,
+        BackupFormat::PmxcfsDatabase => upload(Reason::Database).into_database(spool).await,
+        BackupFormat::Unspecified => {
+            Err(status::invalid_field("options.format", "a supported backup format is required"))
+        }
+    }
+}
+
+struct Upload<S> {
+    requests: S,
+    /// The reason of errors in this format.
+    reason: Reason,
+    limit: u64,
+    received: u64,
+    is_complete: bool,
+}
+
+struct Chunk {
+    data: Bytes,
+    is_wal: bool,
+}
+
+impl<S: Stream<Item = Result<PlanRestoreRequest, Status>> + Unpin> Upload<S> {
+    /// The next chunk; `None` after the end marker.
+    async fn next(&mut self) -> Result<Option<Chunk>, Status> {
+        if self.is_complete {
+            return Ok(None);
+        }
+        let Some(request) = self.requests.next().await.transpose()? else {
+            return Err(invalid(self.reason, "the upload ended without an end marker"));
+        };
+        let chunk = match request.part {
+            Some(Part::Data(data)) => Chunk { data, is_wal: false },
+            Some(Part::WalData(data)) if self.reason == Reason::Database => Chunk { data, is_wal: true },
+            Some(Part::WalData(_)) => {
+                return Err(status::invalid_field("wal_data", "only a database has a write-ahead log"));
+            }
+            Some(Part::End(_)) => {
+                self.is_complete = true;
+                return Ok(None);
+            }
+            Some(Part::Options(_)) | None => {
+                return Err(status::invalid_field("part", "expected data or the end marker"));
+            }
+        };
+        self.received += chunk.data.len() as u64;
+        if self.received > self.limit {
+            return Err(invalid(
+                self.reason,
+                &format!("the upload exceeds the limit of {} bytes", self.limit),
+            ));
+        }
+        Ok(Some(chunk))
+    }
+
+    /// Parses while it receives, so that a file of another kind is rejected after its first chunks.
+    async fn into_archive(mut self) -> Result<Backup, Status> {
+        let (sender, chunks) = mpsc::channel(QUEUE);
+        let parsed = blocking(move || archive::read(ChunkReader { chunks, current: Bytes::new() }));
+        while let Some(chunk) = self.next().await? {
+            if sender.send(chunk.data).await.is_err() {
+                break;
+            }
+        }
+        drop(sender);
+        let (manifest, snapshot) = parsed.await?.map_err(|error| invalid(self.reason, &chain(&error)))?;
+        // Padding may follow the end of a tar archive.
+        while self.next().await?.is_some() {}
+        Ok(Backup { snapshot, cluster: Some(manifest.cluster) })
+    }
+
+    /// SQLite needs random access, so the upload is written to a private directory first.
+    async fn into_database(mut self, spool: &Path) -> Result<Backup, Status> {
+        let failed = |error: io::Error| {
+            let message = format!("cannot store the upload in {}: {error}", spool.display());
+            status::plain(Code::Internal, Reason::Database, message)
+        };
+        let directory = SpoolDirectory(spool.join(format!("{:016x}", rand::random::<u64>())));
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory.0).await.map_err(failed)?;
+        let path = directory.0.join("config.db");
+        let mut main = fs::File::create(&path).await.map_err(failed)?;
+        let mut wal = fs::File::create(directory.0.join("config.db-wal")).await.map_err(failed)?;
+        let mut magic = SQLITE_MAGIC;
+        while let Some(Chunk { data, is_wal }) = self.next().await? {
+            if !is_wal {
+                let (expected, rest) = magic.split_at(magic.len().min(data.len()));
+                if !data.starts_with(expected) {
+                    return Err(invalid(self.reason, "not a pmxcfs database: the SQLite header is missing"));
+                }
+                magic = rest;
+            }
+            let file = if is_wal { &mut wal } else { &mut main };
+            file.write_all(&data).await.map_err(failed)?;
+        }
+        for mut file in [main, wal] {
+            file.flush().await.map_err(failed)?;
+        }
+        let snapshot = blocking(move || database::read(&path)).await?;
+        let snapshot = snapshot.map_err(|error| invalid(self.reason, &chain(&error)))?;
+        Ok(Backup { snapshot, cluster: None })
+    }
+}
+
+fn invalid(reason: Reason, message: &str) -> Status {
+    let kept = &message[..message.floor_char_boundary(MESSAGE_MAX)];
+    let ellipsis = if kept.len() < message.len() { " ... (truncated)" } else { "" };
+    status::plain(Code::InvalidArgument, reason, format!("{kept}{ellipsis}"))
+}
+
+/// Presents the chunks of a channel as a blocking reader.
+struct ChunkReader {
+    chunks: mpsc::Receiver<Bytes>,
+    current: Bytes,
+}
+
+impl Read for ChunkReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.current.is_empty() {
+            let Some(chunk) = self.chunks.blocking_recv() else { return Ok(0) };
+            self.current = chunk;
+        }
+        let count = buffer.len().min(self.current.len());
+        self.current.copy_to_slice(&mut buffer[..count]);
+        Ok(count)
+    }
+}
+
+/// A directory that is deleted on drop.
+struct SpoolDirectory(PathBuf);
+
+impl Drop for SpoolDirectory {
+    fn drop(&mut self) {
+        clear(&self.0);
+    }
+}
+
+/// Deletes spooled uploads. They contain private keys, so a failure is logged.
+pub(super) fn clear(directory: &Path) {
+    if let Err(error) = std::fs::remove_dir_all(directory)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, path = %directory.display(), "cannot delete an uploaded database");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_config_backup::{Entry, Node};
+    use quorate_proto::{cluster::v1::plan_restore_request::End, config::v1::backup_response::Header};
+
+    use super::*;
+
+    fn snapshot() -> Snapshot {
+        let entry = Entry { node: Node::File(vec![7; 3000].into()), version: 3, modified: 4 };
+        Snapshot::from([("user.cfg".to_owned(), entry)])
+    }
+
+    fn file(format: BackupFormat) -> Vec<u8> {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("backup");
+        if format == BackupFormat::Archive {
+            archive::create(&path, &Header::default(), &snapshot()).unwrap();
+        } else {
+            database::write(&path, 9, &snapshot()).unwrap();
+        }
+        std::fs::read(path).unwrap()
+    }
+
+    fn parts(content: &[u8], size: usize) -> Vec<Part> {
+        let data = content.chunks(size).map(|chunk| Part::Data(Bytes::copy_from_slice(chunk)));
+        data.chain([Part::End(End {})]).collect()
+    }
+
+    /// Uploads the parts, and checks that nothing stays in the spool directory.
+    async fn upload(
+        format: BackupFormat,
+        parts: impl IntoIterator<Item = Part>,
+        limit: u64,
+    ) -> Result<Backup, Status> {
+        let spool = tempfile::tempdir().unwrap();
+        let requests = parts.into_iter().map(|part| PlanRestoreRequest { part: Some(part) }).map(Ok);
+        let result = receive(format, tokio_stream::iter(requests), limit, spool.path()).await;
+        assert_eq!(spool.path().read_dir().unwrap().count(), 0);
+        result
+    }
+
+    const FORMATS: [(BackupFormat, Reason); 2] =
+        [(BackupFormat::Archive, Reason::Archive), (BackupFormat::PmxcfsDatabase, Reason::Database)];
+
+    #[tokio::test]
+    async fn both_formats_are_read_in_chunks_of_any_size() {
+        for (format, _) in FORMATS {
+            let content = file(format);
+            for size in [11, 512, 1 << 20] {
+                let backup = upload(format, parts(&content, size), content.len() as u64).await;
+                assert_eq!(backup.unwrap().snapshot, snapshot());
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn an_unfinished_or_oversized_upload_is_rejected() {
+        for (format, reason) in FORMATS {
+            let content = file(format);
+            let mut unfinished = parts(&content, 512);
+            unfinished.pop();
+            for (parts, limit, expected) in [
+                (unfinished, UPLOAD_MAX, "without an end marker"),
+                (parts(&content, 512), content.len() as u64 - 1, "exceeds the limit"),
+            ] {
+                let error = upload(format, parts, limit).await.unwrap_err();
+                assert!(
+                    status::has_reason(&error, reason) && error.message().contains(expected),
+                    "{error:?}"
+                );
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_file_of_another_kind_is_rejected_before_its_end() {
+        for (format, reason) in FORMATS {
+            let endless = std::iter::repeat(Part::Data(vec![b'x'; 4096].into()));
+            let error = upload(format, endless, 1 << 20).await.unwrap_err();
+            assert!(status::has_reason(&error, reason) && !error.message().contains("exceeds"), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn a_long_message_is_truncated_between_characters() {
+        let error = invalid(Reason::Database, &format!("x{}", "ä".repeat(MESSAGE_MAX)));
+        assert!(error.message().ends_with("ä ... (truncated)") && error.message().len() < MESSAGE_MAX + 20);
+    }
+}
