@@ -43,7 +43,7 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
 
     refused(first, &["migrate", "999", "hp2"], "GUEST_UNKNOWN").await;
     let cases: [(Vec<&str>, &str); 4] = [
-        (online("hp9", &[]), "the cluster has no such node; it has hp1, hp2, hp3"),
+        (online("hp9", &[]), "no such node in the cluster (nodes: hp1, hp2, hp3)"),
         (online("hp2", &["--targetstorage", "fast"]), "node 'hp2' has no storage 'fast'"),
         (online("hp2", &["--migration_network", "127.0.0.0/8"]), "node 'hp2' has several addresses in"),
         (online("hp2", &["--migration_network", "10.255.0.0/16"]), "node 'hp2' has no address in"),
@@ -70,7 +70,7 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
     third.kill(None).await.expect("it runs");
     wait::quorate_with(&[first], &[1, 2]).await;
     let why = refused(first, &online("hp3", &[]), "PREFLIGHT_FAILED").await;
-    assert!(why.contains("node 'hp3' cannot be reached for a migration: it is not in the ring"), "{why}");
+    assert!(why.contains("node 'hp3' is unreachable for migration: it is offline"), "{why}");
     is_unharmed(first, process).await;
 
     let path = "nodes/hp1/qemu-server/100.conf";
@@ -81,7 +81,9 @@ async fn what_stands_in_the_way_of_a_migration_is_named_and_the_guest_runs_on() 
     let greedy = config.replace("memory: 16\n", "memory: 4194304\nnet0: virtio,bridge=nowhere0\n");
     cli::put(first, path, &greedy).await;
     let why = refused(first, &online("hp2", &[]), "PREFLIGHT_FAILED").await;
-    for told in ["MiB of memory left", "node 'hp2' has no bridge 'nowhere0'", "is also used by guest 102"] {
+    for told in
+        ["MiB of memory available", "node 'hp2' has no bridge 'nowhere0'", "is also used by guest 102"]
+    {
         assert!(why.contains(told), "{why}");
     }
 
