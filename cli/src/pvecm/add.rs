@@ -21,39 +21,39 @@ use crate::{
 /// Time for all steps of joining when nothing else is asked for: two minutes.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
-/// Makes this node a member of an existing cluster.
+/// Join this node to an existing cluster.
 ///
-/// Needs a token, which `pvecm token create` prints on a member; it works once and expires. The token names the
-/// cluster's certificate, so that this node talks to nobody else. All of this node's shared files are replaced by
-/// the cluster's. All that stands in the way, here, at the member or on the network between, is told at once, before anything is
-/// changed. The cluster keeps its quorum if joining fails half-way.
+/// Requires a single-use, expiring token from `pvecm token create` on a member. The token pins the cluster's certificate, so this
+/// node connects to no other cluster. This node's config store is replaced by the cluster's. All failed preconditions (on this
+/// node, on the member or on the network) are reported together, before anything is changed. The cluster keeps its quorum if the
+/// join fails partway.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm add 10.0.0.1 --token TOKEN
   QUORATE_TOKEN=TOKEN pvecm add hp1 --link0 10.0.0.2
-  pvecm add 10.0.0.1 --dry-run            make all checks, and change nothing; the token stays good
-  pvecm add hp1:8006                      ask for the token on the terminal")]
+  pvecm add 10.0.0.1 --dry-run            run all checks without joining or using up the token
+  pvecm add hp1:8006                      prompt for the token on the terminal")]
 pub(crate) struct Args {
     /// Address or host name of any member, with an optional :PORT
     #[arg(value_name = "ADDRESS")]
     pub(crate) address: String,
-    /// Join token; asked for on the terminal if it is not given
+    /// Join token; prompted for on the terminal if omitted
     #[arg(long, env = "QUORATE_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     token: Option<String>,
-    /// Id of this node [default: the lowest that is free]
+    /// Node ID of this node [default: the lowest free ID]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = positive)]
     nodeid: Option<u32>,
     /// Votes of this node
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = count, default_value = "1")]
     votes: u32,
-    /// SHA-256 of the member's certificate: 32 hex pairs joined by ':' [default: the one in the token]
+    /// SHA-256 fingerprint of the member's certificate: 32 hex pairs separated by ':' [default: from the token]
     #[arg(long, value_name = "FINGERPRINT")]
     fingerprint: Option<String>,
-    /// Make all checks, print what would be done, and change nothing
+    /// Run all checks and print the steps without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Set this node's files aside even if they hold guests, and join although packets do not reach every member
+    /// Replace this node's config store even if it contains guests, and join even if some members are unreachable
     #[arg(
         long,
         action = ArgAction::Set,
@@ -124,7 +124,8 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     };
     let within = client.timeout_or(TIMEOUT);
     let joining = join(client, deadline(request, within), out);
-    let expired = |_| Status::deadline_exceeded(format!("not joined within {} s", within.as_secs_f32()));
+    let expired =
+        |_| Status::deadline_exceeded(format!("the join did not complete within {} s", within.as_secs_f32()));
     tokio::time::timeout(within, joining).await.map_err(expired).map_err(Error::from).flatten()
 }
 
@@ -146,7 +147,7 @@ async fn join(
             return Ok(Exit::Success);
         }
     }
-    Err(Error::Incomplete("joining"))
+    Err(Error::Incomplete("the join"))
 }
 
 /// The links and the fingerprint, or all that is wrong with either.
@@ -204,7 +205,10 @@ mod tests {
         let Err(Error::Parameters(problems)) = checked(&line.args) else { panic!("taken") };
         assert_eq!(
             problems,
-            ["link0: missing, because link1 is given", "fingerprint: 'ab' is not 32 hex pairs joined by ':'"]
+            [
+                "link0: required when link1 is specified",
+                "fingerprint: 'ab' is not 32 hex pairs joined by ':'"
+            ]
         );
     }
 

@@ -11,22 +11,22 @@ use crate::{
     output::{Output, remark},
 };
 
-/// Removes a node that is off for good.
+/// Permanently remove a powered-off node from the cluster.
 ///
-/// Needs quorum, and runs on another node than the one that goes. Before: move its guests away, save what must be kept,
-/// and switch it off. Its certificate becomes worthless and the ring gets a new key, so that it takes part in nothing
-/// should it start again with its old configuration. Its directory is kept below priv/removed in the tree.
+/// Requires quorum, and must be run on another node. First migrate the node's guests, save any data that you need, and power it
+/// off. Its certificate is revoked and the ring key is rotated, so it cannot rejoin if it boots with its old configuration. Its
+/// directory is archived in /etc/pve/priv/removed.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm delnode hp4
-  pvecm delnode hp4 --dry-run             tell what would be done, and do nothing
-  pvecm delnode hp4 --verbose             tell what was done, and what is left to clean up")]
+  pvecm delnode hp4 --dry-run             print the steps without changing anything
+  pvecm delnode hp4 --verbose             print the steps taken and the remaining cleanup")]
 pub(crate) struct Args {
     /// Name of the node, or one of its addresses
     #[arg(value_name = "NODE")]
     node: String,
-    /// Remove it although it is online
+    /// Remove the node even if it is online
     #[arg(
         long,
         visible_alias = "even-if-online",
@@ -41,10 +41,10 @@ pub(crate) struct Args {
         value_name = "0|1"
     )]
     force: bool,
-    /// Make all checks, print what would be done, and change nothing
+    /// Run all checks and print the steps without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Tell what was done and what is left to clean up
+    /// Print the steps taken and the remaining cleanup
     #[arg(long)]
     verbose: bool,
 }
@@ -98,7 +98,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 
 fn guests(removed: &Removed) -> String {
     format!(
-        "{} guest(s) were configured on '{}': {}; their files are kept below {}/node ('pvecm cfg mv' brings them back)",
+        "{} guest(s) were configured on '{}': {}; their files are archived in {}/node (restore them with 'pvecm cfg mv')",
         removed.guests.len(),
         removed.node,
         removed.guests.join(", "),
@@ -112,7 +112,7 @@ fn text(removed: &Removed) -> String {
         return String::new();
     }
     let steps: String = removed.steps.iter().map(|step| format!("  - {step}\n")).collect();
-    format!("node '{}' could be removed; nothing was changed. It would mean:\n{steps}", removed.node)
+    format!("node '{}' can be removed; nothing was changed. Steps:\n{steps}", removed.node)
 }
 
 #[cfg(test)]
@@ -132,9 +132,10 @@ mod tests {
             guests: vec!["100 (hp4)".into()],
         };
         assert_eq!(text(&removed(false)), "");
-        assert!(text(&removed(true)).ends_with("It would mean:\n  - it goes\n"));
+        assert!(text(&removed(true)).ends_with("Steps:\n  - it goes\n"));
         assert!(
-            guests(&removed(false)).contains("100 (hp4); their files are kept below priv/removed/hp4-7/node")
+            guests(&removed(false))
+                .contains("100 (hp4); their files are archived in priv/removed/hp4-7/node")
         );
     }
 }

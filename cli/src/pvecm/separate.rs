@@ -18,35 +18,35 @@ use crate::{
 /// Time for all steps when nothing else is asked for.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Separates this node from its cluster, without installing it anew.
+/// Separate this node from its cluster without reinstalling it.
 ///
-/// It goes on alone: its guests run on, and it keeps their configurations and all settings. What is the cluster's goes: the ring and
-/// its key, certificates, the directories of the other nodes; a copy of the whole tree is made before. Then it can create a cluster or
-/// join another one. Run again, it goes on where it was interrupted.
+/// The node becomes standalone: its guests keep running, and it keeps their configurations and all settings. The ring
+/// configuration and key, the certificates and the other nodes' directories are removed, after the whole config store has been
+/// backed up. The node can then create or join another cluster. If the command is interrupted, run it again to resume.
 ///
-/// Not the recommended way: if in doubt, remove the node and install it anew. Two clusters must never share a storage: give this
-/// node its own before. It is refused while guests of this node have disks on a shared one.
+/// This is not the recommended procedure: if in doubt, remove the node and reinstall it. Two clusters must never share a storage,
+/// so give this node its own storage first. The command fails while guests of this node have disks on shared storage.
 ///
-/// On a terminal the name of the node must be typed; scripts need --yes.
+/// On a terminal, you must confirm by typing the node's name; scripts need --yes.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
-  pvecm separate --dry-run                tell what would be done, and do nothing
+  pvecm separate --dry-run                print the steps without changing anything
   pvecm separate
-  pvecm separate --yes --backup /root/tree-of-lab.tar
+  pvecm separate --yes --backup /root/lab-config.tar
 
-Then, on a member of the cluster that it left: pvecm delnode NODE")]
+Then, on a remaining cluster member: pvecm delnode NODE")]
 pub(crate) struct Args {
-    /// Make all checks, print what would be done, and change nothing
+    /// Run all checks and print the steps without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
-    /// Although guests of this node have disks on storages that the cluster goes on using
+    /// Proceed even if guests of this node have disks on storage that the cluster still uses
     #[arg(long)]
     force: bool,
-    /// Where the copy of the tree goes [default: var/lib/quorate/before-separation-TIME.tar]
+    /// Path of the config store backup [default: var/lib/quorate/before-separation-TIME.tar]
     #[arg(long, value_name = "FILE")]
     backup: Option<PathBuf>,
 }
@@ -81,7 +81,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     if !args.dry_run && !args.yes {
         plan.steps.iter().for_each(|step| remark("would", step));
         let typed = ask(&format!(
-            "There is no way back. To separate this node, type its name, {}: ",
+            "This cannot be undone. To separate this node, type its name, {}: ",
             plan.node_name
         ))?;
         if typed.trim() != plan.node_name {
@@ -121,12 +121,12 @@ fn text(separated: &Separated) -> String {
     let Separated { node, cluster, steps, backup, .. } = separated;
     if separated.dry_run {
         let steps: String = steps.iter().map(|step| format!("  - {step}\n")).collect();
-        return format!("node '{node}' could be separated; nothing was changed. It would mean:\n{steps}");
+        return format!("node '{node}' can be separated; nothing was changed. Steps:\n{steps}");
     }
     let copy = backup.as_ref().map_or_else(String::new, |file| {
-        format!("the tree as it was: {} (it has the cluster's keys)\n", file.display())
+        format!("config store backup: {} (contains the cluster's private keys)\n", file.display())
     });
-    format!("node '{node}' has left cluster '{cluster}' and goes on alone\n{copy}")
+    format!("node '{node}' has left cluster '{cluster}' and is now standalone\n{copy}")
 }
 
 #[cfg(test)]
@@ -144,9 +144,9 @@ mod tests {
             hints: Vec::new(),
             backup: (!dry_run).then(|| "/root/tree.tar".into()),
         };
-        assert!(text(&separated(true)).ends_with("It would mean:\n  - it goes\n"));
+        assert!(text(&separated(true)).ends_with("Steps:\n  - it goes\n"));
         let done = text(&separated(false));
-        assert!(done.starts_with("node 'hp3' has left cluster 'lab' and goes on alone\n"), "{done}");
+        assert!(done.starts_with("node 'hp3' has left cluster 'lab' and is now standalone\n"), "{done}");
         assert!(done.contains("/root/tree.tar"), "{done}");
     }
 }
