@@ -5,8 +5,9 @@ mod bundle;
 use std::{path::PathBuf, time::Duration};
 
 use quorate_proto::gateway::v1::{ExamineClusterRequest, ExamineClusterResponse, Finding, NodeFacts};
+use quorate_types::Reason;
 use serde::Serialize;
-use tonic::Request;
+use tonic::{Request, Status};
 
 use super::view::rfc3339;
 use crate::{
@@ -116,13 +117,27 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let corosync_conf = args.conf.as_ref().map(read).transpose()?.unwrap_or_default();
     let mut request = Request::new(ExamineClusterRequest { corosync_conf });
     request.set_timeout(client.timeout_or(PATIENCE));
-    let answer = client.diagnostics().examine_cluster(request).await.map_err(client.failure())?;
-    let document = Document::from(answer.into_inner());
+    let document = Document::from(match client.diagnostics().examine_cluster(request).await {
+        Ok(response) => response.into_inner(),
+        Err(status) => clusterd_down(&status).ok_or_else(|| client.failure()(status))?,
+    });
     if let Some(file) = &args.bundle {
         bundle::write(file, client, &document).await?;
     }
     out.answer(&document, || text(&document))?;
     Ok(if document.findings.is_empty() { Exit::Success } else { Exit::Unfit })
+}
+
+/// The report for a node whose clusterd, which runs the examination, does not respond. `--bundle` then still collects the logs.
+fn clusterd_down(status: &Status) -> Option<ExamineClusterResponse> {
+    quorate_daemon::status::reason(status)?.metadata.get("daemon").filter(|daemon| *daemon == "clusterd")?;
+    let finding = Finding {
+        id: Reason::DaemonNotServing.into(),
+        node: String::new(),
+        reason: format!("no node was examined: {}", status.message()),
+        way_out: "restart clusterd, or run 'pvecm doctor' on another node".to_owned(),
+    };
+    Some(ExamineClusterResponse { findings: vec![finding], ..ExamineClusterResponse::default() })
 }
 
 fn text(document: &Document) -> String {

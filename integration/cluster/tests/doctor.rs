@@ -3,6 +3,10 @@
 use std::fs;
 
 use cluster_tests::{Lab, cli};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use playground::Node;
 use serde_json::Value;
 
@@ -42,7 +46,7 @@ async fn faults_of_other_nodes_are_found_from_any_node_and_nothing_where_nothing
         .expect("a file of the test");
     let said = cli::pvecm(first, &["doctor", "--conf", &proposed.display().to_string()]).await;
     assert_eq!(said.code, Some(2), "{said:?}");
-    assert!(said.out.contains("ADDRESS_DIFFERS hp2: corosync.conf gives it 192.0.2.1"), "{said:?}");
+    assert!(said.out.contains("ADDRESS_DIFFERS hp2: corosync.conf lists it with 192.0.2.1"), "{said:?}");
 
     third.kill(None).await.expect("the node runs");
     let found = findings(first).await;
@@ -57,9 +61,24 @@ async fn a_bundle_has_findings_and_logs_and_no_secret() {
     cli::pvecm(node, &["doctor", "--bundle", &file.display().to_string()]).await;
     let archive = fs::read(&file).expect("the bundle is written");
     let has = |bytes: &[u8]| archive.windows(bytes.len()).any(|window| window == bytes);
-    for name in ["findings.json", "corosync.conf", "log/membershipd.log", "log/gatewayd.log"] {
+    for name in
+        ["findings.json", "corosync.conf", "log/membershipd.log", "log/clusterd.log", "log/gatewayd.log"]
+    {
         assert!(has(name.as_bytes()), "{name} is not in the bundle");
     }
     assert!(!has(b"PRIVATE KEY"));
     assert!(!has(&fs::read(node.root().authkey()).expect("a member has one")));
+
+    // Without clusterd, which runs the examination, doctor reports that and still writes the bundle.
+    let clusterd = Pid::from_raw(node.pid("clusterd").expect("it runs"));
+    kill(clusterd, Signal::SIGSTOP).expect("it runs");
+    let file = file.with_file_name("without-clusterd.tar");
+    let said =
+        cli::pvecm(node, &["doctor", "--timeout", "2s", "--bundle", &file.display().to_string()]).await;
+    kill(clusterd, Signal::SIGCONT).expect("it runs");
+    assert!(said.code == Some(2) && file.exists(), "{said:?}");
+    assert!(
+        said.out.contains("DAEMON_NOT_SERVING") && said.out.contains("clusterd did not respond"),
+        "{said:?}"
+    );
 }
