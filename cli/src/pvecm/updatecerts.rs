@@ -1,11 +1,16 @@
-//! `pvecm updatecerts`: this node's certificate and what else it publishes, brought up to date. Source:
-//! pvecm(1).
+//! `pvecm updatecerts`: renews this node's certificate and publishes its SSH keys. Source: pvecm(1).
 
 use clap::ArgAction;
-use quorate_proto::gateway::v1::UpdateCertificatesRequest;
+use quorate_proto::{
+    cluster::v1::{
+        UpdateSshKeysRequest, ssh_key_service_client::SshKeyServiceClient,
+        update_ssh_keys_request::LocalFiles,
+    },
+    gateway::v1::UpdateCertificatesRequest,
+};
 use serde::Serialize;
 
-use super::{ssh_keys, view};
+use super::view;
 use crate::{
     client::Client,
     error::Error,
@@ -14,20 +19,20 @@ use crate::{
     time::{local, timestamp},
 };
 
-/// Brings this node's certificate and its entries in the tree up to date.
+/// Updates this node's certificate and SSH keys in the config store.
 ///
-/// gatewayd does it by itself, every hour and after each change; this does it now. A certificate is renewed when it has less
-/// than 30 days left, or with --force. Needs quorum. This command also merges the SSH keys of root and of this host into
-/// priv/authorized_keys and priv/known_hosts, without repetitions and without keys that the node no longer has; root gets a key
-/// if it has none. Nothing here uses SSH: the files are for those who do.
+/// The certificate is renewed if it expires within 30 days, or with --force; the node also checks this every hour and after each
+/// change. The public SSH keys of root and of this host are merged into priv/authorized_keys and priv/known_hosts, and duplicates
+/// and this node's outdated keys are removed; a key is generated for root if there is none. Quorate itself does not use SSH. Needs
+/// quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm updatecerts
-  pvecm updatecerts --force               a new certificate in any case
-  pvecm updatecerts --link-ssh            SSH on this node uses the shared files")]
+  pvecm updatecerts --force               renew the certificate now
+  pvecm updatecerts --link-ssh            make SSH on this node use the shared files")]
 pub(crate) struct Args {
-    /// Renew the certificate in any case
+    /// Renew the certificate even if it is not about to expire
     #[arg(
         long,
         action = ArgAction::Set,
@@ -41,23 +46,23 @@ pub(crate) struct Args {
         value_name = "0|1"
     )]
     force: bool,
-    /// Print nothing, and do not fail for want of quorum
+    /// Print only warnings, and do not fail without quorum
     #[arg(long)]
     silent: bool,
-    /// Have SSH on this node use the shared files: root's authorized_keys and /etc/ssh/ssh_known_hosts become links to them
+    /// Replace root's authorized_keys and /etc/ssh/ssh_known_hosts with symlinks to the shared files
     #[arg(long)]
     link_ssh: bool,
-    /// Turn /etc/ssh/ssh_known_hosts from such a link back into a file
+    /// Replace the symlink /etc/ssh/ssh_known_hosts with a regular file
     #[arg(long, conflicts_with = "link_ssh")]
     unmerge_known_hosts: bool,
 }
 
-/// The answer of `pvecm updatecerts -o json`.
+/// The output of `pvecm updatecerts -o json`.
 #[derive(Debug, Serialize)]
 struct Updated {
-    /// When the certificate ends.
+    /// Expiry time of the certificate.
     expires: Option<String>,
-    /// Whether it is a new one.
+    /// Whether it was renewed.
     renewed: bool,
 }
 
@@ -71,25 +76,29 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
         }
         Err(status) => return Err(client.failure()(status)),
     };
-    let root = client.root();
-    let keys = ssh_keys::publish(client, args.link_ssh).await.and_then(|()| {
-        match (args.link_ssh, args.unmerge_known_hosts) {
-            (true, _) => ssh_keys::link(root.as_path()),
-            (_, true) => ssh_keys::unmerge_known_hosts(root.as_path()).map(drop),
-            _ => Ok(()),
-        }
-    });
-    match keys {
+    match update_ssh_keys(args, client).await {
         Err(error) if args.silent => remark("warning", &format!("SSH keys are not up to date: {error}")),
-        keys => keys?,
+        result => result?,
     }
     let updated = Updated { expires: view::rfc3339(answer.expires.as_ref()), renewed: answer.renewed };
     let text = || match timestamp(answer.expires.as_ref()) {
         Some(_) if args.silent => String::new(),
-        Some(end) if answer.renewed => format!("this node has a new certificate, until {}\n", local(end)),
-        Some(end) => format!("this node's certificate is good until {}\n", local(end)),
+        Some(end) if answer.renewed => format!("this node has a new certificate, valid until {}\n", local(end)),
+        Some(end) => format!("this node's certificate is valid until {}\n", local(end)),
         None => String::new(),
     };
     out.answer(&updated, text)?;
     Ok(Exit::Success)
+}
+
+async fn update_ssh_keys(args: &Args, client: &Client) -> Result<(), Error> {
+    let local_files = match (args.link_ssh, args.unmerge_known_hosts) {
+        (true, _) => LocalFiles::Link,
+        (_, true) => LocalFiles::UnmergeKnownHosts,
+        _ => LocalFiles::Unspecified,
+    };
+    let request = client.request(UpdateSshKeysRequest { local_files: local_files.into() });
+    let response = SshKeyServiceClient::new(client.channel()).update_ssh_keys(request).await;
+    response.map_err(client.failure())?.into_inner().notes.iter().for_each(|note| remark("note", note));
+    Ok(())
 }

@@ -1,7 +1,7 @@
 //! The cluster's networks, changed while it runs: as pvecm(1) describes it, on nodes with separate networks,
 //! and with `pvecm link`.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Stdio};
 
 use cluster_tests::{
     Lab, cli, mount,
@@ -9,6 +9,10 @@ use cluster_tests::{
     wait,
 };
 use playground::Node;
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::{Child, Command},
+};
 
 /// The example in pvecm(1) with other addresses, and the one with a second ring.
 const OTHER_ADDRESSES: &str = include_str!("../../../services/corosync-conf/tests/data/seed-148.conf");
@@ -156,6 +160,16 @@ async fn link(lab: &Lab, words: &[&str], addresses: &[String], more: &[&str]) ->
     cli::pvecm(lab.node(1), &[&["link"][..], words, &addresses, more].concat()).await
 }
 
+/// Starts `pvecm link set 0` on the first node, and returns when it announces the first of its three steps.
+async fn begin_move(lab: &Lab, network: u8) -> Child {
+    let mut command = Command::from(lab.node(1).command("pvecm"));
+    command.args(["link", "set", "0"]).args(addresses(lab, network));
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let line = BufReader::new(child.stderr.as_mut().unwrap()).lines().next_line().await.unwrap();
+    assert!(line.as_ref().is_some_and(|line| line.starts_with("step: link")), "{line:?}");
+    child
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn links_come_move_and_go_with_one_command_each_and_the_ring_never_notices() {
     let lab = Lab::cluster(3).await;
@@ -169,12 +183,16 @@ async fn links_come_move_and_go_with_one_command_each_and_the_ring_never_notices
 
     ends_well(link(&lab, &["add"], &addresses(&lab, 1), &[]).await);
     runs_over(lab.node(2), &[&first, &second], 2).await;
-    ends_well(link(&lab, &["set", "0"], &addresses(&lab, 2), &[]).await);
+    // The command follows its change across a crash of clusterd.
+    let command = begin_move(&lab, 2).await;
+    lab.node(1).kill(Some("clusterd")).await.unwrap();
+    let output = command.wait_with_output().await.unwrap();
+    assert!(output.status.success() && output.stdout.starts_with(b"all nodes use"), "{output:?}");
     runs_over(lab.node(2), &[&third, &second], 2).await;
     ends_well(link(&lab, &["remove", "1"], &[], &[]).await);
     runs_over(lab.node(2), &[&third], 2).await;
-    // The only link moves, too.
-    ends_well(link(&lab, &["set", "0"], &addresses(&lab, 0), &[]).await);
+    // The only link moves too, and the change finishes without the command that started it.
+    begin_move(&lab, 0).await.kill().await.unwrap();
     runs_over(lab.node(3), &[&first], 2).await;
     assert_eq!(ring_id(lab.node(1)).await, before);
 
@@ -192,7 +210,7 @@ async fn an_address_that_a_node_does_not_have_is_refused_before_anything_changes
     for more in [&["--dry-run"][..], &[]] {
         let said = link(&lab, &["add"], &wanted, more).await;
         assert_eq!(said.code, Some(255), "{said:?}");
-        assert!(said.err.contains("hp2: corosync.conf gives it 198.51.100.2"), "{said:?}");
+        assert!(said.err.contains("hp2: corosync.conf lists it with 198.51.100.2"), "{said:?}");
     }
     assert_eq!(cli::done(lab.node(1), &["cfg", "get", "corosync.conf"]).await, conf);
 

@@ -1,38 +1,47 @@
-//! `pvecm link`: the networks that the ring runs over, changed while it runs.
+//! `pvecm link`: lists and changes the ring's links. clusterd plans and applies the changes.
 
-mod carry_out;
-mod plan;
-mod seen;
 mod status;
 
-use clap::Subcommand;
-use corosync_conf::ClusterConf;
-use serde::Serialize;
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::Duration,
+};
 
-use super::conf::{Present, present};
+use clap::Subcommand;
+use quorate_proto::cluster::v1::{
+    ChangeLinkRequest, LinkChangeResult, ListLinksRequest,
+    change_link_request::{Add, Change, Remove, Set},
+    link_service_client::LinkServiceClient,
+};
+use serde::Serialize;
+use tonic::Request;
+
 use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, columns},
+    output::{Output, columns, remark},
+    procedure::{follow, on_capable_node, print_event},
 };
-use plan::{Addresses, Edit};
 
-/// Shows, adds, moves and removes the networks that the ring runs over.
+/// Default time for validating a change, which involves every node.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Lists, adds, readdresses and removes the ring's network links.
 ///
-/// Each is a link with a number from 0; every node has an address on each. The ring goes on while links change: a new one must be
-/// up between all nodes before an old one goes, and what does not work is taken back. All nodes are asked first whether they
-/// have the address.
+/// Links are numbered from 0, and every node has an address on each. The ring keeps running during a change: all nodes first
+/// validate their addresses, a new link must connect all nodes before an old one is removed, and a failed change is rolled back.
+/// A change continues if this command is interrupted; repeat the command to follow it again.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm link list
-  pvecm link status                                      which nodes each link reaches from here
-  pvecm link add hp1=10.10.20.1 hp2=10.10.20.2           a second network
-  pvecm link set 0 hp1=10.10.10.1 hp2=10.10.10.2         the first one moves to another network
-  pvecm link set 0 hp2=10.10.10.9                        one node gets another address
+  pvecm link status                                      show which nodes each link reaches from here
+  pvecm link add hp1=10.10.20.1 hp2=10.10.20.2           add a second network
+  pvecm link set 0 hp1=10.10.10.1 hp2=10.10.10.2         move link 0 to another network
+  pvecm link set 0 hp2=10.10.10.9                        change the address of one node
   pvecm link remove 1
-  pvecm link remove 1 --dry-run                          tell what would be done, and do nothing")]
+  pvecm link remove 1 --dry-run                          print the steps without changing anything")]
 pub(crate) struct Args {
     #[command(subcommand)]
     action: Action,
@@ -49,13 +58,13 @@ enum Action {
         /// The address of each node
         #[arg(value_name = "NODE=ADDRESS", required = true, value_parser = parse_address)]
         addresses: Vec<(String, String)>,
-        /// The link with the highest one that is up carries the ring [default: the lowest link number]
+        /// Link priority; the connected link with the highest priority carries the ring [default: the lowest link number]
         #[arg(long, value_name = "0..255")]
         priority: Option<u8>,
         #[command(flatten)]
-        how: How,
+        options: Options,
     },
-    /// Give nodes other addresses on a link; those that are not named keep theirs
+    /// Change addresses on a link; nodes that are not named keep theirs
     Set {
         /// Number of the link
         #[arg(value_name = "LINK")]
@@ -64,7 +73,7 @@ enum Action {
         #[arg(value_name = "NODE=ADDRESS", required = true, value_parser = parse_address)]
         addresses: Vec<(String, String)>,
         #[command(flatten)]
-        how: How,
+        options: Options,
     },
     /// Remove a link
     Remove {
@@ -72,13 +81,13 @@ enum Action {
         #[arg(value_name = "LINK")]
         link: u8,
         #[command(flatten)]
-        how: How,
+        options: Options,
     },
 }
 
 #[derive(Debug, Clone, Copy, clap::Args)]
-struct How {
-    /// Make all checks, print what would be done, and change nothing
+struct Options {
+    /// Validate the change and print its steps without applying it
     #[arg(long)]
     dry_run: bool,
 }
@@ -88,27 +97,27 @@ fn parse_address(text: &str) -> Result<(String, String), String> {
         Some((node, address)) if !node.is_empty() && !address.is_empty() => {
             Ok((node.to_owned(), address.to_owned()))
         }
-        _ => Err("not NODE=ADDRESS, such as hp1=10.10.20.1".to_owned()),
+        _ => Err("expected NODE=ADDRESS, such as hp1=10.10.20.1".to_owned()),
     }
 }
 
-/// The answer of `add`, `set` and `remove` in JSON.
+/// The output of `add`, `set` and `remove` in JSON.
 #[derive(Debug, Serialize)]
 struct Changed {
-    /// `totem.config_version` now.
+    /// The current `totem.config_version`.
     config_version: u64,
     /// Nothing was changed.
     dry_run: bool,
-    /// What was done, or would be.
+    /// The steps that were applied, or would be.
     steps: Vec<String>,
 }
 
 /// A link, as `list -o json` prints it.
 #[derive(Debug, Serialize)]
 struct Listed {
-    link: u8,
-    /// By node.
-    addresses: Addresses,
+    link: u32,
+    /// By node name.
+    addresses: BTreeMap<String, String>,
 }
 
 impl Args {
@@ -130,41 +139,46 @@ impl Args {
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    match args.action {
-        Action::List => list(&present(client).await?, out),
-        Action::Status => status::run(client, out).await,
-        Action::Add { addresses, priority, how } => {
-            let addresses = by_node(addresses)?;
-            change(client, out, how, |conf| plan::add(conf, &addresses, priority)).await
+    let (change, options) = match args.action {
+        Action::List => return on_capable_node(client, async |client| list(client, out).await).await,
+        Action::Status => return status::run(client, out).await,
+        Action::Add { addresses, priority, options } => {
+            (Change::Add(Add { addresses: by_node(addresses)?, priority: priority.map(u32::from) }), options)
         }
-        Action::Set { link, addresses, how } => {
-            let addresses = by_node(addresses)?;
-            change(client, out, how, |conf| plan::set_addresses(conf, link, &addresses)).await
+        Action::Set { link, addresses, options } => {
+            (Change::Set(Set { link: link.into(), addresses: by_node(addresses)? }), options)
         }
-        Action::Remove { link, how } => change(client, out, how, |conf| plan::remove(conf, link)).await,
-    }
-}
-
-async fn change(
-    client: &Client,
-    out: &mut Output<'_>,
-    how: How,
-    plan: impl FnOnce(&ClusterConf) -> Result<Vec<Edit>, Vec<String>>,
-) -> Result<Exit, Error> {
-    let present = present(client).await?;
-    let plan = plan(&present.conf).map_err(Error::Parameters)?;
-    carry_out::judge(client, &present, &plan).await?;
-    let steps: Vec<String> = plan.iter().map(Edit::to_string).collect();
-    let unchanged = present.conf.totem.config_version;
-    let is_done = !how.dry_run && !plan.is_empty();
-    let config_version = if is_done { carry_out::all(client, &plan).await? } else { unchanged };
-    let changed = Changed { config_version, dry_run: how.dry_run, steps };
+        Action::Remove { link, options } => (Change::Remove(Remove { link: link.into() }), options),
+    };
+    let step_timeout = client.timeout().and_then(|timeout| timeout.try_into().ok());
+    let request = ChangeLinkRequest { change: Some(change), dry_run: options.dry_run, step_timeout };
+    let changed = on_capable_node(client, async |client| apply(client, request.clone()).await).await?;
     out.answer(&changed, || text(&changed))?;
     Ok(Exit::Success)
 }
 
-fn by_node(addresses: Vec<(String, String)>) -> Result<Addresses, Error> {
-    let mut map = Addresses::new();
+async fn apply(client: &Client, request: ChangeLinkRequest) -> Result<Changed, Error> {
+    let dry_run = request.dry_run;
+    let mut request = Request::new(request);
+    request.set_timeout(client.timeout_or(VALIDATION_TIMEOUT));
+    let plan = LinkServiceClient::new(client.channel()).change_link(request).await;
+    let plan = plan.map_err(client.failure())?.into_inner();
+    for node in &plan.unreachable_nodes {
+        remark(
+            "warning",
+            &format!("{node} is unreachable and was not checked; it applies the change when it returns"),
+        );
+    }
+    let config_version = if plan.procedure_id.is_empty() {
+        plan.config_version
+    } else {
+        follow::<LinkChangeResult>(client, &plan.procedure_id, print_event).await?.config_version
+    };
+    Ok(Changed { config_version, dry_run, steps: plan.steps })
+}
+
+fn by_node(addresses: Vec<(String, String)>) -> Result<HashMap<String, String>, Error> {
+    let mut map = HashMap::new();
     for (node, address) in addresses {
         if let Some(first) = map.insert(node.clone(), address) {
             return Err(Error::Parameters(vec![format!("{node}: given twice, first with {first}")]));
@@ -175,28 +189,28 @@ fn by_node(addresses: Vec<(String, String)>) -> Result<Addresses, Error> {
 
 fn text(changed: &Changed) -> String {
     if changed.steps.is_empty() {
-        return "it is so already; nothing was changed\n".to_owned();
+        return "the link is already configured this way; nothing was changed\n".to_owned();
     }
     if !changed.dry_run {
         return format!("all nodes use config_version {}\n", changed.config_version);
     }
     let steps: String = changed.steps.iter().map(|step| format!("  - {step}\n")).collect();
-    format!("all nodes that answer could use it; nothing was changed. It would mean:\n{steps}")
+    format!("all reachable nodes accept the change; nothing was changed. Steps:\n{steps}")
 }
 
-fn list(present: &Present, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let links: Vec<Listed> = plan::links(&present.conf)
-        .into_iter()
-        .map(|link| Listed { link, addresses: plan::on_link(&present.conf, link) })
+async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let response =
+        LinkServiceClient::new(client.channel()).list_links(client.request(ListLinksRequest {})).await;
+    let response = response.map_err(client.failure())?.into_inner();
+    let (nodes, links) = (response.nodes, response.links.into_iter());
+    let links: Vec<Listed> = links
+        .map(|link| Listed { link: link.link, addresses: link.addresses.into_iter().collect() })
         .collect();
     out.answer(&links, || {
-        let names = present.conf.nodes.iter().map(|node| node.name.to_string());
-        let header = ["LINK".to_owned()].into_iter().chain(names).collect();
+        let header = ["LINK".to_owned()].into_iter().chain(nodes.iter().cloned()).collect();
         let row = |listed: &Listed| {
-            let address = |node: &corosync_conf::Node| {
-                listed.addresses.get(node.name.as_str()).cloned().unwrap_or("-".to_owned())
-            };
-            [listed.link.to_string()].into_iter().chain(present.conf.nodes.iter().map(address)).collect()
+            let address = |node: &String| listed.addresses.get(node).cloned().unwrap_or("-".to_owned());
+            [listed.link.to_string()].into_iter().chain(nodes.iter().map(address)).collect()
         };
         let rows: Vec<Vec<String>> = std::iter::once(header).chain(links.iter().map(row)).collect();
         columns(&rows)
@@ -217,14 +231,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_done_and_what_would_be_are_told_apart() {
+    fn the_output_distinguishes_a_change_from_a_dry_run() {
         let changed = |dry_run, steps: &[&str]| Changed {
             config_version: 7,
             dry_run,
             steps: steps.iter().map(ToString::to_string).collect(),
         };
         assert_eq!(text(&changed(false, &["a"])), "all nodes use config_version 7\n");
-        assert!(text(&changed(true, &["a", "b"])).ends_with("It would mean:\n  - a\n  - b\n"));
+        assert!(text(&changed(true, &["a", "b"])).ends_with("Steps:\n  - a\n  - b\n"));
         assert!(text(&changed(false, &[])).ends_with("nothing was changed\n"));
     }
 }

@@ -1,47 +1,42 @@
-//! `pvecm qdevice`: an arbiter outside of the cluster gets a vote. Source: pvecm(1).
+//! `pvecm qdevice`: gives a QNetd server outside the cluster a vote. Source: pvecm(1).
 //!
-//! Nothing here needs a login on the arbiter's machine: `request` gives the one file to be signed there, `setup` takes
-//! the two files that come back. All nodes get the certificates and the new corosync.conf through the tree.
+//! clusterd holds the key and changes the configuration. This command only reads and writes the user's files and, with
+//! `--use_ssh`, has the request signed through the user's ssh.
 
-mod credentials;
-mod edit;
 mod ssh;
 
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
 use clap::Subcommand;
-use corosync_conf::DEVICE_CREDENTIALS_PATH;
-use quorate_proto::quorum::v1::{GetStatusRequest, quorum_node::State};
+use quorate_daemon::client::DaemonChannel;
+use quorate_proto::cluster::v1::{
+    CreateQdeviceCsrRequest, CreateQdeviceCsrResponse, RemoveQdeviceRequest, SetUpQdeviceRequest,
+    SetUpQdeviceResponse, qdevice_service_client::QdeviceServiceClient, set_up_qdevice_request::Certificates,
+};
 use serde::Serialize;
 
-use super::{
-    conf::{CONF_PATH, Present, delete, present, put, read, transact},
-    view::DeviceBlock,
-};
+use super::view::DeviceBlock;
 use crate::{
     client::Client,
     error::Error,
     exit::Exit,
     output::{Output, remark},
+    procedure::on_capable_node,
 };
-use credentials::Credentials;
 
-/// Where the tree keeps the key between `request` and `setup`.
-const KEY_PATH: &str = "priv/qdevice.key";
-
-/// Gives an arbiter outside of the cluster a vote, or takes it away.
+/// Sets up, shows or removes the QDevice, an external vote from a QNetd server.
 ///
-/// With an arbiter (a machine that runs corosync-qnetd) two nodes survive the loss of either. It needs no ssh: sign one
-/// file there and bring two files back. See docs/operations/qdevice.md.
+/// With a QDevice, a cluster of two nodes survives the loss of either. SSH access to the server, a host that runs
+/// corosync-qnetd, is optional: sign one file there and copy two files back. See docs/operations/qdevice.md.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
-  pvecm qdevice request request.csr       a file to be signed on the arbiter, which 'request' tells how
+  pvecm qdevice request request.csr       write a signing request and print the next steps
   pvecm qdevice setup 10.0.0.9 --ca qnetd-cacert.crt --certificate cluster-lab.crt
-  pvecm qdevice setup 10.0.0.9 --use_ssh  all in one, for root with a key for ssh on the arbiter
+  pvecm qdevice setup 10.0.0.9 --use_ssh  all steps at once; needs root's SSH key on the server
   pvecm qdevice status
   pvecm qdevice remove")]
 pub(crate) struct Args {
@@ -51,19 +46,19 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Write a request for a certificate, and tell what to do with it on the arbiter
+    /// Write a certificate signing request, and print how to sign it on the QNetd server
     Request {
-        /// Where the request goes
+        /// Output file
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Give the arbiter a vote
+    /// Add the QDevice to the cluster
     Setup(SetupArgs),
-    /// Show the arbiter and what it says
+    /// Show the state of the QDevice
     Status,
-    /// Take the arbiter's vote away
+    /// Remove the QDevice from the cluster
     Remove {
-        /// Make all checks, print what would be done, and change nothing
+        /// Validate the removal without applying it
         #[arg(long)]
         dry_run: bool,
     },
@@ -71,47 +66,47 @@ enum Action {
 
 #[derive(Debug, clap::Args)]
 struct SetupArgs {
-    /// Name or address of the arbiter
+    /// Name or address of the QNetd server
     #[arg(value_name = "ADDRESS")]
     address: String,
-    /// Certificate of the arbiter's CA: its /etc/corosync/qnetd/nssdb/qnetd-cacert.crt
+    /// CA certificate of the server: its /etc/corosync/qnetd/nssdb/qnetd-cacert.crt
     #[arg(long, value_name = "FILE", requires = "certificate")]
     ca: Option<PathBuf>,
-    /// Certificate that the arbiter signed: its /etc/corosync/qnetd/nssdb/cluster-NAME.crt
+    /// Certificate that the server signed: its /etc/corosync/qnetd/nssdb/cluster-NAME.crt
     #[arg(long, value_name = "FILE", requires = "ca")]
     certificate: Option<PathBuf>,
-    /// Have the certificate signed through ssh as root
+    /// Sign the certificate on the server over SSH, as root
     #[arg(long = "use_ssh", conflicts_with_all = ["ca", "insecure"])]
     use_ssh: bool,
-    /// Do without encryption: only for a network that you trust
+    /// Disable TLS; only for a trusted network
     #[arg(long, conflicts_with = "ca")]
     insecure: bool,
-    /// How it decides [default: ffsplit for an even number of nodes, lms for an odd one]
+    /// Voting algorithm [default: ffsplit for an even number of nodes, lms for an odd one]
     #[arg(long, value_name = "ALGORITHM", value_parser = ["ffsplit", "lms"])]
     algorithm: Option<String>,
-    /// Port of the arbiter
+    /// TCP port of the server
     #[arg(long, value_name = "PORT", default_value_t = 5403, value_parser = clap::value_parser!(u16).range(1..))]
     port: u16,
-    /// Network of the arbiter; accepted for scripts of other versions, without effect
+    /// Ignored; accepted for compatibility with Proxmox VE
     #[arg(long, value_name = "CIDR")]
     network: Option<String>,
-    /// Also with an odd number of nodes, with nodes that are off, or in place of another device
+    /// Proceed with an odd number of nodes or offline nodes, and replace an existing QDevice
     #[arg(long)]
     force: bool,
-    /// Make all checks that need neither ssh nor the arbiter, print what would be done, and change nothing
+    /// Validate everything that needs neither SSH nor the server, and change nothing
     #[arg(long)]
     dry_run: bool,
 }
 
-/// The answer of `setup` and `remove` in JSON.
+/// The output of `setup` and `remove` in JSON.
 #[derive(Debug, Serialize)]
 struct Changed {
-    /// `totem.config_version` now.
+    /// `totem.config_version` after the change.
     config_version: u64,
     /// Empty after `remove`.
     algorithm: String,
     votes: u32,
-    /// Nothing was changed, and these are what would be.
+    /// Nothing was changed; the other fields show the result that the change would have.
     dry_run: bool,
 }
 
@@ -138,37 +133,33 @@ impl Args {
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    match args.action {
-        Action::Request { file } => request(&file, client, out).await,
+    on_capable_node(client, async |client| match &args.action {
+        Action::Request { file } => request(file, client, out).await,
         Action::Setup(args) => setup(args, client, out).await,
         Action::Status => status(client, out).await,
-        Action::Remove { dry_run } => remove(dry_run, client, out).await,
-    }
+        Action::Remove { dry_run } => remove(*dry_run, client, out).await,
+    })
+    .await
 }
 
-/// A key in the tree, which any node may go on with, and a request for it.
-async fn new_request(client: &Client, cluster: &str) -> Result<Vec<u8>, Error> {
-    let key = match read(client, KEY_PATH).await? {
-        Some((key, _)) => credentials::Key::from_pem(&String::from_utf8_lossy(&key))?,
-        None => {
-            let key = credentials::Key::generate()?;
-            transact(client, vec![put(KEY_PATH, key.to_pem(), Some(0))]).await?;
-            key
-        }
-    };
-    key.request(cluster)
+fn service(client: &Client) -> QdeviceServiceClient<DaemonChannel> {
+    QdeviceServiceClient::new(client.channel())
+}
+
+async fn create_csr(client: &Client) -> Result<CreateQdeviceCsrResponse, Error> {
+    let response = service(client).create_qdevice_csr(client.request(CreateQdeviceCsrRequest {})).await;
+    Ok(response.map_err(client.failure())?.into_inner())
 }
 
 async fn request(file: &Path, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let cluster = present(client).await?.conf.totem.cluster_name.to_string();
-    let request = new_request(client, &cluster).await?;
-    fs::write(file, request).map_err(Error::WriteOutput)?;
+    let CreateQdeviceCsrResponse { csr, cluster_name: cluster } = create_csr(client).await?;
+    fs::write(file, csr).map_err(Error::WriteOutput)?;
     let name = file.file_name().unwrap_or(file.as_os_str()).to_string_lossy().into_owned();
     let text = format!(
-        "{} is written. On the arbiter, as root, with the file copied there:\n\n  \
-         corosync-qnetd-certutil -i            only if it was never used before\n  \
+        "wrote {}. Copy it to the QNetd server and run there as root:\n\n  \
+         corosync-qnetd-certutil -i            first use only\n  \
          corosync-qnetd-certutil -s -c {name} -n {cluster}\n\n\
-         Bring back /etc/corosync/qnetd/nssdb/qnetd-cacert.crt and /etc/corosync/qnetd/nssdb/cluster-{cluster}.crt, then:\n\n  \
+         Copy /etc/corosync/qnetd/nssdb/qnetd-cacert.crt and /etc/corosync/qnetd/nssdb/cluster-{cluster}.crt back, then run:\n\n  \
          pvecm qdevice setup ADDRESS --ca qnetd-cacert.crt --certificate cluster-{cluster}.crt\n",
         file.display()
     );
@@ -176,95 +167,60 @@ async fn request(file: &Path, client: &Client, out: &mut Output<'_>) -> Result<E
     Ok(Exit::Success)
 }
 
-async fn setup(args: SetupArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let present = present(client).await?;
-    check_online(client, args.force).await?;
-    let plan = edit::Plan {
-        host: args.address.clone(),
-        port: args.port,
-        algorithm: args.algorithm.clone(),
-        is_encrypted: !args.insecure,
-        force: args.force,
+async fn setup(args: &SetupArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let call = async |certificates, dry_run| {
+        let request = client.with_new_deadline().request(SetUpQdeviceRequest {
+            host: args.address.clone(),
+            port: args.port.into(),
+            algorithm: args.algorithm.clone().unwrap_or_default(),
+            certificates,
+            insecure: args.insecure,
+            force: args.force,
+            dry_run,
+        });
+        service(client)
+            .set_up_qdevice(request)
+            .await
+            .map(tonic::Response::into_inner)
+            .map_err(client.failure())
     };
-    let edit::Edited { text, config_version, algorithm, votes } =
-        edit::add(present.tree.clone(), &present.conf, &plan)?;
-    if args.dry_run {
-        if !args.use_ssh {
-            credentials(&args, &present, client).await?;
-        }
-        let would = Changed { config_version, algorithm, votes, dry_run: true };
-        out.answer(&would, || {
-            let (host, algorithm) = (&args.address, &would.algorithm);
-            format!(
-                "nothing was changed. The arbiter {host} would have {votes} vote(s), algorithm {algorithm}\n"
-            )
-        })?;
-        return Ok(Exit::Success);
-    }
-    let mut operations = Vec::new();
-    if let Some(credentials) = credentials(&args, &present, client).await? {
-        operations.push(put(DEVICE_CREDENTIALS_PATH, credentials.to_pem(), None));
-    }
-    operations.push(put(CONF_PATH, text, Some(present.version)));
-    transact(client, operations).await?;
-    remark("note", "'pvecm qdevice status' tells whether the arbiter answers");
-    let changed = Changed { config_version, algorithm: algorithm.clone(), votes, dry_run: false };
-    out.answer(&changed, || {
-        format!("the arbiter {} has {votes} vote(s), algorithm {algorithm}\n", args.address)
-    })?;
+    // Validate first, so that a request that would be rejected changes nothing on the QNetd server.
+    call(None, true).await?;
+    let SetUpQdeviceResponse { config_version, algorithm, votes } =
+        call(certificates(args, client).await?, args.dry_run).await?;
+    let host = &args.address;
+    let text = if args.dry_run {
+        format!(
+            "nothing was changed. The QNetd server {host} would have {votes} vote(s), algorithm {algorithm}\n"
+        )
+    } else {
+        remark("note", "'pvecm qdevice status' shows whether the QNetd server is reachable");
+        format!("the QNetd server {host} has {votes} vote(s), algorithm {algorithm}\n")
+    };
+    out.answer(&Changed { config_version, algorithm, votes, dry_run: args.dry_run }, || text)?;
     Ok(Exit::Success)
 }
 
-async fn credentials(
-    args: &SetupArgs,
-    present: &Present,
-    client: &Client,
-) -> Result<Option<Credentials>, Error> {
-    if args.insecure {
-        return Ok(None);
-    }
-    let cluster = present.conf.totem.cluster_name.as_str();
+/// The certificates from the user's files or over ssh; `None` if this setup needs none.
+async fn certificates(args: &SetupArgs, client: &Client) -> Result<Option<Certificates>, Error> {
     let (ca, certificate) = match (&args.ca, &args.certificate) {
+        _ if args.insecure || (args.use_ssh && args.dry_run) => return Ok(None),
         (Some(ca), Some(certificate)) => (read_input(ca)?, read_input(certificate)?),
-        _ if args.use_ssh => ssh::sign(&args.address, cluster, &new_request(client, cluster).await?)?,
+        _ if args.use_ssh => {
+            let request = create_csr(client).await?;
+            ssh::sign(&args.address, &request.cluster_name, &request.csr)?
+        }
         _ => {
-            return Err(Error::Parameters(vec![
-                "ca, certificate: both are needed; 'pvecm qdevice request FILE' tells how to get them \
-                 (or give --use_ssh, or --insecure)"
-                    .to_owned(),
-            ]));
+            let problem = "ca, certificate: both are required; 'pvecm qdevice request FILE' explains how to get them \
+                           (or use --use_ssh or --insecure)";
+            return Err(Error::Parameters(vec![problem.to_owned()]));
         }
     };
-    let Some((key, _)) = read(client, KEY_PATH).await? else {
-        let missing =
-            "certificate: no request was made in this cluster; begin with 'pvecm qdevice request FILE'";
-        return Err(Error::Parameters(vec![missing.to_owned()]));
-    };
-    let key = credentials::Key::from_pem(&String::from_utf8_lossy(&key))?;
-    Credentials::new(&ca, &certificate, &key, cluster).map(Some)
+    Ok(Some(Certificates { ca: ca.into(), certificate: certificate.into() }))
 }
 
 fn read_input(path: &Path) -> Result<Vec<u8>, Error> {
-    let read = fs::read(path);
-    read.map_err(|source: io::Error| Error::ReadInput { path: path.to_owned(), source })
-}
-
-/// All nodes must learn of the change, or some would count without the arbiter.
-async fn check_online(client: &Client, force: bool) -> Result<(), Error> {
-    let answer = client.quorum().get_status(client.request(GetStatusRequest {})).await;
-    let votes =
-        answer.map_err(client.failure())?.into_inner().status.ok_or(Error::Incomplete("the answer"))?;
-    let absent: Vec<String> = votes
-        .nodes
-        .iter()
-        .filter(|node| node.state() != State::Member)
-        .map(|node| node.name.clone())
-        .collect();
-    if absent.is_empty() || force {
-        return Ok(());
-    }
-    let text = format!("{}: not online; start all nodes first, or give --force", absent.join(", "));
-    Err(Error::Parameters(vec![text]))
+    fs::read(path).map_err(|source| Error::ReadInput { path: path.to_owned(), source })
 }
 
 async fn status(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
@@ -278,20 +234,13 @@ async fn status(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
 }
 
 async fn remove(dry_run: bool, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let present = present(client).await?;
-    let edit::Edited { text, config_version, .. } = edit::remove(present.tree.clone(), &present.conf)?;
-    let changed = Changed { config_version, algorithm: String::new(), votes: 0, dry_run };
-    if dry_run {
-        out.answer(&changed, || "nothing was changed. The quorum device would be removed\n".to_owned())?;
-        return Ok(Exit::Success);
-    }
-    let mut operations = vec![put(CONF_PATH, text, Some(present.version))];
-    for path in [DEVICE_CREDENTIALS_PATH, KEY_PATH] {
-        if read(client, path).await?.is_some() {
-            operations.push(delete(path));
-        }
-    }
-    transact(client, operations).await?;
-    out.answer(&changed, || "the quorum device was removed\n".to_owned())?;
+    let response = service(client).remove_qdevice(client.request(RemoveQdeviceRequest { dry_run })).await;
+    let config_version = response.map_err(client.failure())?.into_inner().config_version;
+    let text = if dry_run {
+        "nothing was changed. The quorum device would be removed\n"
+    } else {
+        "the quorum device was removed\n"
+    };
+    out.answer(&Changed { config_version, algorithm: String::new(), votes: 0, dry_run }, || text.to_owned())?;
     Ok(Exit::Success)
 }

@@ -1,4 +1,4 @@
-//! Signing on the arbiter through ssh, for those who have it.
+//! Signs a request on the QNetd server over ssh. This runs in the client because it needs the user's ssh keys and agent.
 
 use std::{
     io::Write as _,
@@ -9,10 +9,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use crate::error::Error;
 
-/// Between the two certificates in what the script prints.
+/// Separates the two certificates in the script's output.
 const MARK: &str = "== cluster ==";
 
-/// What runs on the arbiter; `$1` is the cluster's name, standard input the request in base64.
+/// Runs on the QNetd server. `NAME` is replaced by the cluster's name; standard input is the request in base64.
 const SCRIPT: &str = "set -e; d=/etc/corosync/qnetd/nssdb; \
     [ -e $d/cert9.db ] || [ -e $d/cert8.db ] || corosync-qnetd-certutil -i >&2; \
     f=$(mktemp); trap 'rm -f $f' EXIT; base64 -d > $f; corosync-qnetd-certutil -s -c $f -n NAME >&2; \
@@ -24,28 +24,30 @@ pub(super) fn sign(address: &str, cluster: &str, request: &[u8]) -> Result<(Vec<
         Error::Parameters(vec![format!("use_ssh: {why}; without ssh: 'pvecm qdevice request'")])
     };
     if address.starts_with('-') {
-        return Err(failed(format!("'{address}' is no address")));
+        return Err(failed(format!("invalid address '{address}'")));
     }
-    // A cluster's name is one word of letters, digits and hyphens in clusters that pvecm made; no other is put into a script.
+    // The name becomes part of a shell script. pvecm only creates names that pass this check.
     if !cluster.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
-        return Err(failed(format!("the cluster's name '{cluster}' is not one word of letters and digits")));
+        return Err(failed(format!(
+            "cluster name '{cluster}' has characters other than letters, digits and hyphens"
+        )));
     }
     let mut child = Command::new("ssh")
         .args(["-o", "BatchMode=yes", "-l", "root", address, &SCRIPT.replace("NAME", cluster)])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(|error| failed(format!("ssh cannot be started: {error}")))?;
+        .map_err(|error| failed(format!("cannot start ssh: {error}")))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // ssh says itself why it does not read.
+        // If ssh exits early, it prints the cause itself.
         let _ = stdin.write_all(STANDARD.encode(request).as_bytes());
     }
     let output = child.wait_with_output().map_err(|error| failed(error.to_string()))?;
     if !output.status.success() {
-        return Err(failed(format!("signing as root@{address} ended with {}", output.status)));
+        return Err(failed(format!("signing as root@{address} failed with {}", output.status)));
     }
     parse(&String::from_utf8_lossy(&output.stdout))
-        .ok_or_else(|| failed(format!("{address} answered something else")))
+        .ok_or_else(|| failed(format!("unexpected output from {address}")))
 }
 
 fn parse(answer: &str) -> Option<(Vec<u8>, Vec<u8>)> {
@@ -64,7 +66,7 @@ mod tests {
         assert_eq!(parse("!\n== cluster ==\nY2VydA==\n"), None);
     }
 
-    /// With a stand-in for the arbiter's own program: the request comes back as the certificate.
+    /// With a stand-in for corosync-qnetd-certutil: the request comes back as the certificate.
     #[test]
     fn the_script_has_the_request_signed_and_makes_an_authority_only_once() {
         use std::os::unix::fs::PermissionsExt as _;

@@ -1,14 +1,12 @@
-//! The section `quorum.device` of corosync.conf: added and taken away.
+//! Adds and removes the section `quorum.device` of `corosync.conf`. No I/O; errors are lists of problems.
 
 use corosync_conf::{ClusterConf, Tree};
 
-use crate::error::Error;
-
-/// What the operator wants.
+/// The requested device.
 pub(super) struct Plan {
     pub(super) host: String,
     pub(super) port: u16,
-    /// `None`: what fits the number of nodes.
+    /// `None` selects it by the number of nodes.
     pub(super) algorithm: Option<String>,
     pub(super) is_encrypted: bool,
     pub(super) force: bool,
@@ -23,22 +21,23 @@ pub(super) struct Edited {
     pub(super) votes: u32,
 }
 
-const DEFAULT_PORT: u16 = 5403;
+pub(super) const DEFAULT_PORT: u16 = 5403;
 
-/// Options that no device goes with, and what they would do.
-const OFF: [&str; 2] = ["quorum.two_node", "quorum.wait_for_all"];
+/// Options that are removed when a device replaces `two_node`.
+const TWO_NODE_OPTIONS: [&str; 2] = ["quorum.two_node", "quorum.wait_for_all"];
 
-/// Adds the device. With two nodes `two_node` goes, because the device takes its place.
-pub(super) fn add(mut tree: Tree, conf: &ClusterConf, plan: &Plan) -> Result<Edited, Error> {
+/// Adds the device, which replaces `two_node`.
+pub(super) fn add(mut tree: Tree, conf: &ClusterConf, plan: &Plan) -> Result<Edited, Vec<String>> {
     let is_even = conf.nodes.len().is_multiple_of(2);
     let mut problems = Vec::new();
     if conf.quorum.device.is_some() && !plan.force {
-        problems
-            .push("there is a quorum device already; remove it first ('pvecm qdevice remove')".to_owned());
+        problems.push(
+            "a quorum device is already configured; remove it first with 'pvecm qdevice remove'".to_owned(),
+        );
     }
     if !is_even && !plan.force {
         problems.push(format!(
-            "with {} nodes, an odd number, a device makes the loss of the arbiter matter more than it helps; \
+            "with {} nodes, an odd number, the QNetd server would become a single point of failure; \
              --force sets it up with algorithm lms",
             conf.nodes.len()
         ));
@@ -46,16 +45,16 @@ pub(super) fn add(mut tree: Tree, conf: &ClusterConf, plan: &Plan) -> Result<Edi
     let algorithm =
         plan.algorithm.clone().unwrap_or_else(|| if is_even { "ffsplit" } else { "lms" }.to_owned());
     if algorithm == "ffsplit" && conf.nodes.iter().any(|node| node.votes > 1) {
-        problems.push("ffsplit needs nodes of one vote each; use --algorithm lms".to_owned());
+        problems.push("ffsplit requires exactly one vote per node; use --algorithm lms".to_owned());
     }
     if !problems.is_empty() {
-        return Err(Error::Parameters(problems));
+        return Err(problems);
     }
     for key in ["votes", "net.host", "net.port", "net.algorithm", "net.tls", "model"] {
         tree.unset(&format!("quorum.device.{key}"));
     }
     if conf.quorum.two_node {
-        OFF.into_iter().for_each(|key| _ = tree.unset(key));
+        TWO_NODE_OPTIONS.into_iter().for_each(|key| _ = tree.unset(key));
     }
     let port = plan.port.to_string();
     let settings = [
@@ -67,24 +66,23 @@ pub(super) fn add(mut tree: Tree, conf: &ClusterConf, plan: &Plan) -> Result<Edi
     let votes = (algorithm == "ffsplit").then_some(("quorum.device.votes", "1"));
     let port = (plan.port != DEFAULT_PORT).then_some(("quorum.device.net.port", port.as_str()));
     for (key, value) in settings.into_iter().chain(votes).chain(port) {
-        tree.set(key, value).map_err(|mistake| Error::Parameters(vec![mistake.to_string()]))?;
+        tree.set(key, value).map_err(|error| vec![error.to_string()])?;
     }
     finish(tree, algorithm)
 }
 
-/// Takes the device away.
-pub(super) fn remove(mut tree: Tree, conf: &ClusterConf) -> Result<Edited, Error> {
+/// Removes the device.
+pub(super) fn remove(mut tree: Tree, conf: &ClusterConf) -> Result<Edited, Vec<String>> {
     if conf.quorum.device.is_none() {
-        return Err(Error::Parameters(vec!["no quorum device is configured".to_owned()]));
+        return Err(vec!["no quorum device is configured".to_owned()]);
     }
     tree.remove_section("quorum.device");
     finish(tree, String::new())
 }
 
-fn finish(mut tree: Tree, algorithm: String) -> Result<Edited, Error> {
-    let mistake = |mistake: &dyn std::fmt::Display| Error::Parameters(vec![mistake.to_string()]);
-    let config_version = tree.bump_version().map_err(|error| mistake(&error))?;
-    let conf = ClusterConf::from_tree(&tree).map_err(|error| mistake(&error))?;
+fn finish(mut tree: Tree, algorithm: String) -> Result<Edited, Vec<String>> {
+    let config_version = tree.bump_version().map_err(|error| vec![error.to_string()])?;
+    let conf = ClusterConf::from_tree(&tree).map_err(|error| vec![error.to_string()])?;
     Ok(Edited { text: tree.print(), config_version, algorithm, votes: conf.device_votes().unwrap_or(0) })
 }
 
@@ -126,9 +124,7 @@ mod tests {
     #[test]
     fn an_odd_number_needs_force_and_gets_lms() {
         let (tree, conf) = conf(3, "");
-        let Err(Error::Parameters(problems)) = add(tree.clone(), &conf, &plan(false)) else {
-            panic!("accepted")
-        };
+        let Err(problems) = add(tree.clone(), &conf, &plan(false)) else { panic!("accepted") };
         assert!(problems[0].contains("3 nodes, an odd number"), "{problems:?}");
 
         let edited = add(tree, &conf, &plan(true)).unwrap();
@@ -137,11 +133,11 @@ mod tests {
     }
 
     #[test]
-    fn a_second_device_is_refused_and_removing_leaves_nothing_of_it() {
+    fn a_second_device_is_rejected_and_removing_leaves_nothing_of_it() {
         let (tree, before) = conf(2, "");
         let added = add(tree, &before, &plan(false)).unwrap();
         let (tree, with) = (Tree::parse(&added.text).unwrap(), ClusterConf::parse(&added.text).unwrap());
-        assert!(matches!(add(tree.clone(), &with, &plan(false)), Err(Error::Parameters(_))));
+        assert!(add(tree.clone(), &with, &plan(false)).unwrap_err()[0].contains("already configured"));
 
         let removed = remove(tree, &with).unwrap();
         assert_eq!(removed.config_version, 6);

@@ -1,96 +1,90 @@
-//! The cluster's key and certificate for the arbiter, and the arbiter's CA.
+//! The cluster's key and client certificate for the QNetd server, and the server's CA. Errors are lists of problems.
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PublicKeyData as _};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::error::Error;
-
 /// The cluster's private key.
 pub(super) struct Key(KeyPair);
 
-/// All that a node shows to the arbiter, and whom it trusts.
+/// The client certificate with its key, and the CA to trust.
 pub(super) struct Credentials {
     ca: CertificateDer<'static>,
     certificate: CertificateDer<'static>,
     key: String,
 }
 
-fn unusable(what: &str, why: impl std::fmt::Display) -> Error {
-    Error::Parameters(vec![format!("{what}: {why}")])
+fn invalid(what: &str, why: impl std::fmt::Display) -> Vec<String> {
+    vec![format!("{what}: {why}")]
 }
 
 impl Key {
     /// A new key: ECDSA on P-256.
-    pub(super) fn generate() -> Result<Self, Error> {
-        KeyPair::generate().map(Self).map_err(|error| unusable("a key cannot be made", error))
+    pub(super) fn generate() -> Result<Self, Vec<String>> {
+        KeyPair::generate().map(Self).map_err(|error| invalid("cannot generate a key", error))
     }
 
-    pub(super) fn from_pem(pem: &str) -> Result<Self, Error> {
-        KeyPair::from_pem(pem).map(Self).map_err(|error| unusable("priv/qdevice.key", error))
+    pub(super) fn from_pem(pem: &str) -> Result<Self, Vec<String>> {
+        KeyPair::from_pem(pem).map(Self).map_err(|error| invalid("priv/qdevice.key", error))
     }
 
     pub(super) fn to_pem(&self) -> String {
         self.0.serialize_pem()
     }
 
-    /// A request for a certificate of the cluster's name, in DER: corosync-qnetd-certutil reads nothing else.
-    pub(super) fn request(&self, cluster: &str) -> Result<Vec<u8>, Error> {
+    /// A certificate signing request in DER, the only encoding that corosync-qnetd-certutil reads.
+    pub(super) fn request(&self, cluster: &str) -> Result<Vec<u8>, Vec<String>> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, cluster);
         let request = params.serialize_request(&self.0);
         request
             .map(|request| request.der().to_vec())
-            .map_err(|error| unusable("the request cannot be made", error))
+            .map_err(|error| invalid("cannot create the signing request", error))
     }
 }
 
 impl Credentials {
-    /// Checks that all of it belongs together. Certificates may be in PEM, with text around it, or in DER.
-    pub(super) fn new(ca: &[u8], certificate: &[u8], key: &Key, cluster: &str) -> Result<Self, Error> {
+    /// Validates that the CA, the certificate, the key and the cluster name match. Certificates may be in PEM, with text around it, or in DER.
+    pub(super) fn new(ca: &[u8], certificate: &[u8], key: &Key, cluster: &str) -> Result<Self, Vec<String>> {
         let (ca, certificate) = (read("ca", ca)?, read("certificate", certificate)?);
-        let (_, parsed_ca) = X509Certificate::from_der(&ca).map_err(|error| unusable("ca", error))?;
+        let (_, parsed_ca) = X509Certificate::from_der(&ca).map_err(|error| invalid("ca", error))?;
         let (_, parsed) =
-            X509Certificate::from_der(&certificate).map_err(|error| unusable("certificate", error))?;
+            X509Certificate::from_der(&certificate).map_err(|error| invalid("certificate", error))?;
         let mut problems = Vec::new();
         if !parsed_ca.is_ca() {
-            problems.push("ca: this is no certificate of a CA".to_owned());
+            problems.push("ca: not a CA certificate".to_owned());
         }
         if parsed.public_key().raw != key.0.subject_public_key_info() {
             problems.push(
-                "certificate: it was made for another key; sign the file of the last 'pvecm qdevice request'"
+                "certificate: issued for a different key; sign the request from the latest 'pvecm qdevice request'"
                     .to_owned(),
             );
         }
         if parsed.issuer() != parsed_ca.subject() {
-            problems.push("certificate: it was signed by another CA".to_owned());
+            problems.push("certificate: signed by a different CA".to_owned());
         }
         let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         if name != Some(cluster) {
-            let name = name.unwrap_or("nobody");
-            problems.push(format!("certificate: it is for '{name}', but the cluster is called '{cluster}'"));
+            let name = name.unwrap_or("");
+            problems.push(format!("certificate: issued for '{name}', but the cluster is named '{cluster}'"));
         }
-        if problems.is_empty() {
-            Ok(Self { ca, certificate, key: key.to_pem() })
-        } else {
-            Err(Error::Parameters(problems))
-        }
+        if problems.is_empty() { Ok(Self { ca, certificate, key: key.to_pem() }) } else { Err(problems) }
     }
 
-    /// As the tree keeps it.
+    /// The bundle for the config store: CA, certificate, key.
     pub(super) fn to_pem(&self) -> String {
         [pem(&self.ca), pem(&self.certificate), self.key.clone()].concat()
     }
 }
 
-fn read(what: &str, bytes: &[u8]) -> Result<CertificateDer<'static>, Error> {
+fn read(what: &str, bytes: &[u8]) -> Result<CertificateDer<'static>, Vec<String>> {
     if let Ok(certificate) = CertificateDer::from_pem_slice(bytes) {
         return Ok(certificate);
     }
     match X509Certificate::from_der(bytes) {
         Ok(_) => Ok(CertificateDer::from(bytes.to_vec())),
-        Err(_) => Err(unusable(what, "this is no certificate, neither in PEM nor in DER")),
+        Err(_) => Err(invalid(what, "not a certificate in PEM or DER format")),
     }
 }
 
@@ -121,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_together_becomes_one_file_that_reads_back() {
+    fn matching_credentials_become_one_pem_bundle() {
         let (ca, key) = (ca("QNet CA"), Key::generate().unwrap());
         let certificate = signed(&ca, &key.request("lab").unwrap());
         let key = Key::from_pem(&key.to_pem()).unwrap();
@@ -134,17 +128,16 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_is_refused_with_every_reason() {
+    fn mismatched_credentials_are_rejected_with_every_problem() {
         let (one, other, key) = (ca("QNet CA"), ca("Another CA"), Key::generate().unwrap());
         let certificate = signed(&one, &Key::generate().unwrap().request("elsewhere").unwrap());
 
-        let Err(Error::Parameters(problems)) = Credentials::new(other.der(), &certificate, &key, "lab")
-        else {
+        let Err(problems) = Credentials::new(other.der(), &certificate, &key, "lab") else {
             panic!("accepted")
         };
 
         assert_eq!(problems.len(), 3, "{problems:?}");
-        assert!(problems[2].contains("'elsewhere', but the cluster is called 'lab'"));
+        assert!(problems[2].contains("'elsewhere', but the cluster is named 'lab'"));
         assert!(Credentials::new(b"junk", &certificate, &key, "lab").is_err());
     }
 }

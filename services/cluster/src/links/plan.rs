@@ -1,26 +1,28 @@
-//! Which changes of corosync.conf, one after the other, bring a link, move it, or take it away. No input, no output.
+//! Plans a link change as a sequence of edits of `corosync.conf`. No I/O.
 //!
-//! A link that moves is down until pongs have come over its new addresses, and the ring must have another one meanwhile. So a
-//! spare link with the new addresses comes first; when it is up between all nodes the link moves; then the spare one goes.
+//! A readdressed link is down until pongs arrive over its new addresses, and the ring needs another link in the meantime.
+//! So the plan first adds a spare link with the new addresses, then moves the link, then removes the spare.
 
 use std::{collections::BTreeMap, fmt};
 
 use corosync_conf::{ClusterConf, Transport, Tree};
+use serde::{Deserialize, Serialize};
 
-/// Links that a ring can have. Source: corosync.conf(5).
+/// Maximum number of links. Source: corosync.conf(5).
 const LINKS_MAX: u8 = 8;
 
 /// Address of each node, by its name.
 pub(super) type Addresses = BTreeMap<String, String>;
 
-/// One change of corosync.conf.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// One edit of `corosync.conf`. Stored in the journal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum Edit {
-    /// A new link.
+    /// Adds a link.
     Add { link: u8, addresses: Addresses, priority: Option<u8> },
-    /// Other addresses on a link.
+    /// Changes the addresses of a link.
     Move { link: u8, addresses: Addresses },
-    /// No such link any more.
+    /// Removes a link.
     Remove { link: u8 },
 }
 
@@ -46,7 +48,7 @@ impl Edit {
         }
     }
 
-    /// What takes it back.
+    /// The edit that rolls this one back, given the configuration before it.
     pub(super) fn inverse(&self, conf: &ClusterConf) -> Option<Self> {
         match self {
             Self::Add { link, .. } => Some(Self::Remove { link: *link }),
@@ -55,29 +57,29 @@ impl Edit {
         }
     }
 
-    /// The configuration after it, with its version raised; all mistakes if it cannot be.
+    /// Returns the edited configuration and its incremented `config_version`, or all validation errors.
     pub(super) fn apply(&self, mut tree: Tree) -> Result<(Tree, u64), Vec<String>> {
-        let mistake = |mistake: corosync_conf::ConfError| vec![mistake.to_string()];
+        let invalid = |error: corosync_conf::ConfError| vec![error.to_string()];
         match self {
             Self::Add { link, addresses, priority } => {
-                // Without interface sections the addresses alone say which links there are.
+                // Without interface sections the addresses alone define the links.
                 if priority.is_some() || !tree.sections("totem.interface").is_empty() {
-                    tree.add_interface(*link, *priority).map_err(mistake)?;
+                    tree.add_interface(*link, *priority).map_err(invalid)?;
                 }
-                set(&mut tree, *link, addresses).map_err(mistake)?;
+                set(&mut tree, *link, addresses).map_err(invalid)?;
             }
             Self::Move { link, addresses } => {
-                set(&mut tree, *link, addresses).map_err(mistake)?;
+                set(&mut tree, *link, addresses).map_err(invalid)?;
                 if let Some(first) = addresses.values().next() {
-                    tree.replace_in_interface(*link, "bindnetaddr", first).map_err(mistake)?;
+                    tree.replace_in_interface(*link, "bindnetaddr", first).map_err(invalid)?;
                 }
             }
             Self::Remove { link } => tree.remove_link(*link),
         }
-        let version = tree.bump_version().map_err(mistake)?;
-        let mistakes =
+        let version = tree.bump_version().map_err(invalid)?;
+        let errors =
             |all: corosync_conf::ConfErrors| all.0.iter().map(ToString::to_string).collect::<Vec<_>>();
-        ClusterConf::from_tree(&tree).map_err(mistakes)?;
+        ClusterConf::from_tree(&tree).map_err(errors)?;
         Ok((tree, version))
     }
 }
@@ -98,7 +100,7 @@ pub(super) fn links(conf: &ClusterConf) -> Vec<u8> {
     (0..LINKS_MAX).filter(|link| conf.nodes.iter().any(|node| node.addresses.contains_key(link))).collect()
 }
 
-/// A new link for all nodes. Empty if there is one with these addresses already.
+/// Plans a new link. The plan is empty if a link with these addresses exists.
 pub(super) fn add(
     conf: &ClusterConf,
     wanted: &Addresses,
@@ -106,7 +108,10 @@ pub(super) fn add(
 ) -> Result<Vec<Edit>, Vec<String>> {
     let mut problems = unknown(conf, wanted);
     if conf.totem.transport != Transport::Knet {
-        problems.push(format!("the transport {} has one link; several need knet", conf.totem.transport));
+        problems.push(format!(
+            "transport {} supports only one link; multiple links require knet",
+            conf.totem.transport
+        ));
     }
     let without = conf.nodes.iter().filter(|node| !wanted.contains_key(node.name.as_str()));
     problems
@@ -123,24 +128,24 @@ pub(super) fn add(
     }
 }
 
-/// Other addresses on a link; nodes that are not named keep theirs. Goes on where an earlier try was broken off.
+/// Plans new addresses for a link; unnamed nodes keep theirs. Reuses a spare link that an interrupted attempt left behind.
 pub(super) fn set_addresses(
     conf: &ClusterConf,
     link: u8,
     changed: &Addresses,
 ) -> Result<Vec<Edit>, Vec<String>> {
-    let present = on_link(conf, link);
+    let current = on_link(conf, link);
     let mut problems = unknown(conf, changed);
-    if present.is_empty() {
+    if current.is_empty() {
         problems.push(no_such_link(conf, link));
     }
     if !problems.is_empty() {
         return Err(problems);
     }
-    let mut wanted = present.clone();
+    let mut wanted = current.clone();
     wanted.extend(changed.clone());
     let spare = links(conf).into_iter().find(|other| *other != link && on_link(conf, *other) == wanted);
-    let moves = (wanted != present).then(|| Edit::Move { link, addresses: wanted.clone() });
+    let moves = (wanted != current).then(|| Edit::Move { link, addresses: wanted.clone() });
     if conf.totem.transport != Transport::Knet {
         return Ok(moves.into_iter().collect());
     }
@@ -153,13 +158,13 @@ pub(super) fn set_addresses(
     Ok(before.into_iter().chain(moves).chain([Edit::Remove { link: spare }]).collect())
 }
 
-/// A link less.
+/// Plans the removal of a link.
 pub(super) fn remove(conf: &ClusterConf, link: u8) -> Result<Vec<Edit>, Vec<String>> {
     if !links(conf).contains(&link) {
         return Err(vec![no_such_link(conf, link)]);
     }
     if link == 0 {
-        let why = "link 0 always stays, as corosync.conf needs ring0_addr; 'pvecm link set 0' gives it other addresses";
+        let why = "link 0 cannot be removed because corosync.conf requires ring0_addr; change its addresses with 'pvecm link set 0'";
         return Err(vec![why.to_owned()]);
     }
     Ok(vec![Edit::Remove { link }])
@@ -176,13 +181,13 @@ fn all_in_use() -> String {
 
 fn no_such_link(conf: &ClusterConf, link: u8) -> String {
     let known: Vec<String> = links(conf).iter().map(ToString::to_string).collect();
-    format!("there is no link {link}; known are {}", known.join(", "))
+    format!("link {link} does not exist; configured links: {}", known.join(", "))
 }
 
 fn unknown(conf: &ClusterConf, addresses: &Addresses) -> Vec<String> {
     let names: Vec<&str> = conf.nodes.iter().map(|node| node.name.as_str()).collect();
-    let strange = addresses.keys().filter(|name| !names.contains(&name.as_str()));
-    strange.map(|name| format!("{name}: there is no such node; known are {}", names.join(", "))).collect()
+    let unknown = addresses.keys().filter(|name| !names.contains(&name.as_str()));
+    unknown.map(|name| format!("{name}: unknown node; cluster nodes: {}", names.join(", "))).collect()
 }
 
 #[cfg(test)]
@@ -233,7 +238,7 @@ mod tests {
         assert_eq!((links(&new), on_link(&new, 0)), (vec![0], wanted.clone()));
         assert_eq!(new.totem.interfaces[0].bindnetaddr.as_deref(), Some("10.1.0.1"));
 
-        // Broken off after each step, it goes on.
+        // Planning again after each step yields the remaining steps.
         let rest = |done: usize| set_addresses(&after(CONF, &plan[..done]), 0, &wanted).unwrap();
         assert_eq!((rest(1), rest(2), rest(3)), (vec![moves, gone.clone()], vec![gone], vec![]));
     }
@@ -255,19 +260,21 @@ mod tests {
             set_addresses(&conf, 0, &wanted),
             Ok(vec![Edit::Move { link: 0, addresses: wanted.clone() }])
         );
-        assert!(add(&conf, &wanted, None).unwrap_err()[0].contains("udpu has one link"));
+        assert!(add(&conf, &wanted, None).unwrap_err()[0].contains("udpu supports only one link"));
     }
 
     #[test]
-    fn the_first_link_stays_and_only_links_that_are_there_go() {
+    fn link_0_and_unknown_links_cannot_be_removed() {
         let conf = ClusterConf::parse(CONF).unwrap();
-        assert!(remove(&conf, 0).unwrap_err()[0].contains("always stays"));
-        assert!(remove(&conf, 3).unwrap_err()[0].contains("no link 3; known are 0"));
-        assert!(set_addresses(&conf, 3, &addresses("10.1.0")).unwrap_err()[0].contains("no link 3"));
+        assert!(remove(&conf, 0).unwrap_err()[0].contains("cannot be removed"));
+        assert!(remove(&conf, 3).unwrap_err()[0].contains("link 3 does not exist; configured links: 0"));
+        assert!(
+            set_addresses(&conf, 3, &addresses("10.1.0")).unwrap_err()[0].contains("link 3 does not exist")
+        );
     }
 
     #[test]
-    fn every_step_but_the_last_can_be_taken_back() {
+    fn every_step_but_the_last_can_be_rolled_back() {
         let conf = ClusterConf::parse(CONF).unwrap();
         let plan = set_addresses(&conf, 0, &addresses("10.1.0")).unwrap();
         let back: Vec<Option<Edit>> = plan.iter().map(|edit| edit.inverse(&conf)).collect();

@@ -1,36 +1,36 @@
-//! What the nodes see of their links: which pairs a link connects, and who uses the present corosync.conf. No input, no output.
+//! Link state as the nodes report it: which pairs a link connects, and which nodes use the current `corosync.conf`. No I/O.
 
 use std::collections::BTreeMap;
 
 use corosync_conf::ClusterConf;
 use quorate_proto::gateway::v1::NodeFacts;
 
-/// The nodes that answered, by id.
-pub(super) struct Seen {
+/// The facts of the nodes that responded, by node ID.
+pub(super) struct Connectivity {
     nodes: BTreeMap<u32, NodeFacts>,
 }
 
-impl Seen {
-    /// What nodes of this configuration said.
+impl Connectivity {
+    /// Ignores nodes that are not in `conf`.
     pub(super) fn new(conf: &ClusterConf, facts: Vec<NodeFacts>) -> Self {
         let with_id = |facts: NodeFacts| Some((conf.node_named(&facts.name)?.id.get(), facts));
         Self { nodes: facts.into_iter().filter_map(with_id).collect() }
     }
 
-    /// Whether a node answered.
-    pub(super) fn is_there(&self, name: &str) -> bool {
+    /// Whether a node responded.
+    pub(super) fn has_responded(&self, name: &str) -> bool {
         self.nodes.values().any(|node| node.name == name)
     }
 
-    /// Nodes whose local file is not the cluster's yet.
-    pub(super) fn behind(&self) -> Vec<String> {
-        let is_behind = |node: &&NodeFacts| node.local_conf != node.cluster_conf;
-        self.nodes.values().filter(is_behind).map(|node| node.name.clone()).collect()
+    /// Nodes whose local `corosync.conf` differs from the cluster's.
+    pub(super) fn outdated(&self) -> Vec<String> {
+        let is_outdated = |node: &&NodeFacts| node.local_conf != node.cluster_conf;
+        self.nodes.values().filter(is_outdated).map(|node| node.name.clone()).collect()
     }
 
-    /// Pairs of nodes that are both there and that a link does not connect, as one of them sees it: `hp1 to hp2`.
-    pub(super) fn apart(&self, link: u8) -> Vec<String> {
-        let mut apart = Vec::new();
+    /// Pairs of responding nodes of which the first reports the link to the second as down: `hp1 to hp2`.
+    pub(super) fn disconnected(&self, link: u8) -> Vec<String> {
+        let mut pairs = Vec::new();
         for (id, node) in &self.nodes {
             let is_up = |to: u32| {
                 node.links
@@ -38,9 +38,9 @@ impl Seen {
                     .any(|seen| seen.node_id == to && seen.link == u32::from(link) && seen.connected)
             };
             let others = self.nodes.iter().filter(|(to, _)| *to != id && !is_up(**to));
-            apart.extend(others.map(|(_, to)| format!("{} to {}", node.name, to.name)));
+            pairs.extend(others.map(|(_, to)| format!("{} to {}", node.name, to.name)));
         }
-        apart
+        pairs
     }
 }
 
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_up_when_both_ends_see_it_so_and_nodes_that_are_off_do_not_count() {
+    fn a_link_is_up_when_both_ends_see_it_so_and_offline_nodes_do_not_count() {
         let node =
             |id: u32| format!(" node {{\n name: hp{id}\n nodeid: {id}\n ring0_addr: 10.0.0.{id}\n }}\n");
         let conf = format!(
@@ -67,10 +67,10 @@ mod tests {
             node(3)
         );
         let conf = ClusterConf::parse(&conf).unwrap();
-        let seen = |back| Seen::new(&conf, vec![facts("hp1", 2, true), facts("hp2", 1, back)]);
-        assert!(seen(true).apart(1).is_empty() && seen(true).behind().is_empty());
-        assert_eq!(seen(false).apart(1), ["hp2 to hp1"]);
-        assert_eq!(seen(true).apart(0).len(), 2);
-        assert!(!seen(true).is_there("hp3"));
+        let seen = |back| Connectivity::new(&conf, vec![facts("hp1", 2, true), facts("hp2", 1, back)]);
+        assert!(seen(true).disconnected(1).is_empty() && seen(true).outdated().is_empty());
+        assert_eq!(seen(false).disconnected(1), ["hp2 to hp1"]);
+        assert_eq!(seen(true).disconnected(0).len(), 2);
+        assert!(!seen(true).has_responded("hp3"));
     }
 }

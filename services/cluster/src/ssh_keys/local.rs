@@ -1,30 +1,59 @@
-//! The files of SSH on this node: root's keys and the host's, and the links of the original, for operators who want them.
+//! This node's SSH files: the keys of root and of the host, and the optional symlinks to the shared files. Blocking I/O.
 
 use std::{
     fs, io,
-    os::unix::fs::{DirBuilderExt as _, symlink},
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     process::Command,
 };
 
-use super::lines::missing;
-use crate::{error::Error, output::remark};
+use quorate_daemon::atomic_file;
+use quorate_types::Reason;
+use tonic::{Code, Status};
 
-/// Whether there is anything of SSH on this node, or root's home, where there could be.
+use super::lines::missing;
+use crate::procedure::error_with_lines;
+
+/// Why the node's SSH files were not changed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("cannot read {}; nothing was changed", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("cannot change {}", path.display())]
+    Change { path: PathBuf, source: io::Error },
+    #[error("{} has keys that are missing from {}; nothing was changed", from.display(), to.display())]
+    KeysNotShared { from: PathBuf, to: PathBuf, missing: Vec<String> },
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Self {
+        let message = error.to_string();
+        let (reason, lines, next) = match error {
+            Error::Read { source, .. } => (Reason::ReadInput, vec![format!("cause: {source}")], None),
+            Error::Change { source, .. } => (Reason::ChangeFile, vec![format!("cause: {source}")], None),
+            Error::KeysNotShared { missing, .. } => {
+                (Reason::KeysNotShared, missing, Some("add them to the shared file, then retry".to_owned()))
+            }
+        };
+        error_with_lines(Code::FailedPrecondition, reason, message, lines, next)
+    }
+}
+
+/// Whether the node has an SSH configuration or a home directory for root.
 pub(super) fn has_ssh(root: &Path) -> bool {
     root.join("root").is_dir() || root.join("etc/ssh").is_dir()
 }
 
-/// The public keys of root; one is made if there is none. None on a node whose root has no home below `root`, such as one of
-/// the playground, or that has no `ssh-keygen`.
-pub(super) fn user_keys(root: &Path, node: &str) -> Vec<String> {
+/// The public keys of root. Generates a key if there is none, unless root has no home directory (as on playground nodes) or
+/// `ssh-keygen` is not installed. Adds a failure of `ssh-keygen` to `notes`.
+pub(super) fn user_keys(root: &Path, node: &str, notes: &mut Vec<String>) -> Vec<String> {
     let directory = root.join("root/.ssh");
     let found = keys(&directory, "id_");
     if !found.is_empty() || !root.join("root").is_dir() {
         return found;
     }
-    // A node joins in a moment: a key of this kind takes none. The original's has 4096 bits of RSA.
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory).and_then(|()| {
+    // Ed25519 is generated instantly; Proxmox VE's 4096-bit RSA would delay a join.
+    let generated = fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory).and_then(|()| {
         let path = directory.join("id_ed25519");
         let comment = format!("root@{node}");
         Command::new("ssh-keygen")
@@ -32,12 +61,15 @@ pub(super) fn user_keys(root: &Path, node: &str) -> Vec<String> {
             .arg(path)
             .output()
     });
-    match made {
+    match generated {
         Ok(output) if output.status.success() => {}
         Ok(output) => {
-            remark("note", &format!("ssh-keygen: {}", String::from_utf8_lossy(&output.stderr).trim()))
+            notes.push(format!("ssh-keygen: {}", String::from_utf8_lossy(&output.stderr).trim()));
         }
-        Err(error) => tracing::debug!(%error, "root gets no SSH key"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            tracing::debug!("ssh-keygen is not installed")
+        }
+        Err(error) => notes.push(format!("cannot generate an SSH key in {}: {error}", directory.display())),
     }
     keys(&directory, "id_")
 }
@@ -63,9 +95,9 @@ fn keys(directory: &Path, prefix: &str) -> Vec<String> {
     paths.iter().filter_map(|path| fs::read_to_string(path).ok()).collect()
 }
 
-/// Has SSH on this node use the shared files, as the original does. What was there before stays with `.org` after its name. Both files are
-/// looked at before the first is changed.
-pub(in crate::pvecm) fn link(root: &Path) -> Result<(), Error> {
+/// Replaces the local files with symlinks to the shared ones, as Proxmox VE does, and keeps the originals as `*.org`. Both
+/// files are validated before either is changed.
+pub(super) fn link(root: &Path) -> Result<(), Error> {
     let pairs = [
         ("root/.ssh/authorized_keys", "etc/pve/priv/authorized_keys"),
         ("etc/ssh/ssh_known_hosts", "etc/pve/priv/known_hosts"),
@@ -74,9 +106,8 @@ pub(in crate::pvecm) fn link(root: &Path) -> Result<(), Error> {
     let is_link = |(from, to): &&(PathBuf, PathBuf)| fs::read_link(from).is_ok_and(|present| present == *to);
     let wanted: Vec<_> = pairs.iter().filter(|pair| !is_link(pair)).collect();
     for (from, to) in &wanted {
-        // Who logs in with a key must not be locked out: the shared file is there and can be read, or nothing is done.
-        let shared =
-            fs::read_to_string(to).map_err(|source| Error::ReadInput { path: to.clone(), source })?;
+        // Every key that works today must be in the shared file, or its owner would be locked out.
+        let shared = fs::read_to_string(to).map_err(|source| Error::Read { path: to.clone(), source })?;
         let own = fs::read_to_string(from).unwrap_or_default();
         let missing = missing(&own, &shared);
         if !missing.is_empty() {
@@ -85,31 +116,35 @@ pub(in crate::pvecm) fn link(root: &Path) -> Result<(), Error> {
         }
     }
     for (from, to) in wanted {
-        replace_by_link(from, to).map_err(|source| Error::ChangeFile { path: from.clone(), source })?;
+        replace_by_link(from, to).map_err(|source| Error::Change { path: from.clone(), source })?;
     }
     Ok(())
 }
 
+/// `from` exists at every moment, so a crash cannot lock root out.
 fn replace_by_link(from: &Path, to: &Path) -> io::Result<()> {
-    let mut kept = from.as_os_str().to_owned();
-    kept.push(".org");
-    match fs::rename(from, kept) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+    let (original, new) = (from.with_added_extension("org"), from.with_added_extension("new"));
+    if from.symlink_metadata().is_ok() {
+        atomic_file::remove(&original)?;
+        fs::hard_link(from, original)?;
     }
-    symlink(to, from)
+    atomic_file::remove(&new)?;
+    symlink(to, &new)?;
+    fs::rename(new, from)?;
+    atomic_file::sync_parent(from)
 }
 
-/// Turns the link to the shared known hosts back into a file of this node's own; says whether there was one.
-pub(in crate::pvecm) fn unmerge_known_hosts(root: &Path) -> Result<bool, Error> {
+/// Replaces the symlink to the shared known hosts with a copy. Returns whether it was a symlink.
+pub(super) fn unmerge_known_hosts(root: &Path) -> Result<bool, Error> {
     let path = root.join("etc/ssh/ssh_known_hosts");
     if fs::read_link(&path).is_err() {
         return Ok(false);
     }
     let content = fs::read(&path).unwrap_or_default();
-    let new = path.with_extension("new");
-    let written = fs::write(&new, content).and_then(|()| fs::rename(&new, &path));
-    written.map(|()| true).map_err(|source| Error::ChangeFile { path, source })
+    // Every user's ssh reads this file, whatever the daemon's umask is.
+    let written = atomic_file::write(&path, content)
+        .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o644)));
+    written.map(|()| true).map_err(|source| Error::Change { path, source })
 }
 
 #[cfg(test)]
@@ -125,10 +160,12 @@ mod tests {
     #[test]
     fn a_root_without_home_gets_no_key_and_public_keys_are_found() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(user_keys(dir.path(), "hp1").is_empty() && !dir.path().join("root").exists());
+        assert!(
+            user_keys(dir.path(), "hp1", &mut Vec::new()).is_empty() && !dir.path().join("root").exists()
+        );
         write(dir.path(), "root/.ssh/id_rsa.pub", "ssh-rsa AAAA1 root@hp1\n");
         write(dir.path(), "root/.ssh/id_rsa", "secret");
-        assert_eq!(user_keys(dir.path(), "hp1"), ["ssh-rsa AAAA1 root@hp1\n"]);
+        assert_eq!(user_keys(dir.path(), "hp1", &mut Vec::new()), ["ssh-rsa AAAA1 root@hp1\n"]);
     }
 
     #[test]
@@ -139,7 +176,8 @@ mod tests {
         write(root, "etc/ssh/moduli", "");
         assert!(link(root).is_err(), "nothing is shared yet");
         write(root, "etc/pve/priv/authorized_keys", "ssh-rsa AAAA1 root@hp1\n");
-        assert!(link(root).unwrap_err().report().to_string().contains("AAAA7 admin"));
+        let Err(Error::KeysNotShared { missing, .. }) = link(root) else { panic!("the key is not reported") };
+        assert_eq!(missing, ["ssh-rsa AAAA7 admin"]);
         write(root, "etc/pve/priv/authorized_keys", "ssh-rsa AAAA1 root@hp1\nssh-rsa AAAA7 admin\n");
         assert!(link(root).is_err(), "no hosts are shared yet");
         assert!(fs::read_link(root.join("root/.ssh/authorized_keys")).is_err(), "nothing was changed");

@@ -1,10 +1,9 @@
-//! The lines of `priv/authorized_keys` and `priv/known_hosts`: this node's own are there, once, and none that it no longer has.
-//! What is not its own stays as it is, but for repetitions. Source: sshd(8), formats of both files.
+//! Merges this node's keys into `priv/authorized_keys` and `priv/known_hosts`: each appears once, and its outdated ones are
+//! removed. Other lines are kept, except for duplicates. Source: sshd(8), formats of both files.
 
 use std::collections::BTreeSet;
 
-/// The keys that may log in, with this node's keys among them, and those of another such file, `more`. Each of `own` is the text
-/// of a `.pub` file.
+/// Merges `own`, the contents of this node's `.pub` files, and the keys of `more`, another `authorized_keys` file.
 pub(super) fn authorized(present: &str, node: &str, own: &[String], more: &str) -> String {
     let own: Vec<&str> = own.iter().map(|key| key.trim()).filter(|key| blob(key).is_some()).collect();
     let is_own = |line: &str| own.iter().any(|key| blob(key) == blob(line));
@@ -19,7 +18,7 @@ pub(super) fn authorized(present: &str, node: &str, own: &[String], more: &str) 
     join(lines.chain(more).filter(|line| blob(line).is_none_or(|blob| seen.insert(blob.to_owned()))))
 }
 
-/// The keys by which hosts are known, with this node's under its names and addresses.
+/// Merges this node's host keys under `hosts`, its name and addresses.
 pub(super) fn known(present: &str, hosts: &[String], own: &[String]) -> String {
     if hosts.is_empty() || own.is_empty() {
         return join(present.lines());
@@ -45,12 +44,12 @@ pub(super) fn known(present: &str, hosts: &[String], own: &[String]) -> String {
     join(lines.iter().map(String::as_str).filter(|line| is_free(line) || seen.insert((*line).to_owned())))
 }
 
-/// The lines of the one file whose keys the other has not.
+/// The lines of `own` whose keys are not in `shared`.
 pub(super) fn missing<'a>(own: &'a str, shared: &str) -> Vec<&'a str> {
     own.lines().filter(|line| blob(line).is_some_and(|key| !shared.contains(key))).collect()
 }
 
-/// The key itself: in base64 each begins with the length of its type's name.
+/// The base64 key of a line. It starts with `AAAA`, the high bytes of the length of the key type's name.
 fn blob(line: &str) -> Option<&str> {
     let line = line.trim_start();
     let mut words = line.split_ascii_whitespace();

@@ -1,0 +1,132 @@
+//! Follows procedures: operations that clusterd journals and runs whether or not this command keeps waiting.
+
+use std::time::Duration;
+
+use prost::Message;
+use quorate_proto::cluster::v1::{
+    CancelProcedureRequest, Procedure, ProcedureEvent, WatchProcedureRequest, procedure_event::Level,
+    procedure_service_client::ProcedureServiceClient, watch_procedure_response::Update,
+};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+use crate::{client::Client, error::Error, output::remark};
+
+/// How long to keep reconnecting while clusterd or the gateway restarts, unless `--timeout` is given.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
+/// Largest message: a result can list every file of a restore.
+const MESSAGE_MAX: usize = 64 << 20;
+
+/// Passes each event of a procedure to `on_event` and returns its result. Reconnects if the stream breaks.
+///
+/// # Errors
+/// The procedure's error, or that of the connection if it stays broken.
+pub(crate) async fn follow<M: Message + Default>(
+    client: &Client,
+    id: &str,
+    mut on_event: impl FnMut(&ProcedureEvent),
+) -> Result<M, Error> {
+    let mut watch = Watch { id, after_sequence: 0, broken_since: None };
+    let finished = loop {
+        let status = match watch.until_finished(client, &mut on_event).await {
+            Ok(finished) => break finished,
+            Err(status) => status,
+        };
+        let is_final = matches!(
+            status.code(),
+            Code::NotFound
+                | Code::PermissionDenied
+                | Code::Unauthenticated
+                | Code::Unimplemented
+                | Code::OutOfRange
+        );
+        if is_final {
+            return Err(client.failure()(status));
+        }
+        if watch.broken_since.get_or_insert_with(Instant::now).elapsed()
+            >= client.timeout_or(RECONNECT_TIMEOUT)
+        {
+            remark(
+                "note",
+                &format!("procedure {id} may still be running; clusterd resumes it after a restart"),
+            );
+            return Err(client.failure()(status));
+        }
+        sleep(RECONNECT_INTERVAL).await;
+    };
+    if let Some(error) = finished.error {
+        let status = Status::with_details(Code::from(error.code), error.message, error.details);
+        return Err(Error::Call(Box::new(status)));
+    }
+    let result = finished.result.and_then(|result| M::decode(result.value.as_slice()).ok());
+    result.ok_or(Error::Incomplete("the procedure's result"))
+}
+
+/// The position in a procedure's event stream.
+struct Watch<'a> {
+    id: &'a str,
+    after_sequence: u64,
+    broken_since: Option<Instant>,
+}
+
+impl Watch<'_> {
+    async fn until_finished(
+        &mut self,
+        client: &Client,
+        on_event: &mut impl FnMut(&ProcedureEvent),
+    ) -> Result<Procedure, Status> {
+        let request = WatchProcedureRequest { id: self.id.to_owned(), after_sequence: self.after_sequence };
+        let mut procedures =
+            ProcedureServiceClient::new(client.channel()).max_decoding_message_size(MESSAGE_MAX);
+        let mut stream = procedures.watch_procedure(request).await?.into_inner();
+        self.broken_since = None;
+        while let Some(response) = stream.message().await? {
+            match response.update {
+                Some(Update::Event(event)) => {
+                    self.after_sequence = event.sequence;
+                    on_event(&event);
+                }
+                Some(Update::Finished(procedure)) => return Ok(procedure),
+                None => {}
+            }
+        }
+        Err(Status::unavailable("the procedure's event stream ended early"))
+    }
+}
+
+/// Prints an event on standard error.
+pub(crate) fn print_event(event: &ProcedureEvent) {
+    let kind = match event.level() {
+        Level::Step => "step",
+        Level::Warning => "warning",
+        Level::Note | Level::Unspecified => "note",
+    };
+    remark(kind, &event.message);
+}
+
+/// Requests cancellation; [`follow`] reports the outcome.
+///
+/// # Errors
+/// Those of the call.
+pub(crate) async fn cancel(client: &Client, id: &str) -> Result<(), Error> {
+    let request = client.with_new_deadline().request(CancelProcedureRequest { id: id.to_owned() });
+    let response = ProcedureServiceClient::new(client.channel()).cancel_procedure(request).await;
+    response.map(drop).map_err(client.failure())
+}
+
+/// Runs a cluster-wide command on the node of `--at`, or on this node if that one is too old to have clusterd.
+///
+/// # Errors
+/// Those of the command.
+pub(crate) async fn on_capable_node<T>(
+    client: &Client,
+    mut command: impl AsyncFnMut(&Client) -> Result<T, Error>,
+) -> Result<T, Error> {
+    match (command(client).await, client.local()) {
+        (Err(Error::Call(status)), Some(local)) if status.code() == Code::Unimplemented => {
+            command(&local).await
+        }
+        (result, _) => result,
+    }
+}

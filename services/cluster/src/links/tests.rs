@@ -1,0 +1,181 @@
+//! Tests of the link change procedure against a fake config store and simulated nodes.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use quorate_client::fake::FakeStore;
+use quorate_daemon::status::reason_of;
+use quorate_proto::{
+    cluster::v1::{
+        CancelProcedureRequest, LinkChangeResult,
+        change_link_request::{Remove, Set},
+        procedure_service_server::ProcedureService as _,
+    },
+    gateway::v1::{ExamineClusterResponse, LinkFacts, NodeFacts},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::*;
+use crate::procedure::{CONF_PATH, Procedures};
+
+const CONF: &str = "totem {\n version: 2\n cluster_name: lab\n config_version: 4\n}\nnodelist {\n node {\n name: hp1\n \
+                    nodeid: 1\n ring0_addr: 10.0.0.1\n }\n node {\n name: hp2\n nodeid: 2\n ring0_addr: 10.0.0.2\n }\n}\n\
+                    quorum {\n provider: corosync_votequorum\n}\n";
+/// A link with addresses in this network never connects.
+const UNPLUGGED: &str = "10.9.0";
+
+struct Cluster {
+    directory: tempfile::TempDir,
+    store: FakeStore,
+    _server: CancellationToken,
+}
+
+/// One run of clusterd.
+struct Daemon {
+    links: Links,
+    shutdown: CancellationToken,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let (directory, store) = (tempfile::tempdir().unwrap(), FakeStore::default());
+        store.put(CONF_PATH, CONF);
+        let _server = store.serve(&Root::new(directory.path()));
+        Self { directory, store, _server }
+    }
+
+    /// Starts clusterd, which stops in the middle of examination number `stops_at`.
+    fn start(&self, stops_at: Option<usize>) -> Daemon {
+        let shutdown = CancellationToken::new();
+        let runner = Runner::open(self.directory.path().join("journal"), shutdown.clone()).unwrap();
+        let (store, stop, count) = (self.store.clone(), shutdown.clone(), AtomicUsize::new(0));
+        let examine: change::Examine = Arc::new(move |_, _| {
+            if Some(count.fetch_add(1, Ordering::SeqCst)) == stops_at {
+                stop.cancel();
+                return Box::pin(std::future::pending());
+            }
+            let nodes = facts(&ClusterConf::parse(&store.text(CONF_PATH).unwrap()).unwrap());
+            Box::pin(async { Ok(ExamineClusterResponse { nodes, ..ExamineClusterResponse::default() }) })
+        });
+        let links =
+            Links { runner, env: Env { store: Store::new(&Root::new(self.directory.path())), examine } };
+        links.resume();
+        Daemon { links, shutdown }
+    }
+
+    /// `config_version`, and the address of hp1 on each link.
+    fn state(&self) -> (u64, Vec<String>) {
+        let conf = ClusterConf::parse(&self.store.text(CONF_PATH).unwrap()).unwrap();
+        (conf.totem.config_version, conf.nodes[0].addresses.values().cloned().collect())
+    }
+}
+
+fn facts(conf: &ClusterConf) -> Vec<NodeFacts> {
+    let of_node = |(node, peer): (&corosync_conf::Node, u32)| {
+        let link = |(link, address): (&u8, &String)| LinkFacts {
+            node_id: peer,
+            link: (*link).into(),
+            connected: !address.starts_with(UNPLUGGED),
+            ..LinkFacts::default()
+        };
+        NodeFacts {
+            name: node.name.to_string(),
+            links: node.addresses.iter().map(link).collect(),
+            ..NodeFacts::default()
+        }
+    };
+    conf.nodes.iter().zip([2, 1]).map(of_node).collect()
+}
+
+fn move_to(network: &str) -> ChangeLinkRequest {
+    let addresses = (1..=2).map(|number| (format!("hp{number}"), format!("{network}.{number}"))).collect();
+    ChangeLinkRequest {
+        change: Some(Change::Set(Set { link: 0, addresses })),
+        ..ChangeLinkRequest::default()
+    }
+}
+
+impl Daemon {
+    async fn begin(&self, request: ChangeLinkRequest) -> Result<String, Status> {
+        Ok(self.links.change(request, "root".into()).await?.procedure_id)
+    }
+
+    async fn result(&self, id: &str) -> Result<u64, Status> {
+        self.links.runner.wait::<LinkChangeResult>(id).await.map(|result| result.config_version)
+    }
+}
+
+#[tokio::test]
+async fn a_move_that_is_interrupted_at_any_step_finishes_with_each_edit_applied_once() {
+    // Examination 0 validates the request; then the spare link, the move, the check before the removal, and the removal.
+    for stops_at in 1..=4 {
+        let cluster = Cluster::new();
+        let first = cluster.start(Some(stops_at));
+        let id = first.begin(move_to("10.1.0")).await.unwrap();
+        first.shutdown.cancelled().await;
+
+        assert_eq!(cluster.start(None).result(&id).await.unwrap(), 7, "{stops_at}");
+        assert_eq!(cluster.state(), (7, vec!["10.1.0.1".to_owned()]), "{stops_at}");
+    }
+}
+
+#[tokio::test]
+async fn a_link_that_does_not_connect_is_rolled_back_also_across_a_restart() {
+    for stops_at in [1, 2] {
+        let cluster = Cluster::new();
+        let first = cluster.start(Some(stops_at));
+        let step_timeout = Some(prost_types::Duration::default());
+        let id = first.begin(ChangeLinkRequest { step_timeout, ..move_to(UNPLUGGED) }).await.unwrap();
+        first.shutdown.cancelled().await;
+
+        let error = cluster.start(None).result(&id).await.unwrap_err();
+        assert_eq!(reason_of(&error), Some(Reason::LinkNotUp));
+        assert_eq!(error.message(), "link 1 does not connect all nodes; the links are unchanged");
+        assert_eq!(cluster.state(), (6, vec!["10.0.0.1".to_owned()]));
+    }
+}
+
+#[tokio::test]
+async fn a_file_that_was_replaced_during_the_downtime_is_left_alone() {
+    let cluster = Cluster::new();
+    let first = cluster.start(Some(2));
+    let id = first.begin(move_to("10.1.0")).await.unwrap();
+    first.shutdown.cancelled().await;
+    let replaced = cluster.store.text(CONF_PATH).unwrap().replace("config_version: 6", "config_version: 9");
+    cluster.store.put(CONF_PATH, &replaced);
+
+    assert_eq!(reason_of(&cluster.start(None).result(&id).await.unwrap_err()), Some(Reason::ConfReplaced));
+    assert_eq!(cluster.store.text(CONF_PATH), Some(replaced));
+}
+
+#[tokio::test]
+async fn the_same_request_attaches_another_is_rejected_and_cancelling_rolls_back() {
+    let cluster = Cluster::new();
+    let daemon = cluster.start(None);
+    let id = daemon.begin(move_to(UNPLUGGED)).await.unwrap();
+    cluster.store.subscribe().wait_for(|_| cluster.state().0 == 5).await.unwrap();
+
+    assert_eq!(daemon.begin(move_to(UNPLUGGED)).await.unwrap(), id);
+    let other = ChangeLinkRequest { change: Some(Change::Remove(Remove { link: 1 })), ..move_to("") };
+    assert_eq!(reason_of(&daemon.begin(other).await.unwrap_err()), Some(Reason::ProcedureRunning));
+
+    let cancel = Request::new(CancelProcedureRequest { id: id.clone() });
+    Procedures(daemon.links.runner.clone()).cancel_procedure(cancel).await.unwrap();
+    assert_eq!(reason_of(&daemon.result(&id).await.unwrap_err()), Some(Reason::ProcedureCancelled));
+    assert_eq!(cluster.state(), (6, vec!["10.0.0.1".to_owned()]));
+}
+
+/// The fixture is a move to 10.1.0.0/24 that was interrupted after its second edit was written.
+#[tokio::test]
+async fn a_journal_of_format_1_is_resumed() {
+    let journal = include_str!("../../tests/data/procedure-link-change-v1.json");
+    let record: serde_json::Value = serde_json::from_str(journal).unwrap();
+    let cluster = Cluster::new();
+    cluster.store.put(CONF_PATH, record["state"]["pending"]["write"]["text"].as_str().unwrap());
+    let directory = cluster.directory.path().join("journal");
+    std::fs::create_dir(&directory).unwrap();
+    let id = record["id"].as_str().unwrap();
+    std::fs::write(directory.join(format!("{id}.json")), journal).unwrap();
+
+    assert_eq!(cluster.start(None).result(id).await.unwrap(), 7);
+    assert_eq!(cluster.state(), (7, vec!["10.1.0.1".to_owned()]));
+}

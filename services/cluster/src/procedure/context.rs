@@ -1,0 +1,181 @@
+//! The shared state of one procedure: its journal record, its events and its cancellation.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use bytes::Bytes;
+use prost_types::Any;
+use quorate_proto::cluster::v1::procedure_event::Level;
+use serde::Serialize;
+use tokio::sync::{Mutex, watch};
+use tonic::Status;
+
+use super::journal::{self, End, Event, Journal, Outcome, Record};
+
+/// Events kept per procedure.
+const EVENTS_MAX: usize = 1000;
+
+/// A handle through which a procedure saves its progress, publishes events and learns of cancellation.
+#[derive(Debug, Clone)]
+pub struct Context(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    id: String,
+    user: String,
+    journal: Journal,
+    record: watch::Sender<Record>,
+    /// Orders the writes of the journal file.
+    writing: Mutex<()>,
+    /// Whether a task is responsible for finishing the procedure.
+    claimed: AtomicBool,
+}
+
+impl Context {
+    pub(super) fn new(journal: Journal, record: Record) -> Self {
+        Self(Arc::new(Shared {
+            id: record.id.clone(),
+            user: record.user.clone(),
+            journal,
+            record: watch::Sender::new(record),
+            writing: Mutex::new(()),
+            claimed: AtomicBool::new(false),
+        }))
+    }
+
+    /// The procedure's ID.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.0.id
+    }
+
+    /// The caller that started the procedure.
+    #[must_use]
+    pub fn user(&self) -> &str {
+        &self.0.user
+    }
+
+    /// Whether an earlier run was interrupted.
+    #[must_use]
+    pub fn is_resumed(&self) -> bool {
+        self.record().resumes > 0
+    }
+
+    /// Whether a client has requested cancellation.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.record().cancel_requested
+    }
+
+    /// Waits until a client requests cancellation.
+    pub async fn cancelled(&self) {
+        // This handle keeps the sender alive, so the wait cannot fail.
+        let _ = self.subscribe().wait_for(|record| record.cancel_requested).await;
+    }
+
+    /// Durably saves the value with which the procedure resumes, together with the events so far.
+    ///
+    /// # Errors
+    /// `JOURNAL_FAILED`.
+    pub async fn save(&self, state: &(impl Serialize + Sync)) -> Result<(), Status> {
+        let state = to_state(state)?;
+        self.update(|record| record.state = state).await
+    }
+
+    /// The payload that the procedure was started with.
+    ///
+    /// # Errors
+    /// `JOURNAL_FAILED`.
+    pub async fn input(&self) -> Result<Bytes, Status> {
+        self.0.journal.read_input(self.id()).await
+    }
+
+    /// Reports a step.
+    pub fn step(&self, message: impl Into<String>) {
+        self.event(Level::Step, message, None);
+    }
+
+    /// Reports additional information.
+    pub fn note(&self, message: impl Into<String>) {
+        self.event(Level::Note, message, None);
+    }
+
+    /// Reports a problem that does not stop the procedure.
+    pub fn warn(&self, message: impl Into<String>) {
+        self.event(Level::Warning, message, None);
+    }
+
+    /// Publishes an event to all watchers. It becomes durable with the next save.
+    pub fn event(&self, level: Level, message: impl Into<String>, detail: Option<Any>) {
+        let message = message.into();
+        tracing::debug!(procedure = self.id(), "{message}");
+        self.0.record.send_modify(|record| {
+            // A crash loses events that watchers have already seen. Each run numbers from a higher base, so that no
+            // sequence number is used twice.
+            let base = u64::from(record.resumes) << 32;
+            let sequence = record.events.back().map_or(0, |last| last.sequence).max(base) + 1;
+            if record.events.len() >= EVENTS_MAX {
+                record.events.pop_front();
+            }
+            let (time, level, detail) = (journal::now(), level.into(), detail.map(Into::into));
+            record.events.push_back(Event { sequence, time, level, message, detail });
+        });
+    }
+
+    pub(super) fn record(&self) -> watch::Ref<'_, Record> {
+        self.0.record.borrow()
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<Record> {
+        self.0.record.subscribe()
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.record().end.is_none()
+    }
+
+    /// Takes responsibility for finishing the procedure; false if another task already has it.
+    pub(super) fn claim(&self) -> bool {
+        !self.0.claimed.swap(true, Ordering::SeqCst)
+    }
+
+    /// Changes the record and writes it to the journal.
+    pub(super) async fn update(&self, change: impl FnOnce(&mut Record)) -> Result<(), Status> {
+        self.0.record.send_modify(change);
+        // In a task of its own: if the caller is dropped, the write must still hold the lock until it completes.
+        let this = self.clone();
+        let write = tokio::spawn(async move {
+            let _writing = this.0.writing.lock().await;
+            let record = this.record().clone();
+            this.0.journal.write(&record).await
+        });
+        write.await.unwrap_or_else(|error| Err(journal::failed(format!("journal write aborted: {error}"))))
+    }
+
+    /// Records the outcome. Watchers see it only after the journal has it, so a reported failure is not resumed later.
+    pub(super) async fn finish(&self, result: Result<Any, Status>) {
+        let outcome = match result {
+            Ok(result) => Outcome::Succeeded(result.into()),
+            Err(status) => Outcome::Failed(status.into()),
+        };
+        let _writing = self.0.writing.lock().await;
+        let mut record = self.record().clone();
+        record.end = Some(End { time: journal::now(), outcome });
+        record.state = serde_json::Value::Null;
+        let written = match self.0.journal.write(&record).await {
+            Ok(()) => self.0.journal.remove_input(self.id()).await,
+            failed => failed,
+        };
+        if let Err(status) = written {
+            tracing::error!(procedure = self.id(), error = status.message(), "cannot record the outcome");
+        }
+        self.0.record.send_replace(record);
+    }
+}
+
+pub(super) fn to_state(state: &impl Serialize) -> Result<serde_json::Value, Status> {
+    serde_json::to_value(state)
+        .map_err(|error| journal::failed(format!("cannot serialize a procedure: {error}")))
+}

@@ -1,0 +1,180 @@
+//! The config store as procedures use it: linearizable reads, and writes that its history attributes to the caller.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use corosync_conf::{ClusterConf, Tree};
+use quorate_client::{ConfigStore, File, Transaction};
+use quorate_daemon::{Root, caller::CALLER_HEADER, client::deadline};
+use quorate_proto::config::v1::{PutRequest, TransactRequest, TransactResponse};
+use quorate_types::Reason;
+use serde::{Deserialize, Serialize};
+use tonic::{Code, Request, Status};
+
+use super::{Context, cancelled, error_with_lines, invalid_parameters};
+
+/// Path of `corosync.conf` in the config store.
+pub const CONF_PATH: &str = "corosync.conf";
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A client of the local configd.
+#[derive(Clone)]
+pub struct Store {
+    client: ConfigStore,
+    user: String,
+}
+
+/// The cluster's `corosync.conf`.
+#[derive(Debug)]
+pub struct Conf {
+    /// The file's version in the config store.
+    pub version: u64,
+    /// The syntax tree, for editing.
+    pub tree: Tree,
+    /// The validated settings.
+    pub conf: ClusterConf,
+}
+
+/// A compare-and-swap of `corosync.conf`. It is journaled before it is sent, and is safe to repeat.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfWrite {
+    /// The version of the file that it replaces.
+    pub replaces: u64,
+    /// The new content.
+    pub text: String,
+    /// `totem.config_version` in the new content.
+    pub config_version: u64,
+}
+
+impl Store {
+    /// The store of the node under `root`.
+    #[must_use]
+    pub fn new(root: &Root) -> Self {
+        let explained = {
+            let root = root.clone();
+            move |status| quorate_client::unavailable::explained(&root, "configd", status)
+        };
+        ConfigStore::local(root).with_error_hook(explained).into()
+    }
+
+    /// The same store, with writes attributed to `user`.
+    #[must_use]
+    pub fn as_user(&self, user: &str) -> Self {
+        Self { client: self.client.clone(), user: user.to_owned() }
+    }
+
+    /// The same store in the name of a procedure's caller. For a resumed procedure, waits until it accepts writes.
+    ///
+    /// # Errors
+    /// `PROCEDURE_CANCELLED` during that wait.
+    pub async fn for_procedure(&self, context: &Context) -> Result<Self, Status> {
+        if context.is_resumed() {
+            tokio::select! {
+                biased;
+                () = self.wait_ready() => {}
+                () = context.cancelled() => return Err(cancelled()),
+            }
+        }
+        Ok(self.as_user(context.user()))
+    }
+
+    /// Waits until the store accepts writes. After a reboot that takes until the node has quorum.
+    pub async fn wait_ready(&self) {
+        while !self.client.status().await.is_ok_and(|status| quorate_client::is_writable(&status)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Reads a file; `None` if it does not exist.
+    ///
+    /// # Errors
+    /// configd's.
+    pub async fn read(&self, path: &str) -> Result<Option<File>, Status> {
+        Ok(self.client.get_linearizable(path).await?)
+    }
+
+    /// Reads and validates `corosync.conf`.
+    ///
+    /// # Errors
+    /// configd's; `NOT_CLUSTERED`; `INVALID_PARAMETERS` if the file is invalid.
+    pub async fn conf(&self) -> Result<Conf, Status> {
+        let file = self.read(CONF_PATH).await?.ok_or_else(not_clustered)?;
+        let invalid =
+            |error: &dyn std::fmt::Display| invalid_parameters(vec![format!("{CONF_PATH}: {error}")]);
+        let tree = Tree::parse(&file.text()).map_err(|error| invalid(&error))?;
+        let conf = ClusterConf::from_tree(&tree).map_err(|error| invalid(&error))?;
+        Ok(Conf { version: file.version, tree, conf })
+    }
+
+    /// Writes a file if it has the expected version (0: does not exist), and creates its parent directories.
+    ///
+    /// # Errors
+    /// configd's.
+    pub async fn put(&self, path: &str, content: String, expected: u64) -> Result<(), Status> {
+        let put = PutRequest {
+            path: path.to_owned(),
+            content: content.into(),
+            expected_version: Some(expected),
+            ..PutRequest::default()
+        };
+        self.client.config_client().put(self.request(put)).await.map(drop)
+    }
+
+    /// Commits a transaction.
+    ///
+    /// # Errors
+    /// configd's.
+    pub async fn transact(&self, transaction: impl Into<Transaction>) -> Result<TransactResponse, Status> {
+        let operations = transaction.into().into_operations();
+        let request = self.request(TransactRequest { operations, request_id: Bytes::new() });
+        Ok(self.client.config_client().transact(request).await?.into_inner())
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = deadline(message, WRITE_TIMEOUT);
+        if let Ok(user) = self.user.parse() {
+            request.metadata_mut().insert(CALLER_HEADER, user);
+        }
+        request
+    }
+
+    /// Commits `write` together with `others`. Succeeds as well if an earlier attempt has committed it.
+    ///
+    /// # Errors
+    /// configd's; `VERSION_MISMATCH` if another writer has replaced the file.
+    pub async fn write_conf(&self, write: &ConfWrite, mut others: Transaction) -> Result<(), Status> {
+        others.put(CONF_PATH, write.text.clone(), Some(write.replaces));
+        let Err(status) = self.transact(others).await else { return Ok(()) };
+        match self.read(CONF_PATH).await {
+            Ok(Some(file)) if file.content == write.text.as_bytes() => Ok(()),
+            // The conflict might be with the earlier attempt, so it is not a final result.
+            Err(unknown) if !is_transient(&status) => Err(unknown),
+            _ => Err(status),
+        }
+    }
+}
+
+impl From<ConfigStore> for Store {
+    fn from(client: ConfigStore) -> Self {
+        Self { client, user: String::new() }
+    }
+}
+
+/// Whether a call may succeed when it is retried: a daemon is restarting, or the ring is re-forming.
+#[must_use]
+pub fn is_transient(status: &Status) -> bool {
+    use quorate_client::ErrorKind::{NotQuorate, OutcomeUnknown, Unavailable};
+    let kind = quorate_client::Error::from(status.clone()).kind();
+    matches!(kind, NotQuorate | OutcomeUnknown | Unavailable)
+        || matches!(
+            status.code(),
+            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown
+        )
+}
+
+fn not_clustered() -> Status {
+    let next = "pvecm create NAME, or pvecm add ADDRESS --token TOKEN".to_owned();
+    let message = "this node is not in a cluster";
+    error_with_lines(Code::FailedPrecondition, Reason::NotClustered, message, Vec::new(), Some(next))
+}
