@@ -7,10 +7,7 @@ use quorate_proto::gateway::v1::{self as proto, CreateClusterRequest};
 use quorate_types::ClusterName;
 use serde::Serialize;
 
-use super::{
-    links::{LegacyOptions, LinkOptions},
-    ssh_keys,
-};
+use super::links::{LegacyOptions, LinkOptions};
 use crate::{
     client::Client,
     error::Error,
@@ -132,9 +129,6 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         steps: answer.steps,
     };
     out.answer(&created, || text(&created))?;
-    if !created.dry_run {
-        ssh_keys::publish_after(client).await;
-    }
     Ok(Exit::Success)
 }
 
