@@ -187,6 +187,7 @@ fn storage_paths_are_roots() {
         // Both lines are root's, but the second one belongs to another storage.
         (storages(STORAGES.replace("\tpath /srv/big", "\tpath /srv/big\n\tpath /srv/local")), false),
         (storages(STORAGES.replace("dir: big", "nfs: big")), false),
+        (storages(STORAGES.replace("dir: big", "DIR: big")), false),
         (storages(STORAGES.replace("\tis_mountpoint 1\n", "")), false),
         (storages(format!("{STORAGES}\tcontent-dirs images=../x\n")), false),
         (storages(format!("{STORAGES}\tshared 1\n")), false),

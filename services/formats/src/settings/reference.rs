@@ -51,7 +51,7 @@ In the cluster-wide files:
 - CRLF, a byte order mark, blanks around keys and values, and a trailing comma change nothing. `nodes` and `content` lists split at
   commas, semicolons and blanks. An edit keeps comments and unknown keys.
 - Of a repeated key, the last line applies in `datacenter.cfg` and the first in a section of `storage.cfg` or `ha/*.cfg`, as in
-  Proxmox VE. `pvecm doctor` warns about the others.
+  Proxmox VE. `pvecm doctor` warns about the others. A storage with two different values of `path`, `shared` or `is_mountpoint` is offline.
 - Of a repeated HA section the last applies. A repeated storage makes `storage.cfg` invalid.
 - `limits.cfg` is stricter: an unknown key or a byte order mark is rejected when the file is written.
 

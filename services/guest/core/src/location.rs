@@ -12,6 +12,10 @@ const SHARE_TYPES: [(&str, &[&str]); 4] = [
     ("glusterfs", &["fuse.glusterfs"]),
 ];
 
+/// Keys that decide which files a volume ID refers to. Proxmox VE takes the first line of a repeated key and release 0.1.0 the last,
+/// so either value may be the one that the guests' disks depend on.
+const LOCATING_KEYS: [&str; 3] = ["path", "shared", "is_mountpoint"];
+
 /// The directory of a storage and the conditions for using it. Paths are relative to the node's root.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Location {
@@ -38,6 +42,13 @@ impl Location {
             return Err(format!(
                 "storages of the type '{kind}' are not supported, only directories and shares"
             ));
+        }
+        for (key, later) in storage.repeated.iter().filter(|(key, _)| LOCATING_KEYS.contains(&key.as_str())) {
+            if let Some(first) = storage.settings.get(key).filter(|first| *first != later) {
+                return Err(format!(
+                    "it has both '{key} {first}' and '{key} {later}'; remove one from storage.cfg"
+                ));
+            }
         }
         let share = SHARE_TYPES.iter().find(|(kind, _)| *kind == storage.kind);
         let path = match storage.path() {
@@ -132,6 +143,7 @@ mod tests {
             (found.mount_point, found.creates_path, found.creates_subdirs)
         };
         assert_eq!(of(""), (None, true, true));
+        assert_eq!(of("\tpath /mnt/a/b\n"), (None, true, true));
         assert_eq!(of("\tis_mountpoint yes\n"), (Some("mnt/a/b".into()), true, true));
         assert_eq!(of("\tis_mountpoint /mnt/a\n\tshared 1\n"), (Some("mnt/a".into()), true, true));
         assert_eq!(of("\tis_mountpoint 0\n\tshared 1\n"), (None, false, true));
@@ -146,6 +158,8 @@ mod tests {
             ("lvmthin: s\n\tvgname pve\n", "'lvmthin' are not supported"),
             ("plugin: s\n\tpath /mnt/s\n", "'plugin' are not supported"),
             ("dir: s\n", "no 'path'"),
+            ("dir: s\n\tpath /old\n\tpath /new\n", "both 'path /old' and 'path /new'"),
+            ("dir: s\n\tpath /a\n\tshared 1\n\tshared 0\n", "both 'shared 1' and 'shared 0'"),
             ("dir: s\n\tpath /a/../b\n", "invalid 'path /a/../b'"),
             ("dir: s\n\tpath /a\n\tis_mountpoint maybe\n", "invalid 'is_mountpoint maybe'"),
             ("dir: s\n\tpath /a\n\tmkdir 2\n", "invalid 'mkdir 2'"),
