@@ -113,14 +113,17 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let late = self.timeout.is_some_and(|timeout| self.started.elapsed() + TIMER_SLACK >= timeout);
+        let late = self.timeout.is_some_and(|timeout| self.started.elapsed() + slack(timeout) >= timeout);
         let code = if late { Code::DeadlineExceeded } else { Code::Cancelled };
         self.finish(code, "the call was dropped before it completed");
     }
 }
 
-/// How much earlier than this clock says a timer may fire: the granularity of tokio's timers.
-const TIMER_SLACK: Duration = Duration::from_millis(2);
+/// How long before the deadline a dropped call counts as expired. The caller's timer starts before the request is in
+/// transit, so its reset can arrive ahead of this side's timer. The lower bound is the granularity of tokio's timers.
+fn slack(timeout: Duration) -> Duration {
+    (timeout / 4).clamp(Duration::from_millis(2), Duration::from_millis(250))
+}
 
 /// Reads a `grpc-timeout`: at most eight digits and a unit.
 ///

@@ -262,7 +262,7 @@ async fn a_call_that_outlives_its_deadline_ends_with_deadline_exceeded() {
 
     let late = fixture
         .client()
-        .reload(deadline(quorum::ReloadRequest {}, Duration::from_millis(50)))
+        .reload(deadline(quorum::ReloadRequest {}, Duration::from_secs(1)))
         .await
         .unwrap_err();
 
