@@ -29,7 +29,7 @@ pub(crate) enum Error {
     #[error("guest {0} is already being migrated; 'qm migrations' shows the progress")]
     AlreadyRunning(u32),
     /// Cancelled during preflight.
-    #[error("the migration was cancelled; guest {0} remains on its node")]
+    #[error("the migration was cancelled; guest {0} remains on the source node")]
     Cancelled(u32),
     #[error("guest {0} is not being migrated from this node")]
     UnknownMigration(u32),
