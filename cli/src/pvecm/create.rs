@@ -17,39 +17,39 @@ use crate::{
     time::milliseconds,
 };
 
-/// Makes this node the first of a new cluster.
+/// Create a new cluster with this node as its first member.
 ///
-/// The node must be in no cluster yet, and no other cluster on its network may have the name. Its files stay as they are
-/// and become the cluster's. The name of a cluster can never be changed. All that stands in the way is told at once, before
-/// anything is changed.
+/// The node must not be part of a cluster, and no other cluster on its network may have the same name. The node's config store is
+/// kept and becomes the cluster's. The cluster name cannot be changed later. All failed preconditions are reported together,
+/// before anything is changed.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm create lab
-  pvecm create lab --dry-run              make all checks, and change nothing
+  pvecm create lab --dry-run              run all checks without changing anything
   pvecm create lab --link0 10.0.0.1 --nodeid 1 --votes 1
   pvecm create lab --link0 10.0.0.1 --link1 10.1.0.1,priority=20
   pvecm create lab --ring0_addr 10.0.0.1")]
 pub(crate) struct Args {
-    /// Name of the cluster: letters, digits and inner hyphens, at most 15
+    /// Cluster name: up to 15 letters, digits and inner hyphens
     #[arg(value_name = "CLUSTERNAME")]
     name: ClusterName,
-    /// Id of this node
+    /// Node ID of this node
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = positive, default_value = "1")]
     nodeid: u32,
     /// Votes of this node
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = positive, default_value = "1")]
     votes: u32,
-    /// How the ring's packets travel; only knet has several links, and only knet encrypts
+    /// Ring transport; only knet supports multiple links and encryption
     #[arg(long, value_enum, value_name = "NAME", default_value = "knet")]
     transport: Transport,
-    /// What the token timeout grows by with each node above two, in milliseconds [default: 125]
+    /// Increase of the token timeout for each node beyond two, in milliseconds [default: 125]
     #[arg(long = "token-coefficient", value_name = "MS", allow_negative_numbers = true, value_parser = count)]
     token_coefficient: Option<u32>,
-    /// Make all checks, print what would be done, and change nothing
+    /// Run all checks and print the steps without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Create it although another cluster on the network has this name
+    /// Create the cluster even if another cluster on the network has this name
     #[arg(
         long,
         visible_alias = "even-if-name-taken",
@@ -75,9 +75,9 @@ pub(crate) struct Args {
 enum Transport {
     /// Up to eight links, encrypted
     Knet,
-    /// One link, not encrypted, one datagram for each node
+    /// One link, unencrypted, unicast
     Udpu,
-    /// One link, not encrypted, multicast
+    /// One link, unencrypted, multicast
     Udp,
 }
 
@@ -136,13 +136,13 @@ fn text(created: &Created) -> String {
     if created.dry_run {
         let steps: String = created.steps.iter().map(|step| format!("  - {step}\n")).collect();
         return format!(
-            "cluster {} can be created; nothing was changed. It would mean:\n{steps}",
+            "cluster {} can be created; nothing was changed. Steps:\n{steps}",
             created.cluster_name
         );
     }
     let mut text = format!("cluster {} created, this node is its first member\n", created.cluster_name);
     if let Some(worst) = created.detection_worst_case_ms {
-        text.push_str(&format!("a node that dies silently is noticed within {worst} ms\n"));
+        text.push_str(&format!("worst-case failure detection time: {worst} ms\n"));
     }
     text
 }

@@ -83,7 +83,9 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     let updated = Updated { expires: view::rfc3339(answer.expires.as_ref()), renewed: answer.renewed };
     let text = || match timestamp(answer.expires.as_ref()) {
         Some(_) if args.silent => String::new(),
-        Some(end) if answer.renewed => format!("this node has a new certificate, valid until {}\n", local(end)),
+        Some(end) if answer.renewed => {
+            format!("this node has a new certificate, valid until {}\n", local(end))
+        }
         Some(end) => format!("this node's certificate is valid until {}\n", local(end)),
         None => String::new(),
     };

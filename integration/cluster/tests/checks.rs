@@ -75,7 +75,9 @@ async fn a_new_certificate_is_taken_by_all_members_at_once() {
     let before = std::fs::read(&file).expect("it has one");
     assert!(cli::done(node, &["updatecerts"]).await.contains("is valid until"));
     assert_eq!(std::fs::read(&file).expect("it has one"), before);
-    assert!(cli::done(node, &["updatecerts", "--force"]).await.contains("has a new certificate, valid until"));
+    assert!(
+        cli::done(node, &["updatecerts", "--force"]).await.contains("has a new certificate, valid until")
+    );
     assert_ne!(std::fs::read(&file).expect("it has one"), before);
     // Each asks the other one through its gateway.
     for node in lab.all() {

@@ -75,8 +75,17 @@ async fn comes_back<'a>(lab: &'a Lab, lost: &Node, began: Instant) -> &'a Node {
 
 /// All processes of a node but its guests and their guards.
 fn daemons(node: &Node) -> Vec<Pid> {
-    let names =
-        ["quorate-node", "membershipd", "quorumd", "configd", "guestd", "migrationd", "had", "clusterd", "gatewayd"];
+    let names = [
+        "quorate-node",
+        "membershipd",
+        "quorumd",
+        "configd",
+        "guestd",
+        "migrationd",
+        "had",
+        "clusterd",
+        "gatewayd",
+    ];
     names.iter().filter_map(|name| node.pid(name)).map(Pid::from_raw).collect()
 }
 
@@ -151,7 +160,7 @@ async fn a_node_that_is_cut_off_ends_its_guest_before_another_starts_it() {
 
     // qm changes what is wanted, and says so.
     let said = qm(node, &["stop", "100"]).await;
-    assert!(said.ok && said.err.contains("under high availability"), "{said:?}");
+    assert!(said.ok && said.err.contains("is managed by HA; requested"), "{said:?}");
     status_is(node, "100", "stopped").await;
     assert!(ha(node, &["config"]).await.contains("state stopped"));
     assert!(qm(node, &["start", "100"]).await.ok);

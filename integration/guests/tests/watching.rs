@@ -94,7 +94,7 @@ async fn a_migration_is_followed_from_any_node_also_after_its_daemon_was_out_of_
     };
     let (begun, watched) = tokio::join!(done(first, &arguments), strike);
     for said in [&begun, &watched] {
-        assert!(said.contains("moved in"), "{said}");
+        assert!(said.contains("migration finished in"), "{said}");
     }
     // By default the data takes the cluster network, encrypted.
     assert!(begun.contains(&format!("sending data to hp2 at {}:600", second.address())), "{begun}");
