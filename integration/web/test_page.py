@@ -78,7 +78,7 @@ class Page(unittest.TestCase):
                 self.fits_windows_of_all_sizes(page)
                 page.click("Log out")
                 log_in(page, "bob", "wrong horse")
-                page.sees("user and password do not fit")
+                page.sees("invalid user name or password")
                 page.picture("login")
                 log_in(page, "bob", PASSWORD)
                 page.sees("as bob@pve", "read-only")
@@ -94,7 +94,7 @@ class Page(unittest.TestCase):
                 cluster.pvecm("hp3", "user", "logout", "bob")
                 page.sees("Your session has ended")
                 page.open(link)
-                page.sees("this link is worthless")
+                page.sees("this login link has expired or was already used")
                 self.assertEqual(page.complaints(), [])
 
             with self.subTest("a node that dies is shown, and so is its return"):

@@ -13,8 +13,10 @@ use bytes::{Buf as _, BufMut as _};
 use cluster_tests::{Lab, PATIENCE, cli, wait};
 use gatewayd::{
     auth::{self, Caller, Rule},
-    client::{BESIDES, DAEMONS},
-    elsewhere,
+    proxy::{
+        daemons::{CORE_DAEMONS, OPTIONAL_DAEMONS},
+        guest_routing,
+    },
 };
 use playground::{Node, shell};
 use prost::Message as _;
@@ -107,7 +109,7 @@ fn methods() -> Vec<Method> {
     }
     let method = |(service, name): (String, String)| Method {
         rule: auth::rule(&service, &name).unwrap(),
-        is_routed_by_guest: elsewhere::may_be((&service, &name), &Caller::Local { uid: 0 }),
+        is_routed_by_guest: guest_routing::applies_to((&service, &name), &Caller::Local { uid: 0 }),
         service,
         name,
     };
@@ -212,7 +214,7 @@ struct Usage {
 fn usage(lab: &Lab) -> BTreeMap<String, Usage> {
     let mut all = BTreeMap::new();
     for node in lab.all() {
-        for daemon in DAEMONS.into_iter().chain(BESIDES).chain([gatewayd::NAME]) {
+        for daemon in CORE_DAEMONS.into_iter().chain(OPTIONAL_DAEMONS).chain([gatewayd::NAME]) {
             let pid = node.pid(daemon).unwrap_or_else(|| panic!("{daemon} is not running"));
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
             let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();

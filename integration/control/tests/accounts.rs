@@ -1,6 +1,6 @@
 //! Accounts imported from Proxmox VE: a restriction that cannot be enforced denies login, ends sessions and is reported.
 
-use gatewayd::remote::BEHALF_HEADER;
+use gatewayd::proxy::remote::BEHALF_HEADER;
 use quorate_proto::{
     config::v1::{ListRequest, PutRequest, config_service_client::ConfigServiceClient},
     gateway::v1::{

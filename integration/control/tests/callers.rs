@@ -64,7 +64,7 @@ async fn without_certificate_and_token_every_method_but_logging_in_is_refused_ov
     let channel = node.remote(None).await;
     for (path, rule) in methods() {
         let status = call(channel.clone(), &path).await;
-        if rule == Rule::Everybody {
+        if rule == Rule::Public {
             assert_eq!(status.code(), Code::InvalidArgument, "{path}: it says who logs in");
             continue;
         }

@@ -1,7 +1,7 @@
 //! What passes the door reaches the right daemon and comes back whole.
 
 use futures_util::{StreamExt as _, stream};
-use gatewayd::{limits, metrics};
+use gatewayd::{metrics, proxy::limits};
 use http_body_util::BodyExt as _;
 use quorate_daemon::rpc::client::NODE_HEADER;
 use quorate_pki::fingerprint::Fingerprint;

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, future::join_all, stream};
-use gatewayd::limits::{self, ANONYMOUS_CALLS, ANONYMOUS_REQUEST_TIMEOUT, Limits};
+use gatewayd::proxy::limits::{self, ANONYMOUS_CALLS, ANONYMOUS_REQUEST_TIMEOUT, Limits};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use quorate_daemon::client::DaemonChannel;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clusterd::lifecycle::maintenance;
 use futures_util::{future::join_all, stream};
-use gatewayd::abort::RECHECK;
+use gatewayd::proxy::abort::RECHECK;
 use quorate_daemon::client::DaemonChannel;
 use quorate_proto::{
     gateway::v1::{
@@ -57,7 +57,7 @@ async fn the_streams_of_a_removed_node_end() {
     let channel = n1.remote(Some(&n2.identity())).await;
     let own = watch(channel.clone(), Request::new(WatchConfigurationsRequest {})).await;
     let mut for_user = Request::new(WatchConfigurationsRequest {});
-    for_user.metadata_mut().insert(gatewayd::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
+    for_user.metadata_mut().insert(gatewayd::proxy::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
     let for_user = watch(channel.clone(), for_user).await;
     let health = HealthClient::new(channel.clone()).watch(HealthCheckRequest::default()).await.unwrap();
     let bidirectional =

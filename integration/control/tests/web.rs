@@ -172,7 +172,7 @@ async fn an_auditor_is_let_in_where_the_rules_say_so_and_nowhere_else() {
         let status = super::callers::call_with(page.channel.clone(), &path, headers).await;
         let refused = status.code() == Code::PermissionDenied
             && quorate_daemon::status::reason(&status).is_some_and(|r| r.reason == "PERMISSION_DENIED");
-        let open = matches!(rule, Rule::Read | Rule::Session | Rule::AnyAuthenticated | Rule::Everybody);
+        let open = matches!(rule, Rule::Read | Rule::Session | Rule::AnyAuthenticated | Rule::Public);
         assert_eq!(refused, !open, "{path}: {status:?}");
     }
 }
@@ -214,7 +214,7 @@ async fn a_call_for_another_node_is_passed_on_and_judged_there_as_well() {
 
     // What the first gateway says of the user counts at the second one: a node's own call may write.
     let mut request = Request::new(write);
-    request.metadata_mut().insert(gatewayd::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
+    request.metadata_mut().insert(gatewayd::proxy::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
     let channel = n2.remote(Some(&n1.identity())).await;
     let refused = ConfigServiceClient::new(channel).put(request).await.unwrap_err();
     assert_eq!(reason(&refused), "PERMISSION_DENIED");

@@ -6,46 +6,24 @@
 //!
 //! # Map
 //!
-//! | file | holds |
+//! | module | holds |
 //! |---|---|
-//! | `door.rs` | the way of a call: rule, caller, destination; `/metrics` |
-//! | `auth.rs`, `caller.rs`, `roster.rs` | who may call what; proving who calls; who is a node |
-//! | `route.rs`, `client.rs` | passing calls on; the channels to the other daemons |
-//! | `remote.rs`, `elsewhere.rs` | calls for another node; which calls about a guest are such |
-//! | `web/` | the page, and people who log in |
-//! | `health.rs`, `metrics.rs` | one health, one page of metrics for the whole node |
-//! | `listen.rs`, `serve.rs`, `server_tls.rs` | port, handshake, serving |
-//! | `limits.rs`, `connections.rs`, `anonymous.rs` | limits of the ports; connection pools; requests before login |
-//! | `abort.rs`, `framing.rs` | ending calls whose credentials were revoked; frames and messages of forwarded bodies |
-//! | `node.rs`, `tree.rs`, `batch.rs`, `refusal.rs` | this node; the config store; context for errors |
-//! | `certificate.rs`, `removed_nodes.rs` | the gateway's own metrics |
+//! | [`proxy`] | listeners, connection limits, and the path of a call to a daemon or another node |
+//! | [`auth`] | authentication, the rule of each method, users and sessions |
+//! | [`pki`] | the certificates of the TLS port |
+//! | [`web`] | the web UI's files, gRPC-Web and origin checks |
+//! | [`metrics`] | one metrics page for the whole node |
+//! | [`error`] | the error type and its mapping to a gRPC status |
+//! | [`node`] | this node's name, identity and clients |
 //!
 //! Sources: pvecm(1); gRPC over HTTP/2; gRPC health checking protocol.
 
-pub mod abort;
-pub mod anonymous;
 pub mod auth;
-pub mod batch;
-pub mod caller;
-pub mod certificate;
-pub mod client;
-pub mod connections;
-pub mod door;
-pub mod elsewhere;
-pub mod framing;
-pub mod health;
-pub mod limits;
-pub mod listen;
+pub mod error;
 pub mod metrics;
 pub mod node;
-pub mod refusal;
-pub mod remote;
-pub mod removed_nodes;
-pub mod roster;
-pub mod route;
-pub mod serve;
-pub mod server_tls;
-pub mod tree;
+pub mod pki;
+pub mod proxy;
 pub mod web;
 
 use std::{net::SocketAddr, sync::Arc, time::SystemTime};
@@ -63,24 +41,27 @@ use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 
 use crate::{
-    caller::Identifier,
-    client::Daemons,
-    door::Door,
-    health::NodeHealth,
-    limits::Limits,
-    listen::Port,
+    auth::{
+        authenticator::Authenticator, login::Logins, members::Members, service::Access, sessions::Sessions,
+    },
+    metrics::removed_nodes,
     node::LocalNode,
-    remote::Nodes,
-    roster::Roster,
-    server_tls::ServerTls,
-    tree::Tree,
-    web::{grpc::Access, login::Logins, sessions::Sessions},
+    pki::{expiry, server_tls::ServerTls},
+    proxy::{
+        daemons::Daemons,
+        health::NodeHealth,
+        limits::{self, Limits},
+        listen::{self, Port},
+        remote::Peers,
+        router::Proxy,
+        serve,
+    },
 };
 
 /// The daemon's name, as in the names of its socket and its state directory.
 pub const NAME: &str = "gatewayd";
 
-/// Everything built and bound, nothing running yet.
+/// A gateway whose sockets are bound, but which does not serve yet.
 pub struct Gateway {
     daemon: Daemon,
     node: Arc<LocalNode>,
@@ -101,14 +82,13 @@ pub fn main() -> std::process::ExitCode {
 /// Builds and runs the daemon until its shutdown.
 ///
 /// # Errors
-/// [`Failure`]: a port or socket that cannot be had, a key or certificate that cannot be used, or a task
-/// that ended.
+/// If a port or the socket cannot be bound, the key or certificate is unusable, or a task fails.
 pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     Ok(Gateway::build(daemon).await?.run().await?)
 }
 
 impl Gateway {
-    /// Opens the identity, takes the socket and the ports.
+    /// Loads the TLS identity and binds the socket and the ports.
     ///
     /// # Errors
     /// See [`run`].
@@ -124,10 +104,10 @@ impl Gateway {
         let socket = quorate_daemon::listen::listen(&daemon.socket())?;
         let node = local_node(&daemon, port.local_addr()?)?;
         let tls = Arc::new(ServerTls::new(node.clone())?);
-        let door = door(&daemon, &node);
+        let proxy = proxy(&daemon, &node);
         Ok(Self {
-            metrics: door.metrics_router(),
-            router: door.into_router(),
+            metrics: proxy.metrics_router(),
+            router: proxy.into_router(),
             tls,
             daemon,
             node,
@@ -138,10 +118,10 @@ impl Gateway {
         })
     }
 
-    /// Where the TLS port is.
+    /// The address of the TLS port.
     ///
     /// # Errors
-    /// If the operating system does not say.
+    /// If `getsockname` fails.
     pub fn address(&self) -> std::io::Result<SocketAddr> {
         self.port.local_addr()
     }
@@ -149,7 +129,7 @@ impl Gateway {
     /// Serves until the daemon's shutdown.
     ///
     /// # Errors
-    /// The task that ended, and why.
+    /// The task that failed, and its error.
     pub async fn run(self) -> Result<(), quorate_daemon::tasks::TaskError> {
         let shutdown = self.daemon.shutdown.clone();
         let mut tasks = Tasks::new(shutdown.clone());
@@ -174,7 +154,7 @@ impl Gateway {
             );
         }
         tasks.spawn("browser-certificate", self.tls.follow_browser_certificate(shutdown.clone()));
-        certificate::register(&self.daemon.metrics, self.node.identity.clone());
+        expiry::register(&self.daemon.metrics, self.node.identity.clone());
         tasks.spawn(
             "removed-nodes",
             removed_nodes::watch(self.node.daemons.clone(), self.daemon.metrics.clone(), shutdown),
@@ -189,18 +169,24 @@ fn local_node(daemon: &Daemon, address: SocketAddr) -> Result<Arc<LocalNode>, Fa
     let identity =
         Arc::new(IdentityStore::open(identity::directory(&daemon.root), &subject, SystemTime::now())?);
     let daemons = Daemons::new(&daemon.root);
-    Ok(Arc::new(LocalNode { name, address, tree: Tree::new(&daemons), daemons, identity }))
+    Ok(Arc::new(LocalNode { name, address, store: daemons.store(), daemons, identity }))
 }
 
-fn door(daemon: &Daemon, node: &Arc<LocalNode>) -> Door {
-    let roster = Roster::new(daemon.root.clone(), node.tree.clone());
+fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> Proxy {
+    let members = Members::new(daemon.root.clone(), node.store.clone());
     let owner = nix::unistd::geteuid().as_raw();
-    let sessions = Sessions::new(node.tree.clone());
-    let identifier = Identifier::new(owner, roster.clone(), node.tree.clone(), sessions.clone());
+    let sessions = Sessions::new(node.store.clone());
+    let authenticator = Authenticator::new(owner, members.clone(), node.store.clone(), sessions.clone());
     let health = NodeHealth::new(node.daemons.clone(), daemon.shutdown.clone());
-    let nodes = Nodes::new(node.clone(), roster.clone());
-    let access = Access::new(Logins::new(node.clone(), roster, sessions));
-    Door::new(identifier, nodes, node.daemons.clone(), own_services(access, health), daemon.metrics.clone())
+    let peers = Peers::new(node.clone(), members.clone());
+    let access = Access::new(Logins::new(node.clone(), members, sessions));
+    Proxy::new(
+        authenticator,
+        peers,
+        node.daemons.clone(),
+        own_services(access, health),
+        daemon.metrics.clone(),
+    )
 }
 
 /// The services that the gateway serves itself. Reflection describes those of all daemons.

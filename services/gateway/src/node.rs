@@ -2,18 +2,13 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use quorate_daemon::client::deadline;
+use quorate_client::{ConfigStore, Priority};
+use quorate_daemon::client::{DEADLINE, deadline};
 use quorate_pki::identity::IdentityStore;
-use quorate_proto::config::v1::{AppendLogRequest, status_service_client::StatusServiceClient};
+use quorate_proto::config::v1::AppendLogRequest;
 use quorate_types::NodeName;
 
-use crate::{
-    client::{Daemons, READ},
-    tree::Tree,
-};
-
-/// Syslog priority of cluster log entries.
-const NOTICE: u32 = 5;
+use crate::proxy::daemons::Daemons;
 
 /// This node.
 pub struct LocalNode {
@@ -24,7 +19,7 @@ pub struct LocalNode {
     /// The other daemons.
     pub daemons: Daemons,
     /// The config store.
-    pub tree: Tree,
+    pub store: ConfigStore,
     /// The TLS identity, which clusterd replaces.
     pub identity: Arc<IdentityStore>,
 }
@@ -36,11 +31,10 @@ impl LocalNode {
             user: caller.to_owned(),
             tag: "pvecm".to_owned(),
             pid: std::process::id(),
-            priority: NOTICE,
+            priority: Priority::Notice as u32,
             message: message.to_owned(),
         };
-        let mut log = StatusServiceClient::new(self.daemons.channel("configd"));
-        if let Err(status) = log.append_log(deadline(entry, READ)).await {
+        if let Err(status) = self.store.status_client().append_log(deadline(entry, DEADLINE)).await {
             tracing::warn!(reason = status.message(), message, "cannot append to the cluster log");
         }
     }

@@ -1,35 +1,39 @@
-//! Calls that come from a browser: they count by their session alone, and only from this node's own page.
+//! CSRF protection: a browser's call is authenticated by its session cookie only, and only if it is same-origin.
 //!
-//! A browser adds `Origin` and `Sec-Fetch-Site` by itself, and no script can change them. So a page of somebody else can neither use the
-//! cookie, nor a client certificate that the browser may have.
+//! Browsers set `Origin` and `Sec-Fetch-Site`, and scripts cannot change them. Another site can therefore use neither the
+//! cookie nor a client certificate installed in the browser.
 
 use http::{HeaderMap, header, request::Parts};
 
-/// The cookie that holds the ticket. With this prefix browsers take it over TLS alone, and for this host alone.
+/// The session cookie. The `__Host-` prefix restricts it to TLS and to this host.
 pub const COOKIE: &str = "__Host-quorate";
 
-/// What the headers say of a call's origin.
+/// The origin of a call, according to its headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// No browser.
-    Program,
-    /// This node's own page.
-    Page,
-    /// A page of somebody else, or an address that was typed.
-    Elsewhere,
+    /// Neither header is present.
+    NonBrowser,
+    /// This node's web UI.
+    SameOrigin,
+    /// Another site, or a URL entered in the address bar.
+    CrossOrigin,
 }
 
-/// Where a call comes from.
+/// Classifies a call.
 #[must_use]
 pub fn of(call: &Parts) -> Origin {
     let text = |name: &str| call.headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let (origin, site) = (text("origin"), text("sec-fetch-site"));
     if origin.is_none() && site.is_none() {
-        return Origin::Program;
+        return Origin::NonBrowser;
     }
     let host = call.uri.authority().map(http::uri::Authority::as_str).or(text("host")).unwrap_or_default();
     let own = origin.and_then(|origin| origin.strip_prefix("https://")).is_some_and(|from| from == host);
-    if own && site.is_none_or(|site| site == "same-origin") { Origin::Page } else { Origin::Elsewhere }
+    if own && site.is_none_or(|site| site == "same-origin") {
+        Origin::SameOrigin
+    } else {
+        Origin::CrossOrigin
+    }
 }
 
 /// The ticket in the cookies.
@@ -42,7 +46,7 @@ pub fn ticket(headers: &HeaderMap) -> Option<&str> {
     })
 }
 
-/// The header `set-cookie` that keeps a ticket for so many seconds; 0 removes it.
+/// The `Set-Cookie` value that stores a ticket for `seconds`; 0 deletes the cookie.
 #[must_use]
 pub fn set_cookie(ticket: &str, seconds: u64) -> String {
     format!("{COOKIE}={ticket}; Path=/; Max-Age={seconds}; Secure; HttpOnly; SameSite=Strict")
@@ -61,16 +65,16 @@ mod tests {
     }
 
     #[test]
-    fn only_this_nodes_own_page_counts_as_the_page() {
+    fn only_this_nodes_web_ui_is_same_origin() {
         let table: [(&[(&str, &str)], Origin); 8] = [
-            (&[], Origin::Program),
-            (&[("origin", "https://hp1:8006"), ("sec-fetch-site", "same-origin")], Origin::Page),
-            (&[("origin", "https://hp1:8006")], Origin::Page),
-            (&[("origin", "https://evil.example")], Origin::Elsewhere),
-            (&[("origin", "https://hp1:8007"), ("sec-fetch-site", "same-site")], Origin::Elsewhere),
-            (&[("origin", "http://hp1:8006")], Origin::Elsewhere),
-            (&[("origin", "null")], Origin::Elsewhere),
-            (&[("sec-fetch-site", "cross-site")], Origin::Elsewhere),
+            (&[], Origin::NonBrowser),
+            (&[("origin", "https://hp1:8006"), ("sec-fetch-site", "same-origin")], Origin::SameOrigin),
+            (&[("origin", "https://hp1:8006")], Origin::SameOrigin),
+            (&[("origin", "https://evil.example")], Origin::CrossOrigin),
+            (&[("origin", "https://hp1:8007"), ("sec-fetch-site", "same-site")], Origin::CrossOrigin),
+            (&[("origin", "http://hp1:8006")], Origin::CrossOrigin),
+            (&[("origin", "null")], Origin::CrossOrigin),
+            (&[("sec-fetch-site", "cross-site")], Origin::CrossOrigin),
         ];
         for (headers, expected) in table {
             assert_eq!(of(&call("https://hp1:8006/a/b", headers)), expected, "HTTP/2 {headers:?}");

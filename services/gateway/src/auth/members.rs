@@ -1,0 +1,89 @@
+//! Validates a client certificate against the current cluster membership.
+//!
+//! A certificate outlives its node's membership. Every remote call therefore checks that the node is in the nodelist of
+//! corosync.conf and that the certificate is the one published for it. Removing a node, or admitting another under its name,
+//! revokes the old certificate immediately.
+
+use corosync_conf::ClusterConf;
+use quorate_client::ConfigStore;
+use quorate_daemon::Root;
+use quorate_pki::{
+    ca::{self, CertificateFacts},
+    paths,
+};
+use quorate_types::NodeName;
+
+use crate::error::Error;
+
+/// Path of the cluster configuration in the config store.
+const COROSYNC_CONF: &str = "corosync.conf";
+
+/// The members of the cluster.
+#[derive(Clone)]
+pub struct Members {
+    root: Root,
+    store: ConfigStore,
+}
+
+impl Members {
+    /// Reads from the config store, and from the local corosync.conf while configd is unavailable.
+    #[must_use]
+    pub fn new(root: Root, store: ConfigStore) -> Self {
+        Self { root, store }
+    }
+
+    /// The cluster's configuration; `None` if this node is in no cluster or its configuration is broken.
+    pub async fn conf(&self) -> Option<ClusterConf> {
+        let text = match self.store.get(COROSYNC_CONF).await {
+            Ok(file) => file?.text(),
+            Err(_) => local_conf(&self.root)?,
+        };
+        ClusterConf::parse(&text).ok()
+    }
+
+    /// The member that presents this certificate. The TLS handshake has already verified the CA's signature.
+    ///
+    /// # Errors
+    /// [`Error::CertificateUnusable`], [`Error::NodeRemoved`] or [`Error::CertificateSuperseded`].
+    pub async fn verify_certificate(&self, certificate: &[u8]) -> Result<NodeName, Error> {
+        let name = CertificateFacts::from_der(certificate)
+            .ok()
+            .and_then(|facts| facts.common_name.parse::<NodeName>().ok())
+            .ok_or(Error::CertificateUnusable)?;
+        let conf = self.conf().await;
+        let config_version = conf.as_ref().map_or(0, |conf| conf.totem.config_version);
+        let known = conf.is_some_and(|conf| conf.node_named(name.as_str()).is_some());
+        if !known {
+            return Err(Error::NodeRemoved { node: name, config_version });
+        }
+        if self.is_superseded(&name, certificate).await {
+            return Err(Error::CertificateSuperseded { node: name, config_version });
+        }
+        Ok(name)
+    }
+
+    /// Whether the certificate that is published for the node has the same key as this one.
+    pub async fn is_renewed(&self, certificate: &[u8]) -> bool {
+        let Ok(shown) = CertificateFacts::from_der(certificate) else { return false };
+        let Ok(Some(file)) = self.store.get(&paths::certificate(&shown.common_name)).await else {
+            return false;
+        };
+        let published =
+            ca::certificates(&file.text()).and_then(|chain| CertificateFacts::from_der(&chain[0]));
+        published.is_ok_and(|published| published.has_same_key(&shown))
+    }
+
+    /// Whether a different certificate is published for the node; false while configd is unavailable.
+    async fn is_superseded(&self, name: &NodeName, certificate: &[u8]) -> bool {
+        let Ok(Some(file)) = self.store.get(&paths::certificate(name.as_str())).await else {
+            return false;
+        };
+        ca::certificates(&file.text()).is_ok_and(|published| published[0].as_ref() != certificate)
+    }
+}
+
+/// This node's own copy of corosync.conf, as text; `None` if there is none.
+fn local_conf(root: &Root) -> Option<String> {
+    let content = std::fs::read(root.corosync_conf()).ok()?;
+    Some(String::from_utf8_lossy(&content).into_owned())
+}

@@ -1,0 +1,129 @@
+//! Passwords: `priv/shadow.cfg`, one `name:hash` a line, hashed as crypt(3) does.
+//!
+//! New hashes use yescrypt (`$y$`), as Debian does; `$5$` and `$6$` hashes of older files are also verified.
+
+use std::sync::LazyLock;
+
+use sha_crypt::ShaCrypt;
+use yescrypt::{PasswordHasher as _, PasswordVerifier, Yescrypt};
+
+/// The file with the hashes.
+pub const SHADOW_CFG: &str = "priv/shadow.cfg";
+/// Characters of a password. Source: what Proxmox VE accepts.
+pub const LENGTH: std::ops::RangeInclusive<usize> = 8..=64;
+
+/// Verified for an unknown user, so that timing does not reveal which users exist.
+static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash("nobody has this password").unwrap_or_default());
+
+/// The operating system provided no random bytes.
+#[derive(Debug, thiserror::Error)]
+#[error("the password cannot be hashed: {0}")]
+pub struct HashError(String);
+
+/// The hash of a new password. Takes tens of milliseconds and 16 MiB.
+///
+/// # Errors
+/// [`HashError`].
+pub fn hash(password: &str) -> Result<String, HashError> {
+    let hash = Yescrypt::default().hash_password(password.as_bytes());
+    hash.map(|hash| hash.as_str().to_owned()).map_err(|error| HashError(error.to_string()))
+}
+
+/// Verifies a password. Without a usable hash the result is false, after the same amount of work.
+#[must_use]
+pub fn verify(password: &str, hash: Option<&str>) -> bool {
+    let known = hash.is_some_and(is_affordable);
+    let hash = hash.filter(|hash| is_affordable(hash));
+    let hash = hash.unwrap_or_else(|| DUMMY_HASH.as_str());
+    let right = match hash.get(..3) {
+        Some("$y$") => {
+            PasswordVerifier::<str>::verify_password(&Yescrypt::default(), password.as_bytes(), hash)
+        }
+        _ => PasswordVerifier::<str>::verify_password(&ShaCrypt::default(), password.as_bytes(), hash),
+    };
+    known && right.is_ok()
+}
+
+/// Whether a hash needs at most 64 MiB and fewer than a million rounds. The stored parameters determine the cost of a login.
+fn is_affordable(hash: &str) -> bool {
+    let mut fields = hash.split('$').skip(1);
+    let (method, cost) = (fields.next(), fields.next().unwrap_or_default());
+    match (method, cost.as_bytes()) {
+        (Some("y"), [b'j', b'7'..=b'9' | b'A' | b'B', b'5' | b'T']) => true,
+        (Some("5" | "6"), _) => cost.strip_prefix("rounds=").is_none_or(|rounds| rounds.len() <= 6),
+        _ => false,
+    }
+}
+
+/// The hash of a user (without realm), if it has one.
+#[must_use]
+pub fn hash_of<'a>(shadow: &'a str, user: &str) -> Option<&'a str> {
+    let found =
+        shadow.lines().filter_map(|line| line.trim_end().split_once(':')).find(|(name, _)| *name == user);
+    found.map(|(_, rest)| rest.trim_end_matches(':')).filter(|hash| !hash.is_empty())
+}
+
+/// The file with a user's hash replaced, or removed if `hash` is `None`.
+#[must_use]
+pub fn with_hash(shadow: &str, user: &str, hash: Option<&str>) -> String {
+    let others = shadow.lines().filter(|line| line.split(':').next() != Some(user));
+    let others = others.map(|line| format!("{line}\n"));
+    others.chain(hash.map(|hash| format!("{user}:{hash}:\n"))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_password_is_known_by_its_hash_alone() {
+        let hash = hash("correct horse").unwrap();
+        assert!(hash.starts_with("$y$"), "{hash}");
+        assert!(verify("correct horse", Some(&hash)));
+        assert!(!verify("correct horses", Some(&hash)));
+        assert!(!verify("nobody has this password", None), "the hash of nobody is nobody's");
+    }
+
+    #[test]
+    fn hashes_that_crypt_of_debian_12_made_are_understood() {
+        // python3 -c 'import crypt; print(crypt.crypt("correct horse", SALT))'
+        for hash in VECTORS {
+            assert!(verify("correct horse", Some(hash)), "{hash}");
+            assert!(!verify("wrong", Some(hash)), "{hash}");
+        }
+    }
+
+    const VECTORS: [&str; 3] = [
+        "$y$j9T$LvtEyVz8ISnP/u.GQqz8t1$FS6ftMWRoXz1zCfo4HgqoBh6kJt/sgzPoYiY76egCOB",
+        "$5$abcdefghijklmnop$eLlGDRRp0Ru9mPmgmlr4LXrFitzWX28EZT5eMNr5fN6",
+        "$6$rounds=6000$abcdefghijklmnop$2pPvPPKK15ossl1ff9tuXoCVvYllPRTitUZzuopHra9UqPVzspAlRxjEey4/oatP3QWo63qZLM6jyth7cPyJC1",
+    ];
+
+    #[test]
+    fn an_expensive_hash_is_rejected() {
+        for hash in ["$y$jFT$a$b", "$y$j9T.$a$b", "$5$rounds=99999999$a$b", "$2b$12$a", "", "x"] {
+            assert!(!is_affordable(hash), "{hash}");
+        }
+        assert!(VECTORS.iter().all(|hash| is_affordable(hash)));
+    }
+
+    #[test]
+    fn a_line_is_replaced_and_others_stay() {
+        let shadow = "alice:$5$a$b:\nbob:$5$c$d:\n";
+        assert_eq!(hash_of(shadow, "alice"), Some("$5$a$b"));
+        assert_eq!(hash_of(shadow, "ali"), None);
+        let changed = with_hash(shadow, "alice", Some("$y$x"));
+        assert_eq!(changed, "bob:$5$c$d:\nalice:$y$x:\n");
+        assert_eq!(with_hash(&changed, "alice", None), "bob:$5$c$d:\n");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+        #[test]
+        fn no_hash_whatsoever_makes_a_panic(hash in "[$y5a-z0-9./]{0,24}") {
+            prop_assert!(!verify("x", Some(&hash)));
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The gRPC handlers of AccessService: logins, sessions and users.
+
+use std::{net::IpAddr, sync::Arc};
+
+use quorate_proto::gateway::v1::{
+    CreateLoginLinkRequest, CreateLoginLinkResponse, DeleteUserRequest, DeleteUserResponse,
+    EndSessionsRequest, EndSessionsResponse, GetSessionRequest, GetSessionResponse, ListUsersRequest,
+    ListUsersResponse, LogInRequest, LogInResponse, LogOutRequest, LogOutResponse, SetUserRequest,
+    SetUserResponse, access_service_server::AccessService,
+};
+use tonic::{
+    Request, Response, Status,
+    transport::server::{TcpConnectInfo, TlsConnectInfo},
+};
+
+use super::{Caller, Role, login::Logins, ticket::Ticket};
+use crate::{error::Error, web::origin};
+
+/// The implementation of AccessService.
+#[derive(Clone)]
+pub struct Access(Arc<Logins>);
+
+impl Access {
+    /// Serves `logins`.
+    #[must_use]
+    pub fn new(logins: Logins) -> Self {
+        Self(Arc::new(logins))
+    }
+}
+
+fn peer<T>(request: &Request<T>) -> Option<IpAddr> {
+    let tls = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>()?;
+    tls.get_ref().remote_addr().map(|address| address.ip())
+}
+
+fn session_of<T>(request: &Request<T>) -> Result<(Ticket, Role), Error> {
+    match request.extensions().get::<Caller>() {
+        Some(Caller::User { role, session: Some(ticket), .. }) => Ok((ticket.clone(), *role)),
+        _ => Err(Error::SessionRequired),
+    }
+}
+
+fn caller_of<T>(request: &Request<T>) -> String {
+    request.extensions().get::<Caller>().map_or_else(String::new, |caller| caller.name(None))
+}
+
+fn with_cookie<T>(response: T, ticket: &str, seconds: u64) -> Result<Response<T>, Status> {
+    let mut response = Response::new(response);
+    let cookie = origin::set_cookie(ticket, seconds).parse();
+    let cookie =
+        cookie.map_err(|_| Error::Internal("the session ticket is not a valid header value".into()))?;
+    response.metadata_mut().insert("set-cookie", cookie);
+    Ok(response)
+}
+
+#[tonic::async_trait]
+impl AccessService for Access {
+    async fn log_in(&self, request: Request<LogInRequest>) -> Result<Response<LogInResponse>, Status> {
+        let from = peer(&request);
+        let issued = self.0.log_in(request.into_inner().proof, from).await?;
+        with_cookie(LogInResponse { session: Some(issued.session) }, &issued.cookie, issued.max_age)
+    }
+
+    async fn get_session(
+        &self,
+        request: Request<GetSessionRequest>,
+    ) -> Result<Response<GetSessionResponse>, Status> {
+        let (ticket, role) = session_of(&request)?;
+        let issued = self.0.renew(&ticket, role).await?;
+        with_cookie(GetSessionResponse { session: Some(issued.session) }, &issued.cookie, issued.max_age)
+    }
+
+    async fn log_out(&self, request: Request<LogOutRequest>) -> Result<Response<LogOutResponse>, Status> {
+        let (ticket, _) = session_of(&request)?;
+        let everywhere = self.0.log_out(&ticket).await;
+        with_cookie(LogOutResponse { only_here: !everywhere }, "", 0)
+    }
+
+    async fn create_login_link(
+        &self,
+        request: Request<CreateLoginLinkRequest>,
+    ) -> Result<Response<CreateLoginLinkResponse>, Status> {
+        Ok(Response::new(self.0.create_link(request.get_ref()).await?))
+    }
+
+    async fn end_sessions(
+        &self,
+        request: Request<EndSessionsRequest>,
+    ) -> Result<Response<EndSessionsResponse>, Status> {
+        self.0.end_sessions(&caller_of(&request), &request.get_ref().user).await?;
+        Ok(Response::new(EndSessionsResponse {}))
+    }
+
+    async fn list_users(
+        &self,
+        _request: Request<ListUsersRequest>,
+    ) -> Result<Response<ListUsersResponse>, Status> {
+        Ok(Response::new(ListUsersResponse { users: self.0.users().await? }))
+    }
+
+    async fn set_user(&self, request: Request<SetUserRequest>) -> Result<Response<SetUserResponse>, Status> {
+        let caller = caller_of(&request);
+        let user = self.0.set_user(&caller, request.into_inner()).await?;
+        Ok(Response::new(SetUserResponse { user: Some(user) }))
+    }
+
+    async fn delete_user(
+        &self,
+        request: Request<DeleteUserRequest>,
+    ) -> Result<Response<DeleteUserResponse>, Status> {
+        self.0.delete_user(&caller_of(&request), &request.get_ref().name).await?;
+        Ok(Response::new(DeleteUserResponse {}))
+    }
+}

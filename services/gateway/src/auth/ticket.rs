@@ -1,0 +1,179 @@
+//! Session tickets: a user and an expiry time, signed with the cluster's key.
+//!
+//! The text is `body.signature`, both in base64url; the body is JSON and is parsed only after the signature is verified. The
+//! signature covers the purpose, so a handover ticket is not valid as a cookie, nor the reverse.
+
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use hmac::{Hmac, Mac as _};
+use serde::{Deserialize, Serialize};
+use sha2::Sha256;
+
+use super::Role;
+
+/// Lifetime of a session after its last renewal.
+pub const LIFETIME: Duration = Duration::from_secs(2 * 3600);
+/// Maximum lifetime of a session, regardless of renewals.
+pub const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Lifetime of a handover ticket, with which a session continues on another node.
+pub const HANDOVER: Duration = Duration::from_secs(600);
+
+/// Longest text that is verified; longer than any ticket issued.
+const TEXT_MAX: usize = 1024;
+
+/// The key that signs tickets: 32 bytes. Never printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Key(pub [u8; 32]);
+
+/// The purpose that a signature is valid for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// A session, in a cookie.
+    Session,
+    /// Continuing a session on another node.
+    Handover,
+}
+
+/// The signed content of a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Ticket {
+    /// Session ID: 32 hex digits.
+    pub id: String,
+    /// The user, such as `root@pam`.
+    pub user: String,
+    /// Upper bound of the user's role.
+    pub role: Role,
+    /// The user's revocation counter at the time of the login.
+    pub generation: u64,
+    /// Unix seconds of the login.
+    pub began: u64,
+    /// Expiry, in Unix seconds.
+    pub expires: u64,
+}
+
+impl Purpose {
+    const fn tag(self) -> &'static [u8] {
+        match self {
+            Self::Session => b"session:",
+            Self::Handover => b"handover:",
+        }
+    }
+}
+
+impl std::fmt::Debug for Key {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Key(..)")
+    }
+}
+
+impl Key {
+    /// Generates a key.
+    #[must_use]
+    pub fn random() -> Self {
+        Self(rand::random())
+    }
+
+    fn mac(&self, purpose: Purpose, body: &str) -> Hmac<Sha256> {
+        let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes keys of every length");
+        mac.update(purpose.tag());
+        mac.update(body.as_bytes());
+        mac
+    }
+}
+
+impl Ticket {
+    /// A ticket for a login at `now`.
+    #[must_use]
+    pub fn new(user: String, role: Role, generation: u64, now: u64) -> Self {
+        let id = format!("{:032x}", rand::random::<u128>());
+        Self { id, user, role, generation, began: now, expires: now + LIFETIME.as_secs() }
+    }
+
+    /// The same session, renewed at `now`.
+    #[must_use]
+    pub fn renewed(&self, now: u64) -> Self {
+        let expires = (now + LIFETIME.as_secs()).min(self.began + LIFETIME_MAX.as_secs());
+        Self { expires, ..self.clone() }
+    }
+
+    /// Whether the ticket has expired at `now`.
+    #[must_use]
+    pub fn is_expired(&self, now: u64) -> bool {
+        now >= self.expires
+    }
+
+    /// The signed text.
+    #[must_use]
+    pub fn sign(&self, key: &Key, purpose: Purpose) -> String {
+        let body = serde_json::to_vec(self).expect("a ticket is plain data");
+        let body = URL_SAFE_NO_PAD.encode(body);
+        let signature = URL_SAFE_NO_PAD.encode(key.mac(purpose, &body).finalize().into_bytes());
+        format!("{body}.{signature}")
+    }
+
+    /// Verifies a signed text; `None` if it is invalid. The caller must check the expiry.
+    #[must_use]
+    pub fn verify(text: &str, key: &Key, purpose: Purpose) -> Option<Self> {
+        let (body, signature) = (text.len() <= TEXT_MAX).then(|| text.split_once('.'))??;
+        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+        key.mac(purpose, body).verify_slice(&signature).ok()?;
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(body).ok()?).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const KEY: Key = Key([7; 32]);
+    const NOW: u64 = 1_800_000_000;
+
+    fn ticket() -> Ticket {
+        Ticket::new("alice@pve".into(), Role::Auditor, 0, NOW)
+    }
+
+    #[test]
+    fn a_ticket_is_known_again_by_its_key_and_for_its_purpose_alone() {
+        let text = ticket().sign(&KEY, Purpose::Session);
+        assert_eq!(Ticket::verify(&text, &KEY, Purpose::Session).unwrap().user, "alice@pve");
+        assert_eq!(Ticket::verify(&text, &KEY, Purpose::Handover), None);
+        assert_eq!(Ticket::verify(&text, &Key([8; 32]), Purpose::Session), None);
+    }
+
+    #[test]
+    fn a_modified_ticket_is_invalid() {
+        let text = ticket().sign(&KEY, Purpose::Session);
+        for at in 0..text.len() {
+            let mut changed = text.clone().into_bytes();
+            changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
+            let changed = String::from_utf8(changed).unwrap();
+            // The last base64 character has padding bits; the decoder rejects them unless they are zero.
+            assert_eq!(Ticket::verify(&changed, &KEY, Purpose::Session), None, "{at}");
+        }
+    }
+
+    #[test]
+    fn a_session_that_is_used_goes_on_but_not_for_ever() {
+        let ticket = ticket();
+        assert!(!ticket.is_expired(NOW + LIFETIME.as_secs() - 1));
+        assert!(ticket.is_expired(NOW + LIFETIME.as_secs()));
+        let used = ticket.renewed(NOW + 3600);
+        assert_eq!(used.expires, NOW + 3600 + LIFETIME.as_secs());
+        assert_eq!(used.renewed(NOW + 23 * 3600).expires, NOW + LIFETIME_MAX.as_secs());
+    }
+
+    proptest! {
+        #[test]
+        fn no_text_whatsoever_is_a_ticket_or_makes_a_panic(text in ".{0,200}", body in prop::collection::vec(any::<u8>(), 0..100)) {
+            prop_assert_eq!(Ticket::verify(&text, &KEY, Purpose::Session), None);
+            // A validly signed body may be anything: a later release may issue other tickets.
+            let body = URL_SAFE_NO_PAD.encode(body);
+            let signature = URL_SAFE_NO_PAD.encode(KEY.mac(Purpose::Session, &body).finalize().into_bytes());
+            prop_assert_eq!(Ticket::verify(&format!("{body}.{signature}"), &KEY, Purpose::Session), None);
+        }
+    }
+}

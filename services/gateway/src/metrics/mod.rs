@@ -1,0 +1,7 @@
+//! One metrics page for the whole node.
+
+mod merge;
+pub mod removed_nodes;
+pub mod scrape;
+
+pub use merge::{Part, merge};

@@ -1,0 +1,156 @@
+//! Routing by guest: a call for another node's guest is forwarded to that node, so `qm` works on every node.
+//!
+//! Only the first bytes of the request, which hold the VMID, are inspected; both bodies stream through unchanged. A call that
+//! comes from a node, or names one, is served where it arrives, so it is never forwarded twice.
+
+use axum::body::Body as AxumBody;
+use bytes::{Buf as _, Bytes, BytesMut};
+use futures_util::{StreamExt as _, stream};
+use http::Request;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use quorate_types::NodeName;
+
+use super::{
+    daemons::Daemons,
+    framing::{PREFIX, message_length},
+    remote::Peers,
+};
+use crate::auth::Caller;
+
+/// Largest encoding of a first field of type `uint32`: the tag and five bytes.
+const FIRST_FIELD: usize = 6;
+/// The protobuf tag of field 1 as a varint.
+const FIELD_1: u8 = 0x08;
+
+/// Whether a call is routed by its guest: it originates on this node and names an existing guest. A forwarded call has no
+/// session and is excluded, because it would loop while two replicas disagree about the owner.
+#[must_use]
+pub fn applies_to((service, method): (&str, &str), caller: &Caller) -> bool {
+    let originates_here = matches!(caller, Caller::Local { .. } | Caller::User { session: Some(_), .. });
+    originates_here && targets_existing_guest(service, method)
+}
+
+/// The guest's owner, if that is another node, and the unchanged request.
+pub async fn owner(
+    peers: &Peers,
+    daemons: &Daemons,
+    request: Request<AxumBody>,
+) -> (Option<NodeName>, Request<AxumBody>) {
+    let (parts, body) = request.into_parts();
+    let (vmid, body) = peek_vmid(body).await;
+    let owner = if vmid == 0 { None } else { owner_of(daemons, vmid).await };
+    (owner.filter(|name| name != peers.own()), Request::from_parts(parts, body))
+}
+
+/// The node that owns a guest. If the lookup fails, the call goes to the local guestd, which returns a better error.
+async fn owner_of(daemons: &Daemons, vmid: u32) -> Option<NodeName> {
+    let guests = daemons.store().guests().await.ok()?;
+    guests.into_iter().find(|guest| guest.vmid == vmid)?.node.parse().ok()
+}
+
+/// Whether the first field of a method's request is the VMID of an existing guest.
+fn targets_existing_guest(service: &str, method: &str) -> bool {
+    match service {
+        "quorate.guest.v1.GuestService" => !matches!(method, "List" | "Create"),
+        "quorate.guest.v1.BackupService" => matches!(method, "Backup" | "CloneGuest" | "CancelTask"),
+        _ => false,
+    }
+}
+
+/// The VMID in the first message, or 0 if there is none, and the unchanged body.
+async fn peek_vmid(mut body: AxumBody) -> (u32, AxumBody) {
+    let mut frames = Vec::new();
+    let mut seen = BytesMut::new();
+    while seen.len() < PREFIX + FIRST_FIELD && !is_complete(&seen) {
+        let Some(frame) = body.frame().await else { break };
+        if let Some(data) = frame.as_ref().ok().and_then(|frame| frame.data_ref()) {
+            seen.extend_from_slice(&data[..data.len().min(PREFIX + FIRST_FIELD)]);
+        }
+        let is_last = frame.as_ref().map_or(true, |frame| frame.is_trailers());
+        frames.push(frame);
+        if is_last {
+            break;
+        }
+    }
+    let whole = StreamBody::new(stream::iter(frames).chain(BodyStream::new(body)));
+    (decode_vmid(seen.freeze()), AxumBody::new(whole))
+}
+
+/// Whether the first message is complete. A streaming client may send nothing after a short one.
+fn is_complete(seen: &[u8]) -> bool {
+    message_length(seen).is_some_and(|length| seen.len() - PREFIX >= length)
+}
+
+fn decode_vmid(mut seen: Bytes) -> u32 {
+    let is_plain = seen.len() > PREFIX + 1 && seen[0] == 0 && seen[PREFIX] == FIELD_1;
+    if !is_plain {
+        return 0;
+    }
+    seen.advance(PREFIX + 1);
+    let vmid = prost::encoding::decode_varint(&mut seen).unwrap_or(0);
+    u32::try_from(vmid).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use prost::Message as _;
+    use quorate_proto::guest::v1::{GetStatusRequest, SetConfigRequest};
+
+    use super::*;
+    use crate::auth::{Role, ticket::Ticket};
+
+    fn framed(message: &[u8]) -> Vec<u8> {
+        let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+        [&[0][..], &length, message].concat()
+    }
+
+    async fn read(parts: Vec<Vec<u8>>) -> (u32, Vec<u8>) {
+        let parts = parts.into_iter().map(|part| Ok::<_, std::io::Error>(Bytes::from(part)));
+        let (vmid, body) = peek_vmid(AxumBody::from_stream(stream::iter(parts))).await;
+        (vmid, body.collect().await.unwrap().to_bytes().to_vec())
+    }
+
+    #[tokio::test]
+    async fn the_guest_is_found_in_whatever_pieces_the_request_comes_and_nothing_of_it_is_lost() {
+        let digest = "x".repeat(3000);
+        let request = SetConfigRequest { vmid: 999_999_999, digest, ..SetConfigRequest::default() };
+        let whole = framed(&request.encode_to_vec());
+        for size in [1, 4, 7, 5000] {
+            let parts = whole.chunks(size).map(<[u8]>::to_vec).collect();
+            assert_eq!(read(parts).await, (999_999_999, whole.clone()), "pieces of {size} bytes");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_short_request_is_not_waited_for_longer_than_it_is() {
+        let whole = framed(&GetStatusRequest { vmid: 100, ..GetStatusRequest::default() }.encode_to_vec());
+        let open = stream::iter([Ok::<_, std::io::Error>(Bytes::from(whole))]).chain(stream::pending());
+        assert_eq!(peek_vmid(AxumBody::from_stream(open)).await.0, 100);
+    }
+
+    #[test]
+    fn create_and_list_are_served_locally() {
+        let service = "quorate.guest.v1.GuestService";
+        assert!(targets_existing_guest(service, "Start") && targets_existing_guest(service, "Console"));
+        assert!(!targets_existing_guest(service, "Create") && !targets_existing_guest(service, "List"));
+        assert!(!targets_existing_guest("quorate.guest.v1.MigrationSupportService", "Commit"));
+    }
+
+    #[test]
+    fn a_call_is_forwarded_at_most_once() {
+        let session = Some(Ticket::new("alice@pve".into(), Role::Administrator, 0, 0));
+        let user = |session| Caller::User { name: "alice@pve".into(), role: Role::Administrator, session };
+        let call = ("quorate.guest.v1.GuestService", "Start");
+        assert!(applies_to(call, &Caller::Local { uid: 0 }) && applies_to(call, &user(session)));
+        let forwarded = [Caller::Node { name: "hp1".parse().unwrap() }, user(None)];
+        assert!(forwarded.iter().all(|caller| !applies_to(call, caller)));
+    }
+
+    proptest! {
+        #[test]
+        fn no_bytes_make_the_reader_panic(bytes in prop::collection::vec(any::<u8>(), 0..20)) {
+            let _ = (is_complete(&bytes), decode_vmid(Bytes::from(bytes)));
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Forwarding to a daemon of this node.
+//!
+//! Bodies and trailers stream through without being decoded. Each call gets a CLIENT span below the gateway's SERVER span,
+//! whose context replaces the `traceparent`. Credentials are stripped. A unary call gets a slightly shorter deadline than its
+//! caller's, so the gateway can name a hung daemon before the caller times out.
+
+use std::time::Duration;
+
+use http::{HeaderValue, Request, Response, header};
+use quorate_client::unavailable;
+pub use quorate_daemon::rpc::names::is_stream;
+use quorate_daemon::{
+    caller::{ACCESS_HEADER, CALLER_HEADER, PUBLIC},
+    tasks::BoxError,
+    timeout::{self, GRPC_TIMEOUT},
+};
+use tonic::{Code, Status, body::Body};
+use tower::ServiceExt as _;
+
+use super::{
+    daemons::{Daemons, daemon_of},
+    framing::WithoutEmptyFrames,
+};
+use crate::error::Error;
+
+/// Default deadline of a unary call.
+const UNARY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for clusterd, whose calls wait for the ring and may roll back.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The service and the method that a path names; `None` if it names none.
+#[must_use]
+pub fn split(path: &str) -> Option<(&str, &str)> {
+    let (service, method) = path.strip_prefix('/')?.split_once('/')?;
+    (!service.is_empty() && !method.is_empty() && !method.contains('/')).then_some((service, method))
+}
+
+/// Forwards a call to a daemon. A failure is returned as a gRPC response. `caller` is the authenticated identity for the
+/// daemon's records and replaces any that the request claims. With `public`, the daemon denies access to private data.
+pub async fn forward(
+    daemons: &Daemons,
+    daemon: &'static str,
+    request: Request<Body>,
+    caller: &str,
+    public: bool,
+) -> Response<Body> {
+    let mut request = prepare(request, caller);
+    if public {
+        request.headers_mut().insert(ACCESS_HEADER, HeaderValue::from_static(PUBLIC));
+    }
+    let response = daemons.channel(daemon).oneshot(request).await;
+    response.unwrap_or_else(|error| Status::from(unreachable(daemons, daemon, error)).into_http())
+}
+
+/// Strips credentials and hop-by-hop headers, sets the caller, and shortens the deadline.
+pub(crate) fn prepare(mut request: Request<Body>, caller: &str) -> Request<Body> {
+    let unary = !is_stream(request.uri().path());
+    let daemon = split(request.uri().path()).and_then(|(service, _)| daemon_of(service));
+    let default = if daemon == Some("clusterd") { CLUSTER_TIMEOUT } else { UNARY_TIMEOUT };
+    // The extensions describe the client's connection: peer, certificates, upgrades.
+    request.extensions_mut().clear();
+    // gRPC-Web may have come over HTTP/1.1.
+    *request.version_mut() = http::Version::HTTP_2;
+    let headers = request.headers_mut();
+    for ours in [header::AUTHORIZATION, header::COOKIE, header::HOST, header::CONNECTION] {
+        headers.remove(ours);
+    }
+    headers.remove(CALLER_HEADER);
+    headers.remove(ACCESS_HEADER);
+    if let Ok(caller) = HeaderValue::from_str(caller) {
+        headers.insert(CALLER_HEADER, caller);
+    }
+    if unary {
+        let requested = headers.get(GRPC_TIMEOUT).and_then(|value| timeout::parse(value.to_str().ok()?));
+        let shorter = timeout::print(timeout::ahead_of(requested.unwrap_or(default)));
+        let shorter = HeaderValue::from_str(&shorter).expect("digits and a letter");
+        headers.insert(GRPC_TIMEOUT, shorter);
+    }
+    request.map(|body| Body::new(WithoutEmptyFrames(body)))
+}
+
+fn unreachable(daemons: &Daemons, daemon: &'static str, error: BoxError) -> Error {
+    let why = Status::from_error(error);
+    match why.code() {
+        Code::DeadlineExceeded => {
+            let message = unavailable::timed_out(daemons.root(), daemon);
+            Error::DaemonTimeout { daemon, message }
+        }
+        _ => Error::Upstream(unavailable::status(daemons.root(), daemon, why.message())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_names_a_service_and_a_method() {
+        assert_eq!(split("/a.B/C"), Some(("a.B", "C")));
+        for bad in ["", "/", "a/b", "/a", "/a/", "//b", "/a/b/c"] {
+            assert_eq!(split(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn only_unary_calls_get_a_default_deadline() {
+        let request = |path: &str| Request::builder().uri(path).body(Body::empty()).unwrap();
+        let unary = prepare(request("/quorate.quorum.v1.QuorumService/GetStatus"), "");
+        assert_eq!(unary.headers()[GRPC_TIMEOUT], "59500000u");
+        let watch = prepare(request("/quorate.quorum.v1.QuorumService/Watch"), "");
+        assert!(!watch.headers().contains_key(GRPC_TIMEOUT));
+    }
+
+    #[test]
+    fn credentials_and_connection_state_are_not_forwarded() {
+        let mut request =
+            Request::builder().uri("/a/b").header("authorization", "Bearer x").header("cookie", "a=b");
+        request.extensions_mut().unwrap().insert(7_u32);
+        let request = request.header("x-other", "1").header(CALLER_HEADER, "root@unix:1/0");
+        let prepared = prepare(request.body(Body::empty()).unwrap(), "node:hp2");
+        assert_eq!(prepared.headers()[CALLER_HEADER], "node:hp2", "only the gateway says who calls");
+        assert!(
+            !prepared.headers().contains_key("authorization") && !prepared.headers().contains_key("cookie")
+        );
+        assert!(prepared.headers().contains_key("x-other"));
+        assert_eq!(prepared.extensions().get::<u32>(), None);
+    }
+
+    #[test]
+    fn a_daemon_has_a_little_less_time_than_the_caller_gives() {
+        let request = Request::builder().uri("/a/b").header(GRPC_TIMEOUT, "2S").body(Body::empty()).unwrap();
+        assert_eq!(prepare(request, "").headers()[GRPC_TIMEOUT], "1800000u");
+    }
+}

@@ -1,0 +1,25 @@
+//! The path of a call, from the listening socket to a daemon or another node.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `listen.rs`, `serve.rs` | binding the ports; TLS handshakes and HTTP connections |
+//! | `limits.rs`, `connections.rs`, `anonymous.rs` | limits of the ports; connection pools; requests before login |
+//! | `router.rs` | authorization and dispatch |
+//! | `local.rs`, `daemons.rs` | forwarding to this node's daemons |
+//! | `remote.rs`, `guest_routing.rs` | forwarding to another node, by name or by guest |
+//! | `abort.rs`, `framing.rs` | aborting calls whose credentials were revoked; frames and messages of forwarded bodies |
+//! | `health.rs` | one health service for the whole node |
+
+pub mod abort;
+pub mod anonymous;
+pub mod connections;
+pub mod daemons;
+pub mod framing;
+pub mod guest_routing;
+pub mod health;
+pub mod limits;
+pub mod listen;
+pub mod local;
+pub mod remote;
+pub mod router;
+pub mod serve;

@@ -1,0 +1,215 @@
+//! Forwarding to another node's gateway, selected by the header `quorate-node`, so that any node manages the whole cluster.
+//!
+//! Both gateways check the method's rule. The second authenticates the first by its certificate and learns the user from
+//! [`BEHALF_HEADER`], which it accepts from cluster members only.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use http::{HeaderMap, HeaderValue, Request, Response};
+use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER};
+use quorate_pki::{paths, peer};
+use quorate_types::NodeName;
+use tonic::{Code, Status, body::Body};
+use tower::ServiceExt as _;
+
+use super::local;
+use crate::{
+    auth::{Caller, Role, Rule, compat, members::Members},
+    error::Error,
+    node::LocalNode,
+};
+
+/// The header that names the role and user of a forwarded call: `administrator alice@pve`.
+pub const BEHALF_HEADER: &str = "quorate-behalf";
+
+/// How long a channel is reused before the address and certificate are looked up again.
+const CHANNEL_TTL: Duration = Duration::from_secs(30);
+/// Timeout for connecting to another node, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Channels to the other nodes' gateways. Cheap to clone.
+#[derive(Clone)]
+pub struct Peers {
+    node: Arc<LocalNode>,
+    members: Members,
+    channels: Arc<Mutex<BTreeMap<String, (Instant, DaemonChannel)>>>,
+}
+
+/// The node that a call's `quorate-node` header names.
+///
+/// # Errors
+/// INVALID_ARGUMENT for an invalid name; PERMISSION_DENIED for a call that cannot be forwarded.
+pub fn requested_node(
+    headers: &HeaderMap,
+    own: &NodeName,
+    rule: Rule,
+    caller: &Caller,
+) -> Result<Option<NodeName>, Error> {
+    let Some(value) = headers.get(NODE_HEADER) else { return Ok(None) };
+    let name = value.to_str().unwrap_or_default().parse::<NodeName>();
+    let name = name.map_err(|error| Error::invalid_field(NODE_HEADER, error.to_string()))?;
+    if name == *own {
+        return Ok(Some(name));
+    }
+    let is_interactive = matches!(caller, Caller::Local { .. } | Caller::User { .. });
+    let is_forwardable =
+        matches!(rule, Rule::Read | Rule::Manage | Rule::LocalOrNodeCertificate | Rule::AnyAuthenticated);
+    if is_interactive && is_forwardable {
+        return Ok(Some(name));
+    }
+    Err(Error::NotForwardable(name))
+}
+
+/// The user on whose behalf another gateway calls, if the header names one.
+#[must_use]
+pub fn on_behalf(headers: &HeaderMap) -> Option<Caller> {
+    let (role, name) = headers.get(BEHALF_HEADER)?.to_str().ok()?.split_once(' ')?;
+    // An unknown role gets the least privilege.
+    let role = if role == "administrator" { Role::Administrator } else { Role::Auditor };
+    Some(Caller::User { name: name.to_owned(), role, session: None })
+}
+
+fn behalf(caller: &Caller) -> Option<HeaderValue> {
+    let Caller::User { name, role, .. } = caller else { return None };
+    let role = if *role == Role::Administrator { "administrator" } else { "auditor" };
+    HeaderValue::from_str(&format!("{role} {name}")).ok()
+}
+
+impl Peers {
+    /// The nodes of this node's cluster.
+    #[must_use]
+    pub fn new(node: Arc<LocalNode>, members: Members) -> Self {
+        Self { node, members, channels: Arc::default() }
+    }
+
+    /// This node's name.
+    #[must_use]
+    pub fn own(&self) -> &NodeName {
+        &self.node.name
+    }
+
+    /// Forwards a call to another node's gateway. A failure is returned as a gRPC response.
+    pub async fn forward(&self, node: &NodeName, request: Request<Body>, caller: &Caller) -> Response<Body> {
+        match self.try_forward(node, request, caller).await {
+            Ok(response) => response,
+            Err(error) => Status::from(error).into_http(),
+        }
+    }
+
+    async fn try_forward(
+        &self,
+        node: &NodeName,
+        request: Request<Body>,
+        caller: &Caller,
+    ) -> Result<Response<Body>, Error> {
+        let mut request = local::prepare(request, "");
+        let headers = request.headers_mut();
+        // The other gateway must see a call from a member, not from a browser.
+        for ours in [NODE_HEADER, BEHALF_HEADER, "origin", "sec-fetch-site"] {
+            headers.remove(ours);
+        }
+        if matches!(caller, Caller::User { .. }) {
+            // Without the header the other gateway would grant the call this node's own, higher privileges.
+            let behalf = behalf(caller)
+                .ok_or_else(|| Error::Internal("the user name is not a valid header value".into()))?;
+            headers.insert(BEHALF_HEADER, behalf);
+        }
+        let channel = self.channel(node).await?;
+        if compat::needs_allow_list(caller, request.uri().path()) {
+            compat::check_target(node, channel.clone()).await.inspect_err(|_| self.evict(node))?;
+        }
+        channel.oneshot(request).await.map_err(|error| {
+            self.evict(node);
+            let why = Status::from_error(error);
+            match why.code() {
+                Code::DeadlineExceeded => Error::Upstream(why),
+                _ => unreachable(node, why.message()),
+            }
+        })
+    }
+
+    async fn channel(&self, node: &NodeName) -> Result<DaemonChannel, Error> {
+        let channels = || self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        channels().retain(|_, (since, _)| since.elapsed() < CHANNEL_TTL);
+        if let Some((_, channel)) = channels().get(node.as_str()) {
+            return Ok(channel.clone());
+        }
+        let channel = self.connect(node).await?;
+        channels().insert(node.to_string(), (Instant::now(), channel.clone()));
+        Ok(channel)
+    }
+
+    fn evict(&self, node: &NodeName) {
+        self.channels.lock().unwrap_or_else(PoisonError::into_inner).remove(node.as_str());
+    }
+
+    async fn connect(&self, node: &NodeName) -> Result<DaemonChannel, Error> {
+        let conf = self.members.conf().await;
+        let listed = conf
+            .as_ref()
+            .and_then(|conf| conf.node_named(node.as_str()))
+            .ok_or_else(|| Error::NodeUnknown(node.clone()))?;
+        let published = self.node.store.get(&paths::gateway(node.as_str())).await.ok().flatten();
+        let published =
+            published.map(|file| file.text().trim().to_owned()).filter(|address| !address.is_empty());
+        let link = listed.addresses.values().next().map(String::as_str);
+        let connected =
+            peer::connect_to_member(&self.node.identity.current(), published, link, CONNECT_TIMEOUT).await;
+        connected.map_err(|why| unreachable(node, &why))
+    }
+}
+
+fn unreachable(node: &NodeName, cause: &str) -> Error {
+    Error::NodeUnreachable { node: node.clone(), cause: cause.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderName;
+    use quorate_types::Reason;
+
+    use super::*;
+
+    fn user(role: Role) -> Caller {
+        Caller::User { name: "alice@pve".into(), role, session: None }
+    }
+
+    fn requested_by(caller: &Caller, rule: Rule, node: &'static str) -> Result<Option<NodeName>, Error> {
+        let headers = HeaderMap::from_iter([(HeaderName::from_static(NODE_HEADER), node.parse().unwrap())]);
+        requested_node(&headers, &"hp1".parse().unwrap(), rule, caller)
+    }
+
+    #[test]
+    fn calls_of_users_are_forwarded_and_calls_of_nodes_are_not() {
+        let (operator, node) = (Caller::Local { uid: 0 }, Caller::Node { name: "hp3".parse().unwrap() });
+        assert_eq!(requested_by(&operator, Rule::Read, "hp2").unwrap(), Some("hp2".parse().unwrap()));
+        assert_eq!(requested_by(&operator, Rule::Local, "hp1").unwrap(), Some("hp1".parse().unwrap()));
+        assert!(requested_by(&user(Role::Auditor), Rule::Read, "hp2").is_ok());
+        for (caller, rule) in
+            [(&node, Rule::Read), (&operator, Rule::Local), (&user(Role::Auditor), Rule::Session)]
+        {
+            assert_eq!(requested_by(caller, rule, "hp2").unwrap_err().reason(), Some(Reason::NotPassedOn));
+        }
+        assert_eq!(
+            requested_by(&operator, Rule::Read, "no name!").unwrap_err().code(),
+            Code::InvalidArgument
+        );
+    }
+
+    #[test]
+    fn the_other_gateway_learns_for_whom_a_call_is() {
+        let parse = |text: &str| {
+            let name = HeaderName::from_static(BEHALF_HEADER);
+            on_behalf(&HeaderMap::from_iter([(name, text.parse().unwrap())]))
+        };
+        for role in [Role::Auditor, Role::Administrator] {
+            assert_eq!(parse(behalf(&user(role)).unwrap().to_str().unwrap()), Some(user(role)));
+        }
+        assert_eq!(parse("emperor alice@pve"), Some(user(Role::Auditor)), "an unknown role is an auditor");
+        assert_eq!(on_behalf(&HeaderMap::new()), None);
+    }
+}
