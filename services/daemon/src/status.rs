@@ -23,12 +23,16 @@ pub struct ErrorInfo {
 /// A status with a reason in [`DOMAIN`] and metadata.
 pub fn error<K: Into<String>, V: ToString>(
     code: Code,
-    reason: impl Into<&'static str>,
+    reason: Reason,
     message: impl Into<String>,
     metadata: impl IntoIterator<Item = (K, V)>,
 ) -> Status {
     let metadata: HashMap<_, _> = metadata.into_iter().map(|(k, v)| (k.into(), v.to_string())).collect();
-    Status::with_error_details(code, message, ErrorDetails::with_error_info(reason.into(), DOMAIN, metadata))
+    Status::with_error_details(
+        code,
+        message,
+        ErrorDetails::with_error_info(reason.as_str(), DOMAIN, metadata),
+    )
 }
 
 /// A status with a reason in [`DOMAIN`] and no metadata.

@@ -8,9 +8,6 @@ use std::{fmt::Display, fs, path::Path};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// The reason code of a call that fails with [`Newer`].
-pub const REASON_NEWER: &str = "STATE_FORMAT_NEWER";
-
 const KEY: &str = "format_version";
 
 /// The format of one kind of state file.

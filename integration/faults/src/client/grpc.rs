@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn only_a_reason_that_promises_it_makes_a_write_refused() {
-        let with = |reason| status::error(Code::Internal, reason, "", Vec::<(&str, &str)>::new());
+        let with = |reason| status::error_named(Code::Internal, reason, "");
         assert_eq!(failure(&with("NOT_QUORATE")), Answer::Refused);
         assert_eq!(failure(&with("OUTCOME_UNKNOWN")), Answer::Unknown);
         assert_eq!(failure(&with("VERSION_MISMATCH")), Answer::Unexpected);
