@@ -37,8 +37,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp3}
             exp_annotations:
-              summary: "hp3 is not quorate and may not act"
-              description: "The network between hp3 and the other nodes, or too many nodes are down."
+              summary: "hp3 is not quorate: its configuration is read-only"
+              description: "The network between hp3 and the other nodes has failed, or too many nodes are down."
       - {eval_time: 9m, alertname: QuorateStoreNotWritable, exp_alerts: []}
 
   - name: no quorate node at all is one critical alert for the cluster
@@ -55,8 +55,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: lab}
             exp_annotations:
-              summary: "No node of cluster lab is quorate: its configuration is read-only"
-              description: "`pvecm status -o json` says who is missing and since when. See docs/operations/recovery.md."
+              summary: "Cluster lab has no quorum: its configuration is read-only"
+              description: "`pvecm status -o json` shows which nodes are missing and since when. See docs/operations/recovery.md."
 
   - name: with one vote to spare there is no alert, with none there is
     interval: 15s
@@ -72,7 +72,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp1}
             exp_annotations:
-              summary: "The loss of one more vote costs hp1 its quorum"
+              summary: "hp1 loses quorum if one more vote is lost"
 
   - name: three rings in fifteen minutes are quiet, four are not
     interval: 15s
@@ -87,8 +87,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp2, event: operational_entered}
             exp_annotations:
-              summary: "hp2 has formed its ring 4 times in 15 minutes"
-              description: "Look for packet loss (event mcast_retx), for hosts that stall (event pauses), for nodes that restart."
+              summary: "hp2 has re-formed its ring 4 times in 15 minutes"
+              description: "Check for packet loss (event mcast_retx), stalled hosts (event pauses) and restarting nodes."
 
   - name: a store that takes no writes although its node is quorate
     interval: 15s
@@ -101,8 +101,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: lab, node: hp1, daemon: configd}
             exp_annotations:
-              summary: "hp1 is quorate, but its configuration store takes no writes"
-              description: "A synchronisation that does not end, or a disk that is full or broken: `pvecm cfg status`."
+              summary: "hp1 is quorate, but its config store is not writable"
+              description: "Synchronization is stuck, or the disk is full or has failed. Run `pvecm cfg status`."
 
   - name: a replica that diverged
     interval: 15s
@@ -115,8 +115,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: lab, node: hp1}
             exp_annotations:
-              summary: "The replica of hp1 differed from the others at the same version"
-              description: "A bug or a broken disk. It was repaired from the other members; keep the logs of configd."
+              summary: "The replica of hp1 diverged from the others at the same version"
+              description: "The cause is a bug or a faulty disk. The replica was repaired from the other members; keep the logs of configd."
 
   - name: one of two links down is an alert, all links down are the loss of a node
     interval: 15s
@@ -131,7 +131,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp1, peer: "2", link: "0"}
             exp_annotations:
-              summary: "Link 0 from hp1 to node 2 is down; another one carries the ring"
+              summary: "Link 0 from hp1 to node 2 is down; the ring uses another link"
 
   - name: the last of two links to a node
     interval: 15s
@@ -147,7 +147,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp1, peer: "2"}
             exp_annotations:
-              summary: "One link is left from hp1 to node 2: its loss is the loss of the node"
+              summary: "Only one link is up from hp1 to node 2: no redundancy is left"
 
   - name: a node that is heard and does not hear, and one that is lost
     interval: 15s
@@ -162,8 +162,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp1, peer: "2", link: "0"}
             exp_annotations:
-              summary: "hp1 hears node 2 on link 0, but is not heard by it"
-              description: "A firewall, a route or a switch that passes packets one way only."
+              summary: "hp1 receives packets from node 2 on link 0, but its own packets do not arrive"
+              description: "A firewall, route or switch passes packets in one direction only."
 
   - name: votes that are overridden
     interval: 15s
@@ -176,8 +176,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp1}
             exp_annotations:
-              summary: "An operator overrides the expected votes at hp1: nodes that are missing must stay off"
-              description: "It ends by itself; `pvecm status` says when. See docs/operations/recovery.md."
+              summary: "Expected votes are overridden on hp1: the missing nodes must stay powered off"
+              description: "The override expires automatically; `pvecm status` shows when. See docs/operations/recovery.md."
 
   # Prometheus begins at 0 here; its own clock is a minute off, which does not matter.
   - name: one clock of three is ahead
@@ -199,7 +199,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp3}
             exp_annotations:
-              summary: "The clock of hp3 is 4s from those of the other nodes"
+              summary: "The clock of hp3 is 4s off the cluster median"
               description: "Run a time service (chrony) on all nodes: certificates and logs depend on it."
 
   - name: a token that takes over half of its timeout
@@ -215,8 +215,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp2}
             exp_annotations:
-              summary: "The token took 600ms around the ring of hp2, over half of its timeout"
-              description: "A slow node or network: compare the latencies of the links, and look for hosts that stall (event pauses)."
+              summary: "Token rotation took 600ms on hp2, over half of the token timeout"
+              description: "A slow node or network: compare link latencies and check for stalled hosts (event pauses)."
 
   - name: a replica that stands still while the others go on
     interval: 15s
@@ -247,8 +247,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp2, reason: not_authentic}
             exp_annotations:
-              summary: "hp2 gets packets that do not carry the ring's key"
-              description: "A stranger, a removed node that still runs, or a node with another authkey, cipher or hash."
+              summary: "hp2 receives ring packets that fail authentication"
+              description: "The sender is a non-member, a removed node that is still running, or a node with a different authkey, cipher or hash."
 
   - name: failing and slow calls
     interval: 15s
@@ -266,13 +266,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp1, daemon: configd, method: a/B}
             exp_annotations:
-              summary: "Calls of a/B fail at hp1: see the log of configd"
+              summary: "a/B calls are failing on hp1: see the log of configd"
       - eval_time: 16m
         alertname: QuorateCallsSlow
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp1, daemon: configd}
             exp_annotations:
-              summary: "One call of a hundred takes over 1.99s at configd of hp1"
+              summary: "99th percentile RPC latency is 1.99s in configd on hp1"
 
   - name: a migration that is stuck, and a machine that died
     interval: 15s
@@ -288,15 +288,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp1}
             exp_annotations:
-              summary: "A migration from hp1 has got no further for 4m 0s"
-              description: "`qm migrations` names it; the log of migrationd says what it waits for. See docs/operations/migration.md."
+              summary: "A migration from hp1 has made no progress for 4m 0s"
+              description: "`qm migrations` lists it; the log of migrationd shows what it is waiting for. See docs/operations/migration.md."
       - eval_time: 4m
         alertname: QuorateGuestDied
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp2}
             exp_annotations:
-              summary: "A machine on hp2 ended unasked: its QEMU crashed or was killed"
-              description: "`pvecm log` names it, `qm status` and run/quorate/guests/VMID/stderr.log say more."
+              summary: "A guest on hp2 exited unexpectedly: its process crashed or was killed"
+              description: "`pvecm log` names the guest; `qm status` and run/quorate/guests/VMID/stderr.log have details."
 
   - name: a lease that is renewed in time, one that hardly is, one of a slow ring, a node that has none, and a ring that becomes slow
     interval: 5s
@@ -318,12 +318,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: lab, node: hp2}
             exp_annotations:
-              summary: "The lease of hp2 was renewed 1.5s before its end, or not at all"
-              description: "At its end the node loses its machines to others: look for slow disks, a slow network, no quorum. See docs/operations/ha.md."
+              summary: "The HA lease of hp2 came within 1.5s of expiring"
+              description: "When the lease expires, the node is fenced and its guests are recovered elsewhere. Check for slow disks, a slow network and loss of quorum. See docs/operations/ha.md."
           - exp_labels: {severity: warning, cluster: lab, node: hp3}
             exp_annotations:
-              summary: "The lease of hp3 was renewed 15s before its end, or not at all"
-              description: "At its end the node loses its machines to others: look for slow disks, a slow network, no quorum. See docs/operations/ha.md."
+              summary: "The HA lease of hp3 came within 15s of expiring"
+              description: "When the lease expires, the node is fenced and its guests are recovered elsewhere. Check for slow disks, a slow network and loss of quorum. See docs/operations/ha.md."
 
   - name: a node that was fenced, and a machine that runs nowhere
     interval: 15s
@@ -339,13 +339,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: lab, node: hp1}
             exp_annotations:
-              summary: "A node has lost its machines to others, as hp1 decided"
-              description: "`ha-manager status` names it, `pvecm log` says when. See docs/operations/ha.md."
+              summary: "The HA manager on hp1 fenced a node; its guests are recovered on other nodes"
+              description: "`ha-manager status` names the node; `pvecm log` shows when. See docs/operations/ha.md."
       - {eval_time: 3m, alertname: QuorateHaGuestNotRunning, exp_alerts: []}
       - eval_time: 6m
         alertname: QuorateHaGuestNotRunning
         exp_alerts:
           - exp_labels: {severity: critical, cluster: lab, state: error}
             exp_annotations:
-              summary: "1 machines under high availability are in the state 'error'"
-              description: "`ha-manager status` names them, and says why. See docs/operations/ha.md."
+              summary: "1 HA resource(s) in state 'error'"
+              description: "`ha-manager status` lists them with the cause. See docs/operations/ha.md."

@@ -10,16 +10,16 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "No node of cluster {{ $labels.cluster }} is quorate: its configuration is read-only"
-          description: "`pvecm status -o json` says who is missing and since when. See docs/operations/recovery.md."
+          summary: "Cluster {{ $labels.cluster }} has no quorum: its configuration is read-only"
+          description: "`pvecm status -o json` shows which nodes are missing and since when. See docs/operations/recovery.md."
 
       - alert: QuorateNodeNotQuorate
         expr: quorum_quorate == 0 and on (cluster, node) membership_ring_up == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} is not quorate and may not act"
-          description: "The network between {{ $labels.node }} and the other nodes, or too many nodes are down."
+          summary: "{{ $labels.node }} is not quorate: its configuration is read-only"
+          description: "The network between {{ $labels.node }} and the other nodes has failed, or too many nodes are down."
 
       # With two votes of two needed this is the normal state: it is also the reason not to run two nodes that way.
       - alert: QuorateOneVoteAway
@@ -27,22 +27,22 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "The loss of one more vote costs {{ $labels.node }} its quorum"
+          summary: "{{ $labels.node }} loses quorum if one more vote is lost"
 
       - alert: QuorateVotesMissing
         expr: quorum_votes_total < quorum_votes_expected and on (cluster, node) membership_ring_up == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} misses votes of its cluster: a node is down or cut off"
+          summary: "{{ $labels.node }} counts fewer votes than expected: a node is down or partitioned"
 
       # Two parts that each count as quorate by override write two histories.
       - alert: QuorateVotesOverridden
         expr: quorum_expected_overridden == 1
         labels: {severity: warning}
         annotations:
-          summary: "An operator overrides the expected votes at {{ $labels.node }}: nodes that are missing must stay off"
-          description: "It ends by itself; `pvecm status` says when. See docs/operations/recovery.md."
+          summary: "Expected votes are overridden on {{ $labels.node }}: the missing nodes must stay powered off"
+          description: "The override expires automatically; `pvecm status` shows when. See docs/operations/recovery.md."
 
   - name: ring
     rules:
@@ -51,23 +51,23 @@ groups:
         expr: round(increase(membership_protocol_events_total{event="operational_entered"}[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} has formed its ring {{ $value }} times in 15 minutes"
-          description: "Look for packet loss (event mcast_retx), for hosts that stall (event pauses), for nodes that restart."
+          summary: "{{ $labels.node }} has re-formed its ring {{ $value }} times in 15 minutes"
+          description: "Check for packet loss (event mcast_retx), stalled hosts (event pauses) and restarting nodes."
 
       - alert: QuorateRingNotSynchronised
         expr: membership_ring_synchronised == 0 and membership_ring_up == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The ring of {{ $labels.node }} does not complete its synchronisation: a member does not answer"
+          summary: "Ring synchronization on {{ $labels.node }} is stuck: a member is not responding"
 
       - alert: QuorateTokenNearTimeout
         expr: membership_token_rotation_max_seconds > 0.5 * membership_token_timeout_seconds
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The token took {{ $value | humanizeDuration }} around the ring of {{ $labels.node }}, over half of its timeout"
-          description: "A slow node or network: compare the latencies of the links, and look for hosts that stall (event pauses)."
+          summary: "Token rotation took {{ $value | humanizeDuration }} on {{ $labels.node }}, over half of the token timeout"
+          description: "A slow node or network: compare link latencies and check for stalled hosts (event pauses)."
 
       # The loss of all links to a node is the loss of the node, which the alerts about votes say.
       - alert: QuorateLinkDown
@@ -75,14 +75,14 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Link {{ $labels.link }} from {{ $labels.node }} to node {{ $labels.peer }} is down; another one carries the ring"
+          summary: "Link {{ $labels.link }} from {{ $labels.node }} to node {{ $labels.peer }} is down; the ring uses another link"
 
       - alert: QuorateSingleLinkLeft
         expr: sum by (cluster, node, peer) (membership_link_connected) == 1 and count by (cluster, node, peer) (membership_link_connected) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "One link is left from {{ $labels.node }} to node {{ $labels.peer }}: its loss is the loss of the node"
+          summary: "Only one link is up from {{ $labels.node }} to node {{ $labels.peer }}: no redundancy is left"
 
       # Pings arrive, and nothing comes back. A node that was just lost has been heard in the last minute, too.
       - alert: QuorateHeardOneWay
@@ -90,16 +90,16 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} hears node {{ $labels.peer }} on link {{ $labels.link }}, but is not heard by it"
-          description: "A firewall, a route or a switch that passes packets one way only."
+          summary: "{{ $labels.node }} receives packets from node {{ $labels.peer }} on link {{ $labels.link }}, but its own packets do not arrive"
+          description: "A firewall, route or switch passes packets in one direction only."
 
       - alert: QuoratePacketsNotAuthentic
         expr: increase(membership_packets_dropped_total{reason=~"not_authentic|bad_ciphertext"}[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} gets packets that do not carry the ring's key"
-          description: "A stranger, a removed node that still runs, or a node with another authkey, cipher or hash."
+          summary: "{{ $labels.node }} receives ring packets that fail authentication"
+          description: "The sender is a non-member, a removed node that is still running, or a node with a different authkey, cipher or hash."
 
   - name: store
     rules:
@@ -109,21 +109,21 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} is quorate, but its configuration store takes no writes"
-          description: "A synchronisation that does not end, or a disk that is full or broken: `pvecm cfg status`."
+          summary: "{{ $labels.node }} is quorate, but its config store is not writable"
+          description: "Synchronization is stuck, or the disk is full or has failed. Run `pvecm cfg status`."
 
       - alert: QuorateStoreDiverged
         expr: store_divergences_seen > 0
         labels: {severity: critical}
         annotations:
-          summary: "The replica of {{ $labels.node }} differed from the others at the same version"
-          description: "A bug or a broken disk. It was repaired from the other members; keep the logs of configd."
+          summary: "The replica of {{ $labels.node }} diverged from the others at the same version"
+          description: "The cause is a bug or a faulty disk. The replica was repaired from the other members; keep the logs of configd."
 
       - alert: QuorateStoreConflicts
         expr: delta(store_conflicts_kept[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} has put aside writes of a minority as conflict copies"
+          summary: "{{ $labels.node }} has saved the writes of a minority partition as conflict copies"
           description: "`pvecm cfg status` lists them."
 
       - alert: QuorateDiskSlow
@@ -145,8 +145,8 @@ groups:
         expr: store_content_bytes > 0.8 * 128 * 1024 * 1024
         labels: {severity: warning}
         annotations:
-          summary: "The tree of cluster {{ $labels.cluster }} has {{ $value | humanize1024 }}B of at most 128 MiB"
-          description: "Beyond that writes are refused: `pvecm cfg ls -r` shows what is large."
+          summary: "The config store of cluster {{ $labels.cluster }} uses {{ $value | humanize1024 }}B of its 128 MiB limit"
+          description: "Writes beyond the limit are rejected. `pvecm cfg ls -r` shows the file sizes."
 
   - name: calls
     rules:
@@ -155,7 +155,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Calls of {{ $labels.method }} fail at {{ $labels.node }}: see the log of {{ $labels.daemon }}"
+          summary: "{{ $labels.method }} calls are failing on {{ $labels.node }}: see the log of {{ $labels.daemon }}"
 
       # Streams last as long as somebody listens; joining and backups take their time.
       - alert: QuorateCallsSlow
@@ -163,7 +163,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One call of a hundred takes over {{ $value | humanizeDuration }} at {{ $labels.daemon }} of {{ $labels.node }}"
+          summary: "99th percentile RPC latency is {{ $value | humanizeDuration }} in {{ $labels.daemon }} on {{ $labels.node }}"
 
   - name: guests
     rules:
@@ -173,30 +173,30 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A migration from {{ $labels.node }} has got no further for {{ $value | humanizeDuration }}"
-          description: "`qm migrations` names it; the log of migrationd says what it waits for. See docs/operations/migration.md."
+          summary: "A migration from {{ $labels.node }} has made no progress for {{ $value | humanizeDuration }}"
+          description: "`qm migrations` lists it; the log of migrationd shows what it is waiting for. See docs/operations/migration.md."
 
       - alert: QuorateGuestDied
         expr: increase(guest_failures_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A machine on {{ $labels.node }} ended unasked: its QEMU crashed or was killed"
-          description: "`pvecm log` names it, `qm status` and run/quorate/guests/VMID/stderr.log say more."
+          summary: "A guest on {{ $labels.node }} exited unexpectedly: its process crashed or was killed"
+          description: "`pvecm log` names the guest; `qm status` and run/quorate/guests/VMID/stderr.log have details."
 
       - alert: QuorateHaNodeFenced
         expr: increase(ha_fenced_total[10m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "A node has lost its machines to others, as {{ $labels.node }} decided"
-          description: "`ha-manager status` names it, `pvecm log` says when. See docs/operations/ha.md."
+          summary: "The HA manager on {{ $labels.node }} fenced a node; its guests are recovered on other nodes"
+          description: "`ha-manager status` names the node; `pvecm log` shows when. See docs/operations/ha.md."
 
       # A node without such machines has no lease, which is 0. Leases that have become longer are judged by what they were.
       - alert: QuorateHaLeaseNearEnd
         expr: min_over_time((ha_lease_seconds > 0)[5m:5s]) < 0.2 * min_over_time(ha_lease_lifetime_seconds[6m])
         labels: {severity: warning}
         annotations:
-          summary: "The lease of {{ $labels.node }} was renewed {{ $value | humanizeDuration }} before its end, or not at all"
-          description: "At its end the node loses its machines to others: look for slow disks, a slow network, no quorum. See docs/operations/ha.md."
+          summary: "The HA lease of {{ $labels.node }} came within {{ $value | humanizeDuration }} of expiring"
+          description: "When the lease expires, the node is fenced and its guests are recovered elsewhere. Check for slow disks, a slow network and loss of quorum. See docs/operations/ha.md."
 
       # The same on every node: one of them is enough.
       - alert: QuorateHaGuestNotRunning
@@ -204,8 +204,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} machines under high availability are in the state '{{ $labels.state }}'"
-          description: "`ha-manager status` names them, and says why. See docs/operations/ha.md."
+          summary: "{{ $value }} HA resource(s) in state '{{ $labels.state }}'"
+          description: "`ha-manager status` lists them with the cause. See docs/operations/ha.md."
 
   - name: members
     rules:
@@ -214,14 +214,14 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.removed }} was removed from the cluster and still runs with its old configuration, heard by {{ $labels.node }}"
+          summary: "{{ $labels.removed }} was removed from the cluster but still sends ring packets to {{ $labels.node }} with its old configuration"
 
       - alert: QuorateCertificateEnds
         expr: gateway_certificate_expiry_seconds - time() < 14 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.node }} ends in less than 14 days and was not renewed; its gatewayd says why"
+          summary: "The certificate of {{ $labels.node }} expires in less than 14 days and was not renewed; see the log of its clusterd"
 
   - name: processes
     rules:
@@ -234,7 +234,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.node }} is {{ $value | humanizeDuration }} from those of the other nodes"
+          summary: "The clock of {{ $labels.node }} is {{ $value | humanizeDuration }} off the cluster median"
           description: "Run a time service (chrony) on all nodes: certificates and logs depend on it."
 
       - alert: QuorateNodeDown
@@ -242,11 +242,11 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The metrics of {{ $labels.node }} cannot be read: the node or its gatewayd is down"
+          summary: "Cannot scrape {{ $labels.node }}: the node or its gatewayd is down"
 
       - alert: QuorateDaemonDown
         expr: quorate_daemon_up == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.daemon }} of {{ $labels.node }} does not answer"
+          summary: "{{ $labels.daemon }} on {{ $labels.node }} is not responding"
