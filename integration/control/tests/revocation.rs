@@ -57,7 +57,9 @@ async fn the_streams_of_a_removed_node_end() {
     let channel = n1.remote(Some(&n2.identity())).await;
     let own = watch(channel.clone(), Request::new(WatchConfigurationsRequest {})).await;
     let mut for_user = Request::new(WatchConfigurationsRequest {});
-    for_user.metadata_mut().insert(gatewayd::proxy::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
+    for_user
+        .metadata_mut()
+        .insert(gatewayd::proxy::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
     let for_user = watch(channel.clone(), for_user).await;
     let health = HealthClient::new(channel.clone()).watch(HealthCheckRequest::default()).await.unwrap();
     let bidirectional =

@@ -214,7 +214,9 @@ async fn a_call_for_another_node_is_passed_on_and_judged_there_as_well() {
 
     // What the first gateway says of the user counts at the second one: a node's own call may write.
     let mut request = Request::new(write);
-    request.metadata_mut().insert(gatewayd::proxy::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
+    request
+        .metadata_mut()
+        .insert(gatewayd::proxy::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
     let channel = n2.remote(Some(&n1.identity())).await;
     let refused = ConfigServiceClient::new(channel).put(request).await.unwrap_err();
     assert_eq!(reason(&refused), "PERMISSION_DENIED");

@@ -24,10 +24,10 @@ use crate::{fingerprint::Fingerprint, identity::Identity};
 /// A key and certificates that TLS cannot work with.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// Key or certificate are refused.
+    /// Key or certificate are rejected.
     #[error("the node's key and certificate cannot be used for TLS")]
     Identity(#[source] rustls::Error),
-    /// The CA's certificate is refused.
+    /// The CA's certificate is rejected.
     #[error("the cluster's CA certificate cannot be used for TLS")]
     Ca(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
@@ -45,7 +45,7 @@ pub struct FingerprintMismatch {
 /// What a server with this identity demands and offers: HTTP/2 first, TLS 1.2 or 1.3.
 ///
 /// # Errors
-/// [`TlsError`] if rustls refuses key or certificates.
+/// [`TlsError`] if rustls rejects key or certificates.
 pub fn server_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let provider = Arc::new(ring::default_provider());
     let verifier = match identity.ca() {
@@ -74,7 +74,7 @@ pub fn server_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError>
 /// How a client checks the one server it trusts; with an identity it shows its own certificate too.
 ///
 /// # Errors
-/// [`TlsError`] if rustls refuses the identity.
+/// [`TlsError`] if rustls rejects the identity.
 pub fn client_config(
     trusted: Fingerprint,
     identity: Option<&Identity>,

@@ -11,7 +11,6 @@ use quorate_proto::{
     membership::v1::{self as membership, RingState, membership_service_server as membership_server},
     quorum::v1::{self as quorum, QuorumNode, quorum_node, quorum_service_server as quorum_server},
 };
-use quorate_types::Reason;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -244,7 +243,7 @@ impl membership_server::MembershipService for Fake {
         &self,
         _request: Request<membership::ListLinksRequest>,
     ) -> Answer<membership::ListLinksResponse> {
-        Err(status::error(Code::FailedPrecondition, Reason::NoLinks, "there are none", [("links", 0)]))
+        Err(status::error_named(Code::FailedPrecondition, "NO_LINKS", "there are none"))
     }
 
     type WatchConfigurationsStream = Answers<membership::WatchConfigurationsResponse>;

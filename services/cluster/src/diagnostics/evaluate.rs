@@ -72,18 +72,18 @@ pub(super) fn evaluate(reports: &[NodeReport], now: SystemTime) -> Vec<Finding> 
     for node in reports {
         match &node.answer {
             Ok(answer) => of_node(node, answer, now, &mut found),
-Err(NodeFailure::Unreachable(why)) => found.push(finding(
-Reason::NodeUnreachable,
-&node.name,
-format!("its gateway did not respond: {why}"),
-"start the node, or open TCP 8006 between the nodes; if it is permanently gone, run 'pvecm delnode'",
-)),
-Err(NodeFailure::ClusterdDown(why)) => found.push(finding(
-Reason::DaemonNotServing,
-&node.name,
-format!("clusterd is not serving, so the node was not examined: {why}"),
-SEE_LOG,
-)),
+            Err(NodeFailure::Unreachable(why)) => found.push(finding(
+                Reason::NodeUnreachable,
+                &node.name,
+                format!("its gateway did not respond: {why}"),
+                "start the node, or open TCP 8006 between the nodes; if it is gone, run 'pvecm delnode'",
+            )),
+            Err(NodeFailure::ClusterdDown(why)) => found.push(finding(
+                Reason::DaemonNotServing,
+                &node.name,
+                format!("clusterd is not serving, so the node was not examined: {why}"),
+                SEE_LOG,
+            )),
         }
     }
     let heard: Vec<&NodeFacts> =

@@ -67,7 +67,7 @@ pub async fn check_name(name: &str, limit: Duration, warnings: &mut Vec<String>)
     if !found.is_empty() && found.iter().all(|&address| is_local(address).is_err()) {
         let found = found.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         warnings.push(format!(
-"the node name '{name}' resolves to {found}, which is not an address of this node, so clients that use the name \
+            "the node name '{name}' resolves to {found}, which is not an address of this node, so clients that use the name \
              reach another host; correct /etc/hosts or DNS"
         ));
     }

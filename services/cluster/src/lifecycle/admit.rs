@@ -157,7 +157,7 @@ async fn add_non_voter(
             Err(_) => {
                 let name = &candidate.name;
                 error.outcome(format!(
-"the node stays in corosync.conf without votes; if its next join is rejected, run 'pvecm delnode {name}'"
+                    "the node stays in corosync.conf without votes; if its next join is rejected, run 'pvecm delnode {name}'"
                     ))
             }
         });
@@ -194,7 +194,7 @@ fn warnings(request: &AdmitNodeRequest, conf: &ClusterConf) -> Vec<String> {
         conf.check_for_join().warnings.iter().map(|warning| format!("corosync.conf: {warning}")).collect();
     if let Some(skew) = skew(request, SystemTime::now()).filter(|skew| *skew > CLOCK_SKEW) {
         warnings.push(format!(
-"the node's clock differs from this member's by {:.1} s (more than {:.1} s); synchronize both with an NTP \
+            "the node's clock differs from this member's by {:.1} s (more than {:.1} s); synchronize both with an NTP \
              server",
             skew.as_secs_f64(),
             CLOCK_SKEW.as_secs_f64()

@@ -126,7 +126,7 @@ fn check_versions(node: &LocalNode, request: &AdmitNodeRequest, checks: &mut Che
         reason: Reason::VersionIncompatible.into(),
         subject: request.node_name.clone(),
         description: format!(
-"the node (version {software}) supports protocol {theirs}, this cluster ({}) protocol {ours}; install the \
+            "the node (version {software}) supports protocol {theirs}, this cluster ({}) protocol {ours}; install the \
              cluster's version on the node, or upgrade the cluster first",
             env!("CARGO_PKG_VERSION")
         ),
@@ -185,7 +185,7 @@ pub fn check(
             reason: Reason::NodeIdTaken.into(),
             subject: wanted.to_string(),
             description: format!(
-"node ID {wanted} is used by node '{}'; choose another with --nodeid, or omit the option to get a free one",
+                "node ID {wanted} is used by node '{}'; choose another with --nodeid, or omit the option to get a free one",
                 holder.name
             ),
             metadata: vec![("node", holder.name.to_string())],

@@ -51,16 +51,16 @@ impl RotationBlocker {
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
-Self::Unprotected => "the ring has no key; its packets are not encrypted".to_owned(),
+            Self::Unprotected => "the ring has no key; its packets are not encrypted".to_owned(),
             Self::ForeignFile(path) => {
-format!("the ring key is in {path} (totem.keyfile); replace that file on all nodes")
+                format!("the ring key is in {path} (totem.keyfile); replace that file on all nodes")
             }
             Self::TargetOnline => {
-"the ring key is rotated once the node has left the ring, because it would receive the new key"
+                "the ring key is rotated once the node has left the ring, because it would receive the new key"
                     .to_owned()
             }
             Self::Offline(names) => format!(
-"the ring key is not rotated while {} is offline and cannot receive it; it is rotated once all members are online",
+                "the ring key is not rotated while {} is offline and cannot receive it; it is rotated once all members are online",
                 names.join(", ")
             ),
         }

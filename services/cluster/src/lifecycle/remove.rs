@@ -258,7 +258,7 @@ impl Plan {
         }
         if let Some(file) = &self.references.guest_file {
             hints.push(format!(
-"{} guest(s) were configured on '{name}': {}; their configs are in {archive}/node; restore one with 'pvecm cfg \
+                "{} guest(s) were configured on '{name}': {}; their configs are in {archive}/node; restore one with 'pvecm cfg \
                  mv {archive}/node/{file} nodes/NODE/{file}'",
                 self.references.guests.len(),
                 self.references.guests.join(", ")

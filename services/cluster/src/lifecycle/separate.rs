@@ -14,8 +14,6 @@ mod ha;
 pub mod journal;
 mod storages;
 
-use std::path::Path;
-
 use corosync_conf::ClusterConf;
 use quorate_proto::{
     gateway::v1::{SeparateNodeRequest, SeparateNodeResponse},
@@ -155,14 +153,10 @@ async fn leave(node: &LocalNode) -> Result<()> {
             path.with_added_extension("new"),
             path.with_extension("new"),
         ];
-        std::iter::once(&path).chain(&beside).try_for_each(|path| remove(path))?;
+        std::iter::once(&path).chain(&beside).try_for_each(|path| files::remove(path))?;
     }
     node.reload_ring().await?;
     node.reload_config(false).await.map(drop)
-}
-
-fn remove(path: &Path) -> Result<()> {
-    files::remove(path)
 }
 
 /// Prefix of an error after the journal was written.
