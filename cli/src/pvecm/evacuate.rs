@@ -26,7 +26,7 @@ use crate::{
 
 const CANCEL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Migrates all guests off a node, so that it can be serviced or removed.
+/// Migrate all guests off a node, so that it can be serviced or removed.
 ///
 /// Running VMs are migrated live, containers are restarted, and local disks are copied. Each guest goes to the node with the
 /// least memory assigned to guests, or to the next one if that node rejects it. Ctrl-C aborts the migrations in progress and

@@ -19,7 +19,7 @@ use crate::{
     time::{local, timestamp},
 };
 
-/// Updates this node's certificate and SSH keys in the config store.
+/// Update this node's certificate and SSH keys in the config store.
 ///
 /// The certificate is renewed if it expires within 30 days, or with --force; the node also checks this every hour and after each
 /// change. The public SSH keys of root and of this host are merged into priv/authorized_keys and priv/known_hosts, and duplicates

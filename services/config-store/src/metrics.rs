@@ -55,7 +55,7 @@ impl StoreMetrics {
             registry.register("store_writable", "1 while the config store is writable; 0 means no quorum, a synchronization, or a failed disk", new.writable.clone());
             registry.register("store_version", "Version of the config store; differs between members only while one of them catches up", new.version.clone());
             registry.register("store_entries", "Files and directories in the config store", new.entries.clone());
-            registry.register_with_unit("store_content", "Total size of all files; writes are rejected at 128 MiB", Unit::Bytes, new.content_bytes.clone());
+            registry.register_with_unit("store_content", "Total size of all files; the default limit is 128 MiB", Unit::Bytes, new.content_bytes.clone());
             registry.register("store_requests_pending", "Writes awaiting acknowledgement; a persistently high value means slow disks or no progress", new.pending.clone());
             registry.register("store_divergences_seen", "Times a replica diverged at the same version; anything but 0 is a bug or a broken disk", new.divergences.clone());
             registry.register("store_conflicts_kept", "Times that a minority's writes were saved as a conflict copy", new.conflicts.clone());

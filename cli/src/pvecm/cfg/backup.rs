@@ -14,7 +14,7 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output};
 /// Default time limit for reading the whole config store.
 pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Writes a consistent snapshot of the config store to a tar archive.
+/// Write a consistent snapshot of the config store to a tar archive.
 ///
 /// The cluster keeps running meanwhile. The archive contains the cluster's private keys, so it is created with mode 0600
 /// and must be kept as safe as those. It starts with a MANIFEST.json that records the cluster, the version and the SHA-256

@@ -15,7 +15,7 @@ use crate::{
     output::{Output, columns, printable},
 };
 
-/// Shows conflict copies: writes on this node that the cluster's history has replaced.
+/// Show conflict copies: writes on this node that the cluster's history has replaced.
 ///
 /// These writes were never acknowledged, or were made while quorum was overridden. A conflict copy is kept until it is
 /// dropped. To recover a file, print it with 'show N PATH' and write it back with 'pvecm cfg put'.
@@ -33,9 +33,9 @@ pub(super) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Lists this node's conflict copies
+    /// List this node's conflict copies
     List,
-    /// Shows the files and changes of a conflict copy, or the content of one file
+    /// Show the files and changes of a conflict copy, or the content of one file
     Show {
         /// Number of the conflict copy
         #[arg(value_name = "N", value_parser = crate::number::version)]
@@ -44,7 +44,7 @@ enum Action {
         #[arg(value_name = "PATH")]
         path: Option<String>,
     },
-    /// Deletes a conflict copy permanently
+    /// Delete a conflict copy permanently
     Drop {
         /// Number of the conflict copy
         #[arg(value_name = "N", value_parser = crate::number::version)]

@@ -15,7 +15,7 @@ use crate::{
 /// Lines around each change.
 const CONTEXT: usize = 3;
 
-/// Shows the changes to a file between two versions, as a unified diff.
+/// Show the changes to a file between two versions, as a unified diff.
 ///
 /// With one version, compares it with the current file. Without any, shows the last change. Versions are store versions:
 /// the file is taken as it was at that point. Works without quorum.

@@ -15,7 +15,7 @@ use crate::{
 /// Largest file that pmxcfs writes.
 const PMXCFS_FILE_MAX: usize = 1 << 20;
 
-/// Exports a consistent snapshot of the config store as the database of a Proxmox VE node.
+/// Export a consistent snapshot of the config store as the database of a Proxmox VE node.
 ///
 /// On that node, stop pve-cluster, move /var/lib/pve-cluster/config.db away together with config.db-wal and config.db-shm,
 /// and put this file in its place. It contains the cluster's private keys and is created with mode 0600. Locks and other

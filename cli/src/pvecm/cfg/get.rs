@@ -10,7 +10,7 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output};
 /// Largest generated file that configd sends.
 const GENERATED_MAX: usize = 64 << 20;
 
-/// Prints a file of the config store.
+/// Print a file of the config store.
 ///
 /// Reads from this node's replica, which works without quorum but may lag slightly behind. JSON output has the
 /// attributes and the content: "content" for UTF-8 text, "content_bytes" otherwise. A generated file, such as .members,

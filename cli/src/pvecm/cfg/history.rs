@@ -8,7 +8,7 @@ use crate::{
     output::{Output, columns},
 };
 
-/// Lists the versions of a file, newest first, with time, author and kind of change.
+/// List the versions of a file, newest first, with time, author and kind of change.
 ///
 /// Also works for deleted files. WRITER is the ID of the node that wrote the version. CALLER is the client that requested
 /// it: a local process as user@unix:pid/uid, or node:NAME. SIZE is - if this node does not have the content; another node

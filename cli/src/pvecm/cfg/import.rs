@@ -16,7 +16,7 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
 const FORMAT: BackupFormat = BackupFormat::PmxcfsDatabase;
 
-/// Imports the files of a Proxmox VE node's database into the config store.
+/// Import the files of a Proxmox VE node's database into the config store.
 ///
 /// The database is /var/lib/pve-cluster/config.db on that node. Stop pve-cluster there before you copy it, and copy
 /// config.db-wal with it if that exists. The database is only read. Nothing is changed if one of its VMIDs is in use or appears

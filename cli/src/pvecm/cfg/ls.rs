@@ -10,7 +10,7 @@ use crate::{
     output::{Output, columns},
 };
 
-/// Lists a directory of the config store. Works without quorum.
+/// List a directory of the config store. Works without quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

@@ -5,7 +5,7 @@ use quorate_proto::config::v1::MkdirRequest;
 use super::entry::Entry;
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Creates a directory in the config store. Requires quorum.
+/// Create a directory in the config store. Requires quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

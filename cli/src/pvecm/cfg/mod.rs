@@ -25,7 +25,7 @@ use clap::Subcommand;
 
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Reads, writes and watches the config store, the files in /etc/pve that all nodes share.
+/// Read, write and watch the config store, the files in /etc/pve that all nodes share.
 ///
 /// Reads work without quorum. A write requires quorum, and is acknowledged once members with a majority of the votes
 /// have it on disk. Paths are relative to /etc/pve: datacenter.cfg, nodes/hp1/qemu-server/100.conf.

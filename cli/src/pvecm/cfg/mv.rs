@@ -5,7 +5,7 @@ use quorate_proto::config::v1::RenameRequest;
 use super::entry::Entry;
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Renames a file or an empty directory in the config store; an existing file is replaced atomically. Requires quorum.
+/// Rename a file or an empty directory in the config store; an existing file is replaced atomically. Requires quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

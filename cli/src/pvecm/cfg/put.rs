@@ -14,7 +14,7 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output};
 /// The most that a call can carry: far more than a file may have, which the daemon decides.
 const READ_MAX: u64 = 4 << 20;
 
-/// Creates or replaces a file in the config store.
+/// Create or replace a file in the config store.
 ///
 /// Returns once members with a majority of the votes have it on disk.
 #[derive(Debug, clap::Args)]

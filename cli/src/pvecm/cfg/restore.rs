@@ -25,7 +25,7 @@ use crate::{
     procedure,
 };
 
-/// Restores files from a backup into the config store.
+/// Restore files from a backup into the config store.
 ///
 /// Files that are not in the backup are kept. corosync.conf is restored only on request, and locks never are. The changes are
 /// applied in atomic transactions of up to 200 files; a concurrent write to a file makes its transaction fail. Once confirmed,

@@ -4,7 +4,7 @@ use quorate_proto::config::v1::DeleteRequest;
 
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Deletes a file or an empty directory from the config store. Requires quorum.
+/// Delete a file or an empty directory from the config store. Requires quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

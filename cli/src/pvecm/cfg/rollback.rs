@@ -5,7 +5,7 @@ use quorate_proto::config::v1::PutRequest;
 use super::{entry::Entry, version};
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Restores an earlier version of a file by writing it as a new version; the history is kept.
+/// Restore an earlier version of a file by writing it as a new version; the history is kept.
 ///
 /// Also works for deleted files, and creates missing directories. If the file is written concurrently, nothing is changed.
 /// Preview the change with `pvecm cfg diff PATH VERSION`. Requires quorum.

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
-/// Shows the version, checksum and state of this node's replica of the config store.
+/// Show the version, checksum and state of this node's replica of the config store.
 ///
 /// Replicas with the same version have the same checksum.
 #[derive(Debug, clap::Args)]

@@ -18,7 +18,7 @@ use crate::{
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Prints every change below a path, one per line, until interrupted.
+/// Print every change below a path, one per line, until interrupted.
 ///
 /// Each line has the store version after the change, the kind of change and the path; JSON output has one document per
 /// line. The watch resumes automatically after a daemon restart. To continue an earlier watch without gaps, pass the last

@@ -27,7 +27,7 @@ use crate::{
 /// Default time for validating a change, which involves every node.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Lists, adds, readdresses and removes the ring's network links.
+/// List, add, readdress and remove the ring's network links.
 ///
 /// Links are numbered from 0, and every node has an address on each. The ring keeps running during a change: all nodes first
 /// validate their addresses, a new link must connect all nodes before an old one is removed, and a failed change is rolled back.

@@ -27,7 +27,7 @@ use crate::{
     procedure::on_capable_node,
 };
 
-/// Sets up, shows or removes the QDevice, an external vote from a QNetd server.
+/// Set up, show or remove the QDevice, an external vote from a QNetd server.
 ///
 /// With a QDevice, a cluster of two nodes survives the loss of either. SSH access to the server, a host that runs
 /// corosync-qnetd, is optional: sign one file there and copy two files back. See docs/operations/qdevice.md.

@@ -118,7 +118,7 @@ pub(crate) struct Settings {
 /// Why there is no mount.
 #[derive(Debug, thiserror::Error)]
 enum MountError {
-    #[error("node.toml says mount = false")]
+    #[error("node.toml sets mount = false")]
     NotWanted,
     #[error("configd does not run as root")]
     NotRoot,

@@ -64,7 +64,7 @@ enum ConnectionError {
     Certificates(#[from] tls::TlsError),
     #[error("TLS handshake with the quorum device failed")]
     Handshake(#[source] io::Error),
-    #[error("gatewayd cannot confirm that this node is still a member")]
+    #[error("cannot verify that this node is still a member")]
     Standing(#[source] Status),
     #[error("node '{by}' reports that this node was removed from the cluster")]
     Removed { by: String },

@@ -99,7 +99,7 @@ impl Device {
     fn command(&mut self, command: connection::Command) {
         let is_taken = self.connection.as_ref().is_some_and(|connection| connection.command(command));
         if !is_taken && self.connection.take().is_some() {
-            let reason = "the quorum device does not read what is sent to it".to_owned();
+            let reason = "the quorum device is not reading its connection".to_owned();
             self.handle(qdevice_core::Input::Closed { reason });
         }
     }
