@@ -5,13 +5,13 @@
 mod accounts;
 mod callers;
 mod create;
-mod door;
 mod join;
 mod limits;
 mod newer_data;
 mod refusals;
 mod remove;
 mod revocation;
+mod routing;
 mod separate;
 mod testing;
 mod tokens;

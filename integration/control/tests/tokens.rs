@@ -109,9 +109,13 @@ async fn a_token_of_another_cluster_is_named_as_such() {
     let n2 = TestNode::start(&world, "n2", false).await;
     let mut token: JoinToken = n1.token().await.parse().unwrap();
     token.cluster = "other".into();
+    let authentic = admit(&n1, &n2, &token).await.unwrap_err();
+    assert_eq!(authentic.code(), tonic::Code::FailedPrecondition);
+    assert_eq!(reason(&authentic), "TOKEN_FOREIGN_CLUSTER");
     token.id = quorate_pki::token::TokenId([0; 8]);
     let status = admit(&n1, &n2, &token).await.unwrap_err();
     assert_eq!(reason(&status), "TOKEN_FOREIGN_CLUSTER");
+    assert_eq!(status.code(), tonic::Code::Unauthenticated);
     assert!(status.message().contains("'other'") && status.message().contains("'demo'"));
 }
 

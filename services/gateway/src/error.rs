@@ -43,8 +43,9 @@ pub enum Error {
     TokenUnknown(TokenId),
     #[error("join token {0} has expired; create a new one on a member")]
     TokenExpired(TokenId),
+    /// `is_authentic`: the ID and secret are valid here, and only the cluster name differs.
     #[error("the join token is for cluster '{issued_for}', but this node is in cluster '{local}'")]
-    TokenForeignCluster { id: TokenId, issued_for: String, local: String },
+    TokenForeignCluster { id: TokenId, issued_for: String, local: String, is_authentic: bool },
     #[error("{error}")]
     TokenRecord { id: TokenId, error: RecordError },
 
@@ -161,8 +162,9 @@ impl Error {
             Self::TokenMalformed(_) => with(Unauthenticated, Reason::TokenMalformed, &[("token_id", &"")]),
             Self::TokenUnknown(id) => with(Unauthenticated, Reason::TokenUnknown, &[("token_id", id)]),
             Self::TokenExpired(id) => with(Unauthenticated, Reason::TokenExpired, &[("token_id", id)]),
-            Self::TokenForeignCluster { id, .. } => {
-                with(Unauthenticated, Reason::TokenForeignCluster, &[("token_id", id)])
+            Self::TokenForeignCluster { id, is_authentic, .. } => {
+                let code = if *is_authentic { FailedPrecondition } else { Unauthenticated };
+                with(code, Reason::TokenForeignCluster, &[("token_id", id)])
             }
             Self::TokenRecord { id, error: RecordError::Invalid(_) } => {
                 with(DataLoss, Reason::TokenRecordDamaged, &[("token_id", id)])

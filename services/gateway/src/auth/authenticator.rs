@@ -98,17 +98,17 @@ impl Authenticator {
         let file = self.store.get(&id.path()).await?;
         let record = file.map(|file| TokenRecord::from_json(&file.content)).transpose();
         let record = record.map_err(|error| Error::TokenRecord { id, error })?;
+        let record = record.filter(|record| record.belongs_to(&token));
+        if record.as_ref().is_some_and(|record| record.is_expired(SystemTime::now())) {
+            return Err(Error::TokenExpired(id));
+        }
+        let is_authentic = record.is_some();
         let local = self.members.conf().await.map(|conf| conf.totem.cluster_name);
         if let Some(local) = local.filter(|local| *local != token.cluster) {
-            return Err(Error::TokenForeignCluster {
-                id,
-                issued_for: token.cluster.to_string(),
-                local: local.to_string(),
-            });
+            return Err(Error::TokenForeignCluster { id, issued_for: token.cluster, local, is_authentic });
         }
-        let record = record.filter(|record| record.belongs_to(&token)).ok_or(Error::TokenUnknown(id))?;
-        if record.is_expired(SystemTime::now()) {
-            return Err(Error::TokenExpired(id));
+        if !is_authentic {
+            return Err(Error::TokenUnknown(id));
         }
         Ok(Caller::Token(id))
     }

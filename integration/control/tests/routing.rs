@@ -1,4 +1,4 @@
-//! What passes the door reaches the right daemon and comes back whole.
+//! The gateway routes each call to the right daemon and returns the whole response.
 
 use futures_util::{StreamExt as _, stream};
 use gatewayd::{metrics, proxy::limits};
