@@ -40,7 +40,9 @@ fn numbers(table: &Table) -> Vec<String> {
     let counted = known.clone().map(|number| (number, count(number))).filter(|(_, count)| *count != 1);
     let wrong = counted.map(|(number, count)| format!("row {number} is there {count} times"));
     let strange = table.rows.iter().filter(|row| !known.contains(&row.number));
-    wrong.chain(strange.map(|row| format!("row {}: the document has {LINES} lines", row.number))).collect()
+    wrong
+        .chain(strange.map(|row| format!("row {}: the checklist has {LINES} requirements", row.number)))
+        .collect()
 }
 
 /// The files that proofs name, each read once.

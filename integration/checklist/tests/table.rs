@@ -11,7 +11,7 @@ fn table() -> Table {
 }
 
 #[test]
-fn every_line_of_the_document_is_proven_or_counted_as_open() {
+fn every_requirement_is_proven_or_counted_as_open() {
     let table = table();
     let wrong = check(&table, &style_tests::top());
     assert!(wrong.is_empty(), "the table is wrong:\n  {}", wrong.join("\n  "));

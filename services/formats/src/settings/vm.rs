@@ -53,7 +53,7 @@ pub static VM: Schema = Schema {
         options("machine", Some("type"), &MACHINE),
         options("smbios1", Some("uuid"), &SMBIOS),
         options("boot", Some("legacy"), &BOOT),
-        implemented("bootdisk", Any, "the disk that the boot letter c stands for"),
+        implemented("bootdisk", Any, "the boot disk for the legacy boot order c"),
         rejected("amd-sev intel-tdx", Any, "the VM's memory would not be encrypted"),
         // CPU, memory and clock
         implemented("cores sockets", Integer, "the CPU topology"),
