@@ -13,9 +13,9 @@ const ON: [&str; 4] = ["1", "yes", "on", "true"];
 /// What leaves a flag off. As in Proxmox VE.
 const OFF: [&str; 4] = ["0", "no", "off", "false"];
 
-/// What clap lets follow a long option.
+/// The kind of value that a long option accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Takes {
+enum ValueSyntax {
     /// A value, after `=` or as the next argument.
     Value,
     /// A boolean, after `=` only.
@@ -28,7 +28,7 @@ enum Takes {
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     /// Every spelling without dashes, with `-` between words; the spelling that clap knows, and what it takes.
-    spellings: BTreeMap<String, (String, Takes)>,
+    spellings: BTreeMap<String, (String, ValueSyntax)>,
     /// The short options whose value is the next argument.
     shorts: BTreeSet<char>,
     /// How many plain words the command needs.
@@ -48,17 +48,17 @@ impl Options {
         let mut options = Self::default();
         for argument in command.get_arguments() {
             let takes = if argument.is_require_equals_set() {
-                Takes::Boolean
+                ValueSyntax::Boolean
             } else if argument.get_action().takes_values() {
-                Takes::Value
+                ValueSyntax::Value
             } else {
-                Takes::Nothing
+                ValueSyntax::Nothing
             };
             if argument.is_positional() {
                 options.required += usize::from(argument.is_required_set());
                 options.takes_more |= argument.get_num_args().is_some_and(|count| count.max_values() > 1);
             }
-            options.shorts.extend(argument.get_short().filter(|_| takes == Takes::Value));
+            options.shorts.extend(argument.get_short().filter(|_| takes == ValueSyntax::Value));
             let Some(name) = argument.get_long() else { continue };
             for spelling in argument.get_all_aliases().unwrap_or_default().into_iter().chain([name]) {
                 options.spellings.insert(hyphenated(spelling), (name.to_owned(), takes));
@@ -100,19 +100,21 @@ impl Options {
                 continue;
             };
             match (takes, value) {
-                (Takes::Nothing, Some(value)) if OFF.contains(&value) => {}
-                (Takes::Nothing, Some(value)) if ON.contains(&value) => line.arguments.push(name.into()),
+                (ValueSyntax::Nothing, Some(value)) if OFF.contains(&value) => {}
+                (ValueSyntax::Nothing, Some(value)) if ON.contains(&value) => {
+                    line.arguments.push(name.into());
+                }
                 (_, Some(value)) => line.arguments.push(format!("{name}={value}").into()),
-                (Takes::Value, None) => {
+                (ValueSyntax::Value, None) => {
                     line.arguments.push(name.into());
                     line.arguments.extend(arguments.next_if(|next| !is_option(next)));
                 }
-                (Takes::Boolean, None) => {
+                (ValueSyntax::Boolean, None) => {
                     let value = arguments.next_if(|next| is_boolean(next));
                     let value = value.map(|value| format!("={}", value.to_string_lossy()));
                     line.arguments.push((name + &value.unwrap_or_default()).into());
                 }
-                (Takes::Nothing, None) => {
+                (ValueSyntax::Nothing, None) => {
                     line.arguments.push(name.into());
                     if let Some(boolean) = arguments.next_if(|next| is_boolean(next)) {
                         line.doubts.push(line.arguments.len());
@@ -127,7 +129,7 @@ impl Options {
 
     /// The option in clap's spelling, what it takes, and the value attached to it; `None` if it is none that we
     /// know.
-    fn option<'a>(&self, text: &'a str) -> Option<(String, Takes, Option<&'a str>)> {
+    fn option<'a>(&self, text: &'a str) -> Option<(String, ValueSyntax, Option<&'a str>)> {
         let bare = text.strip_prefix("--").or_else(|| text.strip_prefix('-'))?;
         let (name, value) = match bare.split_once('=') {
             Some((name, value)) => (name, Some(value)),

@@ -34,14 +34,14 @@ fn refused(command: &clap::Command, mut arguments: Vec<OsString>) -> Vec<String>
     let mut problems = Vec::new();
     let mut lacks_word = false;
     while let Err(error) = command.clone().try_get_matches_from(&arguments) {
-        let Some(refusal) = Refusal::of(&error) else { break };
+        let Some(invalid) = InvalidValue::of(&error) else { break };
         // Without a word before it, a word would be taken for another argument than it is.
-        if lacks_word && !refusal.is_option() {
+        if lacks_word && !invalid.is_option() {
             break;
         }
-        problems.push(refusal.problem(&error));
-        lacks_word |= !refusal.is_option();
-        if !refusal.remove_from(&mut arguments) {
+        problems.push(invalid.problem(&error));
+        lacks_word |= !invalid.is_option();
+        if !invalid.remove_from(&mut arguments) {
             break;
         }
     }
@@ -60,14 +60,14 @@ fn typed(command: &clap::Command, arguments: &[OsString]) -> String {
     name
 }
 
-/// A value that an argument does not take.
-struct Refusal {
+/// A value that clap rejected, and its argument.
+struct InvalidValue {
     /// As clap shows it: `--votes <N>`, `--force[=<0|1>]`, `<ADDRESS>`.
     argument: String,
     value: String,
 }
 
-impl Refusal {
+impl InvalidValue {
     fn of(error: &clap::Error) -> Option<Self> {
         if !matches!(error.kind(), ErrorKind::ValueValidation | ErrorKind::InvalidValue) {
             return None;

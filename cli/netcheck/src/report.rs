@@ -42,16 +42,16 @@ struct Pair {
     /// Largest IP packet that passes unfragmented, in bytes; absent if unknown.
     mtu: Option<u32>,
     /// Absent if the peer did not respond, or if `from` did not report.
-    unicast: Option<Way>,
+    unicast: Option<ProbeSummary>,
     multicast_verdict: Option<Verdict>,
     /// What does not keep to the limits by multicast.
     multicast_reasons: Vec<String>,
-    multicast: Option<Way>,
+    multicast: Option<ProbeSummary>,
 }
 
-/// One way, in the units of the document. Times are absent if nothing came back.
+/// Probe statistics for one direction, in the units of the JSON output. Times are absent if no reply arrived.
 #[derive(Debug, Serialize)]
-struct Way {
+struct ProbeSummary {
     sent: u32,
     received: u32,
     loss_percent: f64,
@@ -68,7 +68,7 @@ struct Way {
     packets_per_second: u32,
 }
 
-impl Way {
+impl ProbeSummary {
     fn new(summary: &Summary) -> Self {
         let known = |time: f64| (summary.received > 0).then_some(time);
         let time = |nanoseconds: u64| known(milliseconds(nanoseconds));
@@ -119,10 +119,10 @@ impl Pair {
             verdict: Verdict::of(reasons.is_empty()),
             reasons,
             mtu: reached.map(|row| row.mtu).filter(|&mtu| mtu > 0),
-            unicast: reached.map(|row| Way::new(&row.unicast)),
+            unicast: reached.map(|row| ProbeSummary::new(&row.unicast)),
             multicast_verdict: multicast.map(|_| Verdict::of(multicast_reasons.is_empty())),
             multicast_reasons,
-            multicast: multicast.map(Way::new),
+            multicast: multicast.map(ProbeSummary::new),
         }
     }
 }
@@ -207,7 +207,7 @@ impl Report {
             Some(Verdict::Pass) => return "multicast: PASS\n".to_owned(),
             Some(Verdict::Fail) => {}
         }
-        let ways: Vec<&Way> = self.pairs.iter().filter_map(|pair| pair.multicast.as_ref()).collect();
+        let ways: Vec<&ProbeSummary> = self.pairs.iter().filter_map(|pair| pair.multicast.as_ref()).collect();
         let silent = ways.iter().filter(|way| way.received == 0).count();
         let why = match silent {
             0 => String::new(),
@@ -233,9 +233,9 @@ impl Report {
 
 /// The lines of the table for one pair.
 fn rows_of(pair: &Pair) -> Vec<Vec<String>> {
-    let line = |cast: &str, way: Option<&Way>, mtu: Option<u32>, verdict: Verdict| {
+    let line = |cast: &str, way: Option<&ProbeSummary>, mtu: Option<u32>, verdict: Verdict| {
         let mut cells = vec![pair.from.to_string(), pair.to.to_string(), cast.to_owned()];
-        cells.extend(way.map_or_else(|| vec!["-".to_owned(); 11], Way::cells));
+        cells.extend(way.map_or_else(|| vec!["-".to_owned(); 11], ProbeSummary::cells));
         cells.push(mtu.map_or_else(|| "-".to_owned(), |mtu| mtu.to_string()));
         cells.push(verdict.word().to_owned());
         cells

@@ -78,9 +78,9 @@ impl From<End> for api::Place {
     }
 }
 
-/// The answer, as `-o json` prints it.
+/// The result, as `-o json` prints it.
 #[derive(Debug, Serialize)]
-struct Answer {
+struct Simulation {
     action: &'static str,
     steps: Vec<Step>,
 }
@@ -119,12 +119,12 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         list: step.list,
         origin: step.origin,
     };
-    let answer = Answer { action, steps: answer.steps.into_iter().map(step).collect() };
+    let answer = Simulation { action, steps: answer.steps.into_iter().map(step).collect() };
     out.answer(&answer, || text(&answer, args.verbose))?;
     Ok(Exit::Success)
 }
 
-fn text(answer: &Answer, verbose: bool) -> String {
+fn text(answer: &Simulation, verbose: bool) -> String {
     let mut text = format!("ACTION: {}\n", answer.action);
     let shown = if verbose { 0 } else { answer.steps.len().saturating_sub(1) };
     for step in &answer.steps[shown..] {
@@ -155,7 +155,7 @@ mod tests {
             step("guest 100 net0 out", "ACCEPT", "policy_out"),
             step("node in", "DROP", "firewall/cluster.fw:4"),
         ];
-        let answer = Answer { action: "DROP", steps };
+        let answer = Simulation { action: "DROP", steps };
         assert_eq!(text(&answer, false), "ACTION: DROP\n  node in: DROP by firewall/cluster.fw:4\n");
         assert_eq!(text(&answer, true).lines().count(), 3);
     }

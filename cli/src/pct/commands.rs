@@ -192,7 +192,7 @@ pub(super) async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, 
 }
 
 /// The columns of Proxmox VE's `pct list`.
-fn table(containers: &[list::Machine]) -> String {
+fn table(containers: &[list::GuestSummary]) -> String {
     if containers.is_empty() {
         return String::new();
     }
@@ -246,7 +246,10 @@ pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>
     let answer = client.guests().start(deadline(message, client.timeout_or(START))).await;
     let api::StartResponse { status, warnings } = answer.map_err(client.failure())?.into_inner();
     config::warn(&warnings);
-    out.answer(&list::Machine::from(status.ok_or(Error::Incomplete("the status request"))?), String::new)?;
+    out.answer(
+        &list::GuestSummary::from(status.ok_or(Error::Incomplete("the status request"))?),
+        String::new,
+    )?;
     Ok(Exit::Success)
 }
 
@@ -309,7 +312,7 @@ mod tests {
             GuestStatus { vmid: 101, name: "web1".into(), lock: "migrate".into(), ..Default::default() };
         let status = GuestStatus { state: GuestState::Running.into(), ..status };
         assert_eq!(
-            table(&[list::Machine::from(status)]),
+            table(&[list::GuestSummary::from(status)]),
             "VMID       Status     Lock         Name\n101        running    migrate      web1\n"
         );
         assert_eq!(table(&[]), "");

@@ -6,7 +6,7 @@ use quorate_daemon::client::deadline;
 use quorate_proto::guest::v1::{self as api, GuestType};
 use serde_json::json;
 
-use super::{entries, list::Machine};
+use super::{entries, list::GuestSummary};
 use crate::{
     client::Client,
     error::Error,
@@ -111,8 +111,8 @@ pub(crate) async fn make(
     let request = deadline(message, client.timeout_or(patience));
     let answer = client.guests().create(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);
-    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
-    out.answer(&machine, String::new)?;
+    let guest = GuestSummary::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
+    out.answer(&guest, String::new)?;
     Ok(Exit::Success)
 }
 

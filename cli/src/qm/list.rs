@@ -1,4 +1,4 @@
-//! `qm list`, `qm status`: what machines do.
+//! `qm list`, `qm status`: the state of VMs.
 
 use quorate_proto::guest::v1::{self as api, GuestState, GuestStatus, GuestType};
 use serde::Serialize;
@@ -27,9 +27,9 @@ pub(crate) struct StatusArgs {
     verbose: bool,
 }
 
-/// A machine, as `-o json` prints it.
+/// A VM or container, as `-o json` prints it.
 #[derive(Debug, Serialize)]
-pub(crate) struct Machine {
+pub(crate) struct GuestSummary {
     pub(crate) vmid: u32,
     pub(crate) name: String,
     node: String,
@@ -42,7 +42,7 @@ pub(crate) struct Machine {
     failure: String,
 }
 
-impl From<GuestStatus> for Machine {
+impl From<GuestStatus> for GuestSummary {
     fn from(status: GuestStatus) -> Self {
         Self {
             status: word(&status).to_owned(),
@@ -70,29 +70,29 @@ pub(super) fn word(status: &GuestStatus) -> &str {
 }
 
 pub(super) async fn list(_args: &ListArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let machines = all(GuestType::VirtualMachine, client).await?;
-    out.answer(&machines, || table(&machines))?;
+    let guests = all(GuestType::VirtualMachine, client).await?;
+    out.answer(&guests, || table(&guests))?;
     Ok(Exit::Success)
 }
 
 /// The guests of this node that are of one type.
-pub(crate) async fn all(kind: GuestType, client: &Client) -> Result<Vec<Machine>, Error> {
+pub(crate) async fn all(kind: GuestType, client: &Client) -> Result<Vec<GuestSummary>, Error> {
     let request = client.request(api::ListRequest {});
     let guests = client.guests().list(request).await.map_err(client.failure())?.into_inner().guests;
-    Ok(guests.into_iter().filter(|guest| guest.r#type() == kind).map(Machine::from).collect())
+    Ok(guests.into_iter().filter(|guest| guest.r#type() == kind).map(GuestSummary::from).collect())
 }
 
 /// The columns of Proxmox VE's `qm list`.
-fn table(machines: &[Machine]) -> String {
-    if machines.is_empty() {
+fn table(guests: &[GuestSummary]) -> String {
+    if guests.is_empty() {
         return String::new();
     }
     let head = ["VMID", "NAME", "STATUS", "MEM(MB)", "BOOTDISK(GB)", "PID"].map(str::to_owned);
-    let rows = machines.iter().map(|machine| {
-        let disk = format!("{:.2}", machine.boot_disk_bytes as f64 / GIB);
+    let rows = guests.iter().map(|guest| {
+        let disk = format!("{:.2}", guest.boot_disk_bytes as f64 / GIB);
         let (vmid, memory, pid) =
-            (machine.vmid.to_string(), machine.memory_mib.to_string(), machine.pid.to_string());
-        [vmid, machine.name.clone(), machine.status.clone(), memory, disk, pid]
+            (guest.vmid.to_string(), guest.memory_mib.to_string(), guest.pid.to_string());
+        [vmid, guest.name.clone(), guest.status.clone(), memory, disk, pid]
     });
     let line = |[vmid, name, status, memory, disk, pid]: [String; 6]| {
         let line = format!("{vmid:>10} {name:<20} {status:<10} {memory:<10} {disk:>12} {pid:<10}");
@@ -115,24 +115,24 @@ pub(crate) async fn tell(
 ) -> Result<Exit, Error> {
     let request = client.request(api::GetStatusRequest { vmid, r#type: kind.into() });
     let answer = client.guests().get_status(request).await.map_err(client.failure())?.into_inner();
-    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
-    out.answer(&machine, || text(&machine, is_verbose))?;
+    let guest = GuestSummary::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
+    out.answer(&guest, || text(&guest, is_verbose))?;
     Ok(Exit::Success)
 }
 
-fn text(machine: &Machine, verbose: bool) -> String {
-    let mut lines = vec![("status", machine.status.clone())];
+fn text(guest: &GuestSummary, verbose: bool) -> String {
+    let mut lines = vec![("status", guest.status.clone())];
     if verbose {
         lines.extend([
-            ("lock", machine.lock.clone()),
-            ("memory", format!("{} MiB", machine.memory_mib)),
-            ("name", machine.name.clone()),
-            ("node", machine.node.clone()),
-            ("pid", machine.pid.to_string()),
-            ("qmpstatus", machine.qmpstatus.clone()),
+            ("lock", guest.lock.clone()),
+            ("memory", format!("{} MiB", guest.memory_mib)),
+            ("name", guest.name.clone()),
+            ("node", guest.node.clone()),
+            ("pid", guest.pid.to_string()),
+            ("qmpstatus", guest.qmpstatus.clone()),
         ]);
     }
-    lines.push(("failure", machine.failure.clone()));
+    lines.push(("failure", guest.failure.clone()));
     lines.retain(|(_, value)| !value.is_empty());
     lines.into_iter().map(|(key, value)| format!("{key}: {value}\n")).collect()
 }
@@ -141,7 +141,7 @@ fn text(machine: &Machine, verbose: bool) -> String {
 mod tests {
     use super::*;
 
-    fn machine(state: GuestState, qmp_status: &str) -> Machine {
+    fn guest(state: GuestState, qmp_status: &str) -> GuestSummary {
         let status = GuestStatus {
             vmid: 100,
             name: "web1".into(),
@@ -149,12 +149,12 @@ mod tests {
             boot_disk_bytes: 32 << 30,
             ..Default::default()
         };
-        Machine::from(GuestStatus { state: state.into(), qmp_status: qmp_status.into(), ..status })
+        GuestSummary::from(GuestStatus { state: state.into(), qmp_status: qmp_status.into(), ..status })
     }
 
     #[test]
     fn the_table_has_the_columns_of_the_original() {
-        let text = table(&[machine(GuestState::Stopped, "")]);
+        let text = table(&[guest(GuestState::Stopped, "")]);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "      VMID NAME                 STATUS     MEM(MB)    BOOTDISK(GB) PID");
         assert_eq!(lines[1], "       100 web1                 stopped    2048              32.00 0");
@@ -163,9 +163,9 @@ mod tests {
 
     #[test]
     fn a_state_is_a_short_word_and_a_failure_is_told() {
-        assert_eq!(text(&machine(GuestState::Running, "running"), false), "status: running\n");
-        assert_eq!(text(&machine(GuestState::Paused, "prelaunch"), false), "status: prelaunch\n");
-        let mut failed = machine(GuestState::Stopped, "");
+        assert_eq!(text(&guest(GuestState::Running, "running"), false), "status: running\n");
+        assert_eq!(text(&guest(GuestState::Paused, "prelaunch"), false), "status: prelaunch\n");
+        let mut failed = guest(GuestState::Stopped, "");
         failed.failure = "QEMU ended unasked".into();
         assert_eq!(text(&failed, false), "status: stopped\nfailure: QEMU ended unasked\n");
     }

@@ -7,7 +7,7 @@ use quorate_proto::guest::v1::{self as api, GuestState, GuestType, monitor_reque
 use serde_json::json;
 use tonic::Request;
 
-use super::list::Machine;
+use super::list::GuestSummary;
 use crate::{client::Client, error::Error, exit::Exit, ha, output::Output};
 
 /// Time for a start.
@@ -122,8 +122,8 @@ pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>
     }
     let answer = answer.map_err(client.failure())?.into_inner();
     super::config::warn(&answer.warnings);
-    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
-    out.answer(&machine, String::new)?;
+    let guest = GuestSummary::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
+    out.answer(&guest, String::new)?;
     Ok(Exit::Success)
 }
 

@@ -11,7 +11,7 @@ use quorate_proto::guest::v1 as api;
 use serde::Serialize;
 use serde_json::json;
 
-use super::list::Machine;
+use super::list::GuestSummary;
 use crate::{client::Client, error::Error, exit::Exit, output::Output, time::local};
 
 /// Time for a snapshot: with the memory all of it is written.
@@ -111,8 +111,8 @@ pub(super) async fn rollback(
     let RollbackArgs { vmid, name, start } = args;
     let request = deadline(api::RollbackSnapshotRequest { vmid, name, start }, client.timeout_or(SNAPSHOT));
     let answer = client.guests().rollback_snapshot(request).await.map_err(client.failure())?.into_inner();
-    let machine = Machine::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
-    out.answer(&machine, String::new)?;
+    let guest = GuestSummary::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
+    out.answer(&guest, String::new)?;
     Ok(Exit::Success)
 }
 

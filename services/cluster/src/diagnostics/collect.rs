@@ -10,7 +10,7 @@ use quorate_proto::gateway::v1::{
 };
 
 use super::{
-    evaluate::{Answer, Clock, NodeFailure, NodeReport},
+    evaluate::{Clock, NodeFailure, NodeReport, NodeResponse},
     facts,
     policies::firewall_status,
 };
@@ -33,7 +33,7 @@ pub(super) async fn all(node: &LocalNode, proposed: &str) -> Vec<NodeReport> {
                 .find(|member| member.name == node.name)
                 .map(addresses)
                 .unwrap_or_default(),
-            answer: Ok(Answer { facts, clock: None, firewall }),
+            answer: Ok(NodeResponse { facts, clock: None, firewall }),
         }
     };
     let remote = members.iter().filter(|member| member.name != node.name).map(|member| async move {
@@ -45,7 +45,7 @@ pub(super) async fn all(node: &LocalNode, proposed: &str) -> Vec<NodeReport> {
     reports
 }
 
-async fn query(node: &LocalNode, member: &Node, proposed: &str) -> Result<Answer, NodeFailure> {
+async fn query(node: &LocalNode, member: &Node, proposed: &str) -> Result<NodeResponse, NodeFailure> {
     let channel = node.connect(member).await.map_err(NodeFailure::Unreachable)?;
     let request = ExamineNodeRequest { corosync_conf: proposed.to_owned() };
     let mut client = DiagnosticsServiceClient::new(channel.clone());
@@ -59,7 +59,7 @@ async fn query(node: &LocalNode, member: &Node, proposed: &str) -> Result<Answer
         })?;
     let facts = response.into_inner().facts.unwrap_or_default();
     let clock = clock(&facts, sent, arrived);
-    Ok(Answer { facts, clock, firewall })
+    Ok(NodeResponse { facts, clock, firewall })
 }
 
 /// The remote clock's offset, computed as in NTP; `None` if the response has no timestamps.

@@ -34,7 +34,7 @@ pub(super) struct NodeReport {
     /// Its link addresses in corosync.conf.
     pub(super) addresses: Vec<String>,
     /// Its response.
-    pub(super) answer: Result<Answer, NodeFailure>,
+    pub(super) answer: Result<NodeResponse, NodeFailure>,
 }
 
 /// Why a node was not examined.
@@ -48,7 +48,7 @@ pub(super) enum NodeFailure {
 
 /// A node's response.
 #[derive(Debug, Clone)]
-pub(super) struct Answer {
+pub(super) struct NodeResponse {
     /// The facts that it reported.
     pub(super) facts: NodeFacts,
     /// Its clock relative to the local one; `None` for the local node.
@@ -102,7 +102,7 @@ pub(super) fn finding(id: Reason, node: &str, reason: String, remedy: &str) -> F
     Finding { id: id.into(), node: node.to_owned(), reason, way_out: remedy.to_owned() }
 }
 
-fn of_node(node: &NodeReport, answer: &Answer, now: SystemTime, found: &mut Vec<Finding>) {
+fn of_node(node: &NodeReport, answer: &NodeResponse, now: SystemTime, found: &mut Vec<Finding>) {
     let facts = &answer.facts;
     let mut add =
         |id: Reason, reason: String, way_out: &str| found.push(finding(id, &node.name, reason, way_out));
@@ -313,7 +313,7 @@ mod tests {
         NodeReport {
             name: name.to_owned(),
             addresses,
-            answer: Ok(Answer { facts, clock: None, firewall: None }),
+            answer: Ok(NodeResponse { facts, clock: None, firewall: None }),
         }
     }
 
@@ -322,7 +322,7 @@ mod tests {
     }
 
     /// The findings after a change of the second of two nodes.
-    fn after(change: impl FnOnce(&mut Answer)) -> Vec<String> {
+    fn after(change: impl FnOnce(&mut NodeResponse)) -> Vec<String> {
         let mut nodes = [healthy("n1"), healthy("n2")];
         change(nodes[1].answer.as_mut().unwrap());
         ids(&nodes)

@@ -61,11 +61,12 @@ impl Links {
     }
 
     async fn change(&self, request: ChangeLinkRequest, user: String) -> Result<ChangeLinkResponse, Status> {
-        let wanted = Wanted::parse(request.change).map_err(|problem| invalid_parameters(vec![problem]))?;
+        let change =
+            ValidatedChange::parse(request.change).map_err(|problem| invalid_parameters(vec![problem]))?;
         let timeout = request.step_timeout.map(Duration::try_from).transpose();
         let timeout = timeout.map_err(|error| invalid_parameters(vec![format!("step_timeout: {error}")]))?;
         let timeout = timeout.map(|timeout| timeout.min(STEP_TIMEOUT_MAX));
-        let description = wanted.to_string();
+        let description = change.to_string();
         if !request.dry_run {
             let mut running = self.runner.running::<LinkChange>().into_iter();
             if let Some((id, change)) = running.find(|(_, change)| change.is_described_by(&description)) {
@@ -74,7 +75,7 @@ impl Links {
             self.runner.check_unlocked(CONF_LOCK)?;
         }
         let current = self.env.store.conf().await?;
-        let edits = wanted.plan(&current.conf).map_err(invalid_parameters)?;
+        let edits = change.plan(&current.conf).map_err(invalid_parameters)?;
         let unreachable_nodes = match edits.first() {
             Some(first) => self.validate(&current, first, timeout).await?,
             None => Vec::new(),
@@ -137,13 +138,13 @@ impl LinkService for Links {
 }
 
 /// A request whose numbers are in range.
-enum Wanted {
+enum ValidatedChange {
     Add { addresses: Addresses, priority: Option<u8> },
     Set { link: u8, addresses: Addresses },
     Remove { link: u8 },
 }
 
-impl Wanted {
+impl ValidatedChange {
     fn parse(change: Option<Change>) -> Result<Self, String> {
         let byte = |field: &str, value: u32| {
             u8::try_from(value).map_err(|_| format!("{field}: {value} is out of range; expected 0 to 255"))
@@ -169,7 +170,7 @@ impl Wanted {
 }
 
 /// Equal requests, and only those, have the same text.
-impl std::fmt::Display for Wanted {
+impl std::fmt::Display for ValidatedChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let addresses = match self {
             Self::Add { addresses, priority: None } => f.write_str("add link").map(|()| addresses),
