@@ -36,14 +36,13 @@ fn nic(kind: GuestKind, vmid: Vmid, number: u32, value: &str) -> Option<Nic> {
             GuestKind::Container => network::veth_name(vmid, number),
         },
         // The key is the model, `macaddr` or `hwaddr`; no other option has a value of this form.
-        mac: options.clone().map(|(_, value)| value).find(|value| is_mac(value)).map(str::to_owned),
+        mac: options
+            .clone()
+            .map(|(_, value)| value)
+            .find(|value| network::parse_mac(value).is_some())
+            .map(str::to_owned),
         addresses: options.filter_map(address).take(2).collect(),
     })
-}
-
-fn is_mac(text: &str) -> bool {
-    let is_pair = |part: &str| part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-    text.len() == 17 && text.split(':').all(is_pair)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use quorate_daemon::{client::deadline, trace_context};
 use quorate_formats::{
     cidr::Cidr,
     datacenter::{self, DatacenterConfig},
-    guest::{VmConfig, network},
+    guest::{VmConfig, network, volume::storage_of},
     migration::{Record, State},
     paths,
     syntax::property::{self, Properties},
@@ -103,9 +103,9 @@ async fn bandwidth_limit(
     Ok(storage_limit.into_iter().chain(datacenter_limit).min())
 }
 
-/// The storage part of a volume ID.
+/// The storage part of a volume ID. Text without one is returned whole.
 fn storage_name(volume_id: &str) -> &str {
-    volume_id.split(':').next().unwrap_or_default()
+    storage_of(volume_id).unwrap_or(volume_id)
 }
 
 /// A unique ID, from the VMID, the time and a random suffix.

@@ -11,7 +11,7 @@ use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
 };
-use quorate_daemon::Root;
+use quorate_daemon::{Root, atomic_file::AtomicWrite};
 
 use crate::{Error, NAME};
 
@@ -52,11 +52,10 @@ pub(crate) struct PidFile {
 }
 
 impl PidFile {
-    /// Writes it in one step: a reader sees the old id, the new one, or none.
+    /// Writes the file atomically: a reader sees the old id, the new one, or none.
     pub(crate) fn write(root: &Root, name: &str, pid: u32) -> Result<Self, Error> {
         let path = root.run_dir().join(format!("{name}.pid"));
-        let new = path.with_extension("pid.new");
-        let written = fs::write(&new, format!("{pid}\n")).and_then(|()| fs::rename(&new, &path));
+        let written = AtomicWrite::new().no_sync().write(&path, format!("{pid}\n"));
         written.map_err(|source| Error::WritePid { path: path.clone(), source })?;
         Ok(Self { path })
     }

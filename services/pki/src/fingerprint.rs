@@ -2,6 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
+use data_encoding::{HEXUPPER, HEXUPPER_PERMISSIVE};
 use sha2::{Digest, Sha256};
 
 /// SHA-256 of a certificate's DER bytes.
@@ -37,11 +38,7 @@ impl Fingerprint {
 
 impl fmt::Display for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, byte) in self.0.iter().enumerate() {
-            let colon = if at == 0 { "" } else { ":" };
-            write!(f, "{colon}{byte:02X}")?;
-        }
-        Ok(())
+        f.write_str(&self.0.map(|byte| HEXUPPER.encode(&[byte])).join(":"))
     }
 }
 
@@ -68,8 +65,8 @@ impl FromStr for Fingerprint {
 }
 
 fn hex_pair(pair: &str) -> Option<u8> {
-    let digits = pair.len() == 2 && pair.bytes().all(|b| b.is_ascii_hexdigit());
-    digits.then(|| u8::from_str_radix(pair, 16).ok()).flatten()
+    let [byte] = HEXUPPER_PERMISSIVE.decode(pair.as_bytes()).ok()?[..] else { return None };
+    Some(byte)
 }
 
 #[cfg(test)]

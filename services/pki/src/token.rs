@@ -11,6 +11,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -180,17 +181,13 @@ impl Secret {
     }
 
     fn hash(&self) -> String {
-        hex(&Sha256::digest(self.0))
+        HEXLOWER.encode(&Sha256::digest(self.0))
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl fmt::Display for TokenId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex(&self.0))
+        f.write_str(&HEXLOWER.encode(&self.0))
     }
 }
 
@@ -198,9 +195,8 @@ impl FromStr for TokenId {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let digits = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        let number = digits.then(|| u64::from_str_radix(text, 16).ok()).flatten();
-        number.map(|number| Self(number.to_be_bytes())).ok_or(TokenError::Damaged)
+        let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok();
+        bytes.and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(TokenError::Damaged)
     }
 }
 
@@ -326,6 +322,15 @@ mod tests {
 
     fn at(seconds: u64) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_token_id_is_16_hex_digits_in_either_case() {
+        let id: TokenId = "00ABcdef01234567".parse().unwrap();
+        assert_eq!(id.to_string(), "00abcdef01234567");
+        for text in ["", "00abcdef012345", "00abcdef0123456789", "+0abcdef01234567"] {
+            assert_eq!(text.parse::<TokenId>(), Err(TokenError::Damaged), "{text}");
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use corosync_conf::{LinkMode, Transport};
+use quorate_formats::paths::guest_directory;
 use quorate_pki::{
     ca::{CaError, ClusterCa},
     paths::{self, CA_CERTIFICATE, CA_KEY},
@@ -23,7 +24,7 @@ use quorate_proto::{
     config::v1::EntryKind,
     gateway::v1::{self as proto, CreateClusterRequest, CreateClusterResponse},
 };
-use quorate_types::{ClusterName, NodeId, Reason};
+use quorate_types::{ClusterName, GuestKind, NodeId, Reason};
 use tonic::Code;
 
 use super::{
@@ -329,8 +330,8 @@ fn make_authkey(node: &LocalNode) -> Result<()> {
 /// # Errors
 /// A config store error.
 pub(super) async fn make_guest_directories(node: &LocalNode, name: &str) -> Result<()> {
-    node.store.create_dir_all(&format!("nodes/{name}/qemu-server")).await?;
-    Ok(node.store.create_dir_all(&format!("nodes/{name}/lxc")).await?)
+    node.store.create_dir_all(&guest_directory(name, GuestKind::Vm)).await?;
+    Ok(node.store.create_dir_all(&guest_directory(name, GuestKind::Container)).await?)
 }
 
 /// The CA that the operator put in the config store, or else a new one.
@@ -373,8 +374,8 @@ async fn put(node: &LocalNode, path: String, content: Bytes, undo_log: &mut Vec<
 
 /// The directories that a create may add, children first.
 fn made_directories(name: &str) -> [String; 5] {
-    let own = format!("nodes/{name}");
-    [format!("{own}/qemu-server"), format!("{own}/lxc"), own, "nodes".to_owned(), "priv".to_owned()]
+    let [vms, containers] = GuestKind::ALL.map(|kind| guest_directory(name, kind));
+    [vms, containers, format!("nodes/{name}"), "nodes".to_owned(), "priv".to_owned()]
 }
 
 /// All directories in the config store.

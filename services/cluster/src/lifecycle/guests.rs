@@ -12,9 +12,8 @@ pub(super) fn of(entries: &[Entry]) -> Vec<String> {
 /// The first guest config, relative to its node's directory: `lxc/100.conf`.
 #[must_use]
 pub(super) fn first_file(entries: &[Entry]) -> Option<String> {
-    let first = entries.iter().find(|entry| guest(entry).is_some())?;
-    let (_node, file) = first.path.strip_prefix("nodes/")?.split_once('/')?;
-    Some(file.to_owned())
+    let first = entries.iter().find_map(guest)?;
+    Some(format!("{}/{}.conf", first.kind.folder(), first.vmid))
 }
 
 fn guest(entry: &Entry) -> Option<GuestPath<'_>> {

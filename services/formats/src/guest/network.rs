@@ -1,5 +1,6 @@
 //! A VM's NIC: `net0: virtio=BC:24:11:00:00:01,bridge=vmbr0`.
 
+use data_encoding::HEXUPPER_PERMISSIVE;
 use quorate_types::Vmid;
 
 use crate::{
@@ -135,11 +136,19 @@ pub fn address_of(random: [u8; 3]) -> String {
     format!("BC:24:11:{:02X}:{:02X}:{:02X}", random[0], random[1], random[2])
 }
 
+/// Parses a MAC address: six hex pairs in either case, separated by colons.
+#[must_use]
+pub fn parse_mac(text: &str) -> Option<[u8; 6]> {
+    let byte = |pair: &str| {
+        let [byte] = HEXUPPER_PERMISSIVE.decode(pair.as_bytes()).ok()?[..] else { return None };
+        Some(byte)
+    };
+    text.split(':').map(byte).collect::<Option<Vec<u8>>>()?.try_into().ok()
+}
+
+/// Whether this is a unicast MAC address.
 pub(crate) fn is_address(text: &str) -> bool {
-    let parts: Vec<&str> = text.split(':').collect();
-    let is_byte = |part: &&str| part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_unicast = || u8::from_str_radix(parts[0], 16).is_ok_and(|byte| byte & 1 == 0);
-    parts.len() == 6 && parts.iter().all(is_byte) && is_unicast()
+    parse_mac(text).is_some_and(|bytes| bytes[0] & 1 == 0)
 }
 
 pub(crate) fn is_interface(text: &str) -> bool {
@@ -152,6 +161,21 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_mac_address_is_six_hex_pairs() {
+        assert_eq!(parse_mac("Bd:24:11:00:0a:FF"), Some([0xbd, 0x24, 0x11, 0, 0x0a, 0xff]));
+        for text in [
+            "",
+            "BC:24:11:00:00",
+            "BC:24:11:00:00:01:",
+            "BC:24:11:00:00:1",
+            "BC:24:11:00:00:+1",
+            "BC24:11:00:00:01",
+        ] {
+            assert_eq!(parse_mac(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn both_nic_notations_are_read() {

@@ -101,7 +101,7 @@ impl Reference {
     /// Name of the storage; `None` for a host path.
     #[must_use]
     pub fn storage(&self) -> Option<&str> {
-        self.text.split_once(':').map(|(storage, _)| storage).filter(|_| self.target != Target::HostPath)
+        super::volume::storage_of(&self.text).filter(|_| self.target != Target::HostPath)
     }
 
     /// The guest that owns the volume, according to the volume's name.

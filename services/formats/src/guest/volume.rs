@@ -149,6 +149,12 @@ impl FromStr for VolumeId {
     }
 }
 
+/// The storage part of a volume ID, without validation: it also accepts volumes that [`VolumeId`] does not support.
+#[must_use]
+pub fn storage_of(volume_id: &str) -> Option<&str> {
+    volume_id.split_once(':').map(|(storage, _)| storage)
+}
+
 /// Whether this is a plain file name with one of these extensions.
 fn is_file(file: &str, extensions: [&str; 2]) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'+');

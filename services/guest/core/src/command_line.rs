@@ -67,7 +67,9 @@ pub fn memory_mib(config: &VmConfig) -> u64 {
 pub fn arguments(config: &VmConfig, context: &LaunchContext) -> Result<Vec<String>, ReadError> {
     let files = RuntimeFiles(&context.directory);
     let mut line = Line(Vec::new());
-    let name = config.get("name").map_or_else(|| format!("VM{}", context.vmid), |name| word(name).to_owned());
+    let name = config
+        .get("name")
+        .map_or_else(|| format!("VM{}", context.vmid), |name| without_qemu_options(name).to_owned());
     line.option("-name", &name);
     line.flags(&["-S", "-nodefaults", "-no-user-config", "-daemonize"]);
     line.option("-pidfile", &text(&files.pid()));
@@ -122,9 +124,9 @@ fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// A value without what follows a comma. To QEMU these are further options, and some of them read files of the host; a line of a
-/// configuration may have been written by somebody who may not.
-fn word(value: &str) -> &str {
+/// Cuts a value at its first comma. QEMU would parse the rest as further options, some of which read host files, and an
+/// unprivileged user may have written the value. This follows QEMU's syntax, not that of a property string.
+fn without_qemu_options(value: &str) -> &str {
     value.split(',').next().unwrap_or_default()
 }
 
@@ -134,7 +136,10 @@ fn processor_and_memory(config: &VmConfig, context: &LaunchContext, line: &mut L
     let machine = Properties::parse(config.get("machine").unwrap_or("pc"), Some("type")).unwrap_or_default();
     let machine = context.machine.as_deref().or(machine.get("type")).unwrap_or("pc");
     // Proxmox VE counts its own changes of a type behind its name.
-    line.option("-machine", word(machine.split_once("+pve").map_or(machine, |(machine, _)| machine)));
+    line.option(
+        "-machine",
+        without_qemu_options(machine.split_once("+pve").map_or(machine, |(machine, _)| machine)),
+    );
     let cpu = Properties::parse(config.get("cpu").unwrap_or("kvm64"), Some("cputype")).unwrap_or_default();
     line.option("-cpu", &processor(cpu.get("cputype").unwrap_or("kvm64")));
     let (cores, sockets) = (config.number("cores", 1), config.number("sockets", 1));
@@ -171,7 +176,7 @@ fn display(config: &VmConfig, context: &LaunchContext, line: &mut Line) {
 fn disks(config: &VmConfig, context: &LaunchContext, boot: &BootOrder, line: &mut Line) {
     let has = |bus| context.disks.iter().any(|disk| disk.drive.slot.bus == bus);
     if has(Bus::Scsi) {
-        let controller = match word(config.get("scsihw").unwrap_or("lsi")) {
+        let controller = match without_qemu_options(config.get("scsihw").unwrap_or("lsi")) {
             "virtio-scsi-pci" | "virtio-scsi-single" => "virtio-scsi-pci",
             other => other,
         };

@@ -4,6 +4,8 @@
 
 use std::sync::Arc;
 
+use quorate_formats::guest::network::parse_mac;
+
 use super::{
     Cluster, NEIGHBOURS, Outcome,
     budget::Pool,
@@ -158,11 +160,9 @@ fn own_addresses(scope: &Scope, options: &GuestOptions, nic: &facts::Nic) -> Opt
     Some([named, configured, link_local].into_iter().collect())
 }
 
-/// The address of IPv6 that follows from a NIC's own. Source: RFC 4291, appendix A.
+/// The IPv6 link-local address of a MAC address (modified EUI-64). Source: RFC 4291, appendix A.
 fn link_local(mac: &str) -> Option<std::net::IpAddr> {
-    let bytes: Vec<u8> =
-        mac.split(':').map(|part| u8::from_str_radix(part, 16).ok()).collect::<Option<_>>()?;
-    let [a, b, c, d, e, f] = bytes[..] else { return None };
+    let [a, b, c, d, e, f] = parse_mac(mac)?;
     let pair = |high: u8, low: u8| u16::from_be_bytes([high, low]);
     Some([0xfe80, 0, 0, 0, pair(a ^ 2, b), pair(c, 0xff), pair(0xfe, d), pair(e, f)].into())
 }
