@@ -49,7 +49,7 @@ async fn an_import_completes_after_its_caller_and_clusterd_are_killed() {
     let said = cli::pvecm(node, &["cfg", "import", &database, "--prefix", "old/0000"]).await;
     assert!(said.out.contains("2 to change") && said.err.starts_with("error[NOT_CONFIRMED]"), "{said:?}");
 
-    let mut command = node.command("pvecm");
+    let mut command = tokio::process::Command::from(node.command("pvecm"));
     let mut caller =
         command.args(["cfg", "import", &database, "--force"]).stdout(Stdio::null()).spawn().unwrap();
     let pid = caller.id().unwrap();

@@ -14,7 +14,7 @@ use tokio::{io::AsyncReadExt as _, process::Child};
 
 /// Starts `pvecm` and waits for its first output, which reports the first migration.
 async fn started(node: &Node, arguments: &[&str]) -> Child {
-    let mut command = node.command("pvecm");
+    let mut command = tokio::process::Command::from(node.command("pvecm"));
     command.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().unwrap();
     if child.stdout.as_mut().unwrap().read_u8().await.is_err() {
