@@ -1,7 +1,9 @@
 //! The integration tests of `compat-tests`, linked into one executable.
 
 mod client;
+mod long_joins;
 mod long_levels;
+mod long_links;
 mod long_upgrade;
 mod restart;
 mod stored;
