@@ -182,7 +182,7 @@ mod tests {
         fn what_is_written_is_read(clusters in prop::collection::vec((1_u8.., any::<u32>(), any::<u16>()), 0..=CLUSTERS)) {
             let mut extent = Extent::default();
             for (device, number, mask) in &clusters {
-                let data: Vec<u8> = (0..BLOCKS).flat_map(|bit| vec![u8::from(mask >> bit & 1 == 1); BLOCK]).collect();
+                let data = (0..BLOCKS).map(|bit| vec![u8::from(mask >> bit & 1 == 1); BLOCK]).collect::<Vec<_>>().concat();
                 extent.add(*device, *number, &data);
             }
             let bytes = extent.take(&ID);
