@@ -174,6 +174,7 @@ step "installed again over itself, the services run again"
 before="$(systemctl show --property MainPID --value quorate-quorumd)"
 dpkg --install /quorate.deb || fail "dpkg --install, again"
 [ "$(systemctl show --property MainPID --value quorate-quorumd)" != "$before" ] || fail "the same process"
+until_true systemctl is-active quorate-clusterd
 until_true pvecm status
 
 step "removed, it keeps what the node knows; purged, nothing stays"

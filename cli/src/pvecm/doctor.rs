@@ -9,7 +9,7 @@ use quorate_types::Reason;
 use serde::Serialize;
 use tonic::{Request, Status};
 
-use super::view::rfc3339;
+use super::view::{is_clusterd_down, rfc3339};
 use crate::{
     client::Client,
     error::Error,
@@ -130,14 +130,14 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
 
 /// The report for a node whose clusterd, which runs the examination, does not respond. `--bundle` then still collects the logs.
 fn clusterd_down(status: &Status) -> Option<ExamineClusterResponse> {
-    quorate_daemon::status::reason(status)?.metadata.get("daemon").filter(|daemon| *daemon == "clusterd")?;
     let finding = Finding {
         id: Reason::DaemonNotServing.into(),
         node: String::new(),
         reason: format!("no node was examined: {}", status.message()),
         way_out: "restart clusterd, or run 'pvecm doctor' on another node".to_owned(),
     };
-    Some(ExamineClusterResponse { findings: vec![finding], ..ExamineClusterResponse::default() })
+    is_clusterd_down(status)
+        .then(|| ExamineClusterResponse { findings: vec![finding], ..ExamineClusterResponse::default() })
 }
 
 fn text(document: &Document) -> String {

@@ -181,6 +181,7 @@ async fn ring_status(client: &Client) -> Result<Ring, (Option<ClusterBlock>, Err
     match cluster {
         Ok(cluster) if cluster.get_ref().cluster_name.is_empty() => Err((None, Error::NotClustered)),
         Ok(cluster) => Err((Some(ClusterBlock::configured(cluster.into_inner())), failure)),
+        Err(status) if view::is_clusterd_down(&status) => Err((None, failure)),
         // It knows better why membershipd is not there, such as a corosync.conf with mistakes.
         Err(status) => Err((None, client.failure()(status))),
     }

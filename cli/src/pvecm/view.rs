@@ -217,9 +217,15 @@ pub(super) async fn node_names(client: &Client) -> Result<BTreeMap<u32, String>,
 pub(super) async fn no_ring(client: &Client, reason: String) -> Error {
     match client.cluster().get_cluster(client.request(GetClusterRequest {})).await {
         Ok(cluster) if cluster.get_ref().cluster_name.is_empty() => Error::NotClustered,
-        Ok(_) => Error::NoRing { reason },
-        Err(status) => client.failure()(status),
+        Err(status) if !is_clusterd_down(&status) => client.failure()(status),
+        _ => Error::NoRing { reason },
     }
+}
+
+/// Whether the gateway reports that clusterd does not respond.
+pub(super) fn is_clusterd_down(status: &tonic::Status) -> bool {
+    let info = quorate_daemon::status::reason(status);
+    info.is_some_and(|info| info.metadata.get("daemon").is_some_and(|daemon| daemon == "clusterd"))
 }
 
 /// The nodes that are in the present ring, by id.

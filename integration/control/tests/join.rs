@@ -60,6 +60,16 @@ async fn a_third_node_joins_through_the_second() {
 }
 
 #[tokio::test]
+async fn a_join_falls_back_to_the_next_member_when_the_first_has_no_clusterd() {
+    let (world, n1, _n2) = pair().await;
+    let n3 = TestNode::start(&world, "n3", false).await;
+    let token = n1.token().await;
+    n1.stop_clusterd().await;
+
+    assert_eq!(n3.join_with(&token).await.unwrap().node_id, 3);
+}
+
+#[tokio::test]
 async fn guests_on_the_joining_node_are_refused_unless_forced() {
     let (world, n1) = founded().await;
     let n2 = TestNode::start(&world, "n2", false).await;

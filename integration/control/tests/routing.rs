@@ -130,10 +130,7 @@ async fn a_daemon_that_hangs_is_named_before_the_caller_gives_up() {
 #[tokio::test]
 async fn doctor_names_a_node_whose_clusterd_is_down() {
     let (_world, n1, n2) = pair().await;
-    n2.node.shutdown.cancel();
-    while n2.root.socket("clusterd").exists() {
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
+    n2.stop_clusterd().await;
 
     let report =
         DiagnosticsServiceClient::new(n1.local()).examine_cluster(ExamineClusterRequest::default()).await;
@@ -146,6 +143,22 @@ async fn doctor_names_a_node_whose_clusterd_is_down() {
     );
     assert_eq!(health(&n2, "").await, Ok(ServingStatus::NotServing));
     assert_eq!(health(&n2, "quorate.gateway.v1.AccessService").await, Ok(ServingStatus::Serving));
+}
+
+#[tokio::test]
+async fn doctor_warns_when_it_cannot_check_login_restrictions() {
+    let node = node().await;
+    node.own_store.put("user.cfg", "user:al@pve:1:0::::::\n");
+    std::fs::remove_file(node.root.socket("gatewayd")).unwrap();
+    let mut clusterd = DiagnosticsServiceClient::new(node.node.daemons.channel("clusterd"));
+
+    let warnings =
+        clusterd.examine_cluster(ExamineClusterRequest::default()).await.unwrap().into_inner().warnings;
+
+    assert!(
+        warnings.iter().any(|one| one.reason.starts_with("login restrictions were not checked")),
+        "{warnings:?}"
+    );
 }
 
 async fn health(node: &TestNode, service: &str) -> Result<ServingStatus, Code> {

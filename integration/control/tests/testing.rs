@@ -200,6 +200,13 @@ impl TestNode {
         self.join(JoinClusterRequest { token: token.to_owned(), ..JoinClusterRequest::default() }).await
     }
 
+    pub(crate) async fn stop_clusterd(&self) {
+        self.node.shutdown.cancel();
+        while self.root.socket("clusterd").exists() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
     pub(crate) fn is_in_cluster(&self) -> bool {
         self.root.corosync_conf().exists()
     }

@@ -64,8 +64,14 @@ async fn a_running_guest_moves_there_and_back_without_losing_count() {
         assert!(why.contains(told), "{why}");
     }
 
-    // Encrypted, asked for at the node that has the guest.
+    // Encrypted, asked for at the node that has the guest. A migration does not depend on clusterd.
+    let clusterds = [first, second].map(|node| Pid::from_raw(node.pid("clusterd").expect("it runs")));
+    clusterds.into_iter().for_each(|pid| kill(pid, Signal::SIGSTOP).expect("it runs"));
     println!("{}", done(first, &["migrate", "100", "hp2", "--online"]).await);
+    for pid in clusterds {
+        // Its supervisor may have replaced it by now.
+        let _ = kill(pid, Signal::SIGCONT);
+    }
     assert_eq!(status(second, "100").await, "running");
     counted(second, "100", 5).await;
     one_row(&printed(first, "100"), second, "100");

@@ -154,6 +154,10 @@ mod tests {
         assert_eq!(error.code(), Code::FailedPrecondition);
         assert_eq!(error.message(), "cannot admit node 'n2': node ID 2 is used by 'n3'; nothing was changed");
         assert_eq!((error.reason(), error.metadata("node")), (Some(Reason::NodeIdTaken), Some("n3".into())));
+    }
+
+    #[test]
+    fn no_failed_check_is_no_error() {
         assert!(Checks::default().finish("cannot").is_ok());
     }
 

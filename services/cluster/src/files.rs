@@ -45,3 +45,31 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
 pub fn remove(path: &Path) -> Result<()> {
     atomic_file::remove(path).map_err(|error| failed("remove", path, &error))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_replaced_file_has_the_new_content_and_the_given_mode() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a/b/node.key");
+
+        replace(&path, b"old", PUBLIC).unwrap();
+        replace(&path, b"new", PRIVATE).unwrap();
+
+        assert_eq!(read(&path).unwrap().as_deref(), Some(&b"new"[..]));
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, PRIVATE);
+        assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_missing_file_reads_as_none_and_removes_without_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("none");
+        assert_eq!(read(&path).unwrap(), None);
+        remove(&path).unwrap();
+    }
+}

@@ -15,7 +15,7 @@ use quorate_daemon::{
 use quorate_pki::{
     ca::Subject,
     identity::{self, IdentityStore},
-    paths, peer,
+    nodes, peer,
 };
 use quorate_proto::{
     config::v1::AppendLogRequest,
@@ -29,7 +29,6 @@ use tracing::Instrument as _;
 
 use crate::{
     checks::NOTHING_CHANGED,
-    corosync::COROSYNC_CONF,
     daemons::{Daemons, READ},
     error::{Context as _, Error, Result},
     files,
@@ -211,17 +210,12 @@ impl LocalNode {
 
     /// The cluster's corosync.conf, or the local copy while configd is down. `None` if it is missing or invalid.
     pub async fn cluster_conf(&self) -> Option<ClusterConf> {
-        let text = match self.store.get(COROSYNC_CONF).await {
-            Ok(file) => file?.text(),
-            Err(_) => self.local_conf()?,
-        };
-        ClusterConf::parse(&text).ok()
+        nodes::cluster_conf(&self.store, &self.root).await
     }
 
     /// The gateway address that a node has published.
     pub async fn gateway_of(&self, name: &str) -> Option<String> {
-        let file = self.store.get(&paths::gateway(name)).await.ok()??;
-        Some(file.text().trim().to_owned()).filter(|address| !address.is_empty())
+        nodes::gateway_address(&self.store, name).await
     }
 
     /// Connects to a member's gateway with this node's certificate.

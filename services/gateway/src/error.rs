@@ -39,9 +39,9 @@ pub enum Error {
 
     #[error("{0}")]
     TokenMalformed(String),
-    #[error("unknown join token {0}: it was used, revoked or never issued; create a new one on a member")]
+    #[error("unknown join token {0}: it was used, revoked or never issued; issue a new one on a member")]
     TokenUnknown(TokenId),
-    #[error("join token {0} has expired; create a new one on a member")]
+    #[error("join token {0} has expired; issue a new one on a member")]
     TokenExpired(TokenId),
     /// `is_authentic`: the ID and secret are valid here, and only the cluster name differs.
     #[error("the join token is for cluster '{issued_for}', but this node is in cluster '{local}'")]

@@ -8,7 +8,6 @@ use quorate_daemon::{
     client::{DaemonChannel, daemon_channel, deadline},
 };
 use quorate_proto::{
-    gateway::v1::cluster_service_client::ClusterServiceClient,
     guest::v1::{
         guest_service_client::GuestServiceClient,
         migration_support_service_client::MigrationSupportServiceClient,
@@ -31,7 +30,6 @@ pub(crate) const SLOW_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct LocalClients {
     pub(crate) store: ConfigStore,
     guestd: DaemonChannel,
-    gatewayd: DaemonChannel,
     quorumd: DaemonChannel,
 }
 
@@ -42,7 +40,6 @@ impl LocalClients {
             store: ConfigStore::local(root)
                 .with_timeouts(Timeouts { read: READ_TIMEOUT, write: WRITE_TIMEOUT }),
             guestd: channel("guestd"),
-            gatewayd: channel("gatewayd"),
             quorumd: channel("quorumd"),
         }
     }
@@ -66,9 +63,5 @@ impl LocalClients {
             QuorumServiceClient::new(self.quorumd.clone()).get_status(request).await?.into_inner().status;
         let nodes = status.map(|status| status.nodes).unwrap_or_default();
         Ok(nodes.iter().any(|one| one.name == node && one.state() == State::Member))
-    }
-
-    pub(crate) fn cluster(&self) -> ClusterServiceClient<DaemonChannel> {
-        ClusterServiceClient::new(self.gatewayd.clone())
     }
 }

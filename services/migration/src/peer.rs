@@ -10,14 +10,12 @@ use std::{
 use hyper_util::rt::TokioIo;
 use quorate_daemon::{
     Root,
-    client::{DaemonChannel, deadline, traced},
+    client::{DaemonChannel, traced},
 };
-use quorate_proto::{
-    gateway::v1::{ClusterNode, GetClusterRequest},
-    migration::v1::{
-        migration_peer_service_client::MigrationPeerServiceClient,
-        migration_service_client::MigrationServiceClient,
-    },
+use quorate_pki::nodes;
+use quorate_proto::migration::v1::{
+    migration_peer_service_client::MigrationPeerServiceClient,
+    migration_service_client::MigrationServiceClient,
 };
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -26,7 +24,7 @@ use tonic::transport::Uri;
 
 use crate::{
     error::{Error, Result},
-    local::{LocalClients, READ_TIMEOUT},
+    local::LocalClients,
     tls,
 };
 
@@ -55,23 +53,29 @@ impl Peers {
         &self.root
     }
 
-    /// Looks up a node of the cluster.
-    pub(crate) async fn member(&self, node: &str) -> Result<ClusterNode> {
-        let response = self.local.cluster().get_cluster(deadline(GetClusterRequest {}, READ_TIMEOUT)).await?;
-        let nodes = response.into_inner().nodes;
-        nodes.iter().find(|member| member.name == node).cloned().ok_or_else(|| {
-            let names: Vec<&str> = nodes.iter().map(|member| member.name.as_str()).collect();
+    /// The link addresses of a node of the cluster. Read from the store, so that a paused guest never waits for clusterd.
+    pub(crate) async fn link_addresses(&self, node: &str) -> Result<Vec<String>> {
+        let members = nodes::cluster_conf(&self.local.store, &self.root)
+            .await
+            .map(|conf| conf.nodes)
+            .unwrap_or_default();
+        let member = members.iter().find(|member| member.name.as_str() == node).ok_or_else(|| {
+            let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
             Error::peer(node, &format!("no such node in the cluster (nodes: {})", names.join(", ")))
-        })
+        })?;
+        Ok(member.addresses.values().cloned().collect())
+    }
+
+    /// Fails unless the node is in corosync.conf.
+    pub(crate) async fn require_member(&self, node: &str) -> Result<()> {
+        self.link_addresses(node).await.map(drop)
     }
 
     /// Where the gateway of a member listens.
     async fn gateway(&self, node: &str) -> Result<String> {
-        let found = self.member(node).await?;
-        if found.gateway_address.is_empty() {
-            return Err(Error::peer(node, "its gateway address is not published yet"));
-        }
-        Ok(found.gateway_address)
+        self.require_member(node).await?;
+        let address = nodes::gateway_address(&self.local.store, node).await;
+        address.ok_or_else(|| Error::peer(node, "its gateway address is not published yet"))
     }
 
     /// The channel to a node. It is cached so that a paused guest never waits for a TLS handshake.

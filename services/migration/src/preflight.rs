@@ -328,7 +328,7 @@ async fn check_target(
         bridges: if is_on { bridges(config) } else { Vec::new() },
         container: is_container(facts),
     };
-    node.peers.member(&request.target).await?;
+    node.peers.require_member(&request.target).await?;
     if !node.local.is_member(&request.target).await? {
         let why = "it is offline or partitioned; 'pvecm status' lists the current members";
         return Err(Error::peer(&request.target, why));

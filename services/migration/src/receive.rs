@@ -39,9 +39,9 @@ pub(crate) type ResponseSender = mpsc::Sender<Result<ReceiveResponse, Status>>;
 
 /// The addresses of this node's cluster links, with host names resolved.
 async fn link_addresses(node: &Node) -> Result<Vec<IpAddr>, String> {
-    let member = node.peers.member(&node.name).await.map_err(|error| error.message())?;
+    let names = node.peers.link_addresses(&node.name).await.map_err(|error| error.message())?;
     let mut found = Vec::new();
-    for name in member.link_addresses {
+    for name in names {
         let addresses = tokio::net::lookup_host((name.as_str(), 0)).await;
         let addresses = addresses
             .map_err(|error| format!("cannot resolve this node's link address '{name}': {error}"))?;

@@ -1,4 +1,4 @@
-//! Credentials and TLS connections, shared by gatewayd and clusterd.
+//! Credentials and TLS connections, shared by gatewayd, clusterd and migrationd.
 //!
 //! | module | holds |
 //! |---|---|
@@ -6,12 +6,13 @@
 //! | [`identity`] | this node's key and certificate on disk |
 //! | [`token`] | join tokens and their stored records |
 //! | [`fingerprint`], [`tls`] | certificate pinning, and the TLS configuration of both sides |
-//! | [`peer`] | connecting to another node's gateway |
+//! | [`nodes`], [`peer`] | finding another node's gateway, and connecting to it |
 //! | [`paths`] | where the config store keeps certificates and gateway addresses |
 
 pub mod ca;
 pub mod fingerprint;
 pub mod identity;
+pub mod nodes;
 pub mod paths;
 pub mod peer;
 pub mod tls;

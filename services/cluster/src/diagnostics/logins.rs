@@ -14,17 +14,21 @@ use crate::{LocalNode, daemons::READ};
 /// Most users or lines that one finding names.
 const NAMED_MAX: usize = 10;
 
-/// The findings; none while the config store cannot be read, which has a finding of its own.
-pub(super) async fn findings(node: &LocalNode) -> Vec<Finding> {
-    let Ok(Some(file)) = node.store.get(USER_CFG).await else { return Vec::new() };
+/// The findings, and a warning if the restrictions could not be checked. An unreadable store has a finding of its own.
+pub(super) async fn findings(node: &LocalNode) -> (Vec<Finding>, Option<Finding>) {
+    let Ok(Some(file)) = node.store.get(USER_CFG).await else { return (Vec::new(), None) };
     let config = UserConfig::parse(&file.content);
     let invalid = config.lines().enumerate().filter(|(_, line)| matches!(line, Line::Invalid(_)));
     let invalid = invalid.map(|(index, _)| (index + 1).to_string()).collect();
     // The gateway decides about logins, so it is the authority on restrictions.
     let mut gateway = AccessServiceClient::new(node.daemons.channel("gatewayd"));
     let users = gateway.list_users(deadline(ListUsersRequest {}, READ)).await;
+    let warning = users.as_ref().err().map(|status| {
+        let reason = format!("login restrictions were not checked: gatewayd: {}", status.message());
+        finding(Reason::SettingsNotChecked, "", reason, "run 'pvecm doctor' again")
+    });
     let users = users.map(|response| response.into_inner().users).unwrap_or_default();
-    [
+    let findings = [
         listing(
             Reason::LoginRestricted,
             "users with a restriction that cannot be enforced yet are denied login",
@@ -37,10 +41,8 @@ pub(super) async fn findings(node: &LocalNode) -> Vec<Finding> {
             invalid,
             "repair or remove them; until then, users and groups that they name are denied login",
         ),
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+    ];
+    (findings.into_iter().flatten().collect(), warning)
 }
 
 fn listing(id: Reason, what: &str, mut items: Vec<String>, remedy: &str) -> Option<Finding> {

@@ -79,9 +79,11 @@ impl DiagnosticsService for Service {
         reports.sort_by(|a, b| a.name.cmp(&b.name));
         let mut findings = evaluate::evaluate(&reports, SystemTime::now());
         findings.extend(of_ha);
-        findings.extend(logins::findings(&self.node).await);
+        let (of_logins, not_checked) = logins::findings(&self.node).await;
+        findings.extend(of_logins);
         settings.add_firewalls(&reports);
-        let (unsupported, warnings) = settings.finish();
+        let (unsupported, mut warnings) = settings.finish();
+        warnings.extend(not_checked);
         findings.extend(unsupported);
         let nodes = reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();
         Ok(Response::new(ExamineClusterResponse { nodes, findings, warnings }))

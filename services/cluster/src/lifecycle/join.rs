@@ -62,14 +62,13 @@ pub async fn join(
     let (validate_only, force) = (request.validate_only, request.force);
     let (mut plan, mut checks) = plan::make(node, request).await?;
     let what = format!("cannot join cluster '{}'", plan.token.cluster);
-    let (member, channel) = match connect(node, &plan, &what, progress).await {
+    let (member, channel, checked) = match connect(node, &plan, &what, progress).await {
         Err(error) if !checks.passed() => {
             checks.merge(&plan.members.join(", "), &what, &error);
             return checks.finish(&what).and(Err(error));
         }
         connected => connected?,
     };
-    let checked = check_admission(node, &plan, channel.clone()).await;
     // Among nodes on one host, the one that has the address also has the port: do not report both.
     let is_taken = checked.as_ref().is_err_and(|error| error.has_violation(Reason::AddressTaken));
     if !node.timeouts.probe.is_zero() && !is_taken {
@@ -183,21 +182,30 @@ fn rejected(what: &str, error: Error) -> Error {
     error.context(format!("{what}: the member rejected the request"))
 }
 
-/// Connects to the first reachable member.
+/// Returns the first member that responds to `CheckNode`, with its response. A reachable gateway is not enough: the clusterd
+/// behind it may be down.
 async fn connect(
     node: &LocalNode,
     plan: &Plan,
     what: &str,
     progress: &Progress,
-) -> Result<(String, DaemonChannel)> {
+) -> Result<(String, DaemonChannel, Result<CheckNodeResponse>)> {
     let config = tls::client_config(plan.trusted, None).map_err(|error| Error::internal(chain(&error)))?;
-    let mut errors = Vec::new();
+    let (mut errors, mut unresponsive) = (Vec::new(), None);
     for address in &plan.members {
         progress.step(format!("connecting to {address}")).await;
         match peer::connect(address, config.clone(), node.timeouts.dial).await {
-            Ok(channel) => return Ok((address.clone(), channel)),
+            Ok(channel) => match check_admission(node, plan, channel.clone()).await {
+                Err(error) if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) => {
+                    unresponsive.get_or_insert((address.clone(), channel, Err(error)));
+                }
+                checked => return Ok((address.clone(), channel, checked)),
+            },
             Err(error) => errors.push(error),
         }
+    }
+    if let Some(first) = unresponsive {
+        return Ok(first);
     }
     let error = Error::from_dial_errors(what, &errors);
     if plan.members.iter().any(|member| plan.token.addresses.contains(member)) {

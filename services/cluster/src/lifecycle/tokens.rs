@@ -33,9 +33,12 @@ pub struct PresentedToken {
 /// Reads the record of a token that the gateway has authenticated. The secret itself never reaches clusterd.
 ///
 /// # Errors
-/// `TOKEN_USED` if the token was consumed or revoked since; `TOKEN_RECORD_DAMAGED`; a config store error.
+/// `TOKEN_UNKNOWN` if the token was consumed or revoked since; `TOKEN_RECORD_DAMAGED`; a config store error.
 pub async fn load(store: &ConfigStore, id: TokenId) -> Result<PresentedToken> {
-    let file = store.get(&id.path()).await?.ok_or_else(|| already_used(id))?;
+    let file = store.get(&id.path()).await?.ok_or_else(|| {
+        let message = format!("join token {id} was used or revoked; issue a new one on a member");
+        Error::new(Code::Unauthenticated, Reason::TokenUnknown, message).with("token_id", id)
+    })?;
     let record = TokenRecord::from_json(&file.content).map_err(|error| {
         Error::new(Code::DataLoss, Reason::TokenRecordDamaged, chain(&error)).with("token_id", id)
     })?;

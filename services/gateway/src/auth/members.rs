@@ -9,14 +9,11 @@ use quorate_client::ConfigStore;
 use quorate_daemon::Root;
 use quorate_pki::{
     ca::{self, CertificateFacts},
-    paths,
+    nodes, paths,
 };
 use quorate_types::NodeName;
 
 use crate::error::Error;
-
-/// Path of the cluster configuration in the config store.
-const COROSYNC_CONF: &str = "corosync.conf";
 
 /// The members of the cluster.
 #[derive(Clone)]
@@ -34,11 +31,7 @@ impl Members {
 
     /// The cluster's configuration; `None` if this node is in no cluster or its configuration is broken.
     pub async fn conf(&self) -> Option<ClusterConf> {
-        let text = match self.store.get(COROSYNC_CONF).await {
-            Ok(file) => file?.text(),
-            Err(_) => local_conf(&self.root)?,
-        };
-        ClusterConf::parse(&text).ok()
+        nodes::cluster_conf(&self.store, &self.root).await
     }
 
     /// The member that presents this certificate. The TLS handshake has already verified the CA's signature.
@@ -80,10 +73,4 @@ impl Members {
         };
         ca::certificates(&file.text()).is_ok_and(|published| published[0].as_ref() != certificate)
     }
-}
-
-/// This node's own copy of corosync.conf, as text; `None` if there is none.
-fn local_conf(root: &Root) -> Option<String> {
-    let content = std::fs::read(root.corosync_conf()).ok()?;
-    Some(String::from_utf8_lossy(&content).into_owned())
 }

@@ -11,7 +11,7 @@ use std::{
 
 use http::{HeaderMap, HeaderValue, Request, Response};
 use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER};
-use quorate_pki::{paths, peer};
+use quorate_pki::{nodes, peer};
 use quorate_types::NodeName;
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
@@ -153,9 +153,7 @@ impl Peers {
             .as_ref()
             .and_then(|conf| conf.node_named(node.as_str()))
             .ok_or_else(|| Error::NodeUnknown(node.clone()))?;
-        let published = self.node.store.get(&paths::gateway(node.as_str())).await.ok().flatten();
-        let published =
-            published.map(|file| file.text().trim().to_owned()).filter(|address| !address.is_empty());
+        let published = nodes::gateway_address(&self.node.store, node.as_str()).await;
         let link = listed.addresses.values().next().map(String::as_str);
         let connected =
             peer::connect_to_member(&self.node.identity.current(), published, link, CONNECT_TIMEOUT).await;

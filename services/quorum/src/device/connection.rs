@@ -28,7 +28,8 @@ const READ_SIZE: usize = 4096;
 /// How often a connected node asks whether it is still a member.
 const VERIFY_EVERY: Duration = Duration::from_secs(10);
 
-const GATEWAY: &str = "gatewayd";
+/// The state directory of the node's identity.
+const IDENTITY: &str = "gatewayd";
 
 /// What is to be done.
 #[derive(Debug)]
@@ -64,7 +65,7 @@ enum ConnectionError {
     Certificates(#[from] tls::TlsError),
     #[error("TLS handshake with the quorum device failed")]
     Handshake(#[source] io::Error),
-    #[error("cannot verify that this node is still a member")]
+    #[error("clusterd cannot verify that this node is still a member")]
     Standing(#[source] Status),
     #[error("node '{by}' reports that this node was removed from the cluster")]
     Removed { by: String },
@@ -122,7 +123,7 @@ async fn run(
     }
 }
 
-/// The members may have been out of reach at first. A gateway that does not answer costs no vote that this node has.
+/// The members may have been unreachable at first. If clusterd is down, this node keeps the vote that it has.
 async fn until_removed(root: &Root) -> ConnectionError {
     loop {
         tokio::time::sleep(VERIFY_EVERY).await;
@@ -156,12 +157,12 @@ async fn connect(
 /// A node that was removed while it was off still has what the arbiter knows the cluster by: with its vote this node would take
 /// itself for the cluster, and the members would lack it.
 async fn must_be_member(root: &Root) -> Result<(), ConnectionError> {
-    // Without a gateway there was nothing that this node could have been removed from.
-    if !root.state_dir(GATEWAY).exists() {
+    // A node without an identity was never a full member, so it cannot have been removed.
+    if !root.state_dir(IDENTITY).exists() {
         return Ok(());
     }
-    let mut gateway = ClusterServiceClient::new(daemon_channel(root, GATEWAY));
-    let answer = gateway.verify_membership(deadline(VerifyMembershipRequest {}, DEADLINE)).await;
+    let mut clusterd = ClusterServiceClient::new(daemon_channel(root, "clusterd"));
+    let answer = clusterd.verify_membership(deadline(VerifyMembershipRequest {}, DEADLINE)).await;
     let by = answer.map_err(ConnectionError::Standing)?.into_inner().denied_by;
     if by.is_empty() { Ok(()) } else { Err(ConnectionError::Removed { by }) }
 }
