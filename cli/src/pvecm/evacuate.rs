@@ -31,7 +31,7 @@ const CANCEL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Running VMs are migrated live, containers are restarted, and local disks are copied. Each guest goes to the node with the
 /// least memory assigned to guests, or to the next one if that node rejects it. Ctrl-C aborts the migrations in progress and
 /// starts no more; migrated guests stay on their targets. If the command is killed or loses its terminal, the evacuation
-/// continues. Run the command again to follow it, or to retry the remaining guests.
+/// continues. Repeat the same command to follow it, or to retry the remaining guests.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -104,10 +104,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     .await?;
     if started.already_running {
         let node = &args.node;
-        remark(
-            "warning",
-            &format!("node '{node}' is already being evacuated; following that run, with its own options"),
-        );
+        remark("warning", &format!("node '{node}' is already being evacuated; following that evacuation"));
     }
     let mut report = Report::default();
     let result = follow(&client, &started.procedure_id, interrupts, &mut report, out).await?;

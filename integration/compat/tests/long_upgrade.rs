@@ -125,3 +125,36 @@ async fn a_released_cluster_is_upgraded_node_by_node_without_losing_a_write_or_r
         managed.assert_uninterrupted().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: builds the programs of each release"]
+async fn restore_and_evacuation_work_when_only_one_node_is_upgraded() {
+    for release in Release::all() {
+        let lab = Lab::stopped(&Setup::default(), &release.programs()).await;
+        nodes::start(&lab).await;
+        lab.form().await;
+        let (old_cli, old_node) = (lab.node(1), lab.node(2));
+        let upgraded = &old_cli.with_bin_dir(&current_programs());
+        upgraded.stop().await.expect("the daemons stop");
+        upgraded.start().await.expect("the daemons start");
+        lab.settled(&lab.all()).await;
+
+        let outside = tempfile::tempdir().expect("a temporary directory");
+        let archive = outside.path().join("config.tar").display().to_string();
+        ok(old_node, "pvecm cfg mkdir restored").await;
+        ok(old_node, &format!("pvecm cfg backup {archive}")).await;
+        // hp2 has no clusterd, so the current CLI falls back to its own node.
+        for (node, at) in [(upgraded, ""), (upgraded, " --at hp2"), (old_cli, "")] {
+            ok(upgraded, "pvecm cfg rm restored").await;
+            ok(node, &format!("pvecm cfg restore {archive} --prefix restored --force{at}")).await;
+            ok(old_node, "pvecm cfg ls restored --linearizable").await;
+        }
+
+        for (vmid, node, at) in [(100, upgraded, ""), (101, upgraded, " --at hp2"), (102, old_cli, "")] {
+            ok(old_node, &format!("qm create {vmid} --memory 32")).await;
+            ok(upgraded, &format!("pvecm cfg get nodes/hp2/qemu-server/{vmid}.conf --linearizable")).await;
+            ok(node, &format!("pvecm evacuate hp2 --target hp3{at}")).await;
+            ok(old_node, &format!("pvecm cfg get nodes/hp3/qemu-server/{vmid}.conf --linearizable")).await;
+        }
+    }
+}

@@ -16,8 +16,8 @@ use tokio::{io::AsyncReadExt as _, process::Child};
 async fn started(node: &Node, arguments: &[&str]) -> Child {
     let mut command = tokio::process::Command::from(node.command("pvecm"));
     command.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().unwrap();
-    if child.stdout.as_mut().unwrap().read_u8().await.is_err() {
+    let mut child = command.spawn().expect("pvecm starts");
+    if child.stdout.as_mut().expect("a pipe").read_u8().await.is_err() {
         panic!("pvecm {arguments:?} printed nothing: {:?}", child.wait_with_output().await);
     }
     child
@@ -64,6 +64,8 @@ async fn a_node_is_emptied_and_removed_with_two_commands() {
         if said.err.starts_with("error[INVALID_PARAMETERS]") { Ok(()) } else { Err(said.err) }
     })
     .await;
+    let other = cli::pvecm(first, &["evacuate", "hp3"]).await;
+    assert!(other.err.starts_with("error[PROCEDURE_RUNNING]"), "its options differ: {other:?}");
     let caller = started(first, &slow).await;
     kill(Pid::from_raw(caller.id().unwrap().cast_signed()), Signal::SIGINT).unwrap();
     let output = caller.wait_with_output().await.unwrap();

@@ -28,9 +28,9 @@ use crate::{
 /// Restore files from a backup into the config store.
 ///
 /// Files that are not in the backup are kept. corosync.conf is restored only on request, and locks never are. The changes are
-/// applied in atomic transactions of up to 200 files; a concurrent write to a file makes its transaction fail. Once confirmed,
-/// the restore completes even if this command is interrupted. Replaced content stays available through `pvecm cfg history` and
-/// `pvecm cfg rollback`. Requires quorum.
+/// applied in atomic transactions of up to 200 files; a concurrent write to a file makes its transaction fail. Ctrl-C stops
+/// the restore after the current transaction; if this command is killed, the restore completes. Replaced content stays
+/// available through `pvecm cfg history` and `pvecm cfg rollback`. Requires quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -141,7 +141,7 @@ async fn apply(plan_id: String, client: &Client) -> Result<RestoreResult, Error>
     let response = RestoreServiceClient::new(client.channel()).apply_restore(request).await;
     let id = response.map_err(client.failure())?.into_inner().procedure_id;
     let progress = Notify::new();
-    let mut result = pin!(procedure::follow(client, &id, |event| match event.level() {
+    let mut result = pin!(procedure::follow_or_cancel(client, &id, |event| match event.level() {
         Level::Step => progress.notify_one(),
         _ => procedure::print_event(event),
     }));

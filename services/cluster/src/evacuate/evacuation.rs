@@ -3,10 +3,7 @@
 //! The journal holds the queue and the outcomes, but not the migrations in progress. migrationd records those in the config
 //! store, so after a restart each queued guest is first looked up there.
 
-use std::{
-    collections::HashSet,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{collections::HashSet, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use prost_types::Any;
@@ -32,9 +29,7 @@ use crate::procedure::{self, Context, Procedure};
 
 /// Passes over the node's guests. Later ones pick up guests that arrived during the evacuation.
 pub(super) const ROUNDS: u32 = 3;
-/// After an interruption of this length the request may be obsolete, so no further migration is started.
-const STALE_AFTER: Duration = Duration::from_secs(3600);
-/// Interval at which `last_active` is journaled while migrations run.
+/// Interval at which the state is saved while migrations run, so that a long one does not count as an interruption.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -50,25 +45,14 @@ pub(super) struct Evacuation {
     migrated: Vec<u32>,
     /// Guests that could not be migrated, with the reasons.
     remaining: Vec<(u32, Vec<String>)>,
-    /// Time of the last save, in seconds since the Unix epoch.
-    last_active: u64,
-    /// Set once an interruption has exceeded [`STALE_AFTER`].
+    /// Set if the request has expired during an interruption; no further migration is started.
     is_stale: bool,
 }
 
 impl Evacuation {
     pub(super) fn new(options: Options, principal: Principal) -> Self {
         let (queue, migrated, remaining) = Default::default();
-        Self {
-            options,
-            principal,
-            rounds: 0,
-            queue,
-            migrated,
-            remaining,
-            last_active: now(),
-            is_stale: false,
-        }
+        Self { options, principal, rounds: 0, queue, migrated, remaining, is_stale: false }
     }
 
     /// Places the node's guests that have no outcome yet.
@@ -83,18 +67,16 @@ impl Evacuation {
 
     /// Waits until the daemons can migrate again, which after a reboot takes until the node has quorum.
     async fn prepare_resume(&mut self, clients: &Clients, context: &Context) {
-        while !context.is_cancelled() {
+        while !context.is_cancelled() && context.check_resumable().is_ok() {
             let request = self.principal.unary(ListRequest {});
             if clients.store.is_writable().await && clients.migrations().list(request).await.is_ok() {
                 break;
             }
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
-        if now().saturating_sub(self.last_active) > STALE_AFTER.as_secs() {
+        if let Err(status) = context.check_resumable() {
             self.is_stale = true;
-            context.warn(
-                "the evacuation was interrupted for more than an hour; it starts no further migrations",
-            );
+            context.warn(status.message());
         }
     }
 
@@ -111,7 +93,6 @@ impl Evacuation {
         let mut outcomes =
             stream::iter(self.queue.clone()).map(start).buffer_unordered(self.options.max_parallel);
         loop {
-            self.last_active = now();
             context.save(self).await?;
             let Ok(next) = tokio::time::timeout(HEARTBEAT_INTERVAL, outcomes.next()).await else { continue };
             let Some((vmid, outcome)) = next else { return Ok(()) };
@@ -192,8 +173,4 @@ impl Procedure for Evacuation {
         }
         self.finish(&context)
     }
-}
-
-pub(super) fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }

@@ -75,8 +75,10 @@ impl EvacuationService for Service {
     ) -> Result<Response<EvacuateNodeResponse>, Status> {
         let principal = Principal::of(&request);
         let options = self.validate(request.into_inner().options).await?;
-        let mut running = self.runner.running::<Evacuation>().into_iter();
-        if let Some((procedure_id, _)) = running.find(|(_, other)| other.options.node == options.node) {
+        // Any other evacuation of this node holds the lock, so that `start` fails with PROCEDURE_RUNNING.
+        let is_same =
+            |(id, other): &(String, Evacuation)| other.options == options && !self.runner.is_cancelled(id);
+        if let Some((procedure_id, _)) = self.runner.running().into_iter().find(is_same) {
             return Ok(Response::new(EvacuateNodeResponse { procedure_id, already_running: true }));
         }
         let user = principal.name.clone();

@@ -1,6 +1,9 @@
 //! Resuming an evacuation from its journal, against a fake configd and a fake migrationd.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use quorate_client::{ConfigStore, fake::FakeStore};
 use quorate_daemon::{Daemon, NodeConfig, Root, Server, caller, status};
@@ -19,10 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use tonic_types::StatusExt as _;
 
-use super::{
-    Service,
-    evacuation::{ROUNDS, now},
-};
+use super::{Service, evacuation::ROUNDS};
 use crate::procedure::Runner;
 
 const ID: &str = "00000000000000aa";
@@ -44,6 +44,10 @@ impl FakeMigrationd {
         assert_eq!((caller::of(request).as_str(), caller::sees_private(request)), ("alice@pve", false));
         self.calls.lock().unwrap().push(call);
     }
+}
+
+fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
 fn ended(ended: Ended) -> MigrateResponse {
@@ -114,14 +118,14 @@ async fn resume(is_cancelled: bool, last_active: u64) -> (Result<EvacuationResul
     let record = serde_json::json!({
         "format_version": 1, "id": ID, "kind": "evacuation", "description": "", "user": "alice@pve",
         "root_only": false, "locks": ["evacuation/a"], "started": 1, "resumes": 0, "cancel_requested": is_cancelled,
-        "events": [], "end": null,
+        "events": [], "end": null, "last_active": last_active * 1_000_000, "cluster": null,
         "state": {
             "options": {
                 "node": "a", "targets": ["b", "c"], "max_parallel": 1, "migration_network": "", "bytes_per_second": null,
             },
             "principal": { "name": "alice@pve", "is_session": true },
             "rounds": ROUNDS, "queue": queue, "migrated": [100], "remaining": [],
-            "last_active": last_active, "is_stale": false,
+            "is_stale": false,
         },
     });
     let journal = directory.path().join("journal");

@@ -122,7 +122,7 @@ impl Worker {
                 Ok(result) => return result,
                 Err(status) => one_line(&status),
             };
-            if started.elapsed() > REATTACH_TIMEOUT || self.context.is_cancelled() {
+            if started.elapsed() > REATTACH_TIMEOUT || self.is_stopping() {
                 return Err(reason);
             }
             tokio::time::sleep(POLL_INTERVAL).await;

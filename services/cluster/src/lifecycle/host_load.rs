@@ -6,7 +6,7 @@ use quorate_proto::gateway::v1::HostLoad;
 
 /// Reads the current values.
 #[must_use]
-pub(super) fn load() -> HostLoad {
+pub(crate) fn load() -> HostLoad {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     parse(&read("/proc/loadavg"), &read("/proc/meminfo"), &read("/proc/uptime"))
 }

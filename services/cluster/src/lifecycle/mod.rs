@@ -25,7 +25,7 @@ pub mod create;
 mod disk_space;
 pub mod expected_votes;
 mod guests;
-mod host_load;
+pub(crate) mod host_load;
 pub mod join;
 mod key_files;
 pub mod link_probe;

@@ -19,7 +19,7 @@ use tracing::Instrument as _;
 
 use super::{
     Context, Procedure,
-    context::to_state,
+    context::{ClusterIdentity, to_state},
     journal::{self, Journal, Outcome, Record},
     status::cancelled,
 };
@@ -34,6 +34,7 @@ pub struct Runner(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     journal: Journal,
+    cluster: ClusterIdentity,
     /// Oldest first.
     procedures: Mutex<Vec<Context>>,
     /// A journal file that this release cannot read. It might hold any lock, so nothing may start.
@@ -48,11 +49,26 @@ impl Runner {
     /// # Errors
     /// If the directory or a file in it cannot be read.
     pub fn open(directory: PathBuf, shutdown: CancellationToken) -> io::Result<Self> {
+        Self::open_in_cluster(directory, shutdown, || None)
+    }
+
+    /// Like [`Self::open`]. `cluster` returns the identity of the node's current cluster; a procedure does not resume in
+    /// another one.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    pub fn open_in_cluster(
+        directory: PathBuf,
+        shutdown: CancellationToken,
+        cluster: impl Fn() -> Option<String> + Send + Sync + 'static,
+    ) -> io::Result<Self> {
+        let cluster = ClusterIdentity(Arc::new(cluster));
         let journal = Journal::new(directory);
         let loaded = journal.load()?;
-        let procedures = loaded.records.into_iter().map(|record| Context::new(journal.clone(), record));
+        let procedures =
+            loaded.records.into_iter().map(|record| Context::new(journal.clone(), cluster.clone(), record));
         let procedures = Mutex::new(procedures.collect());
-        Ok(Self(Arc::new(Shared { journal, procedures, newer: loaded.newer, shutdown })))
+        Ok(Self(Arc::new(Shared { journal, cluster, procedures, newer: loaded.newer, shutdown })))
     }
 
     /// Journals a procedure and runs it in the background. Returns its ID.
@@ -103,7 +119,6 @@ impl Runner {
                     context.update(|_| ()).await
                 };
                 if let Err(status) = journaled.await {
-                    let _ = journal.remove_input(&id).await;
                     context.finish(Err(status.clone())).await;
                     runner.trim_history().await;
                     return Err(status);
@@ -130,6 +145,8 @@ impl Runner {
             root_only: P::ROOT_ONLY,
             locks: procedure.locks(),
             started: journal::now(),
+            last_active: journal::now(),
+            cluster: (self.0.cluster.0)(),
             resumes: 0,
             cancel_requested: false,
             state: to_state(procedure)?,
@@ -138,7 +155,7 @@ impl Runner {
         };
         let mut procedures = self.procedures();
         check_locks(&procedures, &record.locks)?;
-        let context = Context::new(self.0.journal.clone(), record);
+        let context = Context::new(self.0.journal.clone(), self.0.cluster.clone(), record);
         context.claim();
         procedures.push(context.clone());
         Ok(context)
@@ -177,6 +194,12 @@ impl Runner {
             Some((context.id().to_owned(), serde_json::from_value(state).ok()?))
         };
         self.running_of_kind(P::KIND).into_iter().filter_map(saved).collect()
+    }
+
+    /// Whether cancellation of a procedure has been requested.
+    #[must_use]
+    pub fn is_cancelled(&self, id: &str) -> bool {
+        self.find(id).is_ok_and(|context| context.is_cancelled())
     }
 
     /// Waits for a procedure to finish and decodes its result.

@@ -15,11 +15,12 @@ use prost_types::Any;
 use quorate_client::{ConfigStore, ErrorKind};
 use quorate_config_backup::{Node, Snapshot};
 use quorate_daemon::status;
-use quorate_formats::paths::LIMITS_CFG;
+use quorate_formats::{limits::Limits, paths::LIMITS_CFG};
 use quorate_proto::{
     cluster::v1::{RestoreChangeKind as ChangeKind, RestoreResult},
     config::v1::{
         TransactOperation, TransactRequest,
+        get_status_response::State,
         transact_operation::{Delete, Mkdir, Operation, Put},
     },
 };
@@ -27,7 +28,10 @@ use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
-use super::plan::{Change, Plan};
+use super::{
+    capacity,
+    plan::{Change, Plan},
+};
 use crate::procedure::{self, CONF_LOCK, CONF_PATH, Context, Procedure, Store, is_transient};
 
 /// The lock that allows one restore at a time.
@@ -49,6 +53,8 @@ pub(super) struct Restore {
     /// Store version after the last of them.
     version: u64,
     writes_corosync_conf: bool,
+    /// Whether the plan was made for a standalone or local-mode store. It is never applied in the other mode.
+    standalone: bool,
     /// Set if the first operation raises `limits.cfg` and the last one replaces it again.
     interim_limits: Option<InterimLimits>,
 }
@@ -63,7 +69,7 @@ struct InterimLimits {
 
 impl Restore {
     /// The procedure for a plan that was made against `current`, and its input.
-    pub(super) fn of(plan: &Plan, current: &Snapshot) -> (Self, Bytes) {
+    pub(super) fn of(plan: &Plan, current: &Snapshot, standalone: bool) -> (Self, Bytes) {
         let previous = current.get(LIMITS_CFG).and_then(|entry| match &entry.node {
             Node::File(content) => Some(String::from_utf8_lossy(content).into_owned()),
             Node::Directory => None,
@@ -74,6 +80,7 @@ impl Restore {
             applied: 0,
             version: 0,
             writes_corosync_conf: plan.changes.iter().any(|change| change.path == CONF_PATH),
+            standalone,
             interim_limits: raises_limits.then_some(InterimLimits { previous, version: None }),
         };
         let operations = plan.changes.iter().map(operation).collect();
@@ -116,6 +123,16 @@ impl Restore {
             tokio::select! {
                 () = writer.store.wait_ready() => {}
                 () = context.cancelled() => {}
+                _ = context.expired() => {}
+            }
+            context.check_resumable()?;
+            if context.is_cancelled() {
+                // Nothing more is written, but the transaction that was in flight counts if it committed.
+                let batch = self.next_batch(&operations);
+                if let Ok(Some(version)) = writer.committed_version(&batch).await {
+                    self.advance(batch.len(), version);
+                }
+                return if self.applied == self.total { Ok(()) } else { Err(procedure::cancelled()) };
             }
         }
         while self.applied < self.total {
@@ -134,19 +151,31 @@ impl Restore {
         Ok(())
     }
 
-    /// Puts the previous `limits.cfg` back after a failure. The restored files stay.
-    async fn roll_back_limits(&self, store: &Store) -> Result<(), Status> {
+    /// Puts the previous `limits.cfg` back after a failure; the restored files stay. The error explains why it is still raised.
+    async fn roll_back_limits(&self, writer: &Writer, context: &Context) -> Result<(), String> {
         let Some(InterimLimits { previous, version: Some(version) }) = self.interim_limits.clone() else {
             return Ok(());
         };
+        if context.check_resumable().is_err() {
+            return Err("an expired restore changes nothing".to_owned());
+        }
+        let has_restored_files = self.applied > 1;
+        if has_restored_files {
+            let status = writer.client.status().await.map_err(|error| error.to_string())?;
+            let limits =
+                Limits::parse(previous.as_deref().unwrap_or_default().as_bytes()).unwrap_or_default();
+            if !capacity::has_headroom(limits, status.content_bytes, status.entries) {
+                return Err("the previous limits would leave the config store full".to_owned());
+            }
+        }
         let (path, expected_version) = (LIMITS_CFG.to_owned(), Some(version));
         let operation = match previous {
             Some(content) => Operation::Put(Put { path, content: content.into(), expected_version }),
             None => Operation::Delete(Delete { path, expected_version }),
         };
-        match store.transact(vec![operation]).await {
+        match writer.transact(vec![operation]).await.map_err(quorate_client::Error::from) {
             // If the file was replaced or deleted since, the interim limits are gone already.
-            Err(status) if !quorate_client::Error::from(status.clone()).is_conflict() => Err(status),
+            Err(error) if !error.is_conflict() => Err(error.to_string()),
             _ => Ok(()),
         }
     }
@@ -166,18 +195,20 @@ impl Procedure for Restore {
     }
 
     async fn run(mut self, client: ConfigStore, context: Context) -> Result<Any, Status> {
-        let writer = Writer { store: Store::from(client.clone()).as_user(context.user()), client };
+        let store = Store::from(client.clone()).as_user(context.user());
+        let writer = Writer { store, client, standalone: self.standalone };
         let Err(error) = self.apply(&writer, &context).await else {
             let result = RestoreResult { applied: self.applied as u64, version: self.version };
             return Ok(procedure::pack("RestoreResult", &result));
         };
-        if let Err(status) = self.roll_back_limits(&writer.store).await {
-            context.warn(format!("{LIMITS_CFG} is still raised: {}", status.message()));
+        if let Err(cause) = self.roll_back_limits(&writer, &context).await {
+            context.warn(format!("{LIMITS_CFG} is still raised: {cause}"));
         }
         if self.applied > 0 {
             let (applied, total) = (self.applied, self.total);
-            context
-                .note(format!("{applied} of {total} changes were applied; repeat the restore for the rest"));
+            context.note(format!(
+                "at least {applied} of {total} changes were applied; repeat the restore for the rest"
+            ));
         }
         Err(error)
     }
@@ -187,9 +218,21 @@ struct Writer {
     /// Writes in the caller's name.
     store: Store,
     client: ConfigStore,
+    /// See [`Restore::standalone`].
+    standalone: bool,
 }
 
 impl Writer {
+    /// One attempt at a transaction, provided that the store is still in the mode that the plan was made for.
+    async fn transact(&self, operations: Vec<Operation>) -> Result<u64, Status> {
+        if (self.client.status().await?.state() == State::Standalone) != self.standalone {
+            let message =
+                "the config store has switched between cluster and local mode since the restore was planned";
+            return Err(status::plain(Code::Aborted, Reason::ProcedureCancelled, message));
+        }
+        Ok(self.store.transact(operations).await?.version)
+    }
+
     /// Commits a transaction exactly once and returns the store version after it. `in_doubt` means that an earlier attempt may
     /// have committed. A restore that has not started fails at once without quorum; any other waits for it.
     async fn commit(
@@ -201,8 +244,8 @@ impl Writer {
     ) -> Result<u64, Status> {
         let mut first_failure = None;
         loop {
-            let mut error = match self.store.transact(batch.to_vec()).await {
-                Ok(response) => return Ok(response.version),
+            let mut error = match self.transact(batch.to_vec()).await {
+                Ok(version) => return Ok(version),
                 Err(status) => status,
             };
             if is_transient(&error) {

@@ -33,6 +33,12 @@ pub(super) const fn with_headroom(limits: Limits) -> Limits {
     Limits { file: limits.file, total: limits.total + SPARE_BYTES, entries: limits.entries + SPARE_ENTRIES }
 }
 
+/// Whether a store of this size stays writable under `limits`.
+pub(super) fn has_headroom(limits: Limits, bytes: u64, entries: u64) -> bool {
+    bytes + SPARE_BYTES as u64 <= limits.total as u64
+        && entries + SPARE_ENTRIES as u64 <= limits.entries as u64
+}
+
 /// One sentence for each limit that is lower than needed.
 pub(super) fn shortfalls(allowed: Limits, needed: Limits) -> Vec<String> {
     let all = [

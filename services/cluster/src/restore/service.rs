@@ -1,6 +1,6 @@
 //! The gRPC service `RestoreService`.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_client::ConfigStore;
@@ -13,6 +13,7 @@ use quorate_proto::{
     config::v1::get_status_response::State,
 };
 use quorate_types::Reason;
+use tokio::{sync::Semaphore, time::timeout};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{
@@ -20,12 +21,14 @@ use super::{
     backup::{self, blocking},
     pending::Pending,
     plan::{Change, Plan, Selection},
-    upload::{self, UPLOAD_MAX},
+    upload,
 };
 use crate::procedure::Runner;
 
 /// Items per response. A conflict names up to two paths of 4 KiB, and clients accept messages of 4 MiB.
 const PAGE_SIZE: usize = 400;
+/// How long a call waits for another upload, and for a running restore.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Implements `RestoreService`.
 #[derive(Debug, Clone)]
@@ -33,6 +36,8 @@ pub struct Service {
     store: ConfigStore,
     runner: Runner,
     spool: PathBuf,
+    /// Admits one upload at a time, since each may take a large share of the memory.
+    uploads: Arc<Semaphore>,
     pending: Pending<(Restore, Bytes)>,
 }
 
@@ -41,12 +46,21 @@ impl Service {
     #[must_use]
     pub fn new(store: ConfigStore, runner: Runner, spool: PathBuf) -> Self {
         upload::clear(&spool);
-        Self { store, runner, spool, pending: Pending::new() }
+        Self { store, runner, spool, uploads: Arc::new(Semaphore::new(1)), pending: Pending::new() }
     }
 
     /// Resumes an interrupted restore.
     pub fn resume(&self) {
         self.runner.resume::<Restore>(&self.store);
+    }
+
+    /// Waits for a running restore: a plan made against a half-restored store could not be applied.
+    async fn wait_until_idle(&self) -> Result<(), Status> {
+        for (id, _) in self.runner.running::<Restore>() {
+            // The outcome belongs to the other caller.
+            let _ = timeout(QUEUE_TIMEOUT, self.runner.wait::<RestoreResult>(&id)).await;
+        }
+        self.runner.check_unlocked(apply::LOCK)
     }
 }
 
@@ -62,10 +76,14 @@ impl RestoreService for Service {
         let Some(Part::Options(options)) = requests.message().await?.and_then(|request| request.part) else {
             return Err(status::invalid_field("options", "the first message must contain the options"));
         };
-        let upload = upload::receive(options.format(), requests, UPLOAD_MAX, &self.spool).await?;
-        // A plan made against a half-restored store could not be applied. The outcome belongs to the other caller.
-        for (id, _) in self.runner.running::<Restore>() {
-            let _ = self.runner.wait::<RestoreResult>(&id).await;
+        let Ok(Ok(_permit)) = timeout(QUEUE_TIMEOUT, self.uploads.acquire()).await else {
+            let message = "another backup is being uploaded to this node; retry when that has finished";
+            return Err(status::plain(Code::ResourceExhausted, Reason::Overloaded, message));
+        };
+        let upload =
+            upload::receive(options.format(), requests, upload::limit(&self.spool), &self.spool).await?;
+        if !options.dry_run {
+            self.wait_until_idle().await?;
         }
         // This call comes first because its error explains why configd is unreachable.
         let standalone = self.store.status().await?.state() == State::Standalone;
@@ -75,7 +93,7 @@ impl RestoreService for Service {
         let (plan, procedure) = blocking(move || {
             let plan = Plan::of(&upload.snapshot, &current, &selection);
             let is_applicable = !options.dry_run && plan.conflicts.is_empty() && !plan.changes.is_empty();
-            let procedure = is_applicable.then(|| Restore::of(&plan, &current));
+            let procedure = is_applicable.then(|| Restore::of(&plan, &current, standalone));
             (plan, procedure)
         })
         .await?;
@@ -83,7 +101,9 @@ impl RestoreService for Service {
         let warning =
             |cluster| format!("the backup is from cluster '{cluster}', but this is '{}'", header.cluster);
         let summary = RestoreSummary {
-            plan_id: procedure.map(|procedure| self.pending.insert(procedure)).unwrap_or_default(),
+            plan_id: procedure
+                .map(|(restore, input)| self.pending.insert((restore, input.clone()), input.len()))
+                .unwrap_or_default(),
             unchanged: plan.unchanged as u64,
             only_in_store: plan.only_in_store as u64,
             warnings: foreign.map(warning).into_iter().collect(),

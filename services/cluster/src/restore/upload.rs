@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes};
+use nix::sys::statvfs::statvfs;
 use quorate_config_backup::{Snapshot, archive, database};
 use quorate_daemon::{status, telemetry::chain};
 use quorate_proto::cluster::v1::{BackupFormat, PlanRestoreRequest, plan_restore_request::Part};
@@ -15,9 +16,10 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Code, Status};
 
 use super::backup::blocking;
+use crate::lifecycle::host_load;
 
 /// Largest upload in bytes: the largest snapshot, with room for the overhead of either format.
-pub(super) const UPLOAD_MAX: u64 = 16 << 30;
+const UPLOAD_MAX: u64 = 16 << 30;
 /// Error messages travel in an HTTP/2 trailer, so a long list of problems is truncated to this many bytes.
 const MESSAGE_MAX: usize = 1500;
 /// Chunks buffered for the archive reader.
@@ -31,6 +33,19 @@ pub(super) struct Backup {
     pub(super) snapshot: Snapshot,
     /// Name of the cluster that it was taken from; a database does not record one.
     pub(super) cluster: Option<String>,
+}
+
+/// The largest upload that this host can take now, in bytes.
+pub(super) fn limit(spool: &Path) -> u64 {
+    let memory = Some(host_load::load().memory_available_bytes).filter(|bytes| *bytes > 0);
+    let disk = spool.ancestors().find_map(|directory| statvfs(directory).ok());
+    limit_for(memory, disk.map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size())))
+}
+
+/// The content is in memory up to three times, in the snapshot, in the plan and in configd, and on disk twice, in the journal
+/// and in the store. A quarter of what is free leaves the rest to the guests and the daemons.
+fn limit_for(available_memory: Option<u64>, free_disk: Option<u64>) -> u64 {
+    [available_memory, free_disk].into_iter().flatten().map(|free| free / 4).fold(UPLOAD_MAX, u64::min)
 }
 
 /// Reads the requests that follow the options, up to the end marker. A database is spooled below `spool`.
@@ -91,7 +106,10 @@ impl<S: Stream<Item = Result<PlanRestoreRequest, Status>> + Unpin> Upload<S> {
         if self.received > self.limit {
             return Err(invalid(
                 self.reason,
-                &format!("the upload exceeds the limit of {} bytes", self.limit),
+                &format!(
+                    "the upload exceeds the limit of {} bytes: 16 GiB, or a quarter of the node's available memory or free disk space",
+                    self.limit
+                ),
             ));
         }
         Ok(Some(chunk))
@@ -268,6 +286,13 @@ mod tests {
             let error = upload(format, endless, 1 << 20).await.unwrap_err();
             assert!(status::has_reason(&error, reason) && !error.message().contains("exceeds"), "{error:?}");
         }
+    }
+
+    #[test]
+    fn the_limit_follows_the_scarcest_resource() {
+        let gib = |count: u64| Some(count << 30);
+        let limits = [limit_for(gib(8), gib(400)), limit_for(gib(400), gib(4)), limit_for(gib(400), None)];
+        assert_eq!(limits, [2 << 30, 1 << 30, UPLOAD_MAX]);
     }
 
     #[test]

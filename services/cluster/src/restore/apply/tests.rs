@@ -1,6 +1,9 @@
 //! Batching, and resuming from the journal against a fake configd.
 
-use std::path::Path;
+use std::{
+    path::Path,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use quorate_client::fake::FakeStore;
 use quorate_config_backup::Entry;
@@ -11,7 +14,7 @@ use super::{super::plan::Selection, *};
 use crate::procedure::Runner;
 
 const ID: &str = "00000000000000aa";
-const OLD_LIMITS: &str = "entries: 5\n";
+const OLD_LIMITS: &str = "file: 5\n";
 const NEW_LIMITS: &str = "entries: 9999\n";
 
 fn file(content: impl Into<Bytes>, version: u64) -> Entry {
@@ -36,6 +39,8 @@ struct Fixture {
     client: ConfigStore,
     restore: Restore,
     input: Bytes,
+    /// Time since the last journal write.
+    age: Duration,
 }
 
 impl Fixture {
@@ -47,8 +52,9 @@ impl Fixture {
         let current = Snapshot::from([(LIMITS_CFG.to_owned(), file(OLD_LIMITS, fake.version()))]);
         let mut backup: Snapshot = (0..250).map(|n| (format!("d/{n:03}"), file("restored", 1))).collect();
         backup.insert(LIMITS_CFG.to_owned(), file(NEW_LIMITS, 1));
-        let (restore, input) = Restore::of(&Plan::of(&backup, &current, &Selection::default()), &current);
-        Self { directory, fake, client: ConfigStore::local(&root), restore, input }
+        let (restore, input) =
+            Restore::of(&Plan::of(&backup, &current, &Selection::default()), &current, false);
+        Self { directory, fake, client: ConfigStore::local(&root), restore, input, age: Duration::ZERO }
     }
 
     /// Commits the next transaction, as an earlier clusterd would have, and optionally records it.
@@ -67,14 +73,16 @@ impl Fixture {
     /// Writes a journal of format 1 and resumes from it.
     fn resume(&self, is_cancelled: bool) -> Runner {
         let limits = self.restore.interim_limits.as_ref().unwrap();
+        let last_active =
+            (SystemTime::now() - self.age).duration_since(UNIX_EPOCH).unwrap().as_secs() * 1_000_000;
         let record = serde_json::json!({
             "format_version": 1, "id": ID, "kind": "restore", "description": "", "user": "root@unix:7/0",
             "root_only": true, "locks": ["restore"], "started": 1, "resumes": 0, "cancel_requested": is_cancelled,
-            "events": [], "end": null,
+            "events": [], "end": null, "last_active": last_active, "cluster": null,
             "state": {
                 "total": 253, "applied": self.restore.applied, "version": self.restore.version,
-                "writes_corosync_conf": false,
-                "interim_limits": { "previous": OLD_LIMITS, "version": limits.version },
+                "writes_corosync_conf": false, "standalone": self.restore.standalone,
+                "interim_limits": { "previous": limits.previous, "version": limits.version },
             },
         });
         let journal = self.directory.path().join("journal");
@@ -108,7 +116,7 @@ fn transactions_are_bounded_and_nothing_is_left_out() {
         replaces: 0,
     };
     let plan = Plan { changes: (0..500).map(change).collect(), ..Plan::default() };
-    let (restore, input) = Restore::of(&plan, &Snapshot::new());
+    let (restore, input) = Restore::of(&plan, &Snapshot::new(), false);
     let batches = batches(restore, input.clone());
     assert_eq!(batches.iter().map(Vec::len).collect::<Vec<_>>(), [2, 2, 2, 1, 1, 200, 200, 92]);
     assert!(batches.concat() == decode(input, 500).unwrap());
@@ -165,6 +173,41 @@ async fn a_cancelled_restore_rolls_back_limits_that_it_had_not_recorded() {
     let error = fixture.resume(true).wait::<RestoreResult>(ID).await.unwrap_err();
     assert!(status::has_reason(&error, Reason::ProcedureCancelled), "{error:?}");
     assert_eq!((fixture.restored(), fixture.fake.text(LIMITS_CFG).unwrap()), (0, OLD_LIMITS.to_owned()));
+}
+
+#[tokio::test]
+async fn a_cancelled_restore_writes_no_further_transaction_after_a_restart() {
+    let mut fixture = Fixture::new();
+    fixture.commit_batch(true).await;
+    let error = fixture.resume(true).wait::<RestoreResult>(ID).await.unwrap_err();
+    assert!(status::has_reason(&error, Reason::ProcedureCancelled), "{error:?}");
+    assert_eq!(fixture.restored(), 0);
+}
+
+#[tokio::test]
+async fn limits_stay_raised_if_the_previous_ones_would_leave_the_store_full() {
+    let mut fixture = Fixture::new();
+    fixture.restore.interim_limits.as_mut().unwrap().previous = Some("entries: 100\n".to_owned());
+    fixture.commit_batch(true).await;
+    fixture.commit_batch(true).await;
+    let raised = fixture.fake.text(LIMITS_CFG);
+    fixture.resume(true).wait::<RestoreResult>(ID).await.unwrap_err();
+    assert_eq!(fixture.fake.text(LIMITS_CFG), raised);
+    let fits = |bytes, entries| capacity::has_headroom(Limits::default(), bytes, entries);
+    assert_eq!([fits(100 << 20, 200_000), fits(128 << 20, 0), fits(0, 262_000)], [true, false, false]);
+}
+
+#[tokio::test]
+async fn a_restore_does_not_resume_after_a_long_time_or_in_another_store_mode() {
+    for (hours, standalone, expected) in [(1, false, "was not resumed"), (0, true, "local mode")] {
+        let mut fixture = Fixture::new();
+        fixture.commit_batch(true).await;
+        (fixture.age, fixture.restore.standalone) = (Duration::from_secs(hours * 3600), standalone);
+        let version = fixture.fake.version();
+        let error = fixture.resume(false).wait::<RestoreResult>(ID).await.unwrap_err();
+        assert!(error.message().contains(expected), "{error:?}");
+        assert_eq!(fixture.fake.version(), version);
+    }
 }
 
 #[tokio::test]
