@@ -7,7 +7,10 @@ use quorate_proto::cluster::v1::{
     CancelProcedureRequest, Procedure, ProcedureEvent, WatchProcedureRequest, procedure_event::Level,
     procedure_service_client::ProcedureServiceClient, watch_procedure_response::Update,
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::{Instant, sleep},
+};
 use tonic::{Code, Status};
 
 use crate::{client::Client, error::Error, output::remark};
@@ -61,6 +64,40 @@ pub(crate) async fn follow<M: Message + Default>(
     }
     let result = finished.result.and_then(|result| M::decode(result.value.as_slice()).ok());
     result.ok_or(Error::Incomplete("the procedure's result"))
+}
+
+/// Like [`follow`], but the first Ctrl-C cancels the procedure, and the second stops waiting for it.
+///
+/// # Errors
+/// As for [`follow`]; [`Error::Incomplete`] after the second Ctrl-C.
+pub(crate) async fn follow_or_cancel<M: Message + Default>(
+    client: &Client,
+    id: &str,
+    on_event: impl FnMut(&ProcedureEvent),
+) -> Result<M, Error> {
+    let mut interrupts = signal(SignalKind::interrupt()).map_err(|error| Error::Start(error.into()))?;
+    let interrupted_twice = async {
+        interrupts.recv().await;
+        remark("note", &format!("cancelling procedure {id}; press Ctrl-C again to stop waiting"));
+        let cancel_and_wait = async {
+            while cancel(client, id).await.is_err() {
+                sleep(RECONNECT_INTERVAL).await;
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            _ = interrupts.recv() => {}
+            () = cancel_and_wait => {}
+        }
+    };
+    tokio::select! {
+        biased;
+        () = interrupted_twice => {
+            remark("note", &format!("'pvecm procedure watch {id}' shows the outcome"));
+            Err(Error::Incomplete("waiting for the procedure"))
+        }
+        result = follow(client, id, on_event) => result,
+    }
 }
 
 /// The position in a procedure's event stream.

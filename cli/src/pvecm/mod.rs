@@ -24,6 +24,7 @@ mod man;
 mod netcheck;
 mod nodes;
 mod notices;
+mod procedure;
 mod programs;
 mod qdevice;
 mod run;
@@ -94,6 +95,7 @@ pub(crate) enum Command {
     Doctor(doctor::Args),
     Qdevice(qdevice::Args),
     Link(link::Args),
+    Procedure(procedure::Args),
     Groups(groups::Args),
     Netcheck(netcheck::Args),
     Token(token::Args),

@@ -10,8 +10,8 @@ use clap::{CommandFactory as _, Parser as _};
 
 use super::{
     Cli, Command, add, adopt, apiver, cfg, completion, create, delnode, doctor, evacuate, expected, groups,
-    guests, help, keygen, link, log, man, netcheck, nodes, qdevice, separate, status, token, updatecerts,
-    user, web,
+    guests, help, keygen, link, log, man, netcheck, nodes, procedure, qdevice, separate, status, token,
+    updatecerts, user, web,
 };
 use crate::{
     args::Options,
@@ -74,6 +74,7 @@ const fn may_change(command: &Command) -> bool {
         Command::Evacuate(args) => args.may_change(),
         Command::Qdevice(args) => args.may_change(),
         Command::Link(args) => args.may_change(),
+        Command::Procedure(args) => args.may_change(),
         Command::Cfg(args) => args.may_change(),
         _ => false,
     }
@@ -113,6 +114,7 @@ const fn name(command: &Command) -> &'static str {
         Command::User(args) => args.name(),
         Command::Qdevice(args) => args.name(),
         Command::Link(args) => args.name(),
+        Command::Procedure(args) => args.name(),
         Command::Cfg(args) => args.name(),
         Command::Groups(_) => "pvecm groups",
         Command::Guests(_) => "pvecm guests",
@@ -142,6 +144,7 @@ async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result
         Command::User(args) => user::run(args, client, out).await,
         Command::Qdevice(args) => qdevice::run(args, client, out).await,
         Command::Link(args) => link::run(args, client, out).await,
+        Command::Procedure(args) => procedure::run(args, client, out).await,
         Command::Cfg(args) => cfg::run(args, client, out).await,
         Command::Groups(args) => groups::run(&args, client, out).await,
         Command::Guests(args) => guests::run(&args, client, out).await,
@@ -222,6 +225,7 @@ mod tests {
             "pvecm qdevice status",
             "pvecm link list",
             "pvecm link status",
+            "pvecm procedure list",
             "pvecm groups",
             "pvecm guests",
             "pvecm doctor",
@@ -237,6 +241,7 @@ mod tests {
             "pvecm link add hp1=10.0.0.1",
             "pvecm link set 0 hp1=10.0.0.1",
             "pvecm link remove 1",
+            "pvecm procedure cancel 1",
             "pvecm cfg put a",
             "pvecm evacuate hp4",
             "pvecm separate --yes",

@@ -8,6 +8,10 @@ use cluster_tests::{
     networks::{self, ring_id, runs_over},
     wait,
 };
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use playground::Node;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
@@ -164,8 +168,14 @@ async fn link(lab: &Lab, words: &[&str], addresses: &[String], more: &[&str]) ->
 async fn begin_move(lab: &Lab, network: u8) -> Child {
     let mut command = Command::from(lab.node(1).command("pvecm"));
     command.args(["link", "set", "0"]).args(addresses(lab, network));
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-    let line = BufReader::new(child.stderr.as_mut().unwrap()).lines().next_line().await.unwrap();
+    let mut child = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .expect("pvecm starts");
+    let line =
+        BufReader::new(child.stderr.as_mut().expect("a pipe")).lines().next_line().await.expect("readable");
     assert!(line.as_ref().is_some_and(|line| line.starts_with("step: link")), "{line:?}");
     child
 }
@@ -193,6 +203,18 @@ async fn links_come_move_and_go_with_one_command_each_and_the_ring_never_notices
     runs_over(lab.node(2), &[&third], 2).await;
     // The only link moves too, and the change finishes without the command that started it.
     begin_move(&lab, 0).await.kill().await.unwrap();
+    runs_over(lab.node(3), &[&first], 2).await;
+    let procedures = cli::done(lab.node(1), &["procedure", "list"]).await;
+    let newest = procedures.lines().nth(1).and_then(|line| line.split(' ').next()).expect("a procedure");
+    let watched = cli::pvecm(lab.node(2), &["procedure", "watch", newest, "--at", "hp1"]).await;
+    assert!(watched.code == Some(0) && watched.err.contains("step: link 1 is removed"), "{watched:?}");
+
+    // Ctrl-C rolls back.
+    let command = begin_move(&lab, 1).await;
+    let pid = Pid::from_raw(command.id().expect("it runs").cast_signed());
+    kill(pid, Signal::SIGINT).unwrap();
+    let output = command.wait_with_output().await.unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("error[PROCEDURE_CANCELLED]"), "{output:?}");
     runs_over(lab.node(3), &[&first], 2).await;
     assert_eq!(ring_id(lab.node(1)).await, before);
 

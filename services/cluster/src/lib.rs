@@ -145,7 +145,10 @@ struct ProcedureServices {
 impl ProcedureServices {
     fn open(node: &LocalNode) -> Result<Self, Failure> {
         let directory = node.state_dir().join("procedures");
-        let runner = procedure::Runner::open(directory.clone(), node.shutdown.clone()).map_err(|error| {
+        let identity = node.identity.subscribe();
+        let cluster = move || identity.borrow().ca_fingerprint().map(|ca| ca.to_string());
+        let runner = procedure::Runner::open_in_cluster(directory.clone(), node.shutdown.clone(), cluster);
+        let runner = runner.map_err(|error| {
             std::io::Error::other(format!("cannot read the journal in {}: {error}", directory.display()))
         })?;
         Ok(Self {

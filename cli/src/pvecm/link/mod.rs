@@ -21,7 +21,7 @@ use crate::{
     error::Error,
     exit::Exit,
     output::{Output, columns, remark},
-    procedure::{follow, on_capable_node, print_event},
+    procedure::{follow_or_cancel, on_capable_node, print_event},
 };
 
 /// Default time for validating a change, which involves every node.
@@ -31,7 +31,7 @@ const VALIDATION_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Links are numbered from 0, and every node has an address on each. The ring keeps running during a change: all nodes first
 /// validate their addresses, a new link must connect all nodes before an old one is removed, and a failed change is rolled back.
-/// A change continues if this command is interrupted; repeat the command to follow it again.
+/// Ctrl-C cancels a change and rolls it back. If the command is killed, the change continues; repeat the command to follow it.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -172,7 +172,7 @@ async fn apply(client: &Client, request: ChangeLinkRequest) -> Result<Changed, E
     let config_version = if plan.procedure_id.is_empty() {
         plan.config_version
     } else {
-        follow::<LinkChangeResult>(client, &plan.procedure_id, print_event).await?.config_version
+        follow_or_cancel::<LinkChangeResult>(client, &plan.procedure_id, print_event).await?.config_version
     };
     Ok(Changed { config_version, dry_run, steps: plan.steps })
 }

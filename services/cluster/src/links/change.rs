@@ -48,6 +48,8 @@ pub(super) struct LinkChange {
     /// The original plan as text, and the `config_version` that it started from.
     steps: Vec<String>,
     initial_version: u64,
+    /// The nodes that validated the change. Every forward step needs all of them.
+    participants: Vec<String>,
     /// Overrides the default timeouts.
     timeout: Option<Duration>,
     /// The edits still to apply: the plan, or the rollback once `failure` is set.
@@ -76,6 +78,8 @@ enum StepError {
         link: u8,
         disconnected: Vec<String>,
     },
+    /// These nodes validated the change and no longer respond.
+    NodesAbsent(Vec<String>),
     /// Another writer has replaced `corosync.conf`, or the nodes have reverted it.
     ConfReplaced {
         written: u64,
@@ -94,7 +98,7 @@ impl From<Status> for StepError {
 impl StepError {
     fn may_pass(&self) -> bool {
         match self {
-            Self::LinkNotUp { .. } => true,
+            Self::LinkNotUp { .. } | Self::NodesAbsent(_) => true,
             Self::Call(status) => is_transient(status),
             Self::ConfReplaced { .. } | Self::Cancelled => false,
         }
@@ -113,6 +117,13 @@ impl StepError {
                      tests the network"
                         .to_owned(),
                 ),
+            ),
+            Self::NodesAbsent(nodes) => error_with_lines(
+                Code::Aborted,
+                Reason::NodeUnreachable,
+                format!("{} stopped responding during the link change; {outcome}", nodes.join(", ")),
+                Vec::new(),
+                Some("repeat the command when all nodes are online".to_owned()),
             ),
             Self::ConfReplaced { written, found } => error_with_lines(
                 Code::Aborted,
@@ -140,13 +151,13 @@ impl Procedure for LinkChange {
     }
 
     async fn run(mut self, env: Env, context: Context) -> Result<Any, Status> {
-        let env = Env { store: env.store.as_user(context.user()), ..env };
-        if context.is_resumed() {
-            self.check_resumable(&env, &context).await.map_err(incomplete)?;
-        }
-        while let Some(edit) = self.remaining.front().cloned() {
-            self.step(&edit, &env, &context).await?;
-            context.save(&self).await?;
+        if let Err(status) = self.apply(env, &context).await {
+            let (left, part) =
+                (self.remaining.len(), if self.failure.is_some() { "rollback" } else { "change" });
+            context.warn(format!(
+                "{left} step(s) of the {part} did not complete; 'pvecm link list' shows the current links"
+            ));
+            return Err(status);
         }
         match self.failure {
             Some(failure) => Err(failure.into()),
@@ -159,6 +170,7 @@ impl LinkChange {
     pub(super) fn new(
         description: String,
         edits: Vec<Edit>,
+        participants: Vec<String>,
         config_version: u64,
         timeout: Option<Duration>,
     ) -> Self {
@@ -166,6 +178,7 @@ impl LinkChange {
             description,
             steps: edits.iter().map(Edit::to_string).collect(),
             initial_version: config_version,
+            participants,
             timeout,
             remaining: edits.into(),
             pending: None,
@@ -184,17 +197,31 @@ impl LinkChange {
         ChangeLinkResponse { steps, config_version, ..ChangeLinkResponse::default() }
     }
 
-    /// clusterd may have been down for days. If `corosync.conf` has changed since, neither the plan nor its rollback is safe.
-    async fn check_resumable(&self, env: &Env, context: &Context) -> Result<(), StepError> {
-        tokio::select! {
-            () = env.store.wait_ready() => {}
-            () = context.cancelled() => {}
+    /// Applies the remaining edits, or their rollback. An error leaves the change incomplete.
+    async fn apply(&mut self, env: Env, context: &Context) -> Result<(), Status> {
+        let env = Env { store: env.store.for_procedure(context).await?, ..env };
+        if context.is_resumed() {
+            self.reconcile(&env).await.map_err(incomplete)?;
         }
+        while let Some(edit) = self.remaining.front().cloned() {
+            self.step(&edit, &env, context).await?;
+            context.save(&*self).await?;
+        }
+        Ok(())
+    }
+
+    /// Compares the journal with `corosync.conf`. If another writer has changed the file in the meantime, neither the plan nor
+    /// its rollback is safe.
+    async fn reconcile(&mut self, env: &Env) -> Result<(), StepError> {
         let current = self.poll(APPLY_TIMEOUT, || async { Ok(env.store.conf().await?) }).await?;
         let found = current.conf.totem.config_version;
         let written =
             self.pending.as_ref().map_or(self.config_version, |pending| pending.write.config_version);
-        if [self.config_version, written].contains(&found) {
+        if found == self.config_version {
+            // The pending edit was not written, so its preconditions are checked again.
+            self.pending = None;
+            Ok(())
+        } else if found == written {
             Ok(())
         } else {
             Err(StepError::ConfReplaced { written, found })
@@ -234,6 +261,14 @@ impl LinkChange {
         if self.failure.is_some() {
             context.step(format!("rolling back: {edit}"));
         } else {
+            if context.is_resumed() {
+                // After a power failure, some nodes boot later than others.
+                let all_respond = || async {
+                    let conf = env.store.conf().await?.conf;
+                    self.check_participants(&Connectivity::new(&conf, self.examine(env).await?.nodes))
+                };
+                self.poll(APPLY_TIMEOUT, all_respond).await?;
+            }
             if let Edit::Remove { link } = edit {
                 self.poll(OTHER_LINK_TIMEOUT, || self.check_other_link(*link, env)).await?;
             }
@@ -253,6 +288,12 @@ impl LinkChange {
         if self.failure.is_some() {
             return Err(incomplete(error));
         }
+        // An absent node may have only the new addresses by now, and a rollback would strand it. With the spare link kept, it
+        // reaches the others whichever file it has.
+        let has_moved = self.undo.iter().any(|edit| matches!(edit, Edit::Move { .. }));
+        if has_moved && matches!(error, StepError::NodesAbsent(_)) {
+            return Err(error.into_status("the link has its new addresses, and nothing was rolled back"));
+        }
         self.failure = Some(error.into_status("the links are unchanged").into());
         self.remaining = self.undo.drain(..).rev().collect();
         Ok(())
@@ -264,7 +305,7 @@ impl LinkChange {
         let connectivity = Connectivity::new(&conf, self.examine(env).await?.nodes);
         let others: Vec<u8> = links(&conf).into_iter().filter(|link| *link != removed).collect();
         if others.iter().any(|link| connectivity.disconnected(*link).is_empty()) {
-            return Ok(());
+            return self.check_participants(&connectivity);
         }
         let disconnected = others.iter().flat_map(|link| connectivity.disconnected(*link)).collect();
         Err(StepError::LinkNotUp { link: others.first().copied().unwrap_or_default(), disconnected })
@@ -283,9 +324,18 @@ impl LinkChange {
         let disconnected = edit.link().map(|link| connectivity.disconnected(link)).unwrap_or_default();
         let disconnected = if disconnected.is_empty() { connectivity.outdated() } else { disconnected };
         if disconnected.is_empty() {
-            return Ok(());
+            // Nothing depends on a rollback step or on the final removal, so those need not wait for absent nodes.
+            let needs_all = self.failure.is_none() && edit.link().is_some();
+            return if needs_all { self.check_participants(&connectivity) } else { Ok(()) };
         }
         Err(StepError::LinkNotUp { link: edit.link().unwrap_or_default(), disconnected })
+    }
+
+    /// The checks of links cover only responding nodes, so they prove nothing about a node that has gone away.
+    fn check_participants(&self, connectivity: &Connectivity) -> Result<(), StepError> {
+        let absent: Vec<String> =
+            self.participants.iter().filter(|name| !connectivity.has_responded(name)).cloned().collect();
+        if absent.is_empty() { Ok(()) } else { Err(StepError::NodesAbsent(absent)) }
     }
 
     fn examine(&self, env: &Env) -> Examination {

@@ -81,7 +81,10 @@ impl Links {
             None => Vec::new(),
         };
         let is_needed = !request.dry_run && !edits.is_empty();
-        let change = LinkChange::new(description, edits, current.conf.totem.config_version, timeout);
+        let names = current.conf.nodes.iter().map(|node| node.name.to_string());
+        let participants = names.filter(|name| !unreachable_nodes.contains(name)).collect();
+        let change =
+            LinkChange::new(description, edits, participants, current.conf.totem.config_version, timeout);
         let mut response = ChangeLinkResponse { unreachable_nodes, ..change.plan() };
         if is_needed {
             response.procedure_id = self.runner.start(change, self.env.clone(), user).await?;

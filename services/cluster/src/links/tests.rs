@@ -26,6 +26,8 @@ const UNPLUGGED: &str = "10.9.0";
 struct Cluster {
     directory: tempfile::TempDir,
     store: FakeStore,
+    /// How many of the nodes respond.
+    nodes_online: AtomicUsize,
     _server: CancellationToken,
 }
 
@@ -40,7 +42,7 @@ impl Cluster {
         let (directory, store) = (tempfile::tempdir().unwrap(), FakeStore::default());
         store.put(CONF_PATH, CONF);
         let _server = store.serve(&Root::new(directory.path()));
-        Self { directory, store, _server }
+        Self { directory, store, nodes_online: AtomicUsize::new(2), _server }
     }
 
     /// Starts clusterd, which stops in the middle of examination number `stops_at`.
@@ -48,12 +50,14 @@ impl Cluster {
         let shutdown = CancellationToken::new();
         let runner = Runner::open(self.directory.path().join("journal"), shutdown.clone()).unwrap();
         let (store, stop, count) = (self.store.clone(), shutdown.clone(), AtomicUsize::new(0));
+        let nodes_online = self.nodes_online.load(Ordering::SeqCst);
         let examine: change::Examine = Arc::new(move |_, _| {
             if Some(count.fetch_add(1, Ordering::SeqCst)) == stops_at {
                 stop.cancel();
                 return Box::pin(std::future::pending());
             }
-            let nodes = facts(&ClusterConf::parse(&store.text(CONF_PATH).unwrap()).unwrap());
+            let mut nodes = facts(&ClusterConf::parse(&store.text(CONF_PATH).unwrap()).unwrap());
+            nodes.truncate(nodes_online);
             Box::pin(async { Ok(ExamineClusterResponse { nodes, ..ExamineClusterResponse::default() }) })
         });
         let links =
@@ -164,18 +168,50 @@ async fn the_same_request_attaches_another_is_rejected_and_cancelling_rolls_back
     assert_eq!(cluster.state(), (6, vec!["10.0.0.1".to_owned()]));
 }
 
+/// hp2 stays down after a power failure, which comes after the spare link was added, or after the move.
+#[tokio::test]
+async fn a_resumed_change_does_not_proceed_without_a_node_that_validated_it() {
+    for (stops_at, addresses) in [(1, vec!["10.0.0.1"]), (2, vec!["10.1.0.1"; 2]), (3, vec!["10.1.0.1"; 2])] {
+        let cluster = Cluster::new();
+        let first = cluster.start(Some(stops_at));
+        let step_timeout = Some(prost_types::Duration::default());
+        let id = first.begin(ChangeLinkRequest { step_timeout, ..move_to("10.1.0") }).await.unwrap();
+        first.shutdown.cancelled().await;
+        cluster.nodes_online.store(1, Ordering::SeqCst);
+
+        let error = cluster.start(None).result(&id).await.unwrap_err();
+        assert!(error.message().starts_with("hp2 stopped responding"), "{stops_at}: {error}");
+        assert_eq!(cluster.state().1, addresses, "{stops_at}");
+    }
+}
+
 /// The fixture is a move to 10.1.0.0/24 that was interrupted after its second edit was written.
 #[tokio::test]
-async fn a_journal_of_format_1_is_resumed() {
-    let journal = include_str!("../../tests/data/procedure-link-change-v1.json");
-    let record: serde_json::Value = serde_json::from_str(journal).unwrap();
-    let cluster = Cluster::new();
-    cluster.store.put(CONF_PATH, record["state"]["pending"]["write"]["text"].as_str().unwrap());
-    let directory = cluster.directory.path().join("journal");
-    std::fs::create_dir(&directory).unwrap();
-    let id = record["id"].as_str().unwrap();
-    std::fs::write(directory.join(format!("{id}.json")), journal).unwrap();
+async fn a_journal_of_format_1_is_resumed_unless_it_is_old_or_from_another_cluster() {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as u64;
+    let minutes_ago = |minutes: u64| now - minutes * 60_000_000;
+    for (last_active, in_cluster, rejection) in [
+        (minutes_ago(14), None, None),
+        (minutes_ago(16), None, Some("no progress for over 15 minutes")),
+        (now, Some("another"), Some("has left or joined a cluster")),
+    ] {
+        let journal = include_str!("../../tests/data/procedure-link-change-v1.json");
+        let mut record: serde_json::Value = serde_json::from_str(journal).unwrap();
+        (record["last_active"], record["cluster"]) = (last_active.into(), in_cluster.into());
+        let cluster = Cluster::new();
+        cluster.store.put(CONF_PATH, record["state"]["pending"]["write"]["text"].as_str().unwrap());
+        let directory = cluster.directory.path().join("journal");
+        std::fs::create_dir(&directory).unwrap();
+        let id = record["id"].as_str().unwrap();
+        std::fs::write(directory.join(format!("{id}.json")), record.to_string()).unwrap();
 
-    assert_eq!(cluster.start(None).result(id).await.unwrap(), 7);
-    assert_eq!(cluster.state(), (7, vec!["10.1.0.1".to_owned()]));
+        let result = cluster.start(None).result(id).await;
+        match rejection {
+            None => assert_eq!((result.unwrap(), cluster.state()), (7, (7, vec!["10.1.0.1".to_owned()]))),
+            Some(cause) => {
+                assert!(result.unwrap_err().message().contains(cause), "{cause}");
+                assert_eq!(cluster.state().0, 6, "nothing was written");
+            }
+        }
+    }
 }

@@ -1,21 +1,39 @@
 //! The shared state of one procedure: its journal record, its events and its cancellation.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
 
 use bytes::Bytes;
 use prost_types::Any;
+use quorate_daemon::status::plain;
 use quorate_proto::cluster::v1::procedure_event::Level;
+use quorate_types::Reason;
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::journal::{self, End, Event, Journal, Outcome, Record};
 
 /// Events kept per procedure.
 const EVENTS_MAX: usize = 1000;
+/// How long after its last progress an interrupted procedure may resume: enough for a reboot, but not so long that the
+/// operator has moved on.
+const RESUME_WINDOW: Duration = Duration::from_secs(15 * 60);
+
+/// Returns the identity of the cluster that the node is in now.
+#[derive(Clone)]
+pub(super) struct ClusterIdentity(pub(super) Arc<dyn Fn() -> Option<String> + Send + Sync>);
+
+impl std::fmt::Debug for ClusterIdentity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0().fmt(f)
+    }
+}
 
 /// A handle through which a procedure saves its progress, publishes events and learns of cancellation.
 #[derive(Debug, Clone)]
@@ -26,6 +44,7 @@ struct Shared {
     id: String,
     user: String,
     journal: Journal,
+    cluster: ClusterIdentity,
     record: watch::Sender<Record>,
     /// Orders the writes of the journal file.
     writing: Mutex<()>,
@@ -34,11 +53,12 @@ struct Shared {
 }
 
 impl Context {
-    pub(super) fn new(journal: Journal, record: Record) -> Self {
+    pub(super) fn new(journal: Journal, cluster: ClusterIdentity, record: Record) -> Self {
         Self(Arc::new(Shared {
             id: record.id.clone(),
             user: record.user.clone(),
             journal,
+            cluster,
             record: watch::Sender::new(record),
             writing: Mutex::new(()),
             claimed: AtomicBool::new(false),
@@ -63,6 +83,38 @@ impl Context {
         self.record().resumes > 0
     }
 
+    /// Checks that an interrupted procedure is recent, and that the node is still in the same cluster. A resumed procedure
+    /// calls this before it changes anything, after any wait.
+    ///
+    /// # Errors
+    /// `PROCEDURE_CANCELLED`.
+    pub fn check_resumable(&self) -> Result<(), Status> {
+        if !self.is_resumed() {
+            return Ok(());
+        }
+        let cause = if self.record().cluster != (self.0.cluster.0)() {
+            "the node has left or joined a cluster since".to_owned()
+        } else if Duration::from_micros(journal::now().abs_diff(self.record().last_active)) > RESUME_WINDOW {
+            format!("it made no progress for over {} minutes", RESUME_WINDOW.as_secs() / 60)
+        } else {
+            return Ok(());
+        };
+        let message = format!(
+            "the interrupted procedure was not resumed: {cause}; repeat the command if it is still needed"
+        );
+        Err(plain(Code::Cancelled, Reason::ProcedureCancelled, message))
+    }
+
+    /// Waits until [`Self::check_resumable`] fails, and returns its error.
+    pub async fn expired(&self) -> Status {
+        loop {
+            if let Err(status) = self.check_resumable() {
+                return status;
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+
     /// Whether a client has requested cancellation.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
@@ -81,7 +133,7 @@ impl Context {
     /// `JOURNAL_FAILED`.
     pub async fn save(&self, state: &(impl Serialize + Sync)) -> Result<(), Status> {
         let state = to_state(state)?;
-        self.update(|record| record.state = state).await
+        self.update(|record| (record.state, record.last_active) = (state, journal::now())).await
     }
 
     /// The payload that the procedure was started with.
@@ -164,12 +216,15 @@ impl Context {
         let mut record = self.record().clone();
         record.end = Some(End { time: journal::now(), outcome });
         record.state = serde_json::Value::Null;
-        let written = match self.0.journal.write(&record).await {
-            Ok(()) => self.0.journal.remove_input(self.id()).await,
-            failed => failed,
-        };
-        if let Err(status) = written {
+        let journal = &self.0.journal;
+        let mut recorded = journal.write(&record).await;
+        if let Err(status) = &recorded {
             tracing::error!(procedure = self.id(), error = status.message(), "cannot record the outcome");
+            // The file still says that the procedure is running. Deleting it works on a full disk too.
+            recorded = journal.remove(self.id()).await;
+        }
+        if let Err(status) = recorded.and(journal.remove_input(self.id()).await) {
+            tracing::error!(procedure = self.id(), error = status.message(), "cannot clean up the journal");
         }
         self.0.record.send_replace(record);
     }

@@ -30,6 +30,10 @@ pub(super) struct Record {
     pub(super) root_only: bool,
     pub(super) locks: Vec<String>,
     pub(super) started: u64,
+    /// Time of the last saved progress.
+    pub(super) last_active: u64,
+    /// The identity of the node's cluster at the start; `None` outside a cluster.
+    pub(super) cluster: Option<String>,
     /// How often the procedure was resumed.
     pub(super) resumes: u32,
     pub(super) cancel_requested: bool,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use corosync_conf::{ClusterConf, Tree};
 use quorate_client::{ConfigStore, File, Transaction};
 use quorate_daemon::{Root, caller::CALLER_HEADER, client::deadline};
-use quorate_proto::config::v1::{PutRequest, TransactRequest, TransactResponse};
+use quorate_proto::config::v1::{PutRequest, TransactRequest, TransactResponse, get_status_response::State};
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Request, Status};
@@ -16,6 +16,8 @@ use super::{Context, cancelled, error_with_lines, invalid_parameters};
 /// Path of `corosync.conf` in the config store.
 pub const CONF_PATH: &str = "corosync.conf";
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a resumed and cancelled procedure still waits for the store.
+const CANCEL_GRACE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A client of the local configd.
@@ -64,16 +66,27 @@ impl Store {
         Self { client: self.client.clone(), user: user.to_owned() }
     }
 
-    /// The same store in the name of a procedure's caller. For a resumed procedure, waits until it accepts writes.
+    /// The same store in the name of a procedure's caller. A resumed procedure first waits until the replica is in sync with
+    /// its cluster; local mode does not count.
     ///
     /// # Errors
-    /// `PROCEDURE_CANCELLED` during that wait.
+    /// `PROCEDURE_CANCELLED` if the procedure is cancelled during that wait, or may no longer resume.
     pub async fn for_procedure(&self, context: &Context) -> Result<Self, Status> {
         if context.is_resumed() {
+            let in_sync = async {
+                while !self.client.status().await.is_ok_and(|status| status.state() == State::Synchronised) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            };
+            let give_up = async {
+                context.cancelled().await;
+                // A procedure that was cancelled before the restart still needs the store for its rollback.
+                tokio::time::sleep(CANCEL_GRACE).await;
+            };
             tokio::select! {
-                biased;
-                () = self.wait_ready() => {}
-                () = context.cancelled() => return Err(cancelled()),
+                () = in_sync => context.check_resumable()?,
+                status = context.expired() => return Err(status),
+                () = give_up => return Err(cancelled()),
             }
         }
         Ok(self.as_user(context.user()))

@@ -186,6 +186,24 @@ async fn a_damaged_file_is_quarantined_and_a_newer_one_blocks_new_procedures() {
     assert!(path("b.json").exists() && path("b.input").exists());
 }
 
+#[tokio::test]
+async fn a_procedure_whose_journal_cannot_be_written_fails_and_does_not_run_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let (runner, _shutdown) = open(directory.path());
+    let permits = Arc::new(Semaphore::new(0));
+    let id =
+        runner.start_with_input(Count { done: 0, total: 2 }, permits.clone(), "root".into(), "key".into());
+    let id = id.await.unwrap();
+    // A directory in place of the temporary file makes every write fail.
+    let obstacle = directory.path().join(format!("{id}.json.new"));
+    fs::create_dir(&obstacle).unwrap();
+    permits.add_permits(1);
+
+    assert_eq!(reason_of(&result(&runner, &id).await.unwrap_err()), Some(Reason::JournalFailed));
+    fs::remove_dir(obstacle).unwrap();
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+}
+
 #[test]
 fn a_long_list_of_problems_fits_into_a_trailer() {
     let status = invalid_parameters(vec!["x".repeat(94); 1000]);
