@@ -97,14 +97,16 @@ async fn a_node_is_emptied_and_removed_with_two_commands() {
     done(third, &["unlock", "102"]).await;
     create(third, "103", &[]).await;
     // The caller is killed during the first migration; the second one still takes place.
-    started(first, &["evacuate", "hp3", "--max-parallel", "1"]).await.kill().await.unwrap();
+    let serial = ["evacuate", "hp3", "--max-parallel", "1"];
+    started(first, &serial).await.kill().await.unwrap();
     let where_they_are = wait::until("hp3 has no guests", async || {
         let guests = cli::done(second, &["guests"]).await;
         if guests.contains("hp3") { Err(guests) } else { Ok(guests) }
     })
     .await;
     assert_eq!(where_they_are.lines().count(), 5, "{where_they_are}");
-    cli::done(first, &["evacuate", "hp3"]).await;
+    // The last migration may still be cleaning up.
+    cli::done(first, &serial).await;
     // Each has gone where less was: the first two to different nodes. The one that ran counts on.
     let runs = if where_they_are.contains("100   hp1") { first } else { second };
     counted(runs, "100", 3).await;
