@@ -136,7 +136,7 @@ mod tests {
         assert!(faults(&format!("test {here} no_such_test"))[0].contains("no such function"));
         assert!(faults(&format!("test {here} faults"))[0].contains("no test"));
         assert!(faults("test nowhere.rs a")[0].contains("no such file"));
-        assert_eq!(faults("doc docs/glossary.md#glossary \"the field's  OWN words\""), [""; 0]);
+        assert_eq!(faults("doc docs/glossary.md#glossary \"quorum  TERMS follow\""), [""; 0]);
         assert!(faults("doc docs/glossary.md#glossary \"not said there\"")[0].contains("does not say"));
         assert!(faults("doc docs/glossary.md#nowhere \"a\"")[0].contains("no such heading"));
         assert!(faults("run docs/testing.md \"cargo\"")[0].contains("only the commands"));
