@@ -50,6 +50,8 @@ struct Shared {
     writing: Mutex<()>,
     /// Whether a task is responsible for finishing the procedure.
     claimed: AtomicBool,
+    /// Whether the first journal write is still pending.
+    starting: AtomicBool,
 }
 
 impl Context {
@@ -62,6 +64,7 @@ impl Context {
             record: watch::Sender::new(record),
             writing: Mutex::new(()),
             claimed: AtomicBool::new(false),
+            starting: AtomicBool::new(false),
         }))
     }
 
@@ -186,6 +189,14 @@ impl Context {
 
     pub(super) fn is_running(&self) -> bool {
         self.record().end.is_none()
+    }
+
+    pub(super) fn is_starting(&self) -> bool {
+        self.0.starting.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn set_starting(&self, starting: bool) {
+        self.0.starting.store(starting, Ordering::SeqCst);
     }
 
     /// Takes responsibility for finishing the procedure; false if another task already has it.

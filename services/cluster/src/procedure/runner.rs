@@ -120,9 +120,11 @@ impl Runner {
                 };
                 if let Err(status) = journaled.await {
                     context.finish(Err(status.clone())).await;
+                    context.set_starting(false);
                     runner.trim_history().await;
                     return Err(status);
                 }
+                context.set_starting(false);
                 tracing::info!(procedure = id, user = context.user(), "started: {}", procedure.description());
                 runner.supervise(context.clone(), procedure.run(env, context));
                 Ok(id)
@@ -157,6 +159,7 @@ impl Runner {
         check_locks(&procedures, &record.locks)?;
         let context = Context::new(self.0.journal.clone(), self.0.cluster.clone(), record);
         context.claim();
+        context.set_starting(true);
         procedures.push(context.clone());
         Ok(context)
     }
@@ -251,9 +254,9 @@ impl Runner {
         self.procedures().iter().find(|context| context.id() == id).cloned().ok_or_else(|| not_found(id))
     }
 
-    /// Newest first.
+    /// Newest first. A procedure is listed only once it is journaled, so that a listed one survives a crash.
     pub(super) fn all(&self) -> Vec<Context> {
-        self.procedures().iter().rev().cloned().collect()
+        self.procedures().iter().rev().filter(|context| !context.is_starting()).cloned().collect()
     }
 
     fn running_of_kind(&self, kind: &str) -> Vec<Context> {

@@ -117,6 +117,22 @@ async fn a_procedure_resumes_from_its_last_save_and_a_watcher_misses_no_later_ev
 }
 
 #[tokio::test]
+async fn a_procedure_is_listed_only_once_it_is_journaled() {
+    let directory = tempfile::tempdir().unwrap();
+    let (runner, _shutdown) = open(directory.path());
+    let mut starting = std::pin::pin!(start(&runner, 1, 0));
+
+    // On this single thread, the task that writes the journal cannot run during one poll.
+    let first = std::future::poll_fn(|context| starting.as_mut().poll(context).is_pending().into()).await;
+
+    assert!(first && runner.all().is_empty());
+    assert_eq!(reason_of(&runner.check_unlocked("counter").unwrap_err()), Some(Reason::ProcedureRunning));
+    let id = starting.await.unwrap();
+    assert_eq!(runner.all().len(), 1);
+    assert!(directory.path().join(format!("{id}.json")).exists());
+}
+
+#[tokio::test]
 async fn cancellation_and_panics_end_a_procedure_and_release_its_locks() {
     let directory = tempfile::tempdir().unwrap();
     let (runner, shutdown) = open(directory.path());
