@@ -98,7 +98,7 @@ async fn a_migration_is_followed_from_any_node_also_after_its_daemon_was_out_of_
     }
     // By default the data takes the cluster network, encrypted.
     assert!(begun.contains(&format!("sending data to hp2 at {}:600", second.address())), "{begun}");
-    assert!(begun.contains(", secure"), "{begun}");
+    assert!(begun.contains(" (secure)"), "{begun}");
     assert!(watched.contains("MiB/s"), "{watched}");
     assert_eq!(status(second, "100").await, "stopped");
 }
