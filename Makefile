@@ -62,8 +62,9 @@ test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, th
 	$(MAKE) simulate SEEDS=1..5000
 	$(MAKE) interop INTEROP_ROUNDS=100
 	integration/compat/build-release
-	$(CARGO) test $(FLAGS) --exclude kernel-tests --tests -- --ignored --test-threads 1 long_
+	$(CARGO) test $(FLAGS) --exclude kernel-tests --tests -- --ignored --test-threads 1 --skip soak:: long_
 	$(MAKE) release
+	QUORATE_BIN_DIR="$(abspath $(RELEASE))" $(CARGO) test --locked -p cluster-tests --test main -- --ignored soak::
 	integration/systemd/run-tests "$$(scripts/package)"
 	$(MAKE) bench
 
