@@ -207,8 +207,10 @@ async fn certificates(args: &SetupArgs, client: &Client) -> Result<Option<Certif
         _ if args.insecure || (args.use_ssh && args.dry_run) => return Ok(None),
         (Some(ca), Some(certificate)) => (read_input(ca)?, read_input(certificate)?),
         _ if args.use_ssh => {
-            let request = create_csr(client).await?;
-            ssh::sign(&args.address, &request.cluster_name, &request.csr)?
+            let (request, address) = (create_csr(client).await?, args.address.clone());
+            // On another thread, so that the connection to the gateway stays alive.
+            let sign = move || ssh::sign(&address, &request.cluster_name, &request.csr);
+            tokio::task::spawn_blocking(sign).await.map_err(|error| Error::Start(error.into()))??
         }
         _ => {
             let problem = "ca, certificate: both are required; 'pvecm qdevice request FILE' explains how to get them \
