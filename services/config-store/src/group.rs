@@ -71,8 +71,11 @@ pub(crate) async fn keep_joined(
         if inputs.send(GroupInput::Lost).await.is_err() {
             return;
         }
-        if !backoff.wait(&shutdown).await {
-            return;
+        // After a create or a join the ring is about to come up, however long there was none.
+        tokio::select! {
+            () = backoff.sleep() => {}
+            () = rejoin.notified() => backoff = Backoff::new(),
+            () = shutdown.cancelled() => return,
         }
     }
 }
