@@ -6,7 +6,7 @@ BIN := $(TARGET_DIR)/debug
 RELEASE := $(TARGET_DIR)/release
 PREFIX ?= /usr/local
 # The simulator's seeds in `make test`.
-SEEDS ?= 1..200
+SEEDS ?= 1..50
 # Tests with whole nodes mostly wait, so more of them run at a time than there are cores.
 NODE_THREADS ?= 5
 
@@ -19,6 +19,8 @@ NODES := kind(test) & package(/^($(subst $(space),|,$(NODE_PACKAGES)))$$/)
 PURE := package(/^(simulator|quorate-fuzz|(config-store|ha|membership|migration|quorum)-core)$$/) | (package(faults) & kind(lib))
 # The tests that `make unit` selects.
 UNIT ?= all()
+# The packages that `make docs` documents. `make test` takes the public API, `make test-long` all.
+DOCUMENTED ?= --workspace
 HAS_NEXTEST = $(shell PATH="$(PATH)" $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 
 export PATH := $(PATH):$(HOME)/.cargo/bin
@@ -56,10 +58,11 @@ test-build: build
 # The tests with whole nodes mostly wait. Work without deadlines fills their idle time at the lowest priority.
 background:
 	NEXTEST_PROFILE=background nice -n 19 $(MAKE) -j1 -o build simulate lint docs licences \
+	    DOCUMENTED='-p quorate-proto -p workspace-features' \
 	    $(if $(HAS_NEXTEST),unit UNIT='$$(PURE)')
 
 test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, the release build, benchmarks
-	$(MAKE) simulate SEEDS=1..5000
+	$(MAKE) -j1 docs simulate SEEDS=1..5000
 	$(MAKE) interop INTEROP_ROUNDS=100
 	integration/compat/build-release
 	$(CARGO) test $(FLAGS) --exclude kernel-tests --tests -- --ignored --test-threads 1 --skip soak:: long_
@@ -110,7 +113,7 @@ quick-unit: deps
 
 docs: deps ## Run the doc tests and build the API documentation; broken links are errors
 	$(CARGO) test $(FLAGS) --doc
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(FLAGS) --no-deps
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked $(DOCUMENTED) --no-deps
 
 licences: deps ## Check licences, sources and banned crates; with cargo-deny, too, if it is installed
 	$(CARGO) test --locked -p style-tests --test main licences::
@@ -129,10 +132,10 @@ cluster: build deps-test ## Run the tests with whole nodes: crashes, partitions,
 interop: build deps-test ## Of these, only the rings with corosync, as root: make interop INTEROP_ROUNDS=200
 	$(CARGO) test --locked -p interop-tests --test main --no-fail-fast -- --test-threads 2
 
-# Each of these keeps about one core busy.
+# Each of these keeps less than one core busy. The longest start first.
 suites: build deps-test
-	$(MAKE) -j2 --output-sync=target --keep-going -o build -o deps-test \
-	    test-package bench-short kernel browser python monitoring test-demo test-install
+	$(MAKE) -j3 --output-sync=target --keep-going -o build -o deps-test \
+	    kernel test-package bench-short browser python monitoring test-demo test-install
 
 python: build deps-test ## Test the Python client and the trace sink against real nodes
 	integration/python/run-tests

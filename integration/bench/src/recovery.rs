@@ -31,8 +31,8 @@ const LOOK: Duration = Duration::from_millis(5);
 const CALLERS: usize = 32;
 /// Files that change while a node is away.
 const CHANGED: usize = 100;
-/// Calls of which a latency is the median.
-const CALLS: usize = 1000;
+/// Calls of which a latency is the median, in each round.
+const CALLS: usize = 200;
 
 /// How large the tree is, and how often each time is measured.
 #[derive(Debug, Clone, Copy)]
@@ -48,7 +48,7 @@ pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<(
     let mut client = Client::new(first.gateway());
     let limits = format!("total: {}M\nentries: {}\n", ((files * size) >> 20) + 128, files + 262_144);
     put(&mut client, "limits.cfg".into(), limits.into()).await?;
-    latencies(&mut client, "an empty tree").await?;
+    latencies(&mut client, "an empty tree", rounds).await?;
 
     let (begun, before) = (Instant::now(), written(first)?);
     fill(first, files, size, 0).await?;
@@ -56,7 +56,7 @@ pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<(
     let each = (written(first)? - before) / files.max(1);
     println!("{files} files of {size} bytes in one directory: {rate:.0}/s, {each} bytes to disk for each");
     println!("memory of configd: {:.0} MiB", usage(configd(first)?)?.resident_mib);
-    latencies(&mut client, "this tree").await?;
+    latencies(&mut client, "this tree", rounds).await?;
 
     for (wiped, what) in [(false, format!("{CHANGED} files behind")), (true, "with an empty disk".into())] {
         let mut seen = [const { Vec::new() }; 3];
@@ -108,10 +108,10 @@ async fn fill(node: &Node, files: usize, size: usize, edition: usize) -> anyhow:
     callers.join_all().await.into_iter().collect()
 }
 
-async fn latencies(client: &mut Client, tree: &str) -> anyhow::Result<()> {
+async fn latencies(client: &mut Client, tree: &str, rounds: usize) -> anyhow::Result<()> {
     let path = "filled/probe";
     let (mut writes, mut reads) = (Latencies::new(), Latencies::new());
-    for _ in 0..CALLS {
+    for _ in 0..CALLS * rounds {
         let begun = Instant::now();
         put(client, path.into(), Bytes::from_static(&[b'x'; 1024])).await?;
         writes.record(begun.elapsed());

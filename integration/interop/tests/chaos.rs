@@ -23,9 +23,9 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 const MIX: [Kind; 5] = [Quorate, Corosync, Quorate, Corosync, Quorate];
 const NODES: std::ops::RangeInclusive<u32> = 1..=5;
 /// Rounds in `make test`; `make test-long` sets `INTEROP_ROUNDS`.
-const ROUNDS: u64 = 12;
+const ROUNDS: u64 = 6;
 /// The same over knet, where a ring takes longer to come back.
-const ROUNDS_KNET: u64 = 8;
+const ROUNDS_KNET: u64 = 4;
 /// Most things that happen in one round.
 const FAULTS_MAX: u32 = 5;
 
