@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use quorate_client::ConfigStore;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
@@ -107,6 +108,12 @@ impl Client {
     #[must_use]
     pub fn config(&self) -> ConfigServiceClient<DaemonChannel> {
         ConfigServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    /// The typed client of the config store, for paged listings and watches.
+    #[must_use]
+    pub fn store(&self) -> ConfigStore {
+        ConfigStore::new(self.channel.clone())
     }
 
     /// What nodes tell each other beside the tree.

@@ -3,15 +3,18 @@
 use std::time::Duration;
 
 use prost::Message;
+use quorate_client::{Cursor, Event, Watch};
+use quorate_daemon::client::DaemonChannel;
 use quorate_proto::cluster::v1::{
-    CancelProcedureRequest, Procedure, ProcedureEvent, WatchProcedureRequest, procedure_event::Level,
-    procedure_service_client::ProcedureServiceClient, watch_procedure_response::Update,
+    CancelProcedureRequest, ProcedureEvent, WatchProcedureRequest, WatchProcedureResponse,
+    procedure_event::Level, procedure_service_client::ProcedureServiceClient,
+    watch_procedure_response::Update,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep},
 };
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status, Streaming};
 
 use crate::{client::Client, error::Error, output::remark};
 
@@ -30,11 +33,23 @@ pub(crate) async fn follow<M: Message + Default>(
     id: &str,
     mut on_event: impl FnMut(&ProcedureEvent),
 ) -> Result<M, Error> {
-    let mut watch = Watch { id, after_sequence: 0, broken_since: None };
+    let mut watch = Watch::resuming(EventCursor {
+        procedures: ProcedureServiceClient::new(client.channel()).max_decoding_message_size(MESSAGE_MAX),
+        request: WatchProcedureRequest { id: id.to_owned(), after_sequence: 0 },
+    });
+    let mut broken_since = None;
     let finished = loop {
-        let status = match watch.until_finished(client, &mut on_event).await {
-            Ok(finished) => break finished,
-            Err(status) => status,
+        let status = match watch.next().await {
+            Event::Connected => {
+                broken_since = None;
+                continue;
+            }
+            Event::Message(Update::Event(event)) => {
+                on_event(&event);
+                continue;
+            }
+            Event::Message(Update::Finished(procedure)) => break procedure,
+            Event::Disconnected(error) => error.into_status(),
         };
         let is_final = matches!(
             status.code(),
@@ -47,16 +62,13 @@ pub(crate) async fn follow<M: Message + Default>(
         if is_final {
             return Err(client.failure()(status));
         }
-        if watch.broken_since.get_or_insert_with(Instant::now).elapsed()
-            >= client.timeout_or(RECONNECT_TIMEOUT)
-        {
+        if broken_since.get_or_insert_with(Instant::now).elapsed() >= client.timeout_or(RECONNECT_TIMEOUT) {
             remark(
                 "note",
                 &format!("procedure {id} may still be running; clusterd resumes it after a restart"),
             );
             return Err(client.failure()(status));
         }
-        sleep(RECONNECT_INTERVAL).await;
     };
     if let Some(error) = finished.error {
         let status = Status::with_details(Code::from(error.code), error.message, error.details);
@@ -101,34 +113,30 @@ pub(crate) async fn follow_or_cancel<M: Message + Default>(
 }
 
 /// The position in a procedure's event stream.
-struct Watch<'a> {
-    id: &'a str,
-    after_sequence: u64,
-    broken_since: Option<Instant>,
+struct EventCursor {
+    procedures: ProcedureServiceClient<DaemonChannel>,
+    request: WatchProcedureRequest,
 }
 
-impl Watch<'_> {
-    async fn until_finished(
-        &mut self,
-        client: &Client,
-        on_event: &mut impl FnMut(&ProcedureEvent),
-    ) -> Result<Procedure, Status> {
-        let request = WatchProcedureRequest { id: self.id.to_owned(), after_sequence: self.after_sequence };
-        let mut procedures =
-            ProcedureServiceClient::new(client.channel()).max_decoding_message_size(MESSAGE_MAX);
-        let mut stream = procedures.watch_procedure(request).await?.into_inner();
-        self.broken_since = None;
-        while let Some(response) = stream.message().await? {
-            match response.update {
-                Some(Update::Event(event)) => {
-                    self.after_sequence = event.sequence;
-                    on_event(&event);
-                }
-                Some(Update::Finished(procedure)) => return Ok(procedure),
-                None => {}
-            }
+impl Cursor for EventCursor {
+    type Message = WatchProcedureResponse;
+    type Item = Update;
+
+    const CLOSED: &'static str = "the procedure's event stream ended early";
+
+    async fn open(&mut self) -> Result<Response<Streaming<WatchProcedureResponse>>, Status> {
+        self.procedures.watch_procedure(self.request.clone()).await
+    }
+
+    fn receive(&mut self, response: WatchProcedureResponse) -> Option<Update> {
+        if let Some(Update::Event(event)) = &response.update {
+            self.request.after_sequence = event.sequence;
         }
-        Err(Status::unavailable("the procedure's event stream ended early"))
+        response.update
+    }
+
+    fn retry_delay(&self, _was_open: bool) -> Option<Duration> {
+        Some(RECONNECT_INTERVAL)
     }
 }
 

@@ -5,12 +5,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use quorate_client::{Cursor, Event as WatchEvent, Watch};
+use quorate_daemon::client::DaemonChannel;
 use quorate_proto::migration::v1::{
     Ended, MigrateResponse, WatchRequest, WatchResponse, migrate_response::Event,
+    migration_service_client::MigrationServiceClient,
 };
 use quorate_types::Reason;
 use serde::Serialize;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Response, Status, Streaming};
 
 use super::progress::Display;
 use crate::{
@@ -20,10 +23,9 @@ use crate::{
     output::{self, Output},
 };
 
-/// How long a migration that was lost out of sight is looked for.
-const LOST: Duration = Duration::from_secs(30);
-/// Between two attempts to find it.
-const AGAIN: Duration = Duration::from_millis(500);
+/// How long to keep reconnecting after the stream of a migration broke.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What is told, as `-o json` prints it: one document per line. Numbers: [`super::progress`].
 #[derive(Debug, Serialize)]
@@ -33,20 +35,38 @@ enum Line {
     Ended { moved: bool, downtime_ms: u64, duration_ms: u64, memory_transferred: u64, problems: Vec<String> },
 }
 
-/// The source of migration events.
-pub(super) enum EventStream {
-    /// The response stream of `Migrate`.
-    First(Streaming<MigrateResponse>),
-    /// The response stream of `Watch`.
-    Later(Streaming<WatchResponse>),
+/// The migration to watch: at first any of the guest, then the one that the responses name.
+struct MigrationCursor {
+    migrations: MigrationServiceClient<DaemonChannel>,
+    request: WatchRequest,
 }
 
-impl EventStream {
-    async fn next(&mut self) -> Result<Option<MigrateResponse>, Status> {
-        match self {
-            Self::First(stream) => stream.message().await,
-            Self::Later(stream) => Ok(stream.message().await?.and_then(|answer| answer.told)),
-        }
+impl MigrationCursor {
+    fn identify(&mut self, response: &MigrateResponse) {
+        self.request.migration_id.clone_from(&response.migration_id);
+        self.request.source.clone_from(&response.source);
+    }
+
+    fn is_identified(&self) -> bool {
+        !self.request.migration_id.is_empty()
+    }
+}
+
+impl Cursor for MigrationCursor {
+    type Message = WatchResponse;
+    type Item = MigrateResponse;
+
+    async fn open(&mut self) -> Result<Response<Streaming<WatchResponse>>, Status> {
+        self.migrations.watch(self.request.clone()).await
+    }
+
+    fn receive(&mut self, response: WatchResponse) -> Option<MigrateResponse> {
+        response.told.inspect(|response| self.identify(response))
+    }
+
+    /// A broken stream is reopened at once, because only the latest event is replayed.
+    fn retry_delay(&self, was_open: bool) -> Option<Duration> {
+        Some(if was_open { Duration::ZERO } else { RECONNECT_INTERVAL })
     }
 }
 
@@ -68,14 +88,15 @@ impl From<Status> for Failed {
     }
 }
 
-/// Prints what happens until the end.
+/// Prints the events of a guest's migration until it ends. `started` is the response stream of `Migrate`, if this command made
+/// that call.
 pub(super) async fn follow(
     client: &Client,
     vmid: u32,
-    events: EventStream,
+    started: Option<Streaming<MigrateResponse>>,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let followed = to_the_end(client, vmid, events, out).await;
+    let followed = to_the_end(client, vmid, started, out).await;
     followed.map_err(|failed| match failed {
         Failed::Output(error) => error.into(),
         Failed::Call(status) => client.failure()(status),
@@ -85,66 +106,88 @@ pub(super) async fn follow(
 async fn to_the_end(
     client: &Client,
     vmid: u32,
-    mut events: EventStream,
+    started: Option<Streaming<MigrateResponse>>,
     out: &mut Output<'_>,
 ) -> Result<Exit, Failed> {
     let mut display = Display::new(!out.is_json());
-    let mut known = WatchRequest { vmid, ..WatchRequest::default() };
+    let request = WatchRequest { vmid, ..WatchRequest::default() };
+    let mut cursor = MigrationCursor { migrations: client.migrations(), request };
+    let mut broken_since = None;
+    if let Some(mut responses) = started {
+        loop {
+            let response = match responses.message().await {
+                Ok(Some(response)) => response,
+                // Before the first response it is unknown whether a migration has started.
+                Err(status) if !cursor.is_identified() => return Err(status.into()),
+                Ok(None) | Err(_) => break,
+            };
+            cursor.identify(&response);
+            if let Some(exit) = print(response.event, &mut display, out)? {
+                return Ok(exit);
+            }
+        }
+        display.clear();
+        broken_since = Some(Instant::now());
+    }
+
+    let mut is_identified = cursor.is_identified();
+    let mut watch = Watch::resuming(cursor);
     loop {
-        let told = match events.next().await {
-            Ok(Some(told)) => told,
-            // Before the first word nobody knows whether there is a migration; but who only watches may ask again.
-            Err(status)
-                if known.migration_id.is_empty()
-                    && !(matches!(events, EventStream::Later(_)) && is_remote_unavailable(&status)) =>
-            {
-                return Err(status.into());
+        match watch.next().await {
+            WatchEvent::Connected => broken_since = None,
+            WatchEvent::Message(response) => {
+                is_identified = !response.migration_id.is_empty();
+                if let Some(exit) = print(response.event, &mut display, out)? {
+                    return Ok(exit);
+                }
             }
-            Ok(None) | Err(_) => {
-                display.clear();
-                events = reconnect(client, &known).await?;
-                continue;
+            WatchEvent::Disconnected(error) => {
+                let status = error.into_status();
+                match broken_since {
+                    None if !is_identified && !is_remote_unavailable(&status) => return Err(status.into()),
+                    None => {
+                        display.clear();
+                        broken_since = Some(Instant::now());
+                    }
+                    Some(since) if status.code() == Code::NotFound || since.elapsed() > RECONNECT_TIMEOUT => {
+                        return Err(lost_track(&status).into());
+                    }
+                    Some(_) => {}
+                }
             }
-        };
-        (known.migration_id, known.source) = (told.migration_id, told.source);
-        match told.event {
-            Some(Event::Message(message)) => {
-                display.clear();
-                out.line(&Line::Message { message: message.clone() }, || message)?;
-            }
-            Some(Event::Progress(progress)) => display.progress(&progress, out)?,
-            Some(Event::Ended(ended)) => {
-                display.clear();
-                return report_result(ended, out);
-            }
-            None => {}
         }
     }
 }
 
-/// Whether another node's daemon cannot be reached: it may be starting again. That of this node is told at once.
-pub(super) fn is_remote_unavailable(status: &Status) -> bool {
+/// Prints an event. Returns the exit code if it is the last one.
+fn print(event: Option<Event>, display: &mut Display, out: &mut Output<'_>) -> Result<Option<Exit>, Failed> {
+    match event {
+        Some(Event::Message(message)) => {
+            display.clear();
+            out.line(&Line::Message { message: message.clone() }, || message)?;
+        }
+        Some(Event::Progress(progress)) => display.progress(&progress, out)?,
+        Some(Event::Ended(ended)) => {
+            display.clear();
+            return report_result(ended, out).map(Some);
+        }
+        None => {}
+    }
+    Ok(None)
+}
+
+/// Whether a daemon behind the gateway is unreachable, perhaps while it restarts. An unreachable gateway is reported at once.
+fn is_remote_unavailable(status: &Status) -> bool {
     status.code() == Code::Unavailable && std::error::Error::source(status).is_none()
 }
 
-/// Looks for a migration that goes on, or has ended meanwhile.
-pub(super) async fn reconnect(client: &Client, known: &WatchRequest) -> Result<EventStream, Status> {
-    let begun = Instant::now();
-    loop {
-        let failed = match client.migrations().watch(known.clone()).await {
-            Ok(answer) => return Ok(EventStream::Later(answer.into_inner())),
-            Err(status) => status,
-        };
-        if failed.code() == Code::NotFound || begun.elapsed() > LOST {
-            let lost = format!(
-                "lost track of the migration ({}); 'qm migrations' shows whether it is still running, and 'pvecm guests' \
-                 shows which node owns the guest",
-                failed.message()
-            );
-            return Err(quorate_daemon::status::plain(Code::Unavailable, Reason::MigrationOutOfSight, lost));
-        }
-        tokio::time::sleep(AGAIN).await;
-    }
+fn lost_track(cause: &Status) -> Status {
+    let message = format!(
+        "lost track of the migration ({}); 'qm migrations' shows whether it is still running, and 'pvecm guests' \
+         shows which node owns the guest",
+        cause.message()
+    );
+    quorate_daemon::status::plain(Code::Unavailable, Reason::MigrationOutOfSight, message)
 }
 
 fn report_result(ended: Ended, out: &mut Output<'_>) -> Result<Exit, Failed> {

@@ -1,12 +1,10 @@
 //! `qm migrate`, `qm migrations`, `qm migrate-watch`, `qm migrate-cancel`.
 
-use quorate_proto::migration::v1::{
-    self as api, CancelRequest, ListRequest, MigrateRequest, MigrationType, WatchRequest,
-};
+use quorate_proto::migration::v1::{self as api, CancelRequest, ListRequest, MigrateRequest, MigrationType};
 use serde::Serialize;
 use tonic::Request;
 
-use super::follow::{EventStream, follow, is_remote_unavailable, reconnect};
+use super::follow::follow;
 use crate::{
     client::Client,
     error::Error,
@@ -95,7 +93,7 @@ pub(crate) async fn carry_out(
         }
         Err(status) => return Err(client.failure()(status)),
     };
-    let followed = follow(client, vmid, EventStream::First(answers), out);
+    let followed = follow(client, vmid, Some(answers), out);
     tokio::pin!(followed);
     tokio::select! {
         ended = &mut followed => return ended,
@@ -142,16 +140,7 @@ fn wanted(args: MigrateArgs) -> MigrateRequest {
 }
 
 pub(crate) async fn watch(args: &WatchArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let vmid = args.vmid;
-    let request = WatchRequest { vmid, ..WatchRequest::default() };
-    let events = match client.migrations().watch(request.clone()).await {
-        Ok(answer) => EventStream::Later(answer.into_inner()),
-        Err(status) if is_remote_unavailable(&status) => {
-            reconnect(client, &request).await.map_err(client.failure())?
-        }
-        Err(status) => return Err(client.failure()(status)),
-    };
-    follow(client, vmid, events, out).await
+    follow(client, args.vmid, None, out).await
 }
 
 /// A migration, as `-o json` prints it.

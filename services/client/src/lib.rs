@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `store.rs` | [`ConfigStore`]: reads, paged listings, compare-and-swap, history and the cluster log |
 //! | `transaction.rs` | [`Transaction`]: operations that are applied atomically |
-//! | `watch.rs` | [`Watch`]: a server stream that reconnects and, for the config store, resumes |
+//! | `watch.rs` | [`Watch`]: a server stream that reconnects, and resumes at its [`Cursor`] |
 //! | `error.rs` | [`Error`]: a classified failure that keeps the server's status |
 //! | `unavailable.rs` | the error for a daemon that does not respond |
 //! | `fake/` | an in-memory configd for the tests of other crates |
@@ -21,4 +21,4 @@ mod watch;
 pub use error::{Error, ErrorKind};
 pub use store::{ConfigStore, File, Priority, Timeouts, is_writable};
 pub use transaction::Transaction;
-pub use watch::{Changes, Event, Watch};
+pub use watch::{Changes, Cursor, Event, Watch};

@@ -14,7 +14,7 @@ use quorate_proto::config::v1::{
     get_status_response::State, history_service_client::HistoryServiceClient,
     status_service_client::StatusServiceClient,
 };
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::{Changes, Error, ErrorKind, Transaction, Watch};
 
@@ -234,20 +234,31 @@ impl ConfigStore {
         Ok(self.list(directory).await?.iter().map(name).collect())
     }
 
-    async fn list_pages(&self, directory: &str, recursive: bool) -> Result<Vec<Entry>, Error> {
-        let (mut entries, mut page_token) = (Vec::new(), String::new());
+    /// Reads every page of any listing. `prepare` makes each page's request, for example to give it a deadline. A missing
+    /// directory is an error.
+    pub async fn list_with(
+        &self,
+        mut request: ListRequest,
+        prepare: impl Fn(ListRequest) -> Request<ListRequest>,
+    ) -> Result<Vec<Entry>, Error> {
+        let mut entries = Vec::new();
         loop {
-            let path = directory.to_owned();
-            let request =
-                ListRequest { path, recursive, page_size: PAGE_SIZE, page_token, linearizable: false };
-            let response = self.config_client().list(deadline(request, self.timeouts.read)).await;
-            // If the directory was deleted between two pages, so were the entries read so far.
-            let Some(page) = self.optional(response)? else { return Ok(Vec::new()) };
+            let page = self.required(self.config_client().list(prepare(request.clone())).await)?;
             entries.extend(page.entries);
             if page.next_page_token.is_empty() {
                 return Ok(entries);
             }
-            page_token = page.next_page_token;
+            request.page_token = page.next_page_token;
+        }
+    }
+
+    async fn list_pages(&self, directory: &str, recursive: bool) -> Result<Vec<Entry>, Error> {
+        let path = directory.to_owned();
+        let request = ListRequest { path, recursive, page_size: PAGE_SIZE, ..ListRequest::default() };
+        match self.list_with(request, |page| deadline(page, self.timeouts.read)).await {
+            // If the directory was deleted between two pages, so were the entries read so far.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            result => result,
         }
     }
 
@@ -310,7 +321,7 @@ impl ConfigStore {
         Watch::store(self.config_client(), prefixes.into_iter().map(Into::into).collect(), None)
     }
 
-    /// Like [`Self::watch`], starting with the changes after `version`.
+    /// Like [`Self::watch`], starting with the changes after `version`. The first message may be empty.
     #[must_use]
     pub fn watch_after(
         &self,

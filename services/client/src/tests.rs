@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use quorate_daemon::{Root, status};
+use quorate_proto::config::v1::{ListRequest, WatchRequest, WatchResponse};
 use quorate_types::Reason;
 use tempfile::TempDir;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::{Changes, ConfigStore, ErrorKind, Event, Priority, Transaction, Watch, fake::FakeStore};
+use crate::{Changes, ConfigStore, Cursor, ErrorKind, Event, Priority, Transaction, Watch, fake::FakeStore};
 
 fn setup() -> (TempDir, FakeStore, ConfigStore) {
     let dir = tempfile::tempdir().unwrap();
@@ -60,6 +61,8 @@ async fn listings_read_every_page() {
     }
     assert_eq!(store.names("").await.unwrap(), ["d", "dx"]);
     assert_eq!(store.list("missing").await.unwrap(), []);
+    let missing = ListRequest { path: "missing".to_owned(), ..ListRequest::default() };
+    assert_eq!(store.list_with(missing, Request::new).await.unwrap_err().kind(), ErrorKind::NotFound);
     assert_eq!(store.list("d/1").await.unwrap_err().kind(), ErrorKind::NotADirectory);
 }
 
@@ -183,4 +186,57 @@ async fn a_watch_waits_for_configd_and_starts_after_the_given_version() {
 
     assert!(matches!(next(&mut watch).await, Event::Connected));
     assert_eq!(batch(&mut watch).await, (false, vec!["b".to_owned()]));
+}
+
+#[tokio::test]
+async fn a_watch_after_the_current_version_starts_with_an_empty_batch() {
+    let (_dir, fake, store) = setup();
+    fake.put("a", "");
+    let mut watch = store.watch_after([""], fake.version());
+
+    assert!(matches!(next(&mut watch).await, Event::Connected));
+    assert_eq!(batch(&mut watch).await, (false, vec![]));
+}
+
+#[tokio::test]
+async fn a_cursor_sets_the_position_the_retry_delay_and_the_message_for_a_closed_stream() {
+    /// Reconnects at once after a broken stream, and practically never after a failed call.
+    struct Versions(ConfigStore, u64);
+
+    impl Cursor for Versions {
+        type Message = WatchResponse;
+        type Item = Changes;
+
+        const CLOSED: &'static str = "no more versions";
+
+        async fn open(&mut self) -> Result<Response<Streaming<WatchResponse>>, Status> {
+            let request = WatchRequest { after_version: Some(self.1), ..WatchRequest::default() };
+            self.0.config_client().watch(request).await
+        }
+
+        fn receive(&mut self, WatchResponse { changes, version, .. }: WatchResponse) -> Option<Changes> {
+            self.1 = version;
+            Some(Changes { resync: false, changes, version })
+        }
+
+        fn retry_delay(&self, was_open: bool) -> Option<Duration> {
+            Some(Duration::from_secs(if was_open { 0 } else { 3600 }))
+        }
+    }
+
+    let (_dir, fake, store) = setup();
+    let mut watch = Watch::resuming(Versions(store, fake.version()));
+    for path in ["a", "b"] {
+        fake.put(path, "");
+        assert!(matches!(next(&mut watch).await, Event::Connected));
+        assert_eq!(batch(&mut watch).await, (false, vec![path.to_owned()]));
+        fake.disconnect_watchers();
+        let Event::Disconnected(error) = next(&mut watch).await else { panic!("expected a disconnection") };
+        assert_eq!(error.message(), "no more versions");
+    }
+
+    fake.put("c", "");
+    fake.compact();
+    assert_eq!(disconnection(&mut watch).await, ErrorKind::Compacted);
+    assert!(tokio::time::timeout(Duration::from_millis(200), watch.next()).await.is_err());
 }

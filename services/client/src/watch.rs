@@ -1,10 +1,9 @@
 //! Server streams that survive a restart of the daemon behind them.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use futures_util::{
-    FutureExt as _, StreamExt as _,
-    future::BoxFuture,
+    StreamExt as _,
     stream::{self, BoxStream},
 };
 use quorate_daemon::{backoff::Backoff, client::DaemonChannel};
@@ -29,7 +28,7 @@ pub enum Event<T> {
     Connected,
     /// A message of the stream.
     Message(T),
-    /// The stream ended or could not be opened. The watch reconnects after a backoff.
+    /// The stream ended or could not be opened. The watch reconnects after a delay.
     Disconnected(Error),
 }
 
@@ -45,7 +44,7 @@ pub struct Changes {
     pub version: u64,
 }
 
-/// A server stream that is reopened, with exponential backoff, whenever it ends. It works only while it is polled.
+/// A server stream that is reopened whenever it ends. It works only while it is polled, so a caller gives up by dropping it.
 pub struct Watch<T>(BoxStream<'static, Event<T>>);
 
 impl<T> fmt::Debug for Watch<T> {
@@ -60,7 +59,7 @@ impl<T: Send + 'static> Watch<T> {
     where
         F: Future<Output = Result<Response<Streaming<T>>, Status>> + Send + 'static,
     {
-        Self::of(Plain { open, convert: std::convert::identity })
+        Self::resuming(Plain { open, convert: std::convert::identity })
     }
 
     /// Waits for the next event. Cancel-safe: dropping the future loses no event and does not restart the backoff.
@@ -68,8 +67,10 @@ impl<T: Send + 'static> Watch<T> {
         self.0.next().await.expect("a watch reconnects forever")
     }
 
-    fn of(source: impl Source<Item = T>) -> Self {
-        let connection = Connection { source, stream: None, backoff: Backoff::new(), must_wait: false };
+    /// Watches a server stream that `cursor` reopens where the last connection ended.
+    pub fn resuming(cursor: impl Cursor<Item = T>) -> Self {
+        let connection =
+            Connection { cursor, stream: None, backoff: Backoff::new(), delay: Some(Duration::ZERO) };
         let events = stream::unfold(connection, |mut connection| async move {
             let event = connection.next().await;
             Some((event, connection))
@@ -86,7 +87,7 @@ impl Watch<QuorumStatus> {
             let mut client = QuorumServiceClient::new(channel.clone());
             async move { client.watch(quorum::WatchRequest {}).await }
         };
-        Self::of(Plain {
+        Self::resuming(Plain {
             open,
             convert: |response: quorum::WatchResponse| response.status.unwrap_or_default(),
         })
@@ -118,23 +119,34 @@ impl Watch<Changes> {
             after_version: after,
             after_history: 0,
         };
-        Self::of(StoreCursor { client, request })
+        Self::resuming(StoreCursor { client, request, has_received: false })
     }
 }
 
-type Opening<M> = BoxFuture<'static, Result<Response<Streaming<M>>, Status>>;
-
-/// The part of a watch that depends on the RPC.
-trait Source: Send + 'static {
+/// The part of a [`Watch`] that depends on the RPC: the call, and the position from which it resumes.
+pub trait Cursor: Send + 'static {
+    /// The RPC's response.
     type Message: Send + 'static;
+    /// What the watch yields.
     type Item: Send + 'static;
 
-    fn open(&mut self) -> Opening<Self::Message>;
+    /// The message of the `UNAVAILABLE` error for a stream that the server ends without one.
+    const CLOSED: &'static str = "the server closed the stream";
 
-    /// Converts a message; `None` drops it.
+    /// Makes the call at the current position.
+    fn open(&mut self) -> impl Future<Output = Result<Response<Streaming<Self::Message>>, Status>> + Send;
+
+    /// Advances the position past a message and converts it; `None` drops it.
     fn receive(&mut self, message: Self::Message) -> Option<Self::Item>;
 
+    /// Called when the stream has ended or could not be opened.
     fn disconnected(&mut self, _error: &Error) {}
+
+    /// The delay before the next call, after a stream that was open or after a failed call. `None` selects exponential
+    /// backoff.
+    fn retry_delay(&self, _was_open: bool) -> Option<Duration> {
+        None
+    }
 }
 
 /// A stream without a position: every connection makes the same request.
@@ -143,7 +155,7 @@ struct Plain<O, M, T> {
     convert: fn(M) -> T,
 }
 
-impl<O, F, M: Send + 'static, T: Send + 'static> Source for Plain<O, M, T>
+impl<O, F, M: Send + 'static, T: Send + 'static> Cursor for Plain<O, M, T>
 where
     O: FnMut() -> F + Send + 'static,
     F: Future<Output = Result<Response<Streaming<M>>, Status>> + Send + 'static,
@@ -151,8 +163,8 @@ where
     type Message = M;
     type Item = T;
 
-    fn open(&mut self) -> Opening<M> {
-        (self.open)().boxed()
+    fn open(&mut self) -> impl Future<Output = Result<Response<Streaming<M>>, Status>> + Send {
+        (self.open)()
     }
 
     fn receive(&mut self, message: M) -> Option<T> {
@@ -164,22 +176,25 @@ where
 struct StoreCursor {
     client: ConfigServiceClient<DaemonChannel>,
     request: WatchRequest,
+    has_received: bool,
 }
 
-impl Source for StoreCursor {
+impl Cursor for StoreCursor {
     type Message = WatchResponse;
     type Item = Changes;
 
-    fn open(&mut self) -> Opening<WatchResponse> {
-        let (mut client, request) = (self.client.clone(), self.request.clone());
-        async move { client.watch(request).await }.boxed()
+    const CLOSED: &'static str = "the watch ended";
+
+    async fn open(&mut self) -> Result<Response<Streaming<WatchResponse>>, Status> {
+        self.client.watch(self.request.clone()).await
     }
 
     fn receive(&mut self, WatchResponse { changes, version, history }: WatchResponse) -> Option<Changes> {
         let is_start = self.request.after_version.replace(version).is_none();
         self.request.after_history = history;
         let resync = is_start || changes.iter().any(|change| change.kind() == Kind::Reloaded);
-        (resync || !changes.is_empty()).then_some(Changes { resync, changes, version })
+        let is_first = !std::mem::replace(&mut self.has_received, true);
+        (is_first || resync || !changes.is_empty()).then_some(Changes { resync, changes, version })
     }
 
     fn disconnected(&mut self, error: &Error) {
@@ -189,37 +204,39 @@ impl Source for StoreCursor {
     }
 }
 
-struct Connection<S: Source> {
-    source: S,
-    stream: Option<Streaming<S::Message>>,
+struct Connection<C: Cursor> {
+    cursor: C,
+    stream: Option<Streaming<C::Message>>,
     backoff: Backoff,
-    /// False until the first attempt, which is made at once.
-    must_wait: bool,
+    /// The delay before the next call; `None` selects `backoff`.
+    delay: Option<Duration>,
 }
 
-impl<S: Source> Connection<S> {
-    async fn next(&mut self) -> Event<S::Item> {
+impl<C: Cursor> Connection<C> {
+    async fn next(&mut self) -> Event<C::Item> {
         self.try_next().await.unwrap_or_else(|status| {
             let error = Error::from(status);
-            self.stream = None;
-            self.source.disconnected(&error);
+            self.cursor.disconnected(&error);
+            self.delay = self.cursor.retry_delay(self.stream.take().is_some());
             Event::Disconnected(error)
         })
     }
 
-    async fn try_next(&mut self) -> Result<Event<S::Item>, Status> {
+    async fn try_next(&mut self) -> Result<Event<C::Item>, Status> {
         let Some(stream) = &mut self.stream else {
-            if std::mem::replace(&mut self.must_wait, true) {
-                self.backoff.sleep().await;
+            match self.delay {
+                Some(Duration::ZERO) => {}
+                Some(delay) => tokio::time::sleep(delay).await,
+                None => self.backoff.sleep().await,
             }
-            self.stream = Some(self.source.open().await?.into_inner());
+            self.stream = Some(self.cursor.open().await?.into_inner());
             return Ok(Event::Connected);
         };
         while let Some(message) = stream.message().await? {
-            if let Some(item) = self.source.receive(message) {
+            if let Some(item) = self.cursor.receive(message) {
                 return Ok(Event::Message(item));
             }
         }
-        Err(Status::unavailable("the server closed the stream"))
+        Err(Status::unavailable(C::CLOSED))
     }
 }

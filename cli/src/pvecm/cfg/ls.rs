@@ -39,23 +39,15 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 
 /// All pages of the list.
 async fn entries(args: &Args, client: &Client) -> Result<Vec<Entry>, Error> {
-    let mut entries = Vec::new();
-    let mut page_token = String::new();
-    loop {
-        let request = client.request(ListRequest {
-            path: args.path.clone(),
-            recursive: args.recursive,
-            page_size: 0,
-            page_token,
-            linearizable: args.linearizable,
-        });
-        let page = client.config().list(request).await.map_err(client.failure())?.into_inner();
-        entries.extend(page.entries.into_iter().map(Entry::from));
-        if page.next_page_token.is_empty() {
-            return Ok(entries);
-        }
-        page_token = page.next_page_token;
-    }
+    let request = ListRequest {
+        path: args.path.clone(),
+        recursive: args.recursive,
+        linearizable: args.linearizable,
+        ..ListRequest::default()
+    };
+    let entries = client.store().list_with(request, |page| client.request(page)).await;
+    let entries = entries.map_err(|error| client.failure()(error.into_status()))?;
+    Ok(entries.into_iter().map(Entry::from).collect())
 }
 
 fn short(entries: &[Entry]) -> String {

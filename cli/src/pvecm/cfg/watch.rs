@@ -1,10 +1,9 @@
 //! `pvecm cfg watch`: every change as it happens.
 
-use std::time::Duration;
-
-use quorate_proto::config::v1::{Change, WatchRequest, WatchResponse, change::Kind};
+use quorate_client::Event;
+use quorate_proto::config::v1::{Change, change::Kind};
 use serde::Serialize;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::entry::Entry;
 use crate::{
@@ -13,10 +12,6 @@ use crate::{
     exit::Exit,
     output::{Output, printable},
 };
-
-/// First pause after a break; doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Print every change below a path, one per line, until interrupted.
 ///
@@ -90,51 +85,32 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 }
 
 async fn watch(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let mut after = args.after.map(|version| (version, 0));
-    let mut pause = None;
+    let mut watch = match args.after {
+        Some(version) => client.store().watch_after([args.prefix], version),
+        None => client.store().watch([args.prefix]),
+    };
+    let mut last_version = None;
     loop {
-        let request = Request::new(WatchRequest {
-            prefix: args.prefix.clone(),
-            after_version: after.map(|(version, _)| version),
-            after_history: after.map_or(0, |(_, history)| history),
-            ..WatchRequest::default()
-        });
-        let broke = match client.config().watch(request).await {
-            Ok(answers) => follow(answers.into_inner(), &mut after, &mut pause, out).await?,
-            Err(status) => status,
-        };
-        // What never began is told; what has begun goes on, as long as it may take: it lasts until it is interrupted.
-        let Some(wait) = pause.filter(|_| is_passing(&broke)) else { return Err(client.failure()(broke)) };
-        tracing::warn!(reason = broke.message(), ?after, "watch interrupted, resuming");
-        tokio::time::sleep(wait).await;
-        pause = Some((wait * 2).min(PAUSE_MAX));
-    }
-}
-
-/// Prints changes until the stream ends; says why it did.
-async fn follow(
-    mut answers: Streaming<WatchResponse>,
-    after: &mut Option<(u64, u64)>,
-    pause: &mut Option<Duration>,
-    out: &mut Output<'_>,
-) -> Result<Status, Error> {
-    loop {
-        let answer = match answers.message().await {
-            Ok(Some(answer)) => answer,
-            Ok(None) => return Ok(Status::unavailable("the watch ended")),
-            Err(status) => return Ok(status),
-        };
-        for change in answer.changes {
-            let change = Changed::from(change);
-            out.line(&change, || change.text())?;
+        match watch.next().await {
+            Event::Connected => {}
+            Event::Message(batch) => {
+                for change in batch.changes {
+                    let change = Changed::from(change);
+                    out.line(&change, || change.text())?;
+                }
+                last_version = Some(batch.version);
+            }
+            // A watch that has started is retried without a time limit; one that never started fails.
+            Event::Disconnected(error) if last_version.is_some() && is_transient(error.status()) => {
+                tracing::warn!(reason = error.message(), after = last_version, "watch interrupted, resuming");
+            }
+            Event::Disconnected(error) => return Err(client.failure()(error.into_status())),
         }
-        *after = Some((answer.version, answer.history));
-        *pause = Some(PAUSE_MIN);
     }
 }
 
-/// Whether a stream broke because somebody went away who comes back.
-fn is_passing(status: &Status) -> bool {
+/// Whether a stream may have broken because a daemon restarted.
+fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled | Code::DeadlineExceeded
