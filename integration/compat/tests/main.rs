@@ -1,6 +1,7 @@
 //! The integration tests of `compat-tests`, linked into one executable.
 
 mod client;
+mod journal;
 mod long_joins;
 mod long_levels;
 mod long_links;
