@@ -18,6 +18,7 @@ mod networks;
 mod oversized;
 mod partition;
 mod qdevice;
+mod qdevice_ssh;
 mod reload;
 mod removed;
 mod restart;
