@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use quorate_daemon::status::{self, DOMAIN};
+use quorate_daemon::status::DOMAIN;
 use quorate_types::Reason;
 use tonic_types::ErrorDetails;
 
@@ -49,11 +49,10 @@ impl Checks {
     pub fn merge(&mut self, by: &str, what: &str, error: &Error) {
         let violations = error.violations();
         if violations.is_empty() {
-            let reason = status::reason(&error.clone().into());
             let message = error.message();
             let message = message.strip_prefix(what).map_or(message, |rest| rest.trim_start_matches(": "));
             self.add(Violation {
-                reason: reason.map_or_else(|| Reason::Refused.into(), |info| info.reason),
+                reason: error.reason_code().unwrap_or_else(|| Reason::Refused.into()),
                 subject: by.to_owned(),
                 description: message.trim_end_matches(&format!("; {NOTHING_CHANGED}")).to_owned(),
                 metadata: Vec::new(),

@@ -1,10 +1,16 @@
 //! The error type of clusterd, and its mapping to a gRPC status.
 
-use quorate_daemon::{status, telemetry::chain};
+use std::{collections::HashMap, io};
+
+use bytes::Bytes;
+use quorate_daemon::{
+    status::{self, DOMAIN},
+    telemetry::chain,
+};
 use quorate_pki::{ca::CaError, identity::IdentityError, peer::DialError};
 use quorate_types::Reason;
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt as _};
+use tonic_types::{ErrorDetails, FieldViolation, StatusExt as _};
 
 use crate::checks::{self, NOTHING_CHANGED, Violation};
 
@@ -33,7 +39,13 @@ enum Kind {
         description: String,
     },
     Preconditions(Vec<Violation>),
-    /// The error of another daemon or node. Its details are relayed unchanged, even if this release does not know them.
+    Problems {
+        reason: Reason,
+        lines: Vec<String>,
+        remedy: Option<String>,
+    },
+    /// The error of another daemon or node, or one from the journal. Its details are relayed unchanged, even if this release
+    /// does not know them.
     Upstream(Status),
 }
 
@@ -66,6 +78,42 @@ impl Error {
 
     pub(crate) fn preconditions(message: String, violations: Vec<Violation>) -> Self {
         Self::of_kind(Code::FailedPrecondition, message, Kind::Preconditions(violations))
+    }
+
+    /// An error with one line per problem and an optional remedy. On the wire, the lines are `BadRequest` violations without
+    /// a field, and the remedy is the metadata `next`.
+    pub fn with_lines(
+        code: Code,
+        reason: Reason,
+        message: impl Into<String>,
+        lines: Vec<String>,
+        remedy: Option<String>,
+    ) -> Self {
+        Self::of_kind(code, message, Kind::Problems { reason, lines, remedy })
+    }
+
+    /// `INVALID_PARAMETERS`, with one line per problem.
+    #[must_use]
+    pub fn invalid_parameters(problems: Vec<String>) -> Self {
+        let message = format!("invalid parameters; {NOTHING_CHANGED}");
+        Self::with_lines(Code::InvalidArgument, Reason::InvalidParameters, message, problems, None)
+    }
+
+    /// The error of a procedure that stopped on request.
+    #[must_use]
+    pub fn cancelled() -> Self {
+        Self::new(Code::Cancelled, Reason::ProcedureCancelled, "the procedure was cancelled")
+    }
+
+    /// An I/O error, with the code that gRPC assigns to its kind.
+    pub(crate) fn from_io(error: io::Error) -> Self {
+        let message = error.to_string();
+        Self::without_reason(Status::from(error).code(), message)
+    }
+
+    /// Rebuilds an error from its code, its message and [`Error::encoded_details`].
+    pub(crate) fn from_encoded(code: Code, message: String, details: Bytes) -> Self {
+        Status::with_details(code, message, details).into()
     }
 
     /// The error after every address of a cluster failed. A fingerprint mismatch takes precedence: it is not transient.
@@ -132,6 +180,29 @@ impl Error {
         status::reason_of(&self.clone().into())
     }
 
+    /// The reason code as sent, even if this release does not know it.
+    pub(crate) fn reason_code(&self) -> Option<String> {
+        status::reason(&self.clone().into()).map(|info| info.reason)
+    }
+
+    /// The details as an encoded `google.rpc.Status`; empty if there are none.
+    pub(crate) fn encoded_details(&self) -> Vec<u8> {
+        Status::from(self.clone()).details().to_vec()
+    }
+
+    /// Whether a retry may succeed: a daemon is restarting, or the ring is re-forming.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self.code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown)
+            || matches!(self.reason(), Some(Reason::NotQuorate | Reason::OutcomeUnknown))
+    }
+
+    /// Whether a write was rejected because the config store differs from what was read.
+    #[must_use]
+    pub fn is_conflict(&self) -> bool {
+        quorate_client::Error::from(Status::from(self.clone())).is_conflict()
+    }
+
     /// Whether the error has this reason.
     #[must_use]
     pub fn is(&self, reason: Reason) -> bool {
@@ -185,9 +256,36 @@ impl From<Error> for Status {
             Kind::Preconditions(violations) => {
                 Self::with_error_details(code, message, checks::details(violations))
             }
+            Kind::Problems { reason, lines, remedy } => {
+                Self::with_error_details(code, message, problem_details(reason, lines, remedy))
+            }
             Kind::Upstream(status) => Self::with_details(code, message, status.details().to_vec().into()),
         }
     }
+}
+
+fn problem_details(reason: Reason, lines: Vec<String>, remedy: Option<String>) -> ErrorDetails {
+    let metadata: HashMap<_, _> = remedy.map(|remedy| ("next".to_owned(), remedy)).into_iter().collect();
+    let mut details = ErrorDetails::with_error_info(reason.as_str(), DOMAIN, metadata);
+    if !lines.is_empty() {
+        let violations: Vec<_> = within_trailer(lines).map(|line| FieldViolation::new("", line)).collect();
+        details.set_bad_request(violations);
+    }
+    details
+}
+
+/// Error details travel in an HTTP/2 trailer, which clients limit to between 8 and 16 KiB including base64 overhead.
+fn within_trailer(lines: Vec<String>) -> impl Iterator<Item = String> {
+    const BYTES_MAX: usize = 5000;
+    const OVERHEAD_PER_LINE: usize = 6;
+    let mut bytes = 0;
+    let fits = |line: &&String| {
+        bytes += line.len() + OVERHEAD_PER_LINE;
+        bytes <= BYTES_MAX
+    };
+    let kept = lines.iter().take_while(fits).count();
+    let omitted = (kept < lines.len()).then(|| format!("({} more not shown)", lines.len() - kept));
+    lines.into_iter().take(kept).chain(omitted)
 }
 
 impl From<Status> for Error {
@@ -250,6 +348,24 @@ mod tests {
 
         assert_eq!((status.code(), status.message()), (Code::Aborted, "cannot join: no; rolled back"));
         assert_eq!(status::reason(&status).unwrap().reason, "FROM_THE_FUTURE");
+    }
+
+    #[test]
+    fn a_long_list_of_problems_fits_into_a_trailer() {
+        let status = Status::from(Error::invalid_parameters(vec!["x".repeat(94); 1000]));
+        let request = status.get_details_bad_request().unwrap();
+        assert_eq!(request.field_violations.last().unwrap().description, "(950 more not shown)");
+        assert!(status.details().len() < 6000);
+    }
+
+    #[test]
+    fn a_missing_quorum_or_daemon_is_transient_and_a_rejection_is_not() {
+        let received = |code, reason| Error::from(status::plain(code, reason, "no"));
+        assert!(received(Code::FailedPrecondition, Reason::NotQuorate).is_transient());
+        assert!(received(Code::Aborted, Reason::OutcomeUnknown).is_transient());
+        assert!(received(Code::Unavailable, Reason::DaemonUnavailable).is_transient());
+        let mismatch = received(Code::Aborted, Reason::VersionMismatch);
+        assert!(mismatch.is_conflict() && !mismatch.is_transient());
     }
 
     #[test]

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tonic::{Request, Status, metadata::MetadataValue};
 
 use super::placement::Guest;
+use crate::error::{Error, Result};
 
 /// Deadline of unary calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,12 +88,12 @@ impl Clients {
     }
 
     /// Replaces a connection error with one that names the daemon.
-    pub(super) fn explain(&self, daemon: &str, status: Status) -> Status {
-        quorate_client::unavailable::explained(&self.root, daemon, status)
+    pub(super) fn explain(&self, daemon: &str, status: Status) -> Error {
+        quorate_client::unavailable::explained(&self.root, daemon, status).into()
     }
 
     /// The nodes of the cluster.
-    pub(super) async fn nodes(&self) -> Result<Vec<QuorumNode>, Status> {
+    pub(super) async fn nodes(&self) -> Result<Vec<QuorumNode>> {
         let mut quorum = QuorumServiceClient::new(self.quorumd.clone());
         let response = quorum.get_status(deadline(GetStatusRequest {}, CALL_TIMEOUT)).await;
         let status = response.map_err(|status| self.explain("quorumd", status))?.into_inner().status;
@@ -100,7 +101,7 @@ impl Clients {
     }
 
     /// All guests of the cluster, with their memory.
-    pub(super) async fn guests(&self) -> Result<Vec<Guest>, Status> {
+    pub(super) async fn guests(&self) -> Result<Vec<Guest>> {
         let guests = self.store.guests().await?;
         let request = GetGuestPropertiesRequest { vmid: 0, properties: vec!["memory".to_owned()] };
         let response =

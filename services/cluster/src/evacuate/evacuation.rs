@@ -16,7 +16,7 @@ use quorate_proto::{
 };
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::{
     clients::{Clients, Principal},
@@ -25,7 +25,10 @@ use super::{
     placement::{self, Guest, Placement},
     worker::{Outcome, Worker},
 };
-use crate::procedure::{self, Context, Procedure};
+use crate::{
+    error::{Error, Result},
+    procedure::{self, Context, Procedure},
+};
 
 /// Passes over the node's guests. Later ones pick up guests that arrived during the evacuation.
 pub(super) const ROUNDS: u32 = 3;
@@ -56,7 +59,7 @@ impl Evacuation {
     }
 
     /// Places the node's guests that have no outcome yet.
-    pub(super) async fn place(&self, clients: &Clients) -> Result<Vec<Placement>, Status> {
+    pub(super) async fn place(&self, clients: &Clients) -> Result<Vec<Placement>> {
         let all = clients.guests().await?;
         let remaining = self.remaining.iter().map(|(vmid, _)| vmid);
         let tried: HashSet<&u32> = self.migrated.iter().chain(remaining).collect();
@@ -74,14 +77,14 @@ impl Evacuation {
             }
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
-        if let Err(status) = context.check_resumable() {
+        if let Err(error) = context.check_resumable() {
             self.is_stale = true;
-            context.warn(status.message());
+            context.warn(error.message());
         }
     }
 
     /// Runs the queued guests to their outcomes.
-    async fn drain_queue(&mut self, worker: Worker) -> Result<(), Status> {
+    async fn drain_queue(&mut self, worker: Worker) -> Result<()> {
         let context = worker.context.clone();
         // Each migration has a task, so that it is served while the journal is written. Dropping the handle aborts the task.
         let start = move |placement: Placement| {
@@ -111,7 +114,7 @@ impl Evacuation {
         }
     }
 
-    fn finish(self, context: &Context) -> Result<Any, Status> {
+    fn finish(self, context: &Context) -> Result<Any> {
         let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
         let result =
             EvacuationResult { migrated: count(self.migrated.len()), remaining: count(self.remaining.len()) };
@@ -123,13 +126,7 @@ impl Evacuation {
         let message = format!("{} guest(s) could not be migrated off node '{node}'", result.remaining);
         let lines = self.remaining.iter().map(|(vmid, reasons)| format!("{vmid}: {}", reasons.join("; ")));
         let next = Some("fix the causes, then repeat the evacuation".to_owned());
-        Err(procedure::error_with_lines(
-            Code::FailedPrecondition,
-            Reason::GuestsLeft,
-            message,
-            lines.collect(),
-            next,
-        ))
+        Err(Error::with_lines(Code::FailedPrecondition, Reason::GuestsLeft, message, lines.collect(), next))
     }
 }
 
@@ -146,7 +143,7 @@ impl Procedure for Evacuation {
         vec![format!("evacuation/{}", self.options.node)]
     }
 
-    async fn run(mut self, clients: Clients, context: Context) -> Result<Any, Status> {
+    async fn run(mut self, clients: Clients, context: Context) -> Result<Any> {
         if context.is_resumed() {
             self.prepare_resume(&clients, &context).await;
         }

@@ -10,12 +10,14 @@
 //! | `placement.rs` | the choice of targets, without I/O |
 //! | `evacuation.rs` | the procedure: schedules the guests and journals their outcomes |
 //! | `worker.rs` | the migration of one guest |
+//! | `ha_move.rs` | how long to wait for the HA manager, without I/O |
 //! | `events.rs` | progress events and their text |
 //! | `clients.rs` | calls to the local daemons |
 
 mod clients;
 mod evacuation;
 mod events;
+mod ha_move;
 mod options;
 mod placement;
 mod service;

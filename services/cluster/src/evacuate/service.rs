@@ -4,7 +4,7 @@ use std::{pin::Pin, time::Duration};
 
 use futures_util::{Stream, StreamExt as _, stream};
 use quorate_client::ConfigStore;
-use quorate_daemon::{Root, status};
+use quorate_daemon::Root;
 use quorate_proto::{
     cluster::v1::{
         EvacuateNodeRequest, EvacuateNodeResponse, EvacuationOptions, PlanEvacuationRequest,
@@ -20,7 +20,10 @@ use super::{
     evacuation::Evacuation,
     options::Options,
 };
-use crate::procedure::{Runner, invalid_parameters};
+use crate::{
+    error::{Error, Result},
+    procedure::Runner,
+};
 
 /// Deadline of one guest's preflight checks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,9 +47,9 @@ impl Service {
         self.runner.resume::<Evacuation>(&self.clients);
     }
 
-    async fn validate(&self, options: Option<EvacuationOptions>) -> Result<Options, Status> {
-        let options = options.ok_or_else(|| status::invalid_field("options", "the options are required"))?;
-        Options::validate(options, &self.clients.nodes().await?).map_err(invalid_parameters)
+    async fn validate(&self, options: Option<EvacuationOptions>) -> Result<Options> {
+        let options = options.ok_or_else(|| Error::invalid_field("options", "the options are required"))?;
+        Options::validate(options, &self.clients.nodes().await?).map_err(Error::invalid_parameters)
     }
 }
 
@@ -93,11 +96,12 @@ async fn check(clients: Clients, principal: Principal, migrate: MigrateRequest) 
     let (vmid, target) = (migrate.vmid, migrate.target.clone());
     let mut request = principal.request(CheckRequest { migrate: Some(migrate) });
     request.set_timeout(CHECK_TIMEOUT);
-    let obstacles = match clients.migrations().check(request).await {
+    let checked = clients.migrations().check(request).await;
+    let obstacles = match checked.map_err(|status| clients.explain("migrationd", status)) {
         Ok(response) => response.into_inner().obstacles,
         // The HA manager runs its own checks.
-        Err(status) if status::has_reason(&status, Reason::HaManaged) => Vec::new(),
-        Err(status) => vec![clients.explain("migrationd", status).message().to_owned()],
+        Err(error) if error.is(Reason::HaManaged) => Vec::new(),
+        Err(error) => vec![error.message().to_owned()],
     };
     PlanEvacuationResponse { vmid, target, obstacles }
 }

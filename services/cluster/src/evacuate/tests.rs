@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status};
 use tonic_types::StatusExt as _;
 
 use super::{Service, evacuation::ROUNDS};
-use crate::procedure::Runner;
+use crate::{error::Result, procedure::Runner};
 
 const ID: &str = "00000000000000aa";
 /// The guest whose migration was running when clusterd stopped.
@@ -101,7 +101,7 @@ impl MigrationService for FakeMigrationd {
 
 /// Resumes an evacuation of node `a` from a journal of format 1. Guest 100 is journaled as migrated, 101 arrived unrecorded,
 /// 102 is being migrated, and 103 has not started. Returns the outcome and the calls to migrationd.
-async fn resume(is_cancelled: bool, last_active: u64) -> (Result<EvacuationResult, Status>, Vec<String>) {
+async fn resume(is_cancelled: bool, last_active: u64) -> (Result<EvacuationResult>, Vec<String>) {
     let directory = tempfile::tempdir().unwrap();
     let (root, store) = (Root::new(directory.path()), FakeStore::default());
     store.serve(&root);
@@ -137,8 +137,8 @@ async fn resume(is_cancelled: bool, last_active: u64) -> (Result<EvacuationResul
     (result, migrationd.calls.lock().unwrap().clone())
 }
 
-fn remaining(result: Result<EvacuationResult, Status>) -> Vec<String> {
-    let error = result.unwrap_err();
+fn remaining(result: Result<EvacuationResult>) -> Vec<String> {
+    let error = Status::from(result.unwrap_err());
     assert!(status::has_reason(&error, Reason::GuestsLeft), "{error:?}");
     let violations = error.get_details_bad_request().unwrap().field_violations;
     violations.into_iter().map(|violation| violation.description).collect()

@@ -6,7 +6,6 @@ use std::{
 };
 
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
-use quorate_daemon::status::has_reason;
 use quorate_proto::{
     cluster::v1::evacuation_event::{self, Event, Migrated, Migrating},
     ha::v1::{
@@ -18,20 +17,22 @@ use quorate_proto::{
     },
 };
 use quorate_types::Reason;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::{
     clients::{Clients, Principal},
     events,
+    ha_move::{HaMove, Next},
     options::Options,
     placement::Placement,
 };
-use crate::procedure::Context;
+use crate::{
+    error::{Error, Result},
+    procedure::Context,
+};
 
 /// Interval between status queries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for the HA manager to pick up a request; it runs several times within it.
-const HA_PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for migrationd to recover a migration that was interrupted together with clusterd.
 const REATTACH_TIMEOUT: Duration = Duration::from_secs(300);
 const HA_IGNORES_OPTIONS: &str = "the HA manager migrates this guest with the settings of datacenter.cfg; --migration_network and --bwlimit are ignored";
@@ -47,7 +48,8 @@ pub(super) enum Outcome {
 }
 
 /// The failure of one attempt.
-enum Failure {
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Failure {
     /// The guest is still on the source, and another target may accept it.
     Rejected(String),
     /// The migration was cancelled, or may still be running. No other target is tried.
@@ -102,14 +104,15 @@ impl Worker {
 
     async fn attempt(&self, vmid: u32, target: &str) -> Result<Migrated, Failure> {
         let request = self.principal.request(self.options.migrate_request(vmid, target));
-        match self.cancellable(vmid, self.clients.migrations().migrate(request)).await {
+        let started = self.cancellable(vmid, self.clients.migrations().migrate(request)).await;
+        match started.map_err(|status| self.clients.explain("migrationd", status)) {
             // A cancellation that migrationd received before it knew of the migration is repeated here.
-            Ok(responses) => self.cancellable(vmid, self.follow(vmid, target, responses.into_inner())).await,
-            Err(status) if has_reason(&status, Reason::HaManaged) => self.migrate_with_ha(vmid, target).await,
-            Err(status) if has_reason(&status, Reason::MigrationCancelled) => {
-                Err(Failure::Final(one_line(&status)))
+            Ok(responses) => {
+                self.cancellable(vmid, self.follow(vmid, target, responses.into_inner().err_into())).await
             }
-            Err(status) => Err(Failure::Rejected(one_line(&self.clients.explain("migrationd", status)))),
+            Err(error) if error.is(Reason::HaManaged) => self.migrate_with_ha(vmid, target).await,
+            Err(error) if error.is(Reason::MigrationCancelled) => Err(Failure::Final(one_line(&error))),
+            Err(error) => Err(Failure::Rejected(one_line(&error))),
         }
     }
 
@@ -120,7 +123,7 @@ impl Worker {
         loop {
             let reason = match self.try_reattach(vmid).await {
                 Ok(result) => return result,
-                Err(status) => one_line(&status),
+                Err(error) => one_line(&error),
             };
             if started.elapsed() > REATTACH_TIMEOUT || self.is_stopping() {
                 return Err(reason);
@@ -130,7 +133,7 @@ impl Worker {
     }
 
     /// One attempt of [`Self::reattach`]; the outer error is worth retrying.
-    async fn try_reattach(&self, vmid: u32) -> Result<Result<Option<Migrated>, String>, Status> {
+    async fn try_reattach(&self, vmid: u32) -> Result<Result<Option<Migrated>, String>> {
         let mut migrations = self.clients.migrations();
         let running = migrations.list(self.principal.unary(ListRequest {})).await?.into_inner().migrations;
         let is_ours = |migration: &Migration| migration.vmid == vmid && migration.source == self.options.node;
@@ -138,8 +141,8 @@ impl Worker {
             let watched = async {
                 let request = self.principal.request(WatchRequest { vmid, migration_id, source });
                 let responses = migrations.watch(request).await?.into_inner();
-                let responses = responses.map_ok(|response| response.told.unwrap_or_default());
-                Ok::<_, Status>(self.follow(vmid, &target, responses).await)
+                let responses = responses.map_ok(|response| response.told.unwrap_or_default()).err_into();
+                Ok::<_, Error>(self.follow(vmid, &target, responses).await)
             };
             match self.cancellable(vmid, watched).await? {
                 Ok(migrated) => return Ok(Ok(Some(migrated))),
@@ -158,18 +161,16 @@ impl Worker {
         &self,
         vmid: u32,
         target: &str,
-        mut responses: impl Stream<Item = Result<MigrateResponse, Status>> + Unpin,
+        mut responses: impl Stream<Item = Result<MigrateResponse>> + Unpin,
     ) -> Result<Migrated, Failure> {
         let (mut last_state, mut last_percent) = (String::new(), 0);
         while let Some(response) = responses.next().await {
             let event = match response {
                 Ok(response) => response.event,
-                Err(status)
-                    if matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) =>
-                {
+                Err(error) if matches!(error.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) => {
                     break;
                 }
-                Err(status) => return Err(Failure::Rejected(one_line(&status))),
+                Err(error) => return Err(Failure::Rejected(one_line(&error))),
             };
             match event {
                 Some(migrate_response::Event::Progress(progress)) => {
@@ -225,29 +226,35 @@ impl Worker {
         let command = Some(Command::Migrate(Move { sid: sid.clone(), node: target.to_owned() }));
         let response = self.clients.ha().command(self.principal.request(CommandRequest { command })).await;
         response.map_err(|status| Failure::Rejected(describe(status)))?;
-        let mut has_started = false;
+        let mut ha_move = HaMove::new(&sid, target);
         while !self.context.is_cancelled() {
             tokio::time::sleep(POLL_INTERVAL).await;
             let status = self.clients.ha().get_status(self.principal.unary(GetStatusRequest {})).await;
-            let services = status.map_err(|status| Failure::Final(describe(status)))?.into_inner().services;
-            let Some(service) = services.into_iter().find(|service| service.sid == sid) else {
-                return Err(Failure::Final("the guest is no longer managed by HA".to_owned()));
-            };
-            if service.node == target {
-                let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-                return Ok(Migrated { vmid, target: service.node, duration_ms, ..Migrated::default() });
-            }
-            has_started |= !service.target.is_empty();
-            if service.target.is_empty() && (has_started || started.elapsed() > HA_PICKUP_TIMEOUT) {
-                return Err(Failure::Rejected(format!(
-                    "the HA manager did not migrate the guest: {}",
-                    service.reason
-                )));
+            let status = status.map_err(|status| Failure::Final(describe(status)))?.into_inner();
+            match ha_move.observe(&status, started.elapsed())? {
+                Next::Arrived => {
+                    let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+                    return Ok(Migrated {
+                        vmid,
+                        target: target.to_owned(),
+                        duration_ms,
+                        ..Migrated::default()
+                    });
+                }
+                Next::Probe if self.is_migrating(vmid).await => ha_move.saw_migration(started.elapsed()),
+                Next::Probe | Next::Wait => {}
             }
         }
         // The request to the manager cannot be withdrawn, but a migration that it has started can be aborted.
         let _ = self.clients.migrations().cancel(self.principal.unary(CancelRequest { vmid })).await;
         Err(Failure::Final("the HA manager has the request and may still migrate the guest".to_owned()))
+    }
+
+    /// Whether a migrationd is running a migration of the guest. A record in the config store does not prove that: it
+    /// outlives its daemon.
+    async fn is_migrating(&self, vmid: u32) -> bool {
+        let request = self.principal.unary(WatchRequest { vmid, ..WatchRequest::default() });
+        self.clients.migrations().watch(request).await.is_ok()
     }
 
     fn publish(&self, event: Event) {
@@ -262,8 +269,8 @@ fn percent(progress: &Progress) -> u64 {
     done.saturating_mul(100).checked_div(total).unwrap_or(0).min(100)
 }
 
-fn one_line(status: &Status) -> String {
-    status.message().lines().map(str::trim).collect::<Vec<_>>().join(" ")
+fn one_line(error: &Error) -> String {
+    error.message().lines().map(str::trim).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -286,7 +293,7 @@ mod tests {
     #[test]
     fn a_multi_line_error_becomes_one_line() {
         assert_eq!(
-            one_line(&Status::aborted("guest 100 cannot move:\n  a\n  b")),
+            one_line(&Error::internal("guest 100 cannot move:\n  a\n  b")),
             "guest 100 cannot move: a b"
         );
     }

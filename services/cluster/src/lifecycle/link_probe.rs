@@ -57,10 +57,7 @@ pub async fn answer(node: &LocalNode, request: &ProbeLinksRequest) -> Result<Pro
     let mut links = Vec::new();
     for ((own, their), port) in own.zip(theirs).zip(ports(&conf)) {
         let own: IpAddr = own.parse().unwrap_or(node.address);
-        links.push((
-            UdpSocket::bind((own, 0)).await.map_err(tonic::Status::from)?,
-            SocketAddr::new(their, port),
-        ));
+        links.push((UdpSocket::bind((own, 0)).await.map_err(Error::from_io)?, SocketAddr::new(their, port)));
     }
     let (end, mut sent) = (Instant::now() + LIMIT, 0);
     loop {

@@ -11,15 +11,15 @@ use quorate_proto::{
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::{
     connectivity::Connectivity,
     plan::{Edit, links},
 };
-use crate::procedure::{
-    CONF_LOCK, ConfWrite, Context, Failure, Procedure, Store, cancelled, error_with_lines,
-    invalid_parameters, is_transient, pack,
+use crate::{
+    error::{Error, Result},
+    procedure::{CONF_LOCK, ConfWrite, Context, Failure, Procedure, Store, pack},
 };
 
 /// Time for examining all nodes: each has five seconds to accept the connection and ten to respond.
@@ -30,7 +30,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const OTHER_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-type Examination = Pin<Box<dyn Future<Output = Result<ExamineClusterResponse, Status>> + Send>>;
+type Examination = Pin<Box<dyn Future<Output = Result<ExamineClusterResponse>> + Send>>;
 /// Calls `ExamineCluster` with a proposed `corosync.conf` (empty: the current one) and a timeout. Every release serves that
 /// method's counterpart on the other nodes, so they need no clusterd.
 pub(super) type Examine = Arc<dyn Fn(String, Duration) -> Examination + Send + Sync>;
@@ -86,12 +86,12 @@ enum StepError {
         found: u64,
     },
     Cancelled,
-    Call(Status),
+    Call(Error),
 }
 
-impl From<Status> for StepError {
-    fn from(status: Status) -> Self {
-        Self::Call(status)
+impl From<Error> for StepError {
+    fn from(error: Error) -> Self {
+        Self::Call(error)
     }
 }
 
@@ -99,15 +99,15 @@ impl StepError {
     fn may_pass(&self) -> bool {
         match self {
             Self::LinkNotUp { .. } | Self::NodesAbsent(_) => true,
-            Self::Call(status) => is_transient(status),
+            Self::Call(error) => error.is_transient(),
             Self::ConfReplaced { .. } | Self::Cancelled => false,
         }
     }
 
     /// `outcome` describes the state in which the failure leaves `corosync.conf`.
-    fn into_status(self, outcome: &str) -> Status {
+    fn into_error(self, outcome: &str) -> Error {
         match self {
-            Self::LinkNotUp { link, disconnected } => error_with_lines(
+            Self::LinkNotUp { link, disconnected } => Error::with_lines(
                 Code::FailedPrecondition,
                 Reason::LinkNotUp,
                 format!("link {link} does not connect all nodes; {outcome}"),
@@ -118,22 +118,22 @@ impl StepError {
                         .to_owned(),
                 ),
             ),
-            Self::NodesAbsent(nodes) => error_with_lines(
+            Self::NodesAbsent(nodes) => Error::with_lines(
                 Code::Aborted,
                 Reason::NodeUnreachable,
                 format!("{} stopped responding during the link change; {outcome}", nodes.join(", ")),
                 Vec::new(),
                 Some("repeat the command when all nodes are online".to_owned()),
             ),
-            Self::ConfReplaced { written, found } => error_with_lines(
+            Self::ConfReplaced { written, found } => Error::with_lines(
                 Code::Aborted,
                 Reason::ConfReplaced,
                 format!("corosync.conf with config_version {written} was replaced by config_version {found}"),
                 Vec::new(),
                 Some("'pvecm log' shows who replaced it and why; 'pvecm link list' shows the current links".to_owned()),
             ),
-            Self::Cancelled => cancelled(),
-            Self::Call(status) => status,
+            Self::Cancelled => Error::cancelled(),
+            Self::Call(error) => error,
         }
     }
 }
@@ -150,14 +150,14 @@ impl Procedure for LinkChange {
         vec![CONF_LOCK.to_owned()]
     }
 
-    async fn run(mut self, env: Env, context: Context) -> Result<Any, Status> {
-        if let Err(status) = self.apply(env, &context).await {
+    async fn run(mut self, env: Env, context: Context) -> Result<Any> {
+        if let Err(error) = self.apply(env, &context).await {
             let (left, part) =
                 (self.remaining.len(), if self.failure.is_some() { "rollback" } else { "change" });
             context.warn(format!(
                 "{left} step(s) of the {part} did not complete; 'pvecm link list' shows the current links"
             ));
-            return Err(status);
+            return Err(error);
         }
         match self.failure {
             Some(failure) => Err(failure.into()),
@@ -198,7 +198,7 @@ impl LinkChange {
     }
 
     /// Applies the remaining edits, or their rollback. An error leaves the change incomplete.
-    async fn apply(&mut self, env: Env, context: &Context) -> Result<(), Status> {
+    async fn apply(&mut self, env: Env, context: &Context) -> Result<()> {
         let env = Env { store: env.store.for_procedure(context).await?, ..env };
         if context.is_resumed() {
             self.reconcile(&env).await.map_err(incomplete)?;
@@ -229,7 +229,7 @@ impl LinkChange {
     }
 
     /// Applies the first remaining edit, or begins the rollback. An error ends the procedure.
-    async fn step(&mut self, edit: &Edit, env: &Env, context: &Context) -> Result<(), Status> {
+    async fn step(&mut self, edit: &Edit, env: &Env, context: &Context) -> Result<()> {
         let pending = match self.pending.clone() {
             Some(pending) => pending,
             None => match self.prepare(edit, env, context).await {
@@ -278,13 +278,13 @@ impl LinkChange {
             context.step(edit.to_string());
         }
         let current = self.poll(APPLY_TIMEOUT, || async { Ok(env.store.conf().await?) }).await?;
-        let (tree, config_version) = edit.apply(current.tree).map_err(invalid_parameters)?;
+        let (tree, config_version) = edit.apply(current.tree).map_err(Error::invalid_parameters)?;
         let write = ConfWrite { replaces: current.version, text: tree.print(), config_version };
         Ok(Pending { write, inverse: edit.inverse(&current.conf) })
     }
 
     /// Replaces the remaining edits with the inverses in reverse order, so that the ring keeps a link during the rollback too.
-    fn roll_back(&mut self, error: StepError) -> Result<(), Status> {
+    fn roll_back(&mut self, error: StepError) -> Result<()> {
         if self.failure.is_some() {
             return Err(incomplete(error));
         }
@@ -292,9 +292,9 @@ impl LinkChange {
         // reaches the others whichever file it has.
         let has_moved = self.undo.iter().any(|edit| matches!(edit, Edit::Move { .. }));
         if has_moved && matches!(error, StepError::NodesAbsent(_)) {
-            return Err(error.into_status("the link has its new addresses, and nothing was rolled back"));
+            return Err(error.into_error("the link has its new addresses, and nothing was rolled back"));
         }
-        self.failure = Some(error.into_status("the links are unchanged").into());
+        self.failure = Some(error.into_error("the links are unchanged").into());
         self.remaining = self.undo.drain(..).rev().collect();
         Ok(())
     }
@@ -358,6 +358,6 @@ impl LinkChange {
     }
 }
 
-fn incomplete(error: StepError) -> Status {
-    error.into_status("the rollback is incomplete, see 'pvecm link list'")
+fn incomplete(error: StepError) -> Error {
+    error.into_error("the rollback is incomplete, see 'pvecm link list'")
 }

@@ -28,7 +28,10 @@ use self::{
     connectivity::Connectivity,
     plan::{Addresses, Edit},
 };
-use crate::procedure::{CONF_LOCK, Conf, Runner, Store, invalid_parameters};
+use crate::{
+    error::{Error, Result},
+    procedure::{CONF_LOCK, Conf, Runner, Store},
+};
 
 /// Findings that rule out a proposed configuration. Other findings do not depend on it.
 const OBJECTIONS: [Reason; 2] = [Reason::AddressDiffers, Reason::ConfNotUsable];
@@ -60,11 +63,12 @@ impl Links {
         self.runner.resume::<LinkChange>(&self.env);
     }
 
-    async fn change(&self, request: ChangeLinkRequest, user: String) -> Result<ChangeLinkResponse, Status> {
-        let change =
-            ValidatedChange::parse(request.change).map_err(|problem| invalid_parameters(vec![problem]))?;
+    async fn change(&self, request: ChangeLinkRequest, user: String) -> Result<ChangeLinkResponse> {
+        let change = ValidatedChange::parse(request.change)
+            .map_err(|problem| Error::invalid_parameters(vec![problem]))?;
         let timeout = request.step_timeout.map(Duration::try_from).transpose();
-        let timeout = timeout.map_err(|error| invalid_parameters(vec![format!("step_timeout: {error}")]))?;
+        let timeout =
+            timeout.map_err(|error| Error::invalid_parameters(vec![format!("step_timeout: {error}")]))?;
         let timeout = timeout.map(|timeout| timeout.min(STEP_TIMEOUT_MAX));
         let description = change.to_string();
         if !request.dry_run {
@@ -75,7 +79,7 @@ impl Links {
             self.runner.check_unlocked(CONF_LOCK)?;
         }
         let current = self.env.store.conf().await?;
-        let edits = change.plan(&current.conf).map_err(invalid_parameters)?;
+        let edits = change.plan(&current.conf).map_err(Error::invalid_parameters)?;
         let unreachable_nodes = match edits.first() {
             Some(first) => self.validate(&current, first, timeout).await?,
             None => Vec::new(),
@@ -94,13 +98,8 @@ impl Links {
 
     /// Has all nodes validate the result of the first edit, which contains every new address. Returns the nodes that did not
     /// respond.
-    async fn validate(
-        &self,
-        current: &Conf,
-        first: &Edit,
-        timeout: Option<Duration>,
-    ) -> Result<Vec<String>, Status> {
-        let (proposed, _) = first.apply(current.tree.clone()).map_err(invalid_parameters)?;
+    async fn validate(&self, current: &Conf, first: &Edit, timeout: Option<Duration>) -> Result<Vec<String>> {
+        let (proposed, _) = first.apply(current.tree.clone()).map_err(Error::invalid_parameters)?;
         let report = (self.env.examine)(proposed.print(), timeout.unwrap_or(EXAMINE_TIMEOUT)).await?;
         let problems: Vec<String> = report
             .findings
@@ -109,7 +108,7 @@ impl Links {
             .map(|finding| format!("{}: {}; {}", finding.node, finding.reason, finding.way_out))
             .collect();
         if !problems.is_empty() {
-            return Err(invalid_parameters(problems));
+            return Err(Error::invalid_parameters(problems));
         }
         let connectivity = Connectivity::new(&current.conf, report.nodes);
         let names = current.conf.nodes.iter().map(|node| node.name.to_string());
@@ -136,7 +135,7 @@ impl LinkService for Links {
         request: Request<ChangeLinkRequest>,
     ) -> Result<Response<ChangeLinkResponse>, Status> {
         let user = caller::of(&request);
-        self.change(request.into_inner(), user).await.map(Response::new)
+        Ok(Response::new(self.change(request.into_inner(), user).await?))
     }
 }
 

@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_client::fake::FakeStore;
-use quorate_daemon::status::reason_of;
 use quorate_proto::{
     cluster::v1::{
         CancelProcedureRequest, LinkChangeResult,
@@ -99,11 +98,11 @@ fn move_to(network: &str) -> ChangeLinkRequest {
 }
 
 impl Daemon {
-    async fn begin(&self, request: ChangeLinkRequest) -> Result<String, Status> {
+    async fn begin(&self, request: ChangeLinkRequest) -> Result<String> {
         Ok(self.links.change(request, "root".into()).await?.procedure_id)
     }
 
-    async fn result(&self, id: &str) -> Result<u64, Status> {
+    async fn result(&self, id: &str) -> Result<u64> {
         self.links.runner.wait::<LinkChangeResult>(id).await.map(|result| result.config_version)
     }
 }
@@ -132,7 +131,7 @@ async fn a_link_that_does_not_connect_is_rolled_back_also_across_a_restart() {
         first.shutdown.cancelled().await;
 
         let error = cluster.start(None).result(&id).await.unwrap_err();
-        assert_eq!(reason_of(&error), Some(Reason::LinkNotUp));
+        assert_eq!(error.reason(), Some(Reason::LinkNotUp));
         assert_eq!(error.message(), "link 1 does not connect all nodes; the links are unchanged");
         assert_eq!(cluster.state(), (6, vec!["10.0.0.1".to_owned()]));
     }
@@ -147,7 +146,7 @@ async fn a_file_that_was_replaced_during_the_downtime_is_left_alone() {
     let replaced = cluster.store.text(CONF_PATH).unwrap().replace("config_version: 6", "config_version: 9");
     cluster.store.put(CONF_PATH, &replaced);
 
-    assert_eq!(reason_of(&cluster.start(None).result(&id).await.unwrap_err()), Some(Reason::ConfReplaced));
+    assert_eq!(cluster.start(None).result(&id).await.unwrap_err().reason(), Some(Reason::ConfReplaced));
     assert_eq!(cluster.store.text(CONF_PATH), Some(replaced));
 }
 
@@ -160,11 +159,11 @@ async fn the_same_request_attaches_another_is_rejected_and_cancelling_rolls_back
 
     assert_eq!(daemon.begin(move_to(UNPLUGGED)).await.unwrap(), id);
     let other = ChangeLinkRequest { change: Some(Change::Remove(Remove { link: 1 })), ..move_to("") };
-    assert_eq!(reason_of(&daemon.begin(other).await.unwrap_err()), Some(Reason::ProcedureRunning));
+    assert_eq!(daemon.begin(other).await.unwrap_err().reason(), Some(Reason::ProcedureRunning));
 
     let cancel = Request::new(CancelProcedureRequest { id: id.clone() });
     Procedures(daemon.links.runner.clone()).cancel_procedure(cancel).await.unwrap();
-    assert_eq!(reason_of(&daemon.result(&id).await.unwrap_err()), Some(Reason::ProcedureCancelled));
+    assert_eq!(daemon.result(&id).await.unwrap_err().reason(), Some(Reason::ProcedureCancelled));
     assert_eq!(cluster.state(), (6, vec!["10.0.0.1".to_owned()]));
 }
 

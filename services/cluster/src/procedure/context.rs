@@ -10,14 +10,14 @@ use std::{
 
 use bytes::Bytes;
 use prost_types::Any;
-use quorate_daemon::status::plain;
 use quorate_proto::cluster::v1::procedure_event::Level;
 use quorate_types::Reason;
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::journal::{self, End, Event, Journal, Outcome, Record};
+use crate::error::{Error, Result};
 
 /// Events kept per procedure.
 const EVENTS_MAX: usize = 1000;
@@ -91,7 +91,7 @@ impl Context {
     ///
     /// # Errors
     /// `PROCEDURE_CANCELLED`.
-    pub fn check_resumable(&self) -> Result<(), Status> {
+    pub fn check_resumable(&self) -> Result<()> {
         if !self.is_resumed() {
             return Ok(());
         }
@@ -105,14 +105,14 @@ impl Context {
         let message = format!(
             "the interrupted procedure was not resumed: {cause}; repeat the command if it is still needed"
         );
-        Err(plain(Code::Cancelled, Reason::ProcedureCancelled, message))
+        Err(Error::new(Code::Cancelled, Reason::ProcedureCancelled, message))
     }
 
     /// Waits until [`Self::check_resumable`] fails, and returns its error.
-    pub async fn expired(&self) -> Status {
+    pub async fn expired(&self) -> Error {
         loop {
-            if let Err(status) = self.check_resumable() {
-                return status;
+            if let Err(error) = self.check_resumable() {
+                return error;
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -134,7 +134,7 @@ impl Context {
     ///
     /// # Errors
     /// `JOURNAL_FAILED`.
-    pub async fn save(&self, state: &(impl Serialize + Sync)) -> Result<(), Status> {
+    pub async fn save(&self, state: &(impl Serialize + Sync)) -> Result<()> {
         let state = to_state(state)?;
         self.update(|record| (record.state, record.last_active) = (state, journal::now())).await
     }
@@ -143,7 +143,7 @@ impl Context {
     ///
     /// # Errors
     /// `JOURNAL_FAILED`.
-    pub async fn input(&self) -> Result<Bytes, Status> {
+    pub async fn input(&self) -> Result<Bytes> {
         self.0.journal.read_input(self.id()).await
     }
 
@@ -205,7 +205,7 @@ impl Context {
     }
 
     /// Changes the record and writes it to the journal.
-    pub(super) async fn update(&self, change: impl FnOnce(&mut Record)) -> Result<(), Status> {
+    pub(super) async fn update(&self, change: impl FnOnce(&mut Record)) -> Result<()> {
         self.0.record.send_modify(change);
         // In a task of its own: if the caller is dropped, the write must still hold the lock until it completes.
         let this = self.clone();
@@ -218,10 +218,10 @@ impl Context {
     }
 
     /// Records the outcome. Watchers see it only after the journal has it, so a reported failure is not resumed later.
-    pub(super) async fn finish(&self, result: Result<Any, Status>) {
+    pub(super) async fn finish(&self, result: Result<Any>) {
         let outcome = match result {
             Ok(result) => Outcome::Succeeded(result.into()),
-            Err(status) => Outcome::Failed(status.into()),
+            Err(error) => Outcome::Failed(error.into()),
         };
         let _writing = self.0.writing.lock().await;
         let mut record = self.record().clone();
@@ -229,19 +229,19 @@ impl Context {
         record.state = serde_json::Value::Null;
         let journal = &self.0.journal;
         let mut recorded = journal.write(&record).await;
-        if let Err(status) = &recorded {
-            tracing::error!(procedure = self.id(), error = status.message(), "cannot record the outcome");
+        if let Err(error) = &recorded {
+            tracing::error!(procedure = self.id(), error = error.message(), "cannot record the outcome");
             // The file still says that the procedure is running. Deleting it works on a full disk too.
             recorded = journal.remove(self.id()).await;
         }
-        if let Err(status) = recorded.and(journal.remove_input(self.id()).await) {
-            tracing::error!(procedure = self.id(), error = status.message(), "cannot clean up the journal");
+        if let Err(error) = recorded.and(journal.remove_input(self.id()).await) {
+            tracing::error!(procedure = self.id(), error = error.message(), "cannot clean up the journal");
         }
         self.0.record.send_replace(record);
     }
 }
 
-pub(super) fn to_state(state: &impl Serialize) -> Result<serde_json::Value, Status> {
+pub(super) fn to_state(state: &impl Serialize) -> Result<serde_json::Value> {
     serde_json::to_value(state)
         .map_err(|error| journal::failed(format!("cannot serialize a procedure: {error}")))
 }

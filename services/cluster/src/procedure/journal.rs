@@ -8,15 +8,14 @@ use std::{
 };
 
 use prost_types::{Any, Timestamp};
-use quorate_daemon::{
-    atomic_file::{self, AtomicWrite},
-    status::plain,
-};
+use quorate_daemon::atomic_file::{self, AtomicWrite};
 use quorate_proto::cluster::v1::{self as api, procedure::State, procedure_event::Level};
 use quorate_state::{Format, Newer};
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::{Code, Status};
+use tonic::Code;
+
+use crate::error::{Error, Result};
 
 const FORMAT: Format = Format::V1;
 
@@ -74,7 +73,7 @@ pub(super) struct Packed {
     value: Vec<u8>,
 }
 
-/// A serializable [`Status`], for a procedure that has to remember an error while it rolls back.
+/// A serializable [`Error`], for a procedure that has to remember an error while it rolls back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     code: i32,
@@ -95,16 +94,16 @@ impl From<Packed> for Any {
     }
 }
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Self {
-        let (code, message) = (status.code().into(), status.message().to_owned());
-        Self { code, message, details: status.details().to_vec() }
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let (code, message) = (error.code().into(), error.message().to_owned());
+        Self { code, message, details: error.encoded_details() }
     }
 }
 
-impl From<Failure> for Status {
+impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
-        Self::with_details(Code::from(failure.code), failure.message, failure.details.into())
+        Self::from_encoded(Code::from(failure.code), failure.message, failure.details.into())
     }
 }
 
@@ -132,8 +131,7 @@ impl Record {
 
 impl Failure {
     fn into_api(self) -> api::ProcedureError {
-        let info = tonic_types::StatusExt::get_details_error_info(&Status::from(self.clone()));
-        let reason = info.map(|info| info.reason).unwrap_or_default();
+        let reason = Error::from(self.clone()).reason_code().unwrap_or_default();
         api::ProcedureError { code: self.code, message: self.message, reason, details: self.details.into() }
     }
 }
@@ -216,25 +214,25 @@ impl Journal {
         Ok(loaded)
     }
 
-    pub(super) async fn write(&self, record: &Record) -> Result<(), Status> {
+    pub(super) async fn write(&self, record: &Record) -> Result<()> {
         let path = self.record_path(&record.id);
         let content = serde_json::to_vec(&FORMAT.marked(record));
         blocking("write", path, move |path| write_private(path, &content?)).await
     }
 
-    pub(super) async fn write_input(&self, id: &str, input: bytes::Bytes) -> Result<(), Status> {
+    pub(super) async fn write_input(&self, id: &str, input: bytes::Bytes) -> Result<()> {
         blocking("write", self.input_path(id), move |path| write_private(path, &input)).await
     }
 
-    pub(super) async fn read_input(&self, id: &str) -> Result<bytes::Bytes, Status> {
+    pub(super) async fn read_input(&self, id: &str) -> Result<bytes::Bytes> {
         blocking("read", self.input_path(id), |path| fs::read(path).map(Into::into)).await
     }
 
-    pub(super) async fn remove_input(&self, id: &str) -> Result<(), Status> {
+    pub(super) async fn remove_input(&self, id: &str) -> Result<()> {
         blocking("delete", self.input_path(id), |path| atomic_file::remove(path)).await
     }
 
-    pub(super) async fn remove(&self, id: &str) -> Result<(), Status> {
+    pub(super) async fn remove(&self, id: &str) -> Result<()> {
         blocking("delete", self.record_path(id), |path| atomic_file::remove(path)).await
     }
 
@@ -255,15 +253,15 @@ async fn blocking<T: Send + 'static>(
     verb: &str,
     path: PathBuf,
     operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
-) -> Result<T, Status> {
+) -> Result<T> {
     let shown = path.display().to_string();
     let result = tokio::task::spawn_blocking(move || operation(&path)).await;
     let result = result.unwrap_or_else(|error| Err(io::Error::other(error)));
     result.map_err(|error| failed(format!("cannot {verb} the journal file {shown}: {error}")))
 }
 
-pub(super) fn failed(message: String) -> Status {
-    plain(Code::Internal, Reason::JournalFailed, message)
+pub(super) fn failed(message: String) -> Error {
+    Error::new(Code::Internal, Reason::JournalFailed, message)
 }
 
 mod base64_bytes {

@@ -11,30 +11,29 @@
 //! | `journal.rs` | the journal files and their format |
 //! | `service.rs` | [`Procedures`]: the gRPC service |
 //! | `store.rs` | [`Store`]: access to the config store in the caller's name |
-//! | `status.rs` | results and errors in their wire format |
 
 mod context;
 mod journal;
 mod runner;
 mod service;
-mod status;
 mod store;
 #[cfg(test)]
 mod tests;
 
+use prost::Message;
 use prost_types::Any;
 use serde::{Serialize, de::DeserializeOwned};
-use tonic::Status;
 
 pub use self::{
     context::Context,
     journal::Failure,
     runner::Runner,
     service::Procedures,
-    status::{cancelled, error_with_lines, invalid_parameters, pack},
-    store::{CONF_PATH, Conf, ConfWrite, Store, is_transient},
+    store::{CONF_PATH, Conf, ConfWrite, Store},
 };
 pub use quorate_proto::cluster::v1::procedure_event::Level;
+
+use crate::error::Result;
 
 /// The lock of procedures that edit `corosync.conf`.
 pub const CONF_LOCK: &str = "corosync.conf";
@@ -55,5 +54,11 @@ pub trait Procedure: Serialize + DeserializeOwned + Send + Sync + 'static {
     fn locks(&self) -> Vec<String>;
 
     /// Runs the remaining steps. The future can be dropped at any point when clusterd stops.
-    fn run(self, env: Self::Env, context: Context) -> impl Future<Output = Result<Any, Status>> + Send;
+    fn run(self, env: Self::Env, context: Context) -> impl Future<Output = Result<Any>> + Send;
+}
+
+/// Wraps a result or an event detail. `name` is the name of the message in the package `quorate.cluster.v1`.
+#[must_use]
+pub fn pack(name: &str, message: &impl Message) -> Any {
+    Any { type_url: format!("type.googleapis.com/quorate.cluster.v1.{name}"), value: message.encode_to_vec() }
 }

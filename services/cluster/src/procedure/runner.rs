@@ -10,19 +10,18 @@ use std::{
 use bytes::Bytes;
 use prost::Message;
 use prost_types::Any;
-use quorate_daemon::status::{self, plain};
 use quorate_state::Newer;
 use quorate_types::Reason;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::Code;
 use tracing::Instrument as _;
 
 use super::{
     Context, Procedure,
     context::{ClusterIdentity, to_state},
     journal::{self, Journal, Outcome, Record},
-    status::cancelled,
 };
+use crate::error::{Error, Result};
 
 /// Finished procedures that are kept.
 pub(super) const HISTORY_MAX: usize = 50;
@@ -75,12 +74,7 @@ impl Runner {
     ///
     /// # Errors
     /// `PROCEDURE_RUNNING`, `JOURNAL_FAILED` or `STATE_FORMAT_NEWER`; the procedure has not started.
-    pub async fn start<P: Procedure>(
-        &self,
-        procedure: P,
-        env: P::Env,
-        user: String,
-    ) -> Result<String, Status> {
+    pub async fn start<P: Procedure>(&self, procedure: P, env: P::Env, user: String) -> Result<String> {
         self.launch(procedure, env, user, None).await
     }
 
@@ -94,7 +88,7 @@ impl Runner {
         env: P::Env,
         user: String,
         input: Bytes,
-    ) -> Result<String, Status> {
+    ) -> Result<String> {
         self.launch(procedure, env, user, Some(input)).await
     }
 
@@ -104,7 +98,7 @@ impl Runner {
         env: P::Env,
         user: String,
         input: Option<Bytes>,
-    ) -> Result<String, Status> {
+    ) -> Result<String> {
         let context = self.register(&procedure, user)?;
         let runner = self.clone();
         // Detached, so that a caller that disconnects now cannot leave the locks held by a procedure that never runs.
@@ -118,11 +112,11 @@ impl Runner {
                     }
                     context.update(|_| ()).await
                 };
-                if let Err(status) = journaled.await {
-                    context.finish(Err(status.clone())).await;
+                if let Err(error) = journaled.await {
+                    context.finish(Err(error.clone())).await;
                     context.set_starting(false);
                     runner.trim_history().await;
-                    return Err(status);
+                    return Err(error);
                 }
                 context.set_starting(false);
                 tracing::info!(procedure = id, user = context.user(), "started: {}", procedure.description());
@@ -131,13 +125,13 @@ impl Runner {
             }
             .in_current_span(),
         );
-        launched.await.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
+        launched.await.unwrap_or_else(|error| Err(Error::internal(error.to_string())))
     }
 
     /// Takes the procedure's locks and adds it to the list.
-    fn register<P: Procedure>(&self, procedure: &P, user: String) -> Result<Context, Status> {
+    fn register<P: Procedure>(&self, procedure: &P, user: String) -> Result<Context> {
         if let Some(newer) = &self.0.newer {
-            return Err(plain(Code::FailedPrecondition, Reason::StateFormatNewer, newer.to_string()));
+            return Err(Error::new(Code::FailedPrecondition, Reason::StateFormatNewer, newer.to_string()));
         }
         let record = Record {
             id: format!("{:016x}", rand::random::<u64>()),
@@ -168,7 +162,7 @@ impl Runner {
     ///
     /// # Errors
     /// `PROCEDURE_RUNNING`.
-    pub fn check_unlocked(&self, lock: &str) -> Result<(), Status> {
+    pub fn check_unlocked(&self, lock: &str) -> Result<()> {
         check_locks(&self.procedures(), &[lock.to_owned()])
     }
 
@@ -209,14 +203,14 @@ impl Runner {
     ///
     /// # Errors
     /// The procedure's error; `PROCEDURE_NOT_FOUND`; `UNAVAILABLE` if clusterd stops first.
-    pub async fn wait<M: Message + Default>(&self, id: &str) -> Result<M, Status> {
+    pub async fn wait<M: Message + Default>(&self, id: &str) -> Result<M> {
         let mut updates = self.find(id)?.subscribe();
         loop {
             let outcome = updates.borrow_and_update().end.as_ref().map(|end| end.outcome.clone());
             match outcome {
                 Some(Outcome::Succeeded(result)) => {
                     let decoded = M::decode(Any::from(result).value.as_slice());
-                    return decoded.map_err(|error| Status::internal(format!("invalid result: {error}")));
+                    return decoded.map_err(|error| Error::internal(format!("invalid result: {error}")));
                 }
                 Some(Outcome::Failed(failure)) => return Err(failure.into()),
                 None => self.changed(id, &mut updates).await?,
@@ -229,28 +223,29 @@ impl Runner {
         &self,
         id: &str,
         updates: &mut tokio::sync::watch::Receiver<Record>,
-    ) -> Result<(), Status> {
+    ) -> Result<()> {
         match self.0.shutdown.run_until_cancelled(updates.changed()).await {
             Some(Ok(())) => Ok(()),
-            _ => Err(Status::unavailable(format!(
-                "clusterd is stopping; procedure {id} resumes when it restarts"
-            ))),
+            _ => Err(Error::without_reason(
+                Code::Unavailable,
+                format!("clusterd is stopping; procedure {id} resumes when it restarts"),
+            )),
         }
     }
 
-    pub(super) async fn cancel(&self, context: &Context) -> Result<(), Status> {
+    pub(super) async fn cancel(&self, context: &Context) -> Result<()> {
         if !context.is_running() {
             return Ok(());
         }
         context.update(|record| record.cancel_requested = true).await?;
         // Nothing resumes a kind that only a newer release knows; cancelling it releases its locks.
         if context.claim() {
-            self.supervise(context.clone(), async { Err(cancelled()) });
+            self.supervise(context.clone(), async { Err(Error::cancelled()) });
         }
         Ok(())
     }
 
-    pub(super) fn find(&self, id: &str) -> Result<Context, Status> {
+    pub(super) fn find(&self, id: &str) -> Result<Context> {
         self.procedures().iter().find(|context| context.id() == id).cloned().ok_or_else(|| not_found(id))
     }
 
@@ -265,7 +260,7 @@ impl Runner {
     }
 
     /// Runs a procedure in a task of its own, which contains a panic, and records its outcome.
-    fn supervise(&self, context: Context, run: impl Future<Output = Result<Any, Status>> + Send + 'static) {
+    fn supervise(&self, context: Context, run: impl Future<Output = Result<Any>> + Send + 'static) {
         let (runner, shutdown) = (self.clone(), self.0.shutdown.clone());
         let task = tokio::spawn(shutdown.run_until_cancelled_owned(run).in_current_span());
         tokio::spawn(async move {
@@ -274,12 +269,12 @@ impl Runner {
                 // The other daemons stop at the same time; a failure that this causes is not final.
                 Ok(Some(Err(_))) | Err(_) if runner.0.shutdown.is_cancelled() => return,
                 Ok(Some(result)) => result,
-                Err(error) => Err(Status::internal(format!("the procedure crashed: {error}"))),
+                Err(error) => Err(Error::internal(format!("the procedure crashed: {error}"))),
             };
             match &result {
                 Ok(_) => tracing::info!(procedure = context.id(), "procedure succeeded"),
-                Err(status) => {
-                    tracing::info!(procedure = context.id(), error = status.message(), "procedure failed")
+                Err(error) => {
+                    tracing::info!(procedure = context.id(), error = error.message(), "procedure failed")
                 }
             }
             context.finish(result).await;
@@ -299,8 +294,8 @@ impl Runner {
             finished.into_iter().map(|(_, id)| id).collect()
         };
         for id in expired {
-            if let Err(status) = self.0.journal.remove(&id).await {
-                tracing::warn!(error = status.message(), "cannot trim the procedure history");
+            if let Err(error) = self.0.journal.remove(&id).await {
+                tracing::warn!(error = error.message(), "cannot trim the procedure history");
             }
         }
     }
@@ -310,7 +305,7 @@ impl Runner {
     }
 }
 
-fn check_locks(procedures: &[Context], locks: &[String]) -> Result<(), Status> {
+fn check_locks(procedures: &[Context], locks: &[String]) -> Result<()> {
     for context in procedures {
         let other = context.record();
         if other.end.is_none() && other.locks.iter().any(|lock| locks.contains(lock)) {
@@ -318,19 +313,16 @@ fn check_locks(procedures: &[Context], locks: &[String]) -> Result<(), Status> {
                 "procedure {} ({}) is still running on this node; retry when it has finished",
                 other.id, other.description
             );
-            return Err(status::error(
-                Code::Aborted,
-                Reason::ProcedureRunning,
-                message,
-                [("procedure", &other.id)],
-            ));
+            return Err(
+                Error::new(Code::Aborted, Reason::ProcedureRunning, message).with("procedure", &other.id)
+            );
         }
     }
     Ok(())
 }
 
-pub(super) fn not_found(id: &str) -> Status {
+pub(super) fn not_found(id: &str) -> Error {
     let id: String = id.chars().take(64).collect();
     let message = format!("procedure '{id}' does not exist on this node, or is no longer in its history");
-    plain(Code::NotFound, Reason::ProcedureNotFound, message)
+    Error::new(Code::NotFound, Reason::ProcedureNotFound, message)
 }

@@ -11,6 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{Context, Runner, journal::Record, runner::not_found};
+use crate::error::Result;
 
 /// Messages buffered per watcher. A slow watcher delays only itself.
 const WATCH_BUFFER: usize = 16;
@@ -22,7 +23,7 @@ type Watcher = mpsc::Sender<Result<WatchProcedureResponse, Status>>;
 pub struct Procedures(pub Runner);
 
 impl Procedures {
-    fn find<T>(&self, request: &Request<T>, id: &str) -> Result<Context, Status> {
+    fn find<T>(&self, request: &Request<T>, id: &str) -> Result<Context> {
         Some(self.0.find(id)?).filter(|context| is_visible(request, context)).ok_or_else(|| not_found(id))
     }
 }
@@ -91,8 +92,8 @@ async fn forward(runner: &Runner, context: &Context, mut after: u64, watcher: &W
                 return;
             }
         }
-        if let Err(status) = runner.changed(context.id(), &mut changes).await {
-            let _ = watcher.send(Err(status)).await;
+        if let Err(error) = runner.changed(context.id(), &mut changes).await {
+            let _ = watcher.send(Err(error.into())).await;
             return;
         }
     }

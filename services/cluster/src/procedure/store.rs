@@ -9,9 +9,10 @@ use quorate_daemon::{Root, caller::CALLER_HEADER, client::deadline};
 use quorate_proto::config::v1::{PutRequest, TransactRequest, TransactResponse, get_status_response::State};
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request};
 
-use super::{Context, cancelled, error_with_lines, invalid_parameters};
+use super::Context;
+use crate::error::{Error, Result};
 
 /// Path of `corosync.conf` in the config store.
 pub const CONF_PATH: &str = "corosync.conf";
@@ -71,7 +72,7 @@ impl Store {
     ///
     /// # Errors
     /// `PROCEDURE_CANCELLED` if the procedure is cancelled during that wait, or may no longer resume.
-    pub async fn for_procedure(&self, context: &Context) -> Result<Self, Status> {
+    pub async fn for_procedure(&self, context: &Context) -> Result<Self> {
         if context.is_resumed() {
             let in_sync = async {
                 while !self.client.status().await.is_ok_and(|status| status.state() == State::Synchronised) {
@@ -85,8 +86,8 @@ impl Store {
             };
             tokio::select! {
                 () = in_sync => context.check_resumable()?,
-                status = context.expired() => return Err(status),
-                () = give_up => return Err(cancelled()),
+                error = context.expired() => return Err(error),
+                () = give_up => return Err(Error::cancelled()),
             }
         }
         Ok(self.as_user(context.user()))
@@ -103,7 +104,7 @@ impl Store {
     ///
     /// # Errors
     /// configd's.
-    pub async fn read(&self, path: &str) -> Result<Option<File>, Status> {
+    pub async fn read(&self, path: &str) -> Result<Option<File>> {
         Ok(self.client.get_linearizable(path).await?)
     }
 
@@ -111,10 +112,10 @@ impl Store {
     ///
     /// # Errors
     /// configd's; `NOT_CLUSTERED`; `INVALID_PARAMETERS` if the file is invalid.
-    pub async fn conf(&self) -> Result<Conf, Status> {
+    pub async fn conf(&self) -> Result<Conf> {
         let file = self.read(CONF_PATH).await?.ok_or_else(not_clustered)?;
         let invalid =
-            |error: &dyn std::fmt::Display| invalid_parameters(vec![format!("{CONF_PATH}: {error}")]);
+            |error: &dyn std::fmt::Display| Error::invalid_parameters(vec![format!("{CONF_PATH}: {error}")]);
         let tree = Tree::parse(&file.text()).map_err(|error| invalid(&error))?;
         let conf = ClusterConf::from_tree(&tree).map_err(|error| invalid(&error))?;
         Ok(Conf { version: file.version, tree, conf })
@@ -124,21 +125,22 @@ impl Store {
     ///
     /// # Errors
     /// configd's.
-    pub async fn put(&self, path: &str, content: String, expected: u64) -> Result<(), Status> {
+    pub async fn put(&self, path: &str, content: String, expected: u64) -> Result<()> {
         let put = PutRequest {
             path: path.to_owned(),
             content: content.into(),
             expected_version: Some(expected),
             ..PutRequest::default()
         };
-        self.client.config_client().put(self.request(put)).await.map(drop)
+        self.client.config_client().put(self.request(put)).await?;
+        Ok(())
     }
 
     /// Commits a transaction.
     ///
     /// # Errors
     /// configd's.
-    pub async fn transact(&self, transaction: impl Into<Transaction>) -> Result<TransactResponse, Status> {
+    pub async fn transact(&self, transaction: impl Into<Transaction>) -> Result<TransactResponse> {
         let operations = transaction.into().into_operations();
         let request = self.request(TransactRequest { operations, request_id: Bytes::new() });
         Ok(self.client.config_client().transact(request).await?.into_inner())
@@ -156,14 +158,14 @@ impl Store {
     ///
     /// # Errors
     /// configd's; `VERSION_MISMATCH` if another writer has replaced the file.
-    pub async fn write_conf(&self, write: &ConfWrite, mut others: Transaction) -> Result<(), Status> {
+    pub async fn write_conf(&self, write: &ConfWrite, mut others: Transaction) -> Result<()> {
         others.put(CONF_PATH, write.text.clone(), Some(write.replaces));
-        let Err(status) = self.transact(others).await else { return Ok(()) };
+        let Err(error) = self.transact(others).await else { return Ok(()) };
         match self.read(CONF_PATH).await {
             Ok(Some(file)) if file.content == write.text.as_bytes() => Ok(()),
             // The conflict might be with the earlier attempt, so it is not a final result.
-            Err(unknown) if !is_transient(&status) => Err(unknown),
-            _ => Err(status),
+            Err(unknown) if !error.is_transient() => Err(unknown),
+            _ => Err(error),
         }
     }
 }
@@ -174,20 +176,8 @@ impl From<ConfigStore> for Store {
     }
 }
 
-/// Whether a call may succeed when it is retried: a daemon is restarting, or the ring is re-forming.
-#[must_use]
-pub fn is_transient(status: &Status) -> bool {
-    use quorate_client::ErrorKind::{NotQuorate, OutcomeUnknown, Unavailable};
-    let kind = quorate_client::Error::from(status.clone()).kind();
-    matches!(kind, NotQuorate | OutcomeUnknown | Unavailable)
-        || matches!(
-            status.code(),
-            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown
-        )
-}
-
-fn not_clustered() -> Status {
+fn not_clustered() -> Error {
     let next = "pvecm create NAME, or pvecm add ADDRESS --token TOKEN".to_owned();
     let message = "this node is not in a cluster";
-    error_with_lines(Code::FailedPrecondition, Reason::NotClustered, message, Vec::new(), Some(next))
+    Error::with_lines(Code::FailedPrecondition, Reason::NotClustered, message, Vec::new(), Some(next))
 }

@@ -3,10 +3,7 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc};
 
 use prost_types::Any;
-use quorate_daemon::{
-    caller::{ACCESS_HEADER, PUBLIC},
-    status::reason_of,
-};
+use quorate_daemon::caller::{ACCESS_HEADER, PUBLIC};
 use quorate_proto::cluster::v1::{
     CancelProcedureRequest, GetProcedureRequest, LinkChangeResult, ListProceduresRequest,
     WatchProcedureRequest, procedure::State, procedure_service_server::ProcedureService as _,
@@ -17,9 +14,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio_stream::StreamExt as _;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::{runner::HISTORY_MAX, *};
+use crate::error::Error;
 
 /// Takes one permit per step and returns the number of steps.
 #[derive(Serialize, Deserialize)]
@@ -40,13 +38,13 @@ impl Procedure for Count {
         vec!["counter".to_owned()]
     }
 
-    async fn run(mut self, permits: Arc<Semaphore>, context: Context) -> Result<Any, Status> {
+    async fn run(mut self, permits: Arc<Semaphore>, context: Context) -> Result<Any> {
         assert_ne!(self.total, u64::MAX, "this procedure panics");
         while self.done < self.total {
             context.step(format!("waiting after {}", self.done));
             tokio::select! {
                 permit = permits.acquire() => permit.unwrap().forget(),
-                () = context.cancelled() => return Err(cancelled()),
+                () = context.cancelled() => return Err(Error::cancelled()),
             }
             self.done += 1;
             context.save(&self).await?;
@@ -60,11 +58,11 @@ fn open(directory: &Path) -> (Runner, CancellationToken) {
     (Runner::open(directory.to_owned(), shutdown.clone()).unwrap(), shutdown)
 }
 
-async fn start(runner: &Runner, total: u64, permits: usize) -> Result<String, Status> {
+async fn start(runner: &Runner, total: u64, permits: usize) -> Result<String> {
     runner.start(Count { done: 0, total }, Arc::new(Semaphore::new(permits)), "root".into()).await
 }
 
-async fn result(runner: &Runner, id: &str) -> Result<u64, Status> {
+async fn result(runner: &Runner, id: &str) -> Result<u64> {
     runner.wait::<LinkChangeResult>(id).await.map(|result| result.config_version)
 }
 
@@ -101,13 +99,13 @@ async fn a_procedure_resumes_from_its_last_save_and_a_watcher_misses_no_later_ev
     let (events, last) = watch(&runner, &id, 0, 2).await;
     assert_eq!(events, ["waiting after 0", "waiting after 1"]);
     shutdown.cancel();
-    assert_eq!(result(&runner, &id).await.unwrap_err().code(), tonic::Code::Unavailable);
+    assert_eq!(result(&runner, &id).await.unwrap_err().code(), Code::Unavailable);
 
     let (runner, _shutdown) = open(directory.path());
     let input = directory.path().join(format!("{id}.input"));
     assert_eq!(runner.find(&id).unwrap().input().await.unwrap(), "key");
     assert_eq!(fs::metadata(&input).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(reason_of(&start(&runner, 0, 0).await.unwrap_err()), Some(Reason::ProcedureRunning));
+    assert_eq!(start(&runner, 0, 0).await.unwrap_err().reason(), Some(Reason::ProcedureRunning));
     runner.resume::<Count>(&Arc::new(Semaphore::new(1)));
 
     let (events, _) = watch(&runner, &id, last, usize::MAX).await;
@@ -126,7 +124,7 @@ async fn a_procedure_is_listed_only_once_it_is_journaled() {
     let first = std::future::poll_fn(|context| starting.as_mut().poll(context).is_pending().into()).await;
 
     assert!(first && runner.all().is_empty());
-    assert_eq!(reason_of(&runner.check_unlocked("counter").unwrap_err()), Some(Reason::ProcedureRunning));
+    assert_eq!(runner.check_unlocked("counter").unwrap_err().reason(), Some(Reason::ProcedureRunning));
     let id = starting.await.unwrap();
     assert_eq!(runner.all().len(), 1);
     assert!(directory.path().join(format!("{id}.json")).exists());
@@ -138,7 +136,7 @@ async fn cancellation_and_panics_end_a_procedure_and_release_its_locks() {
     let (runner, shutdown) = open(directory.path());
     let id = start(&runner, 1, 0).await.unwrap();
     cancel(&runner, &id).await;
-    assert_eq!(reason_of(&result(&runner, &id).await.unwrap_err()), Some(Reason::ProcedureCancelled));
+    assert_eq!(result(&runner, &id).await.unwrap_err().reason(), Some(Reason::ProcedureCancelled));
     let request = Request::new(GetProcedureRequest { id });
     let procedure =
         Procedures(runner.clone()).get_procedure(request).await.unwrap().into_inner().procedure.unwrap();
@@ -155,7 +153,7 @@ async fn cancellation_and_panics_end_a_procedure_and_release_its_locks() {
     shutdown.cancel();
     let (runner, _shutdown) = open(directory.path());
     cancel(&runner, &id).await;
-    assert_eq!(reason_of(&result(&runner, &id).await.unwrap_err()), Some(Reason::ProcedureCancelled));
+    assert_eq!(result(&runner, &id).await.unwrap_err().reason(), Some(Reason::ProcedureCancelled));
     start(&runner, 0, 0).await.unwrap();
 }
 
@@ -169,7 +167,7 @@ async fn the_history_is_bounded_and_hidden_from_web_sessions() {
         result(&runner, &id).await.unwrap();
         ids.push(id);
     }
-    assert_eq!(reason_of(&result(&runner, &ids[0]).await.unwrap_err()), Some(Reason::ProcedureNotFound));
+    assert_eq!(result(&runner, &ids[0]).await.unwrap_err().reason(), Some(Reason::ProcedureNotFound));
     assert!(!directory.path().join(format!("{}.json", ids[0])).exists());
 
     fn of_session<T>(message: T) -> Request<T> {
@@ -183,7 +181,7 @@ async fn the_history_is_bounded_and_hidden_from_web_sessions() {
     assert!(service.list_procedures(of_session(all)).await.unwrap().into_inner().procedures.is_empty());
     let denied =
         service.cancel_procedure(of_session(CancelProcedureRequest { id: listed[0].id.clone() })).await;
-    assert_eq!(reason_of(&denied.unwrap_err()), Some(Reason::ProcedureNotFound));
+    assert_eq!(Error::from(denied.unwrap_err()).reason(), Some(Reason::ProcedureNotFound));
 }
 
 #[tokio::test]
@@ -198,7 +196,7 @@ async fn a_damaged_file_is_quarantined_and_a_newer_one_blocks_new_procedures() {
     fs::write(path("b.json"), r#"{"format_version":2}"#).unwrap();
     fs::write(path("b.input"), "payload").unwrap();
     let rejected = start(&open(directory.path()).0, 0, 0).await.unwrap_err();
-    assert_eq!(reason_of(&rejected), Some(Reason::StateFormatNewer));
+    assert_eq!(rejected.reason(), Some(Reason::StateFormatNewer));
     assert!(path("b.json").exists() && path("b.input").exists());
 }
 
@@ -215,15 +213,22 @@ async fn a_procedure_whose_journal_cannot_be_written_fails_and_does_not_run_agai
     fs::create_dir(&obstacle).unwrap();
     permits.add_permits(1);
 
-    assert_eq!(reason_of(&result(&runner, &id).await.unwrap_err()), Some(Reason::JournalFailed));
+    assert_eq!(result(&runner, &id).await.unwrap_err().reason(), Some(Reason::JournalFailed));
     fs::remove_dir(obstacle).unwrap();
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
 }
 
 #[test]
-fn a_long_list_of_problems_fits_into_a_trailer() {
-    let status = invalid_parameters(vec!["x".repeat(94); 1000]);
-    let request = tonic_types::StatusExt::get_details_bad_request(&status).unwrap();
-    assert_eq!(request.field_violations.last().unwrap().description, "(950 more not shown)");
-    assert!(status.details().len() < 6000);
+fn the_stored_form_of_a_failure_keeps_its_code_reason_lines_and_remedy() {
+    let (lines, remedy) = (vec!["100: locked".to_owned()], Some("retry".to_owned()));
+    let error = Error::with_lines(Code::FailedPrecondition, Reason::GuestsLeft, "left", lines, remedy);
+    let sent = Status::from(error.clone());
+
+    let stored = serde_json::to_value(Failure::from(error)).unwrap();
+
+    let details = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, sent.details());
+    assert_eq!(stored, serde_json::json!({ "code": 9, "message": "left", "details": details }));
+    let loaded = Error::from(serde_json::from_value::<Failure>(stored).unwrap());
+    assert_eq!((loaded.reason(), loaded.metadata("next")), (Some(Reason::GuestsLeft), Some("retry".into())));
+    assert_eq!(Status::from(loaded).details(), sent.details());
 }

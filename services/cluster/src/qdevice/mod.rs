@@ -25,7 +25,10 @@ use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
 
 use self::credentials::{Credentials, Key};
-use crate::procedure::{CONF_LOCK, ConfWrite, Context, Procedure, Runner, Store, invalid_parameters, pack};
+use crate::{
+    error::{Error, Result},
+    procedure::{CONF_LOCK, ConfWrite, Context, Procedure, Runner, Store, pack},
+};
 
 /// The cluster's private key. It is in the config store, so any node can complete the setup.
 const KEY_PATH: &str = "priv/qdevice.key";
@@ -56,13 +59,13 @@ impl Qdevice {
         self.runner.resume::<Removal>(&self.store);
     }
 
-    async fn read_key(&self) -> Result<Option<Key>, Status> {
+    async fn read_key(&self) -> Result<Option<Key>> {
         let file = self.store.read(KEY_PATH).await?;
-        file.map(|file| Key::from_pem(&file.text()).map_err(invalid_parameters)).transpose()
+        file.map(|file| Key::from_pem(&file.text()).map_err(Error::invalid_parameters)).transpose()
     }
 
     /// An offline node would keep counting votes without the device.
-    async fn require_all_online(&self) -> Result<(), Status> {
+    async fn require_all_online(&self) -> Result<()> {
         let response = self.quorum.clone().get_status(deadline(GetStatusRequest {}, DEADLINE)).await?;
         let nodes = response.into_inner().status.unwrap_or_default().nodes;
         let offline: Vec<String> =
@@ -74,7 +77,7 @@ impl Qdevice {
     }
 
     /// Validates the certificates and returns the PEM bundle for the config store.
-    async fn bundle(&self, certificates: &Certificates, cluster: &str) -> Result<String, Status> {
+    async fn bundle(&self, certificates: &Certificates, cluster: &str) -> Result<String> {
         let Certificates { ca, certificate } = certificates;
         if ca.len().max(certificate.len()) > CERTIFICATE_BYTES_MAX {
             return Err(invalid(format!(
@@ -84,15 +87,15 @@ impl Qdevice {
         let key = self.read_key().await?.ok_or_else(|| {
             invalid("certificate: this cluster has no signing request; create one with 'pvecm qdevice request FILE'")
         })?;
-        Ok(Credentials::new(ca, certificate, &key, cluster).map_err(invalid_parameters)?.to_pem())
+        Ok(Credentials::new(ca, certificate, &key, cluster).map_err(Error::invalid_parameters)?.to_pem())
     }
 }
 
-fn invalid(problem: impl Into<String>) -> Status {
-    invalid_parameters(vec![problem.into()])
+fn invalid(problem: impl Into<String>) -> Error {
+    Error::invalid_parameters(vec![problem.into()])
 }
 
-fn plan(request: &SetUpQdeviceRequest) -> Result<edit::Plan, Status> {
+fn plan(request: &SetUpQdeviceRequest) -> Result<edit::Plan> {
     let port = match u16::try_from(request.port) {
         Ok(0) => edit::DEFAULT_PORT,
         Ok(port) => port,
@@ -130,12 +133,12 @@ impl QdeviceService for Qdevice {
         let key = match self.read_key().await? {
             Some(key) => key,
             None => {
-                let key = Key::generate().map_err(invalid_parameters)?;
+                let key = Key::generate().map_err(Error::invalid_parameters)?;
                 store.put(KEY_PATH, key.to_pem(), 0).await?;
                 key
             }
         };
-        let csr = key.request(&cluster_name).map_err(invalid_parameters)?.into();
+        let csr = key.request(&cluster_name).map_err(Error::invalid_parameters)?.into();
         Ok(Response::new(CreateQdeviceCsrResponse { csr, cluster_name }))
     }
 
@@ -150,7 +153,7 @@ impl QdeviceService for Qdevice {
             self.require_all_online().await?;
         }
         let edit::Edited { text, config_version, algorithm, votes } =
-            edit::add(current.tree, &current.conf, &plan).map_err(invalid_parameters)?;
+            edit::add(current.tree, &current.conf, &plan).map_err(Error::invalid_parameters)?;
         let bundle = match &request.certificates {
             Some(certificates) => self.bundle(certificates, current.conf.totem.cluster_name.as_str()).await?,
             None => String::new(),
@@ -161,7 +164,7 @@ impl QdeviceService for Qdevice {
             return Ok(Response::new(setup.result()));
         }
         let id = self.runner.start_with_input(setup, self.store.clone(), user, Bytes::from(bundle)).await?;
-        self.runner.wait(&id).await.map(Response::new)
+        Ok(Response::new(self.runner.wait(&id).await?))
     }
 
     async fn remove_qdevice(
@@ -170,13 +173,13 @@ impl QdeviceService for Qdevice {
     ) -> Result<Response<RemoveQdeviceResponse>, Status> {
         let current = self.store.conf().await?;
         let edit::Edited { text, config_version, .. } =
-            edit::remove(current.tree, &current.conf).map_err(invalid_parameters)?;
+            edit::remove(current.tree, &current.conf).map_err(Error::invalid_parameters)?;
         if request.get_ref().dry_run {
             return Ok(Response::new(RemoveQdeviceResponse { config_version }));
         }
         let removal = Removal { write: ConfWrite { replaces: current.version, text, config_version } };
         let id = self.runner.start(removal, self.store.clone(), caller::of(&request)).await?;
-        self.runner.wait(&id).await.map(Response::new)
+        Ok(Response::new(self.runner.wait(&id).await?))
     }
 }
 
@@ -208,7 +211,7 @@ impl Procedure for Setup {
         vec![CONF_LOCK.to_owned()]
     }
 
-    async fn run(self, store: Store, context: Context) -> Result<Any, Status> {
+    async fn run(self, store: Store, context: Context) -> Result<Any> {
         let store = store.for_procedure(&context).await?;
         let mut transaction = Transaction::default();
         let bundle = context.input().await?;
@@ -238,7 +241,7 @@ impl Procedure for Removal {
         vec![CONF_LOCK.to_owned()]
     }
 
-    async fn run(self, store: Store, context: Context) -> Result<Any, Status> {
+    async fn run(self, store: Store, context: Context) -> Result<Any> {
         let store = store.for_procedure(&context).await?;
         let mut transaction = Transaction::default();
         for path in [DEVICE_CREDENTIALS_PATH, KEY_PATH] {

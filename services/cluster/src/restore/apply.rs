@@ -14,7 +14,6 @@ use prost::Message as _;
 use prost_types::Any;
 use quorate_client::{ConfigStore, ErrorKind};
 use quorate_config_backup::{Node, Snapshot};
-use quorate_daemon::status;
 use quorate_formats::{limits::Limits, paths::LIMITS_CFG};
 use quorate_proto::{
     cluster::v1::{RestoreChangeKind as ChangeKind, RestoreResult},
@@ -26,13 +25,16 @@ use quorate_proto::{
 };
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::{
     capacity,
     plan::{Change, Plan},
 };
-use crate::procedure::{self, CONF_LOCK, CONF_PATH, Context, Procedure, Store, is_transient};
+use crate::{
+    error::{Error, Result},
+    procedure::{self, CONF_LOCK, CONF_PATH, Context, Procedure, Store},
+};
 
 /// The lock that allows one restore at a time.
 pub(super) const LOCK: &str = "restore";
@@ -116,7 +118,7 @@ impl Restore {
         }
     }
 
-    async fn apply(&mut self, writer: &Writer, context: &Context) -> Result<(), Status> {
+    async fn apply(&mut self, writer: &Writer, context: &Context) -> Result<()> {
         let operations = decode(context.input().await?, self.total)?;
         let mut in_doubt = context.is_resumed();
         if in_doubt {
@@ -132,7 +134,7 @@ impl Restore {
                 if let Ok(Some(version)) = writer.committed_version(&batch).await {
                     self.advance(batch.len(), version);
                 }
-                return if self.applied == self.total { Ok(()) } else { Err(procedure::cancelled()) };
+                return if self.applied == self.total { Ok(()) } else { Err(Error::cancelled()) };
             }
         }
         while self.applied < self.total {
@@ -144,7 +146,7 @@ impl Restore {
             if self.applied < self.total {
                 context.save(self).await?;
                 if context.is_cancelled() {
-                    return Err(procedure::cancelled());
+                    return Err(Error::cancelled());
                 }
             }
         }
@@ -173,7 +175,7 @@ impl Restore {
             Some(content) => Operation::Put(Put { path, content: content.into(), expected_version }),
             None => Operation::Delete(Delete { path, expected_version }),
         };
-        match writer.transact(vec![operation]).await.map_err(quorate_client::Error::from) {
+        match writer.transact(vec![operation]).await {
             // If the file was replaced or deleted since, the interim limits are gone already.
             Err(error) if !error.is_conflict() => Err(error.to_string()),
             _ => Ok(()),
@@ -194,7 +196,7 @@ impl Procedure for Restore {
         [LOCK].into_iter().chain(conf).map(str::to_owned).collect()
     }
 
-    async fn run(mut self, client: ConfigStore, context: Context) -> Result<Any, Status> {
+    async fn run(mut self, client: ConfigStore, context: Context) -> Result<Any> {
         let store = Store::from(client.clone()).as_user(context.user());
         let writer = Writer { store, client, standalone: self.standalone };
         let Err(error) = self.apply(&writer, &context).await else {
@@ -224,11 +226,11 @@ struct Writer {
 
 impl Writer {
     /// One attempt at a transaction, provided that the store is still in the mode that the plan was made for.
-    async fn transact(&self, operations: Vec<Operation>) -> Result<u64, Status> {
+    async fn transact(&self, operations: Vec<Operation>) -> Result<u64> {
         if (self.client.status().await?.state() == State::Standalone) != self.standalone {
             let message =
                 "the config store has switched between cluster and local mode since the restore was planned";
-            return Err(status::plain(Code::Aborted, Reason::ProcedureCancelled, message));
+            return Err(Error::new(Code::Aborted, Reason::ProcedureCancelled, message));
         }
         Ok(self.store.transact(operations).await?.version)
     }
@@ -241,22 +243,22 @@ impl Writer {
         mut in_doubt: bool,
         has_started: bool,
         context: &Context,
-    ) -> Result<u64, Status> {
+    ) -> Result<u64> {
         let mut first_failure = None;
         loop {
             let mut error = match self.transact(batch.to_vec()).await {
                 Ok(version) => return Ok(version),
-                Err(status) => status,
+                Err(error) => error,
             };
-            if is_transient(&error) {
-                in_doubt |= !status::has_reason(&error, Reason::NotQuorate);
+            if error.is_transient() {
+                in_doubt |= !error.is(Reason::NotQuorate);
                 if !in_doubt && !has_started {
                     return Err(error);
                 }
             } else if in_doubt {
                 match self.committed_version(batch).await {
                     Ok(Some(version)) => return Ok(version),
-                    Err(status) if is_transient(&status) => error = status,
+                    Err(unknown) if unknown.is_transient() => error = unknown,
                     Ok(None) | Err(_) => return Err(error),
                 }
             } else {
@@ -274,7 +276,7 @@ impl Writer {
     }
 
     /// The version after a transaction, if the store shows the effect of all its operations.
-    async fn committed_version(&self, batch: &[Operation]) -> Result<Option<u64>, Status> {
+    async fn committed_version(&self, batch: &[Operation]) -> Result<Option<u64>> {
         let mut version = None;
         for operation in batch {
             version = match operation {
@@ -284,7 +286,7 @@ impl Writer {
                 },
                 Operation::Mkdir(mkdir) => match self.client.get_linearizable(&mkdir.path).await {
                     Err(error) if error.kind() == ErrorKind::IsADirectory => None,
-                    other => return other.map(|_| None).map_err(Status::from),
+                    other => return other.map(|_| None).map_err(Error::from),
                 },
                 _ => return Ok(None),
             };
@@ -306,11 +308,11 @@ fn operation(change: &Change) -> TransactOperation {
     TransactOperation { operation: Some(operation) }
 }
 
-fn decode(input: Bytes, total: usize) -> Result<Vec<Operation>, Status> {
+fn decode(input: Bytes, total: usize) -> Result<Vec<Operation>> {
     let decoded = TransactRequest::decode(input).unwrap_or_default().operations;
     let operations: Vec<Operation> = decoded.into_iter().filter_map(|decoded| decoded.operation).collect();
     if operations.len() == total {
         return Ok(operations);
     }
-    Err(status::plain(Code::Internal, Reason::JournalFailed, "the journaled restore plan is corrupt"))
+    Err(Error::new(Code::Internal, Reason::JournalFailed, "the journaled restore plan is corrupt"))
 }

@@ -4,18 +4,20 @@ use std::{path::Path, time::Duration};
 
 use quorate_client::ConfigStore;
 use quorate_config_backup::{Snapshot, archive};
-use quorate_daemon::{client::deadline, status, telemetry::chain};
+use quorate_daemon::{client::deadline, telemetry::chain};
 use quorate_proto::config::v1::{BackupRequest, backup_response::Header};
 use quorate_types::Reason;
-use tonic::{Code, Status};
+use tonic::Code;
+
+use crate::error::{Error, Result};
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Reads the whole store at one version. Needs no quorum.
-pub(super) async fn snapshot(store: &ConfigStore) -> Result<(Header, Snapshot), Status> {
+pub(super) async fn snapshot(store: &ConfigStore) -> Result<(Header, Snapshot)> {
     let parts = store.history_client().backup(deadline(BackupRequest {}, SNAPSHOT_TIMEOUT)).await?;
     quorate_config_backup::receive(parts.into_inner()).await?.ok_or_else(|| {
-        status::plain(Code::Unavailable, Reason::Incomplete, "configd sent an incomplete snapshot; retry")
+        Error::new(Code::Unavailable, Reason::Incomplete, "configd sent an incomplete snapshot; retry")
     })
 }
 
@@ -23,13 +25,13 @@ pub(super) async fn snapshot(store: &ConfigStore) -> Result<(Header, Snapshot), 
 ///
 /// # Errors
 /// configd's; `ARCHIVE` if the file exists or cannot be written.
-pub async fn write(store: &ConfigStore, path: &Path) -> Result<(), Status> {
+pub async fn write(store: &ConfigStore, path: &Path) -> Result<()> {
     let (header, snapshot) = snapshot(store).await?;
     let path = path.to_owned();
     blocking(move || {
         archive::create(&path, &header, &snapshot).map(drop).map_err(|error| {
             let message = format!("cannot write the backup {}: {}", path.display(), chain(&error));
-            status::plain(Code::Internal, Reason::Archive, message)
+            Error::new(Code::Internal, Reason::Archive, message)
         })
     })
     .await?
@@ -38,7 +40,7 @@ pub async fn write(store: &ConfigStore, path: &Path) -> Result<(), Status> {
 /// Starts work whose duration grows with the size of a snapshot on a blocking thread.
 pub(super) fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> impl Future<Output = Result<T, Status>> {
+) -> impl Future<Output = Result<T>> {
     let task = tokio::task::spawn_blocking(work);
-    async { task.await.map_err(|error| Status::internal(error.to_string())) }
+    async { task.await.map_err(|error| Error::internal(error.to_string())) }
 }

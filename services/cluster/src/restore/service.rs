@@ -3,8 +3,9 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use quorate_client::ConfigStore;
-use quorate_daemon::{caller, status};
+use quorate_daemon::caller;
 use quorate_proto::{
     cluster::v1::{
         ApplyRestoreRequest, ApplyRestoreResponse, PlanRestoreRequest, PlanRestoreResponse, RestoreChange,
@@ -23,7 +24,10 @@ use super::{
     plan::{Change, Plan, Selection},
     upload,
 };
-use crate::procedure::Runner;
+use crate::{
+    error::{Error, Result},
+    procedure::Runner,
+};
 
 /// Items per response. A conflict names up to two paths of 4 KiB, and clients accept messages of 4 MiB.
 const PAGE_SIZE: usize = 400;
@@ -55,7 +59,7 @@ impl Service {
     }
 
     /// Waits for a running restore: a plan made against a half-restored store could not be applied.
-    async fn wait_until_idle(&self) -> Result<(), Status> {
+    async fn wait_until_idle(&self) -> Result<()> {
         for (id, _) in self.runner.running::<Restore>() {
             // The outcome belongs to the other caller.
             let _ = timeout(QUEUE_TIMEOUT, self.runner.wait::<RestoreResult>(&id)).await;
@@ -74,12 +78,13 @@ impl RestoreService for Service {
     ) -> Result<Response<Self::PlanRestoreStream>, Status> {
         let mut requests = request.into_inner();
         let Some(Part::Options(options)) = requests.message().await?.and_then(|request| request.part) else {
-            return Err(status::invalid_field("options", "the first message must contain the options"));
+            return Err(Error::invalid_field("options", "the first message must contain the options").into());
         };
         let Ok(Ok(_permit)) = timeout(QUEUE_TIMEOUT, self.uploads.acquire()).await else {
             let message = "another backup is being uploaded to this node; retry when that has finished";
-            return Err(status::plain(Code::ResourceExhausted, Reason::Overloaded, message));
+            return Err(Error::new(Code::ResourceExhausted, Reason::Overloaded, message).into());
         };
+        let requests = requests.map_err(Error::from);
         let upload =
             upload::receive(options.format(), requests, upload::limit(&self.spool), &self.spool).await?;
         if !options.dry_run {
@@ -118,7 +123,7 @@ impl RestoreService for Service {
         self.runner.check_unlocked(apply::LOCK)?;
         let (restore, operations) = self.pending.take(&request.get_ref().plan_id).ok_or_else(|| {
             let message = "the restore plan has expired or was already applied; upload the backup again";
-            status::plain(Code::NotFound, Reason::RestorePlanUnknown, message)
+            Error::new(Code::NotFound, Reason::RestorePlanUnknown, message)
         })?;
         let user = caller::of(&request);
         let procedure_id =

@@ -8,15 +8,18 @@ use std::{
 use bytes::{Buf as _, Bytes};
 use nix::sys::statvfs::statvfs;
 use quorate_config_backup::{Snapshot, archive, database};
-use quorate_daemon::{status, telemetry::chain};
+use quorate_daemon::telemetry::chain;
 use quorate_proto::cluster::v1::{BackupFormat, PlanRestoreRequest, plan_restore_request::Part};
 use quorate_types::Reason;
 use tokio::{fs, io::AsyncWriteExt as _, sync::mpsc};
 use tokio_stream::{Stream, StreamExt as _};
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::backup::blocking;
-use crate::lifecycle::host_load;
+use crate::{
+    error::{Error, Result},
+    lifecycle::host_load,
+};
 
 /// Largest upload in bytes: the largest snapshot, with room for the overhead of either format.
 const UPLOAD_MAX: u64 = 16 << 30;
@@ -51,16 +54,16 @@ fn limit_for(available_memory: Option<u64>, free_disk: Option<u64>) -> u64 {
 /// Reads the requests that follow the options, up to the end marker. A database is spooled below `spool`.
 pub(super) async fn receive(
     format: BackupFormat,
-    requests: impl Stream<Item = Result<PlanRestoreRequest, Status>> + Unpin,
+    requests: impl Stream<Item = Result<PlanRestoreRequest>> + Unpin,
     limit: u64,
     spool: &Path,
-) -> Result<Backup, Status> {
+) -> Result<Backup> {
     let upload = |reason| Upload { requests, reason, limit, received: 0, is_complete: false };
     match format {
         BackupFormat::Archive => upload(Reason::Archive).into_archive().await,
         BackupFormat::PmxcfsDatabase => upload(Reason::Database).into_database(spool).await,
         BackupFormat::Unspecified => {
-            Err(status::invalid_field("options.format", "a supported backup format is required"))
+            Err(Error::invalid_field("options.format", "a supported backup format is required"))
         }
     }
 }
@@ -79,9 +82,9 @@ struct Chunk {
     is_wal: bool,
 }
 
-impl<S: Stream<Item = Result<PlanRestoreRequest, Status>> + Unpin> Upload<S> {
+impl<S: Stream<Item = Result<PlanRestoreRequest>> + Unpin> Upload<S> {
     /// The next chunk; `None` after the end marker.
-    async fn next(&mut self) -> Result<Option<Chunk>, Status> {
+    async fn next(&mut self) -> Result<Option<Chunk>> {
         if self.is_complete {
             return Ok(None);
         }
@@ -92,14 +95,14 @@ impl<S: Stream<Item = Result<PlanRestoreRequest, Status>> + Unpin> Upload<S> {
             Some(Part::Data(data)) => Chunk { data, is_wal: false },
             Some(Part::WalData(data)) if self.reason == Reason::Database => Chunk { data, is_wal: true },
             Some(Part::WalData(_)) => {
-                return Err(status::invalid_field("wal_data", "only a database has a write-ahead log"));
+                return Err(Error::invalid_field("wal_data", "only a database has a write-ahead log"));
             }
             Some(Part::End(_)) => {
                 self.is_complete = true;
                 return Ok(None);
             }
             Some(Part::Options(_)) | None => {
-                return Err(status::invalid_field("part", "expected data or the end marker"));
+                return Err(Error::invalid_field("part", "expected data or the end marker"));
             }
         };
         self.received += chunk.data.len() as u64;
@@ -116,7 +119,7 @@ impl<S: Stream<Item = Result<PlanRestoreRequest, Status>> + Unpin> Upload<S> {
     }
 
     /// Parses while it receives, so that a file of another kind is rejected after its first chunks.
-    async fn into_archive(mut self) -> Result<Backup, Status> {
+    async fn into_archive(mut self) -> Result<Backup> {
         let (sender, chunks) = mpsc::channel(QUEUE);
         let parsed = blocking(move || archive::read(ChunkReader { chunks, current: Bytes::new() }));
         while let Some(chunk) = self.next().await? {
@@ -132,10 +135,10 @@ impl<S: Stream<Item = Result<PlanRestoreRequest, Status>> + Unpin> Upload<S> {
     }
 
     /// SQLite needs random access, so the upload is written to a private directory first.
-    async fn into_database(mut self, spool: &Path) -> Result<Backup, Status> {
+    async fn into_database(mut self, spool: &Path) -> Result<Backup> {
         let failed = |error: io::Error| {
             let message = format!("cannot store the upload in {}: {error}", spool.display());
-            status::plain(Code::Internal, Reason::Database, message)
+            Error::new(Code::Internal, Reason::Database, message)
         };
         let directory = SpoolDirectory(spool.join(format!("{:016x}", rand::random::<u64>())));
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory.0).await.map_err(failed)?;
@@ -163,10 +166,10 @@ impl<S: Stream<Item = Result<PlanRestoreRequest, Status>> + Unpin> Upload<S> {
     }
 }
 
-fn invalid(reason: Reason, message: &str) -> Status {
+fn invalid(reason: Reason, message: &str) -> Error {
     let kept = &message[..message.floor_char_boundary(MESSAGE_MAX)];
     let ellipsis = if kept.len() < message.len() { " ... (truncated)" } else { "" };
-    status::plain(Code::InvalidArgument, reason, format!("{kept}{ellipsis}"))
+    Error::new(Code::InvalidArgument, reason, format!("{kept}{ellipsis}"))
 }
 
 /// Presents the chunks of a channel as a blocking reader.
@@ -238,7 +241,7 @@ mod tests {
         format: BackupFormat,
         parts: impl IntoIterator<Item = Part>,
         limit: u64,
-    ) -> Result<Backup, Status> {
+    ) -> Result<Backup> {
         let spool = tempfile::tempdir().unwrap();
         let requests = parts.into_iter().map(|part| PlanRestoreRequest { part: Some(part) }).map(Ok);
         let result = receive(format, tokio_stream::iter(requests), limit, spool.path()).await;
@@ -271,10 +274,7 @@ mod tests {
                 (parts(&content, 512), content.len() as u64 - 1, "exceeds the limit"),
             ] {
                 let error = upload(format, parts, limit).await.unwrap_err();
-                assert!(
-                    status::has_reason(&error, reason) && error.message().contains(expected),
-                    "{error:?}"
-                );
+                assert!(error.is(reason) && error.message().contains(expected), "{error:?}");
             }
         }
     }
@@ -284,7 +284,7 @@ mod tests {
         for (format, reason) in FORMATS {
             let endless = std::iter::repeat(Part::Data(vec![b'x'; 4096].into()));
             let error = upload(format, endless, 1 << 20).await.unwrap_err();
-            assert!(status::has_reason(&error, reason) && !error.message().contains("exceeds"), "{error:?}");
+            assert!(error.is(reason) && !error.message().contains("exceeds"), "{error:?}");
         }
     }
 

@@ -9,10 +9,9 @@ use std::{
 
 use quorate_daemon::atomic_file;
 use quorate_types::Reason;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::lines::missing;
-use crate::procedure::error_with_lines;
 
 /// Why the node's SSH files were not changed.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +24,7 @@ pub(super) enum Error {
     KeysNotShared { from: PathBuf, to: PathBuf, missing: Vec<String> },
 }
 
-impl From<Error> for Status {
+impl From<Error> for crate::error::Error {
     fn from(error: Error) -> Self {
         let message = error.to_string();
         let (reason, lines, next) = match error {
@@ -35,7 +34,7 @@ impl From<Error> for Status {
                 (Reason::KeysNotShared, missing, Some("add them to the shared file, then retry".to_owned()))
             }
         };
-        error_with_lines(Code::FailedPrecondition, reason, message, lines, next)
+        Self::with_lines(Code::FailedPrecondition, reason, message, lines, next)
     }
 }
 

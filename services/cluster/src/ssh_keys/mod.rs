@@ -6,7 +6,7 @@ mod local;
 use std::{path::Path, time::Duration};
 
 use prost_types::Any;
-use quorate_daemon::{Root, caller, status};
+use quorate_daemon::{Root, caller};
 use quorate_proto::cluster::v1::{
     UpdateSshKeysRequest, UpdateSshKeysResponse, ssh_key_service_server::SshKeyService,
     update_ssh_keys_request::LocalFiles,
@@ -15,7 +15,10 @@ use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Request, Response, Status};
 
-use crate::procedure::{Context, Procedure, Runner, Store, invalid_parameters, pack};
+use crate::{
+    error::{Error, Result},
+    procedure::{Context, Procedure, Runner, Store, pack},
+};
 
 const AUTHORIZED_KEYS: &str = "priv/authorized_keys";
 const KNOWN_HOSTS: &str = "priv/known_hosts";
@@ -61,10 +64,10 @@ impl SshKeyService for SshKeys {
             Ok(LocalFiles::Unspecified) => None,
             Ok(LocalFiles::Link) => Some(LocalAction::Link),
             Ok(LocalFiles::UnmergeKnownHosts) => Some(LocalAction::UnmergeKnownHosts),
-            Err(error) => return Err(invalid_parameters(vec![format!("local_files: {error}")])),
+            Err(error) => return Err(Error::invalid_parameters(vec![format!("local_files: {error}")]).into()),
         };
         let id = self.runner.start(Update { action }, self.host.clone(), caller::of(&request)).await?;
-        self.runner.wait(&id).await.map(Response::new)
+        Ok(Response::new(self.runner.wait(&id).await?))
     }
 }
 
@@ -73,14 +76,15 @@ impl SshKeyService for SshKeys {
 pub async fn publish_or_warn(root: &Root, node_name: &str, user: &str) -> Option<String> {
     let host = Host { root: root.clone(), name: node_name.to_owned(), store: Store::new(root).as_user(user) };
     let published = tokio::time::timeout(PUBLISH_TIMEOUT, host.publish(false)).await;
-    let note = match published.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))) {
-        Ok(notes) if notes.is_empty() => return None,
-        Ok(notes) => notes.join("; "),
-        Err(status) => format!(
-            "cannot publish this node's SSH keys ({}); retry with 'pvecm updatecerts'",
-            status.message()
-        ),
-    };
+    let note =
+        match published.unwrap_or_else(|_| Err(Error::without_reason(Code::DeadlineExceeded, "timed out"))) {
+            Ok(notes) if notes.is_empty() => return None,
+            Ok(notes) => notes.join("; "),
+            Err(error) => format!(
+                "cannot publish this node's SSH keys ({}); retry with 'pvecm updatecerts'",
+                error.message()
+            ),
+        };
     tracing::warn!("{note}");
     Some(note)
 }
@@ -111,7 +115,7 @@ impl Procedure for Update {
         self.action.iter().map(|_| "ssh-files".to_owned()).collect()
     }
 
-    async fn run(self, host: Host, context: Context) -> Result<Any, Status> {
+    async fn run(self, host: Host, context: Context) -> Result<Any> {
         let host = Host { store: host.store.for_procedure(&context).await?, ..host };
         let notes = host.publish(self.action == Some(LocalAction::Link)).await?;
         match self.action {
@@ -126,7 +130,7 @@ impl Procedure for Update {
 impl Host {
     /// Merges this node's keys into the shared files, with `import` also all keys that may log in as root here. Returns notes
     /// for the user.
-    async fn publish(&self, import: bool) -> Result<Vec<String>, Status> {
+    async fn publish(&self, import: bool) -> Result<Vec<String>> {
         if !self.with_files(local::has_ssh).await? {
             return Ok(Vec::new());
         }
@@ -153,7 +157,7 @@ impl Host {
     }
 
     /// Edits a shared file with compare-and-swap.
-    async fn merge(&self, path: &str, edit: impl Fn(&str) -> String) -> Result<(), Status> {
+    async fn merge(&self, path: &str, edit: impl Fn(&str) -> String) -> Result<()> {
         for _ in 0..ATTEMPTS {
             let (text, version) =
                 self.store.read(path).await?.map(|file| (file.text(), file.version)).unwrap_or_default();
@@ -162,20 +166,20 @@ impl Host {
                 return Ok(());
             }
             match self.store.put(path, merged, version).await {
-                Err(status) if matches!(status.code(), Code::Aborted | Code::AlreadyExists) => {}
+                Err(error) if matches!(error.code(), Code::Aborted | Code::AlreadyExists) => {}
                 result => return result,
             }
         }
         let message = format!("cannot update {path}: it was modified concurrently {ATTEMPTS} times");
-        Err(status::plain(Code::Aborted, Reason::Aborted, message))
+        Err(Error::new(Code::Aborted, Reason::Aborted, message))
     }
 
     async fn with_files<T: Send + 'static>(
         &self,
         operation: impl FnOnce(&Path) -> T + Send + 'static,
-    ) -> Result<T, Status> {
+    ) -> Result<T> {
         let root = self.root.clone();
         let result = tokio::task::spawn_blocking(move || operation(root.as_path())).await;
-        result.map_err(|error| Status::internal(format!("cannot access the SSH files: {error}")))
+        result.map_err(|error| Error::internal(format!("cannot access the SSH files: {error}")))
     }
 }

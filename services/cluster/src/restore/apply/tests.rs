@@ -161,7 +161,7 @@ async fn a_write_during_the_interruption_is_kept_and_the_limits_are_rolled_back(
     fixture.commit_batch(true).await;
     fixture.fake.put("d/240", "newer");
     let error = fixture.resume(false).wait::<RestoreResult>(ID).await.unwrap_err();
-    assert!(status::has_reason(&error, Reason::VersionMismatch), "{error:?}");
+    assert!(error.is(Reason::VersionMismatch), "{error:?}");
     assert_eq!((fixture.restored(), fixture.fake.text("d/240").unwrap()), (199, "newer".to_owned()));
     assert_eq!(fixture.fake.text(LIMITS_CFG).unwrap(), OLD_LIMITS);
 }
@@ -171,7 +171,7 @@ async fn a_cancelled_restore_rolls_back_limits_that_it_had_not_recorded() {
     let mut fixture = Fixture::new();
     fixture.commit_batch(false).await;
     let error = fixture.resume(true).wait::<RestoreResult>(ID).await.unwrap_err();
-    assert!(status::has_reason(&error, Reason::ProcedureCancelled), "{error:?}");
+    assert!(error.is(Reason::ProcedureCancelled), "{error:?}");
     assert_eq!((fixture.restored(), fixture.fake.text(LIMITS_CFG).unwrap()), (0, OLD_LIMITS.to_owned()));
 }
 
@@ -180,7 +180,7 @@ async fn a_cancelled_restore_writes_no_further_transaction_after_a_restart() {
     let mut fixture = Fixture::new();
     fixture.commit_batch(true).await;
     let error = fixture.resume(true).wait::<RestoreResult>(ID).await.unwrap_err();
-    assert!(status::has_reason(&error, Reason::ProcedureCancelled), "{error:?}");
+    assert!(error.is(Reason::ProcedureCancelled), "{error:?}");
     assert_eq!(fixture.restored(), 0);
 }
 
@@ -217,7 +217,7 @@ async fn without_quorum_a_new_restore_fails_and_an_interrupted_one_waits() {
     let (runner, restore) = (fixture.runner(), fixture.restore.clone());
     let id = runner.start_with_input(restore, fixture.client.clone(), String::new(), fixture.input.clone());
     let error = runner.wait::<RestoreResult>(&id.await.unwrap()).await.unwrap_err();
-    assert!(status::has_reason(&error, Reason::NotQuorate), "{error:?}");
+    assert!(error.is(Reason::NotQuorate), "{error:?}");
 
     let mut fixture = Fixture::new();
     fixture.commit_batch(true).await;
