@@ -3,7 +3,12 @@
 use quorate_proto::gateway::v1::{AdoptRingRequest, AdoptRingResponse};
 use serde::Serialize;
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use crate::{
+    client::Client,
+    error::Error,
+    exit::Exit,
+    output::{Output, remark},
+};
 
 /// Convert a ring migrated from corosync into a Quorate cluster.
 ///
@@ -24,12 +29,15 @@ struct Adopted {
     cluster_name: String,
     /// The nodes on which the command is still to be run.
     remaining: Vec<String>,
+    warnings: Vec<String>,
 }
 
 pub(super) async fn run(_: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let answer = client.cluster().adopt_ring(client.request(AdoptRingRequest {})).await;
-    let AdoptRingResponse { cluster_name, remaining } = answer.map_err(client.failure())?.into_inner();
-    let adopted = Adopted { cluster_name, remaining };
+    let AdoptRingResponse { cluster_name, remaining, warnings } =
+        answer.map_err(client.failure())?.into_inner();
+    warnings.iter().for_each(|warning| remark("warning", warning));
+    let adopted = Adopted { cluster_name, remaining, warnings };
     out.answer(&adopted, || {
         let others = match &adopted.remaining[..] {
             [] => "all nodes are adopted".to_owned(),

@@ -3,7 +3,9 @@
 use clusterd::lifecycle::join::journal::{JoinJournal, resume};
 use quorate_daemon::NodeConfig;
 use quorate_pki::token::JoinToken;
-use quorate_proto::gateway::v1::{CreateTokenRequest, GetClusterRequest, JoinClusterRequest};
+use quorate_proto::gateway::v1::{
+    AdoptRingRequest, CreateTokenRequest, GetClusterRequest, JoinClusterRequest,
+};
 use tonic::Code;
 use tonic_types::StatusExt as _;
 
@@ -313,6 +315,26 @@ async fn a_node_whose_join_was_interrupted_does_not_adopt() {
     let error = clusterd::lifecycle::adopt::adopt(&node.node, "root").await.unwrap_err();
 
     assert_eq!(reason(&error.into()), "JOIN_UNDER_WAY");
+}
+
+#[tokio::test]
+async fn an_adoption_returns_a_warning_if_the_ssh_key_cannot_be_published() {
+    let (world, n1) = founded().await;
+    let adopt = async || n1.operator().adopt_ring(AdoptRingRequest {}).await.unwrap().into_inner().warnings;
+    let directory = n1.root.as_path().join("root/.ssh");
+    std::fs::create_dir_all(&directory).unwrap();
+    std::fs::write(directory.join("id_ed25519.pub"), "ssh-ed25519 AAAA root@n1\n").unwrap();
+    world.cluster_store.mkdir("priv/authorized_keys");
+
+    let warnings = adopt().await;
+
+    assert!(
+        matches!(&warnings[..], [one] if one.starts_with("cannot publish this node's SSH keys")),
+        "{warnings:?}"
+    );
+    world.cluster_store.remove("priv/authorized_keys");
+    assert_eq!(adopt().await, [""; 0]);
+    assert_eq!(world.cluster_store.text("priv/authorized_keys").unwrap(), "ssh-ed25519 AAAA root@n1\n");
 }
 
 #[test]

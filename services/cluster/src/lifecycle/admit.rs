@@ -3,10 +3,7 @@
 //! A node without votes cannot cost the cluster its quorum if the join fails. It is [promoted](super::promote) once it is
 //! in the ring and its replica is in sync.
 
-use std::{
-    net::IpAddr,
-    time::{Duration, SystemTime},
-};
+use std::{net::IpAddr, time::SystemTime};
 
 use bytes::Bytes;
 use corosync_conf::{ClusterConf, NewNode};
@@ -20,7 +17,8 @@ use quorate_types::{NodeId, Reason};
 use tonic::Code;
 
 use super::{
-    candidate::{Candidate, ClusterView, Validated, check, skew, validate},
+    candidate::{Candidate, ClusterView, Validated, check, validate},
+    clock,
     create::make_guest_directories,
     link_probe, rekey,
     tokens::{self, PresentedToken},
@@ -34,9 +32,6 @@ use crate::{
     files,
 };
 
-/// Clock skew above which the join returns a warning.
-const CLOCK_SKEW: Duration = Duration::from_millis(500);
-
 /// Validates the candidate, consumes its token, signs its certificate and adds it to corosync.conf without votes.
 ///
 /// # Errors
@@ -47,8 +42,10 @@ pub async fn admit(
     presented: &PresentedToken,
     request: AdmitNodeRequest,
 ) -> Result<AdmitNodeResponse> {
+    let received = SystemTime::now();
     let what = format!("cannot admit node '{}'", request.node_name);
-    let Validated { candidate, current, view, .. } = validate(node, &what, presented, &request).await?;
+    let Validated { candidate, current, view, .. } =
+        validate(node, &what, presented, &request, received).await?;
     let (ca, certificate) = sign(node, &what, &request, &candidate).await?;
 
     tokens::consume(&node.store, &what, presented).await?;
@@ -67,7 +64,8 @@ pub async fn admit(
         corosync_conf: listed.text,
         ca_pem: ca,
         certificate_pem: certificate,
-        warnings: warnings(&request, &current.conf),
+        warnings: warnings(&request, received, &current.conf),
+        clock: Some(SystemTime::now().into()),
     })
 }
 
@@ -80,8 +78,10 @@ pub async fn would_admit(
     presented: &PresentedToken,
     request: &AdmitNodeRequest,
 ) -> Result<CheckNodeResponse> {
+    let received = SystemTime::now();
     let what = format!("cannot admit node '{}'", request.node_name);
-    let Validated { current, view, node_id, .. } = validate(node, &what, presented, request).await?;
+    let Validated { current, view, node_id, .. } =
+        validate(node, &what, presented, request, received).await?;
     let here = |known: &&corosync_conf::Node| view.online.contains(&known.id.get());
     let nodes = current.conf.nodes.iter().filter(here).map(|known| ClusterNode {
         name: known.name.to_string(),
@@ -93,9 +93,10 @@ pub async fn would_admit(
     });
     Ok(CheckNodeResponse {
         node_id: node_id.map_or(0, NodeId::get),
-        warnings: warnings(request, &current.conf),
+        warnings: warnings(request, received, &current.conf),
         nodes: nodes.collect(),
         ring_ports: link_probe::ports(&current.conf).into_iter().map(u32::from).collect(),
+        clock: Some(SystemTime::now().into()),
     })
 }
 
@@ -189,17 +190,10 @@ async fn authkey(node: &LocalNode, what: &str, conf: &ClusterConf, version: u64)
     Ok(key.unwrap_or_default().into())
 }
 
-fn warnings(request: &AdmitNodeRequest, conf: &ClusterConf) -> Vec<String> {
+fn warnings(request: &AdmitNodeRequest, received: SystemTime, conf: &ClusterConf) -> Vec<String> {
     let mut warnings: Vec<String> =
         conf.check_for_join().warnings.iter().map(|warning| format!("corosync.conf: {warning}")).collect();
-    if let Some(skew) = skew(request, SystemTime::now()).filter(|skew| *skew > CLOCK_SKEW) {
-        warnings.push(format!(
-            "the node's clock differs from this member's by {:.1} s (more than {:.1} s); synchronize both with an NTP \
-             server",
-            skew.as_secs_f64(),
-            CLOCK_SKEW.as_secs_f64()
-        ));
-    }
+    warnings.extend(clock::warn_if_ahead(request.clock, received));
     let ours = env!("CARGO_PKG_VERSION");
     if !request.software_version.is_empty() && request.software_version != ours {
         let theirs = &request.software_version;

@@ -58,7 +58,7 @@ pub async fn adopt(node: &LocalNode, caller: &str) -> Result<AdoptRingResponse> 
             remaining.push(other.name.to_string());
         }
     }
-    Ok(AdoptRingResponse { cluster_name: conf.totem.cluster_name, remaining })
+    Ok(AdoptRingResponse { cluster_name: conf.totem.cluster_name, remaining, warnings: Vec::new() })
 }
 
 /// An interrupted join or separation also leaves a ring without full membership, but must not be adopted.

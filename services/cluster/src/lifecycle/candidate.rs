@@ -63,6 +63,7 @@ pub(super) async fn validate(
     what: &str,
     presented: &PresentedToken,
     request: &AdmitNodeRequest,
+    received: SystemTime,
 ) -> Result<Validated> {
     let candidate = Candidate::from_request(request)?;
     let current = corosync::read(node, what).await?;
@@ -75,7 +76,7 @@ pub(super) async fn validate(
     let mut checks = Checks::default();
     check_token(presented, &candidate, &mut checks);
     check_versions(node, request, &mut checks);
-    check_clock(request, SystemTime::now(), &mut checks);
+    check_clock(request, received, &mut checks);
     let node_id = check(&current.conf, &candidate, &view, &mut checks);
     checks.finish(what)?;
     Ok(Validated { candidate, current, view, node_id })
@@ -247,7 +248,7 @@ async fn joining(node: &LocalNode, name: &NodeName) -> Result<BTreeMap<String, u
 }
 
 /// Absolute clock skew, including the request's transit time.
-pub(super) fn skew(request: &AdmitNodeRequest, now: SystemTime) -> Option<Duration> {
+fn skew(request: &AdmitNodeRequest, now: SystemTime) -> Option<Duration> {
     let theirs = SystemTime::try_from(request.clock?).ok()?;
     Some(now.duration_since(theirs).unwrap_or_else(|ahead| ahead.duration()))
 }

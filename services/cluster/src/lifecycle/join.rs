@@ -32,7 +32,7 @@ use quorate_types::Reason;
 use tonic::{Code, Request, metadata::MetadataValue};
 
 use self::plan::Plan;
-use super::{address, progress::Progress};
+use super::{address, clock, progress::Progress};
 use crate::{
     LocalNode,
     error::{Context as _, Error, Result},
@@ -225,7 +225,9 @@ async fn request_admission(
     let request =
         authorized(plan, AdmitNodeRequest { csr_pem, ..application(node, plan) }, node.timeouts.member);
     let answer = ClusterServiceClient::new(channel).admit_node(request).await;
-    Ok(answer.map_err(|error| rejected(what, error.into()))?.into_inner())
+    let mut answer = answer.map_err(|error| rejected(what, error.into()))?.into_inner();
+    answer.warnings.extend(clock::warn_if_behind(answer.clock, SystemTime::now()));
+    Ok(answer)
 }
 
 /// Runs the member's admission checks. A member without `CheckNode` reports failures on `AdmitNode`.
@@ -234,7 +236,11 @@ async fn check_admission(node: &LocalNode, plan: &Plan, channel: DaemonChannel) 
     let request = authorized(plan, message, node.timeouts.member);
     match ClusterServiceClient::new(channel).check_node(request).await {
         Err(error) if error.code() == Code::Unimplemented => Ok(CheckNodeResponse::default()),
-        answer => Ok(answer?.into_inner()),
+        answer => {
+            let mut answer = answer?.into_inner();
+            answer.warnings.extend(clock::warn_if_behind(answer.clock, SystemTime::now()));
+            Ok(answer)
+        }
     }
 }
 

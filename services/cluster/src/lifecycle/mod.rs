@@ -11,7 +11,7 @@
 //! | `expected_votes` | overriding the expected votes |
 //! | `maintenance` | certificate renewal and other periodic work |
 //! | `overview`, `host_load` | `GetCluster` and `GetNode` |
-//! | `address`, `disk_space`, `guests`, `link_probe` | preconditions |
+//! | `address`, `clock`, `disk_space`, `guests`, `link_probe` | preconditions |
 //! | `local`, `readiness`, `voting`, `progress`, `key_files` | steps that several operations share |
 //!
 //! Every operation checks all its preconditions first and reports the failures together. A later failure is rolled back, and
@@ -21,6 +21,7 @@ pub mod address;
 pub mod admit;
 pub mod adopt;
 pub mod candidate;
+mod clock;
 pub mod create;
 mod disk_space;
 pub mod expected_votes;

@@ -200,8 +200,8 @@ impl ClusterService for Service {
     ) -> Result<Response<AdoptRingResponse>, Status> {
         let (caller, user) = (Caller::of(&request).to_string(), caller::of(&request));
         self.detach(async move |node| {
-            let adopted = adopt::adopt(&node, &caller).await?;
-            share_ssh_keys(&node, &user).await;
+            let mut adopted = adopt::adopt(&node, &caller).await?;
+            adopted.warnings.extend(share_ssh_keys(&node, &user).await);
             Ok(adopted)
         })
         .await
