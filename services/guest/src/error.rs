@@ -337,6 +337,17 @@ pub enum Error {
         /// The OS error.
         source: io::Error,
     },
+    /// The guest's firewall rules are not known to be in the kernel.
+    #[error("guest {vmid} is not started, because its firewall cannot be installed: {reason}")]
+    FirewallNotInstalled {
+        /// The guest.
+        vmid: u32,
+        /// The cause and the remedy.
+        reason: String,
+    },
+    /// The state that an operation needs is changing or not available yet.
+    #[error("{0}")]
+    Unavailable(String),
     /// A call to configd or another daemon failed. Its status is passed on unchanged.
     #[error("{}", .0.message())]
     ConfigStore(Box<Status>),
@@ -360,6 +371,11 @@ impl Error {
             CopyError::Cancelled => Self::Cancelled(vmid.get()),
             source => Self::Copy { vmid: vmid.get(), source },
         }
+    }
+
+    /// Whether the error depends on another daemon or on the cluster's state, so that a later attempt may succeed.
+    pub(crate) const fn is_retryable(&self) -> bool {
+        matches!(self, Self::ConfigStore(_) | Self::FirewallNotInstalled { .. } | Self::Unavailable(_))
     }
 
     /// The gRPC code, the reason and the metadata.
@@ -472,6 +488,11 @@ impl Error {
             Self::File { path, .. } => {
                 (Internal, Reason::FileFailed, vec![("path", path.display().to_string())])
             }
+            Self::FirewallNotInstalled { vmid: id, .. } => {
+                (FailedPrecondition, Reason::FirewallNotInstalled, vec![vmid(id)])
+            }
+            // The statuses of these two are built without a reason of guestd.
+            Self::Unavailable(_) => (Code::Unavailable, Reason::Tree, vec![]),
             Self::ConfigStore(status) => (status.code(), Reason::Tree, vec![]),
         }
     }
@@ -512,6 +533,7 @@ impl From<Error> for Status {
     fn from(error: Error) -> Self {
         match error {
             Error::ConfigStore(status) => *status,
+            Error::Unavailable(message) => Self::unavailable(message),
             Error::File { ref source, ref path } if source.kind() == io::ErrorKind::StorageFull => {
                 status::error(
                     Code::ResourceExhausted,

@@ -6,17 +6,14 @@
 use std::time::Duration;
 
 use quorate_client::Transaction;
-use quorate_daemon::{
-    client::{daemon_channel, deadline},
-    status,
-};
+use quorate_daemon::client::{daemon_channel, deadline};
 use quorate_formats::{
     firewall,
     guest::{VmConfig, network},
     syntax::property::Properties,
 };
 use quorate_proto::firewall::v1::{CheckGuestRequest, firewall_service_client::FirewallServiceClient};
-use quorate_types::{GuestKind, Reason, Vmid};
+use quorate_types::{GuestKind, Vmid};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
@@ -44,12 +41,7 @@ pub(crate) async fn check(
     if nics.is_empty() || !is_enabled(guests, vmid).await? {
         return Ok(());
     }
-    let rejected = |reason: &str| {
-        let message =
-            format!("guest {vmid} is not started, because its firewall cannot be installed: {reason}");
-        status::error(Code::FailedPrecondition, Reason::FirewallNotInstalled, message, [("vmid", vmid)])
-            .into()
-    };
+    let rejected = |reason: &str| Error::FirewallNotInstalled { vmid: vmid.get(), reason: reason.to_owned() };
     if let Some((number, _)) = nics.iter().find(|(_, has_bridge)| !has_bridge) {
         let remedy = "only NICs on a bridge are filtered; add bridge= or remove firewall=1";
         return Err(rejected(&format!("net{number} has no bridge, and {remedy}")));
@@ -102,7 +94,7 @@ pub(crate) fn path(vmid: Vmid) -> String {
 }
 
 /// Whether the files enable the guest's firewall.
-async fn is_enabled(guests: &Guests, vmid: Vmid) -> Result<bool, Status> {
+async fn is_enabled(guests: &Guests, vmid: Vmid) -> Result<bool, Error> {
     let Some(own) = guests.store.get(&path(vmid)).await? else { return Ok(false) };
     let Some(cluster) = guests.store.get(firewall::CLUSTER_FILE).await? else { return Ok(false) };
     Ok(firewall::is_guest_enabled(&firewall::decode(&cluster.content), &firewall::decode(&own.content)))

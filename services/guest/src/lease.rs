@@ -13,7 +13,6 @@ use quorate_proto::quorum::v1::{
 };
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 
 use crate::{
     clock::now,
@@ -94,17 +93,17 @@ pub(crate) async fn is_online(guests: &Guests, node: &str) -> Result<bool, Error
 
 /// Releases the lease of a guest whose process has exited. On failure, [`release_stale`] retries.
 pub(crate) async fn release(guests: &Guests, vmid: Vmid) {
-    if let Err(status) = try_release(guests, vmid).await {
+    if let Err(error) = try_release(guests, vmid).await {
         tracing::warn!(
             vmid = vmid.get(),
-            reason = status.message(),
+            reason = %error,
             "cannot release the guest's lease; will retry"
         );
         guests.lease_sweep_needed.notify_one();
     }
 }
 
-async fn try_release(guests: &Guests, vmid: Vmid) -> Result<(), Status> {
+async fn try_release(guests: &Guests, vmid: Vmid) -> Result<(), Error> {
     let path = lease::path(vmid);
     let Some(file) = guests.store.get(&path).await? else { return Ok(()) };
     let ours = Lease::parse(&file.content).is_ok_and(|lease| lease.node == guests.node);
@@ -118,8 +117,8 @@ async fn try_release(guests: &Guests, vmid: Vmid) -> Result<(), Status> {
 pub(crate) async fn release_stale(guests: Arc<Guests>, shutdown: CancellationToken) {
     guests.lease_sweep_needed.notify_one();
     while shutdown.run_until_cancelled(guests.lease_sweep_needed.notified()).await.is_some() {
-        while let Err(reason) = sweep(&guests).await {
-            tracing::debug!(reason = reason.message(), "cannot release stale leases; will retry");
+        while let Err(error) = sweep(&guests).await {
+            tracing::debug!(reason = %error, "cannot release stale leases; will retry");
             if shutdown.run_until_cancelled(tokio::time::sleep(RETRY_INTERVAL)).await.is_none() {
                 return;
             }
@@ -127,9 +126,9 @@ pub(crate) async fn release_stale(guests: Arc<Guests>, shutdown: CancellationTok
     }
 }
 
-async fn sweep(guests: &Guests) -> Result<(), Status> {
+async fn sweep(guests: &Guests) -> Result<(), Error> {
     if !guests.store.is_writable().await {
-        return Err(Status::unavailable("the config store is read-only"));
+        return Err(Error::Unavailable("the config store is read-only".to_owned()));
     }
     let mut busy = None;
     for name in guests.store.names(lease::DIRECTORY).await? {
@@ -147,7 +146,7 @@ async fn sweep(guests: &Guests) -> Result<(), Status> {
         }
     }
     match busy {
-        Some(vmid) => Err(Status::unavailable(format!("guest {vmid} is busy"))),
+        Some(vmid) => Err(Error::Unavailable(format!("guest {vmid} is busy"))),
         None => Ok(()),
     }
 }

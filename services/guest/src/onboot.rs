@@ -106,7 +106,7 @@ async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
             {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            Err(error @ Error::ConfigStore(_)) => {
+            Err(error) if error.is_retryable() => {
                 if wait_for_quorum(guests).await {
                     // No rollback could progress without quorum.
                     until = Instant::now() + RECOVERY_TIMEOUT;
@@ -132,7 +132,7 @@ async fn onboot_guests(guests: &Guests) -> Result<Vec<(Vmid, Startup)>, Error> {
         }
         let config = match guests.load_config(vmid).await {
             Ok(loaded) => loaded.config,
-            Err(Error::ConfigStore(status)) => return Err(Error::ConfigStore(status)),
+            Err(error) if error.is_retryable() => return Err(error),
             Err(error) => {
                 tracing::error!(vmid = vmid.get(), %error, "onboot start failed");
                 continue;

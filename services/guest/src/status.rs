@@ -42,7 +42,7 @@ impl Guests {
                 Ok(status) => statuses.push(status),
                 // It was removed or moved meanwhile.
                 Err(Error::GuestUnknown(_) | Error::OnOtherNode { .. }) => {}
-                Err(error @ Error::ConfigStore(_)) => return Err(error),
+                Err(error) if error.is_retryable() => return Err(error),
                 // One that cannot be read hides none of the others.
                 Err(error) => statuses.push(self.unreadable(vmid, &error)),
             }

@@ -94,7 +94,7 @@ impl Guests {
         }
         match self.volume(volume).await {
             Err(Error::VolumeUnknown(_)) => Ok(false),
-            Err(error @ Error::ConfigStore(_)) => Err(error),
+            Err(error) if error.is_retryable() => Err(error),
             Ok(_) | Err(_) => Ok(true),
         }
     }
@@ -159,7 +159,7 @@ impl Guests {
             .await
         {
             // Tried again by who asks.
-            Err(Error::ConfigStore(status)) => Err(Error::ConfigStore(status)),
+            Err(error) if error.is_retryable() => Err(error),
             Err(error) => {
                 let error = quorate_daemon::telemetry::chain(&error);
                 self.set_failure(vmid, Some(format!("failed to start after its migration: {error}")));

@@ -403,7 +403,7 @@ async fn stream_statuses(
                 Err(Error::GuestUnknown(_) | Error::OnOtherNode { .. }) => {
                     api::GuestStatus { vmid: vmid.get(), node: guests.node.clone(), ..Default::default() }
                 }
-                Err(error @ Error::ConfigStore(_)) => return Err(error.into()),
+                Err(error) if error.is_retryable() => return Err(error.into()),
                 Err(error) => guests.unreadable(vmid, &error),
             };
             if responses

@@ -4,7 +4,6 @@ use quorate_client::File;
 use quorate_formats::guest::{Lease, VmConfig, lease};
 use quorate_proto::guest::v1::GetOwnerResponse;
 use quorate_types::Vmid;
-use tonic::Status;
 
 use crate::{error::Error, guests::Guests, migration::ID};
 
@@ -55,10 +54,9 @@ impl Guests {
                 return Ok(Some((placement.node, file)));
             }
         }
-        Err(Status::unavailable(format!(
+        Err(Error::Unavailable(format!(
             "cannot determine the owner of guest {vmid}: it keeps moving between nodes; retry"
-        ))
-        .into())
+        )))
     }
 }
 

@@ -92,7 +92,7 @@ impl Guests {
                      runs with that disk, or use a full clone"
                 )),
                 Ok(_) => {}
-                Err(error @ Error::ConfigStore(_)) => return Err(error),
+                Err(error) if error.is_retryable() => return Err(error),
                 Err(error) => obstacles.push(format!("disk {key}: {error}")),
             }
         }

@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use quorate_client::Priority;
+use quorate_formats::migration::{Record, State};
+use quorate_types::Vmid;
 use tokio::sync::broadcast;
 
 use crate::{guests::Guests, lease, qemu::vm::Vm, run_dir};
@@ -38,9 +41,13 @@ impl Guests {
     async fn handle_exit(&self, vm: &Vm) {
         let vmid = vm.vmid;
         let failure = (!vm.is_exit_expected()).then(|| unexpected_exit(&vm.stderr()));
-        if vm.run_state().incoming.is_none() {
-            lease::release(self, vmid).await;
-        }
+        let is_incoming = vm.run_state().incoming.is_some();
+        let migrated_to = if is_incoming {
+            None
+        } else {
+            // Before `cleaned_up`, after which migrationd deletes the migration record.
+            tokio::join!(self.migrated_to(vmid), lease::release(self, vmid)).0
+        };
         if failure.is_some() {
             self.set_failure(vmid, failure.clone());
         }
@@ -49,7 +56,26 @@ impl Guests {
         run_dir::clean(&vm.directory);
         self.notify_changed(vmid);
         vm.cleaned_up.cancel();
-        self.log_stopped(vmid, failure).await;
+        match (migrated_to, failure) {
+            (Some(node), None) => {
+                self.cluster_log(Priority::Info, format!("guest {vmid} was migrated to node '{node}'")).await;
+            }
+            // The target of an aborted migration: the guest still runs on its source.
+            (None, None) if is_incoming && !self.has_arrived(vmid).await => {}
+            (_, failure) => self.log_stopped(vmid, failure).await,
+        }
+    }
+
+    /// The target of a committed migration of the guest from this node.
+    async fn migrated_to(&self, vmid: Vmid) -> Option<String> {
+        let file = self.store.get(&Record::path(vmid.get())).await.ok()??;
+        let record = Record::of_guest(vmid.get(), &file.content).ok()??;
+        (record.source == self.node && record.state == State::Committed).then_some(record.target)
+    }
+
+    /// Whether the local replica shows this node as the owner of an incoming guest.
+    async fn has_arrived(&self, vmid: Vmid) -> bool {
+        matches!(self.placement(vmid).await, Ok(Some(placement)) if placement.node == self.node)
     }
 }
 
@@ -99,5 +125,32 @@ fn unexpected_exit(stderr: &str) -> String {
     match stderr.lines().last() {
         Some(line) => format!("QEMU exited unexpectedly: {line}"),
         None => "QEMU exited unexpectedly: it was killed or crashed".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn an_exit_counts_as_a_migration_only_on_the_source_and_after_the_commit() {
+        let configd = FakeStore::default();
+        configd.put("nodes/hp1/qemu-server/100.conf", "memory: 16\nlock: migrate\nmigrationid: m-1\n");
+        let ((_root1, source), (_root2, target)) = (guests("hp1", &configd), guests("hp2", &configd));
+        let vmid = Vmid::try_from(100).unwrap();
+        assert_eq!(source.migrated_to(vmid).await, None);
+
+        let record = r#"{"id":"m-1","vmid":100,"source":"hp1","target":"hp2","state":"switching","online":true,"started":1}"#;
+        configd.put("migrations/100.json", record);
+        assert_eq!(source.migrated_to(vmid).await, None);
+        assert!(!target.has_arrived(vmid).await);
+
+        source.commit(vmid, "m-1", "hp2", &HashMap::new()).await.unwrap();
+        assert_eq!(source.migrated_to(vmid).await.as_deref(), Some("hp2"));
+        assert!(target.has_arrived(vmid).await);
+        assert_eq!(target.migrated_to(vmid).await, None);
     }
 }
