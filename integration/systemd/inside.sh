@@ -2,7 +2,8 @@
 # What run-tests does inside of the container. Any line that fails ends it.
 set -eu
 touch /started
-step() { echo "systemd: $*"; }
+start="$(date +%s)"
+step() { echo "systemd: [$(($(date +%s) - start)) s] $*"; }
 fail() {
     echo "systemd: FAILED: $*"
     systemctl --no-pager --full status 'quorate-*' 2>&1 | tail -n 60
@@ -106,8 +107,36 @@ systemctl kill --signal KILL quorate-quorumd
 until_true sh -c '[ "$(systemctl show --property NRestarts --value quorate-quorumd)" = 1 ]'
 until_true pvecm status
 
-step "a daemon that hangs is noticed by the watchdog and started again"
+# The watchdog takes 15 s to notice this. The steps that need no gateway run in the meantime.
 systemctl kill --signal STOP quorate-gatewayd
+
+step "every service may open more than 1,024 files"
+for unit in $UNITS; do is $unit LimitNOFILESoft 65536; done
+
+step "the package has completions for every command, the protos and the handbook"
+for name in pvecm qm pct ha-manager pve-firewall vzdump qmrestore playground; do
+    has "$("$name" --version)" "^$name "
+    has "$(bash -c ". /usr/share/bash-completion/completions/$name && complete -p $name")" " $name\$"
+    [ -s "/usr/share/zsh/vendor-completions/_$name" ] && [ -s "/usr/share/fish/vendor_completions.d/$name.fish" ] ||
+        fail "a completion of $name is missing"
+done
+[ -s /usr/share/quorate/proto/quorate/gateway/v1/gateway.proto ] || fail "the protos are missing"
+[ -s /usr/share/doc/quorate/docs/handbook/README.md ] || fail "the handbook is missing"
+
+step "the playground of the package runs a cluster for a user without privileges"
+as_nobody() { setpriv --reuid nobody --regid nogroup --clear-groups env QUORATE_PLAYGROUND=/tmp/play "$@"; }
+as_nobody playground up --nodes 1 || fail "playground up"
+as_nobody playground exec hp1 -- pvecm create play || fail "pvecm create on the playground"
+as_nobody playground exec hp1 -- qm list || fail "qm list on the playground"
+as_nobody playground down
+
+step "man corosync.conf"
+zcat /usr/share/man/man5/corosync.conf.5.gz | grep -q 'token_coefficient'
+
+step "how exposed each service is, of 10"
+for unit in $UNITS; do systemd-analyze --no-pager security $unit | tail -n 1; done
+
+step "a daemon that hangs is noticed by the watchdog and started again"
 until_true sh -c '[ "$(systemctl show --property NRestarts --value quorate-gatewayd)" = 1 ]'
 has "$(journalctl --no-pager -b -u quorate-gatewayd)" 'Watchdog timeout'
 until_true pvecm status
@@ -143,32 +172,6 @@ has "$(journalctl --no-pager -b -u quorate-quorumd)" 'nodelist.node: is missing'
 until_true sh -c "systemctl --no-pager status pve-cluster | grep 'waiting for a valid corosync.conf'"
 cp /root/corosync.conf /etc/corosync/corosync.conf
 until_true pvecm status
-
-step "every service may open more than 1,024 files"
-for unit in $UNITS; do is $unit LimitNOFILESoft 65536; done
-
-step "the package has completions for every command, the protos and the handbook"
-for name in pvecm qm pct ha-manager pve-firewall vzdump qmrestore playground; do
-    has "$("$name" --version)" "^$name "
-    has "$(bash -c ". /usr/share/bash-completion/completions/$name && complete -p $name")" " $name\$"
-    [ -s "/usr/share/zsh/vendor-completions/_$name" ] && [ -s "/usr/share/fish/vendor_completions.d/$name.fish" ] ||
-        fail "a completion of $name is missing"
-done
-[ -s /usr/share/quorate/proto/quorate/gateway/v1/gateway.proto ] || fail "the protos are missing"
-[ -s /usr/share/doc/quorate/docs/handbook/README.md ] || fail "the handbook is missing"
-
-step "the playground of the package runs a cluster for a user without privileges"
-as_nobody() { setpriv --reuid nobody --regid nogroup --clear-groups env QUORATE_PLAYGROUND=/tmp/play "$@"; }
-as_nobody playground up --nodes 1 || fail "playground up"
-as_nobody playground exec hp1 -- pvecm create play || fail "pvecm create on the playground"
-as_nobody playground exec hp1 -- qm list || fail "qm list on the playground"
-as_nobody playground down
-
-step "man corosync.conf"
-zcat /usr/share/man/man5/corosync.conf.5.gz | grep -q 'token_coefficient'
-
-step "how exposed each service is, of 10"
-for unit in $UNITS; do systemd-analyze --no-pager security $unit | tail -n 1; done
 
 step "installed again over itself, the services run again"
 before="$(systemctl show --property MainPID --value quorate-quorumd)"
@@ -226,4 +229,14 @@ until_true pvecm create lab
 until_true pvecm status
 systemctl restart quorate-guestd
 ! grep 'the host is shutting down' /guestd.log || fail "it was stopped alone"
+
+step "in its sandbox, clusterd has run ssh-keygen for root, shares the keys, and links the local files to the shared ones"
+has "$(dpkg-query --show --showformat '${Recommends}' quorate)" openssh-client
+[ "$(stat --format %a /root/.ssh/id_ed25519)" = 600 ] || fail "root has no private SSH key with mode 600"
+key="$(ssh-keygen -y -f /root/.ssh/id_ed25519)"
+grep -qxF "$key" /etc/pve/priv/authorized_keys || fail "root's key is not shared"
+ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
+pvecm updatecerts --link-ssh || fail "pvecm updatecerts --link-ssh"
+[ "$(readlink /root/.ssh/authorized_keys)" = /etc/pve/priv/authorized_keys ] || fail "authorized_keys is not linked"
+ssh-keygen -F hp1 -f /etc/ssh/ssh_known_hosts >/dev/null || fail "the host key is not in ssh_known_hosts"
 touch /passed
