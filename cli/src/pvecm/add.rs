@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write};
 
 use clap::ArgAction;
 use quorate_daemon::client::deadline;
+use quorate_pki::fingerprint::Fingerprint;
 use quorate_proto::gateway::v1::{JoinClusterRequest, JoinClusterResponse};
 use serde::Serialize;
 use tonic::{Request, Status};
@@ -165,13 +166,9 @@ fn checked(args: &Args) -> Result<(Links, String), Error> {
 
 /// 32 hex pairs joined by colons, in lower case.
 fn checked_fingerprint(text: &str) -> Result<String, String> {
-    let pairs: Vec<&str> = text.split(':').collect();
-    let is_pair = |pair: &&str| pair.len() == 2 && pair.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if pairs.len() == 32 && pairs.iter().all(is_pair) {
-        Ok(text.to_ascii_lowercase())
-    } else {
-        Err(format!("fingerprint: '{text}' is not 32 hex pairs joined by ':'"))
-    }
+    let fingerprint: Fingerprint =
+        text.parse().map_err(|_| format!("fingerprint: '{text}' is not 32 hex pairs joined by ':'"))?;
+    Ok(fingerprint.to_string().to_ascii_lowercase())
 }
 
 /// Asks for the token on the terminal.

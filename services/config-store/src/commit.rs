@@ -7,12 +7,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use config_store_core::{Applied, Operation, RequestId};
+use config_store_core::{Applied, Operation, OperationError, RequestId};
 use corosync_conf::ClusterConf;
 use quorate_daemon::{
     client::{self, DaemonChannel},
     trace_context,
 };
+use quorate_formats::{limits, paths::LIMITS_CFG};
 use quorate_proto::{
     config::v1::{Change, Entry},
     membership::v1::{CheckConfigurationRequest, membership_service_client::MembershipServiceClient},
@@ -79,23 +80,26 @@ impl Committer {
     /// A write with the span whose context travels with the operation to every node.
     async fn prepared(&self, operation: Operation, ask: Ask<'_>) -> Result<(Write, Span), Error> {
         let Ask { id, deadline, caller } = ask;
+        if let Some(content) = self.new_content(&operation, LIMITS_CFG) {
+            limits::check_line_ends(&content).map_err(|error| Error::Entry(OperationError::Limits(error)))?;
+        }
         self.check_conf(&operation, deadline).await?;
         let span = tracing::info_span!("config.commit", otel.kind = "producer", operation = operation.name(), path = %operation.path());
         let trace = trace_context::of(&span).and_then(|text| convert::trace_context(&text));
         Ok((Write { id, operation, caller: caller.to_owned(), trace, deadline }, span))
     }
 
-    /// What an operation would make the cluster's corosync.conf.
-    fn new_conf(&self, operation: &Operation) -> Option<Bytes> {
+    /// The content that an operation would give a file.
+    fn new_content(&self, operation: &Operation, file: &str) -> Option<Bytes> {
         let mut written = BTreeMap::new();
         let mut conf = None;
         for one in operation.each() {
             match one {
-                Operation::Put { path, content, .. } if path.as_str() == COROSYNC_CONF => {
+                Operation::Put { path, content, .. } if path.as_str() == file => {
                     conf = Some(content.clone());
                 }
                 Operation::Put { path, content, .. } => drop(written.insert(path, content.clone())),
-                Operation::Rename { from, to, .. } if to.as_str() == COROSYNC_CONF => {
+                Operation::Rename { from, to, .. } if to.as_str() == file => {
                     let before = || read::get(&self.view.tree(), from).ok().map(|(_, content)| content);
                     // One that is not there makes the rename itself fail, which says what is wrong.
                     conf = written.get(from).cloned().or_else(before).or(conf);
@@ -109,7 +113,7 @@ impl Committer {
     /// Asks the ring whether it could run with what is to become corosync.conf: only it knows transports, timers, keys
     /// and addresses. A daemon that does not answer says nothing against it.
     async fn check_conf(&self, operation: &Operation, until: Instant) -> Result<(), Error> {
-        let Some(content) = self.new_conf(operation) else { return Ok(()) };
+        let Some(content) = self.new_content(operation, COROSYNC_CONF) else { return Ok(()) };
         // What cannot be read is refused by the guard, in its own words.
         let Ok(corosync_conf) = String::from_utf8(content.into()) else { return Ok(()) };
         if ClusterConf::parse(&corosync_conf).is_err() {

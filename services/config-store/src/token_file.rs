@@ -1,10 +1,9 @@
 //! API tokens, which stand in priv/token.cfg as `user secret`, one a line, as in Proxmox VE.
 
 use config_store_core::{ConfigPath, Tree};
+use quorate_formats::{credentials::tokens, paths::TOKEN_CFG};
 
 use crate::status::QueryError;
-
-const TOKEN_FILE: &str = "priv/token.cfg";
 
 /// Whether the token stands in the file.
 pub(crate) fn verify(tree: &Tree, user: &str, secret: &str) -> Result<(), QueryError> {
@@ -12,19 +11,9 @@ pub(crate) fn verify(tree: &Tree, user: &str, secret: &str) -> Result<(), QueryE
     if !is_word(user) || !is_word(secret) {
         return Err(QueryError::TokenInvalid);
     }
-    let path: ConfigPath = TOKEN_FILE.parse().expect("a plain path is one");
-    let wanted = format!("{user} {secret}");
+    let path: ConfigPath = TOKEN_CFG.parse().expect("a plain path is one");
     let content = tree.get(&path).map(|entry| entry.content().clone()).unwrap_or_default();
-    let mut found = false;
-    // All lines are compared in full, so that the time says nothing of how much was right.
-    for line in content.split(|byte| *byte == b'\n') {
-        found |= same(line, wanted.as_bytes());
-    }
-    if found { Ok(()) } else { Err(QueryError::TokenUnknown) }
-}
-
-fn same(a: &[u8], b: &[u8]) -> bool {
-    a.len() == b.len() && a.iter().zip(b).fold(0, |difference, (a, b)| difference | (a ^ b)) == 0
+    if tokens::contains(&content, user, secret) { Ok(()) } else { Err(QueryError::TokenUnknown) }
 }
 
 #[cfg(test)]
@@ -41,7 +30,7 @@ mod tests {
         let path = |text: &str| text.parse::<ConfigPath>().expect("a path");
         tree.apply(0, 1, &Operation::Mkdir { path: path("priv") }).expect("made");
         let content = Bytes::from_static(b"root@pam!a s1\nroot@pam!b s2");
-        let put = Operation::Put { path: path(TOKEN_FILE), expect: Expect::Any, content };
+        let put = Operation::Put { path: path(TOKEN_CFG), expect: Expect::Any, content };
         tree.apply(0, 1, &put).expect("written");
 
         assert!(verify(&tree, "root@pam!a", "s1").is_ok());

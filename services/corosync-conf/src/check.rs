@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    ClusterConf, ConfError, Node, Quorum, Reason, Totem, Transport, Tree,
+    ClusterConf, ConfError, Node, Quorum, Reason, Totem, Transport,
     nodelist::{comparable, is_ip},
     read::{Mistakes, Scope},
 };
@@ -76,16 +76,6 @@ pub(crate) fn warnings(quorum: &Quorum, scope: &Scope<'_>, nodes: &[Node]) -> Ve
     let reason = Reason::IgnoredWithNodes { nodes: nodes.len() };
     let warning = || ConfError::new(scope.line_of("two_node"), scope.path("two_node"), reason);
     two_node_ignored.then(warning).into_iter().chain(shared).collect()
-}
-
-/// The nodelist goes before `bindnetaddr`, with a warning. Source: corosync 3.1.7.
-pub(crate) fn bind_addresses(tree: &Tree) -> Vec<ConfError> {
-    const KEY: &str = "bindnetaddr";
-    Scope::each(tree, "totem.interface")
-        .into_iter()
-        .filter(|scope| scope.text(KEY).is_some())
-        .map(|scope| ConfError::new(scope.line_of(KEY), scope.path(KEY), Reason::BoundByNodelist))
-        .collect()
 }
 
 impl ClusterConf {

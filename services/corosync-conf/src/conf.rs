@@ -53,7 +53,6 @@ impl ClusterConf {
         }
         let sched_rr = Scope::all(tree, "system").word_switch(&mut mistakes, "sched_rr").unwrap_or(true);
         let mut warnings = check::warnings(&quorum, &quorum_scope, &nodes);
-        warnings.extend(check::bind_addresses(tree));
         warnings.extend(unread::warnings(tree));
         mistakes.into_result(totem.map(|totem| Self { totem, nodes, quorum, sched_rr, warnings }))
     }

@@ -22,8 +22,6 @@ pub struct Device {
     pub timeout: u32,
     /// `net`, if the model is `net` and there is a `net.host`.
     pub net: Option<DeviceNet>,
-    /// Whether `heuristics.mode` is other than off.
-    pub has_heuristics: bool,
 }
 
 /// `quorum.device.net`: the arbiter is a `corosync-qnetd`.
@@ -107,12 +105,11 @@ pub(crate) fn read(tree: &Tree, mistakes: &mut Mistakes) -> Option<Device> {
     let device = Scope::all(tree, "quorum.device");
     let votes = device.u32(mistakes, "votes");
     let timeout = device.number(mistakes, "timeout", TIMEOUT_LIMITS).unwrap_or(TIMEOUT);
-    let mode = Scope::all(tree, "quorum.device.heuristics").text("mode").unwrap_or("off");
     let net = read_net(tree, mistakes);
     device.is_there().then(|| {
         let model = device.text("model").map(str::to_owned);
         let net = net.filter(|_| model.as_deref() == Some("net"));
-        Device { model, votes, timeout, net, has_heuristics: mode != "off" }
+        Device { model, votes, timeout, net }
     })
 }
 

@@ -38,6 +38,9 @@ pub enum Reason {
         /// Its beginning, without what cannot be shown.
         line: String,
     },
+    /// The lines end with CR. corosync and the first release would read the file as one line.
+    #[error("{}", quorate_formats::syntax::text::CR_LINE_ENDS)]
+    CrLineEnds,
     /// An opening brace without a name before it.
     #[error("a section needs one name before its '{{'")]
     SectionName,
@@ -152,9 +155,20 @@ pub enum Reason {
     /// A key that no daemon reads.
     #[error("is ignored: it is not supported, misspelled or in the wrong section")]
     NotRead,
-    /// `bindnetaddr`, which the nodelist overrules.
-    #[error("is ignored: a link is bound to the node's ringX_addr in the nodelist")]
-    BoundByNodelist,
+    /// A key that no daemon reads, and that resembles one that is read.
+    #[error("is ignored: unknown key; did you mean '{key}' in the section {section}?")]
+    Misspelled {
+        /// The section of the key that is read.
+        section: &'static str,
+        /// Its name.
+        key: &'static str,
+    },
+    /// A key or value that the support table lists as ignored.
+    #[error("is ignored: {note}")]
+    Ignored {
+        /// What happens instead.
+        note: &'static str,
+    },
     /// The sum of votes does not fit its number.
     #[error("the votes of all nodes add up to more than {}", u32::MAX)]
     VotesOverflow,

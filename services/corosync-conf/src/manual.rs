@@ -87,14 +87,6 @@ pub fn man_page() -> String {
     page + TAIL
 }
 
-/// The path of every documented key, such as `totem.token`.
-pub(crate) fn paths() -> impl Iterator<Item = String> {
-    KEYS.split("\n## ").skip(1).flat_map(|section| {
-        let name = section.lines().next().unwrap_or_default().trim_matches('`');
-        section.lines().filter_map(cells).map(move |[key, ..]| format!("{name}.{}", key.trim_matches('`')))
-    })
-}
-
 /// The cells of a key's row.
 fn cells(line: &str) -> Option<[&str; 5]> {
     let row = line.strip_prefix("| `")?.strip_suffix('|')?;
@@ -118,44 +110,38 @@ fn roff(text: &str) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
+    use quorate_formats::settings::{COROSYNC, Support, Values};
+
     use super::*;
 
-    /// The readers of the file, as source text.
-    const READERS: [&str; 5] = [
-        include_str!("totem.rs"),
-        include_str!("protection.rs"),
-        include_str!("nodelist.rs"),
-        include_str!("quorum.rs"),
-        include_str!("device.rs"),
-    ];
-
-    fn documented() -> BTreeSet<&'static str> {
-        let rows = KEYS.lines().filter_map(cells);
-        rows.filter_map(|[key, ..]| key.trim_matches('`').rsplit('.').next()).collect()
-    }
-
-    /// Words in quotes that follow a call that reads a value, and the fields of the timers.
-    fn read_keys(source: &'static str) -> BTreeSet<&'static str> {
-        let source = source.split("#[cfg(test)]").next().unwrap();
-        let calls = ["(mistakes, \"", ".text(\"", "owned(\"", "switch(\"", "KEY: &str = \""];
-        let found = calls.iter().flat_map(|call| source.split(call).skip(1));
-        let mut keys: BTreeSet<&str> = found.filter_map(|rest| rest.split('"').next()).collect();
-        if let Some((_, timing)) = source.split_once("\ntiming! {") {
-            let fields = timing.split("\n}").next().unwrap().lines().map(str::trim);
-            keys.extend(
-                fields.filter(|line| !line.starts_with("//")).filter_map(|line| line.strip_suffix(',')),
-            );
-        }
-        keys
+    /// The path of every documented key, such as `totem.token`.
+    fn documented() -> BTreeSet<String> {
+        let of_section = |section: &'static str| {
+            let name = section.lines().next().unwrap_or_default().trim_matches('`');
+            section
+                .lines()
+                .filter_map(cells)
+                .map(move |[key, ..]| format!("{name}.{}", key.trim_matches('`')))
+        };
+        KEYS.split("\n## ").skip(1).flat_map(of_section).collect()
     }
 
     #[test]
     fn every_key_that_is_read_is_in_the_manual_and_no_other() {
-        let read: BTreeSet<&str> = READERS.into_iter().flat_map(read_keys).chain(["sched_rr"]).collect();
-        let documented = documented();
-        assert!(read.len() > 60, "{read:?}");
-        assert_eq!(read.difference(&documented).collect::<Vec<_>>(), [&""; 0], "not in the manual");
-        assert_eq!(documented.difference(&read).collect::<Vec<_>>(), [&""; 0], "not read");
+        let mut documented = documented();
+        // The row of `ring0_addr` describes them.
+        documented.extend((1..8).map(|link| format!("nodelist.node.ring{link}_addr")));
+        let mut known = BTreeSet::new();
+        for section in COROSYNC {
+            for row in section.keys.rows {
+                let is_read = row.support == Support::Implemented && matches!(row.values, Values::Any);
+                for path in row.patterns().map(|(key, _)| format!("{}.{key}", section.path)) {
+                    assert!(!is_read || documented.contains(&path), "{path} is not in the manual");
+                    known.insert(path);
+                }
+            }
+        }
+        assert_eq!(documented.difference(&known).next(), None, "not in the support table");
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Text to tree: one line at a time, as corosync reads it.
 
+use quorate_formats::syntax::text::{has_cr_line_ends, lf_lines};
+
 use crate::{
     ConfError, Reason,
     tree::{Entry, Key, Section, Tree},
@@ -20,9 +22,12 @@ enum Line<'a> {
 }
 
 pub(crate) fn parse(text: &str) -> Result<Tree, ConfError> {
+    if has_cr_line_ends(text.as_bytes()) {
+        return Err(ConfError::new(1, "", Reason::CrLineEnds));
+    }
     // The innermost open section is last; the root is always there.
     let mut open = vec![Section::default()];
-    for (text, line) in text.lines().zip(1..) {
+    for (text, line) in lf_lines(text).zip(1..) {
         match read_line(text).map_err(|(key, reason)| ConfError::new(line, key, reason))? {
             Line::Blank => {}
             Line::Open(_) if open.len() > DEPTH_MAX => {
@@ -168,6 +173,14 @@ mod tests {
         assert_eq!(reason("b:#1\n"), (1, owned("b"), Reason::NoValue));
         assert_eq!(reason("a b: 1\n"), (1, owned("a b"), Reason::KeyCharacters));
         assert_eq!(reason(": 1\n"), (1, owned(""), Reason::KeyCharacters));
+    }
+
+    #[test]
+    fn a_cr_never_ends_a_line() {
+        for text in ["a {\r b: 1\r}\r", "# head\ra {\r}\r"] {
+            assert_eq!(reason(text), (1, String::new(), Reason::CrLineEnds));
+        }
+        assert_eq!(parse("a {\n b: 1\r c: 2\n # d\r c: 3\n}\n").unwrap().value("a.c"), None);
     }
 
     #[test]

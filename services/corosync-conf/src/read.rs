@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use quorate_formats::settings::corosync_keys;
+
 use crate::{ConfError, ConfErrors, Reason, Section, Tree, tree::Key};
 
 /// Mistakes found so far.
@@ -144,6 +146,11 @@ impl<'a> Scope<'a> {
     }
 
     fn key(&self, key: &str) -> Option<&'a Key> {
+        debug_assert!(
+            corosync_keys(&self.path).is_some_and(|keys| keys.knows(key)),
+            "{} is read, but is not in the support table",
+            self.path(key)
+        );
         self.sections.iter().rev().find_map(|section| section.key(key))
     }
 }

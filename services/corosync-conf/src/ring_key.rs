@@ -6,6 +6,8 @@
 
 use std::fmt;
 
+use quorate_formats::syntax::key_value::{self, Line};
+
 /// Where it stands in the tree. Below `priv`, which only root reads.
 pub const RING_KEY_PATH: &str = "priv/corosync.key";
 
@@ -50,7 +52,7 @@ impl RingKey {
     #[must_use]
     pub fn print(&self) -> String {
         let hex = data_encoding::HEXLOWER.encode(&self.key);
-        format!("config_version: {}\nkey: {hex}\n", self.config_version)
+        key_value::print([("config_version", self.config_version.to_string()), ("key", hex)])
     }
 
     /// Reads the text of the file.
@@ -58,10 +60,10 @@ impl RingKey {
     /// # Errors
     /// [`RingKeyError`].
     pub fn parse(text: &str) -> Result<Self, RingKeyError> {
-        let mut lines = text.lines();
+        let mut lines = key_value::lines(text);
         let mut value = |name: &str| {
-            let line = lines.next().and_then(|line| line.strip_prefix(name));
-            line.and_then(|line| line.strip_prefix(": ")).ok_or(RingKeyError::Form)
+            let entry = lines.next().and_then(Line::entry).filter(|(key, _)| *key == name);
+            entry.map(|(_, value)| value).ok_or(RingKeyError::Form)
         };
         let config_version = value("config_version")?.parse().map_err(|_| RingKeyError::Form)?;
         let hex = value("key")?.as_bytes();

@@ -1,27 +1,18 @@
 //! Keys that are kept in the file and have no effect.
 //!
-//! The keys that take effect are those of the manual, which a test compares with the readers.
+//! The support table of `quorate-formats` decides which they are.
 
-use std::{collections::BTreeSet, sync::LazyLock};
+use quorate_formats::{
+    settings::{COROSYNC, Support, Values, corosync_keys},
+    syntax::text::is_near,
+};
 
-use crate::{ConfError, Entry, Reason, Section, Tree, manual};
+use crate::{ConfError, Entry, Key, Reason, Section, Tree};
 
 /// The most keys that are reported.
 const REPORTED_MAX: usize = 64;
 /// The most characters of a key's path that are reported.
 const PATH_MAX: usize = 120;
-/// Keys that are not read, with the value that asks for what happens anyway.
-const DEFAULTS: [(&str, &str); 4] = [
-    ("logging.debug", "off"),
-    ("logging.to_syslog", "yes"),
-    ("totem.interface.knet_transport", "udp"),
-    ("totem.knet_compression_model", "none"),
-];
-
-static READ: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
-    let links = (1..8).map(|link| format!("nodelist.node.ring{link}_addr"));
-    manual::paths().chain(links).collect()
-});
 
 /// A warning for each key without effect, in the order of the text.
 pub(crate) fn warnings(tree: &Tree) -> Vec<ConfError> {
@@ -37,20 +28,33 @@ fn visit(section: &Section, prefix: &str, found: &mut Vec<ConfError>) {
             _ if found.len() == REPORTED_MAX => return,
             Entry::Section(inner) => visit(inner, &format!("{}.", path(&inner.name)), found),
             Entry::Key(key) => {
-                let path = path(&key.key);
-                if key.key.contains('.') || !has_effect(&path, &key.value) {
-                    found.push(ConfError::new(key.line, path, Reason::NotRead));
-                }
+                let reason = why_ignored(prefix.trim_end_matches('.'), key);
+                found.extend(reason.map(|reason| ConfError::new(key.line, path(&key.key), reason)));
             }
         }
     }
 }
 
-fn has_effect(path: &str, value: &str) -> bool {
-    match path {
-        "quorum.device.heuristics.mode" => value == "off",
-        _ => READ.contains(path) || DEFAULTS.contains(&(path, value)),
+fn why_ignored(section: &str, key: &Key) -> Option<Reason> {
+    match corosync_keys(section).and_then(|keys| keys.row(&key.key, &key.value)) {
+        Some(row) if row.support == Support::Implemented => None,
+        Some(row) => Some(Reason::Ignored { note: row.note }),
+        None => Some(likely_meant(section, &key.key).unwrap_or(Reason::NotRead)),
     }
+}
+
+/// The key that is one typo away in the same section, else the same key in another section, else one typo away there.
+fn likely_meant(written_in: &str, written: &str) -> Option<Reason> {
+    let written = written.rsplit('.').next()?.to_ascii_lowercase().replace('-', "_");
+    let candidates = COROSYNC.iter().flat_map(|section| {
+        let rows = section.keys.rows.iter();
+        let rows =
+            rows.filter(|row| row.support == Support::Implemented && matches!(row.values, Values::Any));
+        rows.flat_map(|row| row.patterns()).map(|(key, _)| (section.path, key))
+    });
+    let near = candidates.filter(|(_, key)| is_near(key, &written));
+    let (section, key) = near.min_by_key(|(section, key)| (*section != written_in, *key != written))?;
+    Some(Reason::Misspelled { section, key })
 }
 
 #[cfg(test)]
@@ -75,6 +79,25 @@ mod tests {
             "quorum.two_node",
         ];
         assert_eq!(keys(text), expected);
+    }
+
+    #[test]
+    fn a_warning_names_the_consequence_or_the_likely_spelling() {
+        for (section, line, expected) in [
+            ("totem", "tokn: 1", "unknown key; did you mean 'token' in the section totem?"),
+            ("totem", "Link-Mode: rr", "unknown key; did you mean 'link_mode' in the section totem?"),
+            ("totem", "two_node: 1", "unknown key; did you mean 'two_node' in the section quorum?"),
+            ("qourum", "two_nodes: 1", "unknown key; did you mean 'two_node' in the section quorum?"),
+            (
+                "totem",
+                "knet_compression_model: zlib",
+                "this node sends no compressed packets, and drops those that it receives",
+            ),
+            ("totem", "nonsense: 1", "it is not supported, misspelled or in the wrong section"),
+        ] {
+            let found = warnings(&Tree::parse(&format!("{section} {{\n{line}\n}}\n")).unwrap());
+            assert_eq!(found[0].reason.to_string(), format!("is ignored: {expected}"));
+        }
     }
 
     #[test]

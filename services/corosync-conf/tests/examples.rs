@@ -72,7 +72,8 @@ fn the_example_with_two_rings_reads_as_meant() {
 fn each_bindnetaddr_is_a_warning() {
     let warnings = ClusterConf::parse(SEED_165).unwrap().warnings;
     let told: Vec<_> = warnings.into_iter().map(|warning| (warning.line, warning.reason)).collect();
-    assert_eq!(told, [(9, Reason::BoundByNodelist), (13, Reason::BoundByNodelist)]);
+    let reason = Reason::Ignored { note: "a link is bound to the node's ringX_addr in the nodelist" };
+    assert_eq!(told, [(9, reason.clone()), (13, reason)]);
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! The file formats that Quorate's services share. No I/O.
 //!
 //! Each syntax has one reader and one writer in [`syntax`]; the schemas build on them. Readers accept what Proxmox VE accepts, and
-//! also CRLF, a byte order mark and stray blanks. A rewrite keeps comments and unknown keys. Time is linear in the input.
+//! also CRLF or CR line ends, a byte order mark and stray blanks. A rewrite keeps comments and unknown keys. Time is linear in the
+//! input.
 //!
 //! | module | contents |
 //! |---|---|
@@ -11,6 +12,7 @@
 //! | [`storage`] | `storage.cfg` |
 //! | [`datacenter`] | `datacenter.cfg` |
 //! | [`users`] | `user.cfg` |
+//! | [`credentials`] | `priv/shadow.cfg`, `priv/tfa.cfg`, `priv/token.cfg`, `domains.cfg` |
 //! | [`limits`] | `limits.cfg` |
 //! | [`firewall`] | `firewall/*.fw`, `nodes/NODE/host.fw` |
 //! | [`ha`] | `ha/*`, `lrm_status`, the node's HA lease |
@@ -19,6 +21,7 @@
 //! | [`cidr`], [`version`] | networks; versions of Quorate, QEMU and machine types |
 
 pub mod cidr;
+pub mod credentials;
 pub mod datacenter;
 pub mod firewall;
 pub mod guest;

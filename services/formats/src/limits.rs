@@ -11,7 +11,10 @@
 //! The replicated state machine reads this file, so every release must accept the same files and derive the same values. Unlike the
 //! other schemas, this one therefore rejects unknown keys and a byte order mark.
 
-use crate::syntax::key_value::{self, Line};
+use crate::syntax::{
+    key_value::{self, Line},
+    text::{self, CR_LINE_ENDS},
+};
 
 /// The default for the size of a file, as in pmxcfs.
 pub const FILE_MAX: usize = 1024 * 1024;
@@ -41,6 +44,9 @@ pub enum LimitsError {
     /// The file is too long or not UTF-8.
     #[error("the file must be UTF-8 text of at most {TEXT_MAX} bytes")]
     Text,
+    /// The lines end with CR. Only [`check_line_ends`] returns this.
+    #[error("{CR_LINE_ENDS}")]
+    LineEnds,
     /// A line is malformed, or has an unknown key or an invalid value.
     #[error(
         "line {line}: invalid setting '{text}'; expected a line such as 'file: 4M', 'total: 1G' or 'entries: 1000000'"
@@ -75,7 +81,7 @@ impl Limits {
         let text = short.and_then(|content| std::str::from_utf8(content).ok()).ok_or(LimitsError::Text)?;
         let mut limits = Self::default();
         // Not `key_value::lines`: replicas of the first release reject a byte order mark, and all must decide alike.
-        for (index, text) in text.lines().enumerate() {
+        for (index, text) in text::lf_lines(text).enumerate() {
             let line = index + 1;
             let bad = || LimitsError::Line { line, text: text.trim().to_owned() };
             let (key, value) = match Line::parse(text) {
@@ -102,6 +108,14 @@ impl Limits {
         let entries = [("file", self.file), ("total", self.total), ("entries", self.entries)];
         key_value::print(entries.map(|(key, value)| (key, value.to_string())))
     }
+}
+
+/// Rejects a file with CR line ends before it is replicated. The state machine reads it as one line, which may be a comment.
+///
+/// # Errors
+/// [`LimitsError::LineEnds`].
+pub fn check_line_ends(content: &[u8]) -> Result<(), LimitsError> {
+    if text::has_cr_line_ends(content) { Err(LimitsError::LineEnds) } else { Ok(()) }
 }
 
 fn bytes(text: &str) -> Option<usize> {

@@ -8,6 +8,14 @@ pub const STORAGE_CFG: &str = "storage.cfg";
 pub const DATACENTER_CFG: &str = "datacenter.cfg";
 /// Users, groups and permissions.
 pub const USER_CFG: &str = "user.cfg";
+/// Password hashes.
+pub const SHADOW_CFG: &str = "priv/shadow.cfg";
+/// The users' second factors.
+pub const TFA_CFG: &str = "priv/tfa.cfg";
+/// The secrets of API tokens.
+pub const TOKEN_CFG: &str = "priv/token.cfg";
+/// Authentication realms.
+pub const DOMAINS_CFG: &str = "domains.cfg";
 /// Size limits of the config store.
 pub const LIMITS_CFG: &str = "limits.cfg";
 /// HA resources.

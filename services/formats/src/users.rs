@@ -2,10 +2,15 @@
 //!
 //! The gateway derives a user's role from it. Source: the Proxmox VE Administration Guide, "User Management".
 
+use std::collections::BTreeSet;
+
 pub use crate::paths::USER_CFG;
-use crate::syntax::{
-    record::{self, Record},
-    text::{self, percent_decode},
+use crate::{
+    settings::{Finding, Support, USERS},
+    syntax::{
+        record::{self, Record},
+        text::{self, percent_decode},
+    },
 };
 
 /// The superuser, who needs no line.
@@ -126,7 +131,8 @@ fn flag(field: &str) -> Option<bool> {
 impl Line {
     fn parse(record: &Record) -> Self {
         let text = record.text();
-        if text.is_empty() || text.starts_with('#') {
+        // A comment with a CR may hide a restriction.
+        if text.is_empty() || text.starts_with('#') && !text::has_bare_cr(&text) {
             return Self::Irrelevant;
         }
         Self::of_fields(&record::fields(&text).collect::<Vec<_>>()).unwrap_or(Self::Invalid(text))
@@ -161,7 +167,9 @@ impl Line {
                 acl.subjects.iter().all(|subject| subject.contains('@')).then_some(Self::Acl(acl))?
             }
             "role" => ends_after(3).and(required(1)).map(|name| Self::Role(name.to_owned()))?,
-            "pool" | "token" => ends_after(5).map(|()| Self::Irrelevant)?,
+            kind if USERS.support(kind, "") == Support::Ignored => {
+                ends_after(5).map(|()| Self::Irrelevant)?
+            }
             _ => return None,
         })
     }
@@ -183,6 +191,16 @@ impl UserConfig {
     /// All lines, in order.
     pub fn lines(&self) -> impl Iterator<Item = Line> {
         self.lines.iter().map(Line::parse)
+    }
+
+    /// One warning for each type of record that has no effect.
+    #[must_use]
+    pub fn ignored_records(&self) -> Vec<Finding> {
+        let texts: Vec<String> = self.lines.iter().map(Record::text).collect();
+        let kinds = texts.iter().filter_map(|text| record::fields(text).next());
+        let ignored: BTreeSet<&str> =
+            kinds.filter(|kind| USERS.support(kind, "") == Support::Ignored).collect();
+        ignored.into_iter().flat_map(|kind| USERS.check(kind, "")).collect()
     }
 
     /// Whether there is a `user:` line of this name, valid or not.

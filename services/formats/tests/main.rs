@@ -1,5 +1,7 @@
 //! The integration tests of `quorate-formats`, linked into one executable.
 
+mod credentials;
+mod files;
 mod schemas;
 mod settings;
 mod syntax;

@@ -8,6 +8,7 @@ use nix::time::ClockId;
 use proptest::prelude::*;
 use quorate_formats::{
     cidr::Cidr,
+    credentials::{domains, shadow, tfa},
     datacenter::DatacenterConfig,
     guest::{Lease, VmConfig, config, references, session, settings},
     ha::{Groups, LocalLease, Resources, groups},
@@ -55,6 +56,8 @@ fn read_as_everything(file: &str) {
     let _ =
         (DATACENTER.check_lines(file), Limits::parse(bytes), Lease::parse(bytes), LocalLease::parse(file));
     let _ = (file.parse::<Cidr>(), GuestPath::parse(file), groups::nodes(file), property::size(file));
+    let _ = (shadow::with_hash(file, "a", None), shadow::hash_of(file, "a"), shadow::check(file));
+    let _ = (tfa::users_with_factor(bytes), domains::requires_factor(bytes));
     let _ = (text::percent_decode(file), version::too_old(file, file));
 }
 
@@ -144,7 +147,7 @@ fn limits_cfg_is_read_exactly_as_by_the_first_release() {
                 }
                 Err(LimitsError::Line { line, .. }) => Err((line, false)),
                 Err(LimitsError::File { line }) => Err((line, true)),
-                Err(LimitsError::Text) => Err((0, false)),
+                Err(LimitsError::Text | LimitsError::LineEnds) => Err((0, false)),
             };
             assert_eq!(read, limits_of_first_release(&text), "{text:?}");
         }
@@ -158,7 +161,7 @@ fn limits_cfg_is_read_exactly_as_by_the_first_release() {
 /// Pieces of all formats, so that random files get past the first line.
 #[rustfmt::skip]
 const TOKENS: &[&str] = &[
-    "\n", "\n", "\n", "\r\n", "\n\t", " ", ":", ": ", ",", "=", ";", "#", "%", "/", "[", "]", "\u{feff}", "\u{a0}", "é", "\0", "a", "1", "100",
+    "\n", "\n", "\n", "\r\n", "\r", "\n\t", " ", ":", ": ", ",", "=", ";", "#", "%", "/", "[", "]", "\u{feff}", "\u{a0}", "é", "\0", "a", "1", "100",
     "vm: 100", "group: a", "dir: a", "nodes ", "[PENDING]", "[a]", "delete: ", "scsi0: ", "net0: ", "rootfs: ", "memory: ", "virtio",
     "local:100/a.raw", "migration: ", "network=10.0.0.0/8", "bwlimit: default=", "user:a@pve:", "acl:1:/:a@pve:", "file: ", "4M",
 ];

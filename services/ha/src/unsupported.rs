@@ -1,9 +1,12 @@
-//! Entries of the HA files that parse but are not applied. Each is named, so that nobody relies on it.
+//! Entries of the HA files that the support table does not implement. Each is named, so that nobody relies on it.
+
+use std::collections::BTreeSet;
 
 use ha_core::Files;
 use quorate_formats::{
     ha::{Sid, resources},
     paths::HA_RULES,
+    settings::{self, SectionSchema},
     syntax::section::{self, Section},
 };
 
@@ -30,24 +33,36 @@ pub(crate) fn report(files: &Files, known: &ConfigErrors, config_errors: &mut Co
 }
 
 fn of_resources(text: &str) -> Option<String> {
-    let is_managed = |section: &&Section| section.kind == "vm" && section.name.parse::<Sid>().is_ok();
-    let names = names(section::parse(text).ok()?.iter().filter(|section| !is_managed(section)))?;
-    Some(format!(
-        "{}: not applied: {names}. HA manages only VMs ('vm: VMID'), so these are neither started nor recovered",
-        resources::PATH
-    ))
+    let invalid_id =
+        |section: &Section| section.name.parse::<Sid>().is_err().then_some("expected 'vm: VMID'");
+    message(&settings::HA_RESOURCES, &section::parse(text).ok()?, invalid_id)
 }
 
 fn of_rules(text: &str) -> Option<String> {
-    let is_enabled = |section: &&Section| section.get("disable").is_none_or(|value| value != "1");
-    let names = match section::parse(text) {
-        Ok(sections) => names(sections.iter().filter(is_enabled))?,
-        Err(error) => format!("the whole file (line {} is invalid)", error.line),
+    match section::parse(text) {
+        Ok(sections) => message(&settings::HA_RULES, &sections, |_| None),
+        Err(error) => {
+            Some(format!("{HA_RULES}: not applied: the whole file (line {} is invalid)", error.line))
+        }
+    }
+}
+
+/// Names the sections whose type is not implemented or that are `invalid`, followed by each distinct cause.
+fn message(
+    schema: &SectionSchema,
+    sections: &[Section],
+    invalid: impl Fn(&Section) -> Option<&'static str>,
+) -> Option<String> {
+    let cause = |section: &Section| {
+        schema
+            .unsupported(&section.kind, section.entries())
+            .map(|(_, note)| note)
+            .or_else(|| invalid(section))
     };
-    Some(format!(
-        "{HA_RULES}: not applied: {names}. Affinity rules are not supported, so guests are placed without them; a group in \
-         ha/groups.cfg restricts a VM to certain nodes"
-    ))
+    let names = names(sections.iter().filter(|section| cause(section).is_some()))?;
+    let causes: BTreeSet<&str> = sections.iter().filter_map(cause).collect();
+    let causes = causes.into_iter().collect::<Vec<_>>().join("; ");
+    Some(format!("{}: not applied: {names}. {causes}", schema.path))
 }
 
 /// `ct:100, ct:101`; `None` if there is no section.
@@ -72,6 +87,16 @@ mod tests {
         let message = of_resources("ct: 100\n\tstate started\n\nvm: 101\n\nvm: web\n\nVM: 102\n").unwrap();
         assert!(message.starts_with("ha/resources.cfg: not applied: ct:100, vm:web, VM:102. "), "{message}");
         assert!(of_resources(&"ct: 100\n".repeat(50_000)).unwrap().contains("ct:100, and 49900 more. "));
+    }
+
+    #[test]
+    fn the_cause_is_the_note_of_the_support_table() {
+        let expected =
+            "ha/resources.cfg: not applied: ct:100, ct:101. HA does not start or recover containers";
+        assert_eq!(of_resources("ct: 100\n\tdisable 1\n\nct: 101\n").unwrap(), expected);
+        for row in settings::HA_RULES.types {
+            assert!(of_rules(&format!("{}: a\n", row.names)).unwrap().ends_with(row.note));
+        }
     }
 
     #[test]

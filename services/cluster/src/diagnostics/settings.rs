@@ -5,16 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use corosync_conf::ClusterConf;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::ConfigStore;
-use quorate_formats::settings::{
-    self as table, DATACENTER, HA_GROUPS, HA_RESOURCES, JOBS, STORAGE, SectionSchema, Support, UNREAD,
-    excerpt,
-};
-use quorate_formats::{
-    guest::VmConfig,
-    paths::{DATACENTER_CFG, GuestPath},
-    storage::StorageConfig,
-    syntax::section::{self, Section},
-};
+use quorate_formats::{paths::GuestPath, settings as table};
 use quorate_proto::gateway::v1::Finding;
 use quorate_types::Reason;
 
@@ -85,9 +76,12 @@ impl Report {
             let reason = format!("{COROSYNC_CONF}: {warning}");
             self.warnings.push(finding(Reason::CorosyncConfWarning, "", reason, "correct or remove the key"));
         }
-        let shared = [DATACENTER_CFG, STORAGE.path, HA_RESOURCES.path, HA_GROUPS.path, JOBS.path];
-        let shared = shared.into_iter().chain(UNREAD.iter().map(|file| file.path));
-        let mut paths: Vec<String> = shared.map(str::to_owned).collect();
+        if let Some(found) =
+            table::check_line_ends(COROSYNC_CONF, conf.as_bytes()).filter(table::Finding::is_rejected)
+        {
+            self.add(COROSYNC_CONF, &found);
+        }
+        let mut paths: Vec<String> = table::checked_files().map(str::to_owned).collect();
         let entries = store.list_recursive("nodes").await?;
         paths.extend(
             entries.into_iter().map(|entry| entry.path).filter(|path| GuestPath::parse(path).is_some()),
@@ -132,48 +126,10 @@ impl Report {
 async fn read_and_check(store: &ConfigStore, path: String) -> Result<(String, Vec<table::Finding>)> {
     let Some(file) = store.get(&path).await? else { return Ok((path, Vec::new())) };
     let checked = tokio::task::spawn_blocking(move || {
-        let found = check(&path, &file.content).unwrap_or_else(|error| {
-            let reason = format!("the file cannot be parsed: {}", excerpt(&error));
-            vec![table::Finding { key: path.clone(), support: Support::Rejected, reason, is_invalid: false }]
-        });
+        let found = table::check_file(&path, &file.content);
         (path, found)
     });
     checked.await.map_err(|error| Error::internal(error.to_string()))
-}
-
-/// The findings of one file, or its syntax error.
-fn check(path: &str, content: &[u8]) -> Result<Vec<table::Finding>, String> {
-    if let Some(GuestPath { kind, .. }) = GuestPath::parse(path) {
-        let config = VmConfig::parse(content).map_err(|error| error.to_string())?;
-        return Ok(quorate_formats::guest::settings::of_next_start(kind, &config));
-    }
-    let text = String::from_utf8_lossy(content);
-    if path == DATACENTER_CFG {
-        Ok(DATACENTER.check_lines(&text))
-    } else if path == STORAGE.path {
-        let config = StorageConfig::parse(content).map_err(|error| error.to_string())?;
-        let found = config
-            .all()
-            .iter()
-            .flat_map(|storage| STORAGE.check(&storage.kind, &storage.name, storage.entries()));
-        Ok(found.collect())
-    } else if path == JOBS.path {
-        let jobs = section::parse(&text).map_err(|error| error.to_string())?;
-        Ok(of_sections(&JOBS, &jobs))
-    } else if let Some(schema) = [&HA_RESOURCES, &HA_GROUPS].into_iter().find(|schema| schema.path == path) {
-        // had reports syntax errors, rules, and the resources that it does not manage.
-        let mut sections = section::parse(&text).unwrap_or_default();
-        sections.retain(|section| path != HA_RESOURCES.path || schema.implements(&section.kind));
-        Ok(of_sections(schema, &sections))
-    } else {
-        Ok(UNREAD.iter().filter(|file| file.path == path).filter_map(|file| file.check(&text)).collect())
-    }
-}
-
-fn of_sections(schema: &SectionSchema, sections: &[Section]) -> Vec<table::Finding> {
-    let found =
-        sections.iter().flat_map(|section| schema.check(&section.kind, &section.name, section.entries()));
-    found.collect()
 }
 
 #[cfg(test)]
@@ -181,29 +137,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_file_is_checked_against_its_own_table() {
-        for (path, text, expected) in [
-            ("nodes/a/qemu-server/100.conf", "bios: ovmf\nballoon: 64\n", "rejected bios, ignored balloon"),
-            ("nodes/a/lxc/101.conf", "hostname: a\ndev0: /dev/null\n", "rejected dev0"),
-            ("datacenter.cfg", "migration: secure\nmax_workers: 4\n", "ignored max_workers"),
-            ("storage.cfg", "lvmthin: thin\n\tvgname pve\n", "rejected lvmthin:thin"),
-            ("jobs.cfg", "\u{feff}vzdump: daily\r\n\tall 1\r\n", "rejected vzdump:daily"),
-            ("ha/resources.cfg", "ct: 100\n\nvm: 101\n\tstate startd\n", "rejected vm:101"),
-            ("ha/groups.cfg", "group: a\n\tnodes x\n\trestricted yes\n", "rejected group:a"),
-            ("replication.cfg", "local: 100-0\n\ttarget b\n", "rejected replication.cfg"),
-            ("replication.cfg", "\n", ""),
-        ] {
-            let found = check(path, text.as_bytes()).unwrap();
-            let found: Vec<String> = found.iter().map(|one| format!("{} {}", one.support, one.key)).collect();
-            assert_eq!(found.join(", "), expected, "{path}");
-        }
-        assert!(check("storage.cfg", b"nonsense\n").unwrap_err().starts_with("line 1"));
-    }
-
-    #[test]
     fn entries_beyond_the_limit_are_counted() {
         let mut report = Report::default();
-        let found = table::Finding::new("bios", Support::Rejected, "no");
+        let found = table::Finding::new("bios", table::Support::Rejected, "no");
         (0..LISTED_MAX + 7).for_each(|_| report.add("nodes/a/qemu-server/100.conf", &found));
         let (findings, warnings) = report.finish();
         assert_eq!((findings.len(), warnings.len(), findings[0].node.as_str()), (LISTED_MAX + 1, 0, "a"));

@@ -8,6 +8,7 @@ use corosync_conf::{ConfErrors, Entry, Section};
 use quorate_formats::{
     guest::session,
     storage::{Storage, StorageConfig},
+    syntax::{key_value::Line, section, text},
 };
 use quorate_types::GuestKind;
 
@@ -78,23 +79,22 @@ fn not_listed(what: &str) -> String {
 }
 
 /// Checks that each new line is blank, a comment, or has a listed key. This holds whichever of two repeated keys a reader takes.
-fn added_lines(
-    before: &[u8],
-    after: &[u8],
-    keys: &[&str],
-    separator: fn(char) -> bool,
-) -> Result<(), String> {
+fn added_lines(before: &[u8], after: &[u8], keys: &[&str], key_of: fn(&str) -> &str) -> Result<(), String> {
+    // Nodes of the first release would read other settings than those that are checked here.
+    if text::has_cr_line_ends(after) {
+        return Err(text::CR_LINE_ENDS.to_owned());
+    }
     let after = std::str::from_utf8(after).map_err(|_| "it is not UTF-8".to_owned())?;
     let before = String::from_utf8_lossy(before);
-    let known: BTreeSet<&str> = before.trim_start_matches('\u{feff}').lines().map(str::trim).collect();
-    for (index, line) in after.trim_start_matches('\u{feff}').lines().map(str::trim).enumerate() {
+    let known: BTreeSet<&str> = text::lines(&before).map(str::trim).collect();
+    for (index, line) in text::lines(after).map(str::trim).enumerate() {
         if line.is_empty() || known.contains(line) {
             continue;
         }
         if line.contains(|letter: char| letter.is_control() && letter != '\t') {
             return Err(format!("line {} contains a control character", index + 1));
         }
-        let key = line.split(separator).next().unwrap_or_default().trim();
+        let key = key_of(line);
         if !line.starts_with('#') && !keys.contains(&key) {
             return Err(format!("line {}: {}", index + 1, not_listed(key)));
         }
@@ -104,7 +104,7 @@ fn added_lines(
 
 /// Its readers each look for one line, `key: value`.
 fn datacenter(before: &[u8], after: &[u8]) -> Result<(), String> {
-    added_lines(before, after, DATACENTER_KEYS, |letter| letter == ':')
+    added_lines(before, after, DATACENTER_KEYS, |line| Line::parse(line).entry().map_or(line, |(key, _)| key))
 }
 
 fn storage(before: &[u8], after: &[u8]) -> Result<(), String> {
@@ -124,11 +124,12 @@ fn storage(before: &[u8], after: &[u8]) -> Result<(), String> {
         }
     }
     // The built-in `local` exists without being written, and may be spelled out.
-    let mut known = before.to_vec();
+    let before = String::from_utf8_lossy(before);
+    let mut known: Vec<u8> = text::lines(&before).flat_map(|line| line.bytes().chain(*b"\n")).collect();
     if let Some(local) = old.get("local") {
         known.extend(format!("\n{}: local\npath {}\n", local.kind, local.path().unwrap_or_default()).bytes());
     }
-    added_lines(&known, after, STORAGE_KEYS, char::is_whitespace)
+    added_lines(&known, after, STORAGE_KEYS, |line| section::setting(line).0)
 }
 
 /// Every value of each key that is not on the allow-list, in file order. Of a repeated key this release takes the first line and

@@ -209,6 +209,7 @@ fn only_listed_keys_of_datacenter_cfg_and_corosync_conf_change() {
         (put("datacenter.cfg", "\u{feff}keyboard: de\r\n# a note\nhttp_proxy: http://proxy\n"), true),
         (put("datacenter.cfg", "http_proxy: http://other\n"), false),
         (put("datacenter.cfg", "keyboard: de\rfencing: hardware\n"), false),
+        (put("datacenter.cfg", "keyboard: de\rlanguage: de\r"), false),
         (ring(conf("token: 2000\n interface {\n linknumber: 0\n knet_link_priority: 5\n }")), true),
         (ring(conf("").replace("nodeid: 1", "quorum_votes: 2\n nodeid: 1")), true),
         (ring(conf("keyfile: /srv/key")), false),

@@ -2,6 +2,8 @@
 //!
 //! Sources: the names are those that Proxmox VE's firewall documents; the numbers are IANA's.
 
+use crate::syntax::text::is_near;
+
 /// One entry of a macro.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Service {
@@ -131,21 +133,6 @@ pub fn find(name: &str) -> Option<&'static [Service]> {
 pub fn similar(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_lowercase();
     MACROS.iter().map(|(known, _)| *known).find(|known| is_near(&known.to_ascii_lowercase(), &name))
-}
-
-/// Whether two words differ by at most one added, missing or changed letter, or by two swapped ones.
-pub(super) fn is_near(one: &str, two: &str) -> bool {
-    let (one, two) = (one.as_bytes(), two.as_bytes());
-    let same = one.iter().zip(two).take_while(|(a, b)| a == b).count();
-    let (one, two) = (&one[same..], &two[same..]);
-    match one.len().cmp(&two.len()) {
-        std::cmp::Ordering::Less => two.get(1..) == Some(one),
-        std::cmp::Ordering::Greater => one.get(1..) == Some(two),
-        std::cmp::Ordering::Equal => match (one, two) {
-            ([a, b, one @ ..], [c, d, two @ ..]) if (a, b) == (d, c) => one == two,
-            _ => one.get(1..) == two.get(1..),
-        },
-    }
 }
 
 #[cfg(test)]

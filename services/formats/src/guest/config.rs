@@ -80,7 +80,7 @@ impl VmConfig {
         let mut config = Self::default();
         let mut place = Place::Current;
         let mut pending_seen = false;
-        for (index, line) in text.lines().enumerate() {
+        for (index, line) in text::lines(text).enumerate() {
             if let Some(name) = section(line) {
                 let twice = || ConfigError::DuplicateSection { line: index + 1, section: name.to_owned() };
                 place = if name.eq_ignore_ascii_case("pending") {
@@ -123,7 +123,7 @@ impl VmConfig {
             return self.malformed_sections.push(line.to_owned());
         }
         let is_pending = matches!(place, Place::Pending);
-        match (line.strip_prefix('#'), entry(line)) {
+        match (line.strip_prefix('#').filter(|_| !hides_setting(line)), entry(line)) {
             (Some(text), _) if !is_pending => {
                 if !self.description.is_empty() {
                     self.description.push('\n');
@@ -383,6 +383,12 @@ fn clean(line: &str) -> &str {
     line.trim_start_matches(|letter: char| letter.is_whitespace() || letter == BOM).trim_end()
 }
 
+/// Whether a setting or a header follows a CR inside a line. Such a comment is kept as a malformed line, so that it is reported.
+fn hides_setting(line: &str) -> bool {
+    let mut parts = line.split('\r').skip(1).map(clean);
+    parts.any(|part| entry(part).is_some() || lxc_entry(part).is_some() || section(part).is_some())
+}
+
 /// Key and value of a raw LXC line. The value may contain either separator.
 pub(crate) fn lxc_entry(line: &str) -> Option<(&str, &str)> {
     let (key, value) = line.split_once([':', '='])?;
@@ -413,7 +419,8 @@ pub fn is_key(text: &str) -> bool {
 /// The `key: value` lines above the first `[...]` line, in file order. Unlike [`VmConfig::parse`] this cannot fail, for readers that
 /// must act on a running guest whatever else is wrong with its file. Of a repeated key, the last line applies.
 pub fn current_entries(text: &str) -> impl Iterator<Item = (&str, &str)> {
-    let lines = text.lines().map(clean).take_while(|line| !(line.starts_with('[') && line.ends_with(']')));
+    let lines =
+        text::lines(text).map(clean).take_while(|line| !(line.starts_with('[') && line.ends_with(']')));
     lines.filter_map(entry)
 }
 

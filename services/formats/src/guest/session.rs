@@ -17,7 +17,10 @@ use crate::{
         drive::{Medium, Slot},
         keys, network,
     },
-    syntax::property::{Properties, boolean},
+    syntax::{
+        property::{Properties, boolean},
+        text,
+    },
 };
 
 const UNPRIVILEGED: &str = "unprivileged";
@@ -267,6 +270,10 @@ fn is_bookkeeping(key: &str) -> bool {
 /// # Errors
 /// [`Denied`].
 pub fn check_file(kind: GuestKind, vmid: Vmid, before: &[u8], after: &[u8]) -> Result<(), Denied> {
+    // Nodes of the first release would read other settings than those that are checked here.
+    if text::has_cr_line_ends(after) {
+        return Err(Denied::new("file", text::CR_LINE_ENDS));
+    }
     let new = VmConfig::parse(after).map_err(|why| Denied::new("file", why.to_string()))?;
     // Nothing of root's can be kept from a file that no daemon can read.
     let old = VmConfig::parse(before).ok().filter(|_| !before.is_empty());
@@ -296,9 +303,9 @@ pub fn check_file(kind: GuestKind, vmid: Vmid, before: &[u8], after: &[u8]) -> R
 /// Checks each new line by itself. This parser drops some lines (a repeated key, garbage under `[PENDING]`), and the parser of
 /// another version may not.
 fn check_added_lines(kind: GuestKind, vmid: Vmid, before: &str, after: &str) -> Result<(), Denied> {
-    let mut seen: BTreeSet<&str> = before.lines().map(str::trim).collect();
-    for line in after.lines().filter(|line| seen.insert(line.trim())) {
-        let mut alone = VmConfig::parse(line.as_bytes()).unwrap_or_default();
+    let mut seen: BTreeSet<&str> = text::lines(before).map(str::trim).collect();
+    for line in text::lines(after).filter(|line| seen.insert(line.trim())) {
+        let mut alone = VmConfig::parse(format!("{line}\n").as_bytes()).unwrap_or_default();
         // The effect of pending removals is part of the next start's state.
         alone.remove("delete");
         let mut reserved = Reserved::of(kind, vmid, &alone);

@@ -12,7 +12,10 @@ use crate::{
         startup::Startup,
     },
     settings::{CONTAINER, KEYS_MAX, Schema, Support, VM, excerpt},
-    syntax::property::Properties,
+    syntax::{
+        property::Properties,
+        text::{BARE_CR, has_bare_cr},
+    },
 };
 
 /// Where users find the table.
@@ -89,7 +92,8 @@ pub fn check_runnable(config: &VmConfig) -> Result<(), KeyError> {
 
 /// The findings for the current values and for all malformed lines.
 fn of_state(kind: GuestKind, next: &VmConfig) -> Vec<Finding> {
-    let is_for_lxc = |line: &&str| kind == GuestKind::Container && lxc_entry(line).is_some();
+    let is_for_lxc =
+        |line: &&str| kind == GuestKind::Container && lxc_entry(line).is_some() && !has_bare_cr(line);
     let unparsed = || next.unparsed_lines().filter(|line| !is_for_lxc(line));
     if next.values().count() + unparsed().count() > KEYS_MAX {
         return vec![Finding::new("file", Support::Rejected, format!("more than {KEYS_MAX} keys"))];
@@ -97,7 +101,13 @@ fn of_state(kind: GuestKind, next: &VmConfig) -> Vec<Finding> {
     let header = next.malformed_header().map(|header| {
         Finding::new(header, Support::Rejected, "malformed section header: the lines below it have no effect")
     });
-    let entries = next.values().flat_map(|(key, value)| of_entry(kind, key, value));
+    let entries = next.values().flat_map(|(key, value)| {
+        if has_bare_cr(value) {
+            vec![Finding::new(key, Support::Rejected, BARE_CR)]
+        } else {
+            of_entry(kind, key, value)
+        }
+    });
     let malformed = unparsed().map(|line| of_unparsed(kind, line));
     let pending = next.unparsed_pending_lines().map(|line| of_unparsed_pending(kind, line));
     Finding::collect(header.into_iter().chain(entries).chain(malformed).chain(pending))
@@ -128,7 +138,9 @@ fn of_unparsed(kind: GuestKind, line: &str) -> Finding {
     let is_separator = |letter: char| letter.is_whitespace() || matches!(letter, ':' | '=');
     let (word, rest) = line.split_once(is_separator).unwrap_or((line, ""));
     let key = word.to_ascii_lowercase();
-    if schema(kind).knows(&key) && !rest.trim_matches(is_separator).is_empty() {
+    if has_bare_cr(line) {
+        Finding::new(word, Support::Rejected, BARE_CR)
+    } else if schema(kind).knows(&key) && !rest.trim_matches(is_separator).is_empty() {
         Finding::new(word, Support::Rejected, format!("malformed line; write '{key}: VALUE'"))
     } else {
         Finding::new(word, Support::Ignored, "ignored: the line is not 'key: value'")

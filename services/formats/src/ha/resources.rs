@@ -160,7 +160,7 @@ impl Resources {
 }
 
 fn sid_of(section: &Section) -> Option<Sid> {
-    if section.kind == "vm" { section.name.parse().ok() } else { None }
+    if crate::settings::HA_RESOURCES.implements(&section.kind) { section.name.parse().ok() } else { None }
 }
 
 fn resource(section: &Section) -> Resource {

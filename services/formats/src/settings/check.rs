@@ -106,6 +106,13 @@ impl Schema {
         self.rows.iter().find(|row| row.has_name(key) && row.values.matches(value))
     }
 
+    /// The class of a key with this value, without the options of a property string.
+    #[must_use]
+    pub fn support(&self, key: &str, value: &str) -> Support {
+        let without_row = || if self.knows(key) { self.invalid } else { self.unknown };
+        self.row(key, value).map_or_else(without_row, |row| row.support)
+    }
+
     /// Checks a key with its value. The result is empty if both are implemented.
     #[must_use]
     pub fn check(&self, key: &str, value: &str) -> Vec<Finding> {
@@ -204,6 +211,24 @@ impl SectionSchema {
         self.types.iter().any(|row| row.has_name(kind) && row.support == Support::Implemented)
     }
 
+    /// The class and the note of a section's type; `None` if the type is implemented or the section is disabled.
+    pub fn unsupported<'a>(
+        &self,
+        kind: &str,
+        settings: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Option<(Support, &'static str)> {
+        let row = self.types.iter().find(|row| row.has_name(kind));
+        let (support, note) =
+            row.map_or((Support::Rejected, "unknown section type"), |row| (row.support, row.note));
+        let is_disabled = self.disabled_by.is_some_and(|(switch, values)| {
+            settings
+                .into_iter()
+                .find(|(key, _)| *key == switch)
+                .is_some_and(|(_, value)| values.matches(value))
+        });
+        (support != Support::Implemented && !is_disabled).then_some((support, note))
+    }
+
     /// Checks a section. One of a type that is not implemented has a single finding, or none if it is disabled.
     pub fn check<'a>(
         &self,
@@ -212,14 +237,9 @@ impl SectionSchema {
         settings: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Vec<Finding> {
         let section = format!("{kind}:{name}");
-        let mut settings = settings.into_iter();
-        let (support, note) = match self.types.iter().find(|row| row.has_name(kind)) {
-            Some(row) => (row.support, row.note),
-            None => (Support::Rejected, "unknown section type"),
-        };
-        if support == Support::Implemented {
+        if self.implements(kind) {
             let mut seen = BTreeSet::new();
-            return Finding::collect(settings.flat_map(|(key, value)| {
+            return Finding::collect(settings.into_iter().flat_map(|(key, value)| {
                 if seen.insert(key) {
                     return self.keys.check_named(&section, Some(key), value);
                 }
@@ -227,16 +247,11 @@ impl SectionSchema {
                 vec![Finding::new(&section, Support::Ignored, reason)]
             }));
         }
-        let is_disabled = settings.any(|(key, value)| match key {
-            "disable" => Values::True.matches(value),
-            "enabled" => Values::False.matches(value),
-            _ => false,
-        });
-        if is_disabled {
-            Vec::new()
-        } else {
-            vec![Finding::new(&section, support, reason(None, support, note))]
-        }
+        let found = self.unsupported(kind, settings);
+        found
+            .map(|(support, note)| Finding::new(&section, support, reason(None, support, note)))
+            .into_iter()
+            .collect()
     }
 }
 

@@ -1,14 +1,15 @@
 //! The settings of the cluster-wide files.
 
 use super::schema::{
-    Schema, SectionSchema, Support, UnreadFile,
-    Values::{Any, Boolean, Decimal, False, Integer, OneOf, Other},
+    DataFile, Schema, SectionSchema, Support, UnreadFile,
+    Values::{Any, Boolean, Decimal, False, Integer, OneOf, Other, True},
     ignored, implemented, lenient, options, rejected, strict,
 };
 
 /// `storage.cfg`. A storage of a rejected type is offline.
 pub static STORAGE: SectionSchema = SectionSchema {
     path: "storage.cfg",
+    disabled_by: Some(("disable", True)),
     types: &[
         implemented("dir", Any, "a directory with image files"),
         implemented("btrfs", Any, "used as a directory; images that are stored in subvolumes are not found"),
@@ -107,6 +108,7 @@ static HA: Schema = lenient(&[
 /// `ha/resources.cfg`.
 pub static HA_RESOURCES: SectionSchema = SectionSchema {
     path: "ha/resources.cfg",
+    disabled_by: None,
     types: &[
         implemented("vm", Any, "a VM under HA"),
         rejected("ct", Any, "HA does not start or recover containers"),
@@ -124,6 +126,7 @@ pub static HA_RESOURCES: SectionSchema = SectionSchema {
 /// `ha/groups.cfg`.
 pub static HA_GROUPS: SectionSchema = SectionSchema {
     path: "ha/groups.cfg",
+    disabled_by: None,
     types: &[implemented("group", Any, "a group of nodes")],
     keys: lenient(&[
         implemented("nodes", Any, "nodes with priorities"),
@@ -137,9 +140,14 @@ pub static HA_GROUPS: SectionSchema = SectionSchema {
 /// `ha/rules.cfg`.
 pub static HA_RULES: SectionSchema = SectionSchema {
     path: "ha/rules.cfg",
+    disabled_by: Some(("disable", True)),
     types: &[
-        rejected("node-affinity", Any, "HA places guests without regard to this rule; use an HA group"),
-        rejected("resource-affinity", Any, "HA places guests without regard to this rule"),
+        rejected(
+            "node-affinity",
+            Any,
+            "HA places guests without regard to node affinity (use a group in ha/groups.cfg)",
+        ),
+        rejected("resource-affinity", Any, "HA places guests without regard to resource affinity"),
     ],
     keys: lenient(&[]),
 };
@@ -147,12 +155,47 @@ pub static HA_RULES: SectionSchema = SectionSchema {
 /// `jobs.cfg`.
 pub static JOBS: SectionSchema = SectionSchema {
     path: "jobs.cfg",
+    disabled_by: Some(("enabled", False)),
     types: &[
         rejected("vzdump", Any, "this backup job never runs; call vzdump from cron or a systemd timer"),
         ignored("realm-sync", Any, "this job never runs"),
     ],
     keys: lenient(&[]),
 };
+
+/// `limits.cfg`. A file with a rejected line cannot be written.
+pub static LIMITS: Schema = strict(&[
+    implemented("file", Any, "bytes of one file, such as 4M"),
+    implemented("total", Any, "bytes of all files together"),
+    implemented("entries", Any, "the number of files and directories"),
+]);
+
+const fn data(paths: &'static str, note: &'static str) -> DataFile {
+    DataFile { paths, note }
+}
+
+/// The files that are read and have no table of keys.
+pub static DATA: &[DataFile] = &[
+    data("priv/shadow.cfg", "password hashes; an invalid or repeated line draws a warning"),
+    data("priv/token.cfg", "secrets of API tokens, for the VerifyToken call only"),
+    data("priv/authorized_keys priv/known_hosts", "SSH keys; their options are kept for sshd and ssh"),
+    data(
+        "pve-root-ca.pem priv/pve-root-ca.key nodes/NODE/pve-ssl.pem",
+        "the cluster CA and node certificates",
+    ),
+    data("nodes/NODE/pveproxy-ssl.pem nodes/NODE/pveproxy-ssl.key", "a certificate for browsers"),
+    data(
+        "priv/corosync.key priv/qdevice.pem priv/qdevice.key",
+        "the next ring key; the QDevice's credentials",
+    ),
+    data("nodes/NODE/gateway nodes/NODE/joining priv/removed", "state of the cluster's members"),
+    data(
+        "priv/quorate/sessions priv/quorate/tokens priv/quorate/overrides.log",
+        "logins, join tokens, vote overrides",
+    ),
+    data("ha/manager_status ha/crm_commands nodes/NODE/lrm_status", "state of HA"),
+    data("priv/lease priv/lock migrations/VMID.json migrations/left", "leases, locks and migration records"),
+];
 
 const fn unread(path: &'static str, support: Support, note: &'static str) -> UnreadFile {
     UnreadFile { path, support, note }

@@ -7,11 +7,11 @@
 //! | file | holds |
 //! |---|---|
 //! | `schema.rs` | the types of the table |
-//! | `vm.rs`, `container.rs`, `cluster.rs`, `firewall.rs` | the table |
-//! | `check.rs` | the checker |
+//! | `vm.rs`, `container.rs`, `cluster.rs`, `corosync.rs`, `access.rs`, `firewall.rs` | the table |
+//! | `check.rs`, `files.rs` | the checker, for a setting and for a whole file |
 //! | `reference.rs` | the reference page |
 //!
-//! Sources: qm.conf(5), pct.conf(5), pvesm(1), datacenter.cfg(5) and ha-manager(1) of Proxmox VE 9.
+//! Sources: qm.conf(5), pct.conf(5), pvesm(1), datacenter.cfg(5) and ha-manager(1) of Proxmox VE 9; corosync.conf(5).
 //!
 //! ```
 //! use quorate_formats::settings::{Support, VM};
@@ -20,18 +20,24 @@
 //! assert_eq!(VM.check("net0", "virtio,bridge=vmbr0,tag=20")[0].support, Support::Rejected);
 //! ```
 
+mod access;
 mod check;
 mod cluster;
 mod container;
+mod corosync;
+mod files;
 mod firewall;
 mod reference;
 mod schema;
 mod vm;
 
+pub use access::{DOMAINS, SECOND_FACTORS, TFA, USERS};
 pub use check::{FINDINGS_MAX, Finding, KEYS_MAX, OPTIONS_MAX, excerpt};
-pub use cluster::{DATACENTER, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, STORAGE, UNREAD};
+pub use cluster::{DATA, DATACENTER, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, LIMITS, STORAGE, UNREAD};
 pub use container::CONTAINER;
+pub use corosync::{COROSYNC, corosync_keys};
+pub use files::{check_file, check_line_ends, checked_files};
 pub use firewall::{FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST};
 pub use reference::reference_page;
-pub use schema::{Row, Schema, SectionSchema, Support, UnreadFile, Values};
+pub use schema::{CorosyncSection, DataFile, Row, Schema, SectionSchema, Support, UnreadFile, Values};
 pub use vm::VM;

@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use super::{
-    CONTAINER, DATACENTER, FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST, HA_GROUPS, HA_RESOURCES,
-    HA_RULES, JOBS, KEYS_MAX, OPTIONS_MAX, Row, STORAGE, Schema, UNREAD, VM, Values,
+    CONTAINER, COROSYNC, DATA, DATACENTER, FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST, KEYS_MAX, LIMITS,
+    OPTIONS_MAX, Row, SECOND_FACTORS, Schema, TFA, UNREAD, USERS, VM, Values, files::SECTION_FILES,
 };
 
 const INTRODUCTION: &str = "\
@@ -44,7 +44,12 @@ Remove the setting with `qm set` or `pct set`, for example `qm set 100 --delete 
 ## Reading the tables
 
 The first row that matches a key and its value applies. `0 or 1` includes `yes`, `on`, `true` and `no`, `off`, `false`.
-[corosync.conf](../operations/corosync-conf.md) and [user.cfg](../security.md) have pages of their own; `pvecm doctor` checks them too.
+
+Lines end with LF or CRLF. A file with only CR line ends is read like one with LF, and `pvecm doctor` warns, because Proxmox VE and
+the first release read it as one line. Such a `corosync.conf` or `limits.cfg` cannot be written, such a `priv/shadow.cfg` or
+`priv/token.cfg` grants nothing, and a web login cannot write such a guest config, `storage.cfg` or `datacenter.cfg`.
+In a file with LF, a CR inside a line never starts a new line: `pvecm doctor` reports it, and a guest with one in a setting does
+not start.
 
 In the cluster-wide files:
 
@@ -69,7 +74,26 @@ const FIREWALL: &str = "
 ## Firewall options
 
 A rejected line is skipped and reported, and the rest of the file applies: see [the firewall](../operations/firewall.md).
-`pvecm doctor` reports it as `FIREWALL_FILE_INVALID`, and an ignored option as `FIREWALL_WARNING`.
+`pvecm doctor` reports it as `FIREWALL_FILE_INVALID`, and an ignored option as `FIREWALL_WARNING`. The files in
+`sdn/firewall` are not read, and draw that warning too.
+";
+
+const COROSYNC_CONF: &str = "
+## corosync.conf
+
+A file with an invalid value of an implemented key is rejected as a whole; [corosync.conf](../operations/corosync-conf.md) lists the
+values. An ignored key is the warning `COROSYNC_CONF_WARNING`. So is an unknown key, in any section, and the warning names the
+likely spelling.
+
+| section | key | value | class | note |
+|---|---|---|---|---|
+";
+
+const ACCESS: &str = "
+## user.cfg and priv/tfa.cfg
+
+What is rejected here [denies the login](../security.md) of the users that it concerns. `pvecm doctor` reports them as
+`LOGIN_RESTRICTED`, and invalid lines as `USER_CFG_INVALID`. An invalid `priv/tfa.cfg` denies every user.
 ";
 
 /// The reference page, in Markdown.
@@ -78,11 +102,13 @@ pub fn reference_page() -> String {
     let mut page = INTRODUCTION
         .replace("{KEYS_MAX}", &KEYS_MAX.to_string())
         .replace("{OPTIONS_MAX}", &OPTIONS_MAX.to_string());
-    for (title, schema) in [("VMs", &VM), ("Containers", &CONTAINER), ("datacenter.cfg", &DATACENTER)] {
+    for (title, schema) in
+        [("VMs", &VM), ("Containers", &CONTAINER), ("datacenter.cfg", &DATACENTER), ("limits.cfg", &LIMITS)]
+    {
         let _ = writeln!(page, "\n## {title}");
         keys(&mut page, "key", schema);
     }
-    for file in [&STORAGE, &HA_RESOURCES, &HA_GROUPS, &HA_RULES, &JOBS] {
+    for file in SECTION_FILES {
         let _ = writeln!(page, "\n## {}\n\n| section type | class | note |\n|---|---|---|", file.path);
         for row in file.types {
             let _ = writeln!(page, "| {} | {} | {} |", names(row), row.support, row.note);
@@ -92,12 +118,26 @@ pub fn reference_page() -> String {
             keys(&mut page, "key", &file.keys);
         }
     }
+    page.push_str(ACCESS);
+    for (noun, schema) in [("record", &USERS), ("tfa.cfg key", &TFA), ("factor", &SECOND_FACTORS)] {
+        keys(&mut page, noun, schema);
+    }
+    page.push_str(COROSYNC_CONF);
+    for section in COROSYNC {
+        for row @ Row { values, support, note, .. } in section.keys.rows {
+            let _ = writeln!(page, "| `{}` | {} | {values} | {support} | {note} |", section.path, names(row));
+        }
+    }
     page.push_str(FIREWALL);
     for (file, schema) in
         [("cluster.fw", &FIREWALL_CLUSTER), ("host.fw", &FIREWALL_HOST), ("VMID.fw", &FIREWALL_GUEST)]
     {
         let _ = writeln!(page, "\n### {file}");
         keys(&mut page, "option", schema);
+    }
+    page.push_str("\n## Files without settings\n\n| file | holds |\n|---|---|\n");
+    for files in DATA {
+        let _ = writeln!(page, "| `{}` | {} |", files.paths.replace(' ', "`, `"), files.note);
     }
     page.push_str("\n## Files that are not read\n\n| file | class | note |\n|---|---|---|\n");
     for file in UNREAD {

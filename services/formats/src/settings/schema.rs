@@ -90,8 +90,28 @@ pub struct SectionSchema {
     pub path: &'static str,
     /// The section types. Other types are rejected.
     pub types: &'static [Row],
+    /// The key and the values that disable a section. A disabled section of a type that is not implemented has no finding.
+    pub disabled_by: Option<(&'static str, Values)>,
     /// The settings in sections of the implemented types.
     pub keys: Schema,
+}
+
+/// A section of `corosync.conf`.
+#[derive(Debug)]
+pub struct CorosyncSection {
+    /// Its path, such as `totem.interface`.
+    pub path: &'static str,
+    /// Its keys.
+    pub keys: Schema,
+}
+
+/// Files that are read and hold no settings.
+#[derive(Debug)]
+pub struct DataFile {
+    /// Their paths below `/etc/pve`, separated by spaces.
+    pub paths: &'static str,
+    /// What they hold.
+    pub note: &'static str,
 }
 
 /// A file of Proxmox VE that no daemon reads.

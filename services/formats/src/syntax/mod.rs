@@ -5,8 +5,8 @@
 //! | [`section`] | `dir: local`, then indented `path /var/lib/vz` | `storage.cfg`, `jobs.cfg`, `ha/*.cfg` |
 //! | [`key_value`] | `migration: secure` | `datacenter.cfg`, `limits.cfg`, guest configs, leases |
 //! | [`property`] | `local:100/disk.raw,size=32G` | values in all of these |
-//! | [`record`] | `user:alice@pve:1:0:::::` | `user.cfg` |
-//! | [`text`] | `a,b;c d`, `on call%3A nights` | lists and free text |
+//! | [`record`] | `user:alice@pve:1:0:::::` | `user.cfg`, `priv/shadow.cfg` |
+//! | [`text`] | `a,b;c d`, `on call%3A nights` | lines, lists and free text |
 
 pub mod key_value;
 pub mod property;

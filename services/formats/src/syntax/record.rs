@@ -2,7 +2,7 @@
 //!
 //! Records are kept as bytes, because old files have comments in Latin-1 and an edit must not change other records.
 
-use super::text::BOM;
+use super::text::{BOM, line_end};
 
 /// One line, without its newline.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,12 +36,13 @@ pub fn fields(text: &str) -> impl Iterator<Item = &str> {
     text.split(':').map(str::trim)
 }
 
-/// Reads a file.
+/// Reads a file. Its lines are those of [`text::lines`](super::text::lines).
 #[must_use]
 pub fn parse(content: &[u8]) -> Vec<Record> {
     let content = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content);
-    let lines = content.split_inclusive(|byte| *byte == b'\n');
-    lines.map(|line| Record(line.strip_suffix(b"\n").unwrap_or(line).to_vec())).collect()
+    let end = line_end(content);
+    let lines = content.split_inclusive(|byte| *byte == end);
+    lines.map(|line| Record(line.strip_suffix(&[end]).unwrap_or(line).to_vec())).collect()
 }
 
 /// Writes a file.

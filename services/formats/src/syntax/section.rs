@@ -179,6 +179,13 @@ impl fmt::Display for SectionConfig {
     }
 }
 
+/// The key and the value of a line below a header.
+#[must_use]
+pub fn setting(line: &str) -> (&str, &str) {
+    let line = line.trim();
+    line.split_once(char::is_whitespace).map_or((line, "1"), |(key, value)| (key, value.trim_start()))
+}
+
 /// Reads a file.
 ///
 /// # Errors
@@ -208,8 +215,8 @@ pub fn parse(text: &str) -> Result<SectionConfig, SectionError> {
             section
                 .inner
                 .extend(comments.drain(..).filter(|line| !line.is_empty()).map(|line| (above, line)));
-            let (key, value) = content.split_once(char::is_whitespace).unwrap_or((content, "1"));
-            section.settings.push((key.to_owned(), value.trim_start().to_owned()));
+            let (key, value) = setting(content);
+            section.settings.push((key.to_owned(), value.to_owned()));
         } else {
             let (kind, name) = content.split_once(':').ok_or_else(invalid)?;
             let (kind, name) = (kind.trim_end(), name.trim_start());

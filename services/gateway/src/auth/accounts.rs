@@ -2,12 +2,15 @@
 //! decision.
 
 use quorate_client::{ConfigStore, File};
-use quorate_formats::users::{REALM, USER_CFG, UserConfig, UserLine};
+use quorate_formats::{
+    paths::{DOMAINS_CFG, TFA_CFG},
+    users::{REALM, USER_CFG, UserConfig, UserLine},
+};
 
 use super::{
     Role,
     acl::{Acl, Restriction},
-    factors::{DOMAINS_CFG, Factors, TFA_CFG},
+    factors::Factors,
 };
 use crate::error::Error;
 

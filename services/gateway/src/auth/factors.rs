@@ -3,15 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use quorate_formats::users::REALM;
-use serde_json::Value;
+use quorate_formats::{
+    credentials::{domains, tfa},
+    paths::TFA_CFG,
+    users::REALM,
+};
 
 use super::acl::Restriction;
-
-/// The users' second factors.
-pub const TFA_CFG: &str = "priv/tfa.cfg";
-/// The authentication realms.
-pub const DOMAINS_CFG: &str = "domains.cfg";
 
 /// The second-factor settings of both files.
 #[derive(Debug, Default)]
@@ -25,12 +23,11 @@ impl Factors {
     /// Reads both files; a missing one is empty.
     #[must_use]
     pub fn parse(tfa: &[u8], domains: &[u8]) -> Self {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_start_matches('\u{feff}').to_owned();
-        let users = users_with_factor(text(tfa).trim());
+        let users = tfa::users_with_factor(tfa);
         Self {
             is_unreadable: users.is_none(),
             users: users.unwrap_or_default(),
-            is_required_by_realm: realm_requires_factor(&text(domains)),
+            is_required_by_realm: domains::requires_factor(domains),
         }
     }
 
@@ -45,62 +42,6 @@ impl Factors {
             self.is_unreadable.then_some(Restriction::UnreadableFactors)
         }
     }
-}
-
-/// `None` if the file is invalid. The parser's message is dropped, since it could quote a secret.
-fn users_with_factor(text: &str) -> Option<BTreeSet<String>> {
-    if !text.starts_with('{') {
-        // The format before Proxmox VE 7.1: `USER:TYPE:DATA`.
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let user = |line: &str| {
-            let (user, _) = line.split_once(':')?;
-            (user.contains('@') && !user.contains('"')).then(|| user.trim().to_owned())
-        };
-        return lines.map(user).collect();
-    }
-    let file: Value = serde_json::from_str(text).ok()?;
-    let Some(users) = file.get("users") else {
-        // A file without users may contain only the WebAuthn and U2F settings.
-        let is_known = |key: &String| matches!(key.as_str(), "webauthn" | "u2f");
-        return file.as_object()?.keys().all(is_known).then(BTreeSet::new);
-    };
-    let has_factor = |user: &Value| user.as_object().is_none_or(|kinds| kinds.values().any(is_active));
-    Some(
-        users
-            .as_object()?
-            .iter()
-            .filter(|(_, user)| has_factor(user))
-            .map(|(name, _)| name.clone())
-            .collect(),
-    )
-}
-
-/// Whether a value of a user's record (`totp`, `recovery`, a lockout, an unknown kind) could restrict a login.
-fn is_active(value: &Value) -> bool {
-    match value {
-        Value::Null | Value::Bool(false) => false,
-        Value::Array(entries) => entries.iter().any(|entry| entry.get("enable") != Some(&Value::Bool(false))),
-        _ => true,
-    }
-}
-
-/// Proxmox VE ignores a section header that follows no empty line, and adds its options to the section before. An option `tfa` counts if
-/// it belongs to the realm by either reading.
-fn realm_requires_factor(domains: &str) -> bool {
-    let (mut is_in_realm, mut follows_empty_line) = (false, true);
-    for line in domains.lines() {
-        let mut words = line.split(|c: char| c == ':' || c.is_whitespace()).filter(|word| !word.is_empty());
-        match words.next() {
-            Some("tfa") if is_in_realm => return true,
-            Some(word) if word.starts_with('#') => continue,
-            Some(kind) if line.contains(':') && (kind == REALM || !line.starts_with(char::is_whitespace)) => {
-                is_in_realm = words.next() == Some(REALM) || is_in_realm && !follows_empty_line;
-            }
-            _ => {}
-        }
-        follows_empty_line = line.is_empty();
-    }
-    false
 }
 
 #[cfg(test)]
@@ -160,6 +101,14 @@ mod tests {
             ("pam: pam\npve: pve\n\ttfa type=oath\n", true),
             ("pve: pve\n\tcomment no tfa: ever\n\npam: pam\n\ttfa type=oath\n", false),
             ("pve: pve\n#\ttfa type=oath\n", false),
+            ("pve: pve\n \npam: pam\n\ttfa type=oath\n", true),
+            ("pve: pve\n\n# next\npam: pam\n\ttfa type=oath\n", false),
+            ("pve: pve\r\ttfa type=oath\r", true),
+            ("pve: pve\n\tcomment a\r\ttfa type=oath\n", true),
+            ("pve: pve\ntfa type=oath\n", true),
+            ("pve: pve\ntfa: type=oath\n", true),
+            ("pve: pve\n\ttfa:type=oath\n", true),
+            ("pve: pve\nnonsense\n", false),
         ] {
             assert_eq!(
                 restriction("", domains),

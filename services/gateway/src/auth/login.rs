@@ -6,7 +6,11 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use quorate_formats::users::{REALM, ROOT, full_name};
+use quorate_formats::{
+    credentials::shadow,
+    paths::SHADOW_CFG,
+    users::{REALM, ROOT, full_name},
+};
 use quorate_pki::fingerprint::Fingerprint;
 use quorate_pki::token::unix_seconds;
 use quorate_proto::gateway::v1::{
@@ -18,7 +22,7 @@ use super::{
     hashing::HashQueue,
     links::{self, LoginLinks},
     members::Members,
-    passwords::{self, SHADOW_CFG},
+    passwords,
     sessions::Sessions,
     throttle::LoginThrottle,
     ticket::{HANDOVER, Purpose, Ticket},
@@ -125,7 +129,7 @@ impl Logins {
             .map_err(|wait| Error::TooManyAttempts { seconds: wait.as_secs() + 1 })?;
         let hash = self.node.store.get(SHADOW_CFG).await?.and_then(|shadow| {
             let name = user.strip_suffix(&format!("@{REALM}"))?;
-            passwords::hash_of(&shadow.text(), name).map(str::to_owned)
+            shadow::hash_of(&shadow.text(), name).map(str::to_owned)
         });
         let is_valid = self.hashes.run(move || passwords::verify(&password, hash.as_deref()));
         let is_valid = is_valid.await.unwrap_or(false);

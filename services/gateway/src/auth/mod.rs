@@ -11,7 +11,7 @@
 //! | `service.rs`, `login.rs`, `users.rs` | AccessService: logins and user management |
 //! | `ticket.rs`, `sessions.rs` | signed tickets; the key and the revocation list |
 //! | `links.rs`, `throttle.rs` | login links; limits on failed logins |
-//! | `passwords.rs`, `hashing.rs` | `priv/shadow.cfg`; bounded concurrency for password hashes |
+//! | `passwords.rs`, `hashing.rs` | password hashes; bounded concurrency for them |
 //! | `accounts.rs`, `acl.rs`, `factors.rs` | a user's role, and restrictions that cannot be enforced |
 //! | `compat.rs` | calls that are forwarded by or to a node of the first release |
 

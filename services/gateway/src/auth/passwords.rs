@@ -1,4 +1,4 @@
-//! Passwords: `priv/shadow.cfg`, one `name:hash` a line, hashed as crypt(3) does.
+//! Password hashes in the format of crypt(3).
 //!
 //! New hashes use yescrypt (`$y$`), as Debian does; `$5$` and `$6$` hashes of older files are also verified.
 
@@ -7,8 +7,6 @@ use std::sync::LazyLock;
 use sha_crypt::ShaCrypt;
 use yescrypt::{PasswordHasher as _, PasswordVerifier, Yescrypt};
 
-/// The file with the hashes.
-pub const SHADOW_CFG: &str = "priv/shadow.cfg";
 /// Characters of a password. Source: what Proxmox VE accepts.
 pub const LENGTH: std::ops::RangeInclusive<usize> = 8..=64;
 
@@ -55,22 +53,6 @@ fn is_affordable(hash: &str) -> bool {
     }
 }
 
-/// The hash of a user (without realm), if it has one.
-#[must_use]
-pub fn hash_of<'a>(shadow: &'a str, user: &str) -> Option<&'a str> {
-    let found =
-        shadow.lines().filter_map(|line| line.trim_end().split_once(':')).find(|(name, _)| *name == user);
-    found.map(|(_, rest)| rest.trim_end_matches(':')).filter(|hash| !hash.is_empty())
-}
-
-/// The file with a user's hash replaced, or removed if `hash` is `None`.
-#[must_use]
-pub fn with_hash(shadow: &str, user: &str, hash: Option<&str>) -> String {
-    let others = shadow.lines().filter(|line| line.split(':').next() != Some(user));
-    let others = others.map(|line| format!("{line}\n"));
-    others.chain(hash.map(|hash| format!("{user}:{hash}:\n"))).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -107,16 +89,6 @@ mod tests {
             assert!(!is_affordable(hash), "{hash}");
         }
         assert!(VECTORS.iter().all(|hash| is_affordable(hash)));
-    }
-
-    #[test]
-    fn a_line_is_replaced_and_others_stay() {
-        let shadow = "alice:$5$a$b:\nbob:$5$c$d:\n";
-        assert_eq!(hash_of(shadow, "alice"), Some("$5$a$b"));
-        assert_eq!(hash_of(shadow, "ali"), None);
-        let changed = with_hash(shadow, "alice", Some("$y$x"));
-        assert_eq!(changed, "bob:$5$c$d:\nalice:$y$x:\n");
-        assert_eq!(with_hash(&changed, "alice", None), "bob:$5$c$d:\n");
     }
 
     proptest! {

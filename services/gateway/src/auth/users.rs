@@ -3,7 +3,11 @@
 use std::time::SystemTime;
 
 use quorate_client::{File, Transaction};
-use quorate_formats::users::{REALM, ROOT, USER_CFG, UserConfig, UserLine, full_name};
+use quorate_formats::{
+    credentials::shadow,
+    paths::SHADOW_CFG,
+    users::{REALM, ROOT, USER_CFG, UserConfig, UserLine, full_name},
+};
 use quorate_pki::token::unix_seconds;
 use quorate_proto::gateway::v1::{SetUserRequest, User};
 
@@ -11,7 +15,7 @@ use super::{
     Role,
     accounts::Accounts,
     login::{Logins, role, wire},
-    passwords::{self, LENGTH, SHADOW_CFG},
+    passwords::{self, LENGTH},
 };
 use crate::error::Error;
 
@@ -97,7 +101,7 @@ impl Logins {
         let changed = self.update(|files| {
             files.users.set(&name, role.map(super::acl::role_name));
             if let Some(hash) = &hash {
-                files.shadow = passwords::with_hash(&files.shadow, &short, Some(hash));
+                files.shadow = shadow::with_hash(&files.shadow, &short, Some(hash));
             }
         });
         let files = changed.await.map_err(|error| error.context(format!("cannot update user '{name}'")))?;
@@ -132,7 +136,7 @@ impl Logins {
         let short = name.strip_suffix(&format!("@{REALM}")).unwrap_or_default().to_owned();
         let changed = self.update(|files| {
             files.users.remove(&name);
-            files.shadow = passwords::with_hash(&files.shadow, &short, None);
+            files.shadow = shadow::with_hash(&files.shadow, &short, None);
         });
         changed.await.map_err(|error| error.context(format!("cannot remove user '{name}'")))?;
         self.sessions.revoke_all(&name).await?;
@@ -147,7 +151,7 @@ fn user(accounts: &Accounts, shadow: &str, line: &UserLine) -> User {
     User {
         role: wire(accounts.acl.role(&line.name).ok().flatten()).into(),
         enabled: line.enabled && (line.expires == 0 || line.expires > now),
-        has_password: short.is_some_and(|short| passwords::hash_of(shadow, short).is_some()),
+        has_password: short.is_some_and(|short| shadow::hash_of(shadow, short).is_some()),
         comment: line.comment.clone(),
         name: line.name.clone(),
         restriction: accounts.restriction(line, now).map(|why| why.to_string()).unwrap_or_default(),

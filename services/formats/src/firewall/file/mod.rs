@@ -64,6 +64,9 @@ pub enum Reason {
     /// A section, name or option is repeated.
     #[error("duplicate '{0}', first defined in line {1}; remove one of them")]
     Twice(String, usize),
+    /// A CR inside a line of a file with LF line ends.
+    #[error("{}", crate::syntax::text::BARE_CR)]
+    BareCr,
     /// A line precedes the first section header.
     #[error("this line is outside any section; add a header above it, such as [RULES]")]
     NoSection,

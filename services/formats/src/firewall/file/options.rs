@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::settings::{FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST, Schema, Support, Values};
-
 use super::{Kind, Reason};
 use crate::{
-    firewall::macros::is_near,
-    syntax::{key_value, property},
+    settings::{FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST, Schema, Support, Values},
+    syntax::{key_value, property, text::is_near},
 };
 
 /// The action for packets that match no rule.

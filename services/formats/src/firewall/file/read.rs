@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{AddressWord, File, Kind, Line, Place, Problem, Reason, Rule, rule, text};
-use crate::firewall::address::Addresses;
+use super::{AddressWord, File, Kind, Line, Place, Problem, Reason, Rule, rule, text::content};
+use crate::{
+    firewall::address::Addresses,
+    syntax::text::{has_bare_cr, lines},
+};
 
 /// The effect of most errors.
 pub const SKIPPED: &str = "line skipped";
@@ -33,9 +36,15 @@ struct Reader<'a> {
 /// Fills an empty file.
 pub(super) fn read(kind: Kind, file: &mut File, text: &str) {
     let mut reader = Reader { kind, file, section: Section::None, seen: BTreeMap::new() };
-    for (number, line) in text::lines(text) {
-        // With one bracket missing it is still a header: what follows must not join the section before it.
-        if line.starts_with('[') || line.ends_with(']') {
+    for (number, raw) in (1..).zip(lines(text)) {
+        let line = content(raw);
+        if has_bare_cr(raw) {
+            reader.bare_cr(raw, number);
+        }
+        if line.is_empty() || has_bare_cr(line) {
+            continue;
+        }
+        if is_header(line) {
             reader.header(line, number);
         } else if let Err(reason) = reader.add(line, number) {
             reader.skip(line, number, &reason);
@@ -43,7 +52,28 @@ pub(super) fn read(kind: Kind, file: &mut File, text: &str) {
     }
 }
 
+/// With one bracket missing it is still a header: what follows must not join the section before it.
+fn is_header(line: &str) -> bool {
+    line.starts_with('[') || line.ends_with(']')
+}
+
 impl Reader<'_> {
+    /// Reports a line that an editor may show as several. The text behind a CR can only make the options more restrictive.
+    fn bare_cr(&mut self, raw: &str, number: usize) {
+        let mut closed = BTreeMap::new();
+        let is_skipped = has_bare_cr(content(raw));
+        for part in raw.split('\r').map(content).skip(usize::from(!is_skipped)) {
+            closed.extend(self.file.options.fail_closed(part));
+            if is_skipped && is_header(part) {
+                self.section = Section::Unknown;
+            }
+        }
+        let skipped = if is_skipped { SKIPPED_RESTRICTION } else { "the text after it is read as a comment" };
+        let closed = closed.iter().map(|(key, value)| format!("'{key}: {value}' applies"));
+        let effects: Vec<String> = std::iter::once(skipped.to_owned()).chain(closed).collect();
+        self.report(number, &Reason::BareCr, effects.join("; "));
+    }
+
     fn report(&mut self, number: usize, reason: &Reason, effect: impl Into<String>) {
         let problem = self.file.problem(number, reason).with_effect(effect);
         self.file.problems.push(problem);

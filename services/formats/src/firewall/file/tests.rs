@@ -134,6 +134,22 @@ fn a_file_reads_the_same_however_an_editor_saved_it() {
 }
 
 #[test]
+fn a_cr_inside_a_line_is_an_error_and_opens_nothing() {
+    let error = |line| [format!("x.fw:{line}: {}", crate::syntax::text::BARE_CR)];
+    for (line, rules) in [("IN DROP # a\rIN ACCEPT", 1), ("IN DROP\rIN ACCEPT", 0), ("#\rIN ACCEPT", 0)] {
+        let text = format!("[RULES]\n{line}\n");
+        assert_eq!(problems(Kind::Guest, &text), error(2), "{line:?}");
+        assert_eq!(File::parse(Kind::Guest, "x.fw", &text).rules.len(), rules, "{line:?}");
+    }
+    let on = "[OPTIONS]\nenable: 1\n";
+    for text in
+        ["[OPTIONS]\renable: 1\r\n", "# a\r[OPTIONS]\renable: 1\r\n", "[OPTIONS]\nenable: 1 #\renable: 0\n"]
+    {
+        assert!(is_guest_enabled(on, text), "{text:?}");
+    }
+}
+
+#[test]
 fn an_unreadable_enable_line_enables_the_firewall() {
     let is_on = |text: &str| {
         is_guest_enabled("[OPTIONS]\nenable: 1\n", text) && is_guest_enabled(text, "[OPTIONS]\nenable: 1\n")

@@ -14,11 +14,8 @@ pub fn decode(bytes: &[u8]) -> String {
     }
 }
 
-/// The lines that have content, numbered from 1, without comments, byte order marks and surrounding blanks. A line ends with LF,
-/// CRLF or CR.
-pub(super) fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+/// A line without its comment, byte order marks and surrounding blanks.
+pub(super) fn content(line: &str) -> &str {
     let is_blank = |letter: char| letter.is_whitespace() || matches!(letter, '\u{feff}' | '\u{200b}');
-    let lines = text.split('\n').flat_map(|line| line.trim_end_matches('\r').split('\r'));
-    let content = lines.map(move |line| line.split('#').next().unwrap_or_default().trim_matches(is_blank));
-    (1..).zip(content).filter(|(_, line)| !line.is_empty())
+    line.split('#').next().unwrap_or_default().trim_matches(is_blank)
 }

@@ -18,7 +18,11 @@ use quorate_formats::{
         references::{self, Disk},
         volume::{Format, VolumeId},
     },
-    syntax::property::{Properties, print_size},
+    syntax::{
+        property::{Properties, print_size},
+        record,
+        text::lines,
+    },
 };
 
 /// Name of the configuration in an archive.
@@ -91,14 +95,13 @@ impl ArchivedConfig {
     pub fn parse(bytes: &[u8]) -> Result<Self, ConfigError> {
         let text = std::str::from_utf8(bytes).map_err(|_| ConfigError::NoText)?;
         let mut disks: Vec<ArchivedDisk> = Vec::new();
-        for disk in text.lines().filter_map(|line| disk(line.strip_prefix(MAP)?)) {
+        for disk in lines(text).filter_map(|line| disk(line.strip_prefix(MAP)?)) {
             let is_known = |known: &ArchivedDisk| known.key == disk.key || known.device == disk.device;
             if !disks.iter().any(is_known) {
                 disks.push(disk);
             }
         }
-        let own: String = text
-            .lines()
+        let own: String = lines(text)
             .filter(|line| !line.starts_with(REMARK))
             .fold(String::new(), |text, line| text + line + "\n");
         let mut archived =
@@ -236,7 +239,7 @@ fn is_plain_cdrom(key: &str, value: &str) -> bool {
 }
 
 fn disk(map: &str) -> Option<ArchivedDisk> {
-    let mut parts = map.split(':');
+    let mut parts = record::fields(map);
     let key = parts.next().filter(|key| references::is_disk_key(key))?.to_owned();
     let device = parts.next()?.to_owned();
     let storage = parts.next()?.to_owned();

@@ -2,6 +2,8 @@
 
 use std::{fmt, str::FromStr};
 
+use quorate_formats::syntax::text;
+
 use super::Round;
 use crate::{files::Edit, sid::Sid, status::State};
 
@@ -59,7 +61,7 @@ impl Round<'_> {
     pub(super) fn apply_commands(&mut self) {
         let Some(file) = self.files.0.get(PATH) else { return };
         self.edits.push(Edit::Delete { path: PATH.to_owned(), expected: file.version });
-        for command in file.text.lines().filter_map(|line| line.parse().ok()) {
+        for command in text::lines(&file.text).filter_map(|line| line.parse().ok()) {
             match command {
                 Command::Migrate(sid, node) => self.request_move(sid, node, State::Migrate),
                 Command::Relocate(sid, node) => self.request_move(sid, node, State::Relocate),
