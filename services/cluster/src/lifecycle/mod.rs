@@ -12,7 +12,7 @@
 //! | `maintenance` | certificate renewal and other periodic work |
 //! | `overview`, `host_load` | `GetCluster` and `GetNode` |
 //! | `address`, `clock`, `disk_space`, `guests`, `link_probe` | preconditions |
-//! | `local`, `readiness`, `voting`, `progress`, `key_files` | steps that several operations share |
+//! | `local`, `readiness`, `voting`, `progress` | steps that several operations share |
 //!
 //! Every operation checks all its preconditions first and reports the failures together. A later failure is rolled back, and
 //! the error states the outcome.
@@ -28,7 +28,6 @@ pub mod expected_votes;
 mod guests;
 pub(crate) mod host_load;
 pub mod join;
-mod key_files;
 pub mod link_probe;
 mod local;
 pub mod maintenance;

@@ -4,9 +4,9 @@
 use corosync_conf::{DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
 
 use quorate_config_backup::{Node, Snapshot, paths::is_below};
+use quorate_formats::ssh_keys::{AUTHORIZED_KEYS, KNOWN_HOSTS};
 
 const CA_CERTIFICATE: &str = "pve-root-ca.pem";
-const AUTHORIZED_KEYS: &str = "priv/authorized_keys";
 /// Used or revoked credentials must stay invalid.
 const REVOCABLE: [&str; 2] = ["priv/quorate/tokens", "priv/quorate/sessions"];
 /// Cluster-wide files and directories.
@@ -22,7 +22,7 @@ const CLUSTER_PATHS: [&str; 14] = [
     // Join tokens, sessions, records of vote overrides.
     "priv/quorate",
     AUTHORIZED_KEYS,
-    "priv/known_hosts",
+    KNOWN_HOSTS,
     // Proxmox VE's ticket signing keys.
     "priv/authkey.key",
     "authkey.pub",

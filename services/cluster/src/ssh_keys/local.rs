@@ -8,10 +8,9 @@ use std::{
 };
 
 use quorate_daemon::atomic_file;
+use quorate_formats::ssh_keys::missing;
 use quorate_types::Reason;
 use tonic::Code;
-
-use super::lines::missing;
 
 /// Why the node's SSH files were not changed.
 #[derive(Debug, thiserror::Error)]

@@ -1,12 +1,12 @@
 //! `SshKeyService`: keeps this node's SSH keys in the shared files of Proxmox VE. Quorate itself does not use SSH.
 
-mod lines;
 mod local;
 
 use std::{path::Path, time::Duration};
 
 use prost_types::Any;
 use quorate_daemon::{Root, caller};
+use quorate_formats::ssh_keys::{self, AUTHORIZED_KEYS, KNOWN_HOSTS};
 use quorate_proto::cluster::v1::{
     UpdateSshKeysRequest, UpdateSshKeysResponse, ssh_key_service_server::SshKeyService,
     update_ssh_keys_request::LocalFiles,
@@ -20,8 +20,6 @@ use crate::{
     procedure::{Context, Procedure, Runner, Store, pack},
 };
 
-const AUTHORIZED_KEYS: &str = "priv/authorized_keys";
-const KNOWN_HOSTS: &str = "priv/known_hosts";
 /// Attempts to merge into a file that other nodes write concurrently.
 const ATTEMPTS: u32 = 16;
 /// Time limit for publishing the keys after a create, join or adoption.
@@ -144,14 +142,14 @@ impl Host {
             })
             .await?;
         if !user_keys.is_empty() || !imported.is_empty() {
-            self.merge(AUTHORIZED_KEYS, |text| lines::authorized(text, &self.name, &user_keys, &imported))
+            self.merge(AUTHORIZED_KEYS, |text| ssh_keys::authorized(text, &self.name, &user_keys, &imported))
                 .await?;
         }
         if !host_keys.is_empty() {
             let conf = self.store.conf().await?.conf;
             let addresses = conf.node_named(&self.name).into_iter().flat_map(|node| node.addresses.values());
             let hosts: Vec<String> = std::iter::once(&self.name).chain(addresses).cloned().collect();
-            self.merge(KNOWN_HOSTS, |text| lines::known(text, &hosts, &host_keys)).await?;
+            self.merge(KNOWN_HOSTS, |text| ssh_keys::known(text, &hosts, &host_keys)).await?;
         }
         Ok(notes)
     }

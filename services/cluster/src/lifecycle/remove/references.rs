@@ -1,17 +1,14 @@
 //! Finds what belongs or refers to a node that is being removed: its directory, join tokens, SSH keys and node lists.
 
 use quorate_client::{ConfigStore, Transaction};
-use quorate_formats::syntax::section;
+use quorate_formats::{
+    ssh_keys::{self, KEY_FILES},
+    syntax::section,
+};
 use quorate_pki::token::{TOKEN_DIRECTORY, TokenRecord};
 use quorate_proto::config::v1::{Entry, EntryKind};
 
-use crate::{
-    error::Result,
-    lifecycle::{
-        guests,
-        key_files::{self, KEY_FILES},
-    },
-};
+use crate::{error::Result, lifecycle::guests};
 
 /// Section configs whose `nodes n1,n2:3` lists are edited.
 const LISTING: [&str; 2] = ["storage.cfg", "ha/groups.cfg"];
@@ -59,7 +56,7 @@ pub(super) async fn of(
     }
     for path in KEY_FILES {
         let Some(file) = store.get(path).await? else { continue };
-        if let Some((rest, dropped)) = key_files::without(&file.text(), name, addresses) {
+        if let Some((rest, dropped)) = ssh_keys::without(&file.text(), name, addresses) {
             references.credentials.put(path, rest, Some(file.version));
             references.steps.push(format!("{path}: {dropped} line(s) of '{name}' are removed"));
         }

@@ -6,7 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use corosync_conf::{ClusterConf, DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
 use quorate_client::{ConfigStore, Transaction};
-use quorate_formats::{guest::lease, paths::GuestPath};
+use quorate_formats::{
+    guest::lease,
+    paths::GuestPath,
+    ssh_keys::{self, KEY_FILES},
+};
 use quorate_pki::{
     ca::ClusterCa,
     paths::{self, CA_CERTIFICATE, CA_KEY},
@@ -16,10 +20,7 @@ use quorate_proto::config::v1::{Entry, EntryKind};
 use crate::{
     corosync::{self, COROSYNC_CONF},
     error::Result,
-    lifecycle::{
-        guests,
-        key_files::{self, KEY_FILES},
-    },
+    lifecycle::guests,
 };
 
 /// The HA configuration. A new cluster would start the old one's guests, wherever else they run.
@@ -64,7 +65,7 @@ pub(super) async fn of(store: &ConfigStore, own: &str) -> Result<Cleanup> {
         let mut text = file.text();
         let mut dropped = 0;
         for (name, addresses) in &others {
-            if let Some((rest, lines)) = key_files::without(&text, name, addresses) {
+            if let Some((rest, lines)) = ssh_keys::without(&text, name, addresses) {
                 (text, dropped) = (rest, dropped + lines);
             }
         }

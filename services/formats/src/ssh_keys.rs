@@ -1,10 +1,18 @@
-//! Merges this node's keys into `priv/authorized_keys` and `priv/known_hosts`: each appears once, and its outdated ones are
+//! `priv/authorized_keys` and `priv/known_hosts`. After a merge each of a node's keys appears once, and its outdated ones are
 //! removed. Other lines are kept, except for duplicates. Source: sshd(8), formats of both files.
 
 use std::collections::BTreeSet;
 
+/// The keys that may log in as root.
+pub const AUTHORIZED_KEYS: &str = "priv/authorized_keys";
+/// The nodes' host keys.
+pub const KNOWN_HOSTS: &str = "priv/known_hosts";
+/// Both files. Source: pmxcfs(8).
+pub const KEY_FILES: [&str; 2] = [AUTHORIZED_KEYS, KNOWN_HOSTS];
+
 /// Merges `own`, the contents of this node's `.pub` files, and the keys of `more`, another `authorized_keys` file.
-pub(super) fn authorized(present: &str, node: &str, own: &[String], more: &str) -> String {
+#[must_use]
+pub fn authorized(present: &str, node: &str, own: &[String], more: &str) -> String {
     let own: Vec<&str> = own.iter().map(|key| key.trim()).filter(|key| blob(key).is_some()).collect();
     let is_own = |line: &str| own.iter().any(|key| blob(key) == blob(line));
     let owner = format!("root@{node}");
@@ -19,7 +27,8 @@ pub(super) fn authorized(present: &str, node: &str, own: &[String], more: &str) 
 }
 
 /// Merges this node's host keys under `hosts`, its name and addresses.
-pub(super) fn known(present: &str, hosts: &[String], own: &[String]) -> String {
+#[must_use]
+pub fn known(present: &str, hosts: &[String], own: &[String]) -> String {
     if hosts.is_empty() || own.is_empty() {
         return join(present.lines());
     }
@@ -45,8 +54,28 @@ pub(super) fn known(present: &str, hosts: &[String], own: &[String]) -> String {
 }
 
 /// The lines of `own` whose keys are not in `shared`.
-pub(super) fn missing<'a>(own: &'a str, shared: &str) -> Vec<&'a str> {
+#[must_use]
+pub fn missing<'a>(own: &'a str, shared: &str) -> Vec<&'a str> {
     own.lines().filter(|line| blob(line).is_some_and(|key| !shared.contains(key))).collect()
+}
+
+/// Removes a node's lines from either file: the remaining text and the number of removed lines, or `None` if it has none. A line
+/// belongs to the node if its comment ends with the name (`root@n4`), or if its host list has the name or one of the addresses.
+#[must_use]
+pub fn without(text: &str, name: &str, addresses: &[String]) -> Option<(String, usize)> {
+    let is_its = |line: &&str| {
+        let host = |host: &str| host == name || addresses.iter().any(|address| address == host);
+        let mut words = line.split_ascii_whitespace();
+        let hosts = words.next().is_some_and(|hosts| !line.starts_with('#') && hosts.split(',').any(host));
+        hosts
+            || words
+                .next_back()
+                .and_then(|comment| comment.rsplit_once('@'))
+                .is_some_and(|(_, at)| at == name)
+    };
+    let dropped = text.lines().filter(is_its).count();
+    let rest = text.lines().filter(|line| !is_its(line)).map(|line| format!("{line}\n")).collect();
+    (dropped > 0).then_some((rest, dropped))
 }
 
 /// The base64 key of a line. It starts with `AAAA`, the high bytes of the length of the key type's name.
@@ -99,7 +128,25 @@ mod tests {
         assert_eq!(known(&merged, &hosts, &own), merged);
     }
 
+    #[test]
+    fn the_lines_of_a_node_go_and_no_other() {
+        let text = "# keys\nssh-rsa AAAA root@n4\nssh-rsa BBBB root@n40\nssh-rsa CCCC root@n1\n";
+        let (rest, dropped) = without(text, "n4", &[]).unwrap();
+        assert_eq!((rest.as_str(), dropped), ("# keys\nssh-rsa BBBB root@n40\nssh-rsa CCCC root@n1\n", 1));
+        let hosts = "n4,10.0.0.4 ssh-rsa AAAA\n10.0.0.4 ssh-rsa AAAA\nn1 ssh-rsa CCCC\n";
+        let (rest, dropped) = without(hosts, "n4", &["10.0.0.4".into()]).unwrap();
+        assert_eq!((rest.as_str(), dropped), ("n1 ssh-rsa CCCC\n", 2));
+        assert_eq!(without("ssh-rsa CCCC root@n1\n", "n4", &[]), None);
+    }
+
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn no_text_makes_the_reader_panic(text in "\\PC{0,60}(\n\\PC{0,60}){0,3}", name in "[a-z0-9-]{1,8}") {
+            let _ = without(&text, &name, &[]);
+        }
+
         #[test]
         fn merging_again_changes_nothing_whatever_the_files_say(
             lines in prop::collection::vec("(hp[12](,hp2)?|#|@x|[a-z ]{0,6}) ?(ssh-rsa )?(AAAA[0-3])?( root@hp[12])?", 0..6),
