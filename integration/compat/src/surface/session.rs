@@ -192,10 +192,10 @@ impl<'a> Session<'a> {
             ],
         )
         .await;
-        // An invalid firewall file guarantees a finding.
-        cli::put(self.node(1), "firewall/cluster.fw", "[RULES]\nnonsense\n").await;
+        // A stopped firewall guarantees a finding that names a node.
+        self.execute(self.node(2), "pve-firewall stop").await;
         let doctor = self.execute(self.node(1), "pvecm doctor").await;
-        cli::done(self.node(1), &["cfg", "rm", "firewall/cluster.fw"]).await;
+        self.execute(self.node(2), "pve-firewall start").await;
         self.add_diagnosis("pvecm doctor", &doctor);
         let line = "pvecm netcheck 10.77.0.1 10.77.0.2 --count 5 --interval 50ms";
         // Enough probes over a lossy link guarantee that the report has reasons.
