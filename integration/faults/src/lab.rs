@@ -130,27 +130,27 @@ impl Lab {
     pub fn keep(&mut self) {
         self.keep = true;
     }
+}
 
-    /// Replaces the packet filter of a node: packets that it receives and sends are dropped by these rules.
-    ///
-    /// # Errors
-    /// What nft says.
-    pub async fn filter(&self, node: &Node, input: &str, output: &str) -> anyhow::Result<()> {
-        let rules = format!(
-            "add table inet quorate_faults\ndelete table inet quorate_faults\ntable inet quorate_faults {{\n\
-             chain input {{ type filter hook input priority 0; policy accept; {input} }}\n\
-             chain output {{ type filter hook output priority 0; policy accept; {output} }}\n}}\n"
-        );
-        let mut command = Command::from(node.command("nft"));
-        command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = command.spawn().context("cannot run nft")?;
-        let mut stdin = child.stdin.take().context("standard input is a pipe")?;
-        stdin.write_all(rules.as_bytes()).await?;
-        drop(stdin);
-        let output = child.wait_with_output().await?;
-        ensure!(output.status.success(), "nft: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(())
-    }
+/// Replaces the packet filter of a node: packets that it receives and sends are dropped by these rules.
+///
+/// # Errors
+/// What nft says.
+pub async fn filter(node: &Node, input: &str, output: &str) -> anyhow::Result<()> {
+    let rules = format!(
+        "add table inet quorate_faults\ndelete table inet quorate_faults\ntable inet quorate_faults {{\n\
+         chain input {{ type filter hook input priority 0; policy accept; {input} }}\n\
+         chain output {{ type filter hook output priority 0; policy accept; {output} }}\n}}\n"
+    );
+    let mut command = Command::from(node.command("nft"));
+    command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut child = command.spawn().context("cannot run nft")?;
+    let mut stdin = child.stdin.take().context("standard input is a pipe")?;
+    stdin.write_all(rules.as_bytes()).await?;
+    drop(stdin);
+    let output = child.wait_with_output().await?;
+    ensure!(output.status.success(), "nft: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
 }
 
 async fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {

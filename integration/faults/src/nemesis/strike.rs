@@ -15,7 +15,7 @@ use nix::{
 use playground::{Error, Groups, Node};
 
 use super::Fault;
-use crate::lab::{Lab, set_clock};
+use crate::lab::{Lab, filter, set_clock};
 
 /// The file that fills a disk.
 const BALLAST: &str = "ballast";
@@ -57,11 +57,11 @@ impl Fault {
             Self::Loss(per_cent) => {
                 let rule = format!("meta l4proto udp numgen random mod 100 < {per_cent} drop;");
                 for node in lab.nodes() {
-                    lab.filter(node, &rule, "").await?;
+                    filter(node, &rule, "").await?;
                 }
             }
-            Self::Mute(number) => lab.filter(node(number), "", "oifname \"eth0\" drop;").await?,
-            Self::Deaf(number) => lab.filter(node(number), "iifname \"eth0\" drop;", "").await?,
+            Self::Mute(number) => filter(node(number), "", "oifname \"eth0\" drop;").await?,
+            Self::Deaf(number) => filter(node(number), "iifname \"eth0\" drop;", "").await?,
             Self::DiskFull(number) => fill(&node(number).root().state_dir("configd"))?,
             Self::ClockJump(number, seconds) => set_clock(node(number), *seconds)?,
         }
@@ -93,10 +93,10 @@ impl Struck {
             Fault::Partition(_) => lab.playground().heal()?,
             Fault::Loss(_) => {
                 for node in lab.nodes() {
-                    lab.filter(node, "", "").await?;
+                    filter(node, "", "").await?;
                 }
             }
-            Fault::Mute(number) | Fault::Deaf(number) => lab.filter(node(number), "", "").await?,
+            Fault::Mute(number) | Fault::Deaf(number) => filter(node(number), "", "").await?,
             Fault::ClockJump(number, _) => set_clock(node(number), 0)?,
             Fault::DiskFull(number) => {
                 let ballast = ballast(&node(number).root().state_dir("configd"));
