@@ -26,7 +26,7 @@ use crate::{
     counters,
     driver::Publisher,
     error::Error,
-    ring_id_file::RingIdFile,
+    ring_id_file::{RingIdFile, RingIdWriter},
     transport::Transport,
     view::{ConfigurationEvent, MemberView, StrangerView, UpSnapshot},
 };
@@ -45,6 +45,7 @@ pub(crate) struct ActiveRing {
     stack: Stack,
     transport: Transport,
     ring_id_file: RingIdFile,
+    ring_id_writer: RingIdWriter,
     /// False while the send queue is nearly full.
     flow_open: bool,
     failure: Option<Error>,
@@ -88,6 +89,7 @@ impl ActiveRing {
             stack,
             transport,
             ring_id_file,
+            ring_id_writer: RingIdWriter::default(),
             flow_open: true,
             failure: None,
             seen: BTreeMap::new(),
@@ -256,7 +258,7 @@ impl ActiveRing {
         while let Some(output) = self.stack.poll_output() {
             match output {
                 Output::Send { to, packet } => self.transport.send(now, to, packet),
-                Output::StoreRingSeq(sequence) => self.store_ring_seq(now, sequence),
+                Output::StoreRingSeq(sequence) => self.store_ring_seq(sequence),
                 // The core has logged it.
                 Output::StateChanged { .. } => {}
                 Output::FeaturesAgreed { .. } => self.links_follow_token(now),
@@ -295,11 +297,23 @@ impl ActiveRing {
         self.transport.set_token_timeout(now, &self.config, token);
     }
 
-    fn store_ring_seq(&mut self, now: Instant, sequence: u64) {
-        match self.ring_id_file.store(sequence) {
-            Ok(()) => self.stack.handle_input(now, Input::Stored { ring_seq: sequence }),
-            // Going on would risk a ring id that is used twice.
-            Err(source) => self.failure = Some(self.ring_id_error(source)),
+    fn store_ring_seq(&mut self, sequence: u64) {
+        if let Err(source) = self.ring_id_writer.start(self.ring_id_file.clone(), sequence) {
+            self.failure = Some(self.ring_id_error(source));
+        }
+    }
+
+    pub(crate) fn ring_id_writer(&self) -> &RingIdWriter {
+        &self.ring_id_writer
+    }
+
+    /// The write of the ring id file has ended.
+    pub(crate) fn handle_stored(&mut self, now: Instant, clients: &mut Clients, publisher: &Publisher) {
+        match self.ring_id_writer.take() {
+            Some(Ok(ring_seq)) => self.feed(now, Input::Stored { ring_seq }, clients, publisher),
+            // The reservation would run out in the middle of a later formation, with all members waiting.
+            Some(Err(source)) => self.failure = Some(self.ring_id_error(source)),
+            None => {}
         }
     }
 

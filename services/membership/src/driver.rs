@@ -29,6 +29,7 @@ use crate::{
     config::RingConfig,
     error::Error,
     handle::{COMMANDS_MAX, Command, MULTICASTS_MAX, Multicast, RingHandle},
+    ring_id_file::RingIdWriter,
     transport::Transport,
     view::{ConfigurationEvent, RingSnapshot, RingView},
 };
@@ -227,6 +228,8 @@ enum Turn {
     Multicast(Option<Multicast>),
     Datagrams,
     Deadline,
+    /// The write of the ring id file has ended.
+    Stored,
     Retry,
     /// Nobody waited behind the datagrams.
     Nothing,
@@ -252,6 +255,11 @@ impl Driver {
                         ring.handle_deadline(now, &mut self.clients, &self.publisher);
                     }
                 }
+                Turn::Stored => {
+                    if let Some(ring) = &mut self.ring {
+                        ring.handle_stored(now, &mut self.clients, &self.publisher);
+                    }
+                }
                 Turn::Retry => self.retry(now),
             }
             self.finish_turn();
@@ -265,10 +273,12 @@ impl Driver {
         let sending = self.takes_messages();
         let retry = self.failed.as_ref().map(|failed| failed.retry);
         let transport = self.ring.as_ref().map(ActiveRing::transport);
+        let writer = self.ring.as_ref().map(ActiveRing::ring_id_writer);
         let flooded = self.datagram_turns >= DATAGRAM_TURNS_MAX;
         let turn = tokio::select! {
             biased;
             () = readable(transport), if !flooded => Turn::Datagrams,
+            () = stored(writer) => Turn::Stored,
             () = until(deadline) => Turn::Deadline,
             () = until(retry) => Turn::Retry,
             command = self.commands.recv() => Turn::Command(command),
@@ -515,6 +525,13 @@ async fn readable(transport: Option<&Transport>) {
                 std::future::pending::<()>().await;
             }
         }
+        None => std::future::pending().await,
+    }
+}
+
+async fn stored(writer: Option<&RingIdWriter>) {
+    match writer {
+        Some(writer) => writer.finished().await,
         None => std::future::pending().await,
     }
 }

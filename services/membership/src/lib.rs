@@ -17,7 +17,7 @@
 //! | `transport/` | sockets: knet, udpu, udp |
 //! | `reload.rs` | corosync.conf is read again when a member asks for it |
 //! | `unusable.rs` | a corosync.conf that cannot be used at the start |
-//! | `ring_id_file.rs` | the id of the last ring, kept |
+//! | `ring_id_file.rs` | the reserved ring sequences, on disk |
 //! | `handle.rs`, `view.rs` | the way into the thread, and what it shows of itself |
 //! | `grpc/` | `MembershipService` |
 //! | `metrics.rs`, `error.rs` | what observers and callers see |

@@ -1,5 +1,6 @@
 //! The file that makes ring ids unique across restarts: `ringid_<nodeid>`, 8 bytes, little endian.
 //!
+//! It holds an upper bound of the sequences in use, which the ring raises ahead of time through a [`RingIdWriter`].
 //! A missing file counts as sequence 0, which the join messages of the other members raise.
 //! A damaged one tells that there were rings: it goes on from the seconds since 1970, far above what rings can have used.
 //! So a broken disk never keeps a node out, and leads to no ring id that was used before.
@@ -9,6 +10,8 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    sync::Arc,
+    thread::{self, JoinHandle},
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -16,6 +19,7 @@ use membership_core::srp::message::RING_SEQ_STORED_MAX;
 use quorate_daemon::atomic_file;
 use quorate_state::Format;
 use quorate_types::NodeId;
+use tokio::sync::Notify;
 
 /// Where one node's ring sequence is kept.
 #[derive(Debug, Clone)]
@@ -65,6 +69,53 @@ impl RingIdFile {
     }
 }
 
+/// Stores sequences on another thread, one at a time, so that a slow disk does not delay the token.
+#[derive(Debug, Default)]
+pub struct RingIdWriter {
+    thread: Option<JoinHandle<io::Result<u64>>>,
+    done: Arc<Notify>,
+}
+
+impl RingIdWriter {
+    /// Begins to store a sequence.
+    ///
+    /// # Errors
+    /// The operating system refuses a thread.
+    ///
+    /// # Panics
+    /// If the result of the previous write has not been taken.
+    pub fn start(&mut self, file: RingIdFile, sequence: u64) -> io::Result<()> {
+        assert!(self.thread.is_none(), "the ring stores one sequence at a time");
+        let done = Arc::clone(&self.done);
+        let write = move || {
+            let result = file.store(sequence);
+            done.notify_one();
+            result.map(|()| sequence)
+        };
+        self.thread = Some(thread::Builder::new().name("ring-id".to_owned()).spawn(write)?);
+        Ok(())
+    }
+
+    /// Waits until [`RingIdWriter::take`] has a result. Cancel-safe.
+    pub async fn finished(&self) {
+        self.done.notified().await;
+    }
+
+    /// The stored sequence, or the error; `None` if no write was started. Blocks until the write ends.
+    pub fn take(&mut self) -> Option<io::Result<u64>> {
+        Some(self.thread.take()?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    }
+}
+
+impl Drop for RingIdWriter {
+    /// Waits for the write in progress: if it ended later, it could replace a higher sequence of the next ring.
+    fn drop(&mut self) {
+        if let Some(Err(error)) = self.take() {
+            tracing::warn!(%error, "cannot store the ring ID of a ring that has ended");
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,6 +138,30 @@ mod tests {
         file.store(0x1_0000_0005).expect("writable");
         file.store(0x1_0000_0009).expect("writable");
         assert_eq!(file.load().expect("readable"), 0x1_0000_0009);
+    }
+
+    #[tokio::test]
+    async fn the_writer_reports_the_stored_sequence_or_the_error() {
+        let (dir, file) = file();
+        let mut writer = RingIdWriter::default();
+        writer.start(file.clone(), 1029).expect("a thread");
+        writer.finished().await;
+        assert_eq!(writer.take().expect("started").expect("writable"), 1029);
+
+        fs::create_dir(dir.path().join("ringid_3.new")).expect("writable");
+        writer.start(file.clone(), 1033).expect("a thread");
+        writer.finished().await;
+        assert!(writer.take().expect("started").is_err());
+        assert_eq!(file.load().expect("readable"), 1029);
+    }
+
+    #[test]
+    fn no_write_outlives_its_writer() {
+        let (_dir, file) = file();
+        let mut writer = RingIdWriter::default();
+        writer.start(file.clone(), 1029).expect("a thread");
+        drop(writer);
+        assert_eq!(file.load().expect("readable"), 1029);
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! Commit: the commit token goes round and collects what each member has.
 
 use quorate_types::{NodeId, RingId};
+use tracing::warn;
 
 use super::{
-    Destination, Drop, Output, OwnCopy, Reason, Ring, State,
+    Destination, Drop, OwnCopy, Reason, Ring, State,
     flow::Flow,
     message::{CommitEntry, MembCommitToken},
     order::{seq_lt, seq_min},
@@ -13,15 +14,23 @@ use super::{
 /// What only the commit state needs.
 #[derive(Debug)]
 pub(super) struct Commit {
-    /// The commit token as this node sent it, or will send it once the ring sequence is stored.
+    /// The commit token as this node sent it, or will send it once the ring sequence is reserved.
     token: MembCommitToken,
     stored: bool,
+    /// The token timeout passed before the sequence was reserved.
+    overdue: bool,
 }
 
 impl Commit {
     /// The members of the ring to be, ascending.
     pub(super) fn members(&self) -> &[NodeId] {
         &self.token.members
+    }
+
+    /// Whether the node waits for its disk. It ignores joins meanwhile, as corosync does while it stores: if it agreed to the
+    /// next ring too, the others would wait for it again, instead of going on without it.
+    pub(super) fn awaits_disk(&self) -> bool {
+        !self.stored
     }
 }
 
@@ -90,7 +99,7 @@ impl Ring {
     }
 
     /// Fills this node's entry and takes over the new ring id. The commit token leaves once the
-    /// ring sequence is on stable storage.
+    /// ring sequence is reserved, which it normally is already.
     fn enter_commit(&mut self, mut token: MembCommitToken, reason: Reason) {
         self.fill_entry(&mut token);
         token.nodeid = self.me;
@@ -100,10 +109,11 @@ impl Ring {
         self.refused_ring_seq = 0;
         self.flow = Flow::default();
         self.cancel_timers(&[Timer::Join, Timer::SendJoin, Timer::Consensus]);
-        self.change_state(State::Commit(Box::new(Commit { token, stored: false })), reason);
+        self.change_state(State::Commit(Box::new(Commit { token, stored: false, overdue: false })), reason);
         self.keep_pace();
         self.restart_token_timers();
-        self.outputs.push_back(Output::StoreRingSeq(self.ring_id.seq));
+        self.continue_commit();
+        self.reserve();
     }
 
     fn fill_entry(&self, token: &mut MembCommitToken) {
@@ -125,15 +135,29 @@ impl Ring {
         token.memb_index += 1;
     }
 
-    /// The ring sequence is stored: a crash can no longer make this node use it again.
-    pub(super) fn handle_stored(&mut self, ring_seq: u64) {
+    /// Goes on with a commit that waits for the disk, if its sequence is reserved.
+    pub(super) fn continue_commit(&mut self) {
         if let State::Commit(commit) = &mut self.state
-            && ring_seq == self.ring_id.seq
             && !commit.stored
+            && self.reservation.covers(self.ring_id.seq)
         {
+            if commit.overdue {
+                return self.enter_gather(Reason::TokenLost);
+            }
             commit.stored = true;
             let token = commit.token.clone();
             self.send_commit_token(token);
+        }
+    }
+
+    /// The commit token did not return in time. A node that waits for its disk gathers only when the write has completed.
+    pub(super) fn give_up_commit(&mut self) {
+        match &mut self.state {
+            State::Commit(commit) if commit.awaits_disk() => {
+                commit.overdue = true;
+                warn!(me = %self.me, ring = %self.ring_id, "the disk has not stored the ring ID yet: staying out of the ring until it has");
+            }
+            _ => self.enter_gather(Reason::TokenLost),
         }
     }
 

@@ -102,6 +102,9 @@ impl Ring {
             return self.drop_packet(Drop::JoinAfterPause);
         }
         self.token_ring_id_seq = self.token_ring_id_seq.max(join.ring_seq.min(self.ring_seq_in_reach()));
+        if join.is_leave() {
+            self.backoff.forget(join.system_from);
+        }
         if !self.concerns_this_state(join) {
             return self.drop_packet(Drop::StaleJoin);
         }
@@ -126,10 +129,12 @@ impl Ring {
             State::Stopped => false,
             State::Operational => {
                 let outdated = self.members.contains(&from) && seq == Ordering::Less;
-                !outdated && !join.failed_list.contains(&self.me)
+                !outdated && !join.failed_list.contains(&self.me) && !self.backs_off_from(from)
             }
             State::Gather(_) => true,
-            State::Commit(commit) => commit.members().contains(&from) && seq != Ordering::Less,
+            State::Commit(commit) => {
+                !commit.awaits_disk() && commit.members().contains(&from) && seq != Ordering::Less
+            }
             State::Recovery(recovery) => recovery.members.contains(&from) && seq != Ordering::Less,
         }
     }
@@ -248,7 +253,7 @@ impl Ring {
             State::Gather(_) => !self.proc_list.contains(&stranger),
             State::Stopped | State::Commit(_) | State::Recovery(_) => false,
         };
-        if !wanted || self.proc_list.len() >= PROCESSORS_MAX {
+        if !wanted || self.backs_off_from(stranger) || self.proc_list.len() >= PROCESSORS_MAX {
             return self.drop_packet(Drop::ForeignMessage);
         }
         self.proc_list.insert(stranger);

@@ -107,7 +107,8 @@ pub enum Output {
     },
     /// A token visit ended. Synchronisation runs one step per token.
     TokenSent,
-    /// Store the ring sequence, then answer with [`Input::Stored`]. The commit token waits for it.
+    /// Store this upper bound of the ring sequence in the background, then answer with [`Input::Stored`]. The next one
+    /// follows only after the answer.
     StoreRingSeq(u64),
     /// The membership state changed.
     StateChanged {

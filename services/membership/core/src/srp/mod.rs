@@ -16,6 +16,8 @@
 //! - `operational.rs` messages and configurations are delivered
 //! - `gather.rs` joins are exchanged until all agree on the members
 //! - `commit.rs` the commit token collects what each member has
+//! - `reserve.rs` ring sequences are stored ahead of their use
+//! - `backoff.rs` a node that keeps failing is readmitted later
 //! - `recovery.rs` messages of the old ring are exchanged on the new ring
 //! - `obligation.rs` what is still owed after a recovery that broke
 //! - `token.rs` the token visit, the same in recovery and operational; holding the token
@@ -31,6 +33,7 @@
 //! starts with `Differs:` says so.
 
 mod accelerate;
+mod backoff;
 mod commit;
 mod confirm;
 mod flow;
@@ -44,6 +47,7 @@ mod order;
 mod pace;
 mod params;
 mod recovery;
+mod reserve;
 mod stats;
 mod timer;
 mod token;
@@ -64,6 +68,7 @@ use tracing::{debug, info, trace, warn};
 
 pub(crate) use self::pace::FEW_NODES;
 use self::{
+    backoff::Backoff,
     commit::Commit,
     confirm::Questions,
     flow::Flow,
@@ -71,6 +76,7 @@ use self::{
     message::{MembCommitToken, MembJoin, Packet},
     order::Order,
     recovery::Recovery,
+    reserve::Reservation,
     timer::{Chance, Timer, Timers},
     token::Rotation,
 };
@@ -82,6 +88,7 @@ pub use self::{
     order::{seq_le, seq_lt, seq_min},
     pace::Pace,
     params::{Params, ParamsError, TotemSettings},
+    reserve::RING_SEQS_RESERVED,
     stats::{Drop, StateCount, Stats, Traffic},
     window::EXTRA_MAX,
 };
@@ -107,6 +114,8 @@ pub struct Ring {
     token_ring_id_seq: u64,
     /// The highest ring sequence whose commit token ended here, since the last one that went on; 0 if none did.
     refused_ring_seq: u64,
+    reservation: Reservation,
+    backoff: Backoff,
     /// Members of the installed ring whose messages this node has all of, by a recovery that broke when others may have
     /// completed it.
     obligations: BTreeSet<NodeId>,
@@ -187,6 +196,8 @@ impl Ring {
             ring_id,
             token_ring_id_seq: 0,
             refused_ring_seq: 0,
+            reservation: Reservation::default(),
+            backoff: Backoff::default(),
             obligations: BTreeSet::new(),
             proc_list: BTreeSet::new(),
             failed_list: BTreeSet::new(),
@@ -304,17 +315,23 @@ impl Ring {
         if self.token_ring_id_seq != 0 {
             return;
         }
-        // A restarted node never uses a ring id again: the stored sequence was in use.
+        // A restarted node never uses a ring id again: any sequence up to the stored one may have been in use.
         let seq = stored_ring_seq.min(message::RING_SEQ_STORED_MAX) + 1;
         self.ring_id = RingId::new(self.me, seq);
         self.token_ring_id_seq = seq;
         self.order = Order::new(self.ring_id, self.params.initial_seq);
-        self.set_timer(Timer::Pause, self.pace.token / 5);
-        self.not_alone_until = (stored_ring_seq == 0).then(|| self.now() + self.params.alone_first);
-        self.enter_gather(Reason::Started);
+        if stored_ring_seq == 0 {
+            // No reservation yet: after a crash it would hide that this node has to learn the sequence from the others.
+            self.not_alone_until = Some(self.now() + self.params.alone_first);
+            return self.begin_to_gather();
+        }
+        // A node with a slow disk waits for it now, and not when the others have stopped for its join.
+        self.reservation.starting = true;
+        self.reserve();
     }
 
     fn leave(&mut self) {
+        self.reservation.starting = false;
         if matches!(self.state, State::Stopped) {
             return;
         }
@@ -419,7 +436,7 @@ impl Ring {
             }
             State::Commit(_) => {
                 self.stats.commit.token_lost += 1;
-                self.enter_gather(Reason::TokenLost);
+                self.give_up_commit();
             }
             State::Recovery(_) => {
                 self.stats.recovery.token_lost += 1;

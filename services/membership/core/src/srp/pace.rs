@@ -16,7 +16,7 @@
 //! None is ever longer than the configured one. The fifth try makes up for a token that turns more often:
 //! where one packet in a hundred is lost, four tries in a row fail a hundred times as often.
 //!
-//! While a new ring forms, the members store its id one after another, and how long a disk takes for that does not
+//! While a new ring forms, members without a reservation store its id one after another, and how long a disk takes for that does not
 //! depend on what they have agreed to. So whoever waits for the commit token does so for the configured token timeout.
 //!
 //! The fast timers are in force while all nodes concerned are known to have agreed: the members of a ring; in

@@ -201,6 +201,7 @@ impl Ring {
         // The new ring's messages go on after those that carried the recovered ones.
         self.order.release_recovered();
         self.rotation.last_aru = self.params.initial_seq;
+        self.count_failures();
         self.proc_list.clone_from(&self.members);
         self.failed_list.clear();
         self.forget_fast_members(|node| transitional.contains(node));

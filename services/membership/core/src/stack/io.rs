@@ -164,7 +164,7 @@ pub enum Output {
         /// The complete datagram.
         packet: Bytes,
     },
-    /// Store the ring sequence, then answer with [`Input::Stored`].
+    /// Store this upper bound of the ring sequence in the background, then answer with [`Input::Stored`].
     StoreRingSeq(u64),
     /// The state of the ring changed.
     StateChanged {

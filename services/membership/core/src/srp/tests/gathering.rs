@@ -4,7 +4,7 @@ use quorate_types::RingId;
 
 use super::{
     super::{
-        Drop, Input, Output, Reason, StateName,
+        Drop, Input, Output, RING_SEQS_RESERVED, Reason, StateName,
         message::{MembCommitToken, Packet},
     },
     bench::{Bench, commit_token, id, ids, join, leave, mcast, ms},
@@ -26,24 +26,23 @@ fn gathering() -> Bench {
 #[test]
 fn start_sends_a_join_with_a_ring_sequence_never_used_before() {
     let mut bench = Bench::new(&[2]);
-    bench.stores = false;
 
     bench.input(2, Input::Start { stored_ring_seq: 8 });
 
     assert_eq!(bench.sent(), [join(2, 9, &[2], &[])]);
-    assert_eq!(bench.state(2), StateName::Commit, "alone, it agrees with itself at once");
-    assert!(bench.outputs[&2].contains(&Output::StoreRingSeq(13)));
+    assert_eq!(bench.ring_id(2).seq, 13, "alone, it agrees with itself at once");
+    assert!(bench.outputs[&2].contains(&Output::StoreRingSeq(13 + RING_SEQS_RESERVED)));
 }
 
 #[test]
 fn ring_of_one_is_operational_once_its_sequence_is_stored() {
     let mut bench = Bench::new(&[2]);
     bench.stores = false;
-    bench.input(2, Input::Start { stored_ring_seq: 8 });
+    bench.input(2, Input::Start { stored_ring_seq: 0 });
     bench.settle();
     assert_eq!(bench.state(2), StateName::Commit);
 
-    bench.input(2, Input::Stored { ring_seq: 13 });
+    bench.input(2, Input::Stored { ring_seq: 5 + RING_SEQS_RESERVED });
     bench.settle();
 
     assert_eq!(bench.state(2), StateName::Operational);
@@ -133,23 +132,23 @@ fn commit_token_of_two_leaves_after_the_sequence_is_stored() {
     let mut bench = Bench::new(&[1]);
     bench.stores = false;
     bench.input(1, Input::Start { stored_ring_seq: 0 });
-    bench.packet(1, &join(2, 40, &[1, 2], &[]));
+    bench.packet(1, &join(2, 4000, &[1, 2], &[]));
     assert_eq!(bench.state(1), StateName::Commit, "still busy with its own ring");
-    bench.input(1, Input::Stored { ring_seq: 5 });
+    bench.input(1, Input::Stored { ring_seq: 5 + RING_SEQS_RESERVED });
     bench.settle();
-    bench.packet(1, &join(2, 40, &[1, 2], &[]));
+    bench.packet(1, &join(2, 4000, &[1, 2], &[]));
     assert_eq!(bench.state(1), StateName::Commit);
     bench.wire.clear();
 
     bench.pass(ms(800));
     assert_eq!(bench.sent(), [], "not even a retransmission before it is stored");
-    bench.input(1, Input::Stored { ring_seq: 43 });
+    bench.input(1, Input::Stored { ring_seq: 4003 });
     assert_eq!(bench.sent(), [], "another sequence was stored");
-    bench.input(1, Input::Stored { ring_seq: 44 });
+    bench.input(1, Input::Stored { ring_seq: 4004 + RING_SEQS_RESERVED });
 
     let sent = bench.sent();
     let [Packet::MembCommitToken(token)] = &sent[..] else { panic!("{sent:?}") };
-    assert_eq!((token.ring_id.rep, token.ring_id.seq), (1, 44));
+    assert_eq!((token.ring_id.rep, token.ring_id.seq), (1, 4004));
     assert_eq!((token.memb_index, token.token_seq), (1, 1));
     assert_eq!(token.entries[0].ring_id.seq, 5);
     assert_eq!(token.entries[0].received_flg, 1);

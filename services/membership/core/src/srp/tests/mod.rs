@@ -8,4 +8,6 @@ mod gathering;
 mod lingering;
 mod operation;
 mod pacing;
+mod readmitting;
 mod recovering;
+mod reserving;

@@ -107,9 +107,8 @@ fn a_commit_token_may_take_as_long_as_the_disks_of_all_members() {
     let mut bench = fast_ring(&[1, 2]);
     bench.rings.remove(&2);
     bench.lose();
-    bench.stores = false;
-    // when node 1 is alone and stores the id of its new ring
-    bench.pass(fast().token + fast().consensus + ms(1));
+    // when node 2 has agreed to a new ring, and stores its id
+    bench.packet(1, &join(2, bench.ring_id(1).seq, &[1, 2], &[]));
     assert_eq!((bench.state(1), pace(&bench, 1)), (StateName::Commit, fast()));
     let given_up = |bench: &Bench| bench.rings[&1].stats().commit.token_lost;
     bench.pass(fast().token + ms(1));
