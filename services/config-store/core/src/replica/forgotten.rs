@@ -4,13 +4,16 @@
 //! sync. A blank one with votes may have vouched for writes on the disk that is gone. As long as those together with
 //! members that are away could have been the majority that acknowledged a write, a round must not go on without those:
 //! what they have may be the only copy. When nobody is away, or the operator has lowered the expected votes, there
-//! is nothing to wait for. `docs/protocols/replication.md`, "A disk that forgets".
+//! is nothing to wait for.
+//!
+//! A blank replica judges this itself before it adopts anything, so it needs the votes of its ring to take part in a round.
+//! `docs/protocols/replication.md`, "A disk that forgets".
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::NodeId;
 
-use super::Replica;
+use super::{Replica, phase::Phase};
 use crate::{epoch::Epoch, message::MemberState, quorum::QuorumView};
 
 impl MemberState {
@@ -21,6 +24,23 @@ impl MemberState {
 }
 
 impl Replica {
+    /// Whether this replica is blank and lacks the quorum view of its group's ring. It then withholds its state.
+    pub(super) fn awaits_view(&self) -> bool {
+        let has_view =
+            self.view.as_ref().zip(self.group.as_ref()).is_some_and(|(view, group)| view.ring == group.ring);
+        !has_view && (self.epoch, self.promised) == (Epoch::LOCAL, Epoch::LOCAL)
+    }
+
+    /// Sends the state that was withheld, if `awaited` was [`Replica::awaits_view`] before the view that just came.
+    pub(super) fn answer_if_view_came(&mut self, awaited: bool) {
+        if let Phase::Exchange(exchange) = &self.phase
+            && awaited
+            && exchange.waits_for.is_none()
+        {
+            self.say_state(exchange.round);
+        }
+    }
+
     /// Whether a round may go on with these states; if not, callers are told who forgot.
     pub(super) fn remembers_enough(&mut self, states: &BTreeMap<NodeId, MemberState>) -> bool {
         let forgot = self.who_forgot(states);
@@ -41,6 +61,8 @@ impl Replica {
             return if self.settings.disk_forgot { blank } else { BTreeSet::new() };
         }
         match &self.view {
+            // The view was lost after this replica sent its state.
+            _ if self.awaits_view() => blank,
             Some(view) if could_have_acknowledged(view, states, &blank) => blank,
             _ => BTreeSet::new(),
         }
