@@ -7,6 +7,8 @@ RELEASE := $(TARGET_DIR)/release
 PREFIX ?= /usr/local
 # The simulator's seeds in `make test`.
 SEEDS ?= 1..50
+# Its runs with a sick minority: each ailment once.
+GRAY_SEEDS ?= 1..22
 # Tests with whole nodes mostly wait, so more of them run at a time than there are cores.
 NODE_THREADS ?= 5
 
@@ -44,7 +46,7 @@ package: release ## Build the Debian package into the target directory
 	scripts/package
 
 check: ## The quick check: format, lints, unit tests, a few seeds
-	$(MAKE) -j1 format lint quick-unit simulate SEEDS=1..10
+	$(MAKE) -j1 format lint quick-unit simulate SEEDS=1..10 GRAY_SEEDS=1..4
 
 test: deps-test ## Everything that a change must pass
 	$(MAKE) -j1 format build test-build
@@ -62,10 +64,11 @@ background:
 	    $(if $(HAS_NEXTEST),unit UNIT='$$(PURE)')
 
 test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, the release build, benchmarks
-	$(MAKE) -j1 docs simulate SEEDS=1..5000
+	$(MAKE) -j1 docs simulate SEEDS=1..5000 GRAY_SEEDS=1..211
 	$(MAKE) interop INTEROP_ROUNDS=100
 	integration/compat/build-release
 	$(CARGO) test $(FLAGS) --exclude kernel-tests --tests -- --ignored --test-threads 1 --skip soak:: long_
+	CARGO=$(CARGO) integration/kernel/run-tests --long
 	$(MAKE) release
 	QUORATE_BIN_DIR="$(abspath $(RELEASE))" $(CARGO) test --locked -p cluster-tests --test main -- --ignored soak::
 	integration/systemd/run-tests "$$(scripts/package)"
@@ -123,6 +126,7 @@ licences: deps ## Check licences, sources and banned crates; with cargo-deny, to
 
 simulate: build ## Run seeds of the simulator: make simulate SEEDS=1..1000
 	$(BIN)/simulate --seeds $(SEEDS)
+	$(BIN)/simulate --gray --seeds $(GRAY_SEEDS)
 
 cluster: build deps-test ## Run the tests with whole nodes: crashes, partitions, guests, corosync, old data
 	$(if $(HAS_NEXTEST), \

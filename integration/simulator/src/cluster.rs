@@ -8,6 +8,7 @@ mod callers;
 mod connections;
 mod daemons;
 mod effects;
+mod fetches;
 mod ipc;
 mod machine;
 mod wraps;
@@ -17,6 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use callers::Callers;
 use connections::Connections;
 use machine::Machine;
@@ -29,8 +31,8 @@ use quorum_core::QuorumConfig;
 use wraps::Wraps;
 
 use crate::{
-    checker::{Checkers, FlowChecker, NodeState, Violation, Visits},
-    daemon::{ConnectionId, Core, DaemonInput, Link, Message, position},
+    checker::{Checkers, FlowChecker, NodeState, StallChecker, Violation, Visits},
+    daemon::{Call, ConnectionId, Core, DaemonInput, Link, Message, position},
     event::{Queue, SimTime},
     fault::{Daemon, Fault},
     history::{Change, Event as Observed, Observation, Outcome},
@@ -62,6 +64,8 @@ enum Event {
     Told { to: (NodeId, Daemon), life: u32, connection: ConnectionId, message: Message },
     Connect { node: NodeId, link: Link, life: u32 },
     Start { node: NodeId, daemon: Daemon },
+    Fetch { peer: NodeId, call: Call, request: Bytes },
+    Fetched { call: Call, response: Option<Bytes> },
     Fault(Fault),
     Act { node: NodeId, action: Action },
 }
@@ -81,6 +85,10 @@ pub struct Tally {
     pub unknown: u64,
     /// Linearizable reads that were answered.
     pub reads: u64,
+    /// Snapshots that learners adopted.
+    pub snapshots: u64,
+    /// The longest wait of a caller at a healthy node, in a run with a limit for it.
+    pub longest_stall: Duration,
     /// Starts of daemons.
     pub starts: u64,
     /// Rings in which the numbers of messages went past their end.
@@ -102,6 +110,7 @@ impl Tally {
             Observed::Replied { outcome: Outcome::Refused, .. } => self.refused += 1,
             Observed::Replied { outcome: Outcome::Unknown, .. } => self.unknown += 1,
             Observed::ReadReplied { version: Some(_), .. } => self.reads += 1,
+            Observed::SnapshotAdopted => self.snapshots += 1,
             Observed::MembershipStarted { .. } | Observed::QuorumStarted | Observed::StoreStarted(_) => {
                 self.starts += 1;
             }
@@ -123,6 +132,7 @@ pub struct Cluster {
     checkers: Checkers,
     /// Apart from the others, as it reads the packets themselves.
     flow: FlowChecker,
+    stalls: Option<StallChecker>,
     trace: Trace,
     healed: bool,
     /// Everything observed, if it is kept.
@@ -151,6 +161,7 @@ impl Cluster {
         let mut cluster = Self {
             checkers: Checkers::new(&setup.votes, setup.quorum_rule(), setup.store_rule()),
             flow: FlowChecker::new(setup.params.clone()),
+            stalls: setup.stall_limit.clone().map(StallChecker::new),
             connections: Connections::new(rng.fork(2), setup.ipc_delay_max),
             callers: Callers::new(rng.fork(3), &setup.workload),
             base: Instant::now(),
@@ -182,7 +193,9 @@ impl Cluster {
             self.queue.push(at, Event::Act { node, action });
         }
         for node in self.setup.nodes() {
-            self.boot(node);
+            if !self.setup.joining.contains(&node) {
+                self.boot(node);
+            }
         }
     }
 
@@ -219,7 +232,8 @@ impl Cluster {
     /// How much was observed.
     #[must_use]
     pub fn tally(&self) -> Tally {
-        let mut tally = Tally { visits: self.flow.visits(), ..self.tally };
+        let longest_stall = self.stalls.as_ref().map_or(Duration::ZERO, StallChecker::longest);
+        let mut tally = Tally { visits: self.flow.visits(), longest_stall, ..self.tally };
         self.wraps.add_to(&mut tally);
         tally
     }
@@ -359,6 +373,11 @@ impl Cluster {
                     self.process_mut(node, daemon).disk.set_speed(speed);
                 }
             }
+            Fault::HangDisk(node, span) => {
+                for daemon in Daemon::ALL {
+                    self.process_mut(node, daemon).disk.hang_until(now + span);
+                }
+            }
             Fault::Receiver(node, limit) => self.network.limit_receiver(node, limit),
             Fault::Timers(node, per_cent) => {
                 let params = Box::new(scaled(&self.setup.params, per_cent));
@@ -385,6 +404,7 @@ impl Cluster {
             for daemon in Daemon::ALL {
                 let process = self.process_mut(node, daemon);
                 process.disk.set_speed(speed);
+                process.disk.hang_until(SimTime::ZERO);
                 process.write_fails = false;
                 self.resume(node, daemon);
             }
@@ -487,6 +507,8 @@ impl Cluster {
             }
             Event::Connect { node, link, life } => self.connect(node, link, life),
             Event::Start { node, daemon } => self.start(node, daemon),
+            Event::Fetch { peer, call, request } => self.serve(peer, call, request),
+            Event::Fetched { call, response } => self.fetched(call, response),
             // What was planned ends with the healing: a late fault would begin the first phase again.
             Event::Fault(_) if self.healed => {}
             Event::Fault(fault) => self.fault(fault),

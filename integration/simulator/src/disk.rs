@@ -36,13 +36,14 @@ pub struct Disk<W> {
     speed: DiskSpeed,
     pending: VecDeque<W>,
     last_done: SimTime,
+    hangs_until: SimTime,
 }
 
 impl<W> Disk<W> {
     /// A disk without pending writes.
     #[must_use]
     pub fn new(rng: Rng, speed: DiskSpeed) -> Self {
-        Self { rng, speed, pending: VecDeque::new(), last_done: SimTime::ZERO }
+        Self { rng, speed, pending: VecDeque::new(), last_done: SimTime::ZERO, hangs_until: SimTime::ZERO }
     }
 
     /// Changes the speed of the writes that follow.
@@ -50,10 +51,15 @@ impl<W> Disk<W> {
         self.speed = speed;
     }
 
+    /// No write that follows begins before this time, not even after a crash.
+    pub fn hang_until(&mut self, until: SimTime) {
+        self.hangs_until = until;
+    }
+
     /// Hands over a write and says when it will be durable. Call [`Disk::complete`] at that time.
     pub fn submit(&mut self, now: SimTime, write: W) -> SimTime {
         self.pending.push_back(write);
-        let start = now.max(self.last_done);
+        let start = now.max(self.last_done).max(self.hangs_until);
         self.last_done = start + self.rng.span(self.speed.min, self.speed.max);
         self.last_done
     }

@@ -56,12 +56,14 @@ pub enum Fault {
     Link(NodeId, NodeId, Option<Quality>),
     /// The disk of a node has this speed.
     Disk(NodeId, DiskSpeed),
+    /// The disk of a node takes no new write for this long.
+    HangDisk(NodeId, Duration),
     /// A node receives at most one datagram per this time, or without limit again.
     Receiver(NodeId, Option<Duration>),
     /// The next write of configd fails.
     WriteError(NodeId),
-    /// The store of a node is empty, as on a new disk; configd is killed first if it runs. It is never drawn from a
-    /// seed: a node that forgot what it vouched for may cost the cluster an acknowledged write.
+    /// The store of a node is empty, as on a new disk; configd is killed first if it runs. Only gray runs draw it,
+    /// where the majority is healthy: otherwise a node that forgot what it vouched for may cost the cluster an acknowledged write.
     WipeStore(NodeId),
     /// The ring-sequence file of a node is damaged.
     LoseRingSeq(NodeId),
@@ -85,6 +87,7 @@ impl fmt::Display for Fault {
             Self::Links(quality) => write!(f, "FAULT links {quality:?}"),
             Self::Link(from, to, quality) => write!(f, "FAULT link {from} -> {to} {quality:?}"),
             Self::Disk(node, speed) => write!(f, "FAULT disk of {node} {speed:?}"),
+            Self::HangDisk(node, span) => write!(f, "FAULT disk of {node} hangs for {span:?}"),
             Self::Receiver(node, limit) => write!(f, "FAULT receiver of {node} {limit:?}"),
             Self::Timers(node, per_cent) => write!(f, "FAULT timers of {node} at {per_cent} %"),
             Self::LoseRingSeq(node) => write!(f, "FAULT the ring-sequence file of {node} is damaged"),

@@ -281,6 +281,8 @@ pub enum Event {
     Performed(WriteId),
     /// What the replica wrote beyond the common history was put aside; these lasting writes are in the copy.
     ConflictKept(Vec<WriteId>),
+    /// The replica, a learner, adopted a peer's snapshot.
+    SnapshotAdopted,
     /// A replica saw that another one differs at the same place in history.
     Divergence {
         /// The other.
@@ -371,6 +373,7 @@ impl fmt::Display for Event {
             Self::Torn(writes) => write!(f, "TORN transactions {writes:?}"),
             Self::Performed(write) => write!(f, "write {write} performed"),
             Self::ConflictKept(writes) => write!(f, "conflict copy with the writes {writes:?}"),
+            Self::SnapshotAdopted => f.write_str("snapshot adopted"),
             Self::Divergence { with, version } => write!(f, "DIVERGENCE with {with} at version {version}"),
             Self::Watched(versions) => write!(f, "watchers told of versions {versions:?}"),
             Self::WatchReset(version) => write!(f, "watchers reset to version {version}"),

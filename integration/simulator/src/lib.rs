@@ -26,6 +26,7 @@
 //! | file | what |
 //! |---|---|
 //! | `simulation.rs` | one run: the two phases, the report |
+//! | `gray.rs` | runs in which only a minority is sick, and the others must not stall |
 //! | `calm.rs` | hours without faults, to see that nothing raises a false alarm |
 //! | `scale.rs`, `scale/` | how times grow with the number of nodes; the picture of it |
 //! | `setup.rs` | what a seed stands for: nodes, parameters, options |
@@ -51,6 +52,7 @@ pub mod daemon;
 pub mod disk;
 pub mod event;
 pub mod fault;
+pub mod gray;
 pub mod history;
 pub mod mutation;
 pub mod network;

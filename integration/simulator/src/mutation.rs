@@ -88,11 +88,13 @@ pub enum Mutation {
     ReportOtherTree,
     /// A hint of one member counts as one of each.
     HintOfAll,
+    /// A round waits for its slowest member.
+    WaitForStragglers,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 40] = [
+    pub const ALL: [Self; 41] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -133,5 +135,6 @@ impl Mutation {
         Self::EarlierVersion,
         Self::ReportOtherTree,
         Self::HintOfAll,
+        Self::WaitForStragglers,
     ];
 }

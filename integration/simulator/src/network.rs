@@ -66,6 +66,11 @@ const STALE_DELAY_MAX: Duration = Duration::from_secs(20);
 /// buffer of about 1 MB.
 const BACKLOG_MAX: u32 = 700;
 
+/// A stream's first retransmission timeout, as Linux's TCP.
+const STREAM_RETRANSMIT: Duration = Duration::from_millis(200);
+/// Losses in a row after which a stream breaks.
+const STREAM_LOSSES_MAX: u32 = 4;
+
 /// Arrival times of the copies of one datagram: none, one, two or three.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Arrivals {
@@ -228,6 +233,17 @@ impl Network {
             self.receive(to, at, &mut arrivals);
         }
         arrivals
+    }
+
+    /// When a message of a reliable stream, sent now, has arrived; `None` if the stream breaks. Loss shows as delay.
+    pub fn stream(&mut self, now: SimTime, from: NodeId, to: NodeId, bytes: usize) -> Option<SimTime> {
+        let quality = self.overrides.get(&(from, to)).copied().unwrap_or(self.quality);
+        if self.blocked.contains_key(&(from, to)) || bytes > quality.bytes_max {
+            return None;
+        }
+        let losses = (0..STREAM_LOSSES_MAX).find(|_| !self.rng.chance(quality.loss))?;
+        let way = self.rng.span(quality.delay_min, quality.delay_max);
+        Some(self.departure(now, from, bytes) + way + STREAM_RETRANSMIT * (2_u32.pow(losses) - 1))
     }
 
     fn departure(&mut self, now: SimTime, from: NodeId, bytes: usize) -> SimTime {

@@ -1,6 +1,9 @@
 //! The cluster that a seed stands for: how many nodes, which parameters, how much goes wrong.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use membership_core::{
     feature,
@@ -9,7 +12,7 @@ use membership_core::{
 use quorate_types::NodeId;
 
 use crate::{
-    checker::{QuorumRule, StoreRule},
+    checker::{QuorumRule, StallLimit, StoreRule},
     disk::DiskSpeed,
     fault::{Plan, Profile},
     mutation::Mutation,
@@ -89,6 +92,12 @@ pub struct Setup {
     pub workload: Workload,
     /// Length of the first phase.
     pub safety_length: Duration,
+    /// Nodes that do not boot with the others.
+    pub joining: BTreeSet<NodeId>,
+    /// Whether learners can call their peers; if not, as without certificates, they fetch through the ring.
+    pub direct_fetch: bool,
+    /// How long callers at healthy nodes may wait, if faults strike only a minority.
+    pub stall_limit: Option<StallLimit>,
     /// A deliberate bug.
     pub mutation: Option<Mutation>,
 }
@@ -133,6 +142,9 @@ impl Setup {
             profile: Profile::CALM,
             workload: Workload::default(),
             safety_length: Duration::ZERO,
+            joining: BTreeSet::new(),
+            direct_fetch: true,
+            stall_limit: None,
             mutation: None,
         }
     }
@@ -195,6 +207,9 @@ impl Setup {
             profile,
             workload: Workload::generate(&mut rng, load, &nodes, begin, end),
             safety_length: end,
+            joining: BTreeSet::new(),
+            direct_fetch: !seed.is_multiple_of(4),
+            stall_limit: None,
             seed: rng.next_u64(),
             mutation: None,
             votes,
@@ -246,7 +261,7 @@ fn node_ids(ids: impl IntoIterator<Item = u32>) -> Vec<NodeId> {
 }
 
 fn sparse_ids(rng: &mut Rng, count: u32) -> Vec<NodeId> {
-    let mut ids = std::collections::BTreeSet::new();
+    let mut ids = BTreeSet::new();
     while ids.len() < count as usize {
         ids.insert(rng.between(1, 60_000) as u32);
     }

@@ -9,6 +9,7 @@ use crate::{
     checker::{Expectation, LivenessChecker, Violation},
     cluster::{Cluster, Tally},
     event::SimTime,
+    gray,
     history::Probe,
     mutation::Mutation,
     setup::Setup,
@@ -23,6 +24,8 @@ pub struct Options {
     pub seed: u64,
     /// Number of nodes; by default 2 to 7, drawn from the seed.
     pub nodes: Option<u32>,
+    /// Whether faults strike only a minority, and the others must not stall.
+    pub gray: bool,
     /// What becomes of the trace.
     pub lines: Lines,
     /// A deliberate bug.
@@ -33,7 +36,14 @@ impl Options {
     /// A silent run of a seed.
     #[must_use]
     pub fn of(seed: u64) -> Self {
-        Self { seed, nodes: None, lines: Lines::Off, mutation: None }
+        Self { seed, nodes: None, gray: false, lines: Lines::Off, mutation: None }
+    }
+
+    /// The cluster that these options stand for.
+    #[must_use]
+    pub fn setup(self) -> Setup {
+        let generate = if self.gray { gray::setup } else { Setup::generate };
+        Setup { mutation: self.mutation, ..generate(self.seed, self.nodes) }
     }
 }
 
@@ -77,8 +87,7 @@ const QUIET: Duration = Duration::from_secs(5);
 /// Runs a seed.
 #[must_use]
 pub fn run(options: Options) -> Report {
-    let mut setup = Setup::generate(options.seed, options.nodes);
-    setup.mutation = options.mutation;
+    let setup = options.setup();
     let nodes = setup.votes.len();
     let mut cluster = Cluster::new(setup, options.lines);
     let length = cluster.setup().safety_length;

@@ -164,6 +164,27 @@ impl Workload {
         Self { actions }
     }
 
+    /// About twenty requests a second that cannot be rejected, at random nodes; first, so many files of 200 KB.
+    #[must_use]
+    pub fn steady(rng: &mut Rng, nodes: &[NodeId], large_files: u64, begin: SimTime, end: SimTime) -> Self {
+        let write = |change| Action::Write { write: 0, attempt: 0, change };
+        let mut actions = Vec::new();
+        let mut at = begin;
+        while at < end {
+            let size = rng.between(1, 300) as usize;
+            let action = match rng.below(5) {
+                _ if (actions.len() as u64) < large_files => write(Change::Own { size: 200_000 }),
+                0 => Action::Read { read: 0 },
+                1 => write(Change::Own { size }),
+                _ => write(Change::Shared { file: rng.below(SHARED_FILES), size }),
+            };
+            actions.push((at, *rng.pick(nodes), action));
+            at += rng.span(Duration::from_millis(1), Duration::from_millis(100));
+        }
+        number(&mut actions);
+        Self { actions }
+    }
+
     /// Two messages of `size` bytes leave just before this moment, so that what happens then meets long token visits.
     pub fn flood(&mut self, rng: &mut Rng, nodes: &[NodeId], before: SimTime, size: usize) {
         let at = before.saturating_sub(rng.span(Duration::from_micros(100), Duration::from_millis(3)));

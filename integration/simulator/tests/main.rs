@@ -1,6 +1,7 @@
 //! The integration tests of `simulator`, linked into one executable.
 
 mod features;
+mod gray;
 mod membership;
 mod mutations;
 mod order;

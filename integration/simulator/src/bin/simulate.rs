@@ -3,9 +3,11 @@
 //! `simulate --seed 42 --verbose` replays one seed with a line per event; `simulate --seeds 1..1000`
 //! runs many, with a line of progress now and then and a summary, and ends with exit code 1 at the first that
 //! fails. `simulate --calm-hours 24 --nodes 8` lets a cluster as `pvecm create` makes it run for so long, with one
-//! packet in a hundred lost and nothing else wrong, and counts the false alarms.
+//! packet in a hundred lost and nothing else wrong, and counts the false alarms. With `--gray`, a seed stands for a
+//! sick minority, and the summary has the longest stall of the others for each ailment.
 
 use std::{
+    collections::BTreeMap,
     ops::Range,
     process::ExitCode,
     str::FromStr,
@@ -21,6 +23,7 @@ use clap::Parser;
 use simulator::{
     calm,
     cluster::Tally,
+    gray::Ailment,
     mutation::Mutation,
     setup::Setup,
     simulation::{Options, Report, run_caught},
@@ -45,6 +48,9 @@ struct Arguments {
     /// Number of nodes; by default each seed has its own, 2 to 7.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=32))]
     nodes: Option<u32>,
+    /// Faults strike only a minority (slow disks, nodes and links, and more), and the others must not stall.
+    #[arg(long, conflicts_with_all = ["changing_quorum", "calm_hours"])]
+    gray: bool,
     /// How many seeds run at a time.
     #[arg(long, default_value_t = 1)]
     jobs: usize,
@@ -63,6 +69,12 @@ struct Arguments {
     /// Put a deliberate bug in.
     #[arg(long)]
     mutation: Option<Mutation>,
+}
+
+impl Arguments {
+    fn options(&self, seed: u64, lines: Lines) -> Options {
+        Options { seed, nodes: self.nodes, gray: self.gray, lines, mutation: self.mutation }
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -87,6 +99,9 @@ struct Totals {
     acknowledged: AtomicU64,
     delivered: AtomicU64,
     rings: AtomicU64,
+    snapshots: AtomicU64,
+    /// The longest stall of each ailment, and its seed.
+    stalls: Mutex<BTreeMap<Ailment, (Duration, u64)>>,
     /// Seeds in which the numbers of messages, of tokens and of rings went past their end.
     wrapped: [AtomicU64; 3],
     /// Visits with an accelerated token and with a wider window: in how many seeds, and how many.
@@ -103,6 +118,12 @@ impl Totals {
         self.acknowledged.fetch_add(report.tally.acknowledged, Ordering::Relaxed);
         self.delivered.fetch_add(report.tally.delivered, Ordering::Relaxed);
         self.rings.fetch_add(report.tally.rings, Ordering::Relaxed);
+        self.snapshots.fetch_add(report.tally.snapshots, Ordering::Relaxed);
+        if !report.tally.longest_stall.is_zero() {
+            let mut stalls = self.stalls.lock().expect("no thread panics while it holds the stalls");
+            let longest = stalls.entry(Ailment::of(report.seed)).or_default();
+            *longest = (report.tally.longest_stall, report.seed).max(*longest);
+        }
         let Tally { message_wraps, token_wraps, ring_wraps, visits, .. } = report.tally;
         for (counter, wraps) in self.wrapped.iter().zip([message_wraps, token_wraps, ring_wraps]) {
             counter.fetch_add(u64::from(wraps > 0), Ordering::Relaxed);
@@ -143,6 +164,10 @@ impl Totals {
             read(&self.acknowledged),
             read(&self.healed_ms_max) as f64 / 1000.0,
         );
+        println!("{} snapshots adopted by learners", read(&self.snapshots));
+        for (ailment, (stall, seed)) in &*self.stalls.lock().expect("all threads have ended") {
+            println!("{ailment:?}: longest stall {:.2} s, in seed {seed}", stall.as_secs_f64());
+        }
         for (what, [seeds, all]) in ["an accelerated token", "a wider window"].iter().zip(&self.visits) {
             println!("{} visits with {what} in {} seeds", read(all), read(seeds));
         }
@@ -157,7 +182,8 @@ impl Totals {
     }
 }
 
-fn print_failure(report: &Report, nodes: Option<u32>, mutation: Option<Mutation>) {
+fn print_failure(report: &Report, arguments: &Arguments) {
+    let Arguments { nodes, mutation, gray, .. } = *arguments;
     for line in report.tail.iter().chain(&report.at_end) {
         println!("{line}");
     }
@@ -167,20 +193,24 @@ fn print_failure(report: &Report, nodes: Option<u32>, mutation: Option<Mutation>
     println!("{} nodes, trace hash {:016x} after {} events", report.nodes, report.hash, report.events);
     let nodes = nodes.map(|nodes| format!(" --nodes {nodes}")).unwrap_or_default();
     let mutation = mutation.map(|mutation| format!(" --mutation {mutation:?}")).unwrap_or_default();
-    println!("replay: simulate --seed {}{nodes}{mutation} --verbose", report.seed);
+    let gray = if gray { " --gray" } else { "" };
+    println!("replay: simulate --seed {}{gray}{nodes}{mutation} --verbose", report.seed);
 }
 
 fn run_one(arguments: &Arguments, seed: u64) -> ExitCode {
     let lines = if arguments.verbose { Lines::Print } else { Lines::Off };
+    let options = arguments.options(seed, lines);
     if arguments.verbose {
-        let setup = Setup::generate(seed, arguments.nodes);
+        let setup = options.setup();
+        if let Some(limit) = &setup.stall_limit {
+            println!("{:?} {limit:?}", Ailment::of(seed));
+        }
         println!("{:?}\n{:?} {:?}\n{:?}", setup.params, setup.votes, setup.quorum, setup.profile);
     }
-    let Arguments { nodes, mutation, .. } = *arguments;
     let begin = Instant::now();
-    let report = run_caught(Options { seed, nodes, lines, mutation });
+    let report = run_caught(options);
     if report.violation.is_some() {
-        print_failure(&report, nodes, mutation);
+        print_failure(&report, arguments);
         return ExitCode::FAILURE;
     }
     println!(
@@ -204,7 +234,7 @@ fn has_changing_quorum(seed: u64, nodes: Option<u32>) -> bool {
 fn run_many(arguments: &Arguments, seeds: &Range<u64>) -> ExitCode {
     let (next, stop) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
     let (totals, failures) = (Totals::default(), Mutex::new(Vec::<Report>::new()));
-    let Arguments { nodes, mutation, keep_going, .. } = *arguments;
+    let Arguments { nodes, keep_going, .. } = *arguments;
     let begin = Instant::now();
     let work = || {
         while !stop.load(Ordering::Relaxed) {
@@ -215,7 +245,7 @@ fn run_many(arguments: &Arguments, seeds: &Range<u64>) -> ExitCode {
             if arguments.changing_quorum.is_some_and(|wanted| wanted != has_changing_quorum(seed, nodes)) {
                 continue;
             }
-            let report = run_caught(Options { seed, nodes, lines: Lines::Off, mutation });
+            let report = run_caught(arguments.options(seed, Lines::Off));
             totals.add(&report);
             if let Some((at, violation)) = &report.violation {
                 println!("seed {seed} failed after {:.6} s: {violation}", at.as_secs_f64());
@@ -241,8 +271,8 @@ fn run_many(arguments: &Arguments, seeds: &Range<u64>) -> ExitCode {
     failures.sort_by_key(|report| report.seed);
     let Some(first) = failures.first() else { return ExitCode::SUCCESS };
     println!("{} seeds failed, the first one:", failures.len());
-    let again = run_caught(Options { seed: first.seed, nodes, lines: Lines::Tail, mutation });
-    print_failure(&again, nodes, mutation);
+    let again = run_caught(arguments.options(first.seed, Lines::Tail));
+    print_failure(&again, arguments);
     ExitCode::FAILURE
 }
 
@@ -260,6 +290,10 @@ fn run_calm(arguments: &Arguments, hours: u32) -> ExitCode {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    if arguments.gray && arguments.nodes.is_some_and(|nodes| nodes < 3) {
+        eprintln!("--gray needs a minority: use --nodes 3 or more");
+        return ExitCode::FAILURE;
+    }
     if let Some(hours) = arguments.calm_hours {
         return run_calm(&arguments, hours);
     }

@@ -17,6 +17,7 @@
 //! | `features.rs` | feature levels: one and the same on all members, that of the lowest |
 //! | `quorum.rs`, `last_man_standing.rs` | P10: no two disjoint quorate rings |
 //! | `store.rs` | P11: one history of the store, no acknowledged write lost |
+//! | `stall.rs` | P12: a sick minority does not stall the others |
 //! | `liveness.rs` | P9, P2.3: after healing, one ring, quorate, in sync |
 
 mod features;
@@ -31,6 +32,7 @@ mod order;
 mod quorum;
 mod safe;
 mod self_delivery;
+mod stall;
 mod store;
 mod token;
 mod virtual_synchrony;
@@ -49,6 +51,7 @@ pub use order::OrderChecker;
 pub use quorum::{QuorumChecker, QuorumRule};
 pub use safe::SafeChecker;
 pub use self_delivery::SelfDeliveryChecker;
+pub use stall::{StallChecker, StallLimit};
 pub use store::{StoreChecker, StoreRule};
 pub use token::TokenChecker;
 pub use virtual_synchrony::VirtualSynchronyChecker;

@@ -7,6 +7,7 @@ use quorate_types::NodeId;
 
 use super::{AMBUSH_DELAY_MAX, BOOT_MAX, Cluster, Event};
 use crate::{
+    checker::Checker,
     daemon::{DaemonInput, DiskWrite, Effect},
     fault::Daemon,
     history::{Event as Observed, Observation},
@@ -41,6 +42,8 @@ impl Cluster {
                     self.tell(node, other, connection, message);
                 }
             }
+            Effect::Fetch { peer, transfer, request } => self.fetch(node, peer, transfer, request),
+            Effect::Respond(call, response) => self.respond(node, call, response),
             Effect::Observe(event) => self.observe(node, event),
             Effect::Watch(event) => self.watch(node, event),
             Effect::Note(note) => {
@@ -124,6 +127,9 @@ impl Cluster {
         }
         let observation = Observation { at, node, event };
         if let Err(violation) = self.checkers.observe(&observation) {
+            self.report(violation);
+        }
+        if let Some(Err(violation)) = self.stalls.as_mut().map(|stalls| stalls.observe(&observation)) {
             self.report(violation);
         }
         if let Some(history) = &mut self.history {

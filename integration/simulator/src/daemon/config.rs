@@ -14,7 +14,6 @@ use membership_core::{
     cpg::GroupName,
     stack::{ConfigurationKind, GroupEvent},
 };
-use quorate_types::NodeId;
 
 use super::{ConnectionId, DaemonInput, DiskWrite, Effect, Link, Message};
 use crate::{
@@ -75,8 +74,11 @@ pub fn position(replica: &Replica) -> Position {
 impl ConfigDaemon {
     /// Starts the daemon with what its disk holds.
     #[must_use]
-    pub fn start(me: NodeId, incarnation: u64, image: Image, mutation: Option<Mutation>, rng: Rng) -> Self {
-        let replica = Replica::load(Settings::new(me, incarnation), image);
+    pub fn start(mut settings: Settings, image: Image, mutation: Option<Mutation>, rng: Rng) -> Self {
+        if mutation == Some(Mutation::WaitForStragglers) {
+            settings.straggler_wait = Duration::from_secs(3600);
+        }
+        let replica = Replica::load(settings, image);
         let mut daemon = Self {
             position: position(&replica),
             replica,
@@ -120,6 +122,13 @@ impl ConfigDaemon {
             }
             DaemonInput::Message(connection, Message::Quorum(view)) if self.quorum == Some(connection) => {
                 self.input(now, view.map_or(Input::QuorumLost, Input::Quorum));
+            }
+            DaemonInput::Serve(call, request) => {
+                let response = self.replica.serve(request).ok();
+                self.effects.push_back(Effect::Respond(call, response));
+            }
+            DaemonInput::Fetched(transfer, response) => {
+                self.input(now, Input::Fetched { transfer, response })
             }
             DaemonInput::Act(action) => self.act(now, action),
             _ => {}
@@ -286,7 +295,11 @@ impl ConfigDaemon {
     }
 
     fn input(&mut self, now: Instant, input: Input) {
+        let adopted = self.replica.stats().snapshots_adopted;
         self.replica.handle_input(now, input);
+        if self.replica.stats().snapshots_adopted > adopted {
+            self.observe(Event::SnapshotAdopted);
+        }
         while let Some(output) = self.replica.poll_output() {
             self.output(output);
         }
@@ -300,6 +313,9 @@ impl ConfigDaemon {
             }
             Output::Hint(payload) => self.send(Message::GroupHint(payload)),
             Output::Confirm { question } => self.send(Message::GroupConfirm(question)),
+            Output::Fetch { peer, transfer, request, .. } => {
+                self.effects.push_back(Effect::Fetch { peer, transfer, request });
+            }
             Output::Store(batch) => {
                 let position = position(&self.replica);
                 self.effects.push_back(Effect::Write(DiskWrite::Store(batch, position)));

@@ -20,7 +20,7 @@ use membership_core::{
     srp::{Destination, Params},
     stack::{GroupEvent, ServiceEvent},
 };
-use quorate_types::RingId;
+use quorate_types::{NodeId, RingId};
 pub use quorum::QuorumDaemon;
 use quorum_core::QuorumConfig;
 
@@ -68,6 +68,17 @@ impl Link {
     }
 }
 
+/// A call from a learner to a peer.
+#[derive(Debug, Clone, Copy)]
+pub struct Call {
+    /// The learner's node.
+    pub caller: NodeId,
+    /// The life of its configd: a later one gets no response.
+    pub life: u32,
+    /// The learner's number for the call.
+    pub transfer: u64,
+}
+
 /// What happens to a daemon.
 #[derive(Debug, Clone)]
 pub enum DaemonInput {
@@ -79,6 +90,10 @@ pub enum DaemonInput {
     Stored(DiskWrite),
     /// configd: a batch could not be written.
     StoreFailed(BatchId),
+    /// configd: a learner's request.
+    Serve(Call, Bytes),
+    /// configd: the response to the call with this number; `None` if it failed.
+    Fetched(u64, Option<Bytes>),
     /// The daemon, as the client, is connected.
     Connected(ConnectionId, Link),
     /// A message on a connection.
@@ -150,6 +165,17 @@ pub enum Effect {
     Write(DiskWrite),
     /// Send over a connection.
     Tell(ConnectionId, Message),
+    /// Call the configd of another node.
+    Fetch {
+        /// That node.
+        peer: NodeId,
+        /// The number of the call.
+        transfer: u64,
+        /// The request.
+        request: Bytes,
+    },
+    /// Respond to such a call; `None` is an error.
+    Respond(Call, Option<Bytes>),
     /// Something the checkers should see.
     Observe(Event),
     /// Something the checkers should see, and whose place in the trace would drown the reader.
