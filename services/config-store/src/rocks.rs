@@ -18,13 +18,12 @@ use std::{
 use bytes::Bytes;
 use config_store_core::{
     Batch, ConflictHeader, ConflictItem, Image, KeptContent, LoadError, Loader, META_FORMAT, META_KEY, Space,
-    Write, conflict_key, conflict_removal, content_key,
+    Write, conflict_key, conflict_removal, content_key, sha256,
 };
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind, IteratorMode, Options, ReadOptions,
     WriteBatch, WriteOptions,
 };
-use sha2::{Digest as _, Sha256};
 
 /// Memory for writes that are not yet in a table file, per column family: the tree is small.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
@@ -336,7 +335,7 @@ impl Store {
         let key = content_key(inode, kept.stored);
         let content =
             self.db.get_cf(self.family(Space::Content), key).map_err(|source| self.unread(source))?;
-        let intact = |content: &Vec<u8>| <[u8; 32]>::from(Sha256::digest(content)) == kept.digest;
+        let intact = |content: &Vec<u8>| sha256(content) == kept.digest;
         Ok(content.filter(intact).map(Bytes::from))
     }
 

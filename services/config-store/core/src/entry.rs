@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sha2::{Digest, Sha256};
 
 use crate::{
     path::NAME_MAX,
+    sha256::sha256,
     tree::FILE_CEILING,
     wire::{Put, Reader, WireError},
 };
@@ -72,13 +72,13 @@ impl Entry {
 
     /// An entry whose content has an allocation of its own already.
     fn owning(head: Head, content: Bytes) -> Self {
-        let digest = Sha256::digest(&content).into();
+        let digest = sha256(&content);
         let stored_at = head.version;
         Self::sealed(head, content, digest, stored_at)
     }
 
     fn sealed(head: Head, content: Bytes, digest: [u8; 32], stored_at: u64) -> Self {
-        let hash = Sha256::digest(encode_head(&head, content.len(), &digest)).into();
+        let hash = sha256(&encode_head(&head, content.len(), &digest));
         Self { head, content, digest, hash, stored_at }
     }
 

@@ -11,13 +11,13 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sha2::{Digest, Sha256};
 
 use crate::{
     entry::Kind,
     epoch::Epoch,
     operation::{Envelope, Operation, RequestId},
     path::ConfigPath,
+    sha256::{sha256, sha256_of},
     tree::{EMPTY_VERSION, Step},
     wire::{Put, Reader, WireError},
 };
@@ -208,21 +208,16 @@ impl Digests {
         let content: [u8; 32] = match (operation, steps) {
             // The tree has hashed it already.
             (Operation::Put { .. }, [Step { after: Some(entry), .. }]) => *entry.digest(),
-            _ => Sha256::digest(operation.content()).into(),
+            _ => sha256(&operation.content()),
         };
-        Self { head: Sha256::digest(head).into(), content }
+        Self { head: sha256(head), content }
     }
 
     fn chain(&self, previous: &ChainHash, epoch: Epoch, version: u64) -> ChainHash {
-        let mut hash = Sha256::new();
-        hash.update(previous);
         let mut place = BytesMut::with_capacity(24);
         place.put_epoch(epoch);
         place.put_u64_le(version);
-        hash.update(&place);
-        hash.update(self.head);
-        hash.update(self.content);
-        hash.finalize().into()
+        sha256_of(&[previous, &place, &self.head, &self.content])
     }
 }
 

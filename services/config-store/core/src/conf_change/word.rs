@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use sha2::{Digest as _, Sha256};
+use crate::sha256::sha256;
 
 /// Longest reason that is told, in bytes.
 const REASON_MAX: usize = 1024;
@@ -20,7 +20,7 @@ impl ConfId {
     /// The id of a text with this `config_version`.
     #[must_use]
     pub fn of(version: u64, text: &[u8]) -> Self {
-        let hash = Sha256::digest(text);
+        let hash = sha256(text);
         let digest = hash.iter().take(8).fold(0, |sum, byte| sum << 8 | u64::from(*byte));
         Self { version, digest }
     }

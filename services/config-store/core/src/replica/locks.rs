@@ -13,14 +13,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use sha2::{Digest, Sha256};
-
 use super::Replica;
 use crate::{
     log::Change,
     operation::{Envelope, Expect, Extensions, Operation, RequestId},
     path::ConfigPath,
     request::{Handle, Wish},
+    sha256::sha256_of,
     tree::LOCK_DIRECTORY,
 };
 
@@ -98,11 +97,7 @@ impl Replica {
 
 /// The same for the same incarnation, whoever breaks it: it happens once.
 fn break_id(inode: u64, version: u64) -> RequestId {
-    let mut hash = Sha256::new();
-    hash.update(b"break lock");
-    hash.update(inode.to_le_bytes());
-    hash.update(version.to_le_bytes());
-    let digest: [u8; 32] = hash.finalize().into();
+    let digest = sha256_of(&[b"break lock", &inode.to_le_bytes(), &version.to_le_bytes()]);
     let mut id = [0; 16];
     id.copy_from_slice(&digest[..16]);
     RequestId(id)

@@ -24,8 +24,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, Mac as _};
 use lanes::{LANES, LANES_MIN};
 use md5::Md5;
+use ring::hmac::{HMAC_SHA256, HMAC_SHA512, Key as RingKey};
 use sha1::Sha1;
-use sha2::{Sha256, Sha384, Sha512};
+use sha2::{Sha384, Sha512};
 use zeroize::Zeroizing;
 
 /// Bytes of salt before the encrypted part.
@@ -170,7 +171,8 @@ enum Aes {
 enum Mac {
     Md5(Box<Hmac<Md5>>),
     Sha1(Box<Hmac<Sha1>>),
-    Sha256(Box<Hmac<Sha256>>),
+    /// The usual one. Its assembly is about twice as fast as portable code on CPUs without SHA instructions.
+    Sha256(Box<RingKey>),
     Sha384(Box<Hmac<Sha384>>),
     Sha512(Box<Hmac<Sha512>>),
 }
@@ -339,13 +341,13 @@ impl Aes {
     }
 }
 
-/// Runs the same expression on whichever HMAC there is.
+/// Runs the first expression on an HMAC of the `hmac` crate, and the second on one of `ring`.
 macro_rules! with_mac {
-    ($self:expr, $mac:ident => $what:expr) => {
+    ($self:expr, $mac:ident => $what:expr, $key:ident => $with_ring:expr) => {
         match $self {
             Mac::Md5($mac) => $what,
             Mac::Sha1($mac) => $what,
-            Mac::Sha256($mac) => $what,
+            Mac::Sha256($key) => $with_ring,
             Mac::Sha384($mac) => $what,
             Mac::Sha512($mac) => $what,
         }
@@ -354,12 +356,16 @@ macro_rules! with_mac {
 
 impl Drop for Mac {
     fn drop(&mut self) {
-        // `hmac` wipes nothing and hides its fields: the state of a key of zeros takes their place.
+        // Both crates wipe nothing and hide their fields: the state of a key of zeros takes their place.
         fn wipe<M: KeyInit>(mac: &mut M) {
             *mac = M::new(&Default::default());
             zeroize::optimization_barrier(&*mac);
         }
-        with_mac!(self, mac => wipe(&mut **mac));
+        with_mac!(self, mac => wipe(&mut **mac), key => {
+            // The state of SHA-512 fills the whole key, while that of SHA-256 leaves padding.
+            **key = RingKey::new(HMAC_SHA512, &[]);
+            zeroize::optimization_barrier(&**key);
+        });
     }
 }
 
@@ -382,7 +388,7 @@ impl Mac {
             Hash::None => return Ok(None),
             Hash::Md5 => Self::Md5(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
             Hash::Sha1 => Self::Sha1(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
-            Hash::Sha256 => Self::Sha256(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
+            Hash::Sha256 => Self::Sha256(Box::new(RingKey::new(HMAC_SHA256, key))),
             Hash::Sha384 => Self::Sha384(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
             Hash::Sha512 => Self::Sha512(Box::new(KeyInit::new_from_slice(key).map_err(refused)?)),
         }))
@@ -404,6 +410,9 @@ impl Mac {
             let mut mac = (**mac).clone();
             mac.update(out);
             out.put_slice(&mac.finalize().into_bytes());
+        }, key => {
+            let tag = ring::hmac::sign(key, out);
+            out.put_slice(tag.as_ref());
         });
     }
 
@@ -413,7 +422,7 @@ impl Mac {
             let mut mac = (**mac).clone();
             mac.update(covered);
             mac.verify_slice(digest).is_ok()
-        })
+        }, key => ring::hmac::verify(key, covered, digest).is_ok())
     }
 }
 

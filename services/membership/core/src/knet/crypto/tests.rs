@@ -40,10 +40,11 @@ fn cve_2026_15811_the_state_of_the_hmac_is_not_left_in_freed_memory() {
     // As long as the shortest state, and longer than any padding.
     const PIECE: usize = 16;
     let memory = File::open("/proc/self/mem").unwrap();
+    fn extent<T>(state: &T) -> (u64, usize) {
+        (black_box(ptr::from_ref(state)).expose_provenance() as u64, size_of_val(state))
+    }
     let look = |protection: &Protection| {
-        let (address, size) = with_mac!(&protection.mac, mac => {
-            (black_box(ptr::from_ref(&**mac)).expose_provenance() as u64, size_of_val(&**mac))
-        });
+        let (address, size) = with_mac!(&protection.mac, mac => extent(&**mac), key => extent(&**key));
         let mut bytes = vec![0_u8; size];
         memory.read_exact_at(&mut bytes, address).unwrap();
         (address, bytes)
@@ -192,6 +193,20 @@ proptest! {
 
         let opened = protection.open(sealed);
         prop_assert_eq!(opened.as_deref(), Ok(&packet[..]));
+    }
+
+    #[test]
+    fn hmac_sha256_is_that_of_the_hmac_crate(
+        key in prop::collection::vec(any::<u8>(), KEY_MIN..=KEY_MAX),
+        packet in prop::collection::vec(any::<u8>(), 1..1500),
+    ) {
+        let mut expected: Hmac<sha2::Sha256> = KeyInit::new_from_slice(&key).unwrap();
+        expected.update(&packet);
+        let config = CryptoConfig { cipher: Cipher::None, hash: Hash::Sha256, key: key.into() };
+
+        let sealed = Protection::new(&config).unwrap().unwrap().seal([0; SALT], &[&packet]);
+
+        prop_assert_eq!(&sealed[packet.len()..], &expected.finalize().into_bytes()[..]);
     }
 
     #[test]
