@@ -5,9 +5,19 @@ use std::marker::PhantomData;
 use prost::Message;
 use tonic::{
     Status,
-    codec::{Codec, EncodeBuf, Encoder},
+    codec::{BufferSettings, Codec, EncodeBuf, Encoder},
 };
 use tonic_prost::ProstDecoder;
+
+/// Initial size of the two buffers of each call, in bytes. Most messages are smaller, and tonic's 8 KiB exceed the sizes that
+/// the allocator caches per thread.
+const BUFFER_BYTES: usize = 1024;
+/// Bytes of ready messages that a stream sends together; tonic's default.
+const BATCH_BYTES: usize = 32 * 1024;
+
+fn small_buffers() -> BufferSettings {
+    BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
+}
 
 /// Sends `T` and receives `U`. A buffer that grows while it is written copies a large message once more.
 pub(crate) struct SizedCodec<T, U>(PhantomData<(T, U)>);
@@ -29,7 +39,7 @@ impl<T: Message + 'static, U: Message + Default + 'static> Codec for SizedCodec<
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::default()
+        ProstDecoder::new(small_buffers())
     }
 }
 
@@ -40,5 +50,9 @@ impl<T: Message, U> Encoder for SizedCodec<T, U> {
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.reserve(message.encoded_len());
         message.encode(buffer).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
     }
 }
