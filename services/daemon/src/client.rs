@@ -3,19 +3,21 @@
 //! A channel connects at the first call and again after the other daemon was restarted; while nobody
 //! listens, calls fail with UNAVAILABLE at once. It is cheap to clone and to be kept for good.
 
-use std::{path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
 use hyper_util::rt::TokioIo;
 use tonic::{
     Request,
-    transport::{Channel, Uri},
+    transport::{Channel, Endpoint, Uri},
 };
 use tower::Layer as _;
 
 use crate::{
+    coalesce::{Coalesced, Writes},
     local_stream::LocalStream,
     paths::Root,
     rpc::client::{ClientLayer, ClientService},
+    server::Boxed,
 };
 
 /// Deadline of calls that only read the other daemon's memory.
@@ -43,23 +45,40 @@ pub type DaemonChannel = ClientService<Channel>;
 /// The channel to a daemon of this node.
 #[must_use]
 pub fn daemon_channel(root: &Root, daemon: &str) -> DaemonChannel {
-    socket_channel(root.socket(daemon))
+    probed_channel(root.socket(daemon), if daemon == GROUPS { Writes::Immediate } else { Writes::Coalesced })
 }
 
 /// The channel to whoever serves a Unix socket.
 #[must_use]
 pub fn socket_channel(socket: PathBuf) -> DaemonChannel {
+    probed_channel(socket, Writes::Coalesced)
+}
+
+/// A channel whose every connection `dial` makes. It sends no liveness probes, so a call waits for a busy peer until its deadline.
+#[must_use]
+pub fn dialing_channel(dial: impl Fn() -> Boxed<io::Result<LocalStream>> + Send + 'static) -> DaemonChannel {
+    channel(&endpoint(), Writes::Coalesced, Box::new(dial))
+}
+
+fn probed_channel(socket: PathBuf, writes: Writes) -> DaemonChannel {
+    let endpoint =
+        endpoint().http2_keep_alive_interval(KEEP_ALIVE_INTERVAL).keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
+    channel(&endpoint, writes, Box::new(move || Box::pin(LocalStream::connect(socket.clone()))))
+}
+
+fn endpoint() -> Endpoint {
+    crate::transport::endpoint("http://localhost").connect_timeout(CONNECT_TIMEOUT).max_frame_size(FRAME_MAX)
+}
+
+type Dial = Box<dyn Fn() -> Boxed<io::Result<LocalStream>> + Send>;
+
+// Not generic, so that the HTTP/2 client is compiled once.
+fn channel(endpoint: &Endpoint, writes: Writes, dial: Dial) -> DaemonChannel {
     let connect = tower::service_fn(move |_: Uri| {
-        let socket = socket.clone();
-        async move { LocalStream::connect(socket).await.map(TokioIo::new) }
+        let stream = dial();
+        async move { stream.await.map(|stream| TokioIo::new(Coalesced::new(stream, writes))) }
     });
-    let channel = crate::transport::endpoint("http://localhost")
-        .connect_timeout(CONNECT_TIMEOUT)
-        .max_frame_size(FRAME_MAX)
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .connect_with_connector_lazy(connect);
-    traced(channel)
+    traced(endpoint.connect_with_connector_lazy(connect))
 }
 
 /// Gives any channel spans and trace context.

@@ -31,6 +31,7 @@
 //! | `server.rs`, `listen.rs`, `health.rs`, `reflection.rs` | [`Server`]: gRPC, reflection, health and `/metrics` on one Unix socket |
 //! | `client.rs` | [`client::daemon_channel`]: a channel to another daemon of this node |
 //! | `transport.rs`, `local_stream.rs` | HTTP/2 settings and the Unix stream of servers and clients |
+//! | `coalesce.rs` | [`coalesce::Coalesced`]: one write for the frames of a small call |
 //! | `atomic_file.rs` | [`AtomicWrite`]: atomic replacement of local files |
 //! | `clock.rs` | [`clock::since_boot`]: a clock shared by all processes of a host |
 //! | `multicast.rs` | [`multicast`]: multicast groups on one interface |
@@ -58,6 +59,7 @@ pub mod backoff;
 pub mod caller;
 pub mod client;
 pub mod clock;
+pub mod coalesce;
 mod conf_wait;
 mod export;
 pub mod health;

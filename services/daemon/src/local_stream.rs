@@ -42,6 +42,12 @@ impl LocalStream {
         Self::new(UnixStream::connect(socket).await?)
     }
 
+    /// The user of the process at the other end.
+    #[must_use]
+    pub fn peer_uid(&self) -> Option<u32> {
+        self.peer.peer_cred.map(|peer| peer.uid())
+    }
+
     pub(crate) fn new(stream: UnixStream) -> io::Result<Self> {
         let peer = stream.connect_info();
         let socket = Receiver::from_owned_fd_unchecked(stream.into_std()?.into())?;

@@ -24,6 +24,7 @@ use tonic::{
 use tonic_health::{pb::health_server::HealthServer, server::HealthService};
 
 use crate::{
+    coalesce::{Coalesced, Writes},
     health::Health,
     listen::{ListenError, listen},
     local_stream::LocalStream,
@@ -102,7 +103,14 @@ impl Server {
         let listener = listen(socket)?;
         let socket = BoundSocket::new(socket);
         let (health, manager) = (self.health.clone(), self.manager.clone());
-        Ok(BoundServer { listener, socket, health, manager, router: self.into_router() })
+        Ok(BoundServer {
+            listener,
+            socket,
+            health,
+            manager,
+            router: self.into_router(),
+            writes: Writes::Coalesced,
+        })
     }
 }
 
@@ -114,10 +122,11 @@ pub struct BoundServer {
     health: Health,
     manager: ServiceManager,
     router: Router,
+    writes: Writes,
 }
 
 impl BoundServer {
-    /// A further socket of a daemon, at which one method of a service is served and nothing else; by the runtime in which this is
+    /// A further socket of a daemon, at which one streaming method of a service is served and nothing else; by the runtime in which this is
     /// called. `method` is its path, `/package.Service/Method`.
     ///
     /// # Errors
@@ -136,7 +145,14 @@ impl BoundServer {
         // Whether the daemon is ready and well, its first socket says.
         let manager = ServiceManager::default();
         let (listener, health) = (listen(socket)?, Health::new(manager.clone()));
-        Ok(Self { listener, socket: BoundSocket::new(socket), health, manager, router })
+        Ok(Self {
+            listener,
+            socket: BoundSocket::new(socket),
+            health,
+            manager,
+            router,
+            writes: Writes::Immediate,
+        })
     }
 
     /// Answers calls until `shutdown`; then reports all services as not serving, refuses new calls and
@@ -145,7 +161,7 @@ impl BoundServer {
     /// # Errors
     /// [`ServeError`] if the socket can no longer be served.
     pub async fn serve(self, shutdown: CancellationToken) -> Result<(), ServeError> {
-        let Self { listener, socket, health, manager, router } = self;
+        let Self { listener, socket, health, manager, router, writes } = self;
         health.publish().await;
         tracing::info!(socket = %socket.path.display(), "serving");
         manager.ready();
@@ -160,6 +176,7 @@ impl BoundServer {
             crate::transport::server().max_frame_size(crate::client::FRAME_MAX),
             router,
             listener,
+            writes,
             Box::pin(stopping),
         );
         let drained = async {
@@ -184,9 +201,11 @@ pub fn serve_socket(
     mut settings: tonic::transport::Server,
     router: Router,
     listener: UnixListener,
+    writes: Writes,
     stopping: Boxed<()>,
 ) -> Boxed<Result<(), tonic::transport::Error>> {
-    let connections = UnixListenerStream::new(listener).map(|accepted| LocalStream::new(accepted?));
+    let connections = UnixListenerStream::new(listener)
+        .map(move |accepted| LocalStream::new(accepted?).map(|stream| Coalesced::new(stream, writes)));
     Box::pin(settings.add_routes(Routes::from(router)).serve_with_incoming_shutdown(connections, stopping))
 }
 

@@ -10,6 +10,7 @@ use std::{
 use hyper_util::rt::TokioIo;
 use quorate_daemon::{
     client::{DaemonChannel, traced},
+    coalesce::{Coalesced, Writes},
     telemetry::chain,
     transport,
 };
@@ -155,10 +156,11 @@ pub async fn connect(
         let ready = first.lock().unwrap_or_else(PoisonError::into_inner).take();
         let (again, config) = (again.clone(), config.clone());
         async move {
-            match ready {
-                Some(stream) => Ok(TokioIo::new(stream)),
-                None => dial(&again, config, limit).await.map(TokioIo::new).map_err(io::Error::other),
-            }
+            let stream = match ready {
+                Some(stream) => stream,
+                None => dial(&again, config, limit).await.map_err(io::Error::other)?,
+            };
+            io::Result::Ok(TokioIo::new(Coalesced::new(stream, Writes::Coalesced)))
         }
     });
     let endpoint = transport::endpoint("http://member")

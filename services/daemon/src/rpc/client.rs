@@ -1,8 +1,10 @@
 //! The layer around all calls that this process makes: CLIENT span, `traceparent`, status.
 
 use std::{
+    fmt,
     future::Future,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -29,7 +31,7 @@ impl<S> Layer<S> for ClientLayer {
     type Service = ClientService<S>;
 
     fn layer(&self, inner: S) -> ClientService<S> {
-        ClientService { inner, node: None }
+        ClientService { inner, node: None, error_hook: None }
     }
 }
 
@@ -39,9 +41,25 @@ pub struct ClientService<S> {
     inner: S,
     /// The node that all calls are for, if it is not the one that the channel goes to.
     node: Option<HeaderValue>,
+    error_hook: Option<ErrorHook>,
+}
+
+#[derive(Clone)]
+struct ErrorHook(Arc<dyn Fn(Status) -> Status + Send + Sync>);
+
+impl fmt::Debug for ErrorHook {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ErrorHook")
+    }
 }
 
 impl<S> ClientService<S> {
+    /// The same channel, where `hook` replaces the status of a call that got no response. Errors of the server pass unchanged.
+    #[must_use]
+    pub fn with_error_hook(self, hook: impl Fn(Status) -> Status + Send + Sync + 'static) -> Self {
+        Self { error_hook: Some(ErrorHook(Arc::new(hook))), ..self }
+    }
+
     /// The same channel to a gateway, for calls that it passes on to another node of the cluster.
     #[must_use]
     pub fn at(self, node: &NodeName) -> Self {
@@ -75,11 +93,15 @@ where
         }
         let mut call = Call::made(method, span.clone(), request.headers());
         let answer = span.in_scope(|| self.inner.call(request));
+        let hook = self.error_hook.clone();
         let answer = async move {
             match answer.await {
                 Ok(response) => Ok(body::watch(call, response)),
                 Err(err) => {
-                    let status = status_of(err.into());
+                    let mut status = status_of(err.into());
+                    if let Some(ErrorHook(hook)) = hook {
+                        status = hook(status);
+                    }
                     call.finish(status.code(), status.message());
                     Err(status.into())
                 }

@@ -11,6 +11,7 @@ use quorate_daemon::local_stream::LocalStream;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, traced},
+    coalesce::{Coalesced, Writes},
     transport,
 };
 use quorate_pki::peer::STREAM_WINDOW;
@@ -88,6 +89,7 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         "quorate.quorum.v1.QuorumService" => Some("quorumd"),
         "quorate.config.v1.ConfigService"
         | "quorate.config.v1.HistoryService"
+        | "quorate.config.v1.ReplicationService"
         | "quorate.config.v1.StatusService" => Some("configd"),
         "quorate.migration.v1.MigrationService" | "quorate.migration.v1.MigrationPeerService" => {
             Some("migrationd")
@@ -107,7 +109,10 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
 fn channel(socket: PathBuf) -> Channel {
     let connect = tower::service_fn(move |_: Uri| {
         let socket = socket.clone();
-        async move { LocalStream::connect(socket).await.map(TokioIo::new) }
+        async move {
+            let stream = LocalStream::connect(socket).await;
+            stream.map(|stream| TokioIo::new(Coalesced::new(stream, Writes::Coalesced)))
+        }
     });
     transport::endpoint("http://localhost")
         .connect_timeout(CONNECT)

@@ -20,6 +20,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use quorate_daemon::{
+    coalesce::{Coalesced, Writes},
     rpc::oversize::METADATA_MAX,
     server::{Boxed, serve_socket},
     timeout::{self, GRPC_TIMEOUT},
@@ -79,8 +80,9 @@ pub async fn local_calls(
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .max_concurrent_streams(TRUSTED_STREAMS);
+    let stopping = Box::pin(shutdown.clone().cancelled_owned());
     tokio::select! {
-        ended = serve_socket(settings, router, socket, Box::pin(shutdown.clone().cancelled_owned())) => Ok(ended?),
+        ended = serve_socket(settings, router, socket, Writes::Coalesced, stopping) => Ok(ended?),
         () = drained(&shutdown) => Ok(()),
     }
 }
@@ -110,7 +112,7 @@ pub async fn tls_calls(
             }
             let settings = if connection.is_member() { member_settings() } else { public_settings() };
             let requests = Requests { router, connection, tls: Some(stream.connect_info()) };
-            serve_connection(stream, settings, requests, shutdown).await;
+            serve_connection(Coalesced::new(stream, Writes::Coalesced), settings, requests, shutdown).await;
         })
     };
     accept(listener, limits, &shutdown, serve).await;
