@@ -1,4 +1,4 @@
-//! The way to the daemons of one node: its gateway's socket, a deadline for each call, one trace per command.
+//! The way to the daemons of one node: the sockets of its gateway and its configd, a deadline for each call, one trace per command.
 
 use std::{
     error::Error as StdError,
@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::ConfigStore;
+use quorate_client::{ConfigStore, store_channel};
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
@@ -45,6 +45,8 @@ const GATEWAY: &str = "gatewayd";
 #[derive(Clone)]
 pub struct Client {
     channel: DaemonChannel,
+    /// For the config store: to configd itself, unless the command is for another node.
+    store: DaemonChannel,
     socket: PathBuf,
     global: Global,
     /// When the first call of the command began.
@@ -57,15 +59,12 @@ impl Client {
     pub fn new(global: &Global) -> Self {
         let root = Root::new(&global.root);
         let socket = root.socket(GATEWAY);
-        Self {
-            channel: match &global.at {
-                Some(node) => daemon_channel(&root, GATEWAY).at(node),
-                None => daemon_channel(&root, GATEWAY),
-            },
-            socket,
-            global: global.clone(),
-            began: Arc::default(),
-        }
+        let gateway = daemon_channel(&root, GATEWAY);
+        let (channel, store) = match &global.at {
+            Some(node) => (gateway.clone().at(node), gateway.at(node)),
+            None => (gateway, store_channel(&root)),
+        };
+        Self { channel, store, socket, global: global.clone(), began: Arc::default() }
     }
 
     /// The channel to the gateway, for services that have no accessor here.
@@ -107,25 +106,25 @@ impl Client {
     /// The replicated tree.
     #[must_use]
     pub fn config(&self) -> ConfigServiceClient<DaemonChannel> {
-        ConfigServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_MAX)
+        ConfigServiceClient::new(self.store.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
     /// The typed client of the config store, for paged listings and watches.
     #[must_use]
     pub fn store(&self) -> ConfigStore {
-        ConfigStore::new(self.channel.clone())
+        ConfigStore::new(self.store.clone())
     }
 
     /// What nodes tell each other beside the tree.
     #[must_use]
     pub fn status(&self) -> StatusServiceClient<DaemonChannel> {
-        StatusServiceClient::new(self.channel.clone())
+        StatusServiceClient::new(self.store.clone())
     }
 
     /// What the replicated tree was before.
     #[must_use]
     pub fn history(&self) -> HistoryServiceClient<DaemonChannel> {
-        HistoryServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_MAX)
+        HistoryServiceClient::new(self.store.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
     /// The virtual machines of this node.
@@ -263,6 +262,27 @@ mod tests {
         assert_eq!(report.reason, "GATEWAY_UNREACHABLE");
         assert!(report.message.ends_with("/run/quorate/gatewayd.sock"), "{report}");
         assert!(report.details[0].contains("No such file or directory"), "{report}");
+    }
+
+    #[tokio::test]
+    async fn the_config_store_needs_the_gateway_only_for_another_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let local = global(dir.path());
+        let remote = Global { at: Some("hp2".parse().unwrap()), ..local.clone() };
+        let get = async |global: &Global| {
+            let client = Client::new(global);
+            let get = quorate_proto::config::v1::GetRequest { path: "a".into(), linearizable: false };
+            let response = client.config().get(client.request(get)).await.map_err(client.failure());
+            response.map(|response| response.into_inner().content).map_err(|error| error.report().reason)
+        };
+        assert_eq!(get(&local).await.unwrap_err(), "GATEWAY_UNREACHABLE");
+
+        let store = quorate_client::fake::FakeStore::default();
+        store.put("a", "local");
+        let _configd = store.serve(&Root::new(dir.path())).drop_guard();
+
+        assert_eq!(get(&local).await.unwrap(), "local");
+        assert_eq!(get(&remote).await.unwrap_err(), "GATEWAY_UNREACHABLE");
     }
 
     #[test]

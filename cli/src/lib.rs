@@ -1,7 +1,7 @@
 //! The command-line tools of Quorate.
 //!
-//! A command parses its arguments, calls the API and prints the response. Cluster procedures run in the daemons. All calls go to
-//! one socket, `run/quorate/gatewayd.sock` under the node's root, and the gateway routes them.
+//! A command parses its arguments, calls the API and prints the response. Cluster procedures run in the daemons. Calls go to
+//! `run/quorate/gatewayd.sock` under the node's root, and the gateway routes them; those for the local config store go straight to configd.
 //!
 //! Each command is one trace: `client` opens a CLIENT span, and the daemons' spans become its children.
 //!
@@ -9,7 +9,7 @@
 //!
 //! - `args.rs`: rewrites the legacy option spellings of `pvecm` before clap parses them
 //! - `global.rs`: the global options
-//! - `client.rs`: the channel to the gateway, deadlines, the runtime and the trace
+//! - `client.rs`: the channels to the gateway and configd, deadlines, the runtime and the trace
 //! - `procedure.rs`: follows a procedure that runs in clusterd
 //! - `output.rs`: text or JSON on standard output; a closed pipe is not an error
 //! - `error.rs`, `exit.rs`: errors as `error[REASON]: message`, and exit statuses

@@ -111,15 +111,31 @@ class OneTrace(Traced):
 
     def test_a_write_is_one_trace_with_an_apply_on_every_node(self):
         self.cluster.pvecm("hp2", "cfg", "put", "traced.cfg", stdin="a: b\n")
+        self.check_write("pvecm cfg put", PUT, through_gateway=False)
+
+    def test_a_write_through_the_gateway_has_its_spans_too(self):
+        self.cluster.pvecm("hp2", "cfg", "mkdir", "traced", "--at", "hp2")
+        self.check_write("pvecm cfg mkdir", PUT.replace("/Put", "/Mkdir"), through_gateway=True)
+
+    def check_write(self, command, method, through_gateway):
+        client, server, producer, consumer = 3, 2, 4, 5
+        gateway = (("gatewayd", method, server), ("gatewayd", method, client))
+        commit = (
+            ("pvecm", command, client),
+            ("pvecm", method, client),
+            *(gateway if through_gateway else ()),
+            ("configd", method, server),
+            ("configd", "config.commit", producer),
+        )
 
         def complete():
-            traces = self.traces("pvecm cfg put")
+            traces = self.traces(command)
             applied = {span["node"] for trace in traces for span in trace if span["name"] == "config.apply"}
             names = {(span["service"], span["name"]) for trace in traces for span in trace}
-            whole = {("gatewayd", PUT), ("configd", PUT), ("configd", "config.commit")}
+            whole = {(service, name) for service, name, _ in commit}
             return traces if applied == NODES and names >= whole and not orphans(traces) else None
 
-        traces = self.wait_for("an apply on hp1, hp2 and hp3", "pvecm cfg put", complete)
+        traces = self.wait_for("an apply on hp1, hp2 and hp3", command, complete)
         self.assertEqual(len(traces), 1)
         by_id = {span["span"]: span for span in traces[0]}
 
@@ -127,15 +143,6 @@ class OneTrace(Traced):
             own = (span["service"], span["name"], span["kind"])
             return (*path(by_id[span["parent"]]), own) if span["parent"] else (own,)
 
-        client, server, producer, consumer = 3, 2, 4, 5
-        commit = (
-            ("pvecm", "pvecm cfg put", client),
-            ("pvecm", PUT, client),
-            ("gatewayd", PUT, server),
-            ("gatewayd", PUT, client),
-            ("configd", PUT, server),
-            ("configd", "config.commit", producer),
-        )
         applies = [span for span in traces[0] if span["name"] == "config.apply"]
         self.assertEqual({span["node"] for span in applies}, NODES)
         for span in applies:

@@ -44,7 +44,7 @@ use crate::global::Global;
 
 /// Manage the cluster: membership, quorum and the replicated config store (/etc/pve).
 ///
-/// Commands connect to the node's gateway through its Unix socket, run/quorate/gatewayd.sock under --root.
+/// Commands connect to the node's daemons through their Unix sockets in run/quorate under --root.
 #[derive(Debug, Parser)]
 #[command(
     name = "pvecm",

@@ -3,12 +3,14 @@
 //! | file | holds |
 //! |---|---|
 //! | `store.rs` | [`ConfigStore`]: reads, paged listings, compare-and-swap, history and the cluster log |
+//! | `direct.rs` | [`store_channel`]: a local program's channel to configd, with the gateway as its fallback |
 //! | `transaction.rs` | [`Transaction`]: operations that are applied atomically |
 //! | `watch.rs` | [`Watch`]: a server stream that reconnects, and resumes at its [`Cursor`] |
 //! | `error.rs` | [`Error`]: a classified failure that keeps the server's status |
 //! | `unavailable.rs` | the error for a daemon that does not respond |
 //! | `fake/` | an in-memory configd for the tests of other crates |
 
+mod direct;
 mod error;
 pub mod fake;
 mod store;
@@ -18,6 +20,7 @@ mod transaction;
 pub mod unavailable;
 mod watch;
 
+pub use direct::store_channel;
 pub use error::{Error, ErrorKind};
 pub use store::{ConfigStore, File, Priority, Timeouts, is_writable};
 pub use transaction::Transaction;

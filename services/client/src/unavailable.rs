@@ -27,6 +27,17 @@ pub fn timed_out(root: &Root, daemon: &str) -> String {
     )
 }
 
+/// [`timed_out`] as a status with the reason `DAEMON_TIMEOUT`.
+#[must_use]
+pub fn timeout_status(root: &Root, daemon: &str) -> Status {
+    status::error(
+        Code::DeadlineExceeded,
+        Reason::DaemonTimeout,
+        timed_out(root, daemon),
+        [("daemon", daemon)],
+    )
+}
+
 /// [`message`] as a status with the reason `DAEMON_UNAVAILABLE`.
 #[must_use]
 pub fn status(root: &Root, daemon: &str, why: &str) -> Status {
