@@ -43,13 +43,14 @@ impl Members {
             .ok()
             .and_then(|facts| facts.common_name.parse::<NodeName>().ok())
             .ok_or(Error::CertificateUnusable)?;
-        let conf = self.conf().await;
+        // Concurrent reads share one round trip to configd.
+        let (conf, is_superseded) = tokio::join!(self.conf(), self.is_superseded(&name, certificate));
         let config_version = conf.as_ref().map_or(0, |conf| conf.totem.config_version);
         let known = conf.is_some_and(|conf| conf.node_named(name.as_str()).is_some());
         if !known {
             return Err(Error::NodeRemoved { node: name, config_version });
         }
-        if self.is_superseded(&name, certificate).await {
+        if is_superseded {
             return Err(Error::CertificateSuperseded { node: name, config_version });
         }
         Ok(name)
