@@ -151,6 +151,38 @@ async fn a_temporary_file_comes_with_its_new_name_or_a_moment_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_exclusive_temporary_file_is_checked_with_its_rename() {
+    let Some((lab, at)) = three().await else { return };
+    let (one, two) = (&at[0], &at[1]);
+    let versions = async || replicas::status(lab.node(1)).await.expect("configd answers").version;
+    let (temporary, path) = (one.join("f.tmp.4711"), one.join("f"));
+    let before = versions().await;
+    create_new(&temporary, b"new").expect("the name is free");
+    assert_eq!(errno(File::create_new(&temporary)), Some(Errno::EEXIST), "exclusive on its own node");
+    fs::rename(&temporary, &path).expect("renamed");
+    assert_eq!(versions().await, before + 2, "written and renamed, not created first");
+    mount::has(&two.join("f"), "new").await;
+
+    // Two nodes have a process with this id. The file that is committed second is rejected, and never mixed into the first.
+    wait::until("a collision before the first file is committed", async || {
+        let _ = fs::remove_file(&temporary);
+        let mut late = File::create_new(&temporary).map_err(|error| error.to_string())?;
+        late.write_all(b"the late one, longer").expect("buffered");
+        let mut early = File::create_new(two.join("f.tmp.4711")).map_err(|error| error.to_string())?;
+        early.write_all(b"early").and_then(|()| early.sync_all()).map_err(|error| error.to_string())?;
+        assert_eq!(errno(late.sync_all()), Some(Errno::EEXIST));
+        Ok::<_, String>(())
+    })
+    .await;
+    mount::has(&temporary, "early").await;
+    assert_eq!(errno(fs::rename(&temporary, &path)), Some(Errno::EIO), "it is the other node's file");
+    assert_eq!(fs::read(&path).expect("readable"), b"new");
+    fs::rename(two.join("f.tmp.4711"), two.join("f")).expect("renamed");
+    mount::has(&path, "early").await;
+    lab.settled(&lab.all()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_that_append_in_turn_lose_nothing() {
     let Some((_lab, at)) = three().await else { return };
     let open = |number: usize| {

@@ -12,6 +12,7 @@ use tracing::Instrument as _;
 use super::{
     errno::Refused,
     files::{Clash, Home},
+    flush::is_temporary_of_process,
     inodes::Key,
     notices::Job,
     reading::{Opened, has},
@@ -73,7 +74,8 @@ impl Shared {
     }
 
     /// Opens a file that the kernel takes for a new one. Whether the name is free is the cluster's to decide if it must
-    /// be, or if the name is a guest's; else the file is this mount's own until it is written.
+    /// be, or if the name is a guest's; else the file is this mount's own until it is written. So is `FILE.tmp.PID` with
+    /// `O_EXCL`, which is no lock: its name is checked when it is sent.
     pub(super) fn create(
         self: &Arc<Self>,
         parent: u64,
@@ -94,8 +96,13 @@ impl Shared {
         if empties || exclusive {
             table.files.begin_anew(&place.key);
         }
-        let clash = if empties { Clash::Replaces } else { Clash::Joins };
-        let is_asked = exclusive || GuestConfig::of(&place.path).is_some();
+        let clash = match (exclusive, empties) {
+            (true, _) => Clash::Fails,
+            (false, true) => Clash::Replaces,
+            (false, false) => Clash::Joins,
+        };
+        let is_lock = exclusive && !is_temporary_of_process(&place.key.1);
+        let is_asked = is_lock || GuestConfig::of(&place.path).is_some();
         let ino = match present {
             Some(ino) => ino,
             None if is_asked => return Ok(Created::Asked(place)),

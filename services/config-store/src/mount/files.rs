@@ -8,10 +8,10 @@ use std::{
 
 use bytes::Bytes;
 use config_store_core::{RequestId, Tree};
-use fuser::{Errno, FileType};
+use fuser::Errno;
 use tokio::sync::Mutex as Turn;
 
-use super::{inodes::Key, pending::Pending};
+use super::{inodes::Key, listings::Listed, pending::Pending};
 
 /// Names of lost temporary files that are remembered.
 const SPOILT_MAX: usize = 1024;
@@ -23,6 +23,8 @@ pub(super) enum Clash {
     Joins,
     /// It takes its place: whoever made it wanted it empty (`O_TRUNC`).
     Replaces,
+    /// It is rejected: whoever made it wanted a name of its own (`O_EXCL`).
+    Fails,
 }
 
 /// Where an open file is.
@@ -155,14 +157,6 @@ impl File {
     }
 }
 
-/// One entry of a listed directory.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Listed {
-    pub(super) ino: u64,
-    pub(super) kind: FileType,
-    pub(super) name: Arc<str>,
-}
-
 /// What a handle of the kernel stands for.
 #[derive(Debug, Clone)]
 pub(super) enum Handle {
@@ -175,7 +169,11 @@ pub(super) enum Handle {
     /// A generated file as it was when it was opened.
     Generated { content: Bytes },
     /// A directory as it was when its reading began.
-    Directory { entries: Arc<Vec<Listed>> },
+    Directory {
+        entries: Arc<Vec<Listed>>,
+        /// Whether it uses the kernel's cache.
+        is_cached: bool,
+    },
 }
 
 /// All open files, and those with something that waits.
@@ -183,6 +181,7 @@ pub(super) enum Handle {
 pub(super) struct Files {
     files: HashMap<u64, File>,
     unsent: HashMap<Key, u64>,
+    unsent_changes: u64,
     /// Names whose file was lost after a close that did not wait, the oldest first.
     spoilt: VecDeque<Key>,
     handles: HashMap<u64, Handle>,
@@ -248,12 +247,18 @@ impl Files {
     /// A new file that nobody else sees yet.
     pub(super) fn make(&mut self, ino: u64, at: Key, clash: Clash, mtime: u32) {
         self.unsent.insert(at.clone(), ino);
+        self.unsent_changes += 1;
         self.files.insert(ino, File::new(Home::Unsent { at, clash }, mtime));
     }
 
     /// The file of this name that nobody else sees yet.
     pub(super) fn unsent(&self, key: &Key) -> Option<u64> {
         self.unsent.get(key).copied()
+    }
+
+    /// How often the set of names that nobody else sees has changed.
+    pub(super) fn unsent_changes(&self) -> u64 {
+        self.unsent_changes
     }
 
     /// The names in a directory that nobody else sees yet.
@@ -275,6 +280,7 @@ impl Files {
         let Some(file) = self.files.get_mut(&ino) else { return };
         if let Home::Unsent { at, .. } = &file.home {
             self.unsent.remove(at);
+            self.unsent_changes += 1;
             file.home = Home::Tree(inode);
         }
     }
@@ -282,9 +288,11 @@ impl Files {
     /// The file is nowhere any more.
     pub(super) fn lose(&mut self, ino: u64, removed_here: bool) {
         let Some(file) = self.files.get_mut(&ino) else { return };
-        if let Home::Unsent { at, .. } = &file.home {
+        if let Home::Unsent { at, clash } = &file.home {
             self.unsent.remove(at);
-            if file.awaits_rename && !removed_here {
+            self.unsent_changes += 1;
+            // Its rename must not take another node's file of the same name instead.
+            if (file.awaits_rename || *clash == Clash::Fails) && !removed_here {
                 if self.spoilt.len() == SPOILT_MAX {
                     self.spoilt.pop_front();
                 }

@@ -15,7 +15,6 @@ use super::{
     attributes::{BLOCK, Facts},
     changes::Created,
     errno::Refused,
-    files::{Handle, Listed},
     fixed::Fixed,
     flush::RENAMED_WITHIN,
     shared::{CALLER, LONG, Shared, Told},
@@ -123,7 +122,11 @@ impl Filesystem for Pve {
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, times: u64) {
-        self.0.table().inodes.forget(ino.0, times);
+        let mut table = self.0.table();
+        table.inodes.forget(ino.0, times);
+        if !table.inodes.knows(ino.0) {
+            table.listings.forget(ino.0);
+        }
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
@@ -379,29 +382,20 @@ impl Filesystem for Pve {
     }
 
     fn readdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let entries = match self.0.handle(handle.0) {
-            // A reader may seek before it reads. No list is empty: it has `.` and `..`.
-            Some(Handle::Directory { entries }) if offset == 0 || entries.is_empty() => {
-                self.0.relist(ino.0, handle.0)
-            }
-            Some(Handle::Directory { entries }) => Ok(entries),
-            _ => Err(Refused::Handle),
-        };
-        let entries = match entries {
+        let entries = match self.0.listing(ino.0, handle.0, offset) {
             Ok(entries) => entries,
             Err(refused) => return reply.error(refused.errno()),
         };
-        let from = usize::try_from(offset).unwrap_or(usize::MAX);
-        for (at, Listed { ino, kind, name }) in entries.iter().enumerate().skip(from) {
-            if reply.add(INodeNo(*ino), at as u64 + 1, *kind, &**name) {
+        for entry in &entries[entries.partition_point(|entry| entry.offset <= offset)..] {
+            if reply.add(INodeNo(entry.ino), entry.offset, entry.kind, &*entry.name) {
                 break;
             }
         }
         reply.ok();
     }
 
-    fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
-        self.0.table().files.close(handle.0);
+    fn releasedir(&self, _: &Request, ino: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
+        self.0.close_directory(ino.0, handle.0);
         reply.ok();
     }
 

@@ -41,6 +41,12 @@ pub(super) fn is_temporary(name: &str) -> bool {
     name.ends_with(".tmp") || name.contains(".tmp.")
 }
 
+/// Whether a name has the form `FILE.tmp.PID`, which Proxmox VE's tools create with `O_EXCL` and then rename to `FILE`.
+pub(super) fn is_temporary_of_process(name: &str) -> bool {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    name.rsplit_once(".tmp.").is_some_and(|(file, pid)| !file.is_empty() && is_number(pid))
+}
+
 /// What is sent of one file.
 #[derive(Debug)]
 struct Batch {
@@ -387,4 +393,19 @@ fn take(table: &mut Table, tree: &Tree, ino: u64) -> Result<Option<Batch>, Refus
         id: again.unwrap_or_else(fresh_id),
         is_repeated: again.is_some(),
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_name_that_ends_in_a_process_id_is_the_temporary_file_of_a_process() {
+        for name in ["storage.cfg.tmp.4711", "100.conf.tmp.1", "a.tmp.b.tmp.2"] {
+            assert!(is_temporary_of_process(name) && is_temporary(name), "{name}");
+        }
+        for name in ["own.tmp", "a.tmp.", "a.tmp.lock", "a.tmp.12.lock", "a.tmp.+1", ".tmp.1", "lock.4711"] {
+            assert!(!is_temporary_of_process(name), "{name}");
+        }
+    }
 }

@@ -72,6 +72,7 @@ pub(super) struct Inodes {
     /// The reverse.
     substituted: HashMap<u64, u64>,
     made: u64,
+    renumberings: u64,
     /// Names that requests under way are changing: the kernel learns from their answers what becomes of them.
     busy: HashMap<Key, usize>,
 }
@@ -80,6 +81,11 @@ impl Inodes {
     /// The generation of a number.
     pub(super) fn generation(&self, ino: u64) -> u64 {
         self.known.get(&ino).map_or(0, |known| known.generation)
+    }
+
+    /// How often an entry of the tree may have got another number.
+    pub(super) fn renumberings(&self) -> u64 {
+        self.renumberings
     }
 
     /// The number of an entry of the tree.
@@ -102,6 +108,7 @@ impl Inodes {
         self.substituted.remove(&ino);
         self.substituted.insert(substitute, inode);
         self.substitutes.insert(inode, substitute);
+        self.renumberings += 1;
     }
 
     /// All numbers by which the kernel may know an entry: a file that was made here may have two.
@@ -129,6 +136,7 @@ impl Inodes {
     pub(super) fn entered(&mut self, ino: u64, inode: u64) {
         self.entered.insert(ino, inode);
         self.numbers.insert(inode, ino);
+        self.renumberings += 1;
     }
 
     /// The kernel is told of an entry and where it is.
@@ -172,6 +180,7 @@ impl Inodes {
             && self.numbers.get(&inode) == Some(&ino)
         {
             self.numbers.remove(&inode);
+            self.renumberings += 1;
         }
     }
 
@@ -219,6 +228,7 @@ impl Inodes {
     pub(super) fn renew(&mut self, kept: &HashSet<u64>) {
         self.entered.retain(|ino, _| kept.contains(ino));
         self.numbers.retain(|_, ino| kept.contains(&*ino));
+        self.renumberings += 1;
         for (ino, known) in &mut self.known {
             (known.told, known.pages) = (0, 0);
             known.left.clear();

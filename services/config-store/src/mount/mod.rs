@@ -10,6 +10,7 @@
 //! | `filesystem.rs` | the requests of the kernel, and who answers them |
 //! | `shared.rs` | what they share |
 //! | `reading.rs` | those that are answered at once |
+//! | `listings.rs` | directories, and the kernel's cache of them |
 //! | `changes.rs`, `writing.rs`, `flush.rs` | those that change something |
 //! | `retries.rs` | files that are replaced while they are being opened |
 //! | `holders.rs` | whether a close is the last of its file |
@@ -29,6 +30,7 @@ mod fixed;
 mod flush;
 mod holders;
 mod inodes;
+mod listings;
 mod notices;
 mod pending;
 mod point;
@@ -241,6 +243,7 @@ fn start(
     if let Some(device) = point::device_at(&at) {
         shared.device.get_or_init(|| device);
     }
+    shared.set_notifier(Some(session.notifier()));
     let (notifier, lock_notifier, own) = (session.notifier(), session.notifier(), Arc::clone(&shared));
     let (end, ended) = oneshot::channel();
     let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {

@@ -218,6 +218,13 @@ fn jobs_of(table: &mut Table, tree: &Tree, touch: &Touch, jobs: &mut Vec<Job>) {
         return;
     }
     let ino = table.inodes.of_entry(touch.inode);
+    // A directory that stays open may be read again, from the kernel's cache.
+    for place in [&touch.before, &touch.after].into_iter().flatten() {
+        let directory = table.inodes.of_entry(place.parent);
+        if table.listings.has_readers(directory) {
+            jobs.extend([Job::Barrier(directory), Job::Data(directory)]);
+        }
+    }
     // Of all directories only the root has a time that follows its entries.
     if [&touch.before, &touch.after].into_iter().flatten().any(|place| place.parent == ROOT) {
         jobs.push(Job::Data(ROOT_INO));

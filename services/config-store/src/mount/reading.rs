@@ -1,15 +1,14 @@
-//! Requests that are answered at once from what is in memory: looking up, attributes, lists, opening, reading.
+//! Requests that are answered at once from what is in memory: looking up, attributes, opening, reading.
 
 use std::{ffi::OsStr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use config_store_core::ROOT;
-use fuser::{FileType, FopenFlags, OpenAccMode, OpenFlags};
+use fuser::{FopenFlags, OpenAccMode, OpenFlags};
 use nix::fcntl::OFlag;
 
 use super::{
     errno::{self, Refused},
-    files::{Emptier, Handle, Listed},
+    files::{Emptier, Handle},
     fixed::Fixed,
     inodes::{Cached, ROOT_INO},
     shared::{Shared, Table, Told},
@@ -79,51 +78,6 @@ impl Shared {
 
     pub(super) fn handle(&self, handle: u64) -> Option<Handle> {
         self.table().files.handle(handle).cloned()
-    }
-
-    pub(super) fn open_directory(&self, ino: u64) -> Result<Opened, Refused> {
-        let mut table = self.table();
-        table.directory(&self.view.tree(), ino)?;
-        // It is listed when its reading begins.
-        let handle = table.files.add(Handle::Directory { entries: Arc::default() });
-        // Not from the kernel's cache: if that is dropped half-way, the reader goes on at its offset in another list.
-        Ok((handle, FopenFlags::empty()))
-    }
-
-    /// The entries of a directory that is being read for the first time, or from its beginning again.
-    pub(super) fn relist(&self, ino: u64, handle: u64) -> Result<Arc<Vec<Listed>>, Refused> {
-        let entries = Arc::new(self.list(ino)?);
-        if let Some(Handle::Directory { entries: old }) = self.table().files.handle_mut(handle) {
-            old.clone_from(&entries);
-        }
-        Ok(entries)
-    }
-
-    fn list(&self, ino: u64) -> Result<Vec<Listed>, Refused> {
-        let table = self.table();
-        let tree = self.view.tree();
-        let directory = table.directory(&tree, ino)?;
-        let above = tree.entry(directory).map_or(ROOT, |entry| entry.head().parent);
-        let is_root = directory == ROOT;
-        let listed = |ino, kind, name: &str| Listed { ino, kind, name: Arc::from(name) };
-        let mut list = vec![
-            listed(ino, FileType::Directory, "."),
-            listed(table.inodes.of_entry(above), FileType::Directory, ".."),
-        ];
-        if is_root {
-            list.extend(Fixed::all().map(|(ino, fixed)| listed(ino, fixed.kind(), fixed.name())));
-        }
-        for entry in tree.children(directory) {
-            let name = &entry.head().name;
-            let is_shadowed = is_root && Fixed::named(name).is_some();
-            if !is_shadowed && table.files.unsent(&(directory, Arc::clone(name))).is_none() {
-                let kind = if entry.is_directory() { FileType::Directory } else { FileType::RegularFile };
-                list.push(listed(table.inodes.of_entry(entry.inode()), kind, name));
-            }
-        }
-        let unsent = table.files.unsent_in(directory);
-        list.extend(unsent.map(|(name, ino)| listed(ino, FileType::RegularFile, name)));
-        Ok(list)
     }
 
     /// Opens an existing file.

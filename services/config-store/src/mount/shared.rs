@@ -11,7 +11,7 @@ use std::{
 };
 
 use config_store_core::{Applied, ConfigPath, LOCK_DIRECTORY, Operation, ROOT, RequestId, Transaction, Tree};
-use fuser::{Errno, FileType};
+use fuser::{Errno, FileType, INodeNo, Notifier};
 use quorate_types::NodeName;
 use tokio::{runtime::Handle as Runtime, time::timeout_at};
 use tracing::Span;
@@ -22,6 +22,7 @@ use super::{
     files::{Files, Home},
     fixed::{self, Fixed},
     inodes::{Inodes, Key, ROOT_INO},
+    listings::Listings,
     notices::Jobs,
     retries::Retries,
 };
@@ -54,6 +55,7 @@ tokio::task_local! {
 pub(super) struct Table {
     pub(super) inodes: Inodes,
     pub(super) files: Files,
+    pub(super) listings: Listings,
     pub(super) retries: Retries,
 }
 
@@ -84,6 +86,8 @@ pub(super) struct Shared {
     pub(super) is_ending: AtomicBool,
     /// The device of the mount, as `major:minor`.
     pub(super) device: OnceLock<String>,
+    /// `None` outside of the session, whose device it keeps open.
+    notifier: Mutex<Option<Notifier>>,
     table: Mutex<Table>,
     logged: Mutex<(Option<Instant>, u32)>,
 }
@@ -107,6 +111,7 @@ impl Shared {
             lock_jobs: Jobs::default(),
             is_ending: AtomicBool::new(false),
             device: OnceLock::new(),
+            notifier: Mutex::default(),
             table: Mutex::default(),
             logged: Mutex::default(),
         })
@@ -131,6 +136,18 @@ impl Shared {
     pub(super) fn end_notices(&self) {
         self.jobs.close();
         self.lock_jobs.close();
+        self.set_notifier(None);
+    }
+
+    pub(super) fn set_notifier(&self, notifier: Option<Notifier>) {
+        *self.notifier.lock().unwrap_or_else(PoisonError::into_inner) = notifier;
+    }
+
+    /// Has the kernel drop its pages of an entry now; false if that failed. It waits for pages that are in use, so the caller
+    /// must know that there are none.
+    pub(super) fn drop_pages(&self, ino: u64) -> bool {
+        let notifier = self.notifier.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        notifier.is_some_and(|notifier| notifier.inval_inode(INodeNo(ino), 0, 0).is_ok())
     }
 
     /// Whether something may be written now.

@@ -6,7 +6,13 @@
 #[path = "../../../../integration/playground/src/skip.rs"]
 mod skip;
 
-use std::{fs, os::fd::AsRawFd as _};
+use std::{
+    fs,
+    io::{Seek as _, Write as _},
+    mem::MaybeUninit,
+    os::fd::AsRawFd as _,
+    path::Path,
+};
 
 use bytes::Bytes;
 use config_store_core::{Applied, Epoch, Expect, Operation, Replacement, Tree};
@@ -110,8 +116,6 @@ async fn what_the_counters_count_can_be_read() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_has_a_lock_sees_what_its_last_holder_wrote() {
     let Some((mut world, at)) = World::mounted().await else { return };
-    let mkdir = |path: &str| Operation::Mkdir { path: path.parse().expect("a path") };
-    let rmdir = |path: &str| Operation::Delete { path: path.parse().expect("a path"), expect: Expect::Any };
     world.perform(&[mkdir("priv"), mkdir("priv/lock")]);
     world.view.set_writable(true);
     for round in 0..10 {
@@ -123,7 +127,7 @@ async fn who_has_a_lock_sees_what_its_last_holder_wrote() {
         // A node that lags gets it all in one step: the other's lock, its work, the release, and the own lock.
         let mut steps = vec![mkdir("priv/lock/other")];
         steps.extend((0..1000).map(|file| put(&format!("{round}-{file}"), "new")));
-        steps.extend([rmdir("priv/lock/other"), write.operation]);
+        steps.extend([delete("priv/lock/other"), write.operation]);
         world.perform(&steps);
         if round % 2 == 1 {
             world.view.reset(world.leader.clone());
@@ -210,4 +214,126 @@ async fn a_lost_file_and_the_entry_that_gets_its_inode_stay_apart() {
     for (name, file) in held {
         assert_eq!(io::read_to_string(file).expect("still open"), name);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rename_of_an_exclusive_temporary_file_fails_if_another_node_took_its_name() {
+    let Some((mut world, at)) = World::mounted().await else { return };
+    world.perform(&[put("f", "old")]);
+    world.view.set_writable(true);
+    let (temporary, path) = (at.join("f.tmp.7"), at.join("f"));
+    // Nothing answers the mount yet, so none of this waits for the cluster.
+    let mut file = fs::File::create_new(&temporary).expect("the name is free here");
+    file.write_all(b"ours").expect("buffered");
+    world.perform(&[put("f.tmp.7", "theirs")]);
+
+    let mut renamed = tokio::task::spawn_blocking(move || fs::rename(temporary, path));
+    let renamed = loop {
+        let command = tokio::select! {
+            renamed = &mut renamed => break renamed.expect("no panic"),
+            command = world.commands.recv() => command.expect("the mount runs"),
+        };
+        let rejected = |write: crate::handle::Write| {
+            let first = write.operation.each()[0].clone();
+            assert!(matches!(first, Operation::Put { expect: Expect::Absent, .. }), "{first:?}");
+            crate::error::Error::Entry(
+                world.leader.clone().apply(1, 1, &first).expect_err("the name is taken"),
+            )
+        };
+        match command {
+            Command::Transact { write, answer } => drop(answer.send(Err(rejected(write)))),
+            Command::Write { write, answer } => drop(answer.send(Err(rejected(write)))),
+            _ => panic!("not a write"),
+        }
+    };
+
+    // EIO if the file's timer sent it before the rename did.
+    let errno = renamed.expect_err("rejected").raw_os_error().map(nix::errno::Errno::from_raw);
+    assert!(matches!(errno, Some(nix::errno::Errno::EEXIST | nix::errno::Errno::EIO)), "{errno:?}");
+    assert_eq!(text(at.join("f")), "old");
+}
+
+fn names(at: &Path) -> Vec<String> {
+    let entries = fs::read_dir(at).expect("a directory").map(|entry| entry.expect("an entry").file_name());
+    let mut names: Vec<_> = entries.map(|name| name.to_string_lossy().into_owned()).collect();
+    names.sort_unstable();
+    names
+}
+
+fn mkdir(path: &str) -> Operation {
+    Operation::Mkdir { path: path.parse().expect("a path") }
+}
+
+fn delete(path: &str) -> Operation {
+    Operation::Delete { path: path.parse().expect("a path"), expect: Expect::Any }
+}
+
+/// Reads an open directory from its beginning; gives the number of entries, `.` and `..` included.
+fn reread(mut directory: &fs::File) -> usize {
+    directory.rewind().expect("a directory");
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let (mut entries, mut count) = (rustix::fs::RawDir::new(directory, &mut buffer), 0);
+    while let Some(entry) = entries.next() {
+        entry.expect("an entry");
+        count += 1;
+    }
+    count
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listing_is_cached_and_never_older_than_the_view() {
+    let Some((mut world, at)) = World::mounted().await else { return };
+    world.perform(&[mkdir("d"), put("d/a", "1")]);
+    world.running.shared.jobs.caught_up().await;
+    let at = at.join("d");
+    assert_eq!(names(&at), ["a"]);
+
+    // The kernel does not ask for the entries again, also after a change elsewhere.
+    world.perform(&[put("elsewhere", "1")]);
+    let directory = fs::File::open(&at).expect("a directory");
+    assert_eq!(reread(&directory), 3);
+    let handle = (1..10).rev().find_map(|handle| world.running.shared.handle(handle));
+    assert!(matches!(handle, Some(files::Handle::Directory { entries, .. }) if entries.is_empty()));
+
+    // A handle that stays open sees a change after its notice, and a new one at once.
+    world.perform(&[put("d/b", "2")]);
+    assert_eq!(names(&at), ["a", "b"]);
+    world.running.shared.jobs.caught_up().await;
+    assert_eq!(reread(&directory), 4);
+    drop(directory);
+
+    for round in 0..200 {
+        world.perform(&[put("d/c", "3")]);
+        assert_eq!([names(&at), names(&at)], [["a", "b", "c"]; 2], "round {round}");
+        world.perform(&[delete("d/c")]);
+        assert_eq!([names(&at), names(&at)], [["a", "b"]; 2], "round {round}");
+    }
+    world.step(&rename("d/b", "d/z"));
+    world.view.reset(world.leader.clone());
+    assert_eq!(names(&at), ["a", "z"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_listings_of_a_changing_directory_have_each_lasting_entry_once() {
+    let Some((mut world, at)) = World::mounted().await else { return };
+    // Long names: a listing takes several calls.
+    let lasting: Vec<String> = (0..400).map(|number| format!("{number:0200}")).collect();
+    let puts = lasting.iter().map(|name| put(&format!("d/{name}"), "x"));
+    world.perform(&[mkdir("d")].into_iter().chain(puts).collect::<Vec<_>>());
+    let read = || {
+        for _ in 0..50 {
+            let mut listed = names(&at.join("d"));
+            listed.retain(|name| !name.starts_with("passing"));
+            assert!(listed == lasting, "{} entries", listed.len());
+        }
+    };
+    thread::scope(|scope| {
+        let readers = [scope.spawn(read), scope.spawn(read), scope.spawn(read)];
+        let passing = |round: usize| format!("d/passing-{round}");
+        world.perform(&[put(&passing(0), "x")]);
+        for round in (1..).take_while(|_| !readers.iter().all(|reader| reader.is_finished())) {
+            world.perform(&[put(&passing(round), "x"), delete(&passing(round - 1))]);
+            thread::sleep(Duration::from_millis(2));
+        }
+    });
 }
