@@ -5,6 +5,9 @@
 //! answer, keeps it for a moment; what it has next leaves at once. To Totem that is one long visit: order, flow control and
 //! recovery are untouched, and all that can go wrong here is a wait until the moment is over.
 //!
+//! A member that sent while it kept the token keeps it again at its next visit, even with nothing queued. A steady sender thus
+//! costs one rotation per moment, instead of the three after which the ring rests and the token hold cancel that wakes it.
+//!
 //! Who wants the token says so in one of two ways. While it has it, in the token's `backlog`, which then counts what is left
 //! *after* the visit. Otherwise by a token hold cancel, as on any idle ring.
 
@@ -24,6 +27,8 @@ pub(super) struct Demand {
     waiting: BTreeSet<NodeId>,
     /// For so many visits it must go on, as a message waits to become safe.
     visits_owed: u32,
+    /// This node has sent while it kept the token, so more is likely to follow.
+    pub(super) is_sending: bool,
 }
 
 impl Demand {
@@ -63,7 +68,7 @@ impl Ring {
     pub(super) fn linger_or_pass_on(&mut self, mut token: OrfToken, until: Option<Instant>, rests: bool) {
         let left = self.backlog().saturating_add(u32::from(self.questions.are_open()));
         self.flow.leave_backlog(&mut token, left);
-        let Demand { waiting, visits_owed } = &self.rotation.demand;
+        let Demand { waiting, visits_owed, .. } = &self.rotation.demand;
         let is_wanted = token.backlog > 0 || !waiting.is_empty() || *visits_owed > 0;
         let may_linger = token.aru == token.seq
             && token.rtr.is_empty()

@@ -141,8 +141,9 @@ impl Ring {
         self.recover_on_visit(&mut token);
         token.nodeid = self.me;
         let safe = seq_min(token_aru, last_aru);
+        let is_sending = std::mem::take(&mut self.rotation.demand.is_sending);
         if let Some(until) = self.linger_until() {
-            let used = token.seq != token_seq || self.questions.are_open();
+            let used = token.seq != token_seq || is_sending || self.questions.are_open();
             self.deliver_on_visit(safe, token_seq);
             self.linger_or_pass_on(token, used.then_some(until), keep);
         } else {
@@ -398,6 +399,7 @@ impl Ring {
                 let allowed = self.flow.still_allowed(&token, &self.params);
                 let sent = self.send_queued(&mut token, allowed);
                 self.flow.add(&mut token, sent.min(allowed));
+                self.rotation.demand.is_sending |= sent > 0;
                 early = self.early_place(&token, sent);
                 self.lower_aru(&mut token);
             }

@@ -37,6 +37,26 @@ fn the_next_message_of_the_same_node_is_one_packet() {
 }
 
 #[test]
+fn the_token_returns_to_a_steady_sender_after_one_rotation_and_rests_when_it_stops() {
+    let mut bench = used_by_2();
+    for _ in 0..3 {
+        bench.multicast(2, "more");
+        bench.settle();
+        bench.pass(ms(5));
+        bench.settle();
+        let sent = bench.sent();
+        let is_token = |packet: &Packet| matches!(packet, Packet::OrfToken(_));
+        assert!(matches!(sent[0], Packet::Mcast(_)) && sent[1..].iter().all(is_token), "{sent:?}");
+        assert_eq!(sent.len(), 1 + 3);
+        assert!(bench.rings[&2].has_token());
+        bench.wire.clear();
+    }
+    bench.pass(ms(5));
+    bench.settle();
+    assert!(bench.rings[&1].has_token());
+}
+
+#[test]
 fn all_others_that_want_the_token_get_it_at_once_and_as_often_as_they_need() {
     let mut bench = used_by_2();
     for _ in 0..40 {
