@@ -1,13 +1,18 @@
 //! The configuration store beside etcd: the same callers, the same nodes, the same disk, in turns. What counts is the ratio
 //! of the medians: other work on the machine hits both.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use playground::Playground;
+use playground::{Node, Playground};
+use quorate_daemon::client::{DaemonChannel, deadline};
+use quorate_pki::{
+    ca::Subject,
+    identity::{self, IdentityStore},
+    peer,
+};
 use quorate_proto::config::v1::{GetRequest, PutRequest, config_service_client::ConfigServiceClient};
-use tonic::transport::{Channel, Endpoint};
 
 use crate::{
     etcd,
@@ -18,6 +23,8 @@ use crate::{
 const SIZE: usize = 1024;
 /// Keys of each caller.
 const KEYS: usize = 100;
+/// Deadline of a call to Quorate: the CLI's default.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -36,16 +43,17 @@ const LOADS: [(&str, Kind, usize); 4] = [
 /// Whom the callers call.
 #[derive(Debug, Clone, Copy)]
 enum Party {
-    /// The socket of this daemon.
-    Quorate(&'static str),
+    /// A program on the node, with the channel that the CLI uses.
+    Local,
+    /// The gateway's TLS port, with a member's certificate.
+    Tls,
     Etcd,
 }
 
-/// Users come through the gateway; the node's other daemons call configd itself.
-const PARTIES: [Party; 3] = [Party::Quorate("gatewayd"), Party::Quorate("configd"), Party::Etcd];
+const PARTIES: [Party; 3] = [Party::Local, Party::Tls, Party::Etcd];
 
 enum Client {
-    Quorate(ConfigServiceClient<Channel>),
+    Quorate(ConfigServiceClient<DaemonChannel>),
     Etcd(etcd::Client),
 }
 
@@ -55,11 +63,11 @@ impl Client {
             (Self::Quorate(client), Kind::Write) => {
                 let put =
                     PutRequest { path: key.to_owned(), content: value.clone(), ..PutRequest::default() };
-                client.put(put).await.context("a write failed").map(drop)
+                client.put(deadline(put, TIMEOUT)).await.context("a write failed").map(drop)
             }
             (Self::Quorate(client), Kind::Read) => {
                 let get = GetRequest { path: key.to_owned(), linearizable: true };
-                client.get(get).await.context("a read failed").map(drop)
+                client.get(deadline(get, TIMEOUT)).await.context("a read failed").map(drop)
             }
             (Self::Etcd(client), Kind::Write) => client.put(key, value.clone()).await,
             (Self::Etcd(client), Kind::Read) => client.get(key).await,
@@ -75,13 +83,13 @@ struct Parties<'a> {
 impl Parties<'_> {
     /// A connection of its own for each caller, spread over the nodes.
     async fn connect(&self, party: Party, caller: usize) -> anyhow::Result<Client> {
-        let Party::Quorate(daemon) = party else {
-            return Ok(Client::Etcd(self.etcd.connect(caller).await?));
-        };
         let nodes = self.playground.nodes();
-        // A plain client, as etcd has: without what our own channels add.
-        let socket = nodes[caller % nodes.len()].root().socket(daemon);
-        let channel = Endpoint::try_from(format!("unix://{}", socket.display()))?.connect().await?;
+        let node = &nodes[caller % nodes.len()];
+        let channel = match party {
+            Party::Local => quorate_client::store_channel(node.root()),
+            Party::Tls => tls_channel(&nodes[0], node).await?,
+            Party::Etcd => return Ok(Client::Etcd(self.etcd.connect(caller).await?)),
+        };
         Ok(Client::Quorate(ConfigServiceClient::new(channel)))
     }
 
@@ -125,6 +133,15 @@ impl Parties<'_> {
     }
 }
 
+/// A connection to the TLS port of `to` with the certificate of `from`.
+async fn tls_channel(from: &Node, to: &Node) -> anyhow::Result<DaemonChannel> {
+    let subject = Subject { name: from.name().parse()?, addresses: Vec::new() };
+    let identity =
+        IdentityStore::open(identity::directory(from.root()), &subject, SystemTime::now())?.current();
+    let address = to.address().to_string();
+    peer::connect_to_member(&identity, None, Some(&address), TIMEOUT).await.map_err(anyhow::Error::msg)
+}
+
 fn key(caller: usize, number: usize) -> String {
     format!("bench-{caller}-{number}")
 }
@@ -137,7 +154,7 @@ fn value() -> Bytes {
 pub(crate) async fn run(playground: &Playground, rounds: usize, time: Duration) -> anyhow::Result<()> {
     let data = playground.dir().join("etcd");
     let parties = Parties { playground, etcd: etcd::Cluster::start(playground, &data).await? };
-    println!("| what | etcd | through the gateway | rate | at configd | rate |");
+    println!("| what | etcd | local client | ratio | TLS through the gateway | ratio |");
     println!("|---|---|---|---|---|---|");
     for (name, kind, callers) in LOADS {
         let mut seen = PARTIES.map(|_| [Vec::new(), Vec::new()]);
@@ -149,10 +166,10 @@ pub(crate) async fn run(playground: &Playground, rounds: usize, time: Duration) 
                 }
             }
         }
-        let [gateway, direct, etcd] = seen.map(|party| party.map(median));
+        let [local, tls, etcd] = seen.map(|party| party.map(median));
         let cell = |[rate, p50]: [f64; 2]| format!("{rate:.0}/s, p50 {p50:.0} us");
         let with_ratio = |ours: [f64; 2]| format!("{} | {:.2}x", cell(ours), ours[0] / etcd[0]);
-        println!("| {name} | {} | {} | {} |", cell(etcd), with_ratio(gateway), with_ratio(direct));
+        println!("| {name} | {} | {} | {} |", cell(etcd), with_ratio(local), with_ratio(tls));
     }
     drop(parties);
     std::fs::remove_dir_all(&data).with_context(|| format!("cannot remove {}", data.display()))

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::Write as _,
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -23,24 +24,65 @@ pub(crate) struct Load {
 /// How long another node may take to show a file.
 const SEEN_WITHIN: Duration = Duration::from_secs(10);
 
-pub(crate) fn run(playground: &Playground, node: &str, load: Load) -> anyhow::Result<()> {
-    let mount = mount_of(playground.node(node)?)?;
-    ensure!(
-        mount.join("local").is_symlink(),
-        "{} is not mounted: the benchmark of the mount needs root and /dev/fuse",
-        mount.display()
-    );
-    let Load { count, rounds, size } = load;
-    for writers in [1, 8] {
-        let what = format!("replacing a file of {size} bytes, {writers} writers");
-        medians(&what, rounds, |_| replace(&mount, load, writers))?;
+/// How a file is replaced. Both ways write a temporary file, close it and rename it.
+#[derive(Debug, Clone, Copy)]
+enum Temporary {
+    /// `new.tmp`, opened with `O_TRUNC`.
+    Truncated,
+    /// `FILE.tmp.PID`, opened with `O_EXCL`, as Proxmox VE's tools do.
+    Exclusive,
+}
+
+/// The mounts of one cluster.
+struct Mounts {
+    own: PathBuf,
+    /// That of another node, if there is one.
+    other: Option<PathBuf>,
+}
+
+impl Mounts {
+    fn of(playground: &Playground, node: &str) -> anyhow::Result<Self> {
+        let own = mount_of(playground.node(node)?)?;
+        ensure!(
+            own.join("local").is_symlink(),
+            "{} is not mounted: the benchmark of the mount needs root and /dev/fuse",
+            own.display()
+        );
+        let other = playground.nodes().iter().find(|other| other.name() != node).map(mount_of).transpose()?;
+        Ok(Self { own, other })
     }
-    let directory = mount.join("bench-0");
-    medians(&format!("open, read and close of {size} bytes"), rounds, |_| read(&directory, load))?;
-    medians(&format!("listing {} entries", count.min(100)), rounds, |_| list(&directory, load))?;
-    if let Some(other) = playground.nodes().iter().find(|other| other.name() != node) {
+}
+
+/// Prints a table. With a `baseline`, the two clusters take turns, and each row has the ratio of their rates.
+pub(crate) fn run(
+    playground: &Playground,
+    baseline: Option<&Playground>,
+    node: &str,
+    load: Load,
+) -> anyhow::Result<()> {
+    let clusters = [playground].into_iter().chain(baseline).map(|playground| Mounts::of(playground, node));
+    let clusters = clusters.collect::<anyhow::Result<Vec<_>>>()?;
+    let Load { count, rounds, size } = load;
+    match baseline {
+        Some(_) => println!("| what | Quorate | baseline | ratio |\n|---|---|---|---|"),
+        None => println!("| what | Quorate |\n|---|---|"),
+    }
+    for (temporary, flag) in [(Temporary::Truncated, "O_TRUNC"), (Temporary::Exclusive, "O_EXCL")] {
+        for (writers, who) in [(1, "1 writer"), (8, "8 writers")] {
+            let what = format!("replacing a file of {size} bytes, {flag} and rename, {who}");
+            row(&what, &clusters, rounds, |mounts, _| replace(&mounts.own, load, writers, temporary))?;
+        }
+    }
+    let what = format!("open, read and close of {size} bytes");
+    row(&what, &clusters, rounds, |mounts, _| read(&mounts.own.join("bench-0"), load))?;
+    let what = format!("listing {} entries", count.min(100));
+    row(&what, &clusters, rounds, |mounts, _| list(&mounts.own.join("bench-0"), load))?;
+    if clusters[0].other.is_some() {
         let what = "from the beginning of a write until another node shows the file";
-        medians(what, rounds, |round| see(&mount, &mount_of(other)?, round, count.min(200)))?;
+        row(what, &clusters, rounds, |mounts, round| {
+            let other = mounts.other.as_ref().context("the baseline has only one node")?;
+            see(&mounts.own, other, round, count.min(200))
+        })?;
     }
     Ok(())
 }
@@ -51,28 +93,36 @@ fn mount_of(node: &Node) -> anyhow::Result<PathBuf> {
     Ok(format!("/proc/{configd}/root{}", node.root().mount_point().display()).into())
 }
 
-/// Prints the medians of all rounds.
-fn medians(
+/// Prints the medians of all rounds for each cluster.
+fn row(
     what: &str,
+    clusters: &[Mounts],
     rounds: usize,
-    round: impl Fn(usize) -> anyhow::Result<Latencies>,
+    round: impl Fn(&Mounts, usize) -> anyhow::Result<Latencies>,
 ) -> anyhow::Result<()> {
-    let mut all = [const { Vec::new() }; 3];
+    let mut all = vec![[const { Vec::new() }; 3]; clusters.len()];
     for number in 0..rounds {
-        let begun = Instant::now();
-        let seen = round(number)?;
-        let rate = seen.count() as f64 / begun.elapsed().as_secs_f64();
-        all.iter_mut()
-            .zip([rate, seen.median() as f64, seen.at(0.99) as f64])
-            .for_each(|(all, one)| all.push(one));
+        for (mounts, all) in clusters.iter().zip(&mut all) {
+            let begun = Instant::now();
+            let seen = round(mounts, number)?;
+            let rate = seen.count() as f64 / begun.elapsed().as_secs_f64();
+            all.iter_mut()
+                .zip([rate, seen.median() as f64, seen.at(0.99) as f64])
+                .for_each(|(all, one)| all.push(one));
+        }
     }
-    let [rate, p50, p99] = all.map(median);
-    println!("{what}: {rate:.0}/s; p50 {p50} us, p99 {p99} us");
+    let medians: Vec<[f64; 3]> = all.into_iter().map(|figures| figures.map(median)).collect();
+    let mut cells: Vec<String> =
+        medians.iter().map(|[rate, p50, p99]| format!("{rate:.0}/s, p50 {p50} us, p99 {p99} us")).collect();
+    if let [ours, baseline] = medians[..] {
+        cells.push(format!("{:.2}x", ours[0] / baseline[0]));
+    }
+    println!("| {what} | {} |", cells.join(" | "));
     Ok(())
 }
 
-/// Each writer replaces files in a directory of its own: a temporary file, written, closed, and renamed.
-fn replace(mount: &Path, load: Load, writers: usize) -> anyhow::Result<Latencies> {
+/// Each writer replaces files in a directory of its own.
+fn replace(mount: &Path, load: Load, writers: usize, temporary: Temporary) -> anyhow::Result<Latencies> {
     let directories: Vec<PathBuf> =
         (0..writers).map(|writer| mount.join(format!("bench-{writer}"))).collect();
     for directory in &directories {
@@ -81,7 +131,7 @@ fn replace(mount: &Path, load: Load, writers: usize) -> anyhow::Result<Latencies
     let writers: Vec<_> = directories
         .into_iter()
         .map(|directory| {
-            thread::spawn(move || replace_in(&directory, load.count.div_ceil(writers), load.size))
+            thread::spawn(move || replace_in(&directory, load.count.div_ceil(writers), load.size, temporary))
         })
         .collect();
     let mut all = Latencies::new();
@@ -92,13 +142,18 @@ fn replace(mount: &Path, load: Load, writers: usize) -> anyhow::Result<Latencies
     Ok(all)
 }
 
-fn replace_in(directory: &Path, count: usize, size: usize) -> anyhow::Result<Latencies> {
-    let content = vec![b'x'; size];
+fn replace_in(directory: &Path, count: usize, size: usize, kind: Temporary) -> anyhow::Result<Latencies> {
+    let (content, pid) = (vec![b'x'; size], std::process::id());
     let mut latencies = Latencies::new();
     for number in 0..count {
-        let (temporary, file) = (directory.join("new.tmp"), directory.join(format!("file-{}", number % 100)));
+        let file = directory.join(format!("file-{}", number % 100));
+        let mut options = fs::File::options();
+        let (temporary, options) = match kind {
+            Temporary::Truncated => (directory.join("new.tmp"), options.create(true).truncate(true)),
+            Temporary::Exclusive => (file.with_extension(format!("tmp.{pid}")), options.create_new(true)),
+        };
         let begun = Instant::now();
-        fs::write(&temporary, &content)?;
+        options.write(true).open(&temporary)?.write_all(&content)?;
         fs::rename(&temporary, &file)?;
         latencies.record(begun.elapsed());
     }

@@ -89,6 +89,9 @@ enum What {
         /// Node whose mount is used.
         #[arg(long, default_value = "hp1")]
         node: String,
+        /// Directory of a second playground, such as one of an older release: both are measured in turns.
+        #[arg(long, value_name = "DIR")]
+        baseline: Option<PathBuf>,
     },
     /// The configuration store beside etcd (Debian's etcd-server), in turns: medians and their ratios, as a table.
     Compare {
@@ -159,8 +162,10 @@ async fn main() -> anyhow::Result<()> {
             .await
         }
         What::Reads { count, callers, node } => reads::run(&playground()?, &node, count, callers).await,
-        What::Files { count, rounds, size, node } => {
-            files::run(&playground()?, &node, files::Load { count, rounds, size })
+        What::Files { count, rounds, size, node, baseline } => {
+            let baseline = baseline.map(|dir| Playground::open(&dir)).transpose();
+            let baseline = baseline.context("is the baseline's playground up?")?;
+            files::run(&playground()?, baseline.as_ref(), &node, files::Load { count, rounds, size })
         }
         What::Compare { rounds, seconds } => {
             compare::run(&playground()?, rounds, Duration::from_secs(seconds)).await
