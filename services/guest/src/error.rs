@@ -181,6 +181,17 @@ pub enum Error {
         /// The cause, and the remedy.
         reason: String,
     },
+    /// Another process or host holds an image.
+    #[error(
+        "guest {vmid} cannot start until its disk is released: {reason}; an NFS server releases the disks of a \
+         failed node when that node's NFS lease ends, typically after 90 s"
+    )]
+    ImageLocked {
+        /// The guest.
+        vmid: u32,
+        /// The image and the symptom.
+        reason: String,
+    },
     /// Opening an image could reach a file outside its storage.
     #[error(
         "unsafe image '{volume}': {reason}; if you trust it, replace it with a standalone copy (qemu-img convert)"
@@ -375,7 +386,13 @@ impl Error {
 
     /// Whether the error depends on another daemon or on the cluster's state, so that a later attempt may succeed.
     pub(crate) const fn is_retryable(&self) -> bool {
-        matches!(self, Self::ConfigStore(_) | Self::FirewallNotInstalled { .. } | Self::Unavailable(_))
+        matches!(
+            self,
+            Self::ConfigStore(_)
+                | Self::FirewallNotInstalled { .. }
+                | Self::ImageLocked { .. }
+                | Self::Unavailable(_)
+        )
     }
 
     /// The gRPC code, the reason and the metadata.
@@ -445,6 +462,7 @@ impl Error {
                 Reason::VolumeUnsupported,
                 vec![("key", key.clone()), ("volume", volume.clone())],
             ),
+            Self::ImageLocked { vmid: id, .. } => (FailedPrecondition, Reason::ImageLocked, vec![vmid(id)]),
             Self::ImageUnsafe { volume, .. } => {
                 (FailedPrecondition, Reason::ImageUnsafe, vec![("volume", volume.clone())])
             }

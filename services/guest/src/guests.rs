@@ -17,6 +17,7 @@ use crate::{
     error::Error,
     metrics::GuestMetrics,
     qemu::{reattach::HungVm, vm::Vm},
+    storage::Probes,
     task::Tasks,
 };
 
@@ -49,6 +50,8 @@ pub struct Guests {
     pub(crate) tasks: Tasks,
     /// Running containers.
     pub(crate) containers: Containers,
+    /// Opens of images that are blocked.
+    pub(crate) probes: Probes,
     vms: Mutex<BTreeMap<Vmid, Arc<Vm>>>,
     failures: Mutex<BTreeMap<Vmid, String>>,
     guest_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
@@ -73,6 +76,7 @@ impl Guests {
             lease_sweep_needed: Notify::new(),
             tasks: Tasks::new(&daemon.state_dir()),
             containers: Containers::default(),
+            probes: Probes::default(),
             vms: Mutex::default(),
             failures: Mutex::default(),
             guest_locks: Mutex::default(),

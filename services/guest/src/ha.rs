@@ -13,7 +13,10 @@ use std::{
 };
 
 use quorate_daemon::clock::since_boot;
-use quorate_formats::ha::{LocalLease, Sid, resources};
+use quorate_formats::{
+    guest::runtime::RuntimeFiles,
+    ha::{LocalLease, Sid, resources},
+};
 use quorate_types::Vmid;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
@@ -31,9 +34,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const ARM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum remaining lease time for starting a guard, which would otherwise kill the VM immediately.
 const MIN_LEASE_LEFT: Duration = Duration::from_secs(2);
-
-/// The file in a VM's run directory with the lease epoch in which its guard was first armed.
-const EPOCH_FILE: &str = "guard.epoch";
 
 /// The HA state of a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,6 +108,9 @@ pub(crate) async fn start_guard(guests: &Guests, vm: &Vm, epoch: u64) -> Result<
     let log_path = vm.directory.join("guard.log");
     let log = fs::OpenOptions::new().create(true).append(true).open(&log_path);
     let log = log.map_err(Error::file(&log_path))?;
+    // Before the guard checks the lease, so that the watchdog's feeder knows every guest that passes that check.
+    let path = RuntimeFiles(&vm.directory).guard_epoch();
+    fs::write(&path, epoch.to_string()).map_err(Error::file(&path))?;
     let mut command = Command::new(program());
     command.arg("--root").arg(guests.root.as_path()).arg(&vm.directory).arg(epoch.to_string());
     // It outlives this daemon.
@@ -116,8 +119,6 @@ pub(crate) async fn start_guard(guests: &Guests, vm: &Vm, epoch: u64) -> Result<
     let pid = child.id().unwrap_or_default();
     let path = vm.directory.join("guard.pid");
     fs::write(&path, pid.to_string()).map_err(Error::file(&path))?;
-    let path = vm.directory.join(EPOCH_FILE);
-    fs::write(&path, epoch.to_string()).map_err(Error::file(&path))?;
     let mut line = String::new();
     let output = child.stdout.take().expect("it is piped");
     let armed = tokio::time::timeout(ARM_TIMEOUT, BufReader::new(output).read_line(&mut line)).await;
@@ -138,6 +139,8 @@ pub(crate) fn find_guard(directory: &Path) -> Option<Process> {
 
 /// Checks all guards periodically, until shutdown.
 pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: CancellationToken) {
+    // The file as last parsed, and its resources. Parsing thousands of them takes far longer than reading the file.
+    let mut parsed = (None, Some(Vec::new()));
     while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
         let vms = guests.vms();
         if vms.is_empty() {
@@ -146,10 +149,16 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
         let lease = guests.ha_lease();
         let file = guests.store.get(resources::PATH).await;
         // If the file cannot be read, no guard is removed.
-        let managed =
-            file.ok().and_then(|file| file.map_or(Some(Vec::new()), |file| managed_resources(&file.content)));
+        let is_read = file.is_ok();
+        if let Ok(file) = file
+            && file != parsed.0
+        {
+            let resources = file.as_ref().map_or(Some(Vec::new()), |file| managed_resources(&file.content));
+            parsed = (file, resources);
+        }
+        let managed = parsed.1.as_deref().filter(|_| is_read);
         for vm in vms {
-            check_guard(&guests, &vm, &lease, managed.as_deref()).await;
+            check_guard(&guests, &vm, &lease, managed).await;
         }
     }
 }
@@ -157,7 +166,7 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
 async fn check_guard(guests: &Guests, vm: &Vm, lease: &LocalLease, managed: Option<&[Sid]>) {
     let sid = Sid::from(vm.vmid);
     let vmid = vm.vmid.get();
-    let epoch_file = vm.directory.join(EPOCH_FILE);
+    let epoch_file = RuntimeFiles(&vm.directory).guard_epoch();
     let epoch = fs::read_to_string(&epoch_file).ok().and_then(|text| text.parse::<u64>().ok());
     let left = lease.left_in(epoch.unwrap_or(lease.epoch), since_boot());
     if left.is_zero() && epoch.is_some() {

@@ -18,10 +18,13 @@ use crate::{
     lease, migration,
     qemu::{
         isolation,
-        launch::{LaunchOptions, launch},
+        launch::{LaunchOptions, START_TIMEOUT, launch},
     },
     settings,
 };
+
+/// How long HA's start waits for an image whose open blocks. HA then reports the cause and retries.
+const HA_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options for starting a guest.
 #[derive(Debug, Clone, Default)]
@@ -91,7 +94,13 @@ impl Guests {
         let (config, guard_epoch) = (&loaded.config, ha.guard_epoch());
         let launch_options =
             LaunchOptions { vmid, config, machine_type: options.machine_type, incoming: None, guard_epoch };
-        let vm = match launch(self, launch_options).await {
+        // The wait holds the guest's lease, so that the HA manager does not take the guest for stopped meanwhile.
+        let limit = if options.for_ha { HA_OPEN_TIMEOUT } else { START_TIMEOUT };
+        let launched = async {
+            self.wait_for_images(vmid, config, limit).await?;
+            launch(self, launch_options).await
+        };
+        let vm = match launched.await {
             Ok(vm) => vm,
             Err(error) => {
                 lease::release(self, vmid).await;

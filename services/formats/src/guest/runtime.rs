@@ -31,6 +31,12 @@ impl RuntimeFiles<'_> {
         self.0.join("pid")
     }
 
+    /// The lease epoch in which the VM's guard was first armed. The file exists while the VM must not outlive that lease.
+    #[must_use]
+    pub fn guard_epoch(&self) -> PathBuf {
+        self.0.join("guard.epoch")
+    }
+
     /// QEMU's error log.
     #[must_use]
     pub fn stderr(&self) -> PathBuf {

@@ -36,6 +36,7 @@ pub static STORAGE: SectionSchema = SectionSchema {
             Boolean,
             "whether missing directories are created",
         ),
+        implemented("image-locking", Boolean, "0: QEMU does not lock a VM's images; not a key of Proxmox VE"),
         implemented("prune-backups", Any, "backup retention"),
         options("bwlimit", None, &BWLIMIT),
         implemented("comment", Any, "stored"),

@@ -52,6 +52,8 @@ pub struct Disk {
     pub format: Format,
     /// The file may be opened past the host's cache.
     pub is_direct: bool,
+    /// QEMU locks the file, which is its default.
+    pub uses_locks: bool,
 }
 
 /// The memory of a VM, in MiB.
@@ -207,10 +209,11 @@ fn backend(disk: &Disk, line: &mut Line) {
     let discard = if drive.options.get("discard") == Some("on") { "unmap" } else { "ignore" };
     let aio = drive.options.get("aio").filter(|aio| *aio != "native" || is_direct).unwrap_or("threads");
     let slot = drive.slot;
+    let locking = if disk.uses_locks { "" } else { ",locking=off" };
     line.option(
         "-blockdev",
         &format!(
-            "driver=file,node-name=file-{slot},filename={},aio={aio},discard={discard},{common}",
+            "driver=file,node-name=file-{slot},filename={},aio={aio},discard={discard},{common}{locking}",
             escape_path(file)
         ),
     );
@@ -336,6 +339,7 @@ mod tests {
             format: drive.volume().map_or(Format::Raw, quorate_formats::guest::VolumeId::format),
             drive,
             is_direct: true,
+            uses_locks: true,
         });
         let context = LaunchContext {
             vmid: 100.try_into().unwrap(),

@@ -29,6 +29,8 @@ pub struct Location {
     pub creates_path: bool,
     /// Missing content directories, such as `images` and `dump`, are created on first use.
     pub creates_subdirs: bool,
+    /// `image-locking`: QEMU locks the images of a running VM.
+    pub locks_images: bool,
 }
 
 impl Location {
@@ -76,6 +78,7 @@ impl Location {
             file_systems: share.map(|(_, file_systems)| *file_systems).unwrap_or_default(),
             creates_path: flag("create-base-path", mkdir)? && can_be_created && share.is_none(),
             creates_subdirs: flag("create-subdirs", mkdir)?,
+            locks_images: flag("image-locking", true)?,
         })
     }
 }
@@ -163,6 +166,7 @@ mod tests {
             ("dir: s\n\tpath /a/../b\n", "invalid 'path /a/../b'"),
             ("dir: s\n\tpath /a\n\tis_mountpoint maybe\n", "invalid 'is_mountpoint maybe'"),
             ("dir: s\n\tpath /a\n\tmkdir 2\n", "invalid 'mkdir 2'"),
+            ("nfs: s\n\timage-locking never\n", "invalid 'image-locking never'"),
         ] {
             assert!(location(text).unwrap_err().contains(reason), "{text}");
         }

@@ -42,6 +42,7 @@ fn launched(kind: GuestKind, line: &str) -> String {
         file: drive.volume().map(VolumeId::relative_path),
         format: drive.volume().map_or(Format::Raw, VolumeId::format),
         is_direct: true,
+        uses_locks: true,
         drive,
     };
     let context = LaunchContext {

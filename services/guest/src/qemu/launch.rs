@@ -1,22 +1,18 @@
 //! Starting QEMU.
 
 use std::{
-    collections::BTreeMap,
-    fs::OpenOptions,
-    os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
-    process::Stdio,
-    sync::Arc,
-    time::Duration,
+    collections::BTreeMap, fs::OpenOptions, os::unix::fs::OpenOptionsExt as _, path::Path, process::Stdio,
+    sync::Arc, time::Duration,
 };
 
 use guest_core::command_line::{self, Disk, LaunchContext};
 use quorate_formats::guest::{
-    VmConfig, VolumeId, drive,
+    VmConfig, drive,
     keys::KeyError,
     network::{self, Nic},
     runtime::RuntimeFiles,
     settings,
+    volume::Format,
 };
 use quorate_types::{GuestKind, Vmid};
 use tokio::process::Command;
@@ -32,7 +28,7 @@ use crate::{
         isolation,
         vm::{self, RunState, Vm},
     },
-    run_dir,
+    run_dir, storage,
 };
 
 /// The program.
@@ -164,6 +160,9 @@ async fn spawn(vmid: Vmid, directory: &Path, arguments: &[String], run_state: Ru
     };
     if !status.success() {
         let output = vm::stderr(directory);
+        if let Some(locked) = storage::lock_conflict(vmid, &output) {
+            return Err(locked);
+        }
         // The version is checked only after a failure, to keep starts fast.
         let option = arguments.iter().position(|word| word == "-machine");
         let machine_type = option.and_then(|at| arguments.get(at + 1)).map_or("", String::as_str);
@@ -195,24 +194,16 @@ async fn kill_leftover(directory: &Path) {
 async fn disks(guests: &Guests, config: &VmConfig) -> Result<Vec<Disk>, Error> {
     let mut disks = Vec::new();
     for drive in drive::drives(config)? {
-        let (file, format) = match drive.volume() {
-            Some(volume) => (Some(existing_volume_path(guests, volume).await?), volume.format()),
-            None => (None, quorate_formats::guest::volume::Format::Raw),
-        };
-        let is_direct = file.as_deref().is_some_and(supports_direct_io);
-        disks.push(Disk { drive, file, format, is_direct });
+        disks.push(match drive.volume() {
+            Some(volume) => {
+                let (image, format) = (guests.image(volume).await?, volume.format());
+                let (is_direct, uses_locks) = (image.is_direct, image.uses_locks);
+                Disk { drive, file: Some(image.path), format, is_direct, uses_locks }
+            }
+            None => Disk { drive, file: None, format: Format::Raw, is_direct: false, uses_locks: true },
+        });
     }
     Ok(disks)
-}
-
-async fn existing_volume_path(guests: &Guests, volume: &VolumeId) -> Result<PathBuf, Error> {
-    let path = guests.volume_path(volume).await?;
-    if path.exists() { Ok(path) } else { Err(Error::VolumeUnknown(volume.to_string())) }
-}
-
-/// Whether the file system supports `O_DIRECT`.
-fn supports_direct_io(path: &Path) -> bool {
-    OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECT).open(path).is_ok()
 }
 
 /// Sets the link of each NIC with `link_down` or a rejected option down, and attaches the tap devices to their bridges.

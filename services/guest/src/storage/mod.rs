@@ -5,10 +5,12 @@
 //! | `mod.rs` | the storages of `storage.cfg`, and whether each is online |
 //! | `volumes.rs` | allocating, listing and opening volumes |
 //! | `confinement.rs` | the check that an image refers to no file outside its storage |
+//! | `locks.rs` | images that another process or host holds |
 //! | `removal.rs` | the only code that deletes volumes, and the search for guests and images that need them |
 //! | `templates.rs` | what keeps templates and their base images unchanged |
 
 mod confinement;
+mod locks;
 mod removal;
 mod resize;
 mod templates;
@@ -37,7 +39,11 @@ use quorate_formats::{
 };
 use quorate_proto::guest::v1::Storage;
 
-pub(crate) use self::{templates::check_not_template, volumes::run_qemu_img};
+pub(crate) use self::{
+    locks::{Probes, lock_conflict},
+    templates::check_not_template,
+    volumes::run_qemu_img,
+};
 use crate::{error::Error, guests::Guests};
 
 /// The mounts that this process sees.
@@ -51,6 +57,7 @@ pub(crate) struct OnlineStorage {
     /// Its directory, which need not exist before the first use.
     pub(crate) directory: PathBuf,
     creates_subdirs: bool,
+    locks_images: bool,
 }
 
 impl OnlineStorage {
@@ -119,9 +126,10 @@ impl Guests {
         let location = self.location(entry)?;
         // Nodes that share a machine have the paths of storage.cfg below their roots.
         let root = self.root.as_path().to_owned();
-        let (directory, creates_subdirs) = (root.join(&location.path), location.creates_subdirs);
+        let Location { creates_subdirs, locks_images, .. } = location;
+        let directory = root.join(&location.path);
         blocking(move || check_online(&root, &location)).await?;
-        Ok(OnlineStorage { entry: entry.clone(), directory, creates_subdirs })
+        Ok(OnlineStorage { entry: entry.clone(), directory, creates_subdirs, locks_images })
     }
 
     /// Whether this node is configured to keep VM disks on a storage, be it online or not.

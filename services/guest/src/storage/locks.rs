@@ -1,0 +1,160 @@
+//! Images that another process or host holds.
+//!
+//! QEMU locks its images, and an NFS 4 server keeps the locks of a dead client until that client's lease ends. A start then either
+//! fails in QEMU, or blocks: the server delays an open while it recalls a delegation, and during its grace period after a restart.
+//! Both are reported as [`Error::ImageLocked`], which HA waits for.
+
+use std::{
+    collections::BTreeMap,
+    fs::OpenOptions,
+    os::unix::fs::OpenOptionsExt as _,
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use quorate_formats::guest::{VmConfig, VolumeId, drive};
+use quorate_types::Vmid;
+use tokio_util::sync::CancellationToken;
+
+use super::{blocking, confinement};
+use crate::{error::Error, guests::Guests};
+
+/// The opens that have not returned yet. A blocked open cannot be cancelled, so later starts wait for the same one.
+#[derive(Debug, Default)]
+pub(crate) struct Probes(Mutex<BTreeMap<VolumeId, CancellationToken>>);
+
+impl Probes {
+    /// Runs `probe` unless one is still running for this volume. The token is cancelled when it has finished.
+    fn join(&self, volume: &VolumeId, probe: impl Future<Output = ()> + Send + 'static) -> CancellationToken {
+        let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        running.retain(|_, finished| !finished.is_cancelled());
+        let start = || {
+            let finished = CancellationToken::new();
+            let guard = finished.clone().drop_guard();
+            tokio::spawn(async move {
+                probe.await;
+                drop(guard);
+            });
+            finished
+        };
+        running.entry(volume.clone()).or_insert_with(start).clone()
+    }
+}
+
+/// A checked volume, and how QEMU opens it.
+#[derive(Debug)]
+pub(crate) struct Image {
+    /// Its file.
+    pub(crate) path: PathBuf,
+    /// The file system supports `O_DIRECT`.
+    pub(crate) is_direct: bool,
+    /// The storage has not turned `image-locking` off.
+    pub(crate) uses_locks: bool,
+}
+
+impl Guests {
+    /// Waits until opening a VM's images no longer blocks.
+    ///
+    /// # Errors
+    /// [`Error::ImageLocked`] after `limit`. Any other fault of an image is left to the checks of the start.
+    pub(crate) async fn wait_for_images(
+        self: &Arc<Self>,
+        vmid: Vmid,
+        config: &VmConfig,
+        limit: Duration,
+    ) -> Result<(), Error> {
+        let mut probes = Vec::new();
+        for drive in drive::drives(config)? {
+            let Some(volume) = drive.volume() else { continue };
+            let writes = !drive.is_read_only;
+            probes.push((
+                volume.clone(),
+                self.probes.join(volume, probe(self.clone(), volume.clone(), writes)),
+            ));
+        }
+        let deadline = tokio::time::Instant::now() + limit;
+        for (volume, finished) in probes {
+            if tokio::time::timeout_at(deadline, finished.cancelled()).await.is_err() {
+                let reason =
+                    format!("opening '{volume}' blocks, so its server is down or holds it for another host");
+                return Err(Error::ImageLocked { vmid: vmid.get(), reason });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a volume for a start of QEMU.
+    pub(crate) async fn image(&self, volume: &VolumeId) -> Result<Image, Error> {
+        let uses_locks = self.storage(volume.storage()).await?.locks_images;
+        let path = self.volume_path(volume).await?;
+        Ok(blocking(move || {
+            let is_direct =
+                OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECT).open(&path).is_ok();
+            Image { path, is_direct, uses_locks }
+        })
+        .await)
+    }
+}
+
+/// Opens an image as QEMU will, and closes it.
+async fn probe(guests: Arc<Guests>, volume: VolumeId, writes: bool) {
+    let Ok(storage) = guests.storage(volume.storage()).await else { return };
+    blocking(move || {
+        if let Ok(path) = confinement::check_path(&storage.directory, &volume) {
+            let _ = OpenOptions::new().read(true).write(writes).open(path);
+        }
+    })
+    .await;
+}
+
+/// The error for a QEMU that has exited with this output, if the cause is a lock.
+pub(crate) fn lock_conflict(vmid: Vmid, output: &str) -> Option<Error> {
+    // Any text after the byte's number is an error of the file system, such as missing lock support.
+    let is_conflict = |line: &&str| {
+        line.contains("Is another process using the image")
+            || line.split_once("Failed to lock byte ").is_some_and(|(_, byte)| byte.parse::<u32>().is_ok())
+    };
+    let line = output.lines().find(is_conflict)?;
+    let reason = format!("QEMU reports '{}'", line.trim());
+    Some(Error::ImageLocked { vmid: vmid.get(), reason })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn only_a_conflict_counts_as_a_locked_image() {
+        let is_locked = |output| lock_conflict(100.try_into().unwrap(), output).is_some();
+        assert!(is_locked(
+            "qemu: Failed to get \"write\" lock\nIs another process using the image [/a.raw]?"
+        ));
+        assert!(is_locked("qemu: -blockdev driver=file: Failed to lock byte 100"));
+        assert!(!is_locked("qemu: -blockdev driver=file: Failed to lock byte 100: No locks available"));
+    }
+
+    #[tokio::test]
+    async fn a_blocked_probe_is_joined_and_a_finished_one_is_repeated() {
+        let (probes, started, server) =
+            (Probes::default(), Arc::new(AtomicU32::new(0)), CancellationToken::new());
+        let join = |volume: &str| {
+            let (started, server) = (started.clone(), server.clone());
+            probes.join(&volume.parse().unwrap(), async move {
+                started.fetch_add(1, Ordering::Relaxed);
+                server.cancelled().await;
+            })
+        };
+        let waiting = ["nas:100/a.raw", "nas:100/a.raw", "nas:100/b.raw", "nas:100/a.raw"].map(join);
+        server.cancel();
+        for finished in waiting {
+            finished.cancelled().await;
+        }
+        assert_eq!(started.load(Ordering::Relaxed), 2);
+
+        join("nas:100/a.raw").cancelled().await;
+        assert_eq!(started.load(Ordering::Relaxed), 3);
+    }
+}
