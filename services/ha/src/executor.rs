@@ -1,6 +1,10 @@
 //! Executes the agent's commands through guestd and migrationd.
 
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use ha_core::{Files, Sid, agent::Output, files::config_path};
 use quorate_daemon::{
@@ -25,8 +29,10 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Delay after a retryable failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay doubles up to this while an image is locked, since each attempt runs QEMU and writes to the config store.
+const LOCKED_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Transient failures, which do not count towards `max_restart`.
-const RETRYABLE_REASONS: [Reason; 9] = [
+const RETRYABLE_REASONS: [Reason; 10] = [
     Reason::NotQuorate,
     Reason::Synchronising,
     Reason::OutcomeUnknown,
@@ -37,6 +43,8 @@ const RETRYABLE_REASONS: [Reason; 9] = [
     Reason::GuestElsewhere,
     // The lock of a running backup or migration, or a stale one that guestd or migrationd will remove.
     Reason::GuestLocked,
+    // An NFS server keeps the locks of a failed node for longer than its HA lease. No other node could start the guest either.
+    Reason::ImageLocked,
 ];
 
 /// The result of a command.
@@ -59,12 +67,34 @@ impl From<Result<(), Status>> for Outcome {
     }
 }
 
+/// The last retry delay of each guest whose image is locked.
+#[derive(Clone, Default)]
+struct Backoff(Arc<Mutex<BTreeMap<Sid, Duration>>>);
+
+impl Backoff {
+    /// The delay before a start with this result is retried.
+    fn next(&self, sid: Sid, result: &Result<(), Status>) -> Duration {
+        let mut delays = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = delays.remove(&sid);
+        if !result
+            .as_ref()
+            .is_err_and(|status| quorate_daemon::status::has_reason(status, Reason::ImageLocked))
+        {
+            return RETRY_DELAY;
+        }
+        let delay = last.map_or(RETRY_DELAY, |last| (last * 2).min(LOCKED_DELAY_MAX));
+        delays.insert(sid, delay);
+        delay
+    }
+}
+
 /// Clients of the daemons that operate on guests.
 #[derive(Clone)]
 pub(crate) struct Executor {
     node: String,
     guests: GuestServiceClient<DaemonChannel>,
     migrations: MigrationServiceClient<DaemonChannel>,
+    backoff: Backoff,
 }
 
 impl Executor {
@@ -73,6 +103,7 @@ impl Executor {
             node: node.to_owned(),
             guests: GuestServiceClient::new(daemon_channel(root, "guestd")),
             migrations: MigrationServiceClient::new(daemon_channel(root, "migrationd")),
+            backoff: Backoff::default(),
         }
     }
 
@@ -89,9 +120,13 @@ impl Executor {
             }
             Output::PublishLease(_) | Output::Write(_) => Ok(()),
         };
+        let delay = match output {
+            Output::Start(sid) => self.backoff.next(*sid, &result),
+            _ => RETRY_DELAY,
+        };
         let outcome = Outcome::from(result);
         if matches!(outcome, Outcome::Retryable(_)) {
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(delay).await;
         }
         outcome
     }
@@ -163,7 +198,20 @@ mod tests {
             Outcome::from(Err(status))
         };
         assert_eq!(outcome(Reason::GuestLocked), Outcome::Retryable("no".to_owned()));
+        assert_eq!(outcome(Reason::ImageLocked), Outcome::Retryable("no".to_owned()));
         assert_eq!(outcome(Reason::QemuFailed), Outcome::Failed("no".to_owned()));
+    }
+
+    #[test]
+    fn the_delay_grows_while_an_image_stays_locked() {
+        let (backoff, sid) = (Backoff::default(), "vm:100".parse().unwrap());
+        let delay = |reason: Reason| {
+            let status =
+                quorate_daemon::status::error(Code::FailedPrecondition, reason, "no", [("vmid", 100)]);
+            backoff.next(sid, &Err(status)).as_secs()
+        };
+        assert_eq!([Reason::ImageLocked; 5].map(delay), [1, 2, 4, 5, 5]);
+        assert_eq!([Reason::NotQuorate, Reason::ImageLocked].map(delay), [1, 1]);
     }
 
     #[test]

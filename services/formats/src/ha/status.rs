@@ -208,6 +208,9 @@ pub struct AgentStatus {
     /// The results of commands, by their IDs.
     #[serde(default)]
     pub results: BTreeMap<String, Outcome>,
+    /// Why commands are being retried, by their IDs. Informational.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub waiting: BTreeMap<String, String>,
     /// Unknown keys.
     #[serde(flatten)]
     pub other: Map<String, Value>,
