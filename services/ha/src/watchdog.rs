@@ -1,129 +1,205 @@
-//! The hardware watchdog or softdog, which resets the host unless it is fed. It covers what the guards cannot: a hung
-//! kernel, an unkillable guest, a host that freezes and later continues.
+//! Starts and supervises the feeder of the node's watchdog, `quorate-guard --watchdog`.
 //!
-//! It is fed while the remaining lease exceeds its timeout, or while no guarded guest runs. So the reset happens no later
-//! than the lease's expiry, and a node whose guests are already dead is not reset.
+//! had never opens the device. The feeder outlives it, and lets the watchdog reset the host only if a guarded guest survives its
+//! lease. That takes up to [`Watchdog::fence_delay`], which the agent adds to each lease that it announces.
 
 use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, Write as _},
+    io,
+    os::fd::OwnedFd,
     path::{Path, PathBuf},
+    process::Stdio,
     time::Duration,
 };
 
-use ha_core::times::RENEW;
-use quorate_daemon::{Daemon, Failure};
+use quorate_daemon::{Daemon, Root, telemetry::chain};
+use quorate_formats::ha::watchdog::{Greeting, RELEASE, SOCKET};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    net::UnixStream,
+    process::Command,
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
 
-/// Written before closing the device, this disarms it. Source: the kernel's watchdog API.
-const MAGIC_CLOSE: &[u8] = b"V";
+/// The feeder's program.
+const GUARD: &str = "quorate-guard";
+/// How long a feeder may take to send its greeting.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest greeting, in bytes.
+const GREETING_MAX: u64 = 8192;
+/// How long a feeder may take to disarm the watchdog.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between attempts to replace a feeder, well below the shortest timeout of a watchdog.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why the watchdog cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WatchdogError {
-    /// The timeout cannot be read from sysfs.
-    #[error("cannot read the timeout of watchdog {} from {}", device.display(), path.display())]
-    Timeout {
+    /// The feeder cannot be run or reached.
+    #[error("cannot start or reach the watchdog's feeder, {GUARD}")]
+    Feeder(#[from] io::Error),
+    /// The feeder has rejected the device.
+    #[error("cannot use watchdog {}: {reason}", device.display())]
+    Unusable {
         /// The device.
         device: PathBuf,
-        /// The sysfs attribute.
-        path: PathBuf,
+        /// The cause and the remedy.
+        reason: String,
     },
-    /// It cannot be opened.
-    #[error("cannot open watchdog {}; check that its driver or softdog is loaded and that no other process uses it", device.display())]
-    Open {
-        /// The device.
-        device: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    /// A new feeder reports a timeout that the announced leases do not cover.
+    #[error("the watchdog's timeout has grown to {} s; had must restart to announce it", .0.as_secs())]
+    TimeoutGrew(Duration),
 }
 
-/// The watchdog of the node, if it has one.
-#[derive(Debug, Default)]
+/// The node's watchdog, if it has one.
+#[derive(Debug)]
 pub(crate) struct Watchdog {
-    device: Option<File>,
-    timeout: Duration,
+    root: Root,
+    feeder: Option<Feeder>,
 }
 
 impl Watchdog {
-    /// Opens the device that node.toml names. From then on the machine is reset unless it is fed.
+    /// Attaches to the feeder that a previous had left, or starts one for the device that node.toml names.
     ///
     /// # Errors
     /// [`WatchdogError`].
-    pub(crate) fn open(daemon: &Daemon) -> Result<Self, Failure> {
-        let Some(device) = daemon.node.watchdog.clone() else { return Ok(Self::default()) };
-        let path = timeout_path(&device);
-        let seconds = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
-        let Some(seconds) = seconds else { return Err(WatchdogError::Timeout { device, path }.into()) };
-        let opened = OpenOptions::new().write(true).open(&device);
-        let opened = opened.map_err(|source| WatchdogError::Open { device: device.clone(), source })?;
-        tracing::info!(device = %device.display(), seconds, "watchdog armed; it resets this node if HA guests outlive the lease");
-        Ok(Self { device: Some(opened), timeout: Duration::from_secs(seconds) })
-    }
-
-    /// A watchdog that writes to a regular file.
-    #[cfg(test)]
-    pub(crate) fn on(file: File, timeout: Duration) -> Self {
-        Self { device: Some(file), timeout }
-    }
-
-    /// The lease lifetime, extended so that the watchdog can expire within it.
-    pub(crate) fn lifetime(&self, lease: Duration) -> Duration {
-        if self.device.is_some() { lease.max(self.timeout + RENEW * 3) } else { lease }
-    }
-
-    /// Feeds the watchdog if that is safe.
-    pub(crate) fn feed(&mut self, left: Duration, has_guests: bool) {
-        if let Some(device) = &mut self.device
-            && (left >= self.timeout || !has_guests)
-            && let Err(error) = device.write_all(b"\0")
+    pub(crate) async fn attach(daemon: &Daemon) -> Result<Self, WatchdogError> {
+        let (root, wanted) = (daemon.root.clone(), daemon.node.watchdog.as_deref());
+        let mut feeder = Feeder::connect(&root, wanted.unwrap_or(Path::new("/dev/watchdog"))).await?;
+        if let Some(old) = feeder.as_mut().filter(|old| Some(old.device.as_path()) != wanted)
+            && old.release().await
         {
-            tracing::error!(%error, "cannot feed the watchdog; this node will be reset");
+            feeder = None;
         }
+        if let (None, Some(device)) = (&feeder, wanted) {
+            feeder = Some(Feeder::spawn(&root, device).await?);
+        }
+        if let Some(Feeder { device, timeout, .. }) = &feeder {
+            let (device, seconds) = (device.display(), timeout.as_secs());
+            tracing::info!(%device, seconds, "watchdog armed; it resets this node if HA guests outlive the lease");
+        }
+        Ok(Self { root, feeder })
     }
 
-    /// Disarms the watchdog.
-    pub(crate) fn close(&mut self) {
-        if let Some(mut device) = self.device.take()
-            && let Err(error) = device.write_all(MAGIC_CLOSE)
-        {
-            tracing::error!(%error, "cannot disarm the watchdog; this node will be reset");
+    /// The longest time from the end of a lease until the reset; zero without a watchdog.
+    pub(crate) fn fence_delay(&self) -> Duration {
+        self.feeder.as_ref().map_or(Duration::ZERO, |feeder| feeder.timeout)
+    }
+
+    /// Replaces a feeder that dies, before the watchdog expires. Runs until `shutdown`.
+    ///
+    /// # Errors
+    /// [`WatchdogError::TimeoutGrew`].
+    pub(crate) async fn run(self, shutdown: CancellationToken) -> Result<(), WatchdogError> {
+        let announced = self.fence_delay();
+        let Some(mut feeder) = self.feeder else {
+            shutdown.cancelled().await;
+            return Ok(());
+        };
+        while shutdown.run_until_cancelled(feeder.exited()).await.is_some() {
+            tracing::warn!("the watchdog's feeder has died; replacing it");
+            let Some(new) = shutdown.run_until_cancelled(replace(&self.root, &feeder.device)).await else {
+                return Ok(());
+            };
+            if new.timeout > announced {
+                return Err(WatchdogError::TimeoutGrew(new.timeout));
+            }
+            feeder = new;
         }
+        // The package was replaced. The next had starts a feeder of its own release, or, as 0.1.0, opens the device itself.
+        if std::env::current_exe().is_ok_and(|own| !own.exists()) {
+            feeder.release().await;
+        }
+        Ok(())
     }
 }
 
-/// The sysfs attribute with the timeout in seconds. `/dev/watchdog` is an alias of `watchdog0`.
-fn timeout_path(device: &Path) -> PathBuf {
-    let name = device.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    let name = if name == "watchdog" { "watchdog0".to_owned() } else { name };
-    Path::new("/sys/class/watchdog").join(name).join("timeout")
+/// Retries until a feeder runs. Giving up would not help the guests: the lease would end with had.
+async fn replace(root: &Root, device: &Path) -> Feeder {
+    let mut logged = String::new();
+    loop {
+        let attempt = match Feeder::connect(root, device).await {
+            Ok(None) => Feeder::spawn(root, device).await,
+            Ok(Some(feeder)) => Ok(feeder),
+            Err(error) => Err(error),
+        };
+        match attempt.map_err(|error| chain(&error)) {
+            Ok(feeder) => return feeder,
+            Err(error) if error == logged => {}
+            Err(error) => {
+                tracing::error!(error, "the watchdog is not fed, and will reset this node");
+                logged = error;
+            }
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The connection to a running feeder.
+#[derive(Debug)]
+struct Feeder {
+    stream: UnixStream,
+    device: PathBuf,
+    timeout: Duration,
+}
 
-    #[test]
-    fn it_is_fed_while_the_reset_would_come_before_the_end_of_the_lease() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let mut watchdog = Watchdog::on(file.reopen().unwrap(), Duration::from_secs(10));
-        let fed = || fs::read(file.path()).unwrap().len();
-        assert_eq!(watchdog.lifetime(Duration::from_secs(10)), Duration::from_secs(16));
-        watchdog.feed(Duration::from_secs(14), true);
-        assert_eq!(fed(), 1);
-        watchdog.feed(Duration::from_secs(9), true);
-        assert_eq!(fed(), 1, "a guest runs, and the lease was not renewed: let it come");
-        watchdog.feed(Duration::ZERO, false);
-        assert_eq!(fed(), 2, "no guest runs: nothing to reset the node for");
-        watchdog.close();
-        assert_eq!(fs::read(file.path()).unwrap().last(), Some(&b'V'));
-        assert_eq!(Watchdog::default().lifetime(Duration::from_secs(10)), Duration::from_secs(10));
+impl Feeder {
+    /// `None` if no feeder runs, or if it is just exiting.
+    async fn connect(root: &Root, device: &Path) -> Result<Option<Self>, WatchdogError> {
+        match UnixStream::connect(root.run_dir().join(SOCKET)).await {
+            Ok(stream) => Self::greeted(stream, device).await,
+            Err(_) => Ok(None),
+        }
     }
 
-    #[test]
-    fn the_timeout_stands_where_the_kernel_tells_it() {
-        let path = |device: &str| timeout_path(Path::new(device)).display().to_string();
-        assert_eq!(path("/dev/watchdog"), "/sys/class/watchdog/watchdog0/timeout");
-        assert_eq!(path("/dev/watchdog1"), "/sys/class/watchdog/watchdog1/timeout");
+    async fn spawn(root: &Root, device: &Path) -> Result<Self, WatchdogError> {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        let beside = std::env::current_exe().ok().map(|own| own.with_file_name(GUARD));
+        Command::new(beside.filter(|path| path.exists()).unwrap_or_else(|| GUARD.into()))
+            .arg("--root")
+            .arg(root.as_path())
+            .arg("--watchdog")
+            .arg(device)
+            .stdin(OwnedFd::from(theirs))
+            .stdout(Stdio::null())
+            // It outlives this daemon.
+            .process_group(0)
+            .spawn()?;
+        let feeder = Self::greeted(UnixStream::from_std(ours)?, device).await?;
+        feeder.ok_or_else(|| io::Error::other("it exited at once").into())
+    }
+
+    /// Reads the greeting; `None` if the feeder exits first. `wanted` names the device in an error.
+    async fn greeted(mut stream: UnixStream, wanted: &Path) -> Result<Option<Self>, WatchdogError> {
+        let mut line = String::new();
+        let mut reader = BufReader::new((&mut stream).take(GREETING_MAX));
+        let read = timeout(GREETING_TIMEOUT, reader.read_line(&mut line)).await.map_err(io::Error::from)?;
+        if !read.is_ok_and(|count| count > 0) {
+            return Ok(None);
+        }
+        match Greeting::parse(&line) {
+            Some(Greeting::Armed { timeout, device }) => Ok(Some(Self { stream, device, timeout })),
+            Some(Greeting::Failed(reason)) => Err(WatchdogError::Unusable { device: wanted.into(), reason }),
+            None => Err(io::Error::other(format!("invalid greeting {line:?}")).into()),
+        }
+    }
+
+    async fn exited(&mut self) {
+        let _ = tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await;
+    }
+
+    /// Asks the feeder to disarm the watchdog and exit, and returns whether it did.
+    async fn release(&mut self) -> bool {
+        // A write fails only if it has exited already.
+        let _ = self.stream.write_all(&[RELEASE]).await;
+        let has_exited = timeout(RELEASE_TIMEOUT, self.exited()).await.is_ok();
+        let device = self.device.display();
+        if has_exited {
+            tracing::info!(%device, "watchdog disarmed");
+        } else {
+            tracing::warn!(%device, "the watchdog stays in use: it has nowayout set, or a reset is due");
+        }
+        has_exited
     }
 }

@@ -6,12 +6,14 @@
 //! | [`groups`] | `ha/groups.cfg` |
 //! | [`status`] | `ha/manager_status`, `nodes/NODE/lrm_status` |
 //! | [`local_lease`] | `/run/quorate/ha-lease` |
+//! | [`watchdog`] | the socket `/run/quorate/ha-watchdog` |
 
 pub mod groups;
 pub mod local_lease;
 pub mod resources;
 pub mod sid;
 pub mod status;
+pub mod watchdog;
 
 pub use groups::Groups;
 pub use local_lease::LocalLease;

@@ -3,7 +3,8 @@
 //! It depends on no daemon, socket or network. Once a second, and at the known expiry, it reads the lease file that had
 //! writes ([`LocalLease`]). A stale, missing or invalid file counts as expired, so the guest is killed in time whichever
 //! daemon hangs or dies. guestd starts the guard before the guest runs, and replaces one that has exited or was stopped. A
-//! hardware watchdog, if present, covers the remaining cases.
+//! watchdog, if present, covers the remaining cases: had runs `quorate-guard --root ROOT --watchdog DEVICE` to feed it
+//! (`watchdog/`).
 //!
 //! Its clock counts suspended time, so the guard fires immediately after a resume. It blocks all signals, and locks its
 //! memory and uses real-time priority where permitted.
@@ -11,6 +12,8 @@
 //! Usage: `quorate-guard --root ROOT DIRECTORY EPOCH`, with the node's root, the guest's run directory, and the lease epoch
 //! in which the guest was started. Prints `armed` when ready. Exit codes: 0 the guest has exited, 1 setup failed, 3 there is
 //! no lease.
+
+mod watchdog;
 
 use std::{
     fs,
@@ -24,7 +27,6 @@ use std::{
 use nix::{
     sys::{
         mman::{MlockAllFlags, mlockall},
-        resource::{RLIM_INFINITY, Resource, getrlimit},
         signal::SigSet,
         time::TimeSpec,
         timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags},
@@ -54,23 +56,37 @@ pub fn main() -> ExitCode {
         println!("quorate-guard {}", env!("CARGO_PKG_VERSION"));
         return ExitCode::SUCCESS;
     }
-    let [option, root, directory, epoch] = &arguments[..] else { return usage() };
-    let Some(epoch) = epoch.to_str().and_then(|epoch| epoch.parse().ok()) else { return usage() };
-    if option.as_os_str() != "--root" {
-        return usage();
-    }
-    match run(root, directory, epoch) {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("quorate-guard: {}: {error}", directory.display());
-            ExitCode::FAILURE
+    let (subject, result) = match &arguments[..] {
+        [option, ..] if option.as_os_str() != "--root" => return usage(),
+        [_, root, mode, device] if mode.as_os_str() == "--watchdog" => {
+            (device, watchdog::run(root, device).map(|()| ExitCode::SUCCESS))
         }
-    }
+        [_, root, directory, epoch] => {
+            let Some(epoch) = epoch.to_str().and_then(|epoch| epoch.parse().ok()) else { return usage() };
+            (directory, run(root, directory, epoch))
+        }
+        _ => return usage(),
+    };
+    result.unwrap_or_else(|error| {
+        log(&format!("{}: {error}", subject.display()));
+        ExitCode::FAILURE
+    })
 }
 
 fn usage() -> ExitCode {
     eprintln!("usage: quorate-guard --root ROOT DIRECTORY EPOCH (started by guestd for each HA guest)");
+    eprintln!("       quorate-guard --root ROOT --watchdog DEVICE (started by had)");
     ExitCode::FAILURE
+}
+
+/// Unlike `eprintln!`, this does not panic if the log is full or its reader is gone.
+fn log(message: &str) {
+    let _ = io::stderr().write_all(format!("quorate-guard: {message}\n").as_bytes());
+}
+
+/// The lease in the node's `run/quorate`; expired if the file is missing or invalid.
+fn read_lease(run_dir: &Path) -> LocalLease {
+    LocalLease::parse(&fs::read_to_string(run_dir.join(LocalLease::FILE)).unwrap_or_default())
 }
 
 /// Time since boot, including suspend.
@@ -101,12 +117,12 @@ fn register<T: AsRawFd>(fd: T) -> io::Result<AsyncFd<T>> {
 
 async fn guard(root: &Path, directory: &Path, epoch: u64) -> io::Result<ExitCode> {
     let guest = register(open_pidfd(directory)?)?;
-    let path = root.join("run/quorate").join(LocalLease::FILE);
-    let lease = || LocalLease::parse(&fs::read_to_string(&path).unwrap_or_default());
+    let run_dir = root.join("run/quorate");
+    let lease = || read_lease(&run_dir);
     let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
     let timer = register(Timer(TimerFd::new(ClockId::CLOCK_BOOTTIME, flags)?))?;
     if lease().left_in(epoch, now()?).is_zero() {
-        eprintln!("quorate-guard: this node has no lease");
+        log("this node has no lease");
         return Ok(ExitCode::from(NO_LEASE));
     }
     harden();
@@ -116,11 +132,8 @@ async fn guard(root: &Path, directory: &Path, epoch: u64) -> io::Result<ExitCode
         let now = now()?;
         let left = lease().left_in(epoch, now);
         if left.is_zero() {
-            eprintln!(
-                "quorate-guard: at {} ms the lease of this node has expired; killing the guest",
-                now.as_millis()
-            );
             let _ = pidfd_send_signal(guest.get_ref(), Signal::KILL);
+            log(&format!("at {} ms the lease of this node has expired; killing the guest", now.as_millis()));
         }
         let next = now + if left.is_zero() { POLL_INTERVAL } else { left.min(POLL_INTERVAL) };
         let next = Expiration::OneShot(TimeSpec::from(next));
@@ -149,8 +162,9 @@ fn open_pidfd(directory: &Path) -> io::Result<OwnedFd> {
 
 /// Protects the guard against memory and CPU pressure, best effort.
 fn harden() {
-    if getrlimit(Resource::RLIMIT_MEMLOCK).is_ok_and(|(soft, _)| soft == RLIM_INFINITY) {
-        let _ = mlockall(MlockAllFlags::MCL_CURRENT);
+    // Not `MCL_FUTURE`: under a finite limit, it would make allocations fail.
+    if let Err(error) = mlockall(MlockAllFlags::MCL_CURRENT) {
+        log(&format!("cannot lock its memory, so swapping may delay it: {error}; raise LimitMEMLOCK"));
     }
     let policy = ThreadSchedulePolicy::Realtime(RealtimeThreadSchedulePolicy::RoundRobin);
     let _ = set_thread_priority_and_policy(thread_native_id(), ThreadPriority::Min, policy);
