@@ -1,6 +1,6 @@
 //! Support for the tests that run as root on Debian's kernel, in the VM that `integration/kernel/run-tests` boots.
 //!
-//! All tests share one boot and run concurrently, so each uses its own names for devices, namespaces and cgroups.
+//! All tests but the long ones share one boot and run concurrently, so each uses its own names for devices, namespaces and cgroups.
 
 use std::{
     fmt::Display,
@@ -80,6 +80,22 @@ pub fn wait_until<T, E: Display>(condition: &str, mut probe: impl FnMut() -> Res
         #[expect(clippy::disallowed_methods, reason = "the interval of a wait with a deadline")]
         std::thread::sleep(Duration::from_millis(200));
     }
+}
+
+/// The time since boot, which is the clock of HA leases.
+#[must_use]
+pub fn uptime() -> Duration {
+    nix::time::ClockId::CLOCK_BOOTTIME.now().expect("Linux has this clock").into()
+}
+
+/// Ends a long test that passes by a reset of its VM. `run-tests --long` treats any earlier reset as a failure.
+///
+/// # Panics
+/// If the VM still runs at `deadline`, an [`uptime`].
+pub fn expect_reset(deadline: Duration) -> ! {
+    println!("expecting a reset");
+    wait_until("the deadline has passed", || if uptime() < deadline { Err("it has not") } else { Ok(()) });
+    panic!("the VM was not reset in time");
 }
 
 /// The path of one of our programs: in `QUORATE_BIN_DIR`, or else in the target directory of the running test.

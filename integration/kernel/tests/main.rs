@@ -5,5 +5,6 @@ mod cgroup;
 mod device_mapper;
 mod fragments;
 mod nfs;
+mod nfs_failover;
 mod vlan;
 mod watchdog;
