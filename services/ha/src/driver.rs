@@ -1,59 +1,102 @@
-//! The main loop: feeds snapshots to the manager and the agent, and executes their outputs.
+//! Runs the agent, which renews the lease: a round on every change, after every result, and at its deadlines.
 //!
-//! It never blocks. Writes, starts and migrations run in their own tasks and report back, so a slow guest cannot delay a
-//! lease renewal.
+//! It has its own thread and its own connection to configd, and reads only data that is already parsed. Planning, parsing,
+//! the API and the calls to guestd all run on the daemon's main thread, so none of them can delay a renewal.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use ha_core::{
-    Agent, Edit, Files, Manager, Moment, Sid,
+    Agent, Edit, File, Files, Moment, Sid,
     agent::{Output, WriteResult},
-    manager::ClusterView,
+    status::agent_path,
     times,
 };
-use quorate_daemon::{Daemon, Failure, clock::since_boot, telemetry::chain};
-use tokio::sync::{mpsc, watch};
+use quorate_daemon::{Root, clock::since_boot, telemetry::chain};
+use tokio::{
+    runtime::{self, Handle},
+    sync::{mpsc, watch},
+    task,
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    cluster::Cluster,
     executor::{Executor, Outcome},
     lease_file::LeaseFile,
     metrics::HaMetrics,
+    mirror::Snapshot,
     processes::Processes,
     shutdown,
-    snapshot::Snapshot,
-    status::StatusView,
+    status::unix_time,
     store::Store,
-    watchdog::Watchdog,
 };
 
-/// The longest time between two rounds.
-const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// Capacity of the completion channel: one per guest, plus two writes.
+/// Delay after a failed renewal.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Capacity of the completion channel. Senders wait while it is full.
 const COMPLETIONS_MAX: usize = 1024;
+
+/// What the agent's thread gets from the rest of the daemon.
+pub(crate) struct Inputs {
+    pub(crate) root: Root,
+    pub(crate) name: String,
+    /// The time that the watchdog needs after the lease's expiry; zero without one.
+    pub(crate) fence_delay: Duration,
+    pub(crate) metrics: HaMetrics,
+    pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
+    pub(crate) clusters: watch::Receiver<Cluster>,
+    pub(crate) processes: watch::Receiver<Processes>,
+}
+
+/// Runs until `stop`, applies the shutdown policy, then cancels `drained`. Ends at once if another task cancels that.
+pub(crate) async fn run(
+    inputs: Inputs,
+    stop: CancellationToken,
+    drained: CancellationToken,
+) -> std::io::Result<()> {
+    // A connection is served by the runtime that creates it.
+    let main = MainThread {
+        runtime: Handle::current(),
+        executor: Executor::new(&inputs.root, &inputs.name),
+        store: Store::new(&inputs.root),
+    };
+    let thread = task::spawn_blocking(move || {
+        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(drained.run_until_cancelled(async { Driver::new(inputs, main).run(stop).await }));
+        drained.cancel();
+        Ok(())
+    });
+    thread.await?
+}
+
+/// Where commands and log entries are handed off to.
+struct MainThread {
+    runtime: Handle,
+    executor: Executor,
+    store: Store,
+}
 
 /// The result of a background task.
 enum Completion {
-    Renewal(WriteResult),
-    ManagerTransaction,
+    /// After a failure, also the agent's file as the config store has it now.
+    Renewal(WriteResult, Option<File>),
     /// A start, stop or migration.
     Command(Output, Outcome),
 }
 
-/// Runs this node's manager and agent.
-pub(crate) struct Driver {
-    name: String,
+struct Driver {
+    inputs: Inputs,
+    main: MainThread,
     agent: Agent,
-    manager: Manager,
-    transaction_pending: bool,
+    /// The connection for renewals.
     store: Store,
-    executor: Executor,
     lease: LeaseFile,
-    watchdog: Watchdog,
-    metrics: HaMetrics,
-    snapshots: watch::Receiver<Arc<Snapshot>>,
-    processes: watch::Receiver<Processes>,
-    view: watch::Sender<StatusView>,
+    /// The last write of the lease file failed.
+    lease_is_unpublished: bool,
+    /// The files of the last round.
+    files: Files,
+    /// The agent's file as read after the last failed renewal, so that the retry does not depend on the mirror.
+    own_file: Option<File>,
     completion_sender: mpsc::Sender<Completion>,
     completions: mpsc::Receiver<Completion>,
     /// Guests whose command is being retried, with the last logged cause.
@@ -61,151 +104,102 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    pub(crate) fn new(
-        daemon: &Daemon,
-        store: Store,
-        snapshots: watch::Receiver<Arc<Snapshot>>,
-        processes: watch::Receiver<Processes>,
-        view: watch::Sender<StatusView>,
-    ) -> Result<Self, Failure> {
-        let name = daemon.node.name.to_string();
-        let lease = LeaseFile::new(&daemon.root);
+    fn new(inputs: Inputs, main: MainThread) -> Self {
+        let lease = LeaseFile::new(&inputs.root);
+        let mut agent = Agent::new(&inputs.name, times::LEASE, lease.read());
+        agent.set_fence_delay(inputs.fence_delay);
         let (completion_sender, completions) = mpsc::channel(COMPLETIONS_MAX);
-        Ok(Self {
-            agent: Agent::new(&name, times::LEASE, lease.read()),
-            manager: Manager::new(&name),
-            transaction_pending: false,
-            executor: Executor::new(&daemon.root, &name),
-            watchdog: Watchdog::open(daemon)?,
-            metrics: daemon.metrics.register(HaMetrics::register),
-            name,
-            store,
+        Self {
+            store: Store::new(&inputs.root),
+            inputs,
+            main,
+            agent,
             lease,
-            snapshots,
-            processes,
-            view,
+            lease_is_unpublished: false,
+            files: Files::default(),
+            own_file: None,
             completion_sender,
             completions,
             retrying: BTreeMap::new(),
-        })
+        }
     }
 
-    /// Runs until `stop`, applies the shutdown policy, then cancels `drained`.
-    pub(crate) async fn run(mut self, stop: CancellationToken, drained: CancellationToken) {
+    async fn run(mut self, stop: CancellationToken) {
         let mut stop_deadline: Option<Moment> = None;
+        // Renewals continue while the policy is looked up.
+        let (snapshots, store) = (self.inputs.snapshots.clone(), self.main.store.clone());
+        let mut policy = self.main.runtime.spawn(async move {
+            stop.cancelled().await;
+            let files = snapshots.borrow().files.clone();
+            shutdown::plan(&files, &store).await
+        });
         loop {
             if let Some(deadline) =
                 stop_deadline.filter(|deadline| self.agent.is_drained() || since_boot() >= *deadline)
             {
                 tracing::info!(in_time = since_boot() < deadline, "finished handling HA guests for shutdown");
-                break;
+                return;
             }
-            self.round();
+            let deadline = self.round();
+            let deadline = stop_deadline.map_or(deadline, |stop| stop.min(deadline));
             tokio::select! {
-                Some(completion) = self.completions.recv() => self.handle_completion(completion),
-                _ = self.snapshots.changed() => {}
-                _ = self.processes.changed() => {}
-                () = tokio::time::sleep(ROUND_INTERVAL) => {}
-                () = stop.cancelled(), if stop_deadline.is_none() => {
-                    let files = self.snapshots.borrow().files.clone();
-                    let (mode, timeout) = shutdown::plan(&files, &self.store).await;
+                Some(completion) = self.completions.recv() => {
+                    self.handle_completion(completion);
+                    for _ in 0..self.completions.len() {
+                        let Ok(completion) = self.completions.try_recv() else { break };
+                        self.handle_completion(completion);
+                    }
+                }
+                () = files_changed(&mut self.inputs.snapshots, &self.files) => {}
+                Ok(()) = self.inputs.clusters.changed() => {}
+                Ok(()) = self.inputs.processes.changed() => {}
+                () = tokio::time::sleep(deadline.saturating_sub(since_boot())) => {}
+                policy = &mut policy, if stop_deadline.is_none() => {
+                    let Ok((mode, timeout)) = policy else { return };
                     tracing::info!(?mode, "stopping");
                     self.agent.set_mode(mode);
                     stop_deadline = Some(since_boot() + timeout);
                 }
             }
         }
-        // An armed watchdog would reset a healthy node before the next daemon starts. The guards enforce the extended lease
-        // meanwhile.
-        if self.agent.lease().guarded.is_empty() || self.agent.is_drained() {
-            self.watchdog.close();
-        }
-        drained.cancel();
     }
 
-    /// Runs one round of the manager and the agent.
-    fn round(&mut self) {
-        let snapshot = self.snapshots.borrow_and_update().clone();
-        let processes = self.processes.borrow_and_update().clone();
-        // Sampled after the files were read and before any output is executed: see `Manager::round` and `Agent::round`.
+    /// Runs one round of the agent, and returns when the next is due.
+    fn round(&mut self) -> Moment {
+        let snapshot = self.inputs.snapshots.borrow_and_update().clone();
+        let lifetime = self.inputs.clusters.borrow_and_update().lease();
+        let processes = self.inputs.processes.borrow_and_update().clone();
+        self.files = snapshot.files.clone();
+        let mut files = self.files.clone();
+        let path = agent_path(&self.inputs.name);
+        self.own_file.take_if(|own| own.version <= files.version(&path));
+        if self.own_file.is_some() {
+            files.set(&path, self.own_file.clone());
+        }
+        // Sampled before any output is executed: see `Agent::round`.
         let now = since_boot();
-        let clock = unix_time();
-        let cluster =
-            ClusterView { members: snapshot.members.clone(), usable: snapshot.usable.clone(), clock };
-        if !(snapshot.writable && snapshot.quorate && snapshot.in_cluster) {
-            self.manager.store_not_writable();
-        } else if !self.transaction_pending {
-            let edits = self.manager.round(now, &snapshot.files, &cluster);
-            if !edits.is_empty() {
-                self.commit_manager_edits(&snapshot.files, edits);
-            }
+        // A standalone node never renews its lease, although its store is writable. The guards then stop their guests.
+        if let (true, Some(lifetime), Some(processes)) = (snapshot.is_loaded, lifetime, processes)
+            && self.inputs.root.corosync_conf().exists()
+        {
+            self.agent.set_lifetime(lifetime);
+            let outputs = self.agent.round(now, &files, &processes, unix_time());
+            self.execute(outputs);
         }
-        let lifetime = self.watchdog.lifetime(times::lease(snapshot.ring_worst_case));
-        self.agent.set_lifetime(lifetime);
-        self.agent.set_writable(snapshot.writable && snapshot.quorate);
-        if let Some(processes) = processes {
-            // A standalone node never renews its lease, although its store is writable. The guards then stop their guests.
-            if snapshot.in_cluster {
-                let outputs = self.agent.round(now, &snapshot.files, &processes, clock);
-                self.execute(outputs, &snapshot.files);
-            }
-            let runs = processes.values().filter(|process| process.guarded).count();
-            self.watchdog.feed(self.agent.lease().left(now), runs > 0);
-        }
-        self.metrics.lease(self.agent.lease().left(now), lifetime);
-        let health = self.manager.node_health(now, &snapshot.files, &cluster);
-        self.metrics.services(&snapshot.files.manager());
-        self.view.send_replace(StatusView { node: self.name.clone(), snapshot, health });
+        self.inputs.metrics.lease(self.agent.lease().left(now), lifetime.unwrap_or(times::LEASE));
+        self.agent.next_deadline(now)
     }
 
-    /// Commits the manager's edits in the background, one transaction at a time.
-    fn commit_manager_edits(&mut self, files: &Files, edits: Vec<Edit>) {
-        self.transaction_pending = true;
-        let (store, completion_sender, before) =
-            (self.store.clone(), self.completion_sender.clone(), files.manager());
-        let metrics = self.metrics.clone();
-        tokio::spawn(async move {
-            match store.transact(&edits).await {
-                Ok(_) => {
-                    let new = edits.iter().find_map(|edit| match edit {
-                        Edit::Put { path, text, .. } if path == ha_core::status::MANAGER => {
-                            ha_core::status::parse(text)
-                        }
-                        _ => None,
-                    });
-                    for line in crate::status::changes(&before, &new.unwrap_or_default()) {
-                        tracing::info!("{line}");
-                        store.log(line).await;
-                    }
-                    metrics.fenced(&edits);
-                }
-                Err(error) if error.is_conflict() => {
-                    tracing::debug!(reason = %error, "the manager's transaction conflicted with a concurrent write");
-                }
-                Err(error) => tracing::warn!(reason = %error, "the manager's transaction failed"),
-            }
-            let _ = completion_sender.send(Completion::ManagerTransaction).await;
-        });
-    }
-
-    fn execute(&mut self, outputs: Vec<Output>, files: &Files) {
+    fn execute(&mut self, outputs: Vec<Output>) {
         for output in outputs {
             match output {
-                Output::PublishLease(lease) => {
-                    if let Err(error) = self.lease.write(&lease) {
-                        let error = chain(&error);
-                        tracing::error!(error, "cannot write the lease file; the lease is not renewed");
-                        // The remaining outputs depend on the lease file.
-                        let _ = self.agent.handle_write_result(WriteResult::Unknown);
-                        return;
-                    }
-                }
+                Output::PublishLease(lease) => self.publish(&lease),
                 Output::Write(edit) => self.renew(edit),
                 output => {
                     tracing::info!(?output, "executing HA command");
                     let (executor, completion_sender, files) =
-                        (self.executor.clone(), self.completion_sender.clone(), files.clone());
-                    tokio::spawn(async move {
+                        (self.main.executor.clone(), self.completion_sender.clone(), self.files.clone());
+                    self.main.runtime.spawn(async move {
                         let outcome = executor.execute(&output, &files).await;
                         let _ = completion_sender.send(Completion::Command(output, outcome)).await;
                     });
@@ -214,30 +208,43 @@ impl Driver {
         }
     }
 
-    fn renew(&self, edit: Edit) {
+    fn publish(&mut self, lease: &ha_core::LocalLease) {
+        let written = self.lease.write(lease);
+        self.lease_is_unpublished = written.is_err();
+        if let Err(error) = written {
+            tracing::error!(error = chain(&error), "cannot write the lease file; the lease is not renewed");
+        }
+    }
+
+    fn renew(&mut self, edit: Edit) {
+        if self.lease_is_unpublished {
+            self.publish(&self.agent.lease().clone());
+        }
+        // A renewal vouches for the content of the lease file.
+        let may_write = !self.lease_is_unpublished;
         let (store, completion_sender) = (self.store.clone(), self.completion_sender.clone());
+        let path = agent_path(&self.inputs.name);
         tokio::spawn(async move {
-            let written = match store.transact(std::slice::from_ref(&edit)).await {
-                Ok(version) => WriteResult::Acknowledged(version),
-                Err(error) => {
-                    tracing::warn!(reason = %error, "lease renewal failed");
-                    if error.is_conflict() { WriteResult::Conflict } else { WriteResult::Unknown }
+            let written = if may_write { write(&store, &edit).await } else { WriteResult::Unknown };
+            let mut own_file = None;
+            if !matches!(written, WriteResult::Acknowledged(_)) {
+                own_file = store.read(&path).await.ok().flatten();
+                let has_cause = |expected| own_file.as_ref().is_some_and(|file| file.version > expected);
+                // A conflict with a version that is now known is retried at once.
+                if !matches!(edit, Edit::Put { expected, .. } if has_cause(expected)) {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
-            };
-            if written == WriteResult::Unknown {
-                // Back off before the next renewal.
-                tokio::time::sleep(ROUND_INTERVAL).await;
             }
-            let _ = completion_sender.send(Completion::Renewal(written)).await;
+            let _ = completion_sender.send(Completion::Renewal(written, own_file)).await;
         });
     }
 
     fn handle_completion(&mut self, completion: Completion) {
         match completion {
-            Completion::ManagerTransaction => self.transaction_pending = false,
-            Completion::Renewal(written) => {
+            Completion::Renewal(written, own_file) => {
+                self.own_file = own_file;
                 let outputs = self.agent.handle_write_result(written);
-                self.execute(outputs, &Files::default());
+                self.execute(outputs);
             }
             Completion::Command(output, outcome) => {
                 let (Output::Start(sid) | Output::Stop(sid) | Output::Kill(sid) | Output::Migrate(sid, _)) =
@@ -245,8 +252,7 @@ impl Driver {
                 else {
                     return;
                 };
-                let resources = self.snapshots.borrow().files.resources().all();
-                let max_restart = resources.get(&sid).map_or(0, |resource| resource.max_restart);
+                let max_restart = self.files.resources().get(&sid).map_or(0, |resource| resource.max_restart);
                 let previous_cause = self.retrying.remove(&sid);
                 let result = match outcome {
                     Outcome::Done => Ok(()),
@@ -255,10 +261,11 @@ impl Driver {
                         Err(why)
                     }
                     Outcome::Retryable(why) => {
-                        // Retried every second indefinitely, so each cause is logged only once.
+                        // Retried indefinitely, so each cause is logged only once.
                         if previous_cause.as_ref() != Some(&why) {
                             self.log_failure(sid, &output, &why);
                         }
+                        self.agent.report_waiting(sid, why.clone());
                         self.retrying.insert(sid, why);
                         Ok(())
                     }
@@ -271,62 +278,24 @@ impl Driver {
     /// Logs a failed command locally and in the cluster log.
     fn log_failure(&self, sid: Sid, output: &Output, why: &str) {
         tracing::warn!(%sid, ?output, why, "HA command failed");
-        let (store, line) = (self.store.clone(), format!("{sid} on {}: {why}", self.name));
-        tokio::spawn(async move { store.log(line).await });
+        let (store, line) = (self.main.store.clone(), format!("{sid} on {}: {why}", self.inputs.name));
+        self.main.runtime.spawn(async move { store.log(line).await });
     }
 }
 
-fn unix_time() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    now.map_or(0, |since| since.as_secs())
+async fn write(store: &Store, edit: &Edit) -> WriteResult {
+    match store.transact(std::slice::from_ref(edit)).await {
+        Ok(version) => WriteResult::Acknowledged(version),
+        Err(error) => {
+            tracing::warn!(reason = %error, "lease renewal failed");
+            if error.is_conflict() { WriteResult::Conflict } else { WriteResult::Unknown }
+        }
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use ha_core::{
-        File,
-        status::{self, ManagerStatus, Mode, Service, State},
-    };
-    use quorate_daemon::{NodeConfig, Root};
-
-    use super::*;
-
-    /// An agent with an acknowledged extended lease that covers one guest.
-    fn restarting(sid: Sid) -> Agent {
-        let service =
-            Service { node: "hp1".into(), state: State::Started, uid: "1".into(), ..Service::default() };
-        let manager =
-            ManagerStatus { service_status: BTreeMap::from([(sid, service)]), ..ManagerStatus::default() };
-        let files =
-            [("ha/resources.cfg", "vm: 100\n".to_owned()), (status::MANAGER, status::print(&manager))];
-        let file = |(path, text): (&str, String)| (path.to_owned(), File { text: text.into(), version: 1 });
-        let files = Files(files.map(file).into());
-        let mut agent = Agent::new("hp1", times::LEASE, ha_core::LocalLease::default());
-        agent.set_mode(Mode::Restart);
-        let _ = agent.round(since_boot(), &files, &BTreeMap::new(), 0);
-        let _ = agent.handle_write_result(WriteResult::Acknowledged(2));
-        agent
-    }
-
-    #[tokio::test]
-    async fn a_restart_that_leaves_guests_running_does_not_reset_the_node() {
-        let directory = tempfile::tempdir().unwrap();
-        let root = Root::new(directory.path());
-        let daemon = Daemon::new("had", root.clone(), NodeConfig::named("hp1".parse().unwrap()));
-        let (_snapshot, snapshots) = watch::channel(Arc::default());
-        let (_processes, processes) = watch::channel(None);
-        let (view, _views) = watch::channel(StatusView::default());
-        let mut driver = Driver::new(&daemon, Store::new(&root), snapshots, processes, view).unwrap();
-        let device = tempfile::NamedTempFile::new().unwrap();
-        driver.watchdog = Watchdog::on(device.reopen().unwrap(), Duration::from_secs(10));
-        let sid = "vm:100".parse().unwrap();
-        driver.agent = restarting(sid);
-        assert!(driver.agent.lease().guarded.contains(&sid));
-
-        let (stop, drained) = (CancellationToken::new(), CancellationToken::new());
-        stop.cancel();
-        driver.run(stop, drained).await;
-
-        assert_eq!(std::fs::read(device.path()).unwrap(), b"V", "its timer is stopped, not left alone");
+/// Waits for a snapshot that differs from `files` by more than heartbeats.
+async fn files_changed(snapshots: &mut watch::Receiver<Arc<Snapshot>>, files: &Files) {
+    if snapshots.wait_for(|snapshot| !snapshot.files.is_unchanged_since(files)).await.is_err() {
+        std::future::pending().await
     }
 }

@@ -29,12 +29,13 @@ impl Service {
     /// The HA resources; the last valid version if the file is invalid.
     async fn resources(&self) -> Result<Resources> {
         let read = Resources::parse(&self.store.text(resources::PATH).await?);
-        Ok(read.unwrap_or_else(|_| self.views.borrow().snapshot.files.resources()))
+        let last_valid = |_| Resources::parse(self.views.borrow().snapshot.files.text(resources::PATH));
+        Ok(read.or_else(last_valid).unwrap_or_default())
     }
 
     /// Rejects a node that is not in the cluster.
     fn check_node(&self, node: &str) -> Result<()> {
-        let is_known = self.views.borrow().snapshot.nodes.contains(node);
+        let is_known = self.views.borrow().cluster.nodes.contains(node);
         if is_known { Ok(()) } else { Err(Error::UnknownNode(node.to_owned())) }
     }
 }
@@ -64,9 +65,9 @@ impl HaService for Service {
         _: Request<api::ListResourcesRequest>,
     ) -> Result<Response<api::ListResourcesResponse>, Status> {
         let resources = self.resources().await?;
-        let all = resources.all().into_keys().filter_map(|sid| {
-            Some(api::Resource { sid: sid.to_string(), settings: settings(resources.section(sid)?) })
-        });
+        let all = resources.sections().into_iter();
+        let all =
+            all.map(|(sid, section)| api::Resource { sid: sid.to_string(), settings: settings(section) });
         Ok(Response::new(api::ListResourcesResponse { resources: all.collect() }))
     }
 
@@ -76,7 +77,7 @@ impl HaService for Service {
     ) -> Result<Response<api::SetResourceResponse>, Status> {
         let api::SetResourceRequest { sid: name, settings, add } = request.into_inner();
         let sid = sid(&name)?;
-        if add && !self.views.borrow().snapshot.in_cluster {
+        if add && !self.views.borrow().cluster.in_cluster {
             return Err(Error::NotInCluster.into());
         }
         if add && !self.store.has_vm(sid).await? {
@@ -102,7 +103,7 @@ impl HaService for Service {
         _: Request<api::ListGroupsRequest>,
     ) -> Result<Response<api::ListGroupsResponse>, Status> {
         let read = Groups::parse(&self.store.text(groups::PATH).await?);
-        let groups = read.unwrap_or_else(|_| self.views.borrow().snapshot.files.groups());
+        let groups = read.unwrap_or_else(|_| self.views.borrow().snapshot.files.groups().clone());
         let all =
             groups.sections().map(|group| api::Group { name: group.name.clone(), settings: settings(group) });
         Ok(Response::new(api::ListGroupsResponse { groups: all.collect() }))

@@ -10,9 +10,10 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `driver.rs` | the main loop, which runs the manager and the agent |
-//! | `snapshot.rs`, `processes.rs` | their inputs: files, members, ring timing; local guest processes |
-//! | `store.rs` | loads files from the config store and commits edits |
+//! | `driver.rs` | runs the agent, which renews the lease, on its own thread |
+//! | `planner.rs`, `disks.rs` | runs the manager; which nodes can access a guest's disks |
+//! | `mirror.rs`, `cluster.rs`, `processes.rs` | their inputs: files; quorum, members and timeouts; local guest processes |
+//! | `store.rs` | reads files from the config store and commits edits |
 //! | `validation.rs`, `unsupported.rs` | invalid files; entries that are not applied (containers, affinity rules) |
 //! | `executor.rs` | starts, stops and migrates guests |
 //! | `lease_file.rs`, `watchdog.rs` | self-fencing: the file that the guards read; the watchdog as the last resort |
@@ -20,6 +21,8 @@
 //! | `grpc.rs`, `edit.rs`, `status.rs` | the API: configuration changes and status |
 //! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
 
+mod cluster;
+mod disks;
 mod driver;
 mod edit;
 mod error;
@@ -27,9 +30,10 @@ mod executor;
 mod grpc;
 mod lease_file;
 mod metrics;
+mod mirror;
+mod planner;
 mod processes;
 mod shutdown;
-mod snapshot;
 mod status;
 mod store;
 mod unsupported;
@@ -63,6 +67,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let drained = CancellationToken::new();
     let store = store::Store::new(&daemon.root);
     let (snapshot_sender, snapshots) = watch::channel(Arc::default());
+    let (cluster_sender, clusters) = watch::channel(cluster::Cluster::default());
     let (process_sender, processes) = watch::channel(None);
     let (view_sender, views) = watch::channel(status::StatusView::default());
     let server = Server::new(&daemon);
@@ -70,11 +75,27 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let service = grpc::Service::new(store.clone(), views);
     let server = server.service(HaServiceServer::new(service)).bind(&daemon.socket())?;
     health.set(SERVICE, true).await;
-    let driver = driver::Driver::new(&daemon, store.clone(), snapshots, processes, view_sender)?;
+    let watchdog = watchdog::Watchdog::attach(&daemon).await?;
+    let (root, name) = (daemon.root.clone(), daemon.node.name.to_string());
+    let metrics = daemon.metrics.register(metrics::HaMetrics::register);
+    let planner = planner::Planner {
+        name: name.clone(),
+        store: store.clone(),
+        metrics: metrics.clone(),
+        snapshots: snapshots.clone(),
+        clusters: clusters.clone(),
+        views: view_sender,
+    };
+    let fence_delay = watchdog.fence_delay();
+    let inputs =
+        driver::Inputs { root: root.clone(), name, fence_delay, metrics, snapshots, clusters, processes };
     let mut tasks = Tasks::new(drained.clone());
     tasks.spawn("grpc", server.serve(drained.clone()));
-    tasks.spawn("snapshots", snapshot::run(daemon.root.clone(), store, snapshot_sender, drained.clone()));
-    tasks.spawn("processes", processes::run(daemon.root.clone(), process_sender, drained.clone()));
-    tasks.spawn("driver", driver.run(daemon.shutdown.clone(), drained));
+    tasks.spawn("watchdog", watchdog.run(drained.clone()));
+    tasks.spawn("cluster", cluster::run(root.clone(), store.client.clone(), cluster_sender, drained.clone()));
+    tasks.spawn("mirror", mirror::run(store, snapshot_sender, drained.clone()));
+    tasks.spawn("processes", processes::run(root, process_sender, drained.clone()));
+    tasks.spawn("planner", planner.run(drained.clone()));
+    tasks.spawn("driver", driver::run(inputs, daemon.shutdown.clone(), drained));
     Ok(tasks.run().await?)
 }

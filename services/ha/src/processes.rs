@@ -33,9 +33,9 @@ pub(crate) async fn run(root: Root, processes: watch::Sender<Processes>, shutdow
                 }
             }
             Event::Message(response) => match (response.status, &mut initial) {
-                (Some(status), Some(all)) => update(all, &status),
+                (Some(status), Some(all)) => _ = update(all, &status),
                 (Some(status), None) => {
-                    processes.send_modify(|all| update(all.get_or_insert_default(), &status))
+                    processes.send_if_modified(|all| update(all.get_or_insert_default(), &status));
                 }
                 (None, _) => {}
             },
@@ -43,11 +43,13 @@ pub(crate) async fn run(root: Root, processes: watch::Sender<Processes>, shutdow
     }
 }
 
-fn update(processes: &mut BTreeMap<Sid, Process>, status: &GuestStatus) {
-    let Ok(sid) = status.vmid.to_string().parse::<Sid>() else { return };
+/// Returns whether anything has changed.
+fn update(processes: &mut BTreeMap<Sid, Process>, status: &GuestStatus) -> bool {
+    let Ok(sid) = status.vmid.to_string().parse::<Sid>() else { return false };
+    let process = Process { guarded: status.guarded };
     if status.pid == 0 {
-        processes.remove(&sid);
+        processes.remove(&sid).is_some()
     } else {
-        processes.insert(sid, Process { guarded: status.guarded });
+        processes.insert(sid, process) != Some(process)
     }
 }

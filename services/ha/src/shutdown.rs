@@ -23,7 +23,7 @@ const GUEST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(100);
 /// The agent's mode while the daemon stops, and how long stopping may take.
 pub(crate) async fn plan(files: &Files, store: &Store) -> (Mode, Duration) {
     let power = host_power::planned().await;
-    if power == HostPower::Stays || files.resources().all().is_empty() {
+    if power == HostPower::Stays || files.resources().is_empty() {
         return (Mode::Restart, ANNOUNCE_TIMEOUT);
     }
     let datacenter_cfg = store.text(paths::DATACENTER_CFG).await.unwrap_or_default();

@@ -4,20 +4,27 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use ha_core::{
     manager::Health,
-    status::{AgentState, AgentStatus, ManagerStatus, Mode, NodeState},
+    status::{AgentState, AgentStatus, MANAGER, ManagerStatus, Mode, NodeState, agent_path},
     times,
 };
 use prost_types::Timestamp;
 use quorate_proto::ha::v1::{GetStatusResponse, Node, Service};
 
-use crate::snapshot::Snapshot;
+use crate::{cluster::Cluster, mirror::Snapshot};
 
 /// The latest snapshot and the node health derived from it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StatusView {
     pub(crate) node: String,
     pub(crate) snapshot: Arc<Snapshot>,
+    pub(crate) cluster: Cluster,
     pub(crate) health: BTreeMap<String, Health>,
+}
+
+/// The time for the timestamps of status files.
+pub(crate) fn unix_time() -> u64 {
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    now.map_or(0, |since| since.as_secs())
 }
 
 fn time(seconds: u64) -> Option<Timestamp> {
@@ -52,54 +59,59 @@ fn node_state(state: Option<&NodeState>) -> &'static str {
 
 impl StatusView {
     pub(crate) fn to_response(&self) -> GetStatusResponse {
-        let snapshot = &self.snapshot;
+        let (snapshot, cluster) = (&self.snapshot, &self.cluster);
         let manager = snapshot.files.manager();
         let agents = snapshot.files.agents().filter_map(|name| Some((name, snapshot.files.agent(name)?.0)));
-        let mut slowest = times::lease(snapshot.ring_worst_case);
+        let mut slowest = cluster.lease().unwrap_or(times::LEASE);
         let mut nodes = Vec::new();
         for (name, agent) in agents {
             let health = self.health.get(name).copied().unwrap_or(Health::Unresponsive);
             slowest = slowest.max(if agent.mode == Mode::Active { agent.lifetime() } else { Duration::ZERO });
             nodes.push(Node {
                 name: name.to_owned(),
-                state: agent_state(&agent, health, manager.maintenance.contains(name)).to_owned(),
-                time: time(agent.timestamp),
+                state: agent_state(agent, health, manager.maintenance.contains(name)).to_owned(),
+                time: time(snapshot.files.timestamp(&agent_path(name))),
                 manager_state: node_state(manager.node_status.get(name)).to_owned(),
                 lease: if agent.lifetime_ms > 0 { duration(agent.lifetime()) } else { None },
             });
         }
         GetStatusResponse {
             node: self.node.clone(),
-            quorate: snapshot.quorate,
-            master_active: snapshot.quorate && snapshot.members.contains(&manager.master_node),
-            master_time: time(manager.timestamp),
-            services: self.services(&manager),
-            master: manager.master_node,
+            quorate: cluster.quorate,
+            master_active: cluster.quorate && cluster.members.contains(&manager.master_node),
+            master_time: time(snapshot.files.timestamp(MANAGER)),
+            services: self.services(manager),
+            master: manager.master_node.clone(),
             nodes,
             takeover: duration(times::takeover(slowest)),
-            ring_worst_case: duration(snapshot.ring_worst_case),
+            ring_worst_case: duration(cluster.ring_worst_case()),
             mistakes: snapshot
                 .config_errors
                 .values()
                 .cloned()
                 .chain(snapshot.files.newer().map(|newer| newer.to_string()))
+                .chain(cluster.timeout_warning().filter(|_| !snapshot.files.resources().is_empty()))
                 .collect(),
         }
     }
 
     fn services(&self, manager: &ManagerStatus) -> Vec<Service> {
-        let resources = self.snapshot.files.resources().all().into_iter();
-        resources
+        let files = &self.snapshot.files;
+        files
+            .resources()
+            .iter()
             .map(|(sid, resource)| {
-                let known = manager.service_status.get(&sid).cloned();
+                let known = manager.service_status.get(sid).cloned();
                 let service = known.clone().unwrap_or_default();
-                let node = self.snapshot.files.owner(sid).unwrap_or(&service.node).to_owned();
+                let node = files.owner(*sid).unwrap_or(&service.node).to_owned();
+                let waiting =
+                    files.agent(&service.node).and_then(|(agent, _)| agent.waiting.get(&service.uid));
                 Service {
                     sid: sid.to_string(),
                     node,
                     state: known.map_or("queued", |service| service.state.word()).to_owned(),
                     wanted: resource.wanted.to_string(),
-                    reason: service.reason,
+                    reason: waiting.map_or(service.reason, |cause| format!("waiting: {cause}")),
                     target: service.target.unwrap_or_default(),
                 }
             })

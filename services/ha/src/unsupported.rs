@@ -19,13 +19,14 @@ const NAMED_MAX: usize = 100;
 /// Characters of one name.
 const NAME_MAX: usize = 80;
 
-/// Adds a message for each file with such entries, and logs it unless it is `known`.
-pub(crate) fn report(files: &Files, known: &ConfigErrors, config_errors: &mut ConfigErrors) {
+/// Updates the message of each file with such entries, and logs it if it has changed.
+pub(crate) fn report(files: &Files, config_errors: &mut ConfigErrors) {
     for (key, message) in
         [(RESOURCES, of_resources(files.text(resources::PATH))), (HA_RULES, of_rules(files.text(HA_RULES)))]
     {
+        let known = config_errors.remove(key);
         let Some(message) = message else { continue };
-        if known.get(key) != Some(&message) {
+        if known.as_ref() != Some(&message) {
             tracing::warn!("{message}");
         }
         config_errors.insert(key, message);

@@ -19,21 +19,25 @@ const HISTORY_DEPTH: u32 = 20;
 pub(crate) type ConfigErrors = BTreeMap<&'static str, String>;
 
 /// The file with its current version and its newest valid text. That text comes from the store's history, so all nodes agree
-/// on it regardless of when they started.
+/// on it regardless of when they started. Updates the file's entry in `errors`.
 pub(crate) async fn effective(
     store: &ConfigStore,
     path: &'static str,
-    file: File,
+    file: Option<File>,
     previous: &Files,
-    known: &ConfigErrors,
     errors: &mut ConfigErrors,
-) -> Result<File> {
-    if file.version == previous.version(path) {
-        errors.extend(known.get(path).map(|message| (path, message.clone())));
+) -> Result<Option<File>> {
+    let (Some(Err(error)), Some(version)) = (
+        file.as_ref().map(|file| section::parse(&file.text).map(drop)),
+        file.as_ref().map(|file| file.version),
+    ) else {
+        errors.remove(path);
         return Ok(file);
+    };
+    if version == previous.version(path) && errors.contains_key(path) {
+        return Ok(previous.get(path).cloned());
     }
-    let Err(error) = section::parse(&file.text) else { return Ok(file) };
-    let (text, fallback) = match last_valid(store, path, file.version).await {
+    let (text, fallback) = match last_valid(store, path, version).await {
         Ok(Some((text, version))) => (text.into(), format!("version {version} stays in effect")),
         _ if previous.version(path) > 0 => {
             (previous.text(path).into(), "the previous content stays in effect".into())
@@ -44,7 +48,7 @@ pub(crate) async fn effective(
     let message = format!("{path}, {error}; until this is corrected, {fallback}");
     tracing::error!("{message}");
     errors.insert(path, message);
-    Ok(File { text, version: file.version })
+    Ok(Some(File { text, version }))
 }
 
 /// The newest valid text before a version, and its version. The search stops at the file's creation.

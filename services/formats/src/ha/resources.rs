@@ -139,6 +139,12 @@ impl Resources {
         self.0.iter().rfind(|section| sid_of(section) == Some(sid))
     }
 
+    /// The sections of all VM resources, by VMID.
+    #[must_use]
+    pub fn sections(&self) -> BTreeMap<Sid, &Section> {
+        self.0.iter().filter_map(|section| Some((sid_of(section)?, section))).collect()
+    }
+
     /// The section of a resource, for editing. It is created if it is missing.
     pub fn section_mut(&mut self, sid: Sid) -> &mut Section {
         self.0.find_or_insert(

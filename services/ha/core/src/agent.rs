@@ -3,17 +3,18 @@
 //! # The lease
 //!
 //! A renewal is a compare-and-swap of `nodes/NODE/lrm_status`. Once acknowledged, it grants a lease for its lifetime,
-//! counted from *before* it was sent. An unacknowledged renewal may still have been applied. So whatever a renewal reduces
-//! (lease time, guarded guests) takes effect locally before it is sent, and whatever it extends takes effect only after the
-//! acknowledgement. A conflict means that a manager wrote the file first.
+//! counted from *before* it was sent. An unacknowledged renewal may still have been applied. So the local lease never lasts
+//! longer, and never guards fewer guests, than any renewal that a manager may have seen, and an extension takes effect only
+//! after the acknowledgement. A conflict means that a manager wrote the file first.
 //!
-//! While the config store is not writable, no renewal that would shorten the lease is sent: it could only fail, and would
-//! cost the guests the extended lease of an upgrade.
+//! A long lease, such as that of an upgrade, is shortened in two steps, so that a failed renewal costs the guests nothing.
+//! Renewals publish the remaining time until one is acknowledged. Only then does the local lease shrink, and the next
+//! renewal publishes the short lifetime.
 //!
 //! # Driving the agent
 //!
-//! Call [`Agent::round`] on every change and at least once a second. Execute its outputs in order, and report their results
-//! to [`Agent::handle_write_result`] and [`Agent::handle_command_result`], however late.
+//! Call [`Agent::round`] on every change, after every result, and at [`Agent::next_deadline`]. Execute its outputs in
+//! order, and report their results to [`Agent::handle_write_result`] and [`Agent::handle_command_result`], however late.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -67,6 +68,8 @@ pub enum WriteResult {
 struct Renewal {
     sent: Moment,
     epoch: u64,
+    /// The lifetime of the local lease. The status may publish a longer one.
+    lifetime: Duration,
     status: AgentStatus,
 }
 
@@ -76,9 +79,9 @@ pub struct Agent {
     name: String,
     /// The lifetime of the next lease.
     lifetime: Duration,
+    /// The time that a watchdog needs after the lease's expiry to reset the node.
+    fence_delay: Duration,
     mode: Mode,
-    /// Whether the config store accepts writes, as far as this node knows.
-    writable: bool,
     /// The lease as published to the guards.
     lease: LocalLease,
     /// The last renewal that was acknowledged.
@@ -90,6 +93,8 @@ pub struct Agent {
     pending_renewal: Option<Renewal>,
     in_flight: BTreeMap<Sid, String>,
     results: BTreeMap<String, Outcome>,
+    /// Why commands are being retried, by their IDs.
+    waiting: BTreeMap<String, String>,
     failures: BTreeMap<Sid, u32>,
 }
 
@@ -100,8 +105,8 @@ impl Agent {
         Self {
             name: name.to_owned(),
             lifetime,
+            fence_delay: Duration::ZERO,
             mode: Mode::Active,
-            writable: true,
             lease,
             last: None,
             version: 0,
@@ -109,6 +114,7 @@ impl Agent {
             pending_renewal: None,
             in_flight: BTreeMap::new(),
             results: BTreeMap::new(),
+            waiting: BTreeMap::new(),
             failures: BTreeMap::new(),
         }
     }
@@ -123,9 +129,17 @@ impl Agent {
         self.mode = mode;
     }
 
-    /// Reports whether the config store accepts writes. Only a hint: safety does not depend on it.
-    pub fn set_writable(&mut self, writable: bool) {
-        self.writable = writable;
+    /// Sets the time that a watchdog needs after the lease's expiry to reset the node. It is added to the published lifetime,
+    /// so managers of every release wait for it, but not to the guards' lease.
+    pub fn set_fence_delay(&mut self, fence_delay: Duration) {
+        self.fence_delay = fence_delay;
+    }
+
+    /// When the next round is due if nothing changes. `now` is the time of the last round.
+    #[must_use]
+    pub fn next_deadline(&self, now: Moment) -> Moment {
+        let renewals = self.last.iter().flat_map(|last| [last.sent + RENEW, last.sent + IDLE]);
+        renewals.chain([self.lease.until]).filter(|at| *at > now).fold(now + RENEW, Moment::min)
     }
 
     /// The lease as published to the guards.
@@ -143,22 +157,19 @@ impl Agent {
         clock: u64,
     ) -> Vec<Output> {
         // Commands or a lease in a newer format cannot be read. Without renewals, the guards stop the guests in time.
-        if files
-            .check_format(status::MANAGER)
-            .and(files.check_format(&status::agent_path(&self.name)))
-            .is_err()
-        {
+        if files.is_newer(status::MANAGER) || files.is_newer(&status::agent_path(&self.name)) {
             return Vec::new();
         }
-        let resources = files.resources().all();
+        let resources = files.resources();
         let status = files.manager();
         let is_local = |service: &Service| {
             service.node == self.name || service.target.as_ref().is_some_and(|target| *target == self.name)
         };
-        let services: BTreeMap<Sid, Service> = status
+        let services: BTreeMap<Sid, &Service> = status
             .service_status
-            .into_iter()
-            .filter(|(sid, service)| resources.contains_key(sid) && is_local(service))
+            .iter()
+            .filter(|(sid, service)| is_local(service) && resources.contains_key(sid))
+            .map(|(sid, service)| (*sid, service))
             .collect();
         let wanted: BTreeSet<Sid> = services
             .iter()
@@ -186,20 +197,26 @@ impl Agent {
         if host_is_stopping {
             guardable.retain(|sid| processes.contains_key(sid));
         }
-        let has_guests = if host_is_stopping { !guardable.is_empty() } else { !wanted.is_empty() };
+        // A guest that has left HA, or is ignored, would be killed if the lease ended while it still has its guard.
+        let has_guards = processes.values().any(|process| process.guarded);
+        let has_guests =
+            if host_is_stopping { !guardable.is_empty() } else { !wanted.is_empty() || has_guards };
         self.prune(&services);
+        // Before the renewal, which publishes the results that this records.
+        let mut commands = Vec::new();
+        if self.lease.left(now) > START && self.mode == Mode::Active {
+            let name = self.name.clone();
+            for (sid, service) in services.iter().filter(|(_, service)| service.node == name) {
+                self.reconcile(*sid, service, files, processes, &mut commands);
+            }
+        }
         if self.pending_renewal.is_none() {
             let is_needed = !resources.is_empty() || !self.lease.guarded.is_empty();
             if is_needed {
                 self.renew(now, files, guardable, has_guests, clock, &mut outputs);
             }
         }
-        if self.lease.left(now) > START && self.mode == Mode::Active {
-            let name = self.name.clone();
-            for (sid, service) in services.iter().filter(|(_, service)| service.node == name) {
-                self.reconcile(*sid, service, files, processes, &mut outputs);
-            }
-        }
+        outputs.extend(commands);
         outputs
     }
 
@@ -258,9 +275,13 @@ impl Agent {
     }
 
     /// Drops the results of obsolete commands.
-    fn prune(&mut self, services: &BTreeMap<Sid, Service>) {
-        let uids: BTreeSet<&String> = services.values().map(|service| &service.uid).collect();
-        self.results.retain(|uid, _| uids.contains(uid));
+    fn prune(&mut self, services: &BTreeMap<Sid, &Service>) {
+        self.results
+            .retain(|uid, result| services.get(&result.sid).is_some_and(|service| service.uid == *uid));
+        if !self.waiting.is_empty() {
+            let uids: BTreeSet<&String> = services.values().map(|service| &service.uid).collect();
+            self.waiting.retain(|uid, _| uids.contains(uid));
+        }
         self.failures.retain(|sid, _| services.contains_key(sid));
     }
 
@@ -281,24 +302,29 @@ impl Agent {
             Mode::Restart => (AgentState::Active, RESTART, RENEW),
             _ => (AgentState::Active, self.lifetime, RENEW),
         };
-        let (old, version) = files.agent(&self.name).unwrap_or_default();
+        let published = match state {
+            AgentState::Active => lifetime.max(self.lease.left(now)) + self.fence_delay,
+            _ => lifetime,
+        };
+        let other = files.agent(&self.name).map(|(old, _)| old.other.clone()).unwrap_or_default();
         let status = AgentStatus {
             state,
             mode: self.mode,
             timestamp: clock,
-            lifetime_ms: lifetime.as_millis().try_into().unwrap_or(u64::MAX),
+            lifetime_ms: published.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX),
             guarded,
             results: self.results.clone(),
-            other: old.other,
+            waiting: self.waiting.clone(),
+            other,
         };
         let is_due = self.last.as_ref().is_none_or(|last| {
             let same = AgentStatus { timestamp: clock, ..last.status.clone() } == status;
             !same || now.saturating_sub(last.sent) >= interval
         });
-        if !is_due || (!self.writable && self.lease.left(now) > lifetime) {
+        if !is_due {
             return;
         }
-        let until = now + lifetime;
+        let until = now + published.saturating_sub(self.fence_delay);
         let both: BTreeSet<Sid> = self.lease.guarded.union(&status.guarded).copied().collect();
         if self.lease.until > until || self.lease.guarded != both {
             self.lease.until = self.lease.until.min(until);
@@ -307,9 +333,10 @@ impl Agent {
         }
         let path = status::agent_path(&self.name);
         let text = status::print(&status);
-        outputs.push(Output::Write(Edit::Put { path, text, expected: version.max(self.version) }));
+        let expected = files.version(&path).max(self.version);
+        outputs.push(Output::Write(Edit::Put { path, text, expected }));
         let epoch = self.lease.epoch + u64::from(self.lease.left(now).is_zero());
-        self.pending_renewal = Some(Renewal { sent: now, epoch, status });
+        self.pending_renewal = Some(Renewal { sent: now, epoch, lifetime, status });
     }
 
     /// Processes the result of the pending renewal.
@@ -323,7 +350,7 @@ impl Agent {
             return Vec::new();
         };
         (self.version, self.acknowledged) = (version, version);
-        self.lease.until = renewal.sent + renewal.status.lifetime();
+        self.lease.until = renewal.sent + renewal.lifetime;
         self.lease.epoch = renewal.epoch;
         self.lease.guarded.clone_from(&renewal.status.guarded);
         self.last = Some(renewal);
@@ -379,6 +406,13 @@ impl Agent {
         outputs.push(output);
     }
 
+    /// Publishes why a command is being retried. Call it before [`Agent::handle_command_result`].
+    pub fn report_waiting(&mut self, sid: Sid, cause: String) {
+        if let Some(uid) = self.in_flight.get(&sid) {
+            self.waiting.insert(uid.clone(), cause);
+        }
+    }
+
     /// Processes the result of a start, stop or migration. `max_restart` is the number of retries after a failed start.
     pub fn handle_command_result(
         &mut self,
@@ -404,6 +438,7 @@ impl Agent {
     }
 
     fn record_result(&mut self, sid: Sid, uid: &str, result: Result<(), String>) {
+        self.waiting.remove(uid);
         match result {
             Ok(()) => {
                 self.results.entry(uid.to_owned()).or_insert(Outcome {

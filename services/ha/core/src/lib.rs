@@ -7,7 +7,7 @@
 //!
 //! # Why no guest runs twice
 //!
-//! 1. An agent writes `nodes/NODE/lrm_status` every two seconds. An acknowledged write is a lease for its `lifetime_ms`,
+//! 1. An agent writes `nodes/NODE/lrm_status` every two seconds. An acknowledged write is a lease for at most its `lifetime_ms`,
 //!    counted from *before* the write was sent ([`Agent`]).
 //! 2. The file lists the *guarded* guests: each is either stopped or has a guard that kills it when the lease expires
 //!    ([`LocalLease`]). A running guest is listed only once it has a guard, and a stopped one before it is started. A guard
@@ -25,6 +25,7 @@
 //! | `manager/` | [`Manager`]: node health, fencing, the service state machine, placement |
 //! | `agent.rs` | [`Agent`]: lease renewal and command execution |
 //! | `files.rs` | a snapshot of the config store, and edits to it |
+//! | `heartbeat.rs` | recognizes and writes a status file in which only the timestamp changes |
 //! | `times.rs` | all timeouts and their relations |
 //!
 //! The file formats are in `quorate_formats::ha`. States, files and commands follow Proxmox VE's `ha-manager`; leases and
@@ -32,6 +33,7 @@
 
 pub mod agent;
 pub mod files;
+mod heartbeat;
 pub mod manager;
 pub mod times;
 

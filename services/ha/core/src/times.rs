@@ -6,7 +6,8 @@
 //! ```
 //!
 //! A lease must outlast the ring's recovery from the failure of *another* node; otherwise one failure would kill the guests
-//! of all nodes. [`lease`] derives it from the ring's worst-case recovery time.
+//! of all nodes. [`lease`] derives it from the ring's worst-case recovery time and the time that a quorum device may take to
+//! vote.
 
 use std::time::Duration;
 
@@ -31,10 +32,21 @@ pub const MANAGER_TIMEOUT: Duration = Duration::from_secs(12);
 /// Time for agents to renew their leases after the config store becomes writable again.
 pub const GRACE: Duration = Duration::from_secs(6);
 
-/// The lease lifetime for a ring with this worst-case recovery time: twice that time plus three renewals.
+/// The lease lifetime: twice the ring's worst-case recovery time plus three renewals, but at least [`LEASE`], and on top of
+/// that the [`device_delay`].
 #[must_use]
-pub fn lease(ring_worst_case: Duration) -> Duration {
-    (ring_worst_case * 2 + RENEW * 3).clamp(LEASE, LEASE_MAX)
+pub fn lease(ring_worst_case: Duration, device_delay: Duration) -> Duration {
+    ((ring_worst_case * 2 + RENEW * 3).max(LEASE) + device_delay).min(LEASE_MAX)
+}
+
+/// The longest time that a quorum device with this `timeout` delays quorum after a node has gone silent.
+///
+/// A QNetd server votes for the survivors only after it has dropped the silent client, which takes 1.5 heartbeats of 0.8
+/// times `timeout`. A corosync member also blocks the ring's synchronization for up to `sync_timeout` while it waits for the
+/// vote; pass `None` if the ring is known to have no such member. Source: corosync-qnetd(8), corosync-qdevice(8).
+#[must_use]
+pub fn device_delay(timeout: Duration, sync_timeout: Option<Duration>) -> Duration {
+    (timeout * 6 / 5).max(sync_timeout.unwrap_or_default())
 }
 
 /// Maximum time from a node's failure until its guests may start elsewhere.
@@ -45,10 +57,10 @@ pub fn takeover(lease: Duration) -> Duration {
     lease + MARGIN + Duration::from_secs(lease.as_secs() / 100)
 }
 
-/// Whether a lease of this length survives the death of another node.
+/// Whether a lease of this length survives an outage of the config store, such as the one after another node's death.
 #[must_use]
-pub fn outlasts(lease: Duration, ring_worst_case: Duration) -> bool {
-    lease >= ring_worst_case + RENEW * 2
+pub fn outlasts(lease: Duration, outage: Duration) -> bool {
+    lease >= outage + RENEW * 2
 }
 
 #[cfg(test)]
@@ -57,12 +69,24 @@ mod tests {
 
     #[test]
     fn a_quick_ring_has_the_shortest_lease_and_a_slow_one_a_longer_one() {
-        assert_eq!(lease(Duration::from_millis(600)), LEASE);
+        assert_eq!(lease(Duration::from_millis(600), Duration::ZERO), LEASE);
         assert_eq!(takeover(LEASE), Duration::from_secs(13));
         // 32 nodes with corosync's own timers.
         let slow = Duration::from_millis(49_500);
-        assert_eq!(lease(slow), Duration::from_secs(105));
-        assert!(outlasts(lease(slow), slow) && !outlasts(LEASE, slow));
+        assert_eq!(lease(slow, Duration::ZERO), Duration::from_secs(105));
+        assert!(outlasts(lease(slow, Duration::ZERO), slow) && !outlasts(LEASE, slow));
+    }
+
+    #[test]
+    fn the_lease_outlasts_the_vote_of_a_quorum_device() {
+        let (ring, seconds) = (Duration::from_millis(590), Duration::from_secs);
+        let delay = device_delay(seconds(10), None);
+        assert_eq!((delay, takeover(lease(ring, delay))), (seconds(12), seconds(25)));
+        assert_eq!(device_delay(seconds(10), Some(seconds(30))), seconds(30));
+        for timeout in 2..=90 {
+            let delay = device_delay(seconds(timeout), None);
+            assert!(outlasts(lease(ring, delay), ring + delay), "{timeout}");
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::*;
-use crate::{files::File, status::ManagerStatus, times::LEASE};
+use crate::{status::ManagerStatus, times::LEASE};
 
 const S: Duration = Duration::from_secs(1);
 
@@ -12,8 +12,7 @@ fn sid() -> Sid {
 }
 
 fn write(files: &mut Files, path: &str, text: String) {
-    let version = files.0.values().map(|file| file.version).max().unwrap_or(0) + 1;
-    files.0.insert(path.to_owned(), File { text: text.into(), version });
+    files.write(path, &text);
 }
 
 /// A cluster in which hp1 has guest 100, and the manager wants something of it.
@@ -83,35 +82,60 @@ fn a_guest_that_runs_without_a_guard_is_not_vouched_for() {
 }
 
 #[test]
-fn a_shorter_lease_is_told_to_the_guards_before_it_is_asked_for() {
-    let old = LocalLease { until: 700 * S, epoch: 7, guarded: [sid()].into() };
-    let (mut agent, files) = (Agent::new("hp1", LEASE, old), files(State::Started));
-    let runs = BTreeMap::from([(sid(), Process { guarded: true })]);
-    let outputs = agent.round(101 * S, &files, &runs, 0);
-    let [Output::PublishLease(told), Output::Write(_)] = &outputs[..] else { panic!("{outputs:?}") };
-    assert_eq!(told.until, 111 * S);
-    assert_eq!(agent.handle_write_result(WriteResult::Unknown), []);
-    assert_eq!(agent.lease().until, 111 * S, "nothing was gained");
-}
-
-#[test]
-fn the_lease_of_an_upgrade_is_kept_until_the_store_is_writable() {
+fn the_lease_of_an_upgrade_is_shortened_only_after_a_renewal_has_succeeded() {
     let long = LocalLease { until: 700 * S, epoch: 7, guarded: [sid()].into() };
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, long.clone()), files(State::Started));
     let runs = BTreeMap::from([(sid(), Process { guarded: true })]);
-    agent.set_writable(false);
-    for now in [101, 130, 680] {
-        assert_eq!(agent.round(now * S, &files, &runs, 0), []);
+    for (now, result) in [(101, WriteResult::Unknown), (130, WriteResult::Conflict)] {
+        let outputs = agent.round(now * S, &files, &runs, 0);
+        let [Output::Write(Edit::Put { text, .. })] = &outputs[..] else { panic!("{outputs:?}") };
+        let published = status::parse::<AgentStatus>(text).unwrap().lifetime();
+        assert_eq!(now * S + published, long.until, "the write may have been applied");
+        assert_eq!(agent.handle_write_result(result), []);
+        assert_eq!(*agent.lease(), long);
     }
-    assert_eq!(*agent.lease(), long);
 
-    agent.set_writable(true);
-    let outputs = agent.round(681 * S, &files, &runs, 0);
-    assert_eq!(renewed(&mut agent, &mut files, &outputs), LocalLease { until: 691 * S, ..long });
+    let outputs = agent.round(200 * S, &files, &runs, 0);
+    assert_eq!(renewed(&mut agent, &mut files, &outputs), LocalLease { until: 210 * S, ..long });
 
-    agent.set_writable(false);
-    let outputs = agent.round(684 * S, &files, &runs, 0);
-    assert!(matches!(outputs[..], [Output::Write(_)]), "an extension is still attempted: {outputs:?}");
+    let outputs = agent.round(200 * S, &files, &runs, 0);
+    renewed(&mut agent, &mut files, &outputs);
+    assert_eq!(files.agent("hp1").unwrap().0.lifetime(), LEASE, "the manager is notified at once");
+}
+
+#[test]
+fn managers_wait_for_the_watchdog_but_guards_do_not() {
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Stopped));
+    agent.set_fence_delay(15 * S);
+    for (mode, lifetime) in [(Mode::Active, LEASE), (Mode::Restart, RESTART)] {
+        agent.set_mode(mode);
+        let outputs = agent.round(100 * S, &files, &BTreeMap::new(), 0);
+        assert_eq!(renewed(&mut agent, &mut files, &outputs).until, 100 * S + lifetime);
+        assert_eq!(files.agent("hp1").unwrap().0.lifetime(), lifetime + 15 * S);
+    }
+}
+
+#[test]
+fn a_result_is_published_in_the_round_that_records_it() {
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
+    let first = agent.round(100 * S, &files, &BTreeMap::new(), 0);
+    renewed(&mut agent, &mut files, &first);
+    assert_eq!(agent.next_deadline(101 * S), 102 * S);
+
+    let outputs = agent.round(101 * S, &files, &BTreeMap::from([(sid(), Process { guarded: true })]), 0);
+
+    renewed(&mut agent, &mut files, &outputs);
+    assert_eq!(files.agent("hp1").unwrap().0.results["1"].exit_code, 0);
+}
+
+#[test]
+fn the_lease_lasts_while_a_guest_that_is_no_longer_managed_has_a_guard() {
+    let lease = LocalLease { until: 108 * S, epoch: 7, guarded: [sid()].into() };
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, lease), files(State::Ignored));
+    for (now, guarded, until) in [(100, true, 110), (102, true, 112), (103, false, 103)] {
+        let outputs = agent.round(now * S, &files, &BTreeMap::from([(sid(), Process { guarded })]), 0);
+        assert_eq!(renewed(&mut agent, &mut files, &outputs).until, until * S);
+    }
 }
 
 #[test]

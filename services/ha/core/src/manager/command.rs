@@ -59,7 +59,7 @@ impl FromStr for Command {
 impl Round<'_> {
     /// Applies the queued commands and deletes the file. Invalid and inapplicable commands are dropped.
     pub(super) fn apply_commands(&mut self) {
-        let Some(file) = self.files.0.get(PATH) else { return };
+        let Some(file) = self.files.get(PATH) else { return };
         self.edits.push(Edit::Delete { path: PATH.to_owned(), expected: file.version });
         for command in text::lines(&file.text).filter_map(|line| line.parse().ok()) {
             match command {
@@ -76,7 +76,7 @@ impl Round<'_> {
     }
 
     fn request_move(&mut self, sid: Sid, node: String, state: State) {
-        let Some(resource) = self.files.resources().all().remove(&sid) else { return };
+        let Some(resource) = self.files.resources().get(&sid) else { return };
         let Some(mut service) = self.new.service_status.get(&sid).cloned() else { return };
         let state = match service.state {
             State::Started => state,
@@ -84,7 +84,7 @@ impl Round<'_> {
             State::Stopped => State::Relocate,
             _ => return,
         };
-        if service.node != node && self.is_eligible(&node, sid, &self.group(&resource)) {
+        if service.node != node && self.is_eligible(&node, sid, &self.group(resource)) {
             self.issue_command(&mut service, state, Some(node));
         } else if service.node != node {
             service.reason = format!(

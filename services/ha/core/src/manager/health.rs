@@ -1,9 +1,10 @@
 //! A node's health, derived from its agent's status file and that file's age.
 
-use super::Round;
+use super::{ClusterView, Manager, Round};
 use crate::{
+    files::Files,
     status::{AgentState, Mode},
-    times::{GRACE, IDLE_TIMEOUT, RESTART, takeover},
+    times::{GRACE, IDLE_TIMEOUT, Moment, RESTART, takeover},
 };
 
 /// The manager's assessment of a node.
@@ -25,19 +26,25 @@ pub enum Health {
 
 impl Round<'_> {
     pub(super) fn health(&self, node: &str) -> Health {
-        let is_member = self.cluster.members.contains(node);
+        self.health.get(node).copied().unwrap_or(Health::Unresponsive)
+    }
+}
+
+impl Manager {
+    pub(super) fn health(&self, now: Moment, files: &Files, cluster: &ClusterView, node: &str) -> Health {
+        let is_member = cluster.members.contains(node);
         // All leases expire together during a loss of quorum, and none exist before the first resource. Members get time to
         // renew.
-        let writable = self.manager.writable_since.map_or(self.now, |since| self.now.saturating_sub(since));
+        let writable = now.saturating_sub(self.writable_since.unwrap_or(now));
         let unresponsive =
             if is_member && writable < GRACE { Health::GracePeriod } else { Health::Unresponsive };
-        let (Some((agent, _)), Some(seen)) = (self.files.agent(node), self.manager.agents.get(node)) else {
+        let (Some((agent, _)), Some(seen)) = (files.agent(node), self.agents.get(node)) else {
             return unresponsive;
         };
         if agent.state == AgentState::Fenced {
             return Health::Fenced;
         }
-        let age = self.now.saturating_sub(seen.since);
+        let age = now.saturating_sub(seen.since);
         if agent.mode == Mode::Reboot && age < RESTART {
             return Health::Frozen;
         }

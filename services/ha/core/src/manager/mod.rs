@@ -1,8 +1,10 @@
 //! The manager (Proxmox VE's CRM): places guests, fences nodes whose lease has expired, and recovers their guests.
 //!
-//! Every node runs one and calls [`Manager::round`] on each change and periodically; only the master acts. Its only memory
-//! is when it first observed each file version. All other state is in the config store, so a new master continues
+//! Every node runs one and calls [`Manager::round`] on each change and at [`Manager::next_deadline`]; only the master acts.
+//! It remembers when it first observed each file version. All other state is in the config store, so a new master continues
 //! immediately, without restarting a takeover.
+//!
+//! Planning visits every service, so a round skips it if the last plan changed nothing and its inputs are the same.
 
 mod command;
 mod health;
@@ -11,6 +13,7 @@ mod service;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,13 +22,16 @@ pub use health::Health;
 
 use crate::{
     files::{Edit, Files},
+    heartbeat,
     sid::Sid,
-    status::{self, AgentState, ManagerStatus, NodeState, Service, State},
-    times::{MANAGER_HEARTBEAT, MANAGER_TIMEOUT, Moment},
+    status::{self, AgentState, AgentStatus, ManagerStatus, NodeState, Service, State},
+    times::{GRACE, IDLE_TIMEOUT, MANAGER_HEARTBEAT, MANAGER_TIMEOUT, Moment, RESTART, takeover},
 };
 
 /// After a failed migration, the manager does not migrate that guest on its own for this long.
 const MIGRATION_BACKOFF: Duration = Duration::from_secs(60);
+/// The most edits that a round returns: the config store's limit for one transaction.
+pub const EDITS_MAX: usize = 256;
 
 /// The inputs of a round besides the files.
 #[derive(Debug, Clone, Default)]
@@ -33,7 +39,7 @@ pub struct ClusterView {
     /// The current cluster members.
     pub members: BTreeSet<String>,
     /// The nodes that can access a guest's disks. No entry means all nodes.
-    pub usable: BTreeMap<Sid, BTreeSet<String>>,
+    pub usable: Arc<BTreeMap<Sid, BTreeSet<String>>>,
     /// Unix time, for display only.
     pub clock: u64,
 }
@@ -52,7 +58,27 @@ pub struct Manager {
     agents: BTreeMap<String, Observation>,
     master: Observation,
     writable_since: Option<Moment>,
+    /// Guests that are in their [`MIGRATION_BACKOFF`], and since when.
     failed_migrations: BTreeMap<Sid, Moment>,
+    /// The inputs of the last plan, if it changed nothing.
+    settled: Option<PlanInputs>,
+}
+
+/// Everything that a plan depends on, besides `failed_migrations`.
+#[derive(Debug, Clone)]
+struct PlanInputs {
+    files: Files,
+    cluster: ClusterView,
+    health: BTreeMap<String, Health>,
+}
+
+impl PlanInputs {
+    fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        self.files.is_unchanged_since(&earlier.files)
+            && self.cluster.members == earlier.cluster.members
+            && self.cluster.usable == earlier.cluster.usable
+            && self.health == earlier.health
+    }
 }
 
 /// The working state of one round.
@@ -61,9 +87,15 @@ struct Round<'a> {
     now: Moment,
     files: &'a Files,
     cluster: &'a ClusterView,
+    /// The health of the members and of all nodes that have an agent.
+    health: &'a BTreeMap<String, Health>,
+    /// The number of active services on each node or moving to it.
+    loads: BTreeMap<String, usize>,
     /// The next content of `ha/manager_status`.
     new: ManagerStatus,
     edits: Vec<Edit>,
+    /// The size of the guest configs in `edits`.
+    config_bytes: usize,
 }
 
 impl Manager {
@@ -76,6 +108,7 @@ impl Manager {
             master: Observation { version: 0, since: Duration::ZERO },
             writable_since: None,
             failed_migrations: BTreeMap::new(),
+            settled: None,
         }
     }
 
@@ -84,7 +117,7 @@ impl Manager {
         self.writable_since = None;
     }
 
-    /// The health of every node that has an agent.
+    /// The health of the members and of all nodes that have an agent.
     pub fn node_health(
         &mut self,
         now: Moment,
@@ -92,8 +125,22 @@ impl Manager {
         cluster: &ClusterView,
     ) -> BTreeMap<String, Health> {
         self.observe(now, files);
-        let round = Round { manager: self, now, files, cluster, new: files.manager(), edits: Vec::new() };
-        files.agents().map(|node| (node.to_owned(), round.health(node))).collect()
+        let nodes = files.agents().chain(cluster.members.iter().map(String::as_str));
+        nodes.map(|node| (node.to_owned(), self.health(now, files, cluster, node))).collect()
+    }
+
+    /// The next time at which a round or a node's health may differ although no input has changed. `now` is the time of the
+    /// last round.
+    #[must_use]
+    pub fn next_deadline(&self, now: Moment, files: &Files) -> Option<Moment> {
+        let agents = self.agents.iter().flat_map(|(node, seen)| {
+            let lifetime = files.agent(node).map_or(Duration::ZERO, |(agent, _)| agent.lifetime());
+            [lifetime, takeover(lifetime), IDLE_TIMEOUT, RESTART].map(|age| seen.since + age)
+        });
+        let master = [MANAGER_HEARTBEAT, MANAGER_TIMEOUT].map(|age| self.master.since + age);
+        let backoffs = self.failed_migrations.values().map(|since| *since + MIGRATION_BACKOFF);
+        let grace = self.writable_since.map(|since| since + GRACE);
+        agents.chain(master).chain(backoffs).chain(grace).filter(|at| *at > now).min()
     }
 
     /// Runs one round and returns its edits, to be applied in one transaction. Empty if nothing changes or this node is not
@@ -102,44 +149,63 @@ impl Manager {
     /// `now` must be sampled after the files were read, so that observed ages are lower bounds. The transaction's result
     /// need not be reported: the next round reads it.
     pub fn round(&mut self, now: Moment, files: &Files, cluster: &ClusterView) -> Vec<Edit> {
-        self.observe(now, files);
+        self.writable_since.get_or_insert(now);
+        let health = self.node_health(now, files, cluster);
         // A decision based on a misread file could run a guest twice. A newer node's manager takes over.
         if files.newer().next().is_some() {
             return Vec::new();
         }
         let old = files.manager();
-        let resources = files.resources().all();
+        let resources = files.resources();
         let has_work = !resources.is_empty() || !old.service_status.is_empty();
         if !has_work {
             // Agents are idle without resources, so they get a grace period when the first one appears.
             self.writable_since = None;
         }
-        if !has_work || !self.is_acting_master(now, &old, cluster) {
+        if !has_work || !self.is_acting_master(now, old, cluster) {
             return Vec::new();
         }
-        let new = ManagerStatus { master_node: self.name.clone(), ..old.clone() };
-        let mut round = Round { manager: self, now, files, cluster, new, edits: Vec::new() };
-        round.apply_commands();
-        round.update_nodes();
-        round.update_services(&resources);
-        let (mut new, mut edits) = (round.new, round.edits);
-        let age = now.saturating_sub(self.master.since);
-        if new == old && edits.is_empty() && age < MANAGER_HEARTBEAT {
+        let put =
+            |text| Edit::Put { path: status::MANAGER.into(), text, expected: files.version(status::MANAGER) };
+        let print = |new| status::print(&ManagerStatus { timestamp: cluster.clock, ..new });
+        if let Some((new, mut edits)) =
+            self.plan(now, PlanInputs { files: files.clone(), cluster: cluster.clone(), health })
+        {
+            edits.insert(0, put(print(new)));
+            return edits;
+        }
+        if now.saturating_sub(self.master.since) < MANAGER_HEARTBEAT {
             return Vec::new();
         }
-        new.timestamp = cluster.clock;
-        let text = status::print(&new);
-        edits.insert(
-            0,
-            Edit::Put { path: status::MANAGER.into(), text, expected: files.version(status::MANAGER) },
-        );
-        edits
+        let text = heartbeat::with_timestamp(files.text(status::MANAGER), cluster.clock);
+        vec![put(text.unwrap_or_else(|| print(old.clone())))]
+    }
+
+    /// The next status and the edits that go with it; `None` if nothing changes.
+    fn plan(&mut self, now: Moment, inputs: PlanInputs) -> Option<(ManagerStatus, Vec<Edit>)> {
+        let in_backoff = self.failed_migrations.len();
+        self.failed_migrations.retain(|_, since| now.saturating_sub(*since) < MIGRATION_BACKOFF);
+        let is_settled = self.settled.take().is_some_and(|settled| inputs.is_unchanged_since(&settled));
+        if !is_settled || self.failed_migrations.len() < in_backoff {
+            let PlanInputs { files, cluster, health } = &inputs;
+            let new = ManagerStatus { master_node: self.name.clone(), ..files.manager().clone() };
+            let (loads, edits) = (BTreeMap::new(), Vec::new());
+            let mut round =
+                Round { manager: self, now, files, cluster, health, loads, new, edits, config_bytes: 0 };
+            round.apply_commands();
+            round.update_nodes();
+            round.update_services(files.resources());
+            if round.new != *files.manager() || !round.edits.is_empty() {
+                return Some((round.new, round.edits));
+            }
+        }
+        self.settled = Some(inputs);
+        None
     }
 
     /// Records when each file version was first observed.
     fn observe(&mut self, now: Moment, files: &Files) {
-        self.writable_since.get_or_insert(now);
-        self.agents.retain(|node, _| files.0.contains_key(&status::agent_path(node)));
+        self.agents.retain(|node, _| files.get(&status::agent_path(node)).is_some());
         for node in files.agents() {
             let version = files.version(&status::agent_path(node));
             let seen = self.agents.entry(node.to_owned()).or_insert(Observation { version, since: now });
@@ -191,15 +257,19 @@ impl Round<'_> {
     /// Fences a node by a compare-and-swap on the version whose lease has expired. If the agent renewed first, the whole
     /// transaction fails; otherwise its next renewal does.
     fn fence(&mut self, node: &str) {
-        let Some((mut agent, expected)) = self.files.agent(node) else { return };
-        agent.state = AgentState::Fenced;
+        let Some((agent, expected)) = self.files.agent(node) else { return };
         let path = status::agent_path(node);
+        let timestamp = self.files.timestamp(&path);
+        let agent = AgentStatus { state: AgentState::Fenced, timestamp, ..agent.clone() };
         self.edits.push(Edit::Put { path, text: status::print(&agent), expected });
     }
 
     /// Updates all services.
     fn update_services(&mut self, resources: &BTreeMap<Sid, crate::resources::Resource>) {
         self.new.service_status.retain(|sid, _| resources.contains_key(sid));
+        for node in self.new.service_status.values().filter_map(placement::loaded_node) {
+            *self.loads.entry(node.to_owned()).or_default() += 1;
+        }
         for (sid, resource) in resources {
             let known = self.new.service_status.get(sid).cloned();
             let mut service = known.unwrap_or_else(|| Service {
@@ -210,7 +280,7 @@ impl Round<'_> {
             self.update_service(*sid, resource, &mut service);
             service.has_run &=
                 !matches!(service.state, State::RequestStop | State::Stopped | State::Ignored | State::Error);
-            self.new.service_status.insert(*sid, service);
+            self.set_service(*sid, service);
         }
     }
 

@@ -7,7 +7,7 @@ use crate::{
     groups::Group,
     resources::Resource,
     sid::Sid,
-    status::{Mode, State},
+    status::{Mode, Service, State},
 };
 
 impl Round<'_> {
@@ -48,11 +48,24 @@ impl Round<'_> {
         (group.nodes.get(&best) > group.nodes.get(current)).then_some(best)
     }
 
-    /// The number of active services on a node or moving to it.
     fn load(&self, node: &str) -> usize {
-        let services = self.new.service_status.values();
-        let runs = services
-            .filter(|service| !matches!(service.state, State::Stopped | State::Ignored | State::Error));
-        runs.filter(|service| service.target.as_deref().unwrap_or(&service.node) == node).count()
+        self.loads.get(node).copied().unwrap_or(0)
     }
+
+    /// Stores a service's next state, and updates the loads.
+    pub(super) fn set_service(&mut self, sid: Sid, service: Service) {
+        if let Some(node) = loaded_node(&service) {
+            *self.loads.entry(node.to_owned()).or_default() += 1;
+        }
+        let old = self.new.service_status.insert(sid, service);
+        if let Some(load) = old.as_ref().and_then(loaded_node).and_then(|node| self.loads.get_mut(node)) {
+            *load -= 1;
+        }
+    }
+}
+
+/// The node whose load an active service adds to: the one it is on or moving to.
+pub(super) fn loaded_node(service: &Service) -> Option<&str> {
+    let is_active = !matches!(service.state, State::Stopped | State::Ignored | State::Error);
+    is_active.then(|| service.target.as_deref().unwrap_or(&service.node))
 }

@@ -2,13 +2,16 @@
 
 use quorate_formats::guest::{config::without_lock, lease};
 
-use super::{Health, MIGRATION_BACKOFF, Round};
+use super::{EDITS_MAX, Health, Round};
 use crate::{
     files::{Edit, config_path},
     resources::{RequestedState, Resource},
     sid::Sid,
     status::{self, AgentState, Service, State},
 };
+
+/// Bytes of guest configs that one transaction rewrites: half of the config store's limit, which leaves room for the status.
+const CONFIG_BYTES_MAX: usize = 2 << 20;
 
 impl Round<'_> {
     /// Advances a service's state.
@@ -74,8 +77,8 @@ impl Round<'_> {
 
     /// Advances a service whose node is online.
     fn update_online_service(&mut self, sid: Sid, resource: &Resource, service: &mut Service, stops: bool) {
-        let agent = self.files.agent(&service.node).map(|(agent, _)| agent).unwrap_or_default();
-        let result = agent.results.get(&service.uid).cloned();
+        let agent = self.files.agent(&service.node);
+        let result = agent.and_then(|(agent, _)| agent.results.get(&service.uid).cloned());
         let is_off = self.files.lease_holder(sid).is_none();
         match service.state {
             State::RequestStop if is_off => {
@@ -116,11 +119,7 @@ impl Round<'_> {
 
     /// Migrates a running guest for maintenance or failback.
     fn rebalance(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
-        let in_backoff = self
-            .manager
-            .failed_migrations
-            .get(&sid)
-            .is_some_and(|since| self.now.saturating_sub(*since) < MIGRATION_BACKOFF);
+        let in_backoff = self.manager.failed_migrations.contains_key(&sid);
         let in_maintenance = self.new.maintenance.contains(&service.node);
         if in_backoff {
             return;
@@ -191,20 +190,29 @@ impl Round<'_> {
         let Some(holder) = self.files.lease_holder(sid) else {
             return Some(vec![Edit::Check { path, expected: 0 }]);
         };
-        let (agent, version) = self.files.agent(&holder)?;
+        let (agent, version) = self.files.agent(holder)?;
         if agent.state != AgentState::Fenced || !agent.guarded.contains(&sid) {
             return None;
         }
-        let fenced = Edit::Check { path: status::agent_path(&holder), expected: version };
+        let fenced = Edit::Check { path: status::agent_path(holder), expected: version };
         Some(vec![fenced, Edit::Delete { path, expected }])
     }
 
-    /// Moves a stopped guest's config to another node and removes any stale lock.
+    /// Moves a stopped guest's config to another node and removes any stale lock. If the transaction is full, a later round
+    /// does it.
     fn reassign(&mut self, sid: Sid, resource: &Resource, service: &mut Service, target: String) {
         let Some(preconditions) = self.stopped_preconditions(sid) else { return };
         let (from, to) = (config_path(&service.node, sid), config_path(&target, sid));
         let text = without_lock(self.files.text(&from));
         let expected = self.files.version(&from);
+        // Besides the preconditions: the put and the rename below, and the manager's status.
+        let is_full = self.edits.len() + preconditions.len() + 3 > EDITS_MAX
+            || (self.config_bytes > 0 && self.config_bytes + text.len() > CONFIG_BYTES_MAX);
+        if is_full {
+            "waiting for other guests to be moved first".clone_into(&mut service.reason);
+            return;
+        }
+        self.config_bytes += text.len();
         self.edits.extend(preconditions);
         self.edits.push(Edit::Put { path: from.clone(), text, expected });
         self.edits.push(Edit::Rename { from, to });

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::{
-    files::File,
-    status::{AgentStatus, Mode, Outcome},
+    status::{Mode, Outcome},
     times::{LEASE, MARGIN},
 };
 
@@ -36,8 +35,7 @@ impl Lab {
     }
 
     fn write(&mut self, path: &str, text: &str) {
-        let version = self.files.0.values().map(|file| file.version).max().unwrap_or(0) + 1;
-        self.files.0.insert(path.to_owned(), File { text: text.into(), version });
+        self.files.write(path, text);
     }
 
     fn agent(&mut self, node: &str, change: impl FnOnce(&mut AgentStatus)) {
@@ -67,18 +65,24 @@ impl Lab {
 
     /// One round, carried out.
     fn round(&mut self) {
-        for edit in self.manager.round(self.now, &self.files, &self.cluster) {
+        let edits = self.manager.round(self.now, &self.files, &self.cluster);
+        let bytes = |edit: &Edit| if let Edit::Put { text, .. } = edit { text.len() } else { 0 };
+        assert!(edits.len() <= 256, "the config store rejects {} operations", edits.len());
+        assert!(edits.iter().map(bytes).sum::<usize>() <= 4 << 20, "the config store rejects this size");
+        for edit in edits {
             match edit {
                 Edit::Put { path, text, expected } => {
                     assert_eq!(expected, self.files.version(&path), "{path}");
                     self.write(&path, &text);
                 }
                 Edit::Rename { from, to } => {
-                    let file = self.files.0.remove(&from).unwrap();
+                    let file = self.files.get(&from).unwrap().clone();
                     self.write(&to, &file.text);
+                    self.files.set(&from, None);
                 }
                 Edit::Delete { path, expected } => {
-                    assert_eq!(self.files.0.remove(&path).unwrap().version, expected)
+                    assert_eq!(self.files.get(&path).unwrap().version, expected);
+                    self.files.set(&path, None);
                 }
                 Edit::Check { path, expected } => assert_eq!(self.files.version(&path), expected, "{path}"),
             }
@@ -117,6 +121,68 @@ fn a_guest_of_a_dead_node_goes_elsewhere_when_its_lease_has_ended_and_not_before
     assert_eq!(lab.is(), on(State::Started, "hp1"));
     assert_eq!(lab.files.text("nodes/hp1/qemu-server/100.conf"), "cores: 1\n", "moved, and its lock is gone");
     assert_eq!(lab.files.version("priv/lease/100"), 0);
+}
+
+#[test]
+fn a_node_with_many_guests_is_recovered_in_several_transactions() {
+    for (count, description) in [(200, 0), (12, 500_000)] {
+        let sids: BTreeSet<Sid> = (100..100 + count).map(|vmid| format!("{vmid}").parse().unwrap()).collect();
+        let mut lab = Lab::new(&sids.iter().map(|sid| format!("vm: {}\n", sid.vmid())).collect::<String>());
+        for sid in &sids {
+            lab.write(&crate::files::config_path("hp2", *sid), &format!("#{}\n", "x".repeat(description)));
+            lab.write(&format!("priv/lease/{}", sid.vmid()), "node: hp2\nsince: 1\n");
+        }
+        lab.agent("hp2", |status| status.guarded.clone_from(&sids));
+        lab.round();
+        lab.cluster.members.remove("hp2");
+        lab.now += LEASE + MARGIN;
+        lab.agents_renew();
+
+        for _ in 0..5 {
+            lab.round();
+        }
+
+        let services = &lab.files.manager().service_status;
+        let started = |node| {
+            let is_there = |sid: &&Sid| lab.files.owner(**sid) == Some(node);
+            sids.iter().filter(is_there).filter(|sid| services[*sid].state == State::Started).count()
+        };
+        assert_eq!([started("hp1"), started("hp3")], [count / 2; 2]);
+    }
+}
+
+#[test]
+fn rounds_at_its_deadlines_alone_fence_a_silent_node_on_time() {
+    let mut lab = Lab::new("vm: 100\n");
+    let silent_since = lab.now;
+    let mut rounds = 0;
+    while lab.files.agent("hp2").unwrap().0.state != AgentState::Fenced {
+        // The first sees the manager's own write.
+        lab.round();
+        lab.now = lab.manager.next_deadline(lab.now, &lab.files).unwrap();
+        lab.round();
+        rounds += 1;
+    }
+    assert_eq!(lab.now - silent_since, LEASE + MARGIN);
+    assert_eq!(rounds, 4, "a heartbeat, the grace period, the expiry with a heartbeat, the takeover");
+}
+
+#[test]
+fn a_failed_migration_is_retried_after_the_backoff_although_no_file_has_changed() {
+    let mut lab = Lab::new("vm: 100\n");
+    lab.result(0);
+    lab.write(COMMANDS, "enable-node-maintenance hp2\n");
+    lab.round();
+    lab.result(1);
+    lab.round();
+    for _ in 0..30 {
+        assert_eq!(lab.is(), on(State::Started, "hp2"));
+        lab.now += 2 * S;
+        lab.agents_renew();
+        lab.result(0);
+        lab.round();
+    }
+    assert_eq!(lab.is(), on(State::Migrate, "hp2"));
 }
 
 #[test]
@@ -159,7 +225,7 @@ fn a_guest_for_which_nobody_vouched_stays_until_an_operator_says_so() {
 fn a_guest_whose_disks_are_nowhere_else_waits_for_its_node() {
     let mut lab = Lab::new("vm: 100\n");
     lab.round();
-    lab.cluster.usable.insert(sid(), ["hp2".to_owned()].into());
+    Arc::make_mut(&mut lab.cluster.usable).insert(sid(), ["hp2".to_owned()].into());
     lab.cluster.members.remove("hp2");
     lab.now += 20 * S;
     lab.agents_renew();
@@ -236,6 +302,7 @@ fn after_a_time_without_quorum_the_living_get_time_to_renew() {
     let mut lab = Lab::new("vm: 100\n");
     lab.round();
     lab.manager.store_not_writable();
+    lab.manager.node_health(lab.now, &lab.files, &lab.cluster);
     lab.now += 60 * S;
     lab.round();
     assert!(lab.files.agents().all(|node| lab.files.agent(node).unwrap().0.state == AgentState::Active));
@@ -264,6 +331,6 @@ fn status_files_of_a_newer_release_are_neither_used_nor_replaced() {
         lab.write(&path, &newer);
 
         assert_eq!(acts(&mut lab), [false, false], "{path}");
-        assert_eq!(lab.files.newer().map(|newer| newer.file).collect::<Vec<_>>(), [path]);
+        assert_eq!(lab.files.newer().map(|newer| newer.file.clone()).collect::<Vec<_>>(), [path]);
     }
 }

@@ -38,7 +38,7 @@ pub(crate) enum InjectedBug {
     Hasty,
     /// A lease is counted from when it was acknowledged.
     CountedFromAnswer,
-    /// Guards are not told before a shorter lease is asked for.
+    /// Guards keep a long lease after a shorter one was published.
     ToldTooLate,
     /// Edits are made whatever the versions are.
     Unconditional,
@@ -112,7 +112,7 @@ impl World {
         for _ in 0..CALM {
             self.step(false)?;
         }
-        for sid in self.store.files().resources().all().into_keys() {
+        for sid in self.store.files().resources().keys().copied() {
             let where_it_runs = self.runs(sid);
             if where_it_runs.len() != 1 {
                 let status = self.store.files().text("ha/manager_status").to_owned();
@@ -277,7 +277,7 @@ impl World {
         }
         let clock = self.nodes[index].clock(self.now);
         let node = &mut self.nodes[index];
-        let resources = node.seen.resources().all();
+        let resources = node.seen.resources();
         for (sid, process) in &mut node.processes {
             let is_needed = resources.contains_key(sid) || node.lease.guarded.contains(sid);
             if !is_needed {
@@ -318,7 +318,6 @@ impl World {
         if vouches_for_all {
             processes.values_mut().for_each(|process| process.guarded = true);
         }
-        node.agent.set_writable(quorate);
         let outputs = node.agent.round(clock, &node.seen, &processes, 0);
         self.carry_out(index, outputs);
     }

@@ -18,13 +18,13 @@ impl Store {
     /// Writes a file.
     pub(crate) fn write(&mut self, path: &str, text: &str) {
         self.version += 1;
-        self.files.0.insert(path.to_owned(), File { text: text.into(), version: self.version });
+        self.files.set(path, Some(File { text: text.into(), version: self.version }));
     }
 
     /// Deletes a file.
     pub(crate) fn delete(&mut self, path: &str) {
         self.version += 1;
-        self.files.0.remove(path);
+        self.files.set(path, None);
     }
 
     /// Makes all edits or none; gives the new version. `blindly`: whatever the versions are.
@@ -59,12 +59,12 @@ impl Store {
                 fits
             }
             Edit::Rename { from, to } => {
-                let Some(file) = self.files.0.get(from).filter(|_| !self.files.0.contains_key(to)).cloned()
+                let Some(file) = self.files.get(from).filter(|_| self.files.get(to).is_none()).cloned()
                 else {
                     return false;
                 };
                 self.write(to, &file.text);
-                self.files.0.remove(from);
+                self.files.set(from, None);
                 true
             }
         }

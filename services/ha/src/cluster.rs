@@ -1,0 +1,208 @@
+//! Tracks quorum, the members, and the timeouts from which the lease's lifetime follows.
+//!
+//! quorumd's status is watched. The ring's timers and the config store's state have no stream, so they are read after every
+//! change of quorum and polled in between.
+
+use std::{collections::BTreeSet, fs, time::Duration};
+
+use corosync_conf::{ClusterConf, Tree};
+use ha_core::times;
+use quorate_client::{ConfigStore, Event, Watch};
+use quorate_daemon::{
+    Root,
+    client::{daemon_channel, deadline},
+};
+use quorate_proto::{
+    membership::v1::{self as membership, membership_service_client::MembershipServiceClient},
+    quorum::v1::{QuorumNode, QuorumStatus, quorum_node::State},
+};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Polling interval while the cluster is stable.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Polling interval while this node has quorum but the ring or the config store is still synchronizing.
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Deadline of a query to membershipd.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Default of `quorum.device.sync_timeout`, which only corosync members apply. Source: corosync-qdevice(8).
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The cluster as this node sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Cluster {
+    /// False after the node has left its cluster. The files then describe guests that may run on other nodes.
+    pub(crate) in_cluster: bool,
+    /// The config store accepts writes.
+    pub(crate) writable: bool,
+    /// This node has quorum.
+    pub(crate) quorate: bool,
+    /// Names of the nodes in the ring.
+    pub(crate) members: BTreeSet<String>,
+    /// Names of all nodes of the cluster.
+    pub(crate) nodes: BTreeSet<String>,
+    /// Worst-case time from a node's failure until the ring is operational again; `None` until there has been a ring.
+    ring_worst_case: Option<Duration>,
+    /// The last synchronized ring had no corosync member. False until one has been seen.
+    is_without_corosync: bool,
+    device: Option<DeviceTimeouts>,
+}
+
+/// The timeouts of `quorum.device`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct DeviceTimeouts {
+    timeout: Duration,
+    sync_timeout: Duration,
+}
+
+impl Cluster {
+    /// Worst-case time from a node's failure until the ring is operational again.
+    pub(crate) fn ring_worst_case(&self) -> Duration {
+        self.ring_worst_case.unwrap_or_default()
+    }
+
+    /// The lifetime of a lease; `None` until the ring's timers are known.
+    pub(crate) fn lease(&self) -> Option<Duration> {
+        Some(times::lease(self.ring_worst_case?, self.device_delay()))
+    }
+
+    /// A warning if even the longest lease ends before quorum returns.
+    pub(crate) fn timeout_warning(&self) -> Option<String> {
+        let (lease, outage) = (self.lease()?, self.ring_worst_case() + self.device_delay());
+        (!times::outlasts(lease, outage)).then(|| {
+            format!(
+                "corosync.conf: after a node fails, quorum may take {} s to return, but an HA lease lasts at most {} s, so \
+                 guests on healthy nodes would be killed; lower totem.token or the timeouts in quorum.device",
+                outage.as_secs(),
+                lease.as_secs()
+            )
+        })
+    }
+
+    fn device_delay(&self) -> Duration {
+        self.device.map_or(Duration::ZERO, |device| {
+            times::device_delay(device.timeout, (!self.is_without_corosync).then_some(device.sync_timeout))
+        })
+    }
+
+    fn set_quorum(&mut self, status: &QuorumStatus) {
+        let name = |node: &QuorumNode| node.name.clone();
+        self.quorate = status.quorate;
+        self.members = status.nodes.iter().filter(|node| node.state() == State::Member).map(name).collect();
+        self.nodes = status.nodes.iter().map(name).collect();
+    }
+
+    fn set_ring(&mut self, ring: &membership::GetStatusResponse) {
+        let worst = ring.detection_worst_case.and_then(|time| time.try_into().ok());
+        self.ring_worst_case = worst.or(self.ring_worst_case);
+        // During a synchronization the level is 0 whatever the members are.
+        if ring.synchronised {
+            self.is_without_corosync = ring.feature_level > 0;
+        }
+    }
+
+    /// An invalid file changes nothing, as in quorumd.
+    fn set_conf(&mut self, text: &str) {
+        let Ok(tree) = Tree::parse(text) else { return };
+        let Ok(conf) = ClusterConf::from_tree(&tree) else { return };
+        let sync_timeout = tree.value("quorum.device.sync_timeout").and_then(|ms| ms.parse::<u32>().ok());
+        self.device = conf.quorum.device.map(|device| DeviceTimeouts {
+            timeout: Duration::from_millis(device.timeout.into()),
+            sync_timeout: sync_timeout.map_or(SYNC_TIMEOUT, |ms| Duration::from_millis(ms.into())),
+        });
+    }
+}
+
+/// Publishes every change until shutdown.
+pub(crate) async fn run(
+    root: Root,
+    store: ConfigStore,
+    clusters: watch::Sender<Cluster>,
+    shutdown: CancellationToken,
+) {
+    let mut quorum = Watch::quorum(daemon_channel(&root, "quorumd"));
+    let mut membership = MembershipServiceClient::new(daemon_channel(&root, "membershipd"));
+    let (mut cluster, mut conf) = (Cluster::default(), String::new());
+    let tracking = async {
+        loop {
+            let request = deadline(membership::GetStatusRequest {}, QUERY_TIMEOUT);
+            let (ring, writable) = tokio::join!(membership.get_status(request), store.is_writable());
+            let ring = ring.map(tonic::Response::into_inner).unwrap_or_default();
+            cluster.set_ring(&ring);
+            cluster.writable = writable;
+            cluster.in_cluster = root.corosync_conf().exists();
+            if let Ok(text) = fs::read_to_string(root.corosync_conf())
+                && text != conf
+            {
+                cluster.set_conf(&text);
+                conf = text;
+            }
+            clusters.send_if_modified(|old| std::mem::replace(old, cluster.clone()) != cluster);
+
+            let is_syncing = cluster.quorate && !(writable && ring.synchronised);
+            let interval = if is_syncing { SYNC_POLL_INTERVAL } else { POLL_INTERVAL };
+            match tokio::time::timeout(interval, quorum.next()).await {
+                Ok(Event::Message(status)) => cluster.set_quorum(&status),
+                Ok(Event::Disconnected(error)) => {
+                    tracing::debug!(reason = error.message(), "cannot watch quorumd");
+                    cluster.quorate = false;
+                }
+                Ok(Event::Connected) | Err(_) => {}
+            }
+        }
+    };
+    shutdown.run_until_cancelled(tracking).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_device(settings: &str) -> Cluster {
+        let mut cluster = Cluster::default();
+        cluster.set_conf(&format!(
+            "totem {{\nversion: 2\ncluster_name: lab\n}}\n\
+             nodelist {{\nnode {{\nname: hp1\nnodeid: 1\nring0_addr: 10.0.0.1\n}}\n\
+             node {{\nname: hp2\nnodeid: 2\nring0_addr: 10.0.0.2\n}}\n}}\n\
+             quorum {{\nprovider: corosync_votequorum\n\
+             device {{\nmodel: net\nvotes: 1\n{settings}\nnet {{\nhost: 10.0.0.9\n}}\n}}\n}}\n"
+        ));
+        cluster
+    }
+
+    /// The lease in seconds after a status of the ring.
+    fn lease(cluster: &mut Cluster, synchronised: bool, feature_level: u32) -> u64 {
+        let detection_worst_case = Duration::from_millis(590).try_into().ok();
+        let ring = membership::GetStatusResponse::default();
+        cluster.set_ring(&membership::GetStatusResponse {
+            synchronised,
+            feature_level,
+            detection_worst_case,
+            ..ring
+        });
+        cluster.lease().unwrap().as_secs()
+    }
+
+    #[test]
+    fn corosync_members_are_assumed_until_a_synchronized_ring_has_none() {
+        let mut cluster = with_device("");
+        assert_eq!(cluster.lease(), None);
+        assert_eq!(lease(&mut cluster, false, 0), 40);
+        assert_eq!(lease(&mut cluster, true, 0), 40);
+        assert_eq!(lease(&mut cluster, true, 1), 22);
+        assert_eq!(lease(&mut cluster, false, 0), 22);
+        assert_eq!(lease(&mut cluster, true, 0), 40);
+    }
+
+    #[test]
+    fn the_lease_follows_the_configured_timeouts_and_warns_at_its_limit() {
+        assert_eq!(lease(&mut Cluster::default(), true, 0), 10);
+        assert_eq!(lease(&mut with_device("sync_timeout: 50000"), true, 0), 60);
+        for (timeout, seconds, warns) in [(5_000, 16, false), (100_000, 120, true)] {
+            let mut cluster = with_device(&format!("timeout: {timeout}"));
+            cluster.set_conf("quorum {");
+            assert_eq!(lease(&mut cluster, true, 1), seconds);
+            assert_eq!(cluster.timeout_warning().is_some(), warns);
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! A mirror of the files that HA reads, fed by a watch on the config store.
+//!
+//! Only the files that a change names are fetched. The store is listed at the start, after a gap in the watch, and when the
+//! set of resources may have changed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use ha_core::{
+    File, Files, Sid,
+    files::{agent_of, config_of, lease_of},
+};
+use quorate_client::{Changes, Event};
+use quorate_formats::paths::{HA_RESOURCES, HA_RULES, LEASES, STORAGE_CFG};
+use quorate_proto::config::v1::change::Kind;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout, timeout_at},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    error::Result,
+    store::Store,
+    unsupported,
+    validation::{self, ConfigErrors},
+};
+
+/// A mirror that needs longer than this to catch up is not current.
+const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+/// How long a snapshot that has only a part of some transaction is held back.
+const PARTIAL_WAIT: Duration = Duration::from_millis(250);
+/// Delay after a failed read.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Concurrent reads.
+const READS_MAX: usize = 16;
+/// Events of the watch that one catch-up covers.
+const EVENTS_MAX: usize = 1024;
+
+/// The mirrored files.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Snapshot {
+    /// The files have been read. The configs of guests may still be missing, unless the snapshot is current.
+    pub(crate) is_loaded: bool,
+    /// False after an error, while the watch is disconnected, and during a long catch-up. Renewals of other nodes may then be
+    /// missing.
+    pub(crate) is_current: bool,
+    pub(crate) files: Files,
+    pub(crate) config_errors: ConfigErrors,
+}
+
+struct Mirror {
+    store: Store,
+    snapshots: watch::Sender<Arc<Snapshot>>,
+    files: Files,
+    config_errors: ConfigErrors,
+    is_connected: bool,
+    needs_listing: bool,
+    /// The files to fetch, each with whether it should exist.
+    changed: BTreeMap<String, bool>,
+    /// The store version up to which the watch has reported all changes.
+    watched: u64,
+    /// The watch must reach this version before the files are known to be consistent: a read may return a later state than
+    /// the change that caused it.
+    consistent_at: u64,
+}
+
+/// Publishes a snapshot after each change, until shutdown.
+pub(crate) async fn run(store: Store, snapshots: watch::Sender<Arc<Snapshot>>, shutdown: CancellationToken) {
+    let mirror = Mirror {
+        store,
+        snapshots,
+        files: Files::default(),
+        config_errors: ConfigErrors::new(),
+        is_connected: false,
+        needs_listing: false,
+        changed: BTreeMap::new(),
+        watched: 0,
+        consistent_at: 0,
+    };
+    shutdown.run_until_cancelled(mirror.run()).await;
+}
+
+impl Mirror {
+    async fn run(mut self) {
+        let mut changes = self.store.client.watch(["ha", "nodes", LEASES, STORAGE_CFG]);
+        // When the files are published even if they are partial, or a failed read is retried.
+        let mut deadline: Option<Instant> = None;
+        loop {
+            let mut event = match deadline {
+                Some(deadline) => timeout_at(deadline, changes.next()).await.ok(),
+                None => Some(changes.next().await),
+            };
+            for count in 1.. {
+                let Some(next) = event else { break };
+                self.handle_event(next);
+                event = if count < EVENTS_MAX { changes.next().now_or_never() } else { None };
+            }
+            if !self.is_connected {
+                deadline = None;
+                mark_stale(&self.snapshots);
+                continue;
+            }
+            let is_idle = self.changed.is_empty() && !self.needs_listing && deadline.is_none();
+            if is_idle && (self.snapshots.borrow().is_current || self.watched == 0) {
+                continue;
+            }
+            if let Err(error) = self.catch_up().await {
+                tracing::debug!(reason = %error, "cannot read the config store");
+                mark_stale(&self.snapshots);
+                self.needs_listing = true;
+                deadline = Some(Instant::now() + RETRY_DELAY);
+            } else if self.watched < self.consistent_at
+                && deadline.is_none_or(|deadline| Instant::now() < deadline)
+            {
+                deadline.get_or_insert(Instant::now() + PARTIAL_WAIT);
+            } else {
+                (deadline, self.consistent_at) = (None, 0);
+                self.publish(true);
+            }
+        }
+    }
+
+    fn handle_event(&mut self, event: Event<Changes>) {
+        match event {
+            // The watch resumes where it ended, and sends no message if nothing has changed since.
+            Event::Connected => self.is_connected = true,
+            Event::Disconnected(error) => {
+                tracing::debug!(reason = error.message(), "cannot watch the config store");
+                self.is_connected = false;
+            }
+            Event::Message(batch) => {
+                self.watched = batch.version;
+                self.needs_listing |= batch.resync;
+                for change in batch.changes {
+                    let exists = change.kind() != Kind::Deleted;
+                    self.note_change(change.old_path, false);
+                    match change.entry {
+                        Some(entry) => self.note_change(entry.path, exists),
+                        None => self.needs_listing = true,
+                    }
+                }
+            }
+        }
+    }
+
+    fn note_change(&mut self, path: String, exists: bool) {
+        self.needs_listing |= path == HA_RESOURCES;
+        if self.is_needed(&path) {
+            self.changed.insert(path, exists);
+        }
+    }
+
+    fn is_needed(&self, path: &str) -> bool {
+        match guest_of(path) {
+            Some(sid) => self.files.resources().contains_key(&sid),
+            None => path.starts_with("ha/") || path == STORAGE_CFG || agent_of(path).is_some(),
+        }
+    }
+
+    /// Fetches what has changed. The published snapshot stays current unless that takes too long.
+    async fn catch_up(&mut self) -> Result<()> {
+        let snapshots = self.snapshots.clone();
+        let mut reading = pin!(self.read_changes());
+        if let Ok(result) = timeout(CATCH_UP_MAX, &mut reading).await {
+            return result;
+        }
+        mark_stale(&snapshots);
+        reading.await
+    }
+
+    async fn read_changes(&mut self) -> Result<()> {
+        let changed = std::mem::take(&mut self.changed);
+        if std::mem::take(&mut self.needs_listing) {
+            self.read_all().await
+        } else {
+            self.fetch(changed).await
+        }
+    }
+
+    /// Compares the mirror with a listing of the store.
+    async fn read_all(&mut self) -> Result<()> {
+        self.fetch(BTreeMap::from([(HA_RESOURCES.to_owned(), false)])).await?;
+        let mut listed = BTreeMap::from([(STORAGE_CFG.to_owned(), 0)]);
+        for directory in ["ha", "nodes", LEASES] {
+            listed.extend(self.store.versions(directory).await?);
+        }
+        listed.retain(|path, _| self.is_needed(path));
+        let gone: BTreeSet<String> =
+            self.files.paths().filter(|path| !listed.contains_key(*path)).map(str::to_owned).collect();
+        for path in gone {
+            self.update(&path, None).await?;
+        }
+        // The few other files are always read: a store that was replaced may have other content at the same version.
+        listed.retain(|path, version| guest_of(path).is_none() || self.files.version(path) != *version);
+        listed.remove(HA_RESOURCES);
+        let (configs, others) = listed
+            .into_iter()
+            .map(|(path, version)| (path, version > 0))
+            .partition(|(path, _)| config_of(path).is_some());
+        self.fetch(others).await?;
+        // After a crash, the lease must not wait for thousands of configs.
+        if !self.snapshots.borrow().is_loaded {
+            self.publish(false);
+        }
+        self.fetch(configs).await
+    }
+
+    async fn fetch(&mut self, paths: BTreeMap<String, bool>) -> Result<()> {
+        let store = self.store.clone();
+        let read = move |(path, exists): (String, bool)| {
+            let store = store.clone();
+            async move { store.read(&path).await.map(|file| (path, exists, file)) }
+        };
+        let mut reads = stream::iter(paths).map(read).buffer_unordered(READS_MAX);
+        while let Some(read) = reads.next().await {
+            let (path, exists, file) = read?;
+            let deleted_at = if exists { self.watched + 1 } else { 0 };
+            self.consistent_at =
+                self.consistent_at.max(file.as_ref().map_or(deleted_at, |file| file.version));
+            self.update(&path, file).await?;
+        }
+        Ok(())
+    }
+
+    /// Validates a file and stores it.
+    async fn update(&mut self, path: &str, mut file: Option<File>) -> Result<()> {
+        if self.files.get(path) == file.as_ref() {
+            return Ok(());
+        }
+        if let Some(path) = validation::USER_EDITED.into_iter().find(|edited| *edited == path) {
+            file =
+                validation::effective(&self.store.client, path, file, &self.files, &mut self.config_errors)
+                    .await?;
+        }
+        let was_newer = self.files.is_newer(path);
+        self.files.set(path, file);
+        if let Some(newer) = self.files.newer().find(|newer| !was_newer && newer.file == path) {
+            tracing::error!("{newer}");
+        }
+        if path == HA_RESOURCES || path == HA_RULES {
+            unsupported::report(&self.files, &mut self.config_errors);
+        }
+        Ok(())
+    }
+
+    fn publish(&self, is_current: bool) {
+        let (files, config_errors) = (self.files.clone(), self.config_errors.clone());
+        self.snapshots.send_replace(Arc::new(Snapshot { is_loaded: true, is_current, files, config_errors }));
+    }
+}
+
+fn mark_stale(snapshots: &watch::Sender<Arc<Snapshot>>) {
+    snapshots.send_if_modified(|snapshot| std::mem::take(&mut Arc::make_mut(snapshot).is_current));
+}
+
+/// The guest whose config or lease is at this path.
+fn guest_of(path: &str) -> Option<Sid> {
+    config_of(path).map(|(sid, _)| sid).or_else(|| lease_of(path))
+}
+
+#[cfg(test)]
+mod tests;

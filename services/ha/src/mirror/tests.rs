@@ -1,0 +1,101 @@
+//! The mirror against an in-memory configd.
+
+use quorate_client::fake::FakeStore;
+use quorate_daemon::Root;
+use tokio_util::sync::DropGuard;
+
+use super::*;
+
+const CONFIG: &str = "nodes/hp2/qemu-server/100.conf";
+const AGENT: &str = "nodes/hp1/lrm_status";
+
+struct Lab {
+    fake: FakeStore,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
+    server: Option<DropGuard>,
+    _mirror: DropGuard,
+    _directory: tempfile::TempDir,
+}
+
+impl Lab {
+    /// A current mirror of a store with one managed guest and two others.
+    async fn new() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, fake) = (Root::new(directory.path()), FakeStore::default());
+        let server = Some(fake.serve(&root).drop_guard());
+        fake.set_page_size(2);
+        fake.put(HA_RESOURCES, "vm: 100\n");
+        for path in
+            [AGENT, CONFIG, "nodes/hp1/qemu-server/101.conf", "nodes/hp1/lxc/102.conf", "priv/lease/101"]
+        {
+            fake.put(path, "");
+        }
+        let (sender, snapshots) = watch::channel(Arc::default());
+        let stop = CancellationToken::new();
+        tokio::spawn(run(Store::new(&root), sender, stop.clone()));
+        let mut lab = Self { fake, snapshots, server, _mirror: stop.drop_guard(), _directory: directory };
+        lab.has(&[HA_RESOURCES, AGENT, CONFIG]).await;
+        lab
+    }
+
+    async fn until(&mut self, is_wanted: impl Fn(&Snapshot) -> bool) {
+        let waiting = self.snapshots.wait_for(|snapshot| is_wanted(snapshot));
+        let is_in_time = timeout(Duration::from_secs(20), waiting).await.is_ok();
+        assert!(is_in_time, "{:?}", self.snapshots.borrow());
+    }
+
+    /// Waits until the mirror is current with exactly these files.
+    async fn has(&mut self, paths: &[&str]) {
+        let wanted: BTreeSet<&str> = paths.iter().copied().collect();
+        self.until(|snapshot| {
+            snapshot.is_current && snapshot.files.paths().collect::<BTreeSet<_>>() == wanted
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn it_has_the_files_of_the_current_resources() {
+    let mut lab = Lab::new().await;
+
+    lab.fake.put("priv/lease/100", "");
+    lab.fake.mkdir("ha/notes");
+    lab.fake.rename(CONFIG, "nodes/hp1/qemu-server/100.conf");
+    lab.fake.remove(AGENT);
+    lab.has(&[HA_RESOURCES, "nodes/hp1/qemu-server/100.conf", "priv/lease/100"]).await;
+
+    lab.fake.put(HA_RESOURCES, "vm: 101\n");
+    lab.has(&[HA_RESOURCES, "nodes/hp1/qemu-server/101.conf", "priv/lease/101"]).await;
+
+    lab.fake.remove(HA_RESOURCES);
+    lab.has(&[]).await;
+}
+
+#[tokio::test]
+async fn it_recovers_from_a_gap_in_the_watch_and_is_stale_without_one() {
+    let mut lab = Lab::new().await;
+
+    lab.fake.disconnect_watchers();
+    lab.fake.remove(AGENT);
+    lab.fake.compact();
+    lab.has(&[HA_RESOURCES, CONFIG]).await;
+
+    lab.server = None;
+    lab.fake.disconnect_watchers();
+    lab.until(|snapshot| !snapshot.is_current && snapshot.files.resources().len() == 1).await;
+}
+
+#[tokio::test]
+async fn it_stays_current_and_advances_under_continuous_changes() {
+    let mut lab = Lab::new().await;
+    let mut versions = BTreeSet::new();
+    let began = Instant::now();
+
+    while versions.len() < 4 {
+        lab.fake.put(AGENT, lab.fake.version().to_string());
+        tokio::task::yield_now().await;
+        let snapshot = lab.snapshots.borrow_and_update().clone();
+        assert!(snapshot.is_current && began.elapsed() < Duration::from_secs(20), "{snapshot:?}");
+        versions.insert(snapshot.files.version(AGENT));
+    }
+}

@@ -1,0 +1,130 @@
+//! Runs the manager: a round on every change and at its deadlines, and one transaction at a time.
+
+use std::{pin::Pin, sync::Arc, time::Duration};
+
+use ha_core::{Edit, File, Files, Manager, Moment, manager::ClusterView, status::MANAGER};
+use quorate_client::Transaction;
+use quorate_daemon::clock::since_boot;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    cluster::Cluster,
+    disks::DiskAccess,
+    metrics::HaMetrics,
+    mirror::Snapshot,
+    status::{self, StatusView, unix_time},
+    store::Store,
+};
+
+const _: () = assert!(ha_core::manager::EDITS_MAX <= Transaction::MAX_OPERATIONS);
+
+/// How long the next round waits for the mirror to show a transaction's result, or the cause of its failure.
+const RESULT_WAIT: Duration = Duration::from_millis(500);
+/// Lines that one transaction adds to the cluster log, which is small. The local log has all of them.
+const CLUSTER_LOG_LINES_MAX: usize = 100;
+
+/// The manager's driver.
+pub(crate) struct Planner {
+    pub(crate) name: String,
+    pub(crate) store: Store,
+    pub(crate) metrics: HaMetrics,
+    pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
+    pub(crate) clusters: watch::Receiver<Cluster>,
+    pub(crate) views: watch::Sender<StatusView>,
+}
+
+impl Planner {
+    /// Runs until shutdown.
+    pub(crate) async fn run(mut self, shutdown: CancellationToken) {
+        let mut manager = Manager::new(&self.name);
+        let mut disks = DiskAccess::default();
+        let mut commit: Option<Pin<Box<dyn Future<Output = ()> + Send>>> = None;
+        loop {
+            let snapshot = self.snapshots.borrow_and_update().clone();
+            let cluster = self.clusters.borrow_and_update().clone();
+            let files = &snapshot.files;
+            let usable = disks.update(files, &cluster.nodes);
+            // Sampled after the files were read: see `Manager::round`.
+            let now = since_boot();
+            let view = ClusterView { members: cluster.members.clone(), usable, clock: unix_time() };
+            if !(snapshot.is_current && cluster.writable && cluster.quorate && cluster.in_cluster) {
+                manager.store_not_writable();
+            } else if commit.is_none() {
+                let edits = manager.round(now, files, &view);
+                if !edits.is_empty() {
+                    commit = Some(Box::pin(self.commit(files.clone(), edits)));
+                }
+            }
+            let health = manager.node_health(now, files, &view);
+            let deadline = manager.next_deadline(now, files);
+            if !std::ptr::eq(files.manager(), self.views.borrow().snapshot.files.manager()) {
+                self.metrics.services(files.manager());
+            }
+            self.views.send_replace(StatusView { node: self.name.clone(), snapshot, cluster, health });
+            tokio::select! {
+                Some(()) = futures_util::future::OptionFuture::from(commit.as_mut()) => commit = None,
+                Ok(()) = self.snapshots.changed() => {}
+                Ok(()) = self.clusters.changed() => {}
+                () = sleep_until(deadline) => {}
+                () = shutdown.cancelled() => return,
+            }
+        }
+    }
+
+    /// Commits a round's edits, which are based on `files`.
+    fn commit(&self, files: Files, edits: Vec<Edit>) -> impl Future<Output = ()> + Send + use<> {
+        let (store, metrics, mut snapshots) =
+            (self.store.clone(), self.metrics.clone(), self.snapshots.clone());
+        async move {
+            match store.transact(&edits).await {
+                Ok(_) => {
+                    metrics.fenced(&edits);
+                    log_changes(&store, &files, &edits).await;
+                }
+                Err(error) if error.is_conflict() => {
+                    tracing::debug!(reason = %error, "the manager's transaction conflicted with a concurrent write");
+                }
+                Err(error) => tracing::warn!(reason = %error, "the manager's transaction failed"),
+            }
+            // A round on the same files would repeat the transaction.
+            let has_changed =
+                |snapshot: &Arc<Snapshot>| snapshot.files.version(MANAGER) != files.version(MANAGER);
+            let _ =
+                tokio::time::timeout(RESULT_WAIT, async { snapshots.wait_for(has_changed).await.is_ok() })
+                    .await;
+        }
+    }
+}
+
+/// Logs the state changes of a committed transaction, locally and in the cluster log.
+async fn log_changes(store: &Store, before: &Files, edits: &[Edit]) {
+    let mut after = before.clone();
+    if let Some(Edit::Put { text, .. }) = edits.first() {
+        after.set(MANAGER, Some(File { text: text.as_str().into(), version: 0 }));
+    }
+    if std::ptr::eq(before.manager(), after.manager()) {
+        return;
+    }
+    let mut lines = status::changes(before.manager(), after.manager());
+    for line in &lines {
+        tracing::info!("{line}");
+    }
+    if lines.len() > CLUSTER_LOG_LINES_MAX {
+        let more = lines.drain(CLUSTER_LOG_LINES_MAX..).len();
+        lines.push(format!(
+            "{more} more HA state changes; see the log of had on '{}'",
+            after.manager().master_node
+        ));
+    }
+    for line in lines {
+        store.log(line).await;
+    }
+}
+
+async fn sleep_until(deadline: Option<Moment>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep(deadline.saturating_sub(since_boot())).await,
+        None => std::future::pending().await,
+    }
+}
