@@ -4,7 +4,7 @@ use std::{env, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 20] = [
+const FILES: [&str; 21] = [
     "quorate/types/v1/types.proto",
     "quorate/membership/v1/membership.proto",
     "quorate/quorum/v1/quorum.proto",
@@ -25,6 +25,7 @@ const FILES: [&str; 20] = [
     "quorate/cluster/v1/ssh_key.proto",
     "quorate/cluster/v1/restore.proto",
     "quorate/cluster/v1/evacuation.proto",
+    "quorate/config/v1/replication.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

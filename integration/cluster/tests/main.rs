@@ -9,6 +9,7 @@ mod firewall;
 mod handbook;
 mod heals;
 mod joins;
+mod learners;
 mod logins;
 mod metrics;
 mod mount_alone;

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use config_store_core::{
-    Change, ChangeKind, ConfigPath, Entry, FileVersion, KeptContent, Kind, State, TraceContext, Tree,
-    VersionKind,
+    Change, ChangeKind, ConfigPath, Entry, FileVersion, KeptContent, Kind, Progress, State, TraceContext,
+    Tree, VersionKind,
 };
 use quorate_proto::config::v1::{self as proto, EntryKind, change, file_version, get_status_response};
 
@@ -127,6 +127,16 @@ pub(crate) fn state(state: State) -> get_status_response::State {
         State::Synchronising => Wire::Synchronising,
         State::Synced => Wire::Synchronised,
         State::Failed => Wire::Failed,
+    }
+}
+
+pub(crate) fn catch_up(progress: Progress) -> proto::CatchUp {
+    proto::CatchUp {
+        source: progress.source.get(),
+        direct: progress.is_direct,
+        entries: progress.entries as u64,
+        entries_total: progress.entries_total.unwrap_or_default() as u64,
+        bytes: progress.bytes as u64,
     }
 }
 

@@ -36,6 +36,7 @@ use crate::{
     metrics::StoreMetrics,
     opening::{self, Place},
     refusal,
+    replication::{Fetch, Fetched, Fetcher},
     rocks::StoreError,
     status::{Notable, Status},
     store_thread::{Report, StoreThread},
@@ -96,6 +97,7 @@ pub(crate) struct Driver {
     identity: Identity,
     store: StoreThread,
     written: mpsc::UnboundedReceiver<Report>,
+    fetcher: Fetcher,
     outgoing: Option<mpsc::UnboundedSender<Outgoing>>,
     multicasts: Vec<Bytes>,
     votes: Option<QuorumStatus>,
@@ -118,6 +120,7 @@ enum Turn {
     Group(Option<GroupInput>),
     Quorum(Option<Option<QuorumStatus>>),
     Store(Report),
+    Fetched(Fetched),
     Deadline,
     Stop,
 }
@@ -133,6 +136,7 @@ impl Driver {
         note_repair(&parts.status, opened.damaged.as_deref());
         parts.view.reset(opened.replica.tree().clone());
         let mut driver = Self {
+            fetcher: Fetcher::start(parts.identities.root().clone()),
             parts,
             identity,
             replica: opened.replica,
@@ -152,6 +156,7 @@ impl Driver {
             store_retry: None,
             batch_started: None,
         };
+        driver.name_address_file();
         match failure {
             Some(error) => driver.store_failed(Some(NO_BATCH), &error),
             None => driver.forget_cluster(),
@@ -170,6 +175,7 @@ impl Driver {
                 Turn::Group(Some(input)) => self.group(input),
                 Turn::Quorum(Some(status)) => self.quorum(status),
                 Turn::Store(report) => self.report(report),
+                Turn::Fetched((transfer, response)) => self.feed(Input::Fetched { transfer, response }),
                 Turn::Deadline => self.deadline().await,
             }
             self.drain().await;
@@ -188,6 +194,7 @@ impl Driver {
             Some(report) = self.written.recv() => Turn::Store(report),
             status = self.parts.quorum.recv() => Turn::Quorum(status),
             input = self.parts.group.recv() => Turn::Group(input),
+            Some(fetched) = self.fetcher.results.recv() => Turn::Fetched(fetched),
             () = until(deadline) => Turn::Deadline,
             command = self.parts.commands.recv() => Turn::Command(command),
         }
@@ -231,6 +238,9 @@ impl Driver {
             Command::Scrub => self.store.scrub(),
             Command::ConflictDropped { entries } => {
                 self.conflict_entries = self.conflict_entries.saturating_sub(entries);
+            }
+            Command::Serve { request, answer } => {
+                let _ = answer.send(self.replica.serve(request).map_err(Error::SnapshotRequest));
             }
             Command::Status { answer } => {
                 let _ = answer.send(self.status());
@@ -396,6 +406,7 @@ impl Driver {
         let opened = opening::open(place, &identity)?;
         note_repair(&self.parts.status, opened.damaged.as_deref());
         self.replica = opened.replica;
+        self.name_address_file();
         let tree = self.replica.tree().clone();
         if resumes {
             self.parts.view.resume(tree);
@@ -414,6 +425,12 @@ impl Driver {
         self.forget_cluster();
         self.leave_group();
         Ok(())
+    }
+
+    /// Learners reach this node at the address that its gateway has published.
+    fn name_address_file(&mut self) {
+        let path = quorate_pki::paths::gateway(self.parts.identities.name().as_str());
+        self.replica.set_address_file(path.parse().expect("a node name is valid in a path"));
     }
 
     /// A node with no corosync.conf, neither its own nor the tree's, has left its cluster for good. While one of them is
@@ -466,6 +483,9 @@ impl Driver {
                 Output::Multicast(message) => self.multicasts.push(message),
                 Output::Hint(payload) => self.send(Outgoing::Hint(payload)),
                 Output::Confirm { question } => self.send(Outgoing::Confirm(question)),
+                Output::Fetch { peer, address, transfer, request } => {
+                    self.fetcher.fetch(Fetch { peer, address, transfer, request });
+                }
                 Output::Store(batch) => {
                     self.batch_started = Some(Instant::now());
                     self.store.write(batch);
@@ -663,6 +683,7 @@ impl Driver {
             local_level: replica.local_level().get().into(),
             cluster_level: replica.cluster_level().get().into(),
             level_note: refusal::level_note(replica, self.votes.as_ref()),
+            catch_up: replica.catch_up_progress().map(convert::catch_up),
             // Who answers knows.
             mount: String::new(),
             configuration_notes: Vec::new(),

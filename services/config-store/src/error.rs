@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use config_store_core::{ConfigPath, OperationError, PathError, RequestError, TransactionError};
+use config_store_core::{ConfigPath, OperationError, PathError, RequestError, TransactionError, WireError};
 use quorate_daemon::{status, telemetry::chain};
 use quorate_types::Reason;
 use tonic::{Code, Status};
@@ -139,6 +139,9 @@ pub enum Error {
     /// A page token is not one of ours.
     #[error("invalid page token: it was not issued by this service")]
     PageToken,
+    /// A learner's request cannot be decoded.
+    #[error("invalid snapshot request: it is not from a configd of a compatible release")]
+    SnapshotRequest(#[source] WireError),
     /// A write was not, or perhaps not, performed.
     #[error("{context}")]
     Request {
@@ -187,6 +190,7 @@ impl Error {
             Self::VersionNotKept { .. } => Reason::VersionNotKept,
             Self::NoConflict { .. } => Reason::ConflictNotFound,
             Self::Blank => Reason::NotSynchronised,
+            Self::SnapshotRequest(_) => Reason::ReplicationRequestInvalid,
             Self::PageToken => Reason::PageTokenInvalid,
             Self::Request { error, .. } => request_reason(error),
             Self::Compacted { .. } => Reason::Compacted,
@@ -208,6 +212,7 @@ impl Error {
             | Self::Time(_)
             | Self::Transaction(_)
             | Self::TransactionOperation { .. }
+            | Self::SnapshotRequest(_)
             | Self::PageToken => Code::InvalidArgument,
             Self::Entry(error) => operation_code(error),
             Self::Request { error, .. } => request_code(error),

@@ -68,6 +68,11 @@ pub(crate) enum Command {
     ConflictDropped {
         entries: u64,
     },
+    /// A learner on another node wants a piece of its snapshot.
+    Serve {
+        request: Bytes,
+        answer: Answer<Bytes>,
+    },
     Status {
         answer: oneshot::Sender<GetStatusResponse>,
     },
@@ -192,6 +197,10 @@ impl ReplicaHandle {
         let entries = dropped.ok_or(Error::NoConflict { number })?;
         self.commands.send(Command::ConflictDropped { entries }).await.map_err(|_| Error::Stopped)?;
         Ok(entries)
+    }
+
+    pub(crate) async fn serve(&self, request: Bytes) -> Result<Bytes, Error> {
+        self.ask(|answer| Command::Serve { request, answer }).await?
     }
 
     pub(crate) async fn status(&self) -> Result<GetStatusResponse, Error> {

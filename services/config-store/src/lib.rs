@@ -22,6 +22,7 @@
 //! | `commit.rs` | the way of a write |
 //! | `grpc.rs`, `handle.rs`, `read.rs`, `transact.rs`, `watchers.rs`, `convert.rs` | `ConfigService` |
 //! | `history_grpc.rs` | `HistoryService` |
+//! | `replication.rs` | a learner's calls to other nodes, and `ReplicationService` |
 //! | `access.rs` | what a browser's session may not touch |
 //! | `generated.rs`, `generated/` | the files that are made up when they are read |
 //! | `status/` | what nodes tell each other beside the tree, and `StatusService` |
@@ -56,6 +57,7 @@ pub mod pmxcfs;
 mod quorum;
 mod read;
 mod refusal;
+mod replication;
 pub mod rocks;
 mod scrub;
 mod status;
@@ -76,6 +78,7 @@ use quorate_daemon::{
 use quorate_proto::config::v1::{
     config_service_server::{ConfigServiceServer, SERVICE_NAME},
     history_service_server::{HistoryServiceServer, SERVICE_NAME as HISTORY_SERVICE},
+    replication_service_server::{self, ReplicationServiceServer},
     status_service_server::{self, StatusServiceServer},
 };
 use tokio::sync::{Notify, mpsc, watch};
@@ -138,6 +141,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         identities.clone(),
     );
     let history = HistoryServiceServer::new(history).max_encoding_message_size(MESSAGE_MAX);
+    let replication = ReplicationServiceServer::new(replication::ReplicationGrpc(replica.clone()));
     let membership = daemon_channel(&daemon.root, "membershipd");
     let committer = Committer::new(replica.clone(), view.clone(), membership.clone());
     let mounted = Mounted::default();
@@ -152,10 +156,12 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let status_service = StatusServiceServer::new(status::Grpc::new(status.clone(), view.clone()))
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(LIST_MAX);
-    let server = Server::new(&daemon).service(service).service(history).service(status_service);
+    let server =
+        Server::new(&daemon).service(service).service(history).service(status_service).service(replication);
     let health = server.health();
     // What is past can be read in every state.
     health.set(HISTORY_SERVICE, true).await;
+    health.set(replication_service_server::SERVICE_NAME, true).await;
     let server = server.bind(&daemon.socket())?;
 
     let (group_inputs, group) = mpsc::channel(INPUTS_MAX);

@@ -135,6 +135,9 @@ pub(crate) fn state_reason(replica: &Replica, votes: Option<&QuorumStatus>, stor
     match replica.state() {
         State::Local | State::Synced => String::new(),
         State::Synchronising if !replica.incompatible().is_empty() => incompatible(replica, votes),
+        State::Synchronising if replica.catch_up_progress().is_some() => {
+            "this replica is catching up; the other nodes are writable".to_owned()
+        }
         State::Synchronising => "the replicas are synchronizing".to_owned(),
         State::Failed => store.unwrap_or("a disk write failed").to_owned(),
         State::Alone | State::NotQuorate => not_quorate(&replica.shortfall(), votes),

@@ -82,6 +82,18 @@ pub struct IdentityStore {
 }
 
 impl Identity {
+    /// Reads the identity in `directory`, without creating one.
+    ///
+    /// # Errors
+    /// [`IdentityError`] if the files are missing or unusable.
+    pub fn load(directory: &Path) -> Result<Self, IdentityError> {
+        let read = |path: &Path| fs::read_to_string(path).map_err(failed("read", path));
+        let path = directory.join(KEY_FILE);
+        let key =
+            NodeKey::from_pem(&read(&path)?).map_err(|source| IdentityError::Content { path, source })?;
+        parse(directory, Arc::new(key), &read(&directory.join(CERTIFICATE_FILE))?)
+    }
+
     /// The CA's certificate, if this node is in a cluster.
     #[must_use]
     pub fn ca(&self) -> Option<&CertificateDer<'static>> {

@@ -45,6 +45,32 @@ struct Replica {
     cluster_level: u32,
     /// Names the nodes that hold the cluster level back; empty if none.
     level_note: String,
+    /// Progress while this replica is a learner; otherwise null.
+    catch_up: Option<CatchUp>,
+}
+
+/// Progress of a learner.
+#[derive(Debug, Serialize)]
+struct CatchUp {
+    /// Node id of the replica that serves the snapshot.
+    source: u32,
+    /// Point to point; otherwise through the ring.
+    direct: bool,
+    entries: u64,
+    /// 0 while the replicas are being compared.
+    entries_total: u64,
+    bytes: u64,
+}
+
+impl CatchUp {
+    fn text(&self) -> String {
+        let Self { source, entries, entries_total, .. } = self;
+        let route = if self.direct { "" } else { ", through the ring" };
+        if *entries_total == 0 {
+            return format!("comparing with node {source}{route}");
+        }
+        format!("{entries} of {entries_total} entries ({} MiB) from node {source}{route}", self.bytes >> 20)
+    }
 }
 
 impl From<GetStatusResponse> for Replica {
@@ -73,6 +99,13 @@ impl From<GetStatusResponse> for Replica {
             local_level: status.local_level.max(1),
             cluster_level: status.cluster_level.max(1),
             level_note: status.level_note,
+            catch_up: status.catch_up.map(|progress| CatchUp {
+                source: progress.source,
+                direct: progress.direct,
+                entries: progress.entries,
+                entries_total: progress.entries_total,
+                bytes: progress.bytes,
+            }),
         }
     }
 }
@@ -87,6 +120,9 @@ impl Replica {
         field("State", self.state);
         if !self.reason.is_empty() {
             field("Reason", &self.reason);
+        }
+        if let Some(catch_up) = &self.catch_up {
+            field("Catching up", &catch_up.text());
         }
         field("Version", &self.version.to_string());
         field("Checksum", &self.checksum);
@@ -131,6 +167,21 @@ mod tests {
         let text = replica.text();
         assert!(text.starts_with("State:            read_only\nReason:           no quorum\nVersion:"));
         assert!(text.contains("\nMembers:          1 3\n"));
+    }
+
+    #[test]
+    fn a_learner_shows_its_progress() {
+        use quorate_proto::config::v1::CatchUp;
+        let text = |catch_up| Replica::from(GetStatusResponse { catch_up, ..Default::default() }).text();
+        let progress = CatchUp { source: 2, direct: true, entries: 40, entries_total: 100, bytes: 40 << 20 };
+        assert!(
+            text(Some(progress)).contains("\nCatching up:      40 of 100 entries (40 MiB) from node 2\n")
+        );
+        let comparing = CatchUp { source: 1, ..CatchUp::default() };
+        assert!(
+            text(Some(comparing)).contains("\nCatching up:      comparing with node 1, through the ring\n")
+        );
+        assert!(!text(None).contains("Catching up"));
     }
 
     #[test]

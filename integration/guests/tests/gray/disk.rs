@@ -1,4 +1,4 @@
-//! Slow and hung disks: a preloaded library (`slow_sync.c`) delays the syncs of every process of a node.
+//! Slow and hung disks: a preloaded library (`slow_sync.c`) delays the syncs of a node's configd.
 
 use std::{collections::BTreeMap, fs, process::Command, time::Duration};
 

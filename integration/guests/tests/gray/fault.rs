@@ -75,7 +75,7 @@ impl Fault {
             Self::SlowDisk => {
                 let outage_and_return = async {
                     outage(lab, OUTAGE).await;
-                    sleep(duration).await;
+                    sleep(duration + SLOW_SYNC).await;
                 };
                 with_sync_delay(node, SLOW_SYNC, outage_and_return).await;
             }

@@ -1,10 +1,12 @@
-/* A slow disk, for LD_PRELOAD. While the file named by SYNC_DELAY_FILE exists, fsync and fdatasync wait for the number of
+/* A slow disk, for LD_PRELOAD. While the file named by SYNC_DELAY_FILE exists, configd's fsync and fdatasync wait for the number of
  * milliseconds in it. Removing the file releases them. Each delayed call appends a byte to SYNC_COUNT_FILE. */
 
 #define _GNU_SOURCE
+#include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -39,7 +41,7 @@ static void count(void) {
 
 static void delay(void) {
     long start = now_ms();
-    if (delay_ms() == 0)
+    if (strcmp(program_invocation_short_name, "configd") != 0 || delay_ms() == 0)
         return;
     count();
     while (now_ms() - start < delay_ms())

@@ -10,7 +10,7 @@ use quorate_proto::{
     quorum::v1::QuorumStatus,
 };
 use quorate_types::Reason;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
 use super::{online, progress::Progress};
@@ -37,7 +37,7 @@ pub async fn wait(daemons: &Daemons, timeouts: &Timeouts, progress: Option<&Prog
         return timed_out(Reason::QuorumTimeout, quorum_state(daemons, timeouts.ring).await);
     }
     report(progress, "waiting for the config store to synchronize").await;
-    if timeout(timeouts.sync, in_sync(daemons, timeouts.pause)).await.is_err() {
+    if !in_sync(daemons, timeouts.sync, timeouts.pause).await {
         return timed_out(Reason::SyncTimeout, store_state(daemons, timeouts.sync).await);
     }
     Ok(())
@@ -70,11 +70,21 @@ pub(super) async fn wait_for_quorum_state(daemons: &Daemons, wanted: impl Fn(&Qu
     while !matches!(watch.next().await, Event::Message(quorum) if wanted(&quorum)) {}
 }
 
-/// Polls, because configd has no stream of its state.
-async fn in_sync(daemons: &Daemons, pause: Duration) {
-    while !daemons.store_status().await.is_ok_and(|store| store.state() == State::Synchronised) {
+/// Polls, because configd has no stream of its state. The limit runs from the last progress of a learner, whose store may be large.
+async fn in_sync(daemons: &Daemons, limit: Duration, pause: Duration) -> bool {
+    let (mut end, mut fetched) = (Instant::now() + limit, 0);
+    while Instant::now() < end {
+        if let Ok(Ok(store)) = timeout_at(end, daemons.store_status()).await {
+            if store.state() == State::Synchronised {
+                return true;
+            }
+            if let Some(progress) = store.catch_up.filter(|progress| progress.entries > fetched) {
+                (end, fetched) = (Instant::now() + limit, progress.entries);
+            }
+        }
         tokio::time::sleep(pause).await;
     }
+    false
 }
 
 /// Checks that membershipd, quorumd and configd respond.

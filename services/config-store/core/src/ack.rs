@@ -39,8 +39,13 @@ pub(crate) struct Ledger {
 impl Ledger {
     /// A ledger at position 0 of a tree.
     pub(crate) fn new(version: u64, checksum: Checksum) -> Self {
-        let checkpoints = VecDeque::from([Checkpoint { position: 0, version, checksum }]);
-        Self { checkpoints, ..Self::default() }
+        Self::starting_at(0, version, checksum)
+    }
+
+    /// The ledger of a replica that enters the epoch at `position`.
+    pub(crate) fn starting_at(position: u64, version: u64, checksum: Checksum) -> Self {
+        let checkpoints = VecDeque::from([Checkpoint { position, version, checksum }]);
+        Self { position, checkpoints, ..Self::default() }
     }
 
     /// The same for an epoch that may have an electorate.

@@ -193,6 +193,11 @@ impl BatchBuilder {
         self.writes.insert((space, key), None);
     }
 
+    /// Whether the next batch deletes this entry's content.
+    pub(crate) fn deletes_content(&self, entry: &Entry) -> bool {
+        self.writes.get(&(Space::Content, content_key(entry.inode(), entry.stored_at()))) == Some(&None)
+    }
+
     /// Fields, and the content if it is touched. What is stored under other versions is the history's affair.
     pub(crate) fn put_entry(&mut self, entry: &Entry, touched: Touched) {
         self.put(Space::Entry, number_key(entry.inode()), entry.stored_head());

@@ -90,6 +90,13 @@ pub enum Input {
         /// Number of the batch.
         batch: BatchId,
     },
+    /// The result of an [`Output::Fetch`]: at most once, at any time.
+    Fetched {
+        /// As in the request.
+        transfer: u64,
+        /// What the peer's [`Replica::serve`](crate::Replica::serve) returned; `None` if the call failed.
+        response: Option<Bytes>,
+    },
     /// [`Replica::next_deadline`](crate::Replica::next_deadline) has passed.
     Timer,
     /// Whether the node is stand-alone: no group, always writable.
@@ -110,6 +117,18 @@ pub enum Output {
     Confirm {
         /// Names the question; rises.
         question: u64,
+    },
+    /// Pass a request to another node's [`Replica::serve`](crate::Replica::serve), point to point and at most once, then hand in
+    /// [`Input::Fetched`].
+    Fetch {
+        /// The node.
+        peer: NodeId,
+        /// The address that it has published, if any.
+        address: Option<String>,
+        /// Identifies the transfer.
+        transfer: u64,
+        /// The bytes.
+        request: Bytes,
     },
     /// Write and sync, then hand in [`Input::Stored`]. There is never more than one batch under way.
     Store(Batch),
@@ -180,6 +199,21 @@ pub enum Output {
     },
 }
 
+/// How far a learner has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Progress {
+    /// The member that it fetches from.
+    pub source: NodeId,
+    /// Point to point; otherwise through the group.
+    pub is_direct: bool,
+    /// Entries fetched.
+    pub entries: usize,
+    /// Entries to fetch in all; `None` while the trees are being compared.
+    pub entries_total: Option<usize>,
+    /// Bytes of the fetched entries' contents.
+    pub bytes: usize,
+}
+
 /// What a replica can do at the moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum State {
@@ -216,7 +250,7 @@ pub enum Reason {
     RoundStarted,
     /// All participants are the same: a new epoch began.
     EpochBegan(Epoch),
-    /// The group went on without this replica, which was silent for too long.
+    /// The group went on without this replica, which was slow or far behind.
     LeftOut,
     /// The replica met an operation that it cannot read.
     CannotRead,

@@ -39,6 +39,9 @@ pub enum Feature {
     /// Additional fields in the JSON records of the config store. A level 1 gateway rejects such a join token record, and
     /// replaces such a session record.
     ExtensibleRecords,
+    /// Members that enter an epoch without taking part in its round, and the `Fetch` and `Fetched` messages. The participants of
+    /// each round decide it, so offline nodes do not hold it back.
+    Learners,
 }
 
 impl Feature {
@@ -46,7 +49,7 @@ impl Feature {
     #[must_use]
     pub const fn level(self) -> Level {
         match self {
-            Self::ExtensibleRecords => Level(2),
+            Self::ExtensibleRecords | Self::Learners => Level(2),
         }
     }
 }

@@ -65,8 +65,8 @@
 //!   replica that diverged is found by the next write or barrier and repaired (`ack.rs`).
 //! - Nothing that an older member cannot read is sent or stored unless [`Replica::allows`] it (`replica/levels.rs`).
 //!
-//! **Map.** `path`, `guest`: names and their rules. `entry`, `checksum`, `tree/`: the memdb. `operation`,
-//! `log`, `epoch`: the dcdb, what happened. `message`, `outbox`, `transfer`, `wire`: how it travels.
+//! **Map.** `path`, `guest`: names and their rules. `entry`, `sha256`, `checksum`, `tree/`: the memdb. `operation`,
+//! `log`, `epoch`: the dcdb, what happened. `message`, `outbox`, `transfer`, `fetch`, `wire`: how it travels.
 //! `quorum`, `ack`, `request`: who must have it, and who waits. `sync`, `replica/`: the dfsm. `batch`,
 //! `load`, `conflict`, `history/`: storage. `status/`: what nodes tell each other beside the tree. `io`, `stats`: the
 //! border.
@@ -87,6 +87,7 @@ mod conflict;
 mod electorate;
 mod entry;
 mod epoch;
+mod fetch;
 mod guest;
 mod history;
 mod io;
@@ -100,6 +101,7 @@ mod path;
 mod quorum;
 mod replica;
 mod request;
+mod sha256;
 mod stats;
 pub mod status;
 mod sync;
@@ -116,7 +118,7 @@ pub use entry::{Entry, Head, Kind, ROOT};
 pub use epoch::{EPOCHS_MAX, Epoch, Epochs};
 pub use guest::{GuestConfig, GuestKind};
 pub use history::{FileVersion, History, HistoryLimits, KeptContent, VersionKind};
-pub use io::{Input, Output, Reason, State};
+pub use io::{Input, Output, Progress, Reason, State};
 pub use level::{Feature, Level};
 pub use load::{Image, LoadError, Loader};
 pub use log::{ChainHash, Change, ChangeKind, Compacted, LOG_WINDOW, Log, Record};
@@ -128,6 +130,7 @@ pub use path::{ConfigPath, NAME_MAX, PATH_MAX, PathError};
 pub use quorum::{ChangingRule, QuorumView, Shortfall};
 pub use replica::{LOCK_LIFETIME, REPORT_IN_ORDER_WITHIN, Replica, Settings};
 pub use request::{Applied, Handle, OperationRequest, QUEUE_BYTES_MAX, QUEUE_MAX, Reply, RequestError};
+pub use sha256::sha256;
 pub use stats::Stats;
 pub use sync::{CatchUp, catch_up, next_epoch, winner};
 pub use transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX, Transaction, TransactionError};

@@ -25,6 +25,14 @@ pub struct Stats {
     pub epochs_begun: u64,
     /// Times that the group went on without this replica.
     pub times_left_out: u64,
+    /// Rounds that this replica restarted without slow or far-behind members.
+    pub rounds_narrowed: u64,
+    /// Epochs that this replica entered at their beginning, though it was left out of the round.
+    pub epochs_followed: u64,
+    /// Snapshots taken for learners.
+    pub snapshots_served: u64,
+    /// Snapshots adopted as a learner; they count as `indexes_adopted` too.
+    pub snapshots_adopted: u64,
     /// Bytes of transfers sent.
     pub transfer_bytes_sent: u64,
     /// Bytes of transfers received.

@@ -1,8 +1,10 @@
 //! The integration tests of `config-store-core`, linked into one executable.
 
 mod acknowledgement;
+mod blank;
 mod crash_points;
 mod hints;
+mod learners;
 mod levels;
 mod locks;
 mod memory;

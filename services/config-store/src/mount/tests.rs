@@ -333,6 +333,7 @@ async fn concurrent_listings_of_a_changing_directory_have_each_lasting_entry_onc
         world.perform(&[put(&passing(0), "x")]);
         for round in (1..).take_while(|_| !readers.iter().all(|reader| reader.is_finished())) {
             world.perform(&[put(&passing(round), "x"), delete(&passing(round - 1))]);
+            #[expect(clippy::disallowed_methods, reason = "paces the changes; nothing is waited for")]
             thread::sleep(Duration::from_millis(2));
         }
     });

@@ -141,6 +141,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 ("DropConflict", Local),
             ],
         ),
+        ("quorate.config.v1.ReplicationService", &[("FetchSnapshot", NodeCertificate)]),
         (
             "quorate.quorum.v1.QuorumService",
             &[("GetStatus", Read), ("Watch", Read), ("SetExpected", Local), ("Reload", Local)],

@@ -64,6 +64,8 @@ impl Message {
             Self::Part { .. } => 9,
             Self::OperationOfParts { .. } => 10,
             Self::Durable { .. } => 12,
+            Self::Fetch { .. } => 13,
+            Self::Fetched { .. } => 14,
         }
     }
 
@@ -104,6 +106,10 @@ impl Message {
                 out.put_slice(&checksum.to_bytes());
             }
             Self::SyncRequest => {}
+            Self::Fetch { to, request: bytes } | Self::Fetched { to, response: bytes } => {
+                out.put_u32_le(to.get());
+                out.put_slice(bytes);
+            }
             Self::Operation { .. } | Self::Part { .. } | Self::OperationOfParts { .. } => {
                 self.encode_operation(out);
             }
@@ -177,6 +183,8 @@ impl Message {
                 version: body.u64()?,
                 checksum: Checksum::from_bytes(body.array()?),
             },
+            13 => return Ok(Self::Fetch { to: body.node()?, request: body.rest() }),
+            14 => return Ok(Self::Fetched { to: body.node()?, response: body.rest() }),
             kind => return Err(WireError::Unknown { what: "message kind", value: kind.into() }),
         };
         body.finish()?;
@@ -248,12 +256,14 @@ pub(crate) fn epochs(body: &mut Reader) -> Result<Epochs, WireError> {
     Ok(Epochs::new(starts?))
 }
 
-fn put_numbers(out: &mut BytesMut, numbers: &[u64]) {
+/// Appends a list of numbers.
+pub(crate) fn put_numbers(out: &mut BytesMut, numbers: &[u64]) {
     out.put_count(numbers.len());
     numbers.iter().for_each(|number| out.put_u64_le(*number));
 }
 
-fn numbers(body: &mut Reader, max: usize) -> Result<Vec<u64>, WireError> {
+/// Reads a list of at most `max` numbers.
+pub(crate) fn numbers(body: &mut Reader, max: usize) -> Result<Vec<u64>, WireError> {
     let count = body.count("numbers", 8, max)?;
     (0..count).map(|_| body.u64()).collect()
 }

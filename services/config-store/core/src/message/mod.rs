@@ -17,7 +17,7 @@ mod codec;
 use bytes::Bytes;
 use quorate_types::{NodeId, RingId};
 
-pub(crate) use self::codec::{MESSAGE_FORMAT, epochs, put_epochs};
+pub(crate) use self::codec::{MESSAGE_FORMAT, epochs, numbers, put_epochs, put_numbers};
 use crate::{
     checksum::Checksum,
     electorate::{Electorates, Proposal},
@@ -140,6 +140,20 @@ pub enum Message {
     },
     /// The sender is in the group but not in the epoch, and wants to be.
     SyncRequest,
+    /// A learner's request (`fetch.rs`). Level 2.
+    Fetch {
+        /// The source of the snapshot.
+        to: NodeId,
+        /// The bytes.
+        request: Bytes,
+    },
+    /// The response to a `Fetch`. Level 2.
+    Fetched {
+        /// The learner.
+        to: NodeId,
+        /// The bytes.
+        response: Bytes,
+    },
     /// An operation whose content fits into one piece.
     Operation {
         /// The epoch it is meant for; in any other one it is dropped.

@@ -83,6 +83,8 @@ fn sync_messages() -> impl Strategy<Value = Message> {
             checksum: Checksum::from_bytes(sum)
         }),
         Just(Message::SyncRequest),
+        (node(), bytes()).prop_map(|(to, request)| Message::Fetch { to, request }),
+        (node(), bytes()).prop_map(|(to, response)| Message::Fetched { to, response }),
     ]
 }
 

@@ -18,17 +18,17 @@ use crate::{
     io::{Output, Reason, State},
     log::Record,
     message::{Message, PIECE_MAX},
-    operation::{Envelope, RequestId},
+    operation::Envelope,
     request::{Applied, Wish},
-    transaction::ENCODED_MAX,
     tree::{COROSYNC_CONF, OperationError},
 };
 
 impl Replica {
     /// A message that is meant for one epoch: dropped in any other.
     pub(super) fn epoch_message(&mut self, now: Instant, from: NodeId, incarnation: u64, message: Message) {
-        let current = match &self.phase {
+        let current = match &mut self.phase {
             Phase::Active(active) => active.epoch,
+            Phase::Learning(learner) => return learner.record(from, message),
             _ => return self.stats.operations_of_other_epochs += 1,
         };
         let mine = from == self.settings.node && incarnation == self.settings.incarnation;
@@ -37,7 +37,7 @@ impl Replica {
                 self.operation(now, from, mine, head, content);
             }
             Message::Part { epoch, request, index, content } if epoch == current => {
-                self.part(from, request, index, &content);
+                self.active().parts.entry(from).or_default().add(request, index, &content);
             }
             Message::OperationOfParts { epoch, request, parts, head } if epoch == current => {
                 let collected = self.take_parts(from).complete(request, parts);
@@ -62,23 +62,11 @@ impl Replica {
         }
     }
 
-    fn part(&mut self, from: NodeId, request: RequestId, index: u16, content: &Bytes) {
-        let parts = self.active().parts.entry(from).or_default();
-        if index == 0 {
-            *parts = Parts { request: Some(request), ..Parts::default() };
-        }
-        let fits = parts.content.len() + content.len() <= ENCODED_MAX;
-        if parts.request == Some(request) && parts.count == index && fits {
-            parts.content.extend_from_slice(content);
-            parts.count += 1;
-        }
-    }
-
     fn take_parts(&mut self, from: NodeId) -> Parts {
         self.active().parts.remove(&from).unwrap_or_default()
     }
 
-    fn operation(&mut self, now: Instant, from: NodeId, mine: bool, head: Bytes, content: Bytes) {
+    pub(super) fn operation(&mut self, now: Instant, from: NodeId, mine: bool, head: Bytes, content: Bytes) {
         let envelope = match Envelope::decode(head.clone(), content) {
             Ok(envelope) if envelope.origin == from.get() => envelope,
             Ok(_) => return self.cannot_read(now, from, "the origin differs from the sender"),
@@ -170,7 +158,7 @@ impl Replica {
     fn cannot_read(&mut self, now: Instant, from: NodeId, reason: &str) {
         tracing::error!(node = %self.settings.node, %from, reason, "cannot decode an operation");
         self.stats.messages_malformed += 1;
-        self.enter(Phase::Excluded, Reason::CannotRead);
+        self.enter(Phase::Excluded(None), Reason::CannotRead);
         self.start_at = Some(now);
     }
 

@@ -8,14 +8,15 @@ use super::{
     phase::{Phase, Update},
 };
 use crate::{
+    checksum::Checksum,
     conflict::{self, ConflictHeader},
     entry::Entry,
     history::Adopted,
     io::Output,
-    log::{Log, Record},
+    log::{ChainHash, Log, Record},
     message::{Message, WANT_MAX},
     sync::CatchUp,
-    transfer::{History, bucket_sums},
+    transfer::{History, Received, bucket_sums},
     tree::{ReplaceError, Replacement, Touched, Tree},
 };
 
@@ -28,6 +29,16 @@ pub(super) enum AdoptError {
     Tree(#[source] ReplaceError),
     #[error("the result differs from the winner's tree")]
     Checksum,
+}
+
+/// The state to adopt, and how this replica's history relates to it.
+pub(super) struct Goal {
+    pub(super) checksum: Checksum,
+    pub(super) chain: ChainHash,
+    /// The last version that both histories have.
+    pub(super) common: u64,
+    /// The tree here is not what its history says: all that is replaced goes into the conflict copy.
+    pub(super) diverged: bool,
 }
 
 /// The winner's state, ready to replace this one.
@@ -45,6 +56,14 @@ impl Replica {
             Phase::Update(update) => Ok(update),
             _ => Err(AdoptError::Incomplete),
         }
+    }
+
+    /// The goal of the round under way.
+    fn goal(&mut self) -> Result<Goal, AdoptError> {
+        let version = self.tree.version();
+        let Update { target, catch_up, diverged, .. } = self.update()?;
+        let common = if let CatchUp::Index { common } = catch_up { *common } else { version };
+        Ok(Goal { checksum: target.checksum, chain: target.chain, common, diverged: *diverged })
     }
 
     pub(super) fn ask_for_index(&mut self, all: bool) {
@@ -83,35 +102,50 @@ impl Replica {
         let removed: Vec<u64> = records.iter().filter_map(|record| record.change.removed).collect();
         let entries = received.entries.into_iter().filter(|entry| entry.head().version > since).collect();
         let log = extended(self.log.clone(), records)?;
-        let adoption = self.prepare(history, log, entries, removed)?;
+        let goal = self.goal()?;
+        let adoption = self.prepare(history, log, entries, removed, &goal)?;
         self.stats.deltas_adopted += 1;
-        self.adopt(adoption);
+        self.adopt(adoption, goal.common);
+        self.promise();
         Ok(())
     }
 
-    /// This replica diverged or is far behind: replaces what the index showed to be different, and keeps
-    /// aside what it wrote beyond the common history.
+    /// This replica diverged or is far behind.
     pub(super) fn adopt_index(&mut self) -> Result<(), AdoptError> {
         let update = self.update()?;
         let received = mem::take(&mut update.received);
         let surplus = mem::take(&mut update.surplus);
+        let goal = self.goal()?;
+        self.replace_by_index(received, surplus, &goal)?;
+        self.promise();
+        Ok(())
+    }
+
+    /// Replaces what an index showed to be different, and keeps aside what this replica wrote beyond the common history.
+    pub(super) fn replace_by_index(
+        &mut self,
+        received: Received,
+        surplus: Vec<u64>,
+        goal: &Goal,
+    ) -> Result<(), AdoptError> {
         let history = received.history.ok_or(AdoptError::Incomplete)?;
         let first = received.records.first().map_or(history.root.version.saturating_add(1), Record::version);
         let base = Log::new(first.saturating_sub(1), history.chain);
         let log = extended(base, received.records)?;
-        let adoption = self.prepare(history, log, received.entries, surplus)?;
+        let adoption = self.prepare(history, log, received.entries, surplus, goal)?;
         self.stats.indexes_adopted += 1;
-        self.keep_conflict(&adoption);
-        self.adopt(adoption);
+        self.keep_conflict(&adoption, goal);
+        self.adopt(adoption, goal.common);
         Ok(())
     }
 
     fn prepare(
-        &mut self,
+        &self,
         history: History,
         log: Log,
         entries: Vec<Entry>,
         removed: Vec<u64>,
+        goal: &Goal,
     ) -> Result<Adoption, AdoptError> {
         let changed = entries.iter().map(Entry::inode).collect();
         let own = |entry: Entry| match self.tree.entry(entry.inode()) {
@@ -121,19 +155,15 @@ impl Replica {
         let entries = entries.into_iter().map(own).collect();
         let replacement = Replacement { root: history.root, entries, removed: removed.clone() };
         let tree = self.tree.replaced(replacement).map_err(AdoptError::Tree)?;
-        let target = &self.update()?.target;
-        let same = tree.checksum() == target.checksum && *log.chain() == target.chain;
+        let same = tree.checksum() == goal.checksum && *log.chain() == goal.chain;
         if !same || log.tip() != tree.version() {
             return Err(AdoptError::Checksum);
         }
         Ok(Adoption { history, tree, log, changed, removed })
     }
 
-    fn keep_conflict(&mut self, adoption: &Adoption) {
-        let Phase::Update(update) = &self.phase else { return };
-        let CatchUp::Index { common } = update.catch_up else { return };
-        let version = self.tree.version();
-        let diverged = update.diverged;
+    fn keep_conflict(&mut self, adoption: &Adoption, goal: &Goal) {
+        let (version, common, diverged) = (self.tree.version(), goal.common, goal.diverged);
         if version <= common && !diverged {
             return;
         }
@@ -158,23 +188,18 @@ impl Replica {
         }
     }
 
-    fn adopt(&mut self, adoption: Adoption) {
+    fn adopt(&mut self, adoption: Adoption, common: u64) {
         let Adoption { history, tree, log, changed, removed } = adoption;
         let removed: Vec<u64> = removed.into_iter().filter(|inode| tree.entry(*inode).is_none()).collect();
         removed.iter().for_each(|inode| self.builder.delete_entry(*inode));
-        let common = match &self.phase {
-            Phase::Update(update) => match update.catch_up {
-                CatchUp::Index { common } => common,
-                _ => self.tree.version(),
-            },
-            _ => self.tree.version(),
-        };
+        let stored = self.staging.release(&mut self.builder, &tree);
         let touched = changed.iter().chain(&removed).copied().collect();
         let adopted = Adopted { old: &self.tree, new: &tree, touched, common };
         self.history.adopted(&mut self.builder, &adopted, log.after(common).cloned());
         // After the history, which deletes contents of what was left: they may have had the places of new ones.
         for entry in changed.iter().filter_map(|inode| tree.entry(*inode)) {
-            self.builder.put_entry(entry, Touched::Content);
+            let is_stored = stored.contains(&entry.inode()) && !self.builder.deletes_content(entry);
+            self.builder.put_entry(entry, if is_stored { Touched::Head } else { Touched::Content });
         }
         let kept = |record: &&Record| log.get(record.version()).is_some();
         let gone = self.log.after(0).filter(|record| !kept(record)).map(Record::version);
@@ -191,9 +216,6 @@ impl Replica {
         self.log = log;
         self.epochs = history.epochs;
         self.epoch = history.epoch;
-        if let Phase::Update(update) = &mut self.phase {
-            update.done = true;
-        }
         self.outputs.push_back(Output::Adopted { from, version, changed, removed });
     }
 }

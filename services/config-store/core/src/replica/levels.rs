@@ -28,7 +28,7 @@ pub(super) struct Levels {
 }
 
 impl Levels {
-    fn supported_by(&self, node: NodeId) -> Level {
+    pub(super) fn supported_by(&self, node: NodeId) -> Level {
         self.announced.get(&node).map_or(Level::BASE, |announcement| announcement.supported)
     }
 
@@ -108,6 +108,7 @@ impl Replica {
         let (Phase::Active(_), Some((_, participants))) = (&self.phase, &self.begun) else { return };
         let announced = self.levels.announced.get(&self.settings.node).and_then(|own| own.limit);
         if announced.is_some()
+            && participants.contains(&self.settings.node)
             && announced != self.announcement(participants).limit
             && self.start_at.is_none()
         {

@@ -4,28 +4,35 @@
 //!            LocalMode(true)
 //!   Local <------------------ any
 //!   Detached --Members--> Waiting --SyncStart--> Exchange --all States--> Update --all Ready--> Active
-//!      ^                   ^  ^                     |  (left out)                                 |
-//!      |                   |  +---- Excluded <------+                                             |
+//!      ^                   ^  ^                     |  (left out)                               ^ |
+//!      |                   |  +---- Excluded <------+                                           | |
+//!      |                   |           +--the others' epoch begins--> (Learning) ---------------+ |
 //!      +----GroupLost------+------------ Members, Transitional, SyncStart ------------------------+
 //! ```
 //!
 //! Rounds are in `round.rs`, catching up in `update.rs`, the work of a synchronised replica in
 //! `active.rs`, linearizable reads in `barriers.rs`, storing in `storing.rs`, who has stored what in `reports.rs`,
 //! phases in `phase.rs`, whose votes count in `succession.rs`, the end of a membership in `separated.rs`, protocol
-//! levels in `levels.rs`.
+//! levels in `levels.rs`. Slow members are left out in `stragglers.rs` and come back in `observer.rs` and `learner/`, which
+//! fetches from `snapshots.rs` into `staging.rs`.
 
 mod active;
 mod adopt;
 mod barriers;
 mod certain;
 mod forgotten;
+mod learner;
 mod levels;
 mod locks;
+mod observer;
 mod phase;
 mod reports;
 mod round;
 mod separated;
+mod snapshots;
+mod staging;
 mod storing;
+mod stragglers;
 mod succession;
 mod update;
 
@@ -46,6 +53,7 @@ use self::{
     levels::Levels,
     locks::LockAges,
     phase::{Group, Phase},
+    staging::Staging,
     storing::InFlight,
 };
 use crate::{
@@ -61,6 +69,7 @@ use crate::{
     message::{MESSAGE_FORMAT, Message, Signed},
     operation::{Envelope, RequestId},
     outbox::Outbox,
+    path::ConfigPath,
     quorum::{QuorumView, Shortfall},
     request::{Handle, OperationRequest, RequestError, Requests, Wish},
     stats::Stats,
@@ -84,6 +93,8 @@ pub struct Settings {
     /// How long nothing may happen while members catch up, storing included; twice as long after each round that
     /// was given up at that step, up to 16 times as long. Default 4 s.
     pub update_timeout: Duration,
+    /// How long a round waits for the last members once the others suffice, if all support learners. Default 150 ms.
+    pub straggler_wait: Duration,
     /// How long a member that was left out waits before it asks to be taken in again. Default 5 s.
     pub rejoin_delay: Duration,
     /// How much of the past is kept.
@@ -105,6 +116,7 @@ impl Settings {
             step: Duration::from_millis(500),
             exchange_timeout: Duration::from_secs(2),
             update_timeout: Duration::from_secs(4),
+            straggler_wait: Duration::from_millis(150),
             rejoin_delay: Duration::from_secs(5),
             history: HistoryLimits::default(),
             disk_forgot: false,
@@ -123,6 +135,8 @@ pub struct Replica {
     epoch: Epoch,
     /// The last epoch that this process began, and with whom.
     begun: Option<(Epoch, BTreeSet<NodeId>)>,
+    /// Who may have been in that epoch: its participants, and members that entered it late.
+    epoch_members: BTreeSet<NodeId>,
     promised: Epoch,
     electorates: Electorates,
     levels: Levels,
@@ -140,6 +154,18 @@ pub struct Replica {
     /// How often the time for catching up was doubled since all members last began an epoch.
     update_doublings: u32,
     start_at: Option<Instant>,
+    /// A round since the last group change had this replica as a participant.
+    was_invited: bool,
+    /// This replica has sent a state, and with it its levels, since the last group change.
+    has_announced: bool,
+    /// The last round since the last epoch or group change left members out.
+    was_narrow: bool,
+    /// No such round was restarted with all members yet.
+    may_widen: bool,
+    staging: Staging,
+    /// Counts this learner's snapshot transfers.
+    transfers: u64,
+    address_file: Option<ConfigPath>,
     /// Replicas with a new disk for whose sake the last round did not go on.
     forgot: BTreeSet<NodeId>,
     /// Nodes of the last electorates for want of whom the last round did not go on.
@@ -175,6 +201,7 @@ impl Replica {
             epochs: image.epochs,
             epoch: image.epoch,
             begun: None,
+            epoch_members: BTreeSet::new(),
             promised: image.promised,
             electorates: image.electorates,
             levels: Levels::default(),
@@ -190,6 +217,13 @@ impl Replica {
             rounds: 0,
             update_doublings: 0,
             start_at: None,
+            was_invited: false,
+            has_announced: false,
+            was_narrow: false,
+            may_widen: true,
+            staging: Staging::default(),
+            transfers: 0,
+            address_file: None,
             forgot: BTreeSet::new(),
             unheard: Vec::new(),
             incompatible: BTreeMap::new(),
@@ -228,6 +262,7 @@ impl Replica {
             Input::Barrier { handle, id, deadline } => self.admit(handle, Wish::Barrier(id), deadline),
             Input::Stored { batch } => self.stored(batch),
             Input::StoreFailed { batch } => self.store_failed(batch),
+            Input::Fetched { transfer, response } => self.fetched_directly(now, transfer, response),
             Input::Timer => {}
             Input::LocalMode(local) => self.local_mode(local),
             Input::Separated => self.separated(),
@@ -236,6 +271,9 @@ impl Replica {
         self.settle(now);
         if !in_burst {
             self.flush_waiting();
+            // Not within a burst: its rest may be what they are waiting for.
+            self.watch_stragglers(now);
+            self.learn(now);
         }
         self.report_in_order(now);
         self.time_disk(now);
@@ -250,7 +288,11 @@ impl Replica {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         let start = self.start_at.filter(|_| self.may_act_on_timer());
-        [start, self.disk_deadline(), self.report_deadline(), self.requests.next_deadline()]
+        let round = match &self.phase {
+            Phase::Learning(learner) => learner.deadline(),
+            _ => self.straggler_deadline(),
+        };
+        [start, round, self.disk_deadline(), self.report_deadline(), self.requests.next_deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -375,6 +417,7 @@ impl Replica {
         };
         if self.incompatible.insert(from, value) != Some(value) {
             tracing::error!(%from, format = value, "a member runs an incompatible version: cannot decode its messages");
+            self.make_format_known();
         }
     }
 
@@ -387,6 +430,9 @@ impl Replica {
                 self.member_state(now, from, round, state, Announcement::from_serial(serial));
             }
             Message::SyncRequest => self.sync_request(now),
+            Message::Fetch { to, request } => self.fetch_message(from, to, request),
+            Message::Fetched { to, response } if to == self.settings.node => self.fetched(now, response),
+            Message::Fetched { .. } => {}
             Message::Operation { .. }
             | Message::Part { .. }
             | Message::OperationOfParts { .. }
@@ -419,17 +465,19 @@ impl Replica {
     }
 
     fn quorum(&mut self, now: Instant, view: Option<QuorumView>) {
-        let could = self.may_start();
+        let (could, awaited) = (self.may_start(), self.awaits_view());
         let before = std::mem::replace(&mut self.view, view);
         if could {
             self.quorate_view = before;
         }
         self.reason = Reason::QuorumChanged;
-        if (!could || !self.unheard.is_empty()) && self.may_start() && self.start_at.is_some() {
+        let is_due = self.start_at.is_some() && !matches!(self.phase, Phase::Excluded(Some(_)));
+        if (!could || !self.unheard.is_empty()) && self.may_start() && is_due {
             self.arm(now, Duration::ZERO);
         }
         self.follow_votes(now);
         self.update_level_nodes();
+        self.answer_if_view_came(awaited);
         self.follow_level(now);
     }
 
@@ -439,6 +487,7 @@ impl Replica {
         }
         self.detach(Reason::Mode);
         if local {
+            self.staging.release(&mut self.builder, &self.tree);
             self.phase = Phase::Local(Ledger::new(self.tree.version(), self.tree.checksum()));
             self.resolve_requests(false);
         }

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{Bytes, BytesMut};
 use quorate_types::{NodeId, RingId};
 
-use super::{Replica, reports::Reports};
+use super::{
+    Replica, learner::Learner, observer::Observer, reports::Reports, snapshots::Snapshot,
+    stragglers::StepTimer,
+};
 use crate::{
     ack::Ledger,
     batch::BatchId,
@@ -15,6 +18,7 @@ use crate::{
     message::{MemberState, RoundId},
     operation::RequestId,
     sync::CatchUp,
+    transaction::ENCODED_MAX,
     transfer::{Job, Received},
 };
 
@@ -42,8 +46,10 @@ pub(super) enum Phase {
     Update(Box<Update>),
     /// In sync.
     Active(Active),
-    /// The group goes on without this replica.
-    Excluded,
+    /// The group goes on without this replica, which may be observing the others' round.
+    Excluded(Option<Box<Observer>>),
+    /// The others are in an epoch, and this replica is fetching a snapshot of it.
+    Learning(Box<Learner>),
     /// The store failed.
     Failed,
 }
@@ -59,12 +65,15 @@ pub(super) struct Exchange {
     pub(super) waits_for: Option<BatchId>,
     /// Somebody asked to be taken in: another round must follow.
     pub(super) again: bool,
+    pub(super) timer: StepTimer,
 }
 
 #[derive(Debug)]
 pub(super) struct Update {
     pub(super) round: RoundId,
     pub(super) participants: BTreeSet<NodeId>,
+    pub(super) states: BTreeMap<NodeId, MemberState>,
+    pub(super) timer: StepTimer,
     pub(super) winner: NodeId,
     pub(super) target: MemberState,
     pub(super) epoch: Epoch,
@@ -90,6 +99,14 @@ pub(super) struct Update {
     pub(super) ready_batch: Option<BatchId>,
 }
 
+/// What a round has agreed on.
+#[derive(Debug)]
+pub(super) struct EpochStart {
+    pub(super) epoch: Epoch,
+    pub(super) electorate: Option<Electorate>,
+    pub(super) participants: BTreeSet<NodeId>,
+}
+
 #[derive(Debug)]
 pub(super) struct Active {
     pub(super) epoch: Epoch,
@@ -99,6 +116,10 @@ pub(super) struct Active {
     pub(super) parts: BTreeMap<NodeId, Parts>,
     /// A divergence was found and a round asked for.
     pub(super) sync_requested: bool,
+    /// This replica took no part in the round, so its disk did not have the epoch's state when it entered.
+    pub(super) is_late: bool,
+    /// The snapshots that learners are fetching.
+    pub(super) snapshots: BTreeMap<NodeId, Snapshot>,
 }
 
 /// The parts of one operation's content.
@@ -109,7 +130,26 @@ pub(super) struct Parts {
     pub(super) content: BytesMut,
 }
 
+impl Active {
+    /// Whether readers can rely on the tree: that of a late replica lags until its first commit.
+    fn is_in_sync(&self) -> bool {
+        !self.is_late || self.ledger.committed().is_some()
+    }
+}
+
 impl Parts {
+    /// Adds a part, if it is the next one or the first of another request.
+    pub(super) fn add(&mut self, request: RequestId, index: u16, content: &[u8]) {
+        if index == 0 {
+            *self = Self { request: Some(request), ..Self::default() };
+        }
+        let fits = self.content.len() + content.len() <= ENCODED_MAX;
+        if self.request == Some(request) && self.count == index && fits {
+            self.content.extend_from_slice(content);
+            self.count += 1;
+        }
+    }
+
     /// Takes the content if it is complete.
     pub(super) fn complete(self, request: RequestId, count: u16) -> Option<Bytes> {
         (self.request == Some(request) && self.count == count).then(|| self.content.freeze())
@@ -128,7 +168,7 @@ impl Replica {
             (_, Some(group), Some(view)) if view.ring != group.ring || !group.settled => State::Synchronising,
             (phase, Some(group), Some(view)) => match view.check(&group.members) {
                 Err(_) => State::NotQuorate,
-                Ok(()) if matches!(phase, Phase::Active(_)) => State::Synced,
+                Ok(()) if matches!(phase, Phase::Active(active) if active.is_in_sync()) => State::Synced,
                 Ok(()) if !self.forgot.is_empty() || !self.unheard.is_empty() => State::NotQuorate,
                 Ok(()) => State::Synchronising,
             },

@@ -3,8 +3,8 @@
 //! A round is started by whoever sees the ring quorate, the lowest node first and the others when it
 //! stays silent; the last start delivered counts, and its place in the order is the same for all. So one
 //! node's missing quorum service holds nobody up. A participant that does not answer in time (a stopped
-//! process in a healthy ring, or a disk that hangs) is left out of the next start, as long as the rest has the votes; it asks
-//! to be taken in when it wakes up. In a partition that is not quorate nothing starts, and every replica
+//! process in a healthy ring, or a disk that hangs) is left out of the next start, as long as the rest has the votes
+//! (sooner where all support learners: `stragglers.rs`). If it cannot enter their epoch on its own, it asks for a new round. In a partition that is not quorate nothing starts, and every replica
 //! stays as it is.
 
 use std::{
@@ -16,8 +16,10 @@ use quorate_types::{NodeId, RingId};
 
 use super::{
     Replica, Settings,
+    observer::Observer,
     phase::{Exchange, Group, Phase},
     storing::InFlight,
+    stragglers::{QUICK_STEP, StepTimer},
 };
 use crate::{
     electorate::Proposal,
@@ -44,6 +46,8 @@ impl Replica {
         self.forgot.clear();
         self.unheard.clear();
         self.incompatible.clear();
+        (self.was_invited, self.has_announced) = (false, false);
+        (self.may_widen, self.was_narrow) = (true, false);
         self.enter(Phase::Waiting, Reason::GroupChanged);
         self.arm(now, Duration::ZERO);
     }
@@ -68,7 +72,7 @@ impl Replica {
     }
 
     pub(super) fn may_act_on_timer(&self) -> bool {
-        matches!(self.phase, Phase::Excluded) || self.may_start()
+        matches!(self.phase, Phase::Excluded(_)) || self.may_start()
     }
 
     /// Sets the timer: after `wait`, and a step more for every member before this one.
@@ -76,7 +80,10 @@ impl Replica {
         let members = self.group.as_ref().map(|group| group.members.as_slice()).unwrap_or_default();
         let rank = members.iter().position(|member| *member == self.settings.node).unwrap_or_default();
         let rank = u32::try_from(rank).expect("a group has far fewer than 2^32 members");
-        self.start_at = Some(now + wait + self.settings.step * rank);
+        // Writes wait for this start, and the members before this one may be slow.
+        let is_urgent = wait.is_zero() && self.begun.is_some() && self.support_learners([]);
+        let step = if is_urgent { self.settings.step.min(QUICK_STEP) } else { self.settings.step };
+        self.start_at = Some(now + wait + step * rank);
     }
 
     /// How long nothing may happen while members catch up.
@@ -88,7 +95,7 @@ impl Replica {
         if self.start_at.is_none_or(|at| at > now) || !self.may_act_on_timer() {
             return;
         }
-        if matches!(self.phase, Phase::Excluded) {
+        if matches!(self.phase, Phase::Excluded(_)) {
             // With a disk that does not answer it would only hold the others up.
             if self.in_flight.is_some() {
                 return self.arm(now, self.settings.rejoin_delay);
@@ -102,10 +109,13 @@ impl Replica {
     }
 
     fn start_round(&mut self) {
-        let answering = self.answering_members();
+        let participants = self.answering_members().unwrap_or_else(|| self.members().to_vec());
+        self.start_round_of(participants);
+    }
+
+    pub(super) fn start_round_of(&mut self, participants: Vec<NodeId>) {
         let Some(group) = &self.group else { return };
         let ring = group.ring;
-        let participants = answering.unwrap_or_else(|| group.members.clone());
         self.rounds += 1;
         let Settings { node: starter, incarnation, .. } = self.settings;
         let round = RoundId { starter, incarnation, count: self.rounds };
@@ -139,20 +149,35 @@ impl Replica {
         }
         self.stats.rounds_started += 1;
         // Here and not at the timer, which runs out at one member only: all must become more patient.
-        if matches!(self.phase, Phase::Update(_)) {
+        if matches!(&self.phase, Phase::Update(update) if participants.len() >= update.participants.len()) {
             self.update_doublings = (self.update_doublings + 1).min(UPDATE_DOUBLINGS_MAX);
         }
-        let again = participants.len() < group.members.len() && self.another_round_wanted();
+        let is_narrow = participants.len() < group.members.len();
+        // Once per epoch, or slow disks on all members would restart the round for ever.
+        self.may_widen &= is_narrow || !self.was_narrow;
+        self.was_narrow = is_narrow;
+        let again = is_narrow && self.another_round_wanted();
         let participants: BTreeSet<NodeId> = participants.into_iter().collect();
         if !participants.contains(&self.settings.node) {
-            tracing::warn!(node = %self.settings.node, "this replica was excluded from the group");
+            tracing::info!(node = %self.settings.node, "the others continue without this replica, which is slow or far behind");
             self.stats.times_left_out += 1;
-            self.enter(Phase::Excluded, Reason::LeftOut);
+            // A start that was sent before its starter knew of this replica does not count its level: it asks for a round.
+            let is_stale = matches!(&self.phase, Phase::Exchange(exchange) if !exchange.states.contains_key(&round.starter));
+            let observes = self.was_invited && !is_stale && self.support_learners([]);
+            if observes && !self.has_announced {
+                self.send_state(round, &participants);
+            }
+            let observer = observes.then(|| Box::new(Observer::new(round, participants, proposal)));
+            self.enter(Phase::Excluded(observer), Reason::LeftOut);
             return self.arm(now, self.settings.rejoin_delay);
         }
         let states = BTreeMap::new();
-        let waits_for = self.in_flight.as_ref().map(InFlight::id);
-        let exchange = Exchange { round, participants, proposal, states, waits_for, again };
+        self.was_invited = true;
+        // With learners, a slow disk is left out at the next step.
+        let waits_for =
+            self.in_flight.as_ref().map(InFlight::id).filter(|_| !self.support_learners(&participants));
+        let timer = StepTimer::new(now);
+        let exchange = Exchange { round, participants, proposal, states, waits_for, again, timer };
         self.enter(Phase::Exchange(exchange), Reason::RoundStarted);
         if waits_for.is_none() {
             self.say_state(round);
@@ -169,13 +194,30 @@ impl Replica {
     }
 
     pub(super) fn say_state(&mut self, round: RoundId) {
+        if self.awaits_view() {
+            return;
+        }
         let Phase::Exchange(exchange) = &self.phase else { return };
-        let (announcement, state) = (self.announcement(&exchange.participants), self.own_state());
+        self.send_state(round, &exchange.participants.clone());
+    }
+
+    /// Lets a member with another message format find that out, even if the others' round ends before this replica starts one.
+    pub(super) fn make_format_known(&mut self) {
+        if matches!(self.phase, Phase::Waiting) && !self.has_announced {
+            let Settings { node: starter, incarnation, .. } = self.settings;
+            let members = self.members().iter().copied().collect();
+            self.send_state(RoundId { starter, incarnation, count: 0 }, &members);
+        }
+    }
+
+    fn send_state(&mut self, round: RoundId, participants: &BTreeSet<NodeId>) {
+        self.has_announced = true;
+        let (announcement, state) = (self.announcement(participants), self.own_state());
         let bytes = self.outbox.announcing(announcement, Message::State { round, state });
         self.outputs.push_back(Output::Multicast(bytes));
     }
 
-    fn own_state(&self) -> MemberState {
+    pub(super) fn own_state(&self) -> MemberState {
         MemberState {
             epoch: self.epoch,
             promised: self.promised,
@@ -196,14 +238,19 @@ impl Replica {
         state: MemberState,
         announcement: Announcement,
     ) {
+        // Also from a member that is too late for its round.
+        self.levels.announced.insert(from, announcement);
         let exchange = match &mut self.phase {
             Phase::Exchange(exchange) if exchange.round == round && exchange.participants.contains(&from) => {
                 exchange
             }
-            _ => return self.stats.messages_out_of_place += 1,
+            Phase::Excluded(Some(_)) => return self.observe_state(now, from, round, state),
+            _ => {
+                self.stats.messages_out_of_place += 1;
+                return self.follow_level(now);
+            }
         };
         exchange.states.insert(from, state);
-        self.levels.announced.insert(from, announcement);
         let complete = exchange.states.len() == exchange.participants.len();
         self.arm(now, self.settings.exchange_timeout);
         if complete {

@@ -42,6 +42,7 @@ impl Replica {
         self.tree.entries().for_each(|entry| builder.put_entry(entry, Touched::Content));
         self.log.after(0).for_each(|record| builder.put_record(record));
         self.history.put_all(&mut builder);
+        self.staging.put_all(&mut builder);
         builder.put_epochs(&self.epochs);
         builder.cut(self.last_batch, &self.meta())
     }
@@ -72,6 +73,7 @@ impl Replica {
         }
         let meta = self.meta();
         let batch = self.builder.cut(id, &meta);
+        self.staging.batch_cut();
         self.stats.batches += 1;
         self.stats.batch_bytes += size(&batch);
         self.in_flight = Some(InFlight { id, mark, due: None, is_overdue: false });

@@ -3,7 +3,7 @@
 //! `docs/protocols/replication.md`, "When the rule for quorum changes".
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -32,6 +32,18 @@ impl Replica {
         }
         self.unheard = unheard;
         self.unheard.is_empty()
+    }
+
+    /// Whether a round of only these participants would satisfy rule 8.
+    pub(super) fn satisfies_electorates(
+        &self,
+        states: &BTreeMap<NodeId, MemberState>,
+        nodes: &BTreeSet<NodeId>,
+    ) -> bool {
+        let Some(proposal) = self.proposal(&Vec::from_iter(nodes.iter().copied())) else { return true };
+        let mut states = states.clone();
+        states.retain(|node, _| nodes.contains(node));
+        unheard(&proposal, &states).is_empty()
     }
 
     /// Asks for a new epoch if the votes have changed since the present one got its electorate. One participant alone does

@@ -17,8 +17,9 @@ use quorate_types::NodeId;
 use super::{
     Replica,
     adopt::AdoptError,
-    phase::{Active, Phase, Update},
+    phase::{Active, EpochStart, Phase, Update},
     reports::Reports,
+    stragglers::StepTimer,
 };
 use crate::{
     ack::Ledger,
@@ -47,18 +48,17 @@ impl Replica {
         let target = states[&winner].clone();
         let catch_up = sync::catch_up(&target, &states[&self.settings.node]);
         tracing::debug!(node = %self.settings.node, %winner, %epoch, version = target.version, ?catch_up, "states");
-        self.promised = epoch;
         let electorate = exchange.proposal.map(|proposal| proposal.next);
-        if let Some(electorate) = &electorate {
-            let known = states.values().map(|state| &state.electorates);
-            self.electorates.promise(known, target.epoch, (epoch, electorate.clone()));
-        }
-        self.builder.touch_meta();
-        let jobs =
-            if winner == self.settings.node { self.delta_jobs(&target, &states) } else { VecDeque::new() };
+        let is_winner = winner == self.settings.node;
+        let mut timer = StepTimer::new(now);
+        timer.has_restarted = is_winner && self.leave_out_far_behind(&target, &states);
+        let serves = is_winner && !timer.has_restarted;
+        let jobs = if serves { self.delta_jobs(&target, &states) } else { VecDeque::new() };
         self.phase = Phase::Update(Box::new(Update {
             round: exchange.round,
             participants: exchange.participants,
+            states,
+            timer,
             winner,
             target,
             epoch,
@@ -90,7 +90,7 @@ impl Replica {
         VecDeque::from([Job::delta(to, since, self.history(), &self.tree, &self.log)])
     }
 
-    fn history(&self) -> History {
+    pub(super) fn history(&self) -> History {
         History {
             root: self.tree.root(),
             epoch: self.epoch,
@@ -103,24 +103,45 @@ impl Replica {
         let Phase::Update(update) = &mut self.phase else { return };
         match update.catch_up {
             CatchUp::Nothing => {
-                update.done = true;
                 self.epoch = update.target.epoch;
                 self.epochs = update.target.epochs.clone();
                 self.builder.put_epochs(&self.epochs);
+                self.promise();
             }
             CatchUp::Delta => {}
             CatchUp::Index { common } => {
-                let silent = common == update.target.version && common == self.tree.version();
-                let (node, version) = (update.winner, common);
-                update.diverged = silent;
-                if silent {
-                    tracing::error!(node = %self.settings.node, winner = %node, version, "replicas diverged");
-                    self.stats.divergences += 1;
-                    self.outputs.push_back(Output::DivergenceDetected { node, version });
+                let (winner, version) = (update.winner, update.target.version);
+                let diverged = self.detect_divergence(winner, version, common);
+                if let Phase::Update(update) = &mut self.phase {
+                    update.diverged = diverged;
                 }
                 self.ask_for_index(false);
             }
         }
+    }
+
+    /// Whether a tree that differs from the winner's has the same history; if so, it is reported.
+    pub(super) fn detect_divergence(&mut self, winner: NodeId, version: u64, common: u64) -> bool {
+        let diverged = common == version && common == self.tree.version();
+        if diverged {
+            tracing::error!(node = %self.settings.node, %winner, version, "replicas diverged");
+            self.stats.divergences += 1;
+            self.outputs.push_back(Output::DivergenceDetected { node: winner, version });
+        }
+        diverged
+    }
+
+    /// This replica has the winner's state, and promises the epoch in the same batch. An earlier promise would end a blank
+    /// replica's status (rule 7) while its tree is still empty.
+    pub(super) fn promise(&mut self) {
+        let Phase::Update(update) = &mut self.phase else { return };
+        update.done = true;
+        self.promised = update.epoch;
+        if let Some(electorate) = &update.electorate {
+            let known = update.states.values().map(|state| &state.electorates);
+            self.electorates.promise(known, update.target.epoch, (update.epoch, electorate.clone()));
+        }
+        self.builder.touch_meta();
     }
 
     /// A message of the round under way, after the exchange.
@@ -132,6 +153,9 @@ impl Replica {
             | Message::Ready { round, .. } => *round,
             _ => return,
         };
+        if let (Phase::Excluded(Some(_)), Message::Ready { epoch, checksum, .. }) = (&self.phase, &message) {
+            return self.observe_ready(now, from, round, (*epoch, *checksum));
+        }
         if !self.is_in_round(from, round) {
             self.stats.messages_out_of_place += 1;
             return;
@@ -156,7 +180,7 @@ impl Replica {
     fn index_requested(&mut self, from: NodeId, sums: &[u64]) {
         let history = self.history();
         let Phase::Update(update) = &mut self.phase else { return };
-        if update.winner == self.settings.node {
+        if update.winner == self.settings.node && !update.timer.has_restarted {
             update.jobs.push_back(Job::index(from, sums, history, &self.tree, &self.log));
         }
     }
@@ -239,9 +263,9 @@ impl Replica {
         self.ask_for_index(all);
     }
 
-    fn cannot_catch_up(&mut self, now: Instant, problem: &str) {
+    pub(super) fn cannot_catch_up(&mut self, now: Instant, problem: &str) {
         tracing::error!(node = %self.settings.node, problem, "cannot catch up");
-        self.enter(Phase::Excluded, Reason::CannotRead);
+        self.enter(Phase::Excluded(None), Reason::CannotRead);
         self.arm(now, self.settings.rejoin_delay);
     }
 
@@ -260,35 +284,55 @@ impl Replica {
     fn begin_epoch(&mut self, now: Instant) {
         let Phase::Update(update) = std::mem::replace(&mut self.phase, Phase::Waiting) else { return };
         assert!(update.done, "everybody is ready only after this replica said so");
-        self.epoch = update.epoch;
-        self.levels.agree(&update.participants);
-        self.electorates =
-            Electorates(update.electorate.iter().map(|it| (update.epoch, it.clone())).collect());
-        self.builder.touch_meta();
-        // Who was left out for its slow disk needs the time when it comes back.
-        if update.participants.len() == self.members().len() {
+        let Update { epoch, electorate, participants, target, again, .. } = *update;
+        self.levels.agree(&participants);
+        let has_learners = self.support_learners(&participants);
+        // Who was left out for its slow disk, and must come back by a round, needs the time.
+        if participants.len() == self.members().len() || self.support_learners(self.members()) {
             self.update_doublings = 0;
         }
-        self.stats.epochs_begun += 1;
-        self.reason = Reason::EpochBegan(update.epoch);
-        self.phase = Phase::Active(Active {
-            epoch: update.epoch,
-            ledger: Ledger::new(self.tree.version(), self.tree.checksum()).with_electorate(update.electorate),
-            reports: Reports::default(),
-            parts: BTreeMap::new(),
-            sync_requested: false,
-        });
-        self.start_at = None;
-        if update.again {
+        // The winner then has the longest end of the last epoch: none is left with a replica that is away.
+        let is_whole = self.begun.as_ref().is_some_and(|(last, _)| *last == target.epoch)
+            && self.epoch_members.is_subset(&participants);
+        self.activate(EpochStart { epoch, electorate, participants }, 0, false, has_learners);
+        if again {
             self.arm(now, std::time::Duration::ZERO);
         }
-        // The winner then has the longest end of the last epoch: none is left with a replica that is away.
-        let is_whole = self.begun.take().is_some_and(|(last, members)| {
-            last == update.target.epoch && members.is_subset(&update.participants)
-        });
-        self.begun = Some((update.epoch, update.participants));
         self.resolve_requests(is_whole);
         self.follow_votes(now);
         self.follow_level(now);
+    }
+
+    /// Enters an epoch without having taken part in its round. The tree must be the epoch's at `position`; it is stored in one
+    /// batch with the epoch.
+    pub(super) fn enter_late(&mut self, start: EpochStart, position: u64) {
+        self.promised = start.epoch;
+        self.activate(start, position, true, true);
+        self.resolve_requests(false);
+    }
+
+    fn activate(&mut self, start: EpochStart, position: u64, is_late: bool, has_learners: bool) {
+        let EpochStart { epoch, electorate, participants } = start;
+        self.epoch = epoch;
+        self.electorates = Electorates(electorate.iter().map(|it| (epoch, it.clone())).collect());
+        self.staging.release(&mut self.builder, &self.tree);
+        self.builder.touch_meta();
+        self.stats.epochs_begun += 1;
+        self.reason = Reason::EpochBegan(epoch);
+        let ledger = Ledger::starting_at(position, self.tree.version(), self.tree.checksum());
+        self.phase = Phase::Active(Active {
+            epoch,
+            ledger: ledger.with_electorate(electorate),
+            reports: Reports::default(),
+            parts: BTreeMap::new(),
+            sync_requested: false,
+            is_late,
+            snapshots: BTreeMap::new(),
+        });
+        self.start_at = None;
+        (self.may_widen, self.was_narrow) = (true, false);
+        self.epoch_members =
+            if has_learners { self.members().iter().copied().collect() } else { participants.clone() };
+        self.begun = Some((epoch, participants));
     }
 }

@@ -19,6 +19,8 @@ pub struct Machine {
     pub outgoing: VecDeque<Bytes>,
     /// Questions whether the ring is whole, not yet asked.
     pub questions: VecDeque<u64>,
+    /// Point-to-point requests that have not reached their peer, with their transfer.
+    pub fetches: VecDeque<(NodeId, u64, Bytes)>,
     /// Events that the ring delivered, not yet taken by the process.
     pub inbox: VecDeque<Event>,
     /// How much of the ring's order was delivered.

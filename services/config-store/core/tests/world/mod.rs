@@ -58,6 +58,15 @@ pub enum Hints {
     Direct { lost: usize },
 }
 
+/// What becomes of point-to-point requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Calls {
+    Answered,
+    Failing,
+    /// They wait for [`World::fetch`].
+    Held,
+}
+
 pub struct World {
     pub now: Instant,
     pub chance: Chance,
@@ -67,6 +76,7 @@ pub struct World {
     /// A ring that breaks delivers nothing more than what was delivered.
     pub cut_off: bool,
     pub hints: Hints,
+    pub calls: Calls,
     next_seq: u64,
     next_handle: u64,
     next_incarnation: u64,
@@ -85,6 +95,7 @@ impl World {
             checks: Checks::default(),
             cut_off: false,
             hints: Hints::Ordered,
+            calls: Calls::Answered,
             next_seq: 4,
             next_handle: 1,
             next_incarnation: 1,
@@ -244,6 +255,9 @@ impl World {
             match output {
                 Output::Multicast(payload) => machine.outgoing.push_back(payload),
                 Output::Hint(payload) => self.hint(id, payload),
+                Output::Fetch { peer, transfer, request, .. } => {
+                    machine.fetches.push_back((peer, transfer, request))
+                }
                 Output::Store(batch) => machine.storing.push_back(batch),
                 Output::Confirm { question } => machine.questions.push_back(question),
                 _ => {}
@@ -266,8 +280,26 @@ impl World {
         }
     }
 
-    /// The ring takes a message of this member into its order.
+    /// A point-to-point request of this member reaches its peer, and the response comes back.
+    pub fn fetch(&mut self, id: NodeId) -> bool {
+        let machine = self.machines.get_mut(&id).unwrap();
+        if machine.stopped {
+            return false;
+        }
+        let Some((peer, transfer, request)) = machine.fetches.pop_front() else { return false };
+        let is_reachable = self.calls != Calls::Failing
+            && self.component_of(id).is_some_and(|component| component.machines.contains(&peer));
+        let peer = self.machines.get_mut(&peer).filter(|peer| is_reachable && !peer.stopped);
+        let response = peer.and_then(|peer| peer.replica.as_mut()).map(|peer| peer.serve(request).unwrap());
+        self.input(id, Input::Fetched { transfer, response });
+        true
+    }
+
+    /// The ring takes a message of this member into its order, or one of its requests is answered.
     pub fn send(&mut self, id: NodeId) -> bool {
+        if self.calls != Calls::Held && self.fetch(id) {
+            return true;
+        }
         if let Some(question) = self.machines.get_mut(&id).unwrap().questions.pop_front() {
             if let Some(component) = self.component_of(id)
                 && component.group.contains(&id)

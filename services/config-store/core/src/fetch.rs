@@ -1,0 +1,189 @@
+//! Requests and responses of a snapshot transfer, between a learner and its source.
+//!
+//! They travel point to point, or inside `Fetch` and `Fetched` messages of the group. A learner has one request outstanding.
+//! Every request starts with the learner's node id (4 bytes), the transfer id (8) and a kind (1); every response with the
+//! transfer id and a kind.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use quorate_types::NodeId;
+
+use crate::{
+    checksum::Checksum,
+    epoch::Epoch,
+    message::{BUCKETS, WANT_MAX, numbers, put_numbers},
+    wire::{Put, Reader, WireError},
+};
+
+/// A learner's request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Request {
+    pub(crate) learner: NodeId,
+    pub(crate) transfer: u64,
+    pub(crate) query: Query,
+}
+
+/// What a learner requests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Query {
+    /// Take a snapshot at this place in the group's order, and start its index of the buckets that differ from these sums.
+    Open { epoch: Epoch, sums: Vec<u64> },
+    /// Start a stream of these entries.
+    Entries(Vec<u64>),
+    /// The next piece of the stream.
+    Next,
+    /// Drop the snapshot. It has no response.
+    Close,
+}
+
+/// The source's response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Response {
+    pub(crate) transfer: u64,
+    /// `None` if the source has no such snapshot, or is not in the epoch.
+    pub(crate) chunk: Option<Chunk>,
+}
+
+/// A piece of a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Chunk {
+    /// Only in the response to [`Query::Open`].
+    pub(crate) header: Option<Header>,
+    pub(crate) last: bool,
+    pub(crate) bytes: Bytes,
+}
+
+/// Describes a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Header {
+    /// Its position in the epoch.
+    pub(crate) position: u64,
+    pub(crate) checksum: Checksum,
+    /// Where the source takes point-to-point requests; empty if it has published no address.
+    pub(crate) address: String,
+}
+
+impl Request {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        out.put_u32_le(self.learner.get());
+        out.put_u64_le(self.transfer);
+        match &self.query {
+            Query::Open { epoch, sums } => {
+                out.put_u8(1);
+                out.put_epoch(*epoch);
+                put_numbers(&mut out, sums);
+            }
+            Query::Entries(inodes) => {
+                out.put_u8(2);
+                put_numbers(&mut out, inodes);
+            }
+            Query::Next => out.put_u8(3),
+            Query::Close => out.put_u8(4),
+        }
+        out.freeze()
+    }
+
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(bytes);
+        let (learner, transfer) = (reader.node()?, reader.u64()?);
+        let query = match reader.u8()? {
+            1 => Query::Open { epoch: reader.epoch()?, sums: numbers(&mut reader, BUCKETS)? },
+            2 => Query::Entries(numbers(&mut reader, WANT_MAX)?),
+            3 => Query::Next,
+            4 => Query::Close,
+            value => return Err(WireError::Unknown { what: "snapshot request", value: value.into() }),
+        };
+        reader.finish()?;
+        Ok(Self { learner, transfer, query })
+    }
+}
+
+impl Response {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        out.put_u64_le(self.transfer);
+        let Some(Chunk { header, last, bytes }) = &self.chunk else {
+            out.put_u8(0);
+            return out.freeze();
+        };
+        out.put_u8(if header.is_some() { 1 } else { 2 });
+        if let Some(header) = header {
+            out.put_u64_le(header.position);
+            out.put_slice(&header.checksum.to_bytes());
+            out.put_short(header.address.as_bytes());
+        }
+        out.put_u8((*last).into());
+        out.put_slice(bytes);
+        out.freeze()
+    }
+
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(bytes);
+        let transfer = reader.u64()?;
+        let header = match reader.u8()? {
+            0 => return reader.finish().map(|()| Self { transfer, chunk: None }),
+            1 => Some(Header {
+                position: reader.u64()?,
+                checksum: Checksum::from_bytes(reader.array()?),
+                address: reader.text("address")?,
+            }),
+            2 => None,
+            value => return Err(WireError::Unknown { what: "snapshot response", value: value.into() }),
+        };
+        let last = reader.flag("last")?;
+        Ok(Self { transfer, chunk: Some(Chunk { header, last, bytes: reader.rest() }) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, option, prelude::*};
+
+    use super::*;
+    use crate::quorum::tests::node;
+
+    fn queries() -> impl Strategy<Value = Query> {
+        let epoch = any::<(u64, u32, u32)>().prop_map(|(seq, rep, round)| Epoch { seq, rep, round });
+        prop_oneof![
+            (epoch, vec(any::<u64>(), 0..9)).prop_map(|(epoch, sums)| Query::Open { epoch, sums }),
+            vec(any::<u64>(), 0..9).prop_map(Query::Entries),
+            Just(Query::Next),
+            Just(Query::Close),
+        ]
+    }
+
+    fn chunks() -> impl Strategy<Value = Chunk> {
+        let header = any::<(u64, [u8; 32], String)>().prop_map(|(position, sum, address)| Header {
+            position,
+            checksum: Checksum::from_bytes(sum),
+            address,
+        });
+        (option::of(header), any::<bool>(), vec(any::<u8>(), 0..40)).prop_map(|(header, last, bytes)| Chunk {
+            header,
+            last,
+            bytes: bytes.into(),
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn requests_and_responses_round_trip(transfer: u64, query in queries(), chunk in option::of(chunks())) {
+            let request = Request { learner: node(3), transfer, query };
+            prop_assert_eq!(Request::decode(request.encode()), Ok(request));
+            let response = Response { transfer, chunk };
+            prop_assert_eq!(Response::decode(response.encode()), Ok(response));
+        }
+
+        #[test]
+        fn a_truncated_request_is_rejected(query in queries(), cut in any::<prop::sample::Index>()) {
+            let bytes = Request { learner: node(3), transfer: 1, query }.encode();
+            prop_assert!(Request::decode(bytes.slice(..cut.index(bytes.len()))).is_err());
+        }
+
+        #[test]
+        fn decoding_never_panics(kind in 0u8..6, bytes in vec(any::<u8>(), 0..80)) {
+            let _ = Request::decode([&[1; 12][..], &[kind], &bytes].concat().into());
+            let _ = Response::decode([&[1; 8][..], &[kind], &bytes].concat().into());
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! A member that was left out of a round follows it without sending anything.
+//!
+//! It receives the participants' states and `Ready` messages in the same order as they do, so it knows the winner, the epoch, and
+//! where the epoch begins. With the winner's state it enters the epoch there; otherwise it becomes a learner.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Instant,
+};
+
+use quorate_types::NodeId;
+
+use super::{
+    Replica,
+    phase::{EpochStart, Phase},
+};
+use crate::{
+    checksum::Checksum,
+    electorate::Proposal,
+    epoch::Epoch,
+    io::Reason,
+    message::{MemberState, RoundId},
+    sync::{self, CatchUp},
+};
+
+/// A round of other members.
+#[derive(Debug)]
+pub(super) struct Observer {
+    round: RoundId,
+    participants: BTreeSet<NodeId>,
+    proposal: Option<Proposal>,
+    states: BTreeMap<NodeId, MemberState>,
+    ready: BTreeMap<NodeId, (Epoch, Checksum)>,
+}
+
+impl Observer {
+    pub(super) fn new(round: RoundId, participants: BTreeSet<NodeId>, proposal: Option<Proposal>) -> Self {
+        Self { round, participants, proposal, states: BTreeMap::new(), ready: BTreeMap::new() }
+    }
+}
+
+impl Replica {
+    /// The observer of this round, if `from` takes part in it. A round that makes progress is not interrupted.
+    fn observer(&mut self, now: Instant, from: NodeId, round: RoundId) -> Option<&mut Observer> {
+        let is_observed =
+            |observer: &Observer| observer.round == round && observer.participants.contains(&from);
+        if !matches!(&self.phase, Phase::Excluded(Some(observer)) if is_observed(observer)) {
+            self.stats.messages_out_of_place += 1;
+            return None;
+        }
+        self.arm(now, self.settings.rejoin_delay);
+        match &mut self.phase {
+            Phase::Excluded(observer) => observer.as_deref_mut(),
+            _ => None,
+        }
+    }
+
+    pub(super) fn observe_state(&mut self, now: Instant, from: NodeId, round: RoundId, state: MemberState) {
+        if let Some(observer) = self.observer(now, from, round) {
+            observer.states.insert(from, state);
+        }
+    }
+
+    pub(super) fn observe_ready(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        round: RoundId,
+        ready: (Epoch, Checksum),
+    ) {
+        let Some(observer) = self.observer(now, from, round) else { return };
+        observer.ready.insert(from, ready);
+        let count = observer.participants.len();
+        if (observer.states.len(), observer.ready.len()) == (count, count)
+            && let Phase::Excluded(Some(observer)) = std::mem::replace(&mut self.phase, Phase::Excluded(None))
+        {
+            self.observed_epoch(*observer);
+        }
+    }
+
+    /// All participants are ready: their epoch begins here. If this replica cannot enter it, it asks for a round later.
+    fn observed_epoch(&mut self, observer: Observer) {
+        let Observer { participants, proposal, states, ready, .. } = observer;
+        let Some(group) = &self.group else { return };
+        let (winner, epoch) = (sync::winner(&states), sync::next_epoch(group.ring, &states));
+        let target = &states[&winner];
+        let has_begun = ready.values().all(|ready| *ready == (epoch, target.checksum));
+        if !has_begun || self.promised.max(self.epoch) >= epoch || !self.support_learners(&participants) {
+            return;
+        }
+        self.levels.agree(&participants);
+        // After a downgrade. The others start another round when they get this replica's announcement.
+        if self.cluster_level() > self.settings.level {
+            return;
+        }
+        self.forgot.clear();
+        self.unheard.clear();
+        self.start_at = None;
+        let start = EpochStart { epoch, electorate: proposal.map(|proposal| proposal.next), participants };
+        let (common, diverged) = match sync::catch_up(target, &self.own_state()) {
+            CatchUp::Nothing => {
+                self.epochs = target.epochs.clone();
+                self.builder.put_epochs(&self.epochs);
+                self.stats.epochs_followed += 1;
+                return self.enter_late(start, 0);
+            }
+            CatchUp::Delta => (self.tree.version(), false),
+            CatchUp::Index { common } => (common, self.detect_divergence(winner, target.version, common)),
+        };
+        self.reason = Reason::LeftOut;
+        self.start_learning(start, common, diverged);
+    }
+}

@@ -1,0 +1,102 @@
+//! The source of a snapshot transfer: a replica in the epoch serves its tree as it was at one position, and goes on writing.
+//!
+//! A snapshot shares its contents with the live tree. There is at most one per learner, and none outlives the epoch.
+
+use bytes::Bytes;
+use quorate_types::NodeId;
+
+use super::{Replica, phase::Phase};
+use crate::{
+    epoch::Epoch,
+    fetch::{Chunk, Header, Query, Request, Response},
+    log::Log,
+    message::Message,
+    path::ConfigPath,
+    transfer::Job,
+    tree::Tree,
+    wire::WireError,
+};
+
+/// The longest address that is passed on, in bytes.
+const ADDRESS_MAX: usize = 512;
+
+/// The tree and the log at one position, with the stream that the learner is reading.
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    transfer: u64,
+    tree: Tree,
+    log: Log,
+    job: Job,
+}
+
+impl Replica {
+    /// Names the file of the tree that has this node's address. Learners get its content with a snapshot, because their own
+    /// tree may be empty.
+    pub fn set_address_file(&mut self, path: ConfigPath) {
+        self.address_file = Some(path);
+    }
+
+    /// Answers another replica's [`Output::Fetch`](crate::Output::Fetch). No output follows from it.
+    ///
+    /// # Errors
+    /// [`WireError`] when the bytes are not a request.
+    pub fn serve(&mut self, request: Bytes) -> Result<Bytes, WireError> {
+        let request = Request::decode(request)?;
+        Ok(Response { transfer: request.transfer, chunk: self.continue_stream(request) }.encode())
+    }
+
+    /// A request that came through the group, at the same place in the order for all members.
+    pub(super) fn fetch_message(&mut self, from: NodeId, to: NodeId, request: Bytes) {
+        let Some(request) = Request::decode(request).ok().filter(|request| request.learner == from) else {
+            return self.stats.messages_malformed += 1;
+        };
+        let (me, transfer) = (self.settings.node, request.transfer);
+        if let (Phase::Active(active), Query::Open { .. } | Query::Close) = (&mut self.phase, &request.query)
+        {
+            active.snapshots.remove(&from);
+        }
+        let chunk = match request.query {
+            Query::Open { .. } if from == me => return self.snapshot_taken(transfer),
+            Query::Close => return,
+            _ if to != me => return,
+            Query::Open { epoch, sums } => self.open_snapshot(from, transfer, epoch, &sums),
+            Query::Entries(_) | Query::Next => self.continue_stream(request),
+        };
+        self.send_bulk(Message::Fetched { to: from, response: Response { transfer, chunk }.encode() });
+    }
+
+    fn open_snapshot(&mut self, learner: NodeId, transfer: u64, epoch: Epoch, sums: &[u64]) -> Option<Chunk> {
+        let (history, address) = (self.history(), self.address());
+        let Phase::Active(active) = &mut self.phase else { return None };
+        if active.epoch != epoch {
+            return None;
+        }
+        let header = Header { position: active.ledger.position(), checksum: self.tree.checksum(), address };
+        let job = Job::index(learner, sums, history, &self.tree, &self.log);
+        let snapshot = Snapshot { transfer, tree: self.tree.clone(), log: self.log.clone(), job };
+        active.snapshots.insert(learner, snapshot);
+        self.stats.snapshots_served += 1;
+        // This response goes through the ring, so it carries no data.
+        Some(Chunk { header: Some(header), last: false, bytes: Bytes::new() })
+    }
+
+    fn continue_stream(&mut self, Request { learner, transfer, query }: Request) -> Option<Chunk> {
+        let Phase::Active(active) = &mut self.phase else { return None };
+        let snapshot = active.snapshots.get_mut(&learner).filter(|snapshot| snapshot.transfer == transfer)?;
+        match query {
+            Query::Entries(inodes) => snapshot.job = Job::entries(learner, &inodes),
+            Query::Next => {}
+            // Only the group's order gives these a meaning.
+            Query::Open { .. } | Query::Close => return None,
+        }
+        let piece = snapshot.job.next_piece(&snapshot.tree, &snapshot.log);
+        self.stats.transfer_bytes_sent += piece.bytes.len() as u64;
+        Some(Chunk { header: None, last: piece.last, bytes: piece.bytes })
+    }
+
+    fn address(&self) -> String {
+        let file = self.address_file.as_ref().and_then(|path| self.tree.get(path));
+        let text = file.and_then(|file| str::from_utf8(file.content()).ok());
+        text.filter(|text| text.len() <= ADDRESS_MAX).unwrap_or_default().trim().to_owned()
+    }
+}

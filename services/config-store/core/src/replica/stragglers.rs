@@ -1,0 +1,189 @@
+//! Rounds that do not wait for a slow or far-behind minority. See `docs/protocols/replication.md`, "Slow members and learners".
+//!
+//! Such a round is restarted with fewer participants. That is safe for any quorum, so all that is decided here affects
+//! availability only. The members that are left out enter the epoch on their own (`observer.rs`, `learner.rs`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use quorate_types::NodeId;
+
+use super::{Replica, phase::Phase};
+use crate::{
+    level::Feature,
+    message::MemberState,
+    sync::{self, CatchUp},
+};
+
+/// How much longer each further member waits before it acts in place of a slow one.
+pub(super) const QUICK_STEP: Duration = Duration::from_millis(50);
+/// The largest transfer that the other participants wait for, in bytes.
+const ROUND_TRANSFER_MAX: usize = 64 * 1024;
+/// About the size of a log record, or of an entry without its content.
+const ITEM_BYTES: usize = 128;
+
+/// How to restart a round that is delayed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Remedy {
+    /// With the participants that have responded.
+    Narrow,
+    /// With all members: a participant of a narrowed round is slow, and one that was left out may not be.
+    Widen,
+}
+
+/// Times one step of a round: the states, or the `Ready` messages.
+#[derive(Debug)]
+pub(super) struct StepTimer {
+    started: Instant,
+    due: Option<(Remedy, Instant)>,
+    /// This replica has sent a new start, which ends the round.
+    pub(super) has_restarted: bool,
+}
+
+impl StepTimer {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { started: now, due: None, has_restarted: false }
+    }
+}
+
+impl Replica {
+    /// Whether all these nodes announced that they support learners.
+    pub(super) fn support_learners<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
+        let level = Feature::Learners.level();
+        self.settings.level >= level && nodes.into_iter().all(|node| self.levels.supported_by(*node) >= level)
+    }
+
+    /// Whether a round may go on with these participants only. Blank ones do not count, which satisfies rule 7. A member that
+    /// is known to run an older release is waited for, because it catches up only in a round.
+    fn suffice(&self, states: &BTreeMap<NodeId, MemberState>, nodes: &BTreeSet<NodeId>) -> bool {
+        let Some(view) = self.view.as_ref().filter(|_| self.may_start()) else { return false };
+        let remembers = |node: &NodeId| states.get(node).is_some_and(|state| !state.is_blank());
+        let voters: Vec<NodeId> = nodes.iter().copied().filter(remembers).collect();
+        let announced = self.members().iter().filter(|node| self.levels.announced.contains_key(node));
+        view.check(&voters).is_ok()
+            && self.support_learners(nodes.iter().chain(announced))
+            && self.satisfies_electorates(states, nodes)
+    }
+
+    /// Whether a member whose state is unknown may be left out early. After a start of the whole cluster, or an override of the
+    /// expected votes, it may be the only one with the newest writes, and gets the full exchange timeout.
+    fn may_skip_unknown(&self) -> bool {
+        let is_overridden = self.view.as_ref().is_some_and(|view| {
+            let configured = view.votes.values().sum::<u32>() as usize + view.absent.len();
+            (view.expected_votes as usize) < configured
+                && view.changing_rule.as_ref().is_none_or(|rule| rule.is_forced)
+        });
+        self.begun.is_some() && !is_overridden
+    }
+
+    /// What this replica would do about the present step, and who has responded in it.
+    fn remedy(&self) -> Option<(Remedy, BTreeSet<NodeId>)> {
+        let (participants, responded, is_enough) = match &self.phase {
+            Phase::Exchange(exchange) => {
+                let responded: BTreeSet<NodeId> = exchange.states.keys().copied().collect();
+                let is_enough = self.may_skip_unknown() && self.suffice(&exchange.states, &responded);
+                (&exchange.participants, responded, is_enough)
+            }
+            Phase::Update(update) => {
+                (&update.participants, update.ready.clone(), self.suffice(&update.states, &update.ready))
+            }
+            _ => return None,
+        };
+        if !responded.contains(&self.settings.node) || !self.may_start() {
+            return None;
+        }
+        if is_enough {
+            return Some((Remedy::Narrow, responded));
+        }
+        (self.may_widen && participants.len() < self.members().len() && self.support_learners(&responded))
+            .then_some((Remedy::Widen, responded))
+    }
+
+    fn step_timer(&mut self) -> Option<&mut StepTimer> {
+        match &mut self.phase {
+            Phase::Exchange(exchange) => Some(&mut exchange.timer),
+            Phase::Update(update) => Some(&mut update.timer),
+            _ => None,
+        }
+    }
+
+    /// When [`Self::watch_stragglers`] acts.
+    pub(super) fn straggler_deadline(&self) -> Option<Instant> {
+        let timer = match &self.phase {
+            Phase::Exchange(exchange) => &exchange.timer,
+            Phase::Update(update) => &update.timer,
+            _ => return None,
+        };
+        timer.due.map(|(_, at)| at)
+    }
+
+    /// Restarts a round that a minority delays. The stragglers get at least as long again as the others took.
+    pub(super) fn watch_stragglers(&mut self, now: Instant) {
+        let (remedy, me, wait) = (self.remedy(), self.settings.node, self.settings.straggler_wait);
+        let Some(timer) = self.step_timer() else { return };
+        let Some((remedy, responded)) = remedy.filter(|_| !timer.has_restarted) else {
+            timer.due = None;
+            return;
+        };
+        let at = timer.due.filter(|(planned, _)| *planned == remedy).map(|(_, at)| at).unwrap_or_else(|| {
+            let wait = wait.max(now.saturating_duration_since(timer.started));
+            let rank = u32::try_from(responded.range(..me).count()).expect("a group is far below 2^32");
+            now + if remedy == Remedy::Widen { wait * 2 } else { wait } + QUICK_STEP * rank
+        });
+        timer.due = Some((remedy, at)).filter(|_| at > now);
+        if at > now {
+            return;
+        }
+        timer.has_restarted = true;
+        match remedy {
+            Remedy::Narrow => self.narrow(responded, "slow"),
+            Remedy::Widen => self.start_round_of(self.members().to_vec()),
+        }
+    }
+
+    /// At the winner: restarts the round without participants that need a large transfer, if the others suffice.
+    pub(super) fn leave_out_far_behind(
+        &mut self,
+        target: &MemberState,
+        states: &BTreeMap<NodeId, MemberState>,
+    ) -> bool {
+        let near = states.iter().filter(|(_, state)| self.is_near(target, state));
+        let near: BTreeSet<NodeId> = near.map(|(node, _)| *node).collect();
+        let narrows = near.len() < states.len() && self.suffice(states, &near);
+        if narrows {
+            self.narrow(near, "far behind");
+        }
+        narrows
+    }
+
+    fn is_near(&self, target: &MemberState, state: &MemberState) -> bool {
+        let bytes = match sync::catch_up(target, state) {
+            CatchUp::Nothing => 0,
+            CatchUp::Delta => {
+                let inodes = self.log.after(state.version).map(|record| record.change.inode);
+                let entries =
+                    BTreeSet::from_iter(inodes).into_iter().filter_map(|inode| self.tree.entry(inode));
+                let contents: usize = entries.map(|entry| ITEM_BYTES + entry.content().len()).sum();
+                contents + ITEM_BYTES * self.log.after(state.version).count()
+            }
+            CatchUp::Index { .. } => {
+                self.tree.byte_count() + ITEM_BYTES * (self.tree.entry_count() + self.log.after(0).count())
+            }
+        };
+        bytes <= ROUND_TRANSFER_MAX
+    }
+
+    fn narrow(&mut self, participants: BTreeSet<NodeId>, cause: &str) {
+        let without: Vec<u32> = self
+            .members()
+            .iter()
+            .filter(|node| !participants.contains(node))
+            .map(|node| node.get())
+            .collect();
+        tracing::info!(node = %self.settings.node, ?without, cause, "continuing without members; they catch up on their own");
+        self.stats.rounds_narrowed += 1;
+        self.start_round_of(participants.into_iter().collect());
+    }
+}
