@@ -160,13 +160,15 @@ mod tests {
 
     fn with_device(settings: &str) -> Cluster {
         let mut cluster = Cluster::default();
-        cluster.set_conf(&format!(
-            "totem {{\nversion: 2\ncluster_name: lab\n}}\n\
+        let text = format!(
+            "totem {{\nversion: 2\ncluster_name: lab\nconfig_version: 1\n}}\n\
              nodelist {{\nnode {{\nname: hp1\nnodeid: 1\nring0_addr: 10.0.0.1\n}}\n\
              node {{\nname: hp2\nnodeid: 2\nring0_addr: 10.0.0.2\n}}\n}}\n\
              quorum {{\nprovider: corosync_votequorum\n\
              device {{\nmodel: net\nvotes: 1\n{settings}\nnet {{\nhost: 10.0.0.9\n}}\n}}\n}}\n"
-        ));
+        );
+        ClusterConf::parse(&text).unwrap();
+        cluster.set_conf(&text);
         cluster
     }
 
