@@ -22,8 +22,16 @@ fn run_with(ailment: Ailment, mutation: Option<Mutation>) -> Report {
 }
 
 #[test]
-fn a_node_with_a_slow_disk_catches_up_as_a_learner_while_the_others_write() {
+fn a_node_with_a_slow_disk_does_not_stall_the_others() {
     let report = run_with(Ailment::SlowDisk(5000), None);
+
+    assert_eq!(report.violation, None);
+    assert!(report.tally.acknowledged > 200, "{:?}", report.tally);
+}
+
+#[test]
+fn a_wiped_node_catches_up_as_a_learner_while_the_others_write() {
+    let report = run_with(Ailment::WipedStore, None);
 
     assert_eq!(report.violation, None);
     assert!(report.tally.snapshots > 0 && report.tally.acknowledged > 200, "{:?}", report.tally);
