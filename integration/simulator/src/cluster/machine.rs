@@ -27,6 +27,8 @@ pub(super) struct Machine {
     ring_seq: u64,
     tracking: Option<u32>,
     store: BTreeMap<(Space, Bytes), Bytes>,
+    /// For [`Mutation::TearBatch`]: the keys in the second half of the last batch, with the values that they had before.
+    torn: Vec<((Space, Bytes), Option<Bytes>)>,
     mutation: Option<Mutation>,
 }
 
@@ -36,7 +38,7 @@ impl Machine {
         let processes =
             Daemon::ALL.map(|daemon| Process::new(Disk::new(rng.fork(daemon as u64), setup.disk)));
         let (ring_seq, mutation) = (setup.ring_seq, setup.mutation);
-        Self { processes, ring_seq, tracking: None, store: BTreeMap::new(), mutation }
+        Self { processes, ring_seq, tracking: None, store: BTreeMap::new(), torn: Vec::new(), mutation }
     }
 
     pub(super) fn process(&self, daemon: Daemon) -> &Process {
@@ -110,6 +112,11 @@ impl Machine {
     }
 
     fn store(&mut self, batch: &Batch) {
+        if self.mutation == Some(Mutation::TearBatch) {
+            let keys =
+                batch.writes[batch.writes.len() / 2..].iter().map(|write| (write.space, write.key.clone()));
+            self.torn = keys.map(|key| (key.clone(), self.store.get(&key).cloned())).collect();
+        }
         for write in &batch.writes {
             let key = (write.space, write.key.clone());
             match &write.value {
@@ -124,13 +131,16 @@ impl Machine {
     pub(super) fn stop(&mut self, daemon: Daemon) -> Vec<Event> {
         let process = self.process_mut(daemon);
         process.stop();
-        let mut survivors = process.disk.crash();
-        if self.mutation == Some(Mutation::TearBatch)
-            && let Some(DiskWrite::Store(batch, _)) = survivors.last_mut()
-        {
-            batch.writes.truncate(batch.writes.len() / 2);
-        }
+        let survivors = process.disk.crash();
         let mut events: Vec<Event> = survivors.iter().filter_map(|write| self.apply(write)).collect();
+        if daemon == Daemon::Config {
+            for (key, before) in self.torn.drain(..) {
+                match before {
+                    Some(value) => self.store.insert(key, value),
+                    None => self.store.remove(&key),
+                };
+            }
+        }
         events.push(match daemon {
             Daemon::Membership => Event::MembershipStopped,
             Daemon::Quorum => Event::QuorumStopped,
