@@ -3,7 +3,7 @@
 /// The major and the minor number at the start of a version.
 #[must_use]
 pub fn major_minor(version: &str) -> Option<(u32, u32)> {
-    let mut parts = version.split('.').map(|part| part.parse().ok());
+    let mut parts = version.split(['.', '+']).map(|part| part.parse().ok());
     Some((parts.next()??, parts.next()??))
 }
 
@@ -38,6 +38,7 @@ mod tests {
         }
         let why = too_old("7.2.22", "pc-i440fx-10.0").expect("it is too old");
         assert!(why.contains("QEMU 7.2.22") && why.contains("10.0 or later"), "{why}");
+        assert!(too_old("9.2.0", "pc-q35-10.0+pve1").is_some());
         assert!(too_old("", "pc").is_some());
     }
 

@@ -22,7 +22,8 @@ const VM: &str = "nodes/a/qemu-server/100.conf";
 #[test]
 fn each_file_is_checked_against_its_own_table() {
     for (path, text, expected) in [
-        ("nodes/a/qemu-server/100.conf", "bios: ovmf\nballoon: 64\n", "rejected bios, ignored balloon"),
+        ("nodes/a/qemu-server/100.conf", "arch: aarch64\nhugepages: 2\n", "rejected arch, ignored hugepages"),
+        ("virtual-guest/cpu-models.conf", "cpu-model: a\n\tflags avx\n", "rejected cpu-model:a"),
         ("nodes/a/lxc/101.conf", "hostname: a\ndev0: /dev/null\n", "rejected dev0"),
         ("datacenter.cfg", "migration: secure\nmax_workers: 4\n", "ignored max_workers"),
         ("storage.cfg", "lvmthin: thin\n\tvgname pve\n", "rejected lvmthin:thin"),

@@ -31,24 +31,24 @@ fn the_reference_page_is_up_to_date() {
 #[test]
 fn settings_that_change_isolation_durability_firmware_or_devices_are_rejected() {
     for line in [
-        "net0: virtio=BC:24:11:00:00:01,bridge=vmbr0,tag=10",
-        "net0: virtio,bridge=vmbr0,trunks=10;20",
+        "net0: virtio=BC:24:11:00:00:01,bridge=vmbr0,tag=4095",
+        "net0: virtio,bridge=vmbr0,trunks=20-10",
         "net0: virtio,bridge=vmbr0,tga=10",
-        "net0: virtio,bridge=vmbr0,tag =10",
+        "net0: virtio,bridge=vmbr0,tag =x",
         "net0: virtio,link_down=maybe",
-        "net0: virtio,rate=1",
+        "net0: virtio,rate=-1",
         "net32: virtio",
         "scsi01: local:100/a.raw",
-        "scsi0: local:100/a.raw,snapshot=1",
-        "scsi0: local:100/a.raw,mbps_wr=1",
+        "scsi0: local:100/a.raw,scsiblock=1",
+        "scsi0: local:100/a.raw,mbps_wr=fast",
         "scsi0: local:100/a.raw,cache=sometimes",
-        "bios: ovmf",
+        "cpu: host,flags=+avx",
         "bios: nonsense",
-        "tpmstate0: local:100/a.raw,version=v2.0",
-        "hostpci0: 0000:7f:1f.7",
-        "usb13: host=ffff:ffff",
+        "tpmstate0: local:100/a.qcow2,format=qcow2",
+        "hostpci0: 0000:7f:1f.7,mdev=a",
+        "usb13: mapping=a",
         "serial0: /dev/ttyS0",
-        "machine: q35,viommu=intel",
+        "machine: q35,viommu=amd",
         "machine: q35,pc",
         "memory: 2G",
         "cores: 99999999999",
@@ -76,10 +76,10 @@ fn the_defaults_of_the_proxmox_wizard_are_not_rejected() {
         ("net0: virtio=BC:24:11:00:00:01,bridge=vmbr0,firewall=1", Support::Implemented),
         ("numa: 0", Support::Implemented),
         ("ostype: l26", Support::Implemented),
-        ("ostype: win11", Support::Ignored),
-        ("scsi0: local:100/a.qcow2,iothread=1,size=32G", Support::Ignored),
-        ("vmgenid: 11111111-2222-3333-4444-555555555555", Support::Ignored),
-        ("agent: 1", Support::Ignored),
+        ("ostype: win11", Support::Implemented),
+        ("scsi0: local:100/a.qcow2,iothread=1,size=32G", Support::Implemented),
+        ("vmgenid: 11111111-2222-3333-4444-555555555555", Support::Implemented),
+        ("agent: 1", Support::Implemented),
         ("unused256: local:100/a.raw", Support::Ignored),
         ("startup: order=first", Support::Ignored),
         ("something-new: 1", Support::Ignored),
@@ -91,13 +91,16 @@ fn the_defaults_of_the_proxmox_wizard_are_not_rejected() {
 #[test]
 fn a_finding_names_key_option_and_consequence_but_no_secret() {
     assert_eq!(
-        lines(&VM.check("net1", "virtio,queues=2,tag=20")),
+        lines(&VM.check("net1", "virtio,host-tunnel=1,tag=0")),
         [
-            "rejected net1: 'tag' is not supported: the NIC would join the bridge's untagged network",
-            "ignored net1: 'queues=2' is ignored: the NIC has one queue"
+            "rejected net1: invalid value 'tag=0'; expected 1 to 4094",
+            "ignored net1: 'host-tunnel' is ignored: QEMU's default for tunnel offloads applies"
         ]
     );
-    assert_eq!(lines(&VM.check("bios", "uefi")), ["rejected bios: invalid value 'uefi'; expected seabios"]);
+    assert_eq!(
+        lines(&VM.check("bios", "uefi")),
+        ["rejected bios: invalid value 'uefi'; expected seabios, ovmf"]
+    );
     assert!(!lines(&VM.check("cipassword", "hunter2"))[0].contains("hunter2"));
 }
 

@@ -93,7 +93,7 @@ fn check_entries(kind: GuestKind, vmid: Vmid, entries: &[ConfigEntry]) -> Result
     for ConfigEntry { key, value } in entries {
         // A typo gets the same error as it does for root.
         match kind {
-            _ if keys::HOST_ACCESS_KEYS.contains(&key.as_str()) => {}
+            _ if keys::gives_host_access(key) => {}
             GuestKind::Vm => keys::check(key, value)?,
             GuestKind::Container => container::keys::check(key, value)?,
         }

@@ -5,11 +5,9 @@ use std::{collections::BTreeSet, sync::Arc};
 use quorate_client::{Priority, Transaction};
 use quorate_formats::{
     guest::{
-        Drive, ReadError, VmConfig, VolumeId,
+        VmConfig, VolumeId,
         container::{self, Interface},
-        drive::{Medium, Slot},
-        keys,
-        network::{self, Nic},
+        keys, network,
         references::{self, Target},
         settings,
     },
@@ -23,7 +21,7 @@ use crate::{
     error::Error,
     guests::{Guests, LoadedConfig},
     life_cycle::check_lock,
-    migration,
+    migration, new_values,
 };
 
 /// GiB in thousandths.
@@ -115,37 +113,8 @@ impl Guests {
         for ConfigEntry { key, value } in entries {
             config.set(key, &self.resolve_value(vmid, key, value, allocated).await?);
         }
+        new_values::add_defaults(config).await;
         Ok(())
-    }
-
-    /// Completes a value: allocates a new disk, or generates a NIC's MAC address.
-    async fn resolve_value(
-        &self,
-        vmid: Vmid,
-        key: &str,
-        value: &str,
-        allocated: &mut Vec<VolumeId>,
-    ) -> Result<String, Error> {
-        if let Some(number) = network::number_of(key) {
-            let nic = Nic::parse(number, value).map_err(|source| ReadError::Nic { number, source })?;
-            let address = nic.mac.clone().unwrap_or_else(|| network::address_of(rand::random()));
-            return Ok(nic.with_address(&address));
-        }
-        let Some(slot) = Slot::of(key) else { return Ok(value.trim().to_owned()) };
-        let drive = Drive::parse(slot, value).map_err(|source| ReadError::Drive { slot, source })?;
-        let Medium::New { storage, size } = &drive.medium else {
-            if let Some(volume) = drive.volume() {
-                self.check_volume(volume).await?;
-            }
-            return Ok(drive.to_string());
-        };
-        let format = drive.options.get("format").map(str::parse).transpose()?;
-        let bytes = (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT);
-        self.check_content(storage, GuestKind::Vm).await?;
-        let volume = self.allocate(storage, vmid, bytes, format, "").await?;
-        let id: VolumeId = volume.volume_id.parse()?;
-        allocated.push(id.clone());
-        Ok(drive.with_volume(id, Some(&property::print_size(bytes))).to_string())
     }
 
     /// Changes a configuration.
@@ -162,6 +131,7 @@ impl Guests {
         match loaded.kind {
             GuestKind::Vm => {
                 check(entries)?;
+                entries.iter().try_for_each(|entry| new_values::check_tpm_version(&loaded.config, entry))?;
                 delete.iter().try_for_each(|key| keys::check_delete(key))?;
             }
             GuestKind::Container => {

@@ -261,6 +261,24 @@ pub enum Error {
         /// The error output of QEMU, or the OS error.
         reason: String,
     },
+    /// The node cannot provide what a setting of a VM needs.
+    #[error("guest {vmid} cannot start on this node: {key}: {reason}")]
+    HostLacks {
+        /// The guest.
+        vmid: u32,
+        /// The key.
+        key: String,
+        /// What is missing, and the remedy.
+        reason: String,
+    },
+    /// The guest agent is missing, silent, or has rejected a command.
+    #[error("guest agent of VM {vmid}: {reason}")]
+    Agent {
+        /// The guest.
+        vmid: u32,
+        /// The cause.
+        reason: String,
+    },
     /// A QMP command failed.
     #[error("QMP error for guest {vmid}")]
     Qmp {
@@ -369,6 +387,16 @@ impl Error {
     pub(crate) fn file(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { path, source }
+    }
+
+    /// For `map_err`: a setting of this guest that cannot be used.
+    pub(crate) fn setting(vmid: Vmid) -> impl Fn(KeyError) -> Self {
+        move |KeyError { key, reason }| Self::InvalidSetting { vmid: vmid.get(), key, reason }
+    }
+
+    /// For `map_err`: why this node cannot provide what a key needs.
+    pub(crate) fn host_lacks(vmid: Vmid, key: &str) -> impl Fn(String) -> Self {
+        move |reason| Self::HostLacks { vmid: vmid.get(), key: key.to_owned(), reason }
     }
 
     /// For `map_err`: a QMP error of this VM.
@@ -481,6 +509,10 @@ impl Error {
                 (FailedPrecondition, Reason::ConfigMalformed, vec![vmid(id), ("key", key.clone())])
             }
             Self::Qemu { vmid: id, .. } => (FailedPrecondition, Reason::QemuFailed, vec![vmid(id)]),
+            Self::HostLacks { vmid: id, key, .. } => {
+                (FailedPrecondition, Reason::QemuFailed, vec![vmid(id), ("key", key.clone())])
+            }
+            Self::Agent { vmid: id, .. } => (FailedPrecondition, Reason::AgentFailed, vec![vmid(id)]),
             Self::Qmp { vmid: id, .. } => (FailedPrecondition, Reason::QmpFailed, vec![vmid(id)]),
             Self::MonitorRejected(_) => (InvalidArgument, Reason::MonitorRefused, vec![]),
             Self::ShutdownTimeout { vmid: id, .. } => {

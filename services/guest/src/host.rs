@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    os::unix::fs::MetadataExt as _,
     path::Path,
     process::Stdio,
     time::{Duration, Instant},
@@ -10,14 +11,20 @@ use std::{
 use quorate_formats::version::{is_earlier_release, too_old};
 use quorate_proto::guest::v1::GetHostResponse;
 use quorate_types::Vmid;
-use tokio::{process::Command, sync::Mutex};
+use tokio::{io::AsyncWriteExt as _, process::Command, sync::Mutex};
 
-use crate::{container, guests::Guests, qemu::launch::QEMU};
+use crate::{
+    container,
+    guests::Guests,
+    qemu::launch::{QEMU, START_TIMEOUT},
+};
 
 /// How long the program may take to name its version.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a version counts: the package may be upgraded.
 const CACHE_TTL: Duration = Duration::from_secs(60);
+/// How long QEMU may take to test a CPU model.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The oldest QEMU that is known to work.
 const OLDEST_QEMU: &str = "7.2";
 
@@ -33,12 +40,17 @@ pub(crate) struct Host {
 struct CachedVersion(Mutex<Option<(Instant, String)>>);
 
 impl Host {
-    pub(crate) async fn describe(&self, guests: &Guests) -> GetHostResponse {
+    pub(crate) async fn describe(&self, guests: &Guests, cpu: &str) -> GetHostResponse {
         GetHostResponse {
             qemu_version: self.qemu.version(QEMU, parse_qemu_version).await,
-            kvm: has_kvm(),
+            kvm: kvm_flag().is_some(),
             processes: guests.running_vmids().into_iter().map(Vmid::get).collect(),
             lxc_version: self.lxc.version("lxc-start", container::version).await,
+            cpu_problem: if cpu.is_empty() {
+                String::new()
+            } else {
+                probe_cpu(cpu).await.unwrap_or_default()
+            },
         }
     }
 }
@@ -62,12 +74,75 @@ impl CachedVersion {
     }
 }
 
-/// Whether the host's processors can virtualise and KVM is there. Opening the device proves nothing: it opens where no guest
-/// runs.
-pub(crate) fn has_kvm() -> bool {
+/// The CPU flag `vmx` or `svm`, if the host has one and `/dev/kvm`. Opening the device proves nothing: it opens where no guest runs.
+pub(crate) fn kvm_flag() -> Option<&'static str> {
     let processors = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let flags = processors.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
-    Path::new("/dev/kvm").exists() && flags.split_whitespace().any(|flag| flag == "vmx" || flag == "svm")
+    let found =
+        ["vmx", "svm"].into_iter().find(|wanted| flags.split_whitespace().any(|flag| flag == *wanted));
+    found.filter(|_| Path::new("/dev/kvm").exists())
+}
+
+/// The version of the installed QEMU. Every start needs it, so it is cached until the program is replaced.
+pub(crate) async fn qemu_version() -> Option<String> {
+    static CACHED: Mutex<Option<((u64, i64), String)>> = Mutex::const_new(None);
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let program =
+        std::env::split_paths(&path).find_map(|directory| fs::metadata(directory.join(QEMU)).ok())?;
+    let identity = (program.ino(), program.ctime());
+    let mut cached = CACHED.lock().await;
+    if cached.as_ref().is_none_or(|(known, _)| *known != identity) {
+        let mut command = Command::new(QEMU);
+        command.arg("--version").stdin(Stdio::null()).kill_on_drop(true);
+        let output = tokio::time::timeout(START_TIMEOUT, command.output()).await.ok()?.ok()?;
+        *cached = Some((identity, parse_qemu_version(&String::from_utf8_lossy(&output.stdout))?));
+    }
+    cached.as_ref().map(|(_, version)| version.clone())
+}
+
+/// Why QEMU rejects a value of `-cpu` on this node. `None` if it accepts it, or does not finish; the start then decides.
+async fn probe_cpu(cpu: &str) -> Option<String> {
+    let mut command = Command::new(QEMU);
+    command.args([
+        "-S",
+        "-nodefaults",
+        "-no-user-config",
+        "-display",
+        "none",
+        "-m",
+        "16",
+        "-monitor",
+        "stdio",
+    ]);
+    command.args(["-accel", if kvm_flag().is_some() { "kvm" } else { "tcg" }, "-cpu", cpu]);
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().ok()?;
+    let mut monitor = child.stdin.take()?;
+    // Fails if QEMU has exited already.
+    let _ = monitor.write_all(b"quit\n").await;
+    let output = tokio::time::timeout(PROBE_TIMEOUT, child.wait_with_output()).await.ok()?.ok()?;
+    let text = String::from_utf8_lossy(&output.stderr);
+    let lines: Vec<&str> =
+        text.lines().map(|line| line.trim_start_matches(QEMU).trim_start_matches(": ")).collect();
+    (!output.status.success()).then(|| lines.join("; "))
+}
+
+/// Runs a program of the host to its end, and returns its standard output, or why it failed.
+pub(crate) async fn run(
+    program: &str,
+    arguments: &[impl AsRef<std::ffi::OsStr>],
+    package: &str,
+) -> Result<Vec<u8>, String> {
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+    match tokio::time::timeout(START_TIMEOUT, command.output()).await {
+        Ok(Ok(output)) if output.status.success() => Ok(output.stdout),
+        Ok(Ok(output)) => {
+            Err(format!("{program} failed: {}", String::from_utf8_lossy(&output.stderr).trim()))
+        }
+        Ok(Err(error)) => Err(format!("cannot run {program}: {error}; is the package {package} installed?")),
+        Err(_) => Err(format!("{program} timed out after {} s", START_TIMEOUT.as_secs())),
+    }
 }
 
 /// Why the QEMU that is installed now is too old, at all or for this machine type; `None`: it is not, or nobody knows.
@@ -91,6 +166,14 @@ fn parse_qemu_version(output: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn qemu_names_the_features_of_a_cpu_model_that_this_node_lacks() {
+        assert_eq!(probe_cpu("kvm64").await, None);
+        // Only Xeon Phi had this feature, and no emulator has it.
+        let problem = probe_cpu("kvm64,+avx512er,enforce=on").await.expect("QEMU rejects it");
+        assert!(problem.contains("avx512er"), "{problem}");
+    }
 
     #[test]
     fn the_qemu_version_is_parsed_from_its_banner() {

@@ -7,13 +7,14 @@
 //! - **One node only**: a guest starts on the node that owns its configuration, with a lease that is acquired in the same
 //!   transaction that checks the configuration. Without quorum, nothing starts.
 //!
-//! A VM start goes through `life_cycle.rs`, `settings.rs`, `lease.rs` and `qemu/launch.rs`.
+//! A VM start goes through `life_cycle.rs`, `settings.rs`, `lease.rs`, `qemu/plan.rs` and `qemu/launch.rs`.
 //!
 //! | file | holds |
 //! |---|---|
 //! | `guests.rs` | [`guests::Guests`]: state shared by all requests, and per-guest locks |
 //! | `life_cycle.rs`, `status.rs` | start, shutdown, stop, suspend, reset; status |
 //! | `config_change.rs`, `snapshot.rs` | create, set, destroy; snapshots |
+//! | `new_values.rs` | what create and set generate: volumes, MAC addresses, UUIDs |
 //! | `qemu/`, `container/` | QEMU and LXC processes |
 //! | `migration/` | the source and target side of a migration |
 //! | `backup/`, `block/` | backup, restore and clone; NBD and image fleecing |
@@ -44,6 +45,7 @@ mod lease;
 mod life_cycle;
 mod metrics;
 mod migration;
+mod new_values;
 mod onboot;
 mod process;
 mod qemu;
@@ -112,6 +114,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("grpc", server.serve(ended.clone()));
     tasks.spawn("leases", lease::release_stale(guests.clone(), ended.clone()));
     tasks.spawn("guards", ha::supervise_guards(guests.clone(), ended.clone()));
+    tasks.spawn("balloons", qemu::balloon::run(guests.clone(), ended.clone()));
     tasks.spawn("clear-up", task::recover_interrupted(guests.clone(), ended.clone()));
     tasks.spawn("host", from_boot_to_shutdown(daemon, guests, ended));
     Ok(tasks.run().await?)

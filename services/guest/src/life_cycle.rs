@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use guest_core::command_line::Running;
 use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, settings::Finding};
 use quorate_types::{GuestKind, Vmid};
@@ -17,8 +18,9 @@ use crate::{
     guests::Guests,
     lease, migration,
     qemu::{
-        isolation,
+        agent, isolation,
         launch::{LaunchOptions, START_TIMEOUT, launch},
+        plan,
     },
     settings,
 };
@@ -39,8 +41,8 @@ pub(crate) struct StartOptions {
     pub(crate) for_ha: bool,
     /// It was stopped only for a backup or a migration, so rejected settings do not keep it down.
     pub(crate) was_running: bool,
-    /// Overrides the configured machine type.
-    pub(crate) machine_type: Option<String>,
+    /// The hardware of the saved memory that the caller is about to load.
+    pub(crate) resumed: Option<Running>,
 }
 
 /// Rejects a guest with a config lock, unless `skip` is set.
@@ -93,7 +95,8 @@ impl Guests {
         lease::acquire(self, vmid, &loaded, changed, &options.node_is_off, ha).await?;
         let (config, guard_epoch) = (&loaded.config, ha.guard_epoch());
         let launch_options =
-            LaunchOptions { vmid, config, machine_type: options.machine_type, incoming: None, guard_epoch };
+            LaunchOptions { vmid, config, resumed: options.resumed, incoming: None, guard_epoch };
+        let paused = options.paused || config.flag("freeze");
         // The wait holds the guest's lease, so that the HA manager does not take the guest for stopped meanwhile.
         let limit = if options.for_ha { HA_OPEN_TIMEOUT } else { START_TIMEOUT };
         let launched = async {
@@ -109,11 +112,11 @@ impl Guests {
         };
         // Persisted before `cont`: after a crash, guestd kills a VM that is still starting and resumes one that it had
         // paused.
-        if let Err(error) = vm.mark_started(!options.paused) {
+        if let Err(error) = vm.mark_started(!paused) {
             vm.terminate().await?;
             return Err(error);
         }
-        if !options.paused {
+        if !paused {
             vm.execute("cont", Value::Null).await?;
             vm.set_paused_by_daemon(false)?;
             vm.query_status().await.map_err(Error::qmp(vmid))?;
@@ -167,7 +170,9 @@ impl Guests {
             return container.wait_for_shutdown(timeout, force).await;
         }
         let Some(vm) = self.vm(vmid) else { return Ok(false) };
-        vm.execute("system_powerdown", Value::Null).await?;
+        if !agent::shut_down(&vm).await {
+            vm.execute("system_powerdown", Value::Null).await?;
+        }
         drop(guest_lock);
         if tokio::time::timeout(timeout, vm.cleaned_up.cancelled()).await.is_ok() {
             return Ok(false);
@@ -177,6 +182,19 @@ impl Guests {
         }
         vm.terminate().await?;
         Ok(true)
+    }
+
+    /// Shuts a VM down and starts it again. A VM that could not start again is left running.
+    pub(crate) async fn reboot(self: &Arc<Self>, vmid: Vmid, timeout: Duration) -> Result<(), Error> {
+        self.check_ha(vmid, false).await?;
+        let guest_lock = self.lock_guest(vmid).await;
+        let config = self.load_latest_vm_config(vmid).await?.config;
+        check_lock(vmid, &config, false)?;
+        self.running_vm(vmid)?;
+        settings::check(vmid, GuestKind::Vm, &config)?;
+        plan::check_restart(self, vmid, &config).await?;
+        self.power_down(vmid, guest_lock, timeout, false).await?;
+        self.start(vmid, StartOptions::default()).await
     }
 
     /// Stops a guest immediately, and returns whether it was running. Works without quorum.

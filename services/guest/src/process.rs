@@ -51,7 +51,12 @@ impl Process {
 
     /// Ends it at once; one that is gone needs nothing.
     pub(crate) fn kill(&self) -> io::Result<()> {
-        match pidfd_send_signal(self.descriptor.get_ref(), Signal::KILL) {
+        self.signal(Signal::KILL)
+    }
+
+    /// Sends a signal; a process that has exited needs none.
+    pub(crate) fn signal(&self, signal: Signal) -> io::Result<()> {
+        match pidfd_send_signal(self.descriptor.get_ref(), signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
             Err(errno) => Err(errno.into()),
         }

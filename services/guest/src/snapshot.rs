@@ -1,15 +1,19 @@
 //! Snapshots: the state of a guest's disks, and of its memory if that is wanted, inside of its qcow2 files.
 //!
 //! In the configuration a snapshot is a section with what was in effect; `vmstate` names the volume that has the memory as well.
+//! The state of a TPM is a raw file, so a snapshot keeps a copy of it in the volume `tpmsnapshot`.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use guest_core::{archive::config::renew_generation, command_line::Running};
 use quorate_client::Priority;
 use quorate_formats::guest::{
-    VmConfig,
+    VmConfig, VolumeId,
     drive::Slot,
+    keys::KeyError,
     references::{self, Disk, Reference},
     runtime::escape_path,
+    state_disk::{TPM, TPM_COPY},
     volume::Format,
 };
 use quorate_proto::guest::v1::Snapshot;
@@ -22,7 +26,7 @@ use crate::{
     error::Error,
     guests::{Guests, LoadedConfig},
     life_cycle::{StartOptions, check_lock},
-    qemu::vm::Vm,
+    qemu::{agent, plan, tpm, vm::Vm},
     storage::{check_not_template, run_qemu_img},
 };
 
@@ -31,7 +35,9 @@ const NAME_MAX: usize = 40;
 /// Pause between two looks at a job of QEMU's.
 const JOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Keys that a snapshot has beside those of its guest.
-const SNAPSHOT_KEYS: [&str; 4] = ["snaptime", "vmstate", "runningmachine", "snapstate"];
+const SNAPSHOT_KEYS: [&str; 4] = ["snaptime", "vmstate", "snapstate", TPM_COPY];
+/// How long QEMU may take to save or load memory. It responds to nothing meanwhile.
+const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
 
 fn check_name(name: &str) -> Result<(), Error> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -58,6 +64,24 @@ fn check_formats<'a>(vmid: Vmid, disks: impl IntoIterator<Item = &'a Disk>) -> R
     if disks.is_empty() { Ok(()) } else { Err(Error::SnapshotImpossible { vmid: vmid.get(), disks }) }
 }
 
+/// Whether a snapshot keeps a copy of this disk, instead of a snapshot inside it.
+fn is_copied(disk: &Disk) -> bool {
+    disk.key == TPM && disk.volume.format() == Format::Raw
+}
+
+/// The volume with a snapshot's copy of the TPM's state.
+fn tpm_copy(snapshot: &VmConfig) -> Option<VolumeId> {
+    snapshot.get(TPM_COPY)?.parse().ok()
+}
+
+/// The keys of the disks that a VM has open for writing; none if it is stopped.
+async fn written_disks(vm: Option<&Vm>) -> Result<BTreeSet<String>, Error> {
+    match vm {
+        Some(vm) => vm.written_disks().await,
+        None => Ok(BTreeSet::new()),
+    }
+}
+
 /// Whether a snapshot covers this volume: it does if the guest can change it.
 fn is_covered(reference: &Reference) -> bool {
     !reference.is_read_only
@@ -71,7 +95,8 @@ fn is_always_covered(disk: &Disk) -> bool {
 /// The configuration that a rollback leads to. Volumes that the snapshot does not use stay, as `unusedN`.
 fn rolled_back(now: &VmConfig, name: &str, snapshot: &VmConfig) -> VmConfig {
     let mut config = now.back_to(snapshot);
-    SNAPSHOT_KEYS.iter().for_each(|key| drop(config.remove(key)));
+    SNAPSHOT_KEYS.iter().chain(&Running::KEYS).for_each(|key| drop(config.remove(key)));
+    renew_generation(&mut config, rand::random());
     // The description of a snapshot is not that of its guest.
     config.set("description", now.get("description").unwrap_or_default());
     config.set("parent", name);
@@ -104,7 +129,7 @@ impl Guests {
         }
         check_not_template(vmid, &loaded.config)?;
         let disks = self.disks(&loaded.config, is_covered, "detach it to take a snapshot").await?;
-        check_formats(vmid, &disks)?;
+        check_formats(vmid, disks.iter().filter(|disk| !is_copied(disk)))?;
         for disk in &disks {
             self.check_writable(vmid, &disk.volume).await?;
             self.check_volume(&disk.volume).await?;
@@ -113,27 +138,39 @@ impl Guests {
         snapshot.set("description", description);
         snapshot.set("snaptime", &now().to_string());
         let vm = self.vm(vmid);
+        if let Some(key) = vm.as_ref().and_then(|vm| vm.transient_drives().first()) {
+            let reason = "a running VM with snapshot=1 cannot be snapshotted; stop it first";
+            return Err(Error::setting(vmid)(KeyError::new(key, reason)));
+        }
+        let written = written_disks(vm.as_deref()).await?;
         let (live, files): (Vec<Disk>, Vec<Disk>) =
-            disks.into_iter().partition(|disk| vm.is_some() && disk.is_live);
+            disks.into_iter().partition(|disk| written.contains(&disk.key));
+        // An older release may have left these keys of an earlier snapshot in the configuration.
+        snapshot.remove(TPM_COPY);
+        Running::default().write(&mut snapshot);
         if let Some(vm) = vm.as_ref().filter(|_| memory) {
             let first =
                 live.first().ok_or(Error::SnapshotImpossible { vmid: vmid.get(), disks: Vec::new() })?;
             snapshot.set("vmstate", &first.volume.to_string());
-            snapshot.set("runningmachine", &vm.machine_type().await?);
+            vm.running().await?.write(&mut snapshot);
         }
-        let mut done = Vec::new();
+        let (mut done, mut copies) = (Vec::new(), Vec::new());
         let taken = async {
             for disk in &files {
-                self.qemu_img_snapshot(disk, "-c", name).await?;
-                done.push(disk);
+                if is_copied(disk) {
+                    let copy = self.allocate(disk.volume.storage(), vmid, tpm::STATE_BYTES, None, "").await?;
+                    copies.push(copy.volume_id.parse()?);
+                    snapshot.set(TPM_COPY, &copy.volume_id);
+                    tpm::copy(&self.volume_path(&disk.volume).await?, copy.path.as_ref(), tpm::STATE_BYTES)
+                        .await?;
+                } else {
+                    self.qemu_img_snapshot(disk, "-c", name).await?;
+                    done.push(disk);
+                }
             }
             match &vm {
                 Some(vm) if memory => run_job(vm, "snapshot-save", name, &live).await,
-                Some(vm) => {
-                    let one = |disk: &Disk| json!({ "type": "blockdev-snapshot-internal-sync", "data": { "device": disk.block_node(), "name": name } });
-                    let actions: Vec<Value> = live.iter().map(one).collect();
-                    vm.execute("transaction", json!({ "actions": actions })).await.map(drop)
-                }
+                Some(vm) => self.snapshot_live_disks(vm, name, &live).await,
                 None => Ok(()),
             }
         };
@@ -144,12 +181,31 @@ impl Guests {
                     tracing::warn!(%error, name, "cannot remove a partial snapshot");
                 }
             }
+            self.discard_new(&copies).await;
             return Err(error);
         }
         loaded.config.set_snapshot(name, &snapshot);
         loaded.config.set("parent", name);
         let text = loaded.config.to_string();
-        self.save_config(vmid, &loaded, text).await
+        let saved = self.save_config(vmid, &loaded, text).await;
+        if saved.is_err() {
+            self.discard_new(&copies).await;
+        }
+        saved
+    }
+
+    /// Snapshots the disks of a running VM at one instant, with its file systems frozen if it has a guest agent.
+    async fn snapshot_live_disks(&self, vm: &Vm, name: &str, disks: &[Disk]) -> Result<(), Error> {
+        let one = |disk: &Disk| json!({ "type": "blockdev-snapshot-internal-sync", "data": { "device": disk.block_node(), "name": name } });
+        let actions: Vec<Value> = disks.iter().map(one).collect();
+        let message = agent::freeze(vm).await;
+        let taken = vm.execute("transaction", json!({ "actions": actions })).await;
+        agent::thaw(vm).await;
+        if let Some(message) = message {
+            self.cluster_log(Priority::Info, format!("guest {}: snapshot '{name}': {message}", vm.vmid))
+                .await;
+        }
+        taken.map(drop)
     }
 
     /// The snapshots of a guest from the oldest to the newest, and the one from which its present state comes.
@@ -191,7 +247,16 @@ impl Guests {
             }
         }
         let text = loaded.config.to_string();
-        self.save_config(vmid, &loaded, text).await
+        self.save_config(vmid, &loaded, text).await?;
+        let copy = tpm_copy(&snapshot).filter(|copy| copy.owner() == Some(vmid));
+        for reason in self.free_and_report(copy.as_slice()).await.1 {
+            self.cluster_log(
+                Priority::Warning,
+                format!("guest {vmid}: a snapshot's volume was not deleted: {reason}"),
+            )
+            .await;
+        }
+        Ok(())
     }
 
     /// Deletes a snapshot from those of its images that are still attached.
@@ -212,13 +277,14 @@ impl Guests {
             Ok(disks) => disks,
             Err(reference) => return Err(self.unsupported(&reference, "use --force").await),
         };
+        let written = written_disks(self.vm(vmid).as_deref()).await?;
         for disk in &disks {
             if !self.has_snapshot(disk, name).await? {
                 continue;
             }
             check_not_template(vmid, now)?;
             self.check_writable(vmid, &disk.volume).await?;
-            match self.vm(vmid).filter(|_| disk.is_live) {
+            match self.vm(vmid).filter(|_| written.contains(&disk.key)) {
                 Some(vm) => {
                     let arguments = json!({ "device": disk.block_node(), "name": name });
                     vm.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
@@ -235,7 +301,11 @@ impl Guests {
         check_formats(vmid, covered.iter().filter(|disk| is_always_covered(disk)))?;
         let mut disks = Vec::new();
         for disk in covered {
-            if disk.volume.format() == Format::Qcow2 && self.has_snapshot(&disk, name).await? {
+            let is_kept = match tpm_copy(snapshot).filter(|_| is_copied(&disk)) {
+                Some(copy) => self.check_volume(&copy).await.map(|_| true)?,
+                None => disk.volume.format() == Format::Qcow2 && self.has_snapshot(&disk, name).await?,
+            };
+            if is_kept {
                 self.check_writable(vmid, &disk.volume).await?;
                 disks.push(disk);
             } else if is_always_covered(&disk) {
@@ -267,31 +337,38 @@ impl Guests {
         let mut disks = self.disks_to_revert(vmid, name, &snapshot).await?;
         let next = rolled_back(&loaded.config, name, &snapshot);
         let has_memory = snapshot.get("vmstate").is_some();
+        let resumed = Running::read(&snapshot).filter(|_| has_memory);
         if start || has_memory {
-            crate::qemu::launch::check_rollback(self, vmid, &loaded.config, &next).await?;
+            plan::check_rollback(self, vmid, &loaded.config, &next, resumed.clone()).await?;
         }
         if let Some(vm) = self.vm(vmid) {
             vm.terminate().await?;
         }
         for disk in &disks {
-            self.qemu_img_snapshot(disk, "-a", name).await?;
+            match tpm_copy(&snapshot).filter(|_| is_copied(disk)) {
+                Some(copy) => {
+                    let (from, to) = (self.volume_path(&copy).await?, self.volume_path(&disk.volume).await?);
+                    tpm::copy(&from, &to, tpm::STATE_BYTES).await?;
+                }
+                None => self.qemu_img_snapshot(disk, "-a", name).await?,
+            }
         }
         self.save_config(vmid, &loaded, next.to_string()).await?;
         if !start && !has_memory {
             return Ok(());
         }
-        let machine_type = snapshot.get("runningmachine").map(str::to_owned);
         self.start_holding_lock(
             vmid,
-            StartOptions { paused: has_memory, machine_type, ..StartOptions::default() },
+            StartOptions { paused: has_memory, resumed, ..StartOptions::default() },
         )
         .await?;
         if !has_memory {
             return Ok(());
         }
         let vm = self.running_vm(vmid)?;
-        disks.retain(|disk| disk.is_live);
         let loaded = async {
+            let written = vm.written_disks().await?;
+            disks.retain(|disk| written.contains(&disk.key));
             run_job(&vm, "snapshot-load", name, &disks).await?;
             vm.execute("cont", Value::Null).await?;
             vm.query_status().await.map_err(Error::qmp(vmid))
@@ -363,9 +440,10 @@ async fn run_job(vm: &Vm, command: &str, name: &str, disks: &[Disk]) -> Result<(
     // A migration leaves it switched on, and QEMU has no snapshots with it.
     let off = json!({ "capabilities": [{ "capability": "multifd", "state": false }] });
     vm.execute("migrate-set-capabilities", off).await?;
-    vm.execute(command, arguments).await?;
+    let execute = |name, arguments| vm.qmp.execute(name, arguments, false, JOB_TIMEOUT);
+    execute(command, arguments).await.map_err(Error::qmp(vm.vmid))?;
     let ended = loop {
-        let jobs = vm.execute("query-jobs", Value::Null).await?;
+        let jobs = execute("query-jobs", Value::Null).await.map_err(Error::qmp(vm.vmid))?;
         let ours = jobs.as_array().and_then(|jobs| jobs.iter().find(|job| job["id"] == command)).cloned();
         let ours = ours.unwrap_or_default();
         if ours["status"] == "concluded" || ours.is_null() {

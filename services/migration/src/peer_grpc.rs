@@ -91,6 +91,12 @@ fn check_runtime(name: &str, request: &InspectRequest, host: &GetHostResponse) -
             });
         }
     }
+    if !host.cpu_problem.is_empty() {
+        obstacles.push(format!(
+            "node '{name}' cannot provide the guest's CPU model ({}); restart the guest with a 'cpu' type that both nodes support",
+            host.cpu_problem
+        ));
+    }
     if request.container && host.lxc_version.is_empty() {
         obstacles.push(format!("node '{name}' cannot run containers: the package lxc is not installed"));
     }
@@ -156,7 +162,8 @@ impl MigrationPeerService for Service {
                 obstacles.push(format!("node '{name}' cannot use {volume_id}: {}", status.message()));
             }
         }
-        let host = self.node.local.support().get_host(deadline(GetHostRequest {}, READ_TIMEOUT)).await?;
+        let query = deadline(GetHostRequest { cpu: request.cpu_model.clone() }, WRITE_TIMEOUT);
+        let host = self.node.local.support().get_host(query).await?;
         obstacles.extend(check_runtime(&self.node.name, &request, &host.into_inner()));
         obstacles.extend(check_hardware(&self.node.name, &request));
         let needed = request.memory_mib + SPARE_MEMORY_MIB;

@@ -235,7 +235,7 @@ async fn lock_and_check(
     }
     // Volumes that QEMU has not opened are copied as files.
     let is_detached = |volume: &&&GuestVolume| record.online && volume.block_node.is_empty();
-    let has_detached_volumes = local.iter().any(|volume| is_detached(&volume));
+    let has_detached_volumes = local.iter().any(|volume| is_detached(&volume) && !volume.in_vm_state);
     record.disks =
         local.iter().filter(|volume| !is_detached(volume)).map(|volume| volume.key.clone()).collect();
     record.free_volumes = local.iter().map(|volume| volume.volume_id.clone()).collect();
@@ -327,6 +327,7 @@ async fn check_target(
         cpu_flags: cpu.flags,
         bridges: if is_on { bridges(config) } else { Vec::new() },
         container: is_container(facts),
+        cpu_model: enforced_cpu(config).filter(|_| kvm).unwrap_or_default().to_owned(),
     };
     node.peers.require_member(&request.target).await?;
     if !node.local.is_member(&request.target).await? {
@@ -339,7 +340,13 @@ async fn check_target(
 
 /// Whether this node runs guests with KVM by default.
 async fn has_kvm(node: &Node) -> Result<bool> {
-    Ok(node.local.support().get_host(deadline(GetHostRequest {}, READ_TIMEOUT)).await?.into_inner().kvm)
+    Ok(node
+        .local
+        .support()
+        .get_host(deadline(GetHostRequest::default(), READ_TIMEOUT))
+        .await?
+        .into_inner()
+        .kvm)
 }
 
 fn disables_kvm(config: &VmConfig) -> bool {
@@ -348,8 +355,15 @@ fn disables_kvm(config: &VmConfig) -> bool {
 
 /// Whether the guest's CPU model passes the host's CPU through under KVM.
 fn uses_host_cpu(config: &VmConfig) -> bool {
-    let cpu = Properties::parse(config.get("cpu").unwrap_or_default(), Some("cputype"));
-    cpu.is_ok_and(|cpu| matches!(cpu.get("cputype"), Some("host" | "max")))
+    // `runningcpu` has a custom model resolved.
+    let cpu = config.get("runningcpu").or(config.get("cpu")).unwrap_or_default();
+    property::parts(cpu)
+        .any(|part| matches!((part.key, part.value), (None | Some("cputype"), "host" | "max")))
+}
+
+/// The running QEMU's `-cpu` option, if a QEMU whose host lacks one of its features would refuse it.
+fn enforced_cpu(config: &VmConfig) -> Option<&str> {
+    config.get("runningcpu").filter(|cpu| property::find(cpu, "enforce") == Some("on"))
 }
 
 /// The bridges of the NICs of a VM or container, without duplicates.
@@ -452,6 +466,9 @@ mod tests {
         assert_eq!(bridges(&config("net0: name=eth0,bridge=c,ip=dhcp\n")), ["c"]);
         let cpus = ["cpu: host,hidden=1\n", "cpu: cputype=max\n", "cpu: kvm64\n", ""];
         assert_eq!(cpus.map(|text| uses_host_cpu(&config(text))), [true, true, false, false]);
+        let custom = config("cpu: custom-a\nrunningcpu: host,+aes\n");
+        assert!(uses_host_cpu(&custom) && enforced_cpu(&custom).is_none());
+        assert_eq!(enforced_cpu(&config("runningcpu: EPYC,enforce=on\n")), Some("EPYC,enforce=on"));
         assert!(disables_kvm(&config("kvm: Off\n")) && !disables_kvm(&config("")));
     }
 

@@ -1,6 +1,6 @@
 //! A disk's line: `virtio0: local:100/vm-100-disk-0.raw,size=32G,cache=none`.
 
-use std::{fmt, str::FromStr as _};
+use std::{fmt, path::PathBuf, str::FromStr as _};
 
 use crate::{
     guest::{
@@ -44,6 +44,8 @@ pub enum Medium {
     Empty,
     /// A volume.
     Volume(VolumeId),
+    /// A block device or a raw file of the host, by its absolute path.
+    Host(PathBuf),
     /// A volume that is yet to be allocated.
     New {
         /// The storage.
@@ -127,7 +129,7 @@ impl Drive {
             Some(other) => return Err(setting("media", other, "disk or cdrom")),
         };
         check(&options)?;
-        let medium = medium(&file)?;
+        let medium = if file.starts_with('/') { Medium::Host(file.into()) } else { medium(&file)? };
         let is_iso = matches!(&medium, Medium::Volume(volume) if volume.is_iso());
         let is_read_only = options.boolean("ro", false)? || is_cdrom || is_iso;
         let is_shared = options.boolean("shared", false)?;
@@ -138,6 +140,28 @@ impl Drive {
     #[must_use]
     pub fn volume(&self) -> Option<&VolumeId> {
         if let Medium::Volume(volume) = &self.medium { Some(volume) } else { None }
+    }
+
+    /// Whether an option has an effect on this drive's bus, with the VM's `scsihw`.
+    #[must_use]
+    pub fn takes(&self, option: &str, scsihw: Option<&str>) -> bool {
+        let bus = self.slot.bus;
+        let has_own_controller = bus == Bus::Scsi && scsihw == Some("virtio-scsi-single");
+        match option {
+            "iothread" => bus == Bus::Virtio || has_own_controller,
+            "queues" => has_own_controller,
+            "ssd" => bus != Bus::Virtio && !self.is_cdrom,
+            "wwn" => bus != Bus::Virtio,
+            "model" => matches!(bus, Bus::Ide | Bus::Sata),
+            "vendor" | "product" => bus == Bus::Scsi,
+            _ => true,
+        }
+    }
+
+    /// `snapshot=1`: writes go to a temporary overlay and are discarded when the VM stops.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        !self.is_read_only && self.options.boolean("snapshot", false).unwrap_or(false)
     }
 
     /// Replaces the volume, and the size if one is given.
@@ -163,6 +187,7 @@ impl fmt::Display for Medium {
         match self {
             Self::Empty => f.write_str("none"),
             Self::Volume(volume) => volume.fmt(f),
+            Self::Host(path) => path.display().fmt(f),
             Self::New { storage, size } => write!(f, "{storage}:{}", *size as f64 / 1000.0),
         }
     }
@@ -273,6 +298,7 @@ mod tests {
         let cd = drive("none,media=cdrom").unwrap();
         assert!(cd.is_cdrom && cd.is_read_only && cd.volume().is_none());
         assert_eq!(cd.to_string(), "none,media=cdrom");
+        assert_eq!(drive("/dev/sdz,backup=0").unwrap().medium, Medium::Host("/dev/sdz".into()));
         assert!(drive("local:iso/a.iso,media=cdrom").unwrap().is_read_only);
     }
 
@@ -299,7 +325,7 @@ mod tests {
             "invalid value 'cache=fast'; expected none, directsync, writethrough, writeback or unsafe"
         );
         assert_eq!(error("local:1,media=tape"), "invalid value 'media=tape'; expected disk or cdrom");
-        assert!(error("/dev/sda").starts_with("invalid volume ID '/dev/sda'"));
+        assert!(error("sda").starts_with("invalid volume ID 'sda'"));
         assert_eq!(error("size=1G"), "the volume is missing; write STORAGE:GIB for a new one");
     }
 

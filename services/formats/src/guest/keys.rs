@@ -9,13 +9,14 @@ use crate::{
         network::{self, Nic},
         references, settings,
         startup::Startup,
+        state_disk::{EFI, StateDisk, TPM, TPM_COPY},
         volume::VolumeId,
     },
     syntax::property::{self, Properties, boolean},
 };
 
 /// Keys that QEMU does not receive, so a change applies immediately.
-const IMMEDIATE_KEYS: [&str; 13] = [
+const IMMEDIATE_KEYS: [&str; 12] = [
     "name",
     "description",
     "onboot",
@@ -27,11 +28,10 @@ const IMMEDIATE_KEYS: [&str; 13] = [
     "migrate_downtime",
     "hookscript",
     "template",
-    "ostype",
     "migrationid",
 ];
 /// Keys that only the daemons set.
-const INTERNAL_KEYS: [&str; 10] = [
+const INTERNAL_KEYS: [&str; 11] = [
     "digest",
     "migrationid",
     "migrationrestart",
@@ -42,10 +42,20 @@ const INTERNAL_KEYS: [&str; 10] = [
     "runningmachine",
     "runningcpu",
     "running-nets-host-mtu",
+    TPM_COPY,
 ];
 
-/// Keys that give a guest access to the files and programs of its node. Only root may set them.
-pub const HOST_ACCESS_KEYS: [&str; 2] = ["args", "hookscript"];
+/// Whether a key gives a guest access to the files, programs or devices of its node. Only root may set it.
+#[must_use]
+pub fn gives_host_access(key: &str) -> bool {
+    matches!(key, "args" | "hookscript") || is_passthrough(key)
+}
+
+/// Whether a key passes a PCI or USB device of the node through.
+#[must_use]
+pub fn is_passthrough(key: &str) -> bool {
+    matches!(key.trim_end_matches(|letter: char| letter.is_ascii_digit()), "hostpci" | "usb")
+}
 
 /// An invalid key or value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -55,6 +65,14 @@ pub struct KeyError {
     pub key: String,
     /// The cause.
     pub reason: String,
+}
+
+impl KeyError {
+    /// An error about a key.
+    #[must_use]
+    pub fn new(key: &str, reason: impl std::fmt::Display) -> Self {
+        Self { key: key.to_owned(), reason: reason.to_string() }
+    }
 }
 
 /// Whether a change of this key takes effect while the guest runs.
@@ -130,6 +148,7 @@ fn validate(key: &str, value: &str) -> Result<(), String> {
         "vga" => vga(value),
         "serial0" | "serial1" | "serial2" | "serial3" => one_of(value, &["socket"]),
         "machine" => machine(value),
+        EFI | TPM => StateDisk::parse(value).map(drop).map_err(|why| why.to_string()),
         "args" | "description" | "ostype" | "tags" | "hookscript" | "vmgenid" | "bios" => Ok(()),
         "lock" => one_of(
             value,
@@ -209,7 +228,7 @@ fn vga(value: &str) -> Result<(), String> {
     let properties = Properties::parse(value, Some("type")).map_err(|why| why.to_string())?;
     one_of(
         properties.get("type").unwrap_or("std"),
-        &["std", "none", "cirrus", "vmware", "qxl", "virtio", "serial0"],
+        &["std", "none", "cirrus", "vmware", "qxl", "virtio", "serial0", "serial1", "serial2", "serial3"],
     )
 }
 
@@ -278,8 +297,8 @@ mod tests {
             assert!(error("name", &long).ends_with("the limit is 253, and 63 between two dots"));
         }
         assert!(error("memroy", "512").contains("no such key"));
-        assert!(error("net0", "virtio,tag=20").starts_with("net0: 'tag' is not supported"));
-        assert!(error("efidisk0", "local:1").contains("cannot be created"));
+        assert!(error("net0", "virtio,tag=0").starts_with("net0: invalid value 'tag=0'"));
+        assert!(error("efidisk0", "/a.fd").starts_with("efidisk0: invalid volume ID"));
         assert!(error("cipassword", "secret").contains("clear text"));
         assert!(error("digest", "1").contains("maintained by the daemons"));
         assert!(error("tags", "a\nlock: x").contains("line break"));

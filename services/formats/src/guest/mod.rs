@@ -7,6 +7,7 @@
 //! | [`settings`] | the ignored and the rejected settings of a config |
 //! | [`session`] | the allow-list for web sessions |
 //! | [`drive`], [`network`], [`container`] | disk, NIC and root file system lines |
+//! | [`state_disk`], [`values`] | the UEFI and TPM disks; machine types, device addresses and other values |
 //! | [`volume`], [`references`] | volume IDs; every volume that a config refers to |
 //! | [`startup`] | start and shutdown order |
 //! | [`lease`] | `priv/lease/VMID`, which lets a guest run on one node only |
@@ -23,6 +24,8 @@ pub mod runtime;
 pub mod session;
 pub mod settings;
 pub mod startup;
+pub mod state_disk;
+pub mod values;
 pub mod volume;
 
 pub use config::VmConfig;

@@ -10,13 +10,21 @@ use crate::{
 };
 
 /// The NIC models, each with its QEMU device. Source: qm.conf(5).
-const MODELS: [(&str, &str); 6] = [
+const MODELS: [(&str, &str); 14] = [
     ("virtio", "virtio-net-pci"),
     ("e1000", "e1000"),
     ("e1000e", "e1000e"),
     ("rtl8139", "rtl8139"),
     ("vmxnet3", "vmxnet3"),
     ("ne2k_pci", "ne2k_pci"),
+    ("e1000-82540em", "e1000"),
+    ("e1000-82544gc", "e1000-82544gc"),
+    ("e1000-82545em", "e1000-82545em"),
+    ("i82551", "i82551"),
+    ("i82557b", "i82557b"),
+    ("i82559er", "i82559er"),
+    ("ne2k_isa", "ne2k_isa"),
+    ("pcnet", "pcnet"),
 ];
 /// The maximum number of NICs.
 const MAX: u32 = 32;
@@ -35,7 +43,7 @@ pub struct Nic {
     /// `firewall=1`: its traffic is filtered.
     pub is_filtered: bool,
     /// The line without its model and address.
-    options: Properties,
+    pub options: Properties,
     model: &'static str,
 }
 
@@ -46,7 +54,9 @@ pub enum NicError {
     #[error(transparent)]
     Property(#[from] PropertyError),
     /// The model is missing or unknown.
-    #[error("missing or unknown NIC model: expected virtio, e1000, e1000e, rtl8139, vmxnet3 or ne2k_pci")]
+    #[error(
+        "missing or unknown NIC model: expected a model such as virtio, e1000, e1000e, rtl8139 or vmxnet3"
+    )]
     Model,
     /// The MAC address is invalid.
     #[error("invalid MAC address '{}': expected six hex pairs, the first one even (unicast)", excerpt(.0))]
@@ -98,6 +108,12 @@ impl Nic {
         self.options.boolean("link_down", false).unwrap_or(false)
     }
 
+    /// Whether the model is virtio, the only one with `mtu` and `queues`.
+    #[must_use]
+    pub fn is_virtio(&self) -> bool {
+        self.model == "virtio"
+    }
+
     /// The line's value with this MAC address.
     #[must_use]
     pub fn with_address(&self, mac: &str) -> String {
@@ -134,6 +150,21 @@ pub fn veth_name(vmid: Vmid, number: u32) -> String {
 #[must_use]
 pub fn address_of(random: [u8; 3]) -> String {
     format!("BC:24:11:{:02X}:{:02X}:{:02X}", random[0], random[1], random[2])
+}
+
+/// A MAC address from the `mac_prefix` of `datacenter.cfg` and random bytes. A missing or invalid prefix means Proxmox's OUI.
+#[must_use]
+pub fn address_with_prefix(prefix: Option<&str>, random: [u8; 5]) -> String {
+    let prefix = prefix.filter(|prefix| is_mac_prefix(prefix)).unwrap_or("BC:24:11").to_ascii_uppercase();
+    let pairs = prefix.trim_end_matches(':').split(':').map(str::to_owned);
+    pairs.chain(random.map(|byte| format!("{byte:02X}"))).take(6).collect::<Vec<_>>().join(":")
+}
+
+/// Whether this is the first one to three bytes of a unicast MAC address.
+#[must_use]
+pub fn is_mac_prefix(text: &str) -> bool {
+    let text = text.strip_suffix(':').unwrap_or(text);
+    (3..=5).any(|missing| is_address(&format!("{text}{}", ":00".repeat(missing))))
 }
 
 /// Parses a MAC address: six hex pairs in either case, separated by colons.
@@ -174,6 +205,16 @@ mod tests {
             "BC24:11:00:00:01",
         ] {
             assert_eq!(parse_mac(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_valid_prefix_replaces_the_default_one() {
+        let address = |prefix| address_with_prefix(prefix, [1, 2, 3, 4, 5]);
+        assert_eq!(address(Some("0a")), "0A:01:02:03:04:05");
+        assert_eq!(address(Some("02:00:ff:")), "02:00:FF:01:02:03");
+        for prefix in [None, Some("01"), Some("02:00:00:00"), Some("")] {
+            assert_eq!(address(prefix), "BC:24:11:01:02:03", "{prefix:?}");
         }
     }
 

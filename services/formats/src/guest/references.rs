@@ -11,6 +11,7 @@ use crate::{
     guest::{
         VmConfig, VolumeId,
         drive::{self, Medium, Slot},
+        state_disk::{EFI, TPM, TPM_COPY},
     },
     syntax::{
         key_value::{self, Line},
@@ -21,9 +22,9 @@ use crate::{
 /// Keys that name a volume when a number follows. Source: qm.conf(5), pct.conf(5).
 const NUMBERED_KEYS: [&str; 8] = ["ide", "sata", "scsi", "virtio", "efidisk", "tpmstate", "unused", "mp"];
 /// Keys without a number that name volumes.
-const SINGLE_KEYS: [&str; 3] = ["rootfs", "vmstate", "fleecing-images"];
+const SINGLE_KEYS: [&str; 4] = ["rootfs", "vmstate", "fleecing-images", TPM_COPY];
 /// Disks of a VM that are on no bus: the UEFI variables and the TPM's state.
-const STATE_KEYS: [&str; 2] = ["efidisk0", "tpmstate0"];
+const STATE_KEYS: [&str; 2] = [EFI, TPM];
 
 /// The part of a configuration that a line is in.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,8 +80,6 @@ pub struct Disk {
     pub volume: VolumeId,
     /// Its line has neither `backup=0` nor `media=cdrom`.
     pub is_backed_up: bool,
-    /// QEMU has it open for writing, as the block node `drive-KEY`, while the VM runs.
-    pub is_live: bool,
 }
 
 impl Disk {
@@ -129,7 +128,7 @@ impl Reference {
     /// Whether the guest sees it: a disk or mount point of the configuration in effect.
     #[must_use]
     pub fn is_attached(&self) -> bool {
-        let is_auxiliary = matches!(self.key.as_str(), "vmstate" | "fleecing-images");
+        let is_auxiliary = matches!(self.key.as_str(), "vmstate" | "fleecing-images" | TPM_COPY);
         self.section == Section::Current && !self.is_unused() && !is_auxiliary
     }
 
@@ -218,7 +217,6 @@ pub fn disks(config: &VmConfig, wanted: impl Fn(&Reference) -> bool) -> Result<V
                 key: reference.key.clone(),
                 volume: volume.clone(),
                 is_backed_up: reference.is_backed_up,
-                is_live: Slot::of(&reference.key).is_some() && !reference.is_read_only,
             }),
             _ => return Err(Box::new(reference)),
         }
@@ -396,8 +394,8 @@ mod tests {
              unused0: thin:vm-100-disk-1\nvirtio0: /dev/sdb,backup=0\n",
         );
         let found = disks(&config, |one| one.is_backed_up).unwrap();
-        let found: Vec<_> = found.iter().map(|disk| (disk.key.as_str(), disk.is_live)).collect();
-        assert_eq!(found, [("scsi2", true), ("scsi10", false), ("efidisk0", false)]);
+        let found: Vec<_> = found.iter().map(|disk| disk.key.as_str()).collect();
+        assert_eq!(found, ["scsi2", "scsi10", "efidisk0"]);
         assert_eq!(disks(&config, |_| true).unwrap_err().to_string(), "virtio0 (/dev/sdb)");
         for bad in ["scsi31: local:100/a.raw", "scsi0: local:100/a.raw,file=local:100/b.raw"] {
             assert!(disks(&parse(bad), |_| true).is_err(), "{bad}");

@@ -25,6 +25,24 @@ impl RuntimeFiles<'_> {
         self.0.join(format!("serial{number}.sock"))
     }
 
+    /// The socket of the guest agent's port.
+    #[must_use]
+    pub fn agent(&self) -> PathBuf {
+        self.0.join("qga.sock")
+    }
+
+    /// The control socket of the VM's swtpm.
+    #[must_use]
+    pub fn tpm(&self) -> PathBuf {
+        self.0.join("swtpm.sock")
+    }
+
+    /// The UEFI variables of a VM without `efidisk0`.
+    #[must_use]
+    pub fn efi_variables(&self) -> PathBuf {
+        self.0.join("efivars.fd")
+    }
+
     /// The PID file.
     #[must_use]
     pub fn pid(&self) -> PathBuf {

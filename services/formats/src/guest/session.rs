@@ -16,6 +16,7 @@ use crate::{
         Drive, VmConfig, VolumeId, container,
         drive::{Medium, Slot},
         keys, network,
+        state_disk::{EFI, StateDisk, TPM, TPM_COPY},
     },
     syntax::{
         property::{Properties, boolean},
@@ -75,15 +76,23 @@ const DRIVE: Shape = Shape::Options {
     words: &[
         "aio", "backup", "cache", "detect_zeroes", "discard", "format", "iothread", "media", "queues", "replicate", "rerror",
         "ro", "serial", "shared", "size", "snapshot", "ssd", "werror", "wwn", "iops", "iops_max", "iops_rd", "iops_rd_max",
-        "iops_wr", "iops_wr_max", "mbps", "mbps_max", "mbps_rd", "mbps_rd_max", "mbps_wr", "mbps_wr_max",
+        "iops_wr", "iops_wr_max", "mbps", "mbps_max", "mbps_rd", "mbps_rd_max", "mbps_wr", "mbps_wr_max", "model",
+        "product", "vendor", "bps_max_length", "bps_rd_max_length", "bps_wr_max_length", "iops_max_length",
+        "iops_rd_max_length", "iops_wr_max_length",
     ],
     others: &["file", "volume"],
 };
 #[rustfmt::skip]
 const VM_NIC: Shape = options("model", &[
     "model", "macaddr", "virtio", "e1000", "e1000e", "rtl8139", "vmxnet3", "ne2k_pci", "bridge", "firewall", "link_down", "mtu",
-    "queues", "rate", "tag", "trunks",
+    "queues", "rate", "tag", "trunks", "e1000-82540em", "e1000-82544gc", "e1000-82545em", "i82551", "i82557b", "i82559er",
+    "ne2k_isa", "pcnet",
 ]);
+const STATE_DISK: Shape = Shape::Options {
+    default: Some("file"),
+    words: &["efitype", "format", "ms-cert", "pre-enrolled-keys", "size", "version"],
+    others: &["file"],
+};
 const CONTAINER_NIC: Shape = Shape::Options {
     default: None,
     words: &[
@@ -127,9 +136,15 @@ fn shape(kind: GuestKind, key: &str) -> Option<Shape> {
         }
         // A word is no path, so this is `socket`.
         (GuestKind::Vm, "serial0" | "serial1" | "serial2" | "serial3") => Shape::Word,
-        (GuestKind::Vm, "agent") => {
-            options("enabled", &["enabled", "freeze-fs-on-backup", "fstrim_cloned_disks", "type"])
-        }
+        (GuestKind::Vm, "agent") => options(
+            "enabled",
+            &["enabled", "freeze-fs", "freeze-fs-on-backup", "fstrim_cloned_disks", "type"],
+        ),
+        (GuestKind::Vm, "startdate" | "tdf") => Shape::Word,
+        (GuestKind::Vm, EFI | TPM) => STATE_DISK,
+        (GuestKind::Vm, "audio0") => options("device", &["device", "driver"]),
+        (GuestKind::Vm, "meta") => options("ctime", &["creation-qemu", "ctime"]),
+        (GuestKind::Vm, "watchdog") => options("model", &["model", "action"]),
         (GuestKind::Vm, "boot") => options("legacy", &["legacy", "order"]),
         (GuestKind::Vm, "cpu") => options("cputype", &["cputype", "flags", "hidden"]),
         (GuestKind::Vm, "machine") => options("type", &["type"]),
@@ -201,6 +216,9 @@ fn volume_of(key: &str, value: &str) -> Result<Option<VolumeId>, String> {
     if is_unused(key) {
         return value.parse::<VolumeId>().map(Some).map_err(|why| why.to_string());
     }
+    if matches!(key, EFI | TPM) {
+        return Ok(StateDisk::parse(value).map_err(|why| why.to_string())?.volume().cloned());
+    }
     let Some(slot) = Slot::of(key) else { return Ok(None) };
     let drive = Drive::parse(slot, value).map_err(|why| why.to_string())?;
     // With both, the parser takes one and keeps the other as an option.
@@ -210,6 +228,7 @@ fn volume_of(key: &str, value: &str) -> Result<Option<VolumeId>, String> {
     match drive.medium {
         Medium::Empty | Medium::New { .. } => Ok(None),
         Medium::Volume(volume) => Ok(Some(volume)),
+        Medium::Host(_) => Err("a web login cannot attach a device or file of the host".to_owned()),
     }
 }
 
@@ -260,7 +279,7 @@ pub fn check_rollback(vmid: Vmid, now: &VmConfig, snapshot: &VmConfig) -> Result
 /// Whether a key is a record of the daemons that a clone or a rollback does not put into effect as a setting.
 fn is_bookkeeping(key: &str) -> bool {
     let keys = ["meta", "parent", "runningcpu", "runningmachine", "snapstate", "snaptime", "vmstate"];
-    keys.contains(&key) || key == "running-nets-host-mtu" || is_unused(key)
+    keys.contains(&key) || matches!(key, "running-nets-host-mtu" | TPM_COPY) || is_unused(key)
 }
 
 /// Checks a whole file that a session writes in place of `before` (empty if there is none).

@@ -10,13 +10,16 @@ use crate::{
         drive::Slot,
         keys::{self, KeyError},
         startup::Startup,
+        state_disk::{EFI, StateDisk, TPM},
     },
-    settings::{CONTAINER, KEYS_MAX, Schema, Support, VM, excerpt},
+    settings::{CONTAINER, KEYS_MAX, Schema, Support, VM, Values, excerpt},
     syntax::{
         property::Properties,
         text::{BARE_CR, has_bare_cr},
     },
 };
+
+mod combinations;
 
 /// Where users find the table.
 pub const REFERENCE: &str = "docs/reference/settings.md";
@@ -74,10 +77,7 @@ pub fn of_restart(kind: GuestKind, config: &VmConfig) -> Vec<Finding> {
 /// [`KeyError`].
 pub fn check_runnable(config: &VmConfig) -> Result<(), KeyError> {
     for (key, value) in config.values() {
-        let is_custom_cpu = key == "cpu"
-            && Properties::parse(value, Some("cputype"))
-                .is_ok_and(|cpu| cpu.get("cputype").is_some_and(|model| model.starts_with("custom-")));
-        let is_fatal = |one: &Finding| one.is_rejected() && (one.is_invalid || is_custom_cpu);
+        let is_fatal = |one: &Finding| one.is_rejected() && one.is_invalid;
         if let Some(Finding { key, reason, .. }) =
             of_entry(GuestKind::Vm, key, value).into_iter().find(is_fatal)
         {
@@ -88,6 +88,36 @@ pub fn check_runnable(config: &VmConfig) -> Result<(), KeyError> {
         }
     }
     Ok(())
+}
+
+/// The current settings of a VM that are implemented. Options get their names, so no default key applies.
+///
+/// A host device or TPM with a rejected option is left out entirely: without that option it would be another device.
+#[must_use]
+pub fn implemented(config: &VmConfig) -> VmConfig {
+    let mut kept = VmConfig::default();
+    for (key, value) in config.values() {
+        let Some(row) = VM.row(key, value).filter(|row| row.support == Support::Implemented) else {
+            continue;
+        };
+        let Values::Options { default, schema } = row.values else {
+            kept.set(key, value);
+            continue;
+        };
+        let Ok(all) = Properties::parse(value, default) else { continue };
+        if (keys::is_passthrough(key) || key == TPM) && VM.check(key, value).iter().any(Finding::is_rejected)
+        {
+            continue;
+        }
+        let mut options = Properties::default();
+        for (name, value) in
+            all.iter().filter(|(name, value)| schema.support(name, value) == Support::Implemented)
+        {
+            options.set(name, value);
+        }
+        kept.set(key, &options.to_string());
+    }
+    kept
 }
 
 /// The findings for the current values and for all malformed lines.
@@ -110,7 +140,8 @@ fn of_state(kind: GuestKind, next: &VmConfig) -> Vec<Finding> {
     });
     let malformed = unparsed().map(|line| of_unparsed(kind, line));
     let pending = next.unparsed_pending_lines().map(|line| of_unparsed_pending(kind, line));
-    Finding::collect(header.into_iter().chain(entries).chain(malformed).chain(pending))
+    let combined = if kind == GuestKind::Vm { combinations::without_effect(next) } else { Vec::new() };
+    Finding::collect(header.into_iter().chain(entries).chain(combined).chain(malformed).chain(pending))
 }
 
 /// Fails for an unknown key, and for the first rejected part of a known one.
@@ -127,8 +158,14 @@ pub(crate) fn check_supported(kind: GuestKind, key: &str, value: &str) -> Result
 
 /// QEMU takes the format from the volume's name, so a `format=` that differs would show the guest other data.
 fn format_mismatch(key: &str, value: &str) -> Option<Finding> {
-    let drive = Drive::parse(Slot::of(key)?, value).ok()?;
-    let (declared, actual) = (drive.options.get("format")?, drive.volume()?.format().name());
+    let (volume, options) = if matches!(key, EFI | TPM) {
+        let disk = StateDisk::parse(value).ok()?;
+        (disk.volume()?.clone(), disk.options)
+    } else {
+        let drive = Drive::parse(Slot::of(key)?, value).ok()?;
+        (drive.volume()?.clone(), drive.options)
+    };
+    let (declared, actual) = (options.get("format")?, volume.format().name());
     let reason = format!("'format={}' is not supported: the volume is a {actual} image", excerpt(declared));
     (declared != actual).then(|| Finding::new(key, Support::Rejected, reason))
 }

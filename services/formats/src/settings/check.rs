@@ -84,7 +84,7 @@ pub fn excerpt(text: &str) -> String {
     shown
 }
 
-/// `'tag=20' is not supported: NOTE`, or without a subject `not supported: NOTE`.
+/// `'scsiblock=1' is not supported: NOTE`, or without a subject `not supported: NOTE`.
 fn reason(subject: Option<String>, support: Support, note: &str) -> String {
     let verdict = if support == Support::Rejected { "not supported" } else { "ignored" };
     match subject {

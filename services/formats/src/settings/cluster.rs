@@ -77,7 +77,11 @@ pub static DATACENTER: Schema = lenient(&[
     implemented("fencing", OneOf("watchdog"), "a node fences itself"),
     ignored("fencing", Other, "a node fences itself; fence devices are not used"),
     ignored("crs", Any, "HA does not place guests by load"),
-    implemented("mac_prefix", OneOf("BC:24:11"), "the default"),
+    implemented(
+        "mac_prefix",
+        super::Values::Form("one to three hex pairs", crate::guest::network::is_mac_prefix),
+        "the beginning of new MAC addresses of VMs; those of containers begin with BC:24:11",
+    ),
     ignored("mac_prefix", Other, "new MAC addresses begin with BC:24:11"),
     ignored("replication", Any, "there is no storage replication"),
     ignored("max_workers", Any, "it does not limit parallel tasks"),
@@ -215,5 +219,4 @@ pub static UNREAD: &[UnreadFile] = &[
     unread("status.cfg", Support::Ignored, "no metrics are sent to these servers"),
     unread("notifications.cfg", Support::Ignored, "no notifications are sent"),
     unread("sdn/zones.cfg", Support::Ignored, "no SDN zones or bridges are created"),
-    unread("virtual-guest/cpu-models.conf", Support::Ignored, "a VM with a custom CPU model does not start"),
 ];

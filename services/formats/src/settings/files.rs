@@ -1,8 +1,8 @@
 //! Checks a whole file of `/etc/pve` against its table, for `pvecm doctor`.
 
 use super::{
-    DATACENTER, DOMAINS, Finding, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, STORAGE, SectionSchema, Support,
-    UNREAD,
+    CPU_MODELS, DATACENTER, DOMAINS, Finding, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, STORAGE,
+    SectionSchema, Support, UNREAD,
 };
 use crate::{
     credentials::shadow,
@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// The files of sections.
-pub(super) static SECTION_FILES: [&SectionSchema; 6] =
-    [&STORAGE, &HA_RESOURCES, &HA_GROUPS, &HA_RULES, &JOBS, &DOMAINS];
+pub(super) static SECTION_FILES: [&SectionSchema; 7] =
+    [&STORAGE, &HA_RESOURCES, &HA_GROUPS, &HA_RULES, &JOBS, &DOMAINS, &CPU_MODELS];
 
 /// The files that are read as one line if they have CR line ends.
 const LF_ONLY: [&str; 3] = [LIMITS_CFG, SHADOW_CFG, TOKEN_CFG];

@@ -17,7 +17,7 @@
 //! use quorate_formats::settings::{Support, VM};
 //!
 //! assert_eq!(VM.check("net0", "virtio,bridge=vmbr0"), []);
-//! assert_eq!(VM.check("net0", "virtio,bridge=vmbr0,tag=20")[0].support, Support::Rejected);
+//! assert_eq!(VM.check("net0", "virtio,bridge=vmbr0,tga=20")[0].support, Support::Rejected);
 //! ```
 
 mod access;
@@ -40,4 +40,4 @@ pub use files::{check_file, check_line_ends, checked_files};
 pub use firewall::{FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST};
 pub use reference::reference_page;
 pub use schema::{CorosyncSection, DataFile, Row, Schema, SectionSchema, Support, UnreadFile, Values};
-pub use vm::VM;
+pub use vm::{CPU_MODELS, VM};

@@ -26,16 +26,16 @@ Rejected sections of `ha/resources.cfg` and `ha/rules.cfg` are the finding `HA_C
 
 ## Guests with a rejected setting
 
-Remove the setting with `qm set` or `pct set`, for example `qm set 100 --delete hostpci0`, or edit the file. Until then:
+Remove the setting with `qm set` or `pct set`, for example `qm set 100 --delete virtiofs0`, or edit the file. Until then:
 
 - The guest does not start, whether by command, by `onboot` or by HA. HA gives up after its usual attempts and shows the reason.
 - If it already runs, it keeps running without the setting. It can be migrated and backed up, also in stop mode, and HA restarts
   and recovers it until it is stopped on request. Each such restart writes an error to the cluster log, and to the log of the
   backup. It applies pending changes, except rejected ones, which stay pending.
-- At such a restart, a NIC with `tag`, `trunks` or any other rejected option except `rate` starts with its link down, so that it
+- At such a restart, a NIC with a rejected option other than `rate`, such as a misspelled `tag`, starts with its link down, so that it
   cannot join the wrong network, and the cluster log says so. Correct the NIC, then stop and start the VM. A live migration
   neither connects nor disconnects a NIC.
-- A stop-mode backup fails before the shutdown if the VM has an invalid value or a custom CPU model. So does `pct migrate --restart`
+- A stop-mode backup fails before the shutdown if the VM has an invalid value. So does `pct migrate --restart`
   if the container has `tag`, `trunks`, `rate` or a mount point.
 - A rollback that would start it fails before anything is changed. Clone and restore keep the setting.
 
@@ -62,7 +62,9 @@ In the cluster-wide files:
 
 In the configuration of a guest:
 
-- `create` and `set` also reject unknown keys, keys that the daemons maintain, `efidisk0` and `cipassword`.
+- `create` and `set` also reject unknown keys, keys that the daemons maintain, and `cipassword`.
+- A setting that needs another one, such as `efidisk0` without `bios: ovmf`, is ignored. Settings that contradict each other or the
+  node, such as an `mtu` above the bridge's, fail the start.
 - A device key with an invalid index, such as `net32`, is rejected. So is a malformed line that begins with a known key, such as
   `Bios=ovmf`, and a malformed section header. Other malformed lines are ignored. The same applies
   under `[PENDING]`. Of a repeated key the last line applies.

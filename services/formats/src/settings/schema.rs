@@ -40,6 +40,10 @@ pub enum Values {
     Boolean,
     /// A whole number below 2^32.
     Integer,
+    /// A whole number between these two, inclusive.
+    Range(u64, u64),
+    /// A value that this function accepts, and its description.
+    Form(&'static str, fn(&str) -> bool),
     /// A finite number, not negative.
     Decimal,
     /// One of these words, separated by spaces.
@@ -194,6 +198,8 @@ impl Values {
             Self::False => boolean(value) == Some(false),
             Self::Boolean => boolean(value).is_some(),
             Self::Integer => value.parse::<u32>().is_ok(),
+            Self::Range(min, max) => value.parse().is_ok_and(|number| (*min..=*max).contains(&number)),
+            Self::Form(_, is_valid) => is_valid(value),
             Self::Decimal => value.parse::<f64>().is_ok_and(|number| number.is_finite() && number >= 0.0),
             Self::OneOf(words) => is_in(words, value),
             Self::ListOf(words) => value.split(';').all(|item| is_in(words, item)),
@@ -212,6 +218,8 @@ impl fmt::Display for Values {
             Self::False => f.write_str("0"),
             Self::Boolean => f.write_str("0 or 1"),
             Self::Integer => f.write_str("a whole number"),
+            Self::Range(min, max) => write!(f, "{min} to {max}"),
+            Self::Form(description, _) => f.write_str(description),
             Self::Decimal => f.write_str("a number"),
             Self::OneOf(words) => f.write_str(&words.replace(' ', ", ")),
             Self::ListOf(words) => write!(f, "a ';' list of {}", words.replace(' ', ", ")),

@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`command_line`] | QEMU's command line for a VM |
+//! | [`tap`], [`balloon`] | a VM's ports on the host's bridges; automatic ballooning |
 //! | [`container`] | LXC's configuration for a container, its log, and templates |
 //! | [`archive`] | backup archives in the format of Proxmox VE |
 //! | [`location`] | a storage's directory, and what must be mounted there |
@@ -12,6 +13,7 @@
 //! Sources: qm.conf(5), pct.conf(5); QEMU's QMP reference and invocation.
 
 pub mod archive;
+pub mod balloon;
 pub mod command_line;
 pub mod container;
 pub mod location;
@@ -19,3 +21,4 @@ pub mod qcow2;
 pub mod qmp;
 #[cfg(test)]
 mod support_tests;
+pub mod tap;

@@ -5,18 +5,14 @@ use std::path::Path;
 use proptest::prelude::*;
 use quorate_formats::{
     guest::{
-        Drive, VmConfig, VolumeId, drive, network, session,
+        VmConfig, session,
         settings::{of_next_start, schema},
-        volume::Format,
     },
     settings::{Support, Values},
 };
 use quorate_types::GuestKind;
 
-use crate::{
-    command_line::{self, Disk, LaunchContext},
-    container,
-};
+use crate::{command_line, container};
 
 const CONTAINER: &str = "rootfs: local:100/vm-100-disk-0.raw,size=8M\nunprivileged: 1\n";
 const VM_BASE: &str = "net0: virtio\nscsi0: local:100/a.raw\nscsi1: local:100/b.raw\n";
@@ -37,24 +33,7 @@ fn launched(kind: GuestKind, line: &str) -> String {
         return container::settings(vmid, &parse(&format!("{CONTAINER_BASE}{line}")), Path::new("/a"))
             .unwrap();
     }
-    let config = parse(&format!("{VM_BASE}{line}"));
-    let disk = |drive: Drive| Disk {
-        file: drive.volume().map(VolumeId::relative_path),
-        format: drive.volume().map_or(Format::Raw, VolumeId::format),
-        is_direct: true,
-        uses_locks: true,
-        drive,
-    };
-    let context = LaunchContext {
-        vmid,
-        directory: "/run".into(),
-        has_kvm: true,
-        disks: drive::drives(&config).unwrap().into_iter().map(disk).collect(),
-        nics: network::nics(&config).unwrap(),
-        machine: None,
-        is_incoming: false,
-    };
-    command_line::arguments(&config, &context).unwrap().join(" ")
+    command_line::tests::line(&format!("{VM_BASE}{line}"))
 }
 
 #[test]
@@ -64,20 +43,56 @@ fn implemented_hardware_settings_reach_qemu_or_lxc() {
         (disk("cache=unsafe"), disk("aio=native"), disk("discard=on"), disk("ro=1"));
     let vm = [
         ("name: web", "-name web"),
+        ("acpi: 0", "acpi=off"),
+        ("agent: 1", "name=org.qemu.guest_agent.0"),
+        ("agent: 1,type=isa", "isa-serial,chardev=qga0"),
+        ("allow-ksm: 0", "mem-merge=off"),
+        ("audio0: device=AC97,driver=none", "AC97,id=audiodev0,bus=pci.2,addr=0xc"),
+        ("keyboard: de", "-k de"),
+        ("localtime: 1", "base=localtime"),
+        ("tdf: 1", "driftfix=slew"),
+        ("startdate: 2006-06-17", "base=2006-06-17"),
+        ("machine: q35,viommu=intel,aw-bits=48", "intel-iommu,intremap=on,caching-mode=on,aw-bits=48"),
+        ("numa: 1\nsockets: 2", "node,nodeid=1,cpus=1-1,memdev=ram-node1"),
+        (
+            "numa: 1\nnuma0: cpus=0,memory=512,hostnodes=0;2-3,policy=bind",
+            "host-nodes=0-0,host-nodes=2-3,policy=bind",
+        ),
+        ("reboot: 0", "-no-reboot"),
+        ("rng0: /dev/urandom", "bus=pci.1,addr=0x1d,rng=rng0,max-bytes=1024,period=1000"),
+        ("smbios1: base64=1,serial=YSxi", "type=1,serial=a,,b"),
+        ("smp: 2", "sockets=2"),
+        ("cores: 4\nvcpus: 3", "-smp 3,sockets=1,cores=4,maxcpus=4"),
+        ("tpmstate0: local:100/t.raw", "tpm-tis"),
+        ("vga: std,memory=32", "vgamem_mb=32"),
+        ("vmgenid: 11111111-2222-3333-4444-555555555555", "vmgenid,guid=11111111-"),
+        ("watchdog: action=poweroff", "i6300esb,id=watchdog,bus=pci.0,addr=0x4 -action watchdog=poweroff"),
+        ("net0: virtio,bridge=vmbr0,queues=2,mtu=1400", "mq=on,vectors=6,packed=on,host_mtu=1400"),
+        ("scsi0: local:100/a.raw,ssd=1", "rotation_rate=1"),
+        ("scsi0: local:100/a.raw,snapshot=1", "snapshot=on"),
+        ("scsi0: local:100/a.raw,vendor=a,product=b,werror=stop", "vendor=a,product=b,werror=stop"),
+        (
+            "scsi0: local:100/a.raw,iothread=1,queues=4\nscsihw: virtio-scsi-single",
+            "iothread=iothread-scsi0,num_queues=4",
+        ),
+        ("scsi0: /dev/sdz", "driver=host_device,node-name=file-scsi0,filename=/dev/sdz"),
         ("args: -no-reboot", "-no-reboot"),
         ("kvm: 0", "-accel tcg"),
-        ("machine: type=q35", "-machine q35"),
-        ("smbios1: uuid=11111111-2222-3333-4444-555555555555", "-uuid 11111111-"),
-        ("boot: order=net0", "id=net0,bootindex=100"),
-        ("bootdisk: scsi1", "drive-scsi1,write-cache=on,bootindex=100"),
+        ("machine: type=q35", "-machine pc-q35-10.0"),
+        ("smbios1: uuid=11111111-2222-3333-4444-555555555555", "uuid=11111111-"),
+        ("boot: order=net0", "tx_queue_size=256,bootindex=100"),
+        ("bootdisk: scsi1", "device_id=drive-scsi1,bootindex=100"),
         ("cores: 2", "cores=2"),
         ("sockets: 2", "sockets=2"),
         ("cpu: cputype=host", "-cpu host"),
         ("memory: current=256", "-m 256"),
         ("scsihw: pvscsi", "pvscsi,id=scsihw0"),
-        ("vga: type=cirrus", "-vga cirrus"),
+        ("vga: type=cirrus", "cirrus-vga,id=vga"),
         ("serial3: socket", "chardev=serial3"),
-        ("net0: model=e1000,macaddr=BC:24:11:00:00:01", "e1000,netdev=net0,id=net0,mac=BC:24:11:00:00:01"),
+        (
+            "net0: model=e1000,macaddr=BC:24:11:00:00:01",
+            "e1000,id=net0,bus=pci.0,addr=0x12,netdev=net0,mac=BC:24:11:00:00:01",
+        ),
         ("net0: virtio,bridge=vmbr0", "ifname=tap100i0"),
         ("sata0: none,media=cdrom", "ide-cd"),
         (cache.as_str(), "no-flush=on"),

@@ -12,7 +12,7 @@ use super::{
     restore::{Volumes, commit_config, reserve, storage_for, target, with_volumes},
     vma_reader::{Target, write_volume},
     vma_writer::{CopyError, Source, Throttle, read_disk},
-    vzdump::{lock_config, log_omitted, read_disks},
+    vzdump::{disk_bytes, lock_config, log_omitted, read_disks},
 };
 use crate::{
     access::Access,
@@ -88,7 +88,7 @@ async fn clone_disks(
     let mut targets = BTreeMap::new();
     for disk in &disks {
         let old = &disk.volume;
-        let bytes = guests.check_volume(old).await?.virtual_bytes;
+        let bytes = disk_bytes(guests, disk).await?;
         let storage = storage_for(guests, &request.storage, old.storage()).await?;
         let volume = guests.allocate(&storage, new_vmid, bytes, Some(old.format()), "").await?;
         task.progress.log(format!("{}: {bytes} bytes to {}", disk.key, volume.volume_id));
@@ -105,7 +105,7 @@ async fn clone_disks(
     read_disks(guests, task, vmid, guests.vm(vmid), &disks, work).await?;
     let mut config = with_volumes(vmid, &archived, &volumes)?;
     config.remove("template");
-    config::make_unique(&mut config, rand::random)?;
+    config::make_unique(&mut config, guests.mac_prefix().await?.as_deref(), rand::random)?;
     let name = match request.name.as_str() {
         "" => format!("Copy-of-{}", original.get("name").map_or_else(|| format!("VM-{vmid}"), str::to_owned)),
         name => name.to_owned(),

@@ -284,8 +284,9 @@ async fn finish(
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     let mut config = with_volumes(vmid, archived, volumes)?;
+    config::renew_generation(&mut config, rand::random());
     if request.unique {
-        config::make_unique(&mut config, rand::random)?;
+        config::make_unique(&mut config, guests.mac_prefix().await?.as_deref(), rand::random)?;
     }
     let mut former = reservation.old.as_ref().map(references::all).unwrap_or_default();
     former.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(&volume.without_base())));

@@ -9,7 +9,7 @@ use std::{
     fs::{self, OpenOptions},
     io::Write as _,
     os::unix::fs::OpenOptionsExt as _,
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -25,6 +25,8 @@ use quorate_formats::guest::{
     VmConfig,
     references::{self, Disk},
     settings,
+    state_disk::{EFI, TPM},
+    volume::Format,
 };
 use quorate_proto::guest::v1::{self as api, BackupMode, task_event::Event};
 use quorate_types::{GuestKind, Vmid};
@@ -39,7 +41,7 @@ use crate::{
     error::Error,
     guests::Guests,
     life_cycle::{StartOptions, check_lock},
-    qemu::{isolation, vm::Vm},
+    qemu::{agent, isolation, plan, tpm, vm::Vm},
     task::{ProgressSink, Task, UndoRecord},
 };
 
@@ -140,7 +142,7 @@ async fn dump_vm(
         header.files.push((FIREWALL.to_owned(), rules.content.to_vec()));
     }
     for (index, disk) in disks.iter().enumerate() {
-        let bytes = guests.check_volume(&disk.volume).await?.virtual_bytes;
+        let bytes = disk_bytes(guests, disk).await?;
         header.devices.push(device(index, disk.block_node(), bytes)?);
     }
     task.check_cancelled()?;
@@ -152,7 +154,7 @@ async fn dump_vm(
     // The shutdown comes last, so that no failing step can leave the VM stopped.
     let vm = match guests.vm(vmid) {
         Some(vm) if request.mode() == BackupMode::Stop => {
-            crate::qemu::launch::check_restart(guests, vmid, config).await?;
+            plan::check_restart(guests, vmid, config).await?;
             let found = settings::of_restart(GuestKind::Vm, config);
             for finding in found.iter().filter(|finding| finding.is_rejected()) {
                 task.progress.log(format!("the VM restarts without a rejected setting: {finding}"));
@@ -174,6 +176,26 @@ pub(crate) fn log_omitted(task: &Task, config: &VmConfig, disks: &[Disk], copy: 
     }
 }
 
+/// The size of a disk in an archive or a clone. swtpm resizes its file at any time, so a TPM's state has a fixed size there.
+pub(crate) async fn disk_bytes(guests: &Guests, disk: &Disk) -> Result<u64, Error> {
+    let bytes = guests.check_volume(&disk.volume).await?.virtual_bytes;
+    Ok(if disk.key == TPM && disk.volume.format() == Format::Raw {
+        bytes.max(tpm::STATE_BYTES)
+    } else {
+        bytes
+    })
+}
+
+/// Files that are deleted when this is dropped.
+#[derive(Default)]
+struct Scratch(Vec<PathBuf>);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|path| drop(fs::remove_file(path)));
+    }
+}
+
 /// Runs `work` on a blocking thread with a point-in-time view of these disks.
 pub(crate) async fn read_disks(
     guests: &Guests,
@@ -184,22 +206,34 @@ pub(crate) async fn read_disks(
     work: impl FnOnce(Vec<(String, Source)>) -> Result<(), vma_writer::CopyError> + Send + 'static,
 ) -> Result<(), Error> {
     fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
-    let mut sources = Vec::new();
+    // QEMU does not present the whole of a raw state disk, so it is copied instead of exported.
+    let is_copied =
+        |disk: &Disk| matches!(disk.key.as_str(), EFI | TPM) && disk.volume.format() == Format::Raw;
+    let (mut sources, mut scratch) = (Vec::new(), Scratch::default());
     for disk in disks {
         let socket = guests.run_dir().join(format!("{vmid}-{}.sock", disk.key));
-        let path = guests.volume_path(&disk.volume).await?;
+        let (mut path, bytes) = (guests.volume_path(&disk.volume).await?, disk_bytes(guests, disk).await?);
+        if is_copied(disk) && bytes <= tpm::COPY_MAX {
+            let copy = socket.with_extension("raw");
+            scratch.0.push(copy.clone());
+            tpm::copy(&path, &copy, bytes).await?;
+            path = copy;
+        }
         sources.push((disk.key.clone(), Source::File(path, disk.volume.format(), socket)));
     }
     if let Some(vm) = &vm {
         // The others do not change while the VM runs, and are read from their files.
-        let live: Vec<Disk> = disks.iter().filter(|disk| disk.is_live).cloned().collect();
+        let written = vm.written_disks().await?;
+        let live: Vec<Disk> =
+            disks.iter().filter(|disk| written.contains(&disk.key) && !is_copied(disk)).cloned().collect();
         if !live.is_empty() {
+            agent::freeze(vm).await.into_iter().for_each(|message| task.progress.log(message));
             let began = Instant::now();
-            let exports = fleecing::start(guests, vm, &live).await?;
-            task.progress.log(format!(
-                "point-in-time snapshot of the disks taken in {} ms",
-                began.elapsed().as_millis()
-            ));
+            let exports = fleecing::start(guests, vm, &live).await;
+            let took = began.elapsed().as_millis();
+            agent::thaw(vm).await;
+            let exports = exports?;
+            task.progress.log(format!("point-in-time snapshot of the disks taken in {took} ms"));
             for (key, source) in &mut sources {
                 if let Some(export) = exports.iter().find(|export| export.key == *key) {
                     *source = Source::Fleecing(export.clone());

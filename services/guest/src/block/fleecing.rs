@@ -12,7 +12,7 @@
 
 use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc};
 
-use quorate_formats::guest::references::Disk;
+use quorate_formats::guest::{references::Disk, state_disk::EFI};
 use serde_json::{Value, json};
 
 use crate::{error::Error, guests::Guests, qemu::vm::Vm};
@@ -104,7 +104,10 @@ async fn add_fleecing_image(guests: &Guests, vm: &Vm, disk: &Disk) -> Result<(),
 /// Points a device's `drive` property at a block node. QEMU aborts if it already points there, which is the case when guestd
 /// crashed before inserting its filter.
 async fn set_drive(vm: &Vm, device: &str, node: &str) -> Result<(), Error> {
-    let path = format!("/machine/peripheral/{device}");
+    let path = match device {
+        EFI => "/machine/system.flash1".to_owned(),
+        _ => format!("/machine/peripheral/{device}"),
+    };
     let present = vm.execute("qom-get", json!({ "path": path, "property": "drive" })).await?;
     if present.as_str() == Some(node) {
         return Ok(());

@@ -21,7 +21,7 @@ use crate::{
     error::Error,
     guests::Guests,
     life_cycle::StartOptions,
-    qemu::{monitor, vm::Vm},
+    qemu::{agent, monitor, plan, vm::Vm},
 };
 
 /// How long a guest has to switch itself off if the caller says nothing.
@@ -62,6 +62,10 @@ impl Service {
 
 fn vmid(number: u32) -> Result<Vmid, Status> {
     Ok(Vmid::try_from(number).map_err(Error::from)?)
+}
+
+fn shutdown_timeout(milliseconds: u64) -> Duration {
+    if milliseconds == 0 { DEFAULT_SHUTDOWN_TIMEOUT } else { Duration::from_millis(milliseconds) }
 }
 
 #[tonic::async_trait]
@@ -155,11 +159,7 @@ impl GuestService for Service {
         request: Request<api::ShutdownRequest>,
     ) -> Result<Response<api::ShutdownResponse>, Status> {
         let request = request.into_inner();
-        let timeout = if request.timeout_ms == 0 {
-            DEFAULT_SHUTDOWN_TIMEOUT
-        } else {
-            Duration::from_millis(request.timeout_ms)
-        };
+        let timeout = shutdown_timeout(request.timeout_ms);
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         let api::ShutdownRequest { force_stop, skip_lock, for_ha, .. } = request;
         let forced = self.guests.shut_down(vmid, timeout, force_stop, skip_lock, for_ha).await?;
@@ -183,6 +183,19 @@ impl GuestService for Service {
         let request = request.into_inner();
         self.guests.reset(vmid(request.vmid)?, request.skip_lock).await?;
         Ok(Response::new(api::ResetResponse {}))
+    }
+
+    async fn reboot(
+        &self,
+        request: Request<api::RebootRequest>,
+    ) -> Result<Response<api::RebootResponse>, Status> {
+        let (guests, request) = (self.guests.clone(), request.into_inner());
+        let vmid = vmid(request.vmid)?;
+        run_to_completion(async move {
+            guests.reboot(vmid, shutdown_timeout(request.timeout_ms)).await?;
+            Ok(api::RebootResponse { warnings: guests.warnings(vmid).await? })
+        })
+        .await
     }
 
     async fn destroy(
@@ -334,6 +347,31 @@ impl GuestService for Service {
             None => return Err(quorate_daemon::status::invalid_field("command", "a command is required")),
         };
         Ok(Response::new(api::MonitorResponse { output }))
+    }
+
+    async fn get_command_line(
+        &self,
+        request: Request<api::GetCommandLineRequest>,
+    ) -> Result<Response<api::GetCommandLineResponse>, Status> {
+        let words = plan::next_command_line(&self.guests, vmid(request.get_ref().vmid)?).await?;
+        Ok(Response::new(api::GetCommandLineResponse { words }))
+    }
+
+    async fn call_agent(
+        &self,
+        request: Request<api::CallAgentRequest>,
+    ) -> Result<Response<api::CallAgentResponse>, Status> {
+        let request = request.into_inner();
+        let vmid = vmid(request.vmid)?;
+        let arguments = match request.arguments.as_str() {
+            "" => serde_json::Map::new(),
+            text => serde_json::from_str(text)
+                .map_err(|_| quorate_daemon::status::invalid_field("arguments", "expected a JSON object"))?,
+        };
+        self.guests.load_vm_config(vmid).await?;
+        let vm = self.guests.running_vm(vmid)?;
+        let result = agent::call(&vm, &request.command, arguments.into()).await?;
+        Ok(Response::new(api::CallAgentResponse { result: result.to_string() }))
     }
 
     type ConsoleStream = ResponseStream<api::ConsoleResponse>;

@@ -25,9 +25,9 @@ impl Service {
 impl MigrationSupportService for Service {
     async fn get_host(
         &self,
-        _: Request<api::GetHostRequest>,
+        request: Request<api::GetHostRequest>,
     ) -> Result<Response<api::GetHostResponse>, Status> {
-        Ok(Response::new(self.host.describe(&self.guests).await))
+        Ok(Response::new(self.host.describe(&self.guests, &request.get_ref().cpu).await))
     }
 
     async fn begin_migration(

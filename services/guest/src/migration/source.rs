@@ -4,11 +4,15 @@ use std::{collections::HashMap, sync::Arc};
 
 use quorate_client::Transaction;
 use quorate_formats::{
-    guest::{Lease, VmConfig, VolumeId, lease},
+    guest::{
+        Lease, VmConfig, VolumeId, keys, lease,
+        references::{self, Target},
+        state_disk::{EFI, TPM},
+    },
     migration::{Record, State},
     paths,
 };
-use quorate_proto::guest::v1::{BeginMigrationResponse, GuestState};
+use quorate_proto::guest::v1::{BeginMigrationResponse, GuestState, GuestVolume};
 use quorate_types::{GuestKind, Vmid};
 
 use super::{ID, check_config, check_id, conflict_error, mismatch, volumes::map_volumes};
@@ -40,7 +44,7 @@ impl Guests {
             return Ok(begun);
         }
         // Before the lock is set, so that missing disks leave the guest unlocked.
-        let volumes = self.guest_volumes(&loaded.config).await?;
+        let mut volumes = self.guest_volumes(&loaded.config).await?;
         let unsupported = self.unsupported_volume_obstacles(&loaded.config).await?;
         // A retry finds its own ID and gets the same response.
         if loaded.config.get(ID) != Some(id) {
@@ -50,11 +54,18 @@ impl Guests {
             let text = loaded.config.to_string();
             self.save_config(vmid, &loaded, text).await?;
         }
-        let machine_type = match self.vm(vmid) {
-            Some(vm) => vm.machine_type().await?,
-            None => String::new(),
-        };
         let mut obstacles = local_device_obstacles(&loaded.config);
+        let mut machine = String::new();
+        if let Some(vm) = self.vm(vmid) {
+            let running = vm.running().await?;
+            // Only in the copy for the target.
+            running.write(&mut loaded.config);
+            machine = running.machine;
+            mark_state_disks(&vm, &mut volumes).await?;
+            obstacles.extend(vm.transient_drives().iter().map(|key| {
+                format!("disk {key} has snapshot=1, and its temporary writes cannot be migrated; migrate the VM offline")
+            }));
+        }
         obstacles.extend(unsupported);
         obstacles.extend(self.foreign_volume_obstacles(vmid, &volumes).await?);
         let status = self.status(vmid).await?;
@@ -75,7 +86,7 @@ impl Guests {
             status: Some(status),
             config: loaded.config.to_string().into_bytes().into(),
             volumes,
-            machine: machine_type,
+            machine,
             obstacles,
         })
     }
@@ -188,12 +199,30 @@ async fn is_postmigrate(vm: Option<&Vm>) -> bool {
     vm.query_status().await.is_ok() && vm.status() == "postmigrate"
 }
 
-/// An obstacle for each passed-through host device.
+/// Marks how the UEFI variables and the TPM's state of a running VM travel: as a mirrored disk, and with its memory.
+async fn mark_state_disks(vm: &Vm, volumes: &mut [GuestVolume]) -> Result<(), Error> {
+    for volume in volumes {
+        if volume.key == EFI && vm.written_disks().await?.contains(EFI) {
+            volume.block_node = format!("drive-{EFI}");
+        }
+        volume.in_vm_state =
+            volume.key == TPM && vm.hardware.as_ref().is_some_and(|hardware| hardware.has_tpm);
+    }
+    Ok(())
+}
+
+/// An obstacle for each device or path of this node that the VM uses.
 fn local_device_obstacles(config: &VmConfig) -> Vec<String> {
-    let is_passed_through =
-        |key: &str| ["hostpci", "usb", "parallel", "ivshmem"].iter().any(|name| key.starts_with(name));
-    let devices = config.values().filter(|(key, _)| is_passed_through(key));
-    devices.map(|(key, value)| format!("{key} ({value}) is a local device of this node")).collect()
+    let is_local = |key: &str| keys::is_passthrough(key) || key.starts_with("parallel") || key == "ivshmem";
+    let devices = config.values().filter(|(key, _)| is_local(key));
+    let devices = devices.map(|(key, value)| {
+        format!("{key} ({value}) is a local device of this node; remove it, and restart the VM if it runs")
+    });
+    let paths =
+        references::active(config).into_iter().filter(|one| one.target == Target::HostPath && !one.is_shared);
+    let paths = paths
+        .map(|one| format!("{one} is a path of this node; remove it, or add shared=1 if all nodes have it"));
+    devices.chain(paths).collect()
 }
 
 #[cfg(test)]

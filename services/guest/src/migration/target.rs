@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use guest_core::command_line::Running;
 use quorate_formats::{
     guest::{Lease, VmConfig, settings},
     paths,
@@ -17,7 +18,7 @@ use crate::{
     guests::Guests,
     lease,
     qemu::{
-        launch::{LaunchOptions, block_nodes, launch},
+        launch::{LaunchOptions, launch},
         vm::{self, Vm},
     },
 };
@@ -38,12 +39,15 @@ impl Guests {
         let mut config = config.map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
         check_config(vmid, &config, &request.migration_id)?;
         map_volumes(&mut config, &request.volumes)?;
-        let machine_type = Some(request.machine).filter(|name| !name.is_empty());
+        // A source of release 0.1.0 sends only the machine type, which then selects that release's hardware.
+        let machine = Some(request.machine).filter(|name| !name.is_empty());
+        let resumed =
+            machine.map(|machine| Running { machine, ..Running::read(&config).unwrap_or_default() });
         let guard_epoch = self.ha(vmid).await?.guard_epoch();
         let what = LaunchOptions {
             vmid,
             config: &config,
-            machine_type,
+            resumed,
             incoming: Some(request.migration_id),
             guard_epoch,
         };
@@ -52,7 +56,12 @@ impl Guests {
         self.log_findings(vmid, &running).await;
         Ok(StartIncomingResponse {
             pid: vm.process.pid(),
-            block_nodes: block_nodes(&config)?,
+            block_nodes: vm
+                .written_disks()
+                .await?
+                .into_iter()
+                .map(|key| (key.clone(), format!("drive-{key}")))
+                .collect(),
             socket_directory: vm.directory.display().to_string(),
         })
     }

@@ -116,7 +116,7 @@ fn referenced_volumes(config: &VmConfig) -> Result<Vec<(VolumeId, GuestVolume)>,
         positions.insert(volume.without_base(), found.len());
         found.push((volume.clone(), open));
     }
-    // No process has the others open: UEFI and TPM state, and what is unused, pending or only in a snapshot.
+    // The others are no drives: UEFI and TPM state, and what is unused, pending or only in a snapshot.
     for reference in references::all(config) {
         let Some(volume) = reference.volume() else { continue };
         let (shared, read_only) = (reference.is_shared, reference.is_read_only);

@@ -1,7 +1,7 @@
 //! Keeps a NIC with a rejected option off the network.
 //!
-//! A restart by HA or by a stop-mode backup goes ahead despite rejected settings (see [`crate::settings`]). Without its VLAN tag, a
-//! NIC would then join the wrong network, so it is isolated: it starts with its link down. A live migration changes nothing: a
+//! A restart by HA or by a stop-mode backup goes ahead despite rejected settings (see [`crate::settings`]). With a misspelled or
+//! invalid VLAN tag, a NIC would then join the wrong network, so it is isolated: it starts with its link down. A live migration changes nothing: a
 //! connected NIC stays connected, and an isolated one stays isolated.
 
 use quorate_formats::{
@@ -72,31 +72,32 @@ mod tests {
     #[test]
     fn only_a_nic_that_could_join_the_wrong_network_is_isolated() {
         for (options, is_isolated) in [
-            (",tag=20", true),
-            (",trunks=10;20", true),
+            (",tag=5000", true),
+            (",trunks=20-10", true),
             (",tga=20", true),
-            (",rate=10,tag=20", true),
+            (",rate=10,tag=x", true),
             ("", false),
-            (",rate=10", false),
+            (",rate=x", false),
+            (",tag=20,trunks=30", false),
             (",firewall=1,mtu=9000,queues=4", false),
         ] {
             let config = config(&format!("hostpci0: 00:02.0\nnet0: {NIC}\nnet3: {NIC}{options}\n"));
             let expected = if is_isolated { vec![3] } else { vec![] };
             assert_eq!(nics_to_isolate(&config, false), expected, "{options}");
         }
-        let pending = config(&format!("net0: {NIC}\n[PENDING]\nnet0: {NIC},tag=20\n"));
+        let pending = config(&format!("net0: {NIC}\n[PENDING]\nnet0: {NIC},tga=20\n"));
         assert!(nics_to_isolate(&pending, false).is_empty(), "a pending tag is not in effect");
     }
 
     #[test]
     fn a_live_migration_neither_connects_nor_disconnects_a_nic() {
-        let mut sent = config(&format!("net0: {NIC},tag=20\nnet1: {NIC},link_down=0,tag=30\n"));
+        let mut sent = config(&format!("net0: {NIC},tga=20\nnet1: {NIC},link_down=0,tga=30\n"));
         assert!(nics_to_isolate(&sent, true).is_empty());
 
         mark_link_down(&mut sent, &[1]);
 
         assert_eq!(nics_to_isolate(&sent, true), [1]);
-        let expected = Nic::parse(1, &format!("{NIC},link_down=1,tag=30")).unwrap();
+        let expected = Nic::parse(1, &format!("{NIC},link_down=1,tga=30")).unwrap();
         assert_eq!(Nic::parse(1, sent.get("net1").unwrap()).unwrap(), expected);
     }
 
@@ -110,7 +111,7 @@ mod tests {
         let (root, guests) = guests("hp1", &configd);
         let (vmid, trace) = (Vmid::try_from(100).unwrap(), root.path().join("trace"));
         let args = format!("-D {} -trace handle_qmp_command", trace.display());
-        let text = format!("args: {args}\nmemory: 16\nnet0: virtio\nnet1: virtio,tag=20\n");
+        let text = format!("args: {args}\nmemory: 16\nnet0: virtio\nnet1: virtio,tga=20\n");
         configd.put("nodes/hp1/qemu-server/100.conf", text);
         let restart = StartOptions { was_running: true, paused: true, ..StartOptions::default() };
 

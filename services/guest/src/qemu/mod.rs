@@ -2,7 +2,11 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `launch.rs` | starting QEMU, paused |
+//! | `plan.rs`, `launch.rs` | checking what a VM needs of this node; starting QEMU, paused |
+//! | `hardware.rs` | the record of the hardware that a running VM has |
+//! | `bridges.rs`, `passthrough.rs`, `cpu_limit.rs` | tap devices; PCI and USB devices; the cgroup of `cpulimit` |
+//! | `efi.rs`, `tpm.rs` | UEFI variables; swtpm and its state |
+//! | `agent.rs`, `balloon.rs` | the guest agent; automatic ballooning |
 //! | `isolation.rs` | NICs that start with their link down because of a rejected option |
 //! | `vm.rs` | the handle of a running VM, and its persisted run state |
 //! | `supervisor.rs` | QMP events, and the cleanup after an exit |
@@ -10,10 +14,26 @@
 //! | `qmp.rs` | the QMP client |
 //! | `monitor.rs` | `qm monitor` |
 
+pub(crate) mod agent;
+pub(crate) mod balloon;
+mod bridges;
+mod cpu_limit;
+pub(crate) mod efi;
+pub(crate) mod hardware;
 pub(crate) mod isolation;
 pub(crate) mod launch;
 pub(crate) mod monitor;
+mod passthrough;
+pub(crate) mod plan;
 pub(crate) mod qmp;
 pub(crate) mod reattach;
 mod supervisor;
+pub(crate) mod tpm;
 pub(crate) mod vm;
+
+/// Releases what a QEMU that has exited held on the host, and removes its files.
+async fn clean_up(directory: &std::path::Path) {
+    tpm::stop(directory).await;
+    cpu_limit::remove(directory);
+    crate::run_dir::clean(directory);
+}

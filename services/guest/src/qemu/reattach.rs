@@ -21,7 +21,6 @@ use crate::{
         launch::START_TIMEOUT,
         vm::{self, RunState, Vm},
     },
-    run_dir,
 };
 
 /// Interval between attempts to attach to a hung QEMU.
@@ -63,7 +62,7 @@ impl HungVm {
 /// Rejects the task and run files of a newer guestd, before anything acts on them.
 pub(crate) fn check_formats(guests: &Guests) -> Result<(), Newer> {
     for entry in fs::read_dir(guests.run_dir()).into_iter().flatten().flatten() {
-        for name in [vm::RUN_STATE_FILE, crate::container::RUN_STATE_FILE] {
+        for name in [vm::RUN_STATE_FILE, super::hardware::FILE, crate::container::RUN_STATE_FILE] {
             Format::V1.check_file(&entry.path().join(name))?;
         }
     }
@@ -131,9 +130,11 @@ async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
                 let output = output.unwrap_or_default();
                 guests.set_failure(vmid, Some(format!("QEMU exited while guestd was not running{output}")));
             }
-            run_dir::clean(directory);
+            super::clean_up(directory).await;
         } else {
             remove_migration_sockets(directory);
+            super::tpm::stop(directory).await;
+            super::cpu_limit::remove(directory);
         }
         return true;
     };
@@ -152,7 +153,7 @@ async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
         if run_state.incoming.is_none() {
             lease::release(guests, vmid).await;
         }
-        run_dir::clean(directory);
+        super::clean_up(directory).await;
         return true;
     }
     match Vm::attach(vmid, directory.to_owned(), process, run_state).await {
@@ -167,6 +168,14 @@ async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
                     error,
                     "cannot remove the block nodes of an interrupted backup"
                 );
+            }
+            if vm.run_state().frozen_by_daemon {
+                // The lock delays a new snapshot until the thaw is done.
+                let guest_lock = guests.try_lock_guest(vmid);
+                tokio::spawn(async move {
+                    super::agent::thaw(&vm).await;
+                    drop(guest_lock);
+                });
             }
             true
         }
@@ -200,7 +209,7 @@ async fn retry_attach(guests: Arc<Guests>, hung: Arc<HungVm>) {
         if hung.run_state.incoming.is_none() {
             lease::release(&guests, vmid).await;
         }
-        run_dir::clean(&hung.directory);
+        super::clean_up(&hung.directory).await;
         guests.notify_changed(vmid);
     }
     guests.set_hung(vmid, None);

@@ -7,7 +7,7 @@ use quorate_formats::migration::{Record, State};
 use quorate_types::Vmid;
 use tokio::sync::broadcast;
 
-use crate::{guests::Guests, lease, qemu::vm::Vm, run_dir};
+use crate::{guests::Guests, lease, qemu::vm::Vm};
 
 /// The event before QEMU exits because of a shutdown or `quit`.
 const SHUTDOWN: &str = "SHUTDOWN";
@@ -51,9 +51,10 @@ impl Guests {
         if failure.is_some() {
             self.set_failure(vmid, failure.clone());
         }
+        // While the VM is still registered, so that no new start uses the directory meanwhile.
+        super::clean_up(&vm.directory).await;
         self.unregister_vm(vmid);
         self.update_running_gauge();
-        run_dir::clean(&vm.directory);
         self.notify_changed(vmid);
         vm.cleaned_up.cancel();
         match (migrated_to, failure) {

@@ -1,6 +1,7 @@
 //! The handle of a running VM: its QEMU process, QMP connections and persisted run state.
 
 use std::{
+    collections::BTreeSet,
     path::PathBuf,
     sync::{
         Mutex, PoisonError,
@@ -9,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use guest_core::command_line::Running;
 use quorate_daemon::atomic_file::AtomicWrite;
 use quorate_formats::guest::runtime::RuntimeFiles;
 use quorate_state::Format;
@@ -20,7 +22,10 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     error::Error,
     process::Process,
-    qemu::qmp::{Qmp, QmpError},
+    qemu::{
+        hardware::Hardware,
+        qmp::{Qmp, QmpError},
+    },
 };
 
 /// Timeout of commands that normally take microseconds.
@@ -44,6 +49,9 @@ pub(crate) struct RunState {
     /// guestd paused the VM briefly, not the operator. Reattaching resumes it.
     #[serde(default, rename = "stands_still_for_us")]
     pub(crate) paused_by_daemon: bool,
+    /// guestd has frozen the guest's file systems. Reattaching thaws them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) frozen_by_daemon: bool,
     /// The numbers of the NICs whose link is down because of a rejected option.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) isolated_nics: Vec<u32>,
@@ -66,6 +74,10 @@ pub(crate) struct Vm {
     pub(crate) cleaned_up: CancellationToken,
     /// Held by the console that is attached to the serial port.
     pub(crate) console: tokio::sync::Mutex<()>,
+    /// Held during a call of the guest agent, whose port serves one client.
+    pub(crate) agent: tokio::sync::Mutex<()>,
+    /// `None` for the hardware of release 0.1.0.
+    pub(crate) hardware: Option<Hardware>,
     run_state: Mutex<RunState>,
     /// The HA guard, which kills QEMU when this node's lease expires.
     guard: Mutex<Option<Process>>,
@@ -95,6 +107,8 @@ impl Vm {
             oob,
             cleaned_up: CancellationToken::new(),
             console: tokio::sync::Mutex::new(()),
+            agent: tokio::sync::Mutex::new(()),
+            hardware: Hardware::load(&directory),
             run_state: Mutex::new(run_state),
             guard: Mutex::default(),
             status: Mutex::default(),
@@ -136,11 +150,31 @@ impl Vm {
         Ok(())
     }
 
-    /// The versioned machine type of a running QEMU.
-    pub(crate) async fn machine_type(&self) -> Result<String, Error> {
+    /// The hardware that another QEMU needs in order to continue this VM.
+    pub(crate) async fn running(&self) -> Result<Running, Error> {
+        if let Some(hardware) = &self.hardware {
+            return Ok(hardware.running());
+        }
         let response = self.execute("qom-get", json!({ "path": "/machine", "property": "type" })).await?;
         let name = response.as_str().unwrap_or_default();
-        Ok(name.strip_suffix("-machine").unwrap_or(name).to_owned())
+        Ok(Running {
+            machine: name.strip_suffix("-machine").unwrap_or(name).to_owned(),
+            ..Running::default()
+        })
+    }
+
+    /// The keys of the disks that QEMU has open for writing, each as the block node `drive-KEY`.
+    pub(crate) async fn written_disks(&self) -> Result<BTreeSet<String>, Error> {
+        let nodes = self.execute("query-named-block-nodes", json!({ "flat": true })).await?;
+        let written = nodes.as_array().into_iter().flatten().filter(|node| node["ro"] == false);
+        Ok(written
+            .filter_map(|node| Some(node["node-name"].as_str()?.strip_prefix("drive-")?.to_owned()))
+            .collect())
+    }
+
+    /// The keys of the drives whose writes go to a temporary overlay.
+    pub(crate) fn transient_drives(&self) -> &[String] {
+        self.hardware.as_ref().map_or(&[], |hardware| &hardware.transient_drives)
     }
 
     /// The cached QMP status, such as `running` or `postmigrate`.
@@ -172,6 +206,13 @@ impl Vm {
     pub(crate) fn set_paused_by_daemon(&self, paused: bool) -> Result<(), Error> {
         let mut run_state = lock(&self.run_state);
         run_state.paused_by_daemon = paused;
+        save_run_state(&self.directory, &run_state)
+    }
+
+    /// Persists whether guestd has frozen the guest's file systems.
+    pub(crate) fn set_frozen_by_daemon(&self, frozen: bool) -> Result<(), Error> {
+        let mut run_state = lock(&self.run_state);
+        run_state.frozen_by_daemon = frozen;
         save_run_state(&self.directory, &run_state)
     }
 

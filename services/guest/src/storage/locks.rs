@@ -8,12 +8,13 @@ use std::{
     collections::BTreeMap,
     fs::OpenOptions,
     os::unix::fs::OpenOptionsExt as _,
-    path::PathBuf,
+    path::Path,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use quorate_formats::guest::{VmConfig, VolumeId, drive};
+use guest_core::command_line::Image;
+use quorate_formats::guest::{VmConfig, VolumeId, references};
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
@@ -42,17 +43,6 @@ impl Probes {
     }
 }
 
-/// A checked volume, and how QEMU opens it.
-#[derive(Debug)]
-pub(crate) struct Image {
-    /// Its file.
-    pub(crate) path: PathBuf,
-    /// The file system supports `O_DIRECT`.
-    pub(crate) is_direct: bool,
-    /// The storage has not turned `image-locking` off.
-    pub(crate) uses_locks: bool,
-}
-
 impl Guests {
     /// Waits until opening a VM's images no longer blocks.
     ///
@@ -65,9 +55,10 @@ impl Guests {
         limit: Duration,
     ) -> Result<(), Error> {
         let mut probes = Vec::new();
-        for drive in drive::drives(config)? {
-            let Some(volume) = drive.volume() else { continue };
-            let writes = !drive.is_read_only;
+        for reference in references::active(config).into_iter().filter(references::Reference::is_attached) {
+            // ISO images are opened, too.
+            let Ok(volume) = &reference.text.parse::<VolumeId>() else { continue };
+            let writes = !reference.is_read_only && !volume.is_iso();
             probes.push((
                 volume.clone(),
                 self.probes.join(volume, probe(self.clone(), volume.clone(), writes)),
@@ -87,14 +78,21 @@ impl Guests {
     /// Checks a volume for a start of QEMU.
     pub(crate) async fn image(&self, volume: &VolumeId) -> Result<Image, Error> {
         let uses_locks = self.storage(volume.storage()).await?.locks_images;
-        let path = self.volume_path(volume).await?;
-        Ok(blocking(move || {
-            let is_direct =
-                OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECT).open(&path).is_ok();
-            Image { path, is_direct, uses_locks }
+        let (path, format) = (self.volume_path(volume).await?, volume.format());
+        Ok(blocking(move || Image {
+            is_direct: supports_direct_io(&path),
+            path,
+            format,
+            is_device: false,
+            uses_locks,
         })
         .await)
     }
+}
+
+/// Whether a file can be opened with `O_DIRECT`.
+pub(crate) fn supports_direct_io(path: &Path) -> bool {
+    OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECT).open(path).is_ok()
 }
 
 /// Opens an image as QEMU will, and closes it.

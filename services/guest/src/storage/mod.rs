@@ -40,7 +40,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::Storage;
 
 pub(crate) use self::{
-    locks::{Probes, lock_conflict},
+    locks::{Probes, lock_conflict, supports_direct_io},
     templates::check_not_template,
     volumes::run_qemu_img,
 };
@@ -89,7 +89,7 @@ pub(crate) fn is_shared(storages: &StorageConfig, reference: &Reference) -> bool
 }
 
 /// Runs file system calls off the runtime's thread: a share may take long to respond.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -160,7 +160,9 @@ impl Guests {
         };
         let cause = match (storage, &reference.target) {
             (Some(error), _) => error.to_string(),
-            (None, Target::HostPath) => "devices and directories of the host are not supported".to_owned(),
+            (None, Target::HostPath) => {
+                "this command does not handle devices and paths of the host".to_owned()
+            }
             (None, Target::Volume(_)) => "its key or its line is invalid".to_owned(),
             (None, _) => "only raw and qcow2 images are supported".to_owned(),
         };

@@ -250,8 +250,8 @@ async fn a_snapshot_covers_every_writable_disk_and_a_rollback_keeps_later_ones()
     };
     let disks =
         "efidisk0: local:100/efi.qcow2\nscsi0: local:100/a.qcow2\nscsi1: local:100/b.qcow2,backup=0\n";
-    node.configure("hp1", 100, &format!("{disks}tpmstate0: local:100/tpm.raw\n"));
-    assert_fails(node.guests.snapshot(vmid(100), "s", "", false).await, "SNAPSHOT_IMPOSSIBLE", "tpmstate0");
+    node.configure("hp1", 100, &format!("{disks}scsi5: local:100/c.raw,backup=0\n"));
+    assert_fails(node.guests.snapshot(vmid(100), "s", "", false).await, "SNAPSHOT_IMPOSSIBLE", "scsi5");
     node.configure("hp1", 100, disks);
     node.guests.snapshot(vmid(100), "s", "", false).await.unwrap();
     images.iter().for_each(|image| qemu_io(image, "write -q -P 7 0 512"));

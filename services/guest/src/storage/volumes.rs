@@ -184,7 +184,8 @@ fn describe(storage: &OnlineStorage, volume: &VolumeId) -> Result<Volume, Error>
         Err(source) => return Err(Error::File { path, source }),
     };
     let virtual_bytes = match volume.format() {
-        Format::Raw => metadata.len(),
+        // The state file of a TPM has any length.
+        Format::Raw => metadata.len().next_multiple_of(SECTOR),
         // An image that is incomplete or damaged must still be listed, so that it can be deleted.
         Format::Qcow2 => confinement::read_header(&path).map_or(0, |header| header.virtual_bytes),
     };

@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn only_a_machine_that_needs_qemu_10_gets_several_connections() {
-        let machines = ["pc-q35-10.0", "pc-i440fx-11.1", "pc-q35-9.2", "pc"];
+        let machines = ["pc-q35-10.0+pve1", "pc-i440fx-11.1", "pc-q35-9.2", "pc"];
         assert_eq!(machines.map(supports_multifd), [true, true, false, false]);
     }
 }

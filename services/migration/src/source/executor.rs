@@ -455,10 +455,10 @@ impl Shared {
     async fn copy(&self) -> Result<()> {
         let mut volumes = self.record.lock().await.record.volumes.clone();
         if self.online {
-            // QEMU mirrors the volumes that it has open.
+            // QEMU mirrors the volumes that it has open, and sends the TPM's state with the memory.
             let facts = self.preflight.iter().flat_map(|preflight| &preflight.facts.volumes);
             let open: Vec<&str> = facts
-                .filter(|volume| !volume.block_node.is_empty())
+                .filter(|volume| !volume.block_node.is_empty() || volume.in_vm_state)
                 .map(|volume| &*volume.volume_id)
                 .collect();
             volumes.retain(|volume, _| !open.contains(&volume.as_str()));

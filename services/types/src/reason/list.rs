@@ -191,6 +191,7 @@ reasons! {
         VotesInvalid = "VOTES_INVALID": "The first node needs at least one vote.",
     }
     "Guests and storage" {
+        AgentFailed = "AGENT_FAILED": "The VM has no guest agent, or the agent does not respond or rejected the command.",
         ArchiveUnusable = "ARCHIVE_UNUSABLE": "The backup archive is damaged or incomplete; nothing was changed.",
         ConfigMalformed = "CONFIG_MALFORMED": "The guest's configuration is invalid or has a rejected setting.",
         ConsoleInUse = "CONSOLE_IN_USE": "The guest's console is in use.",
@@ -214,7 +215,7 @@ reasons! {
         LxcFailed = "LXC_FAILED": "LXC failed; its message follows.",
         MonitorRefused = "MONITOR_REFUSED": "The QEMU monitor command is not allowed.",
         NodePresent = "NODE_PRESENT": "The node that holds the guest is still a member of the ring.",
-        QemuFailed = "QEMU_FAILED": "QEMU failed; its message follows.",
+        QemuFailed = "QEMU_FAILED": "QEMU failed, or the node lacks a bridge, device or firmware that the VM needs.",
         QmpFailed = "QMP_FAILED": "A QMP command failed, or QEMU does not respond.",
         RootMounted = "ROOT_MOUNTED": "The container's image is mounted elsewhere; see `losetup -a`.",
         ShutdownTimeout = "SHUTDOWN_TIMEOUT": "The guest did not shut down in time.",

@@ -43,6 +43,7 @@ impl Root {
                 ));
             }
             Medium::Empty => return Err("'none' is not allowed: a container needs a root volume".to_owned()),
+            Medium::Host(_) => return Err("a path of the host cannot be the root volume".to_owned()),
             Medium::Volume(_) | Medium::New { .. } => {}
         }
         let flag = |key| options.boolean(key, false).map_err(|why| why.to_string());

@@ -21,6 +21,8 @@ fn ordinary_settings_are_allowed() {
               net0: virtio=BC:24:11:00:00:01,bridge=vmbr0,firewall=1\nostype: l26\nscsihw: virtio-scsi-pci\n\
               scsi0: local:100/vm-100-disk-0.qcow2,cache=none,discard=on,size=32G\nserial0: socket\n\
               smbios1: uuid=0a2c4e6f-1111-4222-8333-444455556666\nstartup: order=1,up=30\ntags: a;b\n\
+              bios: ovmf\nefidisk0: local:100/vm-100-disk-2.raw,efitype=4m\nmeta: creation-qemu=10.0.2,ctime=1\n\
+              tpmstate0: local:100/vm-100-disk-3.raw,version=v2.0\nwatchdog: i6300esb,action=reset\n\
               unused0: local:100/vm-100-disk-1.raw\n\n[PENDING]\ndelete: cores\nmemory: current=4096\n";
     assert_eq!(denied(GuestKind::Vm, "", vm), None);
     assert_eq!(denied(GuestKind::Vm, "", &vm.replace('\n', " \r\n")), None);
@@ -53,6 +55,12 @@ fn what_reaches_the_host_is_denied_in_requests_and_in_every_part_of_a_file() {
         ("scsi0", "file=local:100/vm-100-disk-0.raw,volume=/x/disk"),
         ("scsi0", "local:1,import-from=/x/disk"),
         ("scsi0", "local:101/vm-101-disk-0.raw"),
+        ("efidisk0", "local:101/vm-101-disk-0.raw"),
+        ("efidisk0", "local:1,volume=local:101/vm-101-disk-0.raw"),
+        ("tpmstate0", "/x/state"),
+        ("tpmsnapshot", "local:101/vm-101-disk-0.raw"),
+        ("runningcpu", "host"),
+        ("affinity", "0"),
         ("ide2", "cdrom,media=cdrom"),
         ("unused0", "local:101/vm-101-disk-0.raw"),
     ];

@@ -14,22 +14,25 @@ fn findings(kind: GuestKind, text: &str) -> Vec<String> {
 
 #[test]
 fn pending_changes_count_and_snapshots_do_not() {
-    let text = "bios: ovmf\nballoon: 64\n[PENDING]\ndelete: bios\nusb0: spice\n[old]\nhostpci0: 01:00\n";
-    assert_eq!(findings(GuestKind::Vm, text), ["rejected usb0", "ignored balloon"]);
+    let text = "arch: aarch64\nhugepages: 2\n[PENDING]\ndelete: arch\nusb0: spice\n[old]\nvirtiofs0: a\n";
+    assert_eq!(findings(GuestKind::Vm, text), ["rejected usb0", "ignored hugepages"]);
 }
 
 #[test]
 fn a_restart_leaves_rejected_changes_pending_and_reports_them() {
-    let mut config = parse("bios: ovmf\nnet0: virtio\n[PENDING]\nmemory: 64\nnet0: virtio,tag=20\n");
+    let mut config = parse("arch: aarch64\nnet0: virtio\n[PENDING]\nmemory: 64\nnet0: virtio,tga=20\n");
     let found = of_restart(GuestKind::Vm, &config);
     assert!(found.len() == 2 && found.iter().all(Finding::is_rejected), "{found:?}");
-    assert!(found[0].to_string().starts_with("net0: the change stays pending: 'tag'"), "{found:?}");
+    assert!(
+        found[0].to_string().starts_with("net0: the change stays pending: unknown option 'tga'"),
+        "{found:?}"
+    );
 
     assert!(apply_supported_pending(GuestKind::Vm, &mut config));
 
     assert_eq!(
         config.to_string(),
-        "bios: ovmf\nmemory: 64\nnet0: virtio\n\n[PENDING]\nnet0: virtio,tag=20\n"
+        "arch: aarch64\nmemory: 64\nnet0: virtio\n\n[PENDING]\nnet0: virtio,tga=20\n"
     );
     assert!(!apply_supported_pending(GuestKind::Vm, &mut config));
 }
@@ -37,19 +40,39 @@ fn a_restart_leaves_rejected_changes_pending_and_reports_them() {
 #[test]
 fn a_vm_can_restart_with_an_unsupported_setting_but_not_with_an_invalid_value() {
     assert_eq!(
-        check_runnable(&parse("bios: ovmf\nnet0: virtio,tag=20\nagent: x\nserial0: /dev/ttyS0\n")),
+        check_runnable(&parse("arch: aarch64\nnet0: virtio,tga=20\nagent: x\nserial0: /dev/ttyS0\n")),
         Ok(())
     );
-    for (key, value) in [("vga", "qxl2"), ("scsihw", "x"), ("cpu", "custom-a"), ("cores", "0")] {
+    for (key, value) in [("vga", "qxl2"), ("scsihw", "x"), ("cpu", "a=b"), ("cores", "0")] {
         assert_eq!(check_runnable(&parse(&format!("{key}: {value}"))).unwrap_err().key, key);
     }
 }
 
 #[test]
-fn cpu_flags_a_watchdog_and_smbios_strings_are_rejected() {
-    let text = "cpu: host,flags=+md-clear\ncpulimit: 2\nsmbios1: uuid=1,serial=7\nwatchdog: i6300esb\n";
-    let expected = ["rejected cpu", "rejected smbios1", "rejected watchdog", "ignored cpulimit"];
-    assert_eq!(findings(GuestKind::Vm, text), expected);
+fn a_setting_that_needs_another_one_draws_a_warning() {
+    for (text, missing) in [
+        ("efidisk0: local:100/a.raw\n", "bios: ovmf\n"),
+        ("bios: ovmf\n", "efidisk0: local:100/a.raw\n"),
+        ("numa0: cpus=0,memory=512\n", "numa: 1\n"),
+        ("scsi0: local:100/a.raw,iothread=1\n", "scsihw: virtio-scsi-single\n"),
+        ("virtio0: local:100/a.raw,ssd=1\n", "virtio0: local:100/a.raw,ssd=0\n"),
+        ("net0: e1000,bridge=a,mtu=1400\n", "net0: virtio,bridge=a,mtu=1400\n"),
+        ("net0: virtio,tag=5\n", "net0: virtio,bridge=a,tag=5\n"),
+    ] {
+        let key = text.split(':').next().unwrap();
+        assert_eq!(findings(GuestKind::Vm, text), [format!("ignored {key}")]);
+        assert_eq!(findings(GuestKind::Vm, &format!("{text}{missing}")), [""; 0]);
+    }
+}
+
+#[test]
+fn only_implemented_settings_are_passed_on_and_a_host_device_only_as_a_whole() {
+    let text =
+        "arch: aarch64\ncpu: host,flags=+x\nhostpci0: 01:00,mdev=a\nhugepages: 2\nmemory: 64\nusb0: 1-2\n";
+    assert_eq!(
+        implemented(&parse(text)).to_string(),
+        "cpu: cputype=host\nmemory: current=64\nusb0: host=1-2\n"
+    );
 }
 
 #[test]

@@ -7,15 +7,15 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use data_encoding::HEXLOWER;
 use quorate_formats::{
     guest::{
         ReadError,
         config::{ConfigError, VmConfig},
-        drive::{Drive, Slot},
-        keys::{self, HOST_ACCESS_KEYS, KeyError},
+        drive::{Drive, Medium, Slot},
+        keys::{self, KeyError},
         network,
         references::{self, Disk},
+        values::uuid,
         volume::{Format, VolumeId},
     },
     syntax::{
@@ -34,7 +34,7 @@ const MAP: &str = "#qmdump#map:";
 /// Lines of an archive that are no description.
 const REMARK: &str = "#qmdump#";
 /// Keys that belong to a guest's life on its node, not to the guest.
-const RUNTIME_KEYS: [&str; 9] = [
+const RUNTIME_KEYS: [&str; 10] = [
     "lock",
     "migrationid",
     "parent",
@@ -43,6 +43,7 @@ const RUNTIME_KEYS: [&str; 9] = [
     "vmstate",
     "runningmachine",
     "runningcpu",
+    "running-nets-host-mtu",
     "digest",
 ];
 /// Keys whose values stand on QEMU's command line as they are: only those that could be set here.
@@ -109,8 +110,8 @@ impl ArchivedConfig {
         for key in RUNTIME_KEYS {
             archived.config.remove(key);
         }
-        for key in HOST_ACCESS_KEYS {
-            if let Some(value) = archived.config.remove(key) {
+        for key in host_access_keys(&archived.config) {
+            if let Some(value) = archived.config.remove(&key) {
                 archived.remarks.push(format!(
                     "{key} was not restored, because it gives access to the host; if you trust the archive: qm set VMID --{key} '{}'",
                     value.replace('\'', r"'\''")
@@ -135,12 +136,10 @@ impl ArchivedConfig {
     pub fn parse_own(text: &str) -> Result<Self, ConfigError> {
         let mut archived = Self::parse(text.as_bytes())?;
         let own = VmConfig::parse(text.as_bytes())?;
-        for key in HOST_ACCESS_KEYS {
-            if let Some(value) = own.get(key) {
-                archived.config.set(key, value);
-            }
+        for (key, value) in own.values().filter(|(key, _)| keys::gives_host_access(key)) {
+            archived.config.set(key, value);
+            archived.remarks.retain(|remark| !remark.starts_with(&format!("{key} ")));
         }
-        archived.remarks.retain(|remark| !HOST_ACCESS_KEYS.iter().any(|key| remark.starts_with(key)));
         Ok(archived)
     }
 
@@ -203,19 +202,32 @@ impl ArchivedConfig {
     }
 }
 
+fn host_access_keys(config: &VmConfig) -> Vec<String> {
+    config.values().map(|(key, _)| key.to_owned()).filter(|key| keys::gives_host_access(key)).collect()
+}
+
+/// Gives a VM with a generation ID a new one, which tells the guest that its state has been copied or has gone back in time.
+pub fn renew_generation(config: &mut VmConfig, random: [u8; 16]) {
+    if config.get("vmgenid").is_some_and(|id| id != "0") {
+        config.set("vmgenid", &uuid(random));
+    }
+}
+
 /// Gives a copy of a guest what no two guests may share: `random` makes the bytes of addresses and ids.
 ///
 /// # Errors
 /// [`ReadError`] if a card's line cannot be used.
-pub fn make_unique(config: &mut VmConfig, mut random: impl FnMut() -> [u8; 16]) -> Result<(), ReadError> {
+pub fn make_unique(
+    config: &mut VmConfig,
+    mac_prefix: Option<&str>,
+    mut random: impl FnMut() -> [u8; 16],
+) -> Result<(), ReadError> {
     for card in network::nics(config)? {
-        let bytes = random();
-        let address = network::address_of([bytes[0], bytes[1], bytes[2]]);
+        let [a, b, c, d, e, ..] = random();
+        let address = network::address_with_prefix(mac_prefix, [a, b, c, d, e]);
         config.set(&format!("net{}", card.number), &card.with_address(&address));
     }
-    if config.get("vmgenid").is_some() {
-        config.set("vmgenid", &uuid(random()));
-    }
+    renew_generation(config, random());
     let mut smbios =
         Properties::parse(config.get("smbios1").unwrap_or_default(), Some("uuid")).unwrap_or_default();
     if smbios.take("uuid").is_some() {
@@ -224,18 +236,12 @@ pub fn make_unique(config: &mut VmConfig, mut random: impl FnMut() -> [u8; 16]) 
     Ok(())
 }
 
-/// A random UUID. Source: RFC 9562, section 5.4.
-fn uuid(mut bytes: [u8; 16]) -> String {
-    bytes[6] = bytes[6] & 0x0f | 0x40;
-    bytes[8] = bytes[8] & 0x3f | 0x80;
-    let hex = HEXLOWER.encode(&bytes);
-    format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
-}
-
 /// A CD drive that is empty, or has an ISO image.
 fn is_plain_cdrom(key: &str, value: &str) -> bool {
     let drive = Slot::of(key).and_then(|slot| Drive::parse(slot, value).ok());
-    drive.is_some_and(|drive| drive.is_cdrom && drive.volume().is_none_or(VolumeId::is_iso))
+    drive.is_some_and(|drive| {
+        drive.is_cdrom && (drive.medium == Medium::Empty || drive.volume().is_some_and(VolumeId::is_iso))
+    })
 }
 
 fn disk(map: &str) -> Option<ArchivedDisk> {
@@ -310,10 +316,24 @@ mod tests {
     }
 
     #[test]
+    fn an_archive_brings_no_device_or_file_of_the_host_but_a_clone_keeps_its_devices() {
+        let devices = "hostpci0: 01:00\nusb1: host=1-2\n";
+        let text = format!("{devices}ide2: /x/a.iso,media=cdrom\nscsi0: /x/disk\n");
+        let archived = ArchivedConfig::parse(text.as_bytes()).unwrap();
+        assert_eq!(archived.with_volumes(&BTreeMap::new()).unwrap().to_string(), "");
+        assert_eq!(archived.remarks.len(), 4, "{:?}", archived.remarks);
+        let own = ArchivedConfig::parse_own(devices).unwrap();
+        assert_eq!(
+            (own.with_volumes(&BTreeMap::new()).unwrap().to_string().as_str(), own.remarks.len()),
+            (devices, 0)
+        );
+    }
+
+    #[test]
     fn a_copy_gets_addresses_and_ids_of_its_own() {
         let text = "net0: virtio=BC:24:11:00:00:01,bridge=vmbr0\nsmbios1: uuid=1,serial=7\nvmgenid: 1\n";
         let mut config = VmConfig::parse(text.as_bytes()).unwrap();
-        make_unique(&mut config, || [0xff; 16]).unwrap();
+        make_unique(&mut config, None, || [0xff; 16]).unwrap();
         assert_eq!(
             config.to_string(),
             "net0: virtio=BC:24:11:FF:FF:FF,bridge=vmbr0\nsmbios1: uuid=ffffffff-ffff-4fff-bfff-ffffffffffff,serial=7\n\

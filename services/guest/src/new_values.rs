@@ -1,0 +1,164 @@
+//! What create and set generate for a VM: volumes, MAC addresses and UUIDs.
+
+use guest_core::command_line::{firmware::Ovmf, machine};
+use quorate_formats::{
+    datacenter::DatacenterConfig,
+    guest::{
+        Drive, ReadError, VmConfig, VolumeId,
+        drive::{Medium, Slot},
+        keys::KeyError,
+        network::{self, Nic},
+        state_disk::{EFI, Source, StateDisk, TPM},
+        values,
+        volume::Format,
+    },
+    paths,
+    syntax::property::{Properties, print_size},
+    version::major_minor,
+};
+use quorate_proto::guest::v1::ConfigEntry;
+use quorate_types::{GuestKind, Vmid};
+
+use crate::{
+    clock::now,
+    config_change::{SIZE_ALIGNMENT, THOUSANDTH_GIB},
+    error::Error,
+    guests::Guests,
+    host,
+    qemu::{efi, tpm},
+};
+
+/// Gives a new VM its identity, and records the QEMU version from which its hardware defaults follow.
+pub(crate) async fn add_defaults(config: &mut VmConfig) {
+    let version = host::qemu_version().await;
+    if let Some(version) = version.as_deref().and_then(major_minor) {
+        machine::pin_for_windows(config, version);
+    }
+    let creation = version.map(|version| format!("creation-qemu={version},")).unwrap_or_default();
+    for (key, value) in [
+        ("meta", format!("{creation}ctime={}", now())),
+        ("smbios1", format!("uuid={}", values::uuid(rand::random()))),
+        ("vmgenid", values::uuid(rand::random())),
+    ] {
+        if config.get(key).is_none() {
+            config.set(key, &value);
+        }
+    }
+}
+
+/// Rejects a change of the version of an existing TPM state, which swtpm could not read.
+pub(crate) fn check_tpm_version(config: &VmConfig, entry: &ConfigEntry) -> Result<(), KeyError> {
+    let parse = |value: &str| StateDisk::parse(value).ok().filter(|_| entry.key == TPM);
+    let (Some(old), Some(new)) = (config.get(TPM).and_then(parse), parse(&entry.value)) else {
+        return Ok(());
+    };
+    let [was, is] = [&old, &new].map(|disk| disk.options.get("version").unwrap_or("v1.2"));
+    if old.source == new.source && was != is {
+        return Err(KeyError::new(
+            TPM,
+            format!("the volume holds a TPM of version {was}; use a new volume for {is}"),
+        ));
+    }
+    Ok(())
+}
+
+impl Guests {
+    /// The `mac_prefix` of `datacenter.cfg`.
+    pub(crate) async fn mac_prefix(&self) -> Result<Option<String>, Error> {
+        let file = self.store.get(paths::DATACENTER_CFG).await?;
+        Ok(file.and_then(|file| DatacenterConfig::parse(&file.text()).get("mac_prefix").map(str::to_owned)))
+    }
+
+    /// Completes a value. New volumes are added to `allocated`, for the caller to discard if it fails.
+    pub(crate) async fn resolve_value(
+        &self,
+        vmid: Vmid,
+        key: &str,
+        value: &str,
+        allocated: &mut Vec<VolumeId>,
+    ) -> Result<String, Error> {
+        if let Some(number) = network::number_of(key) {
+            let nic = Nic::parse(number, value).map_err(|source| ReadError::Nic { number, source })?;
+            let address = match &nic.mac {
+                Some(address) => address.clone(),
+                None => network::address_with_prefix(self.mac_prefix().await?.as_deref(), rand::random()),
+            };
+            return Ok(nic.with_address(&address));
+        }
+        match (key, Slot::of(key)) {
+            (_, Some(slot)) => self.resolve_drive(vmid, slot, value, allocated).await,
+            (EFI | TPM, _) => self.resolve_state_disk(vmid, key, value, allocated).await,
+            ("vmgenid", _) if value.trim() == "1" => Ok(values::uuid(rand::random())),
+            _ => Ok(value.trim().to_owned()),
+        }
+    }
+
+    async fn resolve_drive(
+        &self,
+        vmid: Vmid,
+        slot: Slot,
+        value: &str,
+        allocated: &mut Vec<VolumeId>,
+    ) -> Result<String, Error> {
+        let drive = Drive::parse(slot, value).map_err(|source| ReadError::Drive { slot, source })?;
+        let Medium::New { storage, size } = &drive.medium else {
+            if let Some(volume) = drive.volume() {
+                self.check_volume(volume).await?;
+            }
+            return Ok(drive.to_string());
+        };
+        let bytes = (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT);
+        let volume = self.allocate_disk(vmid, storage, bytes, &drive.options, allocated).await?;
+        Ok(drive.with_volume(volume, Some(&print_size(bytes))).to_string())
+    }
+
+    async fn resolve_state_disk(
+        &self,
+        vmid: Vmid,
+        key: &str,
+        value: &str,
+        allocated: &mut Vec<VolumeId>,
+    ) -> Result<String, Error> {
+        let StateDisk { source, mut options } =
+            StateDisk::parse(value).map_err(|why| KeyError::new(key, why))?;
+        let storage = match source {
+            Source::New(storage) => storage,
+            Source::Volume(volume) => {
+                return self.check_volume(&volume).await.map(|_| options.print_after(&volume));
+            }
+        };
+        let mut alone = VmConfig::default();
+        alone.set(key, value);
+        let ovmf = (key == EFI).then(|| Ovmf::of(&alone));
+        if let Some(ovmf) = &ovmf {
+            if options.boolean("pre-enrolled-keys", false) == Ok(true) && options.get("efitype") != Some("4m")
+            {
+                return Err(KeyError::new(key, "'pre-enrolled-keys=1' needs 'efitype=4m'").into());
+            }
+            efi::check_installed(&ovmf.variables).map_err(|reason| KeyError::new(key, reason))?;
+        }
+        let bytes = ovmf.as_ref().map_or(tpm::STATE_BYTES, |ovmf| ovmf.variable_bytes);
+        let volume = self.allocate_disk(vmid, &storage, bytes, &options, allocated).await?;
+        if let Some(ovmf) = &ovmf {
+            efi::initialize(self, ovmf, &volume).await?;
+        }
+        options.take("format");
+        options.set("size", &print_size(bytes));
+        Ok(options.print_after(volume))
+    }
+
+    async fn allocate_disk(
+        &self,
+        vmid: Vmid,
+        storage: &str,
+        bytes: u64,
+        options: &Properties,
+        allocated: &mut Vec<VolumeId>,
+    ) -> Result<VolumeId, Error> {
+        let format: Option<Format> = options.get("format").map(str::parse).transpose()?;
+        self.check_content(storage, GuestKind::Vm).await?;
+        let volume: VolumeId = self.allocate(storage, vmid, bytes, format, "").await?.volume_id.parse()?;
+        allocated.push(volume.clone());
+        Ok(volume)
+    }
+}

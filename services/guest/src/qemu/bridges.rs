@@ -1,0 +1,80 @@
+//! Connects a VM's tap devices to their bridges. [`guest_core::tap`] decides how.
+
+use std::collections::BTreeMap;
+
+use guest_core::{
+    command_line::options_of,
+    tap::{Command, LIST_LINKS, Links},
+};
+use quorate_formats::guest::{
+    VmConfig,
+    network::{Nic, tap_name},
+};
+use quorate_types::Vmid;
+use tokio::sync::Mutex;
+
+use crate::{error::Error, host};
+
+const PACKAGE: &str = "iproute2";
+
+/// Held from reading the links to changing them: two VMs may need the same new VLAN bridge.
+static CHANGING: Mutex<()> = Mutex::const_new(());
+
+async fn links() -> Result<Links, String> {
+    let json = host::run("ip", &LIST_LINKS, PACKAGE).await?;
+    Links::parse(&json).ok_or_else(|| "'ip -json link' printed invalid JSON".to_owned())
+}
+
+/// The NICs on a bridge, each with its key and that bridge.
+fn bridged(nics: &[Nic]) -> Vec<(&Nic, String, &str)> {
+    nics.iter().filter_map(|nic| Some((nic, format!("net{}", nic.number), nic.bridge.as_deref()?))).collect()
+}
+
+fn commands(links: &Links, vmid: Vmid, nic: &Nic, settings: &VmConfig) -> Result<Vec<Command>, String> {
+    let options = options_of(settings, &format!("net{}", nic.number), "model");
+    links.connect(&tap_name(vmid, nic.number), nic.bridge.as_deref().unwrap_or_default(), &options)
+}
+
+/// Checks that each NIC could be connected, and returns the MTUs of the bridges.
+pub(super) async fn check(
+    vmid: Vmid,
+    nics: &[Nic],
+    settings: &VmConfig,
+) -> Result<BTreeMap<String, u32>, Error> {
+    let (bridged, mut mtus) = (bridged(nics), BTreeMap::new());
+    let Some((_, first, _)) = bridged.first() else { return Ok(mtus) };
+    let links = links().await.map_err(Error::host_lacks(vmid, first))?;
+    for (nic, key, bridge) in &bridged {
+        let mtu = commands(&links, vmid, nic, settings).and_then(|_| links.mtu(bridge));
+        mtus.insert((*bridge).to_owned(), mtu.map_err(Error::host_lacks(vmid, key))?);
+    }
+    Ok(mtus)
+}
+
+/// Connects the tap devices that QEMU has created. They vanish with it.
+pub(super) async fn connect(vmid: Vmid, nics: &[Nic], settings: &VmConfig) -> Result<(), Error> {
+    for (nic, key, _) in bridged(nics) {
+        connect_one(vmid, nic, settings).await.map_err(Error::host_lacks(vmid, &key))?;
+    }
+    Ok(())
+}
+
+async fn connect_one(vmid: Vmid, nic: &Nic, settings: &VmConfig) -> Result<(), String> {
+    // The host must not have a link-local address on the tap. The file is missing if IPv6 is off altogether.
+    let _ =
+        std::fs::write(format!("/proc/sys/net/ipv6/conf/{}/disable_ipv6", tap_name(vmid, nic.number)), "1");
+    let _changing = CHANGING.lock().await;
+    let mut created: Vec<String> = Vec::new();
+    for command in commands(&links().await?, vmid, nic, settings)? {
+        if let Err(reason) = host::run(&command[0], &command[1..], PACKAGE).await {
+            for name in created.iter().rev() {
+                let _ = host::run("ip", &["link", "delete", "dev", name.as_str()], PACKAGE).await;
+            }
+            return Err(format!("{reason} ({})", command.join(" ")));
+        }
+        if command.starts_with(&["ip", "link", "add"].map(str::to_owned)) {
+            created.extend(command.into_iter().skip_while(|word| word != "name").nth(1));
+        }
+    }
+    Ok(())
+}
