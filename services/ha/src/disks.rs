@@ -7,7 +7,7 @@ use std::{
 
 use ha_core::{Files, Sid, files::config_path};
 use quorate_formats::{
-    guest::{VmConfig, drive},
+    guest::{VmConfig, drive, keys, references},
     paths::STORAGE_CFG,
     storage::StorageConfig,
 };
@@ -59,9 +59,18 @@ fn nodes_with_disks(
     nodes: &BTreeSet<String>,
 ) -> Option<BTreeSet<String>> {
     let config = VmConfig::parse(config.as_bytes()).ok()?;
-    let drives = drive::drives(&config).ok()?;
-    let disks: Vec<_> =
-        drives.iter().filter_map(|drive| Some((drive.volume()?.storage(), drive.is_shared))).collect();
+    drive::drives(&config).ok()?;
+    let mut attached = references::active(&config);
+    attached.retain(references::Reference::is_attached);
+    // At the same address or path, another node has another device.
+    let is_pinned = config.values().any(|(key, _)| keys::is_passthrough(key))
+        || attached.iter().any(|one| one.storage().is_none() && !one.is_shared);
+    if is_pinned {
+        return Some(nodes.iter().filter(|node| *node == owner).cloned().collect());
+    }
+    // SeaBIOS does not open the UEFI variables.
+    attached.retain(|one| one.key != "efidisk0" || config.get("bios") == Some("ovmf"));
+    let disks: Vec<_> = attached.iter().filter_map(|one| Some((one.storage()?, one.is_shared))).collect();
     let has = |node: &&String| {
         disks.iter().all(|(name, declared)| {
             let storage = storages.get(name);
@@ -110,6 +119,15 @@ mod tests {
 
         files.set("nodes/hp1/qemu-server/102.conf", Some(file("scsi0: local:102/vm-102-disk-0.raw\n")));
         assert_eq!(disks.update(&files, &nodes)[&"102".parse().unwrap()].len(), 1, "its config has changed");
+        for (line, count) in [
+            ("tpmstate0: local:102/a.raw", 1),
+            ("hostpci0: 01:00", 1),
+            ("scsi0: /dev/sdz", 1),
+            ("scsi0: /dev/sdz,shared=1", 3),
+        ] {
+            files.set("nodes/hp1/qemu-server/102.conf", Some(file(line)));
+            assert_eq!(disks.update(&files, &nodes)[&"102".parse().unwrap()].len(), count, "{line}");
+        }
         files.set(STORAGE_CFG, Some(file("nfs: san\n\tpath /san\n")));
         assert_eq!(disks.update(&files, &nodes)[&"100".parse().unwrap()], nodes, "the storage has changed");
     }
