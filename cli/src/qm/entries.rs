@@ -58,6 +58,7 @@ fn put(entries: &mut Entries, key: &str, value: String) {
         "delete" => {
             entries.delete.extend(value.split([',', ' ']).filter(|key| !key.is_empty()).map(str::to_owned))
         }
+        "cdrom" => put(entries, "ide2", format!("{value},media=cdrom")),
         "digest" => entries.digest = value,
         _ => entries.set.push(ConfigEntry { key: key.to_owned(), value }),
     }

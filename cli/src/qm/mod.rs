@@ -6,11 +6,13 @@ mod clone;
 pub(crate) mod config;
 mod entries;
 mod follow;
+mod guest;
 pub(crate) mod list;
 pub(crate) mod migrate;
 mod power;
 mod progress;
 mod run;
+mod showcmd;
 mod snapshot;
 mod terminal;
 
@@ -68,11 +70,17 @@ pub(crate) enum Command {
     Start(power::StartArgs),
     Shutdown(power::ShutdownArgs),
     Stop(power::StopArgs),
+    Reboot(power::RebootArgs),
     Reset(power::ResetArgs),
     Wait(power::WaitArgs),
     Suspend(power::SuspendArgs),
     Resume(power::ResumeArgs),
     Monitor(power::MonitorArgs),
+    Sendkey(power::SendkeyArgs),
+    Showcmd(showcmd::ShowcmdArgs),
+    Guest(guest::GuestArgs),
+    /// Run a command of the guest agent; the same as `qm guest cmd`.
+    Agent(guest::CmdArgs),
     Terminal(terminal::TerminalArgs),
     Clone(clone::CloneArgs),
     Resize(clone::ResizeArgs),

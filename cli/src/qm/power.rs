@@ -1,4 +1,4 @@
-//! `qm start`, `shutdown`, `stop`, `reset`, `wait`, `monitor`.
+//! `qm start`, `shutdown`, `stop`, `reboot`, `reset`, `wait`, `monitor`, `sendkey`.
 
 use std::time::Duration;
 
@@ -57,6 +57,22 @@ pub(crate) struct StopArgs {
     /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
+}
+
+/// Shut down a VM (--timeout, default 1m) and start it again with its pending changes.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RebootArgs {
+    /// VM ID
+    vmid: u32,
+}
+
+/// Press a key or a key combination in a VM.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SendkeyArgs {
+    /// VM ID
+    vmid: u32,
+    /// QEMU's key names, joined by '-', such as ctrl-alt-delete
+    key: String,
 }
 
 /// Reset a VM, like pressing its reset button.
@@ -155,6 +171,29 @@ pub(super) async fn stop(args: &StopArgs, client: &Client, out: &mut Output<'_>)
     }
     let was_running = answer.map_err(client.failure())?.into_inner().was_running;
     out.answer(&json!({ "was_running": was_running }), String::new)?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn reboot(args: &RebootArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let within = client.timeout_or(SHUTDOWN);
+    let timeout_ms = within.as_millis().try_into().unwrap_or(u64::MAX);
+    let request = deadline(api::RebootRequest { vmid: args.vmid, timeout_ms }, within + START);
+    let warnings = client.guests().reboot(request).await.map_err(client.failure())?.into_inner().warnings;
+    super::config::warn(&warnings);
+    out.answer(&json!({ "warnings": warnings }), String::new)?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn sendkey(
+    args: &SendkeyArgs,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let keys: Vec<_> = args.key.split('-').map(|key| json!({ "type": "qcode", "data": key })).collect();
+    let command = Command::Qmp(json!({ "execute": "send-key", "arguments": { "keys": keys } }).to_string());
+    let request = client.request(api::MonitorRequest { vmid: args.vmid, command: Some(command) });
+    client.guests().monitor(request).await.map_err(client.failure())?;
+    out.answer(&json!({}), String::new)?;
     Ok(Exit::Success)
 }
 

@@ -1,6 +1,6 @@
 //! Which command does what.
 
-use super::{Cli, Command, clone, config, list, migrate, power, snapshot, terminal};
+use super::{Cli, Command, clone, config, guest, list, migrate, power, showcmd, snapshot, terminal};
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
 
 impl Program for Cli {
@@ -9,7 +9,14 @@ impl Program for Cli {
     }
 
     fn may_change(&self) -> bool {
-        !matches!(self.command, Command::List(_) | Command::Status(_) | Command::Config(_) | Command::Wait(_))
+        !matches!(
+            self.command,
+            Command::List(_)
+                | Command::Status(_)
+                | Command::Config(_)
+                | Command::Wait(_)
+                | Command::Showcmd(_)
+        )
     }
 
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
@@ -24,6 +31,11 @@ impl Program for Cli {
             Command::Start(args) => power::start(args, client, out).await,
             Command::Shutdown(args) => power::shutdown(&args, client, out).await,
             Command::Stop(args) => power::stop(&args, client, out).await,
+            Command::Reboot(args) => power::reboot(&args, client, out).await,
+            Command::Sendkey(args) => power::sendkey(&args, client, out).await,
+            Command::Showcmd(args) => showcmd::showcmd(&args, client, out).await,
+            Command::Guest(args) => guest::guest(&args, client, out).await,
+            Command::Agent(args) => guest::cmd(&args, client, out).await,
             Command::Reset(args) => power::reset(&args, client, out).await,
             Command::Wait(args) => power::wait(&args, client, out).await,
             Command::Suspend(args) => power::suspend(&args, client, out).await,
