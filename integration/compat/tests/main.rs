@@ -2,6 +2,7 @@
 
 mod client;
 mod journal;
+mod long_hardware;
 mod long_joins;
 mod long_levels;
 mod long_links;

@@ -14,7 +14,7 @@ use tokio::{
 /// Deadline of a request or a script. It covers a whole boot under emulation on a loaded host.
 pub const DEADLINE: Duration = Duration::from_secs(900);
 
-/// A connection to the agent of a VM that was created with [`crate::linux::ARGS`]. QEMU serves one at a time.
+/// A connection to the agent of a VM with `agent: 1`. QEMU serves one at a time, so drop it before guestd needs the agent.
 #[derive(Debug)]
 pub struct Agent {
     stream: BufReader<UnixStream>,

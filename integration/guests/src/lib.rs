@@ -99,6 +99,40 @@ pub async fn create(node: &Node, vmid: &str, more: &[&str]) {
     counter::install(node, vmid).expect("the disk was made, and can be written");
 }
 
+/// Runs `qm` with a command line whose words are separated by white space. It must succeed; returns its standard output.
+pub async fn qm_line(node: &Node, line: &str) -> String {
+    done(node, &line.split_whitespace().collect::<Vec<_>>()).await
+}
+
+/// The value of a key in a VM's configuration; empty if it has none.
+pub async fn setting(node: &Node, vmid: &str, key: &str) -> String {
+    let config = done(node, &["config", vmid]).await;
+    config.lines().find_map(|line| line.strip_prefix(&format!("{key}: "))).unwrap_or_default().to_owned()
+}
+
+/// Executes a QMP command in a running VM, and returns its result.
+pub async fn qmp(node: &Node, vmid: &str, command: &str, arguments: serde_json::Value) -> serde_json::Value {
+    let request = serde_json::json!({ "execute": command, "arguments": arguments }).to_string();
+    serde_json::from_str(&done(node, &["monitor", vmid, "--qmp", &request]).await).expect("QMP returns JSON")
+}
+
+/// The address of each named PCI device of a VM whose firmware has numbered the buses, such as `net0` at `00:12.0`.
+pub async fn pci_addresses(node: &Node, vmid: &str) -> std::collections::BTreeMap<String, String> {
+    let buses = qmp(node, vmid, "query-pci", serde_json::json!({})).await;
+    let mut unvisited: Vec<&serde_json::Value> =
+        buses[0]["devices"].as_array().into_iter().flatten().collect();
+    let mut found = std::collections::BTreeMap::new();
+    while let Some(device) = unvisited.pop() {
+        unvisited.extend(device["pci_bridge"]["devices"].as_array().into_iter().flatten());
+        let [bus, slot, function] =
+            ["bus", "slot", "function"].map(|part| device[part].as_u64().unwrap_or_default());
+        if let Some(id) = device["qdev_id"].as_str().filter(|id| !id.is_empty()) {
+            found.insert(id.to_owned(), format!("{bus:02x}:{slot:02x}.{function}"));
+        }
+    }
+    found
+}
+
 /// The process of a guest, 0 if it is off.
 pub async fn pid(node: &Node, vmid: &str) -> i32 {
     let out = done(node, &["status", vmid, "--verbose"]).await;

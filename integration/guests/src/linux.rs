@@ -11,11 +11,8 @@ use tokio::process::Command;
 
 use crate::{agent::Agent, has_qemu};
 
-/// The value of `qm create --args`: the console goes to `serial.log` and the agent's port to `qga.sock`, both in the VM's
-/// runtime directory.
-pub const ARGS: &str = "-chardev file,id=console,path=serial.log,append=on -serial chardev:console \
-    -chardev socket,id=qga,path=qga.sock,server=on,wait=off -device virtio-serial \
-    -device virtserialport,chardev=qga,name=org.qemu.guest_agent.0";
+/// The value of `qm create --args`: the console goes to `serial.log` in the VM's runtime directory.
+pub const ARGS: &str = "-chardev file,id=console,path=serial.log,append=on -serial chardev:console";
 
 /// The exit status of `linux/build` on a host that lacks a prerequisite.
 const UNAVAILABLE: i32 = 77;

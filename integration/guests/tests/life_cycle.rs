@@ -75,11 +75,25 @@ async fn a_guest_is_made_started_changed_stopped_and_removed() {
     let file = std::fs::OpenOptions::new().write(true).open(&disk).expect("a disk");
     file.write_all_at(&OBEYS.concat(), 0).expect("it can be written");
     done(node, &["start", "100"]).await;
-    wait::until("the guest looks at its power button", async || {
+    let is_listening = async || {
         let said = printed(node, "100");
         if said.contains('R') { Ok(()) } else { Err(said) }
-    })
-    .await;
+    };
+    wait::until("the guest looks at its power button", is_listening).await;
+    done(node, &["sendkey", "100", "shift-a"]).await;
+    refused(node, &["sendkey", "100", "nokey"], "MONITOR_REFUSED").await;
+    refused(node, &["guest", "cmd", "100", "ping"], "AGENT_FAILED").await;
+
+    // A reboot applies pending changes, and leaves the guest running if they would not start.
+    let process = pid(node, "100").await;
+    done(node, &["set", "100", "--vcpus", "2", "--agent", "1"]).await;
+    refused(node, &["reboot", "100"], "CONFIG_MALFORMED").await;
+    assert_eq!(pid(node, "100").await, process);
+    done(node, &["set", "100", "--delete", "vcpus"]).await;
+    done(node, &["reboot", "100"]).await;
+    assert!(done(node, &["config", "100", "--current"]).await.contains("agent: 1\n"));
+    wait::until("the guest looks at its power button again", is_listening).await;
+    // No agent responds, so the power button is pressed.
     done(node, &["shutdown", "100"]).await;
     let told = done(node, &["status", "100"]).await;
     assert!(told.starts_with("status: stopped") && !told.contains("failure"), "{told}");

@@ -2,19 +2,19 @@
 
 use std::{fs, os::unix::fs::symlink, path::PathBuf, time::Instant};
 
-use cluster_tests::{Lab, cli};
+use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
     agent::Agent,
     done,
     linux::{self, Image},
-    status,
+    qm, qm_line, run, status,
 };
 use serde_json::json;
 
 const STORAGES: &str = "\
 dir: local
 \tpath /var/lib/vz
-\tcontent images
+\tcontent images,backup
 
 dir: shared
 \tpath /mnt/shared
@@ -72,9 +72,9 @@ async fn debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
     linux::write_seed(&shared.join("template/iso/seed.iso"), META_DATA, USER_DATA).await;
 
     // The VM has no NIC, and so no route out of this machine.
-    let create = "create 100 --name web1 --memory 256 --kvm 0 --scsihw virtio-scsi-pci \
-        --virtio0 shared:100/vm-100-disk-0.qcow2 --virtio1 local:0.03 \
-        --scsi0 shared:iso/seed.iso,media=cdrom --boot order=virtio0 --args";
+    let create = "create 100 --name web1 --memory 256 --kvm 0 --agent 1 --ostype l26 --scsihw virtio-scsi-pci \
+        --virtio0 shared:100/vm-100-disk-0.qcow2,backup=0 --virtio1 local:0.03,iothread=1,serial=data \
+        --scsi0 shared:iso/seed.iso,media=cdrom --boot order=virtio0 --balloon 240 --shares 0 --args";
     done(first, &create.split_whitespace().chain([linux::ARGS]).collect::<Vec<_>>()).await;
     let started = Instant::now();
     done(first, &["start", "100"]).await;
@@ -87,6 +87,9 @@ async fn debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
     assert_eq!(agent.call("guest-get-host-name", json!({})).await["host-name"], "web1");
     assert_eq!(agent.sh("cat /etc/seeded").await, "from the seed");
     assert_eq!(agent.sh("findmnt -no SOURCE /; findmnt -no SOURCE /mnt").await, "/dev/vda1\n/dev/vdb");
+
+    assert_eq!(agent.sh("cat /sys/block/vdb/serial").await, "data");
+    assert!(agent.sh("readlink /sys/block/vda").await.contains("/0000:00:0a.0/"));
 
     let identity = "cat /proc/sys/kernel/random/boot_id";
     let boot_id = agent.sh(identity).await;
@@ -117,6 +120,34 @@ async fn debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
     for log in ["/root/log", "/mnt/log"] {
         assert_eq!(agent.sh(&format!("cat {log}")).await, numbers.join("\n"), "{log}");
     }
+
+    // Without acpid, only the agent can shut the guest down.
+    agent.sh("systemctl stop acpid").await;
+    drop(agent);
+
+    // On a busy host the emulated agent may miss guestd's short deadline.
+    let guest = async |line: &str| -> serde_json::Value {
+        let words: Vec<&str> = line.split(' ').collect();
+        let out = wait::until(line, async || match qm(third, &words).await {
+            said if said.ok => Ok(said.out),
+            said => Err(said.err),
+        });
+        serde_json::from_str(&out.await).expect("JSON")
+    };
+    assert_eq!(guest("guest cmd 100 get-host-name").await["host-name"], "web1");
+    let ran = guest("--timeout 5m guest exec 100 -- cat /etc/seeded").await;
+    assert_eq!((&ran["exitcode"], &ran["out-data"]), (&json!(0), &json!("from the seed")));
+    wait::until("the balloon has inflated", async || {
+        match qm_line(third, "monitor 100 info balloon").await {
+            info if info.contains("actual=240") => Ok(()),
+            info => Err(info),
+        }
+    })
+    .await;
+
+    let said = run(third, "vzdump", &["100", "--storage", "local"]).await;
+    assert!(said.ok && format!("{}{}", said.out, said.err).contains("froze the file systems"), "{said:?}");
+    assert_eq!(guest("agent 100 fsfreeze-status").await, "thawed");
 
     done(third, &["shutdown", "100", "--timeout", "10m"]).await;
     assert_eq!(status(third, "100").await, "stopped");

@@ -30,12 +30,12 @@ async fn a_rejected_setting_blocks_set_and_start_and_an_ignored_one_warns() {
     create(node, "100", &[]).await;
     let clean = done(node, &["config", "100"]).await;
     for (key, value, named) in [
-        ("net0", "virtio,bridge=vmbr0,tag=20", "'tag'"),
-        ("net0", "virtio,rate=1", "'rate=1'"),
-        ("bios", "ovmf", "'ovmf'"),
-        ("tpmstate0", "local:1,version=v2.0", "TPM"),
-        ("hostpci0", "0000:7f:1f.7", "device"),
-        ("scsi0", "local:0.01,snapshot=1", "'snapshot=1'"),
+        ("net0", "virtio,bridge=vmbr0,tga=20", "'tga'"),
+        ("net0", "virtio,rate=fast", "'rate=fast'"),
+        ("arch", "aarch64", "'aarch64'"),
+        ("tpmstate0", "local:1,format=qcow2", "TPM"),
+        ("hostpci0", "mapping=gpu", "'mapping'"),
+        ("scsi0", "local:0.01,scsiblock=1", "'scsiblock=1'"),
     ] {
         let at_set = refused(node, &["set", "100", &format!("--{key}"), value], "KEY_INVALID").await;
         assert_eq!(done(node, &["config", "100"]).await, clean);
@@ -48,13 +48,13 @@ async fn a_rejected_setting_blocks_set_and_start_and_an_ignored_one_warns() {
         assert_eq!(done(node, &["config", "100"]).await, clean);
     }
 
-    let hardware = "set 100 --balloon 8 --memory current=24 --net0 e1000,link_down=1 --boot order=virtio0;net0 \
+    let hardware = "set 100 --hugepages 2 --memory current=24 --net0 e1000,link_down=1 --boot order=virtio0;net0 \
                     --scsi0 local:0.01,cache=writethrough --ide0 local:0.01,cache=directsync";
     let set = qm(node, &hardware.split_whitespace().collect::<Vec<_>>()).await;
     let start = qm(node, &["start", "100"]).await;
     for said in [set, start] {
         assert!(
-            said.ok && said.err.starts_with("warning: balloon: ignored") && said.err.lines().count() == 1,
+            said.ok && said.err.starts_with("warning: hugepages: ignored") && said.err.lines().count() == 1,
             "{said:?}"
         );
     }
@@ -66,7 +66,7 @@ async fn a_rejected_setting_blocks_set_and_start_and_an_ignored_one_warns() {
         assert!(described.is_some_and(|lines| lines.contains("writethrough")), "{block}");
     }
     assert!(!has_carrier(node).await);
-    logged(node, "guest 100 has settings without effect: balloon").await;
+    logged(node, "guest 100 has settings without effect: hugepages").await;
     done(node, &["stop", "100"]).await;
     done(node, &["set", "100", "--net0", "e1000"]).await;
     done(node, &["start", "100"]).await;
@@ -110,13 +110,13 @@ async fn a_vm_that_runs_with_a_rejected_setting_is_not_lost() {
     create_qcow2(node, "100").await;
     done(node, &["set", "100", "--startup", "down=1"]).await;
     done(node, &["start", "100"]).await;
-    prepend(node, "qemu-server/100", "bios: ovmf\n").await;
+    prepend(node, "qemu-server/100", "arch: aarch64\n").await;
 
     let process = pid(node, "100").await;
-    done(node, &["snapshot", "100", "uefi"]).await;
-    refused(node, &["rollback", "100", "uefi", "--start"], "CONFIG_MALFORMED").await;
+    done(node, &["snapshot", "100", "arm"]).await;
+    refused(node, &["rollback", "100", "arm", "--start"], "CONFIG_MALFORMED").await;
     assert_eq!(pid(node, "100").await, process);
-    done(node, &["delsnapshot", "100", "uefi"]).await;
+    done(node, &["delsnapshot", "100", "arm"]).await;
 
     // A value with which QEMU would not start again fails a stop-mode backup before the shutdown.
     let path = "nodes/hp1/qemu-server/100.conf";
@@ -129,7 +129,7 @@ async fn a_vm_that_runs_with_a_rejected_setting_is_not_lost() {
 
     done(node, &["migrate", "100", "hp2", "--online"]).await;
     counted(other, "100", 3).await;
-    logged(other, "without effect: bios: 'ovmf' is not supported").await;
+    logged(other, "without effect: arch: 'aarch64' is not supported").await;
 
     ha(other, &["add", "vm:100", "--max_relocate", "0"]).await;
     wait::until("HA has seen the VM run", async || {
@@ -139,7 +139,7 @@ async fn a_vm_that_runs_with_a_rejected_setting_is_not_lost() {
     .await;
     let path = "nodes/hp2/qemu-server/100.conf";
     let current = cli::done(other, &["cfg", "get", path]).await;
-    let pending = "[PENDING]\nnet0: virtio=BC:24:11:00:00:01,tag=20\n";
+    let pending = "[PENDING]\nnet0: virtio=BC:24:11:00:00:01,tga=20\n";
     cli::put(other, path, &format!("{current}{pending}cores: 2\n")).await;
     let process = pid(other, "100").await;
     kill(Pid::from_raw(process), Signal::SIGKILL).expect("it runs");
@@ -159,7 +159,7 @@ async fn a_vm_that_runs_with_a_rejected_setting_is_not_lost() {
     ha(other, &["set", "vm:100", "--state", "started"]).await;
     wait::until("HA gives up", async || {
         let said = run(other, "ha-manager", &["status"]).await;
-        if said.out.contains("(hp2, error)") && said.err.contains("'ovmf'") {
+        if said.out.contains("(hp2, error)") && said.err.contains("'aarch64'") {
             Ok(())
         } else {
             Err(format!("{said:?}"))
@@ -256,7 +256,7 @@ async fn doctor_lists_rejected_settings_as_findings_and_ignored_ones_as_warnings
     let storages = "dir: local\n\tpath /var/lib/vz\n\tcontent iso\n\nlvmthin: thin\n\tvgname pve\n";
     cli::put(node, "storage.cfg", storages).await;
     cli::put(node, "datacenter.cfg", "max_workers: 2\n").await;
-    cli::put(node, "nodes/hp1/qemu-server/100.conf", "net0: virtio,tag=20\nagent: 1\n").await;
+    cli::put(node, "nodes/hp1/qemu-server/100.conf", "net0: virtio,host-tunnel=1,tag=0\n").await;
     cli::put(node, "nodes/hp1/qemu-server/101.conf", "scsi0: thin:vm-101-disk-0\n").await;
     cli::put(node, "nodes/hp1/host.fw", "[OPTIONS]\nnf_conntrack_max: 1000000\n").await;
     let conf = cli::done(node, &["cfg", "get", "corosync.conf"]).await;
@@ -270,8 +270,15 @@ async fn doctor_lists_rejected_settings_as_findings_and_ignored_ones_as_warnings
     .await;
 
     for (list, expected) in [
-        (&findings, &["storage.cfg: lvmthin:thin: ", "qemu-server/100.conf: net0: 'tag'"][..]),
-        (&warnings, &["totem.tokn", "datacenter.cfg: max_workers: ", "100.conf: agent: ", "host.fw:2: "][..]),
+        (
+            &findings,
+            &["storage.cfg: lvmthin:thin: ", "qemu-server/100.conf: net0: invalid value 'tag=0'"][..],
+        ),
+        (
+            &warnings,
+            &["totem.tokn", "datacenter.cfg: max_workers: ", "100.conf: net0: 'host-tunnel'", "host.fw:2: "]
+                [..],
+        ),
     ] {
         assert!(
             list.lines().count() == expected.len() && expected.iter().all(|one| list.contains(one)),

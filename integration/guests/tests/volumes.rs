@@ -41,7 +41,13 @@ async fn file_of(node: &Node, vmid: &str, key: &str) -> PathBuf {
 async fn assert_filled(node: &Node, vmid: &str, disks: &[(&str, u8)]) {
     for (key, byte) in disks {
         let content = fs::read(file_of(node, vmid, key).await).expect("a disk");
-        assert!(content == [*byte; 8192], "{key} of guest {vmid} on {}", node.name());
+        // A TPM's state is padded to the size of a new volume.
+        let padding = if *key == "tpmstate0" { (4 << 20) - 8192 } else { 0 };
+        assert!(
+            content == [vec![*byte; 8192], vec![0; padding]].concat(),
+            "{key} of guest {vmid} on {}",
+            node.name()
+        );
     }
 }
 

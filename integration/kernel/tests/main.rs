@@ -6,5 +6,6 @@ mod device_mapper;
 mod fragments;
 mod nfs;
 mod nfs_failover;
+mod tap;
 mod vlan;
 mod watchdog;
