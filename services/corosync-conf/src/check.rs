@@ -17,14 +17,29 @@ pub struct JoinCheck {
     pub warnings: Vec<ConfError>,
 }
 
-/// Options that exclude each other. Source: votequorum(5).
+/// Options that exclude each other. Where corosync turns one off and starts, so does this. Source: votequorum(5).
 pub(crate) fn options(
-    quorum: &Quorum,
+    quorum: &mut Quorum,
     scope: &Scope<'_>,
     nodes: &[Node],
     expected: u32,
     mistakes: &mut Mistakes,
 ) {
+    let mut turn_off = |key: &str, note: &'static str| {
+        mistakes.tolerate(scope.line_of(key), scope.path(key), Reason::Ignored { note });
+    };
+    // With a device, corosync rejects `two_node` before it looks at the tie breaker.
+    if quorum.two_node && quorum.auto_tie_breaker.is_some() && quorum.device.is_none() {
+        turn_off("two_node", "auto_tie_breaker decides instead; remove one of them");
+        quorum.two_node = false;
+    }
+    let cannot_tie = expected % 2 == 1 && !quorum.wait_for_all;
+    if cannot_tie && !quorum.last_man_standing && quorum.auto_tie_breaker.take().is_some() {
+        turn_off(
+            "auto_tie_breaker",
+            "an odd number of votes needs wait_for_all: 1; add that, or remove this line",
+        );
+    }
     let tie_breaker = quorum.auto_tie_breaker.is_some();
     let device = quorum.device.is_some();
     let mut conflict = |both: bool, key: &str, with: &'static str| {
@@ -32,7 +47,6 @@ pub(crate) fn options(
             mistakes.add(scope.line_of(key), scope.path(key), Reason::Conflict { with });
         }
     };
-    conflict(quorum.two_node && tie_breaker, "two_node", "auto_tie_breaker");
     conflict(quorum.two_node && device, "two_node", "a quorum device");
     conflict(tie_breaker && device, "auto_tie_breaker", "a quorum device");
     conflict(quorum.last_man_standing && device, "last_man_standing", "a quorum device");
@@ -44,7 +58,7 @@ pub(crate) fn options(
         let reason = Reason::NeedsSingleVotes { node: node.name.to_string(), votes: node.votes };
         mistakes.add(scope.line_of("last_man_standing"), scope.path("last_man_standing"), reason);
     }
-    if tie_breaker && expected % 2 == 1 && !quorum.wait_for_all {
+    if tie_breaker && cannot_tie {
         let reason = Reason::OddTieBreaker { expected };
         mistakes.add(scope.line_of("auto_tie_breaker"), scope.path("auto_tie_breaker"), reason);
     }

@@ -3,7 +3,7 @@
 use quorate_types::NodeId;
 
 use crate::{
-    ConfError, ConfErrors, Node, Quorum, Reason, Totem, Tree, check, nodelist, quorum,
+    ConfError, ConfErrors, Node, Quorum, Reason, Totem, Tree, check, nodelist, parse, quorum,
     read::{Mistakes, Scope},
     totem, unread,
 };
@@ -21,15 +21,18 @@ pub struct ClusterConf {
     pub sched_rr: bool,
     /// What is legal but surely not meant, for example an option that has no effect.
     pub warnings: Vec<ConfError>,
+    /// What release 0.1.0 rejects or reads differently, each with its remedy. Such a file must not reach a member that runs it.
+    pub newer_syntax: Vec<ConfError>,
 }
 
 impl ClusterConf {
-    /// Reads and checks a configuration.
+    /// Reads and checks a configuration. Decode a file with [`String::from_utf8_lossy`]: corosync accepts any bytes in a comment.
     ///
     /// # Errors
     /// The first line that breaks the grammar, or else all mistakes.
     pub fn parse(text: &str) -> Result<Self, ConfErrors> {
-        Self::from_tree(&Tree::parse(text)?)
+        let mut mistakes = Mistakes::default();
+        Self::read(&parse::parse(text, &mut mistakes)?, mistakes)
     }
 
     /// Checks a configuration.
@@ -37,24 +40,37 @@ impl ClusterConf {
     /// # Errors
     /// All mistakes.
     pub fn from_tree(tree: &Tree) -> Result<Self, ConfErrors> {
-        let mut mistakes = Mistakes::default();
+        Self::read(tree, Mistakes::default())
+    }
+
+    fn read(tree: &Tree, mut mistakes: Mistakes) -> Result<Self, ConfErrors> {
         let totem = totem::read(tree, &mut mistakes);
-        let nodes = nodelist::read(tree, &mut mistakes);
+        let nodes = nodelist::read(tree, totem.as_ref(), &mut mistakes);
         let quorum_scope = Scope::all(tree, "quorum");
-        let quorum = quorum::read(tree, &quorum_scope, &mut mistakes);
+        let mut quorum = quorum::read(tree, &quorum_scope, &mut mistakes);
         let votes = nodes.iter().try_fold(0u32, |sum, node| sum.checked_add(node.votes));
         if votes.is_none() {
             mistakes.add(0, "nodelist.node.quorum_votes", Reason::VotesOverflow);
         }
         let expected = quorum.expected_votes.or(votes).unwrap_or(0);
-        check::options(&quorum, &quorum_scope, &nodes, expected, &mut mistakes);
+        check::options(&mut quorum, &quorum_scope, &nodes, expected, &mut mistakes);
         if let Some(totem) = &totem {
             check::links(totem, &nodes, &mut mistakes);
         }
         let sched_rr = Scope::all(tree, "system").word_switch(&mut mistakes, "sched_rr").unwrap_or(true);
         let mut warnings = check::warnings(&quorum, &quorum_scope, &nodes);
         warnings.extend(unread::warnings(tree));
-        mistakes.into_result(totem.map(|totem| Self { totem, nodes, quorum, sched_rr, warnings }))
+        unread::empty_values(&tree.root, &mut mistakes);
+        warnings.append(&mut mistakes.warnings);
+        let newer_syntax = std::mem::take(&mut mistakes.newer_syntax);
+        mistakes.into_result(totem.map(|totem| Self {
+            totem,
+            nodes,
+            quorum,
+            sched_rr,
+            warnings,
+            newer_syntax,
+        }))
     }
 
     /// The node with this id.
@@ -67,6 +83,31 @@ impl ClusterConf {
     #[must_use]
     pub fn node_named(&self, name: &str) -> Option<&Node> {
         self.nodes.iter().find(|node| node.name.as_str() == name)
+    }
+
+    /// This node: the one with its name, or else the only node without a valid `name` that has one of its addresses.
+    ///
+    /// Differs: corosync also finds itself by address under another name. Here the name decides whose guests a node runs.
+    pub fn local_node(&self, name: &str, is_own_address: impl Fn(&str) -> bool) -> Option<&Node> {
+        self.node_named(name).or_else(|| {
+            let is_own = |node: &&Node| node.addresses.values().any(|address| is_own_address(address));
+            let mut found = self.nodes.iter().filter(|node| !node.has_name).filter(is_own);
+            found.next().filter(|_| found.next().is_none())
+        })
+    }
+
+    /// The first node whose name is unknown. The ring runs with such a node, but /etc/pve cannot be shared.
+    #[must_use]
+    pub fn unnamed_node(&self) -> Option<ConfError> {
+        let node = self.nodes.iter().find(|node| node.is_unnamed())?;
+        Some(ConfError::new(node.line, "nodelist.node.name", Reason::Unnamed))
+    }
+
+    /// The numbers of the links on which any node has an address, in ascending order. There may be gaps.
+    #[must_use]
+    pub fn links(&self) -> Vec<u8> {
+        let is_used = |link: &u8| self.nodes.iter().any(|node| node.addresses.contains_key(link));
+        (0..totem::LINKS_MAX).filter(is_used).collect()
     }
 
     /// Votes that the cluster expects: `quorum.expected_votes`, or the sum over the nodelist and those of the

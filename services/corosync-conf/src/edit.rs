@@ -9,6 +9,7 @@ use quorate_types::{NodeId, NodeName};
 
 use crate::{
     ConfError, Reason, Tree,
+    nodelist::{id_of_address, name_of},
     parse::is_key,
     tree::{Entry, Section},
 };
@@ -77,6 +78,14 @@ impl Tree {
         if removed { Ok(()) } else { Err(no_such_node(name)) }
     }
 
+    /// Renames a node; its ID, votes and addresses stay.
+    ///
+    /// # Errors
+    /// [`Reason::NoSuchNode`]; nothing is changed then.
+    pub fn rename_node(&mut self, name: &str, new: &NodeName) -> Result<(), ConfError> {
+        self.node_mut(name)?.set("name", new.as_str())
+    }
+
     /// Gives the node of this name another number of votes.
     ///
     /// # Errors
@@ -90,10 +99,15 @@ impl Tree {
     /// # Errors
     /// [`Reason::NoSuchNode`], or an address that cannot be written as a value; nothing is changed then.
     pub fn set_address(&mut self, name: &str, link: u8, address: &str) -> Result<(), ConfError> {
+        let clear_high_bit = matches!(self.value("totem.clear_node_high_bit"), Some("yes" | "on"));
         let node = self.node_mut(name)?;
-        if node.value("name").is_none() {
-            // Without a name its first address is what it is called.
+        // A name or an id that is derived from the first address must not change with it.
+        if node.value("name").is_none_or(str::is_empty) {
             node.set("name", name)?;
+        }
+        let derived = node.value("ring0_addr").and_then(|address| id_of_address(address, clear_high_bit));
+        if let Some(id) = derived.filter(|_| node.value("nodeid").is_none()) {
+            node.set("nodeid", &id.to_string())?;
         }
         node.set(&format!("ring{link}_addr"), address)
     }
@@ -148,10 +162,10 @@ impl Tree {
     /// needs it: daemons apply a configuration only when its version is higher than theirs.
     ///
     /// # Errors
-    /// The version is missing or no number; nothing is changed then.
+    /// The version is no number; nothing is changed then.
     pub fn bump_version(&mut self) -> Result<u64, ConfError> {
         const KEY: &str = "totem.config_version";
-        let old = self.value(KEY).ok_or_else(|| ConfError::new(0, KEY, Reason::Missing))?;
+        let old = self.value(KEY).unwrap_or("0");
         let number = Reason::Number { value: old.to_owned(), min: 0, max: u64::MAX };
         let old: u64 = old.parse().map_err(|_| ConfError::new(0, KEY, number))?;
         let new = old.checked_add(1).ok_or_else(|| ConfError::new(0, KEY, Reason::VersionOverflow))?;
@@ -220,18 +234,18 @@ fn unset(section: &mut Section, names: &[&str], key: &str) -> bool {
     removed
 }
 
-/// A node answers to its `name`, or without one to its first address.
+/// Whether the entry is the node that [`crate::ClusterConf`] lists under this name.
 fn is_node(entry: &Entry, name: &str) -> bool {
     let Entry::Section(section) = entry else { return false };
-    let own = section.value("name").or_else(|| section.value("ring0_addr"));
-    section.name == "node" && own == Some(name)
+    let own = name_of(section.value("name"), section.value("ring0_addr"));
+    section.name == "node" && own.is_some_and(|own| own.as_str() == name)
 }
 
 /// The section of a link, by the number that it is found under. Source: corosync.conf(5); without one it is link 0.
 fn is_interface(entry: &Entry, number: &str) -> bool {
     let Entry::Section(section) = entry else { return false };
     let own = section.value("linknumber").or_else(|| section.value("ringnumber")).unwrap_or("0");
-    section.name == "interface" && own == number
+    section.name == "interface" && own.parse::<u8>() == number.parse()
 }
 
 fn no_such_node(name: &str) -> ConfError {
@@ -323,7 +337,7 @@ mod tests {
         tree.set("totem.config_version", &u64::MAX.to_string()).unwrap();
         assert_eq!(tree.bump_version().unwrap_err().reason, Reason::VersionOverflow);
         tree.unset("totem.config_version");
-        assert_eq!(tree.bump_version().unwrap_err().reason, Reason::Missing);
+        assert_eq!(tree.bump_version(), Ok(1));
     }
 
     #[test]

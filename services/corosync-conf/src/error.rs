@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use quorate_types::NameError;
-
 /// One mistake in a configuration: where it is and why it is one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{place}{reason}", place = Place { line: *.line, key })]
@@ -41,6 +39,9 @@ pub enum Reason {
     /// The lines end with CR. corosync and the first release would read the file as one line.
     #[error("{}", quorate_formats::syntax::text::CR_LINE_ENDS)]
     CrLineEnds,
+    /// The file has NUL bytes, as UTF-16 does.
+    #[error("the file has NUL bytes and may be UTF-16; save it as UTF-8")]
+    NulBytes,
     /// An opening brace without a name before it.
     #[error("a section needs one name before its '{{'")]
     SectionName,
@@ -66,7 +67,7 @@ pub enum Reason {
     #[error("a key may contain only letters, digits and '_', '-', '.', '/'")]
     KeyCharacters,
     /// A key without a value.
-    #[error("has no value")]
+    #[error("has no value; set one or remove the line")]
     NoValue,
     /// A value that the text form cannot carry: a line break, a brace that opens, a comment sign.
     #[error("'{value}' cannot be written as a value")]
@@ -77,6 +78,32 @@ pub enum Reason {
     /// A required key or section is not there.
     #[error("is missing")]
     Missing,
+    /// A key is not there, with the consequence and the remedy.
+    #[error("is missing: {remedy}")]
+    Omitted {
+        /// What applies instead, or what to add.
+        remedy: &'static str,
+    },
+    /// A node without a usable name.
+    #[error(
+        "the node has no valid name, which /etc/pve needs for its guests and its certificate; set 'name' to its host \
+         name (letters, digits and inner hyphens)"
+    )]
+    Unnamed,
+    /// A spelling that corosync accepts and release 0.1.0 does not.
+    #[error("{remedy}")]
+    Spelling {
+        /// How to write it instead.
+        remedy: &'static str,
+    },
+    /// A word that the key does not take, where corosync falls back to the default.
+    #[error("'{value}' is ignored: it is not one of {allowed}")]
+    IgnoredWord {
+        /// What was given.
+        value: String,
+        /// The words, separated by commas.
+        allowed: &'static str,
+    },
     /// Not a whole number of the range.
     #[error("'{value}' is not an integer from {min} to {max}")]
     Number {
@@ -95,11 +122,8 @@ pub enum Reason {
         /// The words, separated by commas.
         allowed: &'static str,
     },
-    /// A name that breaks the rules for names.
-    #[error(transparent)]
-    Name(#[from] NameError),
     /// A cluster name that corosync could not use.
-    #[error("'{value}' is not a single word of printable ASCII characters")]
+    #[error("'{}' has control characters; remove them", value.escape_debug())]
     ClusterName {
         /// What was given.
         value: String,
@@ -111,7 +135,7 @@ pub enum Reason {
         value: String,
     },
     /// A value that must be unique was used before.
-    #[error("'{value}' is already used on line {first_line}")]
+    #[error("'{value}' is already used on line {first_line}; each node needs its own")]
     Duplicate {
         /// The value.
         value: String,
@@ -127,20 +151,20 @@ pub enum Reason {
         node: String,
     },
     /// Two options that exclude each other.
-    #[error("cannot be used together with {with}")]
+    #[error("cannot be used together with {with}; remove one of them")]
     Conflict {
         /// The other option.
         with: &'static str,
     },
     /// Last man standing with a node of more than one vote.
-    #[error("needs nodes of one vote each, but {node} has {votes}")]
+    #[error("needs nodes of one vote each, but {node} has {votes}; set its quorum_votes to 1")]
     NeedsSingleVotes {
         /// The node's name.
         node: String,
         /// Its votes.
         votes: u32,
     },
-    /// A tie breaker where no tie is possible.
+    /// A tie breaker where no tie is possible, together with `last_man_standing`.
     #[error("an odd number of expected votes ({expected}) needs wait_for_all: 1")]
     OddTieBreaker {
         /// Expected votes of the cluster.

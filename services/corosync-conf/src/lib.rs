@@ -13,9 +13,11 @@
 //! Grammar, line by line: `name {` opens a section, `}` on a line of its own closes it, `key: value` has a
 //! value that runs to the end of the line. `#` at the start of a line or after a space starts a comment.
 //!
-//! Differs: corosync reads a `#` after a value as part of the value, and takes keys without a value and
-//! empty keys. `pvecm` reads the former as a comment and refuses the others, as we do; what we write is
-//! read the same way by both.
+//! What corosync starts with is accepted, with a warning where it is a mistake, unless it is unsafe.
+//! [`ClusterConf::newer_syntax`] lists what release 0.1.0 would not accept.
+//!
+//! Differs: corosync reads a `#` after a value as part of the value. `pvecm` reads it as a comment, as we do; what we
+//! write is read the same way by both.
 //!
 //! Files: `tree.rs` (sections and keys), `parse.rs`, `print.rs`, `edit.rs`; `conf.rs` (the checked view),
 //! `totem.rs`, `protection.rs`, `nodelist.rs`, `quorum.rs` (its sections), `read.rs` (values with their mistakes),

@@ -1,9 +1,10 @@
 //! Text to tree: one line at a time, as corosync reads it.
 
-use quorate_formats::syntax::text::{has_cr_line_ends, lf_lines};
+use quorate_formats::syntax::text::{BOM, has_cr_line_ends, lf_lines};
 
 use crate::{
     ConfError, Reason,
+    read::Mistakes,
     tree::{Entry, Key, Section, Tree},
 };
 
@@ -16,15 +17,32 @@ const SHOWN_MAX: usize = 40;
 /// What one line says.
 enum Line<'a> {
     Blank,
+    /// The name, with any colon after it.
     Open(&'a str),
     Close,
     Key(&'a str, &'a str),
 }
 
-pub(crate) fn parse(text: &str) -> Result<Tree, ConfError> {
+/// `notes` receives the spellings that the tree does not keep.
+pub(crate) fn parse(text: &str, notes: &mut Mistakes) -> Result<Tree, ConfError> {
     if has_cr_line_ends(text.as_bytes()) {
         return Err(ConfError::new(1, "", Reason::CrLineEnds));
     }
+    if text.starts_with(BOM) {
+        let remedy = "corosync rejects a byte order mark; save the file as UTF-8 without one";
+        notes.tolerate(1, "", Reason::Spelling { remedy });
+    }
+    let text = text.trim_start_matches(BOM);
+    let is_undecoded = |(text, _): &(&str, u32)| without_comment(text).contains(char::REPLACEMENT_CHARACTER);
+    if let Some((_, line)) = lf_lines(text).zip(1..).find(is_undecoded) {
+        let remedy = "bytes that are not UTF-8 count as blanks; retype the line";
+        notes.tolerate(line, "", Reason::Spelling { remedy });
+    }
+    let as_utf16 = |error| if text.contains('\0') { ConfError::new(1, "", Reason::NulBytes) } else { error };
+    read_lines(text, notes).map_err(as_utf16)
+}
+
+fn read_lines(text: &str, notes: &mut Mistakes) -> Result<Tree, ConfError> {
     // The innermost open section is last; the root is always there.
     let mut open = vec![Section::default()];
     for (text, line) in lf_lines(text).zip(1..) {
@@ -33,7 +51,13 @@ pub(crate) fn parse(text: &str) -> Result<Tree, ConfError> {
             Line::Open(_) if open.len() > DEPTH_MAX => {
                 return Err(ConfError::new(line, path(&open), Reason::TooDeep { max: DEPTH_MAX }));
             }
-            Line::Open(name) => open.push(Section { name: name.to_owned(), line, entries: Vec::new() }),
+            Line::Open(written) => {
+                let name = section_name(written);
+                if name != written {
+                    notes.newer(line, name, "remove the colon after the section's name");
+                }
+                open.push(Section { name: name.to_owned(), line, entries: Vec::new() });
+            }
             Line::Close => close(&mut open, line)?,
             Line::Key(key, value) => {
                 let key = Key { key: key.to_owned(), value: value.to_owned(), line };
@@ -68,24 +92,24 @@ fn path(open: &[Section]) -> String {
 
 /// A brace that opens goes before a colon, a colon before a brace that closes: corosync's order.
 fn read_line(line: &str) -> Result<Line<'_>, (&str, Reason)> {
-    let line = without_comment(line).trim();
+    let line = trim(without_comment(line));
     if line.is_empty() {
         return Ok(Line::Blank);
     }
     if let Some((name, rest)) = line.split_once('{') {
-        let name = name.trim();
+        let name = trim(name);
         return match () {
             () if !rest.is_empty() => Err((name, Reason::AfterOpening)),
-            () if !is_key(name) => Err((name, Reason::SectionName)),
+            () if !is_key(section_name(name)) => Err((name, Reason::SectionName)),
             () => Ok(Line::Open(name)),
         };
     }
     if let Some((key, value)) = line.split_once(':') {
-        let (key, value) = (key.trim(), value.trim());
+        let (key, value) = (trim(key), trim(value));
         return match () {
             () if !is_key(key) => Err((key, Reason::KeyCharacters)),
             // `key:#..` would become a comment when it is written with a space.
-            () if value.is_empty() || value.starts_with('#') => Err((key, Reason::NoValue)),
+            () if value.starts_with('#') => Ok(Line::Key(key, "")),
             () => Ok(Line::Key(key, value)),
         };
     }
@@ -96,9 +120,23 @@ fn read_line(line: &str) -> Result<Line<'_>, (&str, Reason)> {
     }
 }
 
+/// White space, or a byte that was not UTF-8: corosync skips the no-break space of Latin-1.
+fn is_blank(letter: char) -> bool {
+    letter.is_whitespace() || letter == char::REPLACEMENT_CHARACTER
+}
+
+fn trim(text: &str) -> &str {
+    text.trim_matches(is_blank)
+}
+
+/// corosync reads `totem: {` as `totem {`.
+fn section_name(written: &str) -> &str {
+    written.trim_end_matches(|letter| letter == ':' || is_blank(letter))
+}
+
 /// A comment starts at a `#` that starts the line or follows a space.
 fn without_comment(line: &str) -> &str {
-    let starts = |(at, _): &(usize, &str)| line[..*at].chars().next_back().is_none_or(char::is_whitespace);
+    let starts = |(at, _): &(usize, &str)| line[..*at].chars().next_back().is_none_or(is_blank);
     line.match_indices('#').find(starts).map_or(line, |(at, _)| &line[..at])
 }
 
@@ -111,7 +149,7 @@ pub(crate) fn is_key(word: &str) -> bool {
 /// Whether this, written after a colon, is read back unchanged.
 pub(crate) fn is_value(value: &str) -> bool {
     !value.is_empty()
-        && value.trim() == value
+        && trim(value) == value
         && !value.contains(['\n', '\r', '{'])
         && without_comment(&format!(" {value}")).len() == value.len() + 1
 }
@@ -130,6 +168,10 @@ fn shown(line: &str) -> String {
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> Result<Tree, ConfError> {
+        Tree::parse(text)
+    }
+
     fn reason(text: &str) -> (u32, String, Reason) {
         let error = parse(text).unwrap_err();
         (error.line, error.key, error.reason)
@@ -147,6 +189,13 @@ mod tests {
     fn comments_may_follow_keys_and_braces() {
         let tree = parse("quorum { # votes\n two_node: 1 # two\n} # end\n").unwrap();
         assert_eq!(tree.value("quorum.two_node"), Some("1"));
+    }
+
+    #[test]
+    fn a_key_may_lack_its_value_and_a_section_name_may_end_in_a_colon() {
+        let tree = parse("a : {\n b:\n c:#1\n}\n").unwrap();
+        assert_eq!((tree.value("a.b"), tree.value("a.c")), (Some(""), Some("")));
+        assert_eq!(tree.print(), "a {\n  b:\n  c:\n}\n\n");
     }
 
     #[test]
@@ -169,8 +218,7 @@ mod tests {
         assert_eq!(reason("a {\n} x\n"), (2, owned(""), Reason::BesideClosing));
         assert_eq!(reason("}\n"), (1, owned(""), Reason::UnexpectedClosing));
         assert_eq!(reason("a {\n b {\n }\n"), (1, owned("a"), Reason::NeverClosed));
-        assert_eq!(reason("a {\n b:\n}\n"), (2, owned("b"), Reason::NoValue));
-        assert_eq!(reason("b:#1\n"), (1, owned("b"), Reason::NoValue));
+        assert_eq!(reason("\u{fffd}\u{fffd}a\0 \0{\0\n\0"), (1, owned(""), Reason::NulBytes));
         assert_eq!(reason("a b: 1\n"), (1, owned("a b"), Reason::KeyCharacters));
         assert_eq!(reason(": 1\n"), (1, owned(""), Reason::KeyCharacters));
     }

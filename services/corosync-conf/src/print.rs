@@ -40,7 +40,11 @@ fn place(entry: &Entry) -> (&str, &str) {
             let value = |a: &str, b: &str| section.value(a).or_else(|| section.value(b)).unwrap_or("");
             let which = match section.name.as_str() {
                 "node" => value("name", "ring0_addr"),
-                "interface" => value("linknumber", "ringnumber"),
+                // Sections of one link keep their order, because the later one wins.
+                "interface" => match value("linknumber", "ringnumber").trim_start_matches(['+', '0']) {
+                    "" => "0",
+                    number => number,
+                },
                 _ => "",
             };
             (&section.name, which)
@@ -51,6 +55,7 @@ fn place(entry: &Entry) -> (&str, &str) {
 fn print_entry(text: &mut String, entry: &Entry, depth: usize) {
     let indent = "  ".repeat(depth);
     match entry {
+        Entry::Key(Key { key, value, .. }) if value.is_empty() => text.push_str(&format!("{indent}{key}:\n")),
         Entry::Key(Key { key, value, .. }) => {
             text.push_str(&format!("{indent}{key}: {value}\n"));
         }

@@ -5,7 +5,7 @@
 
 use crate::{
     Reason, Transport,
-    read::{Mistakes, Scope},
+    read::{Mistakes, SWITCH, SWITCH_WORDS, Scope},
 };
 
 /// `crypto_cipher`: what hides the packets' content.
@@ -60,8 +60,23 @@ impl Protection {
     }
 }
 
+/// corosync takes every word but `on` for off. That is safe only if off was meant, or if both halves are set anyway.
+fn read_secauth(totem: &Scope<'_>, mistakes: &mut Mistakes) -> bool {
+    const KEY: &str = "secauth";
+    let means_off =
+        |word: &str| ["off", "no", "0", "false", "none"].iter().any(|off| word.eq_ignore_ascii_case(off));
+    let is_harmless =
+        totem.text(KEY).is_some_and(means_off) || totem.has("crypto_cipher") && totem.has("crypto_hash");
+    let secauth = if is_harmless {
+        totem.word_switch(mistakes, KEY)
+    } else {
+        totem.word(mistakes, KEY, SWITCH_WORDS, &SWITCH)
+    };
+    secauth.unwrap_or(false)
+}
+
 pub(crate) fn read(totem: &Scope<'_>, transport: Transport, mistakes: &mut Mistakes) -> Protection {
-    let secauth = totem.word_switch(mistakes, "secauth").unwrap_or(false);
+    let secauth = read_secauth(totem, mistakes);
     let base = if secauth { Protection::SECAUTH } else { Protection::default() };
     let ciphers = [
         ("none", Cipher::None),

@@ -50,7 +50,10 @@ pub struct Quorum {
 const LAST_MAN_STANDING_WINDOW: u32 = 10_000;
 
 pub(crate) fn read(tree: &Tree, quorum: &Scope<'_>, mistakes: &mut Mistakes) -> Quorum {
-    quorum.require(mistakes, "provider");
+    if !quorum.has("provider") {
+        let remedy = "without it, every partition would be quorate; add 'provider: corosync_votequorum' to the quorum section";
+        mistakes.add(quorum.line(), quorum.path("provider"), Reason::Omitted { remedy });
+    }
     quorum.word(mistakes, "provider", PROVIDER, &[(PROVIDER, ())]);
     let mut switch = |key| quorum.switch(mistakes, key);
     let two_node = switch("two_node").unwrap_or(false);
@@ -60,7 +63,7 @@ pub(crate) fn read(tree: &Tree, quorum: &Scope<'_>, mistakes: &mut Mistakes) -> 
     let tracking = switch("expected_votes_tracking").unwrap_or(false);
     let window = quorum.u32(mistakes, "last_man_standing_window");
     Quorum {
-        expected_votes: quorum.number(mistakes, "expected_votes", (1, u32::MAX.into())),
+        expected_votes: quorum.nonzero(mistakes, "expected_votes"),
         two_node,
         wait_for_all,
         last_man_standing,
@@ -76,18 +79,25 @@ fn read_tie_breaker(quorum: &Scope<'_>, mistakes: &mut Mistakes) -> Option<TieBr
     const KEY: &str = "auto_tie_breaker_node";
     let is_on = quorum.switch(mistakes, "auto_tie_breaker").unwrap_or(false);
     let node = match quorum.text(KEY) {
-        None | Some("lowest") => TieBreaker::Lowest,
-        Some("highest") => TieBreaker::Highest,
+        None | Some("lowest") => Some(TieBreaker::Lowest),
+        Some("highest") => Some(TieBreaker::Highest),
         Some(list) => {
-            let ids = list.split_whitespace().map(|id| NodeId::new(id.parse().ok()?).ok());
-            let ids: Option<Vec<NodeId>> = ids.collect();
-            if ids.is_none() {
-                let allowed = "lowest, highest, a list of node ids";
-                let word = Reason::Word { value: list.to_owned(), allowed };
-                mistakes.add(quorum.line_of(KEY), quorum.path(KEY), word);
+            // Like corosync, read up to the first character that is no part of a number.
+            let end = list
+                .find(|letter: char| !(letter.is_ascii_digit() || letter == '+' || letter.is_whitespace()));
+            let words = list[..end.unwrap_or(list.len())].split_whitespace();
+            let ids: Vec<NodeId> =
+                words.clone().filter_map(|id| NodeId::new(id.parse().ok()?).ok()).collect();
+            if end.is_some() || ids.len() != words.count() {
+                let remedy = if ids.is_empty() {
+                    "auto_tie_breaker is off; write lowest, highest, or node ids separated by blanks"
+                } else {
+                    "only the leading node ids count; separate the ids by blanks"
+                };
+                mistakes.tolerate(quorum.line_of(KEY), quorum.path(KEY), Reason::Spelling { remedy });
             }
-            TieBreaker::List(ids.unwrap_or_default())
+            (!ids.is_empty()).then_some(TieBreaker::List(ids))
         }
     };
-    is_on.then_some(node)
+    node.filter(|_| is_on)
 }

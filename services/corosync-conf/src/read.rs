@@ -1,31 +1,61 @@
 //! Values of sections as numbers, switches, words and names; what is wrong is collected, not returned.
 
-use std::str::FromStr;
-
 use quorate_formats::settings::corosync_keys;
 
 use crate::{ConfError, ConfErrors, Reason, Section, Tree, tree::Key};
 
+/// The most warnings, and separately spellings, that are kept.
+const NOTES_MAX: usize = 64;
+
 /// Mistakes found so far.
 #[derive(Default)]
-pub(crate) struct Mistakes(Vec<ConfError>);
+pub(crate) struct Mistakes {
+    errors: Vec<ConfError>,
+    /// For [`crate::ClusterConf::warnings`].
+    pub(crate) warnings: Vec<ConfError>,
+    /// For [`crate::ClusterConf::newer_syntax`].
+    pub(crate) newer_syntax: Vec<ConfError>,
+}
 
 impl Mistakes {
     pub(crate) fn add(&mut self, line: u32, key: impl Into<String>, reason: Reason) {
-        self.0.push(ConfError::new(line, key, reason));
+        self.errors.push(ConfError::new(line, key, reason));
+    }
+
+    /// A mistake that corosync starts with, and release 0.1.0 does not.
+    pub(crate) fn tolerate(&mut self, line: u32, key: impl Into<String>, reason: Reason) {
+        let mistake = ConfError::new(line, key, reason);
+        note(&mut self.warnings, mistake.clone());
+        note(&mut self.newer_syntax, mistake);
+    }
+
+    /// A valid spelling that release 0.1.0 rejects or reads differently.
+    pub(crate) fn newer(&mut self, line: u32, key: impl Into<String>, remedy: &'static str) {
+        note(&mut self.newer_syntax, ConfError::new(line, key, Reason::Spelling { remedy }));
     }
 
     /// The value, if nothing was wrong; else all mistakes by line, those without a line last.
     pub(crate) fn into_result<T>(mut self, value: Option<T>) -> Result<T, ConfErrors> {
         match value {
-            Some(value) if self.0.is_empty() => Ok(value),
+            Some(value) if self.errors.is_empty() => Ok(value),
             _ => {
-                self.0.sort_by_key(|mistake| mistake.line.wrapping_sub(1));
-                Err(ConfErrors(self.0))
+                self.errors.sort_by_key(|mistake| mistake.line.wrapping_sub(1));
+                Err(ConfErrors(self.errors))
             }
         }
     }
 }
+
+fn note(notes: &mut Vec<ConfError>, mistake: ConfError) {
+    if notes.len() < NOTES_MAX {
+        notes.push(mistake);
+    }
+}
+
+/// The words of a switch.
+pub(crate) const SWITCH: [(&str, bool); 4] = [("on", true), ("off", false), ("yes", true), ("no", false)];
+/// The same for a message.
+pub(crate) const SWITCH_WORDS: &str = "on, off, yes, no";
 
 /// One section, or all sections of a path taken together as corosync takes them.
 pub(crate) struct Scope<'a> {
@@ -43,6 +73,11 @@ impl<'a> Scope<'a> {
     pub(crate) fn each(tree: &'a Tree, path: &str) -> Vec<Self> {
         let one = |section| Self { path: path.to_owned(), sections: vec![section] };
         tree.sections(path).into_iter().map(one).collect()
+    }
+
+    /// Adds the sections of another scope of the same path. Their keys win.
+    pub(crate) fn merge(&mut self, later: Self) {
+        self.sections.extend(later.sections);
     }
 
     pub(crate) fn is_there(&self) -> bool {
@@ -64,8 +99,9 @@ impl<'a> Scope<'a> {
         self.key(key).map_or(self.line(), |key| key.line)
     }
 
+    /// The value, unless it is missing or empty.
     pub(crate) fn text(&self, key: &str) -> Option<&'a str> {
-        self.key(key).map(|key| key.value.as_str())
+        self.key(key).map(|key| key.value.as_str()).filter(|value| !value.is_empty())
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &'a Key> {
@@ -94,15 +130,45 @@ impl<'a> Scope<'a> {
         self.number(mistakes, key, (0, u32::MAX.into()))
     }
 
-    /// 0 or 1.
+    /// A number for which 0 stands for the default, as in corosync.
+    pub(crate) fn nonzero(&self, mistakes: &mut Mistakes, key: &str) -> Option<u32> {
+        let number = self.u32(mistakes, key)?;
+        if number == 0 {
+            mistakes.newer(self.line_of(key), self.path(key), "0 stands for the default; remove the line");
+        }
+        (number > 0).then_some(number)
+    }
+
+    /// 0 or 1. corosync takes any other byte for 1.
     pub(crate) fn switch(&self, mistakes: &mut Mistakes, key: &str) -> Option<bool> {
+        if self.text(key).and_then(|text| text.parse::<u8>().ok()).is_some_and(|number| number > 1) {
+            let remedy = "any number above 0 turns the option on; write 1";
+            mistakes.tolerate(self.line_of(key), self.path(key), Reason::Spelling { remedy });
+            return Some(true);
+        }
         self.number(mistakes, key, (0, 1)).map(|number: u8| number == 1)
     }
 
-    /// `yes` or `no`, `on` or `off`: the two pairs of words corosync takes for switches.
+    /// `yes` or `no`, `on` or `off`. corosync ignores any other word.
     pub(crate) fn word_switch(&self, mistakes: &mut Mistakes, key: &str) -> Option<bool> {
-        let words = [("on", true), ("off", false), ("yes", true), ("no", false)];
-        self.word(mistakes, key, "on, off, yes, no", &words)
+        self.word_or_default(mistakes, key, SWITCH_WORDS, &SWITCH)
+    }
+
+    /// One of a few words; any other is ignored with a warning.
+    pub(crate) fn word_or_default<T: Copy>(
+        &self,
+        mistakes: &mut Mistakes,
+        key: &str,
+        allowed: &'static str,
+        words: &[(&str, T)],
+    ) -> Option<T> {
+        let value = self.text(key)?;
+        let meaning = words.iter().find(|(word, _)| *word == value).map(|(_, meaning)| *meaning);
+        if meaning.is_none() {
+            let reason = Reason::IgnoredWord { value: value.to_owned(), allowed };
+            mistakes.tolerate(self.line_of(key), self.path(key), reason);
+        }
+        meaning
     }
 
     /// One of a few words.
@@ -122,27 +188,9 @@ impl<'a> Scope<'a> {
         meaning
     }
 
-    /// A name with rules of its own.
-    pub(crate) fn parsed<T: FromStr<Err: Into<Reason>>>(
-        &self,
-        mistakes: &mut Mistakes,
-        key: &str,
-    ) -> Option<T> {
-        let found = self.key(key)?;
-        match found.value.parse() {
-            Ok(value) => Some(value),
-            Err(error) => {
-                mistakes.add(found.line, self.path(key), error.into());
-                None
-            }
-        }
-    }
-
-    /// Notes that a key must be there.
-    pub(crate) fn require(&self, mistakes: &mut Mistakes, key: &str) {
-        if self.key(key).is_none() {
-            mistakes.add(self.line(), self.path(key), Reason::Missing);
-        }
+    /// Whether the key is there, with or without a value.
+    pub(crate) fn has(&self, key: &str) -> bool {
+        self.key(key).is_some()
     }
 
     fn key(&self, key: &str) -> Option<&'a Key> {

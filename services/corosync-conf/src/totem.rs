@@ -1,6 +1,7 @@
 //! The `totem` section: the cluster's name, the version of the configuration, transport and timing.
 
 use std::{
+    collections::{BTreeMap, btree_map::Entry},
     fmt,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
@@ -14,6 +15,12 @@ use crate::{
 pub(crate) const LINKS_MAX: u8 = 8;
 /// UDP port of link 0; each further link has the next one. Source: corosync.conf(5), `mcastport`.
 const PORT: u16 = 5405;
+
+/// The name of a cluster whose file has none.
+const DEFAULT_CLUSTER_NAME: &str = "corosync";
+/// The timers and limits for which 0 is a value. For all others it stands for the default.
+const ZERO_IS_A_VALUE: [&str; 4] =
+    ["token_coefficient", "token_warning", "send_join", "heartbeat_failures_allowed"];
 
 /// The multicast group that belongs to a cluster's name, as corosync derives it from `cluster_name`.
 ///
@@ -105,10 +112,10 @@ pub enum IpVersion {
 /// The `totem` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Totem {
-    /// `cluster_name`: one word. Fixed for the life of the cluster. Longer and freer than what
+    /// `cluster_name`, default `corosync`. Fixed for the life of the cluster. Longer and freer than what
     /// `pvecm create` takes for a new cluster, as old files and plain corosync have such names.
     pub cluster_name: String,
-    /// `config_version`. Grows with every change.
+    /// `config_version`, default 0. Grows with every change.
     pub config_version: u64,
     /// `transport`, default knet.
     pub transport: Transport,
@@ -122,6 +129,8 @@ pub struct Totem {
     pub link_mode: LinkMode,
     /// `block_unlisted_ips`, default yes: packets from addresses of no node are dropped.
     pub block_unlisted_ips: bool,
+    /// `clear_node_high_bit`, default no: a node id that is derived from an address has 31 bits.
+    pub clear_node_high_bit: bool,
     /// `knet_pmtud_interval` in seconds: time between two searches for the largest packet. Default 30.
     pub knet_pmtud_interval: Option<u32>,
     /// `knet_mtu` in bytes, of the packet with its IP header: no search. 0 (default) searches.
@@ -190,7 +199,10 @@ macro_rules! timing {
 
         impl Timing {
             fn read(totem: &Scope<'_>, mistakes: &mut Mistakes) -> Self {
-                Self { $($field: totem.u32(mistakes, stringify!($field)),)* }
+                let mut read = |key: &str| {
+                    if ZERO_IS_A_VALUE.contains(&key) { totem.u32(mistakes, key) } else { totem.nonzero(mistakes, key) }
+                };
+                Self { $($field: read(stringify!($field)),)* }
             }
         }
     };
@@ -243,19 +255,17 @@ pub(crate) fn read(tree: &Tree, mistakes: &mut Mistakes) -> Option<Totem> {
         mistakes.add(0, "totem", Reason::Missing);
         return None;
     }
-    for key in ["cluster_name", "config_version"] {
-        totem.require(mistakes, key);
-    }
     totem.number::<u8>(mistakes, "version", (2, 2));
     let keyfile = totem.text("keyfile").map(str::to_owned);
     // Everything is read before the first `?`, so that all mistakes are found.
     let cluster_name = read_cluster_name(&totem, mistakes);
-    let config_version = totem.number(mistakes, "config_version", (0, u64::MAX));
+    let config_version = read_config_version(&totem, mistakes);
     let transport = read_transport(&totem, mistakes);
     let ip_version = read_ip_version(&totem, mistakes);
     let protection = protection::read(&totem, transport, mistakes);
     let link_mode = read_link_mode(&totem, mistakes);
     let block_unlisted_ips = totem.word_switch(mistakes, "block_unlisted_ips").unwrap_or(true);
+    let clear_node_high_bit = totem.word_switch(mistakes, "clear_node_high_bit").unwrap_or(false);
     let knet_pmtud_interval = totem.u32(mistakes, "knet_pmtud_interval");
     let knet_mtu = totem.number(mistakes, "knet_mtu", (0, u16::MAX.into()));
     let timing = Timing::read(&totem, mistakes);
@@ -272,6 +282,7 @@ pub(crate) fn read(tree: &Tree, mistakes: &mut Mistakes) -> Option<Totem> {
         keyfile,
         link_mode,
         block_unlisted_ips,
+        clear_node_high_bit,
         knet_pmtud_interval,
         knet_mtu,
         timing,
@@ -283,12 +294,30 @@ pub(crate) fn read(tree: &Tree, mistakes: &mut Mistakes) -> Option<Totem> {
 
 fn read_cluster_name(totem: &Scope<'_>, mistakes: &mut Mistakes) -> Option<String> {
     const KEY: &str = "cluster_name";
-    let value = totem.text(KEY)?.to_owned();
-    if value.bytes().all(|b| b.is_ascii_graphic()) {
-        return Some(value);
+    let (line, path) = (totem.line_of(KEY), totem.path(KEY));
+    let Some(value) = totem.text(KEY).map(str::to_owned) else {
+        let remedy = "the cluster is called 'corosync'; add 'cluster_name: corosync' to the totem section";
+        mistakes.tolerate(line, path, Reason::Omitted { remedy });
+        return Some(DEFAULT_CLUSTER_NAME.to_owned());
+    };
+    if value.contains(char::is_control) {
+        mistakes.add(line, path, Reason::ClusterName { value });
+        return None;
     }
-    mistakes.add(totem.line_of(KEY), totem.path(KEY), Reason::ClusterName { value });
-    None
+    if !value.bytes().all(|b| b.is_ascii_graphic()) {
+        mistakes.newer(line, path, "use one word of ASCII characters");
+    }
+    Some(value)
+}
+
+fn read_config_version(totem: &Scope<'_>, mistakes: &mut Mistakes) -> Option<u64> {
+    const KEY: &str = "config_version";
+    if totem.has(KEY) {
+        return totem.number(mistakes, KEY, (0, u64::MAX));
+    }
+    let remedy = "it counts as 0, so any other version replaces this file; add it to the totem section";
+    mistakes.tolerate(totem.line(), totem.path(KEY), Reason::Omitted { remedy });
+    Some(0)
 }
 
 fn read_transport(totem: &Scope<'_>, mistakes: &mut Mistakes) -> Transport {
@@ -301,7 +330,7 @@ fn read_link_mode(totem: &Scope<'_>, mistakes: &mut Mistakes) -> LinkMode {
     let words = [("passive", LinkMode::Passive), ("active", LinkMode::Active), ("rr", LinkMode::RoundRobin)];
     let older = [("none", LinkMode::Passive), ("passive", LinkMode::Passive), ("active", LinkMode::Active)];
     let mode = totem.word(mistakes, "link_mode", "passive, active, rr", &words);
-    let older = totem.word(mistakes, "rrp_mode", "none, passive, active", &older);
+    let older = totem.word_or_default(mistakes, "rrp_mode", "none, passive, active", &older);
     mode.or(older).unwrap_or_default()
 }
 
@@ -315,30 +344,30 @@ fn read_ip_version(totem: &Scope<'_>, mistakes: &mut Mistakes) -> IpVersion {
     totem.word(mistakes, "ip_version", "ipv4, ipv6, ipv4-6, ipv6-4", &words).unwrap_or_default()
 }
 
+/// Sections with the same link number are read as one, as in corosync.
 fn read_interfaces(tree: &Tree, mistakes: &mut Mistakes) -> Vec<Interface> {
-    let mut interfaces: Vec<(Interface, u32)> = Vec::new();
+    let mut by_link: BTreeMap<u8, Scope<'_>> = BTreeMap::new();
     for scope in Scope::each(tree, "totem.interface") {
-        let interface = read_interface(&scope, mistakes);
-        match interfaces.iter().find(|(earlier, _)| earlier.link == interface.link) {
-            Some((_, first_line)) => {
-                let duplicate =
-                    Reason::Duplicate { value: interface.link.to_string(), first_line: *first_line };
-                mistakes.add(scope.line(), scope.path("linknumber"), duplicate);
+        let links = (0, u64::from(LINKS_MAX) - 1);
+        let (link, ring) =
+            (scope.number(mistakes, "linknumber", links), scope.number(mistakes, "ringnumber", links));
+        match by_link.entry(link.or(ring).unwrap_or(0)) {
+            Entry::Vacant(entry) => _ = entry.insert(scope),
+            Entry::Occupied(mut earlier) => {
+                let remedy =
+                    "an earlier section describes the same link; merge them, or set another linknumber";
+                mistakes.tolerate(scope.line(), "totem.interface", Reason::Spelling { remedy });
+                earlier.get_mut().merge(scope);
             }
-            None => interfaces.push((interface, scope.line())),
         }
     }
-    interfaces.sort_by_key(|(interface, _)| interface.link);
-    interfaces.into_iter().map(|(interface, _)| interface).collect()
+    by_link.into_iter().map(|(link, scope)| read_interface(link, &scope, mistakes)).collect()
 }
 
-fn read_interface(scope: &Scope<'_>, mistakes: &mut Mistakes) -> Interface {
+fn read_interface(link: u8, scope: &Scope<'_>, mistakes: &mut Mistakes) -> Interface {
     let owned = |key| scope.text(key).map(str::to_owned);
-    let links = (0, u64::from(LINKS_MAX) - 1);
-    let link = scope.number(mistakes, "linknumber", links);
-    let ring = scope.number(mistakes, "ringnumber", links);
     Interface {
-        link: link.or(ring).unwrap_or(0),
+        link,
         bindnetaddr: owned("bindnetaddr"),
         mcastaddr: owned("mcastaddr"),
         mcastport: scope.number(mistakes, "mcastport", (1, u16::MAX.into())),

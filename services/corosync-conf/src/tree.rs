@@ -1,6 +1,6 @@
 //! The configuration as written: sections and keys with the line each stands on, nothing interpreted.
 
-use crate::{ConfError, Reason, parse, print};
+use crate::{ConfError, Reason, parse, print, read::Mistakes};
 
 /// A configuration as sections and keys. Keeps what it does not know; comments are not kept.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -34,7 +34,7 @@ pub enum Entry {
 pub struct Key {
     /// The word before the first colon.
     pub key: String,
-    /// The text after it, without spaces at its ends; may hold spaces inside.
+    /// The text after it, without spaces at its ends; may hold spaces inside, or be empty.
     pub value: String,
     /// Its line, from 1; 0 for keys added by an edit.
     pub line: u32,
@@ -46,7 +46,7 @@ impl Tree {
     /// # Errors
     /// The first line that does not follow the grammar (see the crate's documentation).
     pub fn parse(text: &str) -> Result<Self, ConfError> {
-        parse::parse(text)
+        parse::parse(text, &mut Mistakes::default())
     }
 
     /// The configuration as text, in the layout that today's `pvecm` writes: keys and sections sorted,

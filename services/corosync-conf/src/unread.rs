@@ -7,7 +7,7 @@ use quorate_formats::{
     syntax::text::is_near,
 };
 
-use crate::{ConfError, Entry, Key, Reason, Section, Tree};
+use crate::{ConfError, Entry, Key, Reason, Section, Tree, read::Mistakes};
 
 /// The most keys that are reported.
 const REPORTED_MAX: usize = 64;
@@ -19,6 +19,20 @@ pub(crate) fn warnings(tree: &Tree) -> Vec<ConfError> {
     let mut found = Vec::new();
     visit(&tree.root, "", &mut found);
     found
+}
+
+/// Notes the keys without a value, which release 0.1.0 rejects.
+pub(crate) fn empty_values(section: &Section, mistakes: &mut Mistakes) {
+    for entry in &section.entries {
+        match entry {
+            Entry::Section(inner) => empty_values(inner, mistakes),
+            Entry::Key(key) if key.value.is_empty() => {
+                let name: String = key.key.chars().take(PATH_MAX).collect();
+                mistakes.newer(key.line, name, "has no value; set one or remove the line");
+            }
+            Entry::Key(_) => {}
+        }
+    }
 }
 
 fn visit(section: &Section, prefix: &str, found: &mut Vec<ConfError>) {
@@ -37,6 +51,7 @@ fn visit(section: &Section, prefix: &str, found: &mut Vec<ConfError>) {
 
 fn why_ignored(section: &str, key: &Key) -> Option<Reason> {
     match corosync_keys(section).and_then(|keys| keys.row(&key.key, &key.value)) {
+        Some(_) if key.value.is_empty() => Some(Reason::NoValue),
         Some(row) if row.support == Support::Implemented => None,
         Some(row) => Some(Reason::Ignored { note: row.note }),
         None => Some(likely_meant(section, &key.key).unwrap_or(Reason::NotRead)),

@@ -138,7 +138,6 @@ fn one_address_on_two_links_of_a_node_is_a_warning_and_of_two_nodes_a_mistake() 
 #[test]
 fn options_that_exclude_each_other_are_refused() {
     let conflict = |with| vec![Reason::Conflict { with }];
-    assert_eq!(reasons(&cluster(&[1, 1], "two_node: 1\nauto_tie_breaker: 1")), conflict("auto_tie_breaker"));
     for option in ["two_node", "auto_tie_breaker", "last_man_standing", "allow_downscale"] {
         let quorum = format!("{option}: 1\ndevice {{\n model: net\n}}");
         assert_eq!(reasons(&cluster(&[1, 1], &quorum)), conflict("a quorum device"), "{option}");
@@ -149,7 +148,13 @@ fn options_that_exclude_each_other_are_refused() {
 
 #[test]
 fn a_tie_breaker_for_an_odd_number_of_votes_needs_wait_for_all() {
-    assert_eq!(reasons(&cluster(&[1, 1, 1], "auto_tie_breaker: 1")), [Reason::OddTieBreaker { expected: 3 }]);
+    let off = ClusterConf::parse(&cluster(&[1, 1, 1], "auto_tie_breaker: 1")).unwrap();
+    assert_eq!(
+        (off.quorum.auto_tie_breaker, off.warnings[0].key.as_str()),
+        (None, "quorum.auto_tie_breaker")
+    );
+    let with_last_man = cluster(&[1, 1, 1], "auto_tie_breaker: 1\nlast_man_standing: 1");
+    assert_eq!(reasons(&with_last_man), [Reason::OddTieBreaker { expected: 3 }]);
     assert!(reasons(&cluster(&[1, 1, 1], "auto_tie_breaker: 1\nwait_for_all: 1")).is_empty());
     assert!(reasons(&cluster(&[1, 1], "auto_tie_breaker: 1")).is_empty());
 }

@@ -2,4 +2,5 @@
 
 mod examples;
 mod property;
+mod spellings;
 mod table;

@@ -33,7 +33,9 @@ fn a_key_changes_the_configuration_exactly_if_the_table_implements_it() {
                 match (row.support, row.values) {
                     (Support::Implemented, Values::Any) => {
                         let is_read = match read(&path, "no such value") {
-                            Ok((conf, warnings)) => conf != plain && warnings.is_empty(),
+                            Ok((conf, warnings)) if warnings.is_empty() => conf != plain,
+                            // The reader has seen the value, and falls back to the default as corosync does.
+                            Ok((conf, _)) => conf.newer_syntax.iter().any(|spelling| spelling.key == path),
                             Err(errors) => errors.0.iter().any(|error| error.key == path),
                         };
                         assert!(is_read, "{path} is implemented, but not read");

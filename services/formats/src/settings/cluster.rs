@@ -65,11 +65,7 @@ static BWLIMIT: Schema = lenient(&[
 /// `datacenter.cfg`.
 pub static DATACENTER: Schema = lenient(&[
     options("migration", Some("type"), &MIGRATION),
-    implemented(
-        "migration_unsecure",
-        OneOf("0 1 no yes off on false true"),
-        "the older form of 'migration: insecure'",
-    ),
+    implemented("migration_unsecure", Boolean, "the older form of 'migration: insecure'"),
     options("bwlimit", None, &BWLIMIT),
     options("ha", None, &HA),
     implemented("description", Any, "stored"),

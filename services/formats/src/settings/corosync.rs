@@ -21,6 +21,8 @@ pub static COROSYNC: &[CorosyncSection] = &[
                 Any,
                 "how packets travel",
             ),
+            implemented("clear_node_high_bit", Any, "node ids that are derived from addresses"),
+            ignored("key", Any, "this file is world-readable; store the key in /etc/corosync/authkey"),
             implemented("secauth crypto_cipher crypto_hash keyfile", Any, "encryption and authentication"),
             implemented("crypto_model", Any, "every library has the same wire format"),
             implemented("knet_pmtud_interval knet_mtu netmtu", Any, "packet size"),
