@@ -4,7 +4,8 @@ use std::{fmt, str::FromStr};
 
 use crate::{
     cidr::{Cidr, CidrError},
-    settings::excerpt,
+    paths::DATACENTER_CFG,
+    settings::{self, DATACENTER, Finding, Support, Values, excerpt},
     syntax::{
         key_value::KeyValueFile,
         property::{self, Properties, PropertyError},
@@ -22,10 +23,10 @@ impl DatacenterConfig {
         Self(KeyValueFile::parse(text))
     }
 
-    /// The value of a key. The last line of a repeated key wins.
+    /// The value of a key. Of a repeated key, the last line with a value wins.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key)
+        self.0.values(key).rfind(|value| !value.is_empty())
     }
 
     /// `migration`, or in its absence the older `migration_unsecure`.
@@ -33,7 +34,7 @@ impl DatacenterConfig {
     /// # Errors
     /// [`MigrationError`] for an invalid value of `migration`.
     pub fn migration(&self) -> Result<MigrationSettings, MigrationError> {
-        if let Some(text) = self.get("migration") {
+        if let Some(text) = self.get("migration").filter(|text| has_options(text)) {
             return text.parse();
         }
         let is_insecure = self.get("migration_unsecure").and_then(property::boolean) == Some(true);
@@ -57,6 +58,51 @@ impl DatacenterConfig {
             _ => ShutdownPolicy::Conditional,
         }
     }
+}
+
+/// Whether a property string has a part with a value, unlike `,` or `network=`.
+fn has_options(text: &str) -> bool {
+    property::parts(text).any(|part| !part.value.is_empty())
+}
+
+/// All findings of the file. Those of `migration` come from its reader, so they tell whether migrations fail.
+pub(crate) fn check(text: &str) -> Vec<Finding> {
+    const KEY: &str = "migration";
+    let config = DatacenterConfig::parse(text);
+    let value = config.get(KEY);
+    let of_table = value.map(|value| DATACENTER.check(KEY, value)).unwrap_or_default();
+    let of_reader = match (config.migration(), value) {
+        (Err(error), _) => Some(Finding::invalid(
+            KEY,
+            Support::Rejected,
+            format!("{error}; migrations fail until this is corrected"),
+        )),
+        (Ok(_), Some(value))
+            if !has_options(value) || property::parts(value).any(|part| part.value.is_empty()) =>
+        {
+            let reason = format!("'{}' has an empty value, which is ignored", excerpt(value));
+            Some(Finding::invalid(KEY, Support::Ignored, reason))
+        }
+        (Ok(_), _) => None,
+    };
+    let others = DATACENTER.check_lines(text).into_iter().filter(|found| !of_table.contains(found));
+    Finding::collect(of_reader.into_iter().chain(others))
+}
+
+/// The findings that the writer of the file is warned of: all but valid settings that have no effect here.
+#[must_use]
+pub fn mistakes(content: &[u8]) -> Vec<Finding> {
+    let config = DatacenterConfig::parse(&String::from_utf8_lossy(content));
+    let is_valid = |found: &Finding| {
+        let Some(value) = config.get(&found.key).filter(|_| !found.is_invalid) else { return false };
+        match DATACENTER.row(&found.key, value).map(|row| row.values) {
+            Some(Values::Options { schema, .. }) => {
+                property::parts(value).all(|part| part.key.is_some_and(|option| schema.knows(option)))
+            }
+            row => row.is_some(),
+        }
+    };
+    settings::check_file(DATACENTER_CFG, content).into_iter().filter(|found| !is_valid(found)).collect()
 }
 
 impl fmt::Display for DatacenterConfig {
@@ -146,7 +192,8 @@ impl FromStr for MigrationSettings {
 
     fn from_str(text: &str) -> Result<Self, MigrationError> {
         let mut options = Properties::parse(text, Some("type"))?;
-        let (kind, network) = (options.take("type"), options.take("network"));
+        let mut take = |key| options.take(key).filter(|value| !value.is_empty());
+        let (kind, network) = (take("type"), take("network"));
         if let Some((key, _)) = options.iter().next() {
             return Err(MigrationError::Unknown(key.to_owned()));
         }
@@ -200,6 +247,44 @@ mod tests {
         assert_eq!(error, MigrationError::NetworkWithoutType("10.1.2.0/24".parse().unwrap()));
         for bad in ["", ",", "tls", "secure,insecure", "secure,speed=1", "secure,network=10"] {
             assert!(bad.parse::<MigrationSettings>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn an_empty_value_or_a_bad_line_about_something_else_does_not_block_migration() {
+        for file in [
+            "migration: ",
+            "migration: ,",
+            "migration: type=",
+            "migration: secure,network=",
+            "nonsense\nbwlimit: fast\nha:\n: 1\nmigration: secure,\n",
+        ] {
+            assert_eq!(migration(file), Ok(MigrationSettings::default()), "{file}");
+        }
+        assert_eq!(migration("migration: insecure\nmigration:\n").unwrap().kind, MigrationType::Insecure);
+    }
+
+    #[test]
+    fn each_mistake_is_reported_once_and_valid_settings_are_not() {
+        let reported =
+            |file: &str| mistakes(file.as_bytes()).iter().map(Finding::to_string).collect::<Vec<_>>();
+        let valid = "# note\nkeyboard: de\nbwlimit: clone=5\nha: shutdown_policy=migrate\nmigration: secure,network=::/0,\n";
+        assert_eq!(reported(valid), [""; 0]);
+        for (file, expected) in [
+            ("migration: network=10.1.2.0/24", "needs the type in front"),
+            ("migration: secure,network=10.1.2.0", "invalid network '10.1.2.0'"),
+            ("migration: secure,netwrok=10.1.2.0/24", "unknown migration option 'netwrok'"),
+            ("migration: fast", "migrations fail until this is corrected"),
+            ("migration: type=", "has an empty value"),
+            ("migration: secure\nmigration:", "line 2 is ignored"),
+            ("migration: secure\nmigration: insecure", "repeated"),
+            ("Migraton: insecure", "did you mean 'migration'?"),
+            ("migration insecure", "expected 'key: value'"),
+            ("bwlimit: migraton=5", "unknown option 'migraton'"),
+            ("bwlimit: default=fast", "invalid value 'default=fast'"),
+        ] {
+            let found = reported(file);
+            assert!(found.len() == 1 && found[0].contains(expected), "{file}: {found:?}");
         }
     }
 

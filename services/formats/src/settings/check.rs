@@ -30,7 +30,7 @@ pub struct Finding {
     pub support: Support,
     /// The option or value, and the consequence.
     pub reason: String,
-    /// The value is invalid, as opposed to valid but not implemented.
+    /// The value or the line is invalid, as opposed to valid but not implemented.
     pub is_invalid: bool,
 }
 
@@ -41,7 +41,7 @@ impl Finding {
         Self { key: excerpt(key), support, reason: reason.into(), is_invalid: false }
     }
 
-    fn invalid(key: &str, support: Support, reason: String) -> Self {
+    pub(crate) fn invalid(key: &str, support: Support, reason: String) -> Self {
         Self { is_invalid: true, ..Self::new(key, support, reason) }
     }
 
@@ -119,26 +119,42 @@ impl Schema {
         self.check_named(key, None, value.trim())
     }
 
-    /// Checks a file of `key: value` lines, such as `datacenter.cfg`. The last line of a repeated key applies.
+    /// Checks a file of `key: value` lines, such as `datacenter.cfg`. Of a repeated key, the last line with a value applies.
     #[must_use]
     pub fn check_lines(&self, text: &str) -> Vec<Finding> {
         let numbered = || key_value::lines(text).enumerate();
-        let last: BTreeMap<&str, usize> =
-            numbered().filter_map(|(index, line)| Some((line.entry()?.0, index))).collect();
+        let entries = numbered().filter_map(|(index, line)| Some((line.entry()?, index)));
+        let last: BTreeMap<&str, usize> = entries
+            .filter(|((_, value), _)| !value.is_empty())
+            .map(|((key, _), index)| (key, index))
+            .collect();
         Finding::collect(numbered().flat_map(|(index, line)| {
-            let warning = |key: &str, reason: &str| vec![Finding::new(key, Support::Ignored, reason)];
+            let warning =
+                |key: &str, reason: &str| vec![Finding::invalid(key, Support::Ignored, reason.to_owned())];
             match line {
                 Line::Blank | Line::Comment(_) => Vec::new(),
                 Line::Invalid(line) => warning(line, "ignored: expected 'key: value'"),
+                Line::Entry { key, value: "" } => {
+                    let reason = format!("the value is empty, so line {} is ignored; remove it", index + 1);
+                    vec![Finding::invalid(key, Support::Rejected, reason)]
+                }
                 Line::Entry { key, .. } if last[key] != index => {
                     warning(key, "repeated: only the last line applies")
                 }
-                Line::Entry { key, value: "" } => {
-                    vec![Finding::new(key, Support::Rejected, "the value is empty; remove the line")]
-                }
+                Line::Entry { key, .. } if !self.knows(key) => match self.likely_key(key) {
+                    Some(meant) => warning(key, &format!("ignored: unknown key; did you mean '{meant}'?")),
+                    None => warning(key, "ignored: unknown key"),
+                },
                 Line::Entry { key, value } => self.check(key, value),
             }
         }))
+    }
+
+    /// The known key that is at most one typo away, in any case.
+    fn likely_key(&self, written: &str) -> Option<&'static str> {
+        let written = written.to_ascii_lowercase();
+        let mut keys = self.rows.iter().flat_map(|row| row.patterns()).map(|(key, _)| key);
+        keys.find(|key| text::is_near(key, &written))
     }
 
     /// Checks `key` itself, or its `option`.

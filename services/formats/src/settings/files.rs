@@ -1,11 +1,11 @@
 //! Checks a whole file of `/etc/pve` against its table, for `pvecm doctor`.
 
 use super::{
-    DATACENTER, DOMAINS, Finding, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, STORAGE, SectionSchema, Support,
-    UNREAD,
+    DOMAINS, Finding, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, STORAGE, SectionSchema, Support, UNREAD,
 };
 use crate::{
     credentials::shadow,
+    datacenter,
     guest::{self, VmConfig},
     paths::{DATACENTER_CFG, GuestPath, LIMITS_CFG, SHADOW_CFG, TOKEN_CFG, USER_CFG},
     storage::StorageConfig,
@@ -80,7 +80,7 @@ fn check_settings(path: &str, content: &[u8]) -> Result<Vec<Finding>, String> {
     }
     let text = String::from_utf8_lossy(content);
     Ok(match (path, SECTION_FILES.iter().find(|schema| schema.path == path)) {
-        (DATACENTER_CFG, _) => DATACENTER.check_lines(&text),
+        (DATACENTER_CFG, _) => datacenter::check(&text),
         (USER_CFG, _) => UserConfig::parse(content).ignored_records(),
         (SHADOW_CFG, _) => shadow::check(&text),
         _ if path == STORAGE.path => {

@@ -87,7 +87,12 @@ impl KeyValueFile {
     /// The value of a key.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.lines.iter().rev().find_map(|line| value_of(line, key))
+        self.values(key).next_back()
+    }
+
+    /// The values of all lines of a key, in the order of the file.
+    pub fn values<'a, 'k>(&'a self, key: &'k str) -> impl DoubleEndedIterator<Item = &'a str> + use<'a, 'k> {
+        self.lines.iter().filter_map(move |line| value_of(line, key))
     }
 
     /// Replaces the line of a key that applies, or appends one.
