@@ -377,6 +377,6 @@ fn read_interface(link: u8, scope: &Scope<'_>, mistakes: &mut Mistakes) -> Inter
         knet_ping_interval: scope.u32(mistakes, "knet_ping_interval"),
         knet_ping_timeout: scope.u32(mistakes, "knet_ping_timeout"),
         knet_ping_precision: scope.u32(mistakes, "knet_ping_precision"),
-        knet_pong_count: scope.u32(mistakes, "knet_pong_count"),
+        knet_pong_count: scope.nonzero(mistakes, "knet_pong_count"),
     }
 }

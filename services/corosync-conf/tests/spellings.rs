@@ -57,6 +57,10 @@ fn other_layouts_and_encodings_mean_the_same() {
 fn omitted_keys_have_defaults() {
     assert_eq!(newer("config_version: 7", "", 1).totem.config_version, 0);
     assert_eq!(newer("cluster_name: lab", "", 1).totem.cluster_name, "corosync");
+    assert_eq!(
+        adding(SECAUTH, "interface {\n knet_pong_count: 0\n}", 0).totem.interfaces[0].knet_pong_count,
+        None
+    );
     assert_eq!(newer("ring0", "ring3", 0).links(), [3]);
     assert_eq!(adding(PROVIDER, "expected_votes: 0", 0).expected_votes(), 2);
 }
