@@ -3,7 +3,7 @@
 use std::io;
 
 use corosync_conf::ClusterConf;
-use quorate_daemon::{Daemon, Root};
+use quorate_daemon::{Daemon, NodeConfig, Root};
 use quorate_types::{NodeId, NodeName};
 
 use crate::error::Error;
@@ -21,7 +21,7 @@ pub(crate) struct Identity {
 #[derive(Debug, Clone)]
 pub(crate) struct IdentitySource {
     root: Root,
-    name: NodeName,
+    node: NodeConfig,
     /// Whether corosync.conf is passed over.
     local_mode: bool,
 }
@@ -29,13 +29,13 @@ pub(crate) struct IdentitySource {
 impl IdentitySource {
     /// Of a daemon; in local mode it is in no cluster, whatever corosync.conf says.
     pub(crate) fn new(daemon: &Daemon, local_mode: bool) -> Self {
-        Self { root: daemon.root.clone(), name: daemon.node.name.clone(), local_mode }
+        Self { root: daemon.root.clone(), node: daemon.node.clone(), local_mode }
     }
 
     /// For tests without a daemon.
     #[cfg(test)]
     pub(crate) fn of(root: Root, name: &str) -> Self {
-        Self { root, name: name.parse().expect("a name of a node"), local_mode: false }
+        Self { root, node: NodeConfig::named(name.parse().expect("a name of a node")), local_mode: false }
     }
 
     /// The root of all paths.
@@ -45,7 +45,7 @@ impl IdentitySource {
 
     /// Name of this node.
     pub(crate) fn name(&self) -> &NodeName {
-        &self.name
+        &self.node.name
     }
 
     /// Whether this is local mode: the node may still be in a cluster.
@@ -58,9 +58,13 @@ impl IdentitySource {
         if self.local_mode {
             return false;
         }
-        let text = std::fs::read_to_string(self.root.corosync_conf()).unwrap_or_default();
-        ClusterConf::parse(&text)
-            .is_ok_and(|conf| conf.nodes.len() > 1 && conf.node_named(self.name.as_str()).is_some())
+        let content = std::fs::read(self.root.corosync_conf()).unwrap_or_default();
+        ClusterConf::parse(&String::from_utf8_lossy(&content))
+            .is_ok_and(|conf| conf.nodes.len() > 1 && self.id_in(&conf).is_some())
+    }
+
+    fn id_in(&self, conf: &ClusterConf) -> Option<NodeId> {
+        conf.local_node(self.node.name.as_str(), |address| self.node.has_address(address)).map(|node| node.id)
     }
 
     /// Reads corosync.conf. A node that is not listed in it any more is in no ring; its tree stays a
@@ -71,13 +75,13 @@ impl IdentitySource {
             return Ok(alone);
         }
         let path = self.root.corosync_conf();
-        let text = match std::fs::read_to_string(&path) {
-            Ok(text) => text,
+        let text = match std::fs::read(&path) {
+            Ok(content) => String::from_utf8_lossy(&content).into_owned(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(alone),
             Err(source) => return Err(Error::ReadConf { path, source }),
         };
         let conf = ClusterConf::parse(&text).map_err(|source| Error::Conf { path: path.clone(), source })?;
-        let node = conf.node_named(self.name.as_str()).map(|node| node.id).or_else(|| conf.free_node_id());
+        let node = self.id_in(&conf).or_else(|| conf.free_node_id());
         Ok(Identity { node, cluster: conf.totem.cluster_name })
     }
 }

@@ -193,6 +193,14 @@ impl NodeConfig {
         all.into_iter().filter(|configured| configured.is_up).map(|configured| configured.address).collect()
     }
 
+    /// Whether an IP address or host name stands for one of [`NodeConfig::own_addresses`]. Blocks while a name is resolved.
+    #[must_use]
+    pub fn has_address(&self, address: &str) -> bool {
+        let own = self.own_addresses();
+        std::net::ToSocketAddrs::to_socket_addrs(&(address, 0))
+            .is_ok_and(|mut found| found.any(|found| own.contains(&found.ip())))
+    }
+
     fn parse(text: &str, path: &Path, host_name: impl FnOnce() -> String) -> Result<Self, NodeConfigError> {
         let table = text
             .parse::<toml::Table>()

@@ -47,7 +47,8 @@ impl FactCollector {
 
     /// The current facts. They include nodes that only the config store's corosync.conf lists, so these are allowed before they send.
     pub(crate) async fn collect(&mut self, files: &Files) -> Facts {
-        let own = fs::read_to_string(self.root.corosync_conf()).ok();
+        let own =
+            fs::read(self.root.corosync_conf()).ok().map(|own| String::from_utf8_lossy(&own).into_owned());
         for (last, text) in self.confs.iter_mut().zip([files.corosync_conf.as_deref(), own.as_deref()]) {
             match text.map(ClusterConf::parse) {
                 Some(Ok(conf)) => *last = Some(conf),

@@ -10,7 +10,7 @@ use std::{
 
 use corosync_conf::{ClusterConf, ConfError, ConfErrors, Interface, IpVersion, Node, Totem, Transport, Tree};
 use membership_core::srp::{Params, ParamsError, TotemSettings};
-use quorate_daemon::{Daemon, Root};
+use quorate_daemon::{Daemon, NodeConfig, Root};
 use quorate_types::{NodeId, NodeName};
 
 use crate::transport::{Group, KnetConfig};
@@ -57,20 +57,26 @@ pub enum ConfigError {
         known: String,
     },
     /// A node has no address on a link that this node has.
-    #[error("{path}: node '{node}' has no ring{link}_addr; every node needs an address on every link")]
+    #[error(
+        "{path}: line {line}: node '{node}' has no ring{link}_addr; every node needs an address on every link"
+    )]
     NoAddress {
         /// The file.
         path: PathBuf,
+        /// Where the node's section starts.
+        line: u32,
         /// The node.
         node: String,
         /// The link.
         link: u8,
     },
     /// The transport cannot carry the id of a node.
-    #[error("{path}: node '{node}' has nodeid {id}, but knet supports IDs up to {max} only", max = u16::MAX)]
+    #[error("{path}: line {line}: node '{node}' has nodeid {id}, but knet supports IDs up to {max} only", max = u16::MAX)]
     NodeIdTooLarge {
         /// The file.
         path: PathBuf,
+        /// Where the node's section starts.
+        line: u32,
         /// The node.
         node: String,
         /// Its id.
@@ -88,11 +94,13 @@ pub enum ConfigError {
     },
     /// knet would send in clear, and the file does not say that it shall.
     #[error(
-        "{path} does not specify how the ring is protected; set 'secauth: on' in the totem section, or 'secauth: off' if anyone on the network may read and forge its packets"
+        "{path} does not specify how the ring is protected; set 'secauth: on' in the totem section (line {line}), or 'secauth: off' if anyone on the network may read and forge its packets"
     )]
     ProtectionNotChosen {
         /// The file.
         path: PathBuf,
+        /// Where the section starts.
+        line: u32,
     },
     /// The key of the ring cannot be read.
     #[error(
@@ -123,10 +131,12 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// Timers contradict each other.
-    #[error("{path} has invalid settings in the totem section")]
+    #[error("{path} has invalid settings in the totem section (line {line})")]
     Params {
         /// The file.
         path: PathBuf,
+        /// The line of the key, or of the section if the value is derived.
+        line: u32,
         /// Which.
         #[source]
         source: ParamsError,
@@ -276,19 +286,14 @@ impl RingConfig {
 #[derive(Debug, Clone)]
 pub struct ConfigSource {
     root: Root,
-    node_name: NodeName,
-    real_time: bool,
+    node: NodeConfig,
 }
 
 impl ConfigSource {
     /// The files of this daemon's node.
     #[must_use]
     pub fn new(daemon: &Daemon) -> Self {
-        Self {
-            root: daemon.root.clone(),
-            node_name: daemon.node.name.clone(),
-            real_time: daemon.node.real_time,
-        }
+        Self { root: daemon.root.clone(), node: daemon.node.clone() }
     }
 
     /// Where this node's corosync.conf is.
@@ -300,7 +305,7 @@ impl ConfigSource {
     /// This node's name.
     #[must_use]
     pub fn node_name(&self) -> &str {
-        self.node_name.as_str()
+        self.node.name.as_str()
     }
 
     /// Judges the text of a corosync.conf as if it stood in this node's file.
@@ -308,7 +313,7 @@ impl ConfigSource {
     /// # Errors
     /// As [`ConfigSource::load`].
     pub fn check(&self, text: &str) -> Result<RingConfig, ConfigError> {
-        parse(text, &self.node_name, self.root.corosync_conf(), &self.root)
+        parse(text, &self.node, self.root.corosync_conf(), &self.root)
     }
 
     /// Reads corosync.conf; `None` while this node is in no cluster.
@@ -317,10 +322,10 @@ impl ConfigSource {
     /// [`ConfigError`] names the file and what is wrong in it.
     pub fn load(&self) -> Result<Option<RingConfig>, ConfigError> {
         let path = self.root.corosync_conf();
-        match std::fs::read_to_string(&path) {
-            Ok(text) => {
-                let config = self.check(&text)?;
-                Ok(Some(RingConfig { real_time: config.real_time && self.real_time, ..config }))
+        match std::fs::read(&path) {
+            Ok(content) => {
+                let config = self.check(&String::from_utf8_lossy(&content))?;
+                Ok(Some(RingConfig { real_time: config.real_time && self.node.real_time, ..config }))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(ConfigError::Read { path, source }),
@@ -334,12 +339,20 @@ fn chooses_protection(text: &str) -> bool {
         .is_ok_and(|tree| tree.value("totem.secauth").or(tree.value("totem.crypto_hash")).is_some())
 }
 
-fn parse(text: &str, name: &NodeName, path: PathBuf, root: &Root) -> Result<RingConfig, ConfigError> {
+/// The line of a key in the totem section, or else of the section.
+fn totem_line(text: &str, key: &str) -> u32 {
+    let tree = Tree::parse(text).unwrap_or_default();
+    let sections = tree.sections("totem");
+    let of_key = sections.iter().rev().find_map(|section| section.key(key));
+    of_key.map(|key| key.line).or(sections.last().map(|section| section.line)).unwrap_or(1)
+}
+
+fn parse(text: &str, local: &NodeConfig, path: PathBuf, root: &Root) -> Result<RingConfig, ConfigError> {
     let conf =
         ClusterConf::parse(text).map_err(|source| ConfigError::Mistakes { path: path.clone(), source })?;
-    let Some(me) = conf.node_named(name.as_str()) else {
+    let Some(me) = conf.local_node(local.name.as_str(), |address| local.has_address(address)) else {
         let names: Vec<_> = conf.nodes.iter().map(|node| node.name.as_str()).collect();
-        return Err(ConfigError::NotListed { path, name: name.clone(), known: names.join(", ") });
+        return Err(ConfigError::NotListed { path, name: local.name.clone(), known: names.join(", ") });
     };
     for warning in &conf.warnings {
         tracing::warn!(file = %path.display(), %warning, "corosync.conf");
@@ -350,10 +363,16 @@ fn parse(text: &str, name: &NodeName, path: PathBuf, root: &Root) -> Result<Ring
     let members: Vec<MemberConfig> = conf.nodes.iter().map(member).collect::<Result<_, _>>()?;
     let transport = transport(&conf, me, &members, &path, root)?;
     if conf.totem.transport == Transport::Knet && !chooses_protection(text) {
-        return Err(ConfigError::ProtectionNotChosen { path });
+        return Err(ConfigError::ProtectionNotChosen { path, line: totem_line(text, "secauth") });
     }
-    let mut params = Params::derive(&settings(&conf.totem, &transport), conf.nodes.len())
-        .map_err(|source| ConfigError::Params { path, source })?;
+    let mut params =
+        Params::derive(&settings(&conf.totem, &transport), conf.nodes.len()).map_err(|source| {
+            let key = match &source {
+                ParamsError::TimeoutTooSmall { name, .. } | ParamsError::OutOfRange { name, .. } => *name,
+                ParamsError::ConsensusBelowJoin { .. } => "consensus",
+            };
+            ConfigError::Params { path, line: totem_line(text, key), source }
+        })?;
     if conf.nodes.len() > 1 {
         // Joins of others come at once; knet's links carry them after three pings, four of which go in a token timeout.
         let links_up =
@@ -396,8 +415,8 @@ fn transport(
         }
         Transport::Knet => {
             if let Some(node) = conf.nodes.iter().find(|node| node.id.get() > u16::MAX.into()) {
-                let (path, node, id) = (path.to_owned(), node.name.to_string(), node.id);
-                return Err(ConfigError::NodeIdTooLarge { path, node, id });
+                let (path, line, id) = (path.to_owned(), node.line, node.id);
+                return Err(ConfigError::NodeIdTooLarge { path, line, node: node.name.to_string(), id });
             }
             let key = if totem.is_protected() { read_key(totem, root)? } else { Vec::new() };
             Ok(TransportConfig::Knet(Box::new(KnetConfig::new(totem, key))))
@@ -437,7 +456,7 @@ fn member(
     let mut addresses = BTreeMap::new();
     for &link in links {
         let Some(address) = node.addresses.get(&link) else {
-            return Err(ConfigError::NoAddress { path: path.to_owned(), node: name, link });
+            return Err(ConfigError::NoAddress { path: path.to_owned(), line: node.line, node: name, link });
         };
         let resolved = resolve(address, version).map_err(|source| {
             let (node, address) = (name.clone(), address.clone());
@@ -540,7 +559,12 @@ mod tests {
     fn load(text: &str, name: &str) -> Result<RingConfig, ConfigError> {
         let lines: Vec<_> = text.lines().map(str::trim).collect();
         let root = Root::new("/nonexistent");
-        parse(&lines.join("\n"), &name.parse().expect("a name"), PathBuf::from("corosync.conf"), &root)
+        parse(
+            &lines.join("\n"),
+            &NodeConfig::named(name.parse().expect("a name")),
+            PathBuf::from("corosync.conf"),
+            &root,
+        )
     }
 
     #[test]

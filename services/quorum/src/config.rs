@@ -76,10 +76,10 @@ impl Role {
         }
     }
 
-    /// How many nodes the cluster has; 0 if in none.
-    pub(crate) fn nodes(&self) -> usize {
+    /// The expected votes of corosync.conf; 0 if in no cluster.
+    pub(crate) fn expected_votes(&self) -> u32 {
         match self {
-            Self::Node(cluster) => cluster.conf.nodes.len(),
+            Self::Node(cluster) => cluster.conf.expected_votes(),
             Self::NoCluster | Self::NotListed => 0,
         }
     }
@@ -133,8 +133,8 @@ fn each_with_path(path: &Path, mistakes: &ConfErrors) -> String {
 /// [`ConfigError`]; a missing file is none.
 pub(crate) fn load(daemon: &Daemon) -> Result<Role, ConfigError> {
     let path = daemon.root.corosync_conf();
-    let text = match std::fs::read_to_string(&path) {
-        Ok(text) => text,
+    let text = match std::fs::read(&path) {
+        Ok(content) => String::from_utf8_lossy(&content).into_owned(),
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Role::NoCluster),
         Err(source) => return Err(ConfigError::Read { path, source }),
     };
@@ -145,7 +145,10 @@ pub(crate) fn load(daemon: &Daemon) -> Result<Role, ConfigError> {
     for warning in &conf.warnings {
         tracing::warn!(path = %path.display(), %warning, "corosync.conf");
     }
-    match conf.node_named(daemon.node.name.as_str()).map(|node| node.id) {
+    match conf
+        .local_node(daemon.node.name.as_str(), |address| daemon.node.has_address(address))
+        .map(|node| node.id)
+    {
         Some(me) => Ok(Role::Node(Box::new(Cluster { conf, me }))),
         None => Ok(Role::NotListed),
     }

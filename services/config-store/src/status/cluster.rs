@@ -20,8 +20,8 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Reads it; `None` on a node that has no local corosync.conf, which is in no cluster.
     pub(crate) fn read(root: &Root, tree: &Tree) -> Option<Self> {
-        let local = std::fs::read_to_string(root.corosync_conf()).ok()?;
-        let local = Self::parse(&local);
+        let local = std::fs::read(root.corosync_conf()).ok()?;
+        let local = Self::parse(&String::from_utf8_lossy(&local));
         let path: ConfigPath = COROSYNC_CONF.parse().expect("a plain name is a path");
         let shared =
             tree.get(&path).and_then(|entry| Self::parse(std::str::from_utf8(entry.content()).ok()?));
