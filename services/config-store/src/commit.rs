@@ -7,8 +7,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use config_store_core::{Applied, Operation, OperationError, RequestId};
-use corosync_conf::ClusterConf;
+use config_store_core::{Applied, Level, Operation, OperationError, RequestId};
+use corosync_conf::{ClusterConf, ConfError};
 use quorate_daemon::{
     client::{self, DaemonChannel},
     trace_context,
@@ -67,6 +67,11 @@ impl Committer {
         self.replica.write(write).instrument(span).await
     }
 
+    /// Waits until the view has every write that was acknowledged before.
+    pub(crate) async fn barrier(&self, deadline: Instant) -> Result<(), Error> {
+        self.replica.barrier(deadline).await
+    }
+
     /// Performs a transaction.
     pub(crate) async fn transact(
         &self,
@@ -114,12 +119,38 @@ impl Committer {
     /// and addresses. A daemon that does not answer says nothing against it.
     async fn check_conf(&self, operation: &Operation, until: Instant) -> Result<(), Error> {
         let Some(content) = self.new_content(operation, COROSYNC_CONF) else { return Ok(()) };
+        let corosync_conf = String::from_utf8(content.into()).map_err(|error| {
+            let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+            let line = valid.split(|byte| *byte == b'\n').count();
+            Error::ConfNotRunnable(format!(
+                "line {line} is not UTF-8; retype it, or convert the file with iconv"
+            ))
+        })?;
         // What cannot be read is refused by the guard, in its own words.
-        let Ok(corosync_conf) = String::from_utf8(content.into()) else { return Ok(()) };
-        if ClusterConf::parse(&corosync_conf).is_err() {
+        let Ok(conf) = ClusterConf::parse(&corosync_conf) else { return Ok(()) };
+        if let Some(unnamed) = conf.unnamed_node() {
+            return Err(Error::ConfNotRunnable(unnamed.to_string()));
+        }
+        self.check_syntax_level(&conf).await?;
+        self.ask_ring(corosync_conf, until).await
+    }
+
+    /// Rejects syntax that release 0.1.0 cannot read while a member may run it. Syntax that the current file has already
+    /// passes, so that an offline node of unknown release does not block its own removal.
+    async fn check_syntax_level(&self, new: &ClusterConf) -> Result<(), Error> {
+        let path = COROSYNC_CONF.parse().expect("a plain name is a path");
+        let current = read::get(&self.view.tree(), &path).ok().map(|(_, content)| content);
+        let current = current.and_then(|content| ClusterConf::parse(&String::from_utf8_lossy(&content)).ok());
+        let in_use = current.map(|conf| conf.newer_syntax).unwrap_or_default();
+        let is_new =
+            |one: &&ConfError| !in_use.iter().any(|old| old.key == one.key && old.reason == one.reason);
+        let Some(first) = new.newer_syntax.iter().find(is_new) else { return Ok(()) };
+        if self.replica.status().await?.cluster_level > u32::from(Level::BASE.get()) {
             return Ok(());
         }
-        self.ask_ring(corosync_conf, until).await
+        Err(Error::ConfNotRunnable(format!(
+            "a member may still run release 0.1.0 (see 'pvecm cfg status'), which cannot use {first}"
+        )))
     }
 
     /// Asks the ring of this node whether it could run with a corosync.conf.
