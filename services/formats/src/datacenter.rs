@@ -89,9 +89,9 @@ pub(crate) fn check(text: &str) -> Vec<Finding> {
     Finding::collect(of_reader.into_iter().chain(others))
 }
 
-/// The findings that the writer of the file is warned of: all but valid settings that have no effect here.
+/// The warnings for the writer of the file, each beginning with its name: all findings but valid settings without effect.
 #[must_use]
-pub fn mistakes(content: &[u8]) -> Vec<Finding> {
+pub fn mistakes(content: &[u8]) -> Vec<String> {
     let config = DatacenterConfig::parse(&String::from_utf8_lossy(content));
     let is_valid = |found: &Finding| {
         let Some(value) = config.get(&found.key).filter(|_| !found.is_invalid) else { return false };
@@ -102,7 +102,14 @@ pub fn mistakes(content: &[u8]) -> Vec<Finding> {
             row => row.is_some(),
         }
     };
-    settings::check_file(DATACENTER_CFG, content).into_iter().filter(|found| !is_valid(found)).collect()
+    let text = |found: Finding| {
+        if found.key == DATACENTER_CFG { found.to_string() } else { format!("{DATACENTER_CFG}: {found}") }
+    };
+    settings::check_file(DATACENTER_CFG, content)
+        .into_iter()
+        .filter(|found| !is_valid(found))
+        .map(text)
+        .collect()
 }
 
 impl fmt::Display for DatacenterConfig {
@@ -266,8 +273,7 @@ mod tests {
 
     #[test]
     fn each_mistake_is_reported_once_and_valid_settings_are_not() {
-        let reported =
-            |file: &str| mistakes(file.as_bytes()).iter().map(Finding::to_string).collect::<Vec<_>>();
+        let reported = |file: &str| mistakes(file.as_bytes());
         let valid = "# note\nkeyboard: de\nbwlimit: clone=5\nha: shutdown_policy=migrate\nmigration: secure,network=::/0,\n";
         assert_eq!(reported(valid), [""; 0]);
         for (file, expected) in [
@@ -279,6 +285,7 @@ mod tests {
             ("migration: secure\nmigration:", "line 2 is ignored"),
             ("migration: secure\nmigration: insecure", "repeated"),
             ("Migraton: insecure", "did you mean 'migration'?"),
+            ("keyboard: de\rlanguage: de\r", "datacenter.cfg: Proxmox VE and"),
             ("migration insecure", "expected 'key: value'"),
             ("bwlimit: migraton=5", "unknown option 'migraton'"),
             ("bwlimit: default=fast", "invalid value 'default=fast'"),

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod content;
+mod datacenter;
 mod error;
 mod grpc;
 mod index;

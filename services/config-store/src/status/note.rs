@@ -47,6 +47,11 @@ pub(crate) enum Notable {
         /// Where the damaged one lies.
         kept: PathBuf,
     },
+    /// datacenter.cfg was written with a mistake.
+    DatacenterMistake {
+        /// The file, the key, the cause and the remedy.
+        mistake: String,
+    },
     /// What this node wrote without the cluster was put aside.
     ConflictKept {
         /// How many entries.
@@ -59,6 +64,22 @@ pub(crate) enum Notable {
         /// Why.
         reason: String,
     },
+    /// This node's local corosync.conf was newer, and has replaced the store's.
+    LocalConfPublished {
+        /// Its `config_version`.
+        version: u64,
+    },
+    /// An edit of the local corosync.conf was discarded.
+    LocalConfReplaced {
+        /// This node.
+        node: String,
+        /// `config_version` of the file that replaced it.
+        by: u64,
+        /// Why.
+        reason: String,
+        /// Path of the copy of the edit.
+        kept: PathBuf,
+    },
 }
 
 impl Notable {
@@ -67,7 +88,9 @@ impl Notable {
         match self {
             Self::StoreDamaged { .. } | Self::DamageFound { .. } => 3,
             Self::ConflictKept { .. } | Self::ConfTakenBack { .. } | Self::StoreRewritten { .. } => 4,
-            Self::QuorumLost => 5,
+            Self::DatacenterMistake { .. } => 4,
+            Self::LocalConfReplaced { .. } => 4,
+            Self::QuorumLost | Self::LocalConfPublished { .. } => 5,
             Self::NodesChanged { left, .. } if !left.is_empty() => 5,
             _ => 6,
         }
@@ -101,6 +124,7 @@ impl fmt::Display for Notable {
                     path.display()
                 )
             }
+            Self::DatacenterMistake { mistake } => f.write_str(mistake),
             Self::DamageFound { damage } => write!(f, "the store is corrupt: {damage}"),
             Self::StoreRewritten { kept } => {
                 write!(f, "the store was rewritten; the corrupt one is archived as {}", kept.display())
@@ -110,6 +134,19 @@ impl fmt::Display for Notable {
                 write!(
                     f,
                     "corosync.conf of config_version {version} was rolled back: {reason}; the previous one is restored as version {back}"
+                )
+            }
+            Self::LocalConfPublished { version } => {
+                write!(
+                    f,
+                    "the newer local corosync.conf (config_version {version}) has replaced the cluster's"
+                )
+            }
+            Self::LocalConfReplaced { node, by, reason, kept } => {
+                let kept = kept.display();
+                write!(
+                    f,
+                    "the local corosync.conf of {node} was rolled back to the cluster's config_version {by}: {reason}; it is kept as {kept}"
                 )
             }
             Self::ConflictKept { entries } => {

@@ -15,7 +15,7 @@ use tokio::sync::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::Status;
+use super::{Status, datacenter};
 use crate::{
     conf_guard::COROSYNC_CONF,
     group::{GroupInput, Outgoing},
@@ -34,6 +34,7 @@ pub(crate) async fn keep_running(
     shutdown: CancellationToken,
 ) {
     let mut notices = status.0.view.subscribe();
+    let mut writes = status.0.view.subscribe();
     let mut task = Task { status, identities, node: None, outgoing: None, rejoin, conf };
     // The group's task has not joined yet: what this says is no reason to join anew.
     task.identify();
@@ -46,6 +47,7 @@ pub(crate) async fn keep_running(
                 None => return,
             },
             () = task.status.0.outgoing.notified() => {}
+            inode = datacenter::written(&mut writes) => task.status.note_datacenter(task.node, inode),
             changed = conf_may_have_changed(&mut notices) => match changed {
                 true => task.look_around(),
                 false => return,
