@@ -1,4 +1,4 @@
-//! The spellings of older `pvecm`s, rewritten into those that clap understands.
+//! The option spellings of Proxmox VE, rewritten into those that clap understands.
 //!
 //! Three differences: a long option may start with one dash (`-votes 1`), words in it may be joined by `_` or `-`
 //! (`--ring0_addr`, `--ring0-addr`), and a flag may carry a boolean (`--force 0`). Source: pvecm(1).
@@ -33,8 +33,12 @@ pub struct Options {
     shorts: BTreeSet<char>,
     /// How many plain words the command needs.
     required: usize,
+    /// How many plain words it takes before any that it passes on.
+    leading: usize,
     /// Whether it takes more of them than can be told.
     takes_more: bool,
+    /// Whether all that follows the needed words is passed on as it is, options included.
+    passes_rest: bool,
     /// The commands below this one, by every name.
     commands: BTreeMap<String, Self>,
 }
@@ -55,7 +59,9 @@ impl Options {
                 ValueSyntax::Nothing
             };
             if argument.is_positional() {
+                options.leading += usize::from(!argument.is_trailing_var_arg_set());
                 options.required += usize::from(argument.is_required_set());
+                options.passes_rest |= argument.is_trailing_var_arg_set();
                 options.takes_more |= argument.get_num_args().is_some_and(|count| count.max_values() > 1);
             }
             options.shorts.extend(argument.get_short().filter(|_| takes == ValueSyntax::Value));
@@ -88,6 +94,12 @@ impl Options {
             }
             let text = argument.to_str().unwrap_or_default();
             let Some((name, takes, value)) = command.option(text) else {
+                if command.passes_rest && line.words >= command.leading && !command.is_short_with_value(text)
+                {
+                    line.arguments.push(argument);
+                    line.arguments.extend(arguments);
+                    break;
+                }
                 if let Some(below) = command.commands.get(text).filter(|_| line.words == 0) {
                     line.settle(0);
                     command = below;
@@ -177,7 +189,7 @@ fn hyphenated(name: &str) -> String {
 }
 
 /// A lone `-` is a word: it names standard input.
-fn is_option(argument: &OsStr) -> bool {
+pub(crate) fn is_option(argument: &OsStr) -> bool {
     argument.len() > 1 && argument.as_encoded_bytes().starts_with(b"-")
 }
 
@@ -273,6 +285,17 @@ mod tests {
         let options = Options::of(&Command::new("link").subcommand(set));
         let line = ["link", "set", "--dry-run", "1", "hp1=A", "hp2=B"];
         assert_eq!(options.normalise(line.map(OsString::from)), line);
+    }
+
+    #[test]
+    fn words_that_a_command_passes_on_are_left_alone() {
+        let monitor = Command::new("monitor")
+            .arg(Arg::new("vmid").required(true))
+            .arg(Arg::new("qmp").long("qmp").action(ArgAction::SetTrue))
+            .arg(Arg::new("rest").required(true).num_args(1..).trailing_var_arg(true));
+        let options = Options::of(&Command::new("qm").subcommand(monitor));
+        let line = ["qm", "monitor", "100", "-qmp", "info", "-qmp"].map(OsString::from);
+        assert_eq!(options.normalise(line), ["qm", "monitor", "100", "--qmp", "info", "-qmp"]);
     }
 
     #[test]

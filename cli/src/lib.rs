@@ -7,7 +7,8 @@
 //!
 //! Shared modules, which import no tool:
 //!
-//! - `args.rs`: rewrites the legacy option spellings of `pvecm` before clap parses them
+//! - `prefix/`: expands the abbreviations that Proxmox VE accepts
+//! - `args.rs`: rewrites its other option spellings before clap parses them
 //! - `global.rs`: the global options
 //! - `client.rs`: the channel to the gateway, deadlines, the runtime and the trace
 //! - `procedure.rs`: follows a procedure that runs in clusterd
@@ -38,6 +39,7 @@ pub mod ha;
 pub mod number;
 pub mod output;
 pub mod pct;
+mod prefix;
 mod procedure;
 mod program;
 pub mod pvecm;

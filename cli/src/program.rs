@@ -1,4 +1,4 @@
-//! From the arguments of a process to its exit status: the same for all programs but `pvecm`, which understands more spellings.
+//! From the arguments of a process to its exit status: the same for all programs but `pvecm`, which has more exit statuses.
 
 use std::{
     ffi::OsString,
@@ -9,12 +9,13 @@ use std::{
 use clap::Parser;
 
 use crate::{
+    args::Options,
     client::{self, Client},
     error::Error,
     exit::Exit,
     global::Global,
     output::Output,
-    usage,
+    prefix, usage,
 };
 
 /// A program whose commands are calls to the daemons.
@@ -33,7 +34,10 @@ pub(crate) trait Program: Parser {
 
 /// Runs a program with these arguments, its name first.
 pub(crate) fn main<P: Program>(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let arguments: Vec<OsString> = arguments.into_iter().collect();
+    let arguments = match normalised::<P>(arguments) {
+        Ok(arguments) => arguments,
+        Err(error) => return usage::print(&error).into(),
+    };
     let (name, program) = match parse::<P>(&arguments) {
         Ok(parsed) => parsed,
         Err(error) => return usage::complain(&P::command(), &arguments, &error).into(),
@@ -50,6 +54,19 @@ pub(crate) fn main<P: Program>(arguments: impl IntoIterator<Item = OsString>) ->
             Exit::Failed.into()
         }
     }
+}
+
+/// The arguments, from any of the spellings that are understood, as clap knows them.
+///
+/// # Errors
+/// An abbreviation is ambiguous.
+pub(crate) fn normalised<P: Parser>(
+    arguments: impl IntoIterator<Item = OsString>,
+) -> Result<Vec<OsString>, clap::Error> {
+    let mut command = P::command();
+    // Only then does every command have the options of all.
+    command.build();
+    Ok(Options::of(&command).normalise(prefix::expand(&command, arguments)?))
 }
 
 /// The program, and the command as the user knows it: the name of its trace.
@@ -69,8 +86,17 @@ mod tests {
     use crate::{firewall, ha, qm};
 
     fn named<P: Program>(line: &str) -> (String, bool) {
-        let (name, program) = parse::<P>(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).unwrap();
+        let (name, program) =
+            parse::<P>(&normalised::<P>(line.split(' ').map(OsString::from)).unwrap()).unwrap();
         (name, program.may_change())
+    }
+
+    #[test]
+    fn every_program_takes_abbreviations_single_dashes_and_booleans() {
+        assert_eq!(named::<qm::Cli>("qm mi 100 hp2 -on 1 -with-l").0, "qm migrate");
+        assert_eq!(named::<qm::Cli>("qm sto 100 -skiplock 1 -t 5").0, "qm stop");
+        assert_eq!(named::<ha::Cli>("ha-manager se vm:100 -s stopped -max_res 2").0, "ha-manager set");
+        assert_eq!(named::<firewall::Cli>("pve-firewall si -dp 22").0, "pve-firewall simulate");
     }
 
     #[test]

@@ -14,13 +14,17 @@ use crate::{error::Error, exit::Exit};
 pub(crate) fn complain(command: &clap::Command, arguments: &[OsString], error: &clap::Error) -> Exit {
     let problems = refused(command, arguments.to_vec());
     if problems.is_empty() {
-        // Help goes to standard output, complaints to standard error.
-        let _ = error.print();
-    } else {
-        let mut report = Error::Parameters(problems).report();
-        report.details.push(format!("next: {} --help", typed(command, arguments)));
-        let _ = writeln!(io::stderr().lock(), "{report}");
+        return print(error);
     }
+    let mut report = Error::Parameters(problems).report();
+    report.details.push(format!("next: {} --help", typed(command, arguments)));
+    let _ = writeln!(io::stderr().lock(), "{report}");
+    exit(error)
+}
+
+/// Prints help to standard output and an error to standard error, and says how to end.
+pub(crate) fn print(error: &clap::Error) -> Exit {
+    let _ = error.print();
     exit(error)
 }
 
