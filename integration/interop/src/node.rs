@@ -88,7 +88,7 @@ impl Node {
         let key = fs::read(self.namespace.corosync_file("/etc/corosync/authkey"))?;
         self.stop().await?;
         self.kind = Kind::Quorate;
-        self.write_conf(&conf)?;
+        self.write_conf(conf)?;
         self.write_key(&key)?;
         self.start_for_pvecm().await
     }
@@ -114,7 +114,7 @@ impl Node {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn write_conf(&self, text: &str) -> anyhow::Result<()> {
+    pub fn write_conf(&self, text: impl AsRef<[u8]>) -> anyhow::Result<()> {
         let path = match self.kind {
             Kind::Quorate => self.root.corosync_conf(),
             Kind::Corosync => self.namespace.corosync_file("/etc/corosync/corosync.conf"),

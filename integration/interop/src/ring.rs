@@ -40,8 +40,8 @@ impl Ring {
         let count = u32::try_from(kinds.len())?;
         let conf = corosync_conf(count, setup.into());
         let hosts = directory.path().join("hosts");
-        let names: String =
-            (1..=count).map(|id| format!("{} node{id}\n", address(Family::V4, 0, id))).collect();
+        let host = |id| format!("{} node{id} node{id}.example.test ring-{id}\n", address(Family::V4, 0, id));
+        let names: String = (1..=count).map(host).collect();
         fs::write(&hosts, format!("127.0.0.1 localhost\n{names}"))?;
         let switch = Switch::new()?;
         let mut nodes = Vec::new();

@@ -12,4 +12,5 @@ mod scale;
 mod splits;
 mod tools;
 mod transports;
+mod variants;
 mod votes;
