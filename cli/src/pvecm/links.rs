@@ -137,7 +137,7 @@ impl FromStr for Link {
 /// What the options mean.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Links {
-    /// One address per link, in link order; empty: the node's own address.
+    /// The address of each link by number, and an empty string for a number that is skipped; empty: the node's own address.
     pub(super) addresses: Vec<String>,
     /// The priority of each link, if any was given.
     pub(super) priorities: Vec<u32>,
@@ -191,7 +191,10 @@ impl LinkOptions {
         } else {
             links.map(|link| link.map(|link| &link.address)).to_vec()
         };
-        let addresses = contiguous(&given, if is_legacy { "ring" } else { "link" }, &mut problems);
+        if is_legacy && given[0].is_none() && given[1].is_some() {
+            problems.push("ring0: required when ring1 is specified".into());
+        }
+        let addresses = by_number(&given);
         let priorities = if is_legacy { Vec::new() } else { priorities(&self.today()) };
         if problems.is_empty() {
             Ok(Links { addresses, priorities, active, notes })
@@ -291,13 +294,10 @@ fn priorities(links: &[Option<&Link>; 8]) -> Vec<u32> {
     }
 }
 
-/// The addresses without gaps: link 1 needs link 0.
-fn contiguous(given: &[Option<&Address>], word: &str, problems: &mut Vec<String>) -> Vec<String> {
+/// The addresses up to the last one that is given, with an empty string for each gap.
+fn by_number(given: &[Option<&Address>]) -> Vec<String> {
     let used = given.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
-    for (number, _) in given[..used].iter().enumerate().filter(|(_, address)| address.is_none()) {
-        problems.push(format!("{word}{number}: required when {word}{} is specified", used - 1));
-    }
-    given[..used].iter().flatten().map(|address| address.0.clone()).collect()
+    given[..used].iter().map(|address| address.map(|address| address.0.clone()).unwrap_or_default()).collect()
 }
 
 #[cfg(test)]
@@ -387,8 +387,8 @@ mod tests {
     }
 
     #[test]
-    fn a_second_link_needs_the_first() {
-        assert_eq!(links("--link1 10.0.0.1").unwrap_err(), ["link0: required when link1 is specified"]);
+    fn link_numbers_may_have_gaps_but_a_second_ring_needs_the_first() {
+        assert_eq!(addresses("--link1 10.0.0.1 --link3 10.1.0.1"), ["", "10.0.0.1", "", "10.1.0.1"]);
         assert_eq!(links("--ring1_addr 10.0.0.1").unwrap_err(), ["ring0: required when ring1 is specified"]);
     }
 

@@ -54,6 +54,8 @@ pub struct NewCluster {
 /// A link of a new cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewLink {
+    /// The link's number.
+    pub number: u8,
     /// The first node's address.
     pub address: IpAddr,
     /// `knet_link_priority`; `None` leaves it to the order of the links.
@@ -88,8 +90,8 @@ impl NewCluster {
         for (key, value) in settings {
             conf.set(key, &value).expect("numbers, words and checked names can be written");
         }
-        for (number, link) in (0..).zip(&self.links) {
-            conf.add_interface(number, link.priority).expect("numbers can be written");
+        for link in &self.links {
+            conf.add_interface(link.number, link.priority).expect("numbers can be written");
         }
         let node = NewNode {
             name: self.node.clone(),
@@ -108,7 +110,7 @@ impl NewCluster {
     }
 
     fn addresses(&self) -> BTreeMap<u8, String> {
-        (0..).zip(self.links.iter().map(|link| link.address.to_string())).collect()
+        self.links.iter().map(|link| (link.number, link.address.to_string())).collect()
     }
 }
 
@@ -161,8 +163,27 @@ pub struct Changed<T> {
 /// FAILED_PRECONDITION with `NOT_IN_CLUSTER` or `CONFIGURATION_INVALID`; a config store error.
 pub async fn read(node: &LocalNode, what: &str) -> Result<CurrentConf> {
     let file = node.store.get(COROSYNC_CONF).await.context(format!("{what}: cannot read corosync.conf"))?;
-    let Some(file) = file else { return Err(not_in_cluster(&node.root, what)) };
+    let Some(file) = file else {
+        return Err(match ring_obstacle(node).await {
+            Some(why) => {
+                let message = format!("{what}: this node has a corosync.conf but no ring: {why}");
+                Error::new(Code::FailedPrecondition, Reason::NoRing, message)
+            }
+            None => not_in_cluster(&node.root, what),
+        });
+    };
     CurrentConf::parse(what, &file.text(), file.version)
+}
+
+/// Why membershipd has no ring although this node has a local corosync.conf; `None` otherwise.
+pub async fn ring_obstacle(node: &LocalNode) -> Option<String> {
+    if !node.root.corosync_conf().exists() {
+        return None;
+    }
+    match node.daemons.ring_status().await {
+        Ok(ring) => Some(ring.down_reason).filter(|why| ring.node_id == 0 && !why.is_empty()),
+        Err(error) => Some(quorate_client::unavailable::message(&node.root, "membershipd", error.message())),
+    }
 }
 
 /// The error for an operation that requires cluster membership.
@@ -260,7 +281,8 @@ mod tests {
     use super::*;
 
     fn cluster(transport: Transport, links: &[(&str, Option<u8>)]) -> NewCluster {
-        let link = |(address, priority): &(&str, _)| NewLink {
+        let link = |(number, (address, priority)): (u8, &(&str, _))| NewLink {
+            number,
             address: address.parse().unwrap(),
             priority: *priority,
         };
@@ -269,7 +291,7 @@ mod tests {
             node: "n1".parse().unwrap(),
             node_id: NodeId::new(3).unwrap(),
             votes: 2,
-            links: links.iter().map(link).collect(),
+            links: (0..).zip(links).map(link).collect(),
             transport,
             link_mode: LinkMode::Passive,
             token_coefficient: TOKEN_COEFFICIENT_MS,

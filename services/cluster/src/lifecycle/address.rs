@@ -15,14 +15,16 @@ const RING_PORT: u16 = 5405;
 /// Timeout of a name lookup.
 const LOOKUP: Duration = Duration::from_secs(5);
 
-/// Resolves `named` and checks that each address is local. An empty list selects the node's own address.
+/// Resolves `named` and checks that each address is local. An empty list selects the node's own address, and an
+/// empty string skips a link number.
 pub async fn resolve(
     named: &[String],
     own: IpAddr,
     checks: &mut Checks,
     warnings: &mut Vec<String>,
 ) -> Vec<IpAddr> {
-    let named = if named.is_empty() { vec![own.to_string()] } else { named.to_vec() };
+    let named: Vec<String> = named.iter().filter(|name| !name.is_empty()).cloned().collect();
+    let named = if named.is_empty() { vec![own.to_string()] } else { named };
     let mut addresses = Vec::new();
     for name in &named {
         let Some(address) = lookup(name, own, checks, warnings).await else { continue };
@@ -42,10 +44,29 @@ pub async fn resolve(
     addresses
 }
 
+/// The link number of each address that [`resolve`] returns for `named`.
+#[must_use]
+pub fn link_numbers(named: &[String]) -> Vec<u8> {
+    let numbers: Vec<u8> =
+        (0..=u8::MAX).zip(named).filter(|(_, name)| !name.is_empty()).map(|(number, _)| number).collect();
+    if numbers.is_empty() { vec![0] } else { numbers }
+}
+
+/// The addresses as a request carries them: by link number, with an empty string for each number that is skipped.
+#[must_use]
+pub fn by_link_number(links: &[u8], addresses: &[IpAddr]) -> Vec<String> {
+    let mut named = Vec::new();
+    for (&link, address) in links.iter().zip(addresses) {
+        named.resize(link.into(), String::new());
+        named.push(address.to_string());
+    }
+    named
+}
+
 /// Checks that the ring's UDP ports are free; corosync may still be running.
-pub fn check_ports(addresses: &[IpAddr], checks: &mut Checks) {
-    for (link, &address) in (0..).zip(addresses) {
-        let at = SocketAddr::new(address, RING_PORT + link);
+pub fn check_ports(links: &[u8], addresses: &[IpAddr], checks: &mut Checks) {
+    for (&link, &address) in links.iter().zip(addresses) {
+        let at = SocketAddr::new(address, RING_PORT + u16::from(link));
         if UdpSocket::bind(at).is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
             checks.fail(Reason::AddressNotUsable, at, port_taken(at));
         }
@@ -141,7 +162,7 @@ mod tests {
         let ring: IpAddr = "127.211.9.1".parse().unwrap();
         let _corosync = UdpSocket::bind((ring, RING_PORT + 1)).unwrap();
         let mut checks = Checks::default();
-        check_ports(&["127.211.9.2".parse().unwrap(), ring], &mut checks);
+        check_ports(&[0, 1], &["127.211.9.2".parse().unwrap(), ring], &mut checks);
         let error = checks.finish("cannot create").unwrap_err();
         assert!(error.message().contains("UDP 127.211.9.1:5406, which another program"), "{error:?}");
     }

@@ -155,7 +155,7 @@ async fn check(node: &LocalNode, what: &str, request: CreateClusterRequest) -> R
     let token_coefficient = token_coefficient(request.token_coefficient, &mut checks);
     // A member would only find its own ring on these ports, and its own cluster under the name.
     if !node.timeouts.probe.is_zero() && !checks.has(Reason::AlreadyInCluster) {
-        address::check_ports(&addresses, &mut checks);
+        address::check_ports(&address::link_numbers(&request.link_addresses), &addresses, &mut checks);
         let limit = node.timeouts.probe;
         let elsewhere = address::check_name(node.name.as_str(), limit, &mut warnings);
         let search = name_probe::search(&request.cluster_name, &addresses, limit);
@@ -223,7 +223,9 @@ fn links(
     transport: Transport,
     checks: &mut Checks,
 ) -> Vec<NewLink> {
-    let (count, priorities) = (addresses.len(), &request.link_priorities);
+    // Skipped numbers count: links are numbered below the limit, and udpu and udp have only link 0.
+    let (count, priorities) = (request.link_addresses.len(), &request.link_priorities);
+    let numbers = address::link_numbers(&request.link_addresses);
     if count > LINKS_MAX {
         checks.fail(
             Reason::LinksTooMany,
@@ -246,7 +248,7 @@ fn links(
             );
         }
     }
-    if !priorities.is_empty() && priorities.len() != request.link_addresses.len() {
+    if !priorities.is_empty() && priorities.len() != numbers.len().min(count) {
         let why = "specify a priority for every link or for none".to_owned();
         checks.fail(Reason::LinkPriorities, priorities.len(), why);
     }
@@ -259,7 +261,8 @@ fn links(
         }
         priority.ok()
     };
-    addresses.iter().enumerate().map(|(at, &address)| NewLink { address, priority: priority(at) }).collect()
+    let numbered = numbers.into_iter().zip(addresses).enumerate();
+    numbered.map(|(at, (number, &address))| NewLink { number, address, priority: priority(at) }).collect()
 }
 
 /// Checks that this node is not in a cluster already.

@@ -163,9 +163,11 @@ pub(super) fn remove(conf: &ClusterConf, link: u8) -> Result<Vec<Edit>, Vec<Stri
     if !links(conf).contains(&link) {
         return Err(vec![no_such_link(conf, link)]);
     }
-    if link == 0 {
-        let why = "link 0 cannot be removed because corosync.conf requires ring0_addr; change its addresses with 'pvecm link set 0'";
-        return Err(vec![why.to_owned()]);
+    if links(conf).first() == Some(&link) {
+        let why = format!(
+            "link {link} cannot be removed because it is the first; change its addresses with 'pvecm link set {link}'"
+        );
+        return Err(vec![why]);
     }
     Ok(vec![Edit::Remove { link }])
 }
