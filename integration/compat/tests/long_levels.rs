@@ -5,7 +5,15 @@ use compat_tests::{
     nodes::{self, until_prints},
     release::{Release, current_programs},
 };
-use playground::Setup;
+use playground::{Node, Setup};
+
+/// Writes a corosync.conf that 709f926 rejects, and returns the error output.
+async fn put_domain_name(node: &Node) -> String {
+    let conf = cli::done(node, &["cfg", "get", "corosync.conf"]).await;
+    let conf =
+        conf.replace("config_version: ", "config_version: 10").replace("name: hp2", "name: hp2.example.test");
+    cli::pipe(node, &conf, &["cfg", "put", "corosync.conf"]).await.err
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: builds the programs of 709f926"]
@@ -28,7 +36,12 @@ async fn the_level_follows_upgrades_and_a_downgrade_and_old_replicas_log_no_warn
         until_prints(&upgraded, "pvecm cfg status", &format!("Cluster level:    {level}\n")).await;
         let status = replicas::status(&upgraded).await.expect("configd answers");
         assert_eq!((status.local_level, status.level_note.is_empty()), (2, level == 2), "{status:?}");
+        if level == 1 {
+            let said = put_domain_name(&upgraded).await;
+            assert!(said.contains("a member may still run release 0.1.0"), "{said}");
+        }
     }
+    assert!(!put_domain_name(&upgraded).await.contains("error"));
 
     for node in lab.all() {
         let log = std::fs::read_to_string(node.log("configd")).expect("a log");
