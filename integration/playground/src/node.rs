@@ -158,6 +158,10 @@ impl Node {
         let dir = self.root.config_dir();
         fs::create_dir_all(&dir).map_err(Error::file("create", dir))?;
         let path = self.root.node_toml();
+        // `pvecm rename` and `pvecm readdress` edit the file.
+        if path.exists() {
+            return Ok(());
+        }
         fs::write(&path, self.own.node_toml()).map_err(Error::file("write", path))
     }
 

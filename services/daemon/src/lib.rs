@@ -27,7 +27,8 @@
 //! |---|---|
 //! | `start.rs` | [`daemon_main`], [`Daemon`], [`Failure`] and the exit codes |
 //! | `paths.rs` | [`Root`]: the paths of a node |
-//! | `node.rs` | [`NodeConfig`]: `etc/quorate/node.toml` |
+//! | `node.rs`, `node_edit.rs` | [`NodeConfig`]: `etc/quorate/node.toml`; changes to it |
+//! | `restart.rs` | restarts a daemon after such a change |
 //! | `server.rs`, `listen.rs`, `health.rs`, `reflection.rs` | [`Server`]: gRPC, reflection, health and `/metrics` on one Unix socket |
 //! | `client.rs` | [`client::daemon_channel`]: a channel to another daemon of this node |
 //! | `transport.rs`, `local_stream.rs` | HTTP/2 settings and the Unix stream of servers and clients |
@@ -41,6 +42,7 @@
 //! | `host_power.rs` | [`host_power::planned`]: whether the host is shutting down or rebooting |
 //! | `backoff.rs` | [`backoff::Backoff`]: exponential backoff between retries |
 //! | `conf_wait.rs` | waits for an invalid corosync.conf to be fixed |
+//! | `last_error.rs` | why a daemon exited, for the commands that cannot reach it |
 //! | `ownership.rs` | checks that the data below the root belongs to this node |
 //! | `rpc/` | the layers that give each call a span, a trace context and a duration |
 //! | `trace_context.rs` | `traceparent` of the current span, for messages that leave the process |
@@ -63,15 +65,18 @@ mod export;
 pub mod health;
 pub mod host_power;
 pub mod interfaces;
+pub mod last_error;
 pub mod listen;
 pub mod liveness;
 pub mod local_stream;
 pub mod metrics;
 pub mod multicast;
 pub mod node;
+pub mod node_edit;
 pub mod ownership;
 pub mod paths;
 pub mod reflection;
+pub mod restart;
 pub mod rpc;
 pub mod server;
 pub mod service_manager;

@@ -12,7 +12,7 @@ use std::{
 
 use quorate_types::NodeName;
 
-use crate::paths::Root;
+use crate::{atomic_file::AtomicWrite, paths::Root};
 
 /// Mode of `var/lib/quorate`.
 const PRIVATE: u32 = 0o700;
@@ -23,7 +23,8 @@ pub enum OwnershipError {
     /// The data belongs to another node.
     #[error(
         "the data in {} belongs to node '{owner}', but this node is '{node}'; \
-         use the right --root, correct 'name' in etc/quorate/node.toml, or move the directory away to start empty",
+         use the right --root, correct 'name' in etc/quorate/node.toml, or move the directory away to start empty. \
+         To rename the node, start it with its old name and run 'pvecm rename {node}'",
         directory.display()
     )]
     OtherNode {
@@ -53,7 +54,7 @@ pub fn claim(root: &Root, node: &NodeName) -> Result<(), OwnershipError> {
     let failed = |source| OwnershipError::Mark { path: path.clone(), source };
     loop {
         match fs::read_to_string(&path) {
-            Ok(owner) if owner.trim_end() == node.as_str() => return Ok(()),
+            Ok(owners) if owners.lines().any(|owner| owner.trim_end() == node.as_str()) => return Ok(()),
             Ok(owner) => {
                 let directory = path.parent().unwrap_or(Path::new("/")).to_owned();
                 return Err(OwnershipError::OtherNode {
@@ -66,6 +67,14 @@ pub fn claim(root: &Root, node: &NodeName) -> Result<(), OwnershipError> {
             Err(error) => return Err(failed(error)),
         }
     }
+}
+
+/// Replaces the mark. During a rename it has both names, one per line, because node.toml cannot change in the same step.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn transfer(root: &Root, owners: &[&str]) -> io::Result<()> {
+    AtomicWrite::new().write(&root.owner_mark(), owners.join("\n") + "\n")
 }
 
 /// Writes the mark in one step. Daemons that start at the same time may all try: the first one wins, and
@@ -102,6 +111,18 @@ mod tests {
 
     fn name(name: &str) -> NodeName {
         name.parse().unwrap()
+    }
+
+    #[test]
+    fn either_name_starts_during_a_rename_and_only_the_new_one_afterwards() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = Root::new(dir.path());
+        let starts = || ["hp1", "hp2", "hp3"].map(|name| claim(&root, &name.parse().unwrap()).is_ok());
+        assert_eq!(starts(), [true, false, false]);
+        transfer(&root, &["hp1", "hp2"]).unwrap();
+        assert_eq!(starts(), [true, true, false]);
+        transfer(&root, &["hp2"]).unwrap();
+        assert_eq!(starts(), [false, true, false]);
     }
 
     #[test]

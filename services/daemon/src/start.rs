@@ -6,12 +6,13 @@ use clap::{Arg, Args, Command, value_parser};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    conf_wait,
+    conf_wait, last_error,
     liveness::LivenessProbe,
     metrics::Metrics,
     node::NodeConfig,
     ownership::{self, OwnershipError},
     paths::Root,
+    restart,
     service_manager::ServiceManager,
     shutdown,
     tasks::BoxError,
@@ -136,10 +137,12 @@ where
             return if failed { ExitCode::from(EXIT_CONFIGURATION) } else { ExitCode::SUCCESS };
         }
     };
-    match start(name, root, |daemon| run(daemon, flags)) {
+    match start(name, root.clone(), |daemon| run(daemon, flags)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            eprintln!("{name}: {}", telemetry::chain(failure.error()));
+            let error = telemetry::chain(failure.error());
+            eprintln!("{name}: {error}");
+            last_error::record_exit(&root, name, &error);
             ExitCode::from(failure.exit_code())
         }
     }
@@ -167,6 +170,7 @@ fn start<F>(name: &'static str, root: Root, run: impl FnOnce(Daemon) -> F) -> Re
 where
     F: Future<Output = Result<(), Failure>>,
 {
+    restart::acknowledge(&root, name)?;
     let node = NodeConfig::load(&root).map_err(Failure::configuration)?;
     ownership::claim(&root, &node.name).map_err(|error| match error {
         OwnershipError::OtherNode { .. } => Failure::configuration(error),
@@ -187,6 +191,7 @@ where
         );
         shutdown::cancel_on_signal(daemon.shutdown.clone())?;
         shutdown::cancel_without_supervisor(daemon.shutdown.clone())?;
+        tokio::spawn(restart::watch(daemon.root.clone(), name, daemon.shutdown.clone()));
         daemon.manager = connect_service_manager(&daemon);
         let ended = match run(daemon.clone()).await {
             Err(Failure::CorosyncConf(error)) if daemon.manager.is_present() => {
@@ -197,6 +202,10 @@ where
         };
         tracing::info!(failed = ended.is_err(), "{name} stopped");
         telemetry.stop().await;
+        if ended.is_ok() && restart::is_pending(&daemon.root, name) {
+            // systemd restarts only a daemon that failed.
+            return Err(Failure::Run("exiting to be restarted with the new node.toml".into()));
+        }
         ended
     })
 }
