@@ -4,7 +4,7 @@ use std::{env, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 20] = [
+const FILES: [&str; 21] = [
     "quorate/types/v1/types.proto",
     "quorate/membership/v1/membership.proto",
     "quorate/quorum/v1/quorum.proto",
@@ -21,6 +21,7 @@ const FILES: [&str; 20] = [
     "quorate/guest/v1/backup.proto",
     "quorate/cluster/v1/procedure.proto",
     "quorate/cluster/v1/link.proto",
+    "quorate/cluster/v1/node.proto",
     "quorate/cluster/v1/qdevice.proto",
     "quorate/cluster/v1/ssh_key.proto",
     "quorate/cluster/v1/restore.proto",

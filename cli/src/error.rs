@@ -57,9 +57,12 @@ pub enum Error {
     /// A stream of answers ended before its last answer.
     #[error("{0} did not complete")]
     Incomplete(&'static str),
-    /// No token was given, and nobody can be asked for it.
-    #[error("a join token is required")]
+    /// Neither a token nor a password was given.
+    #[error("a join token or a member's root password is required")]
     TokenMissing,
+    /// The user did not confirm a member's fingerprint.
+    #[error("the fingerprint was not confirmed; the password was not sent")]
+    FingerprintNotConfirmed,
     /// The file to be sent cannot be read.
     #[error("cannot read {}", path.display())]
     ReadInput {
@@ -212,6 +215,7 @@ impl Error {
                 report(Reason::NoRing, vec![format!("cause: {reason}"), NEXT_NO_RING.into()])
             }
             Self::Incomplete(_) => report(Reason::Incomplete, vec!["next: pvecm status".into()]),
+            Self::FingerprintNotConfirmed => report(Reason::NotConfirmed, Vec::new()),
             Self::TokenMissing => report(Reason::TokenMissing, next_for_token()),
             Self::ReadInput { .. } => {
                 report(Reason::ReadInput, [causes(self), vec!["nothing was changed".into()]].concat())
@@ -256,6 +260,9 @@ fn gateway_details(socket: &Path, status: &Status) -> Vec<String> {
         );
         return details;
     }
+    if let Some(error) = quorate_daemon::last_error::read(socket) {
+        details.insert(1, format!("gatewayd exited with: {error}"));
+    }
     let next = "next: check that quorate-node is running on this node and that --root (or QUORATE_ROOT) is its root directory";
     details.push(next.into());
     if let Some(log) = gateway_log(socket) {
@@ -288,6 +295,7 @@ fn next_for_token() -> Vec<String> {
         "nothing was changed".into(),
         "next: run `pvecm token create` on a member, then `pvecm add ADDRESS --token TOKEN` here".into(),
         "the token is also read from the environment (QUORATE_TOKEN)".into(),
+        "or give the root password: on a terminal, or on standard input together with --fingerprint".into(),
     ]
 }
 

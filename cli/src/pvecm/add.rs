@@ -1,7 +1,6 @@
-//! `pvecm add`: make this node a member of an existing cluster. Source: pvecm(1), with a token in place of
-//! the password.
+//! `pvecm add`: make this node a member of an existing cluster. Source: pvecm(1).
 
-use std::io::{self, IsTerminal, Write};
+mod credentials;
 
 use clap::ArgAction;
 use quorate_daemon::client::deadline;
@@ -24,37 +23,41 @@ const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
 /// Join this node to an existing cluster.
 ///
-/// Requires a single-use, expiring token from `pvecm token create` on a member. The token pins the cluster's certificate, so this
-/// node connects to no other cluster. This node's config store is replaced by the cluster's. All failed preconditions (on this
+/// Prompts for the member's root password, and sends it only after you have confirmed the member's fingerprint. Alternatively, use
+/// a token from `pvecm token create`, which pins the cluster's certificate, or --use_ssh. This node's config store is replaced by the cluster's. All failed preconditions (on this
 /// node, on the member or on the network) are reported together, before anything is changed. The cluster keeps its quorum if the
 /// join fails partway.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
+  pvecm add 10.0.0.1                      prompt for the root password, or a token
   pvecm add 10.0.0.1 --token TOKEN
   QUORATE_TOKEN=TOKEN pvecm add hp1 --link0 10.0.0.2
   pvecm add 10.0.0.1 --dry-run            run all checks without joining or using up the token
-  pvecm add hp1:8006                      prompt for the token on the terminal")]
+  pvecm add hp1 --use_ssh                 fetch a token with ssh, as root
+  pvecm add hp1 --fingerprint FP <FILE    read the root password from standard input
+  pvecm add hp1 --force                   after a reinstallation: take the old place")]
 pub(crate) struct Args {
     /// Address or host name of any member, with an optional :PORT
     #[arg(value_name = "ADDRESS")]
     pub(crate) address: String,
-    /// Join token; prompted for on the terminal if omitted
+    /// Join token, in place of the root password
     #[arg(long, env = "QUORATE_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     token: Option<String>,
     /// Node ID of this node [default: the lowest free ID]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = positive)]
     nodeid: Option<u32>,
-    /// Votes of this node
-    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = count, default_value = "1")]
-    votes: u32,
-    /// SHA-256 fingerprint of the member's certificate: 32 hex pairs separated by ':' [default: from the token]
+    /// Votes of this node [default: 1]
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = count)]
+    votes: Option<u32>,
+    /// SHA-256 fingerprint of the member's certificate: 32 hex pairs separated by ':' [default: from the token, or prompted for]
     #[arg(long, value_name = "FINGERPRINT")]
     fingerprint: Option<String>,
     /// Run all checks and print the steps without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Replace this node's config store even if it contains guests, and join even if some members are unreachable
+    /// Take the place of an offline member of this name, replace this node's config store even if it contains guests, and join
+    /// even if some members are unreachable
     #[arg(
         long,
         action = ArgAction::Set,
@@ -68,7 +71,7 @@ pub(crate) struct Args {
         value_name = "0|1"
     )]
     pub(crate) force: bool,
-    /// Accepted and ignored: a node joins with a token over TLS, never over SSH
+    /// Fetch a token by running 'pvecm token create' on the member over ssh, as root
     #[arg(
         long = "use_ssh",
         action = ArgAction::Set,
@@ -106,23 +109,27 @@ impl From<JoinClusterResponse> for Step {
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let (links, fingerprint) = checked(&args)?;
     links.notes.iter().for_each(|note| remark("note", note));
-    if args.use_ssh {
-        remark("note", "use_ssh has no effect: a node joins with a token over TLS, never over SSH");
-    }
-    let token = match args.token {
-        Some(token) => token,
-        None => ask_for_token()?,
-    };
-    let request = JoinClusterRequest {
+    let mut request = JoinClusterRequest {
         address: args.address,
-        token: token.trim().to_owned(),
+        token: String::new(),
+        root_password: String::new(),
         node_id: args.nodeid.unwrap_or(0),
-        votes: Some(args.votes),
+        votes: args.votes,
         link_addresses: links.addresses,
         fingerprint,
         force: args.force,
         validate_only: args.dry_run,
     };
+    match args.token {
+        Some(token) => {
+            if args.use_ssh {
+                remark("note", "use_ssh has no effect, because a token was given");
+            }
+            request.token = token.trim().to_owned();
+        }
+        None if args.use_ssh => request.token = credentials::token_over_ssh(&request.address, client).await?,
+        None => credentials::by_password(&mut request, client).await?,
+    }
     let within = client.timeout_or(TIMEOUT);
     let joining = join(client, deadline(request, within), out);
     let expired =
@@ -171,20 +178,6 @@ fn checked_fingerprint(text: &str) -> Result<String, String> {
     Ok(fingerprint.to_string().to_ascii_lowercase())
 }
 
-/// Asks for the token on the terminal.
-fn ask_for_token() -> Result<String, Error> {
-    let stdin = io::stdin();
-    if !stdin.is_terminal() {
-        return Err(Error::TokenMissing);
-    }
-    let mut stderr = io::stderr().lock();
-    write!(stderr, "Join token (from `pvecm token create` on a member): ")?;
-    stderr.flush()?;
-    let mut line = String::new();
-    stdin.read_line(&mut line).map_err(|source| Error::ReadInput { path: "/dev/stdin".into(), source })?;
-    if line.trim().is_empty() { Err(Error::TokenMissing) } else { Ok(line) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,13 +190,13 @@ mod tests {
 
     #[test]
     fn bad_links_and_a_bad_fingerprint_are_told_together() {
-        let line = "x hp1 --link1 10.0.0.1 --fingerprint ab";
+        let line = "x hp1 --ring1_addr 10.0.0.1 --fingerprint ab";
         let line = <Line as clap::Parser>::try_parse_from(line.split(' ')).unwrap();
         let Err(Error::Parameters(problems)) = checked(&line.args) else { panic!("taken") };
         assert_eq!(
             problems,
             [
-                "link0: required when link1 is specified",
+                "ring0: required when ring1 is specified",
                 "fingerprint: 'ab' is not 32 hex pairs joined by ':'"
             ]
         );

@@ -370,7 +370,8 @@ mod tests {
 
     #[test]
     fn a_fingerprint_mismatch_takes_precedence_over_other_dial_errors() {
-        let mismatch = FingerprintMismatch { expected: Fingerprint([1; 32]), found: Fingerprint([2; 32]) };
+        let found = Fingerprint([2; 32]);
+        let mismatch = FingerprintMismatch { expected: Fingerprint([1; 32]), found, server: found };
         let errors = [
             DialError::Unresolvable { address: "n1:8006".into() },
             DialError::OtherCluster { address: "n2:8006".into(), mismatch },

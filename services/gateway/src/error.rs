@@ -61,6 +61,13 @@ pub enum Error {
     LoginLinkInvalid,
     #[error("too many attempts to log in; retry in {seconds} s, or use a login link from 'pvecm web'")]
     TooManyAttempts { seconds: u64 },
+    #[error(
+        "authentication failed: wrong root password, or root cannot log in with one (the member's gatewayd log has the \
+         cause); a token from 'pvecm token create' works without it"
+    )]
+    RootPasswordRejected,
+    #[error("too many wrong passwords; retry in {seconds} s, or use a token from 'pvecm token create'")]
+    TooManyJoinAttempts { seconds: u64 },
     #[error("user '{0}' does not exist; 'pvecm user list' shows all users")]
     UserUnknown(String),
     #[error("{0}")]
@@ -172,9 +179,11 @@ impl Error {
             Self::TokenRecord { id, error: RecordError::Newer(_) } => {
                 with(FailedPrecondition, Reason::StateFormatNewer, &[("token_id", id)])
             }
-            Self::LoginFailed | Self::LoginLinkInvalid => with(Unauthenticated, Reason::LoginRefused, &[]),
+            Self::LoginFailed | Self::LoginLinkInvalid | Self::RootPasswordRejected => {
+                with(Unauthenticated, Reason::LoginRefused, &[])
+            }
             Self::LoginDenied { user, .. } => with(Unauthenticated, Reason::LoginRefused, &[("user", user)]),
-            Self::TooManyAttempts { seconds } => {
+            Self::TooManyAttempts { seconds } | Self::TooManyJoinAttempts { seconds } => {
                 with(ResourceExhausted, Reason::TooManyAttempts, &[("seconds", seconds)])
             }
             Self::UserUnknown(user) => with(NotFound, Reason::UserUnknown, &[("user", user)]),

@@ -22,3 +22,9 @@ pub fn gateway(node: &str) -> String {
 pub fn joining(node: &str) -> String {
     format!("nodes/{node}/joining")
 }
+
+/// Marks the new name of a node that is being renamed. It contains the old name.
+#[must_use]
+pub fn renaming(node: &str) -> String {
+    format!("nodes/{node}/renaming")
+}

@@ -40,6 +40,8 @@ pub struct FingerprintMismatch {
     pub expected: Fingerprint,
     /// The last certificate of what was sent: the CA's if there was one, else the server's own.
     pub found: Fingerprint,
+    /// The server's own certificate.
+    pub server: Fingerprint,
 }
 
 /// What a server with this identity demands and offers: HTTP/2 first, TLS 1.2 or 1.3.
@@ -138,7 +140,8 @@ impl ServerCertVerifier for Pinned {
         }
         let Some(ca) = intermediates.iter().find(|sent| Fingerprint::of(sent) == self.trusted) else {
             let found = Fingerprint::of(intermediates.last().unwrap_or(end_entity));
-            let mismatch = FingerprintMismatch { expected: self.trusted, found };
+            let mismatch =
+                FingerprintMismatch { expected: self.trusted, found, server: Fingerprint::of(end_entity) };
             return Err(CertificateError::Other(OtherError(Arc::new(mismatch))).into());
         };
         let mut roots = RootCertStore::empty();
@@ -265,7 +268,8 @@ mod tests {
         let error = handshake(server_config(&theirs).unwrap(), client).await.unwrap_err();
 
         let found = theirs.ca_fingerprint().unwrap();
-        assert_eq!(fingerprint_mismatch(&error), Some(FingerprintMismatch { expected, found }));
+        let server = Fingerprint::of(&theirs.chain[0]);
+        assert_eq!(fingerprint_mismatch(&error), Some(FingerprintMismatch { expected, found, server }));
     }
 
     #[tokio::test]

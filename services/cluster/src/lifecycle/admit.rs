@@ -20,7 +20,7 @@ use super::{
     candidate::{Candidate, ClusterView, Validated, check, validate},
     clock,
     create::make_guest_directories,
-    link_probe, rekey,
+    link_probe, rekey, replace,
     tokens::{self, PresentedToken},
     withdraw,
 };
@@ -49,7 +49,12 @@ pub async fn admit(
     let (ca, certificate) = sign(node, &what, &request, &candidate).await?;
 
     tokens::consume(&node.store, &what, presented).await?;
-    let listed = add_non_voter(node, &what, &candidate, &view, &certificate).await;
+    let mut warnings = warnings(&request, received, &current.conf);
+    let replaced_votes = replace::target(&current.conf, &candidate, &view).map(|known| known.votes);
+    let listed = match replaced_votes {
+        Some(_) => replace::commit(node, &what, &candidate, (view, &certificate), &mut warnings).await,
+        None => add_non_voter(node, &what, &candidate, &view, &certificate).await,
+    };
     let listed = match listed {
         Ok(listed) => listed,
         Err(error) if tokens::restore(&node.store, presented).await => {
@@ -64,7 +69,8 @@ pub async fn admit(
         corosync_conf: listed.text,
         ca_pem: ca,
         certificate_pem: certificate,
-        warnings: warnings(&request, received, &current.conf),
+        warnings,
+        replaced_votes,
         clock: Some(SystemTime::now().into()),
     })
 }
@@ -80,7 +86,7 @@ pub async fn would_admit(
 ) -> Result<CheckNodeResponse> {
     let received = SystemTime::now();
     let what = format!("cannot admit node '{}'", request.node_name);
-    let Validated { current, view, node_id, .. } =
+    let Validated { candidate, current, view, node_id } =
         validate(node, &what, presented, request, received).await?;
     let here = |known: &&corosync_conf::Node| view.online.contains(&known.id.get());
     let nodes = current.conf.nodes.iter().filter(here).map(|known| ClusterNode {
@@ -95,6 +101,7 @@ pub async fn would_admit(
         node_id: node_id.map_or(0, NodeId::get),
         warnings: warnings(request, received, &current.conf),
         nodes: nodes.collect(),
+        replaced_votes: replace::target(&current.conf, &candidate, &view).map(|known| known.votes),
         ring_ports: link_probe::ports(&current.conf).into_iter().map(u32::from).collect(),
         clock: Some(SystemTime::now().into()),
     })
@@ -142,7 +149,8 @@ async fn add_non_voter(
         let id = check(&current.conf, candidate, view, &mut checks);
         checks.finish(what)?;
         let id = id.ok_or_else(|| Error::without_reason(Code::ResourceExhausted, "no node ID is free"))?;
-        let addresses = (0..).zip(candidate.addresses.iter().map(IpAddr::to_string)).collect();
+        let addresses =
+            current.conf.links().into_iter().zip(candidate.addresses.iter().map(IpAddr::to_string)).collect();
         let new = NewNode { name: candidate.name.clone(), id, votes: 0, addresses };
         current
             .tree

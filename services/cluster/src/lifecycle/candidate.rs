@@ -11,7 +11,7 @@ use quorate_pki::paths;
 use quorate_proto::gateway::v1::{AdmitNodeRequest, ProtocolVersions};
 use quorate_types::{NodeId, NodeName, Protocols, Reason};
 
-use super::{online, tokens::PresentedToken};
+use super::{online, replace, tokens::PresentedToken};
 use crate::{
     LocalNode,
     checks::{Checks, Violation},
@@ -31,8 +31,12 @@ pub struct Candidate {
     pub node_id: Option<NodeId>,
     /// One address per link.
     pub addresses: Vec<IpAddr>,
+    /// Their link numbers, if the request skips any. Otherwise they belong to the cluster's links in ascending order.
+    pub links: Option<Vec<u8>>,
     /// Listen address of its gateway.
     pub gateway: SocketAddr,
+    /// Whether it may [replace](super::replace) an offline member of its name.
+    pub replace: bool,
 }
 
 /// Cluster state that corosync.conf does not contain.
@@ -68,6 +72,7 @@ pub(super) async fn validate(
     let candidate = Candidate::from_request(request)?;
     let current = corosync::read(node, what).await?;
     let votes = node.require_quorum(what).await?;
+    crate::copies::require_same(&node.store, &node.root, what, Some(candidate.name.as_str())).await?;
     let view = ClusterView {
         online: online(&votes),
         gateways: gateways(node, &current.conf).await,
@@ -78,6 +83,9 @@ pub(super) async fn validate(
     check_versions(node, request, &mut checks);
     check_clock(request, received, &mut checks);
     let node_id = check(&current.conf, &candidate, &view, &mut checks);
+    if let Some(known) = replace::target(&current.conf, &candidate, &view) {
+        replace::check_gone(node, known, &candidate, &view, &mut checks).await;
+    }
     checks.finish(what)?;
     Ok(Validated { candidate, current, view, node_id })
 }
@@ -90,7 +98,10 @@ impl Candidate {
     pub fn from_request(request: &AdmitNodeRequest) -> Result<Self> {
         let name = request.node_name.parse::<NodeName>();
         let name = name.map_err(|why| Error::invalid_field("node_name", why.to_string()))?;
-        let addresses: Result<Vec<IpAddr>, _> = request.link_addresses.iter().map(|a| a.parse()).collect();
+        let named = &request.link_addresses;
+        let links = named.iter().any(String::is_empty).then(|| super::address::link_numbers(named));
+        let addresses: Result<Vec<IpAddr>, _> =
+            named.iter().filter(|a| !a.is_empty()).map(|a| a.parse()).collect();
         let addresses =
             addresses.map_err(|_| Error::invalid_field("link_addresses", "must be IP addresses"))?;
         if addresses.is_empty() {
@@ -99,7 +110,14 @@ impl Candidate {
         let gateway = request.gateway_address.parse();
         let gateway = gateway
             .map_err(|_| Error::invalid_field("gateway_address", "must be an IP address and a port"))?;
-        Ok(Self { name, node_id: NodeId::new(request.node_id).ok(), addresses, gateway })
+        Ok(Self {
+            name,
+            node_id: NodeId::new(request.node_id).ok(),
+            addresses,
+            links,
+            gateway,
+            replace: request.replace,
+        })
     }
 }
 
@@ -160,13 +178,17 @@ pub fn check(
         let id = node.id.get();
         view.joining.get(node.name.as_str()) == Some(&id) && node.votes == 0 && !view.online.contains(&id)
     });
-    if let Some(known) = known.filter(|_| unconfirmed.is_none()) {
+    let replaced = replace::target(conf, candidate, view);
+    if let Some(known) = replaced {
+        replace::check(known, candidate, view, checks);
+    } else if let Some(known) = known.filter(|_| unconfirmed.is_none()) {
         checks.add(Violation {
             reason: Reason::NodeNameTaken.into(),
             subject: candidate.name.to_string(),
             description: format!(
-                "the cluster already has a node '{}' (ID {}); if that node is permanently gone, remove it \
-                 with 'pvecm delnode {}', otherwise set another 'name' in this node's node.toml",
+                "the cluster already has a node '{}' (ID {}); if this node is its new installation, --force takes \
+                 its place with its guests ('pvecm delnode {}' would archive them); otherwise give this node another name \
+                 with 'pvecm rename'",
                 candidate.name, known.id, candidate.name
             ),
             metadata: vec![("node_id", known.id.to_string())],
@@ -180,7 +202,8 @@ pub fn check(
             format!("the cluster's corosync.conf: {error}"),
         );
     }
-    let wanted = candidate.node_id.or(unconfirmed.map(|node| node.id)).or_else(|| conf.free_node_id())?;
+    let wanted =
+        candidate.node_id.or(replaced.or(unconfirmed).map(|node| node.id)).or_else(|| conf.free_node_id())?;
     if let Some(holder) = conf.node(wanted).filter(|holder| holder.name != candidate.name) {
         checks.add(Violation {
             reason: Reason::NodeIdTaken.into(),
@@ -220,6 +243,10 @@ fn check_addresses(conf: &ClusterConf, candidate: &Candidate, view: &ClusterView
         let why = format!(
             "the nodes of this cluster have {links} link(s), but {given} address(es) were given; specify {links}"
         );
+        checks.fail(Reason::LinkCount, given, why);
+    } else if candidate.links.as_ref().is_some_and(|numbers| *numbers != conf.links()) {
+        let options: Vec<String> = conf.links().iter().map(|link| format!("--link{link}")).collect();
+        let why = format!("the links of this cluster have other numbers; specify {}", options.join(" and "));
         checks.fail(Reason::LinkCount, given, why);
     }
     let gateway = candidate.gateway.to_string();
@@ -265,10 +292,12 @@ mod tests {
 
     fn candidate(name: &str, id: u32, address: &str) -> Candidate {
         Candidate {
+            links: None,
             name: name.parse().unwrap(),
             node_id: NodeId::new(id).ok(),
             addresses: vec![address.parse().unwrap()],
             gateway: SocketAddr::new(address.parse().unwrap(), 8006),
+            replace: false,
         }
     }
 
@@ -290,6 +319,8 @@ mod tests {
             Reason::AddressRepeated,
             Reason::LinkCount,
             Reason::GatewayTaken,
+            Reason::NodeOnline,
+            Reason::NodeIdDiffers,
         ];
         let failed: Vec<_> = reasons.into_iter().filter(|reason| checks.has(*reason)).collect();
         if failed.is_empty() { Ok(id.unwrap().get()) } else { Err(failed) }
@@ -314,6 +345,14 @@ mod tests {
         let mut known = candidate("n1", 0, "10.0.0.9");
         known.gateway = "10.0.0.9:8006".parse().unwrap();
         assert_eq!(evaluated(&known, &[]), taken);
+    }
+
+    #[test]
+    fn a_reinstalled_node_takes_the_id_of_its_offline_member_only() {
+        let reinstalled = |id| Candidate { replace: true, ..candidate("n1", id, "10.0.0.9") };
+        assert_eq!(evaluated(&reinstalled(0), &[2]), Ok(1));
+        assert_eq!(evaluated(&reinstalled(7), &[2]), Err(vec![Reason::NodeIdDiffers]));
+        assert_eq!(evaluated(&reinstalled(0), &[1, 2]), Err(vec![Reason::NodeOnline]));
     }
 
     #[test]

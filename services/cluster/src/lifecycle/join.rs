@@ -6,10 +6,15 @@
 //! 4. Install the certificate and corosync.conf, reset the store, start the ring, and wait until in sync (`apply.rs`).
 //! 5. Request [promotion](super::promote) with the new certificate, and share this node's SSH keys.
 //!
+//! A root password is first exchanged for a token (`password.rs`). A node that [replaces](super::replace) a member has that
+//! member's votes from step 3 on.
+//!
 //! A failure after step 3 is rolled back on both sides (`rollback.rs`). After a crash, clusterd resumes from `journal.rs`.
 
 mod apply;
 pub mod journal;
+mod network;
+pub mod password;
 mod plan;
 mod probe;
 mod rollback;
@@ -21,6 +26,7 @@ use std::{
 
 use quorate_daemon::{
     client::{DaemonChannel, deadline},
+    interfaces,
     telemetry::chain,
 };
 use quorate_pki::{peer, tls, token::unix_seconds};
@@ -55,11 +61,12 @@ struct Admission {
 pub async fn join(
     node: &LocalNode,
     user: &str,
-    request: JoinClusterRequest,
+    mut request: JoinClusterRequest,
     progress: &Progress,
 ) -> Result<JoinClusterResponse> {
     let _busy = node.begin("cannot join")?;
-    let (validate_only, force) = (request.validate_only, request.force);
+    password::exchange(node, &mut request).await?;
+    let (validate_only, force, votes) = (request.validate_only, request.force, request.votes);
     let (mut plan, mut checks) = plan::make(node, request).await?;
     let what = format!("cannot join cluster '{}'", plan.token.cluster);
     let (member, channel, checked) = match connect(node, &plan, &what, progress).await {
@@ -72,10 +79,14 @@ pub async fn join(
     // Among nodes on one host, the one that has the address also has the port: do not report both.
     let is_taken = checked.as_ref().is_err_and(|error| error.has_violation(Reason::AddressTaken));
     if !node.timeouts.probe.is_zero() && !is_taken {
-        address::check_ports(&plan.addresses, &mut checks);
+        address::check_ports(&plan.links, &plan.addresses, &mut checks);
     }
     let found = match checked {
         Ok(found) => found,
+        Err(error) if force && checks.passed() && is_from_older_member(&error) => {
+            let remedy = "to take the member's place, join through a member that runs this release";
+            return Err(rejected(&what, error).outcome(remedy));
+        }
         Err(error) if checks.passed() => return Err(rejected(&what, error)),
         Err(error) => {
             checks.merge(&member, &what, &error);
@@ -83,7 +94,17 @@ pub async fn join(
         }
     };
     probe::check(node, &mut plan, &found, force, &mut checks).await;
-    checks.finish(&what)?;
+    let outside =
+        network::warnings(&plan.addresses, &found.nodes, &interfaces::configured().unwrap_or_default());
+    checks.finish(&what).map_err(|error| outside.iter().fold(error, Error::outcome))?;
+    plan.warnings.extend(outside);
+    if let Some(kept) = found.replaced_votes {
+        if votes.is_some_and(|votes| votes != kept) {
+            plan.warnings
+                .push(format!("--votes has no effect: the replaced member's {kept} vote(s) are kept"));
+        }
+        plan.votes = kept;
+    }
     if validate_only {
         return Ok(preview(node, plan, found, progress).await);
     }
@@ -167,6 +188,11 @@ async fn preview(
     let (id, votes) = (found.node_id, plan.votes);
     let node_at = format!("id {id}, votes {votes}, at {}", addresses.join(" and "));
     progress.step(format!("would be admitted to cluster '{cluster}' as node '{name}': {node_at}")).await;
+    if found.replaced_votes.is_some() {
+        progress
+            .step("would replace the offline member of that name, keep its guests and revoke its certificate")
+            .await;
+    }
     progress.step("would archive this node's config store and replace it with the cluster's").await;
     let message = format!("node '{name}' can join cluster '{cluster}'; nothing was changed");
     JoinClusterResponse {
@@ -176,6 +202,11 @@ async fn preview(
         node_id: id,
         backup_path: String::new(),
     }
+}
+
+/// A member that predates replacement ignores `--force`, and reports the name as taken.
+fn is_from_older_member(error: &Error) -> bool {
+    error.has_violation(Reason::NodeNameTaken)
 }
 
 fn rejected(what: &str, error: Error) -> Error {
@@ -248,8 +279,9 @@ fn application(node: &LocalNode, plan: &Plan) -> AdmitNodeRequest {
     AdmitNodeRequest {
         node_name: node.name.to_string(),
         node_id: plan.node_id,
-        link_addresses: plan.addresses.iter().map(ToString::to_string).collect(),
+        link_addresses: address::by_link_number(&plan.links, &plan.addresses),
         csr_pem: String::new(),
+        replace: plan.force,
         gateway_address: node.gateway(),
         software_version: env!("CARGO_PKG_VERSION").to_owned(),
         clock: Some(SystemTime::now().into()),

@@ -6,9 +6,10 @@
 //! | `create`, `adopt` | a new cluster; a cluster from a manually configured ring |
 //! | `join` | the joining node's side of a join |
 //! | `tokens`, `candidate`, `admit`, `promote`, `withdraw` | the member's side: validate, add without votes, promote, or roll back |
+//! | `replace` | the member's side for a reinstalled node |
 //! | `remove`, `rekey`, `removed` | removing another node, and rotating the ring key afterwards |
 //! | `separate`, `membership_check` | leaving a cluster; detecting this node's own removal |
-//! | `expected_votes` | overriding the expected votes |
+//! | `expected_votes`, `override_end` | overriding the expected votes; logging the end of that |
 //! | `maintenance` | certificate renewal and other periodic work |
 //! | `overview`, `host_load` | `GetCluster` and `GetNode` |
 //! | `address`, `clock`, `disk_space`, `guests`, `link_probe` | preconditions |
@@ -32,6 +33,7 @@ pub mod link_probe;
 mod local;
 pub mod maintenance;
 pub mod membership_check;
+pub mod override_end;
 pub mod overview;
 pub mod progress;
 pub mod promote;
@@ -39,6 +41,7 @@ pub mod readiness;
 pub mod rekey;
 pub mod remove;
 pub mod removed;
+mod replace;
 pub mod separate;
 mod service;
 pub mod tokens;

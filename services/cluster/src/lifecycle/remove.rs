@@ -5,7 +5,7 @@
 //! that is still in the ring would receive the new key, so in that case the rotation follows once it has left.
 
 pub mod record;
-mod references;
+pub(crate) mod references;
 
 use std::time::{Duration, SystemTime};
 
@@ -32,6 +32,7 @@ use super::{
 use crate::{
     LocalNode,
     checks::Checks,
+    copies,
     corosync::{self, CurrentConf},
     error::{Error, Result},
 };
@@ -74,6 +75,8 @@ pub async fn remove(
         node.log(caller, &format!("node '{name}' (id {}) removed from the cluster", plan.target.id)).await;
         plan.move_the_rest(node).await;
         voting::wait_for_removal(node, plan.target.id).await;
+        let applied = copies::require_not_rolled_back(&node.store, &what, config_version).await;
+        applied.map_err(|error| error.outcome(format!("its files are in {}", plan.record.archive())))?;
         let key_changed = plan.key.is_ok() || plan.is_online && rotate_key(node).await;
         return Ok(plan.answer(config_version, key_changed));
     }
@@ -89,6 +92,7 @@ async fn plan_removal(node: &LocalNode, what: &str, request: &RemoveNodeRequest)
     check(node, &present.conf, &target, &votes, request.force, &mut checks);
     checks.finish(what)?;
     let name = target.name.as_str();
+    copies::require_same(&node.store, &node.root, what, Some(name)).await?;
     let archive = record::archive(name, present.next_version());
     let addresses: Vec<String> = target.addresses.values().cloned().collect();
     let references = references::of(&node.store, name, &addresses, &archive).await?;
@@ -174,7 +178,8 @@ fn votes_without(conf: &ClusterConf, target: &Node, votes: &QuorumStatus) -> (u3
     (present.saturating_add(granted), expected.saturating_add(of_arbiter))
 }
 
-async fn certificate(node: &LocalNode, name: &str) -> Result<String> {
+/// The fingerprint of a node's published certificate; empty if it has none.
+pub(super) async fn certificate(node: &LocalNode, name: &str) -> Result<String> {
     let file = node.store.get(&paths::certificate(name)).await?;
     let found = file.and_then(|file| ca::certificates(&file.text()).ok());
     Ok(found.map(|found| Fingerprint::of(&found[0]).to_string()).unwrap_or_default())

@@ -11,12 +11,13 @@ use quorate_proto::gateway::v1::{
     AdmitNodeRequest, AdmitNodeResponse, AdoptRingRequest, AdoptRingResponse, CheckNodeRequest,
     CheckNodeResponse, ConfirmNodeRequest, ConfirmNodeResponse, CreateClusterRequest, CreateClusterResponse,
     CreateTokenRequest, CreateTokenResponse, GetClusterRequest, GetClusterResponse, GetNodeRequest,
-    GetNodeResponse, JoinClusterRequest, JoinClusterResponse, ListRemovedNodesRequest,
-    ListRemovedNodesResponse, ListTokensRequest, ListTokensResponse, OverrideVotesRequest,
-    OverrideVotesResponse, ProbeLinksRequest, ProbeLinksResponse, RemoveNodeRequest, RemoveNodeResponse,
-    RevokeTokenRequest, RevokeTokenResponse, SeparateNodeRequest, SeparateNodeResponse,
-    UpdateCertificatesRequest, UpdateCertificatesResponse, VerifyMembershipRequest, VerifyMembershipResponse,
-    WithdrawNodeRequest, WithdrawNodeResponse, cluster_service_server::ClusterService,
+    GetNodeResponse, GetPeerFingerprintRequest, GetPeerFingerprintResponse, JoinClusterRequest,
+    JoinClusterResponse, ListRemovedNodesRequest, ListRemovedNodesResponse, ListTokensRequest,
+    ListTokensResponse, OverrideVotesRequest, OverrideVotesResponse, ProbeLinksRequest, ProbeLinksResponse,
+    RemoveNodeRequest, RemoveNodeResponse, RevokeTokenRequest, RevokeTokenResponse, SeparateNodeRequest,
+    SeparateNodeResponse, UpdateCertificatesRequest, UpdateCertificatesResponse, VerifyMembershipRequest,
+    VerifyMembershipResponse, WithdrawNodeRequest, WithdrawNodeResponse,
+    cluster_service_server::ClusterService,
 };
 use quorate_types::NodeName;
 use tokio::sync::mpsc;
@@ -101,6 +102,14 @@ impl ClusterService for Service {
         };
         self.node.tasks.spawn(work.in_current_span());
         Ok(Response::new(ReceiverStream::new(steps).map_err(Status::from).boxed()))
+    }
+
+    async fn get_peer_fingerprint(
+        &self,
+        request: Request<GetPeerFingerprintRequest>,
+    ) -> Result<Response<GetPeerFingerprintResponse>, Status> {
+        let fingerprint = join::password::fingerprint(&self.node, &request.get_ref().address).await?;
+        Ok(Response::new(GetPeerFingerprintResponse { fingerprint: fingerprint.to_string() }))
     }
 
     async fn create_token(

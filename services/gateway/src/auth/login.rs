@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use quorate_daemon::client::deadline;
 use quorate_formats::{
     credentials::shadow,
     paths::SHADOW_CFG,
@@ -14,20 +15,27 @@ use quorate_formats::{
 use quorate_pki::fingerprint::Fingerprint;
 use quorate_pki::token::unix_seconds;
 use quorate_proto::gateway::v1::{
-    CreateLoginLinkRequest, CreateLoginLinkResponse, Role as WireRole, Session, log_in_request::Proof,
+    CreateLoginLinkRequest, CreateLoginLinkResponse, CreateTokenRequest, RequestJoinTokenRequest,
+    Role as WireRole, Session, cluster_service_client::ClusterServiceClient, log_in_request::Proof,
 };
+use quorate_types::NodeName;
 
 use super::{
     Role,
     hashing::HashQueue,
     links::{self, LoginLinks},
     members::Members,
-    passwords,
+    passwords, root_password,
     sessions::Sessions,
     throttle::LoginThrottle,
     ticket::{HANDOVER, Purpose, Ticket},
 };
 use crate::{error::Error, node::LocalNode};
+
+/// Lifetime of a join token that was issued for the root password. The joining node uses it at once.
+const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(300);
+/// Deadline of `CreateToken`, which is a replicated write.
+const JOIN_TOKEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Logins on this node, by password, link or handover ticket.
 pub struct Logins {
@@ -146,6 +154,42 @@ impl Logins {
         };
         attempts().succeeded(from, &user);
         Ok((user, role))
+    }
+
+    /// Verifies the host's root password and has clusterd issue a join token. Failures count like failed logins.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, reason `LOGIN_REFUSED`; RESOURCE_EXHAUSTED, reason `TOO_MANY_ATTEMPTS`; the error of clusterd.
+    pub async fn join_token(
+        &self,
+        request: RequestJoinTokenRequest,
+        from: Option<IpAddr>,
+    ) -> Result<String, Error> {
+        let name = request.node_name.parse::<NodeName>();
+        let name = name.map_err(|error| Error::invalid_field("node_name", error.to_string()))?;
+        let attempts = || self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
+        attempts()
+            .begin(from, ROOT, Instant::now())
+            .map_err(|wait| Error::TooManyJoinAttempts { seconds: wait.as_secs() + 1 })?;
+        let root = self.node.daemons.root().clone();
+        let verdict =
+            self.hashes.run(move || root_password::verify(&root, &request.root_password, now())).await;
+        let host = from.map_or_else(|| "somewhere".to_owned(), |from| from.to_string());
+        if let Err(cause) = verdict.unwrap_or_else(|error| Err(error.to_string())) {
+            tracing::warn!(node = %name, ?from, cause, "join by password rejected");
+            self.node.log(ROOT, &format!("authentication failure for a join; rhost={host}")).await;
+            return Err(Error::RootPasswordRejected);
+        }
+        attempts().succeeded(from, ROOT);
+        let message =
+            CreateTokenRequest { lifetime: JOIN_TOKEN_LIFETIME.try_into().ok(), node_name: name.to_string() };
+        let mut clusterd = ClusterServiceClient::new(self.node.daemons.channel("clusterd"));
+        let created = clusterd.create_token(deadline(message, JOIN_TOKEN_TIMEOUT)).await;
+        let token = created.map_err(Error::Upstream)?.into_inner().token;
+        self.node
+            .log(ROOT, &format!("join token for '{name}' issued for the root password; rhost={host}"))
+            .await;
+        Ok(token)
     }
 
     /// Signs the cookie and the handover ticket of a session.

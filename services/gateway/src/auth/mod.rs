@@ -12,6 +12,7 @@
 //! | `ticket.rs`, `sessions.rs` | signed tickets; the key and the revocation list |
 //! | `links.rs`, `throttle.rs` | login links; limits on failed logins |
 //! | `passwords.rs`, `hashing.rs` | password hashes; bounded concurrency for them |
+//! | `root_password.rs` | the host's root password, with which a node joins |
 //! | `accounts.rs`, `acl.rs`, `factors.rs` | a user's role, and restrictions that cannot be enforced |
 //! | `compat.rs` | calls that are forwarded by or to a node of the first release |
 
@@ -27,6 +28,7 @@ pub mod login;
 pub mod members;
 pub mod passwords;
 mod policy;
+mod root_password;
 pub mod service;
 pub mod sessions;
 pub mod throttle;

@@ -43,7 +43,7 @@ pub fn verify(password: &str, hash: Option<&str>) -> bool {
 }
 
 /// Whether a hash needs at most 64 MiB and fewer than a million rounds. The stored parameters determine the cost of a login.
-fn is_affordable(hash: &str) -> bool {
+pub(super) fn is_affordable(hash: &str) -> bool {
     let mut fields = hash.split('$').skip(1);
     let (method, cost) = (fields.next(), fields.next().unwrap_or_default());
     match (method, cost.as_bytes()) {

@@ -1,5 +1,5 @@
-//! Authorization: one rule per method. A method without a rule is rejected. Only `LogIn` needs no credentials; even health
-//! and reflection do.
+//! Authorization: one rule per method. A method without a rule is rejected. Only `LogIn` and `RequestJoinToken`, which
+//! verify a password themselves, need no credentials; even health and reflection do.
 //!
 //! A test walks the descriptors of all services and fails on a method without a rule.
 
@@ -41,6 +41,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
             &[
                 ("CreateCluster", Local),
                 ("JoinCluster", Local),
+                ("GetPeerFingerprint", Local),
                 ("AdoptRing", Local),
                 // A joined node gets the ring key and the whole config store, which is more than any session may read.
                 ("CreateToken", LocalOrNodeCertificate),
@@ -73,6 +74,15 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
         ),
         ("quorate.cluster.v1.LinkService", &[("ListLinks", Read), ("ChangeLink", LocalOrNodeCertificate)]),
         (
+            "quorate.cluster.v1.NodeService",
+            &[
+                ("RenameNode", Local),
+                ("ChangeAddress", Local),
+                ("GetConf", NodeCertificate),
+                ("InstallConf", NodeCertificate),
+            ],
+        ),
+        (
             "quorate.cluster.v1.QdeviceService",
             &[
                 ("CreateQdeviceCsr", LocalOrNodeCertificate),
@@ -91,6 +101,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
             "quorate.gateway.v1.AccessService",
             &[
                 ("LogIn", Public),
+                ("RequestJoinToken", Public),
                 ("GetSession", Session),
                 ("LogOut", Session),
                 ("CreateLoginLink", Local),
@@ -414,6 +425,8 @@ mod tests {
         for (service, method) in [
             ("quorate.gateway.v1.ClusterService", "CreateToken"),
             ("quorate.gateway.v1.AccessService", "CreateLoginLink"),
+            ("quorate.cluster.v1.NodeService", "RenameNode"),
+            ("quorate.cluster.v1.NodeService", "ChangeAddress"),
             ("quorate.guest.v1.GuestService", "Monitor"),
             ("quorate.guest.v1.BackupService", "Restore"),
         ] {

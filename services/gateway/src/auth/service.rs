@@ -5,8 +5,8 @@ use std::{net::IpAddr, sync::Arc};
 use quorate_proto::gateway::v1::{
     CreateLoginLinkRequest, CreateLoginLinkResponse, DeleteUserRequest, DeleteUserResponse,
     EndSessionsRequest, EndSessionsResponse, GetSessionRequest, GetSessionResponse, ListUsersRequest,
-    ListUsersResponse, LogInRequest, LogInResponse, LogOutRequest, LogOutResponse, SetUserRequest,
-    SetUserResponse, access_service_server::AccessService,
+    ListUsersResponse, LogInRequest, LogInResponse, LogOutRequest, LogOutResponse, RequestJoinTokenRequest,
+    RequestJoinTokenResponse, SetUserRequest, SetUserResponse, access_service_server::AccessService,
 };
 use tonic::{
     Request, Response, Status,
@@ -59,6 +59,22 @@ impl AccessService for Access {
         let from = peer(&request);
         let issued = self.0.log_in(request.into_inner().proof, from).await?;
         with_cookie(LogInResponse { session: Some(issued.session) }, &issued.cookie, issued.max_age)
+    }
+
+    async fn request_join_token(
+        &self,
+        request: Request<RequestJoinTokenRequest>,
+    ) -> Result<Response<RequestJoinTokenResponse>, Status> {
+        // Not even with the password: a script in the web UI must not be able to obtain a token.
+        let is_browser =
+            ["origin", "sec-fetch-site"].iter().any(|header| request.metadata().contains_key(*header));
+        if is_browser || matches!(request.extensions().get::<Caller>(), Some(Caller::User { .. })) {
+            let (method, caller) = ("RequestJoinToken".to_owned(), "a browser or a web session".to_owned());
+            return Err(Error::PermissionDenied { method, needed: "a joining node", caller }.into());
+        }
+        let from = peer(&request);
+        let token = self.0.join_token(request.into_inner(), from).await?;
+        Ok(Response::new(RequestJoinTokenResponse { token }))
     }
 
     async fn get_session(

@@ -69,7 +69,7 @@ pub(super) async fn apply(
         member: admission.member.clone(),
         others: admission.others.clone(),
         ca: ca.to_string(),
-        votes: plan.votes,
+        votes: answer.replaced_votes.unwrap_or(plan.votes),
         tree_set_aside: false,
     };
     journal.write(&node.root).context(what)?;

@@ -35,6 +35,10 @@ pub(super) struct Plan {
     pub(super) votes: u32,
     /// This node's addresses, one per link.
     pub(super) addresses: Vec<IpAddr>,
+    /// The link number of each address.
+    pub(super) links: Vec<u8>,
+    /// Whether this node may replace an offline member of its name.
+    pub(super) force: bool,
     /// Warnings for the final message.
     pub(super) warnings: Vec<String>,
 }
@@ -67,6 +71,7 @@ pub(super) async fn make(node: &LocalNode, request: JoinClusterRequest) -> Resul
     readiness::check_daemons(&node.daemons, &mut checks).await;
     disk_space::check(&node.root, &mut checks);
     check_guests(node, &what, request.force, &mut checks, &mut warnings).await?;
+    let links = address::link_numbers(&request.link_addresses);
     let addresses = address::resolve(&request.link_addresses, node.address, &mut checks, &mut warnings).await;
     let members = members(&request.address, &token);
     if let Some(port) = peer::impossible_port(&request.address) {
@@ -87,7 +92,20 @@ pub(super) async fn make(node: &LocalNode, request: JoinClusterRequest) -> Resul
         address::check_name(node.name.as_str(), node.timeouts.probe, &mut warnings).await;
     }
     let votes = request.votes.unwrap_or(1);
-    Ok((Plan { token, members, trusted, node_id: request.node_id, votes, addresses, warnings }, checks))
+    Ok((
+        Plan {
+            token,
+            members,
+            trusted,
+            node_id: request.node_id,
+            votes,
+            addresses,
+            links,
+            force: request.force,
+            warnings,
+        },
+        checks,
+    ))
 }
 
 fn read_token(text: &str) -> Result<JoinToken> {

@@ -23,6 +23,8 @@ enum Withdrawn {
     Yes,
     /// The node was already promoted, so the join succeeded.
     Confirmed,
+    /// The node replaced a member, whose entry must stay.
+    NotNeeded,
     /// No member was reachable, or it rejected the request.
     No(Error),
 }
@@ -50,6 +52,9 @@ pub(super) async fn roll_back(
                 .map_err(|error| JoinFailure { error, is_restored: false });
         }
         Withdrawn::Yes => "the member withdrew the admission".to_owned(),
+        Withdrawn::NotNeeded => {
+            "the cluster keeps its entry and its guests for the next join with --force".to_owned()
+        }
         Withdrawn::No(error) => format!(
             "the cluster still lists it without votes ({}): the next join of '{}' replaces that, or run 'pvecm \
              delnode {}' on a member",
@@ -72,6 +77,9 @@ pub(super) async fn roll_back(
 
 /// Calls `WithdrawNode`. That needs the new certificate, so it is installed first if necessary.
 async fn withdraw(node: &LocalNode, admission: &Admission) -> Withdrawn {
+    if admission.answer.replaced_votes.is_some() {
+        return Withdrawn::NotNeeded;
+    }
     let ca = match ca::certificates(&admission.answer.ca_pem) {
         Ok(ca) => Fingerprint::of(&ca[0]),
         Err(error) => return Withdrawn::No(Error::internal(error.to_string())),

@@ -1,0 +1,115 @@
+//! The credentials of a join: a token, a member's root password, or a token fetched over ssh. These steps run in the client
+//! because they need the user's terminal, SSH keys and agent.
+
+use std::{
+    io::{self, BufRead as _, IsTerminal as _},
+    net::IpAddr,
+    process::{Command, Stdio},
+};
+
+use quorate_pki::token::JoinToken;
+use quorate_proto::gateway::v1::{GetNodeRequest, GetPeerFingerprintRequest, JoinClusterRequest};
+
+use crate::{client::Client, error::Error, pvecm::ask::ask};
+
+/// Adds the member's root password and its confirmed fingerprint to the request. A token is accepted in place of the password.
+/// Without a terminal, the fingerprint must be given, and the password is the first line of standard input.
+pub(super) async fn by_password(request: &mut JoinClusterRequest, client: &Client) -> Result<(), Error> {
+    let is_terminal = io::stdin().is_terminal();
+    if !is_terminal && request.fingerprint.is_empty() {
+        return Err(Error::TokenMissing);
+    }
+    let address = request.address.clone();
+    let secret = blocking(move || read_secret(&address, is_terminal)).await?;
+    if secret.is_empty() {
+        return Err(Error::TokenMissing);
+    }
+    if secret.parse::<JoinToken>().is_ok() {
+        request.token = secret.trim().to_owned();
+        return Ok(());
+    }
+    if request.fingerprint.is_empty() {
+        request.fingerprint = confirmed_fingerprint(&request.address, client).await?;
+    }
+    request.root_password = secret;
+    Ok(())
+}
+
+fn read_secret(address: &str, is_terminal: bool) -> Result<String, Error> {
+    let secret = if is_terminal {
+        rpassword::prompt_password(format!("Root password for '{address}' (or a join token): "))
+    } else {
+        io::stdin().lock().lines().next().unwrap_or_else(|| Ok(String::new()))
+    };
+    secret.map_err(|source| Error::ReadInput { path: "standard input".into(), source })
+}
+
+async fn confirmed_fingerprint(address: &str, client: &Client) -> Result<String, Error> {
+    let request =
+        client.with_new_deadline().request(GetPeerFingerprintRequest { address: address.to_owned() });
+    let response = client.cluster().get_peer_fingerprint(request).await.map_err(client.failure())?;
+    let fingerprint = response.into_inner().fingerprint;
+    let question = format!(
+        "The certificate of '{address}' has the SHA-256 fingerprint\n  {fingerprint}\n\
+         Compare it on that node: openssl x509 -noout -fingerprint -sha256 -in /etc/pve/local/pve-ssl.pem\n\
+         Send the password to that node (yes/no)? "
+    );
+    match blocking(move || ask(&question)).await?.trim().to_ascii_lowercase().as_str() {
+        "yes" | "y" => Ok(fingerprint),
+        _ => Err(Error::FingerprintNotConfirmed),
+    }
+}
+
+/// Runs `pvecm token create` as root on the member. ssh verifies the host key, and may prompt on the terminal.
+pub(super) async fn token_over_ssh(address: &str, client: &Client) -> Result<String, Error> {
+    let response = client.cluster().get_node(client.with_new_deadline().request(GetNodeRequest {})).await;
+    // A node name has no characters that the remote shell would interpret.
+    let name = response.map_err(client.failure())?.into_inner().node_name;
+    let host = host_of(address).to_owned();
+    let failed = |why: String| {
+        Error::Parameters(vec![format!(
+            "use_ssh: {why}; without --use_ssh, the root password or a token is used"
+        )])
+    };
+    blocking(move || {
+        let remote = format!("pvecm token create --lifetime 5m --node {name}");
+        let mut ssh = Command::new("ssh");
+        ssh.args(["-l", "root", "--", &host, &remote]).stdin(Stdio::null()).stderr(Stdio::inherit());
+        let output = ssh.output().map_err(|error| failed(format!("cannot start ssh: {error}")))?;
+        if !output.status.success() {
+            return Err(failed(format!("'{remote}' as root@{host} failed with {}", output.status)));
+        }
+        // The remote shell's startup files may print too.
+        let printed = String::from_utf8_lossy(&output.stdout);
+        let token = printed.lines().find(|line| line.parse::<JoinToken>().is_ok());
+        token.map(|token| token.trim().to_owned()).ok_or_else(|| failed(format!("{host} returned no token")))
+    })
+    .await
+}
+
+/// An address without the gateway's port.
+fn host_of(address: &str) -> &str {
+    let host = match address.rsplit_once(':') {
+        Some((host, port)) if address.parse::<IpAddr>().is_err() && port.parse::<u16>().is_ok() => host,
+        _ => address,
+    };
+    host.trim_matches(['[', ']'])
+}
+
+/// Waits for the user on another thread, so that the connection to the gateway stays alive.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Error::Start(error.into()))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ssh_gets_the_host_without_the_port_of_the_gateway() {
+        let addresses = ["hp1", "hp1:8006", "10.0.0.1:8006", "fd00::1", "[fd00::1]", "[fd00::1]:8006"];
+        assert_eq!(addresses.map(host_of), ["hp1", "hp1", "10.0.0.1", "fd00::1", "fd00::1", "fd00::1"]);
+    }
+}

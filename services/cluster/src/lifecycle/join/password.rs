@@ -1,0 +1,83 @@
+//! Joining side of a join by password: fetches a member's fingerprint, and exchanges its root password for a join token.
+
+use quorate_daemon::{client::deadline, telemetry::chain};
+use quorate_pki::{
+    fingerprint::Fingerprint,
+    peer::{self, DialError},
+    tls,
+};
+use quorate_proto::gateway::v1::{
+    JoinClusterRequest, RequestJoinTokenRequest, access_service_client::AccessServiceClient,
+};
+use quorate_types::Reason;
+use tonic::Code;
+
+use crate::{
+    LocalNode,
+    checks::NOTHING_CHANGED,
+    error::{Error, Result},
+};
+
+const WHAT: &str = "cannot join";
+
+/// The fingerprint of the certificate at `address`, unverified.
+///
+/// # Errors
+/// UNAVAILABLE if there is no gateway.
+pub async fn fingerprint(node: &LocalNode, address: &str) -> Result<Fingerprint> {
+    // No certificate has this fingerprint, so the handshake is aborted once the server has presented its own.
+    let config = tls::client_config(Fingerprint([0; 32]), None);
+    let config = config.map_err(|error| Error::internal(chain(&error)))?;
+    match peer::connect(&peer::with_port(address), config, node.timeouts.dial).await {
+        Err(DialError::OtherCluster { mismatch, .. }) => Ok(mismatch.server),
+        Err(error) => Err(Error::from_dial_errors(WHAT, &[error])),
+        Ok(_) => Err(Error::internal("a certificate matched the empty fingerprint")),
+    }
+}
+
+/// Replaces the request's root password, if it has one, with a token.
+///
+/// # Errors
+/// INVALID_ARGUMENT without a fingerprint; `FINGERPRINT_MISMATCH`, `NODE_OUTDATED`, or the member's error.
+pub(super) async fn exchange(node: &LocalNode, request: &mut JoinClusterRequest) -> Result<()> {
+    let root_password = std::mem::take(&mut request.root_password);
+    if root_password.is_empty() {
+        return Ok(());
+    }
+    if !request.token.is_empty() {
+        return Err(Error::invalid_field("root_password", "cannot be combined with a token"));
+    }
+    let trusted = request.fingerprint.parse::<Fingerprint>();
+    let trusted = trusted.map_err(|why| Error::invalid_field("fingerprint", why.to_string()))?;
+    let config = tls::client_config(trusted, None).map_err(|error| Error::internal(chain(&error)))?;
+    let address = peer::with_port(&request.address);
+    let channel = peer::connect(&address, config, node.timeouts.dial).await.map_err(not_connected)?;
+    let message = RequestJoinTokenRequest { root_password, node_name: node.name.to_string() };
+    let mut member = AccessServiceClient::new(channel);
+    request.token = match member.request_join_token(deadline(message, node.timeouts.member)).await {
+        Ok(response) => response.into_inner().token,
+        Err(status) if status.code() == Code::Unimplemented => {
+            let message = format!(
+                "{WHAT}: {address} runs a release that accepts no password; use --use_ssh, or a token from \
+                 'pvecm token create'; {NOTHING_CHANGED}"
+            );
+            return Err(Error::new(Code::FailedPrecondition, Reason::NodeOutdated, message));
+        }
+        Err(status) => return Err(Error::from(status).context(format!("{WHAT} through {address}"))),
+    };
+    Ok(())
+}
+
+fn not_connected(error: DialError) -> Error {
+    let DialError::OtherCluster { address, mismatch } = &error else {
+        return Error::from_dial_errors(WHAT, &[error]);
+    };
+    let message = format!(
+        "{WHAT}: the certificate of {address} has the fingerprint {}, expected {}; check the address and the \
+         fingerprint; the password was not sent",
+        mismatch.server, mismatch.expected
+    );
+    Error::new(Code::FailedPrecondition, Reason::FingerprintMismatch, message)
+        .with("expected", mismatch.expected)
+        .with("found", mismatch.server)
+}
