@@ -27,6 +27,8 @@ mod notices;
 mod procedure;
 mod programs;
 mod qdevice;
+mod readdress;
+mod rename;
 mod run;
 mod separate;
 mod status;
@@ -91,6 +93,8 @@ pub(crate) enum Command {
     Expected(expected::Args),
     Delnode(delnode::Args),
     Separate(separate::Args),
+    Rename(rename::Args),
+    Readdress(readdress::Args),
     Evacuate(evacuate::Args),
     Doctor(doctor::Args),
     Qdevice(qdevice::Args),

@@ -10,21 +10,24 @@ use clap::{CommandFactory as _, Parser as _};
 
 use super::{
     Cli, Command, add, adopt, apiver, cfg, completion, create, delnode, doctor, evacuate, expected, groups,
-    guests, help, keygen, link, log, man, netcheck, nodes, procedure, qdevice, separate, status, token,
-    updatecerts, user, web,
+    guests, help, keygen, link, log, man, netcheck, nodes, procedure, qdevice, readdress, rename, separate,
+    status, token, updatecerts, user, web,
 };
 use crate::{
-    args::Options,
     client::{self, Client},
     error::Error,
     exit::Exit,
     output::Output,
+    program::normalised,
     usage,
 };
 
 /// Runs `pvecm` with these arguments, the program's name first.
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let arguments = normalised(arguments);
+    let arguments = match normalised::<Cli>(arguments) {
+        Ok(arguments) => arguments,
+        Err(error) => return usage::print(&error).into(),
+    };
     let cli = match Cli::try_parse_from(&arguments) {
         Ok(cli) => cli,
         Err(error) => return usage::complain(&Cli::command(), &arguments, &error).into(),
@@ -43,14 +46,6 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     exit.into()
 }
 
-/// The arguments, from any of the spellings that are understood, as clap knows them.
-fn normalised(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let mut command = Cli::command();
-    // Only then does every command have the options of all.
-    command.build();
-    Options::of(&command).normalise(arguments)
-}
-
 /// How this command says that it failed.
 fn exit_on_failure(command: &Command) -> Exit {
     match command {
@@ -67,6 +62,8 @@ const fn may_change(command: &Command) -> bool {
         | Command::Adopt(_)
         | Command::Updatecerts(_)
         | Command::Expected(_)
+        | Command::Rename(_)
+        | Command::Readdress(_)
         | Command::Delnode(_) => true,
         Command::Token(args) => args.may_change(),
         Command::Separate(args) => args.may_change(),
@@ -107,6 +104,8 @@ const fn name(command: &Command) -> &'static str {
         Command::Expected(_) => "pvecm expected",
         Command::Delnode(_) => "pvecm delnode",
         Command::Separate(_) => "pvecm separate",
+        Command::Rename(_) => "pvecm rename",
+        Command::Readdress(_) => "pvecm readdress",
         Command::Evacuate(_) => "pvecm evacuate",
         Command::Doctor(_) => "pvecm doctor",
         Command::Token(args) => args.name(),
@@ -137,6 +136,8 @@ async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result
         Command::Expected(args) => expected::run(&args, client, out).await,
         Command::Delnode(args) => delnode::run(args, client, out).await,
         Command::Separate(args) => separate::run(args, client, out).await,
+        Command::Rename(args) => rename::run(args, client, out).await,
+        Command::Readdress(args) => readdress::run(args, client, out).await,
         Command::Evacuate(args) => evacuate::run(args, client, out).await,
         Command::Doctor(args) => doctor::run(&args, client, out).await,
         Command::Token(args) => token::run(args, client, out).await,
@@ -164,7 +165,7 @@ mod tests {
     use super::*;
 
     fn parsed(line: &str) -> Result<Cli, clap::Error> {
-        Cli::try_parse_from(normalised(line.split(' ').map(OsString::from)))
+        Cli::try_parse_from(normalised::<Cli>(line.split(' ').map(OsString::from))?)
     }
 
     #[test]
@@ -183,6 +184,9 @@ mod tests {
             "pvecm add hp1 --use_ssh --force --fingerprint 00",
             "pvecm delnode hp4 --force 0",
             "pvecm expected 1",
+            "pvecm e 1",
+            "pvecm updatecerts -F",
+            "pvecm qdevice setup 127.0.0.9 -f --insecure --dry-run",
             "pvecm expected --yes 1",
             "pvecm expected 1 --yes 1",
             "pvecm separate --force 1",
@@ -245,6 +249,8 @@ mod tests {
             "pvecm cfg put a",
             "pvecm evacuate hp4",
             "pvecm separate --yes",
+            "pvecm rename big2",
+            "pvecm readdress 10.0.0.9",
             "pvecm cfg mkdir a",
             "pvecm cfg rm a",
         ] {

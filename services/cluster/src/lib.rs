@@ -9,9 +9,10 @@
 //! | `diagnostics/` | `DiagnosticsService`: `pvecm doctor` |
 //! | `procedure/` | the journaled runner of the following modules, and `ProcedureService` |
 //! | `links/`, `qdevice/`, `ssh_keys/` | `LinkService`, `QdeviceService`, `SshKeyService` |
+//! | `nodes/` | `NodeService`: renames a node, or changes its addresses |
 //! | `restore/`, `evacuate/` | `RestoreService`, `EvacuationService` |
 //! | `name_probe/` | detection of another cluster with the same name |
-//! | `corosync.rs` | compare-and-swap updates of corosync.conf |
+//! | `corosync.rs`, `copies.rs` | compare-and-swap updates of corosync.conf; the check that its copies agree |
 //! | `node.rs`, `daemons.rs`, `files.rs` | [`LocalNode`], the context of every operation |
 //! | `caller.rs` | the authenticated caller |
 //! | `error.rs`, `checks.rs` | the error type; preconditions that are reported together |
@@ -20,6 +21,7 @@
 
 pub mod caller;
 pub mod checks;
+pub mod copies;
 pub mod corosync;
 pub mod daemons;
 pub mod diagnostics;
@@ -30,6 +32,7 @@ pub mod lifecycle;
 pub mod links;
 pub mod name_probe;
 pub mod node;
+pub mod nodes;
 pub mod procedure;
 pub mod qdevice;
 pub mod restore;
@@ -40,8 +43,9 @@ use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
 use quorate_daemon::{BoundServer, Daemon, Failure, Health, Server, Tasks, tasks::TaskError};
 use quorate_proto::cluster::v1::{
     evacuation_service_server::EvacuationServiceServer, link_service_server::LinkServiceServer,
-    procedure_service_server::ProcedureServiceServer, qdevice_service_server::QdeviceServiceServer,
-    restore_service_server::RestoreServiceServer, ssh_key_service_server::SshKeyServiceServer,
+    node_service_server::NodeServiceServer, procedure_service_server::ProcedureServiceServer,
+    qdevice_service_server::QdeviceServiceServer, restore_service_server::RestoreServiceServer,
+    ssh_key_service_server::SshKeyServiceServer,
 };
 use quorate_proto::gateway::v1::{
     cluster_service_server::{self, ClusterServiceServer},
@@ -109,12 +113,17 @@ impl Clusterd {
         if !node.timeouts.probe.is_zero() {
             tasks.spawn("name-probe", name_probe::respond(node.clone(), node.shutdown.clone()));
         }
+        tasks.spawn("catch-up", nodes::catch_up::run(node.clone()));
         tasks.spawn("maintenance", {
             let node = node.clone();
             async move {
                 resume(&node).await;
                 lifecycle::maintenance::run(&node).await;
             }
+        });
+        tasks.spawn("override-end", {
+            let node = node.clone();
+            async move { lifecycle::override_end::log_until_shutdown(&node).await }
         });
         tasks.spawn("operations", async move {
             node.shutdown.cancelled().await;
@@ -136,6 +145,7 @@ fn services(daemon: &Daemon, node: &Arc<LocalNode>) -> Server {
 struct ProcedureServices {
     runner: procedure::Runner,
     links: links::Links,
+    nodes: nodes::Nodes,
     qdevice: qdevice::Qdevice,
     ssh_keys: ssh_keys::SshKeys,
     restore: restore::Service,
@@ -143,7 +153,7 @@ struct ProcedureServices {
 }
 
 impl ProcedureServices {
-    fn open(node: &LocalNode) -> Result<Self, Failure> {
+    fn open(node: &Arc<LocalNode>) -> Result<Self, Failure> {
         let directory = node.state_dir().join("procedures");
         let identity = node.identity.subscribe();
         let cluster = move || identity.borrow().ca_fingerprint().map(|ca| ca.to_string());
@@ -153,6 +163,7 @@ impl ProcedureServices {
         })?;
         Ok(Self {
             links: links::Links::new(&node.root, runner.clone()),
+            nodes: nodes::Nodes::new(node.clone(), runner.clone()),
             qdevice: qdevice::Qdevice::new(&node.root, runner.clone()),
             ssh_keys: ssh_keys::SshKeys::new(&node.root, node.name.as_str(), runner.clone()),
             restore: restore::Service::new(
@@ -169,6 +180,7 @@ impl ProcedureServices {
         server
             .service(ProcedureServiceServer::new(procedure::Procedures(self.runner.clone())))
             .service(LinkServiceServer::new(self.links.clone()))
+            .service(NodeServiceServer::new(self.nodes.clone()))
             .service(QdeviceServiceServer::new(self.qdevice.clone()))
             .service(SshKeyServiceServer::new(self.ssh_keys.clone()))
             .service(RestoreServiceServer::new(self.restore.clone()))
@@ -177,6 +189,7 @@ impl ProcedureServices {
 
     fn resume(&self) {
         self.links.resume();
+        self.nodes.resume();
         self.qdevice.resume();
         self.ssh_keys.resume();
         self.restore.resume();

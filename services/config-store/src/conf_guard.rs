@@ -46,6 +46,16 @@ pub enum ConfRefusal {
     /// It does not list this node.
     #[error("it does not list this node, '{0}'; to remove a node, run 'pvecm delnode' on another member")]
     NotListed(NodeName),
+    /// It renames a member, whose certificate, directory and node.toml would keep the old name.
+    #[error(
+        "it renames the member '{old}'; run 'pvecm rename {new}' on that node, which also moves its guests"
+    )]
+    Renamed {
+        /// The member's name.
+        old: NodeName,
+        /// Its name in the file.
+        new: NodeName,
+    },
     /// It would be gone.
     #[error("it lists the members of the cluster: it can be replaced, but not removed or renamed")]
     Removed,
@@ -77,13 +87,17 @@ pub(crate) fn check(
             // has not reached may be the right one by the time the write is ordered.
             let stale = matches!(expect, Expect::Version(version)
                 if *version <= tree.version() && present.is_none_or(|present| present.head().version != *version));
-            if stale { Ok(()) } else { content_fits(content, present, identity, name) }
+            if stale {
+                return Ok(());
+            }
+            content_fits(content, present, identity, name).and_then(|()| names_stay(content, present, tree))
         }
         Operation::Rename { from, .. } if is_conf(from) && in_cluster && present.is_some() => {
             Err(ConfRefusal::Removed)
         }
         Operation::Rename { from, to, .. } if is_conf(to) => match tree.get(from) {
-            Some(new) => content_fits(new.content(), present, identity, name),
+            Some(new) => content_fits(new.content(), present, identity, name)
+                .and_then(|()| names_stay(new.content(), present, tree)),
             None => Ok(()),
         },
         Operation::Delete { path, .. } if is_conf(path) && in_cluster && present.is_some() => {
@@ -113,6 +127,30 @@ fn check_transaction(
         check(one, &tree, identity, name)?;
         if tree.apply(identity.node.map_or(0, NodeId::get), 0, one).is_err() {
             return Ok(());
+        }
+    }
+    Ok(())
+}
+
+/// Whether `pvecm rename` is giving a node this name.
+pub(crate) fn is_being_renamed_to(tree: &Tree, name: &NodeName) -> bool {
+    has_node_file(tree, name, "renaming")
+}
+
+fn has_node_file(tree: &Tree, node: &NodeName, file: &str) -> bool {
+    format!("nodes/{node}/{file}").parse::<ConfigPath>().is_ok_and(|path| tree.get(&path).is_some())
+}
+
+/// A node that has a certificate gets another name only through `pvecm rename`.
+fn names_stay(content: &Bytes, present: Option<&Entry>, tree: &Tree) -> Result<(), ConfRefusal> {
+    let Some(present) = present.and_then(|present| read(present.content()).ok()) else { return Ok(()) };
+    let conf = read(content)?;
+    for old in present.nodes.iter().filter(|old| conf.node_named(old.name.as_str()).is_none()) {
+        if let Some(new) = conf.node(old.id).filter(|new| present.node_named(new.name.as_str()).is_none())
+            && has_node_file(tree, &old.name, "pve-ssl.pem")
+            && !is_being_renamed_to(tree, &new.name)
+        {
+            return Err(ConfRefusal::Renamed { old: old.name.clone(), new: new.name.clone() });
         }
     }
     Ok(())

@@ -78,6 +78,22 @@ pub fn without(text: &str, name: &str, addresses: &[String]) -> Option<(String, 
     (dropped > 0).then_some((rest, dropped))
 }
 
+/// Renames a node in either file: in the comment `root@OLD` and in host lists, by which [`without`] finds its lines.
+#[must_use]
+pub fn renamed(text: &str, old: &str, new: &str) -> String {
+    let line = |line: &str| {
+        let Some((hosts, rest)) = line.split_once(' ').filter(|_| blob(line).is_some()) else {
+            return format!("{line}\n");
+        };
+        let hosts: Vec<&str> = hosts.split(',').map(|host| if host == old { new } else { host }).collect();
+        match rest.strip_suffix(&format!(" root@{old}")) {
+            Some(key) => format!("{} {key} root@{new}\n", hosts.join(",")),
+            None => format!("{} {rest}\n", hosts.join(",")),
+        }
+    };
+    text.lines().map(line).collect()
+}
+
 /// The base64 key of a line. It starts with `AAAA`, the high bytes of the length of the key type's name.
 fn blob(line: &str) -> Option<&str> {
     let line = line.trim_start();
@@ -97,6 +113,13 @@ mod tests {
 
     fn keys(keys: &[&str]) -> Vec<String> {
         keys.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_renamed_node_keeps_its_keys_and_others_are_untouched() {
+        let others = "# n1 x\nssh-rsa AAAAc root@n11\nn11 ssh-rsa AAAAd\n";
+        let text = |name| format!("ssh-rsa AAAAa root@{name}\n{name},10.0.0.1 ssh-rsa AAAAb\n{others}");
+        assert_eq!(renamed(&text("n1"), "n1", "big"), text("big"));
     }
 
     #[test]

@@ -87,10 +87,25 @@ async fn reconcile(node: &LocalNode) -> Result<bool> {
         }
         _ => return Ok(false),
     }
-    let left = identity.facts.not_after.duration_since(SystemTime::now()).unwrap_or_default();
-    let certificate = if left < RENEWAL { renew(node).await? } else { pem(&identity.chain[0]) };
-    publish(node, certificate).await?;
+    renew_and_publish(node).await?;
     rekey::catch_up(node).await
+}
+
+/// Publishes this node's certificate and gateway now, after a change of its name or address.
+pub(crate) async fn refresh(node: &LocalNode) -> Result<()> {
+    let _busy = node.begin("cannot update this node's certificate")?;
+    renew_and_publish(node).await
+}
+
+/// The certificate is renewed if it expires soon, or was issued for another name or gateway address.
+async fn renew_and_publish(node: &LocalNode) -> Result<()> {
+    let identity = node.identity.current();
+    let left = identity.facts.not_after.duration_since(SystemTime::now()).unwrap_or_default();
+    let has_moved =
+        node.gateway_of(node.name.as_str()).await.is_some_and(|published| published != node.gateway());
+    let is_outdated = left < RENEWAL || has_moved || identity.facts.common_name != node.name.as_str();
+    let certificate = if is_outdated { renew(node).await? } else { pem(&identity.chain[0]) };
+    publish(node, certificate).await
 }
 
 /// Publishes this node's certificate and gateway address in the config store.

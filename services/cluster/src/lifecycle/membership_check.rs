@@ -103,7 +103,7 @@ async fn ask(node: &LocalNode, other: &Node, own_version: u64) -> Option<(String
 
 /// The peer's `config_version`, if the error is a denial. It must be newer than ours: a lagging peer knows neither new
 /// members nor renewed certificates.
-fn denying_version(error: &Error, own_version: u64) -> Option<u64> {
+pub(crate) fn denying_version(error: &Error, own_version: u64) -> Option<u64> {
     let version: u64 = error.metadata("config_version")?.parse().ok()?;
     let denies = error.is(Reason::NodeRemoved) || error.is(Reason::CertificateSuperseded);
     (denies && version > own_version).then_some(version)

@@ -10,7 +10,7 @@
 //! Steps 3 to 5 are idempotent. The other members are not contacted: this node keeps no credentials with which to rejoin.
 
 pub(super) mod cleanup;
-mod ha;
+pub(crate) mod ha;
 pub mod journal;
 mod storages;
 

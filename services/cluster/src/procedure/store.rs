@@ -25,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone)]
 pub struct Store {
     client: ConfigStore,
+    /// Absent if only a client was given.
+    root: Option<Root>,
     user: String,
 }
 
@@ -58,13 +60,13 @@ impl Store {
             let root = root.clone();
             move |status| quorate_client::unavailable::explained(&root, "configd", status)
         };
-        ConfigStore::local(root).with_error_hook(explained).into()
+        Self { root: Some(root.clone()), ..ConfigStore::local(root).with_error_hook(explained).into() }
     }
 
     /// The same store, with writes attributed to `user`.
     #[must_use]
     pub fn as_user(&self, user: &str) -> Self {
-        Self { client: self.client.clone(), user: user.to_owned() }
+        Self { user: user.to_owned(), ..self.clone() }
     }
 
     /// The same store in the name of a procedure's caller. A resumed procedure first waits until the replica is in sync with
@@ -121,7 +123,16 @@ impl Store {
         Ok(Conf { version: file.version, tree, conf })
     }
 
-    /// Writes a file if it has the expected version (0: does not exist), and creates its parent directories.
+    /// [`crate::copies::require_same`], after a check for quorum.
+    ///
+    /// # Errors
+    /// `CONF_DIFFERS`; configd's.
+    pub async fn require_same_conf(&self, what: &str) -> Result<()> {
+        self.read(CONF_PATH).await?;
+        crate::copies::require_same(&self.client, self.root.as_ref(), what, None).await
+    }
+
+    /// Writes a file if it has the expected version (0: does not exist). Its directory must exist.
     ///
     /// # Errors
     /// configd's.
@@ -172,7 +183,7 @@ impl Store {
 
 impl From<ConfigStore> for Store {
     fn from(client: ConfigStore) -> Self {
-        Self { client, user: String::new() }
+        Self { client, root: None, user: String::new() }
     }
 }
 

@@ -232,6 +232,23 @@ pub fn parse(text: &str) -> Result<SectionConfig, SectionError> {
     Ok(config)
 }
 
+/// Renames a node in every `nodes` list (`n1,n2` or `n1:2,n2`), and keeps its priority. Returns whether anything changed.
+pub fn rename_node(config: &mut SectionConfig, old: &str, new: &str) -> bool {
+    let mut is_changed = false;
+    for (_, list) in
+        config.iter_mut().flat_map(|section| &mut section.settings).filter(|(key, _)| key == "nodes")
+    {
+        let is_old = |item: &str| item.split(':').next() == Some(old);
+        if text::list(list).any(is_old) {
+            let renamed =
+                |item: &str| if is_old(item) { item.replacen(old, new, 1) } else { item.to_owned() };
+            *list = text::list(list).map(renamed).collect::<Vec<_>>().join(",");
+            is_changed = true;
+        }
+    }
+    is_changed
+}
+
 /// Takes a node out of every `nodes` list (`n1,n2` or `n1:2,n2`) in `storage.cfg` or `ha/groups.cfg`. A list of only that node
 /// stays, since a missing list means all nodes. Returns whether anything changed.
 pub fn remove_node(config: &mut SectionConfig, node: &str) -> bool {

@@ -107,7 +107,8 @@ async fn tokens(store: &ConfigStore, name: &str, references: &mut References) ->
     Ok(())
 }
 
-async fn named_in(store: &ConfigStore, name: &str) -> Result<Vec<String>> {
+/// The files that mention the node, apart from the node lists that a removal edits.
+pub(crate) async fn named_in(store: &ConfigStore, name: &str) -> Result<Vec<String>> {
     let is_naming =
         |path: &str| NAMING.iter().any(|one| path == *one || one.ends_with('/') && path.starts_with(one));
     let files = store.list_recursive("").await?.into_iter();

@@ -13,21 +13,7 @@ use crate::{LocalNode, checks::Checks, error::Result};
 /// # Errors
 /// A config store error.
 pub(super) async fn check(node: &LocalNode, checks: &mut Checks) -> Result<()> {
-    let Some(file) = node.store.get(PATH).await? else { return Ok(()) };
-    let resources = match Resources::parse(&file.text()) {
-        Ok(resources) => resources.all(),
-        Err(error) => {
-            let why = format!("cannot determine the HA guests: {error}; correct the file");
-            checks.fail(Reason::HaUnreadable, PATH, why);
-            return Ok(());
-        }
-    };
-    let mut found = Vec::new();
-    for sid in resources.into_keys() {
-        if node.store.get(&guest_config(node.name.as_str(), GuestKind::Vm, sid.guest())).await?.is_some() {
-            found.push(sid.to_string());
-        }
-    }
+    let found = guests(node, checks).await?;
     if let Some(first) = found.first() {
         let why = format!(
             "this node has HA guests, which the cluster would start elsewhere while they still run here: {}; \
@@ -37,4 +23,27 @@ pub(super) async fn check(node: &LocalNode, checks: &mut Checks) -> Result<()> {
         checks.fail(Reason::HaGuests, found.len(), why);
     }
     Ok(())
+}
+
+/// The HA resources on this node. An invalid resource file is a failed check.
+///
+/// # Errors
+/// A config store error.
+pub(crate) async fn guests(node: &LocalNode, checks: &mut Checks) -> Result<Vec<String>> {
+    let Some(file) = node.store.get(PATH).await? else { return Ok(Vec::new()) };
+    let resources = match Resources::parse(&file.text()) {
+        Ok(resources) => resources.all(),
+        Err(error) => {
+            let why = format!("cannot determine the HA guests: {error}; correct the file");
+            checks.fail(Reason::HaUnreadable, PATH, why);
+            return Ok(Vec::new());
+        }
+    };
+    let mut found = Vec::new();
+    for sid in resources.into_keys() {
+        if node.store.get(&guest_config(node.name.as_str(), GuestKind::Vm, sid.guest())).await?.is_some() {
+            found.push(sid.to_string());
+        }
+    }
+    Ok(found)
 }

@@ -1,0 +1,147 @@
+//! Collects corosync.conf from the members through their gateways, which work without a ring, and sends them the new one.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use corosync_conf::Node;
+use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use quorate_daemon::client::{DaemonChannel, deadline};
+use quorate_pki::peer;
+use quorate_proto::cluster::v1::{
+    GetConfRequest, GetConfResponse, InstallConfRequest, node_service_client::NodeServiceClient,
+};
+use quorate_types::Reason;
+use tonic::Code;
+
+use super::plan::{ConfCopy, Move};
+use crate::{
+    LocalNode,
+    checks::NOTHING_CHANGED,
+    corosync::CurrentConf,
+    error::{Error, Result},
+    lifecycle::membership_check::denying_version,
+    nodes::conf,
+};
+
+const GET_TIMEOUT: Duration = Duration::from_secs(10);
+
+type Member = NodeServiceClient<DaemonChannel>;
+
+/// The state of the members.
+pub(super) struct Survey {
+    /// The copies of the members that responded; this node's is the last.
+    pub(super) copies: Vec<ConfCopy>,
+    /// The other members, with the cause.
+    pub(super) unreachable: BTreeMap<String, String>,
+    clients: BTreeMap<String, Member>,
+}
+
+impl Survey {
+    /// Queries all members.
+    ///
+    /// # Errors
+    /// `NODE_REMOVED` if a member with a newer file rejects this node; `NODE_OUTDATED` if one could not take the change.
+    pub(super) async fn take(node: &LocalNode, moves: &[Move], what: &str) -> Result<Self> {
+        let own = parse(conf::newest(node).await?)?;
+        let own_version = own.conf.totem.config_version;
+        let others: Vec<&Node> = own.conf.nodes.iter().filter(|other| other.name != node.name).collect();
+        let responses = join_all(others.iter().map(|other| query(node, other, moves))).await;
+        let mut survey = Self { copies: Vec::new(), unreachable: BTreeMap::new(), clients: BTreeMap::new() };
+        let mut outdated = Vec::new();
+        for (other, response) in others.iter().zip(responses) {
+            let name = other.name.to_string();
+            match response {
+                Ok((client, copy)) => {
+                    survey.copies.push(copy);
+                    survey.clients.insert(name, client);
+                }
+                Err(error) if denying_version(&error, own_version).is_some() => {
+                    let message = format!(
+                        "{what}: node '{name}' reports that this node was removed or replaced; {NOTHING_CHANGED}"
+                    );
+                    return Err(Error::new(Code::FailedPrecondition, Reason::NodeRemoved, message));
+                }
+                Err(error) if error.code() == Code::Unimplemented => outdated.push(name),
+                Err(error) => drop(survey.unreachable.insert(name, error.message().to_owned())),
+            }
+        }
+        survey.copies.push(own);
+        // A quorate node of an older release receives the file through the config store.
+        if !outdated.is_empty() && !survey.has_writable() {
+            let message = format!(
+                "{what}: no upgraded member is quorate, and an older release runs on {}; upgrade it, or edit \
+                 /etc/corosync/corosync.conf on every node; {NOTHING_CHANGED}",
+                outdated.join(", ")
+            );
+            return Err(Error::new(Code::FailedPrecondition, Reason::NodeOutdated, message));
+        }
+        Ok(survey)
+    }
+
+    fn has_writable(&self) -> bool {
+        self.copies.iter().any(|copy| copy.writable)
+    }
+
+    /// The nodes that responded, including this one.
+    pub(super) fn reached(&self) -> BTreeSet<String> {
+        self.copies.iter().map(|copy| copy.node.clone()).collect()
+    }
+
+    /// Writes the file to one writable store, and then to each node that has none, this node last.
+    pub(super) async fn distribute(&self, node: &LocalNode, text: &str, user: &str) -> Result<()> {
+        let writable = self.copies.iter().rfind(|copy| copy.writable);
+        for copy in writable.into_iter().chain(self.copies.iter().filter(|copy| !copy.writable)) {
+            match self.clients.get(&copy.node) {
+                None => conf::install(node, text, user).await?,
+                Some(client) => {
+                    let request = InstallConfRequest { corosync_conf: text.to_owned() };
+                    client.clone().install_conf(deadline(request, node.timeouts.member)).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn parse(response: GetConfResponse) -> Result<ConfCopy> {
+    let GetConfResponse { node_name, corosync_conf, writable } = response;
+    let conf = CurrentConf::parse(&format!("node '{node_name}'"), &corosync_conf, 0)?.conf;
+    Ok(ConfCopy { node: node_name, text: corosync_conf, conf, writable })
+}
+
+/// Tries a member's published gateway, its new addresses and its old ones at once.
+async fn query(node: &LocalNode, member: &Node, moves: &[Move]) -> Result<(Member, ConfCopy)> {
+    let name = member.name.as_str();
+    let published = node.gateway_of(name).await;
+    let port =
+        published.as_ref().and_then(|at| at.parse::<SocketAddr>().ok()).map_or(peer::PORT, |at| at.port());
+    let new = moves.iter().filter(|one| one.node == name).map(|one| one.address);
+    let old = member.addresses.values().filter_map(|address| address.parse().ok());
+    let addresses: BTreeSet<String> =
+        new.chain(old).map(|ip| SocketAddr::new(ip, port).to_string()).chain(published).collect();
+    let mut attempts: FuturesUnordered<_> =
+        addresses.into_iter().map(|at| query_at(node, name, at)).collect();
+    let mut failure = Error::without_reason(Code::Unavailable, "its gateway address is unknown");
+    while let Some(attempt) = attempts.next().await {
+        match attempt {
+            Err(error) if error.code() == Code::Unavailable => failure = error,
+            conclusive => return conclusive,
+        }
+    }
+    Err(failure)
+}
+
+async fn query_at(node: &LocalNode, name: &str, address: String) -> Result<(Member, ConfCopy)> {
+    let unavailable = |why: String| Error::without_reason(Code::Unavailable, why);
+    let identity = node.identity.current();
+    let channel = peer::connect_to_member(&identity, Some(address.clone()), None, node.timeouts.dial).await;
+    let mut client = NodeServiceClient::new(channel.map_err(unavailable)?);
+    let copy = parse(client.get_conf(deadline(GetConfRequest {}, GET_TIMEOUT)).await?.into_inner())?;
+    if copy.node != name {
+        return Err(unavailable(format!("node '{}' responds at {address}", copy.node)));
+    }
+    Ok((client, copy))
+}
