@@ -13,11 +13,11 @@ use quorate_proto::quorum::v1::quorum_device::Vote;
 use tokio::{net::TcpStream, process::Command};
 
 /// sshd must be started by its absolute path.
-const SSHD: &str = "/usr/sbin/sshd";
-const QNETD_DIR: &str = "/etc/corosync/qnetd";
+pub(crate) const SSHD: &str = "/usr/sbin/sshd";
+pub(crate) const QNETD_DIR: &str = "/etc/corosync/qnetd";
 
 /// Moves this thread, and all that it starts, into new namespaces in which root's home is `home`.
-fn isolate(home: &Path) {
+pub(crate) fn isolate(home: &Path) {
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).expect("new namespaces");
     let attach = |source: &Path, target: &str, flags| {
         let mounted = mount(Some(source), target, Some("tmpfs"), flags, None::<&str>);
@@ -40,13 +40,13 @@ fn isolate(home: &Path) {
     }
 }
 
-async fn run(program: &str, arguments: &[&str]) {
+pub(crate) async fn run(program: &str, arguments: &[&str]) {
     let output = Command::new(program).args(arguments).output().await.expect("the program is installed");
     assert!(output.status.success(), "{program} {arguments:?}: {output:?}");
 }
 
 /// Generates a key pair and returns the public key.
-async fn generate_key(path: &Path) -> String {
+pub(crate) async fn generate_key(path: &Path) -> String {
     run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", &path.to_string_lossy()]).await;
     fs::read_to_string(path.with_extension("pub")).expect("ssh-keygen wrote it")
 }
@@ -74,7 +74,8 @@ async fn set_up_over_ssh(home: &Path) {
     assert_eq!(cli::done(lab.node(1), &["cfg", "get", "corosync.conf"]).await, before);
 
     fs::write(ssh_dir.join("authorized_keys"), user_key).expect("a temporary directory");
-    let printed = cli::done(lab.node(1), &setup).await;
+    // SSH is also the default.
+    let printed = cli::done(lab.node(1), &setup[..3]).await;
     assert_eq!(printed, "the QNetd server 127.0.0.1 has 1 vote(s), algorithm ffsplit\n");
 
     // It can start only now that the setup has created its CA. It requires TLS with a client certificate.

@@ -36,7 +36,7 @@ use crate::{
 Examples:
   pvecm qdevice request request.csr       write a signing request and print the next steps
   pvecm qdevice setup 10.0.0.9 --ca qnetd-cacert.crt --certificate cluster-lab.crt
-  pvecm qdevice setup 10.0.0.9 --use_ssh  all steps at once; needs root's SSH key on the server
+  pvecm qdevice setup 10.0.0.9            all steps at once; needs root's SSH key on the server
   pvecm qdevice status
   pvecm qdevice remove")]
 pub(crate) struct Args {
@@ -75,7 +75,7 @@ struct SetupArgs {
     /// Certificate that the server signed: its /etc/corosync/qnetd/nssdb/cluster-NAME.crt
     #[arg(long, value_name = "FILE", requires = "ca")]
     certificate: Option<PathBuf>,
-    /// Sign the certificate on the server over SSH, as root
+    /// Sign the certificate on the server over SSH, as root; the default without --ca and --insecure
     #[arg(long = "use_ssh", conflicts_with_all = ["ca", "insecure"])]
     use_ssh: bool,
     /// Disable TLS; only for a trusted network
@@ -204,9 +204,16 @@ async fn setup(args: &SetupArgs, client: &Client, out: &mut Output<'_>) -> Resul
 /// The certificates from the user's files or over ssh; `None` if this setup needs none.
 async fn certificates(args: &SetupArgs, client: &Client) -> Result<Option<Certificates>, Error> {
     let (ca, certificate) = match (&args.ca, &args.certificate) {
-        _ if args.insecure || (args.use_ssh && args.dry_run) => return Ok(None),
+        _ if args.insecure => return Ok(None),
+        (None, None) if args.dry_run => return Ok(None),
         (Some(ca), Some(certificate)) => (read_input(ca)?, read_input(certificate)?),
-        _ if args.use_ssh => {
+        (None, None) => {
+            if !args.use_ssh {
+                remark(
+                    "note",
+                    &format!("no certificate was given: having one signed over ssh as root@{}", args.address),
+                );
+            }
             let (request, address) = (create_csr(client).await?, args.address.clone());
             // On another thread, so that the connection to the gateway stays alive.
             let sign = move || ssh::sign(&address, &request.cluster_name, &request.csr);
