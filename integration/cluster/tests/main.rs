@@ -1,9 +1,11 @@
 //! The integration tests of `cluster-tests`, linked into one executable.
 
 mod bad_input;
+mod causes;
 mod changing_rule;
 mod checks;
 mod conf_change;
+mod copies;
 mod doctor;
 mod firewall;
 mod handbook;
@@ -15,14 +17,17 @@ mod mount_alone;
 mod mount_cluster;
 mod mount_faults;
 mod networks;
+mod nodes;
 mod oversized;
 mod partition;
 mod qdevice;
 mod qdevice_ssh;
+mod recovery;
 mod reload;
 mod removed;
 mod restart;
 mod restore;
 mod separate;
 mod soak;
+mod spellings;
 mod strangers;

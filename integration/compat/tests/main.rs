@@ -5,6 +5,7 @@ mod journal;
 mod long_joins;
 mod long_levels;
 mod long_links;
+mod long_nodes;
 mod long_upgrade;
 mod restart;
 mod stored;
