@@ -1,10 +1,10 @@
 //! Brings a new corosync.conf of the tree into force on this node, together with the other members: the hands of
 //! [`config_store_core::conf_change`].
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+mod copies;
+mod report;
+
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use config_store_core::{
@@ -21,11 +21,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::report::ConfNotes;
+use self::report::Rollback;
 use crate::{
     commit::{Ask, Committer},
     conf_guard::COROSYNC_CONF,
     error::Error,
-    local_conf::{ConfFile, OfferedConf, Readers, Unusable, install_credentials},
+    local_conf::{ConfFile, LocalFile, OfferedConf, Readers, StoredConf, Unusable, install_credentials},
     status::{Notable, Status},
     view::View,
 };
@@ -34,27 +36,14 @@ use crate::{
 const BOUND: Duration = Duration::from_secs(10);
 /// How many times the time in which the loss of a node is noticed.
 const DETECTIONS: u32 = 4;
-/// Between two looks at the local file, which an operator may edit, and between two attempts to write the tree.
-const LOOK: Duration = Duration::from_secs(5);
+/// Between two looks at the local file, which an operator may edit.
+const LOOK: Duration = Duration::from_secs(1);
+/// Between two attempts to make the copies equal.
+const RETRY: Duration = Duration::from_secs(3);
 /// How long a write of a file that is taken back may take.
 const WRITE: Duration = Duration::from_secs(5);
-/// Who writes, in the history of the file.
+/// The writer of a rollback in the history of the file, by which `pvecm doctor` recognizes one.
 const CALLER: &str = "configd";
-
-/// What is to be known of corosync.conf on this node, for whoever asks. Cheap to clone.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct ConfNotes(Arc<Mutex<Vec<String>>>);
-
-impl ConfNotes {
-    /// Sentences; none if all members use the same file and none is on its way.
-    pub(crate) fn get(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn set(&self, notes: Vec<String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = notes;
-    }
-}
 
 /// What observers see of it.
 #[derive(Debug, Clone, Default)]
@@ -97,8 +86,22 @@ pub(crate) async fn keep_in_force(
     contents: watch::Receiver<Option<OfferedConf>>,
     words: mpsc::UnboundedReceiver<ConfInput>,
 ) {
-    let change = ConfChange::new(BOUND);
-    let task = Task { parts, change, offered: None, key: None, before: None, back: None, unusable: None };
+    let now = Instant::now();
+    let task = Task {
+        local: LocalFile::read(&parts.root),
+        parts,
+        change: ConfChange::new(BOUND),
+        active: None,
+        offered: None,
+        key: None,
+        before: None,
+        back: None,
+        unusable: None,
+        obstacle: None,
+        rollback: None,
+        started: now,
+        retry: now,
+    };
     task.run(contents, words).await;
 }
 
@@ -106,12 +109,15 @@ pub(crate) async fn keep_in_force(
 struct Back {
     instead_of: ConfId,
     file: ConfFile,
-    reason: String,
 }
 
 struct Task {
     parts: Parts,
     change: ConfChange,
+    /// The local file at the last look.
+    local: LocalFile,
+    /// The file that the daemons use.
+    active: Option<ConfFile>,
     /// What the tree has.
     offered: Option<ConfFile>,
     /// The ring's key that the tree has with it.
@@ -121,6 +127,12 @@ struct Task {
     back: Option<Back>,
     /// Why this node does not use what the tree has.
     unusable: Option<String>,
+    /// Why the winning copy has not replaced the other.
+    obstacle: Option<String>,
+    rollback: Option<Rollback>,
+    started: Instant,
+    /// The earliest time for the next attempt to make the copies equal.
+    retry: Instant,
 }
 
 impl Task {
@@ -131,6 +143,7 @@ impl Task {
     ) {
         let shutdown = self.parts.shutdown.clone();
         let mut look = every(LOOK);
+        self.report();
         loop {
             tokio::select! {
                 biased;
@@ -148,12 +161,14 @@ impl Task {
                 },
                 () = until(self.change.next_deadline()) => self.feed(ConfInput::Timer),
                 _ = look.tick() => {
-                    self.look_at_local_file();
                     self.put_back().await;
+                    if self.read_local_file().await {
+                        self.reconcile().await;
+                    }
                 }
             }
             self.drain().await;
-            self.tell();
+            self.report();
         }
     }
 
@@ -163,23 +178,15 @@ impl Task {
         self.change.handle_input(now, input);
     }
 
-    /// The local file may have been edited; it names this node's id.
-    fn look_at_local_file(&mut self) -> Option<ConfFile> {
-        let local = ConfFile::local(&self.parts.root);
-        let me = local.as_ref().and_then(|file| file.conf.node_named(self.parts.name.as_str()));
-        self.change.set_node(me.map(|node| node.id));
-        let id = local.as_ref().map(|file| file.id);
-        if id != self.change.local() || id.is_some() && self.change.waits_for().is_none() {
-            self.feed(ConfInput::Local(id));
-        }
-        local
-    }
-
     async fn offer(&mut self, content: Option<OfferedConf>) {
-        let Some(OfferedConf { conf: content, key, device }) = content else { return };
+        let Some(OfferedConf { conf: content, key, device }) = content else {
+            self.offered = None;
+            return;
+        };
         self.key = key;
-        let local = self.look_at_local_file();
-        self.unusable = None;
+        self.read_local_file().await;
+        let local = self.active.clone();
+        (self.unusable, self.obstacle, self.retry) = (None, None, Instant::now());
         let file = match ConfFile::parse(&content) {
             Ok(file) => file,
             Err(error) => return self.not_used(&error),
@@ -189,10 +196,7 @@ impl Task {
         {
             self.not_used(&error);
         }
-        if let Some(local) = local.as_ref().filter(|local| local.id.version > file.id.version) {
-            let (local, tree) = (local.id.version, file.id.version);
-            tracing::error!(local, tree, "the local corosync.conf is newer than the cluster's: keeping it");
-        } else if local.as_ref().is_some_and(|local| local.id == file.id) {
+        if local.as_ref().is_some_and(|local| local.id == file.id) {
             self.parts.readers.reload_if_behind(file.id.version, &self.parts.shutdown).await;
         }
         let is_risky = local.is_some_and(|local| file.is_risky_after(&local));
@@ -214,14 +218,7 @@ impl Task {
                 ConfOutput::Prepare(conf) => self.prepare(conf).await,
                 ConfOutput::Say(word) => self.say(&word),
                 ConfOutput::Activate(conf) => self.activate(conf).await,
-                ConfOutput::TakeBack { conf, reason } => {
-                    // What differs by its version only has come back already: another try would end the same way.
-                    let file = ConfFile::local(&self.parts.root).filter(|file| {
-                        self.offered.as_ref().is_none_or(|offered| !offered.is_same_beside_version(file))
-                    });
-                    self.back = file.and_then(|file| Back::of(conf, &file, reason));
-                    self.put_back().await;
-                }
+                ConfOutput::TakeBack { conf, reason } => self.take_back(conf, reason).await,
                 ConfOutput::RollBack { conf, reason } => self.roll_back(conf, reason).await,
                 ConfOutput::Confirmed(conf) => {
                     tracing::info!(
@@ -245,6 +242,7 @@ impl Task {
             let worst = ring.detection_worst_case.and_then(|time| Duration::try_from(time).ok());
             self.change.set_bound(BOUND.max(worst.unwrap_or_default() * DETECTIONS));
         }
+        self.change.set_overridden(self.parts.readers.is_overridden().await);
         let result = self.store(&file).await;
         if let Err(error) = &result {
             self.not_used(error);
@@ -253,6 +251,12 @@ impl Task {
     }
 
     async fn store(&self, file: &ConfFile) -> Result<(), Unusable> {
+        self.check(file).await?;
+        file.store_after(self.active.as_ref(), &self.parts.root, self.key.as_ref())
+    }
+
+    /// Whether this node's ring could run with a file.
+    async fn check(&self, file: &ConfFile) -> Result<(), Unusable> {
         if file.conf.node_named(self.parts.name.as_str()).is_none() {
             return Err(Unusable::NotListed(self.parts.name.clone()));
         }
@@ -260,19 +264,35 @@ impl Task {
         judged.map_err(|error| match error {
             Error::ConfNotRunnable(why) => Unusable::NotRunnable(why),
             other => Unusable::NotRunnable(other.to_string()),
-        })?;
-        file.store(&self.parts.root, self.key.as_ref())
+        })
     }
 
     async fn activate(&mut self, conf: ConfId) {
-        let before = ConfFile::local(&self.parts.root);
-        match ConfFile::put_in_force(&self.parts.root) {
+        let Some(file) = self.offered.clone().filter(|file| file.id == conf) else { return };
+        let before = self.active.clone();
+        match self.put_in_force(&file, "the cluster's file changed before the edit took effect") {
             Ok(()) => {
-                tracing::info!(config_version = conf.version, "replaced the local corosync.conf");
                 self.before = before;
                 self.parts.readers.reload(&self.parts.shutdown).await;
             }
             Err(error) => self.not_used(&error),
+        }
+    }
+
+    /// The file that replaces a rejected offer. `None` if they differ only in their version: another try would end the same way.
+    fn file_to_restore(&self) -> Option<&ConfFile> {
+        let is_new =
+            |file: &&ConfFile| self.offered.as_ref().is_none_or(|it| !it.is_same_beside_version(file));
+        // A node that was away in the middle of its rename rejects every file with its old name, and its own is outdated.
+        let is_renaming = crate::conf_guard::is_being_renamed_to(&self.parts.view.tree(), &self.parts.name);
+        self.active.as_ref().filter(is_new).filter(|_| !is_renaming)
+    }
+
+    async fn take_back(&mut self, conf: ConfId, reason: String) {
+        self.back = self.file_to_restore().and_then(|file| Back::of(conf, file));
+        if self.back.is_some() {
+            self.announce_rollback(conf, reason);
+            self.put_back().await;
         }
     }
 
@@ -284,86 +304,60 @@ impl Task {
         }
         tracing::error!(config_version = conf.version, reason, "rolling back corosync.conf");
         self.parts.metrics.rolled_back.inc();
-        let back = self.before.take().and_then(|file| Back::of(conf, &file, reason));
-        let Some(back) = back else { return };
-        let replaced = back.file.store(&self.parts.root, None);
-        if let Err(error) = replaced.and_then(|()| ConfFile::put_in_force(&self.parts.root)) {
+        let Some(back) = self.before.take().and_then(|file| Back::of(conf, &file)) else { return };
+        let stored = back.file.store(&self.parts.root, None);
+        if let Err(error) = stored.and_then(|()| self.put_in_force(&back.file, "a rollback came first")) {
             return self.not_used(&error);
         }
         self.back = Some(back);
-        self.look_at_local_file();
+        self.announce_rollback(conf, reason);
         self.parts.readers.reload(&self.parts.shutdown).await;
         self.put_back().await;
+    }
+
+    /// At once: the store may not be writable for a long time.
+    fn announce_rollback(&mut self, conf: ConfId, reason: String) {
+        let note = Notable::ConfTakenBack { version: conf.version, reason };
+        self.parts.status.note(&note);
+        self.record_rollback(conf.version, conf.version.saturating_add(1), &note);
+        self.report();
     }
 
     /// Writes what comes back into the tree, unless somebody has changed the file there; tried again until this node may
     /// write.
     async fn put_back(&mut self) {
         let Some(back) = &self.back else { return };
-        let path: ConfigPath = COROSYNC_CONF.parse().expect("a plain name is a path");
-        let present =
-            self.parts.view.tree().get(&path).map(|entry| (entry.head().version, entry.content().clone()));
-        let version = present.and_then(|(version, content)| {
-            let is_it = ConfFile::parse(&content).is_ok_and(|file| file.id == back.instead_of);
-            is_it.then_some(version)
-        });
-        let Some(version) = version else {
-            self.back = None;
-            return;
-        };
-        let operation = Operation::Put {
-            path,
-            expect: Expect::Version(version),
-            content: Bytes::from(back.file.text.clone()),
-        };
-        let ask = Ask { id: RequestId(rand::random()), deadline: Instant::now() + WRITE, caller: CALLER };
-        match self.parts.committer.commit(operation, ask).await {
-            Ok(_) => {
-                let (version, reason) = (back.instead_of.version, back.reason.clone());
-                self.parts.status.note(&Notable::ConfTakenBack { version, reason });
-                self.back = None;
+        let stored = StoredConf::read(&self.parts.view.tree());
+        if let Some(stored) = stored.filter(|stored| stored.file.id == back.instead_of) {
+            if !self.parts.status.is_quorate() {
+                return;
             }
-            Err(error) => {
-                tracing::warn!(error = chain(&error), retry = ?LOOK, "cannot write corosync.conf to the config store yet")
+            if let Err(error) = self.write(&back.file, stored.version, CALLER).await {
+                return tracing::warn!(
+                    error = chain(&error),
+                    "cannot write corosync.conf to the config store yet"
+                );
             }
         }
+        self.back = None;
     }
 
-    /// For whoever asks how things stand.
-    fn tell(&self) {
-        let waits = self.change.waits_for();
-        let differing: Vec<_> = self.change.differing().collect();
-        self.parts.metrics.differing.set(i64::try_from(differing.len()).unwrap_or(i64::MAX));
-        let waiting = waits.as_ref().map_or(0, |(_, nodes)| nodes.len());
-        self.parts.metrics.waiting.set(i64::try_from(waiting).unwrap_or(i64::MAX));
-        let mut notes = Vec::new();
-        if let Some((conf, nodes)) = waits {
-            let names: Vec<String> = nodes.iter().map(|node| self.parts.status.name_of(*node)).collect();
-            notes.push(format!(
-                "corosync.conf of config_version {} waits for {}",
-                conf.version,
-                names.join(", ")
-            ));
-        }
-        for (node, conf) in differing {
-            let own = self.change.local().map_or(0, |local| local.version);
-            notes.push(format!(
-                "corosync.conf of {} (config_version {}) differs from this node's (config_version {own})",
-                self.parts.status.name_of(node),
-                conf.version,
-            ));
-        }
-        if let Some(why) = &self.unusable {
-            notes.push(format!("the cluster's corosync.conf is not applied on this node: {why}"));
-        }
-        self.parts.notes.set(notes);
+    /// Replaces the store's copy if its entry still has the version `replaces`.
+    async fn write(&self, file: &ConfFile, replaces: u64, caller: &str) -> Result<(), Error> {
+        let operation = Operation::Put {
+            path: COROSYNC_CONF.parse::<ConfigPath>().expect("a plain name is a path"),
+            expect: Expect::Version(replaces),
+            content: Bytes::from(file.text.clone()),
+        };
+        let ask = Ask { id: RequestId(rand::random()), deadline: Instant::now() + WRITE, caller };
+        self.parts.committer.commit(operation, ask).await.map(drop)
     }
 }
 
 impl Back {
-    fn of(instead_of: ConfId, file: &ConfFile, reason: String) -> Option<Self> {
+    fn of(instead_of: ConfId, file: &ConfFile) -> Option<Self> {
         let file = file.with_version(instead_of.version.checked_add(1)?)?;
-        Some(Self { instead_of, file, reason })
+        Some(Self { instead_of, file })
     }
 }
 

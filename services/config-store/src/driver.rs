@@ -664,6 +664,7 @@ impl Driver {
             cluster_level: replica.cluster_level().get().into(),
             level_note: refusal::level_note(replica, self.votes.as_ref()),
             // Who answers knows.
+            conf_state: None,
             mount: String::new(),
             configuration_notes: Vec::new(),
         }

@@ -315,6 +315,7 @@ impl ConfigService for Grpc {
         Ok(Response::new(GetStatusResponse {
             mount: self.mount.to_string(),
             configuration_notes: self.notes.get(),
+            conf_state: self.notes.state(),
             ..status
         }))
     }

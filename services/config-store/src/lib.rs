@@ -17,7 +17,7 @@
 //! | `quorum.rs`, `votes.rs` | the votes |
 //! | `identity.rs` | which node of which cluster this is |
 //! | `lock.rs`, `local_mode.rs` | one process at a time; the tree alone, as `pmxcfs -l` |
-//! | `conf_guard.rs`, `conf_change.rs`, `local_conf.rs`, `lost_conf.rs` | what may become the cluster's corosync.conf; how all members take it together; the local copy, and its loss |
+//! | `conf_guard.rs`, `conf_change.rs`, `local_conf.rs`, `lost_conf.rs` | what may become the cluster's corosync.conf; how all members take it together; the local copy; its replacement at startup |
 //! | `mount/` | the tree as a file system, `/etc/pve` |
 //! | `commit.rs` | the way of a write |
 //! | `grpc.rs`, `handle.rs`, `read.rs`, `transact.rs`, `watchers.rs`, `convert.rs` | `ConfigService` |
@@ -185,6 +185,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         error if driver::would_fail_again(&error) => Failure::configuration(error),
         error => error.into(),
     })?;
+    let was_lost = lost_conf::take_local_mode_edit(&identities, &view.tree()) || was_lost;
 
     let shutdown = || daemon.shutdown.clone();
     let mut tasks = Tasks::new(shutdown());

@@ -1,7 +1,7 @@
 //! `etc/corosync/corosync.conf`: the local copy of the tree's corosync.conf, from which the daemons start.
 //!
-//! The tree is authoritative: the local file follows it and never the reverse. A new file is stored beside the one in
-//! use first, and replaces it in one step later: when, says `conf_change.rs`.
+//! The copy with the higher valid version wins ([`config_store_core::conf_change::winner`]). A new file is stored beside the
+//! one in use first, and replaces it in one step later: when, says `conf_change.rs`.
 //!
 //! A new key of the ring comes with the version from which on it is used ([`RingKey`]): it is stored with that version, and
 //! is in its file before that version is.
@@ -13,8 +13,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use config_store_core::conf_change::ConfId;
-use corosync_conf::{ClusterConf, RING_KEY_PATH, RingKey, Tree};
+use config_store_core::{
+    COROSYNC_CONF, ConfigPath,
+    conf_change::{ConfCopy, ConfId, ListedNode, LocalCopy},
+};
+use corosync_conf::{ClusterConf, DEVICE_CREDENTIALS_PATH, RING_KEY_PATH, RingKey, Tree};
 use quorate_daemon::{
     Root,
     atomic_file::{self, AtomicWrite},
@@ -50,12 +53,12 @@ pub(crate) struct OfferedConf {
 /// Mode of the ring's key.
 const KEY_MODE: u32 = 0o400;
 const CONF_MODE: u32 = 0o644;
+/// The last local file that was edited and then replaced, in configd's state directory.
+const REPLACED: &str = "corosync.conf.replaced";
 
 /// Why a corosync.conf is not used on this node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unusable {
-    #[error("it is not UTF-8")]
-    NotText(#[source] std::str::Utf8Error),
     #[error("it is invalid")]
     Mistakes(#[source] corosync_conf::ConfErrors),
     #[error("it does not list this node, '{0}': this node was removed from the cluster")]
@@ -79,9 +82,20 @@ pub(crate) struct ConfFile {
 impl ConfFile {
     /// Reads a text.
     pub(crate) fn parse(content: &[u8]) -> Result<Self, Unusable> {
-        let text = std::str::from_utf8(content).map_err(Unusable::NotText)?;
-        let conf = ClusterConf::parse(text).map_err(Unusable::Mistakes)?;
-        Ok(Self { id: ConfId::of(conf.totem.config_version, content), text: text.to_owned(), conf })
+        let text = String::from_utf8_lossy(content).into_owned();
+        let conf = ClusterConf::parse(&text).map_err(Unusable::Mistakes)?;
+        Ok(Self { id: ConfId::of(conf.totem.config_version, text.as_bytes()), text, conf })
+    }
+
+    /// What the decision between the two copies needs of it.
+    pub(crate) fn to_copy(&self) -> ConfCopy {
+        let listed = |node: &corosync_conf::Node| ListedNode {
+            id: node.id,
+            name: node.name.to_string(),
+            addresses: node.addresses.values().cloned().collect(),
+        };
+        let nodes = self.conf.nodes.iter().map(listed).collect();
+        ConfCopy { id: self.id, cluster: self.conf.totem.cluster_name.clone(), nodes }
     }
 
     /// The file that this node uses; `None` if it is missing or unusable, so that it is replaced.
@@ -115,7 +129,17 @@ impl ConfFile {
 
     /// Stores it beside the file in use, and a key of the ring that is used from it on beside the key.
     pub(crate) fn store(&self, root: &Root, key: Option<&Bytes>) -> Result<(), Unusable> {
-        let local = Self::local(root).map_or(0, |local| local.id.version);
+        self.store_after(Self::local(root).as_ref(), root, key)
+    }
+
+    /// The same where the daemons use `active`, which an edit of the local file may have left behind.
+    pub(crate) fn store_after(
+        &self,
+        active: Option<&Self>,
+        root: &Root,
+        key: Option<&Bytes>,
+    ) -> Result<(), Unusable> {
+        let local = active.map_or(0, |active| active.id.version);
         let key = key.and_then(|text| new_key(text, local, self.id.version));
         let stored = match &key {
             Some(key) => store(&prepared(&root.authkey()), &key.key, KEY_MODE),
@@ -135,6 +159,113 @@ impl ConfFile {
         };
         let moved = key.and_then(|()| fs::rename(prepared(&path), &path));
         moved.and_then(|()| atomic_file::sync_parent(&path)).map_err(Unusable::Write)
+    }
+}
+
+/// The local file as it is on disk.
+#[derive(Debug)]
+pub(crate) enum LocalFile {
+    Missing,
+    Valid(Box<ConfFile>),
+    Invalid { text: String, errors: String },
+}
+
+impl LocalFile {
+    pub(crate) fn read(root: &Root) -> Self {
+        let content = match fs::read(root.corosync_conf()) {
+            Ok(content) => content,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Self::Missing,
+            Err(error) => return Self::Invalid { text: String::new(), errors: error.to_string() },
+        };
+        ConfFile::parse(&content).map_or_else(
+            |error| {
+                let errors = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+                let text = String::from_utf8_lossy(&content).into_owned();
+                Self::Invalid { text, errors: errors.replace('\n', "; ") }
+            },
+            |file| Self::Valid(Box::new(file)),
+        )
+    }
+
+    pub(crate) fn valid(&self) -> Option<&ConfFile> {
+        if let Self::Valid(file) = self { Some(file) } else { None }
+    }
+
+    pub(crate) fn text(&self) -> Option<&str> {
+        match self {
+            Self::Missing => None,
+            Self::Valid(file) => Some(&file.text),
+            Self::Invalid { text, .. } => Some(text),
+        }
+    }
+
+    /// Its `config_version`, also of a file that does not parse.
+    pub(crate) fn version(&self) -> Option<u64> {
+        let of_line = |line: &str| {
+            let (key, value) = line.split_once(':')?;
+            (key.trim() == "config_version").then(|| value.trim().parse::<u64>().ok())?
+        };
+        self.valid().map(|file| file.id.version).or_else(|| self.text()?.lines().find_map(of_line))
+    }
+
+    pub(crate) fn to_copy(&self) -> Option<LocalCopy> {
+        match self {
+            Self::Missing => None,
+            Self::Valid(file) => Some(LocalCopy::Valid(file.to_copy())),
+            Self::Invalid { .. } => Some(LocalCopy::Invalid { version: self.version() }),
+        }
+    }
+
+    /// Saves it before `successor` replaces it, unless it is merely older. Returns the path of the copy.
+    pub(crate) fn keep_if_edited(
+        &self,
+        root: &Root,
+        successor: &ConfFile,
+    ) -> Result<Option<PathBuf>, Unusable> {
+        let is_superseded =
+            |file: &ConfFile| file.id == successor.id || file.id.version < successor.id.version;
+        let Some(text) = self.text().filter(|_| !self.valid().is_some_and(is_superseded)) else {
+            return Ok(None);
+        };
+        let path = root.state_dir("configd").join(REPLACED);
+        store(&path, text.as_bytes(), CONF_MODE).map_err(Unusable::Write)?;
+        Ok(Some(path))
+    }
+}
+
+/// The config store's copy, with the files that accompany it.
+pub(crate) struct StoredConf {
+    pub(crate) file: ConfFile,
+    /// Version of its entry in the store.
+    pub(crate) version: u64,
+    pub(crate) is_from_local_mode: bool,
+    key: Option<Bytes>,
+    device: Option<Bytes>,
+}
+
+impl StoredConf {
+    /// `None` if the store has none that parses.
+    pub(crate) fn read(tree: &config_store_core::Tree) -> Option<Self> {
+        let entry = |path: &str| tree.get(&path.parse::<ConfigPath>().ok()?);
+        let content = |path: &str| entry(path).map(|entry| entry.content().clone());
+        let conf = entry(COROSYNC_CONF)?;
+        Some(Self {
+            file: ConfFile::parse(conf.content()).ok()?,
+            version: conf.head().version,
+            is_from_local_mode: conf.head().writer == 0,
+            key: content(RING_KEY_PATH),
+            device: content(DEVICE_CREDENTIALS_PATH),
+        })
+    }
+
+    pub(crate) fn gives_votes_to(&self, name: &NodeName) -> bool {
+        self.file.conf.node_named(name.as_str()).is_some_and(|node| node.votes > 0)
+    }
+
+    /// Stores it for [`ConfFile::put_in_force`].
+    pub(crate) fn prepare(&self, root: &Root) -> Result<(), Unusable> {
+        install_credentials(root, self.device.as_ref())?;
+        self.file.store(root, self.key.as_ref())
     }
 }
 
@@ -209,6 +340,14 @@ impl Readers {
         let request = deadline(GetStatusRequest {}, RELOAD_DEADLINE);
         let ring = MembershipServiceClient::new(self.membership.clone()).get_status(request).await;
         Some(ring.ok()?.into_inner())
+    }
+
+    /// Whether an operator has overridden the expected votes.
+    pub(crate) async fn is_overridden(&self) -> bool {
+        use quorum::v1::{GetStatusRequest, quorum_service_client::QuorumServiceClient};
+        let request = deadline(GetStatusRequest {}, RELOAD_DEADLINE);
+        let votes = QuorumServiceClient::new(self.quorum.clone()).get_status(request).await;
+        votes.is_ok_and(|votes| votes.into_inner().status.is_some_and(|it| it.expected_override.is_some()))
     }
 
     async fn reload_once(&self) -> Result<(), tonic::Status> {
@@ -306,7 +445,24 @@ mod tests {
     #[test]
     fn content_that_cannot_be_read_says_why() {
         assert!(matches!(ConfFile::parse(b"totem {"), Err(Unusable::Mistakes(_))));
-        assert!(matches!(ConfFile::parse(b"\xff"), Err(Unusable::NotText(_))));
+        assert!(matches!(ConfFile::parse(b"\xff"), Err(Unusable::Mistakes(_))));
+    }
+
+    #[test]
+    fn an_edit_is_kept_before_it_is_replaced_and_an_older_file_is_not() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let root = Root::new(dir.path());
+        let kept = |text: &str| {
+            store(&root.corosync_conf(), text.as_bytes(), CONF_MODE).expect("written");
+            let local = LocalFile::read(&root);
+            let path = local.keep_if_edited(&root, &conf(5, "")).expect("kept");
+            (local.version(), path.is_some_and(|path| fs::read_to_string(path).is_ok_and(|it| it == text)))
+        };
+        assert_eq!(kept(&conf(4, "").text), (Some(4), false));
+        assert_eq!(kept(&conf(5, "").text), (Some(5), false));
+        assert_eq!(kept(&conf(6, "").text), (Some(6), true));
+        assert_eq!(kept("totem {\n  config_version : 3\n"), (Some(3), true));
+        assert_eq!(kept(""), (None, true));
     }
 
     #[test]

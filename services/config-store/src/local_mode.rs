@@ -2,6 +2,7 @@
 //! node can be taken out of its cluster by hand (`pmxcfs -l`, then `rm /etc/pve/corosync.conf`).
 //!
 //! What is written here never wins over the cluster: should the node go back to it, that goes aside as a conflict copy.
+//! The exception is a corosync.conf with a higher version (`lost_conf.rs`).
 
 use std::{
     io::{self, Write as _},

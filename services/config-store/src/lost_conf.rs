@@ -1,62 +1,66 @@
-//! A member that has lost its local corosync.conf is a member still: without the file it would take itself for a node of its
-//! own, write to its tree without quorum, and start guests that run elsewhere.
+//! Replaces the local corosync.conf at startup, where the config store's copy wins and cannot wait for a ring.
 //!
-//! The local file follows the tree's, so it is written anew from there, before anything is opened.
+//! A member that has lost the file is a member still: without it, it would take itself for a standalone node, write to its
+//! store without quorum, and start guests that run elsewhere. A damaged file would keep the daemons from starting. An edit made
+//! in local mode would become a conflict copy at the first synchronization.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
-use bytes::Bytes;
-use config_store_core::{ConfigPath, Tree};
-use corosync_conf::RING_KEY_PATH;
+use config_store_core::{
+    Tree,
+    conf_change::{Winner, winner},
+};
 
 use crate::{
-    conf_guard::COROSYNC_CONF,
     identity::{Identity, IdentitySource},
-    local_conf::{ConfFile, Unusable, install_credentials},
+    local_conf::{ConfFile, LocalFile, StoredConf},
     opening,
 };
 
-/// Writes corosync.conf, and what the tree keeps beside it, if this node has none although its tree says that it is a member. True if it did:
-/// then the daemons that read it must be told.
+/// Restores a missing or damaged file, before the replica is opened. True if it did: then the daemons that read it must reload.
 pub(crate) fn restore(identities: &IdentitySource, store: &Path) -> bool {
-    if identities.is_local_mode() || identities.root().corosync_conf().exists() {
+    let local = LocalFile::read(identities.root());
+    if identities.is_local_mode() || local.valid().is_some() {
         return false;
     }
     let alone = Identity { node: None, cluster: String::new() };
     // No store, or one that cannot be read: whoever opens it in earnest says so.
     let Ok(opened) = opening::read(store, &alone) else { return false };
-    let tree = opened.replica.tree();
-    let Some(file) = membership(tree, identities) else { return false };
-    let path = identities.root().corosync_conf();
+    let why = if local.text().is_none() { "was missing" } else { "was damaged" };
+    StoredConf::read(opened.replica.tree()).is_some_and(|stored| replace(identities, &local, &stored, why))
+}
+
+/// Activates a newer file that was written in local mode, before the replica synchronizes. True if it did.
+pub(crate) fn take_local_mode_edit(identities: &IdentitySource, tree: &Tree) -> bool {
+    let local = LocalFile::read(identities.root());
+    if identities.is_local_mode() || local.valid().is_none() {
+        return false;
+    }
+    let edited = StoredConf::read(tree).filter(|stored| stored.is_from_local_mode);
+    edited.is_some_and(|stored| replace(identities, &local, &stored, "was older than an edit in local mode"))
+}
+
+fn replace(identities: &IdentitySource, local: &LocalFile, stored: &StoredConf, why: &str) -> bool {
+    let (root, name) = (identities.root(), identities.name());
+    let has_lost = local.to_copy().is_none_or(|local| {
+        winner(name.as_str(), &local, &stored.file.to_copy(), &BTreeSet::new()) == Winner::Store
+    });
+    // A node without votes is joining, or its join is being rolled back: clusterd ends that.
+    if !has_lost || !stored.gives_votes_to(name) {
+        return false;
+    }
+    let replaced = stored.prepare(root).and_then(|()| local.keep_if_edited(root, &stored.file));
+    let replaced = replaced.and_then(|kept| ConfFile::put_in_force(root).map(|()| kept));
+    let path = root.corosync_conf();
     let path = path.display();
-    let installed = install(identities, &file, tree);
-    match &installed {
-        Ok(()) => {
-            tracing::warn!(%path, "the local corosync.conf was missing: restored it from the config store")
+    match &replaced {
+        Ok(kept) => {
+            tracing::warn!(%path, ?kept, "the local corosync.conf {why}: restored it from the config store");
         }
         Err(error) => {
             let reason = quorate_daemon::telemetry::chain(error);
-            tracing::error!(%path, reason, "the local corosync.conf is missing and cannot be restored from the config store");
+            tracing::error!(%path, reason, "the local corosync.conf {why} and cannot be restored from the config store");
         }
     }
-    installed.is_ok()
-}
-
-/// The tree's corosync.conf, if it gives this node votes. One without them is joining, or its join is being taken back: gatewayd ends that.
-fn membership(tree: &Tree, identities: &IdentitySource) -> Option<ConfFile> {
-    let file = ConfFile::parse(&content(tree, COROSYNC_CONF)?).ok()?;
-    let has_votes = file.conf.node_named(identities.name().as_str()).is_some_and(|node| node.votes > 0);
-    has_votes.then_some(file)
-}
-
-fn content(tree: &Tree, path: &str) -> Option<Bytes> {
-    let path: ConfigPath = path.parse().ok()?;
-    tree.get(&path).map(|entry| entry.content().clone())
-}
-
-fn install(identities: &IdentitySource, file: &ConfFile, tree: &Tree) -> Result<(), Unusable> {
-    let root = identities.root();
-    install_credentials(root, content(tree, corosync_conf::DEVICE_CREDENTIALS_PATH).as_ref())?;
-    file.store(root, content(tree, RING_KEY_PATH).as_ref())?;
-    ConfFile::put_in_force(root)
+    replaced.is_ok()
 }

@@ -22,7 +22,8 @@ const MANAGERS: [&str; 4] = [SUPERVISED, "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATC
 ///
 /// The store is writable without quorum, and changes are not replicated. Use it to separate a node from its cluster manually, or to
 /// inspect the files while no daemon runs. Stop configd first with 'systemctl stop pve-cluster'; stop pmxcfs with 'killall pmxcfs'.
-/// If the node rejoins its cluster, the cluster's files win, and local changes are saved as a conflict copy.
+/// If the node rejoins its cluster, the cluster's files win, and local changes are saved as a conflict copy. Only a
+/// corosync.conf with a higher config_version takes effect, when configd starts.
 #[derive(Debug, Parser)]
 #[command(name = NAME, version)]
 struct Args {

@@ -129,6 +129,8 @@ pub async fn catch_up(node: &LocalNode) -> Result<bool> {
     if is_possible(&current.conf, &votes, None).is_err() {
         return Ok(false);
     }
+    // A member with a newer local file would not take the key.
+    crate::copies::require_same(&node.store, &node.root, what, None).await?;
     let mut transaction = Transaction::default();
     add(&mut transaction, &current);
     for (path, version, removed) in due {

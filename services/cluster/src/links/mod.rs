@@ -78,6 +78,7 @@ impl Links {
             }
             self.runner.check_unlocked(CONF_LOCK)?;
         }
+        self.env.store.require_same_conf("cannot change the links").await?;
         let current = self.env.store.conf().await?;
         let edits = change.plan(&current.conf).map_err(Error::invalid_parameters)?;
         let unreachable_nodes = match edits.first() {

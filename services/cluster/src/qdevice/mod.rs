@@ -148,6 +148,7 @@ impl QdeviceService for Qdevice {
     ) -> Result<Response<SetUpQdeviceResponse>, Status> {
         let (user, request) = (caller::of(&request), request.into_inner());
         let plan = plan(&request)?;
+        self.store.require_same_conf("cannot set up the QDevice").await?;
         let current = self.store.conf().await?;
         if !request.force {
             self.require_all_online().await?;
@@ -171,6 +172,7 @@ impl QdeviceService for Qdevice {
         &self,
         request: Request<RemoveQdeviceRequest>,
     ) -> Result<Response<RemoveQdeviceResponse>, Status> {
+        self.store.require_same_conf("cannot remove the QDevice").await?;
         let current = self.store.conf().await?;
         let edit::Edited { text, config_version, .. } =
             edit::remove(current.tree, &current.conf).map_err(Error::invalid_parameters)?;

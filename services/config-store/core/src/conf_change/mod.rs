@@ -12,11 +12,14 @@
 //! not quorate, within a bound, each takes the old content back, with the next `config_version`. All make the same file
 //! of it, whether they hear each other or not, and the lowest one that may write puts it into the tree.
 //!
+//! **Two copies.** Whether the local file or the tree's is the one to use is decided by [`winner`].
+//!
 //! **Contract.** Hand in one [`ConfInput`], then drain [`ConfChange::poll_output`]; what members say in the group's order,
 //! this node's own words included. [`ConfInput::Timer`] when [`ConfChange::next_deadline`] has passed.
 //!
 //! pmxcfs sleeps for one second instead, which does not ensure that every node has the file.
 
+mod copies;
 mod word;
 
 use std::{
@@ -26,6 +29,7 @@ use std::{
 
 use quorate_types::NodeId;
 
+pub use copies::{ConfCopy, ListedNode, LocalCopy, Objection, Winner, winner};
 pub use word::{ConfId, Phase, Word, WordError};
 
 /// What happened.
@@ -122,6 +126,7 @@ pub struct ConfChange {
     said: BTreeMap<NodeId, Word>,
     told: Option<Word>,
     quorate: bool,
+    is_overridden: bool,
     outputs: VecDeque<ConfOutput>,
 }
 
@@ -139,6 +144,7 @@ impl ConfChange {
             said: BTreeMap::new(),
             told: None,
             quorate: false,
+            is_overridden: false,
             outputs: VecDeque::new(),
         }
     }
@@ -151,6 +157,12 @@ impl ConfChange {
     /// How long a ring may take to form with a new file, from the next change on.
     pub fn set_bound(&mut self, bound: Duration) {
         self.bound = bound;
+    }
+
+    /// Whether an operator has overridden the expected votes, from the next change on. The quorum then depends on the
+    /// override, which can end at any time, so its loss is not blamed on the file.
+    pub fn set_overridden(&mut self, is_overridden: bool) {
+        self.is_overridden = is_overridden;
     }
 
     /// Takes one input.
@@ -186,6 +198,24 @@ impl ConfChange {
     pub fn waits_for(&self) -> Option<(ConfId, Vec<NodeId>)> {
         let offer = self.offer.as_ref()?;
         Some((offer.conf, self.counting(offer).filter(|node| !self.is_ready(offer, *node)).collect()))
+    }
+
+    /// The file that is on its way and why it is not used, if a member cannot and none has activated it.
+    #[must_use]
+    pub fn rejection(&self) -> Option<(ConfId, String)> {
+        let offer = self.offer.as_ref().filter(|offer| !self.is_decided(offer))?;
+        Some((offer.conf, self.refusal(offer)?))
+    }
+
+    /// The members of the group.
+    #[must_use]
+    pub fn members(&self) -> &BTreeSet<NodeId> {
+        &self.members
+    }
+
+    /// The last word of each member.
+    pub fn words(&self) -> impl Iterator<Item = (NodeId, &Word)> {
+        self.said.iter().map(|(node, word)| (*node, word))
     }
 
     /// The file in use, as far as one is.
@@ -266,9 +296,8 @@ impl ConfChange {
 
     fn decide(&mut self, now: Instant) {
         let Some(offer) = &self.offer else { return };
-        if let Some(reason) = self.refusal(offer) {
+        if let Some((conf, reason)) = self.rejection() {
             let speaks = self.counting(offer).next() == self.me && self.me.is_some();
-            let conf = offer.conf;
             // Only who speaks has done it: if it leaves before the tree has it, the next one does.
             if let Some(offer) = self.offer.as_mut().filter(|offer| speaks && !offer.refused)
                 && self.local.is_some()
@@ -278,13 +307,16 @@ impl ConfChange {
             }
             return;
         }
-        let is_use = |word: &Word| word.conf == offer.conf && word.phase == Phase::Active;
-        let is_decided = self.said.values().any(is_use);
         let counting: Vec<NodeId> = self.counting(offer).collect();
         let all = !counting.is_empty() && counting.iter().all(|node| self.is_ready(offer, *node));
-        if offer.prepared && (is_decided || all) {
+        if offer.prepared && (self.is_decided(offer) || all) {
             self.activate(now);
         }
+    }
+
+    /// Once a member uses a file, nobody takes it back: a returning node would replace it with its outdated one.
+    fn is_decided(&self, offer: &Offer) -> bool {
+        self.said.values().any(|word| word.conf == offer.conf && word.phase == Phase::Active)
     }
 
     /// Why the file is not used, if a member cannot.
@@ -300,13 +332,10 @@ impl ConfChange {
     fn activate(&mut self, now: Instant) {
         let Some(offer) = self.offer.take() else { return };
         let together: BTreeSet<NodeId> = self.counting(&offer).collect();
-        let is_watched = offer.is_risky && self.local.is_some();
-        self.trial = is_watched.then(|| Trial {
-            conf: offer.conf,
-            together,
-            was_quorate: self.quorate,
-            deadline: now + self.bound,
-        });
+        let was_quorate = self.quorate && !self.is_overridden;
+        let is_watched = offer.is_risky && self.local.is_some() && (was_quorate || together.len() > 1);
+        self.trial =
+            is_watched.then(|| Trial { conf: offer.conf, together, was_quorate, deadline: now + self.bound });
         self.local = Some(offer.conf);
         self.outputs.push_back(ConfOutput::Activate(offer.conf));
         self.say(offer.conf, Phase::Active);

@@ -219,3 +219,32 @@ fn members_with_another_file_are_named() {
     group.deliver();
     assert_eq!(group.members[0].1.differing().collect::<Vec<_>>(), [(id(2), other)]);
 }
+
+#[test]
+fn a_returning_member_that_cannot_use_the_active_file_does_not_take_it_back() {
+    let mut group = Group::of(&[1, 2]);
+    group.feed(1, ConfInput::Local(Some(conf(5))));
+    group.deliver();
+    group.offer(5, &[1, 2], false);
+    group.prepared(0, 5, Err("no such host"));
+    group.deliver();
+    assert_eq!(group.take(|output| matches!(output, ConfOutput::TakeBack { .. })), []);
+    assert_eq!(group.members[0].1.rejection(), None);
+}
+
+#[test]
+fn the_end_of_an_override_does_not_roll_a_file_back_but_a_split_does() {
+    for (nodes, remaining, rollbacks) in [(&[1][..], &[1][..], 0), (&[1, 2], &[1, 2], 0), (&[1, 2], &[1], 2)]
+    {
+        let mut group = Group::of(nodes);
+        group.members.iter_mut().for_each(|(_, change)| change.set_overridden(true));
+        group.offer(5, &[1, 2, 3, 4], true);
+        (0..nodes.len()).for_each(|at| group.prepared(at, 5, Ok(())));
+        group.deliver();
+        group.all(&ConfInput::Quorate(false));
+        group.all(&ConfInput::Members(ids(remaining)));
+        group.pass_the_bound();
+        assert_eq!(group.activated(5), nodes);
+        assert_eq!(group.take(|output| matches!(output, ConfOutput::RollBack { .. })).len(), rollbacks);
+    }
+}

@@ -1,0 +1,113 @@
+//! The precondition of every change of members, links or the ring key: the online members use the config store's corosync.conf.
+//!
+//! A member with a newer local file would ignore the change. configd makes the copies equal by itself where it can, so the
+//! check waits for that first.
+
+use std::time::Duration;
+
+use corosync_conf::ClusterConf;
+use quorate_client::ConfigStore;
+use quorate_daemon::Root;
+use quorate_proto::config::v1::ConfDifference;
+use quorate_types::Reason;
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use crate::{
+    checks::NOTHING_CHANGED,
+    corosync::COROSYNC_CONF,
+    error::{Context as _, Error, Result},
+    files,
+};
+
+/// Time for configd to notice an edit of a local file and distribute it.
+const PATIENCE: Duration = Duration::from_secs(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Fails while an online voting member other than `except` has another corosync.conf than the config store. Call it after the
+/// check for quorum.
+///
+/// # Errors
+/// FAILED_PRECONDITION with `CONF_DIFFERS`; a config store error.
+pub async fn require_same<'a>(
+    store: &ConfigStore,
+    root: impl Into<Option<&'a Root>>,
+    what: &str,
+    except: Option<&str>,
+) -> Result<()> {
+    let root: Option<&Root> = root.into();
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let Some(file) = store.get(COROSYNC_CONF).await.context(what)? else { return Ok(()) };
+        // An invalid file is the caller's to report.
+        let Some(version) = config_version(&file.content) else { return Ok(()) };
+        let state = store.status().await.context(what)?.conf_state;
+        let mut differences = state.map(|state| state.differences).unwrap_or_default();
+        differences.retain(|difference| Some(difference.node.as_str()) != except);
+        if differences.is_empty() {
+            differences.extend(root.and_then(|root| unnoticed_edit(root, version)));
+        }
+        if differences.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= end {
+            return Err(differ(what, version, &differences));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Fails if the change that was committed as `config_version` has been rolled back.
+///
+/// # Errors
+/// ABORTED with `CONF_ROLLED_BACK`.
+pub async fn require_not_rolled_back(store: &ConfigStore, what: &str, config_version: u64) -> Result<()> {
+    let rollback = store.status().await.ok().and_then(|status| status.conf_state?.rollback);
+    match rollback.filter(|rollback| rollback.config_version == config_version) {
+        Some(it) => {
+            Err(Error::new(Code::Aborted, Reason::ConfRolledBack, format!("{what}: {}", it.description)))
+        }
+        None => Ok(()),
+    }
+}
+
+fn config_version(content: &[u8]) -> Option<u64> {
+    Some(ClusterConf::parse(&String::from_utf8_lossy(content)).ok()?.totem.config_version)
+}
+
+/// configd looks at the local file only once a second.
+fn unnoticed_edit(root: &Root, stored: u64) -> Option<ConfDifference> {
+    let local = config_version(&files::read(&root.corosync_conf()).ok()??).filter(|local| *local > stored)?;
+    let description = format!("config_version {local}, the cluster's is {stored}");
+    Some(ConfDifference { node: "this node".to_owned(), config_version: local, description })
+}
+
+fn differ(what: &str, stored: u64, differences: &[ConfDifference]) -> Error {
+    let next = differences.iter().map(|it| it.config_version).fold(stored, u64::max).saturating_add(1);
+    let each: Vec<String> =
+        differences.iter().map(|it| format!("{} ({})", it.node, it.description)).collect();
+    let message = format!(
+        "{what}: the local corosync.conf differs from the cluster's on {}; {NOTHING_CHANGED}. Fix any cause named here, set \
+         config_version to {next} in the copy that is right (/etc/pve/corosync.conf, or /etc/corosync/corosync.conf on that \
+         node), and retry",
+        each.join(", ")
+    );
+    Error::new(Code::FailedPrecondition, Reason::ConfDiffers, message).with("next_config_version", next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_remedy_names_a_version_above_all_copies() {
+        let at = |node: &str, config_version| ConfDifference {
+            node: node.to_owned(),
+            config_version,
+            description: "why".to_owned(),
+        };
+        let error = differ("cannot remove node 'n3'", 4, &[at("n1", 10), at("n2", 3)]);
+        assert!(error.message().contains("on n1 (why), n2 (why)"), "{error}");
+        assert_eq!(error.metadata("next_config_version").as_deref(), Some("11"));
+    }
+}

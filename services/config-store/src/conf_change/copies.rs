@@ -1,0 +1,190 @@
+//! Applies the decision of [`winner`] while configd runs: a newer local file goes into the config store, and a local file that
+//! has lost is replaced.
+
+use std::time::Instant;
+
+use config_store_core::conf_change::{ConfInput, Objection, Winner, winner};
+use quorate_daemon::telemetry::chain;
+
+use super::{BOUND, RETRY, Task, WRITE};
+use crate::{
+    error::Error,
+    local_conf::{ConfFile, LocalFile, StoredConf, Unusable},
+    status::Notable,
+};
+
+/// The writer of a local file, in the history of the store's copy.
+const CALLER: &str = "configd:local-file";
+
+impl Task {
+    /// Reads the local file, which an operator may have edited. Returns whether it is unchanged since the previous call: a
+    /// file that is still being written must not be acted on.
+    pub(super) async fn read_local_file(&mut self) -> bool {
+        let local = LocalFile::read(&self.parts.root);
+        let active = match &local {
+            LocalFile::Missing => None,
+            LocalFile::Valid(file) if !self.is_unloaded_edit(file).await => Some(ConfFile::clone(file)),
+            _ => self.active.clone(),
+        };
+        let is_stable = local.text() == self.local.text();
+        if !is_stable {
+            (self.retry, self.obstacle) = (Instant::now(), None);
+        }
+        self.local = local;
+        self.set_active(active);
+        is_stable
+    }
+
+    /// An edit that the ring has not loaded is a proposal: it takes the same path as a write to the store, including the
+    /// validation by all members and the rollback.
+    async fn is_unloaded_edit(&self, file: &ConfFile) -> bool {
+        if self.active.as_ref().is_none_or(|active| active.id.version >= file.id.version) {
+            return false;
+        }
+        let ring = self.parts.readers.ring().await;
+        ring.is_some_and(|ring| ring.node_id != 0 && ring.config_version < file.id.version)
+    }
+
+    /// Records the file that this node's daemons run with.
+    pub(super) fn set_active(&mut self, active: Option<ConfFile>) {
+        let me = active.as_ref().and_then(|file| file.conf.node_named(self.parts.name.as_str()));
+        self.change.set_node(me.map(|node| node.id));
+        let id = active.as_ref().map(|file| file.id);
+        self.active = active;
+        if id != self.change.local() || id.is_some() && self.change.waits_for().is_none() {
+            self.feed(ConfInput::Local(id));
+        }
+    }
+
+    /// The store's copy and the winner; `None` unless both copies exist.
+    pub(super) fn compare(&self) -> Option<(StoredConf, Winner)> {
+        let local = self.local.to_copy()?;
+        let stored = StoredConf::read(&self.parts.view.tree())?;
+        let winner = winner(self.parts.name.as_str(), &local, &stored.file.to_copy(), self.change.members());
+        Some((stored, winner))
+    }
+
+    /// Takes the next step towards equal copies.
+    pub(super) async fn reconcile(&mut self) {
+        if Instant::now() < self.retry {
+            return;
+        }
+        let Some((stored, winner)) = self.compare() else { return };
+        let local = self.local.valid().cloned();
+        let is_quorate = self.parts.status.is_quorate();
+        // The replica offers its copy only once that is known to be the cluster's.
+        let is_offered = self.offered.as_ref().is_some_and(|offered| offered.id == stored.file.id);
+        let is_idle = self.change.waits_for().is_none();
+        // The node missed the activation, and the others may no longer be reachable with its old file.
+        let is_stranded =
+            !is_quorate && self.started.elapsed() >= BOUND && stored.gives_votes_to(&self.parts.name);
+        let is_rolling_back =
+            |file: &ConfFile| self.back.as_ref().is_some_and(|back| back.file.id == file.id);
+        let done = match (winner, local) {
+            (Winner::Store, _) if is_idle && (is_offered || is_stranded) => self.install(&stored).await,
+            (_, Some(local)) if is_rolling_back(&local) => return,
+            // Without quorum the store may be outdated, so it cannot overrule anything.
+            (Winner::Local | Winner::Overruled(_), Some(local)) if !is_quorate => self.load(&local).await,
+            (Winner::Local, Some(local)) if is_offered => {
+                self.retry = Instant::now() + RETRY;
+                return self.publish(&local, &stored).await;
+            }
+            (Winner::Overruled(why), Some(local)) if is_offered && is_idle => {
+                self.overrule(&local, &stored, &why).await
+            }
+            _ => return,
+        };
+        if let Err(error) = done {
+            self.blocked(chain(&error));
+        }
+    }
+
+    fn blocked(&mut self, why: String) {
+        if self.obstacle.as_ref() != Some(&why) {
+            tracing::error!(error = why, "the local corosync.conf and the cluster's still differ");
+        }
+        (self.retry, self.obstacle) = (Instant::now() + RETRY, Some(why));
+    }
+
+    /// Has the daemons use a newer local file while the store cannot be written: it may be what restores the quorum.
+    async fn load(&mut self, local: &ConfFile) -> Result<(), Unusable> {
+        let ring = self.parts.readers.ring().await;
+        if ring.is_none_or(|ring| ring.config_version >= local.id.version) {
+            return Ok(());
+        }
+        self.check(local).await?;
+        tracing::warn!(config_version = local.id.version, "no quorum: loading the newer local corosync.conf");
+        self.parts.readers.reload(&self.parts.shutdown).await;
+        self.retry = Instant::now() + RETRY;
+        Ok(())
+    }
+
+    async fn publish(&mut self, local: &ConfFile, stored: &StoredConf) {
+        match self.write(local, stored.version, CALLER).await {
+            Ok(()) => {
+                tracing::info!(
+                    config_version = local.id.version,
+                    "wrote the local corosync.conf to the store"
+                );
+                self.parts.status.note(&Notable::LocalConfPublished { version: local.id.version });
+            }
+            Err(error @ (Error::ConfRefused(_) | Error::ConfNotRunnable(_))) => self.blocked(chain(&error)),
+            // Typically, another member has just written the same file.
+            Err(error) => {
+                tracing::info!(error = chain(&error), "the local corosync.conf is not in the store yet")
+            }
+        }
+    }
+
+    async fn overrule(
+        &mut self,
+        local: &ConfFile,
+        stored: &StoredConf,
+        why: &Objection,
+    ) -> Result<(), Unusable> {
+        // A replica that has only just regained quorum may not know the newest members yet.
+        let is_current = self.parts.committer.barrier(Instant::now() + WRITE).await.is_ok()
+            && self.compare().is_some_and(|(now, _)| now.version == stored.version);
+        if !is_current {
+            return Ok(());
+        }
+        self.check(&stored.file).await?;
+        self.replace_local_file(stored, &why.to_string()).await?;
+        tracing::error!(config_version = local.id.version, reason = %why, "rolled back the local corosync.conf");
+        Ok(())
+    }
+
+    /// Replaces an older local file without waiting for other members.
+    async fn install(&mut self, stored: &StoredConf) -> Result<(), Unusable> {
+        self.check(&stored.file).await?;
+        self.replace_local_file(stored, &Objection::Invalid.to_string()).await
+    }
+
+    async fn replace_local_file(&mut self, stored: &StoredConf, reason: &str) -> Result<(), Unusable> {
+        // During the checks the node may have left its cluster, or the file may have been edited again.
+        if LocalFile::read(&self.parts.root).text() != self.local.text() {
+            return Ok(());
+        }
+        stored.prepare(&self.parts.root)?;
+        self.put_in_force(&stored.file, reason)?;
+        self.parts.readers.reload(&self.parts.shutdown).await;
+        Ok(())
+    }
+
+    /// Activates the prepared `file`. If that discards an operator's edit, the edit is kept and reported with `reason`.
+    pub(super) fn put_in_force(&mut self, file: &ConfFile, reason: &str) -> Result<(), Unusable> {
+        let replaced = LocalFile::read(&self.parts.root);
+        let kept = replaced.keep_if_edited(&self.parts.root, file)?;
+        ConfFile::put_in_force(&self.parts.root)?;
+        tracing::info!(config_version = file.id.version, "replaced the local corosync.conf");
+        if let Some(kept) = kept {
+            let (node, reason) = (self.parts.name.to_string(), reason.to_owned());
+            let note = Notable::LocalConfReplaced { node, by: file.id.version, reason, kept };
+            self.parts.status.note(&note);
+            self.record_rollback(0, file.id.version, &note);
+        }
+        (self.local, self.obstacle) = (LocalFile::Valid(Box::new(file.clone())), None);
+        self.set_active(Some(file.clone()));
+        Ok(())
+    }
+}
