@@ -27,8 +27,8 @@ const WARNING: &str = "the expected votes are overridden on all members of this 
 ///
 /// Use this only if the missing nodes are known to be powered off. The remaining members become quorate if their votes are a
 /// majority of the new value, which cannot be lower than the votes present. The configuration is not modified. The override ends
-/// after 30 minutes (see --for), on a restart, on a configuration change such as 'pvecm delnode', or when the missing nodes
-/// return.
+/// after 30 minutes (see --for), on a restart, or when all missing nodes have returned or were removed; 'pvecm log' records
+/// that. It survives changes of corosync.conf.
 ///
 /// If the missing nodes form a quorate partition of their own in the meantime, the files of one partition win when the two merge,
 /// regardless of its votes or how much it wrote. Acknowledged writes of the other partition are then available only through
@@ -115,7 +115,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
 fn end(answer: &OverrideVotesResponse) -> String {
     match timestamp(answer.expires.as_ref()) {
         Some(end) => format!("the override expires at {}; 'pvecm status' shows it until then", local(end)),
-        None => "the override does not expire; it ends on a restart, on a configuration change, or when the missing nodes return".into(),
+        None => "the override does not expire; it ends on a restart, or when the missing nodes have returned or were removed".into(),
     }
 }
 

@@ -17,7 +17,7 @@ pub(super) fn of_override(votes: &QuorumStatus) -> Option<String> {
     let overridden = votes.expected_override.as_ref()?;
     let until = match timestamp(overridden.expires.as_ref()) {
         Some(end) => format!("until {}", local(end)),
-        None => "until a restart or a configuration change".to_owned(),
+        None => "until a restart".to_owned(),
     };
     Some(format!("the expected votes are overridden to {} {until}", overridden.expected_votes))
 }

@@ -204,6 +204,7 @@ impl Driver {
                 () = shutdown.cancelled() => break,
             }
             self.publish(&health).await;
+            self.renew_override(&health).await;
             self.talk_to_device(&health).await;
         }
         self.feed(Input::Leave).await;
@@ -257,6 +258,7 @@ impl Driver {
             RingEvent::RingDown { reason } => {
                 let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
                 self.ring = Ring::Absent(format!("this node has left the ring{why}"));
+                self.overridden.iter_mut().for_each(Overridden::suspend);
                 self.feed(Input::RingLost).await;
                 self.tell_device(qdevice_core::Input::RingLost);
             }
@@ -298,6 +300,19 @@ impl Driver {
         }
     }
 
+    /// Sends the override again if a rebuilt ring or a returning member lacks it. One that no longer fits the votes ends.
+    async fn renew_override(&mut self, health: &Health) {
+        let is_ready = self.ring == Ring::Synchronised;
+        let Some(due) = self.overridden.take_if(|overridden| is_ready && overridden.take_due()) else {
+            return;
+        };
+        self.feed(Input::SetExpected { expected: due.votes(), lifetime: due.seconds_left() }).await;
+        if std::mem::take(&mut self.accepted) || due.is_in_force() {
+            self.overridden = Some(due);
+        }
+        self.publish(health).await;
+    }
+
     /// The override has expired: what corosync.conf says counts again, on all members.
     async fn end_override(&mut self) {
         self.overridden = None;
@@ -320,15 +335,13 @@ impl Driver {
         if !same_cluster {
             self.forget_tracked();
         }
-        // The new configuration says what to expect. But who removes the nodes that are missing, one after the other, goes on with
-        // the votes that make it possible.
-        let was_removed = same_node && role.nodes() < self.role.nodes();
-        let carried = self.overridden.take().filter(|_| was_removed);
+        // An override is how a broken cluster gets to change its configuration, so it lasts while it is below that.
+        let configured = role.expected_votes().min(self.role.expected_votes());
+        self.overridden.take_if(|overridden| !same_node || overridden.votes() >= configured);
         self.role = role;
         match (&self.role, same_node) {
             (Role::Node(cluster), true) => {
                 let quorum_config = cluster.quorum_config();
-                let expected = quorum_config.expected_votes;
                 let is_new = match (&mut self.device, Device::of(&self.role, &self.daemon.root)) {
                     (Some(device), Some(_)) => {
                         device.reconfigure(cluster);
@@ -339,12 +352,13 @@ impl Driver {
                         true
                     }
                 };
-                self.feed(Input::Reconfigure(quorum_config)).await;
+                let input = match self.overridden {
+                    Some(_) => Input::ReconfigureOverridden(quorum_config),
+                    None => Input::Reconfigure(quorum_config),
+                };
+                self.feed(input).await;
                 if is_new {
                     self.show_ring_to_device();
-                }
-                if let Some(carried) = carried.filter(|carried| carried.votes() < expected) {
-                    self.override_expected(carried.anew()).await;
                 }
             }
             _ => {
@@ -358,6 +372,7 @@ impl Driver {
     async fn lose_ring(&mut self, reason: String) {
         self.attachment = None;
         self.ring = Ring::Absent(reason);
+        self.overridden.iter_mut().for_each(Overridden::suspend);
         self.feed(Input::RingLost).await;
         self.tell_device(qdevice_core::Input::RingLost);
     }
@@ -472,7 +487,8 @@ impl Driver {
     async fn publish(&mut self, health: &Health) {
         let count = self.engine.as_ref().map(Votequorum::status);
         let mut status = self.board.status(&self.role, &self.ring, count.as_ref(), SystemTime::now());
-        status.expected_override = Overridden::follow(&mut self.overridden, &status);
+        status.expected_override =
+            Overridden::follow(&mut self.overridden, &status, self.role.expected_votes());
         status.device = device_status(&self.role, self.device.as_ref(), count.as_ref());
         let before = self.published.current();
         self.metrics.copy(&before, &status);

@@ -1,5 +1,5 @@
-//! The operator's override of the expected votes, as long as it counts: until it expires, until corosync.conf is read again,
-//! or until other votes are expected, such as when nodes return.
+//! The operator's override of the expected votes. It survives changes of corosync.conf, and ends when it expires, when the
+//! missing nodes return or are removed, or when other votes are expected.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -14,6 +14,10 @@ pub(crate) struct Overridden {
     ends: Option<(Instant, SystemTime)>,
     /// It came back in the order of the ring, and counts.
     in_force: bool,
+    /// It must be sent again: the ring was rebuilt, or has new members.
+    is_due: bool,
+    /// It was in force in a ring that is being rebuilt.
+    is_suspended: bool,
 }
 
 impl Overridden {
@@ -21,10 +25,17 @@ impl Overridden {
     pub(crate) fn new(votes: u32, lifetime: Option<Duration>) -> Self {
         let (now, since) = (Instant::now(), SystemTime::now());
         let end = |lifetime| Some((now.checked_add(lifetime)?, since.checked_add(lifetime)?));
-        Self { votes, since, ends: lifetime.and_then(end), in_force: false }
+        Self {
+            votes,
+            since,
+            ends: lifetime.and_then(end),
+            in_force: false,
+            is_due: false,
+            is_suspended: false,
+        }
     }
 
-    /// What another member says to all in this message, if that is an override with an end.
+    /// What another member says to all in this message, if that is an override.
     pub(crate) fn told(message: &[u8]) -> Option<Self> {
         match Message::from_wire(message) {
             Ok(Message::Reconfigure(Reconfigure {
@@ -32,7 +43,10 @@ impl Overridden {
                 value,
                 lifetime: lifetime @ 1..,
                 ..
-            })) => Some(Self::new(value, Some(Duration::from_secs(lifetime.into())))),
+            })) => Some(Self::new(
+                value,
+                (lifetime < LIFETIME_MAX).then(|| Duration::from_secs(lifetime.into())),
+            )),
             _ => None,
         }
     }
@@ -42,15 +56,26 @@ impl Overridden {
         self.votes
     }
 
-    /// For how long it still counts, for the others; 0: without an end.
+    /// For how long it still counts, for the others. [`LIFETIME_MAX`] stands for no end, since 0 would not mark it as an override.
     pub(crate) fn seconds_left(&self) -> u32 {
         let left = self.ends.map(|(ends, _)| ends.saturating_duration_since(Instant::now()));
-        left.map_or(0, |left| u32::try_from(left.as_secs()).unwrap_or(LIFETIME_MAX).clamp(1, LIFETIME_MAX))
+        let seconds = |left: Duration| u32::try_from(left.as_secs()).unwrap_or(u32::MAX);
+        left.map_or(LIFETIME_MAX, |left| seconds(left).clamp(1, LIFETIME_MAX - 1))
     }
 
-    /// The same, to be put in force once more.
-    pub(crate) fn anew(self) -> Self {
-        Self { in_force: false, ..self }
+    /// The ring is being rebuilt, as a new transport requires. The override is restored in the next one.
+    pub(crate) fn suspend(&mut self) {
+        (self.in_force, self.is_due, self.is_suspended) = (false, true, true);
+    }
+
+    /// Whether it counts now.
+    pub(crate) fn is_in_force(&self) -> bool {
+        self.in_force
+    }
+
+    /// Whether it must be sent again; true only once.
+    pub(crate) fn take_due(&mut self) -> bool {
+        std::mem::take(&mut self.is_due)
     }
 
     /// When it expires.
@@ -58,16 +83,30 @@ impl Overridden {
         self.ends.map(|(ends, _)| ends)
     }
 
-    /// Lets go of an override that does not count any more; gives what is to be told of one that does.
-    pub(crate) fn follow(kept: &mut Option<Self>, status: &QuorumStatus) -> Option<ExpectedOverride> {
+    /// Lets go of an override that does not count any more; gives what is to be told of one that does. `configured` are the
+    /// expected votes of corosync.conf.
+    pub(crate) fn follow(
+        kept: &mut Option<Self>,
+        status: &QuorumStatus,
+        configured: u32,
+    ) -> Option<ExpectedOverride> {
         let overridden = kept.as_mut()?;
-        let counts = status.expected_votes == overridden.votes;
+        let expected = status.expected_votes;
+        let have_some_returned =
+            overridden.votes < expected && expected == status.total_votes && expected < configured;
+        if overridden.in_force && have_some_returned {
+            // Sending it again would count as the operator's consent to go on without the last writers.
+            (overridden.votes, overridden.is_due) = (expected, status.changing_rule.is_none());
+        }
+        let counts = expected == overridden.votes;
         if overridden.in_force && !counts {
-            tracing::info!(expected_votes = status.expected_votes, "the expected votes override has ended");
+            tracing::info!(expected_votes = expected, "the expected votes override has ended");
             *kept = None;
             return None;
         }
+        overridden.is_suspended &= !counts;
         overridden.in_force = counts;
+        let counts = counts || overridden.is_suspended;
         counts.then(|| ExpectedOverride {
             expected_votes: overridden.votes,
             since: Some(overridden.since.into()),
@@ -87,11 +126,30 @@ mod tests {
     #[test]
     fn an_override_counts_once_it_came_back_and_until_other_votes_are_expected() {
         let mut kept = Some(Overridden::new(1, Some(Duration::from_secs(60))));
-        assert_eq!(Overridden::follow(&mut kept, &expecting(4)), None, "not yet");
-        let told = Overridden::follow(&mut kept, &expecting(1)).unwrap();
+        assert_eq!(Overridden::follow(&mut kept, &expecting(4), 4), None, "not yet");
+        let told = Overridden::follow(&mut kept, &expecting(1), 4).unwrap();
         assert!(told.expected_votes == 1 && told.expires.is_some());
-        assert_eq!(Overridden::follow(&mut kept, &expecting(4)), None, "the others are back");
+        assert_eq!(Overridden::follow(&mut kept, &expecting(4), 4), None, "the others are back");
         assert!(kept.is_none());
+    }
+
+    #[test]
+    fn an_override_rises_with_returning_nodes_until_all_are_back() {
+        let present = |votes| QuorumStatus { total_votes: votes, ..expecting(votes) };
+        let mut kept = Some(Overridden::new(1, None));
+        let mut follow =
+            |votes| Overridden::follow(&mut kept, &present(votes), 4).map(|it| it.expected_votes);
+        assert_eq!([1, 2, 3, 4].map(&mut follow), [Some(1), Some(2), Some(3), None]);
+    }
+
+    #[test]
+    fn a_suspended_override_is_still_reported_and_is_sent_again_once() {
+        let mut kept = Some(Overridden::new(1, None));
+        Overridden::follow(&mut kept, &expecting(1), 2);
+        kept.as_mut().unwrap().suspend();
+        assert!(Overridden::follow(&mut kept, &expecting(2), 2).is_some());
+        let kept = kept.as_mut().unwrap();
+        assert!(kept.take_due() && !kept.take_due());
     }
 
     #[test]
@@ -103,6 +161,8 @@ mod tests {
         let (told_end, end) = (told.ends().unwrap(), ours.ends().unwrap());
         let apart = end.saturating_duration_since(told_end) + told_end.saturating_duration_since(end);
         assert!(told.votes() == 2 && apart < Duration::from_secs(5), "{told:?}");
+        let endless = change(Overridden::new(2, None).seconds_left());
+        assert_eq!(Overridden::told(&endless.to_wire()).unwrap().ends(), None);
         // From corosync, or of a changed configuration.
         assert!(Overridden::told(&change(0).to_wire()).is_none());
     }

@@ -118,7 +118,7 @@ fn missing(status: &QuorumStatus) -> Vec<String> {
 fn note(node: &LocalNode, caller: &str, votes: u32, missing: &[String], after: &QuorumStatus) -> String {
     let until = match expires(after) {
         Some(end) => format!("until {} (Unix seconds)", end.seconds),
-        None => "until the next restart or configuration change".to_owned(),
+        None => "until the next restart".to_owned(),
     };
     let missing = if missing.is_empty() { "none".to_owned() } else { missing.join(", ") };
     format!("expected votes set to {votes} on '{}' by {caller}, {until}; missing: {missing}", node.name)

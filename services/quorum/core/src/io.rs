@@ -44,6 +44,8 @@ pub enum Input {
     },
     /// The configuration was read again.
     Reconfigure(QuorumConfig),
+    /// The same under an operator's override: the expected votes stay as they are.
+    ReconfigureOverridden(QuorumConfig),
     /// The operator ends the wait for all nodes, in the whole ring.
     CancelWaitForAll,
     /// This node is about to leave for good; with `allow_downscale` the others expect its votes no more.

@@ -118,7 +118,10 @@ impl Votequorum {
             Input::SyncAborted => {}
             Input::RingLost => self.lose_ring(),
             Input::SetExpected { expected, lifetime } => self.set_expected(expected, lifetime),
-            Input::Reconfigure(config) => self.reconfigure(config),
+            Input::Reconfigure(config) => self.reconfigure(config, None),
+            Input::ReconfigureOverridden(config) => {
+                self.reconfigure(config, Some(self.nodes.own().expected_votes));
+            }
             Input::CancelWaitForAll => self.multicast_change(Parameter::CancelWaitForAll, 0),
             Input::Leave => self.leave(),
             Input::Device { ring, vote } => self.hear_device(ring, vote),
@@ -247,7 +250,7 @@ impl Votequorum {
 
     /// Takes the new configuration and tells the others what it changes for them. Source: corosync sends
     /// the same after a reload.
-    fn reconfigure(&mut self, config: QuorumConfig) {
+    fn reconfigure(&mut self, config: QuorumConfig, overridden: Option<u32>) {
         let starts_to_wait = config.wait_for_all && !self.config.wait_for_all;
         self.config = config;
         if starts_to_wait || !self.config.wait_for_all {
@@ -257,8 +260,8 @@ impl Votequorum {
             self.last_man_standing.cancel();
         }
         self.register_device();
-        self.expected_barrier = self.config.expected_votes;
-        let (votes, expected) = (self.config.votes, self.configured_expected());
+        self.expected_barrier = overridden.unwrap_or(self.config.expected_votes);
+        let (votes, expected) = (self.config.votes, overridden.unwrap_or(self.configured_expected()));
         let old = *self.nodes.own();
         let own = self.nodes.own_mut();
         (own.votes, own.expected_votes) = (votes, expected);
