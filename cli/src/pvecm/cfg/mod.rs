@@ -1,6 +1,7 @@
 //! `pvecm cfg`: the config store (`/etc/pve`).
 
 pub(super) mod backup;
+mod conf_outcome;
 mod conflicts;
 mod diff;
 mod entry;

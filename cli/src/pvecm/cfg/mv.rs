@@ -2,7 +2,10 @@
 
 use quorate_proto::config::v1::RenameRequest;
 
-use super::entry::Entry;
+use super::{
+    conf_outcome::{self, Outcome},
+    entry::Entry,
+};
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
 /// Rename a file or an empty directory in the config store; an existing file is replaced atomically. Requires quorum.
@@ -17,12 +20,16 @@ pub(super) struct Args {
     /// Destination path
     #[arg(value_name = "TO")]
     to: String,
+    #[command(flatten)]
+    conf: conf_outcome::WaitArgs,
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let outcome = Outcome::expect(&args.conf, client, &args.to).await;
     let request =
         client.request(RenameRequest { from: args.from, to: args.to, request_id: Default::default() });
     let answer = client.config().rename(request).await.map_err(client.failure())?.into_inner();
+    Outcome::wait(outcome, client).await?;
     out.answer(&Entry::of(answer.entry)?, String::new)?;
     Ok(Exit::Success)
 }

@@ -6,9 +6,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate_formats::{datacenter, paths::DATACENTER_CFG};
 use quorate_proto::config::v1::PutRequest;
 
-use super::entry::Entry;
+use super::{
+    conf_outcome::{self, Outcome},
+    entry::Entry,
+};
 use crate::{client::Client, error::Error, exit::Exit, output::Output};
 
 /// The most that a call can carry: far more than a file may have, which the daemon decides.
@@ -16,7 +20,8 @@ const READ_MAX: u64 = 4 << 20;
 
 /// Create or replace a file in the config store.
 ///
-/// Returns once members with a majority of the votes have it on disk.
+/// Returns once members with a majority of the votes have it on disk. For corosync.conf, it also waits until the nodes
+/// have applied the file, and fails if they roll it back.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -38,6 +43,8 @@ pub(super) struct Args {
     /// Create missing parent directories
     #[arg(long, short)]
     parents: bool,
+    #[command(flatten)]
+    conf: conf_outcome::WaitArgs,
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
@@ -46,6 +53,9 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         return Err(Error::InputTooLong { path: args.file, max: READ_MAX });
     }
     let may_lack_parents = !args.parents && args.path.contains('/');
+    let is_datacenter = args.path.trim_start_matches('/') == DATACENTER_CFG;
+    let mistakes = if is_datacenter { datacenter::mistakes(&content) } else { Vec::new() };
+    let outcome = Outcome::expect(&args.conf, client, &args.path).await;
     let request = client.request(PutRequest {
         path: args.path,
         content: content.into(),
@@ -56,6 +66,10 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     let answer = client.config().put(request).await.map_err(client.failure());
     let answer = answer.map_err(|error| error.hinting_at_parents(may_lack_parents))?.into_inner();
     let entry = Entry::of(answer.entry)?;
+    Outcome::wait(outcome, client).await?;
+    for mistake in mistakes {
+        crate::output::remark("warning", &mistake);
+    }
     out.answer(&entry, || format!("{}: {} bytes, version {}\n", entry.name(), entry.size, entry.version))?;
     Ok(Exit::Success)
 }
