@@ -9,6 +9,7 @@ use std::{
 };
 
 use jiff::ZonedDateTime;
+use quorate_daemon::last_error;
 use quorate_proto::{
     gateway::v1::GetClusterRequest,
     membership::v1::{GetStatusRequest, GetStatusResponse as Ring},
@@ -156,6 +157,9 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     }
     overridden.iter().for_each(|notice| remark("note", notice));
     status.removed_transmitting.iter().for_each(|node| remark("warning", &node.text()));
+    if let Some(error) = last_error::read(&client.root().socket("gatewayd")) {
+        remark("warning", &format!("other nodes and the web UI cannot reach this node: {error}"));
+    }
     configuration_notes(client).await;
     Ok(if status.quorum.quorate { Exit::Success } else { Exit::NotQuorate })
 }

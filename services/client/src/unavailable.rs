@@ -1,7 +1,7 @@
 //! Explains why a daemon of this node does not respond, as far as that can be seen from outside.
 
 use corosync_conf::ClusterConf;
-use quorate_daemon::{Root, status};
+use quorate_daemon::{Root, last_error, status};
 use quorate_types::Reason;
 use tonic::{Code, Status};
 
@@ -11,6 +11,9 @@ pub fn message(root: &Root, daemon: &str, why: &str) -> String {
     let what = format!("{daemon} is not responding on this node ({why})");
     if let Some(errors) = broken_conf(root) {
         return format!("{what}: {errors}");
+    }
+    if let Some(error) = last_error::read(&root.socket(daemon)) {
+        return format!("{what}; it exited with: {error}");
     }
     let log = root.log(daemon);
     let log = if log.exists() { log.display().to_string() } else { "its log".to_owned() };
@@ -58,7 +61,7 @@ pub fn broken_conf(root: &Root) -> Option<String> {
     let list = errors.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
     Some(format!(
         "{} is invalid, so this node's daemons cannot start: {list}; correct it or copy it from another node (the \
-         daemons then start within 30 s)",
+         daemons then start by themselves)",
         path.display()
     ))
 }
@@ -85,6 +88,15 @@ mod tests {
         let text = message(&root, "configd", "Connection refused");
         assert!(text.starts_with("configd is not responding on this node (Connection refused)"), "{text}");
         assert!(text.ends_with("var/log/quorate/configd.log"), "{text}");
+    }
+
+    #[test]
+    fn a_daemon_that_exited_with_an_error_is_quoted() {
+        let (_dir, root) = root(None);
+        std::fs::create_dir_all(root.run_dir()).unwrap();
+        last_error::record(&root, "configd", "the store is corrupt");
+        let text = message(&root, "configd", "Connection refused");
+        assert!(text.ends_with("it exited with: the store is corrupt"), "{text}");
     }
 
     #[test]

@@ -83,7 +83,9 @@ pub fn listen(path: &Path) -> Result<UnixListener, ListenError> {
         listener.set_nonblocking(true)?;
         UnixListener::from_std(listener)
     };
-    bind().map_err(|source| ListenError::Bind { path: path.to_owned(), source })
+    let listener = bind().map_err(|source| ListenError::Bind { path: path.to_owned(), source })?;
+    crate::last_error::clear(path);
+    Ok(listener)
 }
 
 fn remove_stale(path: &Path) -> Result<(), ListenError> {

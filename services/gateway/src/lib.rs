@@ -26,7 +26,11 @@ pub mod pki;
 pub mod proxy;
 pub mod web;
 
-use std::{net::SocketAddr, sync::Arc, time::SystemTime};
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::SystemTime,
+};
 
 use axum::Router;
 use quorate_daemon::{Daemon, Failure, Tasks};
@@ -36,7 +40,7 @@ use quorate_pki::{
     identity::{self, IdentityStore},
 };
 use quorate_proto::gateway::v1::access_service_server::AccessServiceServer;
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::UnixListener;
 use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 
@@ -51,7 +55,7 @@ use crate::{
         daemons::Daemons,
         health::NodeHealth,
         limits::{self, Limits},
-        listen::{self, Port},
+        ports::Ports,
         remote::Peers,
         router::Proxy,
         serve,
@@ -68,8 +72,8 @@ pub struct Gateway {
     router: Router,
     metrics: Router,
     socket: UnixListener,
-    port: TcpListener,
-    metrics_port: Option<TcpListener>,
+    /// Or why they are not bound yet.
+    ports: Result<Ports, String>,
     tls: Arc<ServerTls>,
     limits: Limits,
 }
@@ -82,27 +86,27 @@ pub fn main() -> std::process::ExitCode {
 /// Builds and runs the daemon until its shutdown.
 ///
 /// # Errors
-/// If a port or the socket cannot be bound, the key or certificate is unusable, or a task fails.
+/// If the socket cannot be bound, the key or certificate is unusable, or a task fails.
 pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     Ok(Gateway::build(daemon).await?.run().await?)
 }
 
 impl Gateway {
-    /// Loads the TLS identity and binds the socket and the ports.
+    /// Loads the TLS identity and binds the socket, and the ports if it can.
     ///
     /// # Errors
     /// See [`run`].
     pub async fn build(daemon: Daemon) -> Result<Self, Failure> {
-        let address = daemon.node.resolve_address().await?;
-        let node_toml = daemon.root.node_toml();
-        let port = SocketAddr::new(address, daemon.node.gateway_port);
-        let port = listen::bind(port, Port::Gateway, &node_toml).await?;
-        let metrics_port = match daemon.node.metrics_listen {
-            Some(address) => Some(listen::bind(address, Port::Metrics, &node_toml).await?),
-            None => None,
+        let ports = Ports::bind(&daemon).await;
+        let address = match &ports {
+            Ok(ports) => ports.tls.local_addr()?,
+            Err(_) => {
+                let address = daemon.node.resolve_address().await.unwrap_or(Ipv4Addr::LOCALHOST.into());
+                SocketAddr::new(address, daemon.node.gateway_port)
+            }
         };
         let socket = quorate_daemon::listen::listen(&daemon.socket())?;
-        let node = local_node(&daemon, port.local_addr()?)?;
+        let node = local_node(&daemon, address)?;
         let tls = Arc::new(ServerTls::new(node.clone())?);
         let proxy = proxy(&daemon, &node);
         Ok(Self {
@@ -112,8 +116,7 @@ impl Gateway {
             daemon,
             node,
             socket,
-            port,
-            metrics_port,
+            ports,
             limits: Limits::for_descriptors(limits::raise_descriptor_limit()),
         })
     }
@@ -121,9 +124,9 @@ impl Gateway {
     /// The address of the TLS port.
     ///
     /// # Errors
-    /// If `getsockname` fails.
+    /// If the port is not bound yet.
     pub fn address(&self) -> std::io::Result<SocketAddr> {
-        self.port.local_addr()
+        self.ports.as_ref().map_err(|why| std::io::Error::other(why.clone()))?.tls.local_addr()
     }
 
     /// Serves until the daemon's shutdown.
@@ -135,24 +138,26 @@ impl Gateway {
         let mut tasks = Tasks::new(shutdown.clone());
         tracing::info!(
             socket = %self.daemon.socket().display(),
-            port = ?self.port.local_addr().ok(),
+            port = ?self.address().ok(),
             metrics = ?self.daemon.node.metrics_listen,
             fingerprint = %Fingerprint::of(&self.node.identity.current().chain[0]),
             limits = ?self.limits,
             "serving"
         );
         self.daemon.manager.ready();
-        let (router, tls) = (self.router.clone(), self.tls.clone());
-        let remote = serve::tls_calls(router, self.port, tls, self.limits, shutdown.clone());
-        tasks.spawn("tls-calls", remote);
+        let (daemon, router, tls) = (self.daemon.clone(), self.router.clone(), self.tls.clone());
+        let (ports, metrics, limits) = (self.ports, self.metrics, self.limits);
+        tasks.spawn("tcp-ports", async move {
+            let Some(ports) = Ports::wait(&daemon, ports).await else { return };
+            let metrics = async {
+                if let Some(port) = ports.metrics {
+                    serve::metrics(metrics, port, limits.for_metrics(), daemon.shutdown.clone()).await;
+                }
+            };
+            tokio::join!(serve::tls_calls(router, ports.tls, tls, limits, daemon.shutdown.clone()), metrics);
+        });
         let local = serve::local_calls(self.router, self.socket, shutdown.clone());
         tasks.spawn("socket-calls", local);
-        if let Some(port) = self.metrics_port {
-            tasks.spawn(
-                "metrics",
-                serve::metrics(self.metrics, port, self.limits.for_metrics(), shutdown.clone()),
-            );
-        }
         tasks.spawn("browser-certificate", self.tls.follow_browser_certificate(shutdown.clone()));
         expiry::register(&self.daemon.metrics, self.node.identity.clone());
         tasks.spawn(

@@ -79,14 +79,10 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     metrics::register(&daemon.metrics, &ring);
 
     let mut tasks = Tasks::new(daemon.shutdown.clone());
-    match config {
-        Ok(config) => _ = ring.configure(config).await?,
-        Err(error) => {
-            unusable::tell(&ring, &error).await;
-            let told = quorate_daemon::telemetry::chain(&error);
-            let mended = unusable::follow(ring.clone(), source.clone(), told, daemon.shutdown.clone());
-            tasks.spawn("mended-conf", mended);
-        }
+    if let Err(obstacle) = unusable::bring_up(&ring, config).await? {
+        unusable::tell(&ring, &obstacle).await;
+        let mended = unusable::follow(ring.clone(), source.clone(), obstacle, daemon.shutdown.clone());
+        tasks.spawn("mended-conf", mended);
     }
     tasks.spawn("grpc", server.serve(daemon.shutdown.clone()));
     tasks.spawn("health", report_health(ring.clone(), health, daemon.shutdown.clone()));

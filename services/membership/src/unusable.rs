@@ -1,5 +1,5 @@
 //! A corosync.conf that cannot be used when the daemon starts: the log says why, the daemon answers without a ring, and the ring
-//! comes up as soon as the file is mended or its names resolve.
+//! comes up as soon as the file is mended, its names resolve, or its addresses can be bound.
 //!
 //! corosync ends instead. It says the same for a nodelist that is missing and for one whose addresses do not resolve;
 //! operators look for these words, so they stand in the log before the cause.
@@ -27,10 +27,44 @@ const LOOK: Duration = Duration::from_millis(500);
 /// Looks after which an unchanged file is tried again: a resolver may know its names by now.
 const TRY_AGAIN: u32 = 10;
 
+/// Why there is no ring.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Obstacle {
+    why: String,
+    leaves_votes_unknown: bool,
+    /// The file is fine, but a socket cannot be bound. That is cheap to retry.
+    is_bind: bool,
+}
+
+/// Brings the ring up with what was `loaded`, or returns what an operator must correct first.
+///
+/// # Errors
+/// Any other error of the ring.
+pub(crate) async fn bring_up(
+    ring: &RingHandle,
+    loaded: Result<Option<RingConfig>, ConfigError>,
+) -> Result<Result<Option<RingConfig>, Obstacle>, Error> {
+    let config = match loaded {
+        Ok(config) => config,
+        Err(error) => {
+            let leaves_votes_unknown = error.leaves_votes_unknown();
+            return Ok(Err(Obstacle { why: chain(&error), leaves_votes_unknown, is_bind: false }));
+        }
+    };
+    match ring.configure(config.clone()).await {
+        Ok(_) => Ok(Ok(config)),
+        Err(error @ (Error::Bind { .. } | Error::Links(_) | Error::Crypto(_))) => {
+            let is_bind = matches!(error, Error::Bind { .. });
+            Ok(Err(Obstacle { why: chain(&error), leaves_votes_unknown: false, is_bind }))
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Tells the log and whoever asks why there is no ring.
-pub(crate) async fn tell(ring: &RingHandle, error: &ConfigError) {
-    let why = chain(error);
-    if error.leaves_votes_unknown() {
+pub(crate) async fn tell(ring: &RingHandle, obstacle: &Obstacle) {
+    let why = &obstacle.why;
+    if obstacle.leaves_votes_unknown {
         AS_COROSYNC.iter().for_each(|line| tracing::error!("{line}"));
         tracing::error!("cause: {why}");
     } else {
@@ -47,7 +81,7 @@ pub(crate) async fn tell(ring: &RingHandle, error: &ConfigError) {
 pub(crate) async fn follow(
     ring: RingHandle,
     source: ConfigSource,
-    mut told: String,
+    mut told: Obstacle,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let path = source.path();
@@ -58,7 +92,7 @@ pub(crate) async fn follow(
             () = sleep(LOOK) => looks += 1,
         }
         let now = read(&path);
-        if now == seen && looks < TRY_AGAIN {
+        if now == seen && looks < TRY_AGAIN && !told.is_bind {
             continue;
         }
         (seen, looks) = (now, 0);
@@ -66,19 +100,18 @@ pub(crate) async fn follow(
             // Somebody had the file read again.
             break;
         }
-        match load(&source).await? {
+        match bring_up(&ring, load(&source).await?).await? {
             Ok(config) => {
                 tracing::info!("corosync.conf can be used now");
-                ring.configure(config.clone()).await?;
                 if let Some(config) = config {
                     // Who counts the votes may have read the file as it was: it is told to read it again.
                     ring.configure_in_place(config).await?;
                 }
                 break;
             }
-            Err(error) if chain(&error) != told => {
-                told = chain(&error);
-                tell(&ring, &error).await;
+            Err(obstacle) if obstacle != told => {
+                told = obstacle;
+                tell(&ring, &told).await;
             }
             Err(_) => {}
         }

@@ -25,6 +25,9 @@ const GRACE_OF_GUESTS: Duration = Duration::from_secs(1800);
 /// The same for had, which gives its guests 100 s. Source: `TimeoutStopSec` of quorate-had.service.
 const GRACE_OF_HA: Duration = Duration::from_secs(120);
 
+/// How often corosync.conf is read while a daemon waits for its restart.
+const CONF_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// One daemon of the node.
 #[derive(Debug)]
 pub(crate) struct Daemon {
@@ -72,12 +75,27 @@ impl Daemon {
     pub(crate) async fn supervise(self, stop: CancellationToken) {
         let mut restarts = Restarts::new();
         loop {
-            let started = Instant::now();
+            let (started, conf) = (Instant::now(), self.conf());
             let Some(status) = self.run_once(&stop).await else { return };
             let code = status.and_then(|status| status.code());
             let pause = restarts.pause(started.elapsed(), code);
             self.tell(status, pause);
-            if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+            let paused = tokio::time::timeout(pause, self.conf_changes(conf));
+            if stop.run_until_cancelled(paused).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    fn conf(&self) -> Option<Vec<u8>> {
+        std::fs::read(self.root.corosync_conf()).ok()
+    }
+
+    /// Ends when corosync.conf differs from `seen`, which may be the correction that the daemon needs.
+    async fn conf_changes(&self, seen: Option<Vec<u8>>) {
+        loop {
+            tokio::time::sleep(CONF_POLL_INTERVAL).await;
+            if self.conf() != seen {
                 return;
             }
         }

@@ -7,6 +7,7 @@
 //! | [`token`] | join tokens and their stored records |
 //! | [`fingerprint`], [`tls`] | certificate pinning, and the TLS configuration of both sides |
 //! | [`nodes`], [`peer`] | finding another node's gateway, and connecting to it |
+//! | [`validity`] | diagnosing a connection that fails because of a wrong clock |
 //! | [`paths`] | where the config store keeps certificates and gateway addresses |
 
 pub mod ca;
@@ -17,3 +18,4 @@ pub mod paths;
 pub mod peer;
 pub mod tls;
 pub mod token;
+pub mod validity;

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use corosync_conf::Node;
 use futures_util::future::join_all;
 use quorate_daemon::client::deadline;
+use quorate_pki::validity;
 use quorate_proto::gateway::v1::{
     ExamineNodeRequest, NodeFacts, diagnostics_service_client::DiagnosticsServiceClient,
 };
@@ -37,12 +38,23 @@ pub(super) async fn all(node: &LocalNode, proposed: &str) -> Vec<NodeReport> {
         }
     };
     let remote = members.iter().filter(|member| member.name != node.name).map(|member| async move {
-        let answer = query(node, member, proposed).await;
+        let answer = match query(node, member, proposed).await {
+            Err(failure @ NodeFailure::Unreachable(_)) => {
+                Err(diagnose(node, member).await.unwrap_or(failure))
+            }
+            answer => answer,
+        };
         NodeReport { name: member.name.to_string(), addresses: addresses(member), answer }
     });
     let (local, mut reports) = tokio::join!(local, join_all(remote));
     reports.push(local);
     reports
+}
+
+/// A wrong clock, if that is why a member cannot be reached.
+async fn diagnose(node: &LocalNode, member: &Node) -> Option<NodeFailure> {
+    let address = node.gateway_of(member.name.as_str()).await?;
+    validity::diagnose_member(&node.identity.current(), &address).await.map(NodeFailure::Validity)
 }
 
 async fn query(node: &LocalNode, member: &Node, proposed: &str) -> Result<NodeResponse, NodeFailure> {

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use quorate_pki::validity::ValidityFault;
 use quorate_proto::{
     firewall::v1 as firewall,
     gateway::v1::{Finding, NodeFacts},
@@ -42,6 +43,8 @@ pub(super) struct NodeReport {
 pub(super) enum NodeFailure {
     /// Its gateway did not respond, or rejected the call.
     Unreachable(String),
+    /// One of the two nodes rejects the dates of the other's certificate.
+    Validity(ValidityFault),
     /// Its gateway responded, but its clusterd did not.
     ClusterdDown(String),
 }
@@ -76,7 +79,13 @@ pub(super) fn evaluate(reports: &[NodeReport], now: SystemTime) -> Vec<Finding> 
                 Reason::NodeUnreachable,
                 &node.name,
                 format!("its gateway did not respond: {why}"),
-                "start the node, or open TCP 8006 between the nodes; if it is gone, run 'pvecm delnode'",
+                "check that the node is running and that TCP 8006 is open between the nodes; 'pvecm doctor' on it names its own faults",
+            )),
+            Err(NodeFailure::Validity(fault)) => found.push(finding(
+                if *fault == ValidityFault::PeerExpired { Reason::CertificateExpires } else { Reason::ClockSkew },
+                &node.name,
+                format!("it was not examined: {fault}"),
+                "set the clock that is wrong, and run a time service (chrony) on all nodes",
             )),
             Err(NodeFailure::ClusterdDown(why)) => found.push(finding(
                 Reason::DaemonNotServing,
@@ -145,11 +154,14 @@ fn of_node(node: &NodeReport, answer: &NodeResponse, now: SystemTime, found: &mu
         );
     }
     if !facts.cluster_conf.is_empty() && facts.local_conf != facts.cluster_conf {
-        let reason = "etc/corosync/corosync.conf differs from the cluster's corosync.conf".to_owned();
+        let mut reason = "etc/corosync/corosync.conf differs from the cluster's corosync.conf".to_owned();
+        if !facts.conf_difference.is_empty() {
+            reason = format!("{reason}: {}", facts.conf_difference);
+        }
         add(
             Reason::ConfDiffers,
             reason,
-            "increment config_version in the cluster's file; every node then rewrites its local copy",
+            "give the copy that is right the highest config_version; it then replaces all others",
         );
     }
     of_host(facts, now, &mut add);
@@ -249,7 +261,7 @@ fn between(nodes: &[&NodeFacts], found: &mut Vec<Finding>) {
     let confs = groups(confs.map(|node| (node.local_conf.as_str(), node.name.as_str())));
     if confs.len() > 1 {
         let way_out =
-            "increment config_version in the cluster's file; without quorum, copy one file to all nodes";
+            "give the copy that is right the highest config_version; without quorum, copy it to all nodes";
         let reason = listed("local corosync.conf, by the first digits of SHA-256:", &confs);
         found.push(finding(Reason::ConfDiffersBetweenNodes, "", reason, way_out));
     }
@@ -389,6 +401,9 @@ mod tests {
         let found = evaluate(&nodes, now());
         assert_eq!((found.len(), found[0].node.as_str()), (1, "n2"));
         assert!(!found[0].way_out.is_empty() && found[0].reason.contains("connection refused"));
+        assert!(!found[0].way_out.contains("delnode"), "the cause is unknown");
+        nodes[1].answer = Err(NodeFailure::Validity(ValidityFault::RejectedByPeer));
+        assert_eq!(ids(&nodes), ["CLOCK_SKEW"]);
         nodes[1].answer = Err(NodeFailure::ClusterdDown("connection refused".to_owned()));
         assert_eq!(ids(&nodes), ["DAEMON_NOT_SERVING"]);
     }

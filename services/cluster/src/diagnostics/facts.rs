@@ -23,7 +23,6 @@ use crate::{
     LocalNode,
     corosync::COROSYNC_CONF,
     daemons::READ,
-    files,
     lifecycle::{STATE_DIR, address, overview},
 };
 
@@ -45,10 +44,16 @@ pub(super) async fn collect(node: &LocalNode, proposed: &str) -> NodeFacts {
         sync_time(state_dir.clone()),
     );
     let tree = tree.unwrap_or_default();
+    let tree_synchronised = tree.state() == State::Synchronised;
     let conf = conf.ok().flatten().map(|file| file.text()).unwrap_or_default();
-    let evaluated = if proposed.is_empty() { &conf } else { proposed };
+    let local = node.local_conf();
+    // Without a ring, the file that matters is the one that it fails with.
+    let has_ring = votes.as_ref().is_ok_and(|votes| votes.ring_present);
+    let current = local.as_deref().filter(|_| !has_ring).unwrap_or(&conf);
+    let evaluated = if proposed.is_empty() { current } else { proposed };
     let (missing_addresses, conf_problem) = tokio::join!(missing(node, evaluated), problem(node, evaluated));
-    let local = files::read(&node.root.corosync_conf()).ok().flatten();
+    let copies = tree.conf_state.unwrap_or_default();
+    let difference = copies.differences.into_iter().find(|difference| difference.node == node.name.as_str());
     let identity = node.identity.current();
     let authority = identity.ca().and_then(|ca| CertificateFacts::from_der(ca).ok());
     NodeFacts {
@@ -56,9 +61,9 @@ pub(super) async fn collect(node: &LocalNode, proposed: &str) -> NodeFacts {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         received: Some(received.into()),
         address: node.address.to_string(),
-        local_conf: local.map(|text| digest(&String::from_utf8_lossy(&text))).unwrap_or_default(),
+        local_conf: local.as_deref().map(digest).unwrap_or_default(),
         cluster_conf: if conf.is_empty() { String::new() } else { digest(&conf) },
-        tree_synchronised: tree.state() == State::Synchronised,
+        tree_synchronised,
         tree_version: tree.version,
         tree_checksum: tree.checksum,
         free_bytes: free_bytes(&state_dir),
@@ -70,6 +75,8 @@ pub(super) async fn collect(node: &LocalNode, proposed: &str) -> NodeFacts {
         quorate: votes.is_ok_and(|votes| votes.quorate),
         missing_addresses,
         conf_problem,
+        conf_rollback: copies.rollback.map(|rollback| rollback.description).unwrap_or_default(),
+        conf_difference: difference.map(|difference| difference.description).unwrap_or_default(),
         answered: Some(SystemTime::now().into()),
     }
 }

@@ -7,6 +7,7 @@
 //! | `evaluate` | findings from the facts, without I/O |
 //! | `logins` | users who are denied login |
 //! | `policies` | firewall and HA configuration that is not in effect |
+//! | `rollbacks` | the last rollback of corosync.conf |
 //! | `settings` | ignored and unsupported settings |
 
 mod collect;
@@ -14,6 +15,7 @@ mod evaluate;
 mod facts;
 mod logins;
 mod policies;
+mod rollbacks;
 mod settings;
 
 use std::{sync::Arc, time::SystemTime};
@@ -85,7 +87,9 @@ impl DiagnosticsService for Service {
         let (unsupported, mut warnings) = settings.finish();
         warnings.extend(not_checked);
         findings.extend(unsupported);
-        let nodes = reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();
+        let nodes: Vec<_> =
+            reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();
+        warnings.extend(rollbacks::warnings(&self.node.store, &nodes).await);
         Ok(Response::new(ExamineClusterResponse { nodes, findings, warnings }))
     }
 }

@@ -1,6 +1,8 @@
 //! `GetCluster` and `GetNode`.
 
+use corosync_conf::ClusterConf;
 use quorate_client::unavailable;
+use quorate_daemon::last_error;
 use quorate_pki::{
     ca::{self, CertificateFacts},
     paths,
@@ -16,7 +18,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::host_load;
 use crate::{
-    LocalNode,
+    LocalNode, corosync,
     error::{Error, Result},
 };
 
@@ -25,7 +27,12 @@ use crate::{
 /// # Errors
 /// `CONFIGURATION_INVALID` if the local corosync.conf cannot be parsed.
 pub async fn cluster(node: &LocalNode) -> Result<GetClusterResponse> {
-    let Some(conf) = node.cluster_conf().await else {
+    let mut conf = node.cluster_conf().await;
+    if conf.is_none() && corosync::ring_obstacle(node).await.is_some() {
+        // Not standalone: the store cannot get the cluster's file without a ring.
+        conf = node.local_conf().and_then(|text| ClusterConf::parse(&text).ok());
+    }
+    let Some(conf) = conf else {
         return match unavailable::broken_conf(&node.root) {
             Some(why) => Err(Error::new(Code::FailedPrecondition, Reason::ConfigurationInvalid, why)),
             None => Ok(GetClusterResponse::default()),
@@ -69,11 +76,12 @@ pub async fn node(node: &LocalNode) -> GetNodeResponse {
         daemons.push(match node.daemons.health(daemon).await {
             Ok(ServingStatus::Serving) => state(daemon, Ok(())),
             Ok(_) => state(daemon, Err(why_not(node, daemon).await)),
-            Err(error) => state(daemon, Err(unreachable(&error))),
+            Err(error) => state(daemon, Err(unreachable(node, daemon, &error))),
         });
     }
-    // The call has passed through both.
-    daemons.extend(["gatewayd", crate::NAME].map(|daemon| state(daemon, Ok(()))));
+    // The call has passed through both, but the gateway may lack its TCP port.
+    daemons.push(state("gatewayd", last_error::read(&node.root.socket("gatewayd")).map_or(Ok(()), Err)));
+    daemons.push(state(crate::NAME, Ok(())));
     GetNodeResponse {
         node_name: node.name.to_string(),
         daemons,
@@ -87,8 +95,9 @@ fn state(name: &str, serving: Result<(), String>) -> DaemonState {
     DaemonState { name: name.to_owned(), serving: reason.is_none(), reason: reason.unwrap_or_default() }
 }
 
-fn unreachable(error: &Error) -> String {
-    format!("not responding ({})", error.message())
+fn unreachable(node: &LocalNode, daemon: &str, error: &Error) -> String {
+    let cause = unavailable::broken_conf(&node.root).or_else(|| last_error::read(&node.root.socket(daemon)));
+    format!("not responding ({}){}", error.message(), cause.map(|it| format!(": {it}")).unwrap_or_default())
 }
 
 /// Asks a daemon why it is not serving.
@@ -110,6 +119,6 @@ async fn why_not(node: &LocalNode, daemon: &str) -> String {
             _ => store.reason,
         }),
     };
-    let said = said.unwrap_or_else(|error| unreachable(&error));
+    let said = said.unwrap_or_else(|error| unreachable(node, daemon, &error));
     if said.is_empty() { "it reports NOT_SERVING".to_owned() } else { said }
 }

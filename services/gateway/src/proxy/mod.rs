@@ -2,7 +2,7 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `listen.rs`, `serve.rs` | binding the ports; TLS handshakes and HTTP connections |
+//! | `listen.rs`, `ports.rs`, `serve.rs` | binding the ports, with retries; TLS handshakes and HTTP connections |
 //! | `limits.rs`, `connections.rs`, `anonymous.rs` | limits of the ports; connection pools; requests before login |
 //! | `router.rs` | authorization and dispatch |
 //! | `local.rs`, `daemons.rs` | forwarding to this node's daemons |
@@ -20,6 +20,7 @@ pub mod health;
 pub mod limits;
 pub mod listen;
 pub mod local;
+pub mod ports;
 pub mod remote;
 pub mod router;
 pub mod serve;

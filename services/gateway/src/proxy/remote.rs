@@ -11,7 +11,7 @@ use std::{
 
 use http::{HeaderMap, HeaderValue, Request, Response};
 use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER};
-use quorate_pki::{nodes, peer};
+use quorate_pki::{nodes, peer, validity};
 use quorate_types::NodeName;
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
@@ -96,8 +96,20 @@ impl Peers {
     pub async fn forward(&self, node: &NodeName, request: Request<Body>, caller: &Caller) -> Response<Body> {
         match self.try_forward(node, request, caller).await {
             Ok(response) => response,
-            Err(error) => Status::from(error).into_http(),
+            Err(error) => Status::from(self.diagnose(node, error).await).into_http(),
         }
+    }
+
+    /// Replaces the cause of a failed connection if that is a wrong clock.
+    async fn diagnose(&self, node: &NodeName, error: Error) -> Error {
+        if !matches!(error, Error::NodeUnreachable { .. }) {
+            return error;
+        }
+        let Some(address) = nodes::gateway_address(&self.node.store, node.as_str()).await else {
+            return error;
+        };
+        let fault = validity::diagnose_member(&self.node.identity.current(), &address).await;
+        fault.map_or(error, |fault| unreachable(node, &fault.to_string()))
     }
 
     async fn try_forward(

@@ -35,6 +35,8 @@ use crate::{
     view::LinkView,
 };
 
+const NOT_LOCAL: &str =
+    "that address is not on this host: assign it to an interface, or correct ringX_addr in corosync.conf";
 const WAY_OUT: &str = "another program may be using the port, or the address may not be on this host: see \
                        ringX_addr and totem.interface.mcastport in corosync.conf";
 
@@ -234,5 +236,6 @@ impl Transport {
 }
 
 fn bind_failed(address: SocketAddr, source: io::Error) -> Error {
-    Error::Bind { address, way_out: WAY_OUT, source }
+    let way_out = if source.kind() == io::ErrorKind::AddrNotAvailable { NOT_LOCAL } else { WAY_OUT };
+    Error::Bind { address, way_out, source }
 }
