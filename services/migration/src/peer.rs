@@ -12,7 +12,7 @@ use quorate_daemon::{
     Root,
     client::{DaemonChannel, traced},
 };
-use quorate_pki::nodes;
+use quorate_pki::{nodes, validity};
 use quorate_proto::migration::v1::{
     migration_peer_service_client::MigrationPeerServiceClient,
     migration_service_client::MigrationServiceClient,
@@ -110,6 +110,21 @@ impl Peers {
             .keep_alive_timeout(KEEP_ALIVE)
             .connect_with_connector_lazy(connect);
         Ok(traced(channel))
+    }
+
+    /// The error of a call to `node`, with a wrong clock as its cause if that broke the connection.
+    pub(crate) async fn diagnose(&self, node: &str, failed: tonic::Status) -> Error {
+        let fault = async {
+            let (name, config) =
+                (ServerName::try_from(node.to_owned()).ok()?, tls::client(&self.root, &[b"h2"]).ok()?);
+            validity::diagnose(&self.gateway(node).await.ok()?, name, config).await
+        };
+        // Only a status that was created in this process has a source.
+        let is_local = std::error::Error::source(&failed).is_some();
+        match if is_local { fault.await } else { None } {
+            Some(fault) => Error::peer(node, &fault.to_string()),
+            None => failed.into(),
+        }
     }
 
     /// The node's peer service.

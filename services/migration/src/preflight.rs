@@ -334,7 +334,10 @@ async fn check_target(
         return Err(Error::peer(&request.target, why));
     }
     let mut peer = node.peers.migration(&request.target).await?;
-    Ok(peer.inspect(deadline(query, WRITE_TIMEOUT)).await?.into_inner())
+    match peer.inspect(deadline(query, WRITE_TIMEOUT)).await {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status) => Err(node.peers.diagnose(&request.target, status).await),
+    }
 }
 
 /// Whether this node runs guests with KVM by default.
