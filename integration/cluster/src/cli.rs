@@ -34,6 +34,13 @@ pub async fn put(node: &Node, path: &str, content: &str) {
     succeeded(node, &arguments, pipe(node, content, &arguments).await);
 }
 
+/// Writes a corosync.conf that the nodes must roll back, and returns what the writer is told.
+pub async fn put_rolled_back(node: &Node, conf: &str) -> String {
+    let said = pipe(node, conf, &["cfg", "put", "corosync.conf"]).await;
+    assert!(said.code == Some(255) && said.err.contains("error[CONF_ROLLED_BACK]"), "{said:?}");
+    said.err
+}
+
 fn succeeded(node: &Node, arguments: &[&str], said: Said) -> String {
     let Said { out, err, code } = said;
     assert_eq!(code, Some(0), "{}: pvecm {arguments:?} printed {out:?} and {err:?}", node.name());

@@ -5,13 +5,13 @@ use std::{fs, net::UdpSocket, path::Path, process::Command};
 use cluster_tests::{Lab, cli, mount, wait};
 use playground::Node;
 
-fn with_version(conf: &str, version: u64) -> String {
+pub(crate) fn with_version(conf: &str, version: u64) -> String {
     let old = conf.lines().find(|line| line.contains("config_version")).expect("every file has a version");
     conf.replace(old, &format!("  config_version: {version}"))
 }
 
 /// Waits until the local file of a node has this version, and gives its text.
-async fn local_version(node: &Node, version: u64) -> String {
+pub(crate) async fn local_version(node: &Node, version: u64) -> String {
     let line = format!("config_version: {version}\n");
     wait::until(&format!("{}: {line}", node.name()), async || {
         let text = fs::read_to_string(node.root().corosync_conf()).map_err(|error| error.to_string())?;
@@ -21,7 +21,7 @@ async fn local_version(node: &Node, version: u64) -> String {
 }
 
 /// Waits until every node uses the file that the tree has, with this version.
-async fn all_use(lab: &Lab, version: u64) {
+pub(crate) async fn all_use(lab: &Lab, version: u64) {
     let text = local_version(lab.node(1), version).await;
     for node in lab.all() {
         assert_eq!(local_version(node, version).await, text, "{}", node.name());
@@ -43,7 +43,7 @@ fn ever_used(node: &Node, version: u64) -> bool {
     log.lines().any(is_it)
 }
 
-async fn cluster_log_says(node: &Node, words: &[&str]) {
+pub(crate) async fn cluster_log_says(node: &Node, words: &[&str]) {
     wait::until(&format!("{words:?} in the cluster log"), async || {
         let said = cli::pvecm(node, &["log"]).await;
         if words.iter().all(|word| said.out.contains(word)) { Ok(()) } else { Err(said.out) }
@@ -59,7 +59,8 @@ async fn what_one_member_cannot_use_no_member_uses() {
     fs::remove_file(lab.node(2).root().authkey()).expect("there is a key");
     let bad = with_version(&conf, 100).replace("secauth: on", "secauth: on\n  crypto_hash: sha512");
 
-    cli::put(lab.node(1), "corosync.conf", &bad).await;
+    let told = cli::put_rolled_back(lab.node(3), &bad).await;
+    assert!(told.contains("config_version 100 was rolled back") && told.contains("authkey"), "{told}");
 
     // The file before comes back with the next version; hp2 needs its key for that.
     cluster_log_says(lab.node(3), &["config_version 100 was rolled back", "authkey"]).await;
@@ -77,14 +78,28 @@ async fn a_file_that_breaks_the_ring_goes_away_by_itself() {
     let bad = with_version(&conf, 100).replace("linknumber: 0", slow);
     assert!(bad.contains("mcastport"), "{bad}");
 
-    cli::put(lab.node(1), "corosync.conf", &bad).await;
-    local_version(lab.node(1), 100).await;
+    let told = cli::put_rolled_back(lab.node(1), &bad).await;
+    assert!(told.contains("the ring did not re-form") && ever_used(lab.node(1), 100), "{told}");
 
     all_use(&lab, 101).await;
     lab.settled(&lab.all()).await;
     cluster_log_says(lab.node(1), &["config_version 100 was rolled back", "restored as version 101"]).await;
     let back = cli::done(lab.node(2), &["cfg", "get", "corosync.conf"]).await;
     assert!(!back.contains("mcastport"), "{back}");
+
+    let warning = "warning[CONF_ROLLED_BACK]: corosync.conf of config_version 100 was rolled back: the ring";
+    let doctor = cli::pvecm(lab.node(2), &["doctor"]).await.out;
+    assert!(doctor.contains(warning), "{doctor}");
+    for node in lab.all() {
+        node.kill(Some("configd")).await.expect("it runs");
+    }
+    lab.settled(&lab.all()).await;
+    let doctor = cli::pvecm(lab.node(2), &["doctor"]).await.out;
+    assert!(doctor.contains("warning[CONF_ROLLED_BACK]: the last change"), "{doctor}");
+    cli::put(lab.node(2), "corosync.conf", &with_version(&conf, 102)).await;
+    all_use(&lab, 102).await;
+    let doctor = cli::pvecm(lab.node(2), &["doctor"]).await.out;
+    assert!(!doctor.contains("CONF_ROLLED_BACK"), "{doctor}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,7 +111,7 @@ async fn a_port_that_another_program_has_is_found_before_the_ring_needs_it() {
     let bad =
         with_version(&conf, 100).replace("linknumber: 0", &format!("linknumber: 0\n    mcastport: {port}"));
 
-    cli::put(lab.node(1), "corosync.conf", &bad).await;
+    cli::put_rolled_back(lab.node(1), &bad).await;
 
     cluster_log_says(
         lab.node(1),
@@ -112,7 +127,7 @@ async fn votes_that_would_cost_the_quorum_are_taken_back() {
         let lab = Lab::cluster(nodes).await;
         let conf = cli::done(lab.node(1), &["cfg", "get", "corosync.conf"]).await;
         let bad = with_version(&conf, 100).replace("provider:", "expected_votes: 9\n  provider:");
-        cli::put(lab.node(1), "corosync.conf", &bad).await;
+        cli::put_rolled_back(lab.node(1), &bad).await;
 
         all_use(&lab, 101).await;
         lab.settled(&lab.all()).await;
@@ -167,8 +182,10 @@ async fn the_file_is_edited_as_the_document_walks_through_it_and_every_slip_has_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_local_file_never_changes_the_clusters_and_a_differing_one_is_named() {
-    let lab = Lab::cluster(2).await;
+async fn a_local_edit_without_a_higher_version_changes_nothing_and_is_named() {
+    let lab = Lab::nodes(3).await;
+    cli::done(lab.node(1), &["create", "lab"]).await;
+    lab.join(lab.node(2)).await;
     let conf = cli::done(lab.node(1), &["cfg", "get", "corosync.conf"]).await;
     let local = lab.node(2).root().corosync_conf();
     fs::write(&local, format!("{conf}\n# by hand\n")).expect("writable");
@@ -180,9 +197,23 @@ async fn the_local_file_never_changes_the_clusters_and_a_differing_one_is_named(
     .await;
     assert_eq!(cli::done(lab.node(2), &["cfg", "get", "corosync.conf"]).await, conf);
 
+    let token = cli::token(lab.node(1)).await;
+    let member = lab.node(1).address().to_string();
+    let link = ["link", "remove", "0", "--dry-run"];
+    let add = ["add", &member, "--token", &token];
+    let (removal, link, add) = tokio::join!(
+        cli::pvecm(lab.node(2), &["delnode", "hp1", "--force"]),
+        cli::pvecm(lab.node(1), &link),
+        cli::pvecm(lab.node(3), &add)
+    );
+    for said in [removal, link, add] {
+        let words = ["CONF_DIFFERS", "hp2 (", "set config_version to 4"];
+        assert!(said.code == Some(255) && words.iter().all(|word| said.err.contains(word)), "{said:?}");
+    }
+
     // The next change of the cluster's file replaces it.
     cli::put(lab.node(1), "corosync.conf", &with_version(&conf, 100)).await;
-    all_use(&lab, 100).await;
+    assert_eq!(local_version(lab.node(2), 100).await, with_version(&conf, 100));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -43,14 +43,27 @@ async fn lab(page: &str) -> Lab {
 }
 
 /// Where the test is: what was printed as a token last.
-struct Walk<'a> {
+pub(crate) struct Walk<'a> {
     lab: &'a Lab,
     is_apart: bool,
     token: String,
 }
 
-impl Walk<'_> {
-    async fn take(&mut self, step: &Step) {
+/// The commands of a section of the recovery guide.
+pub(crate) fn recovery_steps(anchor: &str) -> Vec<Step> {
+    let guide = page("../operations/recovery.md");
+    let section = checklist::sections(&guide).into_iter().find(|section| section.anchor == anchor);
+    let steps = steps(&section.unwrap_or_else(|| panic!("the guide has no section '{anchor}'")).text);
+    assert!(!steps.is_empty(), "'{anchor}' has no commands");
+    steps
+}
+
+impl<'a> Walk<'a> {
+    pub(crate) fn new(lab: &'a Lab) -> Self {
+        Self { lab, is_apart: false, token: String::new() }
+    }
+
+    pub(crate) async fn take(&mut self, step: &Step) {
         println!("{}# {}", step.prompt, step.command);
         if step.prompt.is_empty() {
             return self.playground(&step.command).await;
