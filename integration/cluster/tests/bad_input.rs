@@ -266,6 +266,7 @@ async fn a_node_with_a_broken_corosync_conf_or_the_data_of_another_node_says_so_
     let start = try_to_start(node);
     until_logged(node, "configd", "belongs to node 'hp1', but this node is 'hp2'").await;
     until_refused(node, &["status"], &["GATEWAY_UNREACHABLE", "if it is running, see", "gatewayd.log"]).await;
+    until_refused(node, &["status"], &["gatewayd exited with", "belongs to node 'hp1'"]).await;
     fs::write(&own, mark).expect("writable");
     start.await.expect("no panic").expect("the node starts");
     lab.settled(&lab.all()).await;
@@ -291,11 +292,16 @@ async fn a_port_in_use_is_named_and_nothing_half_done_stays() {
     let start = try_to_start(node);
     until_logged(node, "gatewayd", "port 8006 is in use by another program; stop it, or set 'gateway_port'")
         .await;
+    wait::until("the local socket to name the port", async || {
+        let said = cli::pvecm(node, &["status"]).await;
+        if said.code == Some(0) && said.err.contains("port 8006 is in use") { Ok(()) } else { Err(said.err) }
+    })
+    .await;
     drop(port);
     start.await.expect("no panic").expect("the node starts");
     wait::until("the gateway to answer", async || {
         let said = cli::pvecm(node, &["status"]).await;
-        if said.code == Some(0) { Ok(()) } else { Err(said.err) }
+        if said.code == Some(0) && said.err.is_empty() { Ok(()) } else { Err(said.err) }
     })
     .await;
 }

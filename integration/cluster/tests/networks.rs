@@ -239,7 +239,7 @@ async fn an_address_that_a_node_does_not_have_is_refused_before_anything_changes
     // Written all the same, no member uses it: hp2 says so before that.
     let own = lab.node(2).address().to_string();
     let bad = conf.replace(&own, "198.51.100.2").replace("config_version: ", "config_version: 9");
-    cli::put(lab.node(1), "corosync.conf", &bad).await;
+    cli::put_rolled_back(lab.node(1), &bad).await;
     wait::until("the file of before", async || {
         let said = cli::pvecm(lab.node(1), &["cfg", "get", "corosync.conf"]).await;
         if said.out.contains(&own) { Ok(()) } else { Err(said.out) }
