@@ -2,6 +2,7 @@
 //! [`config_store_core::conf_change`].
 
 mod copies;
+pub(crate) mod journal;
 mod report;
 
 use std::time::{Duration, Instant};
@@ -21,8 +22,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use self::journal::{Journal, Rollback, SavedTrial};
 pub(crate) use self::report::ConfNotes;
-use self::report::Rollback;
 use crate::{
     commit::{Ask, Committer},
     conf_guard::COROSYNC_CONF,
@@ -87,21 +88,25 @@ pub(crate) async fn keep_in_force(
     words: mpsc::UnboundedReceiver<ConfInput>,
 ) {
     let now = Instant::now();
-    let task = Task {
+    let journal = Journal::read(&parts.root);
+    let mut task = Task {
         local: LocalFile::read(&parts.root),
         parts,
         change: ConfChange::new(BOUND),
         active: None,
+        running: None,
         offered: None,
         key: None,
         before: None,
         back: None,
         unusable: None,
         obstacle: None,
-        rollback: None,
-        started: now,
+        rollback: journal.rollback.clone(),
+        journal,
+        last_quorate: now,
         retry: now,
     };
+    task.resume_trial();
     task.run(contents, words).await;
 }
 
@@ -116,8 +121,10 @@ struct Task {
     change: ConfChange,
     /// The local file at the last look.
     local: LocalFile,
-    /// The file that the daemons use.
+    /// The file that this node reports to the others: the local one, unless that is invalid or a proposal.
     active: Option<ConfFile>,
+    /// The file that the daemons have loaded: `active`, unless that was edited without a higher version.
+    running: Option<ConfFile>,
     /// What the tree has.
     offered: Option<ConfFile>,
     /// The ring's key that the tree has with it.
@@ -130,7 +137,10 @@ struct Task {
     /// Why the winning copy has not replaced the other.
     obstacle: Option<String>,
     rollback: Option<Rollback>,
-    started: Instant,
+    /// As it is on disk.
+    journal: Journal,
+    /// The last time at which this node was seen quorate, or else the start.
+    last_quorate: Instant,
     /// The earliest time for the next attempt to make the copies equal.
     retry: Instant,
 }
@@ -143,6 +153,7 @@ impl Task {
     ) {
         let shutdown = self.parts.shutdown.clone();
         let mut look = every(LOOK);
+        self.read_local_file().await;
         self.report();
         loop {
             tokio::select! {
@@ -169,6 +180,26 @@ impl Task {
             }
             self.drain().await;
             self.report();
+            self.save_journal();
+        }
+    }
+
+    fn resume_trial(&mut self) {
+        let saved = self.journal.trial.as_ref().zip(self.local.valid());
+        if let Some((trial, before)) = saved.and_then(|(saved, local)| saved.resume(local)) {
+            tracing::warn!(config_version = trial.conf.version, "resuming the trial of corosync.conf");
+            self.change.begin_trial(Instant::now(), trial);
+            self.before = Some(before);
+        }
+    }
+
+    fn save_journal(&mut self) {
+        let trial = self.change.trial().zip(self.before.as_ref());
+        let trial = trial.map(|(trial, before)| SavedTrial::new(trial, before));
+        let journal = Journal { trial, rollback: self.rollback.clone() };
+        if journal != self.journal {
+            journal.write(&self.parts.root);
+            self.journal = journal;
         }
     }
 
@@ -185,7 +216,6 @@ impl Task {
         };
         self.key = key;
         self.read_local_file().await;
-        let local = self.active.clone();
         (self.unusable, self.obstacle, self.retry) = (None, None, Instant::now());
         let file = match ConfFile::parse(&content) {
             Ok(file) => file,
@@ -196,10 +226,11 @@ impl Task {
         {
             self.not_used(&error);
         }
-        if local.as_ref().is_some_and(|local| local.id == file.id) {
+        if self.active.as_ref().is_some_and(|active| active.id == file.id) {
+            self.running = Some(file.clone());
             self.parts.readers.reload_if_behind(file.id.version, &self.parts.shutdown).await;
         }
-        let is_risky = local.is_some_and(|local| file.is_risky_after(&local));
+        let is_risky = self.running.as_ref().is_some_and(|running| file.is_risky_after(running));
         let nodes = file.conf.nodes.iter().map(|node| node.id).collect();
         let conf = file.id;
         self.offered = Some(file);
@@ -252,7 +283,7 @@ impl Task {
 
     async fn store(&self, file: &ConfFile) -> Result<(), Unusable> {
         self.check(file).await?;
-        file.store_after(self.active.as_ref(), &self.parts.root, self.key.as_ref())
+        file.store_after(self.running.as_ref(), &self.parts.root, self.key.as_ref())
     }
 
     /// Whether this node's ring could run with a file.
@@ -269,12 +300,10 @@ impl Task {
 
     async fn activate(&mut self, conf: ConfId) {
         let Some(file) = self.offered.clone().filter(|file| file.id == conf) else { return };
-        let before = self.active.clone();
+        self.before.clone_from(&self.running);
+        self.save_journal();
         match self.put_in_force(&file, "the cluster's file changed before the edit took effect") {
-            Ok(()) => {
-                self.before = before;
-                self.parts.readers.reload(&self.parts.shutdown).await;
-            }
+            Ok(()) => self.parts.readers.reload(&self.parts.shutdown).await,
             Err(error) => self.not_used(&error),
         }
     }
@@ -284,8 +313,9 @@ impl Task {
         let is_new =
             |file: &&ConfFile| self.offered.as_ref().is_none_or(|it| !it.is_same_beside_version(file));
         // A node that was away in the middle of its rename rejects every file with its old name, and its own is outdated.
-        let is_renaming = crate::conf_guard::is_being_renamed_to(&self.parts.view.tree(), &self.parts.name);
-        self.active.as_ref().filter(is_new).filter(|_| !is_renaming)
+        let is_renaming =
+            crate::conf_guard::is_being_renamed_to(&self.parts.view.tree(), self.parts.name.as_str());
+        self.running.as_ref().filter(is_new).filter(|_| !is_renaming)
     }
 
     async fn take_back(&mut self, conf: ConfId, reason: String) {
@@ -321,6 +351,7 @@ impl Task {
         self.parts.status.note(&note);
         self.record_rollback(conf.version, conf.version.saturating_add(1), &note);
         self.report();
+        self.save_journal();
     }
 
     /// Writes what comes back into the tree, unless somebody has changed the file there; tried again until this node may

@@ -133,11 +133,11 @@ fn check_transaction(
 }
 
 /// Whether `pvecm rename` is giving a node this name.
-pub(crate) fn is_being_renamed_to(tree: &Tree, name: &NodeName) -> bool {
+pub(crate) fn is_being_renamed_to(tree: &Tree, name: &str) -> bool {
     has_node_file(tree, name, "renaming")
 }
 
-fn has_node_file(tree: &Tree, node: &NodeName, file: &str) -> bool {
+fn has_node_file(tree: &Tree, node: &str, file: &str) -> bool {
     format!("nodes/{node}/{file}").parse::<ConfigPath>().is_ok_and(|path| tree.get(&path).is_some())
 }
 
@@ -147,8 +147,8 @@ fn names_stay(content: &Bytes, present: Option<&Entry>, tree: &Tree) -> Result<(
     let conf = read(content)?;
     for old in present.nodes.iter().filter(|old| conf.node_named(old.name.as_str()).is_none()) {
         if let Some(new) = conf.node(old.id).filter(|new| present.node_named(new.name.as_str()).is_none())
-            && has_node_file(tree, &old.name, "pve-ssl.pem")
-            && !is_being_renamed_to(tree, &new.name)
+            && has_node_file(tree, old.name.as_str(), "pve-ssl.pem")
+            && !is_being_renamed_to(tree, new.name.as_str())
         {
             return Err(ConfRefusal::Renamed { old: old.name.clone(), new: new.name.clone() });
         }

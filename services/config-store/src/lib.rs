@@ -169,7 +169,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let (conf, conf_changes) = watch::channel(None);
     let rejoin = Arc::new(Notify::new());
     let store_path = daemon.state_dir().join("tree");
-    let was_lost = lost_conf::restore(&identities, &store_path);
+    let was_lost = lost_conf::restore(&identities, &store_path, &status);
     // What a write needs ends only when the mount has sent what it still has.
     let flushed = CancellationToken::new();
     let parts = Parts {
@@ -191,7 +191,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         error if driver::would_fail_again(&error) => Failure::configuration(error),
         error => error.into(),
     })?;
-    let was_lost = lost_conf::take_local_mode_edit(&identities, &view.tree()) || was_lost;
+    let was_lost = lost_conf::take_local_mode_edit(&identities, &view.tree(), &status) || was_lost;
 
     let shutdown = || daemon.shutdown.clone();
     let mut tasks = Tasks::new(shutdown());

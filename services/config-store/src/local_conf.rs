@@ -93,6 +93,8 @@ impl ConfFile {
             id: node.id,
             name: node.name.to_string(),
             addresses: node.addresses.values().cloned().collect(),
+            votes: node.votes,
+            is_new_name: false,
         };
         let nodes = self.conf.nodes.iter().map(listed).collect();
         ConfCopy { id: self.id, cluster: self.conf.totem.cluster_name.clone(), nodes }
@@ -216,14 +218,17 @@ impl LocalFile {
         }
     }
 
-    /// Saves it before `successor` replaces it, unless it is merely older. Returns the path of the copy.
+    /// Saves it before `successor` replaces it, unless it is merely older and no edit of the `running` file. Returns the path of the copy.
     pub(crate) fn keep_if_edited(
         &self,
         root: &Root,
+        running: Option<&ConfFile>,
         successor: &ConfFile,
     ) -> Result<Option<PathBuf>, Unusable> {
-        let is_superseded =
-            |file: &ConfFile| file.id == successor.id || file.id.version < successor.id.version;
+        let is_superseded = |file: &ConfFile| {
+            let is_edit = running.is_some_and(|it| it.id != file.id && it.id.version >= file.id.version);
+            file.id == successor.id || file.id.version < successor.id.version && !is_edit
+        };
         let Some(text) = self.text().filter(|_| !self.valid().is_some_and(is_superseded)) else {
             return Ok(None);
         };
@@ -455,10 +460,11 @@ mod tests {
         let kept = |text: &str| {
             store(&root.corosync_conf(), text.as_bytes(), CONF_MODE).expect("written");
             let local = LocalFile::read(&root);
-            let path = local.keep_if_edited(&root, &conf(5, "")).expect("kept");
+            let path = local.keep_if_edited(&root, Some(&conf(4, "")), &conf(5, "")).expect("kept");
             (local.version(), path.is_some_and(|path| fs::read_to_string(path).is_ok_and(|it| it == text)))
         };
         assert_eq!(kept(&conf(4, "").text), (Some(4), false));
+        assert_eq!(kept(&conf(4, "# edited\n").text), (Some(4), true));
         assert_eq!(kept(&conf(5, "").text), (Some(5), false));
         assert_eq!(kept(&conf(6, "").text), (Some(6), true));
         assert_eq!(kept("totem {\n  config_version : 3\n"), (Some(3), true));

@@ -3,11 +3,12 @@
 
 use std::time::Instant;
 
-use config_store_core::conf_change::{ConfInput, Objection, Winner, winner};
+use config_store_core::conf_change::{ConfInput, LocalCopy, Objection, Winner, winner};
 use quorate_daemon::telemetry::chain;
 
 use super::{BOUND, RETRY, Task, WRITE};
 use crate::{
+    conf_guard::is_being_renamed_to,
     error::Error,
     local_conf::{ConfFile, LocalFile, StoredConf, Unusable},
     status::Notable,
@@ -30,6 +31,13 @@ impl Task {
         if !is_stable {
             (self.retry, self.obstacle) = (Instant::now(), None);
         }
+        let is_unloaded = |(running, active): (&ConfFile, &ConfFile)| {
+            active.id.version <= running.id.version
+                && active.conf.totem.cluster_name == running.conf.totem.cluster_name
+        };
+        if !self.running.as_ref().zip(active.as_ref()).is_some_and(is_unloaded) {
+            self.running.clone_from(&active);
+        }
         self.local = local;
         self.set_active(active);
         is_stable
@@ -45,8 +53,7 @@ impl Task {
         ring.is_some_and(|ring| ring.node_id != 0 && ring.config_version < file.id.version)
     }
 
-    /// Records the file that this node's daemons run with.
-    pub(super) fn set_active(&mut self, active: Option<ConfFile>) {
+    fn set_active(&mut self, active: Option<ConfFile>) {
         let me = active.as_ref().and_then(|file| file.conf.node_named(self.parts.name.as_str()));
         self.change.set_node(me.map(|node| node.id));
         let id = active.as_ref().map(|file| file.id);
@@ -56,9 +63,18 @@ impl Task {
         }
     }
 
+    fn local_copy(&self) -> Option<LocalCopy> {
+        let mut local = self.local.to_copy()?;
+        if let LocalCopy::Valid(local) = &mut local {
+            let tree = self.parts.view.tree();
+            local.nodes.iter_mut().for_each(|node| node.is_new_name = is_being_renamed_to(&tree, &node.name));
+        }
+        Some(local)
+    }
+
     /// The store's copy and the winner; `None` unless both copies exist.
     pub(super) fn compare(&self) -> Option<(StoredConf, Winner)> {
-        let local = self.local.to_copy()?;
+        let local = self.local_copy()?;
         let stored = StoredConf::read(&self.parts.view.tree())?;
         let winner = winner(self.parts.name.as_str(), &local, &stored.file.to_copy(), self.change.members());
         Some((stored, winner))
@@ -66,25 +82,31 @@ impl Task {
 
     /// Takes the next step towards equal copies.
     pub(super) async fn reconcile(&mut self) {
+        let is_quorate = self.parts.status.is_quorate();
+        if is_quorate {
+            self.last_quorate = Instant::now();
+        }
         if Instant::now() < self.retry {
             return;
         }
         let Some((stored, winner)) = self.compare() else { return };
         let local = self.local.valid().cloned();
-        let is_quorate = self.parts.status.is_quorate();
         // The replica offers its copy only once that is known to be the cluster's.
         let is_offered = self.offered.as_ref().is_some_and(|offered| offered.id == stored.file.id);
         let is_idle = self.change.waits_for().is_none();
         // The node missed the activation, and the others may no longer be reachable with its old file.
         let is_stranded =
-            !is_quorate && self.started.elapsed() >= BOUND && stored.gives_votes_to(&self.parts.name);
+            !is_quorate && self.last_quorate.elapsed() >= BOUND && stored.gives_votes_to(&self.parts.name);
         let is_rolling_back =
             |file: &ConfFile| self.back.as_ref().is_some_and(|back| back.file.id == file.id);
         let done = match (winner, local) {
             (Winner::Store, _) if is_idle && (is_offered || is_stranded) => self.install(&stored).await,
             (_, Some(local)) if is_rolling_back(&local) => return,
-            // Without quorum the store may be outdated, so it cannot overrule anything.
-            (Winner::Local | Winner::Overruled(_), Some(local)) if !is_quorate => self.load(&local).await,
+            // Without quorum the store may be outdated. A node that is online is never dropped: it could be quorate too.
+            (
+                Winner::Local | Winner::Overruled(Objection::AddsNode(_) | Objection::OmitsNode(_)),
+                Some(local),
+            ) if !is_quorate => self.load(&local).await,
             (Winner::Local, Some(local)) if is_offered => {
                 self.retry = Instant::now() + RETRY;
                 return self.publish(&local, &stored).await;
@@ -120,13 +142,15 @@ impl Task {
     }
 
     async fn publish(&mut self, local: &ConfFile, stored: &StoredConf) {
+        let Some(LocalCopy::Valid(copy)) = self.local_copy() else { return };
+        let dropped = stored.file.to_copy().beyond(&copy).map(|node| node.name.clone()).collect();
         match self.write(local, stored.version, CALLER).await {
             Ok(()) => {
                 tracing::info!(
                     config_version = local.id.version,
                     "wrote the local corosync.conf to the store"
                 );
-                self.parts.status.note(&Notable::LocalConfPublished { version: local.id.version });
+                self.parts.status.note(&Notable::LocalConfPublished { version: local.id.version, dropped });
             }
             Err(error @ (Error::ConfRefused(_) | Error::ConfNotRunnable(_))) => self.blocked(chain(&error)),
             // Typically, another member has just written the same file.
@@ -157,7 +181,9 @@ impl Task {
     /// Replaces an older local file without waiting for other members.
     async fn install(&mut self, stored: &StoredConf) -> Result<(), Unusable> {
         self.check(&stored.file).await?;
-        self.replace_local_file(stored, &Objection::Invalid.to_string()).await
+        let reason =
+            if self.local.valid().is_some() { "its config_version is lower" } else { "it is invalid" };
+        self.replace_local_file(stored, reason).await
     }
 
     async fn replace_local_file(&mut self, stored: &StoredConf, reason: &str) -> Result<(), Unusable> {
@@ -174,7 +200,7 @@ impl Task {
     /// Activates the prepared `file`. If that discards an operator's edit, the edit is kept and reported with `reason`.
     pub(super) fn put_in_force(&mut self, file: &ConfFile, reason: &str) -> Result<(), Unusable> {
         let replaced = LocalFile::read(&self.parts.root);
-        let kept = replaced.keep_if_edited(&self.parts.root, file)?;
+        let kept = replaced.keep_if_edited(&self.parts.root, self.running.as_ref(), file)?;
         ConfFile::put_in_force(&self.parts.root)?;
         tracing::info!(config_version = file.id.version, "replaced the local corosync.conf");
         if let Some(kept) = kept {
@@ -184,6 +210,7 @@ impl Task {
             self.record_rollback(0, file.id.version, &note);
         }
         (self.local, self.obstacle) = (LocalFile::Valid(Box::new(file.clone())), None);
+        self.running = Some(file.clone());
         self.set_active(Some(file.clone()));
         Ok(())
     }

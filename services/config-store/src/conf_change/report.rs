@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use config_store_core::conf_change::{Phase, Winner, Word};
 use quorate_proto::config::v1::{ConfDifference, ConfRollback, ConfState};
 
-use super::Task;
+use super::{Task, journal::Rollback};
 use crate::{
     local_conf::{LocalFile, StoredConf},
     status::Notable,
@@ -32,17 +32,10 @@ impl ConfNotes {
     }
 }
 
-/// The last rollback. It is reported until the store has a version above `restored`.
-pub(super) struct Rollback {
-    report: ConfRollback,
-    restored: u64,
-}
-
 impl Task {
     /// `config_version` is 0 if the discarded file never was in the store.
     pub(super) fn record_rollback(&mut self, config_version: u64, restored: u64, note: &Notable) {
-        let report = ConfRollback { config_version, description: note.to_string() };
-        self.rollback = Some(Rollback { report, restored });
+        self.rollback = Some(Rollback { config_version, restored, description: note.to_string() });
     }
 
     pub(super) fn report(&mut self) {
@@ -61,7 +54,10 @@ impl Task {
             state.differences.retain(|other| other.node != own.node);
             state.differences.push(own);
         }
-        state.rollback = self.rollback.as_ref().map(|rollback| rollback.report.clone());
+        state.rollback = self
+            .rollback
+            .clone()
+            .map(|Rollback { config_version, description, .. }| ConfRollback { config_version, description });
         self.parts.notes.set(notes, state);
     }
 

@@ -68,6 +68,8 @@ pub(crate) enum Notable {
     LocalConfPublished {
         /// Its `config_version`.
         version: u64,
+        /// The members that it omits.
+        dropped: Vec<String>,
     },
     /// An edit of the local corosync.conf was discarded.
     LocalConfReplaced {
@@ -88,8 +90,8 @@ impl Notable {
         match self {
             Self::StoreDamaged { .. } | Self::DamageFound { .. } => 3,
             Self::ConflictKept { .. } | Self::ConfTakenBack { .. } | Self::StoreRewritten { .. } => 4,
-            Self::DatacenterMistake { .. } => 4,
-            Self::LocalConfReplaced { .. } => 4,
+            Self::DatacenterMistake { .. } | Self::LocalConfReplaced { .. } => 4,
+            Self::LocalConfPublished { dropped, .. } if !dropped.is_empty() => 4,
             Self::QuorumLost | Self::LocalConfPublished { .. } => 5,
             Self::NodesChanged { left, .. } if !left.is_empty() => 5,
             _ => 6,
@@ -136,10 +138,18 @@ impl fmt::Display for Notable {
                     "corosync.conf of config_version {version} was rolled back: {reason}; the previous one is restored as version {back}"
                 )
             }
-            Self::LocalConfPublished { version } => {
+            Self::LocalConfPublished { version, dropped } => {
                 write!(
                     f,
                     "the newer local corosync.conf (config_version {version}) has replaced the cluster's"
+                )?;
+                if dropped.is_empty() {
+                    return Ok(());
+                }
+                write!(
+                    f,
+                    "; it omits {}, which must stay powered off and still have the ring key",
+                    dropped.join(", ")
                 )
             }
             Self::LocalConfReplaced { node, by, reason, kept } => {

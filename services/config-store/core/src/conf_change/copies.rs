@@ -1,7 +1,8 @@
 //! Decides between the two copies of corosync.conf, the node's local file and the config store's: the higher valid version wins.
 //!
-//! A local file cannot undo a change of membership. It loses if it lists a node that the store does not, or omits an online
-//! member, and it never wins on a node that the store does not list.
+//! A local file loses if it lists a node that the store does not, and it never wins on a node that the store does not list. It
+//! may omit only offline nodes, and only if the others are no majority: otherwise it could be a stale file that predates a
+//! join, and `pvecm delnode` is available.
 
 use std::collections::BTreeSet;
 
@@ -29,6 +30,10 @@ pub struct ListedNode {
     pub name: String,
     /// Its `ringX_addr` values.
     pub addresses: BTreeSet<String>,
+    /// `quorum_votes`.
+    pub votes: u32,
+    /// Whether `pvecm rename` is giving a node this name.
+    pub is_new_name: bool,
 }
 
 /// The node's local file.
@@ -77,19 +82,27 @@ pub enum Objection {
     #[error("the cluster's file does not list this node")]
     NotAMember,
     /// It lists a node that was removed or never joined.
-    #[error("it lists node '{0}', which is not a member; nodes join with 'pvecm add'")]
+    #[error(
+        "it lists node '{0}', which is not a member; nodes join with 'pvecm add', and get another name with 'pvecm rename'"
+    )]
     AddsNode(String),
     /// It omits a member that is online.
     #[error("it omits node '{0}', which is online")]
     OmitsOnlineNode(String),
+    /// It omits a member although the others have a majority.
+    #[error("it omits node '{0}'; a cluster with quorum removes nodes with 'pvecm delnode'")]
+    OmitsNode(String),
 }
 
 impl ListedNode {
-    /// An edit may change one of ID, name and addresses. The ID alone proves nothing: that of a removed node is reused.
+    /// An edit may change the ID or the addresses. Both prove nothing without the name: a successor often reuses them.
     fn is_same_node(&self, other: &Self) -> bool {
-        let same =
-            [self.id == other.id, self.name == other.name, !self.addresses.is_disjoint(&other.addresses)];
-        same.into_iter().filter(|same| *same).count() >= 2
+        let (same_id, same_host) = (self.id == other.id, !self.addresses.is_disjoint(&other.addresses));
+        if self.name == other.name {
+            same_id || same_host
+        } else {
+            same_id && same_host && (self.is_new_name || other.is_new_name)
+        }
     }
 }
 
@@ -100,6 +113,17 @@ impl ConfCopy {
 
     fn lists(&self, node: &ListedNode) -> bool {
         self.nodes.iter().any(|listed| listed.is_same_node(node))
+    }
+
+    /// Its nodes that `other` does not list.
+    pub fn beyond<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a ListedNode> {
+        self.nodes.iter().filter(|node| !other.lists(node))
+    }
+
+    fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let votes = |node: &ListedNode| u64::from(node.votes);
+        let present: u64 = self.nodes.iter().filter(|node| nodes.contains(&node.id)).map(votes).sum();
+        2 * present > self.nodes.iter().map(votes).sum::<u64>()
     }
 }
 
@@ -130,11 +154,14 @@ fn of_newer_local(name: &str, local: &ConfCopy, stored: &ConfCopy, online: &BTre
     if !stored.lists(own) {
         return Winner::Neither(Objection::NotAMember);
     }
-    if let Some(added) = local.nodes.iter().find(|node| !stored.lists(node)) {
+    if let Some(added) = local.beyond(stored).next() {
         return Winner::Overruled(Objection::AddsNode(added.name.clone()));
     }
-    match stored.nodes.iter().find(|node| online.contains(&node.id) && !local.lists(node)) {
-        Some(omitted) => Winner::Overruled(Objection::OmitsOnlineNode(omitted.name.clone())),
+    if let Some(omitted) = stored.beyond(local).find(|node| online.contains(&node.id)) {
+        return Winner::Overruled(Objection::OmitsOnlineNode(omitted.name.clone()));
+    }
+    match stored.beyond(local).next().filter(|_| stored.is_majority(online)) {
+        Some(omitted) => Winner::Overruled(Objection::OmitsNode(omitted.name.clone())),
         None => Winner::Local,
     }
 }
@@ -157,6 +184,8 @@ mod tests {
             id: id(number),
             name: name.to_owned(),
             addresses: [address.to_owned()].into(),
+            votes: 1,
+            is_new_name: false,
         };
         let id = ConfId::of(version, format!("{nodes:?}").as_bytes());
         ConfCopy { id, cluster: "lab".to_owned(), nodes: nodes.iter().map(node).collect() }
@@ -197,11 +226,16 @@ mod tests {
         let overruled = Winner::Overruled(Objection::AddsNode("c".to_owned()));
         assert_eq!(on("a", copy(99, &[A, B, C]), &[A, B]), overruled);
         assert_eq!(on("a", copy(99, &[A, B, C]), &[A, B, (3, "d", "10.0.0.4")]), overruled);
+        assert_eq!(on("a", copy(99, &[A, B, C]), &[A, B, (3, "d", C.2)]), overruled);
     }
 
     #[test]
-    fn a_local_file_may_omit_only_offline_nodes() {
-        assert_eq!(on("a", copy(6, &[A, B]), &[A, B, C]), Winner::Local);
+    fn a_local_file_may_omit_only_offline_nodes_and_only_without_a_majority() {
+        assert_eq!(on("a", copy(6, &[A, B]), &[A, B, C, (4, "d", "10.0.0.4")]), Winner::Local);
+        assert_eq!(
+            on("a", copy(6, &[A, B]), &[A, B, C]),
+            Winner::Overruled(Objection::OmitsNode("c".to_owned()))
+        );
         let overruled = Winner::Overruled(Objection::OmitsOnlineNode("b".to_owned()));
         assert_eq!(on("a", copy(6, &[A, C]), &[A, B, C]), overruled);
     }
@@ -210,7 +244,10 @@ mod tests {
     fn a_file_with_a_new_name_waits_until_the_node_has_that_name() {
         let renamed = || copy(6, &[(1, "z", "10.0.0.1"), B]);
         assert_eq!(on("a", renamed(), &[A, B]), Winner::Neither(Objection::OmitsThisNode));
-        assert_eq!(on("z", renamed(), &[A, B]), Winner::Local);
+        assert_eq!(on("z", renamed(), &[A, B]), Winner::Neither(Objection::NotAMember));
+        let mut marked = renamed();
+        marked.nodes[0].is_new_name = true;
+        assert_eq!(on("z", marked, &[A, B]), Winner::Local);
     }
 
     #[test]

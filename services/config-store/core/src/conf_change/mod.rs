@@ -105,13 +105,18 @@ struct Offer {
     refused: bool,
 }
 
-/// A file in use that may turn out to break the ring.
-#[derive(Debug)]
-struct Trial {
-    conf: ConfId,
-    together: BTreeSet<NodeId>,
-    was_quorate: bool,
-    deadline: Instant,
+/// A file in use that may turn out to break the ring. The driver persists it, because the other members roll back without
+/// this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Trial {
+    /// The file.
+    pub conf: ConfId,
+    /// The members that activated it.
+    pub together: BTreeSet<NodeId>,
+    /// Whether they must still be quorate at the end.
+    pub was_quorate: bool,
+    /// Its duration.
+    pub bound: Duration,
 }
 
 /// One member's part in changes of corosync.conf.
@@ -121,7 +126,8 @@ pub struct ConfChange {
     bound: Duration,
     local: Option<ConfId>,
     offer: Option<Offer>,
-    trial: Option<Trial>,
+    /// With its deadline.
+    trial: Option<(Trial, Instant)>,
     members: BTreeSet<NodeId>,
     said: BTreeMap<NodeId, Word>,
     told: Option<Word>,
@@ -190,7 +196,19 @@ impl ConfChange {
     /// When to hand in [`ConfInput::Timer`].
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.trial.as_ref().map(|trial| trial.deadline)
+        self.trial.as_ref().map(|(_, deadline)| *deadline)
+    }
+
+    /// The trial in progress.
+    #[must_use]
+    pub fn trial(&self) -> Option<&Trial> {
+        self.trial.as_ref().map(|(trial, _)| trial)
+    }
+
+    /// Begins a trial, or repeats one that a restart has interrupted. It is dropped if the node uses another file.
+    pub fn begin_trial(&mut self, now: Instant, trial: Trial) {
+        let deadline = now + trial.bound;
+        self.trial = Some((trial, deadline));
     }
 
     /// The file that is on its way, and the members that have not stored it.
@@ -243,6 +261,7 @@ impl ConfChange {
 
     fn local_is(&mut self, local: Option<ConfId>) {
         self.local = local;
+        self.trial.take_if(|(trial, _)| Some(trial.conf) != local);
         if self.offer.as_ref().is_some_and(|offer| !self.is_news(offer.conf)) {
             self.offer = None;
         }
@@ -334,15 +353,17 @@ impl ConfChange {
         let together: BTreeSet<NodeId> = self.counting(&offer).collect();
         let was_quorate = self.quorate && !self.is_overridden;
         let is_watched = offer.is_risky && self.local.is_some() && (was_quorate || together.len() > 1);
-        self.trial =
-            is_watched.then(|| Trial { conf: offer.conf, together, was_quorate, deadline: now + self.bound });
+        self.trial = None;
+        if is_watched {
+            self.begin_trial(now, Trial { conf: offer.conf, together, was_quorate, bound: self.bound });
+        }
         self.local = Some(offer.conf);
         self.outputs.push_back(ConfOutput::Activate(offer.conf));
         self.say(offer.conf, Phase::Active);
     }
 
     fn judge(&mut self, now: Instant) {
-        let Some(trial) = self.trial.take_if(|trial| trial.deadline <= now) else { return };
+        let Some((trial, _)) = self.trial.take_if(|(_, deadline)| *deadline <= now) else { return };
         let away: Vec<String> = trial.together.difference(&self.members).map(ToString::to_string).collect();
         let reason = if !away.is_empty() {
             format!("the ring did not re-form with it; missing: node {}", away.join(", "))

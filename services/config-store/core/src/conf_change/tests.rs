@@ -248,3 +248,16 @@ fn the_end_of_an_override_does_not_roll_a_file_back_but_a_split_does() {
         assert_eq!(group.take(|output| matches!(output, ConfOutput::RollBack { .. })).len(), rollbacks);
     }
 }
+
+#[test]
+fn a_trial_that_is_resumed_after_a_restart_rolls_back_unless_another_file_is_in_use() {
+    for (local, rollbacks) in [(5, 1), (6, 0)] {
+        let mut group = Group::of(&[1]);
+        let together = ids(&[1, 2]).into_iter().collect();
+        let trial = Trial { conf: conf(5), together, was_quorate: true, bound: BOUND };
+        group.members[0].1.begin_trial(group.now, trial);
+        group.all(&ConfInput::Local(Some(conf(local))));
+        group.pass_the_bound();
+        assert_eq!(group.take(|output| matches!(output, ConfOutput::RollBack { .. })).len(), rollbacks);
+    }
+}
