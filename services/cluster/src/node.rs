@@ -1,7 +1,7 @@
 //! The context of every operation: this node's identity, its daemons and its peers.
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::PathBuf,
     time::{Duration, SystemTime},
 };
@@ -11,6 +11,8 @@ use quorate_client::{ConfigStore, unavailable};
 use quorate_daemon::{
     Daemon, Failure, Root,
     client::{DaemonChannel, deadline},
+    restart,
+    telemetry::chain,
 };
 use quorate_pki::{
     ca::Subject,
@@ -116,6 +118,8 @@ pub struct LocalNode {
     /// Cancelled when the daemon stops.
     pub shutdown: CancellationToken,
     lifecycle_lock: Mutex<()>,
+    /// Why `address` is the unspecified one.
+    address_error: Option<String>,
 }
 
 impl LocalNode {
@@ -125,7 +129,12 @@ impl LocalNode {
     /// If the address does not resolve, or the key or certificate is unusable.
     pub async fn open(daemon: &Daemon, settings: Settings) -> Result<Self, Failure> {
         let (root, name) = (daemon.root.clone(), daemon.node.name.clone());
-        let address = daemon.node.resolve_address().await?;
+        let resolved = daemon.node.resolve_address().await.map_err(|error| chain(&error));
+        if let Err(error) = &resolved {
+            tracing::error!(error, "starting without this node's address");
+            tokio::spawn(restart::when_address_resolves(daemon.clone()));
+        }
+        let address = resolved.clone().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         let subject = Subject { name: name.clone(), addresses: vec![address] };
         let identity = IdentityStore::open(identity::directory(&root), &subject, SystemTime::now())?;
         let daemons = Daemons::new(&root);
@@ -147,6 +156,7 @@ impl LocalNode {
             tasks: TaskTracker::new(),
             shutdown: daemon.shutdown.clone(),
             lifecycle_lock: Mutex::new(()),
+            address_error: resolved.err(),
         })
     }
 
@@ -166,6 +176,16 @@ impl LocalNode {
     #[must_use]
     pub fn gateway(&self) -> String {
         SocketAddr::new(self.address, self.gateway_port).to_string()
+    }
+
+    /// Checks that the node's address is known, before it is published or put in a certificate.
+    ///
+    /// # Errors
+    /// FAILED_PRECONDITION with `ADDRESS_NOT_USABLE`.
+    pub fn require_address(&self, what: &str) -> Result<()> {
+        let Some(why) = &self.address_error else { return Ok(()) };
+        let message = format!("{what}: {why}; {NOTHING_CHANGED}");
+        Err(Error::new(Code::FailedPrecondition, Reason::AddressNotUsable, message))
     }
 
     /// Runs `work` to completion even if the caller disconnects.

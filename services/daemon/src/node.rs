@@ -7,6 +7,7 @@
 //! gateway_port = 8006                # default: 8006
 //! metrics_listen = "127.0.0.1:9100"  # default: no TCP port for metrics
 //! mount = false                      # default: true, configd mounts the tree at etc/pve
+//! password_join = false              # default: true, a node may join with this host's root password
 //! watchdog = "/dev/watchdog"         # default: none, had resets no node
 //! ```
 //!
@@ -45,6 +46,8 @@ pub struct NodeConfig {
     pub real_time: bool,
     /// Whether configd mounts the tree at `etc/pve`. Default: yes. Without the right to mount it goes on without.
     pub mount: bool,
+    /// Whether the gateway issues a join token for the host's root password. Default: yes.
+    pub password_join: bool,
     /// The hardware watchdog, or softdog's, by which the node is reset if its guests under high availability cannot be ended otherwise.
     /// Default: none. Who opens it must go on, or the machine is reset.
     pub watchdog: Option<PathBuf>,
@@ -160,6 +163,7 @@ impl NodeConfig {
             metrics_listen: None,
             real_time: true,
             mount: true,
+            password_join: true,
             watchdog: None,
         }
     }
@@ -231,13 +235,10 @@ impl NodeConfig {
             toml::Value::String(listen) => listen.parse().map_err(|_| "expected ADDRESS:PORT".to_owned()),
             _ => Err("expected ADDRESS:PORT in quotes".to_owned()),
         });
-        let real_time = raw.take("real_time", |value| match value {
-            toml::Value::Boolean(real_time) => Ok(*real_time),
-            _ => Err("expected true or false".to_owned()),
-        });
-        let mount = raw.take("mount", |value| match value {
-            toml::Value::Boolean(mount) => Ok(*mount),
-            _ => Err("expected true or false".to_owned()),
+        let [real_time, mount, password_join] = ["real_time", "mount", "password_join"].map(|key| {
+            let value =
+                raw.take(key, |value| value.as_bool().ok_or_else(|| "expected true or false".to_owned()));
+            value.unwrap_or(true)
         });
         let watchdog = raw.take("watchdog", |value| match value {
             toml::Value::String(device) if device.starts_with('/') => Ok(PathBuf::from(device)),
@@ -249,7 +250,6 @@ impl NodeConfig {
             None => node_name_of(host_name(), path)?,
         };
         let gateway_port = gateway_port.unwrap_or(GATEWAY_PORT);
-        let (real_time, mount) = (real_time.unwrap_or(true), mount.unwrap_or(true));
         let further_addresses = further_addresses.unwrap_or_default();
         Ok(Self {
             name,
@@ -259,6 +259,7 @@ impl NodeConfig {
             metrics_listen,
             real_time,
             mount,
+            password_join,
             watchdog,
         })
     }
@@ -283,7 +284,7 @@ impl RawConfig {
     fn finish(mut self, path: &Path) -> Result<(), NodeConfigError> {
         for (key, value) in std::mem::take(&mut self.table) {
             let known = "unknown key; valid keys are name, address, further_addresses, gateway_port, metrics_listen, \
-                         real_time, mount, watchdog";
+                         real_time, mount, password_join, watchdog";
             self.refuse(&key, &value, known.to_owned());
         }
         if self.mistakes.is_empty() {

@@ -23,8 +23,8 @@ pub enum OwnershipError {
     /// The data belongs to another node.
     #[error(
         "the data in {} belongs to node '{owner}', but this node is '{node}'; \
-         use the right --root, correct 'name' in etc/quorate/node.toml, or move the directory away to start empty. \
-         To rename the node, start it with its old name and run 'pvecm rename {node}'",
+         check --root, or set 'name = \"{owner}\"' in etc/quorate/node.toml; once the node runs, \
+         'pvecm rename {node}' renames it",
         directory.display()
     )]
     OtherNode {

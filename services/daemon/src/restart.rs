@@ -8,7 +8,7 @@ use std::{fs, io, path::PathBuf, time::Duration};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::paths::Root;
+use crate::{Daemon, paths::Root};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -28,6 +28,16 @@ pub fn request(root: &Root, daemon: &str) -> io::Result<()> {
 #[must_use]
 pub fn is_pending(root: &Root, daemon: &str) -> bool {
     path(root, daemon).exists()
+}
+
+/// For a daemon that has started without the node's address: requests its restart once the name resolves.
+pub async fn when_address_resolves(daemon: Daemon) {
+    while daemon.node.resolve_address().await.is_err() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    if let Err(error) = request(&daemon.root, daemon.name) {
+        tracing::error!(%error, "the node's name resolves now, but the restart cannot be requested");
+    }
 }
 
 /// Deletes a request; called before node.toml is read.

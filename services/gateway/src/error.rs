@@ -66,6 +66,11 @@ pub enum Error {
          cause); a token from 'pvecm token create' works without it"
     )]
     RootPasswordRejected,
+    #[error(
+        "this member accepts no root password ('password_join' in its node.toml); use --use_ssh, or a token from \
+         'pvecm token create'"
+    )]
+    PasswordJoinDisabled,
     #[error("too many wrong passwords; retry in {seconds} s, or use a token from 'pvecm token create'")]
     TooManyJoinAttempts { seconds: u64 },
     #[error("user '{0}' does not exist; 'pvecm user list' shows all users")]
@@ -179,9 +184,10 @@ impl Error {
             Self::TokenRecord { id, error: RecordError::Newer(_) } => {
                 with(FailedPrecondition, Reason::StateFormatNewer, &[("token_id", id)])
             }
-            Self::LoginFailed | Self::LoginLinkInvalid | Self::RootPasswordRejected => {
-                with(Unauthenticated, Reason::LoginRefused, &[])
-            }
+            Self::LoginFailed
+            | Self::LoginLinkInvalid
+            | Self::RootPasswordRejected
+            | Self::PasswordJoinDisabled => with(Unauthenticated, Reason::LoginRefused, &[]),
             Self::LoginDenied { user, .. } => with(Unauthenticated, Reason::LoginRefused, &[("user", user)]),
             Self::TooManyAttempts { seconds } | Self::TooManyJoinAttempts { seconds } => {
                 with(ResourceExhausted, Reason::TooManyAttempts, &[("seconds", seconds)])

@@ -101,7 +101,10 @@ impl Gateway {
         let address = match &ports {
             Ok(ports) => ports.tls.local_addr()?,
             Err(_) => {
-                let address = daemon.node.resolve_address().await.unwrap_or(Ipv4Addr::LOCALHOST.into());
+                let address = daemon.node.resolve_address().await.unwrap_or_else(|_| {
+                    tokio::spawn(quorate_daemon::restart::when_address_resolves(daemon.clone()));
+                    Ipv4Addr::LOCALHOST.into()
+                });
                 SocketAddr::new(address, daemon.node.gateway_port)
             }
         };
@@ -174,7 +177,8 @@ fn local_node(daemon: &Daemon, address: SocketAddr) -> Result<Arc<LocalNode>, Fa
     let identity =
         Arc::new(IdentityStore::open(identity::directory(&daemon.root), &subject, SystemTime::now())?);
     let daemons = Daemons::new(&daemon.root);
-    Ok(Arc::new(LocalNode { name, address, store: daemons.store(), daemons, identity }))
+    let password_join = daemon.node.password_join;
+    Ok(Arc::new(LocalNode { name, address, password_join, store: daemons.store(), daemons, identity }))
 }
 
 fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> Proxy {

@@ -16,6 +16,8 @@ pub struct LocalNode {
     pub name: NodeName,
     /// Listen address of the TLS port.
     pub address: SocketAddr,
+    /// `password_join` of node.toml.
+    pub password_join: bool,
     /// The other daemons.
     pub daemons: Daemons,
     /// The config store.

@@ -70,6 +70,7 @@ struct UndoEntry {
 pub async fn create(node: &LocalNode, request: CreateClusterRequest) -> Result<CreateClusterResponse> {
     let what = format!("cannot create cluster '{}'", request.cluster_name);
     let _busy = node.begin(&what)?;
+    node.require_address(&what)?;
     let validate_only = request.validate_only;
     let plan = check(node, &what, request).await?;
     if validate_only {

@@ -66,6 +66,7 @@ pub async fn create(node: &LocalNode, request: CreateTokenRequest) -> Result<Cre
     let Some(fingerprint) = node.identity.current().ca_fingerprint() else {
         return Err(corosync::not_in_cluster(&node.root, what));
     };
+    node.require_address(what)?;
     node.require_quorum(what).await?;
     clear_expired(&node.store).await;
     let expires = SystemTime::now() + lifetime;

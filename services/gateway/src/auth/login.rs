@@ -165,6 +165,9 @@ impl Logins {
         request: RequestJoinTokenRequest,
         from: Option<IpAddr>,
     ) -> Result<String, Error> {
+        if !self.node.password_join {
+            return Err(Error::PasswordJoinDisabled);
+        }
         let name = request.node_name.parse::<NodeName>();
         let name = name.map_err(|error| Error::invalid_field("node_name", error.to_string()))?;
         let attempts = || self.attempts.lock().unwrap_or_else(PoisonError::into_inner);

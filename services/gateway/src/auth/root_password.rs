@@ -27,9 +27,13 @@ fn hash_of_root(shadow: &str, now: u64) -> Result<String, String> {
     let record = shadow.lines().find_map(|line| line.strip_prefix("root:"));
     let mut fields = record.ok_or("the shadow file has no account root")?.split(':');
     let hash = fields.next().unwrap_or_default();
-    let expiry_day = fields.nth(5).and_then(|day| day.parse::<u64>().ok());
-    if expiry_day.is_some_and(|day| day <= now / SECONDS_PER_DAY) {
-        Err("the account root has expired".to_owned())
+    let [changed, _, max_age, _, inactivity, expiry] =
+        std::array::from_fn(|_| fields.next().and_then(|days| days.parse::<u32>().ok()).map(u64::from));
+    // A change on day 0 means that the password must be changed at the next login.
+    let inactive_after = || Some(changed.filter(|day| *day > 0)? + max_age? + inactivity?);
+    let today = now / SECONDS_PER_DAY;
+    if expiry.is_some_and(|day| day <= today) || inactive_after().is_some_and(|day| day < today) {
+        Err("the account root or its password has expired".to_owned())
     } else if !hash.starts_with('$') {
         Err("root has no password, or it is locked".to_owned())
     } else if !passwords::is_affordable(hash) {
@@ -55,6 +59,8 @@ mod tests {
             (format!("bin:*:::::::\nroot:{hash}:1:0:99999:7::101:\n"), "secret", "ok"),
             (format!("root:{hash}:1:0:99999:7:::\n"), "Secret", "wrong password"),
             (format!("root:{hash}:1:0:99999:7::100:\n"), "secret", "expired"),
+            (format!("root:{hash}:1:0:90:7:8::\n"), "secret", "expired"),
+            (format!("root:{hash}:1:0:90:7:9::\n"), "secret", "ok"),
             (format!("root:!{hash}:1:0:99999:7:::\n"), "secret", "locked"),
             (format!("rooted:{hash}:1:0:99999:7:::\n"), "secret", "no account"),
             ("root::1:0:99999:7:::\n".to_owned(), "", "no password"),
