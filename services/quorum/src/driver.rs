@@ -306,6 +306,8 @@ impl Driver {
         let Some(due) = self.overridden.take_if(|overridden| is_ready && overridden.take_due()) else {
             return;
         };
+        let present = self.published.current().total_votes;
+        let Some(due) = due.risen_to(present, self.role.expected_votes()) else { return };
         self.feed(Input::SetExpected { expected: due.votes(), lifetime: due.seconds_left() }).await;
         if std::mem::take(&mut self.accepted) || due.is_in_force() {
             self.overridden = Some(due);

@@ -68,6 +68,12 @@ impl Overridden {
         (self.in_force, self.is_due, self.is_suspended) = (false, true, true);
     }
 
+    /// The override for a ring to which nodes may have returned while it was suspended; `None` if all have.
+    pub(crate) fn risen_to(self, present: u32, configured: u32) -> Option<Self> {
+        (present <= self.votes || present < configured)
+            .then(|| Self { votes: self.votes.max(present), ..self })
+    }
+
     /// Whether it counts now.
     pub(crate) fn is_in_force(&self) -> bool {
         self.in_force
@@ -150,6 +156,12 @@ mod tests {
         assert!(Overridden::follow(&mut kept, &expecting(2), 2).is_some());
         let kept = kept.as_mut().unwrap();
         assert!(kept.take_due() && !kept.take_due());
+    }
+
+    #[test]
+    fn a_renewed_override_includes_the_nodes_that_have_returned() {
+        let risen = |present| Overridden::new(2, None).risen_to(present, 4).map(|it| it.votes());
+        assert_eq!([1, 2, 3, 4].map(risen), [Some(2), Some(2), Some(3), None]);
     }
 
     #[test]

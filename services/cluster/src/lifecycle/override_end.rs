@@ -1,20 +1,40 @@
 //! Writes the end of an override of the expected votes to the cluster log, on every node that had it.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    path::Path,
+    time::{Duration, SystemTime},
+};
 
 use quorate_client::{Event, Watch};
 use quorate_proto::quorum::v1::{ExpectedOverride, QuorumStatus, quorum_node::State};
+use quorate_state::Format;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
-use crate::LocalNode;
+use crate::{
+    LocalNode,
+    error::{Error, Result},
+    files,
+};
+
+/// Exists in clusterd's state directory while an override is active, so that an end by a reboot is logged too.
+const FILE: &str = "override.json";
 
 /// Members learn the lifetime in whole seconds, so the first of them ends the override a little early.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Active {
+    expected_votes: u32,
+}
+
 /// Watches quorumd until the shutdown.
 pub async fn log_until_shutdown(node: &LocalNode) {
     let mut watch = Watch::quorum(node.daemons.channel("quorumd"));
+    let path = node.state_dir().join(FILE);
     let follow = async {
-        let (mut active, mut has_restarted) = (None, false);
+        let mut active = read(&path);
+        let mut has_restarted = true;
         loop {
             match watch.next().await {
                 Event::Connected => {}
@@ -22,7 +42,20 @@ pub async fn log_until_shutdown(node: &LocalNode) {
                 Event::Message(status) => {
                     let before = std::mem::replace(&mut active, status.expected_override);
                     if let Some(ended) = before.filter(|_| active.is_none()) {
-                        node.log("root", &describe(&ended, &status, has_restarted, SystemTime::now())).await;
+                        let message = describe(&ended, &status, has_restarted, SystemTime::now());
+                        // After a reboot configd, which has the log, may start later.
+                        while node.daemons.store_status().await.is_err() {
+                            sleep(node.timeouts.pause).await;
+                        }
+                        node.log("root", &message).await;
+                    }
+                    if before != active
+                        && let Err(error) = write(&path, active)
+                    {
+                        tracing::warn!(
+                            reason = error.message(),
+                            "cannot record the override of the expected votes"
+                        );
                     }
                     has_restarted = false;
                 }
@@ -30,6 +63,19 @@ pub async fn log_until_shutdown(node: &LocalNode) {
         }
     };
     node.shutdown.run_until_cancelled(follow).await;
+}
+
+fn read(path: &Path) -> Option<ExpectedOverride> {
+    let Active { expected_votes } = Format::V1.parse(path.display(), &files::read(path).ok()??).ok()?;
+    Some(ExpectedOverride { expected_votes, ..ExpectedOverride::default() })
+}
+
+fn write(path: &Path, active: Option<ExpectedOverride>) -> Result<()> {
+    Format::V1.check_file(path).map_err(|newer| Error::internal(newer.to_string()))?;
+    let Some(ExpectedOverride { expected_votes, .. }) = active else { return files::remove(path) };
+    let text =
+        serde_json::to_vec(&Format::V1.marked(&Active { expected_votes })).expect("a number can be written");
+    files::replace(path, &text, files::PUBLIC)
 }
 
 fn describe(ended: &ExpectedOverride, status: &QuorumStatus, has_restarted: bool, now: SystemTime) -> String {
@@ -51,6 +97,12 @@ mod tests {
     use quorate_proto::quorum::v1::QuorumNode;
 
     use super::*;
+
+    #[test]
+    fn a_recorded_override_opens() {
+        let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/override-v1.json");
+        assert_eq!(read(&recorded).map(|it| it.expected_votes), Some(1));
+    }
 
     #[test]
     fn each_end_has_its_cause() {
