@@ -86,6 +86,11 @@ pub(super) async fn validate(
     if let Some(known) = replace::target(&current.conf, &candidate, &view) {
         replace::check_gone(node, known, &candidate, &view, &mut checks).await;
     }
+    let marker = node.store.get(&paths::renaming(candidate.name.as_str())).await?;
+    if let Some(old) = marker.and_then(|marker| current.conf.node_named(marker.text().trim())) {
+        let why = format!("the member '{}' is being renamed to '{}'", old.name, candidate.name);
+        checks.fail(Reason::NodeNameTaken, &candidate.name, why);
+    }
     checks.finish(what)?;
     Ok(Validated { candidate, current, view, node_id })
 }
@@ -350,7 +355,9 @@ mod tests {
     #[test]
     fn a_reinstalled_node_takes_the_id_of_its_offline_member_only() {
         let reinstalled = |id| Candidate { replace: true, ..candidate("n1", id, "10.0.0.9") };
-        assert_eq!(evaluated(&reinstalled(0), &[2]), Ok(1));
+        assert_eq!(evaluated(&Candidate { replace: true, ..candidate("n1", 0, "10.0.0.1") }, &[2]), Ok(1));
+        assert_eq!(evaluated(&reinstalled(0), &[2]), Err(vec![Reason::NodeNameTaken]));
+        assert_eq!(evaluated(&reinstalled(1), &[2]), Ok(1));
         assert_eq!(evaluated(&reinstalled(7), &[2]), Err(vec![Reason::NodeIdDiffers]));
         assert_eq!(evaluated(&reinstalled(0), &[1, 2]), Err(vec![Reason::NodeOnline]));
     }

@@ -65,6 +65,7 @@ pub async fn join(
     progress: &Progress,
 ) -> Result<JoinClusterResponse> {
     let _busy = node.begin("cannot join")?;
+    node.require_address("cannot join")?;
     password::exchange(node, &mut request).await?;
     let (validate_only, force, votes) = (request.validate_only, request.force, request.votes);
     let (mut plan, mut checks) = plan::make(node, request).await?;
@@ -206,7 +207,10 @@ async fn preview(
 
 /// A member that predates replacement ignores `--force`, and reports the name as taken.
 fn is_from_older_member(error: &Error) -> bool {
+    let has_node_id = error.metadata("node_id").is_some();
     error.has_violation(Reason::NodeNameTaken)
+        && has_node_id
+        && error.metadata(super::replace::REPLACEABLE).is_none()
 }
 
 fn rejected(what: &str, error: Error) -> Error {

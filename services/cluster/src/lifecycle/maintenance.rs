@@ -12,7 +12,7 @@ use rustls_pki_types::CertificateDer;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::{rekey, separate};
+use super::{rekey, replace, separate};
 use crate::{
     LocalNode, corosync,
     error::{Context as _, Error, Result},
@@ -62,6 +62,7 @@ pub async fn update(node: &LocalNode, force: bool) -> Result<UpdateCertificatesR
     node.require_quorum(what).await?;
     if force {
         let _busy = node.begin(what)?;
+        may_publish(node).await?;
         let renewed = renew(node).await.context(what)?;
         publish(node, renewed).await?;
     }
@@ -97,8 +98,14 @@ pub(crate) async fn refresh(node: &LocalNode) -> Result<()> {
     renew_and_publish(node).await
 }
 
+async fn may_publish(node: &LocalNode) -> Result<()> {
+    replace::leave_if_replaced(node).await?;
+    node.require_address("cannot publish this node's certificate")
+}
+
 /// The certificate is renewed if it expires soon, or was issued for another name or gateway address.
 async fn renew_and_publish(node: &LocalNode) -> Result<()> {
+    may_publish(node).await?;
     let identity = node.identity.current();
     let left = identity.facts.not_after.duration_since(SystemTime::now()).unwrap_or_default();
     let has_moved =

@@ -129,6 +129,16 @@ pub async fn catch_up(node: &LocalNode) -> Result<bool> {
     if is_possible(&current.conf, &votes, None).is_err() {
         return Ok(false);
     }
+    // The ring cannot tell a replaced node's two installations apart, so the new one rotates the key, which proves it is online.
+    let replaced = due.iter().map(|(_, _, record)| record).filter(|record| record.is_replacement());
+    let listed = |record: &RemovalRecord| current.conf.nodes.iter().find(|it| it.id.get() == record.node_id);
+    if replaced
+        .max_by_key(|record| record.config_version)
+        .and_then(listed)
+        .is_some_and(|it| it.name != node.name)
+    {
+        return Ok(false);
+    }
     // A member with a newer local file would not take the key.
     crate::copies::require_same(&node.store, &node.root, what, None).await?;
     let mut transaction = Transaction::default();

@@ -76,7 +76,10 @@ pub async fn remove(
         plan.move_the_rest(node).await;
         voting::wait_for_removal(node, plan.target.id).await;
         let applied = copies::require_not_rolled_back(&node.store, &what, config_version).await;
-        applied.map_err(|error| error.outcome(format!("its files are in {}", plan.record.archive())))?;
+        applied.map_err(|error| {
+            let archive = plan.record.archive();
+            error.outcome(format!("the node is listed again, but its certificate is revoked and its files are in {archive}; fix the cause and repeat the command"))
+        })?;
         let key_changed = plan.key.is_ok() || plan.is_online && rotate_key(node).await;
         return Ok(plan.answer(config_version, key_changed));
     }

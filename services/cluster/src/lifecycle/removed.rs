@@ -20,7 +20,8 @@ const SILENCE: Duration = Duration::from_secs(30);
 pub async fn list(node: &LocalNode) -> Result<Vec<RemovedNode>> {
     let records = record::all(&node.store).await?;
     let senders = node.daemons.ring_status().await.map(|ring| ring.strangers).unwrap_or_default();
-    Ok(records.into_iter().map(|(_, _, removed)| describe(removed, &senders)).collect())
+    let removed = records.into_iter().map(|(_, _, record)| record).filter(|record| !record.is_replacement());
+    Ok(removed.map(|removed| describe(removed, &senders)).collect())
 }
 
 fn describe(removed: RemovalRecord, senders: &[Stranger]) -> RemovedNode {

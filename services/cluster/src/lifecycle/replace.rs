@@ -9,7 +9,7 @@ use std::{net::IpAddr, time::SystemTime};
 use corosync_conf::{ClusterConf, Node};
 use quorate_client::Transaction;
 use quorate_formats::ssh_keys::{self, KEY_FILES};
-use quorate_pki::{paths, token::unix_seconds};
+use quorate_pki::{fingerprint::Fingerprint, paths, token::unix_seconds};
 use quorate_types::{NodeId, Reason};
 use tonic::Code;
 
@@ -25,10 +25,13 @@ use super::{
 };
 use crate::{
     LocalNode,
-    checks::Checks,
+    checks::{Checks, Violation},
     corosync::{self, Changed, Committed, CurrentConf},
     error::{Context as _, Error, Result},
 };
+
+/// Metadata of a `NODE_NAME_TAKEN` that `--nodeid` overrides.
+pub(super) const REPLACEABLE: &str = "replaceable";
 
 /// The member that the candidate asks to replace. A node whose first join never completed is admitted anew instead.
 pub(super) fn target<'a>(
@@ -54,6 +57,37 @@ pub(super) fn check(known: &Node, candidate: &Candidate, view: &ClusterView, che
         let why = format!("the member '{name}' has the ID {id}, not {wanted}; omit --nodeid to replace it");
         checks.fail(Reason::NodeIdDiffers, name, why);
     }
+    // --force has other uses, and an unrelated host may have the same name.
+    let is_its_address = |address: &String| address.parse().is_ok_and(|ip| candidate.addresses.contains(&ip));
+    let is_same_host = known.addresses.values().any(is_its_address)
+        || view.gateways.get(name.as_str()) == Some(&candidate.gateway.to_string());
+    if !is_same_host && candidate.node_id.is_none() && !checks.has(Reason::NodeOnline) {
+        checks.add(Violation {
+            reason: Reason::NodeNameTaken.into(),
+            subject: name.to_string(),
+            description: format!(
+                "the cluster's offline node '{name}' has other addresses; if this node is its new installation, confirm that \
+                 with --nodeid {id}; otherwise give this node another name with 'pvecm rename'"
+            ),
+            metadata: vec![("node_id", id.to_string()), (REPLACEABLE, true.to_string())],
+        });
+    }
+}
+
+/// Takes an old installation out of the ring, which it can enter until the key is rotated.
+///
+/// # Errors
+/// `NODE_REMOVED` if this node was replaced; a config store error.
+pub(super) async fn leave_if_replaced(node: &LocalNode) -> Result<()> {
+    let own = Fingerprint::of(&node.identity.current().chain[0]).to_string();
+    let records = record::all(&node.store).await?;
+    if !records.iter().any(|(_, _, record)| record.is_replacement() && record.certificate == own) {
+        return Ok(());
+    }
+    let message = "this node was replaced by a new installation; power it off, or run 'pvecm separate'";
+    tracing::error!("{message}");
+    node.leave_ring().await;
+    Err(Error::new(Code::FailedPrecondition, Reason::NodeRemoved, message))
 }
 
 /// Checks that the old installation is not merely cut off from the ring: it could still run the node's guests.
@@ -103,13 +137,11 @@ pub(super) async fn commit(
         transaction.put(paths::certificate(name), certificate.to_owned(), None);
         transaction.put(paths::gateway(name), format!("{}\n", candidate.gateway), None);
         let blocker = rekey::is_possible(&current.conf, &votes, Some(name)).err();
-        match &blocker {
-            None => rekey::add(&mut transaction, &current),
-            Some(blocker) if blocker.is_temporary() => {
-                defer_rotation(node, &known, &current, &mut transaction).await.context(what)?;
-            }
-            Some(_) => {}
+        if blocker.is_none() {
+            rekey::add(&mut transaction, &current);
         }
+        let key_due = blocker.as_ref().is_some_and(RotationBlocker::is_temporary);
+        add_record(node, (&known, &current), key_due, &mut transaction).await.context(what)?;
         set_addresses(&mut current, &known, candidate)?;
         let written = corosync::commit(node, what, &mut current, transaction).await?;
         if let Some(Committed { text, config_version }) = written {
@@ -139,22 +171,22 @@ async fn credentials(node: &LocalNode, known: &Node) -> Result<Transaction> {
     Ok(transaction)
 }
 
-/// Records the old installation as removed, which makes the members rotate the key once all are online.
-async fn defer_rotation(
+/// Records the old installation's certificate, and whether the key rotation is deferred.
+async fn add_record(
     node: &LocalNode,
-    known: &Node,
-    current: &CurrentConf,
+    (known, current): (&Node, &CurrentConf),
+    key_due: bool,
     transaction: &mut Transaction,
 ) -> Result<()> {
     let removed = RemovalRecord {
         name: known.name.to_string(),
         node_id: known.id.get(),
-        addresses: known.addresses.values().cloned().collect(),
+        addresses: Vec::new(),
         config_version: current.next_version(),
         removed: unix_seconds(SystemTime::now()),
         removed_by: node.name.to_string(),
         certificate: remove::certificate(node, known.name.as_str()).await?,
-        key_due: true,
+        key_due,
     };
     node.store.create_dir_all(&removed.archive()).await?;
     transaction.put(record::path(&removed.archive()), removed.to_json(), None);

@@ -18,7 +18,7 @@ pub struct RemovalRecord {
     pub name: String,
     /// Node ID.
     pub node_id: u32,
-    /// Its addresses in corosync.conf and what they resolved to, to recognize its packets.
+    /// Its addresses in corosync.conf and what they resolved to, to recognize its packets. None if it was replaced.
     pub addresses: Vec<String>,
     /// The first `totem.config_version` without it.
     pub config_version: u64,
@@ -33,6 +33,12 @@ pub struct RemovalRecord {
 }
 
 impl RemovalRecord {
+    /// Whether a new installation has taken the node's place.
+    #[must_use]
+    pub fn is_replacement(&self) -> bool {
+        self.addresses.is_empty()
+    }
+
     /// Path of its archive.
     #[must_use]
     pub fn archive(&self) -> String {
