@@ -96,7 +96,7 @@ async fn missing(node: &LocalNode, conf: &str) -> Vec<String> {
 }
 
 /// Why membershipd cannot use `conf`; empty if it can, or if it is down.
-async fn problem(node: &LocalNode, conf: &str) -> String {
+pub(crate) async fn problem(node: &LocalNode, conf: &str) -> String {
     if conf.is_empty() {
         return String::new();
     }

@@ -7,14 +7,16 @@
 //! | `evaluate` | findings from the facts, without I/O |
 //! | `logins` | users who are denied login |
 //! | `policies` | firewall and HA configuration that is not in effect |
+//! | `renames` | unfinished renames |
 //! | `rollbacks` | the last rollback of corosync.conf |
 //! | `settings` | ignored and unsupported settings |
 
 mod collect;
 mod evaluate;
-mod facts;
+pub(crate) mod facts;
 mod logins;
 mod policies;
+mod renames;
 mod rollbacks;
 mod settings;
 
@@ -87,6 +89,7 @@ impl DiagnosticsService for Service {
         let (unsupported, mut warnings) = settings.finish();
         warnings.extend(not_checked);
         findings.extend(unsupported);
+        findings.extend(renames::findings(&self.node.store).await);
         let nodes: Vec<_> =
             reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();
         warnings.extend(rollbacks::warnings(&self.node.store, &nodes).await);

@@ -1,11 +1,11 @@
-//! Fetches corosync.conf through a member's gateway when this node has missed another node's change of address.
+//! Fetches corosync.conf through a member's gateway when this node has missed a change of addresses, ports or encryption.
 //!
-//! Such a node reaches only some members. No ring forms with it, so the config store cannot deliver the file, and its attempts
-//! keep the other members from forming a stable ring too.
+//! No ring forms with such a node, so the config store cannot deliver the file. If it still reaches some members, its attempts
+//! also disturb their ring.
 
 use std::{sync::Arc, time::Duration};
 
-use corosync_conf::{ClusterConf, Node};
+use corosync_conf::{ClusterConf, Node, Totem};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_client::ConfigStore;
 use quorate_proto::config::v1::get_status_response::State;
@@ -15,7 +15,7 @@ use super::conf;
 use crate::{LocalNode, corosync::COROSYNC_CONF, error::Result};
 
 /// Interval of the local check. The members are queried after two consecutive failures, so not while a ring merely re-forms.
-const INTERVAL: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(1);
 /// Upper bound of the interval, which grows while the node has no quorum.
 const INTERVAL_MAX: Duration = Duration::from_secs(15);
 
@@ -24,12 +24,12 @@ pub async fn run(node: Arc<LocalNode>) {
     let watch = async {
         let mut failures = 0_u32;
         loop {
-            sleep(INTERVAL.saturating_mul(failures.max(1)).min(INTERVAL_MAX)).await;
+            sleep(INTERVAL.saturating_mul(failures / 4 + 1).min(INTERVAL_MAX)).await;
             failures = if is_cut_off(&node).await { failures.saturating_add(1) } else { 0 };
             if failures > 1
                 && let Err(error) = fetch(&node).await
             {
-                tracing::debug!(reason = error.message(), "cannot fetch a newer corosync.conf");
+                tracing::warn!(reason = error.message(), "cannot fetch a newer corosync.conf");
             }
         }
     };
@@ -46,17 +46,19 @@ async fn is_cut_off(node: &LocalNode) -> bool {
 }
 
 async fn fetch(node: &LocalNode) -> Result<()> {
-    let what = "cannot catch up with an address change";
-    let local = conf::local(node, what)?.1.conf;
+    let what = "cannot catch up with a change of the ring";
+    // An invalid file is reported elsewhere.
+    let Ok((_, local)) = conf::local(node, what) else { return Ok(()) };
+    let local = local.conf;
     let others = local.nodes.iter().filter(|other| other.name != node.name);
     let mut files: FuturesUnordered<_> = others.map(|other| stored_at(node, other)).collect();
     while let Some(file) = files.next().await {
         let Some((text, theirs)) = file else { continue };
-        if has_missed_move(&local, &theirs, node.name.as_str()) {
+        if has_missed_change(&local, &theirs, node.name.as_str()) {
             let _busy = node.begin(what)?;
             tracing::warn!(
                 config_version = theirs.totem.config_version,
-                "another node has moved: using a member's corosync.conf"
+                "the ring has changed: using a member's corosync.conf"
             );
             return conf::install_locally(node, &text, crate::NAME).await;
         }
@@ -70,11 +72,12 @@ async fn stored_at(node: &LocalNode, member: &Node) -> Option<(String, ClusterCo
     ClusterConf::parse(&text).ok().map(|conf| (text, conf))
 }
 
-/// Whether `theirs` is newer and moves another node, but not the node `name`.
-fn has_missed_move(local: &ClusterConf, theirs: &ClusterConf, name: &str) -> bool {
+/// Whether `theirs` is newer, has the node `name` under the same ID, and changes how the nodes reach each other.
+fn has_missed_change(local: &ClusterConf, theirs: &ClusterConf, name: &str) -> bool {
     let has_moved = |node: &Node| theirs.node(node.id).is_some_and(|new| new.addresses != node.addresses);
-    let stays = |own: &Node| theirs.node_named(name).is_some_and(|new| new.id == own.id) && !has_moved(own);
+    let stays = |own: &Node| theirs.node_named(name).is_some_and(|new| new.id == own.id);
+    let totem = |conf: &ClusterConf| Totem { config_version: 0, ..conf.totem.clone() };
     theirs.totem.config_version > local.totem.config_version
         && local.node_named(name).is_some_and(stays)
-        && local.nodes.iter().any(has_moved)
+        && (local.nodes.iter().any(has_moved) || totem(local) != totem(theirs))
 }

@@ -12,6 +12,7 @@ use crate::{
     LocalNode,
     checks::Checks,
     corosync::{self, COROSYNC_CONF, CurrentConf},
+    diagnostics::facts,
     error::{Context as _, Error, Result},
     lifecycle::{address, rekey},
     procedure::Store,
@@ -70,6 +71,14 @@ pub(super) async fn install_locally(node: &LocalNode, text: &str, user: &str) ->
     let version = new.totem.config_version;
     if local_text != text {
         require_newer(&current.conf, version, &what)?;
+        let problem = facts::problem(node, text).await;
+        if !problem.is_empty() {
+            return Err(Error::new(
+                Code::FailedPrecondition,
+                Reason::ConfNotUsable,
+                format!("{what}: {problem}"),
+            ));
+        }
         // configd installs a rotated key only together with the version that it installs itself.
         let key = rekey::newer(&node.store, current.conf.totem.config_version, version).await;
         if let Some(key) = key.context(&what)? {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `rename/` | the `node-rename` procedure |
 //! | `address/` | the `address-change` procedure |
-//! | `catch_up.rs` | on a node that was offline during an address change |
+//! | `catch_up.rs` | on a node that was offline during a change of addresses, ports or encryption |
 //! | `conf.rs` | reads and replaces this node's corosync.conf, with or without quorum |
 //! | `identity.rs` | node.toml, and the restart of the daemons that have read it |
 //!
@@ -14,7 +14,7 @@ mod address;
 pub mod catch_up;
 mod conf;
 mod identity;
-mod rename;
+pub(crate) mod rename;
 
 use std::{sync::Arc, time::Duration};
 

@@ -9,7 +9,7 @@ mod plan;
 mod survey;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -103,6 +103,11 @@ fn parse(
             (Ok(link), Ok(address)) => moves.push(Move { node: name, link, address }),
         }
     }
+    // A node's only address, given without a position, is that of the first link, whatever its number.
+    let conf = conf::local(node, WHAT).map(|(_, current)| current.conf.links());
+    if let Some(&first) = conf.unwrap_or_default().first().filter(|_| moves.iter().all(|one| one.link == 0)) {
+        moves.iter_mut().for_each(|one| one.link = first);
+    }
     moves.sort();
     let gateway = Some(request.gateway_address.as_str()).filter(|text| !text.is_empty()).map(ip).transpose();
     let gateway = gateway.unwrap_or_else(|problem| {
@@ -145,8 +150,8 @@ async fn validate(
         let (_, after) = plan::target(&survey.copies, &change.moves).map_err(Error::invalid_parameters)?;
         conf::check(node, &before, &after, WHAT)?;
         if let (None, Some(own)) = (gateway, before.node_named(node.name.as_str())) {
-            change.new_gateway =
-                plan::gateway(node.address, is_local(node.address).is_err(), own, &change.moves);
+            let is_gone = node.address.is_unspecified() || is_local(node.address).is_err();
+            change.new_gateway = plan::gateway(node.address, is_gone, own, &change.moves);
         }
         change.reached = survey.reached();
         warnings.extend(survey.unreachable.iter().map(|(name, why)| change.warning(name, why)));
@@ -220,14 +225,24 @@ impl AddressChange {
         format!("restarting this node's gateway at {}", self.new_gateway)
     }
 
+    /// The command that makes the same change on any node.
+    fn command(&self) -> String {
+        let mut by_node: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for Move { node, link, address } in &self.moves {
+            let addresses = by_node.entry(node).or_default();
+            addresses.resize((*link).into(), String::new());
+            addresses.push(address.to_string());
+        }
+        let words: Vec<String> =
+            by_node.iter().map(|(node, all)| format!("{node}={}", all.join(","))).collect();
+        format!("pvecm readdress {}", words.join(" "))
+    }
+
     fn warning(&self, name: &str, why: &str) -> String {
-        let remedy = match self.moves.iter().any(|one| one.node == name) {
-            true => "run the same command on it",
-            false => {
-                "it fetches the file once it reaches a member that has not moved; otherwise run the command on it, with NODE=ADDRESS"
-            }
-        };
-        format!("node '{name}' did not receive the change ({why}); {remedy}")
+        format!(
+            "node '{name}' did not receive the change ({why}); if it stays out of the ring, run '{}' on it",
+            self.command()
+        )
     }
 
     async fn enter(&mut self, stage: Stage, context: &Context) -> Result<()> {
@@ -277,8 +292,12 @@ impl AddressChange {
             && votes <= conf.expected_votes() / 2
             && !conf::is_writable(node).await
         {
-            context.note("quorum returns when enough members have the new file");
-            return Ok(());
+            let message = format!(
+                "this node has the new corosync.conf, but there is no quorum without {}; run '{}' there to complete the change",
+                self.unreachable.join(", "),
+                self.command()
+            );
+            return Err(Error::new(Code::FailedPrecondition, Reason::NodeUnreachable, message));
         }
         context.step("waiting for the ring");
         retry(|| self.check_ring(node)).await.map_err(|error| match error.is(Reason::ConfReplaced) {

@@ -1,7 +1,14 @@
 //! The preconditions of a rename.
 
-use quorate_formats::guest::lease::{self, Lease};
-use quorate_proto::config::v1::EntryKind;
+use corosync_conf::ClusterConf;
+use quorate_formats::{
+    guest::lease::{self, Lease},
+    ha::resources::{self, Resources},
+};
+use quorate_proto::{
+    config::v1::EntryKind,
+    quorum::v1::{QuorumStatus, quorum_node::State},
+};
 use quorate_types::Reason;
 
 use crate::{
@@ -17,6 +24,7 @@ pub(super) async fn run(node: &LocalNode, new: &str, marked: Option<&str>) -> Re
     let old = node.name.as_str();
     let what = format!("cannot rename node '{old}' to '{new}'");
     let (mut checks, mut warnings) = (Checks::default(), Vec::new());
+    node.require_address(&what)?;
     readiness::check_daemons(&node.daemons, &mut checks).await;
     if JoinJournal::read(&node.root)?.is_some() {
         checks.fail(Reason::JoinUnderWay, old, "its join is not complete; retry when it is");
@@ -33,10 +41,7 @@ pub(super) async fn run(node: &LocalNode, new: &str, marked: Option<&str>) -> Re
         {
             checks.fail(Reason::NodeNameTaken, new, format!("the cluster already has a node '{new}'"));
         }
-        let own = conf.node_named(old).map_or(0, |own| own.votes);
-        if conf.nodes.len() > 1 && votes.total_votes.saturating_sub(own) < votes.quorum {
-            warnings.push("the cluster has no quorum for a few seconds, while this node restarts".to_owned());
-        }
+        survives_restart(node, (&conf, &votes), &mut checks, &mut warnings).await.context(&what)?;
     }
     let entries = node.store.list_recursive(&format!("nodes/{new}")).await.context(&what)?;
     if checks.passed() && marked != Some(old) && entries.iter().any(|entry| entry.kind() == EntryKind::File) {
@@ -53,6 +58,40 @@ pub(super) async fn run(node: &LocalNode, new: &str, marked: Option<&str>) -> Re
         checks.fail(Reason::HaGuests, managed.len(), why);
     }
     checks.finish(&what).map(|()| warnings)
+}
+
+/// Checks that quorum returns after this node's restart, and that no HA guest depends on it meanwhile.
+async fn survives_restart(
+    node: &LocalNode,
+    (conf, votes): (&ClusterConf, &QuorumStatus),
+    checks: &mut Checks,
+    warnings: &mut Vec<String>,
+) -> Result<()> {
+    let own = conf.node_named(node.name.as_str()).map_or(0, |own| own.votes);
+    let remaining = votes.total_votes.saturating_sub(own);
+    let has_offline_nodes = votes.nodes.iter().any(|known| known.state() != State::Member);
+    // A node that starts learns the lowered expected votes, and the end of wait_for_all, only from a quorate member.
+    let needs_memory = votes.expected_override.is_some()
+        || has_offline_nodes
+            && (votes.total_votes <= conf.expected_votes() / 2
+                || votes.flags.iter().any(|flag| flag == "WaitForAll"));
+    if remaining >= votes.quorum && votes.expected_override.is_none() {
+        return Ok(());
+    }
+    if needs_memory {
+        let why = "the rename restarts this node's daemons, and quorum would not return afterwards; bring the offline \
+                   nodes back or remove them first";
+        checks.fail(Reason::QuorumWouldBeLost, &node.name, why);
+    } else if conf.nodes.len() > 1 {
+        let file = node.store.get(resources::PATH).await?;
+        if file.is_some_and(|file| Resources::parse(&file.text()).is_ok_and(|it| !it.all().is_empty())) {
+            let why = "the cluster would have no quorum while this node restarts, which can stop its HA guests; bring \
+                       offline nodes back, or remove the guests from HA";
+            checks.fail(Reason::QuorumWouldBeLost, &node.name, why);
+        }
+        warnings.push("the cluster has no quorum for a few seconds, while this node restarts".to_owned());
+    }
+    Ok(())
 }
 
 /// Checks that the node `name` holds no guest's lease. A running guest could not keep its lease under another name.

@@ -12,6 +12,7 @@ use quorate_formats::{
 };
 use quorate_pki::paths;
 use quorate_proto::config::v1::{Entry, EntryKind};
+use quorate_types::Reason;
 
 use super::checks;
 use crate::{LocalNode, checks::Checks, error::Result, procedure::Store};
@@ -25,8 +26,12 @@ const NOT_COPIED: [&str; 4] = ["pve-ssl.pem", "lrm_status", "joining", "renaming
 pub(super) async fn hand_over(node: &LocalNode, store: &Store, old: &str, new: &str) -> Result<()> {
     let mut checks = Checks::default();
     checks::no_guest_runs(node, old, &mut checks).await?;
+    let marker = store.read(&paths::renaming(new)).await?;
+    if marker.as_ref().is_some_and(|marker| marker.text().trim() != old) {
+        checks.fail(Reason::NodeNameTaken, new, format!("another node is being renamed to '{new}'"));
+    }
     checks.finish("cannot move the node's guests")?;
-    if store.read(&paths::renaming(new)).await?.is_none() {
+    if marker.is_none() {
         node.store.create(&paths::renaming(new), format!("{old}\n")).await?;
     }
     transfer(node, store, (old, new), true).await?;

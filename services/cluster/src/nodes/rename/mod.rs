@@ -12,14 +12,16 @@
 mod checks;
 mod files;
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use prost_types::Any;
+use quorate_client::ConfigStore;
+use quorate_daemon::NodeConfig;
 use quorate_pki::paths;
 use quorate_proto::cluster::v1::{RenameNodeRequest, RenameNodeResponse, RenameResult};
 use quorate_types::{NodeName, Reason};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::{POLL_INTERVAL, conf, identity, retry};
@@ -30,6 +32,9 @@ use crate::{
     lifecycle::{maintenance, remove::references},
     procedure::{CONF_LOCK, Context, Procedure, Runner, Store, pack},
 };
+
+/// A longer wait for quorum is reported.
+const QUIET_WAIT: Duration = Duration::from_secs(10);
 
 /// The journaled state of a rename.
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,11 +71,20 @@ pub(super) async fn start(
         return Ok(RenameNodeResponse { procedure_id, steps: rename.steps(), warnings: Vec::new() });
     }
     runner.check_unlocked(CONF_LOCK)?;
-    let marked = node.store.get(&paths::renaming(&new)).await?.map(|file| file.text().trim().to_owned());
-    let (old, stage, warnings) = match marked {
-        Some(old) if node.name.as_str() == new && old != new => (old, Stage::Switch, Vec::new()),
-        _ if node.name.as_str() == new => return Ok(RenameNodeResponse::default()),
-        marked => (node.name.to_string(), Stage::Move, checks::run(node, &new, marked.as_deref()).await?),
+    let (own, markers) = (node.name.to_string(), markers(&node.store).await?);
+    let conf = node.cluster_conf().await;
+    let is_member = |name: &str| conf.as_ref().is_some_and(|conf| conf.node_named(name).is_some());
+    let begun = markers.iter().find(|(to, from)| **from == own && !is_member(to)).map(|(to, _)| to);
+    let (old, stage, warnings) = match (markers.get(&new), begun) {
+        (Some(old), _) if own == new && *old != new => (old.clone(), Stage::Switch, Vec::new()),
+        // The last stage moves everything back.
+        (_, Some(begun)) if own == new => (begun.clone(), Stage::Publish, Vec::new()),
+        _ if own == new => return Ok(RenameNodeResponse::default()),
+        (_, Some(begun)) if *begun != new => {
+            let message = format!("cannot rename node '{own}' to '{new}': {}", unfinished(&own, begun));
+            return Err(Error::new(Code::FailedPrecondition, Reason::NameDiffers, message));
+        }
+        (marked, _) => (own, Stage::Move, checks::run(node, &new, marked.map(String::as_str)).await?),
     };
     let in_cluster = node.local_conf().is_some();
     let rename = Rename { old, new, in_cluster, daemons: identity::running(node).await, stage };
@@ -79,6 +93,23 @@ pub(super) async fn start(
         response.procedure_id = runner.start(rename, node.clone(), user).await?;
     }
     Ok(response)
+}
+
+/// The unfinished renames in the cluster: the old name for each new one.
+pub(crate) async fn markers(store: &ConfigStore) -> Result<BTreeMap<String, String>> {
+    let mut markers = BTreeMap::new();
+    for new in store.names("nodes").await? {
+        if let Ok(Some(file)) = store.get(&paths::renaming(&new)).await {
+            markers.insert(new, file.text().trim().to_owned());
+        }
+    }
+    Ok(markers)
+}
+
+fn unfinished(old: &str, new: &str) -> String {
+    format!(
+        "its rename to '{new}' is incomplete; 'pvecm rename {new}' completes it, and 'pvecm rename {old}' undoes it"
+    )
 }
 
 impl Procedure for Rename {
@@ -104,7 +135,9 @@ impl Procedure for Rename {
 
 impl Rename {
     fn steps(&self) -> Vec<String> {
-        [Stage::Move, Stage::Switch, Stage::Publish].map(|stage| self.describe(stage)).into()
+        let remaining =
+            [Stage::Move, Stage::Switch, Stage::Publish].into_iter().skip_while(|it| *it != self.stage);
+        remaining.map(|stage| self.describe(stage)).collect()
     }
 
     fn describe(&self, stage: Stage) -> String {
@@ -137,6 +170,11 @@ impl Rename {
             context.save(&*self).await?;
         }
         if node.name.as_str() != self.new {
+            // Otherwise clusterd would restart forever.
+            if !NodeConfig::load(&node.root).is_ok_and(|config| config.name.as_str() == self.new) {
+                let message = format!("node.toml is invalid or no longer has the name '{}'", self.new);
+                return Err(Error::new(Code::FailedPrecondition, Reason::NameDiffers, message));
+            }
             identity::restart_self(node).await?;
         }
         for daemon in &self.daemons {
@@ -155,7 +193,11 @@ impl Rename {
 
     /// Has no time limit, since a cluster may lack quorum for long, but can be cancelled.
     async fn wait_for_store(&self, node: &LocalNode, context: &Context) -> Result<()> {
+        let mut report_at = Some(Instant::now() + QUIET_WAIT);
         loop {
+            if report_at.take_if(|time| *time <= Instant::now()).is_some() {
+                context.note("waiting for quorum; 'pvecm status' shows what is missing");
+            }
             let is_ready = match self.in_cluster {
                 true => conf::is_writable(node).await,
                 false => node.store.is_writable().await,
