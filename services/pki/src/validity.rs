@@ -4,7 +4,11 @@
 //! In TLS 1.3 a client completes its handshake before the server checks the client's certificate. The server's alert arrives
 //! with the first read, and HTTP/2 reports only a closed connection. This module repeats the handshake to see the alert.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use rustls::{AlertDescription, CertificateError, ClientConfig};
 use rustls_pki_types::ServerName;
@@ -24,6 +28,9 @@ pub enum ValidityFault {
         "by its clock, this node's certificate has expired or is not valid yet; check the time on both nodes"
     )]
     RejectedByPeer,
+    /// The same, and this node's clock agrees.
+    #[error("this node's certificate has expired; run 'pvecm updatecerts' on this node")]
+    OwnExpired,
     /// The peer's certificate lies in this node's future.
     #[error("by this node's clock, its certificate is not valid yet; check the time on both nodes")]
     PeerNotValidYet,
@@ -38,7 +45,9 @@ pub enum ValidityFault {
 pub async fn diagnose_member(identity: &Identity, address: &str) -> Option<ValidityFault> {
     let config = tls::client_config(identity.ca_fingerprint()?, Some(identity)).ok()?;
     // The certificate is pinned, so the name is not verified.
-    diagnose(address, ServerName::try_from("member").ok()?, config).await
+    let fault = diagnose(address, ServerName::try_from("member").ok()?, config).await?;
+    let has_expired = fault == ValidityFault::RejectedByPeer && identity.facts.not_after < SystemTime::now();
+    Some(if has_expired { ValidityFault::OwnExpired } else { fault })
 }
 
 /// Connects to `address` after a call has failed. `None` if the validity of a certificate is not the cause.
@@ -72,8 +81,6 @@ fn classify(error: &io::Error) -> Option<ValidityFault> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
     use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;
 
@@ -111,6 +118,7 @@ mod tests {
         assert_eq!(fault(now + YEAR, now).await, Some(ValidityFault::RejectedByPeer));
         assert_eq!(fault(now, now + YEAR).await, Some(ValidityFault::PeerNotValidYet));
         assert_eq!(fault(now, now - 3 * YEAR).await, Some(ValidityFault::PeerExpired));
+        assert_eq!(fault(now - 3 * YEAR, now).await, Some(ValidityFault::OwnExpired));
         assert_eq!(fault(now, now).await, None);
     }
 }

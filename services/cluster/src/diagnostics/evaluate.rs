@@ -81,12 +81,16 @@ pub(super) fn evaluate(reports: &[NodeReport], now: SystemTime) -> Vec<Finding> 
                 format!("its gateway did not respond: {why}"),
                 "check that the node is running and that TCP 8006 is open between the nodes; 'pvecm doctor' on it names its own faults",
             )),
-            Err(NodeFailure::Validity(fault)) => found.push(finding(
-                if *fault == ValidityFault::PeerExpired { Reason::CertificateExpires } else { Reason::ClockSkew },
-                &node.name,
-                format!("it was not examined: {fault}"),
-                "set the clock that is wrong, and run a time service (chrony) on all nodes",
-            )),
+            Err(NodeFailure::Validity(fault)) => {
+                let (reason, remedy) = match fault {
+                    ValidityFault::OwnExpired | ValidityFault::PeerExpired => (
+                        Reason::CertificateExpires,
+                        "if the clocks are right, run 'pvecm updatecerts' on the node whose certificate has expired",
+                    ),
+                    _ => (Reason::ClockSkew, "set the clock that is wrong, and run a time service (chrony) on all nodes"),
+                };
+                found.push(finding(reason, &node.name, format!("it was not examined: {fault}"), remedy));
+            }
             Err(NodeFailure::ClusterdDown(why)) => found.push(finding(
                 Reason::DaemonNotServing,
                 &node.name,
@@ -144,7 +148,7 @@ fn of_node(node: &NodeReport, answer: &NodeResponse, now: SystemTime, found: &mu
         add(
             Reason::AddressDiffers,
             format!("corosync.conf lists it with {missing}, which none of its interfaces has"),
-            "assign the address to an interface, or correct ringX_addr in corosync.conf",
+            "assign the address to an interface; if the node has moved, run 'pvecm readdress NEW_ADDRESS' on it",
         );
     } else if !facts.conf_problem.is_empty() {
         add(

@@ -35,8 +35,7 @@ use crate::{
     view::LinkView,
 };
 
-const NOT_LOCAL: &str =
-    "that address is not on this host: assign it to an interface, or correct ringX_addr in corosync.conf";
+const NOT_LOCAL: &str = "that address is not on this host: assign it to an interface, or, if the node has moved, run 'pvecm readdress NEW_ADDRESS'";
 const WAY_OUT: &str = "another program may be using the port, or the address may not be on this host: see \
                        ringX_addr and totem.interface.mcastport in corosync.conf";
 
