@@ -56,7 +56,7 @@ pub(crate) struct Args {
     /// Run all checks and print the steps without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Take the place of an offline member of this name, replace this node's config store even if it contains guests, and join
+    /// Take the place of an offline member of this name and address (or --nodeid), replace this node's config store even if it contains guests, and join
     /// even if some members are unreachable
     #[arg(
         long,

@@ -112,7 +112,8 @@ impl From<ExamineClusterResponse> for Document {
 
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let read = |path: &PathBuf| {
-        let content = std::fs::read(path).map_err(|source| Error::ReadInput { path: path.clone(), source })?;
+        let content =
+            std::fs::read(path).map_err(|source| Error::ReadInput { path: path.clone(), source })?;
         Ok::<_, Error>(String::from_utf8_lossy(&content).into_owned())
     };
     let corosync_conf = args.conf.as_ref().map(read).transpose()?.unwrap_or_default();

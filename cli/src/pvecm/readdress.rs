@@ -23,7 +23,8 @@ const VALIDATION_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Configure the address on the host first. The command writes a new corosync.conf here and on every member whose gateway
 /// responds, and moves this node's gateway if it has the old address. If several nodes have moved, name all of them, and run the
-/// same command on each. The ring re-forms once; 'pvecm link set' avoids that in a healthy cluster. Guests keep running.
+/// same command on each. The ring re-forms once; 'pvecm link set' avoids that in a healthy cluster. Guests keep running, but
+/// moving the gateway aborts this node's migrations.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

@@ -23,6 +23,7 @@ const VALIDATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The name changes in node.toml, corosync.conf, the certificate, nodes/NAME with its guests, and the node lists of storages and
 /// HA groups. The node's daemons restart, so it leaves the ring for a few seconds. It needs quorum, and may have neither running
 /// guests nor HA guests. If the command or the node is interrupted, the rename continues; repeat the command to follow it.
+/// If it fails before the restart, renaming the node to its current name undoes it.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

@@ -36,7 +36,7 @@ use crate::{
 Examples:
   pvecm qdevice request request.csr       write a signing request and print the next steps
   pvecm qdevice setup 10.0.0.9 --ca qnetd-cacert.crt --certificate cluster-lab.crt
-  pvecm qdevice setup 10.0.0.9            all steps at once; needs root's SSH key on the server
+  pvecm qdevice setup 10.0.0.9            all steps at once; logs in to the server as root
   pvecm qdevice status
   pvecm qdevice remove")]
 pub(crate) struct Args {

@@ -1,7 +1,7 @@
 //! Signs a request on the QNetd server over ssh. This runs in the client because it needs the user's ssh keys and agent.
 
 use std::{
-    io::Write as _,
+    io::{self, IsTerminal as _, Write as _},
     process::{Command, Stdio},
 };
 
@@ -32,8 +32,10 @@ pub(super) fn sign(address: &str, cluster: &str, request: &[u8]) -> Result<(Vec<
             "cluster name '{cluster}' has characters other than letters, digits and hyphens"
         )));
     }
+    // On a terminal, ssh may ask for the host key's confirmation and for root's password.
+    let batch_mode = if io::stdin().is_terminal() { "BatchMode=no" } else { "BatchMode=yes" };
     let mut child = Command::new("ssh")
-        .args(["-o", "BatchMode=yes", "-l", "root", address, &SCRIPT.replace("NAME", cluster)])
+        .args(["-o", batch_mode, "-l", "root", address, &SCRIPT.replace("NAME", cluster)])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
