@@ -3,7 +3,7 @@
 use std::fs;
 
 use cluster_tests::{Lab, cli, networks, wait};
-use playground::{Node, shell};
+use playground::{Node, Setup, shell};
 
 /// Waits until a command fails with all of these words in its output.
 async fn fails_with(node: &Node, arguments: &[&str], words: &[&str]) -> String {
@@ -98,4 +98,22 @@ async fn a_clock_in_the_past_is_named_from_both_sides() {
     assert!(!report.contains("NODE_UNREACHABLE") && !report.contains("delnode"), "{report}");
     fails_with(right, &["--at", "hp2", "status"], &["check the time on both nodes"]).await;
     fails_with(wrong, &["doctor"], &["CLOCK_SKEW hp1", "by this node's clock"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_name_does_not_resolve_says_so_and_can_be_given_an_address() {
+    let lab =
+        Lab::stopped(&Setup { nodes: 1, ..Setup::default() }, &playground::bin_dir().expect("built")).await;
+    let node = lab.node(1);
+    fs::create_dir_all(node.root().config_dir()).expect("writable");
+    // A name that stands for loopback addresses only is as unusable as an unknown one, and needs no name server.
+    fs::write(node.root().node_toml(), "name = \"localhost\"\nreal_time = false\n").expect("writable");
+    node.start().await.expect("every daemon serves its socket");
+
+    let cause = "'localhost' resolves to loopback addresses only";
+    fails_with(node, &["doctor"], &[cause]).await;
+    fails_with(node, &["create", "lab"], &["ADDRESS_NOT_USABLE", cause]).await;
+
+    cli::done(node, &["readdress", &node.address().to_string()]).await;
+    cli::done(node, &["create", "lab"]).await;
 }

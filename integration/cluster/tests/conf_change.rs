@@ -78,7 +78,13 @@ async fn a_file_that_breaks_the_ring_goes_away_by_itself() {
     let bad = with_version(&conf, 100).replace("linknumber: 0", slow);
     assert!(bad.contains("mcastport"), "{bad}");
 
-    let told = cli::put_rolled_back(lab.node(1), &bad).await;
+    // hp2 must roll back with the others, although it loses power while the file is on trial.
+    let crash = async {
+        local_version(lab.node(2), 100).await;
+        lab.node(2).kill(None).await.expect("it runs");
+        lab.node(2).start().await.expect("it starts");
+    };
+    let (told, ()) = tokio::join!(cli::put_rolled_back(lab.node(1), &bad), crash);
     assert!(told.contains("the ring did not re-form") && ever_used(lab.node(1), 100), "{told}");
 
     all_use(&lab, 101).await;
@@ -95,7 +101,7 @@ async fn a_file_that_breaks_the_ring_goes_away_by_itself() {
     }
     lab.settled(&lab.all()).await;
     let doctor = cli::pvecm(lab.node(2), &["doctor"]).await.out;
-    assert!(doctor.contains("warning[CONF_ROLLED_BACK]: the last change"), "{doctor}");
+    assert!(doctor.contains(warning), "{doctor}");
     cli::put(lab.node(2), "corosync.conf", &with_version(&conf, 102)).await;
     all_use(&lab, 102).await;
     let doctor = cli::pvecm(lab.node(2), &["doctor"]).await.out;

@@ -57,6 +57,30 @@ async fn a_node_that_is_removed_after_a_repair_of_the_local_files_is_out_and_no_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_local_file_drops_offline_nodes_only_where_delnode_has_no_quorum() {
+    let lab = Lab::cluster(3).await;
+    let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
+    let whole = local(first);
+    let without = |names: &[&str]| {
+        let mut tree = corosync_conf::Tree::parse(&with_version(&whole, 20)).expect("a valid file");
+        names.iter().for_each(|name| tree.remove_node(name).expect("it is listed"));
+        tree.print()
+    };
+    third.kill(None).await.expect("it runs");
+    lab.settled(&[first, second]).await;
+
+    write_local(first, &without(&["hp3"]));
+    cluster_log_says(second, &["local corosync.conf of hp1 was rolled back", "omits node 'hp3'"]).await;
+    assert_eq!(local(first), whole);
+
+    second.kill(None).await.expect("it runs");
+    wait::votes_until(first, "it is alone", |votes| votes.ring_present && !votes.quorate).await;
+    write_local(first, &without(&["hp2", "hp3"]));
+    cluster_log_says(first, &["(config_version 20) has replaced the cluster's; it omits hp2, hp3"]).await;
+    cli::put(first, "after", "writable again").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn at_run_time_a_newer_local_file_goes_to_all_and_an_older_or_damaged_one_is_replaced() {
     let lab = Lab::cluster(2).await;
     let node = lab.node(2);
@@ -143,6 +167,13 @@ async fn edits_under_an_override_stay_and_so_does_the_override_until_its_end_is_
     cli::done(node, &["expected", "1", "--for", "1s"]).await;
     cluster_log_says(node, &["the override of the expected votes to 1 has ended: it expired"]).await;
     assert_eq!(cli::done(node, &["cfg", "get", "corosync.conf"]).await, plain);
+
+    cli::done(node, &["expected", "1", "--for", "never"]).await;
+    let record = node.root().state_dir("clusterd").join("override.json");
+    wait::until("the override to be recorded", async || fs::metadata(&record)).await;
+    node.kill(None).await.expect("it runs");
+    node.start().await.expect("it starts");
+    cluster_log_says(node, &["the override of the expected votes to 1 has ended: quorumd restarted"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,8 +8,10 @@ use serde_json::Value;
 /// Each file `procedure-NAME-v1.json`, with the state and reason code that it must end with. An interrupted procedure is
 /// decoded, with its input, before clusterd finds that it belongs to another cluster; one that cannot be decoded ends with
 /// `JOURNAL_FAILED`.
-const JOURNALS: [(&str, &str, Option<&str>); 8] = [
+const JOURNALS: [(&str, &str, Option<&str>); 10] = [
     ("link-change", "failed", Some("PROCEDURE_CANCELLED")),
+    ("node-rename", "failed", Some("PROCEDURE_CANCELLED")),
+    ("address-change", "failed", Some("PROCEDURE_CANCELLED")),
     ("qdevice-setup", "failed", Some("PROCEDURE_CANCELLED")),
     ("qdevice-remove", "failed", Some("PROCEDURE_CANCELLED")),
     ("ssh-keys", "failed", Some("PROCEDURE_CANCELLED")),

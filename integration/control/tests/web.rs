@@ -173,6 +173,8 @@ async fn an_auditor_is_let_in_where_the_rules_say_so_and_nowhere_else() {
         let refused = status.code() == Code::PermissionDenied
             && quorate_daemon::status::reason(&status).is_some_and(|r| r.reason == "PERMISSION_DENIED");
         let open = matches!(rule, Rule::Read | Rule::Session | Rule::AnyAuthenticated | Rule::Public);
+        // It needs no credentials, but rejects every browser.
+        let open = open && !path.ends_with("/RequestJoinToken");
         assert_eq!(refused, !open, "{path}: {status:?}");
     }
 }

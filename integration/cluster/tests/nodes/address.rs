@@ -52,8 +52,8 @@ async fn one_of_two_nodes_has_moved_and_rebooted_and_then_both_move() {
     for node in lab.all() {
         loses_quorum(node).await;
     }
-    let said = cli::pvecm(first, &both).await;
-    assert!(said.code == Some(0) && said.err.contains("run the same command on it"), "{said:?}");
+    let said = refused(first, &both, "NODE_UNREACHABLE").await;
+    assert!(said.contains(&format!("run 'pvecm {}' there", both.join(" "))), "{said}");
     cli::done(second, &both).await;
 
     assert!(!agreed(&lab, &lab.all()).await.contains(SUBNET));
@@ -89,6 +89,26 @@ async fn a_member_moves_in_a_healthy_cluster_and_a_removed_node_cannot_move_back
     third.start().await.unwrap();
     refused(third, &["readdress", &third.address_in(1).to_string()], "NODE_REMOVED").await;
     stays_out(&lab, third, &[first, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_was_offline_during_a_change_of_addresses_returns() {
+    let lab = Lab::cluster(3).await;
+    let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
+    let at = |node: &Node, network| format!("{}={}", node.name(), node.address_in(network));
+    let (one, all) = (at(second, 1), [first, second, third].map(|node| at(node, 2)));
+    // After the first change hp3 reaches only hp1, and after the second nobody.
+    for command in [&["readdress", &one][..], &["link", "set", "0", &all[0], &all[1], &all[2]]] {
+        third.kill(None).await.unwrap();
+        lab.settled(&[first, second]).await;
+        cli::done(second, command).await;
+        let changed = agreed(&lab, &[first, second]).await;
+
+        third.start().await.unwrap();
+
+        assert_eq!(agreed(&lab, &lab.all()).await, changed);
+        reaches(third, "hp2").await;
+    }
 }
 
 /// Moves hp2 again and again, with one fault each time. Of two nodes neither is quorate meanwhile; of three the others are.

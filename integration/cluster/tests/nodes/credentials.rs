@@ -108,6 +108,22 @@ async fn a_browser_gets_no_join_token_and_wrong_passwords_are_throttled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_can_refuse_all_passwords() {
+    let lab = Lab::nodes(2).await;
+    let member = lab.node(1);
+    let settings = fs::read_to_string(member.root().node_toml()).unwrap();
+    fs::write(member.root().node_toml(), settings + "password_join = false\n").unwrap();
+    member.kill(Some("gatewayd")).await.unwrap();
+    member.start().await.unwrap();
+    let (fingerprint, address) =
+        (create_with_password(member).await.to_string(), member.address().to_string());
+
+    let said = cli::pipe(lab.node(2), PASSWORD, &["add", &address, "--fingerprint", &fingerprint]).await;
+
+    assert!(said.err.contains("LOGIN_REFUSED") && said.err.contains("password_join"), "{said:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_join_outside_the_ring_network_warns() {
     if !networks::possible() {
         return;

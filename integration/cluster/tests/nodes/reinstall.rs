@@ -78,7 +78,8 @@ async fn a_node_returns_at_another_address_under_an_override_and_the_key_is_rota
     cli::put(first, GUEST, "memory: 64\n").await;
     let old_key = fs::read(first.root().authkey()).unwrap();
     third.kill(None).await.unwrap();
-    reinstall(second).await;
+    let old_disk = take_disk(second, "old").await;
+    second.start().await.unwrap();
     super::repeat(first, &["expected", "1", "--yes"]).await;
 
     let (member, own) = (first.address().to_string(), second.address_in(1).to_string());
@@ -88,7 +89,26 @@ async fn a_node_returns_at_another_address_under_an_override_and_the_key_is_rota
     assert!(said.code == Some(0) && said.err.contains("not rotated while hp3 is offline"), "{said:?}");
     assert!(agreed(&lab, &[first, second]).await.contains(&own));
     has_its_guest(second).await;
+    let certificate = cli::done(first, &["cfg", "get", "nodes/hp2/pve-ssl.pem"]).await;
+
+    // The old installation still has the key. It must neither get its certificate back nor receive the next key.
+    let new_disk = take_disk(second, "new").await;
+    fs::rename(old_disk, second.root().as_path()).unwrap();
+    fs::copy(first.root().corosync_conf(), second.root().corosync_conf()).unwrap();
     third.start().await.unwrap();
+    second.start().await.unwrap();
+    wait::until("the old installation to leave the ring", async || {
+        let log = fs::read_to_string(second.log("clusterd")).unwrap();
+        log.contains("this node was replaced").then_some(()).ok_or("not yet")
+    })
+    .await;
+    lab.settled(&[first, third]).await;
+    assert_eq!(cli::done(first, &["cfg", "get", "nodes/hp2/pve-ssl.pem"]).await, certificate);
+    assert_eq!(fs::read(first.root().authkey()).unwrap(), old_key);
+
+    fs::remove_dir_all(take_disk(second, "old").await).unwrap();
+    fs::rename(new_disk, second.root().as_path()).unwrap();
+    second.start().await.unwrap();
     lab.settled(&lab.all()).await;
     wait::until("the deferred key rotation", async || {
         let keys: Vec<_> = lab.all().iter().map(|node| fs::read(node.root().authkey()).unwrap()).collect();

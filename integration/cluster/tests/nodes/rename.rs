@@ -53,7 +53,8 @@ async fn a_node_is_renamed_with_its_guests_and_references() {
     refused(second, &["rename", "hp1"], "NODE_NAME_TAKEN").await;
     cli::put(first, "ha/resources.cfg", "vm: 100\n\tstate ignored\n").await;
     lab.settled(&lab.all()).await;
-    refused(second, &["rename", "big2"], "HA_GUESTS").await;
+    let said = refused(second, &["rename", "big2"], "PRECONDITIONS_FAILED").await;
+    assert!(said.contains("HA_GUESTS") && said.contains("QUORUM_WOULD_BE_LOST"), "{said}");
     cli::put(second, "ha/resources.cfg", "").await;
     assert!(cli::done(second, &["rename", "big2", "--dry-run"]).await.contains("nothing was changed"));
     assert_eq!(agreed(&lab, &lab.all()).await, before);
@@ -66,6 +67,11 @@ async fn a_node_is_renamed_with_its_guests_and_references() {
     reaches(second, "hp1").await;
     assert_eq!(rejection(first, &old_credentials).await.as_deref(), Some("NODE_REMOVED"));
     assert!(cli::done(second, &["rename", "big2"]).await.contains("already named"));
+
+    first.kill(None).await.unwrap();
+    wait::votes_until(second, "the loss of quorum", |votes| !votes.quorate).await;
+    cli::done(second, &["expected", "1"]).await;
+    refused(second, &["rename", "big3"], "QUORUM_WOULD_BE_LOST").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -82,6 +88,18 @@ async fn a_standalone_node_is_renamed_once_its_guests_are_stopped() {
     } else {
         playground::skip::not_tested("a running guest needs QEMU");
     }
+
+    // The state in which a rename leaves the store if it fails before the restart.
+    let (own, moved) = ("nodes/hp1/qemu-server/100.conf", "nodes/half/qemu-server/100.conf");
+    cli::put(node, "nodes/half/renaming", "hp1\n").await;
+    cli::done(node, &["cfg", "mkdir", "nodes/half/qemu-server"]).await;
+    cli::done(node, &["cfg", "mv", own, moved]).await;
+    assert!(cli::pvecm(node, &["doctor"]).await.out.contains("its rename to 'half' is incomplete"));
+    assert!(
+        refused(node, &["rename", "big1"], "NAME_DIFFERS").await.contains("'pvecm rename hp1' undoes it")
+    );
+    cli::done(node, &["rename", "hp1"]).await;
+    is_renamed(node, "half", "hp1").await;
 
     cli::done(node, &["rename", "big1"]).await;
 

@@ -105,7 +105,8 @@ impl Programs {
     fn accepts(&self, command: &str, item: &str) -> bool {
         // No value is valid for every flag: for a placeholder, only the flag itself must be known.
         let any_value = item.ends_with('=');
-        let flag = if any_value { format!("{item}1") } else { item.to_owned() };
+        // It is not 1, which every switch accepts as a boolean.
+        let flag = if any_value { format!("{item}2") } else { item.to_owned() };
         self.run(command, &[&flag, "--help"]).is_some_and(|output| {
             output.status.success()
                 || any_value && !String::from_utf8_lossy(&output.stderr).contains("error: unexpected")
