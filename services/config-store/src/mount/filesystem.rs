@@ -382,11 +382,11 @@ impl Filesystem for Pve {
     }
 
     fn readdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let entries = match self.0.listing(ino.0, handle.0, offset) {
-            Ok(entries) => entries,
+        let (entries, position) = match self.0.listing(ino.0, handle.0, offset) {
+            Ok(listing) => listing,
             Err(refused) => return reply.error(refused.errno()),
         };
-        for entry in &entries[entries.partition_point(|entry| entry.offset <= offset)..] {
+        for entry in &entries[position..] {
             if reply.add(INodeNo(entry.ino), entry.offset, entry.kind, &*entry.name) {
                 break;
             }

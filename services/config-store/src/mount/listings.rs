@@ -4,7 +4,8 @@
 //! they differ, the cache is dropped first. That is safe only while no other handle can add to it: until those are closed, new
 //! handles bypass the cache. A handle that stays open learns of changes from a notice (`notices.rs`).
 //!
-//! The offset of an entry is a hash of its name. A reader whose cache is replaced halfway therefore continues at the right place.
+//! Listings are sorted by name. In a cached one, the offset of an entry is a hash of its name, and the directory maps it back. A
+//! reader whose cache is replaced halfway therefore continues after its last name, even if that entry is gone.
 //!
 //! Source: Linux, `fs/fuse/readdir.c`.
 
@@ -25,13 +26,17 @@ use super::{
     shared::{Shared, Table},
 };
 
-/// The offsets of `.` and `..` are below this.
-const FIRST_OFFSET: u64 = 3;
+/// `.` and `..` begin every listing.
+const DOTS: usize = 2;
+/// Offsets from this one on identify a name. Lower ones are positions in a listing.
+const FIRST_HASHED_OFFSET: u64 = 1 << 32;
+/// Limit of the removed names that a directory remembers for a handle that stays open.
+const REMOVED_NAMES_MAX: usize = 1 << 16;
 
 /// One entry of a listed directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Listed {
-    /// Where a reader continues after this entry. Listings are sorted by it.
+    /// Where a reader continues after this entry.
     pub(super) offset: u64,
     pub(super) ino: u64,
     pub(super) kind: FileType,
@@ -64,6 +69,25 @@ struct Directory {
     cache: Cache,
     /// Open handles that read from the cache and add to it.
     readers: usize,
+    /// The names that the cache has held since it was last dropped, by offset.
+    names: HashMap<u64, Arc<str>>,
+}
+
+impl Directory {
+    /// Gives each entry an offset that does not depend on the other entries.
+    fn hash_offsets(&mut self, hasher: &RandomState, entries: &mut [Listed]) {
+        if self.names.len() > entries.len() + REMOVED_NAMES_MAX {
+            self.names.clear();
+        }
+        for entry in entries {
+            // An offset is signed in the kernel.
+            let mut offset = FIRST_HASHED_OFFSET + (hasher.hash_one(&*entry.name) >> 2);
+            while *self.names.entry(offset).or_insert_with(|| Arc::clone(&entry.name)) != entry.name {
+                offset += 1;
+            }
+            entry.offset = offset;
+        }
+    }
 }
 
 /// How a new handle uses the kernel's cache.
@@ -98,12 +122,11 @@ impl Listings {
         }
     }
 
-    fn offset(&self, name: &str) -> u64 {
-        match name {
-            "." => 1,
-            ".." => 2,
-            // An offset is signed in the kernel.
-            _ => FIRST_OFFSET + (self.hasher.hash_one(name) >> 2),
+    /// The index in `entries` at which a reader continues from `offset`.
+    fn position(&self, ino: u64, entries: &[Listed], offset: u64) -> usize {
+        match self.directories.get(&ino).and_then(|directory| directory.names.get(&offset)) {
+            Some(last) => DOTS + entries[DOTS..].partition_point(|entry| entry.name <= *last),
+            None => usize::try_from(offset).unwrap_or(usize::MAX).min(entries.len()),
         }
     }
 
@@ -170,26 +193,28 @@ impl Table {
             Cache::Unknown => Use::DropFirst,
             Cache::Empty | Cache::Holds { .. } => Use::Keep,
         };
+        if decision == Use::DropFirst {
+            directory.names.clear();
+        }
         directory.readers += 1;
         Ok(decision)
     }
 
-    /// The entries of a directory by offset. With `is_cached`, the kernel may add them to its cache.
+    /// The entries of a directory by name. With `is_cached`, the kernel may add them to its cache.
     fn list(&mut self, tree: &Tree, ino: u64, is_cached: bool) -> Result<Vec<Listed>, Refused> {
         let (mut list, mut sum) = (Vec::new(), 0_u64);
         self.each_entry(tree, self.directory(tree, ino)?, |ino, kind, name| {
             sum = sum.wrapping_add(self.listings.share(ino, kind, name));
-            list.push(Listed { offset: self.listings.offset(name), ino, kind, name: Arc::clone(name) });
+            list.push(Listed { offset: 0, ino, kind, name: Arc::clone(name) });
         });
-        list.sort_unstable_by_key(|entry| entry.offset);
-        // Names with the same hash must not hide each other.
-        let mut last = 0;
-        for entry in &mut list {
-            entry.offset = entry.offset.max(last + 1);
-            last = entry.offset;
+        list[DOTS..].sort_by(|one, other| one.name.cmp(&other.name));
+        for (entry, offset) in list.iter_mut().zip(1_u64..) {
+            entry.offset = offset;
         }
         let served = Cache::Holds { fingerprint: sum, checked: self.stamp(tree) };
-        if let Some(directory) = self.listings.directories.get_mut(&ino).filter(|_| is_cached) {
+        let Listings { directories, hasher } = &mut self.listings;
+        if let Some(directory) = directories.get_mut(&ino).filter(|_| is_cached) {
+            directory.hash_offsets(hasher, &mut list[DOTS..]);
             directory.cache = match directory.cache {
                 Cache::Empty => served,
                 Cache::Holds { fingerprint, .. } if fingerprint == sum => served,
@@ -218,21 +243,27 @@ impl Shared {
         Ok((handle, if is_cached { cached } else { FopenFlags::empty() }))
     }
 
-    /// The listing that a handle reads at `offset`: a new one at the beginning, and otherwise the one that it began with.
-    pub(super) fn listing(&self, ino: u64, handle: u64, offset: u64) -> Result<Arc<Vec<Listed>>, Refused> {
+    /// The listing that a handle reads at `offset`, and the index of its next entry. The listing is new at the beginning, and
+    /// otherwise the one that the handle began with.
+    pub(super) fn listing(
+        &self,
+        ino: u64,
+        handle: u64,
+        offset: u64,
+    ) -> Result<(Arc<Vec<Listed>>, usize), Refused> {
         let mut table = self.table();
-        let Some(Handle::Directory { entries, is_cached }) = table.files.handle(handle).cloned() else {
+        let Some(Handle::Directory { mut entries, is_cached }) = table.files.handle(handle).cloned() else {
             return Err(Refused::Handle);
         };
         // A reader may seek first, or have begun in the cache. No listing is empty: it has `.` and `..`.
-        if offset > 0 && !entries.is_empty() {
-            return Ok(entries);
+        if offset == 0 || entries.is_empty() {
+            entries = Arc::new(table.list(&self.view.tree(), ino, is_cached)?);
+            if let Some(Handle::Directory { entries: old, .. }) = table.files.handle_mut(handle) {
+                old.clone_from(&entries);
+            }
         }
-        let entries = Arc::new(table.list(&self.view.tree(), ino, is_cached)?);
-        if let Some(Handle::Directory { entries: old, .. }) = table.files.handle_mut(handle) {
-            old.clone_from(&entries);
-        }
-        Ok(entries)
+        let position = table.listings.position(ino, &entries, offset);
+        Ok((entries, position))
     }
 
     pub(super) fn close_directory(&self, ino: u64, handle: u64) {
@@ -304,15 +335,41 @@ mod tests {
     }
 
     #[test]
-    fn offsets_ascend_and_do_not_depend_on_other_entries() {
+    fn a_reader_continues_after_its_last_name_even_if_that_is_gone() {
         let (mut table, mut tree) = (Table::default(), Tree::new());
-        (0..50).for_each(|number| put(&mut tree, &format!("old-{number}")));
-        let before = table.list(&tree, ROOT_INO, false).expect("a directory");
-        (0..50).for_each(|number| put(&mut tree, &format!("new-{number}")));
-        let after = table.list(&tree, ROOT_INO, false).expect("a directory");
+        for name in ["x4", "x2", "x6"] {
+            put(&mut tree, name);
+        }
+        read(&mut table, &tree);
+        let before = table.list(&tree, ROOT_INO, true).expect("a directory");
+        let last = before.iter().find(|entry| &*entry.name == "x4").expect("listed").offset;
+        let delete = Operation::Delete { path: "x4".parse().expect("a path"), expect: Expect::Any };
+        tree.apply(1, 1, &delete).expect("allowed");
+        for name in ["x5", "x1", "x3"] {
+            put(&mut tree, name);
+        }
 
-        assert!(before.iter().all(|entry| after.contains(entry)));
-        assert!(after.is_sorted_by(|one, next| one.offset < next.offset));
-        assert!(after.iter().all(|entry| i64::try_from(entry.offset).is_ok()));
+        let after = table.list(&tree, ROOT_INO, true).expect("a directory");
+
+        let rest = &after[table.listings.position(ROOT_INO, &after, last)..];
+        assert_eq!(rest.iter().map(|entry| &*entry.name).collect::<Vec<_>>(), ["x5", "x6"]);
+        assert!(before.iter().all(|entry| entry.offset == last || after.contains(entry)));
+    }
+
+    #[test]
+    fn cached_or_not_a_listing_is_sorted_and_each_offset_leads_to_the_next_entry() {
+        let (mut table, mut tree) = (Table::default(), Tree::new());
+        (0..50).for_each(|number| put(&mut tree, &format!("file-{number}")));
+        let ino = table.inodes.make();
+        table.files.make(ino, (ROOT, Arc::from("+unsent")), Clash::Joins, 1);
+        read(&mut table, &tree);
+        for is_cached in [false, true] {
+            let list = table.list(&tree, ROOT_INO, is_cached).expect("a directory");
+            assert!(list[DOTS..].is_sorted_by(|one, next| one.name < next.name));
+            for (index, entry) in list.iter().enumerate() {
+                assert!(i64::try_from(entry.offset).is_ok());
+                assert_eq!(table.listings.position(ROOT_INO, &list, entry.offset), index + 1);
+            }
+        }
     }
 }

@@ -255,9 +255,7 @@ async fn the_rename_of_an_exclusive_temporary_file_fails_if_another_node_took_it
 
 fn names(at: &Path) -> Vec<String> {
     let entries = fs::read_dir(at).expect("a directory").map(|entry| entry.expect("an entry").file_name());
-    let mut names: Vec<_> = entries.map(|name| name.to_string_lossy().into_owned()).collect();
-    names.sort_unstable();
-    names
+    entries.map(|name| name.to_string_lossy().into_owned()).collect()
 }
 
 fn mkdir(path: &str) -> Operation {
@@ -323,13 +321,14 @@ async fn concurrent_listings_of_a_changing_directory_have_each_lasting_entry_onc
     let read = || {
         for _ in 0..50 {
             let mut listed = names(&at.join("d"));
-            listed.retain(|name| !name.starts_with("passing"));
+            listed.retain(|name| !name.ends_with('x'));
             assert!(listed == lasting, "{} entries", listed.len());
         }
     };
     thread::scope(|scope| {
         let readers = [scope.spawn(read), scope.spawn(read), scope.spawn(read)];
-        let passing = |round: usize| format!("d/passing-{round}");
+        // These sort between the lasting names.
+        let passing = |round: usize| format!("d/{:0199}x", round % 40);
         world.perform(&[put(&passing(0), "x")]);
         for round in (1..).take_while(|_| !readers.iter().all(|reader| reader.is_finished())) {
             world.perform(&[put(&passing(round), "x"), delete(&passing(round - 1))]);
