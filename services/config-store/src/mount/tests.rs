@@ -221,6 +221,10 @@ async fn the_rename_of_an_exclusive_temporary_file_fails_if_another_node_took_it
     let Some((mut world, at)) = World::mounted().await else { return };
     world.perform(&[put("f", "old")]);
     world.view.set_writable(true);
+    world.perform(&[put("f.tmp.6", "theirs")]);
+    let visible = fs::File::create_new(at.join("f.tmp.6")).expect_err("the name is taken");
+    assert_eq!(visible.kind(), io::ErrorKind::AlreadyExists, "a committed file fails the open");
+
     let (temporary, path) = (at.join("f.tmp.7"), at.join("f"));
     // Nothing answers the mount yet, so none of this waits for the cluster.
     let mut file = fs::File::create_new(&temporary).expect("the name is free here");
