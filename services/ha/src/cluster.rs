@@ -3,7 +3,7 @@
 //! quorumd's status is watched. The ring's timers and the config store's state have no stream, so they are read after every
 //! change of quorum and polled in between.
 
-use std::{collections::BTreeSet, fs, time::Duration};
+use std::{collections::BTreeSet, fs, io, path::PathBuf, time::Duration};
 
 use corosync_conf::{ClusterConf, Tree};
 use ha_core::times;
@@ -16,7 +16,10 @@ use quorate_proto::{
     membership::v1::{self as membership, membership_service_client::MembershipServiceClient},
     quorum::v1::{QuorumNode, QuorumStatus, quorum_node::State},
 };
-use tokio::sync::watch;
+use tokio::{
+    sync::watch,
+    task::{self, JoinHandle},
+};
 use tokio_util::sync::CancellationToken;
 
 /// Polling interval while the cluster is stable.
@@ -25,6 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Deadline of a query to membershipd.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a poll waits for corosync.conf.
+const CONF_WAIT: Duration = Duration::from_millis(200);
 /// Default of `quorum.device.sync_timeout`, which only corosync members apply. Source: corosync-qdevice(8).
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -113,6 +118,32 @@ impl Cluster {
     }
 }
 
+/// Reads corosync.conf on another thread, so that a hung disk does not block the daemon.
+struct ConfFile {
+    path: PathBuf,
+    /// At most one read is in progress.
+    pending: Option<JoinHandle<io::Result<String>>>,
+    wait: Duration,
+}
+
+impl ConfFile {
+    fn new(path: PathBuf) -> Self {
+        // The first read has no limit: without the device's timeouts, the lease would be too short.
+        Self { path, pending: None, wait: Duration::MAX }
+    }
+
+    /// `None` if the read is slow. The next call then waits for the same read.
+    async fn read(&mut self) -> Option<io::Result<String>> {
+        let path = self.path.clone();
+        let pending =
+            self.pending.get_or_insert_with(|| task::spawn_blocking(move || fs::read_to_string(path)));
+        let joined = tokio::time::timeout(self.wait, pending).await.ok()?;
+        self.pending = None;
+        self.wait = CONF_WAIT;
+        joined.ok()
+    }
+}
+
 /// Publishes every change until shutdown.
 pub(crate) async fn run(
     root: Root,
@@ -123,15 +154,21 @@ pub(crate) async fn run(
     let mut quorum = Watch::quorum(daemon_channel(&root, "quorumd"));
     let mut membership = MembershipServiceClient::new(daemon_channel(&root, "membershipd"));
     let (mut cluster, mut conf) = (Cluster::default(), String::new());
+    let mut conf_file = ConfFile::new(root.corosync_conf());
     let tracking = async {
         loop {
             let request = deadline(membership::GetStatusRequest {}, QUERY_TIMEOUT);
             let (ring, writable) = tokio::join!(membership.get_status(request), store.is_writable());
+            // After the store's state: that of a node that has left its cluster is writable too.
+            let read = conf_file.read().await;
             let ring = ring.map(tonic::Response::into_inner).unwrap_or_default();
             cluster.set_ring(&ring);
             cluster.writable = writable;
-            cluster.in_cluster = root.corosync_conf().exists();
-            if let Ok(text) = fs::read_to_string(root.corosync_conf())
+            if let Some(read) = &read {
+                cluster.in_cluster =
+                    !read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+            }
+            if let Some(Ok(text)) = read
                 && text != conf
             {
                 cluster.set_conf(&text);
@@ -183,6 +220,23 @@ mod tests {
             ..ring
         });
         cluster.lease().unwrap().as_secs()
+    }
+
+    #[tokio::test]
+    async fn a_hung_read_of_corosync_conf_is_left_pending() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("corosync.conf");
+        let mut file = ConfFile::new(path.clone());
+        assert_eq!(file.read().await.unwrap().unwrap_err().kind(), io::ErrorKind::NotFound);
+
+        // Opening a FIFO blocks until it has a writer.
+        assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+        let is_pending = file.read().await.is_none() && file.read().await.is_none();
+        fs::write(&path, "late").unwrap();
+
+        assert!(is_pending);
+        file.wait = Duration::from_secs(60);
+        assert_eq!(file.read().await.unwrap().unwrap(), "late");
     }
 
     #[test]
