@@ -211,7 +211,7 @@ impl Agent {
             }
         }
         if self.pending_renewal.is_none() {
-            let is_needed = !resources.is_empty() || !self.lease.guarded.is_empty();
+            let is_needed = !resources.is_empty() || !self.lease.guarded.is_empty() || has_guards;
             if is_needed {
                 self.renew(now, files, guardable, has_guests, clock, &mut outputs);
             }

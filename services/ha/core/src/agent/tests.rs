@@ -139,6 +139,18 @@ fn the_lease_lasts_while_a_guest_that_is_no_longer_managed_has_a_guard() {
 }
 
 #[test]
+fn the_lease_lasts_while_a_guard_outlives_the_last_resource() {
+    let lease = LocalLease { until: 108 * S, epoch: 7, guarded: [sid()].into() };
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, lease), Files::default());
+    let runs = |guarded| BTreeMap::from([(sid(), Process { guarded })]);
+    for now in [100_u32, 102, 104] {
+        let outputs = agent.round(now * S, &files, &runs(true), 0);
+        assert_eq!(renewed(&mut agent, &mut files, &outputs).until, now * S + LEASE);
+    }
+    assert_eq!(agent.round(106 * S, &files, &runs(false), 0), []);
+}
+
+#[test]
 fn a_start_that_fails_is_tried_again_and_then_told() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     let first = agent.round(100 * S, &files, &BTreeMap::new(), 0);
