@@ -96,6 +96,8 @@ pub struct Agent {
     /// Why commands are being retried, by their IDs.
     waiting: BTreeMap<String, String>,
     failures: BTreeMap<Sid, u32>,
+    /// When the guests of an expired lease were last killed.
+    last_kill: Option<Moment>,
 }
 
 impl Agent {
@@ -116,6 +118,7 @@ impl Agent {
             results: BTreeMap::new(),
             waiting: BTreeMap::new(),
             failures: BTreeMap::new(),
+            last_kill: None,
         }
     }
 
@@ -185,7 +188,11 @@ impl Agent {
             let old = processes.iter().filter(|(_, process)| process.guarded);
             let old: Vec<Output> = old.map(|(sid, _)| Output::Kill(*sid)).collect();
             if !old.is_empty() {
-                outputs.extend(old);
+                // Each result starts a round, so unpaced kills would multiply while guestd is down.
+                if self.last_kill.is_none_or(|last| now >= last + RENEW) {
+                    self.last_kill = Some(now);
+                    outputs.extend(old);
+                }
                 return outputs;
             }
         }

@@ -68,6 +68,8 @@ fn a_lease_that_is_about_to_end_starts_nothing_and_one_that_has_ended_ends_what_
         [Output::Kill(sid())],
         "and no new lease before it is dead"
     );
+    assert_eq!(agent.round(112 * S, &files, &runs, 0), [], "a failed kill is not repeated at once");
+    assert_eq!(agent.round(113 * S, &files, &runs, 0), [Output::Kill(sid())]);
 }
 
 #[test]
