@@ -29,6 +29,9 @@ use crate::{
     times::{IDLE, Moment, RENEW, RESTART, START},
 };
 
+/// The most retry causes that a renewal publishes. Thousands could exceed the file size limit and fail the renewal.
+const WAITING_MAX: usize = 100;
+
 /// A guest's process on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
@@ -415,7 +418,9 @@ impl Agent {
 
     /// Publishes why a command is being retried. Call it before [`Agent::handle_command_result`].
     pub fn report_waiting(&mut self, sid: Sid, cause: String) {
-        if let Some(uid) = self.in_flight.get(&sid) {
+        if let Some(uid) = self.in_flight.get(&sid)
+            && (self.waiting.len() < WAITING_MAX || self.waiting.contains_key(uid))
+        {
             self.waiting.insert(uid.clone(), cause);
         }
     }

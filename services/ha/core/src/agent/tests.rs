@@ -168,6 +168,18 @@ fn a_start_that_fails_is_tried_again_and_then_told() {
 }
 
 #[test]
+fn the_published_causes_of_retries_are_bounded_and_stay_current() {
+    let mut agent = Agent::new("hp1", LEASE, LocalLease::default());
+    for vmid in 100_u32..1000 {
+        let guest: Sid = format!("vm:{vmid}").parse().unwrap();
+        agent.in_flight.insert(guest, vmid.to_string());
+        agent.report_waiting(guest, "locked".to_owned());
+    }
+    agent.report_waiting(sid(), "no quorum".to_owned());
+    assert_eq!((agent.waiting.len(), agent.waiting["100"].as_str()), (WAITING_MAX, "no quorum"));
+}
+
+#[test]
 fn a_node_without_high_availability_writes_nothing() {
     let mut agent = Agent::new("hp1", LEASE, LocalLease::default());
     assert_eq!(agent.round(100 * S, &Files::default(), &BTreeMap::new(), 0), []);
