@@ -146,7 +146,7 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
         if vms.is_empty() {
             continue;
         }
-        let lease = guests.ha_lease();
+        let mut lease = guests.ha_lease();
         let file = guests.store.get(resources::PATH).await;
         // If the file cannot be read, no guard is removed.
         let is_read = file.is_ok();
@@ -158,6 +158,10 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
         }
         let managed = parsed.1.as_deref().filter(|_| is_read);
         for vm in vms {
+            // The calls since the lease was read may have taken seconds. An outdated copy must not kill a guest.
+            if lease.left(since_boot()) < MIN_LEASE_LEFT {
+                lease = guests.ha_lease();
+            }
             check_guard(&guests, &vm, &lease, managed).await;
         }
     }
