@@ -82,7 +82,14 @@ impl Watchdog {
     }
 
     /// The longest time from the end of a lease until the reset; zero without a watchdog.
+    ///
+    /// Two timeouts, because the kernel feeds the device once more if the feeder is killed while a reset is due. That cannot
+    /// repeat: no new feeder opens the device while the guest survives.
     pub(crate) fn fence_delay(&self) -> Duration {
+        self.timeout() * 2
+    }
+
+    fn timeout(&self) -> Duration {
         self.feeder.as_ref().map_or(Duration::ZERO, |feeder| feeder.timeout)
     }
 
@@ -91,7 +98,7 @@ impl Watchdog {
     /// # Errors
     /// [`WatchdogError::TimeoutGrew`].
     pub(crate) async fn run(self, shutdown: CancellationToken) -> Result<(), WatchdogError> {
-        let announced = self.fence_delay();
+        let announced = self.timeout();
         let Some(mut feeder) = self.feeder else {
             shutdown.cancelled().await;
             return Ok(());
@@ -201,5 +208,22 @@ impl Feeder {
             tracing::warn!(%device, "the watchdog stays in use: it has nowayout set, or a reset is due");
         }
         has_exited
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_fence_delay_covers_a_feeder_that_is_killed_just_before_the_reset() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut watchdog = Watchdog { root: Root::new(directory.path()), feeder: None };
+        assert_eq!(watchdog.fence_delay(), Duration::ZERO);
+
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        theirs.write_all(b"armed 10 /dev/watchdog\n").await.unwrap();
+        watchdog.feeder = Feeder::greeted(ours, Path::new("/dev/watchdog")).await.unwrap();
+        assert_eq!(watchdog.fence_delay(), Duration::from_secs(20));
     }
 }

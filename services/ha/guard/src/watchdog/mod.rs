@@ -2,7 +2,8 @@
 //!
 //! The rule has no state: the watchdog is fed unless a guarded guest is alive after its lease has ended. The guards thus have the
 //! watchdog's timeout to kill their guests, after which feeding resumes. Otherwise the reset comes at most one timeout after the
-//! lease's end, also if the whole host hangs. had adds that timeout to every lease that it announces, so takeover comes later.
+//! lease's end, also if the whole host hangs. Killing the feeder can add a second timeout, so had adds two to every lease that it
+//! announces, and takeover comes later.
 //!
 //! The feeder is a process of its own because closing the device feeds it once more: a hung had that is killed would postpone the
 //! reset. It depends on no daemon, so one that cannot start causes no reset. had starts it and stays connected. It disarms the
