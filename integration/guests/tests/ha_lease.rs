@@ -10,7 +10,10 @@ use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{done, ha, has_qemu, pid};
 use playground::{Groups, Node};
 use quorate_daemon::clock::since_boot;
-use quorate_proto::quorum::v1::quorum_device::Vote;
+use quorate_proto::{
+    config::v1::{PutRequest, config_service_client::ConfigServiceClient},
+    quorum::v1::quorum_device::Vote,
+};
 use tokio::process::{Child, Command};
 
 /// The lease with a QDevice.
@@ -147,4 +150,63 @@ async fn with_a_qdevice_the_second_node_keeps_its_guest_when_the_first_loses_its
 #[ignore = "the same outage from the other side; takes most of a minute"]
 async fn long_with_a_qdevice_the_first_node_keeps_its_guest_when_the_second_loses_its_cable() {
     survives_a_pulled_cable(2).await;
+}
+
+/// The CPU time that a node's had has used. Source: proc(5).
+fn cpu_time(node: &Node) -> Duration {
+    let had = node.pid("had").expect("had runs");
+    let stat = fs::read_to_string(format!("/proc/{had}/stat")).expect("had runs");
+    let fields = stat.rsplit_once(") ").expect("it has a name").1.split(' ');
+    let ticks: u64 = fields.skip(11).take(2).map(|field| field.parse::<u64>().expect("a number")).sum();
+    Duration::from_millis(ticks * 10)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes 5,000 guest configs, and needs an idle host"]
+async fn long_with_5000_resources_had_idles_and_misses_no_renewal() {
+    const RESOURCES: usize = 5000;
+    const IDLE: Duration = Duration::from_secs(20);
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(3).await;
+    let node = lab.node(1);
+    let qemu = start_guest(node, "100").await;
+    let mut store = ConfigServiceClient::new(node.gateway());
+    let mut resources = "vm: 100\n\tstate started\n".to_owned();
+    for vmid in 1000..1000 + RESOURCES {
+        let path = format!("nodes/{}/qemu-server/{vmid}.conf", lab.node(vmid % 3 + 1).name());
+        let content = b"memory: 16\n".to_vec().into();
+        let request = PutRequest { path, content, make_parents: true, ..PutRequest::default() };
+        store.put(request).await.expect("a healthy cluster accepts writes");
+        resources.push_str(&format!("\nvm: {vmid}\n\tstate stopped\n"));
+    }
+
+    let measured = async {
+        cli::put(node, "ha/resources.cfg", &resources).await;
+        for member in lab.all() {
+            wait::until("all resources are managed", async || {
+                let stopped = ha(member, &["status"]).await.matches(", stopped)").count();
+                if stopped == RESOURCES { Ok(()) } else { Err(stopped) }
+            })
+            .await;
+        }
+        let before = cpu_time(node);
+        tokio::time::sleep(IDLE).await;
+        cpu_time(node) - before
+    };
+    let mut measured = std::pin::pin!(measured);
+    let mut least = Duration::MAX;
+    let used = loop {
+        least = least.min(lease_left(node));
+        if let Ok(used) = tokio::time::timeout(Duration::from_millis(100), &mut measured).await {
+            break used;
+        }
+    };
+
+    println!("had used {used:?} in {IDLE:?}; the lease fell to {least:?}");
+    assert!(used < IDLE / 50, "had used {used:?} in {IDLE:?}");
+    // A lease of 10 s is renewed every 2 s.
+    assert!(least > Duration::from_secs(6), "a renewal was missed: {least:?}");
+    assert_eq!(pid(node, "100").await, qemu);
 }
