@@ -21,7 +21,7 @@ const PROGRAMS: [&str; 4] = ["ip", "nft", "mount", "umount"];
 /// In the root of a node: by how many seconds its clock is ahead.
 const CLOCK: &str = "clock";
 
-/// What lets the clock of a process jump.
+/// The path of libfaketime, which makes a process's clock jump.
 fn faketime() -> Option<PathBuf> {
     let libraries = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
     libraries.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).find(|library| library.exists())
@@ -68,7 +68,7 @@ impl Lab {
     /// Makes nodes and a cluster of them.
     ///
     /// # Errors
-    /// What playground, mounting or joining end with; all that was made is removed.
+    /// Starting, mounting or joining fails. Everything that was created is removed.
     pub async fn up(nodes: u8) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("quorate-faults-").tempdir()?.keep();
         let library = faketime().context("there is no libfaketime")?;
@@ -88,7 +88,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// The nodes are in no cluster yet, so what they stored may be covered.
+    /// The nodes are in no cluster yet, so a mount may hide their stores.
     async fn mount_disks(&mut self) -> anyhow::Result<()> {
         for node in self.playground.nodes().to_vec() {
             node.stop().await?;
@@ -97,7 +97,7 @@ impl Lab {
             let target = disk.to_str().context("the path of a playground is text")?;
             run("mount", &["-t", "tmpfs", "-o", DISK, "quorate-faults", target]).await?;
             self.disks.push(disk);
-            // A namespace of mounts sees what was mounted before it was made.
+            // A mount namespace sees only the mounts that precede its creation.
             node.start().await?;
         }
         Ok(())
@@ -126,7 +126,7 @@ impl Lab {
         &self.playground
     }
 
-    /// Keeps the nodes' files at the end, for whoever wants to know what happened.
+    /// Keeps the nodes' files at the end, for debugging.
     pub fn keep(&mut self) {
         self.keep = true;
     }
@@ -135,7 +135,7 @@ impl Lab {
 /// Replaces the packet filter of a node: packets that it receives and sends are dropped by these rules.
 ///
 /// # Errors
-/// What nft says.
+/// nft cannot be run, or rejects the rules.
 pub async fn filter(node: &Node, input: &str, output: &str) -> anyhow::Result<()> {
     let rules = format!(
         "add table inet quorate_faults\ndelete table inet quorate_faults\ntable inet quorate_faults {{\n\
@@ -162,7 +162,7 @@ async fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     bail!("{program} {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim())
 }
 
-/// Ends the nodes; what they stored is kept or removed.
+/// Kills the nodes, and keeps or removes their files.
 async fn end(playground: &Playground, disks: &[PathBuf], keep: bool) {
     if let Err(error) = playground.kill().await {
         eprintln!("{} is left running: {error}", playground.dir().display());

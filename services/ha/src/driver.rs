@@ -36,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Capacity of the completion channel. Senders wait while it is full.
 const COMPLETIONS_MAX: usize = 1024;
 
-/// What the agent's thread gets from the rest of the daemon.
+/// The inputs of the agent's thread.
 pub(crate) struct Inputs {
     pub(crate) root: Root,
     pub(crate) name: String,

@@ -22,7 +22,7 @@ pub(crate) struct Request {
     pub(crate) query: Query,
 }
 
-/// What a learner requests.
+/// The kind of a request, with its arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Query {
     /// Take a snapshot at this place in the group's order, and start its index of the buckets that differ from these sums.

@@ -17,7 +17,7 @@ use crate::{
     tree::{OperationError, Replacement},
 };
 
-/// What happened. The driver drains all outputs after each input.
+/// An event for the replica. The driver drains all outputs after each input.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// The group has these members, at this place in the order of its messages.
@@ -27,32 +27,32 @@ pub enum Input {
         /// Nodes with a replica in the group. Empty, or without this node: the replica is not in it.
         members: Vec<NodeId>,
     },
-    /// The ring is changing: what follows up to the next `Members` was delivered in a transitional
+    /// The ring is changing: messages up to the next `Members` were delivered in a transitional
     /// configuration, where messages may be missing. Must be handed in at its place in the order.
     Transitional,
     /// A message of the group, in the agreed order, the replica's own ones included.
     Message {
-        /// Who sent it, as the group tells.
+        /// The sender, as reported by the group.
         from: NodeId,
         /// Its bytes.
         payload: Bytes,
     },
-    /// What another member gave as [`Output::Hint`]: at any time, twice, or never. Part of a batch, as a message is.
+    /// Another member's [`Output::Hint`]: at any time, twice, or never. Part of a batch, as a message is.
     Hint {
-        /// Who gave it, as the group tells.
+        /// The sender, as reported by the group.
         from: NodeId,
         /// Its bytes.
         payload: Bytes,
     },
     /// Answer to [`Output::Confirm`], in order with the messages: all members of the ring were in it after the question, and
-    /// what any of them had sent to the group before it has been handed in.
+    /// all their earlier messages have been delivered.
     Confirmed {
         /// The ring.
         ring: RingId,
         /// This question is answered, and all before it.
         question: u64,
     },
-    /// What one token visit delivered is complete: time to store it.
+    /// All messages of one token visit have been delivered, and can be stored.
     EndOfBatch,
     /// The membership service is gone, or this process is no longer in the group.
     GroupLost,
@@ -64,12 +64,12 @@ pub enum Input {
     Request {
         /// Names the request in its reply.
         handle: Handle,
-        /// What to write.
+        /// The operation.
         request: OperationRequest,
         /// When the caller stops waiting.
         deadline: Instant,
     },
-    /// A local caller wants to read what is certain to be no older than any acknowledged write: once
+    /// A local caller wants a read that reflects every acknowledged write: once
     /// replied to, a read of the tree is linearizable.
     Barrier {
         /// Names the request in its reply.
@@ -94,7 +94,7 @@ pub enum Input {
     Fetched {
         /// As in the request.
         transfer: u64,
-        /// What the peer's [`Replica::serve`](crate::Replica::serve) returned; `None` if the call failed.
+        /// The result of the peer's [`Replica::serve`](crate::Replica::serve); `None` if the call failed.
         response: Option<Bytes>,
     },
     /// [`Replica::next_deadline`](crate::Replica::next_deadline) has passed.
@@ -106,7 +106,7 @@ pub enum Input {
     Separated,
 }
 
-/// What must be done, in this order.
+/// An action for the driver, which executes them in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Send to the group, in this order; if the group takes no more at the moment, keep and send later.
@@ -140,11 +140,11 @@ pub enum Output {
         reply: Reply,
     },
     /// An operation was performed here, or refused, or recognised as a repetition. Emitted in the
-    /// group's order, before it is certain: for spans, and for what is derived from the tree.
+    /// group's order, before it is certain: for spans, and for state derived from the tree.
     Performed {
         /// The operation with its trace context.
         envelope: Envelope,
-        /// What came of it.
+        /// Its result.
         result: Result<Applied, OperationError>,
         /// Whether its request had been performed before.
         repeated: bool,
@@ -179,10 +179,10 @@ pub enum Output {
         from: State,
         /// Now.
         to: State,
-        /// What brought it about.
+        /// The cause.
         reason: Reason,
     },
-    /// What this replica wrote beyond the common history was put aside; the batch that follows has it.
+    /// This replica's writes beyond the common history became a conflict copy, which the next batch stores.
     ConflictKept {
         /// Which history was left.
         header: ConflictHeader,
@@ -199,7 +199,7 @@ pub enum Output {
     },
 }
 
-/// How far a learner has come.
+/// A learner's progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     /// The member that it fetches from.
@@ -214,7 +214,7 @@ pub struct Progress {
     pub bytes: usize,
 }
 
-/// What a replica can do at the moment.
+/// The state of a replica, as callers see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum State {
     /// Stand-alone by configuration: always writable.
@@ -223,7 +223,7 @@ pub enum State {
     Alone,
     /// In the group, without enough votes: read-only.
     NotQuorate,
-    /// The replicas are finding out who has what; writes wait.
+    /// The replicas are comparing their states; writes wait.
     Synchronising,
     /// In sync: writable.
     Synced,
@@ -231,7 +231,7 @@ pub enum State {
     Failed,
 }
 
-/// What brought a change of state about.
+/// The cause of a state change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
     /// Just loaded.

@@ -1,4 +1,4 @@
-//! The phases of a replica, each with what only it needs, and the state that callers see.
+//! The phases of a replica, each with its own data, and the state that callers see.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -40,7 +40,7 @@ pub(super) enum Phase {
     Detached,
     /// In the group; no round has begun.
     Waiting,
-    /// The participants say what they have.
+    /// The participants report their states.
     Exchange(Exchange),
     /// The losers catch up; everybody stores its promise.
     Update(Box<Update>),
@@ -60,7 +60,7 @@ pub(super) struct Exchange {
     pub(super) participants: BTreeSet<NodeId>,
     pub(super) proposal: Option<Proposal>,
     pub(super) states: BTreeMap<NodeId, MemberState>,
-    /// The batch under way when the round began: this replica says what it has when it is stored, so that the others
+    /// The batch under way when the round began: this replica reports its state once it is stored, so that the others
     /// go on without one whose disk hangs.
     pub(super) waits_for: Option<BatchId>,
     /// Somebody asked to be taken in: another round must follow.
@@ -84,12 +84,12 @@ pub(super) struct Update {
     pub(super) jobs: VecDeque<Job>,
     /// Entries that losers have asked for so far.
     pub(super) wants: BTreeMap<NodeId, Vec<u64>>,
-    /// What this replica, a loser, needs and has received.
+    /// The entries that this replica, a loser, needs and has received.
     pub(super) catch_up: CatchUp,
     pub(super) received: Received,
     /// Inodes that this replica has too much, once the index told.
     pub(super) surplus: Vec<u64>,
-    /// The tree here is not what its history says: all that is replaced goes into the conflict copy.
+    /// The local tree does not match its history: every replaced entry goes into the conflict copy.
     pub(super) diverged: bool,
     /// Whether all buckets were asked for: the last resort.
     pub(super) asked_for_all: bool,
@@ -99,7 +99,7 @@ pub(super) struct Update {
     pub(super) ready_batch: Option<BatchId>,
 }
 
-/// What a round has agreed on.
+/// The result of a round.
 #[derive(Debug)]
 pub(super) struct EpochStart {
     pub(super) epoch: Epoch,
