@@ -9,7 +9,7 @@ use std::{
 };
 
 use corosync_conf::{ClusterConf, ConfError, ConfErrors, Interface, IpVersion, Node, Totem, Transport, Tree};
-use membership_core::srp::{Params, ParamsError, TotemSettings};
+use membership_core::srp::{Params, ParamsError, TotemSettings, Votes};
 use quorate_daemon::{Daemon, Root};
 use quorate_types::{NodeId, NodeName};
 
@@ -360,6 +360,8 @@ fn parse(text: &str, name: &NodeName, path: PathBuf, root: &Root) -> Result<Ring
             if matches!(transport, TransportConfig::Knet(_)) { params.token } else { Duration::ZERO };
         params.alone_first = links_up + 2 * params.join;
     }
+    let votes = conf.nodes.iter().map(|node| (node.id, node.votes)).collect();
+    params.votes = Some(Votes::new(votes, conf.expected_votes(), conf.quorum.wait_for_all));
     let ports = links.iter().map(|&link| (link, conf.totem.port(link))).collect();
     Ok(RingConfig {
         me: me.id,

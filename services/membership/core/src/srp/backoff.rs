@@ -1,9 +1,11 @@
-//! A node that keeps failing is readmitted with backoff.
+//! When a node that has failed is readmitted.
 //!
 //! No messages are delivered while a ring forms. A node that flaps, or is heard but does not hear, would start one formation
-//! right after the other. So from its second failure in a row, an operational ring with a majority of the nodes ignores it for
-//! a while. To the protocol that is packet loss. A gathering node hears everybody, so a corosync member, which has no backoff,
-//! still brings such a node in.
+//! right after the other. So a ring with a majority ignores it for a while, longer after each failure in a row. To the protocol
+//! that is packet loss.
+//!
+//! A node that [takes part in probing](super::health) is quarantined: it must answer well for that long. Any other node only
+//! has to wait, and a gathering node hears it, so a corosync member, which has no backoff, still brings it in.
 //!
 //! Differs: corosync gathers with any node at once.
 
@@ -13,7 +15,7 @@ use std::{
 };
 
 use quorate_types::NodeId;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{Ring, State};
 
@@ -26,8 +28,26 @@ const FORGET_AFTER: Duration = Duration::from_secs(10);
 /// The nodes that failed recently.
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
-    /// For each, the index into [`DELAYS`] and the end of that delay.
-    nodes: BTreeMap<NodeId, (usize, Instant)>,
+    nodes: BTreeMap<NodeId, Failure>,
+}
+
+#[derive(Debug)]
+struct Failure {
+    /// The index into [`DELAYS`].
+    step: usize,
+    /// The end of that delay.
+    until: Instant,
+    standing: Standing,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// It may return when the delay has ended.
+    Waiting,
+    /// Quarantined, and its probes are bad or missing.
+    Sick,
+    /// Quarantined, and its probes are good.
+    Recovering,
 }
 
 impl Backoff {
@@ -40,25 +60,78 @@ impl Backoff {
 impl Ring {
     /// A ring is being installed: counts a failure for each node that was gathered with and is not a member.
     pub(super) fn count_failures(&mut self) {
-        let now = self.now();
-        self.backoff.nodes.retain(|_, (_, until)| now < *until + FORGET_AFTER);
-        if self.members.len() * 2 <= self.params.nodes {
+        let (now, may_quarantine) = (self.now(), self.may_quarantine());
+        if self.members.len() * 2 <= self.params.nodes && !may_quarantine {
             // A minority has no work to protect, and cannot tell whose fault it is.
             return self.backoff.nodes.clear();
         }
+        self.backoff.nodes.retain(|node, failure| {
+            if !may_quarantine || self.members.contains(node) {
+                failure.standing = Standing::Waiting;
+            }
+            failure.standing != Standing::Waiting || now < failure.until + FORGET_AFTER
+        });
         for &node in self.proc_list.difference(&self.members) {
-            let step = self.backoff.nodes.get(&node).map_or(0, |(step, _)| (step + 1).min(DELAYS.len() - 1));
-            self.backoff.nodes.insert(node, (step, now + DELAYS[step]));
+            let last = self.backoff.nodes.get(&node);
+            let step = last.map_or(0, |last| (last.step + 1).min(DELAYS.len() - 1));
+            let standing =
+                if may_quarantine && self.takes_probes(node) { Standing::Sick } else { Standing::Waiting };
+            self.backoff.nodes.insert(node, Failure { step, until: now + DELAYS[step], standing });
             if step > 0 {
                 warn!(me = %self.me, %node, delay = ?DELAYS[step], "node keeps failing: delaying its readmission");
             }
         }
     }
 
-    /// Whether packets of this node must not start a gathering now.
-    pub(super) fn backs_off_from(&self, node: NodeId) -> bool {
+    pub(super) fn is_quarantined(&self, node: NodeId) -> bool {
+        self.backoff.nodes.get(&node).is_some_and(|failure| failure.standing != Standing::Waiting)
+            && self.takes_probes(node)
+            && self.may_quarantine()
+    }
+
+    pub(super) fn quarantined(&self) -> Vec<NodeId> {
+        self.backoff.nodes.keys().copied().filter(|node| self.is_quarantined(*node)).collect()
+    }
+
+    /// Releases a quarantined node once its probes have been good for its whole delay.
+    pub(super) fn review_quarantine(&mut self, node: NodeId, is_good: bool) {
+        let now = self.now();
+        let Some(failure) = self.backoff.nodes.get_mut(&node) else { return };
+        if !is_good {
+            if now >= failure.until + FORGET_AFTER {
+                failure.step = 0;
+            }
+            (failure.until, failure.standing) = (now + DELAYS[failure.step], Standing::Sick);
+        } else if now < failure.until {
+            failure.standing = Standing::Recovering;
+        } else {
+            failure.standing = Standing::Waiting;
+            info!(me = %self.me, %node, "node answers probes in time again: ending its quarantine");
+        }
+    }
+
+    /// Another node proposes quarantined ones. Those that are recovering may come, because the members end a quarantine at
+    /// slightly different times. The others count as failed.
+    pub(super) fn apply_quarantine(&mut self) {
+        let now = self.now();
+        for node in self.quarantined().into_iter().filter(|node| self.proc_list.contains(node)) {
+            match self.backoff.nodes.get_mut(&node) {
+                Some(failure) if failure.standing == Standing::Recovering => {
+                    (failure.until, failure.standing) = (now, Standing::Waiting);
+                }
+                _ => _ = self.failed_list.insert(node),
+            }
+        }
+    }
+
+    /// Whether this node's attempt to join must be ignored. If it is quarantined, the attempt has it probed.
+    pub(super) fn turns_away(&mut self, node: NodeId) -> bool {
+        if self.is_quarantined(node) {
+            self.note_trouble();
+            return true;
+        }
         matches!(self.state, State::Operational)
             && !self.members.contains(&node)
-            && self.backoff.nodes.get(&node).is_some_and(|(_, until)| self.now() < *until)
+            && self.backoff.nodes.get(&node).is_some_and(|failure| self.now() < failure.until)
     }
 }

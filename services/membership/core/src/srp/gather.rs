@@ -28,6 +28,7 @@ impl Ring {
             self.give_up_recovery(*recovery);
         }
         self.keep_pace();
+        self.note_trouble();
         self.rotation.forget_token();
         self.cancel_timers(&[
             Timer::Token,
@@ -74,7 +75,7 @@ impl Ring {
             failed_list: self.failed_list.iter().copied().collect(),
         };
         self.stats.memb_join.tx += 1;
-        self.send(Destination::All, join.encode());
+        self.send(Destination::All, self.marked(join.encode()));
         self.own_copies.push_back(OwnCopy::Join(join));
     }
 
@@ -105,7 +106,8 @@ impl Ring {
         if join.is_leave() {
             self.backoff.forget(join.system_from);
         }
-        if !self.concerns_this_state(join) {
+        if self.turns_away(join.system_from) || !self.concerns_this_state(join) || self.accuses_falsely(join)
+        {
             return self.drop_packet(Drop::StaleJoin);
         }
         if self.merge_lists(join) || !matches!(self.state, State::Gather(_)) {
@@ -129,7 +131,7 @@ impl Ring {
             State::Stopped => false,
             State::Operational => {
                 let outdated = self.members.contains(&from) && seq == Ordering::Less;
-                !outdated && !join.failed_list.contains(&self.me) && !self.backs_off_from(from)
+                !outdated && !join.failed_list.contains(&self.me)
             }
             State::Gather(_) => true,
             State::Commit(commit) => {
@@ -160,9 +162,14 @@ impl Ring {
             self.proc_list.insert(from);
             self.failed_list.insert(from);
         } else if self.members.contains(&from) {
-            // Strangers are not believed.
             self.failed_list.extend(&join.failed_list);
+        } else {
+            // A stranger is believed only about the nodes that its ring has quarantined.
+            let quarantined = |node: &NodeId| self.is_quarantined_by(from, *node);
+            let believed: Vec<NodeId> = join.failed_list.iter().copied().filter(quarantined).collect();
+            self.failed_list.extend(believed);
         }
+        self.apply_quarantine();
         before != (self.proc_list.len(), self.failed_list.len())
     }
 
@@ -253,7 +260,7 @@ impl Ring {
             State::Gather(_) => !self.proc_list.contains(&stranger),
             State::Stopped | State::Commit(_) | State::Recovery(_) => false,
         };
-        if !wanted || self.backs_off_from(stranger) || self.proc_list.len() >= PROCESSORS_MAX {
+        if !wanted || self.turns_away(stranger) || self.proc_list.len() >= PROCESSORS_MAX {
             return self.drop_packet(Drop::ForeignMessage);
         }
         self.proc_list.insert(stranger);

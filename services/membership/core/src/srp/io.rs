@@ -223,6 +223,8 @@ pub enum Reason {
     MergeDetected,
     /// This node misses messages for too many rotations and cuts itself off.
     FailedToReceive,
+    /// A node does not answer probes in time, and is expelled.
+    SickMember,
     /// All agreed and this node is the representative.
     Consensus,
     /// The commit token of the new ring arrived.
@@ -275,4 +277,6 @@ pub struct RingStatus {
     pub token_held: bool,
     /// The timers in force.
     pub pace: Pace,
+    /// Nodes that are heard but kept out because of their probes; this node, if the others keep it out.
+    pub quarantined: Vec<NodeId>,
 }

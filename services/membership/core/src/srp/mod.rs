@@ -18,6 +18,7 @@
 //! - `commit.rs` the commit token collects what each member has
 //! - `reserve.rs` ring sequences are stored ahead of their use
 //! - `backoff.rs` a node that keeps failing is readmitted later
+//! - `health/` a node that is too slow or too lossy is expelled and quarantined
 //! - `recovery.rs` messages of the old ring are exchanged on the new ring
 //! - `obligation.rs` what is still owed after a recovery that broke
 //! - `token.rs` the token visit, the same in recovery and operational; holding the token
@@ -38,6 +39,7 @@ mod commit;
 mod confirm;
 mod flow;
 mod gather;
+mod health;
 mod io;
 mod linger;
 pub mod message;
@@ -73,6 +75,7 @@ use self::{
     confirm::Questions,
     flow::Flow,
     gather::Gather,
+    health::Health,
     message::{MembCommitToken, MembJoin, Packet},
     order::Order,
     recovery::Recovery,
@@ -87,7 +90,7 @@ pub use self::{
     },
     order::{seq_le, seq_lt, seq_min},
     pace::Pace,
-    params::{Params, ParamsError, TotemSettings},
+    params::{Params, ParamsError, TotemSettings, Votes},
     reserve::RING_SEQS_RESERVED,
     stats::{Drop, StateCount, Stats, Traffic},
     window::EXTRA_MAX,
@@ -116,6 +119,7 @@ pub struct Ring {
     refused_ring_seq: u64,
     reservation: Reservation,
     backoff: Backoff,
+    health: Health,
     /// Members of the installed ring whose messages this node has all of, by a recovery that broke when others may have
     /// completed it.
     obligations: BTreeSet<NodeId>,
@@ -198,6 +202,7 @@ impl Ring {
             refused_ring_seq: 0,
             reservation: Reservation::default(),
             backoff: Backoff::default(),
+            health: Health::default(),
             obligations: BTreeSet::new(),
             proc_list: BTreeSet::new(),
             failed_list: BTreeSet::new(),
@@ -233,6 +238,7 @@ impl Ring {
             Input::Stored { ring_seq } => self.handle_stored(ring_seq),
             Input::SetParams(params) => {
                 self.params = params;
+                self.update_health();
                 self.keep_pace();
             }
             Input::SetFast { ring, on } => self.set_fast(ring, on),
@@ -295,6 +301,7 @@ impl Ring {
             waiting_trans_ack: self.waiting_trans_ack,
             token_held: self.rotation.is_held(),
             pace: self.pace,
+            quarantined: self.quarantined_and_alive(),
         }
     }
 
@@ -345,6 +352,9 @@ impl Ring {
         if matches!(self.state, State::Stopped) {
             return self.drop_packet(Drop::WrongState);
         }
+        if self.handle_probe(&datagram) {
+            return;
+        }
         match message::decode(&datagram) {
             Err(reason) => self.drop_packet(reason),
             Ok(packet) => self.handle_packet(packet, datagram),
@@ -367,10 +377,12 @@ impl Ring {
             }
             Packet::MembMergeDetect(detect) => {
                 self.stats.memb_merge_detect.rx += 1;
+                self.note_mark(detect.system_from, &raw);
                 self.handle_merge_detect(&detect);
             }
             Packet::MembJoin(join) => {
                 self.stats.memb_join.rx += 1;
+                self.note_mark(join.system_from, &raw);
                 self.handle_join(&join);
             }
             Packet::MembCommitToken(token) => {
@@ -416,6 +428,7 @@ impl Ring {
                 Timer::Join => self.repeat_join(),
                 Timer::SendJoin => self.send_join(),
                 Timer::Consensus => self.handle_consensus_timeout(),
+                Timer::Probe => self.probe(),
                 Timer::Merge => self.announce_ring(),
                 Timer::Pause => self.set_timer(Timer::Pause, self.pace.token / 5),
             }

@@ -31,6 +31,7 @@ impl Ring {
     /// Synchronisation has finished: the normal queue has its turn.
     pub(super) fn end_transition(&mut self) {
         self.waiting_trans_ack = false;
+        self.update_health();
         if !self.normal_queue.is_empty() {
             self.cancel_token_hold();
         }
@@ -118,7 +119,7 @@ impl Ring {
             ring_id: self.ring_id,
         };
         self.stats.memb_merge_detect.tx += 1;
-        self.send(Destination::All, detect.encode());
+        self.send(Destination::All, self.marked(detect.encode()));
     }
 
     /// An idle token starts the merge timer, a busy one stops it.

@@ -143,14 +143,16 @@ impl Order {
     }
 
     /// Forgets what two successive tokens saw received by all (and was delivered here).
-    pub(super) fn release(&mut self, token_aru: u32, last_aru: u32) {
+    /// Returns their size in bytes.
+    pub(super) fn release(&mut self, token_aru: u32, last_aru: u32) -> usize {
         let to = seq_min(seq_min(token_aru, last_aru), self.high_delivered);
         if !seq_lt(self.last_released, to) {
-            return;
+            return 0;
         }
         let count = to.wrapping_sub(self.last_released) as usize;
-        self.slots.drain(..count.min(self.slots.len()));
         self.last_released = to;
+        let released = self.slots.drain(..count.min(self.slots.len()));
+        released.filter_map(|slot| slot.message).map(|stored| stored.raw.len()).sum()
     }
 
     /// Everything received counts as delivered and is forgotten: the recovered messages of a new

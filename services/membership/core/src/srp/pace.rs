@@ -22,7 +22,8 @@
 //! The fast timers are in force while all nodes concerned are known to have agreed: the members of a ring; in
 //! gather all nodes that take part, those that are silent too. A node that was away counts as unknown until the
 //! next synchronisation: another program may have come back. With the first unknown node the configured timers
-//! are in force again, so that a mixed ring has the patience that corosync expects of it.
+//! are in force again, so that a mixed ring has the patience that corosync expects of it. Only the token is still
+//! retransmitted at the fast interval if all those nodes [take part in probing](super::health).
 
 use std::time::Duration;
 
@@ -168,22 +169,29 @@ impl Ring {
 
     /// Chooses the timers for the present state and the nodes concerned; those that run keep their deadline.
     pub(super) fn keep_pace(&mut self) {
-        let known = |node: &NodeId| self.fast_members.contains(node);
-        let all_known = match &self.state {
-            State::Stopped => false,
-            State::Operational => self.members.iter().all(known),
-            State::Gather(_) => self.proc_list.iter().all(known),
-            State::Commit(commit) => commit.members().iter().all(known),
-            State::Recovery(recovery) => {
-                recovery.members.iter().all(|node| known(node) && recovery.came_along(*node))
-            }
+        let came_along = |node: NodeId| match &self.state {
+            State::Recovery(recovery) => recovery.came_along(node),
+            _ => true,
         };
-        let pace = match all_known && self.params.fast_detection {
-            true => Pace::fast(&self.params),
-            false => Pace::configured(&self.params),
-        };
+        let is_on = self.params.fast_detection && !matches!(self.state, State::Stopped);
+        let mut pace = Pace::configured(&self.params);
+        if is_on && self.all_concerned(|node| self.fast_members.contains(&node) && came_along(node)) {
+            pace = Pace::fast(&self.params);
+        } else if is_on && self.all_concerned(|node| self.takes_probes(node)) {
+            // A formation takes some 25 rotations, and each token that is lost meanwhile costs this much.
+            pace.token_retransmit = Pace::fast(&self.params).token_retransmit;
+        }
         if std::mem::replace(&mut self.pace, pace) != pace && self.timers.is_set(Timer::Pause) {
             self.set_timer(Timer::Pause, pace.token / 5);
+        }
+    }
+
+    /// Whether a condition holds for all nodes of the ring that runs or forms.
+    fn all_concerned(&self, condition: impl Fn(NodeId) -> bool) -> bool {
+        match &self.state {
+            State::Gather(_) => self.proc_list.iter().copied().all(condition),
+            State::Commit(commit) => commit.members().iter().copied().all(condition),
+            _ => self.ring_members().iter().copied().all(condition),
         }
     }
 }

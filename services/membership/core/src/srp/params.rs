@@ -2,7 +2,12 @@
 //!
 //! Source: corosync.conf(5), section totem; corosync `totemconfig.c`.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use quorate_types::NodeId;
 
 /// Least value of every timeout, in milliseconds.
 const TIMEOUT_MIN: u32 = 30;
@@ -123,6 +128,35 @@ pub struct Params {
     /// Where message and token sequence numbers of a ring begin: 0 on the wire of corosync. Tests
     /// begin shortly before the wrap; all members must use the same.
     pub initial_seq: u32,
+    /// The configured votes. `None` here, with which this node neither probes nor quarantines; the daemon sets them.
+    pub votes: Option<Votes>,
+}
+
+/// The votes of the node list. The ring needs them so that it never expels a node at the cost of quorum.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Votes {
+    of: BTreeMap<NodeId, u32>,
+    expected: u32,
+    pub(super) wait_for_all: bool,
+}
+
+impl Votes {
+    /// `expected` includes the votes of a QDevice, which the ring does not count on.
+    #[must_use]
+    pub fn new(of: BTreeMap<NodeId, u32>, expected: u32, wait_for_all: bool) -> Self {
+        Self { of, expected, wait_for_all }
+    }
+
+    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.of.keys().copied()
+    }
+
+    /// Whether these nodes have a majority of the votes.
+    pub(super) fn suffice(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let sum = |votes: &mut dyn Iterator<Item = &u32>| votes.copied().map(u64::from).sum::<u64>();
+        let all = sum(&mut self.of.values()).max(self.expected.into());
+        sum(&mut nodes.iter().filter_map(|node| self.of.get(node))) * 2 > all
+    }
 }
 
 /// Why the settings were refused.
@@ -214,6 +248,7 @@ impl Params {
             adaptive_windows: s.window_size.is_none() && s.max_messages.is_none(),
             socket_buffer: 0,
             initial_seq: 0,
+            votes: None,
         })
     }
 

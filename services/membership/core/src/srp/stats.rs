@@ -32,7 +32,8 @@ pub enum Drop {
     WrongState,
     /// A commit token that is not for this node or this set of members.
     UnexpectedCommitToken,
-    /// A join of an earlier configuration, one that excludes this node, or one from a node whose readmission is delayed.
+    /// A join of an earlier configuration, one that excludes this node, one that accuses a healthier node, or one from
+    /// a node whose readmission is delayed.
     StaleJoin,
     /// A join that waited while this process was not scheduled.
     JoinAfterPause,

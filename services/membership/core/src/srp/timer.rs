@@ -27,10 +27,12 @@ pub(super) enum Timer {
     Merge,
     /// Shows that this process is scheduled.
     Pause,
+    /// Probe the other nodes.
+    Probe,
 }
 
 impl Timer {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Token,
         Self::Heartbeat,
         Self::TokenWarning,
@@ -42,6 +44,7 @@ impl Timer {
         Self::Consensus,
         Self::Merge,
         Self::Pause,
+        Self::Probe,
     ];
 }
 

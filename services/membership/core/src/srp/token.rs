@@ -126,7 +126,8 @@ impl Ring {
         let (token_aru, token_seq) = (token.aru, token.seq);
         let last_aru = std::mem::replace(&mut self.rotation.last_aru, token_aru);
         if matches!(self.state, State::Operational) {
-            self.order.release(token_aru, last_aru);
+            let bytes = self.order.release(token_aru, last_aru);
+            self.note_throughput(bytes);
         }
         let keep = self.send_on_visit(&mut token, keep);
         let early = self.early_place(&token, token.seq.wrapping_sub(token_seq));
@@ -432,6 +433,7 @@ impl Ring {
             (State::Recovery(_) | State::Operational, Whereabouts::Kept(..)) => self.resume_visit(),
             _ => return,
         }
+        self.note_trouble();
         self.set_timer(Timer::TokenRetransmit, self.pace.token_retransmit);
     }
 

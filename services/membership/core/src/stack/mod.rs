@@ -124,7 +124,8 @@ impl Stack {
     /// A silent node; [`Input::Start`] makes it look for others.
     #[must_use]
     pub fn new(config: StackConfig) -> Self {
-        let StackConfig { me, members, params, config_version, feature_level, seed } = config;
+        let StackConfig { me, members, mut params, config_version, feature_level, seed } = config;
+        params.votes.take_if(|_| feature_level.is_none());
         Self {
             me,
             configured: members,
@@ -155,7 +156,8 @@ impl Stack {
             Input::Datagram(datagram) => self.handle_datagram(now, datagram),
             Input::Timer => self.handle_timer(now),
             Input::Stored { ring_seq } => self.ring_input(now, srp::Input::Stored { ring_seq }),
-            Input::Reconfigure { members, params, config_version } => {
+            Input::Reconfigure { members, mut params, config_version } => {
+                params.votes.take_if(|_| !self.features.takes_part());
                 self.configured = members;
                 self.outbox.set_params(&params);
                 if let Some(announcement) = self.features.set_params(&params) {

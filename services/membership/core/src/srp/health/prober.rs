@@ -1,0 +1,106 @@
+//! The state of probing: the pings in flight, this node's records, and the latest reports of the others.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::{Duration, Instant},
+};
+
+use quorate_types::NodeId;
+
+use super::{packet::Report, record::Record, verdict::Matrix};
+
+/// A node that is silent for longer is down rather than sick.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+
+/// A node that takes part in probing.
+#[derive(Debug, Default)]
+pub(super) struct Peer {
+    pub(super) record: Record,
+    /// Its latest report, and until when that counts.
+    pub(super) report: Option<(Report, Instant)>,
+}
+
+/// One ping to all peers.
+#[derive(Debug)]
+struct Round {
+    number: u32,
+    /// The deadline for each peer's pong; `None` once it has come.
+    awaited: BTreeMap<NodeId, Option<Instant>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Prober {
+    pub(super) peers: BTreeMap<NodeId, Peer>,
+    rounds: VecDeque<Round>,
+    number: u32,
+}
+
+impl Prober {
+    /// Begins a round, and returns the number of its ping.
+    pub(super) fn begin_round(&mut self, deadlines: Vec<(NodeId, Instant)>) -> u32 {
+        self.number = self.number.wrapping_add(1);
+        let awaited = deadlines.into_iter().map(|(node, deadline)| (node, Some(deadline))).collect();
+        self.rounds.push_back(Round { number: self.number, awaited });
+        self.number
+    }
+
+    pub(super) fn take_pong(&mut self, now: Instant, from: NodeId, number: u32) {
+        let round = self.rounds.iter_mut().find(|round| round.number == number);
+        if let Some(awaited) = round.and_then(|round| round.awaited.get_mut(&from)) {
+            awaited.take_if(|deadline| now <= *deadline);
+        }
+    }
+
+    /// Records the rounds that are complete or overdue, oldest first.
+    pub(super) fn close_rounds(&mut self, now: Instant) {
+        let is_over = |round: &Round| round.awaited.values().flatten().all(|deadline| *deadline <= now);
+        while self.rounds.front().is_some_and(is_over) {
+            for (node, awaited) in self.rounds.pop_front().into_iter().flat_map(|round| round.awaited) {
+                if let Some(peer) = self.peers.get_mut(&node) {
+                    peer.record.push(awaited.is_some());
+                }
+            }
+        }
+    }
+
+    /// Counts the latest `probes` to these nodes as answered, and those in flight too.
+    pub(super) fn forgive(&mut self, nodes: &BTreeSet<NodeId>, probes: u32) {
+        for node in nodes {
+            self.peers.entry(*node).and_modify(|peer| peer.record.forgive(probes));
+            for round in &mut self.rounds {
+                round.awaited.entry(*node).and_modify(|awaited| *awaited = None);
+            }
+        }
+    }
+
+    /// Probing ends, and its records with it.
+    pub(super) fn reset(&mut self) {
+        self.rounds.clear();
+        self.peers.values_mut().for_each(|peer| peer.record = Record::default());
+    }
+
+    pub(super) fn record(&self, node: NodeId) -> Record {
+        self.peers.get(&node).map(|peer| peer.record).unwrap_or_default()
+    }
+
+    pub(super) fn report(&self, now: Instant, node: NodeId) -> Option<&Report> {
+        let (report, until) = self.peers.get(&node)?.report.as_ref()?;
+        (now < *until).then_some(report)
+    }
+
+    /// Whether a ping of this node came lately. A lossy node's pings have gaps.
+    pub(super) fn was_heard(&self, now: Instant, node: NodeId) -> bool {
+        let report = self.peers.get(&node).and_then(|peer| peer.report.as_ref());
+        report.is_some_and(|(_, until)| now < *until + SILENCE_MAX)
+    }
+
+    pub(super) fn matrix(&self, now: Instant, me: NodeId) -> Matrix {
+        let mut matrix = Matrix::default();
+        for (&node, peer) in &self.peers {
+            matrix.0.insert((me, node), peer.record);
+            let report = self.report(now, node).into_iter().flatten();
+            matrix.0.extend(report.map(|(&observed, seen)| ((node, observed), seen.record)));
+        }
+        matrix
+    }
+}
