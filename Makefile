@@ -8,7 +8,7 @@ PREFIX ?= /usr/local
 # The simulator's seeds in `make test`.
 SEEDS ?= 1..50
 # Its runs with a sick minority: each ailment once.
-GRAY_SEEDS ?= 1..22
+GRAY_SEEDS ?= 1..30
 # Tests with whole nodes mostly wait, so more of them run at a time than there are cores.
 NODE_THREADS ?= 5
 
@@ -64,7 +64,7 @@ background:
 	    $(if $(HAS_NEXTEST),unit UNIT='$$(PURE)')
 
 test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, the release build, benchmarks
-	$(MAKE) -j1 docs simulate SEEDS=1..5000 GRAY_SEEDS=1..211
+	$(MAKE) -j1 docs simulate SEEDS=1..5000 GRAY_SEEDS=1..581
 	$(MAKE) interop INTEROP_ROUNDS=100
 	integration/compat/build-release
 	$(CARGO) test $(FLAGS) --exclude kernel-tests --tests -- --ignored --test-threads 1 --skip soak:: long_

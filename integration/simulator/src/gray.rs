@@ -24,10 +24,10 @@ const FORMED: SimTime = SimTime::from_secs(6);
 /// Faults begin and end.
 const BEGIN: SimTime = SimTime::from_secs(8);
 const END: SimTime = SimTime::from_secs(38);
-/// What the promise allows beyond failure detection.
+/// The allowance beyond failure detection.
 const ALLOWANCE: Duration = Duration::from_millis(500);
 
-/// What is wrong with each sick node of a run.
+/// The fault of each sick node of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Ailment {
     /// Each sync takes up to this many milliseconds, also that of the ring id file. The node has outages and restarts too.
@@ -47,6 +47,10 @@ pub enum Ailment {
     Flapping(u64),
     /// The node is heard, but hears nothing.
     Deaf,
+    /// The node hears the others, but is not heard.
+    Mute,
+    /// The node and one with a lower id cannot reach each other.
+    BrokenPath,
     /// Its store is wiped again and again.
     WipedStore,
     /// It starts for the first time, with empty disks.
@@ -57,7 +61,7 @@ pub enum Ailment {
 
 impl Ailment {
     /// Seeds take these in turn.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 29] = [
         Self::SlowDisk(300),
         Self::SlowDisk(5000),
         Self::HungDisk,
@@ -65,17 +69,25 @@ impl Ailment {
         Self::StarvedDaemons(3000),
         Self::StarvedNode(20),
         Self::StarvedNode(100),
+        Self::StarvedNode(300),
         Self::StarvedNode(1000),
         Self::SlowLink(10),
+        Self::SlowLink(30),
         Self::SlowLink(50),
         Self::SlowLink(200),
         Self::LossyLink(2),
         Self::LossyLink(10),
+        Self::LossyLink(20),
         Self::LossyLink(40),
+        Self::LossyLink(80),
         Self::Flapping(100),
         Self::Flapping(1000),
         Self::Flapping(4000),
         Self::Deaf,
+        Self::Mute,
+        Self::BrokenPath,
+        Self::SlowLink(20),
+        Self::LossyLink(5),
         Self::WipedStore,
         Self::Join,
         Self::Upgrade,
@@ -87,24 +99,9 @@ impl Ailment {
         Self::ALL[(seed % Self::ALL.len() as u64) as usize]
     }
 
-    /// The longest stall that `sick` nodes with this ailment may cause; [`Duration::MAX`] where there is no bound.
-    fn bound(self, params: &Params, sick: u32) -> Duration {
-        let fast = Pace::fast(params).detection_worst_case();
-        let configured = Pace::configured(params).detection_worst_case();
-        match self {
-            // Totem keeps a member that answers joins, even if the token then fails at it again and again.
-            Self::StarvedNode(101..) | Self::SlowLink(51..) | Self::LossyLink(11..) => Duration::MAX,
-            Self::StarvedNode(_) | Self::SlowLink(_) | Self::WipedStore | Self::Join | Self::Upgrade => {
-                fast + ALLOWANCE
-            }
-            Self::SlowDisk(_) | Self::HungDisk | Self::StarvedDaemons(_) | Self::LossyLink(_)
-                if sick == 1 =>
-            {
-                fast + ALLOWANCE
-            }
-            // A failure while a ring forms with a node that was away is detected with the configured timers.
-            _ => (fast + configured) * sick + ALLOWANCE,
-        }
+    /// The longest stall that `sick` nodes may cause. They may fail one after the other, so each adds its own detection.
+    fn bound(params: &Params, sick: u32) -> Duration {
+        Pace::fast(params).detection_worst_case() * sick + ALLOWANCE
     }
 }
 
@@ -122,7 +119,13 @@ pub fn setup(seed: u64, count: Option<u32>) -> Setup {
     let (ailment, nodes) = (Ailment::of(seed), base.nodes());
     let mut sick = nodes.clone();
     rng.shuffle(&mut sick);
-    let sick_count = rng.between(1, u64::from(count - 1) / 2);
+    let mut sick_count = rng.between(1, u64::from(count - 1) / 2);
+    if ailment == Ailment::BrokenPath {
+        // Either end of the path could count as sick. The ring expels the higher id.
+        sick.retain(|node| *node != nodes[0]);
+        sick.push(nodes[0]);
+        sick_count = 1;
+    }
     let healthy = sick.split_off(sick_count as usize).into_iter().collect();
     let mut faults = Vec::new();
     for &node in &sick {
@@ -132,7 +135,7 @@ pub fn setup(seed: u64, count: Option<u32>) -> Setup {
     faults.sort_by_key(|(at, _)| *at);
     // Above 64 KiB an empty replica catches up as a learner, however fast it is.
     let large_files = if matches!(ailment, Ailment::WipedStore | Ailment::Join) { rng.below(8) } else { 0 };
-    let bound = ailment.bound(&base.params, sick_count as u32);
+    let bound = Ailment::bound(&base.params, sick_count as u32);
     Setup {
         stall_limit: Some(StallLimit { healthy, bound }),
         joining: sick.into_iter().filter(|_| ailment == Ailment::Join).collect(),
@@ -173,13 +176,18 @@ impl Planner<'_> {
                 self.starve(onset, &[Daemon::Quorum, Daemon::Config], most);
                 self.interrupt(onset);
             }
-            Ailment::StarvedNode(most) => self.starve(onset, &Daemon::ALL, most),
+            Ailment::StarvedNode(most) => {
+                self.starve(onset, &Daemon::ALL, most);
+                self.sometimes_cut_off(onset);
+            }
             Ailment::SlowLink(delay) => {
                 let delay_max = Duration::from_millis(delay);
                 self.degrade(onset, Quality { delay_min: delay_max * 4 / 5, delay_max, ..Quality::PERFECT });
+                self.sometimes_cut_off(onset);
             }
             Ailment::LossyLink(percent) => {
                 self.degrade(onset, Quality { loss: MILLION / 100 * percent, ..Quality::PERFECT });
+                self.sometimes_cut_off(onset);
             }
             Ailment::Flapping(most) => {
                 let mut at = onset;
@@ -190,6 +198,14 @@ impl Planner<'_> {
                 }
             }
             Ailment::Deaf => self.faults.push((onset, Fault::Block(self.others.clone(), vec![node]))),
+            Ailment::Mute => self.faults.push((onset, Fault::Block(vec![node], self.others.clone()))),
+            Ailment::BrokenPath => {
+                let (own, first) = (vec![node], vec![self.others[0]]);
+                self.faults.extend([
+                    (onset, Fault::Block(own.clone(), first.clone())),
+                    (onset, Fault::Block(first, own)),
+                ]);
+            }
             Ailment::WipedStore => {
                 for (at, back) in self.episodes(onset) {
                     self.faults
@@ -232,6 +248,15 @@ impl Planner<'_> {
                     (back, Fault::Start(node, Daemon::Config)),
                 ]),
                 _ => self.outage(at, back),
+            }
+        }
+    }
+
+    /// In half of the runs, rings also have to form with the sick node.
+    fn sometimes_cut_off(&mut self, onset: SimTime) {
+        if self.rng.chance(MILLION / 2) {
+            for (at, back) in self.episodes(onset) {
+                self.outage(at, back);
             }
         }
     }

@@ -90,11 +90,13 @@ pub enum Mutation {
     HintOfAll,
     /// A round waits for its slowest member.
     WaitForStragglers,
+    /// The ring keeps a member however badly it passes the token.
+    NoQuarantine,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 41] = [
+    pub const ALL: [Self; 42] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -136,5 +138,6 @@ impl Mutation {
         Self::ReportOtherTree,
         Self::HintOfAll,
         Self::WaitForStragglers,
+        Self::NoQuarantine,
     ];
 }

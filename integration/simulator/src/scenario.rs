@@ -338,6 +338,12 @@ impl View<'_> {
         self.cluster.membership_status(node(id)).map_or(0, |status| status.features.level)
     }
 
+    /// The nodes that a node reports as quarantined.
+    #[must_use]
+    pub fn quarantined(&self, id: u32) -> Vec<NodeId> {
+        self.cluster.membership_status(node(id)).map(|status| status.ring.quarantined).unwrap_or_default()
+    }
+
     /// The timers in force at a node that runs.
     #[must_use]
     pub fn pace(&self, id: u32) -> Option<Pace> {

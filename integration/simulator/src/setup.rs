@@ -7,7 +7,7 @@ use std::{
 
 use membership_core::{
     feature,
-    srp::{Params, TotemSettings},
+    srp::{Params, TotemSettings, Votes},
 };
 use quorate_types::NodeId;
 
@@ -125,6 +125,7 @@ impl Setup {
         let mut params = params.expect("the default settings are valid");
         params.alone_first = 2 * params.join;
         params.socket_buffer = SOCKET_BUFFER;
+        params.votes = Some(ring_votes(&votes, QuorumOptions::default()));
         Self {
             seed: 1,
             votes,
@@ -160,9 +161,9 @@ impl Setup {
         let settings =
             TotemSettings { token: Some(1000), token_coefficient: Some(125), ..TotemSettings::default() };
         let params = Params::derive(&settings, setup.votes.len());
-        let Params { alone_first, socket_buffer, .. } = setup.params;
+        let Params { alone_first, socket_buffer, votes, .. } = setup.params.clone();
         Self {
-            params: Params { alone_first, socket_buffer, ..params.expect("these settings are valid") },
+            params: Params { alone_first, socket_buffer, votes, ..params.expect("these settings are valid") },
             ..setup
         }
     }
@@ -193,7 +194,7 @@ impl Setup {
         params.adaptive_windows = !programs.chance(MILLION / 4);
         params.socket_buffer = *programs.pick(&[SOCKET_BUFFER / 5, SOCKET_BUFFER, 4 * SOCKET_BUFFER]);
         let mut setup = Self {
-            params: Params { fast_detection, ..params },
+            params: Params { fast_detection, votes: Some(ring_votes(&votes, quorum)), ..params },
             levels,
             ring_seq,
             quorum,
@@ -254,6 +255,10 @@ impl Setup {
     pub fn nodes(&self) -> Vec<NodeId> {
         self.votes.keys().copied().collect()
     }
+}
+
+fn ring_votes(votes: &BTreeMap<NodeId, u32>, options: QuorumOptions) -> Votes {
+    Votes::new(votes.clone(), votes.values().sum(), options.wait_for_all)
 }
 
 fn node_ids(ids: impl IntoIterator<Item = u32>) -> Vec<NodeId> {

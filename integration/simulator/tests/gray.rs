@@ -8,11 +8,13 @@ use simulator::{
     gray::Ailment,
     history::Outcome,
     mutation::Mutation,
+    network::Quality,
     scenario::Scenario,
     setup::Setup,
     simulation::{Options, Report, run},
 };
 
+const MILLI: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The first seed with this ailment, on three nodes.
@@ -61,9 +63,80 @@ fn a_hung_disk_does_not_delay_the_formation_of_rings() {
 }
 
 #[test]
-fn a_node_that_is_heard_but_does_not_hear_leaves_the_others_time_to_write() {
+fn a_ring_that_keeps_a_sick_member_is_noticed() {
+    for ailment in [Ailment::LossyLink(40), Ailment::SlowLink(200), Ailment::StarvedNode(1000)] {
+        assert_eq!(run_with(ailment, None).violation, None, "{ailment:?}");
+
+        let (_, violation) =
+            run_with(ailment, Some(Mutation::NoQuarantine)).violation.expect("a write stalls");
+        assert_eq!(violation.property, "P12 a minority does not stall the others", "{ailment:?}");
+    }
+}
+
+fn node(id: u32) -> NodeId {
+    NodeId::new(id).unwrap()
+}
+
+/// Three nodes, of which the third is 60 ms away from the others.
+fn with_a_distant_node(setup: Setup) -> Scenario {
+    let mut scenario = Scenario::formed_from(setup);
+    set_links(
+        &mut scenario,
+        Some(Quality { delay_min: 60 * MILLI, delay_max: 60 * MILLI, ..Quality::PERFECT }),
+    );
+    scenario.pass(10 * SECOND);
+    scenario
+}
+
+fn set_links(scenario: &mut Scenario, quality: Option<Quality>) {
+    for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
+        scenario.fault(Fault::Link(node(from), node(to), quality));
+    }
+}
+
+#[test]
+fn a_quarantined_node_returns_once_its_link_is_good() {
     // given
-    let mut scenario = Scenario::formed_from(Setup::created(3));
+    let mut scenario = with_a_distant_node(Setup::created(3));
+    scenario.expect(MILLI, "without the third", |now| now.share_a_ring(&[1, 2]));
+    scenario.expect(MILLI, "all know why", |now| (1..=3).all(|id| now.quarantined(id) == [node(3)]));
+    // when
+    set_links(&mut scenario, None);
+    // then
+    scenario.expect(SECOND, "one ring", |now| now.share_a_ring(&[1, 2, 3]));
+    scenario.expect(MILLI, "no quarantine", |now| (1..=3).all(|id| now.quarantined(id).is_empty()));
+    scenario.ends_well();
+}
+
+#[test]
+fn a_quarantined_node_is_taken_back_when_quorum_needs_it() {
+    // given
+    let mut scenario = with_a_distant_node(Setup::created(3));
+    // when
+    scenario.fault(Fault::Crash(node(2)));
+    // then
+    scenario.expect(8 * SECOND, "a ring with the third", |now| now.share_a_ring(&[1, 3]));
+    scenario.ends_well();
+}
+
+#[test]
+fn a_ring_with_corosync_or_without_fast_detection_quarantines_nobody() {
+    let with_corosync = Setup { levels: [(node(2), None)].into(), ..Setup::created(3) };
+    let mut turned_off = Setup::created(3);
+    turned_off.params.fast_detection = false;
+    for setup in [with_corosync, turned_off] {
+        let mut scenario = with_a_distant_node(setup);
+        scenario.expect(MILLI, "one ring", |now| now.share_a_ring(&[1, 2, 3]));
+        scenario.ends_well();
+    }
+}
+
+#[test]
+fn without_quarantine_a_deaf_node_leaves_the_others_time_to_write() {
+    // given
+    let mut setup = Setup::created(3);
+    setup.params.votes = None;
+    let mut scenario = Scenario::formed_from(setup);
     scenario.block(&[1, 2], &[3]);
     scenario.pass(15 * SECOND);
     // when

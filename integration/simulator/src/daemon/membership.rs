@@ -93,11 +93,12 @@ impl MembershipDaemon {
     #[must_use]
     pub fn start(
         now: Instant,
-        config: StackConfig,
+        mut config: StackConfig,
         ring_seq: u64,
         mutation: Option<Mutation>,
         rng: Rng,
     ) -> Self {
+        config.params.votes.take_if(|_| mutation == Some(Mutation::NoQuarantine));
         let mut daemon = Self {
             me: config.me,
             level: config.feature_level,
