@@ -22,6 +22,14 @@ pub(super) fn of_override(votes: &QuorumStatus) -> Option<String> {
     Some(format!("the expected votes are overridden to {} {until}", overridden.expected_votes))
 }
 
+/// That a running node is kept out of the ring.
+pub(super) fn of_quarantine(node: &str) -> String {
+    format!(
+        "node '{node}' is quarantined: it answers probes too late or too rarely, and rejoins when that ends; check its load and \
+         its links ('pvecm link status'), or raise totem.token if the delay is normal"
+    )
+}
+
 /// A node that was removed and still sends, as `pvecm status -o json` shows it.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Transmitting {

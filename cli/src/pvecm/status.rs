@@ -72,6 +72,9 @@ struct Status {
     ring: RingBlock,
     /// Nodes that were removed and still send packets to this node.
     removed_transmitting: Vec<Transmitting>,
+    /// Running nodes that are kept out of the ring; absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    quarantined: Vec<String>,
 }
 
 /// The block "Quorum information".
@@ -154,6 +157,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     {
         remark("note", &format!("worst-case failure detection time: {worst} ms"));
     }
+    status.quarantined.iter().for_each(|node| remark("warning", &notices::of_quarantine(node)));
     overridden.iter().for_each(|notice| remark("note", notice));
     status.removed_transmitting.iter().for_each(|node| remark("warning", &node.text()));
     configuration_notes(client).await;
@@ -222,6 +226,7 @@ impl Status {
             qdevice: votes.device.as_ref().map(DeviceBlock::new),
             ring: RingBlock::new(ring),
             removed_transmitting: Vec::new(),
+            quarantined: ring.quarantined.clone(),
         }
     }
 

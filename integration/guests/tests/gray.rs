@@ -9,7 +9,9 @@ mod fault;
 
 use std::{fs, time::Duration};
 
-use playground::Node;
+use cluster_tests::{Lab, cli, networks, wait};
+use faults::lab::filter;
+use playground::{Mode, Node, Setup};
 
 use self::{
     cluster::{Cluster, NEWCOMER, Outcome, SICK},
@@ -32,7 +34,9 @@ async fn a_sick_node_neither_kills_the_guests_of_the_others_nor_stalls_their_wri
         Fault::HungDisk,
         Fault::SlowLink { kbit: 256 },
         Fault::LossyLink { percent: 10 },
+        Fault::LossyLink { percent: 50 },
         Fault::StarvedCpu { pause_ms: 100 },
+        Fault::StarvedCpu { pause_ms: 1000 },
         Fault::Flapping { phase_ms: 1000 },
         Fault::Restart,
         Fault::WipedStore,
@@ -41,6 +45,38 @@ async fn a_sick_node_neither_kills_the_guests_of_the_others_nor_stalls_their_wri
         outcomes.push(cluster.suffer(fault, Duration::from_secs(4)).await);
     }
     assert_writes_within(LOADED_BOUND, &outcomes);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pvecm_status_names_a_quarantined_node_on_both_sides_until_it_recovers() {
+    if !networks::possible() {
+        return;
+    }
+    let setup = Setup { nodes: 3, mode: Mode::Netns, ..Setup::default() };
+    let lab = Lab::stopped(&setup, &playground::bin_dir().expect("the test has a path")).await;
+    tokio::try_join!(lab.node(1).start(), lab.node(2).start(), lab.node(SICK).start())
+        .expect("the nodes start");
+    cli::done(lab.node(1), &["create", "lab"]).await;
+    lab.join(lab.node(2)).await;
+    lab.join(lab.node(SICK)).await;
+    lab.settled(&lab.all()).await;
+    let warns = async |expected: bool| {
+        for node in [lab.node(1), lab.node(SICK)] {
+            wait::until(&format!("pvecm status on {}", node.name()), async || {
+                let stderr = cli::pvecm(node, &["status"]).await.err;
+                if stderr.contains("node 'hp3' is quarantined") == expected { Ok(()) } else { Err(stderr) }
+            })
+            .await;
+        }
+    };
+
+    filter(lab.node(SICK), "iifname \"eth0\" numgen random mod 100 < 60 drop;", "").await.unwrap();
+    warns(true).await;
+    cli::put(lab.node(1), "beside-a-lossy-node", "written\n").await;
+
+    filter(lab.node(SICK), "", "").await.unwrap();
+    lab.settled(&lab.all()).await;
+    warns(false).await;
 }
 
 /// Each fault lasts for two HA leases.

@@ -352,6 +352,8 @@ impl ActiveRing {
         for (reason, count) in self.transport.dropped() {
             *dropped.entry(reason.to_owned()).or_default() += count;
         }
+        let quarantined =
+            self.config.members.iter().filter(|member| status.ring.quarantined.contains(&member.node));
         UpSnapshot {
             cluster_name: self.config.cluster_name.to_string(),
             config_version: self.config.config_version,
@@ -373,6 +375,7 @@ impl ActiveRing {
             counters: counters::counters(self.stack.ring_stats()),
             dropped,
             strangers: self.strangers(now),
+            quarantined: quarantined.map(|member| member.name.clone()).collect(),
         }
     }
 

@@ -103,6 +103,13 @@ impl Collector for RingCollector {
         )?;
         gauge(
             encoder,
+            "membership_quarantined_nodes",
+            "Running nodes that are kept out of the ring for delay or packet loss, this node included",
+            None,
+            up.quarantined.len() as f64,
+        )?;
+        gauge(
+            encoder,
             "membership_detection_worst_case",
             "Maximum time to detect a member's failure and install the next ring; a high value means that a member does not use the fast timers",
             Some(&Unit::Seconds),

@@ -177,6 +177,8 @@ pub struct UpSnapshot {
     pub dropped: BTreeMap<String, u64>,
     /// Who sends from an address that is not configured.
     pub strangers: Vec<StrangerView>,
+    /// Names of the running nodes that are kept out of the ring; this node's, if the others keep it out.
+    pub quarantined: Vec<String>,
 }
 
 /// The view, and the rest if the ring is up.

@@ -44,6 +44,7 @@ pub(super) fn status(snapshot: RingSnapshot, node_name: &str) -> GetStatusRespon
         response.counters = up.counters.into_iter().collect();
         response.dropped = up.dropped.into_iter().collect();
         response.strangers = up.strangers.into_iter().map(stranger).collect();
+        response.quarantined = up.quarantined;
     }
     response
 }
