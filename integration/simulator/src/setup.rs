@@ -193,8 +193,10 @@ impl Setup {
         // Also on top of windows that were drawn: small ones are full more often.
         params.adaptive_windows = !programs.chance(MILLION / 4);
         params.socket_buffer = *programs.pick(&[SOCKET_BUFFER / 5, SOCKET_BUFFER, 4 * SOCKET_BUFFER]);
+        // A quarter of the seeds run as 0.1.0 does, without quarantine.
+        let quarantine = (seed % 4 != 2).then(|| ring_votes(&votes, quorum));
         let mut setup = Self {
-            params: Params { fast_detection, votes: Some(ring_votes(&votes, quorum)), ..params },
+            params: Params { fast_detection, votes: quarantine, ..params },
             levels,
             ring_seq,
             quorum,

@@ -280,7 +280,10 @@ fn a_node_that_hears_only_itself_is_not_quorate() {
 fn without_fencing_a_lost_node_that_meets_the_last_men_standing_is_a_second_primary() {
     // given
     let options = QuorumOptions { last_man_standing: true, ..QuorumOptions::default() };
-    let mut scenario = Scenario::formed_from(with_options(4, options));
+    let mut setup = with_options(4, options);
+    // With quarantine, node 1 would be alone before it meets node 4.
+    setup.params.votes = None;
+    let mut scenario = Scenario::formed_from(setup);
     scenario.partition(&[&[1, 2, 3], &[4]]);
     scenario.expect(30 * SECOND, "three remain", |now| now.share_a_ring(&[1, 2, 3]) && !now.is_quorate(4));
     scenario.pass(QuorumConfig::LAST_MAN_STANDING_WINDOW + SECOND);

@@ -51,6 +51,10 @@ enum Standing {
 }
 
 impl Backoff {
+    pub(super) fn has_failed_once(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|failure| failure.step == 0)
+    }
+
     /// An orderly leave is not a failure.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.nodes.remove(&node);
@@ -102,24 +106,32 @@ impl Ring {
                 failure.step = 0;
             }
             (failure.until, failure.standing) = (now + DELAYS[failure.step], Standing::Sick);
-        } else if now < failure.until {
+        } else if now < failure.until || failure.standing == Standing::Sick {
+            // At least one more interval, in which the other members see the good probes too.
             failure.standing = Standing::Recovering;
         } else {
-            failure.standing = Standing::Waiting;
-            info!(me = %self.me, %node, "node answers probes in time again: ending its quarantine");
+            self.end_quarantine(node);
         }
+    }
+
+    fn end_quarantine(&mut self, node: NodeId) {
+        let now = self.now();
+        self.backoff.nodes.entry(node).and_modify(|it| (it.until, it.standing) = (now, Standing::Waiting));
+        self.forget_misses(node);
+        info!(me = %self.me, %node, "node answers probes in time again: ending its quarantine");
     }
 
     /// Another node proposes quarantined ones. Those that are recovering may come, because the members end a quarantine at
     /// slightly different times. The others count as failed.
     pub(super) fn apply_quarantine(&mut self) {
-        let now = self.now();
-        for node in self.quarantined().into_iter().filter(|node| self.proc_list.contains(node)) {
-            match self.backoff.nodes.get_mut(&node) {
-                Some(failure) if failure.standing == Standing::Recovering => {
-                    (failure.until, failure.standing) = (now, Standing::Waiting);
-                }
-                _ => _ = self.failed_list.insert(node),
+        for node in self.quarantined() {
+            if !self.proc_list.contains(&node) {
+                continue;
+            }
+            if self.backoff.nodes[&node].standing == Standing::Recovering {
+                self.end_quarantine(node);
+            } else {
+                self.failed_list.insert(node);
             }
         }
     }

@@ -11,6 +11,9 @@ use super::{
     timer::Timer,
 };
 
+/// The ring sequence of a node that has stored none.
+const FIRST_RING_SEQ: u64 = 1;
+
 /// What only a gathering needs.
 #[derive(Debug)]
 pub(super) struct Gather {
@@ -103,7 +106,8 @@ impl Ring {
             return self.drop_packet(Drop::JoinAfterPause);
         }
         self.token_ring_id_seq = self.token_ring_id_seq.max(join.ring_seq.min(self.ring_seq_in_reach()));
-        if join.is_leave() {
+        // A node that has lost its ring id file must learn the sequence from our joins before it forms a ring of its own.
+        if join.is_leave() || join.ring_seq == FIRST_RING_SEQ {
             self.backoff.forget(join.system_from);
         }
         if self.turns_away(join.system_from) || !self.concerns_this_state(join) || self.accuses_falsely(join)

@@ -154,6 +154,7 @@ impl Ring {
             self.fast_members.clone_from(&self.members);
         } else {
             self.fast_members.clear();
+            self.stop_probing_members();
         }
         let before = self.pace;
         self.keep_pace();

@@ -98,6 +98,16 @@ impl Ring {
         }
     }
 
+    /// The misses of an outage that is over must not add to the next ones.
+    pub(super) fn forget_misses(&mut self, node: NodeId) {
+        self.health.prober.peers.entry(node).and_modify(|peer| peer.record.forgive(WINDOW));
+    }
+
+    /// The members have not agreed to fast detection, and thus not to quarantine.
+    pub(super) fn stop_probing_members(&mut self) {
+        self.health.prober.peers.retain(|node, _| !self.members.contains(node));
+    }
+
     /// The node list has changed, or a synchronization has ended.
     pub(super) fn update_health(&mut self) {
         let Some(votes) = &self.params.votes else { return self.health.prober.peers.clear() };
@@ -215,7 +225,9 @@ impl Ring {
     fn judge(&mut self) {
         let matrix = self.health.prober.matrix(self.now(), self.me);
         for node in self.quarantined() {
-            self.review_quarantine(node, matrix.has_recovered(node, &self.members));
+            // After a single failure it returns before its own consensus timeout, and so needs no ring of its own.
+            let probes = if self.backoff.has_failed_once(node) { PROBES_MIN } else { WINDOW };
+            self.review_quarantine(node, matrix.has_recovered(node, &self.members, probes));
         }
         let nodes: BTreeSet<NodeId> = match &self.state {
             State::Gather(_) => self.candidates().collect(),

@@ -27,15 +27,25 @@ impl Record {
         self.missed.count_ones()
     }
 
-    /// The misses among the latest `probes`.
-    pub(super) fn recent_misses(self, probes: u32) -> u32 {
-        (self.missed & !u16::MAX.checked_shl(probes).unwrap_or(0)).count_ones()
+    /// The record of the latest `probes`.
+    pub(super) fn latest(self, probes: u32) -> Self {
+        Self {
+            missed: self.missed & !u16::MAX.checked_shl(probes).unwrap_or(0),
+            count: self.count.min(probes),
+        }
     }
 
-    /// Half of a full window is missed, and not only at one end, as after a pause below the token timeout.
+    pub(super) fn recent_misses(self, probes: u32) -> u32 {
+        self.latest(probes).misses()
+    }
+
+    /// Half of a full window is missed, in both of its halves and up to now. A pause below the token timeout is not enough.
     pub(super) fn is_bad(self) -> bool {
         let newer = self.recent_misses(WINDOW / 2);
-        self.count == WINDOW && self.misses() >= WINDOW / 2 && newer.min(self.misses() - newer) >= 3
+        self.count == WINDOW
+            && self.recent_misses(2) > 0
+            && self.misses() >= WINDOW / 2
+            && newer.min(self.misses() - newer) >= 3
     }
 }
 
@@ -55,6 +65,7 @@ mod tests {
         assert!(record(".....xxxxxxxxxxx").is_bad());
         assert!(!record("......xxxxxxxxxx").is_bad());
         assert!(!record("xxxxxxxxxx......").is_bad());
+        assert!(!record("....xxxxxxxx....").is_bad());
         assert!(!record("x.x.x.x.x.x.x...").is_bad());
         assert!(!record("xxxxxxxxxxxxxxx").is_bad(), "the window is not full");
     }

@@ -65,9 +65,11 @@ impl Matrix {
         }
     }
 
-    /// Whether all `members` reach `node` about as well as each other: with at most one more miss per window on average.
-    pub(super) fn has_recovered(&self, node: NodeId, members: &BTreeSet<NodeId>) -> bool {
-        let to_node: Option<Vec<Record>> = members.iter().map(|&member| self.record(member, node)).collect();
+    /// Whether all `members` reach `node` about as well as each other in their latest `probes`: with at most one more miss per
+    /// window on average.
+    pub(super) fn has_recovered(&self, node: NodeId, members: &BTreeSet<NodeId>, probes: u32) -> bool {
+        let latest = |&member: &NodeId| Some(self.record(member, node)?.latest(probes));
+        let to_node: Option<Vec<Record>> = members.iter().map(latest).collect();
         let Some(to_node) = to_node else { return false };
         let pairs = members.iter().flat_map(|&a| members.iter().map(move |&b| (a, b)));
         let among: Vec<Record> = pairs.filter_map(|(a, b)| self.record(a, b)).collect();
@@ -155,10 +157,10 @@ mod tests {
     #[test]
     fn recovery_is_measured_against_the_members_own_paths() {
         let recovered = |among: u16, to_node: u16| {
-            matrix(3, |_, b| if b == 3 { to_node } else { among }).has_recovered(node(3), &nodes(2))
+            matrix(3, |_, b| if b == 3 { to_node } else { among }).has_recovered(node(3), &nodes(2), WINDOW)
         };
         assert!(recovered(0, 0) && recovered(0, 0b1) && recovered(0b111, 0b1111));
         assert!(!recovered(0, 0b11));
-        assert!(!Matrix::default().has_recovered(node(3), &nodes(2)));
+        assert!(!Matrix::default().has_recovered(node(3), &nodes(2), WINDOW));
     }
 }
