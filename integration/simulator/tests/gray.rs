@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use membership_core::srp::Votes;
 use quorate_types::NodeId;
 use simulator::{
     fault::Fault,
@@ -116,6 +117,60 @@ fn a_quarantined_node_is_taken_back_when_quorum_needs_it() {
     scenario.fault(Fault::Crash(node(2)));
     // then
     scenario.expect(8 * SECOND, "a ring with the third", |now| now.share_a_ring(&[1, 3]));
+    scenario.ends_well();
+}
+
+#[test]
+fn a_node_returns_from_a_crash_when_all_paths_are_equally_slow() {
+    // given
+    let quality = Quality { delay_min: 20 * MILLI, delay_max: 22 * MILLI, ..Quality::PERFECT };
+    let mut scenario = Scenario::formed_from(Setup { quality, ..Setup::created(3) });
+    scenario.crash(3);
+    scenario.expect(5 * SECOND, "the others go on", |now| now.share_a_ring(&[1, 2]));
+    // when
+    scenario.boot(3);
+    // then
+    scenario.expect(10 * SECOND, "one ring", |now| now.share_a_ring(&[1, 2, 3]));
+}
+
+#[test]
+fn a_sick_member_whose_vote_was_needed_keeps_no_healthy_node_out() {
+    // given
+    let mut scenario = Scenario::formed_from(Setup::created(5));
+    scenario.crash(4);
+    scenario.crash(5);
+    scenario.expect(5 * SECOND, "three remain", |now| now.share_a_ring(&[1, 2, 3]));
+    let slow = Some(Quality { delay_min: 50 * MILLI, delay_max: 50 * MILLI, ..Quality::PERFECT });
+    for other in [1, 2, 4, 5] {
+        scenario.fault(Fault::Link(node(3), node(other), slow));
+        scenario.fault(Fault::Link(node(other), node(3), slow));
+    }
+    scenario.pass(2 * SECOND);
+    // when
+    scenario.boot(4);
+    scenario.boot(5);
+    // then
+    scenario.expect(15 * SECOND, "the healthy ones", |now| now.share_a_ring(&[1, 2, 4, 5]));
+    scenario.ends_well();
+}
+
+#[test]
+fn with_wait_for_all_a_restarted_member_keeps_no_crashed_node_out() {
+    // given
+    let mut setup = Setup::created(5);
+    setup.quorum.wait_for_all = true;
+    setup.params.votes = Some(Votes::new(setup.votes.clone(), 5, true));
+    let mut scenario = Scenario::formed_from(setup);
+    scenario.crash(5);
+    scenario.expect(5 * SECOND, "four remain", |now| now.share_a_ring(&[1, 2, 3, 4]));
+    scenario.crash(4);
+    scenario.expect(5 * SECOND, "three remain", |now| now.share_a_ring(&[1, 2, 3]));
+    scenario.boot(4);
+    scenario.expect(5 * SECOND, "four again", |now| now.share_a_ring(&[1, 2, 3, 4]));
+    // when
+    scenario.boot(5);
+    // then
+    scenario.expect(8 * SECOND, "one ring", |now| now.share_a_ring(&[1, 2, 3, 4, 5]));
     scenario.ends_well();
 }
 

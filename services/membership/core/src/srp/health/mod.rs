@@ -69,9 +69,15 @@ impl Ring {
         self.health.prober.peers.contains_key(&node) || node == self.me && self.probing_votes().is_some()
     }
 
-    /// Whether the installed ring may keep a node out: it is quorate without it, and all its members would do so.
+    /// The members of the installed ring that have not failed or left since.
+    fn remaining_members(&self) -> BTreeSet<NodeId> {
+        self.members.difference(&self.failed_list).copied().collect()
+    }
+
+    /// Whether the ring may keep a node out: it is quorate without it, and all its members would do so.
     pub(super) fn may_quarantine(&self) -> bool {
-        self.guarding_votes(&self.members).is_some_and(|votes| votes.suffice(&self.members))
+        let members = self.remaining_members();
+        self.guarding_votes(&members).is_some_and(|votes| votes.suffice(&members))
     }
 
     fn probe_interval(&self) -> Duration {
@@ -121,9 +127,12 @@ impl Ring {
         self.health.troubled_until = self.start_probing();
     }
 
-    /// Returns until when the probes go on. A ring that cannot act on them sends none.
+    /// Returns until when the probes go on. A ring with a member that does not probe sends none.
     fn start_probing(&mut self) -> Option<Instant> {
-        self.guarding_votes(&self.members)?;
+        self.probing_votes()?;
+        if !self.members.difference(&self.failed_list).all(|&node| self.takes_probes(node)) {
+            return None;
+        }
         let interval = self.probe_interval();
         if !self.timers.is_set(Timer::Probe) {
             // All nodes notice trouble at the same time, and must not probe in one burst.
@@ -194,7 +203,7 @@ impl Ring {
         let report: packet::Report = prober.peers.keys().map(|&node| (node, observation(node))).collect();
         let peers: Vec<NodeId> = report.keys().copied().collect();
         let deadlines = peers.iter().map(|&node| (node, now + self.round_trip_limit(node))).collect();
-        let number = self.health.prober.begin_round(deadlines);
+        let number = self.health.prober.begin_round(now, deadlines);
         let ping = Probe { from: self.me, number, body: Body::Ping { urgent, report } }.encode();
         // Not to all: another configured node may run corosync.
         for peer in peers {
@@ -203,11 +212,16 @@ impl Ring {
     }
 
     /// A probe that takes longer is missed. A write takes a few rotations and a formation some 25, so entering the ring is harder
-    /// than staying in it.
+    /// than staying in it, unless all paths are slow.
     fn round_trip_limit(&self, node: NodeId) -> Duration {
         let limit = Pace::fast(&self.params).token_retransmit;
         let is_settled = matches!(self.state, State::Operational) && !self.waiting_trans_ack;
-        if is_settled && self.members.contains(&node) { limit } else { limit / 2 }
+        if is_settled && self.members.contains(&node) {
+            return limit;
+        }
+        let others = self.health.prober.peers.iter().filter(|(other, _)| **other != node);
+        let fastest = others.filter_map(|(_, peer)| peer.round_trip).min().unwrap_or_default();
+        (fastest * 2).clamp(limit / 2, limit)
     }
 
     fn is_troubled(&self) -> bool {
@@ -227,7 +241,7 @@ impl Ring {
         for node in self.quarantined() {
             // After a single failure it returns before its own consensus timeout, and so needs no ring of its own.
             let probes = if self.backoff.has_failed_once(node) { PROBES_MIN } else { WINDOW };
-            self.review_quarantine(node, matrix.has_recovered(node, &self.members, probes));
+            self.review_quarantine(node, matrix.has_recovered(node, &self.remaining_members(), probes));
         }
         let nodes: BTreeSet<NodeId> = match &self.state {
             State::Gather(_) => self.candidates().collect(),
@@ -261,8 +275,11 @@ impl Ring {
         !join.is_leave() && !join.failed_list.contains(&self.me) && join.failed_list.iter().any(is_healthier)
     }
 
-    /// Whether `observer` reports that it keeps `node` in quarantine.
+    /// Whether `observer` reports that it keeps `node` in quarantine. A quorate ring believes only its members.
     pub(super) fn is_quarantined_by(&self, observer: NodeId, node: NodeId) -> bool {
+        if !self.members.contains(&observer) && self.may_quarantine() {
+            return false;
+        }
         let report = self.now.and_then(|now| self.health.prober.report(now, observer));
         report.and_then(|report| report.get(&node)).is_some_and(|seen| seen.quarantined)
     }

@@ -16,6 +16,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     pub(super) record: Record,
+    /// The round trip of its latest pong.
+    pub(super) round_trip: Option<Duration>,
     /// Its latest report, and until when that counts.
     pub(super) report: Option<(Report, Instant)>,
 }
@@ -24,6 +26,7 @@ pub(super) struct Peer {
 #[derive(Debug)]
 struct Round {
     number: u32,
+    sent: Instant,
     /// The deadline for each peer's pong; `None` once it has come.
     awaited: BTreeMap<NodeId, Option<Instant>>,
 }
@@ -37,16 +40,17 @@ pub(super) struct Prober {
 
 impl Prober {
     /// Begins a round, and returns the number of its ping.
-    pub(super) fn begin_round(&mut self, deadlines: Vec<(NodeId, Instant)>) -> u32 {
+    pub(super) fn begin_round(&mut self, now: Instant, deadlines: Vec<(NodeId, Instant)>) -> u32 {
         self.number = self.number.wrapping_add(1);
         let awaited = deadlines.into_iter().map(|(node, deadline)| (node, Some(deadline))).collect();
-        self.rounds.push_back(Round { number: self.number, awaited });
+        self.rounds.push_back(Round { number: self.number, sent: now, awaited });
         self.number
     }
 
     pub(super) fn take_pong(&mut self, now: Instant, from: NodeId, number: u32) {
-        let round = self.rounds.iter_mut().find(|round| round.number == number);
-        if let Some(awaited) = round.and_then(|round| round.awaited.get_mut(&from)) {
+        let Some(round) = self.rounds.iter_mut().find(|round| round.number == number) else { return };
+        self.peers.entry(from).and_modify(|peer| peer.round_trip = Some(now - round.sent));
+        if let Some(awaited) = round.awaited.get_mut(&from) {
             awaited.take_if(|deadline| now <= *deadline);
         }
     }
@@ -76,7 +80,7 @@ impl Prober {
     /// Probing ends, and its records with it.
     pub(super) fn reset(&mut self) {
         self.rounds.clear();
-        self.peers.values_mut().for_each(|peer| peer.record = Record::default());
+        self.peers.values_mut().for_each(|peer| (peer.record, peer.round_trip) = (Record::default(), None));
     }
 
     pub(super) fn record(&self, node: NodeId) -> Record {

@@ -68,6 +68,9 @@ impl Matrix {
     /// Whether all `members` reach `node` about as well as each other in their latest `probes`: with at most one more miss per
     /// window on average.
     pub(super) fn has_recovered(&self, node: NodeId, members: &BTreeSet<NodeId>, probes: u32) -> bool {
+        // A sick member that stays for its votes has no say.
+        let clean = self.clean_group(members);
+        let members = if clean.len() >= 2 { &clean } else { members };
         let latest = |&member: &NodeId| Some(self.record(member, node)?.latest(probes));
         let to_node: Option<Vec<Record>> = members.iter().map(latest).collect();
         let Some(to_node) = to_node else { return false };
