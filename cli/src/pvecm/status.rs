@@ -73,6 +73,9 @@ struct Status {
     ring: RingBlock,
     /// Nodes that were removed and still send packets to this node.
     removed_transmitting: Vec<Transmitting>,
+    /// Running nodes that are kept out of the ring; absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    quarantined: Vec<String>,
 }
 
 /// The block "Quorum information".
@@ -155,6 +158,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     {
         remark("note", &format!("worst-case failure detection time: {worst} ms"));
     }
+    status.quarantined.iter().for_each(|node| remark("warning", &notices::of_quarantine(node)));
     overridden.iter().for_each(|notice| remark("note", notice));
     status.removed_transmitting.iter().for_each(|node| remark("warning", &node.text()));
     if let Some(error) = last_error::read(&client.root().socket("gatewayd")) {
@@ -226,6 +230,7 @@ impl Status {
             qdevice: votes.device.as_ref().map(DeviceBlock::new),
             ring: RingBlock::new(ring),
             removed_transmitting: Vec::new(),
+            quarantined: ring.quarantined.clone(),
         }
     }
 

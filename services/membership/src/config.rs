@@ -9,7 +9,7 @@ use std::{
 };
 
 use corosync_conf::{ClusterConf, ConfError, ConfErrors, Interface, IpVersion, Node, Totem, Transport, Tree};
-use membership_core::srp::{Params, ParamsError, TotemSettings};
+use membership_core::srp::{Params, ParamsError, TotemSettings, Votes};
 use quorate_daemon::{Daemon, NodeConfig, Root};
 use quorate_types::{NodeId, NodeName};
 
@@ -379,6 +379,8 @@ fn parse(text: &str, local: &NodeConfig, path: PathBuf, root: &Root) -> Result<R
             if matches!(transport, TransportConfig::Knet(_)) { params.token } else { Duration::ZERO };
         params.alone_first = links_up + 2 * params.join;
     }
+    let votes = conf.nodes.iter().map(|node| (node.id, node.votes)).collect();
+    params.votes = Some(Votes::new(votes, conf.expected_votes(), conf.quorum.wait_for_all));
     let ports = links.iter().map(|&link| (link, conf.totem.port(link))).collect();
     Ok(RingConfig {
         me: me.id,

@@ -29,6 +29,9 @@ use crate::{
     times::{IDLE, Moment, RENEW, RESTART, START},
 };
 
+/// The most retry causes that a renewal publishes. Thousands could exceed the file size limit and fail the renewal.
+const WAITING_MAX: usize = 100;
+
 /// A guest's process on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
@@ -96,6 +99,8 @@ pub struct Agent {
     /// Why commands are being retried, by their IDs.
     waiting: BTreeMap<String, String>,
     failures: BTreeMap<Sid, u32>,
+    /// When the guests of an expired lease were last killed.
+    last_kill: Option<Moment>,
 }
 
 impl Agent {
@@ -116,6 +121,7 @@ impl Agent {
             results: BTreeMap::new(),
             waiting: BTreeMap::new(),
             failures: BTreeMap::new(),
+            last_kill: None,
         }
     }
 
@@ -185,7 +191,11 @@ impl Agent {
             let old = processes.iter().filter(|(_, process)| process.guarded);
             let old: Vec<Output> = old.map(|(sid, _)| Output::Kill(*sid)).collect();
             if !old.is_empty() {
-                outputs.extend(old);
+                // Each result starts a round, so unpaced kills would multiply while guestd is down.
+                if self.last_kill.is_none_or(|last| now >= last + RENEW) {
+                    self.last_kill = Some(now);
+                    outputs.extend(old);
+                }
                 return outputs;
             }
         }
@@ -211,7 +221,7 @@ impl Agent {
             }
         }
         if self.pending_renewal.is_none() {
-            let is_needed = !resources.is_empty() || !self.lease.guarded.is_empty();
+            let is_needed = !resources.is_empty() || !self.lease.guarded.is_empty() || has_guards;
             if is_needed {
                 self.renew(now, files, guardable, has_guests, clock, &mut outputs);
             }
@@ -408,7 +418,9 @@ impl Agent {
 
     /// Publishes why a command is being retried. Call it before [`Agent::handle_command_result`].
     pub fn report_waiting(&mut self, sid: Sid, cause: String) {
-        if let Some(uid) = self.in_flight.get(&sid) {
+        if let Some(uid) = self.in_flight.get(&sid)
+            && (self.waiting.len() < WAITING_MAX || self.waiting.contains_key(uid))
+        {
             self.waiting.insert(uid.clone(), cause);
         }
     }

@@ -11,6 +11,9 @@ use super::{
     timer::Timer,
 };
 
+/// The ring sequence of a node that has stored none.
+const FIRST_RING_SEQ: u64 = 1;
+
 /// What only a gathering needs.
 #[derive(Debug)]
 pub(super) struct Gather {
@@ -28,6 +31,7 @@ impl Ring {
             self.give_up_recovery(*recovery);
         }
         self.keep_pace();
+        self.note_trouble();
         self.rotation.forget_token();
         self.cancel_timers(&[
             Timer::Token,
@@ -74,7 +78,7 @@ impl Ring {
             failed_list: self.failed_list.iter().copied().collect(),
         };
         self.stats.memb_join.tx += 1;
-        self.send(Destination::All, join.encode());
+        self.send(Destination::All, self.marked(join.encode()));
         self.own_copies.push_back(OwnCopy::Join(join));
     }
 
@@ -102,10 +106,12 @@ impl Ring {
             return self.drop_packet(Drop::JoinAfterPause);
         }
         self.token_ring_id_seq = self.token_ring_id_seq.max(join.ring_seq.min(self.ring_seq_in_reach()));
-        if join.is_leave() {
+        // A node that has lost its ring id file must learn the sequence from our joins before it forms a ring of its own.
+        if join.is_leave() || join.ring_seq == FIRST_RING_SEQ {
             self.backoff.forget(join.system_from);
         }
-        if !self.concerns_this_state(join) {
+        if self.turns_away(join.system_from) || !self.concerns_this_state(join) || self.accuses_falsely(join)
+        {
             return self.drop_packet(Drop::StaleJoin);
         }
         if self.merge_lists(join) || !matches!(self.state, State::Gather(_)) {
@@ -129,7 +135,7 @@ impl Ring {
             State::Stopped => false,
             State::Operational => {
                 let outdated = self.members.contains(&from) && seq == Ordering::Less;
-                !outdated && !join.failed_list.contains(&self.me) && !self.backs_off_from(from)
+                !outdated && !join.failed_list.contains(&self.me)
             }
             State::Gather(_) => true,
             State::Commit(commit) => {
@@ -160,9 +166,14 @@ impl Ring {
             self.proc_list.insert(from);
             self.failed_list.insert(from);
         } else if self.members.contains(&from) {
-            // Strangers are not believed.
             self.failed_list.extend(&join.failed_list);
+        } else {
+            // A stranger is believed only about the nodes that its ring has quarantined.
+            let quarantined = |node: &NodeId| self.is_quarantined_by(from, *node);
+            let believed: Vec<NodeId> = join.failed_list.iter().copied().filter(quarantined).collect();
+            self.failed_list.extend(believed);
         }
+        self.apply_quarantine();
         before != (self.proc_list.len(), self.failed_list.len())
     }
 
@@ -253,7 +264,7 @@ impl Ring {
             State::Gather(_) => !self.proc_list.contains(&stranger),
             State::Stopped | State::Commit(_) | State::Recovery(_) => false,
         };
-        if !wanted || self.backs_off_from(stranger) || self.proc_list.len() >= PROCESSORS_MAX {
+        if !wanted || self.turns_away(stranger) || self.proc_list.len() >= PROCESSORS_MAX {
             return self.drop_packet(Drop::ForeignMessage);
         }
         self.proc_list.insert(stranger);
