@@ -74,7 +74,7 @@ pub fn claim(root: &Root, node: &NodeName) -> Result<(), OwnershipError> {
 /// # Errors
 /// If the file cannot be written.
 pub fn transfer(root: &Root, owners: &[&str]) -> io::Result<()> {
-    AtomicWrite::new().write(&root.owner_mark(), owners.join("\n") + "\n")
+    AtomicWrite::new().write(root.owner_mark(), owners.join("\n") + "\n")
 }
 
 /// Writes the mark in one step. Daemons that start at the same time may all try: the first one wins, and
