@@ -75,7 +75,7 @@ fn a_ring_that_keeps_a_sick_member_is_noticed() {
 }
 
 fn node(id: u32) -> NodeId {
-    NodeId::new(id).unwrap()
+    NodeId::new(id).expect("node ids start at 1")
 }
 
 /// Three nodes, of which the third is 60 ms away from the others.

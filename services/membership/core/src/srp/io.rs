@@ -43,7 +43,7 @@ pub enum Input {
         ring_seq: u64,
     },
     /// New parameters, used from now on; running timers keep their deadline.
-    SetParams(Params),
+    SetParams(Box<Params>),
     /// The members of a ring have agreed to the fast timers, or no longer do. Without effect if another ring is
     /// installed by now.
     SetFast {

@@ -237,7 +237,7 @@ impl Ring {
             Input::TransitionalAck => self.end_transition(),
             Input::Stored { ring_seq } => self.handle_stored(ring_seq),
             Input::SetParams(params) => {
-                self.params = params;
+                self.params = *params;
                 self.update_health();
                 self.keep_pace();
             }

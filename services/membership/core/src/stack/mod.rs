@@ -163,7 +163,7 @@ impl Stack {
                 if let Some(announcement) = self.features.set_params(&params) {
                     self.stage(Phase::Normal, announcement, Bytes::new(), Guarantee::Agreed);
                 }
-                self.ring_input(now, srp::Input::SetParams(*params));
+                self.ring_input(now, srp::Input::SetParams(params));
                 if self.cmap.set_version(config_version) {
                     let announcement = self.cmap.announcement(cmap::Reason::NewConfigVersion);
                     self.stage(Phase::Normal, announcement, Bytes::new(), Guarantee::Agreed);

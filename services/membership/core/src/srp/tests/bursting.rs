@@ -76,7 +76,7 @@ fn what_follows_the_token_is_asked_for_only_by_who_does_not_know_of_the_agreemen
     for (successor, is_asked_for) in [(EARLY, false), (PLAIN, true)] {
         let mut bench = loaded(EARLY, 100);
         agree(&mut bench, 3, successor);
-        bench.input(3, Input::SetParams(Params { miss_count_const: 0, ..Params::default() }));
+        bench.input(3, Input::SetParams(Box::new(Params { miss_count_const: 0, ..Params::default() })));
         bench.settle();
         assert_eq!(bench.rings.values().any(|ring| ring.stats().mcast_retx > 0), is_asked_for);
         for outputs in bench.outputs.values() {

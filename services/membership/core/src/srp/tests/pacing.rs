@@ -60,7 +60,7 @@ fn an_agreement_of_another_ring_and_one_that_is_over_have_no_effect() {
 #[test]
 fn a_node_that_does_not_agree_itself_keeps_the_configured_timers() {
     let mut bench = Bench::operational(&[1, 2]);
-    bench.input(1, Input::SetParams(Params { fast_detection: false, ..Params::default() }));
+    bench.input(1, Input::SetParams(Box::new(Params { fast_detection: false, ..Params::default() })));
     let ring = bench.ring_id(1);
     bench.input(1, Input::SetFast { ring, on: true });
     assert_eq!(pace(&bench, 1), configured());

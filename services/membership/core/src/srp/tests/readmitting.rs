@@ -9,7 +9,7 @@ use super::{
 fn two_of(nodes: usize) -> Bench {
     let mut bench = Bench::operational(&[1, 2]);
     let params = Params::derive(&TotemSettings::default(), nodes).unwrap();
-    [1, 2].into_iter().for_each(|node| bench.input(node, Input::SetParams(params.clone())));
+    [1, 2].into_iter().for_each(|node| bench.input(node, Input::SetParams(Box::new(params.clone()))));
     bench
 }
 
