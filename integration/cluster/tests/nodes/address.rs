@@ -111,6 +111,26 @@ async fn a_member_that_was_offline_during_a_change_of_addresses_returns() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_was_offline_during_a_join_returns() {
+    let setup = playground::Setup { nodes: 4, ..playground::Setup::default() };
+    let lab = Lab::stopped(&setup, &playground::bin_dir().unwrap()).await;
+    let [first, second, third, fourth] = [1, 2, 3, 4].map(|number| lab.node(number));
+    tokio::try_join!(first.start(), second.start(), third.start(), fourth.start()).unwrap();
+    cli::done(first, &["create", "lab"]).await;
+    lab.join(second).await;
+    lab.join(third).await;
+    lab.settled(&[first, second, third]).await;
+    third.kill(None).await.unwrap();
+    lab.settled(&[first, second]).await;
+    lab.join(fourth).await;
+    let changed = agreed(&lab, &[first, second, fourth]).await;
+
+    third.start().await.unwrap();
+
+    assert_eq!(agreed(&lab, &lab.all()).await, changed);
+}
+
 /// Moves hp2 again and again, with one fault each time. Of two nodes neither is quorate meanwhile; of three the others are.
 async fn survives_every_fault(names: &[&str]) {
     let Some(lab) = cluster(names).await else { return };

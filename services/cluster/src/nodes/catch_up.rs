@@ -1,4 +1,4 @@
-//! Fetches corosync.conf through a member's gateway when this node has missed a change of addresses, ports or encryption.
+//! Fetches corosync.conf through a member's gateway when this node has missed a join, or a change of addresses, ports or encryption.
 //!
 //! No ring forms with such a node, so the config store cannot deliver the file. If it still reaches some members, its attempts
 //! also disturb their ring.
@@ -55,7 +55,7 @@ async fn fetch(node: &LocalNode) -> Result<()> {
     while let Some(file) = files.next().await {
         let Some((text, theirs)) = file else { continue };
         if has_missed_change(&local, &theirs, node.name.as_str()) {
-            let _busy = node.begin(what)?;
+            let _busy = node.begin(what).await?;
             tracing::warn!(
                 config_version = theirs.totem.config_version,
                 "the ring has changed: using a member's corosync.conf"
@@ -75,9 +75,12 @@ async fn stored_at(node: &LocalNode, member: &Node) -> Option<(String, ClusterCo
 /// Whether `theirs` is newer, has the node `name` under the same ID, and changes how the nodes reach each other.
 fn has_missed_change(local: &ClusterConf, theirs: &ClusterConf, name: &str) -> bool {
     let has_moved = |node: &Node| theirs.node(node.id).is_some_and(|new| new.addresses != node.addresses);
+    let is_new = |node: &Node| local.node(node.id).is_none();
     let stays = |own: &Node| theirs.node_named(name).is_some_and(|new| new.id == own.id);
     let totem = |conf: &ClusterConf| Totem { config_version: 0, ..conf.totem.clone() };
     theirs.totem.config_version > local.totem.config_version
         && local.node_named(name).is_some_and(stays)
-        && (local.nodes.iter().any(has_moved) || totem(local) != totem(theirs))
+        && (local.nodes.iter().any(has_moved)
+            || theirs.nodes.iter().any(is_new)
+            || totem(local) != totem(theirs))
 }
