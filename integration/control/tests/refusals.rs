@@ -51,7 +51,7 @@ async fn a_confirmed_node_cannot_withdraw_and_confirming_again_changes_nothing()
 #[tokio::test]
 async fn a_second_operation_at_the_same_time_is_refused() {
     let node = TestNode::start(&World::new(), "n1", true).await;
-    let _busy = node.node.begin("test").unwrap();
+    let _busy = node.node.begin("test").await.unwrap();
     let status = node.create().await.unwrap_err();
     assert_eq!((status.code(), reason(&status).as_str()), (Code::Aborted, "LIFE_CYCLE_BUSY"));
 }

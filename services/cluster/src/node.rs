@@ -118,6 +118,8 @@ pub struct LocalNode {
     /// Cancelled when the daemon stops.
     pub shutdown: CancellationToken,
     lifecycle_lock: Mutex<()>,
+    /// Held by a life cycle operation or by a background pass.
+    work_lock: Mutex<()>,
     /// Why `address` is the unspecified one.
     address_error: Option<String>,
 }
@@ -156,6 +158,7 @@ impl LocalNode {
             tasks: TaskTracker::new(),
             shutdown: daemon.shutdown.clone(),
             lifecycle_lock: Mutex::new(()),
+            work_lock: Mutex::new(()),
             address_error: resolved.err(),
         })
     }
@@ -200,15 +203,21 @@ impl LocalNode {
         finished.map_err(|_| Error::internal("the operation panicked; see the log of clusterd"))?
     }
 
+    /// Takes the lock for a short background pass, unless an operation runs. Operations wait for the pass instead of failing.
+    pub fn begin_pass(&self) -> Option<MutexGuard<'_, ()>> {
+        self.work_lock.try_lock().ok()
+    }
+
     /// Takes the lock that serializes changes of this node's own membership.
     ///
     /// # Errors
     /// ABORTED with `LIFE_CYCLE_BUSY`.
-    pub fn begin(&self, what: &str) -> Result<MutexGuard<'_, ()>> {
-        self.lifecycle_lock.try_lock().map_err(|_| {
+    pub async fn begin(&self, what: &str) -> Result<[MutexGuard<'_, ()>; 2]> {
+        let operation = self.lifecycle_lock.try_lock().map_err(|_| {
             let message = format!("{what}: another create, join or separation is in progress on this node; retry when it has finished");
             Error::new(Code::Aborted, Reason::LifeCycleBusy, message).with("node", &self.name)
-        })
+        })?;
+        Ok([operation, self.work_lock.lock().await])
     }
 
     /// The votes, if this node is quorate.

@@ -37,7 +37,7 @@ const WHAT: &str = "cannot adopt the ring";
 pub async fn adopt(node: &LocalNode, caller: &str) -> Result<AdoptRingResponse> {
     // Checked before taking the lock, which a resumed join or separation holds.
     check_nothing_pending(node)?;
-    let _busy = node.begin(WHAT)?;
+    let _busy = node.begin(WHAT).await?;
     node.require_address(WHAT)?;
     let local = node.local_conf().ok_or_else(|| corosync::not_in_cluster(&node.root, WHAT))?;
     node.require_quorum(WHAT).await?;

@@ -69,7 +69,7 @@ struct UndoEntry {
 /// FAILED_PRECONDITION with all failed checks; a later error, followed by the outcome of the rollback.
 pub async fn create(node: &LocalNode, request: CreateClusterRequest) -> Result<CreateClusterResponse> {
     let what = format!("cannot create cluster '{}'", request.cluster_name);
-    let _busy = node.begin(&what)?;
+    let _busy = node.begin(&what).await?;
     node.require_address(&what)?;
     let validate_only = request.validate_only;
     let plan = check(node, &what, request).await?;

@@ -64,7 +64,7 @@ pub async fn join(
     mut request: JoinClusterRequest,
     progress: &Progress,
 ) -> Result<JoinClusterResponse> {
-    let _busy = node.begin("cannot join")?;
+    let _busy = node.begin("cannot join").await?;
     node.require_address("cannot join")?;
     password::exchange(node, &mut request).await?;
     let (validate_only, force, votes) = (request.validate_only, request.force, request.votes);

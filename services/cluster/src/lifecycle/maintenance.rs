@@ -61,7 +61,7 @@ pub async fn update(node: &LocalNode, force: bool) -> Result<UpdateCertificatesR
     }
     node.require_quorum(what).await?;
     if force {
-        let _busy = node.begin(what)?;
+        let _busy = node.begin(what).await?;
         may_publish(node).await?;
         let renewed = renew(node).await.context(what)?;
         publish(node, renewed).await?;
@@ -79,7 +79,7 @@ async fn reconcile(node: &LocalNode) -> Result<bool> {
         return Ok(true);
     }
     // Not during a create or join, and only on a replica of the cluster's store.
-    let Ok(_busy) = node.begin("maintenance") else { return Ok(false) };
+    let Some(_busy) = node.begin_pass() else { return Ok(false) };
     match node.daemons.store_status().await?.state() {
         State::Synchronised => {}
         State::Standalone if separate::was_done_by_hand(node).await? => {
@@ -94,7 +94,7 @@ async fn reconcile(node: &LocalNode) -> Result<bool> {
 
 /// Publishes this node's certificate and gateway now, after a change of its name or address.
 pub(crate) async fn refresh(node: &LocalNode) -> Result<()> {
-    let _busy = node.begin("cannot update this node's certificate")?;
+    let _busy = node.begin("cannot update this node's certificate").await?;
     renew_and_publish(node).await
 }
 

@@ -39,7 +39,7 @@ use crate::{
 /// change. After any other error the call must be repeated.
 pub async fn separate(node: &LocalNode, request: &SeparateNodeRequest) -> Result<SeparateNodeResponse> {
     let what = "cannot separate this node";
-    let _busy = node.begin(what)?;
+    let _busy = node.begin(what).await?;
     let (plan, journal) = match SeparationJournal::read(&node.root)? {
         Some(journal) => (resumed(node, &journal), journal),
         None => plan_separation(node, what, request).await?,

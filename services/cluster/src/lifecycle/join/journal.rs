@@ -110,7 +110,7 @@ pub async fn resume(node: &LocalNode, shutdown: CancellationToken) {
     }
     let mut pause = PAUSE_MIN;
     loop {
-        let Ok(_busy) = node.begin("cannot resume the join") else { return };
+        let Ok(_busy) = node.begin("cannot resume the join").await else { return };
         tracing::info!(member = journal.member, "resuming an interrupted join");
         let completed = tokio::select! {
             completed = super::apply::complete(node, &mut journal, "cannot complete the join", None) => completed,

@@ -86,7 +86,7 @@ pub async fn resume(node: &LocalNode, shutdown: CancellationToken) {
 }
 
 async fn resume_once(node: &LocalNode) -> Result<()> {
-    let _busy = node.begin("cannot resume the separation")?;
+    let _busy = node.begin("cannot resume the separation").await?;
     // Read on every attempt: the operator may have completed it.
     let Some(journal) = SeparationJournal::read(&node.root)? else { return Ok(()) };
     tracing::info!(cluster = journal.cluster, "resuming an interrupted separation");
