@@ -9,6 +9,7 @@ use std::{
 };
 
 use jiff::ZonedDateTime;
+use quorate_daemon::last_error;
 use quorate_proto::{
     gateway::v1::GetClusterRequest,
     membership::v1::{GetStatusRequest, GetStatusResponse as Ring},
@@ -72,6 +73,9 @@ struct Status {
     ring: RingBlock,
     /// Nodes that were removed and still send packets to this node.
     removed_transmitting: Vec<Transmitting>,
+    /// Running nodes that are kept out of the ring; absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    quarantined: Vec<String>,
 }
 
 /// The block "Quorum information".
@@ -154,8 +158,12 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Output<'_>) -> R
     {
         remark("note", &format!("worst-case failure detection time: {worst} ms"));
     }
+    status.quarantined.iter().for_each(|node| remark("warning", &notices::of_quarantine(node)));
     overridden.iter().for_each(|notice| remark("note", notice));
     status.removed_transmitting.iter().for_each(|node| remark("warning", &node.text()));
+    if let Some(error) = last_error::read(&client.root().socket("gatewayd")) {
+        remark("warning", &format!("other nodes and the web UI cannot reach this node: {error}"));
+    }
     configuration_notes(client).await;
     Ok(if status.quorum.quorate { Exit::Success } else { Exit::NotQuorate })
 }
@@ -222,6 +230,7 @@ impl Status {
             qdevice: votes.device.as_ref().map(DeviceBlock::new),
             ring: RingBlock::new(ring),
             removed_transmitting: Vec::new(),
+            quarantined: ring.quarantined.clone(),
         }
     }
 

@@ -6,6 +6,7 @@ mod long_hardware;
 mod long_joins;
 mod long_levels;
 mod long_links;
+mod long_nodes;
 mod long_upgrade;
 mod restart;
 mod stored;

@@ -1,7 +1,7 @@
 //! The context of every operation: this node's identity, its daemons and its peers.
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::PathBuf,
     time::{Duration, SystemTime},
 };
@@ -11,6 +11,8 @@ use quorate_client::{ConfigStore, unavailable};
 use quorate_daemon::{
     Daemon, Failure, Root,
     client::{DaemonChannel, deadline},
+    restart,
+    telemetry::chain,
 };
 use quorate_pki::{
     ca::Subject,
@@ -116,6 +118,10 @@ pub struct LocalNode {
     /// Cancelled when the daemon stops.
     pub shutdown: CancellationToken,
     lifecycle_lock: Mutex<()>,
+    /// Held by a life cycle operation or by a background pass.
+    work_lock: Mutex<()>,
+    /// Why `address` is the unspecified one.
+    address_error: Option<String>,
 }
 
 impl LocalNode {
@@ -125,7 +131,12 @@ impl LocalNode {
     /// If the address does not resolve, or the key or certificate is unusable.
     pub async fn open(daemon: &Daemon, settings: Settings) -> Result<Self, Failure> {
         let (root, name) = (daemon.root.clone(), daemon.node.name.clone());
-        let address = daemon.node.resolve_address().await?;
+        let resolved = daemon.node.resolve_address().await.map_err(|error| chain(&error));
+        if let Err(error) = &resolved {
+            tracing::error!(error, "starting without this node's address");
+            tokio::spawn(restart::when_address_resolves(daemon.clone()));
+        }
+        let address = resolved.clone().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         let subject = Subject { name: name.clone(), addresses: vec![address] };
         let identity = IdentityStore::open(identity::directory(&root), &subject, SystemTime::now())?;
         let daemons = Daemons::new(&root);
@@ -147,6 +158,8 @@ impl LocalNode {
             tasks: TaskTracker::new(),
             shutdown: daemon.shutdown.clone(),
             lifecycle_lock: Mutex::new(()),
+            work_lock: Mutex::new(()),
+            address_error: resolved.err(),
         })
     }
 
@@ -168,6 +181,16 @@ impl LocalNode {
         SocketAddr::new(self.address, self.gateway_port).to_string()
     }
 
+    /// Checks that the node's address is known, before it is published or put in a certificate.
+    ///
+    /// # Errors
+    /// FAILED_PRECONDITION with `ADDRESS_NOT_USABLE`.
+    pub fn require_address(&self, what: &str) -> Result<()> {
+        let Some(why) = &self.address_error else { return Ok(()) };
+        let message = format!("{what}: {why}; {NOTHING_CHANGED}");
+        Err(Error::new(Code::FailedPrecondition, Reason::AddressNotUsable, message))
+    }
+
     /// Runs `work` to completion even if the caller disconnects.
     ///
     /// # Errors
@@ -180,15 +203,21 @@ impl LocalNode {
         finished.map_err(|_| Error::internal("the operation panicked; see the log of clusterd"))?
     }
 
+    /// Takes the lock for a short background pass, unless an operation runs. Operations wait for the pass instead of failing.
+    pub fn begin_pass(&self) -> Option<MutexGuard<'_, ()>> {
+        self.work_lock.try_lock().ok()
+    }
+
     /// Takes the lock that serializes changes of this node's own membership.
     ///
     /// # Errors
     /// ABORTED with `LIFE_CYCLE_BUSY`.
-    pub fn begin(&self, what: &str) -> Result<MutexGuard<'_, ()>> {
-        self.lifecycle_lock.try_lock().map_err(|_| {
+    pub async fn begin(&self, what: &str) -> Result<[MutexGuard<'_, ()>; 2]> {
+        let operation = self.lifecycle_lock.try_lock().map_err(|_| {
             let message = format!("{what}: another create, join or separation is in progress on this node; retry when it has finished");
             Error::new(Code::Aborted, Reason::LifeCycleBusy, message).with("node", &self.name)
-        })
+        })?;
+        Ok([operation, self.work_lock.lock().await])
     }
 
     /// The votes, if this node is quorate.

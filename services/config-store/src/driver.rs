@@ -685,6 +685,7 @@ impl Driver {
             level_note: refusal::level_note(replica, self.votes.as_ref()),
             catch_up: replica.catch_up_progress().map(convert::catch_up),
             // Who answers knows.
+            conf_state: None,
             mount: String::new(),
             configuration_notes: Vec::new(),
         }

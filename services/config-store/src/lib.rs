@@ -17,7 +17,7 @@
 //! | `quorum.rs`, `votes.rs` | the votes |
 //! | `identity.rs` | which node of which cluster this is |
 //! | `lock.rs`, `local_mode.rs` | one process at a time; the tree alone, as `pmxcfs -l` |
-//! | `conf_guard.rs`, `conf_change.rs`, `local_conf.rs`, `lost_conf.rs` | what may become the cluster's corosync.conf; how all members take it together; the local copy, and its loss |
+//! | `conf_guard.rs`, `conf_change.rs`, `local_conf.rs`, `lost_conf.rs` | what may become the cluster's corosync.conf; how all members take it together; the local copy; its replacement at startup |
 //! | `mount/` | the tree as a file system, `/etc/pve` |
 //! | `commit.rs` | the way of a write |
 //! | `grpc.rs`, `handle.rs`, `read.rs`, `transact.rs`, `watchers.rs`, `convert.rs` | `ConfigService` |
@@ -169,7 +169,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
     let (conf, conf_changes) = watch::channel(None);
     let rejoin = Arc::new(Notify::new());
     let store_path = daemon.state_dir().join("tree");
-    let was_lost = lost_conf::restore(&identities, &store_path);
+    let was_lost = lost_conf::restore(&identities, &store_path, &status);
     // What a write needs ends only when the mount has sent what it still has.
     let flushed = CancellationToken::new();
     let parts = Parts {
@@ -191,6 +191,7 @@ pub async fn run(daemon: Daemon, flags: Flags) -> Result<(), Failure> {
         error if driver::would_fail_again(&error) => Failure::configuration(error),
         error => error.into(),
     })?;
+    let was_lost = lost_conf::take_local_mode_edit(&identities, &view.tree(), &status) || was_lost;
 
     let shutdown = || daemon.shutdown.clone();
     let mut tasks = Tasks::new(shutdown());

@@ -7,13 +7,17 @@
 //! | `evaluate` | findings from the facts, without I/O |
 //! | `logins` | users who are denied login |
 //! | `policies` | firewall and HA configuration that is not in effect |
+//! | `renames` | unfinished renames |
+//! | `rollbacks` | the last rollback of corosync.conf |
 //! | `settings` | ignored and unsupported settings |
 
 mod collect;
 mod evaluate;
-mod facts;
+pub(crate) mod facts;
 mod logins;
 mod policies;
+mod renames;
+mod rollbacks;
 mod settings;
 
 use std::{sync::Arc, time::SystemTime};
@@ -85,7 +89,10 @@ impl DiagnosticsService for Service {
         let (unsupported, mut warnings) = settings.finish();
         warnings.extend(not_checked);
         findings.extend(unsupported);
-        let nodes = reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();
+        findings.extend(renames::findings(&self.node.store).await);
+        let nodes: Vec<_> =
+            reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();
+        warnings.extend(rollbacks::warnings(&self.node.store, &nodes).await);
         Ok(Response::new(ExamineClusterResponse { nodes, findings, warnings }))
     }
 }

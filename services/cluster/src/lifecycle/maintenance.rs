@@ -12,7 +12,7 @@ use rustls_pki_types::CertificateDer;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::{rekey, separate};
+use super::{rekey, replace, separate};
 use crate::{
     LocalNode, corosync,
     error::{Context as _, Error, Result},
@@ -61,7 +61,8 @@ pub async fn update(node: &LocalNode, force: bool) -> Result<UpdateCertificatesR
     }
     node.require_quorum(what).await?;
     if force {
-        let _busy = node.begin(what)?;
+        let _busy = node.begin(what).await?;
+        may_publish(node).await?;
         let renewed = renew(node).await.context(what)?;
         publish(node, renewed).await?;
     }
@@ -78,7 +79,7 @@ async fn reconcile(node: &LocalNode) -> Result<bool> {
         return Ok(true);
     }
     // Not during a create or join, and only on a replica of the cluster's store.
-    let Ok(_busy) = node.begin("maintenance") else { return Ok(false) };
+    let Some(_busy) = node.begin_pass() else { return Ok(false) };
     match node.daemons.store_status().await?.state() {
         State::Synchronised => {}
         State::Standalone if separate::was_done_by_hand(node).await? => {
@@ -87,10 +88,31 @@ async fn reconcile(node: &LocalNode) -> Result<bool> {
         }
         _ => return Ok(false),
     }
-    let left = identity.facts.not_after.duration_since(SystemTime::now()).unwrap_or_default();
-    let certificate = if left < RENEWAL { renew(node).await? } else { pem(&identity.chain[0]) };
-    publish(node, certificate).await?;
+    renew_and_publish(node).await?;
     rekey::catch_up(node).await
+}
+
+/// Publishes this node's certificate and gateway now, after a change of its name or address.
+pub(crate) async fn refresh(node: &LocalNode) -> Result<()> {
+    let _busy = node.begin("cannot update this node's certificate").await?;
+    renew_and_publish(node).await
+}
+
+async fn may_publish(node: &LocalNode) -> Result<()> {
+    replace::leave_if_replaced(node).await?;
+    node.require_address("cannot publish this node's certificate")
+}
+
+/// The certificate is renewed if it expires soon, or was issued for another name or gateway address.
+async fn renew_and_publish(node: &LocalNode) -> Result<()> {
+    may_publish(node).await?;
+    let identity = node.identity.current();
+    let left = identity.facts.not_after.duration_since(SystemTime::now()).unwrap_or_default();
+    let has_moved =
+        node.gateway_of(node.name.as_str()).await.is_some_and(|published| published != node.gateway());
+    let is_outdated = left < RENEWAL || has_moved || identity.facts.common_name != node.name.as_str();
+    let certificate = if is_outdated { renew(node).await? } else { pem(&identity.chain[0]) };
+    publish(node, certificate).await
 }
 
 /// Publishes this node's certificate and gateway address in the config store.

@@ -221,6 +221,10 @@ async fn the_rename_of_an_exclusive_temporary_file_fails_if_another_node_took_it
     let Some((mut world, at)) = World::mounted().await else { return };
     world.perform(&[put("f", "old")]);
     world.view.set_writable(true);
+    world.perform(&[put("f.tmp.6", "theirs")]);
+    let visible = fs::File::create_new(at.join("f.tmp.6")).expect_err("the name is taken");
+    assert_eq!(visible.kind(), io::ErrorKind::AlreadyExists, "a committed file fails the open");
+
     let (temporary, path) = (at.join("f.tmp.7"), at.join("f"));
     // Nothing answers the mount yet, so none of this waits for the cluster.
     let mut file = fs::File::create_new(&temporary).expect("the name is free here");
@@ -255,9 +259,7 @@ async fn the_rename_of_an_exclusive_temporary_file_fails_if_another_node_took_it
 
 fn names(at: &Path) -> Vec<String> {
     let entries = fs::read_dir(at).expect("a directory").map(|entry| entry.expect("an entry").file_name());
-    let mut names: Vec<_> = entries.map(|name| name.to_string_lossy().into_owned()).collect();
-    names.sort_unstable();
-    names
+    entries.map(|name| name.to_string_lossy().into_owned()).collect()
 }
 
 fn mkdir(path: &str) -> Operation {
@@ -323,13 +325,14 @@ async fn concurrent_listings_of_a_changing_directory_have_each_lasting_entry_onc
     let read = || {
         for _ in 0..50 {
             let mut listed = names(&at.join("d"));
-            listed.retain(|name| !name.starts_with("passing"));
+            listed.retain(|name| !name.ends_with('x'));
             assert!(listed == lasting, "{} entries", listed.len());
         }
     };
     thread::scope(|scope| {
         let readers = [scope.spawn(read), scope.spawn(read), scope.spawn(read)];
-        let passing = |round: usize| format!("d/passing-{round}");
+        // These sort between the lasting names.
+        let passing = |round: usize| format!("d/{:0199}x", round % 40);
         world.perform(&[put(&passing(0), "x")]);
         for round in (1..).take_while(|_| !readers.iter().all(|reader| reader.is_finished())) {
             world.perform(&[put(&passing(round), "x"), delete(&passing(round - 1))]);

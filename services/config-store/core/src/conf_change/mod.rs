@@ -12,11 +12,14 @@
 //! not quorate, within a bound, each takes the old content back, with the next `config_version`. All make the same file
 //! of it, whether they hear each other or not, and the lowest one that may write puts it into the tree.
 //!
+//! **Two copies.** Whether the local file or the tree's is the one to use is decided by [`winner`].
+//!
 //! **Contract.** Hand in one [`ConfInput`], then drain [`ConfChange::poll_output`]; what members say in the group's order,
 //! this node's own words included. [`ConfInput::Timer`] when [`ConfChange::next_deadline`] has passed.
 //!
 //! pmxcfs sleeps for one second instead, which does not ensure that every node has the file.
 
+mod copies;
 mod word;
 
 use std::{
@@ -26,6 +29,7 @@ use std::{
 
 use quorate_types::NodeId;
 
+pub use copies::{ConfCopy, ListedNode, LocalCopy, Objection, Winner, winner};
 pub use word::{ConfId, Phase, Word, WordError};
 
 /// What happened.
@@ -101,13 +105,18 @@ struct Offer {
     refused: bool,
 }
 
-/// A file in use that may turn out to break the ring.
-#[derive(Debug)]
-struct Trial {
-    conf: ConfId,
-    together: BTreeSet<NodeId>,
-    was_quorate: bool,
-    deadline: Instant,
+/// A file in use that may turn out to break the ring. The driver persists it, because the other members roll back without
+/// this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Trial {
+    /// The file.
+    pub conf: ConfId,
+    /// The members that activated it.
+    pub together: BTreeSet<NodeId>,
+    /// Whether they must still be quorate at the end.
+    pub was_quorate: bool,
+    /// Its duration.
+    pub bound: Duration,
 }
 
 /// One member's part in changes of corosync.conf.
@@ -117,11 +126,13 @@ pub struct ConfChange {
     bound: Duration,
     local: Option<ConfId>,
     offer: Option<Offer>,
-    trial: Option<Trial>,
+    /// With its deadline.
+    trial: Option<(Trial, Instant)>,
     members: BTreeSet<NodeId>,
     said: BTreeMap<NodeId, Word>,
     told: Option<Word>,
     quorate: bool,
+    is_overridden: bool,
     outputs: VecDeque<ConfOutput>,
 }
 
@@ -139,6 +150,7 @@ impl ConfChange {
             said: BTreeMap::new(),
             told: None,
             quorate: false,
+            is_overridden: false,
             outputs: VecDeque::new(),
         }
     }
@@ -151,6 +163,12 @@ impl ConfChange {
     /// How long a ring may take to form with a new file, from the next change on.
     pub fn set_bound(&mut self, bound: Duration) {
         self.bound = bound;
+    }
+
+    /// Whether an operator has overridden the expected votes, from the next change on. The quorum then depends on the
+    /// override, which can end at any time, so its loss is not blamed on the file.
+    pub fn set_overridden(&mut self, is_overridden: bool) {
+        self.is_overridden = is_overridden;
     }
 
     /// Takes one input.
@@ -178,7 +196,19 @@ impl ConfChange {
     /// When to hand in [`ConfInput::Timer`].
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.trial.as_ref().map(|trial| trial.deadline)
+        self.trial.as_ref().map(|(_, deadline)| *deadline)
+    }
+
+    /// The trial in progress.
+    #[must_use]
+    pub fn trial(&self) -> Option<&Trial> {
+        self.trial.as_ref().map(|(trial, _)| trial)
+    }
+
+    /// Begins a trial, or repeats one that a restart has interrupted. It is dropped if the node uses another file.
+    pub fn begin_trial(&mut self, now: Instant, trial: Trial) {
+        let deadline = now + trial.bound;
+        self.trial = Some((trial, deadline));
     }
 
     /// The file that is on its way, and the members that have not stored it.
@@ -186,6 +216,24 @@ impl ConfChange {
     pub fn waits_for(&self) -> Option<(ConfId, Vec<NodeId>)> {
         let offer = self.offer.as_ref()?;
         Some((offer.conf, self.counting(offer).filter(|node| !self.is_ready(offer, *node)).collect()))
+    }
+
+    /// The file that is on its way and why it is not used, if a member cannot and none has activated it.
+    #[must_use]
+    pub fn rejection(&self) -> Option<(ConfId, String)> {
+        let offer = self.offer.as_ref().filter(|offer| !self.is_decided(offer))?;
+        Some((offer.conf, self.refusal(offer)?))
+    }
+
+    /// The members of the group.
+    #[must_use]
+    pub fn members(&self) -> &BTreeSet<NodeId> {
+        &self.members
+    }
+
+    /// The last word of each member.
+    pub fn words(&self) -> impl Iterator<Item = (NodeId, &Word)> {
+        self.said.iter().map(|(node, word)| (*node, word))
     }
 
     /// The file in use, as far as one is.
@@ -213,6 +261,7 @@ impl ConfChange {
 
     fn local_is(&mut self, local: Option<ConfId>) {
         self.local = local;
+        self.trial.take_if(|(trial, _)| Some(trial.conf) != local);
         if self.offer.as_ref().is_some_and(|offer| !self.is_news(offer.conf)) {
             self.offer = None;
         }
@@ -266,9 +315,8 @@ impl ConfChange {
 
     fn decide(&mut self, now: Instant) {
         let Some(offer) = &self.offer else { return };
-        if let Some(reason) = self.refusal(offer) {
+        if let Some((conf, reason)) = self.rejection() {
             let speaks = self.counting(offer).next() == self.me && self.me.is_some();
-            let conf = offer.conf;
             // Only who speaks has done it: if it leaves before the tree has it, the next one does.
             if let Some(offer) = self.offer.as_mut().filter(|offer| speaks && !offer.refused)
                 && self.local.is_some()
@@ -278,13 +326,16 @@ impl ConfChange {
             }
             return;
         }
-        let is_use = |word: &Word| word.conf == offer.conf && word.phase == Phase::Active;
-        let is_decided = self.said.values().any(is_use);
         let counting: Vec<NodeId> = self.counting(offer).collect();
         let all = !counting.is_empty() && counting.iter().all(|node| self.is_ready(offer, *node));
-        if offer.prepared && (is_decided || all) {
+        if offer.prepared && (self.is_decided(offer) || all) {
             self.activate(now);
         }
+    }
+
+    /// Once a member uses a file, nobody takes it back: a returning node would replace it with its outdated one.
+    fn is_decided(&self, offer: &Offer) -> bool {
+        self.said.values().any(|word| word.conf == offer.conf && word.phase == Phase::Active)
     }
 
     /// Why the file is not used, if a member cannot.
@@ -300,20 +351,19 @@ impl ConfChange {
     fn activate(&mut self, now: Instant) {
         let Some(offer) = self.offer.take() else { return };
         let together: BTreeSet<NodeId> = self.counting(&offer).collect();
-        let is_watched = offer.is_risky && self.local.is_some();
-        self.trial = is_watched.then(|| Trial {
-            conf: offer.conf,
-            together,
-            was_quorate: self.quorate,
-            deadline: now + self.bound,
-        });
+        let was_quorate = self.quorate && !self.is_overridden;
+        let is_watched = offer.is_risky && self.local.is_some() && (was_quorate || together.len() > 1);
+        self.trial = None;
+        if is_watched {
+            self.begin_trial(now, Trial { conf: offer.conf, together, was_quorate, bound: self.bound });
+        }
         self.local = Some(offer.conf);
         self.outputs.push_back(ConfOutput::Activate(offer.conf));
         self.say(offer.conf, Phase::Active);
     }
 
     fn judge(&mut self, now: Instant) {
-        let Some(trial) = self.trial.take_if(|trial| trial.deadline <= now) else { return };
+        let Some((trial, _)) = self.trial.take_if(|(_, deadline)| *deadline <= now) else { return };
         let away: Vec<String> = trial.together.difference(&self.members).map(ToString::to_string).collect();
         let reason = if !away.is_empty() {
             format!("the ring did not re-form with it; missing: node {}", away.join(", "))

@@ -68,6 +68,8 @@ fn a_lease_that_is_about_to_end_starts_nothing_and_one_that_has_ended_ends_what_
         [Output::Kill(sid())],
         "and no new lease before it is dead"
     );
+    assert_eq!(agent.round(112 * S, &files, &runs, 0), [], "a failed kill is not repeated at once");
+    assert_eq!(agent.round(113 * S, &files, &runs, 0), [Output::Kill(sid())]);
 }
 
 #[test]
@@ -139,6 +141,18 @@ fn the_lease_lasts_while_a_guest_that_is_no_longer_managed_has_a_guard() {
 }
 
 #[test]
+fn the_lease_lasts_while_a_guard_outlives_the_last_resource() {
+    let lease = LocalLease { until: 108 * S, epoch: 7, guarded: [sid()].into() };
+    let (mut agent, mut files) = (Agent::new("hp1", LEASE, lease), Files::default());
+    let runs = |guarded| BTreeMap::from([(sid(), Process { guarded })]);
+    for now in [100_u32, 102, 104] {
+        let outputs = agent.round(now * S, &files, &runs(true), 0);
+        assert_eq!(renewed(&mut agent, &mut files, &outputs).until, now * S + LEASE);
+    }
+    assert_eq!(agent.round(106 * S, &files, &runs(false), 0), []);
+}
+
+#[test]
 fn a_start_that_fails_is_tried_again_and_then_told() {
     let (mut agent, mut files) = (Agent::new("hp1", LEASE, LocalLease::default()), files(State::Started));
     let first = agent.round(100 * S, &files, &BTreeMap::new(), 0);
@@ -151,6 +165,18 @@ fn a_start_that_fails_is_tried_again_and_then_told() {
     renewed(&mut agent, &mut files, &told);
     let (status, _) = files.agent("hp1").unwrap();
     assert_eq!((status.results["1"].exit_code, status.results["1"].message.as_str()), (1, "no disk"));
+}
+
+#[test]
+fn the_published_causes_of_retries_are_bounded_and_stay_current() {
+    let mut agent = Agent::new("hp1", LEASE, LocalLease::default());
+    for vmid in 100_u32..1000 {
+        let guest: Sid = format!("vm:{vmid}").parse().unwrap();
+        agent.in_flight.insert(guest, vmid.to_string());
+        agent.report_waiting(guest, "locked".to_owned());
+    }
+    agent.report_waiting(sid(), "no quorum".to_owned());
+    assert_eq!((agent.waiting.len(), agent.waiting["100"].as_str()), (WAITING_MAX, "no quorum"));
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub enum Input {
         ring_seq: u64,
     },
     /// New parameters, used from now on; running timers keep their deadline.
-    SetParams(Params),
+    SetParams(Box<Params>),
     /// The members of a ring have agreed to the fast timers, or no longer do. Without effect if another ring is
     /// installed by now.
     SetFast {
@@ -223,6 +223,8 @@ pub enum Reason {
     MergeDetected,
     /// This node misses messages for too many rotations and cuts itself off.
     FailedToReceive,
+    /// A node does not answer probes in time, and is expelled.
+    SickMember,
     /// All agreed and this node is the representative.
     Consensus,
     /// The commit token of the new ring arrived.
@@ -275,4 +277,6 @@ pub struct RingStatus {
     pub token_held: bool,
     /// The timers in force.
     pub pace: Pace,
+    /// Nodes that are heard but kept out because of their probes; this node, if the others keep it out.
+    pub quarantined: Vec<NodeId>,
 }

@@ -1,0 +1,261 @@
+//! Expands abbreviated commands and options (`pvecm e 1`, `updatecerts -f`) before the command line is parsed.
+//!
+//! A prefix is resolved among Proxmox VE's names only, so a command or option that Quorate adds never changes its meaning. A
+//! name that is written in full always wins. Options match in any case, commands in lower case.
+
+mod proxmox;
+
+use std::ffi::{OsStr, OsString};
+
+use clap::{Arg, Command, error::ErrorKind};
+
+use crate::args::is_option;
+
+/// The options among `--KEY VALUE` whose value may be omitted.
+const FLAGS_AMONG_KEYS: [&str; 2] = ["--start", "--skiplock"];
+
+/// The arguments, the program's name first, with every unique prefix expanded. `program` must be [built](Command::build).
+///
+/// # Errors
+/// A prefix is ambiguous; the error lists the candidates.
+pub(crate) fn expand(
+    program: &Command,
+    arguments: impl IntoIterator<Item = OsString>,
+) -> Result<Vec<OsString>, clap::Error> {
+    let mut arguments = arguments.into_iter().peekable();
+    let mut line: Vec<OsString> = arguments.next().into_iter().collect();
+    let (mut command, mut path) = (program, program.get_name().to_owned());
+    let mut words = 0;
+    // Whether `--KEY VALUE` pairs have begun, after which clap reads no options of its own.
+    let mut among_keys = false;
+    while let Some(argument) = arguments.next() {
+        let text = argument.to_str().unwrap_or_default();
+        if text == "--" {
+            line.push(argument);
+            line.extend(arguments);
+            break;
+        }
+        if !is_option(&argument) {
+            let is_command = words == 0 && !text.is_empty();
+            let full = if is_command { subcommand(command, &path, text)? } else { None };
+            match command.find_subcommand(full.unwrap_or(text)).filter(|_| is_command) {
+                Some(below) => (command, path) = (below, format!("{path} {}", below.get_name())),
+                None => words += 1,
+            }
+            line.push(full.map_or_else(|| argument.clone(), OsString::from));
+            continue;
+        }
+        let next = arguments.peek().map(OsString::as_os_str);
+        let is_ours = !among_keys && is_written_in_full(command, text, next);
+        let full = if is_ours { None } else { option(&path, text)? };
+        let text = full.as_deref().unwrap_or(text);
+        let definition = definition(command, text).filter(|_| !among_keys);
+        among_keys |= definition.is_none() && command.get_positionals().any(Arg::is_trailing_var_arg_set);
+        // The value of a key may begin with a dash: `--args -S`.
+        let has_value = match definition {
+            _ if text.contains('=') => false,
+            Some(option) => takes_next(option) && next.is_some_and(|next| !is_option(next)),
+            None => among_keys && !FLAGS_AMONG_KEYS.contains(&text),
+        };
+        line.push(full.map_or(argument, OsString::from));
+        line.extend(arguments.next_if(|_| has_value));
+    }
+    Ok(line)
+}
+
+fn takes_next(option: &Arg) -> bool {
+    option.get_action().takes_values() && !option.is_require_equals_set()
+}
+
+/// Splits `--name=value` into `name` and `=value`.
+fn split(option: &str) -> (&str, &str) {
+    let bare = option.strip_prefix("--").or_else(|| option.strip_prefix('-')).unwrap_or(option);
+    bare.split_at(bare.find('=').unwrap_or(bare.len()))
+}
+
+/// The definition of an option that is written in full, or as its short form.
+fn definition<'a>(command: &'a Command, text: &str) -> Option<&'a Arg> {
+    let name = split(text).0.replace('_', "-");
+    command.get_arguments().find(|option| {
+        let mut longs = option.get_all_aliases().unwrap_or_default().into_iter().chain(option.get_long());
+        let is_short =
+            !text.starts_with("--") && option.get_short().is_some_and(|short| name.chars().eq([short]));
+        is_short || longs.any(|long| long.replace('_', "-") == name)
+    })
+}
+
+/// Whether this is one of our options. `-o` is the output format only before a format: `qm migrate 100 hp2 -o` is `--online`.
+fn is_written_in_full(command: &Command, text: &str, next: Option<&OsStr>) -> bool {
+    let Some(option) = definition(command, text) else { return false };
+    let (name, attached) = split(text);
+    if name.len() > 1 || !takes_next(option) {
+        return true;
+    }
+    let value = attached.strip_prefix('=').or(next.and_then(OsStr::to_str)).unwrap_or_default();
+    let possible = option.get_possible_values();
+    possible.is_empty() || possible.iter().any(|one| one.matches(value, false))
+}
+
+fn names(table: &'static [(&str, &str)], path: &str) -> Vec<&'static str> {
+    table.iter().filter(|(command, _)| *command == path).flat_map(|(_, names)| names.split(' ')).collect()
+}
+
+/// The Proxmox subcommand that a word abbreviates.
+fn subcommand(command: &Command, path: &str, word: &str) -> Result<Option<&'static str>, clap::Error> {
+    let mut found = names(proxmox::SUBCOMMANDS, path);
+    if command.find_subcommand(word).is_some() || found.contains(&word) {
+        return Ok(None);
+    }
+    found.retain(|name| name.starts_with(word));
+    match found[..] {
+        [] | [_] => Ok(found.pop()),
+        _ => Err(ambiguous(ErrorKind::InvalidSubcommand, &format!("command '{word}'"), &found)),
+    }
+}
+
+/// The Proxmox option that `text` abbreviates, as `--name` or `--name=value`.
+fn option(path: &str, text: &str) -> Result<Option<String>, clap::Error> {
+    let comparable = |name: &str| name.to_ascii_lowercase().replace('_', "-");
+    let (written, attached) = split(text);
+    let prefix = comparable(written);
+    if prefix.is_empty() {
+        return Ok(None);
+    }
+    let mut found = names(proxmox::OPTIONS, path);
+    let stem = prefix.trim_end_matches(|letter: char| letter.is_ascii_digit());
+    if stem != prefix && found.iter().any(|name| name.strip_suffix('#') == Some(stem)) {
+        return Ok(Some(format!("--{prefix}{attached}")));
+    }
+    let exact = found.iter().copied().find(|name| comparable(name) == prefix);
+    found.retain(|name| exact.map_or_else(|| comparable(name).starts_with(&prefix), |exact| exact == *name));
+    match found[..] {
+        [] => Ok(None),
+        [name] if !name.ends_with('#') => Ok(Some(format!("--{name}{attached}"))),
+        _ => Err(ambiguous(ErrorKind::UnknownArgument, &format!("option '{written}'"), &found)),
+    }
+}
+
+fn ambiguous(kind: ErrorKind, what: &str, candidates: &[&str]) -> clap::Error {
+    let candidates = candidates.join(", ").replace('#', "N");
+    clap::Error::raw(kind, format!("{what} is ambiguous; it could be {candidates}\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::{archive, firewall, ha, pct, pvecm, qm};
+
+    fn program(name: &str) -> Command {
+        let with_subcommands = [
+            pvecm::Cli::command(),
+            qm::Cli::command(),
+            pct::Cli::command(),
+            ha::Cli::command(),
+            firewall::Cli::command(),
+        ];
+        let mut all = with_subcommands.into_iter().chain(archive::commands());
+        let mut program = all.find(|program| program.get_name() == name).unwrap();
+        program.build();
+        program
+    }
+
+    fn expanded_by(program: &Command, line: &str) -> Result<String, String> {
+        let words =
+            expand(program, line.split(' ').map(OsString::from)).map_err(|error| error.to_string())?;
+        Ok(words.join(OsStr::new(" ")).into_string().unwrap())
+    }
+
+    fn program_of(line: &str) -> Command {
+        program(line.split(' ').next().unwrap())
+    }
+
+    /// Each prefix that only one of the names has, with that name.
+    fn unique_prefixes(names: &[&'static str]) -> Vec<(&'static str, &'static str)> {
+        let plain = names.iter().copied().filter(|name| !name.ends_with('#'));
+        let all = plain.flat_map(|name| (1..=name.len()).map(move |length| (&name[..length], name)));
+        all.filter(|(prefix, _)| names.iter().filter(|name| name.starts_with(prefix)).count() == 1).collect()
+    }
+
+    #[test]
+    fn every_unique_prefix_of_a_proxmox_command_means_that_command() {
+        for (path, _) in proxmox::SUBCOMMANDS {
+            let program = program_of(path);
+            for (prefix, name) in unique_prefixes(&names(proxmox::SUBCOMMANDS, path)) {
+                assert_eq!(expanded_by(&program, &format!("{path} {prefix}")), Ok(format!("{path} {name}")));
+            }
+        }
+    }
+
+    #[test]
+    fn every_unique_prefix_of_a_proxmox_option_means_that_option() {
+        let mut kept = Vec::new();
+        for (path, _) in proxmox::OPTIONS {
+            let program = program_of(path);
+            for (prefix, name) in unique_prefixes(&names(proxmox::OPTIONS, path)) {
+                for line in [format!("{path} -{prefix}"), format!("{path} --{prefix}")] {
+                    let expanded = expanded_by(&program, &line).unwrap();
+                    if prefix != name && expanded != format!("{path} --{name}") && !kept.contains(&line) {
+                        assert_eq!(expanded, line);
+                        kept.push(line);
+                    }
+                }
+            }
+        }
+        // Released options of our own. `-v` and `-p` are the short forms of the same options.
+        kept.retain(|line| !line.ends_with(" -v") && line != "pve-firewall simulate -p");
+        let root = ["pct create -root", "pct create --root", "pct set -root", "pct set --root"];
+        assert_eq!(kept, [&root[..], &["qmrestore -h"]].concat());
+    }
+
+    #[test]
+    fn abbreviations_are_expanded_wherever_they_stand() {
+        for (line, expected) in [
+            ("pvecm --root n -o json e 1", "pvecm --root n -o json expected 1"),
+            ("pvecm updatecerts -F", "pvecm updatecerts --force"),
+            ("pvecm q s s -f=0 --n 10.0.0.0/8", "pvecm qdevice setup s --force=0 --network 10.0.0.0/8"),
+            ("pvecm create lab -LINK1 a -v 2", "pvecm create lab --link1 a --votes 2"),
+            ("qm mig 100 hp2 -o -o json", "qm migrate 100 hp2 --online -o json"),
+            ("qm shu 100 -f", "qm shutdown 100 --forceStop"),
+            (
+                "qm cr 100 -mem 512 -start -args -cor --cor=2",
+                "qm create 100 --memory 512 --start --args -cor --cores=2",
+            ),
+            ("pct set 101 -mem 64 -root local:8", "pct set 101 --memory 64 --rootfs local:8"),
+            ("ha-manager cr n e e", "ha-manager crm-command node-maintenance enable e"),
+        ] {
+            assert_eq!(expanded_by(&program_of(line), line).as_deref(), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn our_own_names_and_all_values_are_left_alone() {
+        for line in [
+            "pvecm cfg s",
+            "pvecm doc",
+            "pvecm man",
+            "pvecm create -- -v",
+            "qm migrations",
+            "qm resi",
+            "qm monitor 100 info -v",
+            "qm migrate 100 hp2 -ojson",
+            "qm snapshot 100 s --description d",
+        ] {
+            assert_eq!(expanded_by(&program_of(line), line).as_deref(), Ok(line));
+        }
+    }
+
+    #[test]
+    fn a_prefix_that_is_ambiguous_in_proxmox_is_rejected_even_if_we_have_only_one_of_the_names() {
+        for (line, candidates) in [
+            ("pct d 101", "delsnapshot, destroy, df"),
+            ("pvecm ad hp1", "add, addnode"),
+            ("pvecm add hp1 -f", "fingerprint, force"),
+            ("qm set 100 --ne virtio", "netN"),
+        ] {
+            let error = expanded_by(&program_of(line), line).unwrap_err();
+            assert!(error.contains(&format!("is ambiguous; it could be {candidates}\n")), "{error}");
+        }
+    }
+}
