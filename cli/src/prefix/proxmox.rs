@@ -16,6 +16,7 @@ pub(super) const SUBCOMMANDS: &[(&str, &str)] = &[
          listsnapshot migrate monitor mtunnel nbdstop pending reboot remote-migrate reset resume rollback sendkey set showcmd \
          shutdown snapshot start status stop suspend template terminal unlock vncproxy wait",
     ),
+    ("qm cloudinit", "dump pending update"),
     (
         "pct",
         "clone config console cpusets create delsnapshot destroy df enter exec fsck fstrim help list listsnapshot migrate \

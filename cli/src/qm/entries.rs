@@ -38,11 +38,16 @@ pub(super) fn read(words: &[String]) -> Result<Entries, Error> {
             "skiplock" => entries.skip_lock = flag(attached, &mut words),
             _ => match attached.or_else(|| words.next().cloned()) {
                 Some(value) => put(&mut entries, key, value),
+                None if key == "cipassword" => put(&mut entries, key, String::new()),
                 None => mistakes.push(format!("--{key} requires a value")),
             },
         }
     }
-    if mistakes.is_empty() { Ok(entries) } else { Err(Error::Parameters(mistakes)) }
+    if !mistakes.is_empty() {
+        return Err(Error::Parameters(mistakes));
+    }
+    super::cloudinit::read_inputs(&mut entries.set)?;
+    Ok(entries)
 }
 
 fn flag(attached: Option<String>, words: &mut std::slice::Iter<'_, String>) -> bool {

@@ -3,6 +3,7 @@
 //! A file for each kind of command; `entries.rs` reads `--KEY VALUE`, which may be any key of a configuration.
 
 mod clone;
+mod cloudinit;
 pub(crate) mod config;
 mod entries;
 mod follow;
@@ -78,6 +79,7 @@ pub(crate) enum Command {
     Monitor(power::MonitorArgs),
     Sendkey(power::SendkeyArgs),
     Showcmd(showcmd::ShowcmdArgs),
+    Cloudinit(cloudinit::CloudinitArgs),
     Guest(guest::GuestArgs),
     /// Run a command of the guest agent; the same as `qm guest cmd`.
     Agent(guest::CmdArgs),

@@ -1,6 +1,8 @@
 //! Which command does what.
 
-use super::{Cli, Command, clone, config, guest, list, migrate, power, showcmd, snapshot, terminal};
+use super::{
+    Cli, Command, clone, cloudinit, config, guest, list, migrate, power, showcmd, snapshot, terminal,
+};
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
 
 impl Program for Cli {
@@ -34,6 +36,7 @@ impl Program for Cli {
             Command::Reboot(args) => power::reboot(&args, client, out).await,
             Command::Sendkey(args) => power::sendkey(&args, client, out).await,
             Command::Showcmd(args) => showcmd::showcmd(&args, client, out).await,
+            Command::Cloudinit(args) => cloudinit::cloudinit(&args, client, out).await,
             Command::Guest(args) => guest::guest(&args, client, out).await,
             Command::Agent(args) => guest::cmd(&args, client, out).await,
             Command::Reset(args) => power::reset(&args, client, out).await,

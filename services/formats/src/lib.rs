@@ -14,6 +14,7 @@
 //! | [`users`] | `user.cfg` |
 //! | [`credentials`] | `priv/shadow.cfg`, `priv/tfa.cfg`, `priv/token.cfg`, `domains.cfg` |
 //! | [`ssh_keys`] | `priv/authorized_keys`, `priv/known_hosts` |
+//! | [`resolv_conf`] | the host's `/etc/resolv.conf` |
 //! | [`limits`] | `limits.cfg` |
 //! | [`firewall`] | `firewall/*.fw`, `nodes/NODE/host.fw` |
 //! | [`ha`] | `ha/*`, `lrm_status`, the node's HA lease |
@@ -30,6 +31,7 @@ pub mod ha;
 pub mod limits;
 pub mod migration;
 pub mod paths;
+pub mod resolv_conf;
 pub mod settings;
 pub mod ssh_keys;
 pub mod storage;

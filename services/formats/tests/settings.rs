@@ -101,7 +101,7 @@ fn a_finding_names_key_option_and_consequence_but_no_secret() {
         lines(&VM.check("bios", "uefi")),
         ["rejected bios: invalid value 'uefi'; expected seabios, ovmf"]
     );
-    assert!(!lines(&VM.check("cipassword", "hunter2"))[0].contains("hunter2"));
+    assert!(!lines(&VM.check("vmstatestorage", "hunter2"))[0].contains("hunter2"));
 }
 
 #[test]

@@ -18,6 +18,7 @@ use quorate_types::{GuestKind, Vmid};
 use sha1::{Digest as _, Sha1};
 
 use crate::{
+    cloud_init,
     error::Error,
     guests::{Guests, LoadedConfig},
     life_cycle::check_lock,
@@ -114,7 +115,7 @@ impl Guests {
             config.set(key, &self.resolve_value(vmid, key, value, allocated).await?);
         }
         new_values::add_defaults(config).await;
-        Ok(())
+        cloud_init::complete(vmid, config, entries)
     }
 
     /// Changes a configuration.
@@ -168,7 +169,14 @@ impl Guests {
                 }
             }
         }
+        let before = loaded.config.clone();
         apply_changes(&mut loaded.config, &resolved, delete, is_running);
+        if let Err(error) = cloud_init::complete(vmid, &mut loaded.config, entries) {
+            self.discard_new(&allocated).await;
+            return Err(error);
+        }
+        let mut warnings = crate::settings::warnings_of(loaded.kind, entries);
+        warnings.extend(self.track_cloud_init(vmid, &before, &mut loaded.config).await);
         let pending = loaded.config.pending_keys();
         let text = loaded.config.to_string();
         let digest = digest(text.as_bytes());
@@ -176,7 +184,7 @@ impl Guests {
             self.discard_new(&allocated).await;
             return Err(error);
         }
-        Ok(ConfigUpdate { pending, digest, warnings: crate::settings::warnings_of(loaded.kind, entries) })
+        Ok(ConfigUpdate { pending, digest, warnings })
     }
 
     /// Writes a configuration if it is still what was read.
@@ -189,12 +197,14 @@ impl Guests {
         if text.as_bytes() == loaded.text {
             return Ok(());
         }
+        let detached = cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes());
         let put =
             self.store.compare_and_swap(&self.config_path(loaded.kind, vmid), text, loaded.version).await;
         put.map_err(|error| {
             if error.is_version_mismatch() { Error::DigestMismatch(vmid.get()) } else { error.into() }
         })?;
         self.notify_changed(vmid);
+        self.discard_new(&detached).await;
         Ok(())
     }
 

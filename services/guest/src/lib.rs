@@ -15,6 +15,7 @@
 //! | `life_cycle.rs`, `status.rs` | start, shutdown, stop, suspend, reset; status |
 //! | `config_change.rs`, `snapshot.rs` | create, set, destroy; snapshots |
 //! | `new_values.rs` | what create and set generate: volumes, MAC addresses, UUIDs |
+//! | `cloud_init/`, `snippets.rs`, `password.rs` | the cloud-init drive; host files and password hashes for guests |
 //! | `qemu/`, `container/` | QEMU and LXC processes |
 //! | `migration/` | the source and target side of a migration |
 //! | `backup/`, `block/` | backup, restore and clone; NBD and image fleecing |
@@ -31,6 +32,7 @@ mod access;
 mod backup;
 mod block;
 mod clock;
+mod cloud_init;
 mod config_change;
 mod container;
 mod error;
@@ -47,11 +49,13 @@ mod metrics;
 mod migration;
 mod new_values;
 mod onboot;
+mod password;
 mod process;
 mod qemu;
 mod run_dir;
 mod settings;
 mod snapshot;
+mod snippets;
 mod status;
 mod storage;
 mod task;

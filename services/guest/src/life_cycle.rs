@@ -7,12 +7,13 @@ use std::{
 
 use guest_core::command_line::Running;
 use quorate_client::Priority;
-use quorate_formats::guest::{VmConfig, settings::Finding};
+use quorate_formats::guest::{VmConfig, cloud_init::pending, settings::Finding};
 use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{
+    cloud_init,
     config_change::apply_supported_pending,
     error::Error,
     guests::Guests,
@@ -91,8 +92,12 @@ impl Guests {
         if let Some(lock) = loaded.config.lock().filter(|_| loaded.config.get(migration::ID).is_some()) {
             return Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() });
         }
-        let changed = apply_supported_pending(&mut loaded.config).then(|| loaded.config.to_string());
+        let is_changed = apply_supported_pending(&mut loaded.config) | pending::clear(&mut loaded.config);
+        let changed = is_changed.then(|| loaded.config.to_string());
+        let detached =
+            changed.as_ref().map(|text| cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes()));
         lease::acquire(self, vmid, &loaded, changed, &options.node_is_off, ha).await?;
+        self.discard_new(&detached.unwrap_or_default()).await;
         let (config, guard_epoch) = (&loaded.config, ha.guard_epoch());
         let launch_options =
             LaunchOptions { vmid, config, resumed: options.resumed, incoming: None, guard_epoch };

@@ -4,7 +4,7 @@ use guest_core::command_line::{firmware::Ovmf, machine};
 use quorate_formats::{
     datacenter::DatacenterConfig,
     guest::{
-        Drive, ReadError, VmConfig, VolumeId,
+        Drive, ReadError, VmConfig, VolumeId, cloud_init,
         drive::{Medium, Slot},
         keys::KeyError,
         network::{self, Nic},
@@ -84,6 +84,9 @@ impl Guests {
                 None => network::address_with_prefix(self.mac_prefix().await?.as_deref(), rand::random()),
             };
             return Ok(nic.with_address(&address));
+        }
+        if let Some((slot, storage)) = Slot::of(key).zip(cloud_init::requested_storage(value)) {
+            return self.resolve_cloud_init_drive(vmid, slot, value, storage, allocated).await;
         }
         match (key, Slot::of(key)) {
             (_, Some(slot)) => self.resolve_drive(vmid, slot, value, allocated).await,

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use guest_core::{archive::config::renew_generation, command_line::Running};
 use quorate_client::Priority;
 use quorate_formats::guest::{
-    VmConfig, VolumeId,
+    VmConfig, VolumeId, cloud_init,
     drive::Slot,
     keys::KeyError,
     references::{self, Disk, Reference},
@@ -54,7 +54,11 @@ fn check_name(name: &str) -> Result<(), Error> {
 }
 
 fn find_snapshot(vmid: Vmid, config: &VmConfig, name: &str) -> Result<VmConfig, Error> {
-    config.snapshot(name).ok_or_else(|| Error::SnapshotUnknown { vmid: vmid.get(), name: name.to_owned() })
+    // Sections such as `special:cloudinit` are not snapshots.
+    config
+        .snapshot(name)
+        .filter(|_| !name.contains(':'))
+        .ok_or_else(|| Error::SnapshotUnknown { vmid: vmid.get(), name: name.to_owned() })
 }
 
 /// Rejects disks that cannot keep a snapshot.
@@ -97,6 +101,7 @@ fn rolled_back(now: &VmConfig, name: &str, snapshot: &VmConfig) -> VmConfig {
     let mut config = now.back_to(snapshot);
     SNAPSHOT_KEYS.iter().chain(&Running::KEYS).for_each(|key| drop(config.remove(key)));
     renew_generation(&mut config, rand::random());
+    cloud_init::pending::record(now, &mut config);
     // The description of a snapshot is not that of its guest.
     config.set("description", now.get("description").unwrap_or_default());
     config.set("parent", name);

@@ -11,7 +11,7 @@ use quorate_daemon::{client::deadline, trace_context};
 use quorate_formats::{
     cidr::Cidr,
     datacenter::{self, DatacenterConfig},
-    guest::{VmConfig, network, volume::storage_of},
+    guest::{VmConfig, cloud_init, network, volume::storage_of},
     migration::{Record, State},
     paths,
     syntax::property::{self, Properties},
@@ -225,6 +225,13 @@ async fn lock_and_check(
                     "node '{}' has Quorate {theirs}, but the guest runs under {ours}; upgrade it first",
                     request.target
                 ));
+            } else if version::is_earlier_release(&theirs, ours)
+                && volumes.iter().any(|volume| cloud_init::is_volume(&volume.volume_id))
+            {
+                obstacles.push(format!(
+                    "node '{}' has Quorate {theirs}, which cannot take a cloud-init drive; upgrade it first",
+                    request.target
+                ));
             }
         }
         Err(error @ Error::PeerUnreachable { .. }) => obstacles.push(error.message()),
@@ -270,6 +277,7 @@ fn check_source(request: &MigrateRequest, record: &Record, facts: &BeginMigratio
     }
     if record.online && !request.with_local_disks {
         let local = facts.volumes.iter().filter(|volume| !volume.shared && !volume.read_only);
+        let local = local.filter(|volume| !cloud_init::is_volume(&volume.volume_id));
         obstacles.extend(local.map(|volume| {
             let (key, id) = (&volume.key, &volume.volume_id);
             format!("disk {key} ({id}) is on local storage; add --with-local-disks to copy it")

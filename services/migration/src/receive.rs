@@ -5,15 +5,16 @@ use std::{net::IpAddr, path::Path, sync::Arc};
 use data_encoding::HEXLOWER;
 use migration_core::{network::only_address, qmp::allowed_at_target};
 use quorate_daemon::client::deadline;
-use quorate_formats::cidr::Cidr;
+use quorate_formats::{cidr::Cidr, guest::VolumeId};
 use quorate_proto::{
     guest::v1::{
-        AllocateVolumeRequest, QmpRequest, QmpResponse, StartIncomingRequest, StartIncomingResponse,
+        AllocateVolumeRequest, FreeVolumeRequest, QmpRequest, QmpResponse, StartIncomingRequest,
+        StartIncomingResponse,
         qmp_request::{Attach, Command as QmpCommand, Request as ToQmp},
         qmp_response::{Reply as QmpReply, Response as FromQmp, reply::Result as QmpResult},
     },
     migration::v1::{
-        MigrationType, ReceiveRequest, ReceiveResponse,
+        IncomingVolume, MigrationType, ReceiveRequest, ReceiveResponse,
         receive_request::{Begin, Command, Request as PeerRequest},
         receive_response::{Event, Ready, Reply, Response as PeerResponse, reply::Result as PeerResult},
     },
@@ -141,6 +142,7 @@ async fn prepare(
     let mut ready = Ready::default();
     node.incoming.write(&entry)?;
     for volume in &begin.volumes {
+        let name = cloud_init_name(node, volume).await?;
         entry.pending_volume = Some(PendingVolume::begin(node, begin.vmid, &volume.storage).await?);
         node.incoming.write(&entry)?;
         let request = AllocateVolumeRequest {
@@ -148,7 +150,7 @@ async fn prepare(
             vmid: begin.vmid,
             virtual_bytes: volume.virtual_bytes,
             format: volume.format.clone(),
-            name: String::new(),
+            name,
         };
         let allocated =
             node.local.storage().allocate_volume(deadline(request, SLOW_TIMEOUT)).await?.into_inner();
@@ -173,6 +175,17 @@ async fn prepare(
     ready.endpoint = open_tunnel(node, begin, &ready, closed).await?;
     let qmp = attach(node, begin).await?;
     Ok((ready, Some(qmp)))
+}
+
+/// The name that a cloud-init volume keeps on this node; empty for other volumes, which take the next free one. A leftover of that
+/// name, from before a failover, is deleted.
+async fn cloud_init_name(node: &Node, volume: &IncomingVolume) -> Result<String> {
+    let Some(id) = volume.volume_id.parse::<VolumeId>().ok().filter(VolumeId::is_cloudinit) else {
+        return Ok(String::new());
+    };
+    let leftover = FreeVolumeRequest { volume_id: format!("{}:{}", volume.storage, id.name()) };
+    node.local.storage().free_volume(deadline(leftover, SLOW_TIMEOUT)).await?;
+    Ok(id.name().to_owned())
 }
 
 async fn start_incoming(node: &Node, begin: &Begin, ready: &Ready) -> Result<StartIncomingResponse> {

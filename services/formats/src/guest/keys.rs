@@ -4,6 +4,7 @@ use quorate_types::GuestKind;
 
 use crate::{
     guest::{
+        cloud_init,
         config::is_key,
         drive::{Drive, Slot},
         network::{self, Nic},
@@ -78,7 +79,7 @@ impl KeyError {
 /// Whether a change of this key takes effect while the guest runs.
 #[must_use]
 pub fn takes_effect_at_once(key: &str) -> bool {
-    IMMEDIATE_KEYS.contains(&key) || key.starts_with("unused")
+    IMMEDIATE_KEYS.contains(&key) || cloud_init::is_key(key) || key.starts_with("unused")
 }
 
 /// Checks that a user may remove a key.
@@ -124,6 +125,9 @@ pub fn check_value(key: &str, value: &str) -> Result<(), KeyError> {
 
 fn validate(key: &str, value: &str) -> Result<(), String> {
     if let Some(slot) = Slot::of(key) {
+        if let Some(storage) = cloud_init::requested_storage(value) {
+            return cloud_init::check_request(slot, value, storage);
+        }
         return Drive::parse(slot, value).map(drop).map_err(|why| why.to_string());
     }
     if let Some(number) = network::number_of(key) {
@@ -165,9 +169,6 @@ fn validate(key: &str, value: &str) -> Result<(), String> {
             ],
         ),
         _ if unused(key) => value.parse::<VolumeId>().map(drop).map_err(|why| why.to_string()),
-        "cipassword" => {
-            Err("not supported: the password would be stored in clear text and never used".to_owned())
-        }
         _ if references::is_volume_key(key) => {
             Err("not supported: such a volume cannot be created".to_owned())
         }
@@ -299,7 +300,6 @@ mod tests {
         assert!(error("memroy", "512").contains("no such key"));
         assert!(error("net0", "virtio,tag=0").starts_with("net0: invalid value 'tag=0'"));
         assert!(error("efidisk0", "/a.fd").starts_with("efidisk0: invalid volume ID"));
-        assert!(error("cipassword", "secret").contains("clear text"));
         assert!(error("digest", "1").contains("maintained by the daemons"));
         assert!(error("tags", "a\nlock: x").contains("line break"));
         assert!(error("name", " ").contains("--delete"));

@@ -9,10 +9,12 @@
 //! | [`drive`], [`network`], [`container`] | disk, NIC and root file system lines |
 //! | [`state_disk`], [`values`] | the UEFI and TPM disks; machine types, device addresses and other values |
 //! | [`volume`], [`references`] | volume IDs; every volume that a config refers to |
+//! | [`cloud_init`] | the cloud-init keys and drive |
 //! | [`startup`] | start and shutdown order |
 //! | [`lease`] | `priv/lease/VMID`, which lets a guest run on one node only |
 //! | [`runtime`] | the sockets and the PID file of a running VM |
 
+pub mod cloud_init;
 pub mod config;
 pub mod container;
 pub mod drive;

@@ -125,6 +125,12 @@ impl Reference {
         self.key.starts_with("unused")
     }
 
+    /// Whether it is the volume of a cloud-init drive, on any type of storage.
+    #[must_use]
+    pub fn is_cloudinit(&self) -> bool {
+        self.is_cdrom && super::cloud_init::is_volume(&self.text)
+    }
+
     /// Whether the guest sees it: a disk or mount point of the configuration in effect.
     #[must_use]
     pub fn is_attached(&self) -> bool {
@@ -226,7 +232,7 @@ pub fn disks(config: &VmConfig, wanted: impl Fn(&Reference) -> bool) -> Result<V
 }
 
 /// Adds an `unusedN` entry for each of these volumes that is neither in effect nor pending, and returns the new
-/// entries as key and volume.
+/// entries as key and volume. A cloud-init volume is not worth keeping.
 pub fn keep_as_unused<'a>(
     config: &mut VmConfig,
     former: impl IntoIterator<Item = &'a Reference>,
@@ -234,7 +240,7 @@ pub fn keep_as_unused<'a>(
     let mut present: BTreeSet<String> = active(config).iter().filter_map(Reference::identity).collect();
     let mut keys = (0_u64..).map(|number| format!("unused{number}"));
     let mut added = Vec::new();
-    for reference in former {
+    for reference in former.into_iter().filter(|one| !(one.is_cloudinit() && one.volume().is_some())) {
         if reference.identity().is_some_and(|identity| present.insert(identity))
             && let Some(key) = keys.find(|key| config.get(key).is_none())
         {

@@ -13,7 +13,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use crate::{
     guest::{
-        Drive, VmConfig, VolumeId, container,
+        Drive, VmConfig, VolumeId, cloud_init, container,
         drive::{Medium, Slot},
         keys, network,
         state_disk::{EFI, StateDisk, TPM, TPM_COPY},
@@ -150,6 +150,8 @@ fn shape(kind: GuestKind, key: &str) -> Option<Shape> {
         (GuestKind::Vm, "machine") => options("type", &["type"]),
         (GuestKind::Vm, "smbios1") => SMBIOS,
         (GuestKind::Vm, "vga") => options("type", &["type", "memory"]),
+        // Snippets are files of the host. The other keys only become quoted text on the VM's own drive.
+        (GuestKind::Vm, _) if cloud_init::is_key(key) && key != "cicustom" => Shape::Text,
         (GuestKind::Vm, _) if is_nic => VM_NIC,
         (GuestKind::Vm, _) if Slot::of(key).is_some() => DRIVE,
         (GuestKind::Vm, _) if is_unused(key) => {
@@ -220,6 +222,9 @@ fn volume_of(key: &str, value: &str) -> Result<Option<VolumeId>, String> {
         return Ok(StateDisk::parse(value).map_err(|why| why.to_string())?.volume().cloned());
     }
     let Some(slot) = Slot::of(key) else { return Ok(None) };
+    if let Some(storage) = cloud_init::requested_storage(value) {
+        return cloud_init::check_request(slot, value, storage).map(|()| None);
+    }
     let drive = Drive::parse(slot, value).map_err(|why| why.to_string())?;
     // With both, the parser takes one and keeps the other as an option.
     if drive.options.get("volume").is_some() {

@@ -5,7 +5,7 @@ use quorate_types::GuestKind;
 pub use crate::settings::Finding;
 use crate::{
     guest::{
-        Drive, VmConfig,
+        Drive, VmConfig, cloud_init,
         config::lxc_entry,
         drive::Slot,
         keys::{self, KeyError},
@@ -42,6 +42,12 @@ pub fn of_entry(kind: GuestKind, key: &str, value: &str) -> Vec<Finding> {
     }
     let mut found = schema(kind).check(key, value);
     found.extend(format_mismatch(key, value).filter(|_| kind == GuestKind::Vm));
+    if kind == GuestKind::Vm
+        && found.is_empty()
+        && let Err(KeyError { reason, .. }) = cloud_init::check(key, value.trim())
+    {
+        found.push(Finding::new(key, Support::Rejected, reason));
+    }
     found
 }
 

@@ -79,6 +79,12 @@ impl VolumeId {
         self.name.starts_with("iso/")
     }
 
+    /// Whether it is the volume of a cloud-init drive, by its name.
+    #[must_use]
+    pub fn is_cloudinit(&self) -> bool {
+        super::cloud_init::is_volume(&self.to_string())
+    }
+
     /// The name of a linked clone's base image, and the volume's own `FOLDER/FILE`.
     fn parts(&self) -> (Option<&str>, &str) {
         match self.name.match_indices('/').nth(1) {
@@ -153,6 +159,15 @@ impl FromStr for VolumeId {
 #[must_use]
 pub fn storage_of(volume_id: &str) -> Option<&str> {
     volume_id.split_once(':').map(|(storage, _)| storage)
+}
+
+/// The storage and the file name of `STORAGE:snippets/NAME`.
+#[must_use]
+pub fn snippet(text: &str) -> Option<(&str, &str)> {
+    let (storage, file) = text.split_once(":snippets/")?;
+    let is_plain =
+        !matches!(file, "" | "." | "..") && !file.contains(|one: char| one == '/' || one.is_control());
+    (is_storage_name(storage) && is_plain).then_some((storage, file))
 }
 
 /// Whether this is a plain file name with one of these extensions.

@@ -62,7 +62,7 @@ In the cluster-wide files:
 
 In the configuration of a guest:
 
-- `create` and `set` also reject unknown keys, keys that the daemons maintain, and `cipassword`.
+- `create` and `set` also reject unknown keys, and keys that the daemons maintain.
 - A setting that needs another one, such as `efidisk0` without `bios: ovmf`, is ignored. Settings that contradict each other or the
   node, such as an `mtu` above the bridge's, fail the start.
 - A device key with an invalid index, such as `net32`, is rejected. So is a malformed line that begins with a known key, such as

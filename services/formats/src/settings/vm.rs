@@ -112,13 +112,33 @@ pub static VM: Schema = Schema {
         options("audio0", None, &AUDIO),
         implemented("keyboard", NAME, "the keyboard layout of VNC"),
         ignored("spice_enhancements", Any, "the display is plain VNC"),
-        ignored(
-            "cicustom cipassword citype ciupgrade ciuser ipconfig[32] nameserver searchdomain sshkeys",
-            Any,
-            "no cloud-init data is generated; an existing cloud-init drive is attached unchanged",
+        // Cloud-init
+        implemented(
+            "citype",
+            OneOf("nocloud configdrive2 opennebula"),
+            "the layout of the cloud-init drive; the default is nocloud, and configdrive2 for Windows",
         ),
+        implemented("ciuser", Any, "the name of the image's default user"),
+        implemented("cipassword", Any, "that user's password; stored as a hash, except for Windows"),
+        implemented("sshkeys", Any, "that user's public keys, URL-encoded; qm takes a file name"),
+        implemented("ciupgrade", Boolean, "upgrades packages at the first boot; on by default"),
+        options("ipconfig[32]", None, &IPCONFIG),
+        implemented("nameserver searchdomain", Any, "lists for DNS; each defaults to the node's"),
+        options("cicustom", None, &CICUSTOM),
     ],
 };
+
+static IPCONFIG: Schema = strict(&[
+    implemented("ip", Any, "dhcp or ADDRESS/BITS, for the NIC of the same number"),
+    implemented("ip6", Any, "dhcp, auto or ADDRESS/BITS"),
+    implemented("gw gw6", Any, "the default gateway of a static address"),
+]);
+
+static CICUSTOM: Schema = strict(&[implemented(
+    "user network meta vendor",
+    Form("STORAGE:snippets/NAME", |text| crate::guest::volume::snippet(text).is_some()),
+    "replaces that file of the cloud-init drive",
+)]);
 
 pub(super) static STARTUP: Schema = lenient(&[
     implemented("order", Integer, "position in the start order"),
@@ -220,7 +240,11 @@ static NUMA: Schema = strict(&[
 static MEMORY: Schema = strict(&[implemented("current", Integer, "MiB")]);
 
 static DRIVE: Schema = strict(&[
-    implemented("file volume", Any, "a volume, STORAGE:GIB for a new one, a path of the host, or none"),
+    implemented(
+        "file volume",
+        Any,
+        "a volume, STORAGE:GIB for a new one, STORAGE:cloudinit, a path of the host, or none",
+    ),
     implemented("media", OneOf("disk cdrom"), "the kind of drive"),
     implemented("format", OneOf("raw qcow2"), "the format of a new volume; must match an existing one"),
     implemented("size", Any, "stored and shown"),

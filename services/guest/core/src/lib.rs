@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`command_line`] | QEMU's command line for a VM |
 //! | [`tap`], [`balloon`] | a VM's ports on the host's bridges; automatic ballooning |
+//! | [`cloud_init`] | the files of a cloud-init drive |
 //! | [`container`] | LXC's configuration for a container, its log, and templates |
 //! | [`archive`] | backup archives in the format of Proxmox VE |
 //! | [`location`] | a storage's directory, and what must be mounted there |
@@ -14,6 +15,7 @@
 
 pub mod archive;
 pub mod balloon;
+pub mod cloud_init;
 pub mod command_line;
 pub mod container;
 pub mod location;

@@ -284,6 +284,7 @@ async fn finish(
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     let mut config = with_volumes(vmid, archived, volumes)?;
+    guests.restore_cloud_init_drive(vmid, &mut config, &request.storage).await?;
     config::renew_generation(&mut config, rand::random());
     if request.unique {
         config::make_unique(&mut config, guests.mac_prefix().await?.as_deref(), rand::random)?;

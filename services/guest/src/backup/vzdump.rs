@@ -170,7 +170,7 @@ async fn dump_vm(
 pub(crate) fn log_omitted(task: &Task, config: &VmConfig, disks: &[Disk], copy: &str) {
     for reference in references::active(config) {
         let is_copied = reference.is_attached() && disks.iter().any(|disk| disk.key == reference.key);
-        if !is_copied && reference.target != references::Target::Iso {
+        if !is_copied && reference.target != references::Target::Iso && !reference.is_cloudinit() {
             task.progress.log(format!("{reference} is not included in {copy}"));
         }
     }

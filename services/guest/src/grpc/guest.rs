@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_formats::guest::runtime::RuntimeFiles;
+use quorate_formats::guest::{cloud_init::pending, runtime::RuntimeFiles};
 use quorate_proto::guest::v1::{self as api, guest_service_server::GuestService, monitor_request::Command};
 use quorate_types::{GuestKind, Vmid};
 use tokio::{
@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{ResponseStream, run_to_completion};
 use crate::{
     access::Access,
+    cloud_init,
     config_change::{apply_pending, digest},
     error::Error,
     guests::Guests,
@@ -84,6 +85,7 @@ impl GuestService for Service {
         if !request.current {
             apply_pending(&mut loaded.config);
         }
+        cloud_init::mask_password(&mut loaded.config);
         let entries = loaded.config.entries().into_iter().map(|(key, value)| api::ConfigEntry { key, value });
         Ok(Response::new(api::GetConfigResponse {
             entries: entries.collect(),
@@ -347,6 +349,45 @@ impl GuestService for Service {
             None => return Err(quorate_daemon::status::invalid_field("command", "a command is required")),
         };
         Ok(Response::new(api::MonitorResponse { output }))
+    }
+
+    async fn dump_cloud_init(
+        &self,
+        request: Request<api::DumpCloudInitRequest>,
+    ) -> Result<Response<api::DumpCloudInitResponse>, Status> {
+        let vmid = vmid(request.get_ref().vmid)?;
+        let mut config = self.guests.load_vm_config(vmid).await?.config;
+        apply_pending(&mut config);
+        let data = self.guests.cloud_init_data(vmid, &config).await?;
+        Ok(Response::new(api::DumpCloudInitResponse {
+            user_data: data.user.into(),
+            network_data: data.network.into(),
+            meta_data: data.meta.into(),
+            vendor_data: data.vendor.into(),
+        }))
+    }
+
+    async fn list_cloud_init_keys(
+        &self,
+        request: Request<api::ListCloudInitKeysRequest>,
+    ) -> Result<Response<api::ListCloudInitKeysResponse>, Status> {
+        let config = self.guests.load_vm_config(vmid(request.get_ref().vmid)?).await?.config;
+        let keys =
+            pending::entries(&config).into_iter().map(|pending::Entry { key, current, next, is_changed }| {
+                api::CloudInitKey { key, current, next, changed: is_changed }
+            });
+        Ok(Response::new(api::ListCloudInitKeysResponse { keys: keys.collect() }))
+    }
+
+    async fn update_cloud_init(
+        &self,
+        request: Request<api::UpdateCloudInitRequest>,
+    ) -> Result<Response<api::UpdateCloudInitResponse>, Status> {
+        let (guests, vmid) = (self.guests.clone(), vmid(request.get_ref().vmid)?);
+        run_to_completion(async move {
+            guests.update_cloud_init(vmid).await.map(|()| api::UpdateCloudInitResponse {})
+        })
+        .await
     }
 
     async fn get_command_line(

@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 use quorate_client::Transaction;
 use quorate_formats::{
     guest::{
-        Lease, VmConfig, VolumeId, keys, lease,
+        Lease, VmConfig, VolumeId, cloud_init, keys, lease,
         references::{self, Target},
         state_disk::{EFI, TPM},
     },
@@ -74,7 +74,7 @@ impl Guests {
         // A drive mirror copies only the current state, not internal snapshots.
         if self.vm(vmid).is_some()
             && loaded.config.snapshots().next().is_some()
-            && volumes.iter().any(|v| !v.shared)
+            && volumes.iter().any(|v| !v.shared && !v.read_only && !cloud_init::is_volume(&v.volume_id))
         {
             let lost = "it has snapshots on local disks, which a live migration would lose; migrate it offline to keep them";
             obstacles.push(lost.to_owned());

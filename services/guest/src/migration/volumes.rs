@@ -15,7 +15,11 @@ impl Guests {
     pub(super) async fn guest_volumes(&self, config: &VmConfig) -> Result<Vec<GuestVolume>, Error> {
         let mut volumes = Vec::new();
         for (volume, named) in referenced_volumes(config)? {
-            let info = self.volume(&volume).await?;
+            let info = match self.volume(&volume).await {
+                // The next start allocates it.
+                Err(Error::VolumeUnknown(_)) if volume.is_cloudinit() => continue,
+                info => info?,
+            };
             volumes.push(GuestVolume {
                 volume_id: info.volume_id,
                 virtual_bytes: info.virtual_bytes,
@@ -105,7 +109,8 @@ fn referenced_volumes(config: &VmConfig) -> Result<Vec<(VolumeId, GuestVolume)>,
     let mut found: Vec<(VolumeId, GuestVolume)> = Vec::new();
     let mut positions: HashMap<VolumeId, usize> = HashMap::new();
     for drive in drive::drives(config)? {
-        let Some(volume) = drive.volume() else { continue };
+        // A cloud-init volume is read-only, so it cannot be mirrored. It is copied as a file.
+        let Some(volume) = drive.volume().filter(|volume| !volume.is_cloudinit()) else { continue };
         let open = GuestVolume {
             key: drive.slot.to_string(),
             block_node: drive.block_node(),
@@ -119,7 +124,7 @@ fn referenced_volumes(config: &VmConfig) -> Result<Vec<(VolumeId, GuestVolume)>,
     // The others are no drives: UEFI and TPM state, and what is unused, pending or only in a snapshot.
     for reference in references::all(config) {
         let Some(volume) = reference.volume() else { continue };
-        let (shared, read_only) = (reference.is_shared, reference.is_read_only);
+        let (shared, read_only) = (reference.is_shared, reference.is_read_only && !volume.is_cloudinit());
         let position = *positions.entry(volume.without_base()).or_insert(found.len());
         match found.get_mut(position) {
             // `unusedN` has no options: a snapshot may still know that it is shared.

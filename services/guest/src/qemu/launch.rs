@@ -50,6 +50,9 @@ pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> 
     let directory = guests.guest_run_dir(vmid);
     let plan = Plan::new(guests, vmid, config, options.resumed, options.incoming.is_some()).await?;
     crate::firewall::check(guests, GuestKind::Vm, vmid, config).await?;
+    if !plan.context.is_incoming {
+        guests.generate_cloud_init(vmid, config).await?;
+    }
     tpm::stop(&directory).await;
     run_dir::create(&directory)?;
     let isolated_nics = isolation::nics_to_isolate(config, plan.context.is_incoming);

@@ -8,7 +8,7 @@ use std::{
 use guest_core::command_line::{self, Disk, Host, Image, LaunchContext, Line, Running, firmware::Ovmf};
 use quorate_formats::{
     guest::{
-        VmConfig,
+        VmConfig, cloud_init,
         drive::{self, Drive, Medium},
         network, settings,
         state_disk::{self, EFI},
@@ -47,7 +47,15 @@ impl Plan {
         let settings = if is_legacy { VmConfig::default() } else { settings::implemented(config) };
         let nics = network::nics(config)?;
         let mut disks = Vec::new();
+        let generated = cloud_init::drive(config, vmid).filter(|_| !is_incoming);
+        if generated.is_some() {
+            guests.cloud_init_data(vmid, config).await?;
+        }
         for drive in drive::drives(config)? {
+            if let Some((_, volume)) = generated.as_ref().filter(|(slot, _)| *slot == drive.slot) {
+                disks.push(Disk { image: Some(guests.future_cloud_init_image(volume).await?), drive });
+                continue;
+            }
             disks.push(Disk { image: image(guests, vmid, &drive).await?, drive });
         }
         let is_custom = settings.get("cpu").is_some_and(|cpu| cpu.contains("custom-"));

@@ -2,7 +2,7 @@
 
 use crate::{
     guest::{
-        Drive, VmConfig,
+        Drive, VmConfig, cloud_init,
         drive::Slot,
         network::{self, Nic},
         state_disk::EFI,
@@ -14,7 +14,7 @@ use crate::{
 /// A warning for each such setting.
 pub(super) fn without_effect(config: &VmConfig) -> Vec<Finding> {
     let is_uefi = config.get("bios") == Some("ovmf");
-    let mut found = Vec::new();
+    let mut found = cloud_init::without_effect(config);
     let mut warn = |key: &str, reason: &str| found.push(Finding::new(key, Support::Ignored, reason));
     for (key, value) in config.values() {
         if let Some(Ok(drive)) = Slot::of(key).map(|slot| Drive::parse(slot, value)) {

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use quorate_formats::{
     guest::{
-        ReadError,
+        ReadError, cloud_init,
         config::{ConfigError, VmConfig},
         drive::{Drive, Medium, Slot},
         keys::{self, KeyError},
@@ -143,14 +143,16 @@ impl ArchivedConfig {
         Ok(archived)
     }
 
-    /// Drives that are not in the archive would be other guests' disks, or nobody's. ISO images and empty CD drives stay.
+    /// Drives that are not in the archive would be other guests' disks, or nobody's. ISO images and empty CD drives stay,
+    /// and so does the line of a cloud-init drive, whose volume the caller must replace.
     fn keep_known_drives(&mut self) {
         let lines: Vec<(String, String)> =
             self.config.values().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         for (key, value) in lines {
             let stays = !references::is_volume_key(&key)
                 || self.disks.iter().any(|disk| disk.key == key)
-                || is_plain_cdrom(&key, &value);
+                || is_plain_cdrom(&key, &value)
+                || (Slot::of(&key).is_some() && cloud_init::storage_of(&value).is_some());
             if !stays {
                 self.config.remove(&key);
                 if !key.starts_with("unused") {

@@ -1,6 +1,9 @@
 //! The boot order.
 
-use quorate_formats::{guest::VmConfig, syntax::property::Properties};
+use quorate_formats::{
+    guest::{VmConfig, VolumeId},
+    syntax::property::Properties,
+};
 
 use super::LaunchContext;
 
@@ -18,7 +21,8 @@ impl BootOrder {
             let loaded = context
                 .disks
                 .iter()
-                .filter(move |disk| disk.image.is_some() && disk.drive.is_cdrom == is_cdrom);
+                .filter(move |disk| disk.image.is_some() && disk.drive.is_cdrom == is_cdrom)
+                .filter(|disk| !disk.drive.volume().is_some_and(VolumeId::is_cloudinit));
             loaded.map(|disk| disk.drive.slot.to_string())
         };
         let is_valid =

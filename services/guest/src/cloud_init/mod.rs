@@ -1,0 +1,235 @@
+//! The cloud-init drive of a VM: its volume, and when its content is generated.
+//!
+//! The content follows from the configuration, so the volume is disposable. A start allocates it if it is missing, and it is
+//! deleted once no line refers to it.
+
+mod image;
+
+use std::{collections::BTreeSet, io::Read as _};
+
+use guest_core::{
+    cloud_init::{Data, Layout, Snippets},
+    command_line::Image,
+};
+use quorate_daemon::telemetry::chain;
+use quorate_formats::{
+    guest::{
+        VmConfig, VolumeId,
+        cloud_init::{self, MASK, PASSWORD, VOLUME_BYTES, pending},
+        drive::Slot,
+        keys::KeyError,
+        references,
+    },
+    syntax::{property::Properties, text},
+};
+use quorate_proto::guest::v1::ConfigEntry;
+use quorate_types::{GuestKind, Vmid};
+use serde_json::json;
+
+use crate::{
+    backup::restore::storage_for, error::Error, guests::Guests, life_cycle::check_lock, password,
+    storage::blocking,
+};
+
+/// The largest snippet, and the most bytes of all of a VM's snippets. Source: qm.conf(5).
+const SNIPPET_MAX: usize = 1 << 20;
+const SNIPPETS_MAX: usize = 3 << 20;
+
+/// Replaces the password of a configuration that is shown.
+pub(crate) fn mask_password(config: &mut VmConfig) {
+    if config.get(PASSWORD).is_some() {
+        config.set(PASSWORD, MASK);
+    }
+}
+
+/// Completes a configuration to which `entries` were just applied: hashes its password, and rejects a second drive or
+/// that of another VM.
+pub(crate) fn complete(vmid: Vmid, config: &mut VmConfig, entries: &[ConfigEntry]) -> Result<(), Error> {
+    let mut next = config.clone();
+    next.apply_pending();
+    let is_set = |key: &str| entries.iter().any(|entry| entry.key == key);
+    // A change of `ostype` can leave a Windows password in a Linux VM.
+    if (is_set(PASSWORD) || is_set("ostype"))
+        && !cloud_init::is_windows(&next)
+        && let Some(hash) = config.get(PASSWORD).map(password::hash)
+    {
+        config.set(PASSWORD, &hash);
+    }
+    if let Some((slot, _)) = cloud_init::lines(&next).find(|(slot, _)| is_set(&slot.to_string())) {
+        cloud_init::check_single_drive(&next)?;
+        if cloud_init::drive(&next, vmid).is_none() {
+            let reason = "a cloud-init volume must be the VM's own, with media=cdrom; use STORAGE:cloudinit";
+            return Err(KeyError::new(&slot.to_string(), reason).into());
+        }
+    }
+    Ok(())
+}
+
+/// The VM's cloud-init volumes that one version of its configuration file refers to, and the next does not.
+pub(crate) fn detached_volumes(vmid: Vmid, former: &[u8], next: &[u8]) -> Vec<VolumeId> {
+    let volumes = |file: &[u8]| -> BTreeSet<VolumeId> {
+        let own = references::in_file(file)
+            .into_iter()
+            .filter(|one| one.is_cloudinit() && one.owner() == Some(vmid));
+        own.filter_map(|one| one.volume().cloned()).collect()
+    };
+    volumes(former).difference(&volumes(next)).cloned().collect()
+}
+
+impl Guests {
+    /// The line for `STORAGE:cloudinit`. A new volume is added to `allocated`.
+    pub(crate) async fn resolve_cloud_init_drive(
+        &self,
+        vmid: Vmid,
+        slot: Slot,
+        value: &str,
+        storage: &str,
+        allocated: &mut Vec<VolumeId>,
+    ) -> Result<String, Error> {
+        let drive = cloud_init::new_drive(slot, value, storage, vmid)?;
+        self.check_content(storage, GuestKind::Vm).await?;
+        if let Some(volume) = drive.volume()
+            && self.allocate_cloud_init_volume(vmid, volume).await?
+        {
+            allocated.push(volume.clone());
+        }
+        Ok(drive.to_string())
+    }
+
+    /// Returns whether the volume was missing.
+    async fn allocate_cloud_init_volume(&self, vmid: Vmid, volume: &VolumeId) -> Result<bool, Error> {
+        match self.allocate(volume.storage(), vmid, VOLUME_BYTES, None, volume.name()).await {
+            Err(Error::VolumeExists(_)) => Ok(false),
+            allocated => allocated.map(|_| true),
+        }
+    }
+
+    /// Gives a restored VM its own drive, on `requested` or else on the storage of the archived one. Its first start allocates it.
+    pub(crate) async fn restore_cloud_init_drive(
+        &self,
+        vmid: Vmid,
+        config: &mut VmConfig,
+        requested: &str,
+    ) -> Result<(), Error> {
+        let archived = config.clone();
+        for (slot, value) in cloud_init::lines(&archived) {
+            let storage =
+                storage_for(self, requested, cloud_init::storage_of(value).unwrap_or_default()).await?;
+            config.set(&slot.to_string(), &cloud_init::new_drive(slot, value, &storage, vmid)?.to_string());
+        }
+        Ok(())
+    }
+
+    /// Notes the changes since `before` that the drive lacks. With `cloudinit` in `hotplug`, a running VM gets them at once.
+    /// Returns a warning if that fails.
+    pub(crate) async fn track_cloud_init(
+        &self,
+        vmid: Vmid,
+        before: &VmConfig,
+        config: &mut VmConfig,
+    ) -> Option<String> {
+        pending::record(before, config);
+        let is_hot = text::list(config.get("hotplug").unwrap_or_default()).any(|word| word == "cloudinit");
+        if !(is_hot && self.vm(vmid).is_some() && pending::any(config)) {
+            return None;
+        }
+        let error = self.replace_cloud_init_medium(vmid, config).await.err()?;
+        Some(format!(
+            "the cloud-init drive was not updated: {}; retry with 'qm cloudinit update {vmid}'",
+            chain(&error)
+        ))
+    }
+
+    /// `qm cloudinit update`.
+    pub(crate) async fn update_cloud_init(&self, vmid: Vmid) -> Result<(), Error> {
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_latest_vm_config(vmid).await?;
+        check_lock(vmid, &loaded.config, false)?;
+        self.replace_cloud_init_medium(vmid, &mut loaded.config).await?;
+        self.save_config(vmid, &loaded, loaded.config.to_string()).await
+    }
+
+    /// Regenerates the drive, changes the CD of a running VM, and clears the pending changes.
+    async fn replace_cloud_init_medium(&self, vmid: Vmid, config: &mut VmConfig) -> Result<(), Error> {
+        let Some((slot, volume)) = cloud_init::drive(config, vmid) else {
+            let reason =
+                format!("the VM has no such drive; add one with 'qm set {vmid} --ide2 STORAGE:cloudinit'");
+            return Err(Error::setting(vmid)(KeyError::new("cloudinit", reason)));
+        };
+        self.generate_cloud_init(vmid, config).await?;
+        if let Some(vm) = self.vm(vmid) {
+            let path = self.volume_path(&volume).await?;
+            let medium = json!({
+                "id": slot.to_string(),
+                "filename": path.to_string_lossy(),
+                "format": volume.format().name(),
+                "read-only-mode": "read-only",
+                "force": true,
+            });
+            vm.execute("blockdev-change-medium", medium).await?;
+        }
+        pending::clear(config);
+        Ok(())
+    }
+
+    /// Writes the drive's volume, if the VM has one. A running QEMU keeps reading the former content.
+    pub(crate) async fn generate_cloud_init(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+        let Some((slot, volume)) = cloud_init::drive(config, vmid) else { return Ok(()) };
+        let data = self.cloud_init_data(vmid, config).await?;
+        let path = match self.volume_file(&volume).await {
+            Err(Error::VolumeUnknown(_)) => {
+                self.allocate_cloud_init_volume(vmid, &volume).await?;
+                self.volume_file(&volume).await?
+            }
+            found => found?,
+        };
+        let scratch = self.run_dir().join(format!("{vmid}.cloudinit"));
+        image::write(data, &scratch, &volume, &path).await.map_err(|error| Error::InvalidSetting {
+            vmid: vmid.get(),
+            key: slot.to_string(),
+            reason: chain(&error),
+        })
+    }
+
+    /// The image that a start is about to generate. It may be missing or damaged until then.
+    pub(crate) async fn future_cloud_init_image(&self, volume: &VolumeId) -> Result<Image, Error> {
+        let path = self.storage(volume.storage()).await?.directory.join(volume.relative_path());
+        // It is replaced, never changed, so a lock would protect nothing.
+        Ok(Image { path, format: volume.format(), is_device: false, is_direct: false, uses_locks: false })
+    }
+
+    /// The data that a VM's drive would get now.
+    pub(crate) async fn cloud_init_data(&self, vmid: Vmid, config: &VmConfig) -> Result<Data, Error> {
+        let snippets = match config.get("cicustom") {
+            Some(value) if Layout::of(config) != Ok(Layout::OpenNebula) => {
+                let read = self.read_snippets(value).await;
+                read.map_err(|reason| Error::setting(vmid)(KeyError::new("cicustom", reason)))?
+            }
+            _ => Snippets::default(),
+        };
+        Data::new(vmid, config, &self.host_resolver(), snippets).map_err(Error::setting(vmid))
+    }
+
+    async fn read_snippets(&self, cicustom: &str) -> Result<Snippets, String> {
+        let options = Properties::parse(cicustom, None).map_err(|why| why.to_string())?;
+        let (mut contents, mut total) = ([None, None, None, None], 0);
+        for (kind, content) in ["user", "network", "meta", "vendor"].into_iter().zip(&mut contents) {
+            let Some(id) = options.get(kind) else { continue };
+            let path = self.snippet_path(id).await.map_err(|error| format!("{id}: {}", chain(&error)))?;
+            let read = blocking(move || {
+                let mut bytes = Vec::new();
+                std::fs::File::open(path)?.take(SNIPPET_MAX as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
+            });
+            let bytes = read.await.map_err(|error| format!("cannot read {id}: {error}"))?;
+            total += bytes.len();
+            if bytes.len() > SNIPPET_MAX || total > SNIPPETS_MAX {
+                return Err(format!(
+                    "{id} is too large: the limit is 1 MiB for a snippet, and 3 MiB for all"
+                ));
+            }
+            *content = Some(bytes);
+        }
+        let [user, network, meta, vendor] = contents;
+        Ok(Snippets { user, network, meta, vendor })
+    }
+}

@@ -1,0 +1,34 @@
+//! The files of the host that go into guests: snippets on a storage, and the DNS settings.
+
+use std::path::PathBuf;
+
+use quorate_formats::{
+    guest::volume,
+    resolv_conf::{self, Resolver},
+    settings::excerpt,
+};
+
+use crate::{error::Error, guests::Guests, storage::blocking};
+
+impl Guests {
+    /// The file of `STORAGE:snippets/NAME`, which exists and is no symbolic link out of its storage.
+    pub(crate) async fn snippet_path(&self, id: &str) -> Result<PathBuf, Error> {
+        let (name, file) = volume::snippet(id).ok_or_else(|| Error::InvalidField {
+            field: "snippet",
+            reason: format!("expected STORAGE:snippets/NAME, not '{}'", excerpt(id)),
+        })?;
+        let storage = self.storage(name).await?;
+        if !storage.entry.content().contains(&"snippets") {
+            let reason = "its content in storage.cfg does not include 'snippets'".to_owned();
+            return Err(Error::StorageUnusable { name: name.to_owned(), reason });
+        }
+        let path = storage.directory.join("snippets").join(file);
+        blocking(move || storage.check_file(&path).map(|()| path)).await
+    }
+
+    /// This node's DNS settings; none if it has no readable `/etc/resolv.conf`.
+    pub(crate) fn host_resolver(&self) -> Resolver {
+        let text = std::fs::read(self.root.as_path().join(resolv_conf::PATH)).unwrap_or_default();
+        Resolver::parse(&String::from_utf8_lossy(&text))
+    }
+}
