@@ -34,7 +34,7 @@ mod separate;
 mod status;
 mod token;
 mod updatecerts;
-mod user;
+pub(crate) mod user;
 mod view;
 mod web;
 

@@ -187,7 +187,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
 }
 
 /// A new password: typed twice, or the first line of standard input.
-fn password() -> Result<String, Error> {
+pub(crate) fn password() -> Result<String, Error> {
     let unreadable = |source| Error::ReadInput { path: "standard input".into(), source };
     if !io::stdin().is_terminal() {
         let mut line = String::new();

@@ -1,6 +1,9 @@
 //! `qm guest`: commands of the QEMU guest agent.
 
-use std::time::{Duration, Instant};
+use std::{
+    io::{self, Read as _},
+    time::{Duration, Instant},
+};
 
 use data_encoding::BASE64;
 use quorate_daemon::client::deadline;
@@ -13,6 +16,8 @@ use crate::{client::Client, error::Error, exit::Exit, output::Output};
 const CALL_TIMEOUT: Duration = Duration::from_secs(200);
 /// How long `exec` waits for the program by default.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most input for `exec`. Encoded, it fits into one request.
+const INPUT_MAX: u64 = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Run a command of the QEMU guest agent. The VM needs `agent: 1`, and the agent installed.
@@ -31,12 +36,16 @@ enum Command {
     /// Run a command without arguments and print its result.
     Cmd(CmdArgs),
     /// Run a program and print its exit code and output, or its PID if it outlasts --timeout (default 30s).
-    Exec {
+    Exec(ExecArgs),
+    /// Set a user's password, which is read from the terminal or from standard input.
+    Passwd {
         /// VM ID
         vmid: u32,
-        /// The program and its arguments
-        #[arg(required = true, trailing_var_arg = true)]
-        words: Vec<String>,
+        /// The user in the VM
+        username: String,
+        /// The password is a crypt(3) hash
+        #[arg(long)]
+        crypted: bool,
     },
     /// Print the state of a program that `exec` has started.
     ExecStatus {
@@ -45,6 +54,22 @@ enum Command {
         /// The PID that `exec` printed
         pid: u32,
     },
+}
+
+#[derive(Debug, clap::Args)]
+struct ExecArgs {
+    /// VM ID
+    vmid: u32,
+    /// Send standard input, up to 1 MiB, to the program
+    #[arg(long)]
+    pass_stdin: bool,
+    /// With 0, print the PID and do not wait
+    #[arg(long, value_name = "0|1", default_value = "1", default_missing_value = "1", num_args = 0..=1)]
+    #[arg(require_equals = true, action = clap::ArgAction::Set, value_parser = clap::builder::BoolishValueParser::new())]
+    synchronous: bool,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true)]
+    words: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -58,7 +83,12 @@ pub(crate) struct CmdArgs {
 pub(super) async fn guest(args: &GuestArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let result = match &args.command {
         Command::Cmd(args) => return cmd(args, client, out).await,
-        Command::Exec { vmid, words } => exec(client, *vmid, words).await?,
+        Command::Exec(args) => exec(client, args).await?,
+        Command::Passwd { vmid, username, crypted } => {
+            let password = BASE64.encode(crate::pvecm::user::password()?.as_bytes());
+            let arguments = json!({ "username": username, "password": password, "crypted": crypted });
+            call(client, *vmid, "set-user-password", arguments).await?
+        }
         Command::ExecStatus { vmid, pid } => status(client, *vmid, &json!(pid)).await?,
     };
     print(&result, out)
@@ -83,12 +113,22 @@ async fn call(client: &Client, vmid: u32, command: &str, arguments: Value) -> Re
         .map_err(|_| Error::Incomplete("the guest agent's reply"))
 }
 
-async fn exec(client: &Client, vmid: u32, words: &[String]) -> Result<Value, Error> {
-    let started =
-        call(client, vmid, "exec", json!({ "path": words[0], "arg": words[1..], "capture-output": true }))
-            .await?;
+async fn exec(client: &Client, args: &ExecArgs) -> Result<Value, Error> {
+    let (vmid, words) = (args.vmid, &args.words);
+    let mut arguments = json!({ "path": words[0], "arg": words[1..], "capture-output": true });
+    if args.pass_stdin {
+        let mut input = Vec::new();
+        let read = io::stdin().take(INPUT_MAX + 1).read_to_end(&mut input);
+        if read.map_err(|source| Error::ReadInput { path: "standard input".into(), source })? as u64
+            > INPUT_MAX
+        {
+            return Err(Error::Parameters(vec!["--pass-stdin: the input is longer than 1 MiB".to_owned()]));
+        }
+        arguments["input-data"] = BASE64.encode(&input).into();
+    }
+    let started = call(client, vmid, "exec", arguments).await?;
     let (began, limit) = (Instant::now(), client.timeout_or(EXEC_TIMEOUT));
-    while began.elapsed() < limit {
+    while args.synchronous && began.elapsed() < limit {
         let status = status(client, vmid, &started["pid"]).await?;
         if status["exited"] == true {
             return Ok(status);

@@ -10,6 +10,7 @@ mod follow;
 mod guest;
 pub(crate) mod list;
 pub(crate) mod migrate;
+pub(crate) mod pending;
 mod power;
 mod progress;
 mod run;
@@ -36,7 +37,6 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 #[command(
     name = "qm",
     version,
-    disable_help_subcommand = true,
     arg_required_else_help = true,
     subcommand_required = true,
     max_term_width = 100,
@@ -65,6 +65,7 @@ pub(crate) enum Command {
     Status(list::StatusArgs),
     Create(config::CreateArgs),
     Config(config::ConfigArgs),
+    Pending(pending::PendingArgs),
     Set(config::SetArgs),
     Unlock(config::UnlockArgs),
     Destroy(config::DestroyArgs),

@@ -1,7 +1,7 @@
 //! Which command does what.
 
 use super::{
-    Cli, Command, clone, cloudinit, config, guest, list, migrate, power, showcmd, snapshot, terminal,
+    Cli, Command, clone, cloudinit, config, guest, list, migrate, pending, power, showcmd, snapshot, terminal,
 };
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
 
@@ -16,6 +16,7 @@ impl Program for Cli {
             Command::List(_)
                 | Command::Status(_)
                 | Command::Config(_)
+                | Command::Pending(_)
                 | Command::Wait(_)
                 | Command::Showcmd(_)
         )
@@ -27,6 +28,7 @@ impl Program for Cli {
             Command::Status(args) => list::status(&args, client, out).await,
             Command::Create(args) => config::create(&args, client, out).await,
             Command::Config(args) => config::config(&args, client, out).await,
+            Command::Pending(args) => pending::pending(&args, client, out).await,
             Command::Set(args) => config::set(&args, client, out).await,
             Command::Unlock(args) => config::unlock(&args, client, out).await,
             Command::Destroy(args) => config::destroy(&args, client, out).await,

@@ -1,0 +1,66 @@
+//! `qm pending`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_proto::guest::v1::{self as api, GuestType};
+use serde::Serialize;
+
+use crate::{client::Client, error::Error, exit::Exit, output::Output};
+
+/// Print the configuration of a VM with the changes that wait for its next start.
+///
+/// Each line begins with cur (the current value), new (the pending value) or del (a pending removal).
+#[derive(Debug, clap::Args)]
+pub(crate) struct PendingArgs {
+    /// VM ID
+    vmid: u32,
+}
+
+/// One key, as `-o json` prints it.
+#[derive(Debug, Serialize)]
+struct Entry<'a> {
+    key: &'a str,
+    value: Option<&'a str>,
+    pending: Option<&'a str>,
+    delete: bool,
+}
+
+pub(super) async fn pending(
+    args: &PendingArgs,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    show(GuestType::VirtualMachine, args.vmid, client, out).await
+}
+
+/// Prints the current and the pending values of a guest.
+pub(crate) async fn show(
+    kind: GuestType,
+    vmid: u32,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let values = async |current: bool| -> Result<BTreeMap<String, String>, Error> {
+        let request = client.request(api::GetConfigRequest { vmid, current, r#type: kind.into() });
+        let response = client.guests().get_config(request).await.map_err(client.failure())?.into_inner();
+        Ok(response.entries.into_iter().map(|entry| (entry.key, entry.value)).collect())
+    };
+    let (current, next) = (values(true).await?, values(false).await?);
+    let keys: BTreeSet<&str> = current.keys().chain(next.keys()).map(String::as_str).collect();
+    let entry = |key| {
+        let [value, next] = [&current, &next].map(|values| values.get(key).map(String::as_str));
+        Entry { key, value, pending: next.filter(|_| next != value), delete: next.is_none() }
+    };
+    let entries: Vec<Entry<'_>> = keys.into_iter().map(entry).collect();
+    out.answer(&entries, || entries.iter().map(lines).collect())?;
+    Ok(Exit::Success)
+}
+
+fn lines(entry: &Entry<'_>) -> String {
+    let line = |mark: &str, value: Option<&str>| {
+        value
+            .map(|value| format!("{mark} {}: {}\n", entry.key, value.replace('\n', "\\n")))
+            .unwrap_or_default()
+    };
+    line(if entry.delete { "del" } else { "cur" }, entry.value) + &line("new", entry.pending)
+}
