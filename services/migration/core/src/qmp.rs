@@ -180,6 +180,8 @@ impl Command {
                 "node-name": name,
                 "server": { "type": "unix", "path": socket },
                 "export": export,
+                // Without it, the source's holes are allocated on the target.
+                "discard": "unmap",
             })),
             Self::Mirror { job, device, target } => Some(json!({
                 "job-id": job,
