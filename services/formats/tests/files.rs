@@ -22,7 +22,11 @@ const VM: &str = "nodes/a/qemu-server/100.conf";
 #[test]
 fn each_file_is_checked_against_its_own_table() {
     for (path, text, expected) in [
-        ("nodes/a/qemu-server/100.conf", "arch: aarch64\nhugepages: 2\n", "rejected arch, ignored hugepages"),
+        (
+            "nodes/a/qemu-server/100.conf",
+            "arch: aarch64\nvmstatestorage: a\n",
+            "rejected arch, ignored vmstatestorage",
+        ),
         ("virtual-guest/cpu-models.conf", "cpu-model: a\n\tflags avx\n", "rejected cpu-model:a"),
         ("nodes/a/lxc/101.conf", "hostname: a\ndev0: /dev/null\n", "rejected dev0"),
         ("datacenter.cfg", "migration: secure\nmax_workers: 4\n", "ignored max_workers"),

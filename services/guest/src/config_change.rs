@@ -23,6 +23,7 @@ use crate::{
     guests::{Guests, LoadedConfig},
     life_cycle::check_lock,
     migration, new_values,
+    qemu::hot_plug,
 };
 
 /// GiB in thousandths.
@@ -180,11 +181,19 @@ impl Guests {
         let pending = loaded.config.pending_keys();
         let text = loaded.config.to_string();
         let digest = digest(text.as_bytes());
-        if let Err(error) = self.save_config(vmid, &loaded, text).await {
+        let keys: BTreeSet<&str> =
+            resolved.iter().map(|(key, _)| *key).chain(delete.iter().map(String::as_str)).collect();
+        let saved = async {
+            hot_plug::check(self, vmid, &loaded.config, &keys).await?;
+            self.save_config(vmid, &loaded, text).await
+        };
+        if let Err(error) = saved.await {
             self.discard_new(&allocated).await;
             return Err(error);
         }
-        Ok(ConfigUpdate { pending, digest, warnings })
+        let mut update = ConfigUpdate { pending, digest, warnings };
+        hot_plug::apply(self, vmid, &keys, &mut update).await?;
+        Ok(update)
     }
 
     /// Writes a configuration if it is still what was read.

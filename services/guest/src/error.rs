@@ -271,6 +271,14 @@ pub enum Error {
         /// What is missing, and the remedy.
         reason: String,
     },
+    /// The volume or the storage of a key cannot be used. The status has the code and the reason of `error`.
+    #[error("{key}: {}", chain(error.as_ref()))]
+    AboutKey {
+        /// The key.
+        key: String,
+        /// The cause.
+        error: Box<Error>,
+    },
     /// The guest agent is missing, silent, or has rejected a command.
     #[error("guest agent of VM {vmid}: {reason}")]
     Agent {
@@ -399,6 +407,19 @@ impl Error {
         move |reason| Self::HostLacks { vmid: vmid.get(), key: key.to_owned(), reason }
     }
 
+    /// For `map_err`: names the key in an error about its volume or its storage.
+    pub(crate) fn about_key(key: &str) -> impl Fn(Self) -> Self {
+        move |error| match error {
+            Self::ImageUnsafe { .. }
+            | Self::StorageUnknown(_)
+            | Self::StorageUnusable { .. }
+            | Self::VolumeFailed { .. }
+            | Self::VolumeReadOnly(_)
+            | Self::VolumeUnknown(_) => Self::AboutKey { key: key.to_owned(), error: Box::new(error) },
+            other => other,
+        }
+    }
+
     /// For `map_err`: a QMP error of this VM.
     pub(crate) fn qmp(vmid: Vmid) -> impl Fn(QmpError) -> Self {
         move |source| Self::Qmp { vmid: vmid.get(), source }
@@ -511,6 +532,11 @@ impl Error {
             Self::Qemu { vmid: id, .. } => (FailedPrecondition, Reason::QemuFailed, vec![vmid(id)]),
             Self::HostLacks { vmid: id, key, .. } => {
                 (FailedPrecondition, Reason::QemuFailed, vec![vmid(id), ("key", key.clone())])
+            }
+            Self::AboutKey { key, error } => {
+                let (code, reason, mut metadata) = error.classify();
+                metadata.push(("key", key.clone()));
+                (code, reason, metadata)
             }
             Self::Agent { vmid: id, .. } => (FailedPrecondition, Reason::AgentFailed, vec![vmid(id)]),
             Self::Qmp { vmid: id, .. } => (FailedPrecondition, Reason::QmpFailed, vec![vmid(id)]),

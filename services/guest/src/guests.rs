@@ -55,6 +55,7 @@ pub struct Guests {
     vms: Mutex<BTreeMap<Vmid, Arc<Vm>>>,
     failures: Mutex<BTreeMap<Vmid, String>>,
     guest_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
+    hook_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
     /// QEMU processes that do not respond on QMP.
     hung: Mutex<BTreeMap<Vmid, Arc<HungVm>>>,
 }
@@ -80,6 +81,7 @@ impl Guests {
             vms: Mutex::default(),
             failures: Mutex::default(),
             guest_locks: Mutex::default(),
+            hook_locks: Mutex::default(),
             hung: Mutex::default(),
         }
     }
@@ -93,6 +95,12 @@ impl Guests {
     /// Like [`Self::lock_guest`], but returns `None` instead of waiting.
     pub(crate) fn try_lock_guest(&self, vmid: Vmid) -> Option<OwnedMutexGuard<()>> {
         self.guest_mutex(vmid).try_lock_owned().ok()
+    }
+
+    /// Waits for a turn to run the guest's hookscript. The one after an exit runs without the guest lock.
+    pub(crate) async fn lock_hooks(&self, vmid: Vmid) -> OwnedMutexGuard<()> {
+        let mutex = lock(&self.hook_locks).entry(vmid).or_default().clone();
+        mutex.lock_owned().await
     }
 
     fn guest_mutex(&self, vmid: Vmid) -> Arc<tokio::sync::Mutex<()>> {

@@ -83,6 +83,11 @@ pub(crate) fn kvm_flag() -> Option<&'static str> {
     found.filter(|_| Path::new("/dev/kvm").exists())
 }
 
+/// Whether the kernel can move a virtio NIC's packets without QEMU.
+pub(crate) fn has_vhost() -> bool {
+    Path::new("/dev/vhost-net").exists()
+}
+
 /// The version of the installed QEMU. Every start needs it, so it is cached until the program is replaced.
 pub(crate) async fn qemu_version() -> Option<String> {
     static CACHED: Mutex<Option<((u64, i64), String)>> = Mutex::const_new(None);

@@ -80,6 +80,7 @@ async fn power_down(guests: &Guests, vmid: Vmid, timeout: Duration) -> Result<bo
         vm.query_status().await.map_err(Error::qmp(vmid))?;
         if vm.status() != "running" {
             // It stands still, and would hear nothing.
+            guests.announce_stop(vmid).await;
             vm.terminate().await?;
             return Ok(true);
         }

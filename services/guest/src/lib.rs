@@ -20,6 +20,7 @@
 //! | `migration/` | the source and target side of a migration |
 //! | `backup/`, `block/` | backup, restore and clone; NBD and image fleecing |
 //! | `storage/` | storages and volumes |
+//! | `hookscript.rs` | the script around a start and a stop |
 //! | `task.rs` | long-running tasks: progress, cancellation, rollback after a crash |
 //! | `lease.rs`, `ha.rs` | guest leases; HA guards |
 //! | `onboot.rs`, `host_shutdown.rs` | guests at the host's boot and shutdown |
@@ -41,6 +42,7 @@ mod grpc;
 mod guest_index;
 pub mod guests;
 mod ha;
+mod hookscript;
 mod host;
 mod host_shutdown;
 mod lease;

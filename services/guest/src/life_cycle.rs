@@ -17,6 +17,7 @@ use crate::{
     config_change::apply_supported_pending,
     error::Error,
     guests::Guests,
+    hookscript::Phase,
     lease, migration,
     qemu::{
         agent, isolation,
@@ -99,12 +100,17 @@ impl Guests {
         lease::acquire(self, vmid, &loaded, changed, &options.node_is_off, ha).await?;
         self.discard_new(&detached.unwrap_or_default()).await;
         let (config, guard_epoch) = (&loaded.config, ha.guard_epoch());
+        // Release 0.1.0 ignored the script, and its VMs keep their settings until a cold start.
+        let has_hooks = !options.resumed.as_ref().is_some_and(Running::is_legacy);
         let launch_options =
             LaunchOptions { vmid, config, resumed: options.resumed, incoming: None, guard_epoch };
         let paused = options.paused || config.flag("freeze");
         // The wait holds the guest's lease, so that the HA manager does not take the guest for stopped meanwhile.
         let limit = if options.for_ha { HA_OPEN_TIMEOUT } else { START_TIMEOUT };
         let launched = async {
+            if has_hooks {
+                self.run_hook(vmid, config, Phase::PreStart).await?;
+            }
             self.wait_for_images(vmid, config, limit).await?;
             launch(self, launch_options).await
         };
@@ -127,6 +133,9 @@ impl Guests {
             vm.query_status().await.map_err(Error::qmp(vmid))?;
         }
         self.record_start(vmid, vm.process.pid(), began, findings);
+        if has_hooks {
+            self.run_hook(vmid, config, Phase::PostStart).await?;
+        }
         Ok(())
     }
 
@@ -175,6 +184,7 @@ impl Guests {
             return container.wait_for_shutdown(timeout, force).await;
         }
         let Some(vm) = self.vm(vmid) else { return Ok(false) };
+        self.announce_stop(vmid).await;
         if !agent::shut_down(&vm).await {
             vm.execute("system_powerdown", Value::Null).await?;
         }
@@ -217,6 +227,7 @@ impl Guests {
             return Ok(true);
         }
         let Some(vm) = self.vm(vmid) else { return Ok(hung.is_some()) };
+        self.announce_stop(vmid).await;
         vm.terminate().await?;
         Ok(true)
     }

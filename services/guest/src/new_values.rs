@@ -24,7 +24,7 @@ use crate::{
     config_change::{SIZE_ALIGNMENT, THOUSANDTH_GIB},
     error::Error,
     guests::Guests,
-    host,
+    hookscript, host,
     qemu::{efi, tpm},
 };
 
@@ -91,6 +91,9 @@ impl Guests {
         match (key, Slot::of(key)) {
             (_, Some(slot)) => self.resolve_drive(vmid, slot, value, allocated).await,
             (EFI | TPM, _) => self.resolve_state_disk(vmid, key, value, allocated).await,
+            (hookscript::KEY, _) => {
+                Ok(self.script_path(value.trim()).await.map(|_| value.trim().to_owned())?)
+            }
             ("vmgenid", _) if value.trim() == "1" => Ok(values::uuid(rand::random())),
             _ => Ok(value.trim().to_owned()),
         }

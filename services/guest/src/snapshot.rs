@@ -143,9 +143,9 @@ impl Guests {
         snapshot.set("description", description);
         snapshot.set("snaptime", &now().to_string());
         let vm = self.vm(vmid);
-        if let Some(key) = vm.as_ref().and_then(|vm| vm.transient_drives().first()) {
+        if let Some(key) = vm.as_ref().and_then(|vm| vm.transient_drives().pop()) {
             let reason = "a running VM with snapshot=1 cannot be snapshotted; stop it first";
-            return Err(Error::setting(vmid)(KeyError::new(key, reason)));
+            return Err(Error::setting(vmid)(KeyError::new(&key, reason)));
         }
         let written = written_disks(vm.as_deref()).await?;
         let (live, files): (Vec<Disk>, Vec<Disk>) =

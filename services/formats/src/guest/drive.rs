@@ -129,6 +129,7 @@ impl Drive {
             Some(other) => return Err(setting("media", other, "disk or cdrom")),
         };
         check(&options)?;
+        let file = if file == "cdrom" { "/dev/cdrom".to_owned() } else { file };
         let medium = if file.starts_with('/') { Medium::Host(file.into()) } else { medium(&file)? };
         let is_iso = matches!(&medium, Medium::Volume(volume) if volume.is_iso());
         let is_read_only = options.boolean("ro", false)? || is_cdrom || is_iso;

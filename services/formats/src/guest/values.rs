@@ -122,6 +122,20 @@ pub fn is_name(text: &str) -> bool {
     text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.bytes().all(plain)
 }
 
+/// Whether this is a value of `hotplug` without `cpu` and `memory`.
+#[must_use]
+pub fn is_hotplug(text: &str) -> bool {
+    let is_known = |feature| matches!(feature, "network" | "disk" | "usb" | "cloudinit");
+    matches!(text, "0" | "1") || crate::syntax::text::list(text).all(is_known)
+}
+
+/// Whether a VM's value of `hotplug` lists a feature, such as `disk`.
+#[must_use]
+pub fn hot_plugs(value: Option<&str>, feature: &str) -> bool {
+    let list = value.filter(|value| *value != "1").unwrap_or("network,disk,usb");
+    crate::syntax::text::list(list).any(|listed| listed == feature)
+}
+
 /// Whether this is a list such as `+aes;-pcid`, of any flags.
 #[must_use]
 pub fn are_cpu_flags(text: &str) -> bool {

@@ -1,8 +1,8 @@
 //! Checks a whole file of `/etc/pve` against its table, for `pvecm doctor`.
 
 use super::{
-    CPU_MODELS, DOMAINS, Finding, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, STORAGE, SectionSchema,
-    Support, UNREAD,
+    CPU_MODELS, DOMAINS, Finding, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, STORAGE, SectionSchema, Support,
+    UNREAD,
 };
 use crate::{
     credentials::shadow,

@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`command_line`] | QEMU's command line for a VM |
+//! | [`live`] | the changes that a running VM can take |
 //! | [`tap`], [`balloon`] | a VM's ports on the host's bridges; automatic ballooning |
 //! | [`cloud_init`] | the files of a cloud-init drive |
 //! | [`container`] | LXC's configuration for a container, its log, and templates |
@@ -18,6 +19,7 @@ pub mod balloon;
 pub mod cloud_init;
 pub mod command_line;
 pub mod container;
+pub mod live;
 pub mod location;
 pub mod qcow2;
 pub mod qmp;

@@ -58,6 +58,7 @@ fn implemented_hardware_settings_reach_qemu_or_lxc() {
             "numa: 1\nnuma0: cpus=0,memory=512,hostnodes=0;2-3,policy=bind",
             "host-nodes=0-0,host-nodes=2-3,policy=bind",
         ),
+        ("numa: 1\nhugepages: 2", "hugetlb=on,hugetlbsize=2M"),
         ("reboot: 0", "-no-reboot"),
         ("rng0: /dev/urandom", "bus=pci.1,addr=0x1d,rng=rng0,max-bytes=1024,period=1000"),
         ("smbios1: base64=1,serial=YSxi", "type=1,serial=a,,b"),
@@ -132,7 +133,7 @@ fn no_key_that_is_always_ignored_reaches_qemu_or_lxc() {
         };
         let keys: Vec<_> =
             schema(kind).rows.iter().filter(is_ignored).flat_map(|row| row.patterns()).collect();
-        assert!(keys.len() >= 5, "{kind}");
+        assert!(keys.len() >= 3, "{kind}");
         for (stem, count) in keys {
             let line = format!("{stem}{}: 7", if count.is_some() { "0" } else { "" });
             assert_eq!(launched(kind, &line), launched(kind, ""), "{line}");

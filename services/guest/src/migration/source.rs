@@ -205,8 +205,7 @@ async fn mark_state_disks(vm: &Vm, volumes: &mut [GuestVolume]) -> Result<(), Er
         if volume.key == EFI && vm.written_disks().await?.contains(EFI) {
             volume.block_node = format!("drive-{EFI}");
         }
-        volume.in_vm_state =
-            volume.key == TPM && vm.hardware.as_ref().is_some_and(|hardware| hardware.has_tpm);
+        volume.in_vm_state = volume.key == TPM && vm.hardware().is_some_and(|hardware| hardware.has_tpm);
     }
     Ok(())
 }

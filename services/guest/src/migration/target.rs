@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use guest_core::command_line::Running;
 use quorate_formats::{
-    guest::{Lease, VmConfig, settings},
+    guest::{Lease, VmConfig, drive, settings, volume::Format},
     paths,
 };
 use quorate_proto::guest::v1::{StartIncomingRequest, StartIncomingResponse};
@@ -16,6 +16,7 @@ use crate::{
     clock::now,
     error::Error,
     guests::Guests,
+    hookscript::Phase,
     lease,
     qemu::{
         launch::{LaunchOptions, launch},
@@ -44,6 +45,10 @@ impl Guests {
         let resumed =
             machine.map(|machine| Running { machine, ..Running::read(&config).unwrap_or_default() });
         let guard_epoch = self.ha(vmid).await?.guard_epoch();
+        let has_hooks = !resumed.as_ref().is_some_and(Running::is_legacy);
+        if has_hooks {
+            self.run_hook(vmid, &config, Phase::PreStart).await?;
+        }
         let what = LaunchOptions {
             vmid,
             config: &config,
@@ -52,16 +57,23 @@ impl Guests {
             guard_epoch,
         };
         let vm = launch(self, what).await?;
+        if has_hooks {
+            self.run_hook(vmid, &config, Phase::PostStart).await?;
+        }
+        let raw = drive::drives(&config)?
+            .into_iter()
+            .filter(|drive| drive.volume().is_some_and(|one| one.format() == Format::Raw));
+        let raw: Vec<String> = raw.map(|drive| drive.slot.to_string()).collect();
+        // The node of a raw image's file keeps holes, even if the guest may not discard.
+        let node = |key: String| {
+            let name = format!("{}-{key}", if raw.contains(&key) { "file" } else { "drive" });
+            (key, name)
+        };
         let running = settings::of_next_start(GuestKind::Vm, &config.without_sections());
         self.log_findings(vmid, &running).await;
         Ok(StartIncomingResponse {
             pid: vm.process.pid(),
-            block_nodes: vm
-                .written_disks()
-                .await?
-                .into_iter()
-                .map(|key| (key.clone(), format!("drive-{key}")))
-                .collect(),
+            block_nodes: vm.written_disks().await?.into_iter().map(node).collect(),
             socket_directory: vm.directory.display().to_string(),
         })
     }

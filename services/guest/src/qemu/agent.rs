@@ -34,7 +34,7 @@ type Stream = BufReader<UnixStream>;
 /// Executes one command.
 pub(crate) async fn call(vm: &Vm, command: &str, arguments: Value) -> Result<Value, Error> {
     let failed = |reason: &str| Error::Agent { vmid: vm.vmid.get(), reason: reason.to_owned() };
-    if !vm.hardware.as_ref().is_some_and(|hardware| hardware.has_agent) {
+    if !vm.hardware().is_some_and(|hardware| hardware.has_agent) {
         return Err(failed("the VM has no port for it; set 'agent: 1', then stop and start the VM"));
     }
     let connected = timeout(SYNC_TIMEOUT, async { (vm.agent.lock().await, connect(vm).await) }).await;
@@ -98,7 +98,7 @@ pub(crate) async fn shut_down(vm: &Vm) -> bool {
 
 /// Freezes the guest's file systems, if the VM is configured for that, until [`thaw`]. Returns a message for the log.
 pub(crate) async fn freeze(vm: &Vm) -> Option<String> {
-    if !vm.hardware.as_ref()?.freezes || vm.status() != "running" {
+    if !vm.hardware()?.freezes || vm.status() != "running" {
         return None;
     }
     let frozen = async {

@@ -27,7 +27,7 @@ pub(crate) async fn run(guests: Arc<Guests>, shutdown: CancellationToken) {
 async fn adjust(guests: &Guests) {
     let (mut vms, mut sizes) = (Vec::new(), Vec::new());
     for vm in guests.vms().into_iter().filter(|vm| vm.status() == "running") {
-        if let Some(bounds) = vm.hardware.as_ref().and_then(Hardware::balloon)
+        if let Some(bounds) = vm.hardware().as_ref().and_then(Hardware::balloon)
             && let Some(mib) = current_mib(&vm).await
         {
             sizes.push((bounds, mib));

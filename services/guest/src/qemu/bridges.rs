@@ -54,18 +54,48 @@ pub(super) async fn check(
 /// Connects the tap devices that QEMU has created. They vanish with it.
 pub(super) async fn connect(vmid: Vmid, nics: &[Nic], settings: &VmConfig) -> Result<(), Error> {
     for (nic, key, _) in bridged(nics) {
-        connect_one(vmid, nic, settings).await.map_err(Error::host_lacks(vmid, &key))?;
+        attach(vmid, nic, settings).await.map_err(Error::host_lacks(vmid, &key))?;
+        set_up(vmid, nic).await.map_err(Error::host_lacks(vmid, &key))?;
     }
     Ok(())
 }
 
-async fn connect_one(vmid: Vmid, nic: &Nic, settings: &VmConfig) -> Result<(), String> {
+/// Lets an attached tap device pass frames.
+pub(super) async fn set_up(vmid: Vmid, nic: &Nic) -> Result<(), String> {
+    if nic.bridge.is_none() {
+        return Ok(());
+    }
+    host::run("ip", &["link", "set", "dev", &tap_name(vmid, nic.number), "up"], PACKAGE).await.map(drop)
+}
+
+/// Takes a tap device down and off its bridge, which drops its VLANs, and removes its rate limit.
+pub(super) async fn detach(vmid: Vmid, nic: &Nic) -> Result<(), String> {
+    if nic.bridge.is_none() {
+        return Ok(());
+    }
+    let tap = tap_name(vmid, nic.number);
+    host::run("ip", &["link", "set", "dev", &tap, "down", "nomaster"], PACKAGE).await?;
+    for parent in ["root", "ingress"] {
+        // Fails if there is none.
+        let _ = host::run("tc", &["qdisc", "delete", "dev", &tap, parent], PACKAGE).await;
+    }
+    Ok(())
+}
+
+/// Makes a NIC's tap device a port of its bridge, and leaves it down.
+pub(super) async fn attach(vmid: Vmid, nic: &Nic, settings: &VmConfig) -> Result<(), String> {
+    if nic.bridge.is_none() {
+        return Ok(());
+    }
     // The host must not have a link-local address on the tap. The file is missing if IPv6 is off altogether.
     let _ =
         std::fs::write(format!("/proc/sys/net/ipv6/conf/{}/disable_ipv6", tap_name(vmid, nic.number)), "1");
     let _changing = CHANGING.lock().await;
     let mut created: Vec<String> = Vec::new();
-    for command in commands(&links().await?, vmid, nic, settings)? {
+    let mut commands = commands(&links().await?, vmid, nic, settings)?;
+    // The last one sets the device up.
+    commands.pop();
+    for command in commands {
         if let Err(reason) = host::run(&command[0], &command[1..], PACKAGE).await {
             for name in created.iter().rev() {
                 let _ = host::run("ip", &["link", "delete", "dev", name.as_str()], PACKAGE).await;

@@ -68,6 +68,16 @@ impl Hardware {
         self.balloon.map(|[least, most, shares]| Bounds { least, most, shares })
     }
 
+    pub(super) fn set_balloon(&mut self, bounds: Option<Bounds>) {
+        self.balloon = bounds.map(|bounds| [bounds.least, bounds.most, bounds.shares]);
+    }
+
+    /// `None` for a NIC that announces no MTU because it is gone, or not a virtio NIC on a bridge.
+    pub(super) fn set_host_mtu(&mut self, number: u32, mtu: Option<u32>) {
+        self.host_mtus.retain(|(known, _)| *known != number);
+        self.host_mtus.extend(mtu.map(|mtu| (number, mtu)));
+    }
+
     pub(crate) fn save(&self, directory: &Path) -> Result<(), Error> {
         let path = directory.join(FILE);
         let text = serde_json::to_vec(&Format::V1.marked(self)).expect("strings and numbers are JSON");

@@ -17,7 +17,7 @@ use crate::{
     ha, host,
     process::Process,
     qemu::{
-        bridges, cpu_limit, efi, isolation, passthrough,
+        bridges, cgroup, efi, huge_pages, isolation, passthrough,
         plan::Plan,
         tpm,
         vm::{self, RunState, Vm},
@@ -53,7 +53,7 @@ pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> 
     if !plan.context.is_incoming {
         guests.generate_cloud_init(vmid, config).await?;
     }
-    tpm::stop(&directory).await;
+    super::release(&directory).await;
     run_dir::create(&directory)?;
     let isolated_nics = isolation::nics_to_isolate(config, plan.context.is_incoming);
     let run_state = RunState {
@@ -66,8 +66,11 @@ pub(crate) async fn launch(guests: &Arc<Guests>, options: LaunchOptions<'_>) -> 
     vm::save_run_state(&directory, &run_state)?;
     let started = async {
         prepare(&plan).await?;
+        let pools = huge_pages::reserve(&directory, &plan.huge_pages).await;
+        let pools = pools.map_err(Error::host_lacks(vmid, "hugepages"))?;
         let vm = spawn(&plan, run_state).await?;
-        configure(&vm, &plan).await.map(|()| vm)
+        drop(pools);
+        configure(guests, &vm, &plan).await.map(|()| vm)
     };
     let started = started.await;
     let started = match (started, options.guard_epoch) {
@@ -107,8 +110,12 @@ async fn prepare(plan: &Plan) -> Result<(), Error> {
 }
 
 /// Applies the settings that are not on the command line, before the guest runs.
-async fn configure(vm: &Vm, plan: &Plan) -> Result<(), Error> {
-    cpu_limit::apply(vm, &plan.settings).map_err(Error::host_lacks(vm.vmid, "cpulimit"))?;
+async fn configure(guests: &Guests, vm: &Vm, plan: &Plan) -> Result<(), Error> {
+    cgroup::apply(guests, vm, &plan.settings)
+        .map_err(Error::host_lacks(vm.vmid, cgroup::key(&plan.settings)))?;
+    if plan.settings.flag("keephugepages") {
+        huge_pages::keep(&vm.directory);
+    }
     for disk in plan.context.disks.iter().filter(|disk| plan.hardware.is_some() && disk.image.is_some()) {
         let Some(limits) = command_line::throttle(&disk.drive) else { continue };
         if let Err(error) = vm.execute("block_set_io_throttle", limits).await {

@@ -5,7 +5,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use guest_core::command_line::{self, Disk, Host, Image, LaunchContext, Line, Running, firmware::Ovmf};
+use guest_core::command_line::{
+    self, Disk, Host, HugePages, Image, LaunchContext, Line, Running, firmware::Ovmf,
+};
 use quorate_formats::{
     guest::{
         VmConfig, cloud_init,
@@ -19,7 +21,7 @@ use quorate_formats::{
 };
 use quorate_types::{GuestKind, Vmid};
 
-use super::{bridges, efi, hardware::Hardware, launch::QEMU, passthrough, tpm};
+use super::{bridges, efi, hardware::Hardware, huge_pages, launch::QEMU, passthrough, tpm};
 use crate::{config_change::apply_supported_pending, error::Error, guests::Guests, host, storage};
 
 /// How to start a VM on this node.
@@ -30,6 +32,7 @@ pub(crate) struct Plan {
     pub(super) hardware: Option<Hardware>,
     /// The settings that take effect beside the command line. Empty for the hardware of release 0.1.0, which had none.
     pub(super) settings: VmConfig,
+    pub(super) huge_pages: Vec<HugePages>,
     /// The state of its TPM.
     pub(super) tpm: Option<tpm::State>,
 }
@@ -63,7 +66,8 @@ impl Plan {
         let host = Host {
             qemu_version: qemu_version(vmid).await?,
             kvm_flag: host::kvm_flag(),
-            has_vhost: Path::new("/dev/vhost-net").exists(),
+            has_vhost: host::has_vhost(),
+            has_gigantic_pages: huge_pages::has_gigantic(),
             bridge_mtus: bridges::check(vmid, &nics, &settings).await?,
             pci_functions: passthrough::find(Path::new(passthrough::SYSFS), vmid, &settings)?,
             cpu_models: cpu_models.map(|file| file.text()).unwrap_or_default(),
@@ -73,7 +77,7 @@ impl Plan {
         let launch = command_line::build(config, &context).map_err(Error::setting(vmid))?;
         let hardware = launch.running.map(|running| Hardware::new(running, &settings, &context));
         let tpm = tpm::State::of(guests, vmid, &settings).await?;
-        Ok(Self { context, line: launch.line, hardware, settings, tpm })
+        Ok(Self { context, line: launch.line, hardware, settings, huge_pages: launch.huge_pages, tpm })
     }
 
     /// The program and its arguments.
@@ -92,9 +96,12 @@ async fn qemu_version(vmid: Vmid) -> Result<(u32, u32), Error> {
         .ok_or(Error::Qemu { vmid: vmid.get(), reason })
 }
 
-async fn image(guests: &Guests, vmid: Vmid, drive: &Drive) -> Result<Option<Image>, Error> {
+/// Checks the medium of a drive; `None` if it is empty.
+pub(super) async fn image(guests: &Guests, vmid: Vmid, drive: &Drive) -> Result<Option<Image>, Error> {
     match &drive.medium {
-        Medium::Volume(volume) => guests.image(volume).await.map(Some),
+        Medium::Volume(volume) => {
+            guests.image(volume).await.map(Some).map_err(Error::about_key(&drive.slot.to_string()))
+        }
         Medium::Host(path) => {
             let found = host_image(path.clone(), drive.options.get("format")).await;
             found.map(Some).map_err(Error::host_lacks(vmid, &drive.slot.to_string()))
@@ -138,8 +145,12 @@ async fn efi_disk(guests: &Guests, vmid: Vmid, settings: &VmConfig) -> Result<Op
         efi::check_installed(&ovmf.variables).map_err(Error::host_lacks(vmid, "bios"))?;
         return Ok(None);
     };
-    efi::check_size(&ovmf, &volume, guests.check_volume(&volume).await?.virtual_bytes)
-        .map_err(Error::setting(vmid))?;
+    efi::check_size(
+        &ovmf,
+        &volume,
+        guests.check_volume(&volume).await.map_err(Error::about_key(EFI))?.virtual_bytes,
+    )
+    .map_err(Error::setting(vmid))?;
     guests.image(&volume).await.map(Some)
 }
 

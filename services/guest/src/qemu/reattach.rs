@@ -133,8 +133,7 @@ async fn attach(guests: &Arc<Guests>, vmid: Vmid, directory: &Path) -> bool {
             super::clean_up(directory).await;
         } else {
             remove_migration_sockets(directory);
-            super::tpm::stop(directory).await;
-            super::cpu_limit::remove(directory);
+            super::release(directory).await;
         }
         return true;
     };

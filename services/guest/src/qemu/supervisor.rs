@@ -7,7 +7,12 @@ use quorate_formats::migration::{Record, State};
 use quorate_types::Vmid;
 use tokio::sync::broadcast;
 
-use crate::{guests::Guests, lease, qemu::vm::Vm};
+use crate::{
+    guests::Guests,
+    hookscript::Phase,
+    lease,
+    qemu::{hot_plug, vm::Vm},
+};
 
 /// The event before QEMU exits because of a shutdown or `quit`.
 const SHUTDOWN: &str = "SHUTDOWN";
@@ -53,9 +58,17 @@ impl Guests {
         }
         // While the VM is still registered, so that no new start uses the directory meanwhile.
         super::clean_up(&vm.directory).await;
+        // The script takes its turn now, so that it precedes that of the next start.
+        let hook = match self.config_with_hook(vmid).await.filter(|_| !is_incoming && migrated_to.is_none()) {
+            Some(config) => Some((config, self.lock_hooks(vmid).await)),
+            None => None,
+        };
         self.unregister_vm(vmid);
         self.update_running_gauge();
         self.notify_changed(vmid);
+        if let Some((config, turn)) = hook {
+            let _ = self.run_hook_in_turn(vmid, &config, Phase::PostStop, turn).await;
+        }
         vm.cleaned_up.cancel();
         match (migrated_to, failure) {
             (Some(node), None) => {
@@ -106,10 +119,13 @@ async fn watch_process(guests: Arc<Guests>, vm: Arc<Vm>) {
     guests.handle_exit(&vm).await;
 }
 
-async fn handle_event(guests: &Guests, vm: &Vm, event: &guest_core::qmp::Event) {
+async fn handle_event(guests: &Arc<Guests>, vm: &Arc<Vm>, event: &guest_core::qmp::Event) {
     tracing::debug!(vmid = vm.vmid.get(), event = event.name, data = %event.data, "QMP event");
     if event.name == SHUTDOWN {
         vm.expect_exit();
+    }
+    if event.name == "DEVICE_DELETED" {
+        tokio::spawn(hot_plug::finish_removals(guests.clone(), vm.clone()));
     }
     if STATUS_EVENTS.contains(&event.name.as_str()) {
         refresh_status(guests, vm).await;

@@ -53,7 +53,7 @@ impl State {
                 "swtpm needs a raw volume; convert '{volume}' with 'qemu-img convert -O raw'"
             ));
         }
-        let path = guests.volume_path(&volume).await?;
+        let path = guests.volume_path(&volume).await.map_err(Error::about_key(TPM))?;
         if path.to_string_lossy().contains(',') {
             return invalid(format!("swtpm cannot open a path with a comma ({})", path.display()));
         }

@@ -76,8 +76,9 @@ pub(crate) struct Vm {
     pub(crate) console: tokio::sync::Mutex<()>,
     /// Held during a call of the guest agent, whose port serves one client.
     pub(crate) agent: tokio::sync::Mutex<()>,
-    /// `None` for the hardware of release 0.1.0.
-    pub(crate) hardware: Option<Hardware>,
+    hardware: Mutex<Option<Hardware>>,
+    /// The keys of the devices that the guest was asked to release, and had not in time.
+    late_removals: Mutex<BTreeSet<String>>,
     run_state: Mutex<RunState>,
     /// The HA guard, which kills QEMU when this node's lease expires.
     guard: Mutex<Option<Process>>,
@@ -108,7 +109,8 @@ impl Vm {
             cleaned_up: CancellationToken::new(),
             console: tokio::sync::Mutex::new(()),
             agent: tokio::sync::Mutex::new(()),
-            hardware: Hardware::load(&directory),
+            hardware: Mutex::new(Hardware::load(&directory)),
+            late_removals: Mutex::default(),
             run_state: Mutex::new(run_state),
             guard: Mutex::default(),
             status: Mutex::default(),
@@ -152,7 +154,7 @@ impl Vm {
 
     /// The hardware that another QEMU needs in order to continue this VM.
     pub(crate) async fn running(&self) -> Result<Running, Error> {
-        if let Some(hardware) = &self.hardware {
+        if let Some(hardware) = self.hardware() {
             return Ok(hardware.running());
         }
         let response = self.execute("qom-get", json!({ "path": "/machine", "property": "type" })).await?;
@@ -173,8 +175,36 @@ impl Vm {
     }
 
     /// The keys of the drives whose writes go to a temporary overlay.
-    pub(crate) fn transient_drives(&self) -> &[String] {
-        self.hardware.as_ref().map_or(&[], |hardware| &hardware.transient_drives)
+    pub(crate) fn transient_drives(&self) -> Vec<String> {
+        self.hardware().map(|hardware| hardware.transient_drives).unwrap_or_default()
+    }
+
+    /// A copy of the record of its hardware; `None` for the hardware of release 0.1.0.
+    pub(crate) fn hardware(&self) -> Option<Hardware> {
+        lock(&self.hardware).clone()
+    }
+
+    /// Changes and persists that record.
+    pub(super) fn update_hardware(&self, change: impl FnOnce(&mut Hardware)) -> Result<(), Error> {
+        lock(&self.hardware).as_mut().map_or(Ok(()), |hardware| {
+            change(hardware);
+            hardware.save(&self.directory)
+        })
+    }
+
+    pub(super) fn add_late_removal(&self, key: &str) {
+        lock(&self.late_removals).insert(key.to_owned());
+    }
+
+    pub(super) fn take_late_removals(&self) -> BTreeSet<String> {
+        std::mem::take(&mut lock(&self.late_removals))
+    }
+
+    /// Persists that a NIC no longer has a rejected option.
+    pub(super) fn clear_isolation(&self, number: u32) -> Result<(), Error> {
+        let mut run_state = lock(&self.run_state);
+        run_state.isolated_nics.retain(|isolated| *isolated != number);
+        save_run_state(&self.directory, &run_state)
     }
 
     /// The cached QMP status, such as `running` or `postmigrate`.
@@ -249,7 +279,12 @@ impl Vm {
 
 /// The tail of the stderr log in a run directory.
 pub(crate) fn stderr(directory: &std::path::Path) -> String {
-    let bytes = std::fs::read(RuntimeFiles(directory).stderr()).unwrap_or_default();
+    tail(&RuntimeFiles(directory).stderr())
+}
+
+/// The tail of a log file.
+pub(crate) fn tail(log: &std::path::Path) -> String {
+    let bytes = std::fs::read(log).unwrap_or_default();
     let end = &bytes[bytes.len().saturating_sub(STDERR_MAX)..];
     String::from_utf8_lossy(end).trim().to_owned()
 }

@@ -7,8 +7,8 @@ use crate::{
         network::{self, Nic},
         state_disk::EFI,
     },
-    settings::{Finding, Support},
-    syntax::property::boolean,
+    settings::{Finding, Support, excerpt},
+    syntax::property::{self, boolean},
 };
 
 /// A warning for each such setting.
@@ -35,6 +35,11 @@ pub(super) fn without_effect(config: &VmConfig) -> Vec<Finding> {
                     _ => continue,
                 };
                 warn(key, &format!("'{option}' is ignored: it needs {needs}"));
+            }
+        } else if key == "boot" {
+            let listed = property::find(value, "order").unwrap_or_default().split(';').map(str::trim);
+            for device in listed.filter(|device| !device.is_empty() && config.get(device).is_none()) {
+                warn(key, &format!("'{}' is ignored: the VM has no such device", excerpt(device)));
             }
         } else if key == EFI && !is_uefi {
             warn(key, "ignored: it needs 'bios: ovmf'");

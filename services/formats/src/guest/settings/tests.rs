@@ -14,8 +14,9 @@ fn findings(kind: GuestKind, text: &str) -> Vec<String> {
 
 #[test]
 fn pending_changes_count_and_snapshots_do_not() {
-    let text = "arch: aarch64\nhugepages: 2\n[PENDING]\ndelete: arch\nusb0: spice\n[old]\nvirtiofs0: a\n";
-    assert_eq!(findings(GuestKind::Vm, text), ["rejected usb0", "ignored hugepages"]);
+    let text =
+        "arch: aarch64\nvmstatestorage: a\n[PENDING]\ndelete: arch\nusb0: spice\n[old]\nvirtiofs0: a\n";
+    assert_eq!(findings(GuestKind::Vm, text), ["rejected usb0", "ignored vmstatestorage"]);
 }
 
 #[test]
@@ -53,6 +54,7 @@ fn a_setting_that_needs_another_one_draws_a_warning() {
     for (text, missing) in [
         ("efidisk0: local:100/a.raw\n", "bios: ovmf\n"),
         ("bios: ovmf\n", "efidisk0: local:100/a.raw\n"),
+        ("boot: order=net0\n", "net0: virtio\n"),
         ("numa0: cpus=0,memory=512\n", "numa: 1\n"),
         ("scsi0: local:100/a.raw,iothread=1\n", "scsihw: virtio-scsi-single\n"),
         ("virtio0: local:100/a.raw,ssd=1\n", "virtio0: local:100/a.raw,ssd=0\n"),
@@ -67,8 +69,7 @@ fn a_setting_that_needs_another_one_draws_a_warning() {
 
 #[test]
 fn only_implemented_settings_are_passed_on_and_a_host_device_only_as_a_whole() {
-    let text =
-        "arch: aarch64\ncpu: host,flags=+x\nhostpci0: 01:00,mdev=a\nhugepages: 2\nmemory: 64\nusb0: 1-2\n";
+    let text = "arch: aarch64\ncpu: host,flags=+x\nhostpci0: 01:00,mdev=a\nvmstatestorage: a\nmemory: 64\nusb0: 1-2\n";
     assert_eq!(
         implemented(&parse(text)).to_string(),
         "cpu: cputype=host\nmemory: current=64\nusb0: host=1-2\n"

@@ -1,27 +1,31 @@
 //! The boot order.
 
-use quorate_formats::{
-    guest::{VmConfig, VolumeId},
-    syntax::property::Properties,
-};
+use quorate_formats::guest::{VmConfig, VolumeId};
 
-use super::LaunchContext;
+use super::{LaunchContext, options_of};
 
 /// The keys of the devices from which the VM boots, in order.
+#[derive(Default)]
 pub(super) struct BootOrder(Vec<String>);
 
 impl BootOrder {
+    /// The order of `boot: order=`, the only one in which a new device does not shift the others.
+    pub(super) fn listed(config: &VmConfig) -> Option<Self> {
+        let order = options_of(config, "boot", "legacy").take("order")?;
+        Some(Self(order.split(';').map(|key| key.trim().to_owned()).collect()))
+    }
+
     pub(super) fn of(config: &VmConfig, context: &LaunchContext) -> Self {
-        let boot =
-            Properties::parse(config.get("boot").unwrap_or_default(), Some("legacy")).unwrap_or_default();
-        if let Some(order) = boot.get("order") {
-            return Self(order.split(';').map(|key| key.trim().to_owned()).collect());
+        if let Some(listed) = Self::listed(config) {
+            return listed;
         }
+        let boot = options_of(config, "boot", "legacy");
+        // An empty CD drive counts, since it may be loaded while the VM runs.
         let drives = |is_cdrom: bool| {
             let loaded = context
                 .disks
                 .iter()
-                .filter(move |disk| disk.image.is_some() && disk.drive.is_cdrom == is_cdrom)
+                .filter(move |disk| (is_cdrom || disk.image.is_some()) && disk.drive.is_cdrom == is_cdrom)
                 .filter(|disk| !disk.drive.volume().is_some_and(VolumeId::is_cloudinit));
             loaded.map(|disk| disk.drive.slot.to_string())
         };

@@ -5,7 +5,10 @@
 use std::collections::BTreeSet;
 
 use quorate_formats::{
-    guest::drive::{Bus, Drive, Slot},
+    guest::{
+        drive::{Bus, Drive, Slot},
+        volume::Format,
+    },
     settings::{Support, VM, Values},
     syntax::{property::Properties, text::percent_decode},
 };
@@ -83,7 +86,7 @@ fn add_device(vm: &Vm<'_>, disk: &Disk, options: &Properties, device: Options, l
     let (drive, key) = (&disk.drive, disk.drive.slot.to_string());
     let backend = disk.image.as_ref().map(|image| match drive.is_transient() {
         true => add_overlay(drive, image, line),
-        false => add_nodes(drive, image, line),
+        false => add_nodes(drive, image, vm.context.is_incoming, line),
     });
     let mut device = device.maybe("drive", backend).maybe("write-cache", write_cache(drive));
     for name in ["serial", "model", "vendor", "product", "wwn", "rerror", "werror"] {
@@ -110,20 +113,25 @@ pub(super) fn file_node(key: &str, image: &Image) -> Options {
 }
 
 /// Adds the nodes for an image's file and format, and returns the name of the upper one.
-pub(super) fn add_nodes(drive: &Drive, image: &Image, line: &mut Line) -> String {
+pub(super) fn add_nodes(drive: &Drive, image: &Image, is_incoming: bool, line: &mut Line) -> String {
     let (options, key, node) = (&drive.options, drive.slot.to_string(), drive.block_node());
     let cache = options.get("cache").unwrap_or("none");
     let is_direct = image.is_direct && matches!(cache, "none" | "directsync");
     let discards = options.get("discard") == Some("on");
-    let common = format!(
-        "discard={},cache.direct={},cache.no-flush={},read-only={}",
-        if discards { "unmap" } else { "ignore" },
-        on_off(is_direct),
-        on_off(cache == "unsafe"),
-        on_off(drive.is_read_only)
-    );
+    let common = |discards: bool| {
+        format!(
+            "discard={},cache.direct={},cache.no-flush={},read-only={}",
+            if discards { "unmap" } else { "ignore" },
+            on_off(is_direct),
+            on_off(cache == "unsafe"),
+            on_off(drive.is_read_only)
+        )
+    };
+    // A migration writes a raw image through its file's node, which must keep the holes. The upper node still filters the
+    // guest's discards.
+    let (file, common) = (common(discards || is_incoming && image.format == Format::Raw), common(discards));
     let aio = options.get("aio").filter(|aio| *aio != "native" || is_direct).unwrap_or("threads");
-    line.add(&key, "-blockdev", file_node(&key, image).set("aio", aio).raw(&common));
+    line.add(&key, "-blockdev", file_node(&key, image).set("aio", aio).raw(&file));
     let detects_zeroes = !drive.is_read_only && !is_off(options, "detect_zeroes");
     let format =
         Options::new(&format!("driver={},node-name={node},file=file-{key},{common}", image.format.name()));
@@ -152,9 +160,8 @@ fn add_overlay(drive: &Drive, image: &Image, line: &mut Line) -> String {
 /// The limits apply to the device rather than to a block node, so they do not slow backups and migrations down.
 #[must_use]
 pub fn throttle(drive: &Drive) -> Option<Value> {
-    let key = drive.slot.to_string();
-    let Values::Options { schema, .. } = VM.row(&key, "")?.values else { return None };
-    let mut limits = json!({ "bps": 0, "bps_rd": 0, "bps_wr": 0, "iops": 0, "iops_rd": 0, "iops_wr": 0 });
+    let Values::Options { schema, .. } = VM.row(&drive.slot.to_string(), "")?.values else { return None };
+    let mut limits = no_throttle(drive);
     let mut has_limit = false;
     for (name, value) in
         drive.options.iter().filter(|(name, value)| schema.support(name, value) == Support::Implemented)
@@ -172,6 +179,12 @@ pub fn throttle(drive: &Drive) -> Option<Value> {
             limits[name] = number.into();
         }
     }
-    limits["id"] = if drive.slot.bus == Bus::Virtio { format!("{key}/virtio-backend") } else { key }.into();
     has_limit.then_some(limits)
+}
+
+/// The arguments of `block_set_io_throttle` that remove a drive's limits.
+#[must_use]
+pub fn no_throttle(drive: &Drive) -> Value {
+    let id = format!("{}{}", drive.slot, if drive.slot.bus == Bus::Virtio { "/virtio-backend" } else { "" });
+    json!({ "id": id, "bps": 0, "bps_rd": 0, "bps_wr": 0, "iops": 0, "iops_rd": 0, "iops_wr": 0 })
 }

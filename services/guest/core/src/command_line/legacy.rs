@@ -50,7 +50,7 @@ pub(super) fn add(config: &VmConfig, context: &LaunchContext, machine: &str, lin
     }
     let boot = BootOrder::of(config, context);
     add_controllers(config, context, line);
-    context.disks.iter().for_each(|disk| add_drive(disk, &boot, line));
+    context.disks.iter().for_each(|disk| add_drive(disk, &boot, context.is_incoming, line));
     for nic in &context.nics {
         let key = format!("net{}", nic.number);
         let backend = match nic.bridge {
@@ -93,7 +93,7 @@ fn add_controllers(config: &VmConfig, context: &LaunchContext, line: &mut Line) 
     }
 }
 
-fn add_drive(disk: &Disk, boot: &BootOrder, line: &mut Line) {
+fn add_drive(disk: &Disk, boot: &BootOrder, is_incoming: bool, line: &mut Line) {
     let (drive, key) = (&disk.drive, disk.drive.slot.to_string());
     let Slot { bus, number } = drive.slot;
     let kind = if drive.is_cdrom { "cd" } else { "hd" };
@@ -103,7 +103,7 @@ fn add_drive(disk: &Disk, boot: &BootOrder, line: &mut Line) {
         Bus::Ide => format!("ide-{kind},bus=ide.{},unit={}", number / 2, number % 2),
         Bus::Sata => format!("ide-{kind},bus=ahci0.{number}"),
     };
-    let node = disk.image.as_ref().map(|image| drives::add_nodes(drive, image, line));
+    let node = disk.image.as_ref().map(|image| drives::add_nodes(drive, image, is_incoming, line));
     let device = Options::new(&device).set("id", &key).maybe("drive", node);
     line.device(
         &key,

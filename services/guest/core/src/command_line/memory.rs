@@ -1,8 +1,8 @@
 //! The CPU topology, the memory and its NUMA nodes.
 
-use std::ops::RangeInclusive;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
-use quorate_formats::guest::{keys::KeyError, values};
+use quorate_formats::guest::{VmConfig, keys::KeyError, values};
 
 use super::{Line, Options, Vm, memory_mib};
 
@@ -17,7 +17,30 @@ struct Node {
     binding: Option<(Vec<RangeInclusive<u32>>, String)>,
 }
 
-pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<(), KeyError> {
+/// The free pages that one pool of the host must have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HugePages {
+    /// The size of a page.
+    pub page_mib: u64,
+    /// The host's NUMA node; `None` for all of them together.
+    pub host_node: Option<u32>,
+    /// The number of pages.
+    pub count: u64,
+}
+
+/// Validates `balloon` against `memory`.
+///
+/// # Errors
+/// [`KeyError`].
+pub fn check_balloon(config: &VmConfig) -> Result<(), KeyError> {
+    let mib = memory_mib(config);
+    if config.number("balloon", 0) > mib {
+        return Err(KeyError::new("balloon", format!("it is more than the VM's memory ({mib} MiB)")));
+    }
+    Ok(())
+}
+
+pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<Vec<HugePages>, KeyError> {
     let config = vm.config;
     let (cores, sockets) = (config.number("cores", 1), config.number("sockets", config.number("smp", 1)));
     let (all, mib) = (cores * sockets, memory_mib(config));
@@ -29,13 +52,14 @@ pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<(), KeyError> {
     if online > all {
         return Err(KeyError::new("vcpus", format!("{online} is more than sockets times cores ({all})")));
     }
-    if config.number("balloon", 0) > mib {
-        return Err(KeyError::new("balloon", format!("it is more than the VM's memory ({mib} MiB)")));
-    }
+    check_balloon(config)?;
     line.add("cores", "-smp", format!("{online},sockets={sockets},cores={cores},maxcpus={all}"));
     line.add("memory", "-m", mib);
     if !vm.flag("numa", false) {
-        return Ok(());
+        return match config.get("hugepages") {
+            Some(_) => Err(KeyError::new("hugepages", "it needs 'numa: 1'")),
+            None => Ok(Vec::new()),
+        };
     }
     let mut nodes = configured_nodes(vm, mib)?;
     if nodes.is_empty() {
@@ -44,8 +68,39 @@ pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<(), KeyError> {
         }
         nodes = (0..sockets).map(|socket| node_of_socket(socket, sockets, cores, mib)).collect();
     }
-    nodes.iter().enumerate().for_each(|(index, node)| add_node(index, node, line));
-    Ok(())
+    let page_mib = page_mib(vm, &nodes)?;
+    nodes.iter().enumerate().for_each(|(index, node)| add_node(index, node, page_mib, line));
+    Ok(page_mib.map(|page_mib| huge_pages(&nodes, page_mib)).unwrap_or_default())
+}
+
+/// The size of the VM's huge pages, if it has any.
+fn page_mib(vm: &Vm<'_>, nodes: &[Node]) -> Result<Option<u64>, KeyError> {
+    let fits = |page: u64| nodes.iter().all(|node| node.mib.is_multiple_of(page));
+    let page = match vm.config.get("hugepages") {
+        None => return Ok(None),
+        Some("1024") => 1024,
+        Some("any") if vm.context.host.has_gigantic_pages && fits(1024) => 1024,
+        Some(_) => 2,
+    };
+    if fits(page) {
+        return Ok(Some(page));
+    }
+    Err(KeyError::new("hugepages", format!("the memory of each NUMA node must be a multiple of {page} MiB")))
+}
+
+/// The pages on each host node, shared evenly among those that a node is bound to, and then the total.
+fn huge_pages(nodes: &[Node], page_mib: u64) -> Vec<HugePages> {
+    let mut bound: BTreeMap<u32, u64> = BTreeMap::new();
+    for node in nodes {
+        let hosts: Vec<u32> =
+            node.binding.iter().flat_map(|(hosts, _)| hosts.iter().cloned().flatten()).collect();
+        for host in &hosts {
+            *bound.entry(*host).or_default() += (node.mib / page_mib).div_ceil(hosts.len() as u64);
+        }
+    }
+    let total = nodes.iter().map(|node| node.mib / page_mib).sum();
+    let pools = bound.into_iter().map(|(host, count)| (Some(host), count)).chain([(None, total)]);
+    pools.map(|(host_node, count)| HugePages { page_mib, host_node, count }).collect()
 }
 
 fn node_of_socket(socket: u64, sockets: u64, cores: u64, mib: u64) -> Node {
@@ -80,14 +135,20 @@ fn configured_nodes(vm: &Vm<'_>, total: u64) -> Result<Vec<Node>, KeyError> {
     }
 }
 
-fn add_node(index: usize, node: &Node, line: &mut Line) {
+fn add_node(index: usize, node: &Node, page_mib: Option<u64>, line: &mut Line) {
     let with_ranges = |options: Options, name: &str, ranges: &[RangeInclusive<u32>]| {
         ranges
             .iter()
             .fold(options, |options, range| options.set(name, format!("{}-{}", range.start(), range.end())))
     };
     let id = format!("ram-node{index}");
-    let mut backend = Options::new("memory-backend-ram").set("id", &id).set("size", format!("{}M", node.mib));
+    let backend = match page_mib {
+        Some(mib) => {
+            Options::new(&format!("memory-backend-memfd,hugetlb=on,hugetlbsize={mib}M,share=on,prealloc=on"))
+        }
+        None => Options::new("memory-backend-ram"),
+    };
+    let mut backend = backend.set("id", &id).set("size", format!("{}M", node.mib));
     if let Some((hosts, policy)) = &node.binding {
         backend = with_ranges(backend, "host-nodes", hosts).set("policy", policy);
     }

@@ -11,6 +11,7 @@
 //! | `cpu.rs`, `memory.rs` | CPU model and flags; topology and NUMA |
 //! | `drives.rs`, `nics.rs`, `boot.rs` | drives, NICs and the boot order |
 //! | `firmware.rs`, `devices.rs`, `passthrough.rs` | OVMF and TPM; display and small devices; devices of the host |
+//! | `parts.rs` | the objects of one drive or NIC, for hot plug |
 //! | `legacy.rs` | the hardware of release 0.1.0 |
 
 mod boot;
@@ -23,6 +24,7 @@ mod line;
 pub mod machine;
 mod memory;
 mod nics;
+pub mod parts;
 mod passthrough;
 mod pci;
 mod running;
@@ -49,7 +51,12 @@ use quorate_formats::{
 use quorate_types::Vmid;
 
 use self::{boot::BootOrder, line::Options, machine::Machine};
-pub use self::{drives::throttle, line::Line, running::Running};
+pub use self::{
+    drives::{no_throttle, throttle},
+    line::Line,
+    memory::{HugePages, check_balloon},
+    running::Running,
+};
 
 /// Memory of a VM without `memory`, in MiB.
 pub const MEMORY_DEFAULT: u64 = 512;
@@ -84,6 +91,8 @@ pub struct Host {
     pub kvm_flag: Option<&'static str>,
     /// `/dev/vhost-net` exists.
     pub has_vhost: bool,
+    /// It has huge pages of 1 GiB.
+    pub has_gigantic_pages: bool,
     /// The MTU of each of the VM's bridges.
     pub bridge_mtus: BTreeMap<String, u32>,
     /// The addresses of the PCI functions that each `hostpciN` key passes through.
@@ -123,6 +132,8 @@ pub struct Launch {
     pub line: Line,
     /// The hardware that they describe; `None` for that of release 0.1.0.
     pub running: Option<Running>,
+    /// The huge pages that QEMU takes at its start.
+    pub huge_pages: Vec<HugePages>,
 }
 
 /// The memory of a VM, in MiB.
@@ -154,19 +165,22 @@ pub fn build(config: &VmConfig, context: &LaunchContext) -> Result<Launch, KeyEr
     // Each socket serves one client. The second stays free for commands that must get through while the first is blocked.
     line.add("", "-qmp", files.mark());
     line.add("", "-qmp", socket_option(&files.oob()));
-    let running = match context.resumed.as_ref().filter(|resumed| resumed.is_legacy()) {
+    let (running, huge_pages) = match context.resumed.as_ref().filter(|resumed| resumed.is_legacy()) {
         Some(resumed) => {
             legacy::add(config, context, &resumed.machine, &mut line);
-            None
+            (None, Vec::new())
         }
-        None => Some(add_hardware(&settings::implemented(config), context, &mut line)?),
+        None => {
+            let (running, huge_pages) = add_hardware(&settings::implemented(config), context, &mut line)?;
+            (Some(running), huge_pages)
+        }
     };
     if context.is_incoming {
         line.add("", "-incoming", "defer");
     }
     let extra = words(config.get("args").unwrap_or_default());
     line.extend("args", extra.map_err(|_| KeyError::new("args", "a quote is not closed"))?);
-    Ok(Launch { line, running })
+    Ok(Launch { line, running, huge_pages })
 }
 
 /// What every part of the command line reads.
@@ -215,7 +229,11 @@ impl Vm<'_> {
     }
 }
 
-fn add_hardware(config: &VmConfig, context: &LaunchContext, line: &mut Line) -> Result<Running, KeyError> {
+fn add_hardware(
+    config: &VmConfig,
+    context: &LaunchContext,
+    line: &mut Line,
+) -> Result<(Running, Vec<HugePages>), KeyError> {
     let vm =
         &Vm { config, context, machine: Machine::of(config, context)?, boot: BootOrder::of(config, context) };
     machine::add(vm, line)?;
@@ -225,13 +243,13 @@ fn add_hardware(config: &VmConfig, context: &LaunchContext, line: &mut Line) -> 
         None => cpu::option(vm)?,
     };
     line.add("cpu", "-cpu", &cpu);
-    memory::add(vm, line)?;
+    let huge_pages = memory::add(vm, line)?;
     pci::add_buses(vm, line);
     devices::add(vm, line);
     passthrough::add(vm, line)?;
     drives::add(vm, line);
     let host_mtus = nics::add(vm, line)?;
-    Ok(Running { machine: vm.machine.to_string(), cpu: Some(cpu), host_mtus })
+    Ok((Running { machine: vm.machine.to_string(), cpu: Some(cpu), host_mtus }, huge_pages))
 }
 
 /// Whether a boolean option is set and true.

@@ -34,6 +34,7 @@ fn context(config: &VmConfig) -> LaunchContext {
             qemu_version: (10, 0),
             kvm_flag: Some("vmx"),
             has_vhost: true,
+            has_gigantic_pages: true,
             bridge_mtus: [("jumbo".to_owned(), 9000)].into(),
             pci_functions: (0..16).map(|index| (format!("hostpci{index}"), functions(index))).collect(),
             cpu_models: "cpu-model: a\n\treported-model EPYC\n\tflags +avx;+pcid\n\thidden 1\n\ncpu-model: b\n\tflags avx\n".into(),
@@ -239,6 +240,8 @@ fn contradictory_settings_are_an_error_that_names_the_key() {
         "usb0: usb3=1",
         "smbios1: base64=1,serial=?",
         "args: 'a",
+        "hugepages: 2",
+        "hugepages: 1024\nnuma: 1",
     ] {
         assert_eq!(launch(text).unwrap_err().key, text.split(':').next().unwrap(), "{text}");
     }
@@ -296,6 +299,39 @@ fn a_vm_of_the_first_release_keeps_its_devices_in_their_order() {
         ]
     );
     assert_eq!(launch.running, None);
+}
+
+#[test]
+fn huge_pages_are_counted_for_each_bound_host_node_and_in_total() {
+    let pages = |text: &str| -> Vec<_> {
+        let all = launch(&format!("numa: 1\n{text}")).unwrap().huge_pages;
+        all.iter().map(|pages| (pages.page_mib, pages.host_node, pages.count)).collect()
+    };
+    assert_eq!(pages("hugepages: any\nmemory: 2048\nsockets: 2"), [(1024, None, 2)]);
+    assert_eq!(pages("hugepages: any\nmemory: 1024\nsockets: 2"), [(2, None, 512)]);
+    let bound =
+        "hugepages: 2\ncores: 2\nnuma0: cpus=0,memory=12,hostnodes=1-2,policy=bind\nnuma1: cpus=1,memory=500";
+    assert_eq!(pages(bound), [(2, Some(1), 3), (2, Some(2), 3), (2, None, 256)]);
+    assert_eq!(pages(""), []);
+}
+
+#[test]
+fn a_hot_plugged_drive_brings_its_controller_only_if_no_other_drive_has_it() {
+    let ids = |text: &str, key: &str| {
+        let config = parse(&format!("{key}: local:100/a.raw,iothread=1\n{text}"));
+        let ids = |all: Vec<parts::Part>| all.into_iter().map(|part| part.id).collect::<Vec<_>>().join(" ");
+        let added = parts::addition(&config, &context(&config), key).unwrap().map(|added| ids(added.parts));
+        assert_eq!(parts::removal(&config, &context(&config), key).map(ids), added, "{text}");
+        added.unwrap_or_default()
+    };
+    assert_eq!(ids("", "scsi0"), "scsihw0 file-scsi0 drive-scsi0 scsi0");
+    assert_eq!(ids("scsi1: local:100/b.raw\nnet0: virtio", "scsi0"), "file-scsi0 drive-scsi0 scsi0");
+    assert_eq!(
+        ids("scsi1: local:100/b.raw\nscsihw: virtio-scsi-single", "scsi0"),
+        "iothread-scsi0 virtioscsi0 file-scsi0 drive-scsi0 scsi0"
+    );
+    assert_eq!(ids("", "scsi14"), "", "it needs a new bridge");
+    assert_eq!(ids("virtio0: local:100/a.raw,snapshot=1", "virtio0"), "");
 }
 
 #[test]

@@ -1,0 +1,126 @@
+//! `hookscript`: an executable snippet that is called with the VMID and the phase around a guest's start and stop.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::PermissionsExt as _,
+    path::PathBuf,
+    process::Stdio,
+    time::Duration,
+};
+
+use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
+use quorate_formats::guest::{VmConfig, keys::KeyError};
+use quorate_types::Vmid;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::{process::Command, sync::OwnedMutexGuard};
+
+use crate::{error::Error, guests::Guests};
+
+/// The key.
+pub(crate) const KEY: &str = "hookscript";
+/// A script that runs longer is killed, with its children.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// When the script is called.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// Before anything of the guest is set up. A failure aborts the start.
+    PreStart,
+    /// After its process has started.
+    PostStart,
+    /// Before a requested shutdown or stop.
+    PreStop,
+    /// After its process has exited, unless it was migrated.
+    PostStop,
+}
+
+impl Phase {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::PreStart => "pre-start",
+            Self::PostStart => "post-start",
+            Self::PreStop => "pre-stop",
+            Self::PostStop => "post-stop",
+        }
+    }
+}
+
+impl Guests {
+    /// Runs a guest's script, if it has one. Only [`Phase::PreStart`] can fail; other failures go to the cluster log.
+    pub(crate) async fn run_hook(&self, vmid: Vmid, config: &VmConfig, phase: Phase) -> Result<(), Error> {
+        if config.get(KEY).is_none() {
+            return Ok(());
+        }
+        self.run_hook_in_turn(vmid, config, phase, self.lock_hooks(vmid).await).await
+    }
+
+    /// Like [`Self::run_hook`], for a caller that has taken the script's turn earlier.
+    pub(crate) async fn run_hook_in_turn(
+        &self,
+        vmid: Vmid,
+        config: &VmConfig,
+        phase: Phase,
+        _turn: OwnedMutexGuard<()>,
+    ) -> Result<(), Error> {
+        let Some(script) = config.get(KEY) else { return Ok(()) };
+        let Err(reason) = self.run_script(vmid, script, phase).await else { return Ok(()) };
+        let reason = format!("{} failed: {reason}", phase.name());
+        if phase == Phase::PreStart {
+            return Err(Error::host_lacks(vmid, KEY)(reason));
+        }
+        tracing::warn!(vmid = vmid.get(), "{KEY}: {reason}");
+        self.cluster_log(Priority::Warning, format!("guest {vmid}: {KEY}: {reason}")).await;
+        Ok(())
+    }
+
+    /// The configuration of a running VM, if it has a script. One that release 0.1.0 started has none until its next start.
+    pub(crate) async fn config_with_hook(&self, vmid: Vmid) -> Option<VmConfig> {
+        self.vm(vmid)?.hardware()?;
+        Some(self.load_config(vmid).await.ok()?.config).filter(|config| config.get(KEY).is_some())
+    }
+
+    /// Runs [`Phase::PreStop`] for a running VM.
+    pub(crate) async fn announce_stop(&self, vmid: Vmid) {
+        if let Some(config) = self.config_with_hook(vmid).await {
+            let _ = self.run_hook(vmid, &config, Phase::PreStop).await;
+        }
+    }
+
+    /// The path of an executable snippet.
+    pub(crate) async fn script_path(&self, script: &str) -> Result<PathBuf, KeyError> {
+        let path = self.snippet_path(script).await.map_err(|error| KeyError::new(KEY, chain(&error)))?;
+        if fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o111 != 0) {
+            return Ok(path);
+        }
+        Err(KeyError::new(KEY, format!("'{script}' is not executable; run chmod +x {}", path.display())))
+    }
+
+    async fn run_script(&self, vmid: Vmid, script: &str, phase: Phase) -> Result<(), String> {
+        let path = self.script_path(script).await.map_err(|error| error.reason)?;
+        // A file, since a daemon that the script starts would keep a pipe open. A start empties the guest's own directory.
+        let log = self.run_dir().join(format!("{vmid}-{}.log", phase.name()));
+        let spawn = || {
+            fs::create_dir_all(self.run_dir())?;
+            let output = File::create(&log)?;
+            let mut command = Command::new(&path);
+            command.arg(vmid.to_string()).arg(phase.name()).current_dir("/").process_group(0);
+            command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).kill_on_drop(true).spawn()
+        };
+        let mut child = spawn().map_err(|error| format!("cannot run {}: {error}", path.display()))?;
+        let outcome = match tokio::time::timeout(TIMEOUT, child.wait()).await {
+            Ok(Ok(status)) if status.success() => return Ok(()),
+            Ok(Ok(status)) => status.to_string(),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => {
+                if let Some(group) = child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+                    let _ = kill_process_group(group, Signal::KILL);
+                }
+                format!("killed after {} s", TIMEOUT.as_secs())
+            }
+        };
+        let output = crate::qemu::vm::tail(&log);
+        let last: String = output.lines().last().unwrap_or("no output").chars().take(300).collect();
+        Err(format!("{outcome}: {last} ({})", log.display()))
+    }
+}
