@@ -179,6 +179,7 @@ async fn a_setting_that_cannot_be_met_is_one_error_with_its_key_and_leaves_nothi
     run_ok(node, "ip", &["link", "add", "vmbr0", "up", "type", "bridge"]).await;
     create(node, "100", &["--net0", "virtio,bridge=vmbr0"]).await;
     let clean = done(node, &["config", "100"]).await;
+    fs::write(node.root().as_path().join("var/lib/vz/images/100/damaged.qcow2"), [7; 512]).expect("written");
     let links = run_ok(node, "ip", &["-brief", "link"]).await.lines().count();
     for (key, value, cause) in [
         ("net1", "virtio,bridge=vmbr9", "does not exist"),
@@ -188,6 +189,11 @@ async fn a_setting_that_cannot_be_met_is_one_error_with_its_key_and_leaves_nothi
         ("usb0", "host=999-9", "no USB device"),
         ("scsi0", "/nonexistent/disk", "cannot access"),
         ("virtio0", "local:100/vm-100-disk-0.raw,mbps=1,mbps_rd=1", "invalid limits"),
+        ("scsi0", "local:100/missing.raw", "does not exist"),
+        ("scsi0", "local:100/damaged.qcow2", "damaged.qcow2"),
+        ("tpmstate0", "local:100/missing.raw", "does not exist"),
+        ("hookscript", "local:snippets/missing", "pre-start"),
+        ("hugepages", "2", "numa"),
         ("sata0", "none", ""),
         ("ide0", "none,media=cdrom,wwn=0x0000000000000001,unknown=1", "unknown option"),
         ("cpu", "Pentium9", "CPU model"),
@@ -225,7 +231,7 @@ async fn a_cpu_limit_is_a_cgroup_that_ends_with_the_vm() {
     done(node, &["start", "100"]).await;
     assert_eq!(status(node, "100").await, "paused");
     let process = pid(node, "100").await;
-    let name = format!("quorate.vm.100.{process}");
+    let name = format!("quorate.vms/100.{process}");
     assert!(fs::read_to_string(format!("/proc/{process}/cgroup")).expect("it runs").contains(&name));
     let files =
         [format!("/sys/fs/cgroup/{name}/cpu.max"), format!("/sys/fs/cgroup/cpu/{name}/cpu.cfs_quota_us")];

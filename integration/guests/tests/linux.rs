@@ -121,6 +121,18 @@ async fn debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
         assert_eq!(agent.sh(&format!("cat {log}")).await, numbers.join("\n"), "{log}");
     }
 
+    // Hot plug. The NIC has neither a carrier nor a route out of this machine.
+    qm_line(third, "set 100 --virtio2 local:0.001,serial=hot --net0 virtio,link_down=1").await;
+    agent.sh("until [ -e /sys/block/vdc/serial ] && [ -e /sys/bus/pci/devices/0000:00:12.0/virtio*/net ]; do sleep 1; done").await;
+    assert_eq!(agent.sh("cat /sys/block/vdc/serial").await, "hot");
+    qm_line(third, "set 100 --delete virtio2,net0").await;
+    wait::until("the guest has released both", async || match qm_line(third, "pending 100").await {
+        lines if lines.contains("\ndel ") => Err(lines),
+        _ => Ok(()),
+    })
+    .await;
+    assert_eq!(agent.sh("ls /sys/block | grep vd").await, "vda\nvdb");
+
     // Without acpid, only the agent can shut the guest down.
     agent.sh("systemctl stop acpid").await;
     drop(agent);

@@ -11,6 +11,7 @@ mod ha;
 mod ha_files;
 mod ha_lease;
 mod hardware;
+mod hot_plug;
 mod image_locks;
 mod life_cycle;
 mod linux;

@@ -48,13 +48,15 @@ async fn a_rejected_setting_blocks_set_and_start_and_an_ignored_one_warns() {
         assert_eq!(done(node, &["config", "100"]).await, clean);
     }
 
-    let hardware = "set 100 --hugepages 2 --memory current=24 --net0 e1000,link_down=1 --boot order=virtio0;net0 \
+    let hardware = "set 100 --vmstatestorage a --memory current=24 --net0 e1000,link_down=1 --boot order=virtio0;net0 \
                     --scsi0 local:0.01,cache=writethrough --ide0 local:0.01,cache=directsync";
     let set = qm(node, &hardware.split_whitespace().collect::<Vec<_>>()).await;
     let start = qm(node, &["start", "100"]).await;
     for said in [set, start] {
         assert!(
-            said.ok && said.err.starts_with("warning: hugepages: ignored") && said.err.lines().count() == 1,
+            said.ok
+                && said.err.starts_with("warning: vmstatestorage: ignored")
+                && said.err.lines().count() == 1,
             "{said:?}"
         );
     }
@@ -66,7 +68,7 @@ async fn a_rejected_setting_blocks_set_and_start_and_an_ignored_one_warns() {
         assert!(described.is_some_and(|lines| lines.contains("writethrough")), "{block}");
     }
     assert!(!has_carrier(node).await);
-    logged(node, "guest 100 has settings without effect: hugepages").await;
+    logged(node, "guest 100 has settings without effect: vmstatestorage").await;
     done(node, &["stop", "100"]).await;
     done(node, &["set", "100", "--net0", "e1000"]).await;
     done(node, &["start", "100"]).await;

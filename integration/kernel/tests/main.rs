@@ -8,4 +8,5 @@ mod nfs;
 mod nfs_failover;
 mod tap;
 mod vlan;
+mod vms;
 mod watchdog;
