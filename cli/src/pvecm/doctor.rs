@@ -1,6 +1,7 @@
 //! `pvecm doctor`: what is wrong with the cluster, and what to do about it.
 
 mod bundle;
+pub(super) mod proxmox;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -26,14 +27,21 @@ const PATIENCE: Duration = Duration::from_secs(20);
 ///
 /// Read-only and safe to run at any time, even without quorum. Each finding has a stable code, a cause and a remedy. The exit
 /// status is 0 without findings and 2 otherwise. Warnings, such as ignored settings, do not affect it.
+///
+/// With PATH, check instead which guests of a Proxmox VE cluster will run here, and which key or storage stops the others. That
+/// needs no cluster and no daemon. The exit status is 0 if all will run and 2 otherwise.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   pvecm doctor
   pvecm doctor -o json
+  pvecm doctor /root/config.db            the guests of a Proxmox VE cluster
   pvecm doctor --conf /etc/pve/corosync.conf.new   validate this file on all nodes
   pvecm doctor --bundle /tmp/lab.tar      support bundle: findings, configuration, logs")]
 pub(crate) struct Args {
+    /// /etc/pve of a Proxmox VE node, a copy of it, or its /var/lib/pve-cluster/config.db
+    #[arg(value_name = "PATH", conflicts_with_all = ["conf", "bundle"])]
+    pub(super) proxmox: Option<PathBuf>,
     /// Validate this corosync.conf on all nodes instead of the active one, without applying it
     #[arg(long, value_name = "FILE")]
     conf: Option<PathBuf>,

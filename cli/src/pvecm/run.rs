@@ -87,6 +87,7 @@ fn run(cli: Cli) -> Result<Exit, Error> {
         Command::Man(args) => man::run(&args, &mut out),
         Command::Help(args) => help::run(&args, &mut out),
         Command::Netcheck(args) => netcheck::run(&args, &mut out),
+        Command::Doctor(doctor::Args { proxmox: Some(path), .. }) => doctor::proxmox::run(&path, &mut out),
         command => client::block_on(&cli.global, name(&command), async |client| {
             call(command, client, &mut out).await
         }),

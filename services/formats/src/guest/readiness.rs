@@ -1,0 +1,315 @@
+//! Whether a guest of Proxmox VE would start here, as far as the files of `/etc/pve` show.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_types::GuestKind;
+
+use crate::{
+    firewall::{
+        self,
+        file::{File, Kind},
+    },
+    guest::{
+        VmConfig, cloud_init,
+        drive::Slot,
+        keys, network,
+        references::{self, Reference, Target},
+        settings,
+        state_disk::{EFI, TPM},
+        values::MachineType,
+        volume::{self, Format},
+    },
+    paths::{GuestPath, STORAGE_CFG},
+    settings::{CPU_MODELS, Finding, STORAGE, Support, excerpt},
+    storage::{Storage, StorageConfig},
+    syntax::{property, section},
+};
+
+/// The SDN networks, which NICs name as their bridge.
+const VNETS: &str = "sdn/vnets.cfg";
+
+/// The verdict on one guest.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Readiness {
+    /// Its `name` or `hostname`.
+    pub name: Option<String>,
+    /// It is a template, which is cloned and never started.
+    pub is_template: bool,
+    /// Rejections, which prevent a start, and then warnings.
+    pub findings: Vec<Finding>,
+    /// What its node must provide, such as `bridge vmbr0`.
+    pub needs: BTreeSet<String>,
+}
+
+impl Readiness {
+    /// Whether nothing in the files prevents a start.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        !self.findings.iter().any(Finding::is_rejected)
+    }
+}
+
+/// Whether [`Cluster`] reads a file.
+#[must_use]
+pub fn is_input(path: &str) -> bool {
+    GuestPath::parse(path).is_some()
+        || [STORAGE_CFG, CPU_MODELS.path, VNETS].contains(&path)
+        || path.starts_with("firewall/")
+}
+
+/// The files of a cluster, by their path below `/etc/pve`.
+#[derive(Debug)]
+pub struct Cluster<'a> {
+    files: &'a BTreeMap<String, Vec<u8>>,
+    storages: Result<StorageConfig, String>,
+    vnets: BTreeSet<String>,
+}
+
+impl<'a> Cluster<'a> {
+    /// Parses the files that all guests share.
+    #[must_use]
+    pub fn new(files: &'a BTreeMap<String, Vec<u8>>) -> Self {
+        let content = |path: &str| files.get(path).map_or(&[][..], Vec::as_slice);
+        let storages = StorageConfig::parse(content(STORAGE_CFG)).map_err(|error| error.to_string());
+        let vnets = section::parse(&String::from_utf8_lossy(content(VNETS))).unwrap_or_default();
+        Self { files, storages, vnets: vnets.iter().map(|vnet| vnet.name.clone()).collect() }
+    }
+
+    /// Every guest with its verdict, by VMID.
+    #[must_use]
+    pub fn guests(&self) -> Vec<(GuestPath<'a>, Readiness)> {
+        let found = self.files.iter().filter_map(|(path, content)| Some((GuestPath::parse(path)?, content)));
+        let mut guests: Vec<_> = found.map(|(guest, content)| (guest, self.assess(guest, content))).collect();
+        guests.sort_by_key(|(guest, _)| guest.vmid);
+        guests
+    }
+
+    fn text(&self, path: &str) -> String {
+        self.files.get(path).map(|content| String::from_utf8_lossy(content).into_owned()).unwrap_or_default()
+    }
+
+    fn assess(&self, guest: GuestPath<'_>, content: &[u8]) -> Readiness {
+        let mut config = match VmConfig::parse(content) {
+            Ok(config) => config,
+            Err(error) => {
+                return Readiness { findings: vec![rejected("file", error)], ..Readiness::default() };
+            }
+        };
+        let mut findings = settings::of_next_start(guest.kind, &config);
+        config.apply_pending();
+        let mut needs = BTreeSet::new();
+        findings.extend(
+            references::all(&config).iter().filter_map(|one| self.check_volume(guest, one, &mut needs)),
+        );
+        findings.extend(config.lock().map(|lock| {
+            rejected(
+                "lock",
+                format!("the guest is locked ({}); let that task finish, or unlock it", excerpt(lock)),
+            )
+        }));
+        if guest.kind == GuestKind::Vm {
+            findings.extend(self.check_cpu_model(&config));
+            findings.extend(self.check_snippets(guest, &config, &mut needs));
+            needs.extend(programs(&config));
+        } else {
+            needs.insert("package lxc".to_owned());
+        }
+        let invalid = invalid_values(guest.kind, &config, &findings);
+        findings.extend(invalid);
+        findings.extend(self.check_networks(guest, &config, &mut needs));
+        Readiness {
+            name: config.get("name").or(config.get("hostname")).map(str::to_owned),
+            is_template: config.flag("template"),
+            findings: Finding::collect(findings),
+            needs,
+        }
+    }
+
+    /// A storage that the guest's node can use, or why it cannot.
+    fn storage(
+        &self,
+        guest: GuestPath<'_>,
+        name: &str,
+        needs: &mut BTreeSet<String>,
+    ) -> Result<&Storage, String> {
+        let all = self.storages.as_ref().map_err(|error| format!("storage.cfg cannot be read: {error}"))?;
+        let storage =
+            all.get(name).ok_or_else(|| format!("storage '{}' is not in storage.cfg", excerpt(name)))?;
+        if !STORAGE.implements(&storage.kind) {
+            let kind = excerpt(&storage.kind);
+            return Err(format!(
+                "storage '{name}' has the unsupported type {kind}; move the volume to a directory or share"
+            ));
+        }
+        if !storage.is_for(guest.node) {
+            return Err(format!("storage '{name}' is disabled, or not enabled for node '{}'", guest.node));
+        }
+        if !matches!(storage.kind.as_str(), "dir" | "btrfs") {
+            let path = storage.path().map_or_else(|| format!("/mnt/pve/{name}"), str::to_owned);
+            needs.insert(format!("storage {name} mounted at {path}"));
+        } else if storage.path().is_none() {
+            return Err(format!("storage '{name}' has no path"));
+        }
+        Ok(storage)
+    }
+
+    /// Only a volume that the guest would open prevents its start.
+    fn check_volume(
+        &self,
+        guest: GuestPath<'_>,
+        reference: &Reference,
+        needs: &mut BTreeSet<String>,
+    ) -> Option<Finding> {
+        let Some(name) = reference.storage() else {
+            if reference.is_attached() && reference.text.starts_with('/') {
+                needs.insert(format!("path {}", reference.text));
+            }
+            return None;
+        };
+        let volume = excerpt(&reference.text);
+        let is_raw = reference.volume().is_some_and(|volume| volume.format() == Format::Raw);
+        let cause = match self.storage(guest, name, needs) {
+            Err(cause) => cause,
+            Ok(_) if reference.target == Target::Unsupported => {
+                format!("'{volume}' is not a raw or qcow2 image; convert it")
+            }
+            Ok(storage) if storage.kind == "btrfs" && is_raw => {
+                format!(
+                    "storage '{name}' keeps '{volume}' in a btrfs subvolume; move it to a directory or share"
+                )
+            }
+            Ok(_) => return None,
+        };
+        Some(if reference.is_attached() {
+            rejected(&reference.key, cause)
+        } else {
+            Finding::new(&reference.label(), Support::Ignored, format!("this volume cannot be used: {cause}"))
+        })
+    }
+
+    fn check_snippets(
+        &self,
+        guest: GuestPath<'_>,
+        config: &VmConfig,
+        needs: &mut BTreeSet<String>,
+    ) -> Vec<Finding> {
+        let has_drive = cloud_init::lines(config).next().is_some();
+        let mut found = Vec::new();
+        for key in ["hookscript"].into_iter().chain(has_drive.then_some("cicustom")) {
+            for part in property::parts(config.get(key).unwrap_or_default()) {
+                let Some((name, _)) = volume::snippet(part.value) else { continue };
+                match self.storage(guest, name, needs) {
+                    Ok(storage) if storage.content().contains(&"snippets") => {
+                        needs.insert(format!("snippet {}", part.value));
+                    }
+                    Ok(_) => {
+                        found.push(rejected(key, format!("the content of storage '{name}' lacks 'snippets'")))
+                    }
+                    Err(cause) => found.push(rejected(key, cause)),
+                }
+            }
+        }
+        found
+    }
+
+    fn check_cpu_model(&self, config: &VmConfig) -> Option<Finding> {
+        let name = default_option(config, "cpu", "cputype")?.strip_prefix("custom-")?;
+        let cause = match section::parse(&self.text(CPU_MODELS.path)) {
+            Err(error) => error.to_string(),
+            Ok(models) => {
+                match models.iter().rfind(|model| model.kind == "cpu-model" && model.name == name) {
+                    None => format!("there is no section 'cpu-model: {}'", excerpt(name)),
+                    Some(model) => {
+                        let found = CPU_MODELS.check(&model.kind, name, model.entries());
+                        found.into_iter().find(Finding::is_rejected)?.to_string()
+                    }
+                }
+            }
+        };
+        Some(rejected("cpu", format!("{}: {cause}", CPU_MODELS.path)))
+    }
+
+    /// The guest's bridges, and its firewall file.
+    fn check_networks(
+        &self,
+        guest: GuestPath<'_>,
+        config: &VmConfig,
+        needs: &mut BTreeSet<String>,
+    ) -> Vec<Finding> {
+        let path = format!("firewall/{}.fw", guest.vmid);
+        let rules = self.text(&path);
+        let has_firewall =
+            !rules.is_empty() && firewall::is_guest_enabled(&self.text(firewall::CLUSTER_FILE), &rules);
+        let mut found = Vec::new();
+        for (key, value) in config.values().filter(|(key, _)| network::number_of(key).is_some()) {
+            let is_filtered =
+                has_firewall && property::find(value, "firewall").and_then(property::boolean) == Some(true);
+            needs.extend(is_filtered.then(|| "package nftables".to_owned()));
+            match property::find(value, "bridge") {
+                Some(bridge) if self.vnets.contains(bridge) => found.push(rejected(
+                    key,
+                    format!(
+                        "'{}' is an SDN VNet, and none is created here; use a Linux bridge",
+                        excerpt(bridge)
+                    ),
+                )),
+                Some(bridge) => drop(needs.insert(format!("bridge {bridge}"))),
+                None if is_filtered => found.push(rejected(key, "'firewall=1' needs a bridge")),
+                None => {}
+            }
+        }
+        if has_firewall {
+            let problems = File::parse(Kind::Guest, &path, &rules).problems.list();
+            found.extend(
+                problems
+                    .iter()
+                    .map(|problem| Finding::new("firewall", Support::Ignored, problem.to_string())),
+            );
+        }
+        found
+    }
+}
+
+fn rejected(key: &str, reason: impl std::fmt::Display) -> Finding {
+    Finding::new(key, Support::Rejected, reason.to_string())
+}
+
+/// The option of a property string that may be given without its name.
+fn default_option<'a>(config: &'a VmConfig, key: &str, option: &str) -> Option<&'a str> {
+    property::parts(config.get(key)?)
+        .find(|part| part.key.is_none_or(|name| name == option))
+        .map(|part| part.value)
+}
+
+/// The devices and CPU counts of a VM that a start could not parse, other than the keys that are rejected already.
+fn invalid_values(kind: GuestKind, config: &VmConfig, known: &[Finding]) -> Vec<Finding> {
+    let is_parsed = |key: &str| {
+        Slot::of(key).is_some()
+            || network::number_of(key).is_some()
+            || matches!(key, EFI | TPM | "cores" | "sockets")
+    };
+    let is_known = |key: &str| known.iter().any(|one| one.is_rejected() && one.key == key);
+    let values = config.values().filter(|(key, _)| kind == GuestKind::Vm && is_parsed(key) && !is_known(key));
+    let errors = values.filter_map(|(key, value)| keys::check_value(key, value).err());
+    errors.map(|error| rejected(&error.key, error.reason)).collect()
+}
+
+/// The programs and devices that a VM's settings need of its node.
+fn programs(config: &VmConfig) -> Vec<String> {
+    let packages = [
+        (config.get("bios") == Some("ovmf"), "package ovmf"),
+        (config.get(TPM).is_some(), "packages swtpm and swtpm-tools"),
+        (cloud_init::lines(config).next().is_some(), "package genisoimage"),
+    ];
+    let packages = packages.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.to_owned());
+    let version = default_option(config, "machine", "type")
+        .and_then(MachineType::parse)
+        .and_then(|machine| machine.version);
+    let devices = config.values().filter(|(key, _)| keys::is_passthrough(key));
+    let devices = devices
+        .filter_map(|(key, _)| Some(format!("device {} ({key})", default_option(config, key, "host")?)));
+    packages
+        .chain(version.map(|(major, minor)| format!("QEMU {major}.{minor} or later")))
+        .chain(devices)
+        .collect()
+}
