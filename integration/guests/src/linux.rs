@@ -47,6 +47,12 @@ impl Image {
         Some(Self(String::from_utf8_lossy(&output.stdout).trim_end().into()))
     }
 
+    /// The qcow2 file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
     /// Creates a copy-on-write instance of 1 GiB, the volume `VMID/vm-VMID-disk-0.qcow2`, in a storage's directory.
     pub async fn instantiate(&self, storage: &Path, vmid: &str) {
         let disk = storage.join(format!("images/{vmid}/vm-{vmid}-disk-0.qcow2"));
@@ -60,21 +66,6 @@ impl Image {
         let mut create = Command::new("qemu-img");
         run(create.args(["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", &backing]).arg(disk)).await;
     }
-}
-
-/// Writes a `NoCloud` seed, an ISO image for the guest's CD drive.
-pub async fn write_seed(iso: &Path, meta_data: &str, user_data: &str) {
-    let files = tempfile::tempdir().expect("TMPDIR is writable");
-    for (name, text) in [("meta-data", meta_data), ("user-data", user_data)] {
-        fs::write(files.path().join(name), text).expect("TMPDIR is writable");
-    }
-    create_parent(iso);
-    let mut create = Command::new("genisoimage");
-    run(create
-        .args(["-quiet", "-volid", "cidata", "-joliet", "-rock", "-output"])
-        .arg(iso)
-        .arg(files.path()))
-    .await;
 }
 
 /// Waits until cloud-init has finished, and returns the name of its data source.

@@ -17,7 +17,7 @@ use nix::{
 use playground::Node;
 use serde_json::json;
 
-fn has_firmware() -> bool {
+pub(crate) fn has_firmware() -> bool {
     let found = Path::new("/usr/share/OVMF/OVMF_CODE_4M.fd").exists()
         && ["swtpm", "swtpm_setup"]
             .iter()

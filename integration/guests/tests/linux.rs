@@ -18,13 +18,13 @@ dir: local
 
 dir: shared
 \tpath /mnt/shared
-\tcontent images,iso
+\tcontent images,snippets
 \tshared 1
 ";
 
-const META_DATA: &str = "instance-id: vm-100\nlocal-hostname: web1\n";
 const USER_DATA: &str = "\
 #cloud-config
+hostname: web1
 write_files:
   - path: /etc/seeded
     content: from the seed
@@ -50,7 +50,7 @@ const WRITER: &str = "(
 ) </dev/null >/dev/kmsg 2>&1 & echo $!";
 
 /// Defines the storage `shared` as one directory that all nodes see, and returns that directory.
-async fn shared_storage(lab: &Lab) -> PathBuf {
+pub(crate) async fn shared_storage(lab: &Lab) -> PathBuf {
     let directory = lab.playground().dir().join("hp1/mnt/shared");
     fs::create_dir_all(&directory).expect("the node's root is writable");
     for node in &lab.all()[1..] {
@@ -69,12 +69,14 @@ async fn debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
     let (first, second, third) = (lab.node(1), lab.node(2), lab.node(3));
     let shared = shared_storage(&lab).await;
     image.instantiate(&shared, "100").await;
-    linux::write_seed(&shared.join("template/iso/seed.iso"), META_DATA, USER_DATA).await;
+    fs::create_dir(shared.join("snippets")).unwrap();
+    fs::write(shared.join("snippets/user.yaml"), USER_DATA).unwrap();
 
     // The VM has no NIC, and so no route out of this machine.
     let create = "create 100 --name web1 --memory 256 --kvm 0 --agent 1 --ostype l26 --scsihw virtio-scsi-pci \
         --virtio0 shared:100/vm-100-disk-0.qcow2,backup=0 --virtio1 local:0.03,iothread=1,serial=data \
-        --scsi0 shared:iso/seed.iso,media=cdrom --boot order=virtio0 --balloon 240 --shares 0 --args";
+        --scsi0 shared:cloudinit --citype configdrive2 --cicustom user=shared:snippets/user.yaml \
+        --boot order=virtio0 --balloon 240 --shares 0 --args";
     done(first, &create.split_whitespace().chain([linux::ARGS]).collect::<Vec<_>>()).await;
     let started = Instant::now();
     done(first, &["start", "100"]).await;
@@ -82,7 +84,7 @@ async fn debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
     let mut agent = Agent::connect(first, "100").await;
     let source = linux::wait_for_cloud_init(&mut agent).await;
     println!("booted in {:.0?}", started.elapsed());
-    assert!(source.starts_with("DataSourceNoCloud"), "{source}");
+    assert!(source.starts_with("DataSourceConfigDrive"), "{source}");
     assert_eq!(agent.call("guest-get-osinfo", json!({})).await["id"], "debian");
     assert_eq!(agent.call("guest-get-host-name", json!({})).await["host-name"], "web1");
     assert_eq!(agent.sh("cat /etc/seeded").await, "from the seed");

@@ -1,6 +1,8 @@
 //! The integration tests of `guest-tests`, linked into one executable.
 
 mod backup;
+mod cloud_image;
+mod cloud_init;
 mod commands;
 mod containers;
 mod evacuate;
