@@ -14,21 +14,20 @@ use guest_core::{
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{
-        VmConfig, VolumeId,
+        Drive, VmConfig, VolumeId,
         cloud_init::{self, MASK, PASSWORD, VOLUME_BYTES, pending},
         drive::Slot,
         keys::KeyError,
-        references,
+        references, values,
     },
-    syntax::{property::Properties, text},
+    syntax::property::Properties,
 };
 use quorate_proto::guest::v1::ConfigEntry;
 use quorate_types::{GuestKind, Vmid};
-use serde_json::json;
 
 use crate::{
     backup::restore::storage_for, error::Error, guests::Guests, life_cycle::check_lock, password,
-    storage::blocking,
+    qemu::hot_plug, storage::blocking,
 };
 
 /// The largest snippet, and the most bytes of all of a VM's snippets. Source: qm.conf(5).
@@ -129,7 +128,7 @@ impl Guests {
         config: &mut VmConfig,
     ) -> Option<String> {
         pending::record(before, config);
-        let is_hot = text::list(config.get("hotplug").unwrap_or_default()).any(|word| word == "cloudinit");
+        let is_hot = values::hot_plugs(config.get("hotplug"), "cloudinit");
         if !(is_hot && self.vm(vmid).is_some() && pending::any(config)) {
             return None;
         }
@@ -151,22 +150,21 @@ impl Guests {
 
     /// Regenerates the drive, changes the CD of a running VM, and clears the pending changes.
     async fn replace_cloud_init_medium(&self, vmid: Vmid, config: &mut VmConfig) -> Result<(), Error> {
-        let Some((slot, volume)) = cloud_init::drive(config, vmid) else {
+        let Some((slot, _)) = cloud_init::drive(config, vmid) else {
             let reason =
                 format!("the VM has no such drive; add one with 'qm set {vmid} --ide2 STORAGE:cloudinit'");
             return Err(Error::setting(vmid)(KeyError::new("cloudinit", reason)));
         };
         self.generate_cloud_init(vmid, config).await?;
         if let Some(vm) = self.vm(vmid) {
-            let path = self.volume_path(&volume).await?;
-            let medium = json!({
-                "id": slot.to_string(),
-                "filename": path.to_string_lossy(),
-                "format": volume.format().name(),
-                "read-only-mode": "read-only",
-                "force": true,
-            });
-            vm.execute("blockdev-change-medium", medium).await?;
+            let key = slot.to_string();
+            let drive = Drive::parse(slot, config.get(&key).unwrap_or_default())
+                .map_err(|why| KeyError::new(&key, why))?;
+            let failed = |reason| Error::Qemu {
+                vmid: vmid.get(),
+                reason: format!("{key}: cannot change the CD: {reason}"),
+            };
+            hot_plug::load(self, &vm, &drive).await.map_err(failed)?;
         }
         pending::clear(config);
         Ok(())

@@ -15,7 +15,7 @@ use guest_core::{
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
-    Drive, VmConfig,
+    Drive, VmConfig, cloud_init,
     drive::{self, Medium},
     keys::KeyError,
     network::{self, Nic},
@@ -152,7 +152,9 @@ fn applied(config: &VmConfig, key: &str) -> VmConfig {
 
 async fn commit(guests: &Guests, vm: &Vm, change: impl FnOnce(&mut VmConfig)) -> Result<(), String> {
     let mut loaded = guests.load_latest_vm_config(vm.vmid).await.map_err(text)?;
+    let before = loaded.config.clone();
     change(&mut loaded.config);
+    cloud_init::pending::record(&before, &mut loaded.config);
     let content = loaded.config.to_string();
     guests.save_config(vm.vmid, &loaded, content).await.map_err(text)
 }
@@ -335,7 +337,7 @@ async fn change_medium(guests: &Guests, vm: &Vm, old: &Drive, new: &Drive) -> Re
 }
 
 /// Ejects a CD, even if the guest has locked the tray, and inserts the drive's medium.
-async fn load(guests: &Guests, vm: &Vm, drive: &Drive) -> Result<(), String> {
+pub(crate) async fn load(guests: &Guests, vm: &Vm, drive: &Drive) -> Result<(), String> {
     let key = drive.slot.to_string();
     let image = plan::image(guests, vm.vmid, drive).await.map_err(text)?;
     execute(vm, "eject", json!({ "id": key, "force": true })).await?;
