@@ -56,9 +56,9 @@ fn settings_that_change_isolation_durability_firmware_or_devices_are_rejected() 
         assert_eq!(worst(&VM, line), Support::Rejected, "{line}");
     }
     for line in [
-        "mp0: local:100/a.raw,mp=/data",
+        "mp0: local:100/a.raw,mp=/data,idmap=passthrough",
         "dev0: /dev/ttyUSB0",
-        "net0: name=eth0,tag=10",
+        "net0: name=eth0,tag=4095",
         "rootfs: local:100/a.raw,mountoptions=noatime;bind",
         "unprivileged: y",
     ] {

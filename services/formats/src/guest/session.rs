@@ -4,8 +4,8 @@
 //! devices and paths, other guests' volumes, and every key that a later version adds. A session may keep or remove what root
 //! wrote, except a container's `lxc.*` lines, which may confine it. It may not add or change any of it.
 //!
-//! A VM can write anything to its disks, and the host kernel mounts a container's root volume. Therefore a session attaches only
-//! volumes that the VM owns, and never chooses an existing volume as a container's root.
+//! A VM can write anything to its disks, and the host kernel mounts a container's volumes. Therefore a session attaches only
+//! volumes that the VM owns, and never chooses an existing volume for a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,8 @@ use quorate_types::{GuestKind, Vmid};
 
 use crate::{
     guest::{
-        Drive, VmConfig, VolumeId, cloud_init, container,
+        Drive, VmConfig, VolumeId, cloud_init,
+        container::{self, Mount},
         drive::{Medium, Slot},
         keys, network,
         state_disk::{EFI, StateDisk, TPM, TPM_COPY},
@@ -111,6 +112,12 @@ const CONTAINER_NIC: Shape = Shape::Options {
     ],
     others: &["ip", "ip6"],
 };
+/// A word is neither a path nor an existing volume.
+const MOUNT_POINT: Shape = Shape::Options {
+    default: Some("volume"),
+    words: &["volume", "backup", "mountoptions", "ro", "size"],
+    others: &["mp"],
+};
 const SMBIOS: Shape = Shape::Options {
     default: Some("uuid"),
     words: &["uuid", "base64"],
@@ -159,11 +166,15 @@ fn shape(kind: GuestKind, key: &str) -> Option<Shape> {
         }
 
         (GuestKind::Container, "arch" | "hostname" | "swap" | "tty" | UNPRIVILEGED) => Shape::Word,
+        // The support table validates them.
+        (GuestKind::Container, "nameserver" | "searchdomain" | "timezone") => Shape::Text,
+        (GuestKind::Container, "cmode" | "console") => Shape::Word,
         (GuestKind::Container, FEATURES) => {
             Shape::Options { default: None, words: &["nesting"], others: &[] }
         }
         // `container::keys::check` accepts only a new volume.
         (GuestKind::Container, ROOTFS) => options("volume", &["volume", "ro", "size"]),
+        (GuestKind::Container, _) if Mount::is_key(key) => MOUNT_POINT,
         (GuestKind::Container, _) if is_nic => CONTAINER_NIC,
         _ => return None,
     })
@@ -281,6 +292,30 @@ pub fn check_rollback(vmid: Vmid, now: &VmConfig, snapshot: &VmConfig) -> Result
     restored.check_against(&Reserved::of(GuestKind::Vm, vmid, &next_start(now)))
 }
 
+/// Like [`check_clone`], for a container.
+///
+/// # Errors
+/// [`Denied`].
+pub fn check_container_clone(vmid: Vmid, original: &VmConfig) -> Result<(), Denied> {
+    Reserved::of_container_copy(vmid, original).check_against(&Reserved::default())
+}
+
+/// Like [`check_rollback`], for a container. The rollback must also keep the `lxc.*` lines, which may confine it.
+///
+/// # Errors
+/// [`Denied`].
+pub fn check_container_rollback(vmid: Vmid, now: &VmConfig, snapshot: &VmConfig) -> Result<(), Denied> {
+    let restored = Reserved::of_container_copy(vmid, snapshot);
+    let now = Reserved::of(GuestKind::Container, vmid, &next_start(now));
+    if restored.raw_lines.is_empty() && !now.raw_lines.is_empty() {
+        return Err(Denied::new(
+            "lxc.*",
+            "these lines may confine the container, and the snapshot lacks them",
+        ));
+    }
+    restored.check_against(&now)
+}
+
 /// Whether a key is a record of the daemons that a clone or a rollback does not put into effect as a setting.
 fn is_bookkeeping(key: &str) -> bool {
     let keys = ["meta", "parent", "runningcpu", "runningmachine", "snapstate", "snaptime", "vmstate"];
@@ -386,6 +421,17 @@ impl Reserved {
         rest.remove("description");
         let raw_lines = rest.to_string().lines().map(str::to_owned).collect();
         Self { entries: entries.collect(), raw_lines, is_privileged }
+    }
+
+    /// The reserved part of a container whose volumes are copied. Copies of its own volumes give no access to the host.
+    fn of_container_copy(vmid: Vmid, state: &VmConfig) -> Self {
+        let is_own_volume = |key: &str, value: &str| {
+            let mount = Mount::parse(key, value).ok().filter(|_| Mount::is_key(key));
+            mount.is_some_and(|mount| mount.volume().and_then(VolumeId::owner) == Some(vmid))
+        };
+        let mut reserved = Self::of(GuestKind::Container, vmid, state);
+        reserved.entries.retain(|key, (value, _)| !is_bookkeeping(key) && !is_own_volume(key, value));
+        reserved
     }
 
     /// Checks that root wrote all of this together, in one of the given states. The error refers to the first that exists.

@@ -1,7 +1,5 @@
 //! The support table and the allow-list of `quorate-formats`, checked against what QEMU and LXC receive.
 
-use std::path::Path;
-
 use proptest::prelude::*;
 use quorate_formats::{
     guest::{
@@ -30,8 +28,12 @@ fn findings(kind: GuestKind, text: &str) -> Vec<String> {
 fn launched(kind: GuestKind, line: &str) -> String {
     let vmid = 100.try_into().unwrap();
     if kind == GuestKind::Container {
-        return container::settings(vmid, &parse(&format!("{CONTAINER_BASE}{line}")), Path::new("/a"))
-            .unwrap();
+        return container::settings(
+            vmid,
+            &parse(&format!("{CONTAINER_BASE}{line}")),
+            &container::Host::default(),
+        )
+        .unwrap();
     }
     command_line::tests::line(&format!("{VM_BASE}{line}"))
 }
@@ -112,8 +114,10 @@ fn implemented_hardware_settings_reach_qemu_or_lxc() {
         ("cpulimit: 0.5", "cpu.max = 50000"),
         ("cpuunits: 7", "cpu.weight = 7"),
         ("tty: 4", "tty.max = 4"),
-        ("rootfs: local:100/a.raw,ro=1,mountoptions=noexec;discard", "rootfs.options = noexec,discard,ro"),
-        ("net0: name=eth0,mtu=1400,ip6=fd00::2/64", "mtu = 1400\nlxc.net.0.ipv6.address = fd00::2/64"),
+        ("features: fuse=1,mount=nfs;cifs", "fstype=cifs,\nlxc.apparmor.raw = mount fstype=fuse,"),
+        ("console: 0", "console.path = none"),
+        ("net0: name=eth0,mtu=1400", "mtu = 1400"),
+        ("net0: name=eth0,ip6=fd00::2/64,host-managed=1", "ipv6.address = fd00::2/64"),
         ("lxc.cap.drop = mknod", "lxc.cap.drop = mknod"),
     ];
     for (kind, probes) in [(GuestKind::Vm, &vm[..]), (GuestKind::Container, &container[..])] {
@@ -133,7 +137,7 @@ fn no_key_that_is_always_ignored_reaches_qemu_or_lxc() {
         };
         let keys: Vec<_> =
             schema(kind).rows.iter().filter(is_ignored).flat_map(|row| row.patterns()).collect();
-        assert!(keys.len() >= 3, "{kind}");
+        assert!(keys.len() >= if kind == GuestKind::Vm { 3 } else { 2 }, "{kind}");
         for (stem, count) in keys {
             let line = format!("{stem}{}: 7", if count.is_some() { "0" } else { "" });
             assert_eq!(launched(kind, &line), launched(kind, ""), "{line}");
@@ -157,7 +161,7 @@ proptest! {
         let after = format!("{CONTAINER}{}\n", lines.join("\n"));
         if session::check_file(GuestKind::Container, vmid, CONTAINER.as_bytes(), after.as_bytes()).is_ok() {
             let names = |config: &VmConfig| -> Vec<String> {
-                let text = container::settings(vmid, config, Path::new("image")).unwrap();
+                let text = container::settings(vmid, config, &container::Host::default()).unwrap();
                 text.split(['\n', '\r']).map(|line| line.split('=').next().unwrap().to_owned()).collect()
             };
             let (old, mut new) = (parse(CONTAINER), parse(&after));

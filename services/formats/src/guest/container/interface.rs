@@ -2,15 +2,35 @@
 
 use std::{fmt, net::IpAddr};
 
-use quorate_types::Vmid;
-
 use crate::{
-    guest::network::{NicError, is_address, is_interface, veth_name},
+    guest::{
+        VmConfig,
+        keys::KeyError,
+        network::{NicError, is_address, is_interface, number_of},
+        values,
+    },
     syntax::property::Properties,
 };
 
-/// Options that are not implemented. A NIC with one of them is rejected, not attached without it.
-const UNSUPPORTED: [&str; 3] = ["tag", "trunks", "rate"];
+/// How an interface gets its address of one IP version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Addressing {
+    /// From the config.
+    Static {
+        /// The address.
+        address: IpAddr,
+        /// The length of its prefix.
+        prefix: u8,
+        /// The default gateway.
+        gateway: Option<IpAddr>,
+    },
+    /// By DHCP.
+    Dhcp,
+    /// By stateless autoconfiguration; IPv6 only.
+    Auto,
+    /// Not at all.
+    Manual,
+}
 
 /// A NIC of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,8 +65,15 @@ impl Interface {
         if nic.get("mtu").is_some_and(|mtu| !mtu.parse().is_ok_and(|mtu: u32| (64..=65535).contains(&mtu))) {
             return Err("invalid 'mtu': expected a number from 64 to 65535".to_owned());
         }
-        if let Some(key) = UNSUPPORTED.into_iter().find(|key| nic.get(key).is_some()) {
-            return Err(format!("'{key}' is not supported"));
+        if nic.get("tag").is_some_and(|tag| !tag.parse().is_ok_and(|tag: u16| (1..=4094).contains(&tag))) {
+            return Err("invalid 'tag': expected a VLAN from 1 to 4094".to_owned());
+        }
+        if nic.get("trunks").is_some_and(|trunks| values::vlans(trunks).is_none()) {
+            return Err("invalid 'trunks': expected VLANs such as 10;20-30".to_owned());
+        }
+        let needs_bridge = ["tag", "trunks", "rate"].into_iter().find(|key| nic.get(key).is_some());
+        if let Some(key) = needs_bridge.filter(|_| nic.get("bridge").is_none()) {
+            return Err(format!("'{key}' needs a bridge; add bridge=vmbr0, for example"));
         }
         nic.check_addresses()?;
         nic.options.boolean("firewall", false).map_err(|why| why.to_string())?;
@@ -54,8 +81,74 @@ impl Interface {
         Ok(nic)
     }
 
-    fn get(&self, key: &str) -> Option<&str> {
+    /// The NICs of a config.
+    ///
+    /// # Errors
+    /// [`KeyError`] for the first invalid one.
+    pub fn all(config: &VmConfig) -> Result<Vec<Self>, KeyError> {
+        let lines = config.values().filter_map(|(key, value)| Some((key, number_of(key)?, value)));
+        let mut nics: Vec<Self> = Vec::new();
+        for (key, number, value) in lines {
+            let nic = Self::parse(number, value).map_err(|reason| KeyError::new(key, reason))?;
+            if let Some(other) = nics.iter().find(|other| other.name() == nic.name()) {
+                let reason = format!("net{} already has the name '{}'", other.number, nic.name());
+                return Err(KeyError::new(key, reason));
+            }
+            nics.push(nic);
+        }
+        nics.sort_by_key(|nic| nic.number);
+        Ok(nics)
+    }
+
+    /// The value of an option.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<&str> {
         self.options.get(key)
+    }
+
+    /// All options.
+    #[must_use]
+    pub const fn options(&self) -> &Properties {
+        &self.options
+    }
+
+    /// Whether a boolean option is on.
+    #[must_use]
+    pub fn flag(&self, key: &str) -> bool {
+        self.options.boolean(key, false).unwrap_or(false)
+    }
+
+    /// Its name in the container.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.get("name").unwrap_or_default()
+    }
+
+    /// The bridge that it joins. Root in the container can bring an interface up, so one with `link_down` joins none.
+    #[must_use]
+    pub fn bridge(&self) -> Option<&str> {
+        self.get("bridge").filter(|_| !self.flag("link_down"))
+    }
+
+    /// Its IPv4 and its IPv6 addressing; `None` where the line has none.
+    #[must_use]
+    pub fn addressing(&self) -> [Option<Addressing>; 2] {
+        [("ip", "gw"), ("ip6", "gw6")].map(|(ip, gateway)| {
+            Some(match self.get(ip)? {
+                "dhcp" => Addressing::Dhcp,
+                "auto" if ip == "ip6" => Addressing::Auto,
+                "auto" | "manual" => Addressing::Manual,
+                network => {
+                    let (address, prefix) = network.split_once('/')?;
+                    let gateway = self.get(gateway).and_then(|gateway| gateway.parse().ok());
+                    Addressing::Static {
+                        address: address.parse().ok()?,
+                        prefix: prefix.parse().ok()?,
+                        gateway,
+                    }
+                }
+            })
+        })
     }
 
     fn check_addresses(&self) -> Result<(), String> {
@@ -104,37 +197,6 @@ impl Interface {
         self.options.set("hwaddr", address);
         self
     }
-
-    /// Its LXC settings, as keys below `lxc.net.N.` and values. LXC sets static addresses; automatic ones are left to the
-    /// container.
-    #[must_use]
-    pub fn settings(&self, vmid: Vmid) -> Vec<(&'static str, String)> {
-        let is_down = self.options.boolean("link_down", false).unwrap_or(false);
-        let mut settings = vec![
-            ("type", "veth".to_owned()),
-            ("veth.pair", veth_name(vmid, self.number)),
-            ("flags", if is_down { "" } else { "up" }.to_owned()),
-        ];
-        let known = [
-            ("name", "name"),
-            ("bridge", "link"),
-            ("hwaddr", "hwaddr"),
-            ("mtu", "mtu"),
-            ("ip", "ipv4.address"),
-            ("gw", "ipv4.gateway"),
-            ("ip6", "ipv6.address"),
-            ("gw6", "ipv6.gateway"),
-        ];
-        for (ours, theirs) in known {
-            if let Some(value) = self.get(ours).filter(|value| !is_automatic(value)) {
-                settings.push((theirs, value.to_owned()));
-            }
-        }
-        // Root in the container can bring its interface up, so a NIC that is down must not be on the bridge.
-        let needs_link = |key: &str| key == "link" || key.ends_with(".gateway");
-        settings.retain(|(key, value)| !(value.is_empty() || is_down && needs_link(key)));
-        settings
-    }
 }
 
 /// Whether the container configures the address itself.
@@ -155,26 +217,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_nic_becomes_the_settings_of_lxc() {
+    fn a_nic_has_an_addressing_for_each_ip_version() {
         let nic = Interface::parse(0, "name=eth0,bridge=vmbr0,ip=10.0.0.5/24,gw=10.0.0.1,ip6=auto").unwrap();
-        let nic = nic.with_address("BC:24:11:00:00:01");
-        let settings = nic.settings(101.try_into().unwrap());
-        let lines: Vec<String> = settings.iter().map(|(key, value)| format!("{key} = {value}")).collect();
-        let expected = "type = veth\nveth.pair = veth101i0\nflags = up\nname = eth0\nlink = vmbr0\nhwaddr = BC:24:11:00:00:01\n\
-            ipv4.address = 10.0.0.5/24\nipv4.gateway = 10.0.0.1";
-        assert_eq!(lines.join("\n"), expected);
+        let fixed = Addressing::Static {
+            address: [10, 0, 0, 5].into(),
+            prefix: 24,
+            gateway: Some([10, 0, 0, 1].into()),
+        };
+        assert_eq!(nic.addressing(), [Some(fixed), Some(Addressing::Auto)]);
         assert_eq!(
-            nic.to_string(),
+            nic.with_address("BC:24:11:00:00:01").to_string(),
             "bridge=vmbr0,gw=10.0.0.1,hwaddr=BC:24:11:00:00:01,ip=10.0.0.5/24,ip6=auto,name=eth0"
         );
     }
 
     #[test]
-    fn a_nic_that_is_down_is_not_attached_to_its_bridge() {
-        let nic =
-            Interface::parse(0, "name=eth0,bridge=vmbr0,link_down=1,ip=10.0.0.5/24,gw=10.0.0.1").unwrap();
-        let keys: Vec<&str> = nic.settings(101.try_into().unwrap()).into_iter().map(|(key, _)| key).collect();
-        assert_eq!(keys, ["type", "veth.pair", "name", "ipv4.address"]);
+    fn two_nics_cannot_have_the_same_name() {
+        let config = VmConfig::parse(b"net0: name=eth0\nnet1: name=eth0\n").unwrap();
+        assert_eq!(
+            Interface::all(&config).unwrap_err().to_string(),
+            "net1: net0 already has the name 'eth0'"
+        );
     }
 
     #[test]
@@ -186,7 +249,8 @@ mod tests {
             ("name=eth0,ip=10.0.0.5", "'ip=10.0.0.5'"),
             ("name=eth0,ip=fd00::1/64", "'ip=fd00::1/64'"),
             ("name=eth0,gw=x", "'gw=x'"),
-            ("name=eth0,tag=5", "'tag'"),
+            ("name=eth0,tag=5", "'tag' needs a bridge"),
+            ("name=eth0,bridge=vmbr0,tag=4095", "'tag'"),
             ("name=eth0,firewall=x", "firewall"),
             ("name=eth0,mtu=1", "mtu"),
             ("name=eth0,type=phys", "veth"),

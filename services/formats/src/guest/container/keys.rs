@@ -1,17 +1,16 @@
 //! The keys of a container that a user may set, and their valid values.
 
-use super::{Interface, Root, root};
 use quorate_types::GuestKind;
 
+use super::{Interface, Mount, ROOTFS, Source};
 use crate::guest::{
-    drive::Medium,
     keys::{self, KeyError, flag, number, one_of},
     network, settings,
     startup::Startup,
 };
 
 /// Keys that are fixed at creation, because the root file system depends on them.
-const FIXED_KEYS: [&str; 3] = [root::KEY, "unprivileged", "arch"];
+const FIXED_KEYS: [&str; 3] = [ROOTFS, "unprivileged", "arch"];
 
 /// Checks that a user may remove a key.
 ///
@@ -58,12 +57,14 @@ fn validate(key: &str, value: &str) -> Result<(), String> {
     if let Some(number) = network::number_of(key) {
         return Interface::parse(number, value).map(drop);
     }
+    if Mount::is_key(key) {
+        let source = Mount::parse(key, value).map_err(|why| why.reason)?.source;
+        if key == ROOTFS && !matches!(source, Source::New { .. }) {
+            return Err("a new container needs a new volume; write STORAGE:SIZE, in GiB".to_owned());
+        }
+        return Ok(());
+    }
     match key {
-        root::KEY => match Root::parse(value)?.medium {
-            Medium::New { .. } => Ok(()),
-            _ => Err("a new container needs a new volume; write STORAGE:SIZE, in GiB".to_owned()),
-        },
-        "hostname" => keys::name(value),
         "memory" => number(value, 16, 4 << 20, "MiB"),
         "swap" => number(value, 0, 4 << 20, "MiB"),
         "cores" => number(value, 1, 8192, "CPUs"),
@@ -82,6 +83,45 @@ fn validate(key: &str, value: &str) -> Result<(), String> {
         // The support table has validated it, or it has no effect.
         _ => Ok(()),
     }
+}
+
+/// The entries of `nameserver` or `searchdomain`.
+pub fn list(value: &str) -> impl Iterator<Item = &str> {
+    value.split([' ', '\t', ',', ';']).filter(|entry| !entry.is_empty())
+}
+
+/// Whether this is a DNS name.
+#[must_use]
+pub fn is_dns_name(value: &str) -> bool {
+    keys::name(value).is_ok()
+}
+
+/// Whether this is a list of domain names.
+#[must_use]
+pub fn is_domain_list(value: &str) -> bool {
+    list(value).all(crate::resolv_conf::is_domain)
+}
+
+/// Whether this is a list of IP addresses.
+#[must_use]
+pub fn is_address_list(value: &str) -> bool {
+    list(value).all(crate::resolv_conf::is_nameserver)
+}
+
+/// Whether this has the form of a time zone's name, such as `Europe/Vienna`.
+#[must_use]
+pub fn is_time_zone(value: &str) -> bool {
+    value.split('/').all(|name| is_word(name, b"_+-"))
+}
+
+/// Whether this is a `;` list of file system types.
+#[must_use]
+pub fn is_file_system_list(value: &str) -> bool {
+    value.split(';').all(|name| is_word(name, b"_."))
+}
+
+fn is_word(text: &str, more: &[u8]) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || more.contains(&byte))
 }
 
 /// Parses a number of CPUs, from 0 (unlimited) to 8192.
@@ -106,6 +146,10 @@ mod tests {
             ("unprivileged", "1"),
             ("features", "keyctl=1,nesting=1"),
             ("ostype", "debian"),
+            ("mp0", "local:8,mp=/srv,backup=1"),
+            ("nameserver", "192.0.2.53 fe80::1%eth0"),
+            ("searchdomain", "example.org,lan"),
+            ("timezone", "America/Port-au-Prince"),
         ] {
             assert_eq!(check(key, value), Ok(()), "{key}");
         }
@@ -114,7 +158,16 @@ mod tests {
     #[test]
     fn a_bad_value_is_refused_with_the_reason() {
         let error = |key: &str, value: &str| check(key, value).unwrap_err().to_string();
-        assert!(error("mp0", "local:8,mp=/srv").contains("mount points"));
+        assert!(error("mp0", "local:8").contains("'mp' is missing"));
+        for (key, value) in [
+            ("hostname", "a b"),
+            ("nameserver", "192.0.2.53 options"),
+            ("searchdomain", "a#b"),
+            ("timezone", "../../etc/shadow"),
+            ("features", "mount=nfs *"),
+        ] {
+            assert!(error(key, value).starts_with(&format!("{key}: invalid value")), "{}", error(key, value));
+        }
         assert!(error("scsi0", "local:8").contains("no such key"));
         assert!(error("rootfs", "local:101/vm-101-disk-0.raw").contains("new volume"));
         assert!(error("memory", "8").contains("MiB"));

@@ -5,7 +5,7 @@
 
 mod interface;
 pub mod keys;
-mod root;
+mod mount;
 
-pub use interface::Interface;
-pub use root::Root;
+pub use interface::{Addressing, Interface};
+pub use mount::{Mount, ROOTFS, Source};

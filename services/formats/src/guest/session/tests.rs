@@ -67,6 +67,9 @@ fn what_reaches_the_host_is_denied_in_requests_and_in_every_part_of_a_file() {
     let container = [
         ("hookscript", "local:snippets/x"),
         ("mp0", "/x,mp=/mnt"),
+        ("mp0", "mp=/mnt,volume=/dev/sda1"),
+        ("mp0", "local:100/vm-100-disk-9.raw,mp=/mnt"),
+        ("features", "fuse=1"),
         ("dev0", "/x"),
         ("features", "mount=nfs"),
         ("features", "nesting=1,mknod=1"),
@@ -197,4 +200,28 @@ fn a_pending_removal_of_a_reserved_key_cannot_be_reverted() {
     let before = "args: -a\nmemory: 16\n[PENDING]\ndelete: args\n";
     assert_eq!(denied(GuestKind::Vm, before, &before.replace("16", "32")), None);
     assert_eq!(denied(GuestKind::Vm, before, "args: -a\nmemory: 16\n").as_deref(), Some("args"));
+}
+
+#[test]
+fn a_container_is_cloned_and_rolled_back_only_without_new_access_to_the_host() {
+    let parse = |more: &str| VmConfig::parse(format!("{CONTAINER}{more}").as_bytes()).unwrap();
+    let plain =
+        parse("features: nesting=1\nmp0: local:100/b.raw,mp=/data\nnameserver: 192.0.2.53\nparent: a\n");
+    assert_eq!(check_entry(GuestKind::Container, vmid(), "mp0", "local:8,mp=/data,backup=1"), Ok(()));
+    assert_eq!(check_container_clone(vmid(), &plain), Ok(()));
+    assert_eq!(check_container_rollback(vmid(), &parse(""), &plain), Ok(()));
+    for (line, key) in [
+        ("unprivileged: 0\n", "unprivileged"),
+        ("mp0: /srv,mp=/data\n", "mp0"),
+        ("mp0: local:101/b.raw,mp=/data\n", "mp0"),
+        ("features: mount=nfs\n", "features"),
+        ("lxc.cap.drop: mknod\n", "lxc.cap.drop"),
+    ] {
+        let reserved = parse(line);
+        assert_eq!(check_container_clone(vmid(), &reserved).unwrap_err().key, key);
+        assert_eq!(check_container_rollback(vmid(), &plain, &reserved).unwrap_err().key, key);
+        assert_eq!(check_container_rollback(vmid(), &reserved, &reserved), Ok(()));
+    }
+    let confined = parse("lxc.cap.drop: mknod\n");
+    assert_eq!(check_container_rollback(vmid(), &confined, &plain).unwrap_err().key, "lxc.*");
 }

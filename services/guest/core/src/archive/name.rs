@@ -1,8 +1,8 @@
-//! Names of archives: `vzdump-qemu-100-2026_12_17-18_00_00.vma.zst`.
+//! Names of archives: `vzdump-qemu-100-2026_12_17-18_00_00.vma.zst` and `vzdump-lxc-101-2026_12_17-18_00_00.tar.zst`.
 
 use std::{fmt, str::FromStr};
 
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 /// A local date and time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,6 +37,8 @@ pub enum Compression {
 /// An archive's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Name {
+    /// The type of the guest.
+    pub kind: GuestKind,
     /// The guest.
     pub vmid: Vmid,
     /// When the backup began.
@@ -65,7 +67,7 @@ impl Compression {
         }
     }
 
-    /// What stands behind `.vma` in names.
+    /// What stands behind `.vma` or `.tar` in names.
     #[must_use]
     pub const fn ending(self) -> &'static str {
         match self {
@@ -88,19 +90,27 @@ impl Compression {
     }
 }
 
+/// The word for a type of guest in a name, and the ending of its archives.
+const fn words(kind: GuestKind) -> (&'static str, &'static str) {
+    match kind {
+        GuestKind::Vm => ("qemu", ".vma"),
+        GuestKind::Container => ("lxc", ".tar"),
+    }
+}
+
 impl Name {
     /// The same without its endings: what its log and its notes are called, with others.
     #[must_use]
     pub fn stem(&self) -> String {
         let Timestamp { year, month, day, hour, minute, second } = self.begun;
-        let vmid = self.vmid;
-        format!("vzdump-qemu-{vmid}-{year:04}_{month:02}_{day:02}-{hour:02}_{minute:02}_{second:02}")
+        let (vmid, (kind, _)) = (self.vmid, words(self.kind));
+        format!("vzdump-{kind}-{vmid}-{year:04}_{month:02}_{day:02}-{hour:02}_{minute:02}_{second:02}")
     }
 }
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.vma{}", self.stem(), self.compression.ending())
+        write!(f, "{}{}{}", self.stem(), words(self.kind).1, self.compression.ending())
     }
 }
 
@@ -109,12 +119,13 @@ impl FromStr for Name {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let error = || NameError(text.to_owned());
-        let (stem, ending) = text.split_once(".vma").ok_or_else(error)?;
+        let kind = if text.starts_with("vzdump-lxc-") { GuestKind::Container } else { GuestKind::Vm };
+        let (stem, ending) = text.split_once(words(kind).1).ok_or_else(error)?;
         let compression =
             Compression::ALL.into_iter().find(|one| one.ending() == ending).ok_or_else(error)?;
-        let (vmid, time) =
-            stem.strip_prefix("vzdump-qemu-").and_then(|rest| rest.split_once('-')).ok_or_else(error)?;
+        let [_, _, vmid, time] = stem.splitn(4, '-').collect::<Vec<_>>()[..] else { return Err(error()) };
         let name = Self {
+            kind,
             vmid: vmid.parse().map_err(|_| error())?,
             begun: moment(time).ok_or_else(error)?,
             compression,
@@ -145,8 +156,10 @@ mod tests {
         let name: Name = text.parse().unwrap();
         assert_eq!((name.vmid.get(), name.begun.month, name.begun.second), (100, 12, 5));
         assert_eq!((name.compression, name.to_string().as_str()), (Compression::Zstd, text));
+        let container: Name = "vzdump-lxc-100-2026_12_17-18_00_05.tar.zst".parse().unwrap();
+        assert_eq!(container, Name { kind: GuestKind::Container, ..name });
         for bad in [
-            "vzdump-lxc-100-2026_12_17-18_00_05.tar.zst",
+            "vzdump-lxc-100-2026_12_17-18_00_05.vma.zst",
             "vzdump-qemu-99-2026_12_17-18_00_05.vma",
             "vzdump-qemu-100-2026_13_17-18_00_05.vma",
             "vzdump-qemu-100-2026_12_17-18_00_05.vma.part",

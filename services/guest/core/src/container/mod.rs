@@ -3,14 +3,21 @@
 //! | file | contents |
 //! |---|---|
 //! | `settings.rs` | LXC's configuration file |
+//! | `id_map.rs` | [`IdMap`]: the host's IDs of a container's users and groups |
+//! | `setup/` | the files that are written into a container |
 //! | `template.rs` | [`Template`]: the archive that fills a new root file system |
+//! | `copy.rs` | the configuration of a backup, a restored container and a clone |
 //! | `log.rs` | LXC's log: why a container did not start, or has stopped |
 //!
 //! Sources: pct.conf(5); lxc.container.conf(5) of LXC 5.
 
+pub mod copy;
+mod id_map;
 pub mod log;
 mod settings;
+pub mod setup;
 mod template;
 
-pub use settings::{FIRST_ID, IDS, MEMORY, settings};
+pub use id_map::IdMap;
+pub use settings::{Host, MEMORY, check, choose_cpus, denies_keyctl, settings, shell_word};
 pub use template::{Template, TemplateError};

@@ -1,120 +1,217 @@
-//! The file that LXC is given for a container. Source: lxc.container.conf(5).
+//! The file that LXC is given for a container. It uses only keys that LXC 5 to 7 have. Source: lxc.container.conf(5).
 
-use std::{fmt::Write as _, path::Path};
+use std::{collections::BTreeMap, fmt::Write as _, path::PathBuf};
 
 use quorate_formats::{
     guest::{
         VmConfig,
-        container::{Interface, Root, keys::cpu_limit},
-        network,
+        container::{Addressing, Interface, Mount, keys},
+        keys::KeyError,
+        network::veth_name,
     },
     syntax::property::Properties,
 };
 use quorate_types::Vmid;
 
+use super::{IdMap, id_map, setup};
+
 /// Memory in MiB if the configuration does not say. Source: pct.conf.
 pub const MEMORY: u64 = 512;
-/// The host's number of an unprivileged container's first user and group. Source: Proxmox VE.
-pub const FIRST_ID: u32 = 100_000;
-/// How many of them it has.
-pub const IDS: u32 = 65_536;
 
-/// The values of `mountoptions` that are passed to LXC. Others, such as `bind`, could reach the host.
-const MOUNT_OPTIONS: [&str; 6] = ["discard", "lazytime", "noatime", "nodev", "noexec", "nosuid"];
 const MIB: u64 = 1 << 20;
-/// The stretch of time for which the kernel limits processors, in microseconds.
+/// The period of the kernel's CPU limit, in microseconds.
 const PERIOD: u64 = 100_000;
 
-/// The settings of a container whose file system is in an image.
+/// What the node has prepared for a start.
+#[derive(Debug, Clone, Default)]
+pub struct Host {
+    /// The directory at which the container's file systems are mounted.
+    pub rootfs: PathBuf,
+    /// The container's run directory. It has `netN.sh` for each NIC on a bridge, and `seccomp` if [`denies_keyctl`].
+    pub directory: PathBuf,
+    /// The node's controllers are those of cgroup 1, whose keys LXC 7 rejects.
+    pub has_cgroup1: bool,
+    /// The CPUs for `cores`. If there are none, `cores` limits the CPU time instead.
+    pub cpus: Vec<usize>,
+    /// The MTU of each NIC's bridge, by the NIC's number.
+    pub mtus: BTreeMap<u32, u32>,
+    /// The container sets its addresses itself, from the files that were written into it.
+    pub has_network_files: bool,
+}
+
+/// Validates what [`settings`] needs of a config, whatever the node.
 ///
 /// # Errors
-/// The key that cannot be used, and why.
-pub fn settings(vmid: Vmid, config: &VmConfig, image: &Path) -> Result<String, (String, String)> {
-    let bad = |key: &str| {
-        let key = key.to_owned();
-        move |why: String| (key, why)
-    };
-    if let Some((key, _)) = config.values().find(|(key, _)| is_mount_point(key)) {
-        return Err(bad(key)(
-            "mount points are not supported: the container would start without their files".to_owned(),
-        ));
-    }
-    let root = Root::of(config).map_err(bad("rootfs"))?;
+/// [`KeyError`].
+pub fn check(vmid: Vmid, config: &VmConfig) -> Result<(), KeyError> {
+    settings(vmid, config, &Host::default()).map(drop)
+}
+
+/// LXC's configuration of a container.
+///
+/// # Errors
+/// [`KeyError`].
+pub fn settings(vmid: Vmid, config: &VmConfig, host: &Host) -> Result<String, KeyError> {
+    Mount::all(config)?;
+    IdMap::of(config)?;
     let mut lines = Lines::default();
     lines.add("include", "/usr/share/lxc/config/common.conf");
     if config.flag("unprivileged") {
         lines.add("include", "/usr/share/lxc/config/userns.conf");
         if !config.lxc_lines().any(|(key, _)| key == "lxc.idmap") {
-            lines.add("idmap", format!("u 0 {FIRST_ID} {IDS}"));
-            lines.add("idmap", format!("g 0 {FIRST_ID} {IDS}"));
+            id_map::DEFAULT.iter().for_each(|range| lines.add("idmap", range));
         }
     }
-    lines.add("apparmor.profile", "generated");
-    let features = Properties::parse(config.get("features").unwrap_or_default(), None).unwrap_or_default();
-    if features.boolean("nesting", false).unwrap_or(false) {
-        lines.add("apparmor.allow_nesting", "1");
-    }
-    lines.add("uts.name", config.get("hostname").map_or_else(|| format!("CT{vmid}"), str::to_owned));
+    features(config, host, &mut lines);
+    lines.add("uts.name", setup::hostname(vmid, config));
     lines.add("arch", config.get("arch").unwrap_or("amd64"));
     lines.add("tty.max", config.number("tty", 2));
-    lines.add("environment", "TERM=linux");
-    lines.add("rootfs.path", format!("loop:{}", image.display()));
-    let listed = root.option("mountoptions").unwrap_or_default().split(';');
-    let options: Vec<&str> = listed
-        .filter(|option| MOUNT_OPTIONS.contains(option))
-        .chain(root.is_read_only.then_some("ro"))
-        .collect();
-    if !options.is_empty() {
-        lines.add("rootfs.options", options.join(","));
+    if config.get("console").is_some() && !config.flag("console") {
+        lines.add("console.path", "none");
     }
-    limits(config, &mut lines);
-    let cards = config.values().filter_map(|(key, value)| Some((network::number_of(key)?, value)));
-    let mut has_card = false;
-    for (number, value) in cards {
-        has_card = true;
-        let card = Interface::parse(number, value).map_err(bad(&format!("net{number}")))?;
-        for (key, value) in card.settings(vmid) {
-            lines.add(&format!("net.{number}.{key}"), value);
+    lines.add("environment", "TERM=linux");
+    lines.add("rootfs.path", format!("dir:{}", host.rootfs.display()));
+    limits(config, host, &mut lines);
+    let nics = Interface::all(config)?;
+    for nic in &nics {
+        for (key, value) in nic_settings(vmid, nic, host)? {
+            lines.add(&format!("net.{}.{key}", nic.number), value);
         }
     }
-    if !has_card {
-        // Without a word about it the container would have the host's network.
+    if nics.is_empty() {
+        // Without any NIC, the container would have the host's network.
         lines.add("net.0.type", "empty");
     }
-    // Last: they win.
+    // Last, so that they override.
     config.lxc_lines().for_each(|(key, value)| lines.add(key.trim_start_matches("lxc."), value));
     Ok(lines.0)
 }
 
-/// For both kinds of control groups: LXC passes over those that the host has not.
-fn limits(config: &VmConfig, lines: &mut Lines) {
-    let memory = config.number("memory", MEMORY).saturating_mul(MIB);
-    lines.add("cgroup2.memory.max", memory);
-    lines.add("cgroup.memory.limit_in_bytes", memory);
-    lines.add("cgroup2.memory.swap.max", config.number("swap", MEMORY).saturating_mul(MIB));
-    let cores = config.get("cores").and_then(cpu_limit);
-    let limits = [cores, config.get("cpulimit").and_then(cpu_limit)].into_iter().flatten();
-    if let Some(cores) = limits.filter(|cores| *cores > 0.0).reduce(f64::min) {
-        let quota = (cores * PERIOD as f64).max(1000.0) as u64;
-        lines.add("cgroup2.cpu.max", format!("{quota} {PERIOD}"));
-        lines.add("cgroup.cpu.cfs_quota_us", quota);
+fn feature_list(config: &VmConfig) -> Properties {
+    Properties::parse(config.get("features").unwrap_or_default(), None).unwrap_or_default()
+}
+
+/// Whether `keyctl()` must fail. Key quotas are per user of the host, which all unprivileged containers share.
+#[must_use]
+pub fn denies_keyctl(config: &VmConfig) -> bool {
+    config.flag("unprivileged") && feature_list(config).boolean("keyctl", false) != Ok(true)
+}
+
+fn features(config: &VmConfig, host: &Host, lines: &mut Lines) {
+    let features = feature_list(config);
+    let is_on = |name| features.boolean(name, false) == Ok(true);
+    lines.add("apparmor.profile", "generated");
+    if is_on("nesting") {
+        lines.add("apparmor.allow_nesting", "1");
     }
-    if let Some(shares) = config.get("cpuunits").and_then(|shares| shares.parse::<u64>().ok()) {
-        lines.add("cgroup2.cpu.weight", shares.clamp(1, 10_000));
-        lines.add("cgroup.cpu.shares", shares.max(2));
+    let listed = features.get("mount").filter(|list| keys::is_file_system_list(list));
+    let fuse = is_on("fuse").then_some("fuse;fuse.*");
+    for file_system in listed.into_iter().chain(fuse).flat_map(|list| list.split(';')) {
+        lines.add("apparmor.raw", format!("mount fstype={file_system},"));
+    }
+    if is_on("fuse") {
+        lines.add("mount.entry", "/dev/fuse dev/fuse none bind,create=file 0 0");
+    }
+    if config.flag("unprivileged") && !is_on("force_rw_sys") {
+        lines.add("mount.auto", "sys:mixed");
+    }
+    if denies_keyctl(config) {
+        lines.add("seccomp.profile", host.directory.join("seccomp").display());
     }
 }
 
-fn is_mount_point(key: &str) -> bool {
-    key.strip_prefix("mp").is_some_and(|number| number.parse::<u8>().is_ok())
+fn limits(config: &VmConfig, host: &Host, lines: &mut Lines) {
+    let memory = config.number("memory", MEMORY).saturating_mul(MIB);
+    let cores = config.get("cores").filter(|_| host.cpus.is_empty());
+    let shares = [cores, config.get("cpulimit")].into_iter().flatten().filter_map(keys::cpu_limit);
+    let share = shares.filter(|share| *share > 0.0).reduce(f64::min);
+    let quota = share.map(|share| (share * PERIOD as f64).max(1000.0) as u64);
+    let weight = config.get("cpuunits").and_then(|weight| weight.parse::<u64>().ok());
+    let cpus: Vec<String> = host.cpus.iter().map(ToString::to_string).collect();
+    let cpus = (!cpus.is_empty()).then(|| cpus.join(","));
+    let text = |number: u64| number.to_string();
+    let settings = if host.has_cgroup1 {
+        vec![
+            ("cgroup.memory.limit_in_bytes", Some(text(memory))),
+            ("cgroup.cpu.cfs_quota_us", quota.map(text)),
+            ("cgroup.cpu.shares", weight.map(|weight| text(weight.max(2)))),
+            ("cgroup.cpuset.cpus", cpus),
+        ]
+    } else {
+        vec![
+            ("cgroup2.memory.max", Some(text(memory))),
+            // Reclaim starts before the limit, at which processes are killed.
+            ("cgroup2.memory.high", Some(text(memory - (memory / 128).min(128 * MIB)))),
+            ("cgroup2.memory.swap.max", Some(text(config.number("swap", MEMORY).saturating_mul(MIB)))),
+            ("cgroup2.cpu.max", quota.map(|quota| format!("{quota} {PERIOD}"))),
+            ("cgroup2.cpu.weight", weight.map(|weight| text(weight.clamp(1, 10_000)))),
+            ("cgroup2.cpuset.cpus", cpus),
+        ]
+    };
+    for (key, value) in settings {
+        value.into_iter().for_each(|value| lines.add(key, value));
+    }
+}
+
+/// The CPUs for a config's `cores`: those of `available` that occur least often in `taken`.
+#[must_use]
+pub fn choose_cpus(config: &VmConfig, available: &[usize], taken: &[usize]) -> Vec<usize> {
+    let mut cpus = available.to_vec();
+    cpus.sort_by_cached_key(|cpu| taken.iter().filter(|one| *one == cpu).count());
+    cpus.truncate(usize::try_from(config.number("cores", 0)).unwrap_or(usize::MAX));
+    cpus.sort_unstable();
+    cpus
+}
+
+/// The settings below `lxc.net.N.`. A script attaches the NIC, because LXC recreates it when the container reboots itself.
+fn nic_settings(vmid: Vmid, nic: &Interface, host: &Host) -> Result<Vec<(&'static str, String)>, KeyError> {
+    let key = format!("net{}", nic.number);
+    let mut settings = vec![
+        ("type", "veth".to_owned()),
+        ("veth.pair", veth_name(vmid, nic.number)),
+        ("name", nic.name().to_owned()),
+    ];
+    settings.extend(nic.address().map(|address| ("hwaddr", address.to_owned())));
+    let (own, of_bridge) =
+        (nic.get("mtu").and_then(|mtu| mtu.parse::<u32>().ok()), host.mtus.get(&nic.number));
+    if let Some((own, of_bridge)) = own.zip(of_bridge).filter(|(own, of_bridge)| own > *of_bridge) {
+        return Err(KeyError::new(&key, format!("'mtu={own}' exceeds the bridge's MTU of {of_bridge}")));
+    }
+    settings.extend(own.or(of_bridge.copied()).map(|mtu| ("mtu", mtu.to_string())));
+    if nic.bridge().is_some() {
+        let script = host.directory.join(format!("{key}.sh"));
+        settings.push(("script.up", format!("sh {}", shell_word(&script.to_string_lossy()))));
+    }
+    let is_up = !nic.flag("link_down");
+    settings.extend(is_up.then(|| ("flags", "up".to_owned())));
+    // The container's own tools fail on an address that is already there.
+    if host.has_network_files && !nic.flag("host-managed") {
+        return Ok(settings);
+    }
+    let keys = [("ipv4.address", "ipv4.gateway"), ("ipv6.address", "ipv6.gateway")];
+    for (addressing, (address_key, gateway_key)) in nic.addressing().into_iter().zip(keys) {
+        if let Some(Addressing::Static { address, prefix, gateway }) = addressing {
+            settings.push((address_key, format!("{address}/{prefix}")));
+            settings.extend(gateway.filter(|_| is_up).map(|gateway| (gateway_key, gateway.to_string())));
+        }
+    }
+    Ok(settings)
+}
+
+/// Quotes a text as one word of a shell command.
+#[must_use]
+pub fn shell_word(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 #[derive(Default)]
 struct Lines(String);
 
 impl Lines {
+    /// LXC ends a line at a CR, too.
     fn add(&mut self, key: &str, value: impl std::fmt::Display) {
-        let _ = writeln!(self.0, "lxc.{key} = {value}");
+        let line = format!("lxc.{key} = {value}").replace(['\n', '\r'], " ");
+        let _ = writeln!(self.0, "{line}");
     }
 }
 
@@ -122,49 +219,70 @@ impl Lines {
 mod tests {
     use super::*;
 
-    fn of(text: &str) -> Result<String, (String, String)> {
-        let config = VmConfig::parse(text.as_bytes()).unwrap();
-        settings(101.try_into().unwrap(), &config, Path::new("/var/lib/vz/images/101/vm-101-disk-0.raw"))
-    }
-
     const ROOT: &str = "rootfs: local:101/vm-101-disk-0.raw,size=8G\n";
 
-    #[test]
-    fn a_configuration_becomes_the_settings_of_lxc_with_those_that_are_lxcs_own() {
-        let text = of(&format!(
-            "cores: 2\nhostname: web1\nlxc.cap.drop: sys_ptrace\nmemory: 64\nnet0: name=eth0,bridge=vmbr0\n{ROOT}swap: 0\n"
-        ));
-        let text = text.unwrap();
-        for line in [
-            "lxc.uts.name = web1",
-            "lxc.rootfs.path = loop:/var/lib/vz/images/101/vm-101-disk-0.raw",
-            "lxc.cgroup2.memory.max = 67108864",
-            "lxc.cgroup2.memory.swap.max = 0",
-            "lxc.cgroup2.cpu.max = 200000 100000",
-            "lxc.net.0.link = vmbr0",
-        ] {
-            assert!(text.lines().any(|found| found == line), "{line}\n{text}");
-        }
-        assert!(text.ends_with("lxc.cap.drop = sys_ptrace\n") && !text.contains("idmap"), "{text}");
+    fn parse(text: &str) -> VmConfig {
+        VmConfig::parse(format!("{ROOT}{text}").as_bytes()).unwrap()
+    }
+
+    fn of(text: &str, host: &Host) -> Result<String, KeyError> {
+        settings(101.try_into().unwrap(), &parse(text), host)
     }
 
     #[test]
-    fn a_container_without_a_card_has_not_the_hosts_network() {
-        assert!(of(ROOT).unwrap().contains("lxc.net.0.type = empty\n"));
+    fn limits_use_only_the_keys_of_the_nodes_cgroup_version() {
+        let config = "cores: 2\ncpulimit: 0.5\nlxc.cap.drop: sys_ptrace\nmemory: 64\nswap: 0\n";
+        let host = Host { cpus: vec![1, 3], ..Host::default() };
+        let text = of(config, &host).unwrap();
+        let expected = "lxc.cgroup2.memory.max = 67108864\nlxc.cgroup2.memory.high = 66584576\nlxc.cgroup2.memory.swap.max = 0\n\
+            lxc.cgroup2.cpu.max = 50000 100000\nlxc.cgroup2.cpuset.cpus = 1,3\nlxc.net.0.type = empty\nlxc.cap.drop = sys_ptrace\n";
+        assert!(
+            text.ends_with(expected) && !text.contains("lxc.cgroup.") && !text.contains("idmap"),
+            "{text}"
+        );
+        let text = of(config, &Host { has_cgroup1: true, ..host }).unwrap();
+        assert!(text.contains("lxc.cgroup.cpuset.cpus = 1,3\n") && !text.contains("cgroup2"), "{text}");
+    }
+
+    #[test]
+    fn cores_are_the_least_used_cpus() {
+        assert_eq!(choose_cpus(&parse("cores: 2\n"), &[0, 1, 2, 3], &[0, 0, 1, 2, 2]), [1, 3]);
+        assert_eq!(choose_cpus(&parse("cores: 8\n"), &[0, 1], &[]), [0, 1]);
+        assert_eq!(choose_cpus(&parse(""), &[0, 1], &[]), [0; 0]);
+    }
+
+    #[test]
+    fn lxc_sets_an_address_only_if_the_container_does_not() {
+        let nic = "net0: name=eth0,bridge=vmbr0,ip=10.0.0.5/24,gw=10.0.0.1";
+        let host = Host { directory: "/run/it's".into(), mtus: [(0, 9000)].into(), ..Host::default() };
+        let text = of(nic, &host).unwrap();
+        let expected = "lxc.net.0.mtu = 9000\nlxc.net.0.script.up = sh '/run/it'\\''s/net0.sh'\nlxc.net.0.flags = up\n\
+            lxc.net.0.ipv4.address = 10.0.0.5/24\nlxc.net.0.ipv4.gateway = 10.0.0.1\n";
+        assert!(text.ends_with(expected), "{text}");
+        let down = of(&format!("{nic},link_down=1"), &host).unwrap();
+        assert!(!["script", "flags", "gateway"].iter().any(|word| down.contains(word)), "{down}");
+        assert!(of(&format!("{nic},mtu=9001"), &host).unwrap_err().reason.contains("exceeds"));
+        let host = Host { has_network_files: true, ..host };
+        assert!(!of(nic, &host).unwrap().contains("ipv4"));
+        assert!(of(&format!("{nic},host-managed=1"), &host).unwrap().contains("ipv4"));
     }
 
     #[test]
     fn an_unprivileged_container_has_users_of_its_own_unless_it_says_which() {
-        let text = of(&format!("{ROOT}unprivileged: 1\n")).unwrap();
+        let text = of("unprivileged: 1\n", &Host::default()).unwrap();
         assert!(text.contains("lxc.idmap = u 0 100000 65536\nlxc.idmap = g 0 100000 65536\n"), "{text}");
-        let own = of(&format!("lxc.idmap: u 0 200000 65536\n{ROOT}unprivileged: 1\n")).unwrap();
-        assert!(own.contains("u 0 200000 65536") && !own.contains("100000 65536\nlxc.idmap"), "{own}");
+        assert!(text.contains("sys:mixed") && text.contains("seccomp"), "{text}");
+        let own = "features: keyctl=1,force_rw_sys=1\nlxc.idmap: u 0 200000 9\nlxc.idmap: g 0 200000 9\nunprivileged: 1\n";
+        let own = of(own, &Host::default()).unwrap();
+        assert!(!["100000", "sys:mixed", "seccomp"].iter().any(|word| own.contains(word)), "{own}");
     }
 
     #[test]
-    fn what_is_missing_is_refused_rather_than_left_out() {
-        assert_eq!(of(&format!("mp0: local:101/a.raw,mp=/srv\n{ROOT}")).unwrap_err().0, "mp0");
-        assert_eq!(of(&format!("net1: name=eth1,tag=5\n{ROOT}")).unwrap_err().0, "net1");
-        assert_eq!(of("memory: 64\n").unwrap_err().0, "rootfs");
+    fn an_invalid_value_is_an_error_or_stays_on_its_line() {
+        for (line, key) in [("mp0: local:101/a.raw\n", "mp0"), ("net1: name=eth1,tag=5\n", "net1")] {
+            assert_eq!(of(line, &Host::default()).unwrap_err().key, key);
+        }
+        let text = of("arch: a\rlxc.hook.start = b\nfeatures: mount=a -> /\n", &Host::default()).unwrap();
+        assert!(!text.contains('\r') && !text.contains("apparmor.raw"), "{text}");
     }
 }

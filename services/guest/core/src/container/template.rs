@@ -5,8 +5,13 @@ use std::{path::PathBuf, str::FromStr};
 use quorate_formats::guest::volume::is_storage_name;
 
 /// Endings, and what `tar` is told of each.
-const ENDINGS: [(&str, Option<&str>); 4] =
-    [(".tar.zst", Some("--zstd")), (".tar.gz", Some("--gzip")), (".tar.xz", Some("--xz")), (".tar", None)];
+const ENDINGS: [(&str, Option<&str>); 5] = [
+    (".tar.zst", Some("--zstd")),
+    (".tar.bz2", Some("--bzip2")),
+    (".tar.gz", Some("--gzip")),
+    (".tar.xz", Some("--xz")),
+    (".tar", None),
+];
 
 /// A template on a storage.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,14 +25,17 @@ pub struct Template {
 
 /// Why a text is no template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid template '{0}': expected STORAGE:vztmpl/NAME.tar.zst, or .tar.gz, .tar.xz, .tar")]
+#[error("invalid template '{0}': expected STORAGE:vztmpl/NAME.tar.zst, or .tar.gz, .tar.xz, .tar.bz2, .tar")]
 pub struct TemplateError(String);
 
 impl Template {
+    /// The directory of a storage that holds templates.
+    pub const DIRECTORY: &str = "template/cache";
+
     /// Where it lies below the storage's directory. Source: Proxmox VE.
     #[must_use]
     pub fn relative_path(&self) -> PathBuf {
-        PathBuf::from("template/cache").join(&self.name)
+        PathBuf::from(Self::DIRECTORY).join(&self.name)
     }
 }
 

@@ -1,0 +1,93 @@
+//! The configuration of a container's copies: in a backup, restored from one, or as a clone.
+
+use quorate_formats::guest::{
+    VmConfig,
+    config::ConfigError,
+    container::{Interface, Mount, keys},
+    keys::KeyError,
+    network,
+};
+
+/// The directory of an archive that holds [`CONFIG`] and [`FIREWALL`].
+pub const DIRECTORY: &str = "./etc/vzdump";
+/// The configuration, the first member of an archive.
+pub const CONFIG: &str = "./etc/vzdump/pct.conf";
+/// The firewall file, the second member; empty if there is none.
+pub const FIREWALL: &str = "./etc/vzdump/pct.fw";
+
+/// Keys that describe the state of one container.
+const RUNTIME_KEYS: [&str; 7] =
+    ["digest", "lock", "migrationid", "migrationrestart", "parent", "snapstate", "snaptime"];
+
+/// The settings in effect, without snapshots, pending changes, unused volumes and state.
+#[must_use]
+pub fn portable(config: &VmConfig) -> VmConfig {
+    let mut copy = config.without_sections();
+    for (key, _) in config.values().filter(|(key, _)| RUNTIME_KEYS.contains(key) || key.starts_with("unused"))
+    {
+        copy.remove(key);
+    }
+    copy
+}
+
+/// Parses the configuration in an archive. An archive is not trusted: settings that give access to the host are left out, each
+/// with a remark.
+///
+/// # Errors
+/// [`ConfigError`].
+pub fn from_archive(bytes: &[u8]) -> Result<(VmConfig, Vec<String>), ConfigError> {
+    let archived = portable(&VmConfig::parse(bytes)?);
+    let (mut config, mut remarks) = (VmConfig::default(), Vec::new());
+    let mut omit = |line: &str| {
+        let line = line.escape_debug();
+        remarks.push(format!(
+            "not restored, because it may give access to the host; if you trust it, add: {line}"
+        ));
+    };
+    archived.unparsed_lines().for_each(&mut omit);
+    for (key, value) in archived.entries() {
+        let is_of_host = match key.trim_end_matches(|letter: char| letter.is_ascii_digit()) {
+            "hookscript" | "dev" => true,
+            "mp" => Mount::parse(&key, &value).is_ok_and(|mount| mount.is_of_host()),
+            "features" => keys::check(&key, &value).is_err() || value.contains("mount"),
+            _ => false,
+        };
+        if is_of_host {
+            omit(&format!("{key}: {value}"));
+        } else {
+            config.set(&key, &value);
+        }
+    }
+    Ok((config, remarks))
+}
+
+/// Gives each NIC a new MAC address.
+///
+/// # Errors
+/// [`KeyError`] for an invalid NIC.
+pub fn renew_addresses(
+    config: &mut VmConfig,
+    mac_prefix: Option<&str>,
+    mut random: impl FnMut() -> [u8; 5],
+) -> Result<(), KeyError> {
+    for nic in Interface::all(config)? {
+        let key = format!("net{}", nic.number);
+        config.set(&key, &nic.with_address(&network::address_with_prefix(mac_prefix, random())).to_string());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_leaves_out_state_and_access_to_the_host() {
+        let text = "#web\ndev0: /dev/sda\nfeatures: nesting=1\nhookscript: local:snippets/a\nlock: backup\nmp0: /,mp=/host\n\
+            mp1: thin:vm-1-disk-1,mp=/data\nunused0: local:100/a.raw\nlxc.hook.pre-start: /bin/true\n\n[old]\nmemory: 16\n";
+        let (config, remarks) = from_archive(text.as_bytes()).unwrap();
+        assert_eq!(config.to_string(), "#web\nfeatures: nesting=1\nmp1: thin:vm-1-disk-1,mp=/data\n");
+        let omitted: Vec<&str> = remarks.iter().filter_map(|remark| remark.split(": ").nth(1)).collect();
+        assert_eq!(omitted, ["lxc.hook.pre-start", "dev0", "hookscript", "mp0"]);
+    }
+}
