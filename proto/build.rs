@@ -19,6 +19,7 @@ const FILES: [&str; 22] = [
     "quorate/ha/v1/ha.proto",
     "quorate/firewall/v1/firewall.proto",
     "quorate/guest/v1/backup.proto",
+    "quorate/guest/v1/container.proto",
     "quorate/cluster/v1/procedure.proto",
     "quorate/cluster/v1/link.proto",
     "quorate/cluster/v1/node.proto",

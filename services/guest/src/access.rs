@@ -55,7 +55,7 @@ impl Access {
             .map_err(Error::OperatorOnly)
     }
 
-    /// Checks the snapshot that a VM is rolled back to. The VM need not be locked: a snapshot that a session writes meanwhile has
+    /// Checks the snapshot that a guest is rolled back to. It need not be locked: a snapshot that a session writes meanwhile has
     /// nothing of root's that this one, or the current configuration, lacks.
     pub(crate) async fn check_rollback(
         self,
@@ -66,9 +66,21 @@ impl Access {
             return Ok(());
         }
         let vmid = Vmid::try_from(request.vmid)?;
-        let config = guests.load_latest_vm_config(vmid).await?.config;
-        let Some(snapshot) = config.snapshot(&request.name) else { return Ok(()) };
-        session::check_rollback(vmid, &config, &snapshot).map_err(Error::OperatorOnly)
+        let loaded = guests.load_latest_config(vmid).await?;
+        let Some(snapshot) = loaded.config.snapshot(&request.name) else { return Ok(()) };
+        let checked = match loaded.kind {
+            GuestKind::Vm => session::check_rollback(vmid, &loaded.config, &snapshot),
+            GuestKind::Container => session::check_container_rollback(vmid, &loaded.config, &snapshot),
+        };
+        checked.map_err(Error::OperatorOnly)
+    }
+
+    /// Checks the state of a locked container that is cloned.
+    pub(crate) fn check_container_clone(self, vmid: Vmid, original: &VmConfig) -> Result<(), Error> {
+        match self {
+            Self::Full => Ok(()),
+            Self::Session => session::check_container_clone(vmid, original).map_err(Error::OperatorOnly),
+        }
     }
 
     /// Checks the locked configuration of a VM that is cloned.

@@ -5,9 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use quorate_client::{Priority, Transaction};
 use quorate_formats::{
     guest::{
-        VmConfig, VolumeId,
-        container::{self, Interface},
-        keys, network,
+        VmConfig, VolumeId, container, keys,
         references::{self, Target},
         settings,
     },
@@ -160,7 +158,9 @@ impl Guests {
         for ConfigEntry { key, value } in entries {
             let value = match loaded.kind {
                 GuestKind::Vm => self.resolve_value(vmid, key, value, &mut allocated).await,
-                GuestKind::Container => resolve_container_value(key, value),
+                GuestKind::Container => {
+                    self.resolve_container_value(vmid, &loaded.config, (key, value), &mut allocated).await
+                }
             };
             match value {
                 Ok(value) => resolved.push((key.as_str(), value)),
@@ -172,6 +172,9 @@ impl Guests {
         }
         let before = loaded.config.clone();
         apply_changes(&mut loaded.config, &resolved, delete, is_running);
+        if is_running && loaded.kind == GuestKind::Container {
+            crate::container::defer_dns_changes(&before, &mut loaded.config);
+        }
         if let Err(error) = cloud_init::complete(vmid, &mut loaded.config, entries) {
             self.discard_new(&allocated).await;
             return Err(error);
@@ -270,15 +273,6 @@ impl Guests {
     }
 }
 
-/// Completes a container's value: generates a NIC's MAC address.
-pub(crate) fn resolve_container_value(key: &str, value: &str) -> Result<String, Error> {
-    let Some(number) = network::number_of(key) else { return Ok(value.trim().to_owned()) };
-    let nic =
-        Interface::parse(number, value).map_err(|reason| keys::KeyError { key: key.to_owned(), reason })?;
-    let address = nic.address().map_or_else(|| network::address_of(rand::random()), str::to_owned);
-    Ok(nic.with_address(&address).to_string())
-}
-
 /// Removes and sets keys. A volume that loses its line stays the guest's as `unusedN`, unless that entry is removed.
 fn apply_changes(config: &mut VmConfig, entries: &[(&str, String)], delete: &[String], is_running: bool) {
     let deleted: BTreeSet<&str> = delete.iter().map(String::as_str).collect();
@@ -305,7 +299,7 @@ pub(crate) fn apply_supported_pending(config: &mut VmConfig) -> bool {
 }
 
 /// Keeps the volumes that `apply` detaches as unused ones.
-fn keeping_volumes(config: &mut VmConfig, apply: impl FnOnce(&mut VmConfig) -> bool) -> bool {
+pub(crate) fn keeping_volumes(config: &mut VmConfig, apply: impl FnOnce(&mut VmConfig) -> bool) -> bool {
     let former = references::active(config);
     let any = apply(config);
     references::keep_as_unused(config, &former);

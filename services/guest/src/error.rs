@@ -237,6 +237,16 @@ pub enum Error {
         /// The error output of LXC, or the OS error.
         reason: String,
     },
+    /// The node cannot provide or apply a setting of a container.
+    #[error("container {vmid}: {key}: {reason}")]
+    Container {
+        /// The guest.
+        vmid: u32,
+        /// The key.
+        key: String,
+        /// The cause, and the remedy.
+        reason: String,
+    },
     /// A container is still shutting down.
     #[error("guest {0} is still shutting down")]
     ShuttingDown(u32),
@@ -420,6 +430,11 @@ impl Error {
         }
     }
 
+    /// For `map_err`: why a key of a container cannot take effect.
+    pub(crate) fn container(vmid: Vmid, key: &str) -> impl Fn(String) -> Self {
+        move |reason| Self::Container { vmid: vmid.get(), key: key.to_owned(), reason }
+    }
+
     /// For `map_err`: a QMP error of this VM.
     pub(crate) fn qmp(vmid: Vmid) -> impl Fn(QmpError) -> Self {
         move |source| Self::Qmp { vmid: vmid.get(), source }
@@ -524,6 +539,9 @@ impl Error {
                 (InvalidArgument, Reason::FieldInvalid, vec![("field", (*field).to_owned())])
             }
             Self::Lxc { vmid: id, .. } => (FailedPrecondition, Reason::LxcFailed, vec![vmid(id)]),
+            Self::Container { vmid: id, key, .. } => {
+                (FailedPrecondition, Reason::LxcFailed, vec![vmid(id), ("key", key.clone())])
+            }
             Self::ShuttingDown(id) => (FailedPrecondition, Reason::GuestEnding, vec![vmid(id)]),
             Self::StillMounted(id) => (FailedPrecondition, Reason::RootMounted, vec![vmid(id)]),
             Self::InvalidSetting { vmid: id, key, .. } => {

@@ -68,7 +68,8 @@ use std::sync::Arc;
 
 use quorate_daemon::{Daemon, Failure, Server, Tasks};
 use quorate_proto::guest::v1::{
-    backup_service_server::BackupServiceServer, guest_service_server::GuestServiceServer,
+    backup_service_server::BackupServiceServer, container_service_server::ContainerServiceServer,
+    guest_service_server::GuestServiceServer,
     migration_support_service_server::MigrationSupportServiceServer,
     storage_service_server::StorageServiceServer,
 };
@@ -81,8 +82,9 @@ use crate::guests::Guests;
 pub const NAME: &str = "guestd";
 
 /// Its services, by their full names.
-const SERVICES: [&str; 4] = [
+const SERVICES: [&str; 5] = [
     "quorate.guest.v1.BackupService",
+    "quorate.guest.v1.ContainerService",
     "quorate.guest.v1.GuestService",
     "quorate.guest.v1.MigrationSupportService",
     "quorate.guest.v1.StorageService",
@@ -107,6 +109,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let server = server
         .service(GuestServiceServer::new(grpc::guest::Service::new(guests.clone(), ended.clone())))
         .service(BackupServiceServer::new(grpc::backup::Service::new(guests.clone())))
+        .service(ContainerServiceServer::new(grpc::container::Service::new(guests.clone(), ended.clone())))
         .service(MigrationSupportServiceServer::new(grpc::migration::Service::new(guests.clone())))
         .service(StorageServiceServer::new(grpc::storage::Service::new(guests.clone())))
         .bind(&daemon.socket())?;

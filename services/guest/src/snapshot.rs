@@ -39,7 +39,7 @@ const SNAPSHOT_KEYS: [&str; 4] = ["snaptime", "vmstate", "snapstate", TPM_COPY];
 /// How long QEMU may take to save or load memory. It responds to nothing meanwhile.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
 
-fn check_name(name: &str) -> Result<(), Error> {
+pub(crate) fn check_name(name: &str) -> Result<(), Error> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     let fits = name.len() <= NAME_MAX
         && name.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -53,7 +53,7 @@ fn check_name(name: &str) -> Result<(), Error> {
     Err(Error::InvalidField { field: "name", reason })
 }
 
-fn find_snapshot(vmid: Vmid, config: &VmConfig, name: &str) -> Result<VmConfig, Error> {
+pub(crate) fn find_snapshot(vmid: Vmid, config: &VmConfig, name: &str) -> Result<VmConfig, Error> {
     // Sections such as `special:cloudinit` are not snapshots.
     config
         .snapshot(name)
@@ -97,7 +97,7 @@ fn is_always_covered(disk: &Disk) -> bool {
 }
 
 /// The configuration that a rollback leads to. Volumes that the snapshot does not use stay, as `unusedN`.
-fn rolled_back(now: &VmConfig, name: &str, snapshot: &VmConfig) -> VmConfig {
+pub(crate) fn rolled_back(now: &VmConfig, name: &str, snapshot: &VmConfig) -> VmConfig {
     let mut config = now.back_to(snapshot);
     SNAPSHOT_KEYS.iter().chain(&Running::KEYS).for_each(|key| drop(config.remove(key)));
     renew_generation(&mut config, rand::random());
@@ -215,7 +215,7 @@ impl Guests {
 
     /// The snapshots of a guest from the oldest to the newest, and the one from which its present state comes.
     pub(crate) async fn snapshots(&self, vmid: Vmid) -> Result<(Vec<Snapshot>, String), Error> {
-        let config = self.load_vm_config(vmid).await?.config;
+        let config = self.load_config(vmid).await?.config;
         let mut found: Vec<Snapshot> = config
             .snapshots()
             .map(|(name, snapshot)| Snapshot {
@@ -417,7 +417,7 @@ impl Guests {
 }
 
 /// Removes the section; what came after it has its parent then.
-fn remove_section(loaded: &mut LoadedConfig, name: &str, snapshot: &VmConfig) {
+pub(crate) fn remove_section(loaded: &mut LoadedConfig, name: &str, snapshot: &VmConfig) {
     let parent = snapshot.get("parent").map(str::to_owned);
     let reparent = |config: &mut VmConfig| match &parent {
         _ if config.get("parent") != Some(name) => false,

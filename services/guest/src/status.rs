@@ -3,7 +3,7 @@
 use guest_core::{command_line, container};
 use prost_types::Timestamp;
 use quorate_formats::{
-    guest::{VmConfig, container::Root, drive},
+    guest::{VmConfig, container::Mount, drive},
     paths,
     syntax::property,
 };
@@ -70,7 +70,7 @@ impl Guests {
 
     fn container_status(&self, vmid: Vmid, config: &VmConfig) -> GuestStatus {
         let running = self.containers.get(vmid);
-        let size = Root::of(config).ok().and_then(|root| property::size(root.option("size")?));
+        let size = Mount::root(config).ok().and_then(|root| root.size());
         let state = if running.is_some() { GuestState::Running } else { GuestState::Stopped };
         GuestStatus {
             vmid: vmid.get(),

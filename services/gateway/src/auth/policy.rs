@@ -215,6 +215,16 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
             ],
         ),
         (
+            "quorate.guest.v1.ContainerService",
+            &[
+                // Root in a privileged container is root on the host, and an archive may hold such a container.
+                ("Attach", LocalOrNodeCertificate),
+                ("RestoreContainer", LocalOrNodeCertificate),
+                ("CloneContainer", Manage),
+                ("ListTemplates", Read),
+            ],
+        ),
+        (
             "quorate.guest.v1.MigrationSupportService",
             &[
                 ("GetHost", Local),
@@ -436,6 +446,8 @@ mod tests {
             ("quorate.cluster.v1.NodeService", "ChangeAddress"),
             ("quorate.guest.v1.GuestService", "Monitor"),
             ("quorate.guest.v1.BackupService", "Restore"),
+            ("quorate.guest.v1.ContainerService", "Attach"),
+            ("quorate.guest.v1.ContainerService", "RestoreContainer"),
         ] {
             let rule = rule(service, method).unwrap();
             assert!(check(rule, &Caller::Local { uid: 0 }, method).is_ok(), "{method}");

@@ -9,7 +9,7 @@ use std::{
 
 use guest_core::archive::{Name, Retention, name::Timestamp};
 use quorate_proto::guest::v1 as api;
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 
 use crate::{error::Error, guests::Guests};
 
@@ -63,10 +63,15 @@ pub(crate) fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
 }
 
 /// Deletes a guest's archives that the retention policy does not keep, and returns their names.
-pub(crate) fn prune(directory: &Path, vmid: Vmid, keep: &Retention) -> Result<Vec<String>, Error> {
+pub(crate) fn prune(
+    directory: &Path,
+    kind: GuestKind,
+    vmid: Vmid,
+    keep: &Retention,
+) -> Result<Vec<String>, Error> {
     let is_protected = |name: &Name| directory.join(format!("{name}.protected")).exists();
     let mut names = names(directory);
-    names.retain(|name| name.vmid == vmid && !is_protected(name));
+    names.retain(|name| (name.kind, name.vmid) == (kind, vmid) && !is_protected(name));
     let moments: Vec<Timestamp> = names.iter().map(|name| name.begun).collect();
     let mut removed = Vec::new();
     for index in keep.superfluous(&moments) {
@@ -146,7 +151,9 @@ mod tests {
             fs::write(file(&format!("{}.log", name(vmid, day))), "").unwrap();
         }
         fs::write(file(&format!("{}.vma.zst.protected", name(100, 10))), "").unwrap();
-        let removed = prune(dir.path(), 100.try_into().unwrap(), &"keep-last=1".parse().unwrap()).unwrap();
+        let removed =
+            prune(dir.path(), GuestKind::Vm, 100.try_into().unwrap(), &"keep-last=1".parse().unwrap())
+                .unwrap();
         assert_eq!(removed, [format!("{}.vma.zst", name(100, 11))]);
         let mut left: Vec<String> = names(dir.path()).iter().map(Name::stem).collect();
         left.sort();

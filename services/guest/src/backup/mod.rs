@@ -11,7 +11,7 @@
 
 pub(crate) mod archives;
 pub(crate) mod clone;
-mod compression;
+pub(crate) mod compression;
 pub(crate) mod restore;
 mod vma_reader;
 pub(crate) mod vma_writer;

@@ -117,7 +117,7 @@ fn read_config(header: &Header, vmid: Vmid) -> Result<ArchivedConfig, Option<Err
 }
 
 /// The file of an archive: a path, or `STORAGE:backup/NAME`.
-async fn find(guests: &Guests, archive: &str) -> Result<PathBuf, Error> {
+pub(crate) async fn find(guests: &Guests, archive: &str) -> Result<PathBuf, Error> {
     if archive.starts_with('/') {
         return Ok(archive.into());
     }

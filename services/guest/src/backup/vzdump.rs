@@ -38,6 +38,7 @@ use super::{
 use crate::{
     block::fleecing,
     clock::now,
+    container::backup::ArchiveFile,
     error::Error,
     guests::Guests,
     life_cycle::{StartOptions, check_lock},
@@ -50,7 +51,7 @@ const LOCK: &str = "backup";
 /// Default shutdown timeout in stop mode.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Backs up a VM.
+/// Backs up a guest.
 pub(crate) async fn backup(
     guests: &Arc<Guests>,
     task: &mut Task,
@@ -65,16 +66,31 @@ pub(crate) async fn backup(
             reason: format!("too long: the limit is {NOTES_MAX} bytes"),
         });
     }
-    let name = Name { vmid, begun: wall_clock(), compression: compression(request.compression()) };
+    let kind = guests.load_config(vmid).await?.kind;
+    let name = Name { kind, vmid, begun: wall_clock(), compression: compression(request.compression()) };
     let path = destination.directory.join(name.to_string());
     let part = destination.directory.join(format!("{name}.part"));
     let undo = UndoRecord::Unlock { lock: LOCK.to_owned(), file: Some(part.clone()) };
-    let config = lock_config(guests, task, vmid, &undo).await?;
+    let config = match kind {
+        GuestKind::Vm => lock_config(guests, task, vmid, &undo).await?,
+        GuestKind::Container => guests.lock_container_config(task, vmid, &undo).await?,
+    };
     let log = destination.directory.join(format!("{}.log", name.stem()));
     task.progress = tee_to_file(&log, &task.progress);
-    task.progress.log(format!("starting backup of VM {vmid} on node {}", guests.node));
+    let noun = if kind == GuestKind::Vm { "VM" } else { "container" };
+    task.progress.log(format!("starting backup of {noun} {vmid} on node {}", guests.node));
     task.progress.log(format!("creating vzdump archive '{}'", path.display()));
-    let written = dump_vm(guests, task, request, &config, &part).await;
+    let written = match kind {
+        GuestKind::Vm => dump_vm(guests, task, request, &config, &part).await,
+        GuestKind::Container => {
+            let file = ArchiveFile {
+                path: &part,
+                compression: name.compression,
+                shutdown_timeout: shutdown_timeout(request),
+            };
+            guests.dump_container(task, request, &config, file).await
+        }
+    };
     let finished = match &written {
         Ok(()) => publish(&part, &path),
         Err(_) => Ok(()),
@@ -94,7 +110,7 @@ pub(crate) async fn backup(
     let took = started.elapsed().as_secs_f32();
     task.progress.log(format!("archive file size: {:.2} MB, in {took:.1} s", bytes as f64 / 1e6));
     if let Some(keep) = &destination.keep {
-        for removed in prune(&destination.directory, vmid, keep)? {
+        for removed in prune(&destination.directory, kind, vmid, keep)? {
             task.progress.log(format!("pruned old archive '{removed}'"));
         }
     }
@@ -266,10 +282,7 @@ async fn restart_paused(
     request: &api::BackupRequest,
 ) -> Result<Arc<Vm>, Error> {
     let vmid = vm.vmid;
-    let timeout = match request.stop_timeout_ms {
-        0 => SHUTDOWN_TIMEOUT,
-        milliseconds => Duration::from_millis(milliseconds),
-    };
+    let timeout = shutdown_timeout(request);
     task.progress.log("shutting down the guest (stop mode)");
     // Not cancellable: the guest may still complete its shutdown, and must then be restarted.
     guests.shut_down(vmid, timeout, false, true, false).await?;
@@ -282,6 +295,13 @@ async fn restart_paused(
         task.progress.log(isolation::describe(vmid, number));
     }
     Ok(vm)
+}
+
+fn shutdown_timeout(request: &api::BackupRequest) -> Duration {
+    match request.stop_timeout_ms {
+        0 => SHUTDOWN_TIMEOUT,
+        milliseconds => Duration::from_millis(milliseconds),
+    }
 }
 
 /// Also appends the task's messages to a log file, on a best-effort basis.
@@ -313,7 +333,7 @@ fn compression(wanted: api::Compression) -> Compression {
 }
 
 fn notes(template: &str, guests: &Guests, vmid: Vmid, config: &VmConfig) -> String {
-    let name = config.get("name").unwrap_or_default();
+    let name = config.get("name").or(config.get("hostname")).unwrap_or_default();
     template
         .replace("{{guestname}}", name)
         .replace("{{node}}", &guests.node)

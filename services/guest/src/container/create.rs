@@ -1,185 +1,172 @@
-//! A new container: a number, an image with a file system, and the files of a template in it.
+//! `pct create`: new volumes, filled from a template and set up for their first boot.
 
-use std::{path::Path, process::Stdio, sync::Arc, time::Duration};
+use std::{
+    fs::{self, File},
+    path::PathBuf,
+    process::Command,
+    sync::Arc,
+};
 
-use guest_core::container::{FIRST_ID, IDS, Template, TemplateError};
+use guest_core::container::{
+    self, IdMap, Template, TemplateError,
+    setup::{self, Credentials, Distribution, NodeDefaults},
+};
 use quorate_client::Priority;
-use quorate_formats::{
-    guest::{
-        VmConfig, VolumeId,
-        container::{Root, keys},
-        drive::Medium,
-        volume::Format,
-    },
-    syntax::property,
+use quorate_daemon::telemetry::chain;
+use quorate_formats::guest::{
+    VmConfig,
+    container::{Mount, ROOTFS, Source, keys},
 };
-use quorate_proto::guest::v1::ConfigEntry;
-use quorate_types::{GuestKind, Vmid};
-use tokio::process::Command;
+use quorate_proto::guest::v1::{self as api, ConfigEntry};
+use quorate_types::Vmid;
 
+use super::{
+    reservation::Reservation,
+    stage::{self, Stage},
+    tar, volumes,
+};
 use crate::{
-    config_change::{SIZE_ALIGNMENT, THOUSANDTH_GIB, resolve_container_value},
+    backup::vma_writer::{CopyError, Throttle},
     error::Error,
-    guests::{Guests, LoadedConfig},
-    task::{ProgressSink, Task, UndoRecord},
+    guests::Guests,
+    password,
+    task::{ProgressSink, Task},
 };
 
-/// The root of a container for which nobody names one. Source: `pct create`.
+/// The default of `rootfs`. Source: pct(1).
 const DEFAULT_ROOTFS: &str = "local:4";
-/// How long a template may take to be unpacked.
-const UNPACK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// Makes a file system in an image ($1) that belongs to a user and group ($2), mounts it at a directory ($3) and unpacks a template
-/// ($4) in it, with what follows as the command for that. The mount is seen by these processes alone, and gone with them.
-const UNPACK_SCRIPT: &str = r#"
-image="$1" owner="$2" directory="$3" template="$4"
-shift 4
-mkfs.ext4 -q -F -E "root_owner=$owner:$owner" "$image"
-mount -t ext4 -o loop "$image" "$directory"
-cd "$directory"
-"$@" <"$template"
-cd /
-umount "$directory"
-"#;
-/// Files of devices are LXC's to make, and other users than root may not.
-const UNPACK: [&str; 9] = [
-    "tar",
-    "--extract",
-    "--file=-",
-    "--preserve-permissions",
-    "--numeric-owner",
-    "--sparse",
-    "--anchored",
-    "--exclude=./dev/*",
-    "--exclude=dev/*",
-];
-/// Attributes of files that count in a container.
-const ATTRIBUTES: [&str; 4] =
-    ["--acls", "--xattrs", "--xattrs-include=user.*", "--xattrs-include=security.capability"];
+/// The shortest password. Source: pct(1).
+const PASSWORD_MIN: usize = 5;
+
+/// What goes into a new container.
+struct Content {
+    archive: PathBuf,
+    packed: Option<&'static str>,
+    credentials: Credentials,
+    node: NodeDefaults,
+}
 
 impl Guests {
-    /// Makes a container.
+    /// Creates a container.
     pub(crate) async fn create_container(
         self: &Arc<Self>,
         vmid: Vmid,
-        entries: &[ConfigEntry],
-        template: &str,
+        request: &api::CreateRequest,
     ) -> Result<(), Error> {
-        entries.iter().try_for_each(|entry| keys::check(&entry.key, &entry.value))?;
-        let bad = |why: TemplateError| Error::InvalidField { field: "template", reason: why.to_string() };
-        let template: Template = template.parse().map_err(bad)?;
-        let archive = self.template_path(&template).await?;
-        let task = Task::begin(self, vmid, ProgressSink::new(|_| {}))?;
-        let placeholder = self.reserve_container(&task, vmid).await?;
-        let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true };
-        let created = match self.create_rootfs(&task, vmid, entries, (&template, &archive), &mut undo).await {
-            Ok(config) => self.save_config(vmid, &placeholder, config.to_string()).await,
-            Err(error) => Err(error),
+        let mut config = VmConfig::default();
+        config.set(ROOTFS, DEFAULT_ROOTFS);
+        self.apply_container_entries(&mut config, &request.entries).await?;
+        container::check(vmid, &config)?;
+        let invalid = |why: TemplateError| Error::InvalidField { field: "template", reason: why.to_string() };
+        let template: Template = request.template.parse().map_err(invalid)?;
+        let content = Content {
+            archive: self.template_path(&template).await?,
+            packed: template.packed,
+            credentials: credentials(&request.credentials.clone().unwrap_or_default())?,
+            node: self.node_defaults(),
         };
-        if let Err(error) = created {
-            task.undo(undo).await;
-            return Err(error);
-        }
-        task.commit();
-        self.cluster_log(Priority::Info, format!("guest {vmid} was created from {}", archive.display()))
-            .await;
+        let message = format!("guest {vmid} was created from {}", content.archive.display());
+        let task = Task::begin(self, vmid, ProgressSink::new(|_| {}))?;
+        let mut reservation = Reservation::new(self, &task, vmid, false).await?;
+        let config = self.fill_container(&task, &mut reservation, config, content).await;
+        reservation.finish(config).await?;
+        self.cluster_log(Priority::Info, message).await;
         Ok(())
     }
 
-    /// Takes a number that nobody has.
-    async fn reserve_container(&self, task: &Task, vmid: Vmid) -> Result<LoadedConfig, Error> {
-        let _guest_lock = self.lock_guest(vmid).await;
-        if let Some(placement) = self.placement(vmid).await? {
-            return Err(Error::GuestExists { vmid: vmid.get(), node: placement.node });
+    /// Validates and sets the keys of a new container.
+    pub(super) async fn apply_container_entries(
+        &self,
+        config: &mut VmConfig,
+        entries: &[ConfigEntry],
+    ) -> Result<(), Error> {
+        for ConfigEntry { key, value } in entries {
+            keys::check(key, value)?;
+            config.set(key, &self.with_mac_address(key, value).await?);
         }
-        task.record_undo(&UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true })?;
-        let kind = GuestKind::Container;
-        let mut config = VmConfig::default();
-        config.set("lock", "create");
-        // configd rejects a VMID that any node uses, so the first writer wins.
-        match self.store.create(&self.config_path(kind, vmid), config.to_string()).await {
-            Ok(version) => {
-                self.notify_changed(vmid);
-                let text = config.to_string().into_bytes().into();
-                Ok(LoadedConfig { kind, config, text, version })
-            }
-            Err(error) => {
-                task.commit();
-                Err(self.create_conflict(vmid, error).await)
-            }
-        }
+        Ok(())
     }
 
-    /// Makes the image, and gives the configuration that names it.
-    async fn create_rootfs(
+    /// The node's DNS settings and time zone.
+    pub(super) fn node_defaults(&self) -> NodeDefaults {
+        let link = fs::read_link("/etc/localtime").unwrap_or_default();
+        let time_zone = link.to_str().and_then(|path| Some(path.split_once("zoneinfo/")?.1.to_owned()));
+        NodeDefaults { resolver: self.host_resolver(), time_zone }
+    }
+
+    async fn fill_container(
         &self,
         task: &Task,
-        vmid: Vmid,
-        entries: &[ConfigEntry],
-        (template, archive): (&Template, &Path),
-        undo: &mut UndoRecord,
+        reservation: &mut Reservation<'_>,
+        mut config: VmConfig,
+        content: Content,
     ) -> Result<VmConfig, Error> {
-        let mut config = VmConfig::default();
-        for ConfigEntry { key, value } in entries {
-            config.set(key, &resolve_container_value(key, value)?);
+        let (vmid, ids, mut located) = (reservation.vmid, IdMap::of(&config)?, Vec::new());
+        for mount in Mount::all(&config)? {
+            if let Source::New { storage, size } = &mount.source {
+                let new =
+                    reservation.allocate(&mut config, &mount, storage, volumes::bytes_of(*size)).await?;
+                volumes::format(&new, &ids).await?;
+                located.push(new);
+            } else {
+                // It is not filled, but it must exist.
+                self.locate(vmid, vec![mount]).await?;
+            }
         }
-        let bad = |reason| Error::InvalidSetting { vmid: vmid.get(), key: "rootfs".to_owned(), reason };
-        let root = Root::parse(config.get("rootfs").unwrap_or(DEFAULT_ROOTFS)).map_err(bad)?;
-        let Medium::New { storage, size } = &root.medium else {
-            return Err(bad("a new container needs a new volume: expected STORAGE:SIZE".to_owned()));
-        };
-        let bytes = (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT);
-        self.check_content(storage, GuestKind::Container).await?;
-        let volume = self.allocate(storage, vmid, bytes, Some(Format::Raw), "").await?;
-        if let UndoRecord::AbortCreate { volumes, .. } = undo {
-            volumes.push(volume.volume_id.clone());
-        }
-        task.record_undo(undo)?;
-        let id: VolumeId = volume.volume_id.parse()?;
-        let directory = self.run_dir().join(format!("{vmid}-root"));
-        std::fs::create_dir_all(&directory).map_err(Error::file(&directory))?;
-        let filled = unpack_template(
-            &id,
-            Path::new(&volume.path),
-            &directory,
-            template,
-            archive,
-            config.flag("unprivileged"),
-        )
-        .await;
-        let _ = std::fs::remove_dir(&directory);
-        filled?;
-        config.set("rootfs", &root.on(id, Some(&property::print_size(bytes))).to_string());
-        Ok(config)
+        let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
+        stage::with_mounted(self, vmid, &located, ids, move |stage| fill(stage, config, &content, throttle))
+            .await
     }
 }
 
-/// Makes a file system in an image, with the files of a template.
-async fn unpack_template(
-    volume: &VolumeId,
-    image: &Path,
-    directory: &Path,
-    template: &Template,
-    archive: &Path,
-    is_unprivileged: bool,
-) -> Result<(), Error> {
-    let failed = |reason: String| Error::VolumeFailed { volume: volume.to_string(), reason };
-    let owner = if is_unprivileged { FIRST_ID } else { 0 };
-    let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-eu", "-c", UNPACK_SCRIPT, "sh"]);
-    command.arg(image).arg(owner.to_string()).arg(directory).arg(archive);
-    if is_unprivileged {
-        // Unpacked by the container's own root, the files are its own.
-        let ids = |kind| format!("{kind}:0:{FIRST_ID}:{IDS}");
-        command.args(["lxc-usernsexec", "-m", &ids('u'), "-m", &ids('g'), "--"]);
+fn fill(
+    stage: &Stage,
+    mut config: VmConfig,
+    content: &Content,
+    mut throttle: Throttle,
+) -> Result<VmConfig, Error> {
+    let mut archive = File::open(&content.archive).map_err(Error::file(&content.archive))?;
+    tar::extract(stage, &mut archive, content.packed, &mut throttle).map_err(|error| match error {
+        CopyError::Cancelled => Error::Cancelled(stage.vmid.get()),
+        error => {
+            let reason = format!("cannot unpack {}: {}", content.archive.display(), chain(&error));
+            volumes::volume_failed(&stage.mounts[0], reason)
+        }
+    })?;
+    let mut files = stage.files()?;
+    let detected = Distribution::detect(&files).ostype;
+    if !detected.is_empty() && config.get("ostype") != Some("unmanaged") {
+        config.set("ostype", detected);
     }
-    command.args(UNPACK).args(ATTRIBUTES).args(template.packed);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(UNPACK_TIMEOUT, command.output()).await;
-    let output = output.map_err(|_| failed("unpacking the template timed out".to_owned()))?;
-    let output = output.map_err(|error| failed(format!("cannot run unshare: {error}")))?;
-    if output.status.success() {
-        return Ok(());
+    let comment = format!("root@{}", setup::hostname(stage.vmid, &config));
+    setup::at_creation(&mut files, &config, &content.credentials, |kind| host_key(stage, kind, &comment))
+        .map_err(Error::container(stage.vmid, "template"))?;
+    // Each start repeats this and reports its problems, but it cannot write to a read-only root.
+    setup::at_start(&mut files, stage.vmid, &config, &content.node);
+    Ok(config)
+}
+
+/// Generates an SSH host key in the stage's tmpfs, and returns its private and its public part.
+fn host_key(stage: &Stage, kind: &str, comment: &str) -> Result<(String, String), String> {
+    let path = stage.directory.join(kind);
+    let mut command = Command::new("ssh-keygen");
+    stage::run(command.args(["-q", "-t", kind, "-N", "", "-C", comment, "-f"]).arg(&path)).map_err(
+        |why| format!("cannot generate SSH host keys: {why}; is the package openssh-client installed?"),
+    )?;
+    let read =
+        |path| fs::read_to_string(path).map_err(|error| format!("cannot read a new SSH host key: {error}"));
+    Ok((read(path.clone())?, read(path.with_extension("pub"))?))
+}
+
+fn credentials(given: &api::ContainerCredentials) -> Result<Credentials, Error> {
+    let password = Some(given.password.as_str()).filter(|password| !password.is_empty());
+    if password.is_some_and(|password| {
+        password.chars().count() < PASSWORD_MIN || password.contains(char::is_control)
+    }) {
+        let reason = format!("expected at least {PASSWORD_MIN} characters, and no control characters");
+        return Err(Error::InvalidField { field: "password", reason });
     }
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(failed(format!("cannot unpack {}: {}", archive.display(), stderr.trim())))
+    let public_keys = setup::check_public_keys(&given.ssh_public_keys)
+        .map_err(|reason| Error::InvalidField { field: "ssh_public_keys", reason })?;
+    Ok(Credentials { password_hash: password.map(password::hash), public_keys })
 }

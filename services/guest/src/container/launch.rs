@@ -9,12 +9,21 @@ use std::{
     time::Duration,
 };
 
-use guest_core::container::{log, settings};
-use quorate_formats::guest::{VmConfig, container::Root};
+use guest_core::container::{self, Host, IdMap, log, setup};
+use nix::{
+    sched::{CpuSet, sched_getaffinity},
+    unistd::Pid,
+};
+use quorate_client::Priority;
+use quorate_formats::guest::{VmConfig, container::Mount};
 use quorate_types::{GuestKind, Vmid};
 use tokio::process::Command;
 
-use super::{Container, RunState, load_run_state, loop_device, save_run_state, supervise};
+use super::{
+    Container, RunState, load_run_state, lock, network, save_run_state,
+    stage::{self, Located, Stage},
+    supervise,
+};
 use crate::{
     clock::now,
     error::Error,
@@ -33,10 +42,45 @@ const SETTINGS: &str = "lxc.conf";
 const PID: &str = "lxc.pid";
 /// How long it may take until the container's first process runs.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often LXC may lose a loop device to somebody who takes the same one at the same moment: the kernel only tells which are free.
-const LOOP_TRIES: u32 = 20;
+/// LXC's default seccomp policy, a deny list.
+const SECCOMP: &str = "/usr/share/lxc/config/common.seccomp";
 /// Pause between two looks for what is being started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Checks that this node can run a container, and returns its file systems and what else it gets.
+pub(super) async fn plan(
+    guests: &Guests,
+    vmid: Vmid,
+    config: &VmConfig,
+) -> Result<(Vec<Located>, Host), Error> {
+    container::check(vmid, config).map_err(Error::setting(vmid))?;
+    let located = guests.locate(vmid, Mount::all(config).map_err(Error::setting(vmid))?).await?;
+    let has_cgroup1 = !Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
+    let others = guests.containers.all();
+    let taken: Vec<usize> = others.iter().flat_map(|other| lock(&other.run_state).cpus.clone()).collect();
+    let host = Host {
+        rootfs: stage::directory(guests).join("root"),
+        directory: guests.guest_run_dir(vmid),
+        has_cgroup1,
+        cpus: container::choose_cpus(config, &available_cpus(has_cgroup1), &taken),
+        mtus: network::check(vmid, config).await?,
+        has_network_files: false,
+    };
+    container::settings(vmid, config, &host).map_err(Error::setting(vmid))?;
+    crate::firewall::check(guests, GuestKind::Container, vmid, config).await?;
+    Ok((located, host))
+}
+
+/// The CPUs that containers can be bound to; none without the cpuset controller.
+fn available_cpus(has_cgroup1: bool) -> Vec<usize> {
+    let file = if has_cgroup1 {
+        "/sys/fs/cgroup/cpuset/cpuset.cpus"
+    } else {
+        "/sys/fs/cgroup/cpuset.cpus.effective"
+    };
+    let own = sched_getaffinity(Pid::from_raw(0)).ok().filter(|_| Path::new(file).exists());
+    (0..CpuSet::count()).filter(|cpu| own.is_some_and(|own| own.is_set(*cpu) == Ok(true))).collect()
+}
 
 /// Starts a container.
 ///
@@ -47,57 +91,71 @@ pub(super) async fn launch(
     vmid: Vmid,
     config: &VmConfig,
 ) -> Result<Arc<Container>, Error> {
-    let bad = |(key, reason)| Error::InvalidSetting { vmid: vmid.get(), key, reason };
-    let root = Root::of(config).map_err(|reason| bad(("rootfs".to_owned(), reason)))?;
-    let volume = root
-        .volume()
-        .ok_or_else(|| bad(("rootfs".to_owned(), "its volume was never allocated".to_owned())))?;
-    let image = guests.volume_path(volume).await?;
-    if !image.exists() {
-        return Err(Error::VolumeUnknown(volume.to_string()));
-    }
-    if loop_device::is_attached(&image) {
-        return Err(Error::StillMounted(vmid.get()));
-    }
-    let text = settings(vmid, config, &image).map_err(bad)?;
-    crate::firewall::check(guests, GuestKind::Container, vmid, config).await?;
-    let directory = guests.guest_run_dir(vmid);
+    let (located, host) = plan(guests, vmid, config).await?;
+    stage::check_unused(vmid, &located)?;
+    let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+    let exclusive = located.iter().filter(|one| one.is_exclusive());
+    let run_state = RunState {
+        started: now(),
+        image: located[0].path.clone(),
+        shutdown_deadline: None,
+        volumes: exclusive.map(|one| (one.mount.key.clone(), one.path.clone())).collect(),
+        cpus: host.cpus.clone(),
+    };
+    let directory = host.directory.clone();
     run_dir::create(&directory)?;
-    let file = directory.join(SETTINGS);
-    fs::write(&file, text).map_err(Error::file(&file))?;
-    let run_state = RunState { started: now(), image: image.clone(), shutdown_deadline: None };
-    save_run_state(&directory, &run_state)?;
-    match start_with_device(vmid, &lxc_path(guests), &directory).await {
-        Ok(process) => Ok(supervise(guests, Container::new(guests, vmid, process, run_state))),
+    let started = async {
+        save_run_state(&directory, &run_state)?;
+        network::prepare(vmid, config, &directory).await?;
+        let (config, node, lxc_path) = (config.clone(), guests.node_defaults(), lxc_path(guests));
+        stage::enter(guests, vmid, &located, ids, move |stage| boot(stage, &config, &node, host, &lxc_path))
+            .await
+    };
+    match started.await {
+        Ok((process, problems)) => {
+            let container = supervise(guests, Container::new(guests, vmid, process, run_state));
+            if !problems.is_empty() {
+                let message = format!("guest {vmid} was not set up completely: {}", problems.join("; "));
+                tracing::warn!(vmid = vmid.get(), "{message}");
+                guests.cluster_log(Priority::Warning, message).await;
+            }
+            Ok(container)
+        }
         Err(error) => {
             if let Some(process) = find(vmid, &lxc_path(guests), &directory) {
                 let _ = process.kill();
                 process.exited().await;
             }
-            loop_device::wait_until_detached(vmid, &image).await;
+            run_state.wait_until_unmounted(vmid).await;
             run_dir::clean(&directory);
-            Err(error)
+            Err(network::failure(vmid, config, &directory).unwrap_or(error))
         }
     }
 }
 
-/// Starts it again as long as others are faster to take the loop device that its image needs.
-async fn start_with_device(vmid: Vmid, lxc_path: &Path, directory: &Path) -> Result<Process, Error> {
-    let mut tries = 0;
-    loop {
-        match start(vmid, lxc_path, directory).await {
-            Err(Error::Lxc { reason, .. })
-                if tries < LOOP_TRIES && reason.contains("Failed to set loop fd") =>
-            {
-                tries += 1;
-                // What they say belongs to one start.
-                let _ = fs::remove_file(directory.join(LOG));
-                let _ = fs::remove_file(directory.join("stderr.log"));
-                tokio::time::sleep(POLL_INTERVAL * tries).await;
-            }
-            started => return started,
-        }
+/// Writes the container's files and LXC's, and starts LXC in the stage's namespace. Returns the monitor, and the problems of the
+/// set-up.
+fn boot(
+    stage: &Stage,
+    config: &VmConfig,
+    node: &setup::NodeDefaults,
+    mut host: Host,
+    lxc_path: &Path,
+) -> Result<(Process, Vec<String>), Error> {
+    let outcome = setup::at_start(&mut stage.root_volume_files()?, stage.vmid, config, node);
+    host.has_network_files = outcome.has_network_files;
+    let write = |name: &str, text: String| {
+        let path = host.directory.join(name);
+        fs::write(&path, text).map_err(Error::file(path))
+    };
+    if container::denies_keyctl(config) {
+        let policy = fs::read_to_string(SECCOMP).map_err(Error::file(SECCOMP))?;
+        // ENOSYS, which programs take for a kernel without keyrings.
+        write("seccomp", format!("{}\n[all]\nkeyctl errno 38\n", policy.trim_end()))?;
     }
+    write(SETTINGS, container::settings(stage.vmid, config, &host).map_err(Error::setting(stage.vmid))?)?;
+    let process = tokio::runtime::Handle::current().block_on(start(stage.vmid, lxc_path, &host.directory))?;
+    Ok((process, outcome.problems))
 }
 
 async fn start(vmid: Vmid, lxc_path: &Path, directory: &Path) -> Result<Process, Error> {
@@ -185,7 +243,7 @@ pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
         // It has ended while nobody looked. Until nothing is left of it nothing may be started, and its lease is not given back.
         let guest_lock = guests.lock_guest(vmid).await;
         tokio::spawn(async move {
-            loop_device::wait_until_detached(vmid, &run_state.image).await;
+            run_state.wait_until_unmounted(vmid).await;
             run_dir::clean(&directory);
             drop(guest_lock);
         });

@@ -1,23 +1,26 @@
-//! Start, shutdown, stop.
+//! Start, reboot, shutdown, stop.
 
 use std::{process::Stdio, sync::Arc, time::Duration};
 
-use quorate_types::Vmid;
+use quorate_formats::guest::{VmConfig, settings::apply_supported_pending};
+use quorate_types::{GuestKind, Vmid};
 use tokio::process::Command;
 
 use super::{
     Container,
-    launch::{launch, lxc},
+    launch::{launch, lxc, plan},
     restart,
 };
 use crate::{
     clock::now,
+    config_change::keeping_volumes,
     error::Error,
     guests::{Guests, LoadedConfig},
     ha::HaState,
     lease,
-    life_cycle::StartOptions,
-    migration,
+    life_cycle::{StartOptions, check_lock},
+    migration, settings,
+    task::{Task, UndoRecord},
 };
 
 /// The program that asks a container to end, or makes it.
@@ -45,9 +48,7 @@ impl Guests {
         if let Some(lock) = loaded.config.lock().filter(|_| loaded.config.get(migration::ID).is_some()) {
             return Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() });
         }
-        let is_changed =
-            quorate_formats::guest::settings::apply_supported_pending(loaded.kind, &mut loaded.config)
-                | loaded.config.remove(restart::RESTART).is_some();
+        let is_changed = apply_pending(&mut loaded.config) | loaded.config.remove(restart::RESTART).is_some();
         let changed = is_changed.then(|| loaded.config.to_string());
         lease::acquire(self, vmid, &loaded, changed, &options.node_is_off, ha).await?;
         match launch(self, vmid, &loaded.config).await {
@@ -56,6 +57,74 @@ impl Guests {
                 lease::release(self, vmid).await;
                 Err(error)
             }
+        }
+    }
+
+    /// Checks that a container could start, before it is stopped for a restart.
+    pub(super) async fn check_container_start(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+        let mut next = config.clone();
+        apply_pending(&mut next);
+        self.check_startable(vmid, &next).await?;
+        plan(self, vmid, &next).await.map(drop)
+    }
+
+    /// Shuts a container down and starts it again. One that could not start again is left running.
+    pub(crate) async fn reboot_container(
+        self: &Arc<Self>,
+        vmid: Vmid,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        let guest_lock = self.lock_guest(vmid).await;
+        let config = self.load_container_config(vmid).await?.config;
+        check_lock(vmid, &config, false)?;
+        self.containers.get(vmid).ok_or(Error::NotRunning(vmid.get()))?;
+        settings::check(vmid, GuestKind::Container, &config)?;
+        self.check_container_start(vmid, &config).await?;
+        self.power_down(vmid, guest_lock, timeout, false).await?;
+        self.start(vmid, StartOptions::default()).await
+    }
+
+    /// Sets the config lock that `undo` names, unless the container is locked. Returns the configuration without the lock.
+    pub(crate) async fn lock_container_config(
+        &self,
+        task: &Task,
+        vmid: Vmid,
+        undo: &UndoRecord,
+    ) -> Result<VmConfig, Error> {
+        let UndoRecord::Unlock { lock, .. } = undo else {
+            unreachable!("a backup or clone is undone by unlocking")
+        };
+        let guest_lock = self.lock_guest(vmid).await;
+        let loaded = self.load_container_config(vmid).await?;
+        check_lock(vmid, &loaded.config, false)?;
+        task.record_undo(undo)?;
+        let mut locked = loaded.config.clone();
+        locked.set("lock", lock);
+        let saved = self.save_config(vmid, &loaded, locked.to_string()).await;
+        drop(guest_lock);
+        if saved.is_err() {
+            task.undo(undo.clone()).await;
+        }
+        saved.map(|()| loaded.config)
+    }
+}
+
+/// Applies the pending changes that are supported, keeps detached volumes as unused ones, and returns whether anything changed.
+fn apply_pending(config: &mut VmConfig) -> bool {
+    keeping_volumes(config, |config| apply_supported_pending(GuestKind::Container, config))
+}
+
+/// Turns changes of a running container's DNS settings into pending ones: its files are written when it starts.
+pub(crate) fn defer_dns_changes(before: &VmConfig, config: &mut VmConfig) {
+    for key in ["nameserver", "searchdomain"] {
+        if config.get(key) == before.get(key) {
+            continue;
+        }
+        let new = config.remove(key);
+        before.get(key).into_iter().for_each(|old| config.set(key, old));
+        match new {
+            Some(new) => config.set_pending(key, &new),
+            None => config.remove_pending(key),
         }
     }
 }

@@ -1,31 +1,59 @@
-//! Whether a container's root image is still attached to a loop device, in any mount namespace.
+//! Loop devices: attaching an image, and whether one is still attached in any mount namespace.
 
 use std::{
     fs,
     path::{Path, PathBuf},
+    process::Command,
     time::{Duration, Instant},
 };
 
 use quorate_types::Vmid;
+
+use super::stage::run;
 
 /// The kernel sends no notification when a loop device is detached.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// After this time, log why an exited container still counts as running.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// The backing files of the host's loop devices. Source: `Documentation/ABI/testing/sysfs-block-loop` of Linux.
-fn attached() -> impl Iterator<Item = PathBuf> {
-    let devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
-    devices.filter_map(|device| {
+/// A loop device that the kernel detaches once this is dropped and nothing has it mounted.
+pub(super) struct LoopDevice {
+    path: PathBuf,
+    _open: fs::File,
+}
+
+impl LoopDevice {
+    /// Attaches an image. One that cannot be written, such as a template's, is attached read-only.
+    pub(super) fn attach(image: &Path, read_only: bool) -> Result<Self, String> {
+        let read_only = read_only || fs::OpenOptions::new().write(true).open(image).is_err();
+        let mut command = Command::new("losetup");
+        command.args(["--find", "--show"]).args(read_only.then_some("--read-only")).arg(image);
+        let path = PathBuf::from(run(&mut command)?);
+        let open = fs::File::open(&path);
+        // While the device is open, this only marks it for detaching.
+        run(Command::new("losetup").arg("--detach").arg(&path))?;
+        let open = open.map_err(|error| format!("cannot open {}: {error}", path.display()))?;
+        Ok(Self { path, _open: open })
+    }
+
+    /// The device node.
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+/// A loop device that has this image as its backing file. Source: `Documentation/ABI/testing/sysfs-block-loop` of Linux.
+pub(super) fn device_of(image: &Path) -> Option<PathBuf> {
+    let image = fs::canonicalize(image).unwrap_or_else(|_| image.to_owned());
+    fs::read_dir("/sys/block").into_iter().flatten().flatten().find_map(|device| {
         let file = fs::read_to_string(device.path().join("loop/backing_file")).ok()?;
-        Some(PathBuf::from(file.trim_end_matches('\n')))
+        (Path::new(file.trim_end_matches('\n')) == image).then(|| Path::new("/dev").join(device.file_name()))
     })
 }
 
 /// Whether an image is the backing file of a loop device.
 pub(super) fn is_attached(image: &Path) -> bool {
-    let image = fs::canonicalize(image).unwrap_or_else(|_| image.to_owned());
-    attached().any(|file| file == image)
+    device_of(image).is_some()
 }
 
 /// Waits until no loop device uses the image.

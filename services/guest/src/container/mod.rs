@@ -1,22 +1,40 @@
 //! LXC containers.
 //!
-//! A container is tracked through its monitor process, which is not a child of this daemon and exits last. Its root is a file
-//! system image that LXC mounts only in the container's mount namespace. It counts as stopped once the image's loop device is
-//! detached: then no process is left, and all its writes are in the file.
+//! A container is tracked through its monitor process, which is not a child of this daemon and exits last. Its file systems are
+//! mounted only in the monitor's mount namespace. It counts as stopped once the loop devices of its images are detached: then no
+//! process is left, and all its writes are in the files.
 //!
 //! | file | holds |
 //! |---|---|
-//! | `launch.rs` | starting LXC, and reattaching after a restart of guestd |
-//! | `life_cycle.rs` | start, shutdown, stop |
-//! | `create.rs` | creating a container from a template |
+//! | `launch.rs`, `life_cycle.rs` | starting LXC and reattaching to it; start, reboot, shutdown, stop |
+//! | `stage.rs`, `loop_device.rs` | the private mount namespace; images as block devices |
+//! | `root_fs.rs`, `tar.rs` | confined access to a container's files; archives of them |
+//! | `volumes.rs`, `resize.rs`, `snapshot.rs` | formatting and copying volumes; growing them; snapshots |
+//! | `network.rs` | veth devices on bridges |
+//! | `attach.rs` | commands and consoles |
+//! | `reservation.rs` | the VMID and volumes of a new container |
+//! | `create.rs`, `templates.rs`, `clone.rs` | new containers |
+//! | `backup.rs`, `restore.rs` | backups |
 //! | `restart.rs` | restart-mode migration |
-//! | `loop_device.rs` | whether an image is in use |
 
+mod attach;
+pub(crate) mod backup;
+mod clone;
 mod create;
 mod launch;
 mod life_cycle;
 mod loop_device;
+mod network;
+mod reservation;
+mod resize;
 mod restart;
+mod restore;
+mod root_fs;
+mod snapshot;
+mod stage;
+mod tar;
+mod templates;
+mod volumes;
 
 use std::{
     collections::BTreeMap,
@@ -31,13 +49,21 @@ use std::{
 use guest_core::container::log;
 use quorate_daemon::atomic_file::AtomicWrite;
 use quorate_state::Format;
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use launch::{reattach_all, version};
+pub(crate) use life_cycle::defer_dns_changes;
 
-use crate::{clock::now, error::Error, guests::Guests, lease, process::Process, run_dir};
+use crate::{
+    clock::now,
+    error::Error,
+    guests::{Guests, LoadedConfig},
+    lease,
+    process::Process,
+    run_dir,
+};
 
 /// The state that a restarted guestd needs in order to reattach.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +75,21 @@ struct RunState {
     /// It was asked to shut down, and has time until then, in seconds since 1970.
     #[serde(rename = "ends_by")]
     shutdown_deadline: Option<u64>,
+    /// The images that it has mounted exclusively, by key. Empty if a release without mount points started it.
+    #[serde(default)]
+    volumes: BTreeMap<String, PathBuf>,
+    /// The CPUs that it is bound to.
+    #[serde(default)]
+    cpus: Vec<usize>,
+}
+
+impl RunState {
+    /// Waits until its images are no longer mounted.
+    async fn wait_until_unmounted(&self, vmid: Vmid) {
+        for image in std::iter::once(&self.image).chain(self.volumes.values()) {
+            loop_device::wait_until_detached(vmid, image).await;
+        }
+    }
 }
 
 /// A container that runs.
@@ -106,6 +147,21 @@ impl Container {
         lock(&self.run_state).started
     }
 
+    /// The key under which it has an image mounted, if it has.
+    fn key_of(&self, image: &Path) -> Result<Option<String>, Error> {
+        let run_state = lock(&self.run_state);
+        if run_state.volumes.is_empty() && run_state.image == image {
+            let reason = "an earlier release started the container; reboot it first".to_owned();
+            return Err(Error::container(self.vmid, "rootfs")(reason));
+        }
+        Ok(run_state.volumes.iter().find(|(_, path)| *path == image).map(|(key, _)| key.clone()))
+    }
+
+    /// The arguments of nsenter(1) for the namespace in which its file systems are mounted.
+    fn nsenter_arguments(&self) -> [String; 2] {
+        [format!("--target={}", self.process.pid()), "--mount".to_owned()]
+    }
+
     /// Until when it may shut down, in seconds since 1970; `None`: nobody has asked it to.
     fn shutdown_deadline(&self) -> Option<u64> {
         lock(&self.run_state).shutdown_deadline
@@ -130,6 +186,20 @@ impl Container {
     }
 }
 
+impl Guests {
+    /// Like [`Self::load_latest_config`], but rejects a VM.
+    async fn load_container_config(&self, vmid: Vmid) -> Result<LoadedConfig, Error> {
+        require_container(vmid, self.load_latest_config(vmid).await?)
+    }
+}
+
+fn require_container(vmid: Vmid, loaded: LoadedConfig) -> Result<LoadedConfig, Error> {
+    match loaded.kind {
+        GuestKind::Container => Ok(loaded),
+        is @ GuestKind::Vm => Err(Error::WrongGuestType { vmid: vmid.get(), is }),
+    }
+}
+
 /// Takes note of a container, and follows it to its end.
 fn supervise(guests: &Arc<Guests>, container: Container) -> Arc<Container> {
     let container = Arc::new(container);
@@ -142,9 +212,9 @@ fn supervise(guests: &Arc<Guests>, container: Container) -> Arc<Container> {
 }
 
 async fn watch_monitor(guests: Arc<Guests>, container: Arc<Container>) {
-    let (vmid, image) = (container.vmid, lock(&container.run_state).image.clone());
+    let (vmid, run_state) = (container.vmid, lock(&container.run_state).clone());
     container.process.exited().await;
-    loop_device::wait_until_detached(vmid, &image).await;
+    run_state.wait_until_unmounted(vmid).await;
     let was_expected = container.exit_expected.load(Ordering::Relaxed);
     let output = fs::read(container.directory.join(launch::LOG)).unwrap_or_default();
     let failure = log::failure(&String::from_utf8_lossy(&output)).filter(|_| !was_expected);

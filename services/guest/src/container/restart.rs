@@ -5,14 +5,15 @@
 //! the same step in which it takes the lease; so neither a daemon that was killed nor a node that lost its power forgets it, and
 //! nobody starts it twice.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use guest_core::container;
 use quorate_client::Priority;
 use quorate_formats::guest::{
     VmConfig,
-    container::Root,
-    references::{self, Reference, Section, Target},
+    container::Mount,
+    keys::KeyError,
+    references::{self, Target},
     settings,
 };
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
@@ -39,8 +40,7 @@ impl Guests {
         restart: bool,
         mut loaded: LoadedConfig,
     ) -> Result<BeginMigrationResponse, Error> {
-        let volumes = self.root_of(vmid, &loaded).await?;
-        let loose = self.loose_obstacles(&loaded.config, &volumes).await?;
+        let (volumes, left_behind) = self.container_volumes(vmid, &loaded.config).await?;
         let is_running = self.containers.get(vmid).is_some();
         if loaded.config.get(ID) != Some(id) {
             check_lock(vmid, &loaded.config, false)?;
@@ -60,65 +60,57 @@ impl Guests {
             )
         });
         let stuck = if is_running && restart { restart_obstacle(vmid, &loaded.config) } else { None };
-        let mount_points = loaded.config.values().filter(|(key, _)| is_numbered(key, "mp"));
-        let left_behind: Vec<String> =
-            mount_points.map(|(key, value)| format!("{key} ({value}) cannot be migrated")).collect();
         Ok(BeginMigrationResponse {
             status: Some(self.status(vmid).await?),
             config: loaded.config.to_string().into_bytes().into(),
             volumes,
             machine: String::new(),
-            obstacles: stays.into_iter().chain(stuck).chain(left_behind).chain(loose).collect(),
+            obstacles: stays.into_iter().chain(stuck).chain(left_behind).collect(),
         })
     }
 
-    /// An obstacle for each volume, unused, pending or of a snapshot, that would stay behind on this node.
-    async fn loose_obstacles(&self, config: &VmConfig, moved: &[GuestVolume]) -> Result<Vec<String>, Error> {
+    /// The volumes of a container, including those that are unused, pending or of a snapshot, and an obstacle for everything that
+    /// would stay behind.
+    async fn container_volumes(
+        &self,
+        vmid: Vmid,
+        config: &VmConfig,
+    ) -> Result<(Vec<GuestVolume>, Vec<String>), Error> {
+        Mount::all(config).map_err(Error::setting(vmid))?;
         let storages = self.storage_config().await?;
-        let mut obstacles = Vec::new();
+        let (mut volumes, mut obstacles) = (Vec::<GuestVolume>::new(), Vec::new());
         for reference in references::all(config) {
-            // The root moves, and each mount point is an obstacle of its own.
-            let is_known = reference.section == Section::Current && reference.key.starts_with("mp");
-            if !is_known && !is_shared(&storages, &reference) && self.stays_behind(&reference, moved).await? {
-                obstacles.push(format!("{reference} cannot be migrated; remove it, or use a shared storage"));
+            let is_shared = is_shared(&storages, &reference);
+            let Some(volume) = reference.volume() else {
+                match reference.target {
+                    _ if is_shared => {}
+                    Target::HostPath => obstacles.push(format!(
+                        "{reference} is a path of this node; remove it, or set shared=1 if the target has the same files"
+                    )),
+                    _ => obstacles.push(format!("{reference} cannot be migrated; remove it, or use a shared storage")),
+                }
+                continue;
+            };
+            let info = match self.volume(volume).await {
+                Err(Error::VolumeUnknown(_)) if !reference.is_attached() => continue,
+                Err(_) if is_shared && !reference.is_attached() => continue,
+                info => info.map_err(Error::about_key(&reference.label()))?,
+            };
+            if volumes.iter().all(|known| known.volume_id != info.volume_id) {
+                // Not `read_only`: an image that the container only reads has to move all the same.
+                volumes.push(GuestVolume {
+                    key: reference.label(),
+                    volume_id: info.volume_id,
+                    virtual_bytes: info.virtual_bytes,
+                    file_bytes: info.file_bytes,
+                    allocated_bytes: info.allocated_bytes,
+                    format: info.format,
+                    shared: is_shared,
+                    ..GuestVolume::default()
+                });
             }
         }
-        Ok(obstacles)
-    }
-
-    /// Whether a volume that is not shared exists here and does not move, or nobody can tell.
-    async fn stays_behind(&self, reference: &Reference, moved: &[GuestVolume]) -> Result<bool, Error> {
-        let Some(volume) = reference.volume() else { return Ok(reference.target != Target::Iso) };
-        if moved.iter().any(|one| one.volume_id == reference.text) {
-            return Ok(false);
-        }
-        match self.volume(volume).await {
-            Err(Error::VolumeUnknown(_)) => Ok(false),
-            Err(error) if error.is_retryable() => Err(error),
-            Ok(_) | Err(_) => Ok(true),
-        }
-    }
-
-    /// The volume of a container, as a migration wants to know it.
-    async fn root_of(&self, vmid: Vmid, loaded: &LoadedConfig) -> Result<Vec<GuestVolume>, Error> {
-        assert_eq!(loaded.kind, GuestKind::Container);
-        let bad =
-            |reason: String| Error::InvalidSetting { vmid: vmid.get(), key: "rootfs".to_owned(), reason };
-        let root = Root::of(&loaded.config).map_err(bad)?;
-        let volume = root.volume().ok_or_else(|| bad("its volume was never allocated".to_owned()))?;
-        let info = self.volume(volume).await?;
-        Ok(vec![GuestVolume {
-            key: "rootfs".to_owned(),
-            volume_id: info.volume_id,
-            virtual_bytes: info.virtual_bytes,
-            file_bytes: info.file_bytes,
-            allocated_bytes: info.allocated_bytes,
-            format: info.format,
-            shared: info.shared || root.is_shared,
-            // Read-only for the container: its image has to move all the same.
-            read_only: false,
-            block_node: String::new(),
-        }])
+        Ok((volumes, obstacles))
     }
 
     /// Ends the part of a migration in a container that this node owns, and starts it if it ran before. Needs the guest lock.
@@ -178,15 +170,10 @@ impl Guests {
     }
 }
 
-/// The setting that would keep a running container from starting again. A mount point is an obstacle of its own.
+/// The setting that would keep a running container from starting again.
 fn restart_obstacle(vmid: Vmid, config: &VmConfig) -> Option<String> {
     let mut next = config.clone();
     settings::apply_supported_pending(GuestKind::Container, &mut next);
-    let (key, reason) = container::settings(vmid, &next, Path::new("/")).err()?;
-    (!is_numbered(&key, "mp")).then(|| format!("container {vmid} would not start again: {key}: {reason}"))
-}
-
-/// Whether a key is this word and a number.
-fn is_numbered(key: &str, word: &str) -> bool {
-    key.strip_prefix(word).is_some_and(|number| number.parse::<u16>().is_ok())
+    let KeyError { key, reason } = container::check(vmid, &next).err()?;
+    Some(format!("container {vmid} would not start again: {key}: {reason}"))
 }

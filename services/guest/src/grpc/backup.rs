@@ -33,7 +33,7 @@ impl Service {
 }
 
 /// Does the work, and tells what happens: events, then the end.
-fn stream_task<T: Send + 'static>(
+pub(super) fn stream_task<T: Send + 'static>(
     event: impl Fn(TaskEvent) -> T + Send + Sync + 'static,
     work: impl FnOnce(ProgressSink) -> futures_util::future::BoxFuture<'static, Result<T, Error>>,
 ) -> Response<ResponseStream<T>> {

@@ -104,7 +104,7 @@ impl GuestService for Service {
         let vmid = vmid(request.vmid)?;
         run_to_completion(async move {
             if request.r#type() == api::GuestType::Container {
-                guests.create_container(vmid, &request.entries, &request.template).await?;
+                guests.create_container(vmid, &request).await?;
             } else {
                 guests.create(vmid, &request.entries).await?;
             }
@@ -194,7 +194,11 @@ impl GuestService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         run_to_completion(async move {
-            guests.reboot(vmid, shutdown_timeout(request.timeout_ms)).await?;
+            let timeout = shutdown_timeout(request.timeout_ms);
+            match request.r#type() {
+                api::GuestType::Container => guests.reboot_container(vmid, timeout).await?,
+                _ => guests.reboot(vmid, timeout).await?,
+            }
             Ok(api::RebootResponse { warnings: guests.warnings(vmid).await? })
         })
         .await
@@ -238,6 +242,11 @@ impl GuestService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         run_to_completion(async move {
+            if request.r#type() == api::GuestType::Container {
+                return Ok(api::ResizeDiskResponse {
+                    virtual_bytes: guests.resize_container(vmid, &request).await?,
+                });
+            }
             let api::ResizeDiskRequest { disk, size, digest, skip_lock, .. } = request;
             let virtual_bytes = guests.resize(vmid, &disk, &size, &digest, skip_lock).await?;
             Ok(api::ResizeDiskResponse { virtual_bytes })
@@ -252,7 +261,16 @@ impl GuestService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         run_to_completion(async move {
-            guests.snapshot(vmid, &request.name, &request.description, request.with_memory).await?;
+            match request.r#type() {
+                api::GuestType::Container if request.with_memory => {
+                    let reason = "the memory of a container cannot be saved".to_owned();
+                    return Err(Error::InvalidField { field: "with_memory", reason });
+                }
+                api::GuestType::Container => {
+                    guests.snapshot_container(vmid, &request.name, &request.description).await?
+                }
+                _ => guests.snapshot(vmid, &request.name, &request.description, request.with_memory).await?,
+            }
             Ok(api::CreateSnapshotResponse {})
         })
         .await
@@ -262,7 +280,13 @@ impl GuestService for Service {
         &self,
         request: Request<api::ListSnapshotsRequest>,
     ) -> Result<Response<api::ListSnapshotsResponse>, Status> {
-        let (snapshots, current_parent) = self.guests.snapshots(vmid(request.into_inner().vmid)?).await?;
+        let request = request.into_inner();
+        let wanted = match request.r#type() {
+            api::GuestType::Unspecified => api::GuestType::VirtualMachine,
+            given => given,
+        };
+        let (snapshots, current_parent) =
+            self.guests.snapshots(self.guest(request.vmid, wanted).await?).await?;
         Ok(Response::new(api::ListSnapshotsResponse { snapshots, current_parent }))
     }
 
@@ -273,7 +297,12 @@ impl GuestService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         run_to_completion(async move {
-            guests.delete_snapshot(vmid, &request.name, request.force).await?;
+            match request.r#type() {
+                api::GuestType::Container => {
+                    guests.delete_container_snapshot(vmid, &request.name, request.force).await?
+                }
+                _ => guests.delete_snapshot(vmid, &request.name, request.force).await?,
+            }
             Ok(api::DeleteSnapshotResponse {})
         })
         .await
@@ -287,7 +316,12 @@ impl GuestService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         run_to_completion(async move {
-            guests.roll_back(vmid, &request.name, request.start).await?;
+            match request.r#type() {
+                api::GuestType::Container => {
+                    guests.roll_back_container(vmid, &request.name, request.start).await?
+                }
+                _ => guests.roll_back(vmid, &request.name, request.start).await?,
+            }
             Ok(api::RollbackSnapshotResponse { status: Some(guests.status(vmid).await?) })
         })
         .await

@@ -1,4 +1,4 @@
-//! Connects a VM's tap devices to their bridges. [`guest_core::tap`] decides how.
+//! Connects the tap and veth devices of guests to their bridges. [`guest_core::tap`] decides how.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,12 @@ use guest_core::{
     command_line::options_of,
     tap::{Command, LIST_LINKS, Links},
 };
-use quorate_formats::guest::{
-    VmConfig,
-    network::{Nic, tap_name},
+use quorate_formats::{
+    guest::{
+        VmConfig,
+        network::{Nic, tap_name},
+    },
+    syntax::property::Properties,
 };
 use quorate_types::Vmid;
 use tokio::sync::Mutex;
@@ -91,10 +94,34 @@ pub(super) async fn attach(vmid: Vmid, nic: &Nic, settings: &VmConfig) -> Result
     let _ =
         std::fs::write(format!("/proc/sys/net/ipv6/conf/{}/disable_ipv6", tap_name(vmid, nic.number)), "1");
     let _changing = CHANGING.lock().await;
-    let mut created: Vec<String> = Vec::new();
     let mut commands = commands(&links().await?, vmid, nic, settings)?;
     // The last one sets the device up.
     commands.pop();
+    run_all(commands).await
+}
+
+/// Checks that a container's port could join a bridge, and returns the bridge's MTU.
+pub(crate) async fn check_port(port: &str, bridge: &str, options: &Properties) -> Result<u32, String> {
+    let links = links().await?;
+    links.connect(port, bridge, options).and_then(|_| links.mtu(bridge))
+}
+
+/// Prepares a bridge for a port that does not exist yet, and returns the commands that connect the port.
+pub(crate) async fn prepare_port(
+    port: &str,
+    bridge: &str,
+    options: &Properties,
+) -> Result<Vec<Command>, String> {
+    let _changing = CHANGING.lock().await;
+    let commands = links().await?.connect(port, bridge, options)?;
+    let (of_port, of_bridge): (Vec<Command>, Vec<Command>) =
+        commands.into_iter().partition(|command| command.iter().any(|word| word == port));
+    run_all(of_bridge).await.map(|()| of_port)
+}
+
+/// Runs commands in order. If one fails, the links that the others have created are deleted.
+async fn run_all(commands: Vec<Command>) -> Result<(), String> {
+    let mut created: Vec<String> = Vec::new();
     for command in commands {
         if let Err(reason) = host::run(&command[0], &command[1..], PACKAGE).await {
             for name in created.iter().rev() {

@@ -18,7 +18,7 @@
 
 pub(crate) mod agent;
 pub(crate) mod balloon;
-mod bridges;
+pub(crate) mod bridges;
 mod cgroup;
 pub(crate) mod efi;
 pub(crate) mod hardware;

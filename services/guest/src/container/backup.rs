@@ -1,0 +1,123 @@
+//! `vzdump` of a container: a tar archive of its files, in the format of Proxmox VE.
+//!
+//! A running container is archived from temporary copies of its volumes, or is shut down for the duration in stop mode.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    os::{fd::AsRawFd as _, unix::fs::OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use guest_core::{
+    archive::name::Compression,
+    container::{IdMap, copy::portable},
+};
+use quorate_formats::guest::{VmConfig, container::Mount};
+use quorate_proto::guest::v1::{BackupMode, BackupRequest};
+use quorate_types::Vmid;
+
+use super::{
+    stage::{self, Located},
+    tar,
+};
+use crate::{
+    backup::{
+        archives::open,
+        compression::Compressor,
+        vma_writer::{CopyError, Throttle},
+    },
+    error::Error,
+    guests::Guests,
+    life_cycle::StartOptions,
+    task::Task,
+};
+
+/// Where and how an archive is written.
+pub(crate) struct ArchiveFile<'a> {
+    pub(crate) path: &'a Path,
+    pub(crate) compression: Compression,
+    /// The time that a container has to shut down in stop mode.
+    pub(crate) shutdown_timeout: Duration,
+}
+
+impl Guests {
+    /// Writes the archive of a container whose configuration is locked.
+    pub(crate) async fn dump_container(
+        self: &Arc<Self>,
+        task: &Task,
+        request: &BackupRequest,
+        config: &VmConfig,
+        archive: ArchiveFile<'_>,
+    ) -> Result<(), Error> {
+        let vmid = Vmid::try_from(request.vmid)?;
+        let (included, omitted): (Vec<Mount>, Vec<Mount>) = Mount::all(config)
+            .map_err(Error::setting(vmid))?
+            .into_iter()
+            .partition(|mount| mount.is_backed_up);
+        for mount in omitted {
+            task.progress.log(format!("{} (/{}) is not included in the archive", mount.key, mount.target));
+        }
+        let mut located = self.locate(vmid, included).await?;
+        let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+        let text = portable(config).to_string();
+        let rules =
+            self.store.get(&crate::firewall::path(vmid)).await?.map(|file| file.content).unwrap_or_default();
+        let opened =
+            open(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600), archive.path);
+        let compressor = Compressor::new(opened.map_err(Error::file(archive.path))?, archive.compression);
+        let mut compressor = compressor.map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))?;
+        let mut throttle =
+            Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
+        let write = move |stage: &stage::Stage| {
+            let written = match tar::create(stage, (text.as_bytes(), &rules), &mut compressor, &mut throttle)
+            {
+                Ok(()) => compressor.finish().map_err(CopyError::Archive),
+                Err(CopyError::Archive(error)) => Err(CopyError::Archive(compressor.explain(error))),
+                Err(error) => Err(error),
+            };
+            written.map_err(Error::copy(vmid))
+        };
+        if !self.is_running(vmid) {
+            return stage::with_mounted(self, vmid, &located, ids, write).await;
+        }
+        if request.mode() != BackupMode::Stop {
+            let _copies = self.switch_to_copies(task, vmid, &mut located).await?;
+            return stage::with_mounted(self, vmid, &located, ids, write).await;
+        }
+        self.check_container_start(vmid, config).await?;
+        task.progress.log("shutting down the guest (stop mode)");
+        self.shut_down(vmid, archive.shutdown_timeout, false, true, false).await?;
+        let written = stage::with_mounted(self, vmid, &located, ids, write).await;
+        task.progress.log("restarting the guest");
+        let options = StartOptions { skip_lock: true, was_running: true, ..StartOptions::default() };
+        self.start(vmid, options).await.and(written)
+    }
+
+    /// Replaces each image with a point-in-time copy beside it. The copies have no names, and last as long as the returned files.
+    async fn switch_to_copies(
+        &self,
+        task: &Task,
+        vmid: Vmid,
+        located: &mut [Located],
+    ) -> Result<Vec<File>, Error> {
+        let (mut files, mut copies) = (Vec::new(), Vec::new());
+        for one in located {
+            let name = one.path.with_extension(format!("{:08x}.vzdump", rand::random::<u32>()));
+            let file = File::create_new(&name).and_then(|file| fs::remove_file(&name).map(|()| file));
+            let file = file.map_err(Error::file(name))?;
+            let copy = PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()));
+            copies.push((one.clone(), copy.clone()));
+            files.push(file);
+            one.path = copy;
+            one.mount.is_read_only = false;
+        }
+        let began = std::time::Instant::now();
+        let copied = task.cancelled.run_until_cancelled(self.copy_images(vmid, &copies)).await;
+        copied.ok_or(Error::Cancelled(vmid.get()))??;
+        task.progress
+            .log(format!("point-in-time copy of the volumes taken in {} ms", began.elapsed().as_millis()));
+        Ok(files)
+    }
+}

@@ -1,0 +1,96 @@
+//! `pct clone`: a full copy of a container, or of one of its snapshots.
+
+use guest_core::container::{IdMap, copy::portable, setup};
+use quorate_client::Priority;
+use quorate_formats::guest::{
+    VmConfig,
+    container::{Mount, ROOTFS, keys},
+};
+use quorate_proto::guest::v1::CloneContainerRequest;
+use quorate_types::Vmid;
+
+use super::{reservation::Reservation, snapshot::unsupported, stage};
+use crate::{
+    access::Access,
+    error::Error,
+    guests::Guests,
+    snapshot::find_snapshot,
+    task::{Task, UndoRecord},
+};
+
+impl Guests {
+    /// Clones a container. `task` belongs to the source, `clone_task` to the new container.
+    pub(crate) async fn clone_container(
+        &self,
+        task: &Task,
+        clone_task: &Task,
+        request: &CloneContainerRequest,
+        access: Access,
+    ) -> Result<(), Error> {
+        let (vmid, new_vmid) = (Vmid::try_from(request.vmid)?, Vmid::try_from(request.new_vmid)?);
+        let undo = UndoRecord::Unlock { lock: "clone".to_owned(), file: None };
+        let original = self.lock_container_config(task, vmid, &undo).await?;
+        let cloned = async {
+            let mut config = match request.snapshot.as_str() {
+                "" => portable(&original),
+                name => portable(&find_snapshot(vmid, &original, name)?),
+            };
+            access.check_container_clone(vmid, &config)?;
+            config.remove("template");
+            for (key, value) in [("hostname", &request.hostname), ("description", &request.description)] {
+                if !value.is_empty() {
+                    keys::check(key, value)?;
+                    config.set(key, value);
+                }
+            }
+            self.renew_mac_addresses(vmid, &mut config).await?;
+            let mut reservation = Reservation::new(self, clone_task, new_vmid, false).await?;
+            let config = self.copy_container(task, &mut reservation, request, config).await;
+            reservation.finish(config).await
+        };
+        let cloned = cloned.await;
+        task.undo(undo).await;
+        cloned?;
+        self.cluster_log(Priority::Info, format!("guest {new_vmid} was cloned from guest {vmid}")).await;
+        Ok(())
+    }
+
+    async fn copy_container(
+        &self,
+        task: &Task,
+        reservation: &mut Reservation<'_>,
+        request: &CloneContainerRequest,
+        mut config: VmConfig,
+    ) -> Result<VmConfig, Error> {
+        let (vmid, new_vmid) = (Vmid::try_from(request.vmid)?, reservation.vmid);
+        let mounts = Mount::all(&config).map_err(Error::setting(vmid))?;
+        if let Some(mount) = mounts.iter().find(|mount| mount.is_of_host()) {
+            return Err(unsupported(
+                mount,
+                "a directory or device of the host cannot be cloned; remove it first",
+            ));
+        }
+        let (mut copies, mut new_volumes) = (Vec::new(), Vec::new());
+        for from in self.locate(vmid, mounts).await? {
+            let Some(volume) = from.mount.volume() else { continue };
+            let storage = if request.storage.is_empty() { volume.storage() } else { &request.storage };
+            let bytes = self.check_volume(volume).await?.virtual_bytes;
+            let new = reservation.allocate(&mut config, &from.mount, storage, bytes).await?;
+            task.progress.log(format!("{}: {bytes} bytes to {}", from.mount.key, new.path.display()));
+            copies.push((from, new.path.clone()));
+            new_volumes.push(new);
+        }
+        let copied = task.cancelled.run_until_cancelled(self.copy_images(vmid, &copies)).await;
+        copied.ok_or(Error::Cancelled(vmid.get()))??;
+        let ids = IdMap::of(&config).map_err(Error::setting(vmid))?;
+        let config = stage::with_mounted(self, new_vmid, &new_volumes[..1], ids, move |stage| {
+            setup::reset_machine_id(&mut stage.files()?, &config)
+                .map_err(Error::container(new_vmid, ROOTFS))?;
+            Ok(config)
+        });
+        let config = config.await?;
+        // Before the commit, so that the clone cannot start unfiltered.
+        crate::firewall::copy_rules(self, vmid, new_vmid).await?;
+        Ok(config)
+    }
+}

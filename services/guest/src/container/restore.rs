@@ -1,0 +1,225 @@
+//! `pct restore`: new volumes, filled from a backup.
+//!
+//! A container that is replaced keeps its volumes until the whole archive has been extracted. Then only those that the archive
+//! replaces are deleted; the others stay as `unusedN`.
+
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::Path,
+    sync::Arc,
+};
+
+use guest_core::container::{IdMap, copy};
+use quorate_client::Priority;
+use quorate_formats::{
+    guest::{
+        VmConfig, VolumeId,
+        container::{Mount, Source},
+        keys::KeyError,
+        references,
+    },
+    syntax::property::Properties,
+};
+use quorate_proto::guest::v1::RestoreContainerRequest;
+use quorate_types::{GuestKind, Vmid};
+
+use super::{
+    reservation::Reservation,
+    stage::{self, Located},
+    volumes,
+};
+use crate::{
+    backup::{
+        compression::Decompressor,
+        restore::find,
+        vma_writer::{CopyError, Throttle},
+    },
+    error::Error,
+    guests::Guests,
+    life_cycle::StartOptions,
+    storage::blocking,
+    task::Task,
+};
+
+/// How much of an archive is searched for the configuration and the firewall file, which come first.
+const HEAD_BYTES: u64 = 4 << 20;
+/// The storage of last resort.
+const DEFAULT_STORAGE: &str = "local";
+
+impl Guests {
+    /// Restores a container.
+    pub(crate) async fn restore_container(
+        self: &Arc<Self>,
+        task: &Task,
+        request: &RestoreContainerRequest,
+    ) -> Result<(), Error> {
+        let vmid = Vmid::try_from(request.vmid)?;
+        let path = find(self, &request.archive).await?;
+        let file = File::open(&path).map_err(Error::file(&path))?;
+        let head = blocking(move || read_head(file)).await;
+        let (text, rules) =
+            head.map_err(|error| Error::Archive { path: path.clone(), source: CopyError::Archive(error) })?;
+        let (mut config, remarks) =
+            copy::from_archive(&text).map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+        remarks.into_iter().for_each(|remark| task.progress.log(remark));
+        if request.unique {
+            self.renew_mac_addresses(vmid, &mut config).await?;
+        }
+        self.apply_container_entries(&mut config, &request.entries).await?;
+        if !config.flag("unprivileged") {
+            task.progress.log("the container is privileged: its root user is root on the host");
+        }
+        let mut reservation = Reservation::new(self, task, vmid, request.force).await?;
+        let mut replaced = Vec::new();
+        let restored = async {
+            let located = self.allocate_restored(task, &mut reservation, request, &mut config).await?;
+            if let Some(old) = &reservation.old {
+                replaced = self.retire_volumes(task, vmid, old, &mut config).await?;
+            }
+            self.extract_backup(task, vmid, &path, &config, &located).await?;
+            // While the container is still locked, so that it can never start without its rules.
+            if !rules.is_empty() {
+                crate::firewall::install_rules(self, vmid, &rules).await?;
+            }
+            Ok(config)
+        };
+        let restored = restored.await;
+        reservation.finish(restored).await?;
+        for reason in self.free_and_report(&replaced).await.1 {
+            task.progress.log(format!("an old volume could not be deleted: {reason}"));
+        }
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        self.cluster_log(Priority::Info, format!("guest {vmid} was restored from {name}")).await;
+        if request.start { self.start(vmid, StartOptions::default()).await } else { Ok(()) }
+    }
+
+    /// Gives each archived line, and each requested `STORAGE:SIZE`, an empty volume. Returns them in the order of mounting.
+    async fn allocate_restored(
+        &self,
+        task: &Task,
+        reservation: &mut Reservation<'_>,
+        request: &RestoreContainerRequest,
+        config: &mut VmConfig,
+    ) -> Result<Vec<Located>, Error> {
+        let (vmid, mut located) = (reservation.vmid, Vec::new());
+        let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+        for (key, line) in config.entries().into_iter().filter(|(key, _)| Mount::is_key(key)) {
+            let (mount, storage, bytes) = if request.entries.iter().any(|entry| entry.key == key) {
+                let mount = Mount::parse(&key, &line)?;
+                let Source::New { storage, size } = mount.source.clone() else { continue };
+                (mount, storage, volumes::bytes_of(size))
+            } else {
+                let (mount, former, bytes) = archived_mount(&key, &line).map_err(Error::setting(vmid))?;
+                (mount, self.restore_storage(&request.storage, former).await, bytes)
+            };
+            let new = reservation.allocate(config, &mount, &storage, bytes).await?;
+            task.progress.log(format!("{key}: {bytes} bytes to {}", new.path.display()));
+            volumes::format(&new, &ids).await?;
+            located.push(new);
+        }
+        Mount::all(config).map_err(Error::setting(vmid))?;
+        located.sort_by(|a, b| a.mount.target.cmp(&b.mount.target));
+        Ok(located)
+    }
+
+    /// The requested storage; else the original one, unless storage.cfg lacks it. If it is offline, the restore fails later.
+    async fn restore_storage(&self, requested: &str, former: String) -> String {
+        if !requested.is_empty() {
+            return requested.to_owned();
+        }
+        match self.check_content(&former, GuestKind::Container).await {
+            Err(Error::StorageUnknown(_)) => DEFAULT_STORAGE.to_owned(),
+            _ => former,
+        }
+    }
+
+    /// Returns the old container's volumes that the archive replaces, and adds the others to `config` as unused.
+    async fn retire_volumes(
+        &self,
+        task: &Task,
+        vmid: Vmid,
+        old: &VmConfig,
+        config: &mut VmConfig,
+    ) -> Result<Vec<VolumeId>, Error> {
+        let mut replaced = Vec::new();
+        for new in Mount::all(config).map_err(Error::setting(vmid))?.iter().filter(|new| new.is_backed_up) {
+            let former = old.get(&new.key).and_then(|line| Mount::parse(&new.key, line).ok());
+            let former = former.filter(|former| former.is_backed_up && former.target == new.target);
+            if let Some(volume) = former.as_ref().and_then(Mount::volume).filter(|one| one.owner() == Some(vmid))
+                // The loss of a storage is a reason to restore, and must not prevent it.
+                && self.storage(volume.storage()).await.is_ok()
+            {
+                replaced.push(volume.clone());
+            }
+        }
+        self.check_removable(vmid, &replaced).await?;
+        let mut others = references::all(old);
+        others.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(volume)));
+        for (key, volume) in references::keep_as_unused(config, &others) {
+            task.progress.log(format!("{volume} is not replaced and is kept as {key}"));
+        }
+        Ok(replaced)
+    }
+
+    async fn extract_backup(
+        &self,
+        task: &Task,
+        vmid: Vmid,
+        path: &Path,
+        config: &VmConfig,
+        located: &[Located],
+    ) -> Result<(), Error> {
+        let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+        let (file, path) = (File::open(path).map_err(Error::file(path))?, path.to_owned());
+        let mut throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
+        let extract = move |stage: &stage::Stage| {
+            let extracted = Decompressor::new(file).map_err(CopyError::Archive).and_then(|mut archive| {
+                super::tar::extract(stage, &mut archive, None, &mut throttle)?;
+                // The decompressor verifies its checksum at the end.
+                io::copy(&mut archive, &mut io::sink())
+                    .and_then(|_| archive.finish())
+                    .map_err(CopyError::Archive)
+            });
+            extracted.map_err(|source| match source {
+                CopyError::Cancelled => Error::Cancelled(vmid.get()),
+                source => Error::Archive { path, source },
+            })
+        };
+        stage::with_mounted(self, vmid, located, ids, extract).await
+    }
+}
+
+/// An archived line, whose volume may be of any storage type, with that volume's storage and size.
+fn archived_mount(key: &str, line: &str) -> Result<(Mount, String, u64), KeyError> {
+    let mut options = Properties::parse(line, Some("volume")).map_err(|why| KeyError::new(key, why))?;
+    let volume = options.take("volume").unwrap_or_default();
+    // It described the old volume.
+    options.take("shared");
+    let mount = Mount::parse(key, &options.print_after(format_args!("{DEFAULT_STORAGE}:1")))?;
+    let bytes =
+        mount.size().filter(|bytes| *bytes > 0).and_then(|bytes| bytes.checked_next_multiple_of(1 << 20));
+    let bytes = bytes.ok_or_else(|| {
+        KeyError::new(key, format!("the archive has no size for it; pass --{key} STORAGE:GIB"))
+    })?;
+    Ok((mount, volume.split(':').next().unwrap_or_default().to_owned(), bytes))
+}
+
+/// The configuration and the firewall file of an archive.
+fn read_head(file: File) -> io::Result<(Vec<u8>, Vec<u8>)> {
+    let mut archive = ::tar::Archive::new(Decompressor::new(file)?.take(HEAD_BYTES));
+    let (mut config, mut rules) = (None, Vec::new());
+    for mut entry in archive.entries()?.take(2).map_while(Result::ok) {
+        let (name, mut content) = (entry.path()?.into_owned(), Vec::new());
+        entry.read_to_end(&mut content)?;
+        if name == Path::new(copy::CONFIG) {
+            config = Some(content);
+        } else if name == Path::new(copy::FIREWALL) {
+            rules = content;
+        }
+    }
+    let missing = || {
+        io::Error::other(format!("it is no backup of a container: it does not start with {}", copy::CONFIG))
+    };
+    Ok((config.ok_or_else(missing)?, rules))
+}

@@ -1,0 +1,249 @@
+//! Mounts a container's file systems in a private mount namespace.
+//!
+//! The namespace belongs to a thread of its own and to the processes that this thread starts, such as LXC's monitor. The kernel
+//! unmounts everything when the last of them exits, so not even a crash leaves a mount behind.
+//!
+//! A tmpfs at [`directory`] holds `volumes/KEY`, where each file system is mounted alone, and `root`, the tree that the container
+//! sees. Nothing in a container can redirect the former.
+
+use std::{
+    fs::{self, DirBuilder},
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::fs::DirBuilderExt as _,
+    },
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use guest_core::container::IdMap;
+use nix::{
+    errno::Errno,
+    fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2},
+    mount::{MsFlags, mount},
+    sched::{CloneFlags, unshare},
+    sys::{
+        stat::{Mode, umask},
+        statvfs::{FsFlags, statvfs},
+    },
+};
+use quorate_formats::guest::container::{Mount, ROOTFS, Source};
+use quorate_types::Vmid;
+
+use super::{
+    loop_device::{self, LoopDevice},
+    root_fs::Directory,
+};
+use crate::{error::Error, guests::Guests};
+
+const NONE: Option<&str> = None;
+
+/// A file system with the path of its source on this node.
+#[derive(Debug, Clone)]
+pub(super) struct Located {
+    pub(super) mount: Mount,
+    /// An image, a directory or a device.
+    pub(super) path: PathBuf,
+}
+
+/// The mounted file systems of a container. It exists only on the thread that has the namespace.
+pub(super) struct Stage {
+    pub(super) vmid: Vmid,
+    pub(super) directory: PathBuf,
+    pub(super) ids: IdMap,
+    pub(super) mounts: Vec<Mount>,
+}
+
+impl Located {
+    /// Whether it is an image that nothing else may have mounted.
+    pub(super) fn is_exclusive(&self) -> bool {
+        !self.mount.is_of_host() && (!self.mount.is_read_only || self.mount.key == ROOTFS)
+    }
+}
+
+/// The mount point of the stage: empty on the host, and the same for all containers. The users of unprivileged containers must be
+/// able to reach it, which rules out the daemons' own run directory.
+pub(super) fn directory(guests: &Guests) -> PathBuf {
+    guests.root.as_path().join("run/quorate-rootfs")
+}
+
+/// The place in a stage at which one file system is mounted alone.
+pub(super) fn volume_directory(stage: &Path, key: &str) -> PathBuf {
+    stage.join("volumes").join(key)
+}
+
+/// The path that names an open file.
+pub(super) fn descriptor_path(file: &impl AsRawFd) -> PathBuf {
+    PathBuf::from(format!("/proc/thread-self/fd/{}", file.as_raw_fd()))
+}
+
+/// Runs `work` with these file systems mounted, and waits until they are unmounted again.
+pub(super) async fn with_mounted<T: Send + 'static>(
+    guests: &Guests,
+    vmid: Vmid,
+    located: &[Located],
+    ids: IdMap,
+    work: impl FnOnce(&Stage) -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    check_unused(vmid, located)?;
+    let result = enter(guests, vmid, located, ids, work).await;
+    for one in located.iter().filter(|one| one.is_exclusive()) {
+        loop_device::wait_until_detached(vmid, &one.path).await;
+    }
+    result
+}
+
+/// Rejects images that are mounted on this node.
+pub(super) fn check_unused(vmid: Vmid, located: &[Located]) -> Result<(), Error> {
+    let mut seen = Vec::new();
+    for one in located.iter().filter(|one| one.is_exclusive()) {
+        if loop_device::is_attached(&one.path) {
+            return Err(Error::StillMounted(vmid.get()));
+        }
+        if seen.contains(&&one.path) {
+            return Err(Error::container(vmid, &one.mount.key)("its volume is mounted twice".to_owned()));
+        }
+        seen.push(&one.path);
+    }
+    Ok(())
+}
+
+/// Runs `work` with these file systems mounted. They stay mounted for as long as a process that it has started runs.
+///
+/// `work` must not use tokio's blocking pool: a new thread of the pool would inherit the namespace.
+pub(super) async fn enter<T: Send + 'static>(
+    guests: &Guests,
+    vmid: Vmid,
+    located: &[Located],
+    ids: IdMap,
+    work: impl FnOnce(&Stage) -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    let mounts = located.iter().map(|one| one.mount.clone()).collect();
+    let (stage, located) = (Stage { vmid, directory: directory(guests), ids, mounts }, located.to_vec());
+    let (runtime, span) = (tokio::runtime::Handle::current(), tracing::Span::current());
+    let (done, result) = tokio::sync::oneshot::channel();
+    let thread = std::thread::Builder::new().name(format!("mounts-{vmid}")).spawn(move || {
+        let _entered = (runtime.enter(), span.enter());
+        let _ = done.send(stage.mount_all(&located).and_then(|()| work(&stage)));
+    });
+    let failed = Error::container(vmid, ROOTFS);
+    thread.map_err(|error| failed(format!("cannot start a thread: {error}")))?;
+    result.await.map_err(|_| failed("the thread that mounts it panicked".to_owned()))?
+}
+
+impl Stage {
+    /// The tree that the container sees.
+    pub(super) fn root(&self) -> PathBuf {
+        self.directory.join("root")
+    }
+
+    /// Access to the files of that tree.
+    pub(super) fn files(&self) -> Result<Directory, Error> {
+        Directory::open(&self.root(), &self.ids).map_err(Error::container(self.vmid, ROOTFS))
+    }
+
+    /// Access to the files of the root volume alone, from which no link leads to a mounted directory of the host.
+    pub(super) fn root_volume_files(&self) -> Result<Directory, Error> {
+        let path = volume_directory(&self.directory, ROOTFS);
+        Directory::open(&path, &self.ids).map_err(Error::container(self.vmid, ROOTFS))
+    }
+
+    fn mount_all(&self, located: &[Located]) -> Result<(), Error> {
+        // Before the namespace exists: the kernel then keeps reporting each image under its path on the host.
+        let attach = |one: &Located| match one.mount.is_of_host() {
+            true => Ok(None),
+            false => LoopDevice::attach(&one.path, one.mount.is_read_only)
+                .map(Some)
+                .map_err(Error::container(self.vmid, &one.mount.key)),
+        };
+        let devices: Vec<Option<LoopDevice>> = located.iter().map(attach).collect::<Result<_, _>>()?;
+        self.create_namespace().map_err(Error::file(&self.directory))?;
+        for (one, device) in located.iter().zip(&devices) {
+            let source = device.as_ref().map_or(one.path.as_path(), LoopDevice::path);
+            self.mount_one(&one.mount, source).map_err(Error::container(self.vmid, &one.mount.key))?;
+        }
+        Ok(())
+    }
+
+    fn create_namespace(&self) -> std::io::Result<()> {
+        // This also gives the thread a umask of its own. A container's init must not inherit that of guestd.
+        unshare(CloneFlags::CLONE_NEWNS)?;
+        umask(Mode::from_bits_truncate(0o022));
+        mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
+        fs::create_dir_all(&self.directory)?;
+        mount(Some("tmpfs"), &self.directory, Some("tmpfs"), MsFlags::empty(), Some("mode=0711,size=16m"))?;
+        DirBuilder::new().mode(0o700).create(self.directory.join("volumes"))?;
+        fs::create_dir(self.root())
+    }
+
+    fn mount_one(&self, wanted: &Mount, source: &Path) -> Result<(), String> {
+        let alone = volume_directory(&self.directory, &wanted.key);
+        fs::create_dir(&alone).map_err(|error| format!("cannot create {}: {error}", alone.display()))?;
+        let options = wanted.mount_options();
+        match wanted.source {
+            Source::Directory(_) => {
+                let directory = open_host_directory(source)?;
+                bind(&descriptor_path(&directory), &alone)
+                    .and_then(|()| restrict(&alone, &options))
+                    .map_err(|errno| format!("cannot mount {}: {}", source.display(), errno.desc()))?;
+            }
+            Source::Device(_) => mount_device(source, "auto", &options, &alone)?,
+            Source::Volume(_) | Source::New { .. } => mount_device(source, "ext4", &options, &alone)?,
+        }
+        let target = Directory::open(&self.root(), &self.ids)?.mount_point(&wanted.target)?;
+        bind(&alone, &descriptor_path(&target))
+            .map_err(|errno| format!("cannot mount it at /{}: {}", wanted.target, errno.desc()))
+    }
+}
+
+/// Opens the source of a bind mount. A container that shares a parent directory could have replaced it with a link.
+pub(super) fn open_host_directory(path: &Path) -> Result<OwnedFd, String> {
+    let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_NO_SYMLINKS);
+    openat2(AT_FDCWD, path, how).map_err(|errno| match errno {
+        Errno::ELOOP => {
+            format!("the host's path {} contains a symbolic link; use its target", path.display())
+        }
+        _ => format!("cannot open the host's directory {}: {}", path.display(), errno.desc()),
+    })
+}
+
+fn bind(source: &Path, target: &Path) -> nix::Result<()> {
+    mount(Some(source), target, NONE, MsFlags::MS_BIND, NONE)
+}
+
+/// Adds options to a bind mount, which keeps the restrictions of its source.
+fn restrict(target: &Path, options: &[&str]) -> nix::Result<()> {
+    let present = statvfs(target)?.flags();
+    let mut flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT;
+    for (option, inherited, flag) in [
+        ("ro", FsFlags::ST_RDONLY, MsFlags::MS_RDONLY),
+        ("nodev", FsFlags::ST_NODEV, MsFlags::MS_NODEV),
+        ("noexec", FsFlags::ST_NOEXEC, MsFlags::MS_NOEXEC),
+        ("nosuid", FsFlags::ST_NOSUID, MsFlags::MS_NOSUID),
+        ("noatime", FsFlags::ST_NOATIME, MsFlags::MS_NOATIME),
+    ] {
+        flags.set(flag, options.contains(&option) || present.contains(inherited));
+    }
+    mount(NONE, target, NONE, flags, NONE)
+}
+
+fn mount_device(device: &Path, file_system: &str, options: &[&str], target: &Path) -> Result<(), String> {
+    let options = [&["defaults"][..], options].concat().join(",");
+    let mut command = Command::new("mount");
+    command.args(["--internal-only", "-t", file_system, "-o", &options]).arg(device).arg(target);
+    run(&mut command).map(drop).map_err(|why| {
+        // The message starts with a path that only exists in the namespace.
+        let cause = why.lines().next().unwrap_or_default().rsplit(": ").next().unwrap_or_default();
+        format!("cannot mount it: {cause} It may be damaged, or mounted on another node; see the kernel log")
+    })
+}
+
+/// Runs a short program on this thread, and returns its standard output or why it failed.
+pub(super) fn run(command: &mut Command) -> Result<String, String> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    let output =
+        command.stdin(Stdio::null()).output().map_err(|error| format!("cannot run {program}: {error}"))?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}

@@ -1,0 +1,215 @@
+//! A container's volumes: locating, formatting and copying them.
+
+use std::{
+    ffi::OsStr,
+    fs,
+    path::{Path, PathBuf},
+    process::Stdio,
+};
+
+use guest_core::container::{IdMap, copy::renew_addresses};
+use quorate_formats::guest::{
+    VmConfig, VolumeId,
+    container::{Interface, Mount, ROOTFS, Source},
+    keys::KeyError,
+    network,
+    volume::Format,
+};
+use quorate_types::{GuestKind, Vmid};
+use tokio::{
+    io::AsyncReadExt as _,
+    process::{Child, Command},
+};
+
+use super::stage::{self, Located};
+use crate::{
+    config_change::{SIZE_ALIGNMENT, THOUSANDTH_GIB},
+    error::Error,
+    guests::Guests,
+    storage::blocking,
+};
+
+/// Freezes the file systems in its arguments, and thaws them when its input ends, which also happens if guestd dies.
+const FREEZE_SCRIPT: &str = r#"
+trap 'for directory; do fsfreeze --unfreeze "$directory" 2>/dev/null; done' EXIT
+trap exit HUP INT PIPE TERM
+for directory; do fsfreeze --freeze "$directory" || exit; done
+echo
+read -r line
+"#;
+
+/// The size in bytes of a volume of so many thousandths of a GiB.
+pub(super) fn bytes_of(size: u64) -> u64 {
+    (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT)
+}
+
+impl Guests {
+    /// Finds the sources of these file systems on this node.
+    pub(super) async fn locate(&self, vmid: Vmid, mounts: Vec<Mount>) -> Result<Vec<Located>, Error> {
+        let mut located = Vec::new();
+        for mount in mounts {
+            let key = mount.key.clone();
+            let failed = Error::container(vmid, &key);
+            let path = match &mount.source {
+                Source::Volume(volume) => self.volume_path(volume).await.map_err(Error::about_key(&key))?,
+                Source::New { .. } => {
+                    return Err(Error::setting(vmid)(KeyError::new(&key, "its volume was never allocated")));
+                }
+                Source::Directory(path) => {
+                    let path = PathBuf::from(path);
+                    blocking(move || stage::open_host_directory(&path).map(|_| path)).await.map_err(failed)?
+                }
+                Source::Device(path) if Path::new(path).exists() => path.into(),
+                Source::Device(path) => {
+                    return Err(failed(format!("the device {path} does not exist on this node")));
+                }
+            };
+            located.push(Located { mount, path });
+        }
+        Ok(located)
+    }
+
+    /// Allocates an empty raw volume for a line, which is returned with that volume.
+    pub(super) async fn allocate_for(
+        &self,
+        vmid: Vmid,
+        mount: &Mount,
+        storage: &str,
+        bytes: u64,
+    ) -> Result<Located, Error> {
+        let allocated = async {
+            self.check_content(storage, GuestKind::Container).await?;
+            self.allocate(storage, vmid, bytes, Some(Format::Raw), "").await
+        };
+        let volume = allocated.await.map_err(Error::about_key(&mount.key))?;
+        Ok(Located { mount: mount.on(volume.volume_id.parse()?, bytes), path: volume.path.into() })
+    }
+
+    /// Completes a value that is set: a NIC gets its MAC address, and a mount point its new volume, which is added to `allocated`.
+    pub(crate) async fn resolve_container_value(
+        &self,
+        vmid: Vmid,
+        config: &VmConfig,
+        (key, value): (&str, &str),
+        allocated: &mut Vec<VolumeId>,
+    ) -> Result<String, Error> {
+        if !Mount::is_key(key) {
+            return self.with_mac_address(key, value).await;
+        }
+        let mount = Mount::parse(key, value)?;
+        let mut next = config.clone();
+        next.apply_pending();
+        let others = next.values().filter(|(other, _)| *other != key && Mount::is_key(other));
+        let mut others = others.filter_map(|(other, value)| Mount::parse(other, value).ok());
+        if let Some(other) = others.find(|other| other.target == mount.target) {
+            return Err(
+                KeyError::new(key, format!("{} is already mounted at /{}", other.key, other.target)).into()
+            );
+        }
+        match &mount.source {
+            Source::New { storage, size } => {
+                let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
+                let new = self.allocate_for(vmid, &mount, storage, bytes_of(*size)).await?;
+                allocated.extend(new.mount.volume().cloned());
+                format(&new, &ids).await?;
+                Ok(new.mount.to_string())
+            }
+            Source::Volume(volume) => {
+                let checked = self.check_volume(volume).await.map_err(Error::about_key(key))?;
+                Ok(mount.on(volume.clone(), checked.virtual_bytes).to_string())
+            }
+            Source::Directory(_) | Source::Device(_) => Ok(mount.to_string()),
+        }
+    }
+
+    /// A value, with a new MAC address if it is a NIC without one.
+    pub(super) async fn with_mac_address(&self, key: &str, value: &str) -> Result<String, Error> {
+        let Some(number) = network::number_of(key) else { return Ok(value.trim().to_owned()) };
+        let nic = Interface::parse(number, value).map_err(|reason| KeyError::new(key, reason))?;
+        let address = match nic.address() {
+            Some(address) => address.to_owned(),
+            None => network::address_with_prefix(self.mac_prefix().await?.as_deref(), rand::random()),
+        };
+        Ok(nic.with_address(&address).to_string())
+    }
+
+    /// Gives each NIC a new MAC address.
+    pub(super) async fn renew_mac_addresses(&self, vmid: Vmid, config: &mut VmConfig) -> Result<(), Error> {
+        let prefix = self.mac_prefix().await?;
+        renew_addresses(config, prefix.as_deref(), rand::random).map_err(Error::setting(vmid))
+    }
+
+    /// Copies images as of one instant, each to its path. If the container has them mounted, its writes block meanwhile.
+    pub(super) async fn copy_images(&self, vmid: Vmid, copies: &[(Located, PathBuf)]) -> Result<(), Error> {
+        let freezer = self.freeze(vmid, copies).await?;
+        for (from, to) in copies {
+            let arguments = ["--reflink=auto".as_ref(), from.path.as_os_str(), to.as_os_str()];
+            run("cp", &arguments).await.map_err(|reason| volume_failed(&from.mount, reason))?;
+        }
+        if let Some(mut freezer) = freezer {
+            // This closes its input.
+            let _ = freezer.wait().await;
+        }
+        for (_, to) in copies {
+            // The copy of a mounted image is marked as in use, which would delay its first mount. An image without multiple
+            // mount protection has no mark to clear.
+            let _ =
+                run("tune2fs", &["-f".as_ref(), "-E".as_ref(), "clear_mmp".as_ref(), to.as_os_str()]).await;
+            let path = to.clone();
+            blocking(move || fs::File::open(path)?.sync_all()).await.map_err(Error::file(to))?;
+        }
+        Ok(())
+    }
+
+    /// Freezes those images that the container has mounted, until the returned process is waited for or dropped.
+    async fn freeze(&self, vmid: Vmid, copies: &[(Located, PathBuf)]) -> Result<Option<Child>, Error> {
+        let (container, mut directories) = (self.containers.get(vmid), Vec::new());
+        for (from, _) in copies.iter().filter(|(from, _)| !from.mount.is_read_only) {
+            match container.as_ref().map(|container| container.key_of(&from.path)).transpose()?.flatten() {
+                Some(key) => directories.push(stage::volume_directory(&stage::directory(self), &key)),
+                None => stage::check_unused(vmid, std::slice::from_ref(from))?,
+            }
+        }
+        let Some(container) = container.filter(|_| !directories.is_empty()) else { return Ok(None) };
+        let failed =
+            |why: String| Error::container(vmid, ROOTFS)(format!("cannot freeze the file systems: {why}"));
+        // Within the namespace, the helper keeps the mounts reachable even if the container exits.
+        let mut command = Command::new("nsenter");
+        command.args(container.nsenter_arguments()).args(["sh", "-c", FREEZE_SCRIPT, "sh"]).args(directories);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+        let mut freezer = command.spawn().map_err(|error| failed(format!("cannot run nsenter: {error}")))?;
+        if freezer.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {
+            return Ok(Some(freezer));
+        }
+        let stderr = freezer.wait_with_output().await.map(|output| output.stderr).unwrap_or_default();
+        Err(failed(String::from_utf8_lossy(&stderr).trim().to_owned()))
+    }
+}
+
+/// Creates the file system of a new volume. Multiple mount protection keeps two nodes from mounting it at once.
+pub(super) async fn format(new: &Located, ids: &IdMap) -> Result<(), Error> {
+    let owner = format!("root_owner={}:{}", ids.root_uid, ids.root_gid);
+    let options = ["-q", "-F", "-O", "mmp", "-E", owner.as_str()].map(OsStr::new);
+    let arguments = [&options[..], &[new.path.as_os_str()]].concat();
+    run("mkfs.ext4", &arguments).await.map_err(|reason| volume_failed(&new.mount, reason))
+}
+
+/// The error for a program that failed on the volume of a line.
+pub(super) fn volume_failed(mount: &Mount, reason: String) -> Error {
+    let volume = mount.volume().map(ToString::to_string).unwrap_or_default();
+    Error::about_key(&mount.key)(Error::VolumeFailed { volume, reason })
+}
+
+/// Runs a program whose duration grows with the size of a volume.
+pub(super) async fn run(program: &str, arguments: &[&OsStr]) -> Result<(), String> {
+    let mut command = Command::new(program);
+    let output = command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
+    // e2fsck reports with 1 that it has repaired the file system.
+    if output.status.success() || program == "e2fsck" && output.status.code() == Some(1) {
+        return Ok(());
+    }
+    let text = [output.stderr, output.stdout].concat();
+    let lines: Vec<String> = String::from_utf8_lossy(&text).lines().take(4).map(str::to_owned).collect();
+    Err(format!("{program} failed: {}", lines.join("; ")))
+}

@@ -1,0 +1,100 @@
+//! ContainerService.
+
+use std::sync::Arc;
+
+use quorate_proto::guest::v1::{self as api, container_service_server::ContainerService};
+use quorate_types::Vmid;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{ResponseStream, backup::stream_task};
+use crate::{
+    access::Access,
+    guests::Guests,
+    task::{ProgressSink, Task},
+};
+
+/// Chunks of output that a slow reader may be behind; then the command blocks.
+const CHANNEL_CAPACITY: usize = 16;
+
+/// Serves containers.
+pub(crate) struct Service {
+    guests: Arc<Guests>,
+    shutdown: CancellationToken,
+}
+
+impl Service {
+    pub(crate) fn new(guests: Arc<Guests>, shutdown: CancellationToken) -> Self {
+        Self { guests, shutdown }
+    }
+}
+
+#[tonic::async_trait]
+impl ContainerService for Service {
+    type AttachStream = ResponseStream<api::AttachResponse>;
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<api::AttachRequest>>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        let mut requests = request.into_inner();
+        let first = requests.message().await?;
+        let first =
+            first.ok_or_else(|| quorate_daemon::status::invalid_field("vmid", "a VMID is required"))?;
+        let (session, shutdown) = (self.guests.attach(&first).await?, self.shutdown.clone());
+        let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
+        tokio::spawn(async move {
+            if shutdown.run_until_cancelled(session.relay(first, requests, &responses)).await.is_none() {
+                let _ = responses.try_send(Err(Status::unavailable("guestd is stopping")));
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+
+    type CloneContainerStream = ResponseStream<api::CloneContainerResponse>;
+
+    async fn clone_container(
+        &self,
+        request: Request<api::CloneContainerRequest>,
+    ) -> Result<Response<Self::CloneContainerStream>, Status> {
+        let access = Access::of(&request);
+        let (guests, request) = (self.guests.clone(), request.into_inner());
+        let event = |event| api::CloneContainerResponse { event: Some(event), vmid: 0 };
+        Ok(stream_task(event, move |progress| {
+            Box::pin(async move {
+                let task = Task::begin(&guests, Vmid::try_from(request.vmid)?, progress)?;
+                let clone_task =
+                    Task::begin(&guests, Vmid::try_from(request.new_vmid)?, ProgressSink::new(|_| ()))?;
+                guests.clone_container(&task, &clone_task, &request, access).await?;
+                Ok(api::CloneContainerResponse { event: None, vmid: request.new_vmid })
+            })
+        }))
+    }
+
+    type RestoreContainerStream = ResponseStream<api::RestoreContainerResponse>;
+
+    async fn restore_container(
+        &self,
+        request: Request<api::RestoreContainerRequest>,
+    ) -> Result<Response<Self::RestoreContainerStream>, Status> {
+        let (guests, request) = (self.guests.clone(), request.into_inner());
+        let event = |event| api::RestoreContainerResponse { event: Some(event), vmid: 0 };
+        Ok(stream_task(event, move |progress| {
+            Box::pin(async move {
+                let task = Task::begin(&guests, Vmid::try_from(request.vmid)?, progress)?;
+                guests.restore_container(&task, &request).await?;
+                Ok(api::RestoreContainerResponse { event: None, vmid: request.vmid })
+            })
+        }))
+    }
+
+    async fn list_templates(
+        &self,
+        request: Request<api::ListTemplatesRequest>,
+    ) -> Result<Response<api::ListTemplatesResponse>, Status> {
+        let templates = self.guests.container_templates(&request.get_ref().storage).await?;
+        Ok(Response::new(api::ListTemplatesResponse { templates }))
+    }
+}
