@@ -23,7 +23,10 @@ use quorate_proto::{
         access_service_client::AccessServiceClient, cluster_service_client::ClusterServiceClient,
         diagnostics_service_client::DiagnosticsServiceClient,
     },
-    guest::v1::{backup_service_client::BackupServiceClient, guest_service_client::GuestServiceClient},
+    guest::v1::{
+        backup_service_client::BackupServiceClient, container_service_client::ContainerServiceClient,
+        guest_service_client::GuestServiceClient,
+    },
     ha::v1::ha_service_client::HaServiceClient,
     membership::v1::membership_service_client::MembershipServiceClient,
     migration::v1::migration_service_client::MigrationServiceClient,
@@ -131,6 +134,12 @@ impl Client {
     #[must_use]
     pub fn guests(&self) -> GuestServiceClient<DaemonChannel> {
         GuestServiceClient::new(self.channel.clone())
+    }
+
+    /// The containers of this node.
+    #[must_use]
+    pub fn containers(&self) -> ContainerServiceClient<DaemonChannel> {
+        ContainerServiceClient::new(self.channel.clone())
     }
 
     /// The firewall of this node.

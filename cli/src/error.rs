@@ -79,6 +79,16 @@ pub enum Error {
         /// The most that can be sent.
         max: u64,
     },
+    /// `pct push` or `pct pull` failed.
+    #[error("cannot copy {from} to {to}: {reason}")]
+    Transfer {
+        /// The source.
+        from: String,
+        /// The destination.
+        to: String,
+        /// The cause.
+        reason: String,
+    },
     /// A directory on the way to the path does not exist, and was not to be made.
     #[error("{}", .0.message())]
     ParentMissing(Box<Status>),

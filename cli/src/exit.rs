@@ -19,6 +19,8 @@ pub enum Exit {
     Unfit,
     /// Every other failure, usage included.
     Failed,
+    /// `pct exec` and `pct enter`: the status of the command in the container.
+    Command(u8),
 }
 
 impl Exit {
@@ -30,6 +32,7 @@ impl Exit {
             Self::EngineFailed => 1,
             Self::NotQuorate | Self::Unfit => 2,
             Self::Failed => 255,
+            Self::Command(status) => status,
         }
     }
 }

@@ -21,7 +21,7 @@
 //! Tools:
 //!
 //! - `pvecm/`: one module per command; the probe engine of `netcheck` is the crate in `cli/netcheck`
-//! - `qm/`, `pct/`: VMs and containers
+//! - `qm/`, `pct/`, `pveam.rs`: VMs, containers and their templates
 //! - `ha/`: `ha-manager`
 //! - `firewall/`: `pve-firewall`
 //! - `archive/`: `vzdump` and `qmrestore`
@@ -42,6 +42,7 @@ pub mod pct;
 mod prefix;
 mod procedure;
 mod program;
+pub mod pveam;
 pub mod pvecm;
 pub mod qm;
 pub mod time;

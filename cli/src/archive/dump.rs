@@ -7,9 +7,10 @@ use tonic::Request;
 use super::follow;
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output};
 
-/// Back up VMs, including running ones.
+/// Back up VMs and containers, including running ones.
 ///
-/// A running VM pauses for a few milliseconds, and the archive contains all its disks as of that moment. A VM on another node is
+/// A running VM pauses for a few milliseconds, and the archive contains all its disks as of that moment. A running container cannot
+/// write while its volumes are copied to temporary files. A guest on another node is
 /// backed up by that node, to its own storage. Ctrl-C cancels the backup.
 #[derive(Debug, clap::Parser)]
 #[command(
@@ -28,10 +29,10 @@ Exit status: 0 success, 255 any failure; if one VM fails, the remaining VMs are 
 pub(super) struct Cli {
     #[command(flatten)]
     pub(super) global: Global,
-    /// IDs of the VMs to back up
+    /// IDs of the guests to back up
     #[arg(required_unless_present = "all")]
     vmids: Vec<u32>,
-    /// Back up all VMs on this node
+    /// Back up all guests on this node
     #[arg(long, conflicts_with = "vmids", num_args = 0..=1, default_missing_value = "1", value_parser = ["0", "1"])]
     all: Option<String>,
     /// With --all: skip these VMs

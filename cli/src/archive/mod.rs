@@ -9,6 +9,7 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::CommandFactory as _;
 
 pub(crate) use follow::follow;
+pub(crate) use restore::archive;
 
 use crate::{
     client::Client,

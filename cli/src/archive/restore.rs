@@ -68,7 +68,7 @@ pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> 
 }
 
 /// A file by its whole path: the daemon works somewhere else.
-fn archive(given: &str) -> Result<String, Error> {
+pub(crate) fn archive(given: &str) -> Result<String, Error> {
     if given.contains(":backup/") {
         return Ok(given.to_owned());
     }

@@ -17,11 +17,9 @@ use crate::{
     qm::{config, list, migrate},
 };
 
-const CONTAINER: GuestType = GuestType::Container;
-/// Time for a start.
-const START: Duration = Duration::from_secs(60);
-/// Time for a template to be unpacked.
-const UNPACK: Duration = Duration::from_secs(30 * 60);
+pub(super) const CONTAINER: GuestType = GuestType::Container;
+/// Time for a start. After a crash, multiple mount protection delays the mount of each volume.
+const START: Duration = Duration::from_secs(180);
 /// Time that a container has to shut down.
 const SHUTDOWN: Duration = Duration::from_secs(60);
 /// More than that for the answer.
@@ -43,26 +41,6 @@ pub(crate) struct StatusArgs {
     verbose: bool,
 }
 
-/// Create a container from a template.
-///
-/// The root file system is a new volume, specified as --rootfs STORAGE:SIZE in GiB (default: local:4).
-#[derive(Debug, clap::Args)]
-#[command(after_long_help = "\
-Examples:
-  pct create 101 local:vztmpl/debian-12-standard_12.7-1_amd64.tar.zst --hostname web1 --rootfs local:8
-  pct create 102 local:vztmpl/alpine-3.20.tar.gz --unprivileged 1 --memory 128 \\
-    --net0 name=eth0,bridge=vmbr0,ip=10.0.0.5/24,gw=10.0.0.1 --onboot 1 --start")]
-pub(crate) struct CreateArgs {
-    /// Container ID: 100 to 999999999, unique in the cluster
-    vmid: u32,
-    /// OS template: STORAGE:vztmpl/NAME
-    #[arg(value_name = "TEMPLATE")]
-    template: String,
-    /// Configuration options as --KEY VALUE; --start starts the guest after creating it
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
-    options: Vec<String>,
-}
-
 /// Print the configuration of a container.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfigArgs {
@@ -73,6 +51,13 @@ pub(crate) struct ConfigArgs {
     current: bool,
 }
 
+/// Show the configuration of a container with its pending changes.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PendingArgs {
+    /// Container ID
+    pub(super) vmid: u32,
+}
+
 /// Update the configuration of a container.
 ///
 /// Changes that cannot be applied to a running container stay pending until its next start.
@@ -80,6 +65,7 @@ pub(crate) struct ConfigArgs {
 #[command(after_long_help = "\
 Examples:
   pct set 101 --memory 1024 --onboot 1
+  pct set 101 --mp0 local:20,mp=/var/lib/data,backup=1 --mp1 /srv/media,mp=/media,ro=1
   pct set 101 --delete net1,startup")]
 pub(crate) struct SetArgs {
     /// Container ID
@@ -149,6 +135,13 @@ pub(crate) struct StopArgs {
     skiplock: bool,
 }
 
+/// Shut down a container and start it again, which applies its pending changes (--timeout, default 1m).
+#[derive(Debug, clap::Args)]
+pub(crate) struct RebootArgs {
+    /// Container ID
+    vmid: u32,
+}
+
 /// Migrate a container to another node. A running container requires --restart.
 ///
 /// Containers cannot be migrated live: the container is shut down (and killed after --timeout, default 3m), migrated and started
@@ -206,10 +199,6 @@ fn table(containers: &[list::GuestSummary]) -> String {
 
 pub(super) async fn status(args: &StatusArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     list::tell(CONTAINER, args.vmid, args.verbose, client, out).await
-}
-
-pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    config::make(CONTAINER, args.vmid, &args.options, args.template, UNPACK, client, out).await
 }
 
 pub(super) async fn config(args: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
@@ -279,6 +268,17 @@ pub(super) async fn stop(args: &StopArgs, client: &Client, out: &mut Output<'_>)
     let answer = client.guests().stop(deadline(message, client.timeout_or(ANSWER))).await;
     let was_running = answer.map_err(client.failure())?.into_inner().was_running;
     out.answer(&json!({ "was_running": was_running }), String::new)?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn reboot(args: &RebootArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let within = client.timeout_or(SHUTDOWN);
+    let message =
+        api::RebootRequest { vmid: args.vmid, timeout_ms: millis(within), r#type: CONTAINER.into() };
+    let response = client.guests().reboot(deadline(message, within + START)).await;
+    let warnings = response.map_err(client.failure())?.into_inner().warnings;
+    config::warn(&warnings);
+    out.answer(&json!({ "warnings": warnings }), String::new)?;
     Ok(Exit::Success)
 }
 

@@ -1,13 +1,17 @@
 //! `pct`: containers of this node. What is the same for both types of guests is in [`crate::qm`].
 
+mod attach;
 mod commands;
+mod files;
+mod new;
 mod run;
+mod volumes;
 
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 
-use crate::{global::Global, program};
+use crate::{global::Global, program, qm::snapshot};
 
 /// Runs `pct` with these arguments, the program's name first.
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -30,11 +34,12 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 Examples:
   pct create 101 local:vztmpl/debian-12-standard_12.7-1_amd64.tar.zst --hostname web1 --rootfs local:8
   pct start 101
+  pct exec 101 -- apt-get update
   pct migrate 101 hp2 --restart
 
-With create and set, put global options such as -o json before the container ID.
+With create, restore, set and exec, put global options such as -o json before the container ID.
 
-Exit status: 0 success, 255 any failure."
+Exit status: 0 success, 255 any failure; exec and enter return the status of their command."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
@@ -48,13 +53,29 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     List(commands::ListArgs),
     Status(commands::StatusArgs),
-    Create(commands::CreateArgs),
+    Create(new::CreateArgs),
+    Restore(new::RestoreArgs),
+    Clone(new::CloneArgs),
     Config(commands::ConfigArgs),
+    Pending(commands::PendingArgs),
     Set(commands::SetArgs),
     Unlock(commands::UnlockArgs),
     Destroy(commands::DestroyArgs),
     Start(commands::StartArgs),
     Shutdown(commands::ShutdownArgs),
     Stop(commands::StopArgs),
+    Reboot(commands::RebootArgs),
+    Enter(attach::EnterArgs),
+    Exec(attach::ExecArgs),
+    Console(attach::ConsoleArgs),
+    Push(files::PushArgs),
+    Pull(files::PullArgs),
+    Resize(volumes::ResizeArgs),
+    Snapshot(volumes::SnapshotArgs),
+    #[command(name = "listsnapshot")]
+    ListSnapshots(snapshot::ListArgs),
+    #[command(name = "delsnapshot")]
+    DeleteSnapshot(snapshot::DeleteArgs),
+    Rollback(snapshot::RollbackArgs),
     Migrate(commands::MigrateArgs),
 }

@@ -1,7 +1,19 @@
 //! Which command does what.
 
-use super::{Cli, Command, commands};
-use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
+use super::{
+    Cli, Command, attach,
+    commands::{self, CONTAINER},
+    files, new, volumes,
+};
+use crate::{
+    client::Client,
+    error::Error,
+    exit::Exit,
+    global::Global,
+    output::Output,
+    program::Program,
+    qm::{pending, snapshot},
+};
 
 impl Program for Cli {
     fn global(&self) -> &Global {
@@ -9,14 +21,25 @@ impl Program for Cli {
     }
 
     fn may_change(&self) -> bool {
-        !matches!(self.command, Command::List(_) | Command::Status(_) | Command::Config(_))
+        !matches!(
+            self.command,
+            Command::List(_)
+                | Command::Status(_)
+                | Command::Config(_)
+                | Command::Pending(_)
+                | Command::ListSnapshots(_)
+                | Command::Pull(_)
+        )
     }
 
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
         match self.command {
             Command::List(_) => commands::list(client, out).await,
             Command::Status(args) => commands::status(&args, client, out).await,
-            Command::Create(args) => commands::create(args, client, out).await,
+            Command::Create(args) => new::create(args, client, out).await,
+            Command::Restore(args) => new::restore(args, client, out).await,
+            Command::Clone(args) => new::clone(args, client, out).await,
+            Command::Pending(args) => pending::show(CONTAINER, args.vmid, client, out).await,
             Command::Config(args) => commands::config(&args, client, out).await,
             Command::Set(args) => commands::set(&args, client, out).await,
             Command::Unlock(args) => commands::unlock(&args, client, out).await,
@@ -24,6 +47,17 @@ impl Program for Cli {
             Command::Start(args) => commands::start(args, client, out).await,
             Command::Shutdown(args) => commands::shutdown(&args, client, out).await,
             Command::Stop(args) => commands::stop(&args, client, out).await,
+            Command::Reboot(args) => commands::reboot(&args, client, out).await,
+            Command::Enter(args) => attach::enter(&args, client, out).await,
+            Command::Exec(args) => attach::exec(args, client, out).await,
+            Command::Console(args) => attach::console(&args, client, out).await,
+            Command::Push(args) => files::push(args, client).await,
+            Command::Pull(args) => files::pull(args, client).await,
+            Command::Resize(args) => volumes::resize(args, client, out).await,
+            Command::Snapshot(args) => volumes::snapshot(args, client, out).await,
+            Command::ListSnapshots(args) => snapshot::list(CONTAINER, &args, client, out).await,
+            Command::DeleteSnapshot(args) => snapshot::delete(CONTAINER, args, client, out).await,
+            Command::Rollback(args) => snapshot::rollback(CONTAINER, args, client, out).await,
             Command::Migrate(args) => commands::migrate(args, client, out).await,
         }
     }
@@ -45,6 +79,12 @@ mod tests {
         for line in [
             "pct create 101 local:vztmpl/debian-12.tar.zst --hostname web1 --rootfs local:8 --start",
             "pct migrate 101 hp2 --restart --target-storage fast",
+            "pct exec 101 -- ls -l /",
+            "pct exec 101 ls -l /",
+            "pct push 101 a /etc/a --user www-data --perms 640",
+            "pct restore 102 local:backup/a.tar.zst --storage fast --unique",
+            "pct clone 101 102 --hostname web2 --full",
+            "pct resize 101 rootfs +2G",
             "pct set 101 --memory 1024 --delete net0",
             "pct shutdown 101 --timeout 2m --forceStop",
         ] {

@@ -2,11 +2,11 @@
 
 use clap::CommandFactory as _;
 
-use crate::{archive, firewall, ha, pct, qm};
+use crate::{archive, firewall, ha, pct, pveam, qm};
 
 /// The names of all programs, in the order of [`all`].
-pub(super) const NAMES: [&str; 7] =
-    ["pvecm", "qm", "pct", "ha-manager", "pve-firewall", "vzdump", "qmrestore"];
+pub(super) const NAMES: [&str; 8] =
+    ["pvecm", "qm", "pct", "pveam", "ha-manager", "pve-firewall", "vzdump", "qmrestore"];
 
 /// The argument definitions of all programs.
 pub(super) fn all() -> impl Iterator<Item = clap::Command> {
@@ -14,6 +14,7 @@ pub(super) fn all() -> impl Iterator<Item = clap::Command> {
         super::Cli::command(),
         qm::Cli::command(),
         pct::Cli::command(),
+        pveam::Cli::command(),
         ha::Cli::command(),
         firewall::Cli::command(),
     ]

@@ -72,7 +72,7 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
 
 pub(super) async fn resize(args: ResizeArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let ResizeArgs { vmid, disk, size, digest, skiplock: skip_lock } = args;
-    let message = api::ResizeDiskRequest { vmid, disk, size, digest, skip_lock };
+    let message = api::ResizeDiskRequest { vmid, disk, size, digest, skip_lock, ..Default::default() };
     let request = deadline(message, client.timeout_or(RESIZE));
     let bytes =
         client.guests().resize_disk(request).await.map_err(client.failure())?.into_inner().virtual_bytes;

@@ -107,7 +107,8 @@ pub(crate) async fn make(
         return Err(Error::Parameters(vec!["--delete and --digest are valid only with `set`".to_owned()]));
     }
     let entries::Entries { set: entries, start, .. } = read;
-    let message = api::CreateRequest { vmid, entries, start, r#type: kind.into(), template };
+    let message =
+        api::CreateRequest { vmid, entries, start, r#type: kind.into(), template, credentials: None };
     let request = deadline(message, client.timeout_or(patience));
     let answer = client.guests().create(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);

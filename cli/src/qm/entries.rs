@@ -6,21 +6,21 @@ use crate::error::Error;
 
 /// What stood behind a machine's number.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Entries {
+pub(crate) struct Entries {
     /// Keys to set.
-    pub(super) set: Vec<ConfigEntry>,
+    pub(crate) set: Vec<ConfigEntry>,
     /// Keys to remove.
-    pub(super) delete: Vec<String>,
+    pub(crate) delete: Vec<String>,
     /// The configuration must have this digest.
-    pub(super) digest: String,
+    pub(crate) digest: String,
     /// Start the machine afterwards.
-    pub(super) start: bool,
+    pub(crate) start: bool,
     /// Although it is locked.
-    pub(super) skip_lock: bool,
+    pub(crate) skip_lock: bool,
 }
 
 /// Reads the words; all mistakes at once.
-pub(super) fn read(words: &[String]) -> Result<Entries, Error> {
+pub(crate) fn read(words: &[String]) -> Result<Entries, Error> {
     let mut entries = Entries::default();
     let mut mistakes = Vec::new();
     let mut words = words.iter();

@@ -5,7 +5,7 @@
 mod clone;
 mod cloudinit;
 pub(crate) mod config;
-mod entries;
+pub(crate) mod entries;
 mod follow;
 mod guest;
 pub(crate) mod list;
@@ -15,8 +15,8 @@ mod power;
 mod progress;
 mod run;
 mod showcmd;
-mod snapshot;
-mod terminal;
+pub(crate) mod snapshot;
+pub(crate) mod terminal;
 
 use std::{ffi::OsString, process::ExitCode};
 

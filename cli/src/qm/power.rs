@@ -177,7 +177,8 @@ pub(super) async fn stop(args: &StopArgs, client: &Client, out: &mut Output<'_>)
 pub(super) async fn reboot(args: &RebootArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let within = client.timeout_or(SHUTDOWN);
     let timeout_ms = within.as_millis().try_into().unwrap_or(u64::MAX);
-    let request = deadline(api::RebootRequest { vmid: args.vmid, timeout_ms }, within + START);
+    let request =
+        deadline(api::RebootRequest { vmid: args.vmid, timeout_ms, ..Default::default() }, within + START);
     let warnings = client.guests().reboot(request).await.map_err(client.failure())?.into_inner().warnings;
     super::config::warn(&warnings);
     out.answer(&json!({ "warnings": warnings }), String::new)?;

@@ -1,5 +1,7 @@
 //! Which command does what.
 
+use quorate_proto::guest::v1::GuestType;
+
 use super::{
     Cli, Command, clone, cloudinit, config, guest, list, migrate, pending, power, showcmd, snapshot, terminal,
 };
@@ -50,9 +52,13 @@ impl Program for Cli {
             Command::Clone(args) => clone::clone(args, client, out).await,
             Command::Resize(args) => clone::resize(args, client, out).await,
             Command::Snapshot(args) => snapshot::create(args, client, out).await,
-            Command::ListSnapshots(args) => snapshot::list(&args, client, out).await,
-            Command::DeleteSnapshot(args) => snapshot::delete(args, client, out).await,
-            Command::Rollback(args) => snapshot::rollback(args, client, out).await,
+            Command::ListSnapshots(args) => {
+                snapshot::list(GuestType::VirtualMachine, &args, client, out).await
+            }
+            Command::DeleteSnapshot(args) => {
+                snapshot::delete(GuestType::VirtualMachine, args, client, out).await
+            }
+            Command::Rollback(args) => snapshot::rollback(GuestType::VirtualMachine, args, client, out).await,
             Command::Migrate(args) => migrate::migrate(args, client, out).await,
             Command::Migrations(args) => migrate::migrations(&args, client, out).await,
             Command::MigrateWatch(args) => migrate::watch(&args, client, out).await,

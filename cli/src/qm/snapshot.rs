@@ -7,7 +7,7 @@ use std::{
 
 use jiff::Timestamp;
 use quorate_daemon::client::deadline;
-use quorate_proto::guest::v1 as api;
+use quorate_proto::guest::v1::{self as api, GuestType};
 use serde::Serialize;
 use serde_json::json;
 
@@ -36,17 +36,17 @@ pub(crate) struct SnapshotArgs {
     vmstate: Option<String>,
 }
 
-/// List the snapshots of a VM.
+/// List the snapshots of a guest.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
-    /// VM ID
+    /// Guest ID
     vmid: u32,
 }
 
 /// Delete a snapshot.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeleteArgs {
-    /// VM ID
+    /// Guest ID
     vmid: u32,
     /// Snapshot name
     name: String,
@@ -55,14 +55,14 @@ pub(crate) struct DeleteArgs {
     force: bool,
 }
 
-/// Roll back a VM to a snapshot, discarding all later changes.
+/// Roll back a guest to a snapshot, discarding all later changes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RollbackArgs {
-    /// VM ID
+    /// Guest ID
     vmid: u32,
     /// Snapshot name
     name: String,
-    /// Start the VM afterwards; a snapshot that includes memory always resumes it
+    /// Start the guest afterwards; a snapshot that includes memory always resumes it
     #[arg(long)]
     start: bool,
 }
@@ -79,37 +79,67 @@ struct Snapshot {
 
 pub(super) async fn create(args: SnapshotArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let SnapshotArgs { vmid, name, description, vmstate } = args;
-    let message =
-        api::CreateSnapshotRequest { vmid, name, description, with_memory: vmstate.as_deref() == Some("1") };
+    let with_memory = vmstate.as_deref() == Some("1");
+    take(
+        api::CreateSnapshotRequest { vmid, name, description, with_memory, ..Default::default() },
+        client,
+        out,
+    )
+    .await
+}
+
+/// Takes a snapshot of a guest of either type.
+pub(crate) async fn take(
+    message: api::CreateSnapshotRequest,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
     let request = deadline(message, client.timeout_or(SNAPSHOT));
     client.guests().create_snapshot(request).await.map_err(client.failure())?;
     out.answer(&json!({}), String::new)?;
     Ok(Exit::Success)
 }
 
-pub(super) async fn list(args: &ListArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let request = client.request(api::ListSnapshotsRequest { vmid: args.vmid });
+pub(crate) async fn list(
+    kind: GuestType,
+    args: &ListArgs,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let request = client.request(api::ListSnapshotsRequest { vmid: args.vmid, r#type: kind.into() });
     let answer = client.guests().list_snapshots(request).await.map_err(client.failure())?.into_inner();
     let snapshots: Vec<Snapshot> = answer.snapshots.into_iter().map(Snapshot::from).collect();
     out.answer(&snapshots, || tree(&snapshots, &answer.current_parent))?;
     Ok(Exit::Success)
 }
 
-pub(super) async fn delete(args: DeleteArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+pub(crate) async fn delete(
+    kind: GuestType,
+    args: DeleteArgs,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
     let DeleteArgs { vmid, name, force } = args;
-    let request = deadline(api::DeleteSnapshotRequest { vmid, name, force }, client.timeout_or(SNAPSHOT));
+    let request = deadline(
+        api::DeleteSnapshotRequest { vmid, name, force, r#type: kind.into() },
+        client.timeout_or(SNAPSHOT),
+    );
     client.guests().delete_snapshot(request).await.map_err(client.failure())?;
     out.answer(&json!({}), String::new)?;
     Ok(Exit::Success)
 }
 
-pub(super) async fn rollback(
+pub(crate) async fn rollback(
+    kind: GuestType,
     args: RollbackArgs,
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
     let RollbackArgs { vmid, name, start } = args;
-    let request = deadline(api::RollbackSnapshotRequest { vmid, name, start }, client.timeout_or(SNAPSHOT));
+    let request = deadline(
+        api::RollbackSnapshotRequest { vmid, name, start, r#type: kind.into() },
+        client.timeout_or(SNAPSHOT),
+    );
     let answer = client.guests().rollback_snapshot(request).await.map_err(client.failure())?.into_inner();
     let guest = GuestSummary::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
     out.answer(&guest, String::new)?;

@@ -31,11 +31,11 @@ pub(crate) struct TerminalArgs {
 }
 
 /// A terminal that passes every key on; as before when this is dropped.
-struct Raw(String);
+pub(crate) struct Raw(String);
 
 impl Raw {
     /// `None` if nobody types.
-    fn begin() -> io::Result<Option<Self>> {
+    pub(crate) fn begin() -> io::Result<Option<Self>> {
         if !io::stdin().is_terminal() {
             return Ok(None);
         }

@@ -2,7 +2,7 @@
 
 use std::{env, ffi::CString, path::PathBuf, process::ExitCode};
 
-use quorate_cli::{archive, firewall, ha, pct, pvecm, qm};
+use quorate_cli::{archive, firewall, ha, pct, pveam, pvecm, qm};
 
 fn main() -> ExitCode {
     let invoked_as = PathBuf::from(env::args_os().next().unwrap_or_default());
@@ -10,6 +10,7 @@ fn main() -> ExitCode {
     let command = match name {
         "qm" => qm::main,
         "pct" => pct::main,
+        "pveam" => pveam::main,
         "ha-manager" => ha::main,
         "pve-firewall" => firewall::main,
         "vzdump" => archive::vzdump,

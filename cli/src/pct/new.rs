@@ -1,0 +1,245 @@
+//! `pct create`, `restore` and `clone`.
+
+use std::{io, time::Duration};
+
+use quorate_daemon::client::deadline;
+use quorate_formats::guest::container::{Mount, ROOTFS};
+use quorate_proto::guest::v1::{self as api, ConfigEntry};
+use serde_json::json;
+
+use super::commands::CONTAINER;
+use crate::{
+    archive::{archive, follow},
+    client::Client,
+    error::Error,
+    exit::Exit,
+    output::Output,
+    qm::{config, entries, list::GuestSummary},
+};
+
+/// Time for a template to be unpacked.
+const UNPACK: Duration = Duration::from_secs(30 * 60);
+
+/// Create a container from a template.
+///
+/// The root file system is a new volume, specified as --rootfs STORAGE:SIZE in GiB (default: 4 GiB on --storage).
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "\
+Options besides the configuration keys:
+  --storage STORAGE        Storage for volumes that name none (default: local)
+  --password [PASSWORD]    Password of root; prompts if it is omitted
+  --ssh-public-keys FILE   Public SSH keys of root, one per line
+  --start                  Start the container after creating it
+
+Examples:
+  pct create 101 local:vztmpl/debian-12-standard_12.7-1_amd64.tar.zst --hostname web1 --rootfs local:8 --password
+  pct create 102 local:vztmpl/alpine-3.20.tar.gz --unprivileged 1 --memory 128 --storage fast \\
+    --net0 name=eth0,bridge=vmbr0,ip=10.0.0.5/24,gw=10.0.0.1 --onboot 1 --start")]
+pub(crate) struct CreateArgs {
+    /// Container ID: 100 to 999999999, unique in the cluster
+    vmid: u32,
+    /// OS template: STORAGE:vztmpl/NAME
+    #[arg(value_name = "TEMPLATE")]
+    template: String,
+    /// Configuration options as --KEY VALUE; also --storage, --password, --ssh-public-keys and --start
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
+    options: Vec<String>,
+}
+
+/// Restore a container from a vzdump archive, including one made by Proxmox VE. Ctrl-C cancels the restore.
+///
+/// Settings of the archive that give access to the host are reported and left out.
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "\
+Options besides the configuration keys:
+  --storage STORAGE   Storage for all volumes (default: each volume's original storage, or local)
+  --unique            Generate new MAC addresses
+  --force             Overwrite an existing stopped container on this node
+  --start             Start the container after the restore
+
+Examples:
+  pct restore 101 local:backup/vzdump-lxc-101-2026_12_17-18_00_00.tar.zst --force
+  pct restore 102 vzdump-lxc-101-2026_12_17-18_00_00.tar.zst --storage fast --rootfs 16 --unique")]
+pub(crate) struct RestoreArgs {
+    /// ID of the restored container
+    vmid: u32,
+    /// Archive to restore: a file path or STORAGE:backup/NAME
+    archive: String,
+    /// Settings that replace those of the archive, as --KEY VALUE; also --storage, --unique, --force and --start
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
+    options: Vec<String>,
+}
+
+/// Clone a container on its node. Ctrl-C cancels the clone.
+///
+/// The clone gets copies of the volumes, new MAC addresses and a new machine ID. A running container cannot write during the copy.
+#[derive(Debug, clap::Args)]
+pub(crate) struct CloneArgs {
+    /// Container ID
+    vmid: u32,
+    /// ID of the clone, unique in the cluster
+    newid: u32,
+    /// Host name of the clone [default: that of the original]
+    #[arg(long)]
+    hostname: Option<String>,
+    /// Description of the clone [default: that of the original]
+    #[arg(long)]
+    description: Option<String>,
+    /// Target storage for all volumes [default: each volume's current storage]
+    #[arg(long)]
+    storage: Option<String>,
+    /// Clone this snapshot instead of the current state
+    #[arg(long, value_name = "NAME")]
+    snapname: Option<String>,
+    /// Accepted for compatibility; clones of containers are always full clones
+    #[arg(long, num_args = 0..=1, default_missing_value = "1", value_parser = ["1"])]
+    full: Option<String>,
+}
+
+/// The `--KEY VALUE` options of a new container.
+struct Options {
+    entries: Vec<ConfigEntry>,
+    start: bool,
+    storage: Option<String>,
+}
+
+impl Options {
+    /// Each of `optional` is an option that may come without a value, with the value that it then has.
+    fn read(words: &[String], optional: &[(&str, &str)]) -> Result<Self, Error> {
+        let mut complete = Vec::new();
+        for (index, word) in words.iter().enumerate() {
+            let is_bare = words.get(index + 1).is_none_or(|next| next.starts_with("--"));
+            let known = optional
+                .iter()
+                .find(|(name, _)| word.starts_with('-') && word.trim_start_matches('-') == *name);
+            complete.push(word.clone());
+            complete.extend(known.filter(|_| is_bare).map(|(_, value)| (*value).to_owned()));
+        }
+        let read = entries::read(&complete)?;
+        if !read.delete.is_empty() || !read.digest.is_empty() {
+            return Err(Error::Parameters(vec![
+                "--delete and --digest are valid only with `set`".to_owned(),
+            ]));
+        }
+        let mut options = Self { entries: read.set, start: read.start, storage: None };
+        options.storage = options.take("storage");
+        let storage = options.storage.as_deref().unwrap_or("local");
+        for entry in options.entries.iter_mut().filter(|entry| Mount::is_key(&entry.key)) {
+            if entry.value.split(',').next().is_some_and(|size| size.parse::<f64>().is_ok()) {
+                entry.value = format!("{storage}:{}", entry.value);
+            }
+        }
+        Ok(options)
+    }
+
+    /// Removes an option that is no configuration key, and returns its last value.
+    fn take(&mut self, name: &str) -> Option<String> {
+        self.entries.extract_if(.., |entry| entry.key == name).last().map(|entry| entry.value)
+    }
+
+    fn take_flag(&mut self, name: &str) -> Result<bool, Error> {
+        let Some(value) = self.take(name) else { return Ok(false) };
+        quorate_formats::syntax::property::boolean(&value).ok_or_else(|| {
+            Error::Parameters(vec![format!("invalid value '{value}' for --{name}: expected 0 or 1")])
+        })
+    }
+}
+
+fn prompt_password() -> Result<String, Error> {
+    let prompt = |text| {
+        rpassword::prompt_password(text)
+            .map_err(|source: io::Error| Error::ReadInput { path: "/dev/tty".into(), source })
+    };
+    let password = prompt("Password of root: ")?;
+    if password.is_empty() || prompt("Repeat the password: ")? != password {
+        return Err(Error::Parameters(vec!["the passwords are empty or differ".to_owned()]));
+    }
+    Ok(password)
+}
+
+pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let mut options = Options::read(&args.options, &[("password", "")])?;
+    let password = match options.take("password") {
+        Some(password) if password.is_empty() => prompt_password()?,
+        given => given.unwrap_or_default(),
+    };
+    let read = |path: String| {
+        std::fs::read_to_string(&path).map_err(|source| Error::ReadInput { path: path.into(), source })
+    };
+    let ssh_public_keys = options.take("ssh-public-keys").map(read).transpose()?.unwrap_or_default();
+    // First, so that an explicit --rootfs overrides it.
+    let rootfs =
+        options.storage.map(|storage| ConfigEntry { key: ROOTFS.to_owned(), value: format!("{storage}:4") });
+    let message = api::CreateRequest {
+        vmid: args.vmid,
+        entries: rootfs.into_iter().chain(options.entries).collect(),
+        start: options.start,
+        r#type: CONTAINER.into(),
+        template: args.template,
+        credentials: Some(api::ContainerCredentials { password, ssh_public_keys }),
+    };
+    let request = deadline(message, client.timeout_or(UNPACK));
+    let response = client.guests().create(request).await.map_err(client.failure())?.into_inner();
+    config::warn(&response.warnings);
+    out.answer(
+        &GuestSummary::from(response.status.ok_or(Error::Incomplete("the status request"))?),
+        String::new,
+    )?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let (vmid, mut options) = (args.vmid, Options::read(&args.options, &[("force", "1"), ("unique", "1")])?);
+    let request = api::RestoreContainerRequest {
+        vmid,
+        archive: archive(&args.archive)?,
+        unique: options.take_flag("unique")?,
+        force: options.take_flag("force")?,
+        storage: options.storage.unwrap_or_default(),
+        start: options.start,
+        entries: options.entries,
+    };
+    let responses =
+        client.containers().restore_container(request).await.map_err(client.failure())?.into_inner();
+    let read = |response: api::RestoreContainerResponse| (response.event, (response.vmid != 0).then_some(()));
+    follow(client, vmid, responses, read, out).await?;
+    out.line(&json!({ "event": "restored", "vmid": vmid }), || format!("INFO: restored container {vmid}"))?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let (vmid, new_vmid) = (args.vmid, args.newid);
+    let request = api::CloneContainerRequest {
+        vmid,
+        new_vmid,
+        hostname: args.hostname.unwrap_or_default(),
+        storage: args.storage.unwrap_or_default(),
+        snapshot: args.snapname.unwrap_or_default(),
+        description: args.description.unwrap_or_default(),
+    };
+    let responses =
+        client.containers().clone_container(request).await.map_err(client.failure())?.into_inner();
+    let read = |response: api::CloneContainerResponse| (response.event, (response.vmid != 0).then_some(()));
+    follow(client, vmid, responses, read, out).await?;
+    out.line(&json!({ "event": "cloned", "vmid": new_vmid }), || {
+        format!("INFO: cloned container {vmid} to container {new_vmid}")
+    })?;
+    Ok(Exit::Success)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_size_alone_gets_the_storage_and_a_flag_needs_no_value() {
+        let words = "--rootfs 8 --force --mp0 0.5,mp=/a --mp1 slow:1,mp=/b --storage fast --unique 0 --start";
+        let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
+        let mut options = Options::read(&words, &[("force", "1"), ("unique", "1")]).unwrap();
+        assert!(
+            options.take_flag("force").unwrap() && !options.take_flag("unique").unwrap() && options.start
+        );
+        let values: Vec<&str> = options.entries.iter().map(|entry| entry.value.as_str()).collect();
+        assert_eq!(values, ["fast:8", "fast:0.5,mp=/a", "slow:1,mp=/b"]);
+    }
+}

@@ -1,0 +1,5 @@
+//! `pveam`: a launcher; the command is linked into `pvecm`.
+
+fn main() -> std::process::ExitCode {
+    quorate::launch("pveam")
+}
