@@ -6,7 +6,7 @@
 
 use std::{
     fs,
-    os::unix::fs::PermissionsExt as _,
+    os::unix::fs::{PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -18,6 +18,9 @@ use crate::{run, run_ok};
 
 /// The template, as `pct create` wants it.
 pub const TEMPLATE: &str = "local:vztmpl/counter.tar.gz";
+
+/// A small distribution: see [`install_system`].
+pub const SYSTEM: &str = "local:vztmpl/system.tar";
 
 const INIT: &str = "\
 #!/bin/busybox sh
@@ -71,21 +74,67 @@ fn busybox() -> Option<PathBuf> {
     paths.into_iter().find(is_static)
 }
 
+/// Lets the users of unprivileged containers reach a node's `/run`, as they can on a real host.
+pub fn allow_unprivileged(node: &Node) {
+    for directory in node.root().as_path().join("run").ancestors().take(3) {
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o711)).expect("it is ours");
+    }
+}
+
 /// Puts the template on a node's storage.
 pub fn install_template(node: &Node) {
+    install(node, "counter.tar.gz", |root| {
+        let init = root.join("sbin/init");
+        fs::write(&init, INIT).expect("a file");
+        fs::set_permissions(&init, fs::Permissions::from_mode(0o755)).expect("it is ours");
+    });
+}
+
+/// Puts [`SYSTEM`] on a node's storage. Like an early Alpine, it boots with the init, ifup, getty and login of busybox.
+pub fn install_system(node: &Node) {
+    install(node, "system.tar", |root| {
+        let listed = Command::new(root.join("bin/busybox")).arg("--list").output().expect("busybox runs");
+        for name in String::from_utf8_lossy(&listed.stdout).lines().filter(|name| *name != "busybox") {
+            let directory = if matches!(name, "getty" | "ifup" | "init") { "sbin" } else { "bin" };
+            symlink("/bin/busybox", root.join(directory).join(name)).expect("a link");
+        }
+        for directory in
+            ["etc/ssh", "etc/network/if-pre-up.d", "etc/network/if-up.d", "root", "run", "var/run"]
+        {
+            fs::create_dir_all(root.join(directory)).expect("a directory");
+        }
+        for (path, text) in [
+            ("etc/os-release", "ID=alpine\nVERSION_ID=3.12.0\n"),
+            ("etc/inittab", "::sysinit:/sbin/ifup -a -f\n"),
+            ("etc/passwd", "root:x:0:0::/root:/bin/sh\nweb:x:33:33::/:/bin/sh\n"),
+            ("etc/group", "root:x:0:\nweb:x:33:\n"),
+            ("etc/shadow", "root::0:0:99999:7:::\n"),
+            ("etc/machine-id", "0123456789abcdef0123456789abcdef\n"),
+            ("etc/ssh/ssh_host_ed25519_key.pub", "of the template\n"),
+        ] {
+            fs::write(root.join(path), text).expect("a file");
+        }
+    });
+}
+
+fn install(node: &Node, name: &str, fill: impl FnOnce(&Path)) {
     let root = tempfile::tempdir().expect("a directory");
+    fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).expect("it is ours");
     for directory in ["bin", "sbin", "dev", "proc", "sys", "tmp"] {
         fs::create_dir(root.path().join(directory)).expect("a directory");
     }
     fs::copy(busybox().expect("asked for before"), root.path().join("bin/busybox")).expect("a copy");
-    let init = root.path().join("sbin/init");
-    fs::write(&init, INIT).expect("a file");
-    fs::set_permissions(&init, fs::Permissions::from_mode(0o755)).expect("it is ours");
+    fill(root.path());
     let templates = node.root().as_path().join("var/lib/vz/template/cache");
     fs::create_dir_all(&templates).expect("a directory");
     let mut tar = Command::new("tar");
-    tar.arg("-czf").arg(templates.join("counter.tar.gz")).arg("-C").arg(root.path()).arg(".");
+    tar.arg("-caf").arg(templates.join(name)).arg("-C").arg(root.path()).arg(".");
     assert!(tar.status().expect("tar is there").success());
+}
+
+/// Runs a shell script in a container, which must succeed; gives its standard output.
+pub async fn sh(node: &Node, vmid: &str, script: &str) -> String {
+    pct(node, &["exec", vmid, "--", "sh", "-ec", script]).await
 }
 
 /// Makes a container that counts, off.

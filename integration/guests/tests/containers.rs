@@ -1,12 +1,10 @@
 //! Real containers of LXC on real nodes: their life, their ends, and their moves.
 
-use std::{fs::Permissions, os::unix::fs::PermissionsExt as _};
-
 use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{
     containers::{
-        TEMPLATE, counted, create, first_process, has_lxc, has_users, image, install_template, lives,
-        monitor, pct, refused, status_is,
+        TEMPLATE, allow_unprivileged, counted, create, first_process, has_lxc, has_users, image,
+        install_template, lives, monitor, pct, refused, status_is,
     },
     done, run, run_ok, run_refused,
 };
@@ -37,7 +35,7 @@ async fn a_container_is_made_started_changed_shut_down_and_removed() {
     // One number for machines and containers of all nodes.
     run_refused(other, "qm", &["create", "101", "--memory", "16"], "GUEST_EXISTS").await;
     run_refused(node, "qm", &["start", "101"], "GUEST_TYPE").await;
-    refused(node, &["set", "101", "--mp0", "local:1,mp=/srv"], "KEY_INVALID").await;
+    refused(node, &["set", "101", "--mp0", "local:1,mp=/srv/../.."], "KEY_INVALID").await;
 
     // Typed at another node it starts where it belongs.
     pct(other, &["start", "101"]).await;
@@ -180,12 +178,15 @@ async fn a_container_that_runs_is_moved_with_a_restart() {
     cli::put(first, path, &config.replace(".raw", ".raw,ro=maybe")).await;
     let why = refused(first, &["migrate", "101", "hp2"], "CONFIG_MALFORMED").await;
     assert!(why.contains("rootfs"), "{why}");
-    std::fs::write(image(first, "101").with_file_name("vm-101-disk-7.raw"), "x").expect("written");
-    let volume = "local:101/vm-101-disk-7.raw";
-    cli::put(first, path, &format!("{config}unused0: {volume}\n[old]\nrootfs: {volume}\nsnaptime: 1\n"))
-        .await;
+    let volume = "gone:vm-101-disk-7";
+    cli::put(
+        first,
+        path,
+        &format!("{config}mp0: /srv,mp=/srv\nunused0: {volume}\n[old]\nrootfs: {volume}\nsnaptime: 1\n"),
+    )
+    .await;
     let why = refused(first, &["migrate", "101", "hp2"], "PREFLIGHT_FAILED").await;
-    assert!(why.contains("unused0 (") && why.contains("old.rootfs ("), "{why}");
+    assert!(["mp0 (/srv)", "unused0 (", "old.rootfs ("].iter().all(|line| why.contains(line)), "{why}");
     cli::put(first, path, &config).await;
 
     pct(first, &["start", "101"]).await;
@@ -200,11 +201,7 @@ async fn the_root_of_an_unprivileged_container_is_an_ordinary_user_of_the_node()
     }
     let lab = Lab::cluster(1).await;
     let node = lab.node(1);
-    // As on a machine of its own, where everybody may look into /run.
-    let run = node.root().as_path().join("run");
-    for directory in run.ancestors().take(3) {
-        std::fs::set_permissions(directory, Permissions::from_mode(0o711)).expect("it is ours");
-    }
+    allow_unprivileged(node);
     create(node, "101", &["--unprivileged", "1", "--start"]).await;
     counted(node, "101", 2).await;
     let status = std::fs::read_to_string(format!("/proc/{}/status", first_process(node, "101").await));

@@ -4,6 +4,7 @@ mod backup;
 mod cloud_image;
 mod cloud_init;
 mod commands;
+mod container_features;
 mod containers;
 mod evacuate;
 mod firewall;

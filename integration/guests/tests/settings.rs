@@ -181,11 +181,11 @@ async fn a_container_is_held_to_its_table() {
     let rootfs = "local:0.016,mountoptions=noatime;nosuid;lazytime;discard";
     containers::create(node, "101", &["--rootfs", rootfs, "--features", "keyctl=1,nesting=0"]).await;
     containers::refused(node, &["set", "101", "--dev0", "/dev/null"], "KEY_INVALID").await;
-    prepend(node, "lxc/101", "nameserver: 192.0.2.53\nlxc.environment = PROBE=a:b\n").await;
+    prepend(node, "lxc/101", "debug: 1\nlxc.environment = PROBE=a:b\n").await;
 
     let said = run(node, "pct", &["start", "101"]).await;
 
-    assert!(said.ok && said.err.starts_with("warning: nameserver: ignored"), "{said:?}");
+    assert!(said.ok && said.err.starts_with("warning: debug: "), "{said:?}");
     containers::counted(node, "101", 1).await;
     let init = containers::first_process(node, "101").await;
     let of_init = |file: &str| fs::read_to_string(format!("/proc/{init}/{file}")).expect("it runs");
@@ -199,7 +199,7 @@ async fn a_container_is_held_to_its_table() {
 
     let path = "nodes/hp1/lxc/101.conf";
     let valid = cli::done(node, &["cfg", "get", path]).await;
-    cli::put(node, path, &format!("{valid}net1: name=eth1,bridge=vmbr0,tag=20\n")).await;
+    cli::put(node, path, &format!("{valid}net1: name=eth1,bridge=vmbr0,tag=5000\n")).await;
     let said = run(node, "pct", &["migrate", "101", "hp2", "--restart"]).await;
     assert!(!said.ok && said.err.contains("would not start again: net1: "), "{said:?}");
     assert_eq!(containers::first_process(node, "101").await, init);

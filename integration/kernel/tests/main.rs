@@ -2,6 +2,7 @@
 
 mod bridge_conntrack;
 mod cgroup;
+mod containers;
 mod device_mapper;
 mod fragments;
 mod nfs;
