@@ -86,7 +86,9 @@ pub(super) fn write_resolv_conf(files: &mut Files<'_>, dns: &Dns) -> Result<(), 
     let old = files.read(PATH)?;
     match around_block(&old) {
         Some(_) => files.write(PATH, &with_block(&old, &block), 0o644),
-        None if block.is_empty() => Ok(()),
+        // Without servers to replace them, those of the container stay.
+        None if dns.servers.is_empty() && (block.is_empty() || old.is_empty()) => Ok(()),
+        None if dns.servers.is_empty() => files.write(PATH, &with_block(&old, &block), 0o644),
         // Its servers are those of the machine that built the template.
         None => files.write(PATH, &with_block("", &block), 0o644),
     }
