@@ -35,8 +35,8 @@ const FORBIDDEN_DEPENDENCIES: [&str; 8] =
     ["tokio", "tonic", "nix", "socket2", "rand", "rocksdb", "quorate-daemon", "quorate-proto"];
 
 /// The directories under `services/` that every crate may depend on. Each other directory is one service.
-const SHARED: [&str; 8] =
-    ["client", "config-backup", "corosync-conf", "daemon", "formats", "pki", "state", "types"];
+const SHARED: [&str; 9] =
+    ["client", "config-backup", "corosync-conf", "daemon", "formats", "pki", "state", "storage", "types"];
 
 fn all(ending: &str) -> Vec<Source> {
     sources(ending).expect("the sources can be read")

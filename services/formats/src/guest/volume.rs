@@ -105,6 +105,24 @@ impl VolumeId {
         Self { storage: self.storage.clone(), name: self.parts().1.to_owned() }
     }
 
+    /// The name of the same file as a linked clone of `base`.
+    #[must_use]
+    pub fn with_base(&self, base: &Self) -> Self {
+        Self { storage: self.storage.clone(), name: format!("{}/{}", base.parts().1, self.parts().1) }
+    }
+
+    /// The ID that it gets as a template's base image: `vm-100-disk-0.raw` becomes `base-100-disk-0.raw`. `None` for a volume
+    /// without an owner, or if the name would be too long.
+    #[must_use]
+    pub fn to_base(&self) -> Option<Self> {
+        if self.is_base() {
+            return Some(self.clone());
+        }
+        let (owner, file) = (self.owner()?, self.file_name());
+        let rest = file.strip_prefix(&format!("vm-{owner}-")).unwrap_or(file);
+        format!("{}:{}base-{owner}-{rest}", self.storage, self.name.strip_suffix(file)?).parse().ok()
+    }
+
     /// The name of its file.
     #[must_use]
     pub fn file_name(&self) -> &str {
@@ -216,6 +234,10 @@ mod tests {
         let base = clone.base().unwrap();
         assert_eq!(base.to_string(), "local:100/base-100-disk-0.raw");
         assert!(base.is_base() && !clone.is_base() && base.base().is_none());
+        assert_eq!(clone.without_base().with_base(&base), clone);
+        let promoted = clone.to_base().unwrap();
+        assert_eq!(promoted.to_string(), "local:100/base-100-disk-0.raw/101/base-101-disk-0.qcow2");
+        assert_eq!(promoted.to_base(), Some(promoted));
     }
 
     #[test]

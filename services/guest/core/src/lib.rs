@@ -8,8 +8,6 @@
 //! | [`cloud_init`] | the files of a cloud-init drive |
 //! | [`container`] | LXC's configuration for a container, its log, and templates |
 //! | [`archive`] | backup archives in the format of Proxmox VE |
-//! | [`location`] | a storage's directory, and what must be mounted there |
-//! | [`qcow2`] | the files that a qcow2 header refers to |
 //! | [`qmp`] | the messages of QEMU's control socket |
 //!
 //! Sources: qm.conf(5), pct.conf(5); QEMU's QMP reference and invocation.
@@ -20,8 +18,6 @@ pub mod cloud_init;
 pub mod command_line;
 pub mod container;
 pub mod live;
-pub mod location;
-pub mod qcow2;
 pub mod qmp;
 #[cfg(test)]
 mod support_tests;

@@ -95,17 +95,17 @@ fn relative(key: &str, value: &str) -> Result<PathBuf, String> {
 
 /// An entry of the kernel's mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mount {
+pub(super) struct Mount {
     /// The mount point.
-    pub point: PathBuf,
+    pub(super) point: PathBuf,
     /// The file system type.
-    pub file_system: String,
+    pub(super) file_system: String,
 }
 
 impl Mount {
     /// The mount that holds a canonical path, from the text of `/proc/self/mounts` (see fstab(5)).
     #[must_use]
-    pub fn containing(table: &str, path: &Path) -> Option<Self> {
+    pub(super) fn containing(table: &str, path: &Path) -> Option<Self> {
         let mounts = table.lines().filter_map(|line| {
             let mut fields = line.split(' ').skip(1);
             let point = PathBuf::from(unescape(fields.next()?));

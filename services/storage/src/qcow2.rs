@@ -3,9 +3,9 @@
 //! It is parsed here because asking `qemu-img` would open those files. Source: QEMU, `docs/interop/qcow2.rst`.
 
 /// The first bytes of every image.
-pub const MAGIC: [u8; 4] = *b"QFI\xfb";
+pub(crate) const MAGIC: [u8; 4] = *b"QFI\xfb";
 /// Number of bytes that [`Header::length`] needs.
-pub const PREFIX: usize = 24;
+pub(crate) const PREFIX: usize = 24;
 
 /// Length of a version 2 header; version 3 states its own.
 const VERSION_2_LENGTH: usize = 72;
@@ -20,21 +20,21 @@ const EXTENSION_DATA_FILE: usize = 0x4441_5441;
 /// Why bytes are not a qcow2 header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid qcow2 image: {0}")]
-pub struct HeaderError(&'static str);
+pub(crate) struct HeaderError(&'static str);
 
 const TRUNCATED: HeaderError = HeaderError("its header is truncated");
 
 /// The fields of a header that matter for managing an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Header {
+pub(crate) struct Header {
     /// Size of the disk that the guest sees.
-    pub virtual_bytes: u64,
+    pub(crate) virtual_bytes: u64,
     /// The backing file as stored: absolute, relative to the image's directory, or a protocol name.
-    pub backing_file: Option<String>,
+    pub(crate) backing_file: Option<String>,
     /// The backing file's format. Without it QEMU probes.
-    pub backing_format: Option<String>,
+    pub(crate) backing_format: Option<String>,
     /// The image declares or names an external data file.
-    pub has_data_file: bool,
+    pub(crate) has_data_file: bool,
 }
 
 impl Header {
@@ -42,7 +42,7 @@ impl Header {
     ///
     /// # Errors
     /// [`HeaderError`].
-    pub fn length(prefix: &[u8]) -> Result<usize, HeaderError> {
+    pub(crate) fn length(prefix: &[u8]) -> Result<usize, HeaderError> {
         if !prefix.starts_with(&MAGIC) {
             return Err(HeaderError("it does not begin with the qcow2 signature"));
         }
@@ -56,7 +56,7 @@ impl Header {
     ///
     /// # Errors
     /// [`HeaderError`].
-    pub fn parse(bytes: &[u8]) -> Result<Self, HeaderError> {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, HeaderError> {
         let cluster = bytes.get(..Self::length(bytes)?).ok_or(TRUNCATED)?;
         let (mut offset, features) = match u32_at(cluster, 4)? {
             2 => (VERSION_2_LENGTH, 0),
@@ -99,7 +99,7 @@ impl Header {
 
 /// Whether QEMU takes a file name for a protocol, such as `nbd:` or `json:`: it has a colon before its first slash.
 #[must_use]
-pub fn is_protocol(name: &str) -> bool {
+pub(crate) fn is_protocol(name: &str) -> bool {
     name.split('/').next().is_some_and(|first| first.contains(':'))
 }
 

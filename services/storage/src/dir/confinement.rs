@@ -6,7 +6,6 @@
 //! has extents of its own), device nodes, and symbolic links that leave the storage.
 //!
 //! The storage's directory and its content directories may be symbolic links themselves: those are the host's layout.
-//! All functions here block.
 
 use std::{
     fmt::Display,
@@ -15,17 +14,19 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use guest_core::qcow2::{self, Header};
 use quorate_formats::guest::{VolumeId, volume::Format};
 
-use crate::error::Error;
+use crate::{
+    Error,
+    qcow2::{self, Header},
+};
 
 /// The longest chain of backing files; also ends a chain that loops.
 const CHAIN_MAX: usize = 64;
 
 /// Why a file is not opened.
 #[derive(Debug)]
-pub(super) enum Fault {
+pub(crate) enum Fault {
     /// It does not exist.
     Missing,
     /// It cannot be read, or is damaged.
@@ -36,12 +37,12 @@ pub(super) enum Fault {
 
 impl Fault {
     /// The error for the volume or file of this name.
-    pub(super) fn about(self, name: impl Display) -> Error {
+    pub(crate) fn about(self, name: impl Display) -> Error {
         let volume = name.to_string();
         match self {
-            Self::Missing => Error::VolumeUnknown(volume),
-            Self::Broken(reason) => Error::VolumeFailed { volume, reason },
-            Self::Unsafe(reason) => Error::ImageUnsafe { volume, reason },
+            Self::Missing => Error::Missing(volume),
+            Self::Broken(reason) => Error::Failed { volume, reason },
+            Self::Unsafe(reason) => Error::Unsafe { volume, reason },
         }
     }
 
@@ -174,7 +175,7 @@ fn check_backing_file(
 }
 
 /// Reads the header of a qcow2 file.
-pub(super) fn read_header(path: &Path) -> Result<Header, Fault> {
+pub(crate) fn read_header(path: &Path) -> Result<Header, Fault> {
     // Opening a FIFO would block forever.
     if !fs::metadata(path)?.is_file() {
         return Err(Fault::Unsafe("it is not a regular file".to_owned()));

@@ -1,0 +1,45 @@
+//! Storages and their volumes, behind one [`Plugin`] interface.
+//!
+//! A plugin knows how one type of storage names, creates, copies and deletes volumes. It knows nothing of guests or of the
+//! cluster: the caller decides whether a volume may be changed. Every function here blocks, possibly for as long as a file
+//! server takes to respond, so call it off the async runtime.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `plugin.rs` | the interface |
+//! | `dir/` | the plugin for directories and mounted shares |
+//! | `source.rs` | the source of a copy, and the checks of an untrusted image |
+//! | `qcow2.rs` | the files that a qcow2 header refers to |
+//! | `qemu_img.rs` | running `qemu-img` |
+//!
+//! To add a type of storage, implement [`Plugin`], return it from [`activate`], and teach
+//! [`VolumeId`](quorate_formats::guest::VolumeId) its volume names.
+
+mod dir;
+mod error;
+mod plugin;
+mod qcow2;
+mod qemu_img;
+mod source;
+
+use std::{path::Path, sync::Arc};
+
+use quorate_formats::storage::Storage;
+
+pub use crate::{
+    dir::{check_file, location::Location},
+    error::Error,
+    plugin::{Image, Name, Plugin, SnapshotAction, Space, Transfer, Usage},
+    source::Source,
+};
+
+/// Verifies that a storage of `storage.cfg` is online, and returns its plugin. Its paths are below `root`.
+///
+/// # Errors
+/// [`Error::Unusable`] if it is offline, misconfigured or of an unsupported type.
+pub fn activate(entry: &Storage, root: &Path) -> Result<Arc<dyn Plugin>, Error> {
+    match dir::Directory::activate(entry, root) {
+        Ok(directory) => Ok(Arc::new(directory)),
+        Err(reason) => Err(Error::Unusable { storage: entry.name.clone(), reason }),
+    }
+}
