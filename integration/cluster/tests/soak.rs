@@ -121,7 +121,8 @@ impl Method {
     /// which travels the whole route and is rejected by the daemon's decoder.
     fn is_executed(&self) -> bool {
         if self.is_routed_by_guest {
-            return !["Start", "Destroy", "Backup", "CloneGuest", "Console"].contains(&self.name.as_str());
+            return !["Start", "Destroy", "Backup", "CloneGuest", "ConvertToTemplate", "Console"]
+                .contains(&self.name.as_str());
         }
         matches!(self.rule, Rule::Read | Rule::AnyAuthenticated)
     }

@@ -1,6 +1,8 @@
 //! `datacenter.cfg`: cluster-wide options. Source: datacenter.cfg(5).
 
-use std::{fmt, str::FromStr};
+use std::{fmt, ops::Range, str::FromStr};
+
+use quorate_types::Vmid;
 
 use crate::{
     cidr::{Cidr, CidrError},
@@ -46,6 +48,14 @@ impl DatacenterConfig {
     #[must_use]
     pub fn migration_bwlimit(&self) -> Option<u64> {
         migration_bwlimit(self.get("bwlimit"))
+    }
+
+    /// `next-id`: the VMIDs that are assigned automatically. An invalid bound counts as the default.
+    #[must_use]
+    pub fn next_ids(&self) -> Range<u32> {
+        let bound = |key| property::find(self.get("next-id")?, key)?.parse::<u32>().ok();
+        let upper = bound("upper").unwrap_or(u32::MAX).min(Vmid::MAX + 1);
+        bound("lower").unwrap_or(0).max(Vmid::MIN)..upper
     }
 
     /// `ha: shutdown_policy=`. An invalid value counts as the default; `pvecm doctor` reports it.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use quorate_client::{Priority, Transaction};
 use quorate_formats::{
     guest::{
-        VmConfig, VolumeId, container, keys,
+        VmConfig, VolumeId, container, keys, purge,
         references::{self, Target},
         settings,
     },
@@ -16,12 +16,14 @@ use quorate_types::{GuestKind, Vmid};
 use sha1::{Digest as _, Sha1};
 
 use crate::{
+    backup::restore::{commit_config, reserve},
     cloud_init,
     error::Error,
     guests::{Guests, LoadedConfig},
     life_cycle::check_lock,
     migration, new_values,
     qemu::hot_plug,
+    task::{ProgressSink, Task, UndoRecord},
 };
 
 /// GiB in thousandths.
@@ -54,39 +56,34 @@ fn check(entries: &[ConfigEntry]) -> Result<(), Error> {
 }
 
 impl Guests {
-    /// Makes a guest and its disks.
-    pub(crate) async fn create(&self, vmid: Vmid, entries: &[ConfigEntry]) -> Result<(), Error> {
-        check(entries)?;
-        let _guest_lock = self.lock_guest(vmid).await;
-        if let Some(placement) = self.placement(vmid).await? {
-            return Err(Error::GuestExists { vmid: vmid.get(), node: placement.node });
+    /// Creates a VM and its disks.
+    pub(crate) async fn create(self: &Arc<Self>, vmid: Vmid, entries: &[ConfigEntry]) -> Result<(), Error> {
+        let mut entries = entries.to_vec();
+        self.expand_volume_names(&mut entries).await;
+        check(&entries)?;
+        let placement = self.placement(vmid).await?;
+        let exists = |node| Error::GuestExists { vmid: vmid.get(), node };
+        if let Some(placement) = placement {
+            return Err(exists(placement.node));
         }
-        let mut config = VmConfig::default();
-        config.set("lock", "create");
+        let task =
+            Task::begin(self, vmid, ProgressSink::new(|_| ())).map_err(|_| exists(self.node.clone()))?;
         // configd rejects a VMID that any node uses, so the first writer wins.
-        let path = self.vm_config_path(vmid);
-        let version = match self.store.create(&path, config.to_string()).await {
-            Ok(version) => version,
-            Err(error) => return Err(self.create_conflict(vmid, error).await),
-        };
+        let reservation = reserve(self, &task, vmid, false).await?;
+        let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true };
         let mut allocated = Vec::new();
-        let filled = self.apply_entries(vmid, &mut config, entries, &mut allocated).await;
-        config.remove("lock");
-        let written = match filled {
-            Ok(()) => self
-                .store
-                .compare_and_swap(&path, config.to_string(), version)
-                .await
-                .map(drop)
-                .map_err(Error::from),
-            Err(error) => Err(error),
+        let created = async {
+            self.import_entries(&task, &mut undo, vmid, &mut entries).await?;
+            let mut config = VmConfig::default();
+            self.apply_entries(vmid, &mut config, &entries, &mut allocated).await?;
+            config.remove("lock");
+            commit_config(self, &task, vmid, &reservation, &config).await
         };
-        if let Err(error) = written {
+        if let Err(error) = created.await {
             self.discard_new(&allocated).await;
-            let _ = self.store.delete(&path, Some(version)).await;
+            task.undo(undo).await;
             return Err(error);
         }
-        self.notify_changed(vmid);
         self.cluster_log(Priority::Info, format!("guest {vmid} was created")).await;
         Ok(())
     }
@@ -237,8 +234,11 @@ impl Guests {
         vmid: Vmid,
         unreferenced: bool,
         skip_lock: bool,
+        purge: bool,
     ) -> Result<Vec<String>, Error> {
-        self.check_ha(vmid, false).await?;
+        if !purge {
+            self.check_ha(vmid, false).await?;
+        }
         let _guest_lock = self.lock_guest(vmid).await;
         let loaded = self.load_latest_config(vmid).await?;
         if self.is_running(vmid) {
@@ -265,11 +265,26 @@ impl Guests {
         let mut transaction = Transaction::default();
         transaction.delete(self.config_path(loaded.kind, vmid), Some(loaded.version));
         crate::firewall::delete_rules(self, vmid, &mut transaction).await?;
+        if purge {
+            self.purge(vmid, &mut transaction).await?;
+        }
         self.store.transact(transaction).await?;
         self.notify_changed(vmid);
         let (freed, reasons) = self.free_and_report(&volumes).await;
         self.cluster_log(Priority::Info, format!("guest {vmid} was removed")).await;
         if reasons.is_empty() { Ok(freed) } else { Err(Error::VolumesLeft { vmid: vmid.get(), reasons }) }
+    }
+
+    /// Adds the writes that remove a guest from HA and from jobs.
+    async fn purge(&self, vmid: Vmid, transaction: &mut Transaction) -> Result<(), Error> {
+        for path in purge::FILES {
+            let Some(file) = self.store.get_linearizable(path).await? else { continue };
+            let invalid = |why| Error::InvalidField { field: "purge", reason: format!("{path}: {why}") };
+            if let Some(text) = purge::without_guest(path, &file.text(), vmid).map_err(invalid)? {
+                transaction.put(path, text, Some(file.version));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -285,6 +300,7 @@ fn apply_changes(config: &mut VmConfig, entries: &[(&str, String)], delete: &[St
     for (key, value) in entries {
         if is_deferred(key) { config.set_pending(key, value) } else { config.set(key, value) }
     }
+    references::drop_stale_unused(config);
     references::keep_as_unused(config, &former);
 }
 
@@ -302,6 +318,7 @@ pub(crate) fn apply_supported_pending(config: &mut VmConfig) -> bool {
 pub(crate) fn keeping_volumes(config: &mut VmConfig, apply: impl FnOnce(&mut VmConfig) -> bool) -> bool {
     let former = references::active(config);
     let any = apply(config);
+    references::drop_stale_unused(config);
     references::keep_as_unused(config, &former);
     any
 }

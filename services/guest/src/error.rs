@@ -420,10 +420,15 @@ impl Error {
     /// For `map_err`: names the key in an error about its volume or its storage.
     pub(crate) fn about_key(key: &str) -> impl Fn(Self) -> Self {
         move |error| match error {
-            Self::ImageUnsafe { .. }
+            Self::File { .. }
+            | Self::ImageUnsafe { .. }
+            | Self::InvalidField { .. }
+            | Self::Qemu { .. }
             | Self::StorageUnknown(_)
             | Self::StorageUnusable { .. }
+            | Self::VolumeExists(_)
             | Self::VolumeFailed { .. }
+            | Self::VolumeInUse(_)
             | Self::VolumeReadOnly(_)
             | Self::VolumeUnknown(_) => Self::AboutKey { key: key.to_owned(), error: Box::new(error) },
             other => other,
@@ -579,6 +584,9 @@ impl Error {
             }
             Self::SnapshotExists { vmid: id, .. } => (AlreadyExists, Reason::SnapshotExists, vec![vmid(id)]),
             Self::SnapshotUnknown { vmid: id, .. } => (NotFound, Reason::SnapshotUnknown, vec![vmid(id)]),
+            Self::File { path, source } if source.kind() == io::ErrorKind::StorageFull => {
+                (ResourceExhausted, Reason::StorageFull, vec![("path", path.display().to_string())])
+            }
             Self::File { path, .. } => {
                 (Internal, Reason::FileFailed, vec![("path", path.display().to_string())])
             }
@@ -623,19 +631,25 @@ impl From<quorate_client::Error> for Error {
     }
 }
 
+impl From<quorate_storage::Error> for Error {
+    fn from(error: quorate_storage::Error) -> Self {
+        use quorate_storage::Error as Storage;
+        match error {
+            Storage::Unusable { storage, reason } => Self::StorageUnusable { name: storage, reason },
+            Storage::Missing(volume) => Self::VolumeUnknown(volume),
+            Storage::Exists(volume) => Self::VolumeExists(volume),
+            Storage::Failed { volume, reason } => Self::VolumeFailed { volume, reason },
+            Storage::Unsafe { volume, reason } => Self::ImageUnsafe { volume, reason },
+            Storage::File { path, source } => Self::File { path, source },
+        }
+    }
+}
+
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
         match error {
             Error::ConfigStore(status) => *status,
             Error::Unavailable(message) => Self::unavailable(message),
-            Error::File { ref source, ref path } if source.kind() == io::ErrorKind::StorageFull => {
-                status::error(
-                    Code::ResourceExhausted,
-                    Reason::StorageFull,
-                    chain(&error),
-                    [("path", path.display())],
-                )
-            }
             error => {
                 let (code, reason, metadata) = error.classify();
                 status::error(code, reason, chain(&error), metadata)

@@ -26,7 +26,7 @@
 //! | `onboot.rs`, `host_shutdown.rs` | guests at the host's boot and shutdown |
 //! | `settings.rs`, `firewall.rs`, `access.rs` | checks of settings, firewall rules and web sessions |
 //! | `host.rs`, `process.rs`, `run_dir.rs`, `clock.rs` | host capabilities, pidfds, run directories, time |
-//! | `guest_index.rs` | the node and type of each guest |
+//! | `guest_index.rs`, `vmid.rs` | the node and type of each guest; the next free VMID |
 //! | `grpc/`, `error.rs`, `metrics.rs` | the services, their errors and metrics |
 
 mod access;
@@ -63,6 +63,7 @@ mod storage;
 mod task;
 #[cfg(test)]
 mod testing;
+mod vmid;
 
 use std::sync::Arc;
 

@@ -106,10 +106,13 @@ impl Guests {
         value: &str,
         allocated: &mut Vec<VolumeId>,
     ) -> Result<String, Error> {
-        let drive = Drive::parse(slot, value).map_err(|source| ReadError::Drive { slot, source })?;
+        let mut drive = Drive::parse(slot, value).map_err(|source| ReadError::Drive { slot, source })?;
         let Medium::New { storage, size } = &drive.medium else {
             if let Some(volume) = drive.volume() {
-                self.check_volume(volume).await?;
+                let bytes = self.check_volume(volume).await?.virtual_bytes;
+                if !drive.is_cdrom && drive.options.get("size").is_none() {
+                    drive.options.set("size", &print_size(bytes));
+                }
             }
             return Ok(drive.to_string());
         };

@@ -12,14 +12,13 @@ use quorate_formats::guest::{
     drive::Slot,
     keys::KeyError,
     references::{self, Disk, Reference},
-    runtime::escape_path,
     state_disk::{TPM, TPM_COPY},
     volume::Format,
 };
 use quorate_proto::guest::v1::Snapshot;
+use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
 use serde_json::{Value, json};
-use tokio::process::Command;
 
 use crate::{
     clock::now,
@@ -27,7 +26,7 @@ use crate::{
     guests::{Guests, LoadedConfig},
     life_cycle::{StartOptions, check_lock},
     qemu::{agent, plan, tpm, vm::Vm},
-    storage::{check_not_template, run_qemu_img},
+    storage::check_not_template,
 };
 
 /// The longest name. Source: qm.conf.
@@ -169,7 +168,7 @@ impl Guests {
                     tpm::copy(&self.volume_path(&disk.volume).await?, copy.path.as_ref(), tpm::STATE_BYTES)
                         .await?;
                 } else {
-                    self.qemu_img_snapshot(disk, "-c", name).await?;
+                    self.snapshot_volume(disk, SnapshotAction::Create, name).await?;
                     done.push(disk);
                 }
             }
@@ -182,7 +181,7 @@ impl Guests {
         if let Err(error) = taken.await {
             // A later snapshot of this name would otherwise roll back to this attempt.
             for disk in done {
-                if let Err(error) = self.qemu_img_snapshot(disk, "-d", name).await {
+                if let Err(error) = self.snapshot_volume(disk, SnapshotAction::Delete, name).await {
                     tracing::warn!(%error, name, "cannot remove a partial snapshot");
                 }
             }
@@ -294,7 +293,7 @@ impl Guests {
                     let arguments = json!({ "device": disk.block_node(), "name": name });
                     vm.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
                 }
-                None => self.qemu_img_snapshot(disk, "-d", name).await?,
+                None => self.snapshot_volume(disk, SnapshotAction::Delete, name).await?,
             }
         }
         Ok(())
@@ -355,7 +354,7 @@ impl Guests {
                     let (from, to) = (self.volume_path(&copy).await?, self.volume_path(&disk.volume).await?);
                     tpm::copy(&from, &to, tpm::STATE_BYTES).await?;
                 }
-                None => self.qemu_img_snapshot(disk, "-a", name).await?,
+                None => self.snapshot_volume(disk, SnapshotAction::RollBack, name).await?,
             }
         }
         self.save_config(vmid, &loaded, next.to_string()).await?;
@@ -386,33 +385,16 @@ impl Guests {
         Ok(())
     }
 
-    /// Creates (`-c`), applies (`-a`) or deletes (`-d`) a snapshot in a qcow2 image that no QEMU has open.
-    async fn qemu_img_snapshot(&self, disk: &Disk, action: &str, name: &str) -> Result<(), Error> {
-        let path = self.volume_path(&disk.volume).await?;
-        // `qemu-img snapshot` has no `-f`, and would probe the format of a plain path.
-        let image = format!("driver=qcow2,file.driver=file,file.filename={}", escape_path(&path));
-        let mut command = Command::new("qemu-img");
-        run_qemu_img(&disk.volume, command.args(["snapshot", "--image-opts", action, name, &image]))
-            .await
-            .map(drop)
+    /// Creates, applies or deletes a snapshot of a volume that no QEMU has open.
+    async fn snapshot_volume(&self, disk: &Disk, action: SnapshotAction, name: &str) -> Result<(), Error> {
+        let name = name.to_owned();
+        self.with_plugin(&disk.volume, move |plugin, volume| plugin.snapshot(volume, action, &name)).await
     }
 
-    /// Whether a qcow2 image holds a snapshot; QEMU may have it open.
+    /// Whether a volume has a snapshot; QEMU may have it open.
     async fn has_snapshot(&self, disk: &Disk, name: &str) -> Result<bool, Error> {
-        let mut command = Command::new("qemu-img");
-        command
-            .args(["info", "--output=json", "-U", "-f", "qcow2"])
-            .arg(self.volume_path(&disk.volume).await?);
-        let info: Value =
-            serde_json::from_slice(&run_qemu_img(&disk.volume, &mut command).await?).map_err(|error| {
-                Error::VolumeFailed {
-                    volume: disk.volume.to_string(),
-                    reason: format!("qemu-img info: {error}"),
-                }
-            })?;
-        Ok(info["snapshots"]
-            .as_array()
-            .is_some_and(|all| all.iter().any(|snapshot| snapshot["name"] == name)))
+        let names = self.with_plugin(&disk.volume, |plugin, volume| plugin.snapshots(volume)).await?;
+        Ok(names.iter().any(|one| one == name))
     }
 }
 

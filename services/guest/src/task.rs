@@ -26,7 +26,7 @@ use quorate_types::{GuestKind, Vmid};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::{error::Error, guests::Guests};
+use crate::{block::mirror, error::Error, guests::Guests};
 
 /// Interval between attempts to roll back.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ pub(crate) enum UndoRecord {
         /// The partial archive, if any.
         file: Option<PathBuf>,
     },
-    /// A create, restore or clone: delete the new volumes, and delete or unlock the configuration.
+    /// A create, restore, clone, import or move: delete the unreferenced volumes, and delete or unlock the configuration.
     #[serde(rename = "make")]
     AbortCreate {
         /// The volumes allocated so far.
@@ -174,6 +174,14 @@ impl Task {
         self.guests.tasks.save_record(self.vmid, undo)
     }
 
+    /// Adds a volume to an [`UndoRecord::AbortCreate`], and records that.
+    pub(crate) fn add_volume(&self, undo: &mut UndoRecord, volume: &VolumeId) -> Result<(), Error> {
+        if let UndoRecord::AbortCreate { volumes, .. } = undo {
+            volumes.push(volume.to_string());
+        }
+        self.record_undo(undo)
+    }
+
     /// Rolls the task back. On failure, retries in the background.
     pub(crate) async fn undo(&self, undo: UndoRecord) {
         if let Err(error) = apply_undo(&self.guests, self.vmid, &undo).await {
@@ -225,6 +233,12 @@ impl ByteCounters {
     pub(crate) fn add(&self, done: u64, data: u64) {
         self.done.fetch_add(done, Ordering::Relaxed);
         self.data.fetch_add(data, Ordering::Relaxed);
+    }
+
+    /// Sets the processed bytes of a copy that does not report which of them were zero.
+    pub(crate) fn set_done(&self, done: u64) {
+        self.done.store(done, Ordering::Relaxed);
+        self.data.store(done, Ordering::Relaxed);
     }
 
     fn to_proto(&self) -> TaskProgress {
@@ -292,6 +306,11 @@ async fn apply_undo(guests: &Guests, vmid: Vmid, undo: &UndoRecord) -> Result<()
         UndoRecord::AbortCreate { volumes, is_new } => ("create", *is_new, volumes.as_slice()),
     };
     let _guest_lock = guests.lock_guest(vmid).await;
+    // Afterwards, a running VM has none of the volumes open unless its configuration refers to them.
+    let vm = guests.vm(vmid).filter(|_| !volumes.is_empty());
+    if let Some(vm) = &vm {
+        mirror::settle(guests, vm).await?;
+    }
     match guests.load_latest_config(vmid).await {
         Ok(mut loaded) if loaded.config.lock() == Some(lock) => {
             if is_new {
@@ -317,7 +336,7 @@ async fn apply_undo(guests: &Guests, vmid: Vmid, undo: &UndoRecord) -> Result<()
         Err(error) => return Err(error),
     }
     let volumes: Vec<VolumeId> = volumes.iter().filter_map(|volume| volume.parse().ok()).collect();
-    for (_, outcome) in guests.free(&volumes).await? {
+    for (_, outcome) in guests.free_volumes(&volumes, vm.is_some()).await? {
         match outcome {
             // A volume that a guest refers to is not a leftover.
             Ok(_) | Err(Error::VolumeReferenced { .. }) => {}

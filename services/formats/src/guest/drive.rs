@@ -4,7 +4,7 @@ use std::{fmt, path::PathBuf, str::FromStr as _};
 
 use crate::{
     guest::{
-        ReadError, VmConfig,
+        ReadError, VmConfig, import,
         volume::{VolumeError, VolumeId},
     },
     settings::excerpt,
@@ -50,7 +50,7 @@ pub enum Medium {
     New {
         /// The storage.
         storage: String,
-        /// The size in thousandths of a GiB.
+        /// The size in thousandths of a GiB; 0 with `import-from`.
         size: u64,
     },
 }
@@ -130,7 +130,11 @@ impl Drive {
         };
         check(&options)?;
         let file = if file == "cdrom" { "/dev/cdrom".to_owned() } else { file };
-        let medium = if file.starts_with('/') { Medium::Host(file.into()) } else { medium(&file)? };
+        let medium = match options.get(import::OPTION) {
+            Some(_) => Medium::New { storage: import::target(&file, is_cdrom)?.to_owned(), size: 0 },
+            None if file.starts_with('/') => Medium::Host(file.into()),
+            None => medium(&file)?,
+        };
         let is_iso = matches!(&medium, Medium::Volume(volume) if volume.is_iso());
         let is_read_only = options.boolean("ro", false)? || is_cdrom || is_iso;
         let is_shared = options.boolean("shared", false)?;

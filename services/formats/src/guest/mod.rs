@@ -11,6 +11,7 @@
 //! | [`state_disk`], [`values`] | the UEFI and TPM disks; machine types, device addresses and other values |
 //! | [`volume`], [`references`] | volume IDs; every volume that a config refers to |
 //! | [`cloud_init`] | the cloud-init keys and drive |
+//! | [`import`], [`purge`] | `import-from`; the removal of a guest from jobs and HA |
 //! | [`startup`] | start and shutdown order |
 //! | [`lease`] | `priv/lease/VMID`, which lets a guest run on one node only |
 //! | [`runtime`] | the sockets and the PID file of a running VM |
@@ -19,9 +20,11 @@ pub mod cloud_init;
 pub mod config;
 pub mod container;
 pub mod drive;
+pub mod import;
 pub mod keys;
 pub mod lease;
 pub mod network;
+pub mod purge;
 pub mod readiness;
 pub mod references;
 pub mod runtime;

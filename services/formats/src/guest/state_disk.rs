@@ -4,6 +4,7 @@ use crate::{
     guest::{
         VmConfig,
         drive::DriveError,
+        import,
         keys::KeyError,
         volume::{VolumeId, is_storage_name},
     },
@@ -43,6 +44,9 @@ impl StateDisk {
     pub fn parse(value: &str) -> Result<Self, DriveError> {
         let mut options = Properties::parse(value, Some("file"))?;
         let file = options.take("file").or_else(|| options.take("volume")).ok_or(DriveError::NoVolume)?;
+        if options.get(import::OPTION).is_some() {
+            import::target(&file, false)?;
+        }
         let is_size =
             |text: &str| !text.is_empty() && text.bytes().all(|one| one.is_ascii_digit() || one == b'.');
         let source = match file.split_once(':') {

@@ -81,7 +81,7 @@ pub static DATACENTER: Schema = lenient(&[
     ignored("mac_prefix", Other, "new MAC addresses begin with BC:24:11"),
     ignored("replication", Any, "there is no storage replication"),
     ignored("max_workers", Any, "it does not limit parallel tasks"),
-    ignored("next-id", Any, "any free guest ID can be used"),
+    options("next-id", None, &NEXT_ID),
     ignored("email_from notify http_proxy", Any, "no mail is sent, and nothing is downloaded"),
     ignored("u2f webauthn", Any, "these second factors are not available"),
     ignored("user-tag-access registered-tags", Any, "every administrator can set every tag"),
@@ -92,6 +92,12 @@ static MIGRATION: Schema = strict(&[
     implemented("type", OneOf("secure insecure"), "whether memory is encrypted in transit"),
     implemented("network", Any, "the network that carries migrations"),
 ]);
+
+static NEXT_ID: Schema = lenient(&[implemented(
+    "lower upper",
+    Integer,
+    "the range of VMIDs for a create or clone without one; upper is not part of it",
+)]);
 
 static HA: Schema = lenient(&[
     implemented(

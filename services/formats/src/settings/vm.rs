@@ -170,6 +170,7 @@ static EFI_DISK: Schema = strict(&[
         Boolean,
         "a new 4m volume has Secure Boot on, with Debian's and Microsoft's keys",
     ),
+    implemented("import-from", Any, "with STORAGE:0, the image file or volume that fills the new volume"),
     implemented("size ms-cert", Any, "stored and shown"),
 ]);
 
@@ -177,6 +178,7 @@ static TPM_STATE: Schema = strict(&[
     implemented("file volume", Any, "a raw volume, or STORAGE:1 for a new one"),
     implemented("format", OneOf("raw"), "the default"),
     rejected("format", Other, "the VM would have no TPM, since swtpm reads only raw volumes"),
+    implemented("import-from", Any, "with STORAGE:0, the image file or volume that fills the new volume"),
     implemented("version", OneOf("v1.2 v2.0"), "the default is v1.2; it cannot be changed later"),
     implemented("size", Any, "stored and shown"),
 ]);
@@ -290,7 +292,7 @@ static DRIVE: Schema = strict(&[
     implemented("product", Form("up to 16 bytes", values::is_label::<16>), "SCSI only"),
     implemented("wwn", Form("0x and 16 hex digits", values::is_wwn), "the world wide name; not on virtio"),
     rejected("scsiblock", True, "SCSI commands would not be passed through"),
-    rejected("import-from", Any, "the new volume would be empty"),
+    implemented("import-from", Any, "with STORAGE:0, the image file or volume that fills the new volume"),
     implemented(
         "mbps mbps_rd mbps_wr mbps_max mbps_rd_max mbps_wr_max",
         Decimal,

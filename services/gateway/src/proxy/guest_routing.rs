@@ -53,7 +53,9 @@ fn targets_existing_guest(service: &str, method: &str) -> bool {
     match service {
         "quorate.guest.v1.ContainerService" => matches!(method, "Attach" | "CloneContainer"),
         "quorate.guest.v1.GuestService" => !matches!(method, "List" | "Create"),
-        "quorate.guest.v1.BackupService" => matches!(method, "Backup" | "CloneGuest" | "CancelTask"),
+        "quorate.guest.v1.BackupService" => {
+            matches!(method, "Backup" | "CloneGuest" | "ImportDisk" | "MoveDisk" | "CancelTask")
+        }
         _ => false,
     }
 }

@@ -1,11 +1,22 @@
-//! `qm clone`: a full clone of a VM, from a point-in-time view of its disks.
+//! `qm clone`: a full clone from a point-in-time view of a VM's disks, or a linked clone of a template's base images.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use guest_core::archive::config;
+use guest_core::archive::config::{self, ArchivedConfig};
 use quorate_client::Priority;
-use quorate_formats::guest::{VmConfig, VolumeId};
-use quorate_proto::guest::v1 as api;
+use quorate_formats::{
+    guest::{
+        VmConfig, VolumeId,
+        drive::Slot,
+        keys,
+        references::{self, Disk},
+        state_disk::{TPM, TPM_COPY},
+        volume::Format,
+    },
+    syntax::property,
+};
+use quorate_proto::guest::v1::{CloneGuestRequest, CloneMode};
+use quorate_storage::Source as ImageSource;
 use quorate_types::Vmid;
 
 use super::{
@@ -18,101 +29,267 @@ use crate::{
     access::Access,
     error::Error,
     guests::Guests,
-    task::{Task, UndoRecord},
+    life_cycle::check_lock,
+    storage::{
+        copy::{format_of_copy, requested_format},
+        needs_base_images,
+    },
+    task::{ProgressSink, Task, UndoRecord},
 };
 
-/// The config lock of the source VM.
+/// The config lock of the source of a full clone.
 const LOCK: &str = "clone";
 
-/// Clones a VM. `task` belongs to the source, `clone_task` to the new VM.
+/// A clone whose source cannot change.
+struct Cloner<'a> {
+    guests: &'a Arc<Guests>,
+    request: &'a CloneGuestRequest,
+    progress: &'a ProgressSink,
+    /// The source's task; `None` for a linked clone.
+    task: Option<&'a Task>,
+    /// The configuration that is cloned.
+    original: &'a VmConfig,
+}
+
+/// Clones a VM, and returns the clone's VMID and whether it is full or linked.
 pub(crate) async fn clone_vm(
     guests: &Arc<Guests>,
-    task: &Task,
-    clone_task: &Task,
-    request: &api::CloneGuestRequest,
+    progress: &ProgressSink,
+    request: &CloneGuestRequest,
     access: Access,
-) -> Result<(), Error> {
-    let (vmid, new_vmid) = (Vmid::try_from(request.vmid)?, Vmid::try_from(request.new_vmid)?);
-    let undo = UndoRecord::Unlock { lock: LOCK.to_owned(), file: None };
-    let original = lock_config(guests, task, vmid, &undo).await?;
-    let result = match access.check_clone(vmid, &original) {
-        Ok(()) => create_clone(guests, task, clone_task, request, &original).await,
-        denied => denied,
-    };
-    task.undo(undo).await;
-    result?;
-    guests.cluster_log(Priority::Info, format!("guest {new_vmid} was cloned from guest {vmid}")).await;
-    Ok(())
-}
-
-async fn create_clone(
-    guests: &Arc<Guests>,
-    task: &Task,
-    clone_task: &Task,
-    request: &api::CloneGuestRequest,
-    original: &VmConfig,
-) -> Result<(), Error> {
-    let new_vmid = Vmid::try_from(request.new_vmid)?;
-    let reserved = reserve(guests, clone_task, new_vmid, false).await?;
-    let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true };
-    let committed = async {
-        let config = clone_disks(guests, task, clone_task, request, original, &mut undo).await?;
-        // First, so that the copy cannot be started unfiltered.
-        crate::firewall::copy_rules(guests, Vmid::try_from(request.vmid)?, new_vmid).await?;
-        commit_config(guests, clone_task, new_vmid, &reserved, &config).await
-    };
-    let committed = committed.await;
-    if committed.is_err() {
-        clone_task.undo(undo).await;
-    }
-    committed
-}
-
-/// Allocates and copies the disks, and returns the clone's configuration.
-async fn clone_disks(
-    guests: &Arc<Guests>,
-    task: &Task,
-    clone_task: &Task,
-    request: &api::CloneGuestRequest,
-    original: &VmConfig,
-    undo: &mut UndoRecord,
-) -> Result<VmConfig, Error> {
-    let (vmid, new_vmid) = (Vmid::try_from(request.vmid)?, Vmid::try_from(request.new_vmid)?);
-    let disks = guests.disks(original, |_| true, "detach it before cloning").await?;
-    log_omitted(task, original, &disks, "the clone");
-    let text = config::to_archive(original, &disks);
-    let archived = config::ArchivedConfig::parse_own(&text)
-        .map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
-    archived.remarks.iter().for_each(|remark| task.progress.log(remark));
-    let mut volumes = Volumes::new();
-    let mut targets = BTreeMap::new();
-    for disk in &disks {
-        let old = &disk.volume;
-        let bytes = disk_bytes(guests, disk).await?;
-        let storage = storage_for(guests, &request.storage, old.storage()).await?;
-        let volume = guests.allocate(&storage, new_vmid, bytes, Some(old.format()), "").await?;
-        task.progress.log(format!("{}: {bytes} bytes to {}", disk.key, volume.volume_id));
-        let id: VolumeId = volume.volume_id.parse()?;
-        if let UndoRecord::AbortCreate { volumes, .. } = undo {
-            volumes.push(volume.volume_id);
+) -> Result<(Vmid, CloneMode), Error> {
+    let vmid = Vmid::try_from(request.vmid)?;
+    requested_format(&request.format)?;
+    for (key, value) in [("name", &request.name), ("description", &request.description)] {
+        if !value.is_empty() {
+            keys::check(key, value)?;
         }
-        clone_task.record_undo(undo)?;
-        targets.insert(disk.key.clone(), (bytes, target(guests, new_vmid, &disk.key, &id).await?));
-        volumes.insert(disk.key.clone(), (id, bytes));
     }
-    let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
-    let work = move |sources| copy_disks(targets, sources, throttle);
-    read_disks(guests, task, vmid, guests.vm(vmid), &disks, work).await?;
-    let mut config = with_volumes(vmid, &archived, &volumes)?;
-    config.remove("template");
-    config::make_unique(&mut config, guests.mac_prefix().await?.as_deref(), rand::random)?;
-    let name = match request.name.as_str() {
-        "" => format!("Copy-of-{}", original.get("name").map_or_else(|| format!("VM-{vmid}"), str::to_owned)),
-        name => name.to_owned(),
+    let linked = match request.mode() {
+        CloneMode::Linked | CloneMode::Auto => clone_linked(guests, progress, vmid, request, access).await?,
+        CloneMode::Full | CloneMode::Unspecified => None,
     };
-    quorate_formats::guest::keys::check("name", &name)?;
-    config.set("name", &name);
-    Ok(config)
+    let (new_vmid, mode) = match linked {
+        Some(new_vmid) => (new_vmid, CloneMode::Linked),
+        None => (clone_full(guests, progress, vmid, request, access).await?, CloneMode::Full),
+    };
+    guests.cluster_log(Priority::Info, format!("guest {new_vmid} was cloned from guest {vmid}")).await;
+    Ok((new_vmid, mode))
+}
+
+/// `None` if the clone has to be a full one and the request permits that.
+///
+/// It takes a moment, so it holds the template's guest lock instead of a config lock: concurrent clones queue.
+async fn clone_linked(
+    guests: &Arc<Guests>,
+    progress: &ProgressSink,
+    vmid: Vmid,
+    request: &CloneGuestRequest,
+    access: Access,
+) -> Result<Option<Vmid>, Error> {
+    let _guest_lock = guests.lock_guest(vmid).await;
+    let mut original = guests.load_latest_vm_config(vmid).await?.config;
+    let is_unprepared = needs_base_images(vmid, &original);
+    let obstacle = if !original.flag("template") {
+        Some(format!("VM {vmid} is not a template; run 'qm template {vmid}'"))
+    } else if [&request.storage, &request.format, &request.snapshot].iter().any(|field| !field.is_empty()) {
+        Some("a storage, a format or a snapshot is given; omit it".to_owned())
+    } else if is_unprepared && original.snapshots().next().is_some() {
+        Some("the template has snapshots".to_owned())
+    } else {
+        None
+    };
+    match obstacle {
+        Some(reason) if request.mode() == CloneMode::Linked => {
+            let reason = format!("cannot create a linked clone: {reason}, or create a full clone");
+            return Err(Error::InvalidField { field: "mode", reason });
+        }
+        Some(_) => return Ok(None),
+        None => {}
+    }
+    access.check_clone(vmid, &original)?;
+    // A backup or a full clone only reads the base images.
+    check_lock(vmid, &original, !is_unprepared && matches!(original.lock(), Some(LOCK | "backup")))?;
+    if is_unprepared {
+        // A restore, a migration or `qm set` has given the template ordinary volumes.
+        original = guests.make_template_holding_lock(vmid).await?;
+    }
+    Cloner { guests, request, progress, task: None, original: &original }.run().await.map(Some)
+}
+
+async fn clone_full(
+    guests: &Arc<Guests>,
+    progress: &ProgressSink,
+    vmid: Vmid,
+    request: &CloneGuestRequest,
+    access: Access,
+) -> Result<Vmid, Error> {
+    let task = Task::begin(guests, vmid, progress.clone())?;
+    let undo = UndoRecord::Unlock { lock: LOCK.to_owned(), file: None };
+    let current = lock_config(guests, &task, vmid, &undo).await?;
+    let cloned = async {
+        let original = state_to_clone(vmid, &current, &request.snapshot)?;
+        access.check_clone(vmid, &original)?;
+        Cloner { guests, request, progress, task: Some(&task), original: &original }.run().await
+    };
+    let cloned = cloned.await;
+    task.undo(undo).await;
+    cloned
+}
+
+/// The current configuration, or that of a snapshot.
+fn state_to_clone(vmid: Vmid, current: &VmConfig, name: &str) -> Result<VmConfig, Error> {
+    if name.is_empty() {
+        return Ok(current.clone());
+    }
+    let unknown = || Error::SnapshotUnknown { vmid: vmid.get(), name: name.to_owned() };
+    let mut snapshot = current.snapshot(name).ok_or_else(unknown)?;
+    snapshot.set("description", current.get("description").unwrap_or_default());
+    snapshot.remove("vmstate");
+    if let (Some(copy), Some(line)) = (snapshot.remove(TPM_COPY), snapshot.get(TPM)) {
+        let is_volume = |key: Option<&str>| matches!(key, None | Some("file" | "volume"));
+        let line = property::replace_values(line, |part| is_volume(part.key).then(|| copy.clone()));
+        snapshot.set(TPM, &line);
+    }
+    Ok(snapshot)
+}
+
+impl Cloner<'_> {
+    async fn run(&self) -> Result<Vmid, Error> {
+        Ok(self.guests.with_vmid(self.request.new_vmid, |new_vmid| self.create(new_vmid)).await?.0)
+    }
+
+    async fn create(&self, new_vmid: Vmid) -> Result<(), Error> {
+        let guests = self.guests;
+        // Before `reserve` takes that guest's lock, which this or another linked clone may hold.
+        if let Some(placement) = guests.placement(new_vmid).await? {
+            return Err(Error::GuestExists { vmid: new_vmid.get(), node: placement.node });
+        }
+        let clone_task = Task::begin(guests, new_vmid, ProgressSink::new(|_| ()))?;
+        let reserved = reserve(guests, &clone_task, new_vmid, false).await?;
+        let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true };
+        let committed = async {
+            let config = self.configure(&clone_task, &mut undo, new_vmid).await?;
+            // First, so that the copy cannot be started unfiltered.
+            crate::firewall::copy_rules(guests, Vmid::try_from(self.request.vmid)?, new_vmid).await?;
+            commit_config(guests, &clone_task, new_vmid, &reserved, &config).await
+        };
+        let committed = committed.await;
+        if committed.is_err() {
+            clone_task.undo(undo).await;
+        }
+        committed
+    }
+
+    /// Creates the volumes, and returns the clone's configuration.
+    async fn configure(
+        &self,
+        clone_task: &Task,
+        undo: &mut UndoRecord,
+        new_vmid: Vmid,
+    ) -> Result<VmConfig, Error> {
+        let Self { guests, request, progress, .. } = *self;
+        let vmid = Vmid::try_from(request.vmid)?;
+        let original = self.original;
+        let disks = guests.disks(original, |one| !one.is_cloudinit(), "detach it before cloning").await?;
+        log_omitted(progress, original, &disks, "the clone");
+        let archived = ArchivedConfig::parse_own(&config::to_archive(original, &disks))
+            .map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+        archived.remarks.iter().for_each(|remark| progress.log(remark));
+        let mut volumes = Volumes::new();
+        for disk in &disks {
+            let created = self.create_volume(clone_task, undo, new_vmid, disk).await;
+            volumes.insert(disk.key.clone(), created.map_err(Error::about_key(&disk.key))?);
+        }
+        match self.task {
+            Some(task) if request.snapshot.is_empty() => {
+                self.copy_together(task, new_vmid, &disks, &volumes).await?
+            }
+            task => self.copy_each(task.unwrap_or(clone_task), &disks, &volumes).await?,
+        }
+        let mut config = with_volumes(vmid, &archived, &volumes)?;
+        guests.restore_cloud_init_drive(new_vmid, &mut config, &request.storage).await?;
+        config.remove("template");
+        config::make_unique(&mut config, guests.mac_prefix().await?.as_deref(), rand::random)?;
+        let name = match request.name.as_str() {
+            "" => format!(
+                "Copy-of-{}",
+                original.get("name").map_or_else(|| format!("VM-{vmid}"), str::to_owned)
+            ),
+            name => name.to_owned(),
+        };
+        keys::check("name", &name)?;
+        config.set("name", &name);
+        if !request.description.is_empty() {
+            config.set("description", &request.description);
+        }
+        Ok(config)
+    }
+
+    /// The clone's volume for a disk, with its size: an overlay, or an empty volume for the copy.
+    async fn create_volume(
+        &self,
+        clone_task: &Task,
+        undo: &mut UndoRecord,
+        new_vmid: Vmid,
+        disk: &Disk,
+    ) -> Result<(VolumeId, u64), Error> {
+        let Self { guests, request, progress, .. } = *self;
+        let (bytes, is_linked) = (disk_bytes(guests, disk).await?, self.task.is_none());
+        // The UEFI and TPM state is small, and always copied.
+        if is_linked && disk.volume.is_base() && Slot::of(&disk.key).is_some() {
+            let volume = guests.link(&disk.volume, new_vmid).await?;
+            clone_task.add_volume(undo, &volume)?;
+            progress.log(format!("{}: linked as {volume}", disk.key));
+            return Ok((volume, bytes));
+        }
+        // All disks of a linked clone are qcow2, so that it can have snapshots.
+        let wanted = if is_linked { Some(Format::Qcow2) } else { requested_format(&request.format)? };
+        let format = format_of_copy(self.original, disk, bytes, wanted);
+        let storage = storage_for(guests, &request.storage, disk.volume.storage()).await?;
+        let volume = guests.allocate_in(clone_task, undo, &storage, new_vmid, bytes, Some(format)).await?;
+        progress.log(format!("{}: {bytes} bytes to {volume}", disk.key));
+        Ok((volume, bytes))
+    }
+
+    /// Copies the disks of a stopped or running VM as of one point in time.
+    async fn copy_together(
+        &self,
+        task: &Task,
+        new_vmid: Vmid,
+        disks: &[Disk],
+        volumes: &Volumes,
+    ) -> Result<(), Error> {
+        let vmid = Vmid::try_from(self.request.vmid)?;
+        let mut targets = BTreeMap::new();
+        for (key, (volume, bytes)) in volumes {
+            targets.insert(key.clone(), (*bytes, target(self.guests, new_vmid, key, volume).await?));
+        }
+        let throttle =
+            Throttle::new(task.cancelled.clone(), task.counters.clone(), self.request.bytes_per_second);
+        let work = move |sources| copy_disks(targets, sources, throttle);
+        read_disks(self.guests, task, vmid, self.guests.vm(vmid), disks, work).await
+    }
+
+    /// Copies disks that cannot change: those of a snapshot, and those of a template that are not linked.
+    async fn copy_each(&self, task: &Task, disks: &[Disk], volumes: &Volumes) -> Result<(), Error> {
+        let name = self.request.snapshot.as_str();
+        let all = references::active(self.original);
+        for disk in disks {
+            let Some((volume, _)) = volumes.get(&disk.key).filter(|(volume, _)| volume.base().is_none())
+            else {
+                continue;
+            };
+            // A snapshot leaves read-only disks out, and keeps a raw TPM state as a volume of its own.
+            let is_read_only = all.iter().any(|one| one.key == disk.key && one.is_read_only);
+            let is_plain = is_read_only || disk.key == TPM && disk.volume.format() == Format::Raw;
+            let snapshot = Some(name).filter(|name| !name.is_empty() && !is_plain);
+            let source = ImageSource::of_volume(self.guests.check_volume(&disk.volume).await?, snapshot);
+            let copied = self.guests.fill(task, source, volume, self.request.bytes_per_second).await;
+            copied.map_err(Error::about_key(&disk.key))?;
+        }
+        Ok(())
+    }
 }
 
 fn copy_disks(

@@ -151,7 +151,7 @@ async fn dump_vm(
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     let disks = guests.disks(config, |one| one.is_backed_up, "exclude it with backup=0").await?;
-    log_omitted(task, config, &disks, "the archive");
+    log_omitted(&task.progress, config, &disks, "the archive");
     let mut header = Header { id: rand::random(), time: now(), ..Header::default() };
     header.files.push((config::FILE.to_owned(), config::to_archive(config, &disks).into_bytes()));
     if let Some(rules) = guests.store.get(&crate::firewall::path(vmid)).await? {
@@ -183,11 +183,11 @@ async fn dump_vm(
 }
 
 /// Names each volume of the current configuration that is not among the copied disks.
-pub(crate) fn log_omitted(task: &Task, config: &VmConfig, disks: &[Disk], copy: &str) {
+pub(crate) fn log_omitted(progress: &ProgressSink, config: &VmConfig, disks: &[Disk], copy: &str) {
     for reference in references::active(config) {
         let is_copied = reference.is_attached() && disks.iter().any(|disk| disk.key == reference.key);
         if !is_copied && reference.target != references::Target::Iso && !reference.is_cloudinit() {
-            task.progress.log(format!("{reference} is not included in {copy}"));
+            progress.log(format!("{reference} is not included in {copy}"));
         }
     }
 }

@@ -3,9 +3,11 @@
 //! | file | holds |
 //! |---|---|
 //! | `fleecing.rs` | point-in-time exports of a running VM's disks |
+//! | `mirror.rs` | switching a running VM's disk to another image |
 //! | `qemu_nbd.rs` | exports of images that are not in use |
-//! | `nbd.rs` | the NBD client for both |
+//! | `nbd.rs` | the NBD client for the exports |
 
 pub(crate) mod fleecing;
+pub(crate) mod mirror;
 pub(crate) mod nbd;
 pub(crate) mod qemu_nbd;

@@ -107,14 +107,47 @@ impl BackupService for Service {
     ) -> Result<Response<Self::CloneGuestStream>, Status> {
         let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        let (vmid, new_vmid) = (vmid(request.vmid)?, vmid(request.new_vmid)?);
-        let event = |event| api::CloneGuestResponse { event: Some(event), vmid: 0 };
+        let event = |event| api::CloneGuestResponse { event: Some(event), ..Default::default() };
+        Ok(stream_task(event, move |progress| {
+            Box::pin(async move {
+                let (vmid, mode) = clone::clone_vm(&guests, &progress, &request, access).await?;
+                Ok(api::CloneGuestResponse { event: None, vmid: vmid.get(), mode: mode.into() })
+            })
+        }))
+    }
+
+    type ImportDiskStream = ResponseStream<api::ImportDiskResponse>;
+
+    async fn import_disk(
+        &self,
+        request: Request<api::ImportDiskRequest>,
+    ) -> Result<Response<Self::ImportDiskStream>, Status> {
+        let (guests, request) = (self.guests.clone(), request.into_inner());
+        let vmid = vmid(request.vmid)?;
+        let event = |event| api::ImportDiskResponse { event: Some(event), ..Default::default() };
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let task = Task::begin(&guests, vmid, progress)?;
-                let clone_task = Task::begin(&guests, new_vmid, ProgressSink::new(|_| ()))?;
-                clone::clone_vm(&guests, &task, &clone_task, &request, access).await?;
-                Ok(api::CloneGuestResponse { event: None, vmid: new_vmid.get() })
+                let (key, volume) = guests.import_disk(&task, &request).await?;
+                Ok(api::ImportDiskResponse { event: None, volume_id: volume.to_string(), key })
+            })
+        }))
+    }
+
+    type MoveDiskStream = ResponseStream<api::MoveDiskResponse>;
+
+    async fn move_disk(
+        &self,
+        request: Request<api::MoveDiskRequest>,
+    ) -> Result<Response<Self::MoveDiskStream>, Status> {
+        let (guests, request) = (self.guests.clone(), request.into_inner());
+        let vmid = vmid(request.vmid)?;
+        let event = |event| api::MoveDiskResponse { event: Some(event), ..Default::default() };
+        Ok(stream_task(event, move |progress| {
+            Box::pin(async move {
+                let task = Task::begin(&guests, vmid, progress)?;
+                let volume = guests.move_disk(&task, &request).await?;
+                Ok(api::MoveDiskResponse { event: None, volume_id: volume.to_string() })
             })
         }))
     }

@@ -99,15 +99,12 @@ impl GuestService for Service {
         &self,
         request: Request<api::CreateRequest>,
     ) -> Result<Response<api::CreateResponse>, Status> {
-        Access::of(&request).check_create(request.get_ref())?;
+        let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        let vmid = vmid(request.vmid)?;
         run_to_completion(async move {
-            if request.r#type() == api::GuestType::Container {
-                guests.create_container(vmid, &request).await?;
-            } else {
-                guests.create(vmid, &request.entries).await?;
-            }
+            let with = |vmid: Vmid| api::CreateRequest { vmid: vmid.get(), ..request.clone() };
+            let (vmid, ()) =
+                guests.with_vmid(request.vmid, |vmid| create(&guests, access, with(vmid))).await?;
             if request.start {
                 guests.start(vmid, StartOptions::default()).await?;
             }
@@ -125,8 +122,11 @@ impl GuestService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         run_to_completion(async move {
-            let api::SetConfigRequest { entries, delete, digest, skip_lock, .. } = request;
-            let changed = guests.set_config(vmid, &entries, &delete, &digest, skip_lock).await?;
+            let api::SetConfigRequest { mut entries, delete, digest, skip_lock, .. } = request;
+            let imports = guests.stage_imports(vmid, &mut entries, skip_lock).await?;
+            let changed = guests.set_config(vmid, &entries, &delete, &digest, skip_lock).await;
+            imports.finish(changed.is_ok()).await;
+            let changed = changed?;
             Ok(api::SetConfigResponse {
                 pending: changed.pending,
                 digest: changed.digest,
@@ -211,8 +211,21 @@ impl GuestService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         run_to_completion(async move {
-            let freed = guests.destroy(vmid, request.unreferenced_disks, request.skip_lock).await?;
+            let freed =
+                guests.destroy(vmid, request.unreferenced_disks, request.skip_lock, request.purge).await?;
             Ok(api::DestroyResponse { freed })
+        })
+        .await
+    }
+
+    async fn convert_to_template(
+        &self,
+        request: Request<api::ConvertToTemplateRequest>,
+    ) -> Result<Response<api::ConvertToTemplateResponse>, Status> {
+        let (guests, vmid) = (self.guests.clone(), vmid(request.get_ref().vmid)?);
+        run_to_completion(async move {
+            guests.make_template(vmid).await?;
+            Ok(api::ConvertToTemplateResponse {})
         })
         .await
     }
@@ -477,6 +490,17 @@ impl GuestService for Service {
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+}
+
+/// Creates a guest of either type.
+async fn create(guests: &Arc<Guests>, access: Access, request: api::CreateRequest) -> Result<(), Error> {
+    access.check_create(&request)?;
+    let vmid = Vmid::try_from(request.vmid)?;
+    if request.r#type() == api::GuestType::Container {
+        guests.create_container(vmid, &request).await
+    } else {
+        guests.create(vmid, &request.entries).await
     }
 }
 

@@ -83,9 +83,12 @@ impl StorageService for Service {
         &self,
         request: Request<api::ReadVolumeRequest>,
     ) -> Result<Response<Self::ReadVolumeStream>, Status> {
-        let volume: VolumeId = request.into_inner().volume_id.parse().map_err(Error::from)?;
+        let api::ReadVolumeRequest { volume_id, standalone } = request.into_inner();
+        let volume: VolumeId = volume_id.parse().map_err(Error::from)?;
         let path = self.guests.volume_file(&volume).await?;
-        Ok(Response::new(Box::pin(ReceiverStream::new(transfer::read(path)))))
+        let file = self.guests.with_plugin(&volume, move |plugin, volume| plugin.export(volume, standalone));
+        let file = file.await?;
+        Ok(Response::new(Box::pin(ReceiverStream::new(transfer::read(file, path)))))
     }
 
     async fn write_volume(

@@ -12,7 +12,7 @@ use quorate_formats::{
     migration::{Record, State},
     paths,
 };
-use quorate_proto::guest::v1::{BeginMigrationResponse, GuestState, GuestVolume};
+use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
 use quorate_types::{GuestKind, Vmid};
 
 use super::{ID, check_config, check_id, conflict_error, mismatch, volumes::map_volumes};
@@ -69,11 +69,11 @@ impl Guests {
         obstacles.extend(unsupported);
         obstacles.extend(self.foreign_volume_obstacles(vmid, &volumes).await?);
         let status = self.status(vmid).await?;
-        let is_online = matches!(status.state(), GuestState::Running | GuestState::Paused);
-        obstacles.extend(self.backing_file_obstacles(&volumes, is_online).await?);
+        let has_snapshots = loaded.config.snapshots().next().is_some();
+        obstacles.extend(self.backing_file_obstacles(&volumes, has_snapshots).await?);
         // A drive mirror copies only the current state, not internal snapshots.
         if self.vm(vmid).is_some()
-            && loaded.config.snapshots().next().is_some()
+            && has_snapshots
             && volumes.iter().any(|v| !v.shared && !v.read_only && !cloud_init::is_volume(&v.volume_id))
         {
             let lost = "it has snapshots on local disks, which a live migration would lose; migrate it offline to keep them";

@@ -79,21 +79,19 @@ impl Guests {
             .collect())
     }
 
-    /// An obstacle for each volume whose file would be copied although that is not the whole disk.
+    /// An obstacle for each unsafe volume, and for each linked clone whose snapshots a standalone copy would lose.
     pub(super) async fn backing_file_obstacles(
         &self,
         volumes: &[GuestVolume],
-        is_online: bool,
+        has_snapshots: bool,
     ) -> Result<Vec<String>, Error> {
         let mut obstacles = Vec::new();
         for volume in volumes.iter().filter(|volume| !volume.shared && !volume.read_only) {
-            // A mirror reads through the whole backing chain.
-            let is_mirrored = is_online && !volume.block_node.is_empty();
             let GuestVolume { key, volume_id, .. } = volume;
             match self.check_volume(&volume_id.parse()?).await {
-                Ok(image) if image.has_backing_file && !is_mirrored => obstacles.push(format!(
-                    "disk {key} ({volume_id}) needs its backing file, which is not copied; migrate the VM while it \
-                     runs with that disk, or use a full clone"
+                Ok(image) if image.has_backing_file && has_snapshots => obstacles.push(format!(
+                    "disk {key} ({volume_id}) is a linked clone, which arrives as a full copy without its snapshots; \
+                     delete the VM's snapshots first"
                 )),
                 Ok(_) => {}
                 Err(error) if error.is_retryable() => return Err(error),

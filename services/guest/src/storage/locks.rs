@@ -18,7 +18,7 @@ use quorate_formats::guest::{VmConfig, VolumeId, references};
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
-use super::{blocking, confinement};
+use super::blocking;
 use crate::{error::Error, guests::Guests};
 
 /// The opens that have not returned yet. A blocked open cannot be cancelled, so later starts wait for the same one.
@@ -97,13 +97,8 @@ pub(crate) fn supports_direct_io(path: &Path) -> bool {
 
 /// Opens an image as QEMU will, and closes it.
 async fn probe(guests: Arc<Guests>, volume: VolumeId, writes: bool) {
-    let Ok(storage) = guests.storage(volume.storage()).await else { return };
-    blocking(move || {
-        if let Ok(path) = confinement::check_path(&storage.directory, &volume) {
-            let _ = OpenOptions::new().read(true).write(writes).open(path);
-        }
-    })
-    .await;
+    let Ok(path) = guests.volume_file(&volume).await else { return };
+    blocking(move || drop(OpenOptions::new().read(true).write(writes).open(path))).await;
 }
 
 /// The error for a QEMU that has exited with this output, if the cause is a lock.

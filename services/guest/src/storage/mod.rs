@@ -1,16 +1,19 @@
-//! Directory storages and their volumes.
+//! Storages and their volumes, as guests use them. The plugins of [`quorate_storage`] do the work on the storage itself.
 //!
 //! | file | holds |
 //! |---|---|
 //! | `mod.rs` | the storages of `storage.cfg`, and whether each is online |
 //! | `volumes.rs` | allocating, listing and opening volumes |
-//! | `confinement.rs` | the check that an image refers to no file outside its storage |
+//! | `copy.rs`, `transfer.rs` | copying a volume on this node; streaming it to another |
+//! | `import.rs`, `move_disk.rs`, `resize.rs` | `import-from` and `qm disk` |
 //! | `locks.rs` | images that another process or host holds |
 //! | `removal.rs` | the only code that deletes volumes, and the search for guests and images that need them |
-//! | `templates.rs` | what keeps templates and their base images unchanged |
+//! | `templates.rs` | `qm template`, and what keeps templates and their base images unchanged |
 
-mod confinement;
+pub(crate) mod copy;
+mod import;
 mod locks;
+mod move_disk;
 mod removal;
 mod resize;
 mod templates;
@@ -20,34 +23,31 @@ pub(crate) mod transfer;
 mod volumes;
 
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
-use guest_core::{
-    container::Template,
-    location::{Location, Mount},
-};
-use nix::sys::statvfs::statvfs;
+use guest_core::container::Template;
+use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{
-        VmConfig,
+        VmConfig, VolumeId,
         references::{self, Disk, Reference, Target},
     },
     paths,
     storage::{Storage as Entry, StorageConfig},
 };
 use quorate_proto::guest::v1::Storage;
+use quorate_storage::{Location, Plugin};
 
 pub(crate) use self::{
     locks::{Probes, lock_conflict, supports_direct_io},
-    templates::check_not_template,
+    resize::grown_size,
+    templates::{check_not_template, needs_base_images},
     volumes::run_qemu_img,
 };
 use crate::{error::Error, guests::Guests};
-
-/// The mounts that this process sees.
-const MOUNT_TABLE: &str = "/proc/self/mounts";
 
 /// A storage that was online when it was looked up.
 #[derive(Debug, Clone)]
@@ -56,6 +56,7 @@ pub(crate) struct OnlineStorage {
     pub(crate) entry: Entry,
     /// Its directory, which need not exist before the first use.
     pub(crate) directory: PathBuf,
+    plugin: Arc<dyn Plugin>,
     creates_subdirs: bool,
     locks_images: bool,
 }
@@ -74,7 +75,16 @@ impl OnlineStorage {
 
     /// Rejects a file in one of its content directories that is a symbolic link out of the storage.
     pub(crate) fn check_file(&self, path: &Path) -> Result<(), Error> {
-        confinement::check_file(&self.directory, path).map_err(|fault| fault.about(path.display()))
+        Ok(quorate_storage::check_file(&self.directory, path)?)
+    }
+
+    /// Calls its plugin, off the runtime's thread.
+    async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Plugin) -> Result<T, quorate_storage::Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let plugin = self.plugin.clone();
+        Ok(blocking(move || work(&*plugin)).await?)
     }
 }
 
@@ -110,7 +120,17 @@ impl Guests {
     pub(crate) async fn storage(&self, name: &str) -> Result<OnlineStorage, Error> {
         let config = self.storage_config().await?;
         let entry = config.get(name).ok_or_else(|| Error::StorageUnknown(name.to_owned()))?;
-        self.activate(entry).await.map_err(|reason| unusable(entry, reason))
+        self.activate(entry).await
+    }
+
+    /// Calls the plugin of a volume's storage. The caller has checked that no guest needs what the call changes.
+    pub(crate) async fn with_plugin<T: Send + 'static>(
+        &self,
+        volume: &VolumeId,
+        work: impl FnOnce(&dyn Plugin, &VolumeId) -> Result<T, quorate_storage::Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (storage, volume) = (self.storage(volume.storage()).await?, volume.clone());
+        storage.call(move |plugin| work(plugin, &volume)).await
     }
 
     /// The storage's location, if this node is meant to use it.
@@ -122,14 +142,15 @@ impl Guests {
         Ok(location)
     }
 
-    async fn activate(&self, entry: &Entry) -> Result<OnlineStorage, String> {
-        let location = self.location(entry)?;
+    async fn activate(&self, entry: &Entry) -> Result<OnlineStorage, Error> {
+        let location = self.location(entry).map_err(|reason| unusable(entry, reason))?;
         // Nodes that share a machine have the paths of storage.cfg below their roots.
         let root = self.root.as_path().to_owned();
         let Location { creates_subdirs, locks_images, .. } = location;
         let directory = root.join(&location.path);
-        blocking(move || check_online(&root, &location)).await?;
-        Ok(OnlineStorage { entry: entry.clone(), directory, creates_subdirs, locks_images })
+        let section = entry.clone();
+        let plugin = blocking(move || quorate_storage::activate(&section, &root)).await?;
+        Ok(OnlineStorage { entry: entry.clone(), directory, plugin, creates_subdirs, locks_images })
     }
 
     /// Whether this node is configured to keep VM disks on a storage, be it online or not.
@@ -212,81 +233,18 @@ impl Guests {
             ..Storage::default()
         };
         let space = match self.activate(entry).await {
-            Ok(online) => blocking(move || space(&online.directory)).await.map_err(|error| error.to_string()),
-            Err(reason) => Err(reason),
+            Ok(online) => online.call(|plugin| plugin.status()).await,
+            Err(error) => Err(error),
         };
         match space {
-            Ok((total_bytes, free_bytes)) => {
+            Ok(quorate_storage::Space { total_bytes, free_bytes }) => {
                 storage.active = true;
                 storage.total_bytes = total_bytes;
                 storage.free_bytes = free_bytes;
             }
-            Err(reason) => storage.problem = reason,
+            Err(Error::StorageUnusable { reason, .. }) => storage.problem = reason,
+            Err(error) => storage.problem = chain(&error),
         }
         storage
     }
-}
-
-/// Verifies that a storage's files are really there, and not the empty directory on which they would be mounted.
-fn check_online(root: &Path, location: &Location) -> Result<(), String> {
-    let directory = root.join(&location.path);
-    if let Some(point) = &location.mount_point {
-        let point = root.join(point);
-        let is_mounted = mount_of(&point)?
-            .is_some_and(|(canonical, mount)| mount.point == canonical && mount.file_system != "autofs");
-        if !is_mounted {
-            return Err(format!(
-                "it is offline: {} is not mounted (is_mountpoint); mount it",
-                point.display()
-            ));
-        }
-    }
-    if let Some(kind) = location.file_systems.first() {
-        let is_mounted = mount_of(&directory)?
-            .is_some_and(|(_, mount)| location.file_systems.contains(&mount.file_system.as_str()));
-        if !is_mounted {
-            return Err(format!(
-                "it is offline: its {kind} share is not mounted at {}; mount it there, for example in /etc/fstab",
-                directory.display()
-            ));
-        }
-    }
-    // A dangling symbolic link points at something that is not mounted.
-    let can_be_created = location.creates_path && fs::symlink_metadata(&directory).is_err();
-    if directory.is_dir() || can_be_created {
-        return Ok(());
-    }
-    Err(format!("it is offline: the directory {} does not exist; mount or create it", directory.display()))
-}
-
-/// A directory's canonical path and the mount that holds it; `None` if the directory does not exist.
-fn mount_of(directory: &Path) -> Result<Option<(PathBuf, Mount)>, String> {
-    // Looking inside the directory triggers an automount.
-    let canonical = match fs::metadata(directory.join(".")).and_then(|_| directory.canonicalize()) {
-        Ok(canonical) => canonical,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(format!("it is offline: {}: {error}", directory.display())),
-    };
-    let table = fs::read(MOUNT_TABLE).map_err(|error| format!("cannot read {MOUNT_TABLE}: {error}"))?;
-    Ok(Mount::containing(&String::from_utf8_lossy(&table), &canonical).map(|mount| (canonical, mount)))
-}
-
-/// Total and free bytes of the file system on which a directory is, or will be created.
-fn space(directory: &Path) -> io::Result<(u64, u64)> {
-    let existing = directory.ancestors().find(|path| path.is_dir()).ok_or(io::ErrorKind::NotFound)?;
-    let space = statvfs(existing)?;
-    Ok((space.blocks() * space.fragment_size(), space.blocks_available() * space.fragment_size()))
-}
-
-/// The names in a directory; none if it does not exist.
-fn names(directory: &Path) -> Result<Vec<String>, Error> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            return Ok(Vec::new());
-        }
-        entries => {
-            entries.and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(Error::file(directory))?
-        }
-    };
-    Ok(entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }

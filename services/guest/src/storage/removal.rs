@@ -3,29 +3,21 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
-    path::{Path, PathBuf},
-    process::{Command, Stdio},
+    path::PathBuf,
 };
 
-use guest_core::{location::Location, qcow2};
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::{
         VolumeId,
         references::{self, Reference},
-        volume::Format,
     },
     storage::StorageConfig,
 };
+use quorate_storage::Location;
 use quorate_types::Vmid;
 
-use super::{
-    OnlineStorage, blocking,
-    confinement::{self, Fault},
-    is_shared,
-    volumes::list,
-};
+use super::is_shared;
 use crate::{error::Error, guests::Guests};
 
 /// A guest whose configuration needs a volume.
@@ -121,7 +113,7 @@ impl Guests {
         for volume in volumes {
             let storage = self.storage(volume.storage()).await.map_err(|error| with_remedy(error, volume))?;
             let volume = volume.clone();
-            blocking(move || folder_exists(&storage.directory, &volume)).await?;
+            storage.call(move |plugin| plugin.check_free(&volume)).await?;
         }
         self.check_no_overlays(volumes).await
     }
@@ -133,8 +125,11 @@ impl Guests {
         for name in storages {
             let storage = self.storage(name).await?;
             let on_it = volumes.iter().filter(|volume| volume.storage() == name);
-            let on_it: BTreeSet<VolumeId> = on_it.map(VolumeId::without_base).collect();
-            blocking(move || check_no_overlays(&storage, &on_it)).await?;
+            let on_it: BTreeSet<VolumeId> = on_it.cloned().collect();
+            if let Some((base, clone)) = storage.call(move |plugin| plugin.find_linked_clone(&on_it)).await? {
+                let reason = format!("is the base image of {clone}; destroy that linked clone first");
+                return Err(Error::VolumeReferenced { volume: base.to_string(), reason });
+            }
         }
         Ok(())
     }
@@ -177,6 +172,15 @@ impl Guests {
         &self,
         volumes: &[VolumeId],
     ) -> Result<Vec<(VolumeId, Result<bool, Error>)>, Error> {
+        self.free_volumes(volumes, false).await
+    }
+
+    /// Like [`Self::free`]. With `are_closed`, the caller knows that no running guest has those open that are unreferenced.
+    pub(crate) async fn free_volumes(
+        &self,
+        volumes: &[VolumeId],
+        are_closed: bool,
+    ) -> Result<Vec<(VolumeId, Result<bool, Error>)>, Error> {
         if volumes.is_empty() {
             return Ok(Vec::new());
         }
@@ -187,7 +191,9 @@ impl Guests {
         for volume in volumes {
             let outcome = async {
                 users.check(volume, None)?;
-                self.check_not_running(volume, false).await?;
+                if !are_closed {
+                    self.check_not_running(volume, false).await?;
+                }
                 if !has_no_overlays {
                     self.check_no_overlays(std::slice::from_ref(volume)).await?;
                 }
@@ -242,7 +248,7 @@ impl Guests {
         for entry in users.storages.all() {
             let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
             match self.storage(&entry.name).await {
-                Ok(storage) => found.extend(blocking(move || list(&storage, Some(vmid))).await?),
+                Ok(storage) => found.extend(storage.call(move |plugin| plugin.list(Some(vmid))).await?),
                 Err(error) if holds_guests && self.location(entry).is_ok() => return Err(error),
                 Err(_) => {}
             }
@@ -252,34 +258,12 @@ impl Guests {
     }
 
     async fn remove(&self, volume: &VolumeId) -> Result<bool, Error> {
-        let (storage, id) = (self.storage(volume.storage()).await?, volume.clone());
-        let existed = blocking(move || remove_file(&storage.directory, &id)).await?;
+        let existed = self.with_plugin(volume, |plugin, volume| plugin.free(volume)).await?;
         if existed {
             tracing::info!(%volume, "volume deleted");
         }
         Ok(existed)
     }
-}
-
-fn check_no_overlays(storage: &OnlineStorage, volumes: &BTreeSet<VolumeId>) -> Result<(), Error> {
-    let path_of = |volume: &VolumeId| storage.directory.join(volume.relative_path());
-    let by_file: BTreeMap<PathBuf, &VolumeId> =
-        volumes.iter().filter_map(|volume| Some((path_of(volume).canonicalize().ok()?, volume))).collect();
-    if by_file.is_empty() {
-        return Ok(());
-    }
-    let images = list(storage, None)?;
-    for image in images.iter().filter(|image| image.format() == Format::Qcow2 && !volumes.contains(*image)) {
-        let path = path_of(image);
-        let name = confinement::read_header(&path).ok().and_then(|header| header.backing_file);
-        let Some(name) = name.filter(|name| !qcow2::is_protocol(name)) else { continue };
-        let backing = confinement::backing_path(&path, &name).canonicalize();
-        if let Some(volume) = backing.ok().and_then(|backing| by_file.get(&backing)) {
-            let reason = format!("is the base image of {image}; destroy that linked clone first");
-            return Err(Error::VolumeReferenced { volume: volume.to_string(), reason });
-        }
-    }
-    Ok(())
 }
 
 /// Adds to a storage's error how to delete a guest whose storage is gone for good.
@@ -292,38 +276,4 @@ fn with_remedy(error: Error, volume: &VolumeId) -> Error {
     let remedy =
         format!("if it is gone for good, remove the lines with {volume} from the guest's configuration");
     Error::StorageUnusable { name, reason: format!("{cause}; {remedy}") }
-}
-
-/// Whether the directory of a volume exists. One that links out of the storage is an error.
-fn folder_exists(storage: &Path, volume: &VolumeId) -> Result<bool, Error> {
-    let path = storage.join(volume.relative_path());
-    match confinement::check_folder(storage, path.parent().unwrap_or(storage)) {
-        Ok(()) => Ok(true),
-        Err(Fault::Missing) => Ok(false),
-        Err(fault) => Err(fault.about(volume)),
-    }
-}
-
-fn remove_file(storage: &Path, volume: &VolumeId) -> Result<bool, Error> {
-    if !folder_exists(storage, volume)? {
-        return Ok(false);
-    }
-    let path = storage.join(volume.relative_path());
-    let folder = path.parent().unwrap_or(storage);
-    let mut removed = fs::remove_file(&path);
-    let is_denied = removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
-    if is_denied && volume.is_base() {
-        // Proxmox VE makes base images immutable. If this fails, the second attempt reports the denial.
-        let _ = Command::new("chattr").arg("-i").arg(&path).stdin(Stdio::null()).output();
-        removed = fs::remove_file(&path);
-    }
-    match removed {
-        Ok(()) => {
-            // Fails while the guest has other disks in it.
-            let _ = fs::remove_dir(folder);
-            Ok(true)
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(source) => Err(Error::File { path, source }),
-    }
 }

@@ -1,19 +1,14 @@
 //! `qm resize`.
 
 use quorate_formats::{
-    guest::{Drive, ReadError, drive::Slot},
+    guest::{Drive, ReadError, VolumeId, drive::Slot},
     syntax::property,
 };
 use quorate_types::Vmid;
 use serde_json::json;
-use tokio::process::Command;
 
 use crate::{
-    config_change::digest,
-    error::Error,
-    guests::Guests,
-    life_cycle::check_lock,
-    storage::{check_not_template, run_qemu_img},
+    config_change::digest, error::Error, guests::Guests, life_cycle::check_lock, storage::check_not_template,
 };
 
 impl Guests {
@@ -54,13 +49,7 @@ impl Guests {
             Some(vm) => {
                 vm.execute("block_resize", json!({ "node-name": drive.block_node(), "size": bytes })).await?;
             }
-            None => {
-                let mut command = Command::new("qemu-img");
-                command
-                    .args(["resize", "-q", "-f", volume.format().name()])
-                    .arg(self.volume_path(&volume).await?);
-                run_qemu_img(&volume, command.arg(bytes.to_string())).await?;
-            }
+            None => self.grow_volume(&volume, bytes).await?,
         }
         let line = drive.with_volume(volume, Some(&property::print_size(bytes))).to_string();
         loaded.config.set(disk, &line);
@@ -68,10 +57,15 @@ impl Guests {
         self.save_config(vmid, &loaded, text).await?;
         Ok(bytes)
     }
+
+    /// Grows a volume that no guest has open.
+    pub(crate) async fn grow_volume(&self, volume: &VolumeId, bytes: u64) -> Result<(), Error> {
+        self.with_plugin(volume, move |plugin, volume| plugin.resize(volume, bytes)).await
+    }
 }
 
 /// The new size in bytes: a whole number of sectors, not below the present one.
-fn grown_size(present: u64, size: &str) -> Option<u64> {
+pub(crate) fn grown_size(present: u64, size: &str) -> Option<u64> {
     let bytes = match size.strip_prefix('+') {
         Some(more) => present.checked_add(property::size(more)?)?,
         None => property::size(size)?,

@@ -1,16 +1,86 @@
 //! A template's images never change: each write to one would corrupt the linked clones that have it as their base.
 
-use quorate_formats::guest::{VmConfig, VolumeId, references};
+use quorate_client::Priority;
+use quorate_formats::guest::{
+    VmConfig, VolumeId,
+    references::{self, Reference},
+};
 use quorate_types::Vmid;
 
-use crate::{error::Error, guests::Guests};
+use crate::{error::Error, guests::Guests, life_cycle::check_lock};
 
 /// Rejects a template.
 pub(crate) fn check_not_template(vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
     if config.flag("template") { Err(Error::Template(vmid.get())) } else { Ok(()) }
 }
 
+/// Whether a reference is one of the disks that become base images. CDs and cloud-init drives do not.
+fn is_own_disk(vmid: Vmid, reference: &Reference) -> bool {
+    reference.is_attached() && !reference.is_cdrom && reference.owner() == Some(vmid)
+}
+
+/// Whether a VM has a disk of its own that is not a base image.
+pub(crate) fn needs_base_images(vmid: Vmid, config: &VmConfig) -> bool {
+    let is_ordinary = |one: &Reference| one.volume().is_some_and(|volume| !volume.is_base());
+    references::active(config).iter().any(|one| is_own_disk(vmid, one) && is_ordinary(one))
+}
+
 impl Guests {
+    /// `qm template`.
+    pub(crate) async fn make_template(&self, vmid: Vmid) -> Result<(), Error> {
+        self.check_ha(vmid, false).await?;
+        let _guest_lock = self.lock_guest(vmid).await;
+        self.make_template_holding_lock(vmid).await?;
+        self.cluster_log(Priority::Info, format!("guest {vmid} is now a template")).await;
+        Ok(())
+    }
+
+    /// Like [`Self::make_template`], for a caller that holds the guest lock. Returns the new configuration.
+    ///
+    /// `template: 1` is written first and the new names last. After an interruption the VM cannot start, and the next call
+    /// finds the volumes under either name.
+    pub(crate) async fn make_template_holding_lock(&self, vmid: Vmid) -> Result<VmConfig, Error> {
+        let mut loaded = self.load_latest_vm_config(vmid).await?;
+        check_lock(vmid, &loaded.config, false)?;
+        if self.is_running(vmid) {
+            return Err(Error::Running(vmid.get()));
+        }
+        if let Some((name, _)) = loaded.config.snapshots().next() {
+            let reason =
+                format!("VM {vmid} has snapshots, such as '{name}'; delete them, or clone the VM first");
+            return Err(Error::InvalidField { field: "vmid", reason });
+        }
+        // A template never starts, so they would wait forever.
+        crate::config_change::apply_pending(&mut loaded.config);
+        let mut disks = match references::disks(&loaded.config, |one| is_own_disk(vmid, one)) {
+            Ok(disks) => disks,
+            Err(reference) => return Err(self.unsupported(&reference, "move or detach it first").await),
+        };
+        disks.retain(|disk| !disk.volume.is_base());
+        let volumes: Vec<VolumeId> = disks.iter().map(|disk| disk.volume.clone()).collect();
+        // A new name takes a volume away from others just as its deletion would.
+        self.check_removable(vmid, &volumes).await?;
+        if !loaded.config.flag("template") {
+            for disk in &disks {
+                self.check_volume(&disk.volume).await.map_err(Error::about_key(&disk.key))?;
+            }
+        }
+        loaded.config.set("template", "1");
+        self.save_config(vmid, &loaded, loaded.config.to_string()).await?;
+        let mut loaded = self.load_latest_vm_config(vmid).await?;
+        let mut renamed = Ok(());
+        for disk in &disks {
+            match self.with_plugin(&disk.volume, |plugin, volume| plugin.make_base(volume)).await {
+                Ok(base) => references::rename(&mut loaded.config, |old| {
+                    (old.without_base() == disk.volume.without_base()).then(|| base.clone())
+                }),
+                Err(error) => renamed = Err(Error::about_key(&disk.key)(error)),
+            }
+        }
+        self.save_config(vmid, &loaded, loaded.config.to_string()).await?;
+        renamed.map(|()| loaded.config)
+    }
+
     /// Rejects the start of a template, and of a guest that would write to a template's image.
     pub(crate) async fn check_startable(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
         let mut next = config.clone();

@@ -1,9 +1,9 @@
 //! Storages and volumes of one node, with real files and the real `qemu-img`.
 
-use std::{os::unix::fs::symlink, process::Command, sync::Arc};
+use std::{os::unix::fs::symlink, process::Command};
 
 use quorate_daemon::status;
-use quorate_formats::guest::{VolumeId, volume::Format};
+use quorate_formats::guest::volume::Format;
 use quorate_types::Vmid;
 use tempfile::TempDir;
 
@@ -54,7 +54,7 @@ impl Node {
     }
 
     async fn destroy(&self, number: u32) -> Result<Vec<String>, Error> {
-        self.guests.destroy(vmid(number), false, false).await
+        self.guests.destroy(vmid(number), false, false, false).await
     }
 }
 
@@ -111,7 +111,10 @@ async fn nothing_is_allocated_or_deleted_on_a_storage_that_is_not_there() {
         assert_fails(node.destroy(100).await, "STORAGE_UNUSABLE", cause);
         assert!(node.configd.text("nodes/hp1/qemu-server/100.conf").is_some());
     }
-    assert_eq!((names(&mnt).unwrap().len(), names(&mnt.join("empty")).unwrap().len()), (2, 0));
+    assert_eq!(
+        (fs::read_dir(&mnt).unwrap().count(), fs::read_dir(mnt.join("empty")).unwrap().count()),
+        (2, 0)
+    );
 }
 
 #[tokio::test]

@@ -24,11 +24,11 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// Chunks in flight between the stream and the I/O thread.
 const CHANNEL_CAPACITY: usize = 4;
 
-/// Reads a file; ends with an error if it cannot be read.
-pub(crate) fn read(path: PathBuf) -> mpsc::Receiver<Result<ReadVolumeResponse, Status>> {
+/// Reads a file; ends with an error that names `path` if it cannot be read.
+pub(crate) fn read(file: File, path: PathBuf) -> mpsc::Receiver<Result<ReadVolumeResponse, Status>> {
     let (parts, receiver) = mpsc::channel(CHANNEL_CAPACITY);
     tokio::task::spawn_blocking(move || {
-        if let Err(error) = send_parts(&path, &parts) {
+        if let Err(error) = send_parts(&file, &parts) {
             let error = Error::File { path, source: error };
             // The reader may be gone.
             let _ = parts.blocking_send(Err(error.into()));
@@ -37,15 +37,14 @@ pub(crate) fn read(path: PathBuf) -> mpsc::Receiver<Result<ReadVolumeResponse, S
     receiver
 }
 
-fn send_parts(path: &Path, parts: &mpsc::Sender<Result<ReadVolumeResponse, Status>>) -> io::Result<()> {
-    let file = File::open(path)?;
+fn send_parts(file: &File, parts: &mpsc::Sender<Result<ReadVolumeResponse, Status>>) -> io::Result<()> {
     let size = file.metadata()?.len();
     let head = ReadVolumeResponse { file_bytes: size, ..ReadVolumeResponse::default() };
     if parts.blocking_send(Ok(head)).is_err() {
         return Ok(());
     }
     let mut offset = 0;
-    while let Some((begin, end)) = next_data(&file, offset)? {
+    while let Some((begin, end)) = next_data(file, offset)? {
         offset = begin;
         while offset < end {
             let mut data = vec![0; usize::try_from((end - offset).min(CHUNK_BYTES)).unwrap_or(1)];
@@ -133,7 +132,7 @@ mod tests {
     use super::*;
 
     async fn parts_of(path: &Path) -> Vec<ReadVolumeResponse> {
-        let mut receiver = read(path.to_owned());
+        let mut receiver = read(File::open(path).unwrap(), path.to_owned());
         let mut parts = Vec::new();
         while let Some(part) = receiver.recv().await {
             parts.push(part.unwrap());

@@ -2,52 +2,29 @@
 
 use std::{
     collections::BTreeSet,
-    fs, io,
-    os::unix::fs::MetadataExt as _,
+    fs,
     path::{Path, PathBuf},
     process::Stdio,
 };
 
 use quorate_formats::guest::{VolumeId, references, volume::Format};
 use quorate_proto::guest::v1::Volume;
+use quorate_storage::{Image, Name, Usage};
 use quorate_types::{GuestKind, Vmid};
 use tokio::process::Command;
 
-use super::{OnlineStorage, blocking, confinement, names};
+use super::OnlineStorage;
 use crate::{error::Error, guests::Guests};
 
 /// The program that creates and changes images.
 const QEMU_IMG: &str = "qemu-img";
-/// The most disks of one guest on one storage.
-const DISKS_MAX: u32 = 1000;
-/// Unit of `st_blocks`, and of the size of a disk.
+/// Unit of the size of a disk.
 const SECTOR: u64 = 512;
-
-/// A volume that refers to no file outside its storage, and so may be given to QEMU, its tools or LXC.
-#[derive(Debug, Clone)]
-pub(crate) struct CheckedVolume {
-    /// Its file.
-    pub(crate) path: PathBuf,
-    /// Size of the disk as QEMU presents it: whole sectors.
-    pub(crate) virtual_bytes: u64,
-    /// The file alone is not the whole disk.
-    pub(crate) has_backing_file: bool,
-}
 
 impl Guests {
     /// Checks a volume and its backing chain before anything opens it.
-    pub(crate) async fn check_volume(&self, volume: &VolumeId) -> Result<CheckedVolume, Error> {
-        let (directory, id) = (self.storage(volume.storage()).await?.directory, volume.clone());
-        let check = move || -> Result<CheckedVolume, confinement::Fault> {
-            let (path, header) = confinement::check_image(&directory, &id)?;
-            let virtual_bytes = match &header {
-                Some(header) => header.virtual_bytes / SECTOR * SECTOR,
-                None => fs::metadata(&path)?.len().next_multiple_of(SECTOR),
-            };
-            let has_backing_file = header.is_some_and(|header| header.backing_file.is_some());
-            Ok(CheckedVolume { path, virtual_bytes, has_backing_file })
-        };
-        blocking(check).await.map_err(|fault| fault.about(volume))
+    pub(crate) async fn check_volume(&self, volume: &VolumeId) -> Result<Image, Error> {
+        self.with_plugin(volume, |plugin, volume| plugin.open(volume)).await
     }
 
     /// The file of a volume that passed [`Self::check_volume`].
@@ -57,8 +34,7 @@ impl Guests {
 
     /// The file of a volume whose bytes are copied without being interpreted.
     pub(crate) async fn volume_file(&self, volume: &VolumeId) -> Result<PathBuf, Error> {
-        let (directory, id) = (self.storage(volume.storage()).await?.directory, volume.clone());
-        blocking(move || confinement::check_path(&directory, &id)).await.map_err(|fault| fault.about(volume))
+        self.with_plugin(volume, |plugin, volume| plugin.locate(volume)).await
     }
 
     /// The file of a volume whose whole content may be replaced.
@@ -104,26 +80,21 @@ impl Guests {
             return Err(Error::InvalidField { field: "name", reason });
         }
         let online = self.storage(storage).await?;
-        let folder = online.prepare("images")?.join(vmid.to_string());
-        fs::create_dir_all(&folder).map_err(Error::file(&folder))?;
-        confinement::check_folder(&online.directory, &folder)
-            .map_err(|fault| fault.about(folder.display()))?;
-        let volume = match named {
-            Some(volume) if reserve(&online, &volume)? => volume,
-            Some(volume) => return Err(Error::VolumeExists(volume.to_string())),
-            None => {
-                let mut taken = self.referenced_names(vmid, storage).await?;
-                taken.extend(names(&folder)?);
-                reserve_next(&online, vmid, format.unwrap_or(Format::Raw), &taken)?
-            }
+        let name = match named {
+            Some(volume) => Name::Exact(volume),
+            None => Name::Next { vmid, format, taken: self.referenced_names(vmid, storage).await? },
         };
-        let path = online.directory.join(volume.relative_path());
-        if let Err(error) = initialize(&volume, &path, bytes).await {
-            let _ = fs::remove_file(&path);
-            return Err(error);
-        }
+        let volume = online.call(move |plugin| plugin.allocate(&name, bytes)).await?;
         tracing::info!(%volume, bytes, "volume allocated");
         self.volume(&volume).await
+    }
+
+    /// Creates a linked clone of a base image for a guest.
+    pub(crate) async fn link(&self, base: &VolumeId, vmid: Vmid) -> Result<VolumeId, Error> {
+        let taken = self.referenced_names(vmid, base.storage()).await?;
+        let volume = self.with_plugin(base, move |plugin, base| plugin.link(base, vmid, &taken)).await?;
+        tracing::info!(%volume, "linked clone created");
+        Ok(volume)
     }
 
     /// File names on a storage that a guest of this node refers to. One whose file was lost is not reused: the old
@@ -142,109 +113,38 @@ impl Guests {
 
     /// Describes a volume. Its content is not validated: see [`Self::check_volume`].
     pub(crate) async fn volume(&self, volume: &VolumeId) -> Result<Volume, Error> {
-        let (storage, volume) = (self.storage(volume.storage()).await?, volume.clone());
-        blocking(move || describe(&storage, &volume)).await
+        describe(&self.storage(volume.storage()).await?, volume).await
     }
 
     /// The volumes on a storage, of one guest or of all, by name.
     pub(crate) async fn volumes(&self, storage: &str, vmid: Option<Vmid>) -> Result<Vec<Volume>, Error> {
         let storage = self.storage(storage).await?;
-        blocking(move || {
-            let described = list(&storage, vmid)?.into_iter().map(|volume| describe(&storage, &volume));
-            // One that was deleted since the directory was read is not listed.
-            described.filter(|volume| !matches!(volume, Err(Error::VolumeUnknown(_)))).collect()
-        })
-        .await
-    }
-}
-
-/// The volumes in a storage's `images`, by name.
-pub(super) fn list(storage: &OnlineStorage, vmid: Option<Vmid>) -> Result<Vec<VolumeId>, Error> {
-    let images = storage.directory.join("images");
-    let folders = match vmid {
-        Some(vmid) => vec![vmid.to_string()],
-        None => names(&images)?,
-    };
-    let mut found: Vec<VolumeId> = Vec::new();
-    for folder in folders.iter().filter(|folder| folder.parse::<Vmid>().is_ok()) {
-        let id = |file: &String| format!("{}:{folder}/{file}", storage.entry.name).parse::<VolumeId>().ok();
-        found.extend(names(&images.join(folder))?.iter().filter_map(id));
-    }
-    found.sort();
-    Ok(found)
-}
-
-fn describe(storage: &OnlineStorage, volume: &VolumeId) -> Result<Volume, Error> {
-    let path = storage.directory.join(volume.relative_path());
-    let metadata = match fs::metadata(&path) {
-        Ok(metadata) => metadata,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(Error::VolumeUnknown(volume.to_string()));
+        let mut volumes = Vec::new();
+        for volume in storage.call(move |plugin| plugin.list(vmid)).await? {
+            match describe(&storage, &volume).await {
+                // It was deleted since it was listed.
+                Err(Error::VolumeUnknown(_)) => {}
+                described => volumes.push(described?),
+            }
         }
-        Err(source) => return Err(Error::File { path, source }),
-    };
-    let virtual_bytes = match volume.format() {
-        // The state file of a TPM has any length.
-        Format::Raw => metadata.len().next_multiple_of(SECTOR),
-        // An image that is incomplete or damaged must still be listed, so that it can be deleted.
-        Format::Qcow2 => confinement::read_header(&path).map_or(0, |header| header.virtual_bytes),
-    };
+        Ok(volumes)
+    }
+}
+
+async fn describe(storage: &OnlineStorage, volume: &VolumeId) -> Result<Volume, Error> {
+    let id = volume.clone();
+    let Usage { path, virtual_bytes, file_bytes, allocated_bytes } =
+        storage.call(move |plugin| plugin.describe(&id)).await?;
     Ok(Volume {
         volume_id: volume.to_string(),
         path: path.display().to_string(),
         format: volume.format().name().to_owned(),
         virtual_bytes,
-        file_bytes: metadata.len(),
-        allocated_bytes: metadata.blocks() * SECTOR,
+        file_bytes,
+        allocated_bytes,
         vmid: volume.owner().map_or(0, Vmid::get),
         shared: storage.entry.is_shared(),
     })
-}
-
-/// Creates a volume's empty file; `false` if it exists.
-fn reserve(storage: &OnlineStorage, volume: &VolumeId) -> Result<bool, Error> {
-    let path = storage.directory.join(volume.relative_path());
-    match fs::File::create_new(&path) {
-        Ok(_) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-        Err(source) => Err(Error::File { path, source }),
-    }
-}
-
-/// Creates an empty file with the lowest disk number that no name in `taken` has, in any format.
-fn reserve_next(
-    storage: &OnlineStorage,
-    vmid: Vmid,
-    format: Format,
-    taken: &BTreeSet<String>,
-) -> Result<VolumeId, Error> {
-    let stems: BTreeSet<&str> = taken.iter().filter_map(|name| name.split('.').next()).collect();
-    for number in 0..DISKS_MAX {
-        let is_taken = |prefix| stems.contains(format!("{prefix}-{vmid}-disk-{number}").as_str());
-        let volume = VolumeId::disk(&storage.entry.name, vmid, number, format);
-        if !is_taken("vm") && !is_taken("base") && reserve(storage, &volume)? {
-            return Ok(volume);
-        }
-    }
-    Err(Error::InvalidField {
-        field: "storage",
-        reason: format!("guest {vmid} has reached the limit of {DISKS_MAX} disks on this storage"),
-    })
-}
-
-async fn initialize(volume: &VolumeId, path: &Path, bytes: u64) -> Result<(), Error> {
-    match volume.format() {
-        // A sparse file needs no qemu-img, which a node that only runs containers may lack.
-        Format::Raw => {
-            let file = fs::OpenOptions::new().write(true).open(path);
-            file.and_then(|file| file.set_len(bytes)).map_err(Error::file(path))
-        }
-        Format::Qcow2 => {
-            let mut command = Command::new(QEMU_IMG);
-            command.args(["create", "-q", "-f", "qcow2"]).arg(path).arg(bytes.to_string());
-            run_qemu_img(volume, &mut command).await.map(drop)
-        }
-    }
 }
 
 /// Runs `qemu-img` on a volume and returns its standard output.

@@ -76,8 +76,12 @@ impl<'a> VolumeCopier<'a> {
     }
 
     async fn copy_volume(&mut self, from: &str, to: &str) -> Result<()> {
-        let read = ReadVolumeRequest { volume_id: from.to_owned() };
+        // Merging a linked clone with its base image takes a while, and is not a stall.
+        let merging = Input::Copying { done: self.done, total: self.total.max(self.done), storing: true };
+        let _ = self.inputs.send(merging).await;
+        let read = ReadVolumeRequest { volume_id: from.to_owned(), standalone: true };
         let mut chunks = self.local.storage().read_volume(read).await?.into_inner();
+        let _ = self.inputs.send(Input::Copying { done: self.done, total: self.total, storing: false }).await;
         let (sender, stream) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let mut target = self.target.clone();
         let written = async move { target.write_volume(ReceiverStream::new(stream)).await };

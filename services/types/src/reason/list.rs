@@ -229,7 +229,7 @@ reasons! {
         StorageUnknown = "STORAGE_UNKNOWN": "There is no such storage.",
         StorageUnusable = "STORAGE_UNUSABLE": "The storage is offline, disabled or not available on this node.",
         TaskCancelled = "TASK_CANCELLED": "The task was cancelled.",
-        TaskRunning = "TASK_RUNNING": "Another backup, restore or clone of the guest is running.",
+        TaskRunning = "TASK_RUNNING": "Another backup, restore, clone, import or disk move of the guest is running.",
         TaskUnknown = "TASK_UNKNOWN": "No task is running for the guest.",
         Tree = "TREE": "A config store call failed without a reason of its own.",
         VmidInvalid = "VMID_INVALID": "The VMID is out of range.",

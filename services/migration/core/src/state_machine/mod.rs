@@ -141,7 +141,7 @@ pub enum Input {
         done: u64,
         /// Total bytes.
         total: u64,
-        /// A file was sent completely and the target is flushing it.
+        /// Nothing can be sent: the source is preparing a file, or the target is flushing one.
         storing: bool,
     },
     /// Answer to [`Output::Copy`].
