@@ -219,7 +219,8 @@ pub(super) async fn destroy(
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
     let (vmid, unreferenced_disks, skip_lock) = (args.vmid, args.unreferenced, args.skiplock);
-    let message = api::DestroyRequest { vmid, unreferenced_disks, skip_lock, r#type: CONTAINER.into() };
+    let message =
+        api::DestroyRequest { vmid, unreferenced_disks, skip_lock, r#type: CONTAINER.into(), purge: false };
     config::remove(message, client, out).await
 }
 

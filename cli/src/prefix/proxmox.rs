@@ -17,6 +17,7 @@ pub(super) const SUBCOMMANDS: &[(&str, &str)] = &[
          shutdown snapshot start status stop suspend template terminal unlock vncproxy wait",
     ),
     ("qm cloudinit", "dump pending update"),
+    ("qm disk", "import move rescan resize unlink"),
     (
         "pct",
         "clone config console cpusets create delsnapshot destroy df enter exec fsck fstrim help list listsnapshot migrate \
@@ -48,11 +49,16 @@ pub(super) const OPTIONS: &[(&str, &str)] = &[
     ),
     ("qm delsnapshot", "force"),
     ("qm destroy", "destroy-unreferenced-disks purge skiplock"),
+    ("qm disk import", "format target-disk"),
+    ("qm disk move", "bwlimit delete digest format target-digest target-disk target-vmid"),
+    ("qm disk resize", "digest skiplock"),
+    ("qm importdisk", "format target-disk"),
     ("qm list", "full"),
     (
         "qm migrate",
         "bwlimit force migration_network migration_type online targetstorage with-conntrack-state with-local-disks",
     ),
+    ("qm move-disk", "bwlimit delete digest format target-digest target-disk target-vmid"),
     ("qm reset", "skiplock"),
     ("qm resize", "digest skiplock"),
     ("qm resume", "nocheck skiplock"),

@@ -1,81 +1,185 @@
-//! `qm clone`, `resize`: more of the same machine, larger disks.
+//! `qm clone` and `qm template`.
 
 use std::time::Duration;
 
 use quorate_daemon::client::deadline;
-use quorate_proto::guest::v1 as api;
+use quorate_formats::{paths, storage::StorageConfig, syntax::property::boolean};
+use quorate_proto::{
+    guest::v1::{self as api, CloneMode},
+    migration::v1::MigrateRequest,
+};
 use serde_json::json;
 use tonic::Request;
 
-use crate::{archive::follow, client::Client, error::Error, exit::Exit, output::Output};
+use super::migrate;
+use crate::{
+    archive::follow,
+    client::Client,
+    error::Error,
+    exit::Exit,
+    output::{Output, remark},
+};
 
-/// Time for a larger disk.
-const RESIZE: Duration = Duration::from_secs(60);
+/// The default deadline for renaming or deleting a VM's volumes.
+const VOLUMES: Duration = Duration::from_secs(60);
 
-/// Clone a VM on its node, even while it is running. Ctrl-C cancels the clone.
+/// Clone a VM, even while it is running. Ctrl-C cancels the clone.
 ///
-/// The clone gets a point-in-time copy of the disks, and new MAC addresses and IDs.
+/// The clone of a template is linked: it stores only its changes to the template's disks. Any other clone gets a point-in-time
+/// copy of the disks. Both get new MAC addresses and IDs.
 #[derive(Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  qm clone 9000 101 --name web1
+  qm clone 9000 --name web2 --target hp2
+  qm clone 100 102 --full --storage nas --format qcow2")]
 pub(crate) struct CloneArgs {
     /// VM ID
     vmid: u32,
-    /// ID of the clone, unique in the cluster
-    newid: u32,
+    /// ID of the clone, unique in the cluster [default: the next free one]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    newid: Option<u32>,
     /// Name of the clone [default: Copy-of-NAME]
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
-    /// Target storage for all disks [default: each disk's current storage]
+    /// Description of the clone [default: that of the VM]
+    #[arg(long, default_value = "", hide_default_value = true)]
+    description: String,
+    /// Copy the disks of a template, too; with 0, fail unless the clone can be linked
+    #[arg(long, value_name = "0|1", num_args = 0..=1, default_missing_value = "1", value_parser = parse_full)]
+    full: Option<CloneMode>,
+    /// Target storage for all disks; implies --full [default: each disk's current storage]
     #[arg(long, default_value = "", hide_default_value = true)]
     storage: String,
-    /// Accepted for compatibility; clones are always full clones
-    #[arg(long, num_args = 0..=1, default_missing_value = "1", value_parser = ["1"])]
-    full: Option<String>,
+    /// Format of the disks; implies --full [default: each disk's current format]
+    #[arg(long, value_parser = ["raw", "qcow2"])]
+    format: Option<String>,
+    /// Clone this snapshot instead of the current state; implies --full
+    #[arg(long, value_name = "SNAPSHOT", default_value = "", hide_default_value = true)]
+    snapname: String,
+    /// Migrate the clone to this node; disks on a local storage arrive as full copies
+    #[arg(long, value_name = "NODE")]
+    target: Option<String>,
     /// Read bandwidth limit in KiB/s; 0 means unlimited
     #[arg(long, value_name = "KIB", default_value_t = 0)]
     bwlimit: u64,
 }
 
-/// Grow a VM disk, even while the VM is running.
+/// Convert a stopped VM into a template.
+///
+/// A template never starts. Its disks become the read-only base images of its linked clones.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "\
-Examples:
-  qm resize 100 virtio0 +8G
-  qm resize 100 virtio0 40G")]
-pub(crate) struct ResizeArgs {
+pub(crate) struct TemplateArgs {
     /// VM ID
     vmid: u32,
-    /// Disk to resize, such as virtio0
-    disk: String,
-    /// New size, or the amount to add if prefixed with '+'
-    size: String,
-    /// Fail unless the configuration has this SHA-1 digest
-    #[arg(long, default_value = "", hide_default_value = true)]
-    digest: String,
-    /// Ignore the configuration lock
-    #[arg(long)]
-    skiplock: bool,
+}
+
+fn parse_full(text: &str) -> Result<CloneMode, &'static str> {
+    boolean(text)
+        .map(|is_full| if is_full { CloneMode::Full } else { CloneMode::Linked })
+        .ok_or("expected 0 or 1")
 }
 
 pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let CloneArgs { vmid, newid: new_vmid, name, storage, bwlimit, .. } = args;
-    let bytes_per_second = bwlimit.saturating_mul(1024);
-    let request = api::CloneGuestRequest { vmid, new_vmid, name, storage, bytes_per_second };
-    let answers =
+    let vmid = args.vmid;
+    let mut request = api::CloneGuestRequest {
+        vmid,
+        new_vmid: args.newid.unwrap_or(0),
+        name: args.name,
+        storage: args.storage,
+        bytes_per_second: args.bwlimit.saturating_mul(1024),
+        mode: args.full.unwrap_or(CloneMode::Auto).into(),
+        format: args.format.unwrap_or_default(),
+        snapshot: args.snapname,
+        description: args.description,
+    };
+    let migration = match args.target {
+        Some(target) => plan_migration(client, target, &mut request).await?,
+        None => None,
+    };
+    let has_new_options = request.mode() == CloneMode::Linked
+        || [&request.format, &request.snapshot, &request.description].iter().any(|field| !field.is_empty());
+    let responses =
         client.archives().clone_guest(Request::new(request)).await.map_err(client.failure())?.into_inner();
-    let read = |answer: api::CloneGuestResponse| (answer.event, Some(answer.vmid).filter(|vmid| *vmid != 0));
-    follow(client, vmid, answers, read, out).await?;
+    let read = |response: api::CloneGuestResponse| {
+        let end = (response.vmid != 0).then_some((response.vmid, response.mode()));
+        (response.event, end)
+    };
+    let (new_vmid, mode) = follow(client, vmid, responses, read, out).await?;
+    if has_new_options && mode == CloneMode::Unspecified {
+        remark(
+            "warning",
+            "the VM's node runs release 0.1.0, which has made a plain full clone of the current state",
+        );
+    }
+    if let Some(migration) = migration {
+        let client = client.with_new_deadline();
+        let migrated = migrate::carry_out(MigrateRequest { vmid: new_vmid, ..migration }, &client, out).await;
+        if !matches!(migrated, Ok(Exit::Success)) {
+            discard(&client, new_vmid).await;
+            return migrated;
+        }
+    }
     out.line(&json!({ "event": "cloned", "vmid": new_vmid }), || {
         format!("INFO: cloned VM {vmid} to VM {new_vmid}")
     })?;
     Ok(Exit::Success)
 }
 
-pub(super) async fn resize(args: ResizeArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let ResizeArgs { vmid, disk, size, digest, skiplock: skip_lock } = args;
-    let message = api::ResizeDiskRequest { vmid, disk, size, digest, skip_lock, ..Default::default() };
-    let request = deadline(message, client.timeout_or(RESIZE));
-    let bytes =
-        client.guests().resize_disk(request).await.map_err(client.failure())?.into_inner().virtual_bytes;
-    out.answer(&json!({ "virtual_bytes": bytes }), String::new)?;
+/// The migration that takes the clone to `target`; `None` if the VM is there. If the VM's node does not have the requested
+/// storage, the migration takes the disks to it.
+async fn plan_migration(
+    client: &Client,
+    target: String,
+    request: &mut api::CloneGuestRequest,
+) -> Result<Option<MigrateRequest>, Error> {
+    let query = client.request(api::GetConfigRequest { vmid: request.vmid, ..Default::default() });
+    let node = client.guests().get_config(query).await.map_err(client.failure())?.into_inner().node;
+    if node == target {
+        return Ok(None);
+    }
+    let bytes_per_second = Some(request.bytes_per_second).filter(|limit| *limit > 0);
+    let mut migration = MigrateRequest { target, bytes_per_second, ..MigrateRequest::default() };
+    let file = client
+        .store()
+        .get(paths::STORAGE_CFG)
+        .await
+        .map_err(|error| client.failure()(error.into_status()))?;
+    // guestd reports an invalid file.
+    let storages = file.and_then(|file| StorageConfig::parse(&file.content).ok()).unwrap_or_default();
+    if storages.get(&request.storage).is_some_and(|storage| !storage.is_for(&node)) {
+        // A migration leaves a volume on a shared storage where it is.
+        let staging = storages.all().iter().find(|storage| {
+            !storage.is_shared()
+                && storage.is_for(&node)
+                && storage.path().is_some()
+                && storage.content().contains(&"images")
+        });
+        if let Some(staging) = staging {
+            migration.target_storage = std::mem::replace(&mut request.storage, staging.name.clone());
+        }
+    }
+    Ok(Some(migration))
+}
+
+/// Destroys a clone that did not reach its target.
+async fn discard(client: &Client, vmid: u32) {
+    let request = deadline(api::DestroyRequest { vmid, ..Default::default() }, VOLUMES);
+    match client.guests().destroy(request).await {
+        Ok(_) => remark("note", &format!("the clone, VM {vmid}, was removed because its migration failed")),
+        Err(status) => {
+            remark("warning", &format!("the clone, VM {vmid}, was not removed: {}", status.message()))
+        }
+    }
+}
+
+pub(super) async fn template(
+    args: &TemplateArgs,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let request = deadline(api::ConvertToTemplateRequest { vmid: args.vmid }, client.timeout_or(VOLUMES));
+    client.guests().convert_to_template(request).await.map_err(client.failure())?;
+    out.answer(&json!({ "vmid": args.vmid }), String::new)?;
     Ok(Exit::Success)
 }

@@ -1,8 +1,9 @@
 //! `qm create`, `config`, `set`, `unlock`, `destroy`: configurations and disks.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
 
 use quorate_daemon::client::deadline;
+use quorate_formats::guest::import;
 use quorate_proto::guest::v1::{self as api, GuestType};
 use serde_json::json;
 
@@ -16,19 +17,24 @@ use crate::{
 
 /// Time for what makes or deletes disks.
 const DISKS: Duration = Duration::from_secs(60);
+/// Time for copying an image of any size.
+const IMPORT: Duration = Duration::from_secs(24 * 3600);
 const MACHINE: GuestType = GuestType::VirtualMachine;
 
 /// Create a VM and its disks.
 ///
 /// A disk specified as STORAGE:SIZE (in GiB) is allocated; append format=qcow2 to select that format.
+/// STORAGE:0,import-from=IMAGE creates the disk from an image file or a volume.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   qm create 100 --name web1 --memory 2048 --scsihw virtio-scsi-pci --scsi0 local:32,format=qcow2
-  qm create 101 --memory 512 --virtio0 local:0.25 --net0 virtio,bridge=vmbr0 --onboot 1 --start")]
+  qm create 101 --memory 512 --virtio0 local:0.25 --net0 virtio,bridge=vmbr0 --onboot 1 --start
+  qm create --name debian --scsi0 local:0,import-from=debian-13-genericcloud-amd64.qcow2")]
 pub(crate) struct CreateArgs {
-    /// VM ID: 100 to 999999999, unique in the cluster
-    vmid: u32,
+    /// VM ID: 100 to 999999999, unique in the cluster. If it is omitted, the VM gets the next free one
+    #[arg(allow_hyphen_values = true)]
+    vmid: String,
     /// Configuration options as --KEY VALUE; --start starts the guest after creating it
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     options: Vec<String>,
@@ -78,6 +84,9 @@ pub(crate) struct DestroyArgs {
     /// Also delete disks with this ID that the configuration does not reference
     #[arg(long = "destroy-unreferenced-disks")]
     unreferenced: bool,
+    /// Also remove the VM from HA, and from backup and replication jobs
+    #[arg(long)]
+    purge: bool,
     /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
@@ -89,7 +98,21 @@ pub(crate) fn warn(warnings: &[String]) {
 }
 
 pub(super) async fn create(args: &CreateArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    make(MACHINE, args.vmid, &args.options, String::new(), DISKS, client, out).await
+    let mut options = args.options.clone();
+    let vmid = if args.vmid.starts_with('-') {
+        options.insert(0, args.vmid.clone());
+        0
+    } else {
+        args.vmid.parse::<NonZeroU32>().map(NonZeroU32::get).map_err(|_| {
+            Error::Parameters(vec![format!("invalid VM ID '{}': expected 100 to 999999999", args.vmid)])
+        })?
+    };
+    make(MACHINE, vmid, &options, String::new(), disk_timeout(&options), client, out).await
+}
+
+/// The default deadline of a create or set with these options.
+fn disk_timeout(options: &[String]) -> Duration {
+    if options.iter().any(|word| word.contains(import::OPTION)) { IMPORT } else { DISKS }
 }
 
 /// Makes a guest of either type; a container is filled from a template.
@@ -112,8 +135,10 @@ pub(crate) async fn make(
     let request = deadline(message, client.timeout_or(patience));
     let answer = client.guests().create(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);
-    let guest = GuestSummary::from(answer.status.ok_or(Error::Incomplete("the status request"))?);
-    out.answer(&guest, String::new)?;
+    let status = answer.status.ok_or(Error::Incomplete("the status request"))?;
+    // Only the number, for `vmid=$(qm create ...)`.
+    let assigned = if vmid == 0 { format!("{}\n", status.vmid) } else { String::new() };
+    out.answer(&GuestSummary::from(status), || assigned)?;
     Ok(Exit::Success)
 }
 
@@ -165,7 +190,7 @@ pub(crate) async fn change(
     let entries::Entries { set, delete, digest, skip_lock, .. } = read;
     let message =
         api::SetConfigRequest { vmid, entries: set, delete, digest, skip_lock, r#type: kind.into() };
-    let request = deadline(message, client.timeout_or(DISKS));
+    let request = deadline(message, client.timeout_or(disk_timeout(options)));
     let answer = client.guests().set_config(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);
     if !answer.pending.is_empty() {
@@ -205,6 +230,7 @@ pub(super) async fn destroy(
         vmid: args.vmid,
         unreferenced_disks: args.unreferenced,
         skip_lock: args.skiplock,
+        purge: args.purge,
         r#type: MACHINE.into(),
     };
     remove(message, client, out).await

@@ -1,7 +1,12 @@
 //! `--KEY VALUE`: the keys of a configuration, and the few options that stand among them.
 
+use quorate_formats::{
+    guest::{import, references},
+    syntax::property::{self, Part},
+};
 use quorate_proto::guest::v1::ConfigEntry;
 
+use super::disk::absolute_source;
 use crate::error::Error;
 
 /// What stood behind a machine's number.
@@ -65,6 +70,13 @@ fn put(entries: &mut Entries, key: &str, value: String) {
         }
         "cdrom" => put(entries, "ide2", format!("{value},media=cdrom")),
         "digest" => entries.digest = value,
+        _ if references::is_disk_key(key) => {
+            let source =
+                |part: Part<'_>| (part.key == Some(import::OPTION)).then(|| absolute_source(part.value));
+            entries
+                .set
+                .push(ConfigEntry { key: key.to_owned(), value: property::replace_values(&value, source) });
+        }
         _ => entries.set.push(ConfigEntry { key: key.to_owned(), value }),
     }
 }

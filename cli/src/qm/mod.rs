@@ -5,6 +5,7 @@
 mod clone;
 mod cloudinit;
 pub(crate) mod config;
+mod disk;
 pub(crate) mod entries;
 mod follow;
 mod guest;
@@ -86,7 +87,15 @@ pub(crate) enum Command {
     Agent(guest::CmdArgs),
     Terminal(terminal::TerminalArgs),
     Clone(clone::CloneArgs),
-    Resize(clone::ResizeArgs),
+    Template(clone::TemplateArgs),
+    Disk(disk::DiskArgs),
+    /// Import a disk image; the same as `qm disk import`.
+    Importdisk(disk::ImportArgs),
+    /// Move a disk; the same as `qm disk move`.
+    #[command(alias = "move_disk")]
+    MoveDisk(disk::MoveArgs),
+    /// Grow a disk; the same as `qm disk resize`.
+    Resize(disk::ResizeArgs),
     Snapshot(snapshot::SnapshotArgs),
     #[command(name = "listsnapshot")]
     ListSnapshots(snapshot::ListArgs),

@@ -3,7 +3,8 @@
 use quorate_proto::guest::v1::GuestType;
 
 use super::{
-    Cli, Command, clone, cloudinit, config, guest, list, migrate, pending, power, showcmd, snapshot, terminal,
+    Cli, Command, clone, cloudinit, config, disk, guest, list, migrate, pending, power, showcmd, snapshot,
+    terminal,
 };
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
 
@@ -50,7 +51,11 @@ impl Program for Cli {
             Command::Monitor(args) => power::monitor(&args, client, out).await,
             Command::Terminal(args) => terminal::terminal(&args, client, out).await,
             Command::Clone(args) => clone::clone(args, client, out).await,
-            Command::Resize(args) => clone::resize(args, client, out).await,
+            Command::Template(args) => clone::template(&args, client, out).await,
+            Command::Disk(args) => disk::disk(args, client, out).await,
+            Command::Importdisk(args) => disk::import(args, client, out).await,
+            Command::MoveDisk(args) => disk::move_disk(args, client, out).await,
+            Command::Resize(args) => disk::resize(args, client, out).await,
             Command::Snapshot(args) => snapshot::create(args, client, out).await,
             Command::ListSnapshots(args) => {
                 snapshot::list(GuestType::VirtualMachine, &args, client, out).await

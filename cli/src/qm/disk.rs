@@ -1,0 +1,184 @@
+//! `qm disk import`, `move` and `resize`.
+
+use std::{
+    path::{self, Path, PathBuf},
+    time::Duration,
+};
+
+use quorate_daemon::client::deadline;
+use quorate_formats::guest::volume::{is_storage_name, storage_of};
+use quorate_proto::guest::v1 as api;
+use serde_json::json;
+use tonic::Request;
+
+use crate::{archive::follow, client::Client, error::Error, exit::Exit, output::Output};
+
+/// The default deadline of a resize.
+const RESIZE: Duration = Duration::from_secs(60);
+
+/// Import, move or grow the disks of a VM.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DiskArgs {
+    #[command(subcommand)]
+    command: DiskCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum DiskCommand {
+    Import(ImportArgs),
+    Move(MoveArgs),
+    Resize(ResizeArgs),
+}
+
+/// Copy a disk image into a new volume of a VM. Ctrl-C cancels the import.
+///
+/// The image is a raw, qcow2, vmdk, VDI, VHD or VHDX file that refers to no other file, a block device, or a volume.
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  qm disk import 100 debian-13-genericcloud-amd64.qcow2 local
+  qm disk import 100 local:import/web.vmdk local --format qcow2 --target-disk scsi1")]
+pub(crate) struct ImportArgs {
+    /// VM ID
+    vmid: u32,
+    /// Path on the VM's node, STORAGE:import/NAME, or a volume ID
+    source: String,
+    /// Storage for the new volume
+    storage: String,
+    /// Format of the new volume [default: raw]
+    #[arg(long, value_parser = ["raw", "qcow2"])]
+    format: Option<String>,
+    /// Attach the volume under this free key, such as scsi1 [default: add it as an unused disk]
+    #[arg(long, value_name = "DISK")]
+    target_disk: Option<String>,
+}
+
+/// Move a disk to another storage or format, even while the VM is running. Ctrl-C cancels the move.
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  qm disk move 100 scsi0 nas --delete
+  qm disk move 100 scsi0 local --format qcow2")]
+pub(crate) struct MoveArgs {
+    /// VM ID
+    vmid: u32,
+    /// Disk to move, such as scsi0
+    disk: String,
+    /// Target storage
+    storage: String,
+    /// Format of the new volume [default: the current format]
+    #[arg(long, value_parser = ["raw", "qcow2"])]
+    format: Option<String>,
+    /// Delete the old volume instead of keeping it as an unused disk
+    #[arg(long)]
+    delete: bool,
+    /// Fail unless the configuration has this SHA-1 digest
+    #[arg(long, default_value = "", hide_default_value = true)]
+    digest: String,
+    /// Bandwidth limit in KiB/s; 0 means unlimited
+    #[arg(long, value_name = "KIB", default_value_t = 0)]
+    bwlimit: u64,
+}
+
+/// Grow a VM disk, even while the VM is running.
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  qm disk resize 100 virtio0 +8G
+  qm disk resize 100 virtio0 40G")]
+pub(crate) struct ResizeArgs {
+    /// VM ID
+    vmid: u32,
+    /// Disk to resize, such as virtio0
+    disk: String,
+    /// New size, or the amount to add if prefixed with '+'
+    size: String,
+    /// Fail unless the configuration has this SHA-1 digest
+    #[arg(long, default_value = "", hide_default_value = true)]
+    digest: String,
+    /// Ignore the configuration lock
+    #[arg(long)]
+    skiplock: bool,
+}
+
+/// The source of an import as guestd needs it. The shell does not expand `~` after `import-from=`.
+pub(super) fn absolute_source(source: &str) -> String {
+    if storage_of(source).is_some_and(is_storage_name) && !Path::new(source).exists() {
+        return source.to_owned();
+    }
+    let in_home = source.strip_prefix("~/").zip(std::env::home_dir()).map(|(rest, home)| home.join(rest));
+    let file = in_home.unwrap_or_else(|| PathBuf::from(source));
+    path::absolute(&file).unwrap_or(file).display().to_string()
+}
+
+pub(super) async fn disk(args: DiskArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    match args.command {
+        DiskCommand::Import(args) => import(args, client, out).await,
+        DiskCommand::Move(args) => move_disk(args, client, out).await,
+        DiskCommand::Resize(args) => resize(args, client, out).await,
+    }
+}
+
+pub(super) async fn import(args: ImportArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let request = Request::new(api::ImportDiskRequest {
+        vmid: args.vmid,
+        source: absolute_source(&args.source),
+        storage: args.storage,
+        format: args.format.unwrap_or_default(),
+        target_disk: args.target_disk.unwrap_or_default(),
+    });
+    let responses = client.archives().import_disk(request).await.map_err(client.failure())?.into_inner();
+    let read = |api::ImportDiskResponse { event, volume_id, key }| {
+        (event, (!volume_id.is_empty()).then_some((key, volume_id)))
+    };
+    let (key, volume) = follow(client, args.vmid, responses, read, out).await?;
+    out.line(&json!({ "event": "imported", "key": key, "volume_id": volume }), || {
+        format!("{key}: successfully imported disk '{volume}'")
+    })?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn move_disk(args: MoveArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let MoveArgs { vmid, disk: key, storage, format, delete, digest, bwlimit } = args;
+    let request = Request::new(api::MoveDiskRequest {
+        vmid,
+        disk: key.clone(),
+        storage,
+        format: format.unwrap_or_default(),
+        delete,
+        digest,
+        bytes_per_second: bwlimit.saturating_mul(1024),
+    });
+    let responses = client.archives().move_disk(request).await.map_err(client.failure())?.into_inner();
+    let read =
+        |api::MoveDiskResponse { event, volume_id }| (event, Some(volume_id).filter(|id| !id.is_empty()));
+    let volume = follow(client, vmid, responses, read, out).await?;
+    out.line(&json!({ "event": "moved", "key": key, "volume_id": volume }), || {
+        format!("INFO: moved {key} to {volume}")
+    })?;
+    Ok(Exit::Success)
+}
+
+pub(super) async fn resize(args: ResizeArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
+    let ResizeArgs { vmid, disk, size, digest, skiplock: skip_lock } = args;
+    let message = api::ResizeDiskRequest { vmid, disk, size, digest, skip_lock, ..Default::default() };
+    let request = deadline(message, client.timeout_or(RESIZE));
+    let bytes =
+        client.guests().resize_disk(request).await.map_err(client.failure())?.into_inner().virtual_bytes;
+    out.answer(&json!({ "virtual_bytes": bytes }), String::new)?;
+    Ok(Exit::Success)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_relative_paths_are_completed() {
+        for source in ["/a/b.img", "local:import/a.qcow2", "local:100/a.raw"] {
+            assert_eq!(absolute_source(source), source);
+        }
+        assert_eq!(Path::new(&absolute_source("./a.img")), std::env::current_dir().unwrap().join("a.img"));
+        assert_eq!(Path::new(&absolute_source("~/a.img")), std::env::home_dir().unwrap().join("a.img"));
+    }
+}
