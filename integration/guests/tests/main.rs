@@ -22,6 +22,7 @@ mod migration;
 mod moves;
 mod networks;
 mod ownership;
+mod provisioning;
 mod refused_moves;
 mod sessions;
 mod settings;

@@ -158,8 +158,11 @@ async fn a_template_never_changes_and_outlives_its_linked_clones() {
     ] {
         assert!(why.contains("is the base image of guest 101 (virtio0)"), "{why}");
     }
+    done(node, &["set", "101", "--delete", "unused0"]).await;
+    done(node, &["snapshot", "101", "s"]).await;
     let why = refused(node, &["migrate", "101", "hp2"], "PREFLIGHT_FAILED").await;
-    assert!(why.contains("needs its backing file"), "{why}");
+    assert!(why.contains("is a linked clone"), "{why}");
+    done(node, &["delsnapshot", "101", "s"]).await;
 
     // The same image with a backing file outside the storage does not start.
     let outside = node.root().as_path().join("outside.qcow2");
