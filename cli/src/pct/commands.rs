@@ -75,6 +75,13 @@ pub(crate) struct SetArgs {
     options: Vec<String>,
 }
 
+/// Turn a stopped container into a template, which can be cloned but not started.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TemplateArgs {
+    /// Container ID
+    vmid: u32,
+}
+
 /// Remove the lock of a container.
 ///
 /// Use this for a lock left behind by an interrupted task. Make sure that no task is still using the container.
@@ -92,6 +99,9 @@ pub(crate) struct DestroyArgs {
     /// Also delete volumes with this ID that the configuration does not reference
     #[arg(long = "destroy-unreferenced-disks")]
     unreferenced: bool,
+    /// Also remove the container from HA, and from backup and replication jobs
+    #[arg(long)]
+    purge: bool,
     /// Ignore the configuration lock
     #[arg(long)]
     skiplock: bool,
@@ -209,6 +219,14 @@ pub(super) async fn set(args: &SetArgs, client: &Client, out: &mut Output<'_>) -
     config::change(CONTAINER, args.vmid, &args.options, client, out).await
 }
 
+pub(super) async fn template(
+    args: &TemplateArgs,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    config::change(CONTAINER, args.vmid, &["--template=1".to_owned()], client, out).await
+}
+
 pub(super) async fn unlock(args: &UnlockArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     config::remove_lock(CONTAINER, args.vmid, client, out).await
 }
@@ -219,8 +237,13 @@ pub(super) async fn destroy(
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
     let (vmid, unreferenced_disks, skip_lock) = (args.vmid, args.unreferenced, args.skiplock);
-    let message =
-        api::DestroyRequest { vmid, unreferenced_disks, skip_lock, r#type: CONTAINER.into(), purge: false };
+    let message = api::DestroyRequest {
+        vmid,
+        unreferenced_disks,
+        skip_lock,
+        r#type: CONTAINER.into(),
+        purge: args.purge,
+    };
     config::remove(message, client, out).await
 }
 

@@ -59,6 +59,7 @@ pub(crate) enum Command {
     Config(commands::ConfigArgs),
     Pending(commands::PendingArgs),
     Set(commands::SetArgs),
+    Template(commands::TemplateArgs),
     Unlock(commands::UnlockArgs),
     Destroy(commands::DestroyArgs),
     Start(commands::StartArgs),

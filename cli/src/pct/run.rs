@@ -42,6 +42,7 @@ impl Program for Cli {
             Command::Pending(args) => pending::show(CONTAINER, args.vmid, client, out).await,
             Command::Config(args) => commands::config(&args, client, out).await,
             Command::Set(args) => commands::set(&args, client, out).await,
+            Command::Template(args) => commands::template(&args, client, out).await,
             Command::Unlock(args) => commands::unlock(&args, client, out).await,
             Command::Destroy(args) => commands::destroy(&args, client, out).await,
             Command::Start(args) => commands::start(args, client, out).await,
