@@ -11,8 +11,10 @@ use crate::{
     },
     guest::{
         VmConfig, cloud_init,
+        container::{Interface, Mount},
         drive::Slot,
-        keys, network,
+        keys::{self, KeyError},
+        network,
         references::{self, Reference, Target},
         settings,
         state_disk::{EFI, TPM},
@@ -281,17 +283,24 @@ fn default_option<'a>(config: &'a VmConfig, key: &str, option: &str) -> Option<&
         .map(|part| part.value)
 }
 
-/// The devices and CPU counts of a VM that a start could not parse, other than the keys that are rejected already.
+/// The devices and CPU counts that a start could not parse, other than the keys that are rejected already.
 fn invalid_values(kind: GuestKind, config: &VmConfig, known: &[Finding]) -> Vec<Finding> {
     let is_parsed = |key: &str| {
         Slot::of(key).is_some()
             || network::number_of(key).is_some()
             || matches!(key, EFI | TPM | "cores" | "sockets")
     };
-    let is_known = |key: &str| known.iter().any(|one| one.is_rejected() && one.key == key);
-    let values = config.values().filter(|(key, _)| kind == GuestKind::Vm && is_parsed(key) && !is_known(key));
-    let errors = values.filter_map(|(key, value)| keys::check_value(key, value).err());
-    errors.map(|error| rejected(&error.key, error.reason)).collect()
+    let errors: Vec<KeyError> = match kind {
+        GuestKind::Vm => {
+            let values = config.values().filter(|(key, _)| is_parsed(key));
+            values.filter_map(|(key, value)| keys::check_value(key, value).err()).collect()
+        }
+        GuestKind::Container => {
+            Mount::all(config).err().into_iter().chain(Interface::all(config).err()).collect()
+        }
+    };
+    let is_new = |error: &KeyError| !known.iter().any(|one| one.is_rejected() && one.key == error.key);
+    errors.into_iter().filter(is_new).map(|error| rejected(&error.key, error.reason)).collect()
 }
 
 /// The programs and devices that a VM's settings need of its node.

@@ -34,7 +34,7 @@ unused0: local-lvm:vm-100-disk-0
 /// Path below `nodes/`, configuration, and the keys that block the guest with a word of each reason.
 type Case = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-const GUESTS: [Case; 16] = [
+const GUESTS: [Case; 17] = [
     ("pve1/qemu-server/100", WINDOWS, &[]),
     (
         "pve1/qemu-server/101",
@@ -85,6 +85,11 @@ const GUESTS: [Case; 16] = [
         &[],
     ),
     ("pve2/lxc/201", "rootfs: tank:subvol-201-disk-0,size=8G\n", &[("rootfs", "zfspool")]),
+    (
+        "pve2/lxc/202",
+        "mp0: /srv,mp=/a\nmp1: /mnt,mp=/a\nrootfs: local:202/a.raw\n",
+        &[("mp1", "already mounted")],
+    ),
     ("pve1/qemu-server/9000", "name: a\u{1b}b\nscsi0: local:9000/base-9000-disk-0.raw\ntemplate: 1\n", &[]),
     ("pve1/qemu-server/10000", "scsi0: local:9000/base-9000-disk-0.raw/10000/vm-10000-disk-0.qcow2\n", &[]),
 ];
@@ -154,7 +159,7 @@ fn a_directory_and_a_database_give_the_same_report() {
     ] {
         assert!(report.contains(part), "{part}\n{report}");
     }
-    assert!(report.ends_with("\n5 of 16 guests will run here\n"), "{report}");
+    assert!(report.ends_with("\n5 of 17 guests will run here\n"), "{report}");
     assert!(!report.contains("hunter2") && !report.contains('\u{1b}'), "{report}");
 }
 
