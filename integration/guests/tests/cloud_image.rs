@@ -101,7 +101,7 @@ async fn a_cloud_image_is_cloned_configured_and_live_migrated_with_an_open_conne
         qm_line(first, command).await;
     }
     assert!(setting(first, "100", "scsi0").await.starts_with("shared:9000/base-9000-"));
-    assert_eq!(setting(first, "100", "ide2").await, "local:100/vm-100-cloudinit.qcow2,media=cdrom");
+    assert_eq!(setting(first, "100", "scsi1").await, "local:100/vm-100-cloudinit.qcow2,media=cdrom");
     let log = "-set chardev.serial0.logfile=serial.log";
     done(first, &["set", "100", "--memory", "320", "--kvm", "0", "--cipassword", "a: 'b'", "--args", log])
         .await;

@@ -75,7 +75,7 @@ async fn debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
     // The VM has no NIC, and so no route out of this machine.
     let create = "create 100 --name web1 --memory 256 --kvm 0 --agent 1 --ostype l26 --scsihw virtio-scsi-pci \
         --virtio0 shared:100/vm-100-disk-0.qcow2,backup=0 --virtio1 local:0.03,iothread=1,serial=data \
-        --scsi0 shared:cloudinit --citype configdrive2 --cicustom user=shared:snippets/user.yaml \
+        --ide2 shared:cloudinit --citype configdrive2 --cicustom user=shared:snippets/user.yaml \
         --boot order=virtio0 --balloon 240 --shares 0 --args";
     done(first, &create.split_whitespace().chain([linux::ARGS]).collect::<Vec<_>>()).await;
     let started = Instant::now();

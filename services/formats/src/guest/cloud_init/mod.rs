@@ -219,5 +219,12 @@ pub(super) fn without_effect(config: &VmConfig) -> Vec<Finding> {
         }
         _ => None,
     });
-    found.collect()
+    // OVMF leaves the channels of the i440FX's IDE controller disabled, so Linux's ata_piix skips them.
+    let is_q35 = config.get("machine").is_some_and(|machine| machine.contains("q35"));
+    let hides_ide = config.get("bios") == Some("ovmf") && !is_q35 && !is_windows(config);
+    let hidden = lines(config).filter(|(slot, _)| hides_ide && slot.bus == Bus::Ide).map(|(slot, _)| {
+        let reason = "Linux does not see an IDE drive under 'bios: ovmf' on i440fx; use scsiN for cloud-init";
+        warn(&slot.to_string(), reason.to_owned())
+    });
+    found.chain(hidden).collect()
 }

@@ -93,6 +93,7 @@ fn keys_without_a_drive_or_a_nic_draw_a_warning() {
         settings::of_next_start(GuestKind::Vm, &parse(text)).into_iter().map(|one| one.key).collect()
     };
     assert_eq!(warned("ciuser: a\nipconfig0: ip=dhcp\n"), ["ciuser"]);
+    assert_eq!(warned(&format!("{DRIVE}bios: ovmf\nefidisk0: local:100/e.raw\n")), ["ide2"]);
     assert_eq!(
         warned(&format!("{DRIVE}ipconfig0: ip=dhcp\nipconfig1: ip=dhcp\nnet0: virtio\n")),
         ["ipconfig1"]
