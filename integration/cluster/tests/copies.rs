@@ -78,6 +78,23 @@ async fn a_local_file_drops_offline_nodes_only_where_delnode_has_no_quorum() {
     write_local(first, &without(&["hp2", "hp3"]));
     cluster_log_says(first, &["(config_version 20) has replaced the cluster's; it omits hp2, hp3"]).await;
     cli::put(first, "after", "writable again").await;
+    let overridden = "(config_version 20) has overridden the quorum without a majority; missing: hp2, hp3";
+    cluster_log_says(first, &[overridden]).await;
+    wait::until("the audit entry", async || {
+        let audit = cli::pvecm(first, &["cfg", "get", "priv/quorate/overrides.log"]).await.out;
+        if audit.contains(overridden) { Ok(()) } else { Err(audit) }
+    })
+    .await;
+    let doctor = cli::pvecm(first, &["doctor"]).await.out;
+    assert!(doctor.contains(overridden) && !doctor.contains("is split"), "{doctor}");
+
+    // The dropped nodes are a majority under their own file.
+    tokio::try_join!(second.start(), third.start()).expect("they start");
+    wait::until("doctor to report the split", async || {
+        let doctor = cli::pvecm(first, &["doctor"]).await.out;
+        if doctor.contains("accepts writes, with hp2, hp3") { Ok(()) } else { Err(doctor) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -125,6 +125,10 @@ impl Clusterd {
             let node = node.clone();
             async move { lifecycle::override_end::log_until_shutdown(&node).await }
         });
+        tasks.spawn("file-override", {
+            let node = node.clone();
+            async move { lifecycle::file_override::log_until_shutdown(&node).await }
+        });
         tasks.spawn("operations", async move {
             node.shutdown.cancelled().await;
             node.tasks.close();

@@ -6,6 +6,7 @@
 //! | `collect` | querying all nodes, and measuring their clocks |
 //! | `evaluate` | findings from the facts, without I/O |
 //! | `logins` | users who are denied login |
+//! | `overrides` | a local corosync.conf that has overridden the quorum |
 //! | `policies` | firewall and HA configuration that is not in effect |
 //! | `renames` | unfinished renames |
 //! | `rollbacks` | the last rollback of corosync.conf |
@@ -15,6 +16,7 @@ mod collect;
 mod evaluate;
 pub(crate) mod facts;
 mod logins;
+mod overrides;
 mod policies;
 mod renames;
 mod rollbacks;
@@ -75,10 +77,11 @@ impl DiagnosticsService for Service {
     ) -> Result<Response<ExamineClusterResponse>, Status> {
         let proposed = &request.get_ref().corosync_conf;
         check_proposal(&Caller::of(&request), proposed)?;
-        let (mut reports, of_ha, mut settings) = tokio::join!(
+        let (mut reports, of_ha, mut settings, (split, overridden)) = tokio::join!(
             collect::all(&self.node, proposed),
             policies::of_ha(self.node.daemons.channel("had")),
-            settings::examine(&self.node.store, proposed)
+            settings::examine(&self.node.store, proposed),
+            overrides::examine(&self.node)
         );
         reports.sort_by(|a, b| a.name.cmp(&b.name));
         let mut findings = evaluate::evaluate(&reports, SystemTime::now());
@@ -89,6 +92,8 @@ impl DiagnosticsService for Service {
         let (unsupported, mut warnings) = settings.finish();
         warnings.extend(not_checked);
         findings.extend(unsupported);
+        findings.extend(split);
+        warnings.extend(overridden);
         findings.extend(renames::findings(&self.node.store).await);
         let nodes: Vec<_> =
             reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();

@@ -125,7 +125,7 @@ fn note(node: &LocalNode, caller: &str, votes: u32, missing: &[String], after: &
 }
 
 /// Appends to the audit file once the store is writable. Returns `false` on a timeout.
-async fn audit(node: &LocalNode, note: &str) -> bool {
+pub(super) async fn audit(node: &LocalNode, note: &str) -> bool {
     let written = async {
         loop {
             let writable = node.daemons.store_status().await.is_ok_and(|store| store.reason.is_empty());

@@ -10,6 +10,7 @@
 //! | `remove`, `rekey`, `removed` | removing another node, and rotating the ring key afterwards |
 //! | `separate`, `membership_check` | leaving a cluster; detecting this node's own removal |
 //! | `expected_votes`, `override_end` | overriding the expected votes; logging the end of that |
+//! | `file_override` | reporting a local corosync.conf that overrides the quorum |
 //! | `maintenance` | certificate renewal and other periodic work |
 //! | `overview`, `host_load` | `GetCluster` and `GetNode` |
 //! | `address`, `clock`, `disk_space`, `guests`, `link_probe` | preconditions |
@@ -26,6 +27,7 @@ mod clock;
 pub mod create;
 mod disk_space;
 pub mod expected_votes;
+pub mod file_override;
 mod guests;
 pub(crate) mod host_load;
 pub mod join;

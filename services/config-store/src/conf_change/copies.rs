@@ -16,6 +16,8 @@ use crate::{
 
 /// The writer of a local file, in the history of the store's copy.
 const CALLER: &str = "configd:local-file";
+/// The same if the file overrides the quorum. clusterd recognizes an override by it.
+const OVERRIDING_CALLER: &str = "configd:override";
 
 impl Task {
     /// Reads the local file, which an operator may have edited. Returns whether it is unchanged since the previous call: a
@@ -143,8 +145,12 @@ impl Task {
 
     async fn publish(&mut self, local: &ConfFile, stored: &StoredConf) {
         let Some(LocalCopy::Valid(copy)) = self.local_copy() else { return };
-        let dropped = stored.file.to_copy().beyond(&copy).map(|node| node.name.clone()).collect();
-        match self.write(local, stored.version, CALLER).await {
+        let before = stored.file.to_copy();
+        let dropped = before.beyond(&copy).map(|node| node.name.clone()).collect();
+        let has_other_rule = local.conf.quorum != stored.file.conf.quorum;
+        let is_override = copy.overrides(&before, self.change.members(), has_other_rule);
+        let caller = if is_override { OVERRIDING_CALLER } else { CALLER };
+        match self.write(local, stored.version, caller).await {
             Ok(()) => {
                 tracing::info!(
                     config_version = local.id.version,

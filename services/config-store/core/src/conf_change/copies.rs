@@ -120,6 +120,15 @@ impl ConfCopy {
         self.nodes.iter().filter(|node| !other.lists(node))
     }
 
+    /// Whether this file overrides the quorum of `stored`, as `pvecm expected` does: the nodes `online` are no majority
+    /// there, and it omits nodes, changes votes or `has_other_rule`, that is, another quorum section.
+    #[must_use]
+    pub fn overrides(&self, stored: &Self, online: &BTreeSet<NodeId>, has_other_rule: bool) -> bool {
+        let stays =
+            |old: &ListedNode| self.nodes.iter().any(|new| new.is_same_node(old) && new.votes == old.votes);
+        !stored.is_majority(online) && (has_other_rule || !stored.nodes.iter().all(stays))
+    }
+
     fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let votes = |node: &ListedNode| u64::from(node.votes);
         let present: u64 = self.nodes.iter().filter(|node| nodes.contains(&node.id)).map(votes).sum();
@@ -238,6 +247,19 @@ mod tests {
         );
         let overruled = Winner::Overruled(Objection::OmitsOnlineNode("b".to_owned()));
         assert_eq!(on("a", copy(6, &[A, C]), &[A, B, C]), overruled);
+    }
+
+    #[test]
+    fn a_minority_that_changes_members_votes_or_the_rule_overrides_the_quorum() {
+        let (stored, alone, majority) = (copy(5, &[A, B, C]), [id(1)].into(), [id(1), id(2)].into());
+        let mut heavier = copy(6, &[A, B, C]);
+        heavier.nodes[0].votes = 3;
+        let moved = copy(6, &[A, B, (3, "c", "10.9.0.3")]);
+        for (local, has_other_rule) in [(copy(6, &[A]), false), (heavier, false), (moved.clone(), true)] {
+            assert!(local.overrides(&stored, &alone, has_other_rule), "{local:?}");
+            assert!(!local.overrides(&stored, &majority, has_other_rule), "{local:?}");
+        }
+        assert!(!moved.overrides(&stored, &alone, false));
     }
 
     #[test]
