@@ -105,6 +105,7 @@ pub(crate) async fn keep_in_force(
         journal,
         last_quorate: now,
         retry: now,
+        next_prepare: now,
     };
     task.resume_trial();
     task.run(contents, words).await;
@@ -143,6 +144,8 @@ struct Task {
     last_quorate: Instant,
     /// The earliest time for the next attempt to make the copies equal.
     retry: Instant,
+    /// The earliest time for the next attempt to store a file that this node has refused.
+    next_prepare: Instant,
 }
 
 impl Task {
@@ -173,6 +176,7 @@ impl Task {
                 () = until(self.change.next_deadline()) => self.feed(ConfInput::Timer),
                 _ = look.tick() => {
                     self.put_back().await;
+                    self.prepare_again().await;
                     if self.read_local_file().await {
                         self.reconcile().await;
                     }
@@ -277,8 +281,26 @@ impl Task {
         let result = self.store(&file).await;
         if let Err(error) = &result {
             self.not_used(error);
+            self.next_prepare = Instant::now() + RETRY;
         }
         self.feed(ConfInput::Prepared { conf, result: result.map_err(|error| chain(&error)) });
+    }
+
+    /// Retries a refused file that nobody takes back, such as the result of a rollback: the cause may be fixed by now.
+    async fn prepare_again(&mut self) {
+        let is_taken_back = self.change.rejection().is_some() && self.file_to_restore().is_some();
+        if is_taken_back || Instant::now() < self.next_prepare {
+            return;
+        }
+        let refused = self.change.refused_here();
+        let Some(file) = self.offered.as_ref().filter(|file| Some(file.id) == refused).cloned() else {
+            return;
+        };
+        if self.store(&file).await.is_ok() {
+            self.unusable = None;
+            self.feed(ConfInput::Prepared { conf: file.id, result: Ok(()) });
+        }
+        self.next_prepare = Instant::now() + RETRY;
     }
 
     async fn store(&self, file: &ConfFile) -> Result<(), Unusable> {
@@ -301,6 +323,8 @@ impl Task {
     async fn activate(&mut self, conf: ConfId) {
         let Some(file) = self.offered.clone().filter(|file| file.id == conf) else { return };
         self.before.clone_from(&self.running);
+        // A crash came before the rollback, and now all members accept the file.
+        self.rollback.take_if(|rollback| rollback.config_version == conf.version && conf.version > 0);
         self.save_journal();
         match self.put_in_force(&file, "the cluster's file changed before the edit took effect") {
             Ok(()) => self.parts.readers.reload(&self.parts.shutdown).await,

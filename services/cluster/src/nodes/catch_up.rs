@@ -66,10 +66,13 @@ async fn fetch(node: &LocalNode) -> Result<()> {
     Ok(())
 }
 
-/// The file in a member's config store. Its local file might be an unfinished edit.
+/// The file in a member's config store, unless it is being rolled back there. Its local file might be an unfinished edit.
 async fn stored_at(node: &LocalNode, member: &Node) -> Option<(String, ClusterConf)> {
-    let text = ConfigStore::new(node.connect(member).await.ok()?).get(COROSYNC_CONF).await.ok()??.text();
-    ClusterConf::parse(&text).ok().map(|conf| (text, conf))
+    let store = ConfigStore::new(node.connect(member).await.ok()?);
+    let text = store.get(COROSYNC_CONF).await.ok()??.text();
+    let conf = ClusterConf::parse(&text).ok()?;
+    let rollback = store.status().await.ok()?.conf_state.and_then(|state| state.rollback);
+    rollback.is_none_or(|it| it.config_version != conf.totem.config_version).then_some((text, conf))
 }
 
 /// Whether `theirs` is newer, has the node `name` under the same ID, and changes how the nodes reach each other.

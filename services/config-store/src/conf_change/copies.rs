@@ -96,9 +96,14 @@ impl Task {
         // The replica offers its copy only once that is known to be the cluster's.
         let is_offered = self.offered.as_ref().is_some_and(|offered| offered.id == stored.file.id);
         let is_idle = self.change.waits_for().is_none();
+        // A crash can leave a file in the store that a member has refused. Once active here, it could not be taken back.
+        let was_refused =
+            self.rollback.as_ref().is_some_and(|it| it.config_version == stored.file.id.version);
         // The node missed the activation, and the others may no longer be reachable with its old file.
-        let is_stranded =
-            !is_quorate && self.last_quorate.elapsed() >= BOUND && stored.gives_votes_to(&self.parts.name);
+        let is_stranded = !is_quorate
+            && !was_refused
+            && self.last_quorate.elapsed() >= BOUND
+            && stored.gives_votes_to(&self.parts.name);
         let is_rolling_back =
             |file: &ConfFile| self.back.as_ref().is_some_and(|back| back.file.id == file.id);
         let done = match (winner, local) {

@@ -225,6 +225,13 @@ impl ConfChange {
         Some((offer.conf, self.refusal(offer)?))
     }
 
+    /// The file that is on its way, if this node has refused it. Another [`ConfInput::Prepared`] withdraws the refusal.
+    #[must_use]
+    pub fn refused_here(&self) -> Option<ConfId> {
+        let told = self.told.as_ref().filter(|word| matches!(word.phase, Phase::Refused(_)))?;
+        self.offer.as_ref().map(|offer| offer.conf).filter(|conf| *conf == told.conf)
+    }
+
     /// The members of the group.
     #[must_use]
     pub fn members(&self) -> &BTreeSet<NodeId> {

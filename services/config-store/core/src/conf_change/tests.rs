@@ -261,3 +261,17 @@ fn a_trial_that_is_resumed_after_a_restart_rolls_back_unless_another_file_is_in_
         assert_eq!(group.take(|output| matches!(output, ConfOutput::RollBack { .. })).len(), rollbacks);
     }
 }
+
+#[test]
+fn a_member_that_can_store_the_file_after_all_lets_the_change_proceed() {
+    let mut group = Group::of(&[1, 2]);
+    group.offer(5, &[1, 2], false);
+    group.prepared(0, 5, Ok(()));
+    group.prepared(1, 5, Err("the disk is full"));
+    group.deliver();
+    assert_eq!([0, 1].map(|at| group.members[at].1.refused_here()), [None, Some(conf(5))]);
+
+    group.prepared(1, 5, Ok(()));
+    group.deliver();
+    assert_eq!((group.activated(5), group.members[1].1.refused_here()), (vec![1, 2], None));
+}
