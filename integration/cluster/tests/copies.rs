@@ -57,6 +57,39 @@ async fn a_node_that_is_removed_after_a_repair_of_the_local_files_is_out_and_no_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_removal_that_a_member_cannot_store_fails_and_completes_when_it_is_repeated() {
+    let lab = Lab::cluster(3).await;
+    let [first, second, gone] = [1, 2, 3].map(|number| lab.node(number));
+    gone.kill(None).await.expect("it runs");
+    lab.settled(&[first, second]).await;
+    let obstacle = second.root().corosync_conf().with_added_extension("prepared");
+    fs::create_dir(&obstacle).expect("no change is in progress");
+
+    let said = cli::pvecm(first, &["delnode", "hp3"]).await;
+    let words = ["CONF_ROLLED_BACK", "cannot store it", "priv/removed/hp3-", "repeat the command"];
+    assert!(said.code == Some(255) && words.iter().all(|word| said.err.contains(word)), "{said:?}");
+    wait::until("hp2 to refuse the restored file too", async || {
+        let stored = cli::done(second, &["cfg", "get", "corosync.conf"]).await;
+        let notes = cli::pvecm(second, &["status"]).await.err;
+        if stored.contains("hp3") && notes.contains("is not applied") { Ok(()) } else { Err(notes) }
+    })
+    .await;
+
+    fs::remove_dir(&obstacle).expect("it is empty");
+    cli::done(first, &["delnode", "hp3"]).await;
+
+    let without = cli::done(first, &["cfg", "get", "corosync.conf"]).await;
+    assert!(!without.contains("hp3"), "{without}");
+    wait::until("both members to use it", async || {
+        let files = [first, second].map(local);
+        if files.iter().all(|file| *file == without) { Ok(()) } else { Err(files.concat()) }
+    })
+    .await;
+    let key = |node: &Node| fs::read(node.root().authkey()).expect("there is a key");
+    assert!(key(first) == key(second) && key(first) != key(gone));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_local_file_drops_offline_nodes_only_where_delnode_has_no_quorum() {
     let lab = Lab::cluster(3).await;
     let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));

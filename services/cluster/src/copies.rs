@@ -57,11 +57,39 @@ pub async fn require_same<'a>(
     }
 }
 
-/// Fails if the change that was committed as `config_version` has been rolled back.
+/// Waits for `applied`, unless the change that was committed as `config_version` is rolled back.
 ///
 /// # Errors
 /// ABORTED with `CONF_ROLLED_BACK`.
-pub async fn require_not_rolled_back(store: &ConfigStore, what: &str, config_version: u64) -> Result<()> {
+pub async fn unless_rolled_back(
+    store: &ConfigStore,
+    what: &str,
+    config_version: u64,
+    applied: impl Future<Output = ()>,
+) -> Result<()> {
+    let rolled_back = async {
+        while require_not_rolled_back(store, what, config_version).await.is_ok() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        () = applied => {}
+        () = rolled_back => {}
+    }
+    let outcome = require_not_rolled_back(store, what, config_version).await;
+    // The caller's next step must see the restored file, which follows the announcement.
+    let end = Instant::now() + PATIENCE;
+    while outcome.is_err() && Instant::now() < end && stored_version(store).await == Some(config_version) {
+        sleep(POLL_INTERVAL).await;
+    }
+    outcome
+}
+
+async fn stored_version(store: &ConfigStore) -> Option<u64> {
+    config_version(&store.get(COROSYNC_CONF).await.ok()??.content)
+}
+
+async fn require_not_rolled_back(store: &ConfigStore, what: &str, config_version: u64) -> Result<()> {
     let rollback = store.status().await.ok().and_then(|status| status.conf_state?.rollback);
     match rollback.filter(|rollback| rollback.config_version == config_version) {
         Some(it) => {

@@ -7,7 +7,7 @@ use tonic::Code;
 
 use super::{online, voting};
 use crate::{
-    LocalNode,
+    LocalNode, copies,
     corosync::{self, Change, CurrentConf},
     error::{Context as _, Error, Result},
 };
@@ -17,7 +17,7 @@ use crate::{
 ///
 /// # Errors
 /// PERMISSION_DENIED if the request names another node; FAILED_PRECONDITION with `NOT_QUORATE`, `NODE_NOT_IN_RING` or
-/// `NODE_NOT_LISTED`; a config store error.
+/// `NODE_NOT_LISTED`; `CONF_ROLLED_BACK`; a config store error.
 pub async fn promote(node: &LocalNode, caller: &NodeName, request: &ConfirmNodeRequest) -> Result<u64> {
     own_name(caller, &request.node_name, "ConfirmNode")?;
     let what = format!("cannot confirm node '{caller}'");
@@ -38,7 +38,8 @@ pub async fn promote(node: &LocalNode, caller: &NodeName, request: &ConfirmNodeR
     .await?;
     node.store.delete(&paths::joining(caller.as_str()), None).await.context(&what)?;
     if request.votes > 0 {
-        voting::wait_for_votes(node, caller).await;
+        let counted = voting::wait_for_votes(node, caller);
+        copies::unless_rolled_back(&node.store, &what, changed.config_version, counted).await?;
     }
     tracing::info!(name = %caller, votes = request.votes, config_version = changed.config_version, "node confirmed");
     Ok(changed.config_version)

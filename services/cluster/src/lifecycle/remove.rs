@@ -74,8 +74,8 @@ pub async fn remove(
         tracing::info!(name, node_id = %plan.target.id, config_version, caller, "node removed");
         node.log(caller, &format!("node '{name}' (id {}) removed from the cluster", plan.target.id)).await;
         plan.move_the_rest(node).await;
-        voting::wait_for_removal(node, plan.target.id).await;
-        let applied = copies::require_not_rolled_back(&node.store, &what, config_version).await;
+        let removed = voting::wait_for_removal(node, plan.target.id);
+        let applied = copies::unless_rolled_back(&node.store, &what, config_version, removed).await;
         applied.map_err(|error| {
             let archive = plan.record.archive();
             error.outcome(format!("the node is listed again, but its certificate is revoked and its files are in {archive}; fix the cause and repeat the command"))

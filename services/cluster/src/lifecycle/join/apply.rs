@@ -140,6 +140,7 @@ async fn request_promotion(node: &LocalNode, journal: &JoinJournal) -> Result<()
     loop {
         let Err(error) = call_confirm_node(node, journal).await else { return Ok(()) };
         let is_retryable = match error.code() {
+            Code::Aborted if error.is(Reason::ConfRolledBack) => false,
             Code::Unavailable | Code::Aborted | Code::Unknown | Code::DeadlineExceeded | Code::Cancelled => {
                 true
             }
