@@ -267,7 +267,7 @@ impl AddressChange {
             }
             let (text, conf) =
                 plan::target(&survey.copies, &self.moves).map_err(Error::invalid_parameters)?;
-            survey.distribute(node, &text, context.user()).await?;
+            survey.distribute(node, &text, &conf, context.user()).await?;
             Ok(Ok((survey, conf.totem.config_version)))
         })
         .await

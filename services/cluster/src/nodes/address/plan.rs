@@ -1,6 +1,6 @@
 //! Plans an address change: the next corosync.conf, and the address of this node's gateway. No I/O.
 
-use std::{fmt, net::IpAddr};
+use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use corosync_conf::{ClusterConf, Node, Tree};
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,35 @@ pub(super) struct ConfCopy {
     pub(super) conf: ClusterConf,
     /// Whether it comes from a writable config store, and is therefore the cluster's.
     pub(super) writable: bool,
+    /// The file in the node's config store, if it has a valid one.
+    pub(super) stored: Option<(String, ClusterConf)>,
+}
+
+fn names(conf: &ClusterConf) -> BTreeSet<&str> {
+    conf.nodes.iter().map(|node| node.name.as_str()).collect()
+}
+
+/// The newest stored file, if a majority of its votes responded: then it has the cluster's current members.
+fn current_stored(copies: &[ConfCopy]) -> Option<&(String, ClusterConf)> {
+    let stored = copies.iter().filter_map(|copy| copy.stored.as_ref());
+    let newest = stored.max_by_key(|(text, conf)| (conf.totem.config_version, text))?;
+    let has_responded =
+        |node: &&Node| copies.iter().any(|copy| copy.stored.is_some() && copy.node == node.name.as_str());
+    let votes = |node: &Node| u64::from(node.votes);
+    let present: u64 = newest.1.nodes.iter().filter(has_responded).map(votes).sum();
+    (2 * present > newest.1.nodes.iter().map(votes).sum::<u64>()).then_some(newest)
+}
+
+/// A writable store's file, or else the newest one that configd would not overrule for its members.
+fn base(copies: &[ConfCopy]) -> (&String, &ClusterConf) {
+    let stored = current_stored(copies);
+    let fits =
+        |copy: &&ConfCopy| copy.writable || stored.is_none_or(|(_, conf)| names(conf) == names(&copy.conf));
+    let candidates = copies.iter().filter(fits).map(|copy| (copy.writable, &copy.text, &copy.conf));
+    let candidates = candidates.chain(stored.map(|(text, conf)| (false, text, conf)));
+    let newest = candidates.max_by_key(|&(writable, text, conf)| (writable, conf.totem.config_version, text));
+    let (_, text, conf) = newest.expect("this node's copy is always present");
+    (text, conf)
 }
 
 fn address_on(node: &Node, link: u8) -> Option<IpAddr> {
@@ -41,22 +70,22 @@ fn address_on(node: &Node, link: u8) -> Option<IpAddr> {
 
 /// The file that all nodes must use, or all problems.
 ///
-/// It is based on a writable store's file, or else on the newest one. If it differs from any copy that is not older, its
+/// It derives from [`base`]. If it differs from any copy that is not older, its
 /// version exceeds all of theirs. Nodes that have the same file and cannot reach each other therefore arrive at the same result.
 pub(super) fn target(copies: &[ConfCopy], moves: &[Move]) -> Result<(String, ClusterConf), Vec<String>> {
     let version = |copy: &ConfCopy| copy.conf.totem.config_version;
-    let base = copies.iter().max_by_key(|copy| (copy.writable, version(copy), &copy.text));
-    let base = base.expect("this node's copy is always present");
-    let problems: Vec<String> = moves.iter().filter_map(|one| problem(&base.conf, one)).collect();
+    let (base_text, base) = base(copies);
+    let problems: Vec<String> = moves.iter().filter_map(|one| problem(base, one)).collect();
     if !problems.is_empty() {
         return Err(problems);
     }
-    let is_contested = copies.iter().any(|copy| version(copy) >= version(base) && copy.text != base.text);
-    if !is_contested && moves.iter().all(|one| one.is_in(&base.conf)) {
-        return Ok((base.text.clone(), base.conf.clone()));
+    let is_contested =
+        copies.iter().any(|copy| version(copy) >= base.totem.config_version && copy.text != *base_text);
+    if !is_contested && moves.iter().all(|one| one.is_in(base)) {
+        return Ok((base_text.clone(), base.clone()));
     }
     let invalid = |error: corosync_conf::ConfError| vec![error.to_string()];
-    let mut tree = Tree::parse(&base.text).map_err(invalid)?;
+    let mut tree = Tree::parse(base_text).map_err(invalid)?;
     for Move { node, link, address } in moves {
         tree.set_address(node, *link, &address.to_string()).map_err(invalid)?;
         tree.replace_in_interface(*link, "bindnetaddr", &address.to_string()).map_err(invalid)?;
@@ -99,7 +128,13 @@ mod tests {
              node {{\n name: n2\n nodeid: 2\n ring0_addr: {second}\n }}\n}}\n\
              quorum {{\n provider: corosync_votequorum\n}}\n"
         );
-        ConfCopy { node: String::new(), conf: ClusterConf::parse(&text).unwrap(), text, writable }
+        ConfCopy {
+            node: String::new(),
+            conf: ClusterConf::parse(&text).unwrap(),
+            text,
+            writable,
+            stored: None,
+        }
     }
 
     fn to(node: &str, link: u8, address: &str) -> Move {
@@ -118,6 +153,26 @@ mod tests {
         let (older, newer) = (|writable| copy(4, "10.0.0.2", writable), copy(7, "10.0.0.7", false));
         assert_eq!(planned(&[older(false), newer.clone()], "10.5.0.1"), (8, "10.0.0.7".into()));
         assert_eq!(planned(&[older(true), newer], "10.5.0.1"), (8, "10.0.0.2".into()));
+    }
+
+    #[test]
+    fn a_stale_file_with_other_members_is_not_the_base_once_a_majority_has_responded() {
+        let current = copy(4, "10.0.0.2", false);
+        let stored = Some((current.text.clone(), current.conf.clone()));
+        let on =
+            |node: &str, copy: ConfCopy| ConfCopy { node: node.to_owned(), stored: stored.clone(), ..copy };
+        let removed = "nodelist {\n node {\n name: n3\n nodeid: 3\n ring0_addr: 10.0.0.3\n }";
+        let text = copy(20, "10.0.0.2", false).text.replace("nodelist {", removed);
+        let stale = ConfCopy { conf: ClusterConf::parse(&text).unwrap(), text, ..current.clone() };
+        let members = |copies: &[ConfCopy]| {
+            let (_, conf) = target(copies, &[to("n1", 0, "10.5.0.1")]).unwrap();
+            (conf.totem.config_version, conf.nodes.len())
+        };
+        assert_eq!(members(&[on("n1", stale.clone()), on("n2", current)]), (21, 2));
+        assert_eq!(members(&[on("n1", stale.clone()), on("n2", stale.clone())]), (21, 2));
+        assert_eq!(members(&[on("n1", stale)]), (21, 3), "this store may have missed a join");
+        let edited = [on("n1", copy(7, "10.0.0.7", false)), on("n2", copy(4, "10.0.0.2", false))];
+        assert_eq!(planned(&edited, "10.5.0.1"), (8, "10.0.0.7".into()));
     }
 
     #[test]

@@ -6,8 +6,9 @@ use std::{
     time::Duration,
 };
 
-use corosync_conf::Node;
+use corosync_conf::{ClusterConf, Node};
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use quorate_client::ConfigStore;
 use quorate_daemon::client::{DaemonChannel, deadline};
 use quorate_pki::peer;
 use quorate_proto::cluster::v1::{
@@ -20,7 +21,7 @@ use super::plan::{ConfCopy, Move};
 use crate::{
     LocalNode,
     checks::NOTHING_CHANGED,
-    corosync::CurrentConf,
+    corosync::{COROSYNC_CONF, CurrentConf},
     error::{Error, Result},
     lifecycle::membership_check::denying_version,
     nodes::conf,
@@ -45,7 +46,7 @@ impl Survey {
     /// # Errors
     /// `NODE_REMOVED` if a member with a newer file rejects this node; `NODE_OUTDATED` if one could not take the change.
     pub(super) async fn take(node: &LocalNode, moves: &[Move], what: &str) -> Result<Self> {
-        let own = parse(conf::newest(node).await?)?;
+        let own = parse(conf::newest(node).await?, stored(&node.store).await)?;
         let own_version = own.conf.totem.config_version;
         let others: Vec<&Node> = own.conf.nodes.iter().filter(|other| other.name != node.name).collect();
         let responses = join_all(others.iter().map(|other| query(node, other, moves))).await;
@@ -90,10 +91,19 @@ impl Survey {
         self.copies.iter().map(|copy| copy.node.clone()).collect()
     }
 
-    /// Writes the file to one writable store, and then to each node that has none, this node last.
-    pub(super) async fn distribute(&self, node: &LocalNode, text: &str, user: &str) -> Result<()> {
+    /// Writes the file to one writable store, and then to each node that has none, this node last. A stale local file may
+    /// have led to a node that `new` does not list; that one is skipped.
+    pub(super) async fn distribute(
+        &self,
+        node: &LocalNode,
+        text: &str,
+        new: &ClusterConf,
+        user: &str,
+    ) -> Result<()> {
         let writable = self.copies.iter().rfind(|copy| copy.writable);
-        for copy in writable.into_iter().chain(self.copies.iter().filter(|copy| !copy.writable)) {
+        let is_due = |copy: &&ConfCopy| !copy.writable && new.node_named(&copy.node).is_some();
+        let due: Vec<&ConfCopy> = writable.into_iter().chain(self.copies.iter().filter(is_due)).collect();
+        for copy in due {
             match self.clients.get(&copy.node) {
                 None => conf::install(node, text, user).await?,
                 Some(client) => {
@@ -106,10 +116,15 @@ impl Survey {
     }
 }
 
-fn parse(response: GetConfResponse) -> Result<ConfCopy> {
+async fn stored(store: &ConfigStore) -> Option<(String, ClusterConf)> {
+    let text = store.get(COROSYNC_CONF).await.ok()??.text();
+    ClusterConf::parse(&text).ok().map(|conf| (text, conf))
+}
+
+fn parse(response: GetConfResponse, stored: Option<(String, ClusterConf)>) -> Result<ConfCopy> {
     let GetConfResponse { node_name, corosync_conf, writable } = response;
     let conf = CurrentConf::parse(&format!("node '{node_name}'"), &corosync_conf, 0)?.conf;
-    Ok(ConfCopy { node: node_name, text: corosync_conf, conf, writable })
+    Ok(ConfCopy { node: node_name, text: corosync_conf, conf, writable, stored })
 }
 
 /// Tries a member's published gateway, its new addresses and its old ones at once.
@@ -138,8 +153,10 @@ async fn query_at(node: &LocalNode, name: &str, address: String) -> Result<(Memb
     let unavailable = |why: String| Error::without_reason(Code::Unavailable, why);
     let identity = node.identity.current();
     let channel = peer::connect_to_member(&identity, Some(address.clone()), None, node.timeouts.dial).await;
-    let mut client = NodeServiceClient::new(channel.map_err(unavailable)?);
-    let copy = parse(client.get_conf(deadline(GetConfRequest {}, GET_TIMEOUT)).await?.into_inner())?;
+    let channel = channel.map_err(unavailable)?;
+    let mut client = NodeServiceClient::new(channel.clone());
+    let response = client.get_conf(deadline(GetConfRequest {}, GET_TIMEOUT)).await?.into_inner();
+    let copy = parse(response, stored(&ConfigStore::new(channel)).await)?;
     if copy.node != name {
         return Err(unavailable(format!("node '{}' responds at {address}", copy.node)));
     }
