@@ -15,9 +15,10 @@ use std::{
 };
 
 use prost_types::Any;
-use quorate_daemon::NodeConfig;
-use quorate_proto::cluster::v1::{
-    AddressChangeResult, ChangeAddressRequest, ChangeAddressResponse, NodeAddress,
+use quorate_daemon::{NodeConfig, client::deadline};
+use quorate_proto::{
+    cluster::v1::{AddressChangeResult, ChangeAddressRequest, ChangeAddressResponse, NodeAddress},
+    migration::v1::{ListRequest, Migration, migration_service_client::MigrationServiceClient},
 };
 use quorate_types::Reason;
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,7 @@ use super::{STEP_TIMEOUT, conf, identity, retry};
 use crate::{
     LocalNode,
     checks::Checks,
+    daemons::READ,
     error::{Error, Result},
     lifecycle::{address::is_local, maintenance, online},
     procedure::{CONF_LOCK, Context, Failure, Procedure, Runner, Store, pack},
@@ -158,7 +160,30 @@ async fn validate(
     }
     let mut checks = Checks::default();
     conf::require_local(change.new_gateway, &mut checks);
+    // Without the old address or without quorum a migration cannot finish, and must not block the repair.
+    if change.new_gateway != change.old_gateway
+        && is_local(node.address).is_ok()
+        && conf::is_writable(node).await
+    {
+        let mut migrationd = MigrationServiceClient::new(node.daemons.channel("migrationd"));
+        // A migrationd that does not respond has nothing to abort.
+        if let Ok(running) = migrationd.list(deadline(ListRequest {}, READ)).await {
+            check_migrations(node.name.as_str(), &running.into_inner().migrations, &mut checks);
+        }
+    }
     checks.finish(WHAT).map(|()| (change, warnings))
+}
+
+/// Moving the gateway restarts migrationd, which would abort the migrations from and to the node `name`.
+fn check_migrations(name: &str, running: &[Migration], checks: &mut Checks) {
+    for Migration { vmid, source, target, .. } in
+        running.iter().filter(|it| it.source == name || it.target == name)
+    {
+        let why = format!(
+            "guest {vmid} is migrating from {source} to {target}, which the change would abort; wait for it, or cancel it"
+        );
+        checks.fail(Reason::MigrationRunning, vmid, why);
+    }
 }
 
 impl Procedure for AddressChange {
@@ -363,5 +388,22 @@ impl AddressChange {
             context.note("the new gateway address and certificate are published once this node has quorum");
             Ok(())
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_migration_from_or_to_this_node_blocks_the_move_of_its_gateway() {
+        let running =
+            [Migration { vmid: 100, source: "n1".into(), target: "n2".into(), ..Migration::default() }];
+        let is_blocked = |name| {
+            let mut checks = Checks::default();
+            check_migrations(name, &running, &mut checks);
+            checks.has(Reason::MigrationRunning)
+        };
+        assert_eq!(["n1", "n2", "n3"].map(is_blocked), [true, true, false]);
     }
 }
