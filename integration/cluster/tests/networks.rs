@@ -220,6 +220,13 @@ async fn links_come_move_and_go_with_one_command_each_and_the_ring_never_notices
 
     let list = cli::done(lab.node(3), &["link", "list"]).await;
     assert!(list.lines().count() == 2 && list.contains(&lab.node(2).address().to_string()), "{list}");
+
+    // The first link goes like any other.
+    ends_well(link(&lab, &["add"], &addresses(&lab, 1), &[]).await);
+    ends_well(link(&lab, &["remove", "0"], &[], &[]).await);
+    let conf = cli::done(lab.node(3), &["cfg", "get", "corosync.conf"]).await;
+    assert!(conf.contains("ring1_addr") && !conf.contains("ring0_addr"), "{conf}");
+    assert_eq!(ring_id(lab.node(1)).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]

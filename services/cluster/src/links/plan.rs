@@ -163,9 +163,9 @@ pub(super) fn remove(conf: &ClusterConf, link: u8) -> Result<Vec<Edit>, Vec<Stri
     if !links(conf).contains(&link) {
         return Err(vec![no_such_link(conf, link)]);
     }
-    if links(conf).first() == Some(&link) {
+    if links(conf).len() == 1 {
         let why = format!(
-            "link {link} cannot be removed because it is the first; change its addresses with 'pvecm link set {link}'"
+            "link {link} cannot be removed because it is the only one; change its addresses with 'pvecm link set {link}'"
         );
         return Err(vec![why]);
     }
@@ -266,8 +266,11 @@ mod tests {
     }
 
     #[test]
-    fn link_0_and_unknown_links_cannot_be_removed() {
+    fn the_only_link_and_unknown_links_cannot_be_removed() {
         let conf = ClusterConf::parse(CONF).unwrap();
+        let second = add(&conf, &addresses("10.1.0"), None).unwrap();
+        let first_gone = remove(&after(CONF, &second), 0).unwrap();
+        assert_eq!(links(&after(CONF, &[second, first_gone].concat())), [1]);
         assert!(remove(&conf, 0).unwrap_err()[0].contains("cannot be removed"));
         assert!(remove(&conf, 3).unwrap_err()[0].contains("link 3 does not exist; configured links: 0"));
         assert!(
