@@ -300,17 +300,22 @@ impl Driver {
         }
     }
 
-    /// Sends the override again if a rebuilt ring or a returning member lacks it. One that no longer fits the votes ends.
+    /// Sends the override again if a rebuilt ring or a returning member lacks it. One that no longer fits the votes or
+    /// the members ends.
     async fn renew_override(&mut self, health: &Health) {
-        let is_ready = self.ring == Ring::Synchronised;
-        let Some(due) = self.overridden.take_if(|overridden| is_ready && overridden.take_due()) else {
+        if self.ring != Ring::Synchronised || self.overridden.is_none() {
+            return;
+        }
+        let status = self.published.current();
+        let Some(due) = self.overridden.take_if(|it| !it.awaits_members(&status) && it.take_due()) else {
             return;
         };
-        let present = self.published.current().total_votes;
-        let Some(due) = due.risen_to(present, self.role.expected_votes()) else { return };
-        self.feed(Input::SetExpected { expected: due.votes(), lifetime: due.seconds_left() }).await;
-        if std::mem::take(&mut self.accepted) || due.is_in_force() {
-            self.overridden = Some(due);
+        let due = due.risen_to(status.total_votes, self.role.expected_votes());
+        if let Some(due) = due.filter(|due| due.has_consent_in(&status)) {
+            self.feed(Input::SetExpected { expected: due.votes(), lifetime: due.seconds_left() }).await;
+            if std::mem::take(&mut self.accepted) || due.is_in_force() {
+                self.overridden = Some(due);
+            }
         }
         self.publish(health).await;
     }

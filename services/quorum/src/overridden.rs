@@ -1,9 +1,12 @@
 //! The operator's override of the expected votes. It survives changes of corosync.conf, and ends when it expires, when the
 //! missing nodes return or are removed, or when other votes are expected.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant, SystemTime},
+};
 
-use quorate_proto::quorum::v1::{ExpectedOverride, QuorumStatus};
+use quorate_proto::quorum::v1::{ExpectedOverride, QuorumStatus, quorum_node::State};
 use quorum_core::message::{LIFETIME_MAX, Message, Parameter, Reconfigure};
 
 /// An override. Every member keeps it, so that it ends also if the one at which it was asked for is gone by then.
@@ -18,6 +21,12 @@ pub(crate) struct Overridden {
     is_due: bool,
     /// It was in force in a ring that is being rebuilt.
     is_suspended: bool,
+    /// The members when it last counted.
+    members: BTreeSet<u32>,
+}
+
+fn members(status: &QuorumStatus) -> BTreeSet<u32> {
+    status.nodes.iter().filter(|node| node.state() == State::Member).map(|node| node.node_id).collect()
 }
 
 impl Overridden {
@@ -32,6 +41,7 @@ impl Overridden {
             in_force: false,
             is_due: false,
             is_suspended: false,
+            members: BTreeSet::new(),
         }
     }
 
@@ -74,6 +84,17 @@ impl Overridden {
             .then(|| Self { votes: self.votes.max(present), ..self })
     }
 
+    /// Whether it may be sent in this ring. With `last_man_standing` or `auto_tie_breaker` that counts as consent to go on
+    /// without the last writers, which the operator gave only for the members of that time.
+    pub(crate) fn has_consent_in(&self, status: &QuorumStatus) -> bool {
+        status.changing_rule.is_none() || members(status) == self.members
+    }
+
+    /// Whether it lacks that consent only until members return to the rebuilt ring.
+    pub(crate) fn awaits_members(&self, status: &QuorumStatus) -> bool {
+        !self.has_consent_in(status) && members(status).is_subset(&self.members)
+    }
+
     /// Whether it counts now.
     pub(crate) fn is_in_force(&self) -> bool {
         self.in_force
@@ -112,6 +133,9 @@ impl Overridden {
         }
         overridden.is_suspended &= !counts;
         overridden.in_force = counts;
+        if counts {
+            overridden.members = members(status);
+        }
         let counts = counts || overridden.is_suspended;
         counts.then(|| ExpectedOverride {
             expected_votes: overridden.votes,
@@ -123,6 +147,8 @@ impl Overridden {
 
 #[cfg(test)]
 mod tests {
+    use quorate_proto::quorum::v1::QuorumNode;
+
     use super::*;
 
     fn expecting(expected_votes: u32) -> QuorumStatus {
@@ -162,6 +188,25 @@ mod tests {
     fn a_renewed_override_includes_the_nodes_that_have_returned() {
         let risen = |present| Overridden::new(2, None).risen_to(present, 4).map(|it| it.votes());
         assert_eq!([1, 2, 3, 4].map(risen), [Some(2), Some(2), Some(3), None]);
+    }
+
+    #[test]
+    fn under_a_changing_rule_it_is_renewed_only_among_the_same_members() {
+        let ring = |ids: &[u32], has_rule: bool| {
+            let member =
+                |&node_id: &u32| QuorumNode { node_id, state: State::Member.into(), ..QuorumNode::default() };
+            let (nodes, changing_rule) = (ids.iter().map(member).collect(), has_rule.then(Default::default));
+            QuorumStatus { nodes, changing_rule, ..expecting(2) }
+        };
+        let mut kept = Some(Overridden::new(2, None));
+        Overridden::follow(&mut kept, &ring(&[1, 2], true), 5);
+        let mut kept = kept.unwrap();
+        kept.suspend();
+        let verdict = |status: QuorumStatus| (kept.has_consent_in(&status), kept.awaits_members(&status));
+        assert_eq!(verdict(ring(&[1, 2], true)), (true, false));
+        assert_eq!(verdict(ring(&[1], true)), (false, true));
+        assert_eq!(verdict(ring(&[1, 3], true)), (false, false));
+        assert_eq!(verdict(ring(&[1, 3], false)), (true, false));
     }
 
     #[test]
