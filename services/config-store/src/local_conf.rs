@@ -129,6 +129,18 @@ impl ConfFile {
             || self.conf.nodes.iter().any(has_moved)
     }
 
+    /// A warning if all nodes together are no majority of the expected votes. Under an override, no trial notices that.
+    pub(crate) fn lack_of_votes(&self) -> Option<String> {
+        let of_nodes: u64 = self.conf.nodes.iter().map(|node| u64::from(node.votes)).sum();
+        let votes = of_nodes + u64::from(self.conf.device_votes().unwrap_or(0));
+        let expected = self.conf.expected_votes();
+        (!self.conf.quorum.two_node && 2 * votes <= u64::from(expected)).then(|| {
+            format!(
+                "corosync.conf expects {expected} votes, so its {votes} are no majority even with all nodes online; lower or remove quorum.expected_votes"
+            )
+        })
+    }
+
     /// Stores it beside the file in use, and a key of the ring that is used from it on beside the key.
     pub(crate) fn store(&self, root: &Root, key: Option<&Bytes>) -> Result<(), Unusable> {
         self.store_after(Self::local(root).as_ref(), root, key)
@@ -469,6 +481,16 @@ mod tests {
         assert_eq!(kept(&conf(6, "").text), (Some(6), true));
         assert_eq!(kept("totem {\n  config_version : 3\n"), (Some(3), true));
         assert_eq!(kept(""), (None, true));
+    }
+
+    #[test]
+    fn expected_votes_that_all_nodes_cannot_reach_get_a_warning() {
+        let warns = |expected: u32| {
+            let text = conf(4, &node(2, "127.0.0.2", 1)).text;
+            let text = text.replace("provider:", &format!("expected_votes: {expected}\n provider:"));
+            ConfFile::parse(text.as_bytes()).expect("a good file").lack_of_votes().is_some()
+        };
+        assert_eq!([2, 3, 4, 9].map(warns), [false, false, true, true]);
     }
 
     #[test]

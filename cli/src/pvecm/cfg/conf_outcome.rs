@@ -58,8 +58,10 @@ impl Outcome {
             }
             if state.store_version >= *written.get_or_insert(version) && !state.changing {
                 // Members that are only slower than this node are no news.
-                let is_stuck = |note: &&String| note.contains("waits for") || note.contains("not applied");
-                configuration_notes.iter().filter(is_stuck).for_each(|note| remark("warning", note));
+                let is_news = |note: &&String| {
+                    ["waits for", "not applied", "no majority"].iter().any(|it| note.contains(it))
+                };
+                configuration_notes.iter().filter(is_news).for_each(|note| remark("warning", note));
                 return Ok(());
             }
             sleep(POLL_INTERVAL).await;

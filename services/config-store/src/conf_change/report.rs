@@ -8,7 +8,7 @@ use quorate_proto::config::v1::{ConfDifference, ConfRollback, ConfState};
 
 use super::{Task, journal::Rollback};
 use crate::{
-    local_conf::{LocalFile, StoredConf},
+    local_conf::{ConfFile, LocalFile, StoredConf},
     status::Notable,
 };
 
@@ -137,6 +137,7 @@ impl Task {
         if let Some(why) = &self.unusable {
             notes.push(format!("the cluster's corosync.conf is not applied on this node: {why}"));
         }
+        notes.extend(self.running.as_ref().and_then(ConfFile::lack_of_votes));
         notes
     }
 }
