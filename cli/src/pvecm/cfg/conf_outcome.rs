@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_daemon::status;
 use quorate_proto::config::v1::{ConfRollback, GetStatusRequest, GetStatusResponse};
 use quorate_types::Reason;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
 use crate::{client::Client, error::Error, output::remark};
@@ -26,6 +26,8 @@ pub(super) struct WaitArgs {
 pub(super) struct Outcome {
     /// The rollback of an earlier change.
     earlier: Option<ConfRollback>,
+    /// `--timeout` covers the write and the wait together.
+    end: Instant,
 }
 
 impl Outcome {
@@ -35,8 +37,10 @@ impl Outcome {
         if args.no_wait || !is_conf {
             return None;
         }
+        let end = Instant::now() + client.timeout_or(PATIENCE);
         // If this fails, so does the write, which reports it.
-        Some(Self { earlier: store_status(client).await.ok()?.conf_state?.rollback })
+        let status = client.config().get_status(client.request(GetStatusRequest {})).await.ok()?;
+        Some(Self { earlier: status.into_inner().conf_state?.rollback, end })
     }
 
     /// Returns once the file is active, or is known to be stuck.
@@ -44,11 +48,11 @@ impl Outcome {
     /// # Errors
     /// `CONF_ROLLED_BACK`.
     pub(super) async fn wait(outcome: Option<Self>, client: &Client) -> Result<(), Error> {
-        let Some(Self { earlier }) = outcome else { return Ok(()) };
-        let (end, mut written) = (Instant::now() + client.timeout_or(PATIENCE), None);
+        let Some(Self { earlier, end }) = outcome else { return Ok(()) };
+        let mut written = None;
         while Instant::now() < end {
-            let Ok(GetStatusResponse { version, conf_state: Some(state), configuration_notes, .. }) =
-                store_status(client).await
+            let Ok(Ok(GetStatusResponse { version, conf_state: Some(state), configuration_notes, .. })) =
+                timeout_at(end, store_status(client)).await
             else {
                 break;
             };
