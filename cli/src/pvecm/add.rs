@@ -120,6 +120,7 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         force: args.force,
         validate_only: args.dry_run,
     };
+    let is_fetched = args.use_ssh && args.token.is_none();
     match args.token {
         Some(token) => {
             if args.use_ssh {
@@ -130,11 +131,16 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
         None if args.use_ssh => request.token = credentials::token_over_ssh(&request.address, client).await?,
         None => credentials::by_password(&mut request, client).await?,
     }
+    let fetched = is_fetched.then(|| (request.address.clone(), request.token.clone()));
     let within = client.timeout_or(TIMEOUT);
     let joining = join(client, deadline(request, within), out);
     let expired =
         |_| Status::deadline_exceeded(format!("the join did not complete within {} s", within.as_secs_f32()));
-    tokio::time::timeout(within, joining).await.map_err(expired).map_err(Error::from).flatten()
+    let joined = tokio::time::timeout(within, joining).await.map_err(expired).map_err(Error::from).flatten();
+    if let Some((address, token)) = fetched.filter(|_| args.dry_run || joined.is_err()) {
+        credentials::revoke_over_ssh(&address, &token).await;
+    }
+    joined
 }
 
 /// Prints the steps of the join, and the path of the backup that it made.

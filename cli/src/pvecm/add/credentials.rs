@@ -10,7 +10,7 @@ use std::{
 use quorate_pki::token::JoinToken;
 use quorate_proto::gateway::v1::{GetNodeRequest, GetPeerFingerprintRequest, JoinClusterRequest};
 
-use crate::{client::Client, error::Error, pvecm::ask::ask};
+use crate::{client::Client, error::Error, output::remark, pvecm::ask::ask};
 
 /// Adds the member's root password and its confirmed fingerprint to the request. A token is accepted in place of the password.
 /// Without a terminal, the fingerprint must be given, and the password is the first line of standard input.
@@ -85,6 +85,24 @@ pub(super) async fn token_over_ssh(address: &str, client: &Client) -> Result<Str
         token.map(|token| token.trim().to_owned()).ok_or_else(|| failed(format!("{host} returned no token")))
     })
     .await
+}
+
+/// Revokes a token of [`token_over_ssh`] that a dry run or a failed join has left, if ssh needs no prompt for that.
+pub(super) async fn revoke_over_ssh(address: &str, token: &str) {
+    let Ok(token) = token.parse::<JoinToken>() else { return };
+    let (host, id) = (host_of(address).to_owned(), token.id);
+    let revoked = blocking(move || {
+        let mut ssh = Command::new("ssh");
+        ssh.args(["-o", "BatchMode=yes", "-o", "ConnectTimeout=5", "-l", "root", "--", &host]);
+        let output = ssh.arg(format!("pvecm token revoke {id}")).stdin(Stdio::null()).output();
+        Ok(output.is_ok_and(|output| output.status.success()))
+    });
+    if !revoked.await.unwrap_or(false) {
+        remark(
+            "note",
+            &format!("join token {id} was not revoked; if it is unused, it expires within five minutes"),
+        );
+    }
 }
 
 /// An address without the gateway's port.

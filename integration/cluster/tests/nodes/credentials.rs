@@ -74,6 +74,13 @@ async fn a_node_joins_with_the_root_password_once_the_fingerprint_is_confirmed()
     assert!(piped("wrong", &fingerprint).await.err.contains("LOGIN_REFUSED"));
     assert!(cli::done(first, &["log"]).await.contains("authentication failure for a join"));
 
+    for (option, code) in [(&["--dry-run"][..], 0), (&["--nodeid", "1"], 255)] {
+        let add = [&["add", &member, "--fingerprint", &fingerprint][..], option].concat();
+        let said = cli::pipe(third, PASSWORD, &add).await;
+        assert_eq!(said.code, Some(code), "{said:?}");
+        assert!(!cli::done(first, &["token", "list"]).await.contains("hp3"), "{option:?} left a token");
+    }
+
     let shown = add_on_terminal(second, &member, "yes").await;
     assert!(shown.contains("is a member of cluster 'lab'") && !shown.contains(PASSWORD), "{shown}");
     let said = piped(PASSWORD, &fingerprint).await;
@@ -165,6 +172,8 @@ async fn join_over_ssh(home: &Path) {
 
     assert!(refused(second, &add, "INVALID_PARAMETERS").await.contains("Permission denied"));
     fs::write(ssh_dir.join("authorized_keys"), user_key).unwrap();
+    cli::done(second, &[&add[..], &["--dry-run"]].concat()).await;
+    assert!(!cli::done(first, &["token", "list"]).await.contains("hp2"), "the dry run left a token");
     cli::done(second, &add).await;
 
     lab.settled(&lab.all()).await;

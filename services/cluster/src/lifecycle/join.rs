@@ -29,7 +29,10 @@ use quorate_daemon::{
     interfaces,
     telemetry::chain,
 };
-use quorate_pki::{peer, tls, token::unix_seconds};
+use quorate_pki::{
+    peer, tls,
+    token::{JoinToken, unix_seconds},
+};
 use quorate_proto::gateway::v1::{
     AdmitNodeRequest, AdmitNodeResponse, CheckNodeRequest, CheckNodeResponse, JoinClusterRequest,
     JoinClusterResponse, ProtocolVersions, cluster_service_client::ClusterServiceClient,
@@ -66,7 +69,21 @@ pub async fn join(
 ) -> Result<JoinClusterResponse> {
     let _busy = node.begin("cannot join").await?;
     node.require_address("cannot join")?;
-    password::exchange(node, &mut request).await?;
+    let issued = password::exchange(node, &mut request).await?;
+    let is_dry_run = request.validate_only;
+    let joined = join_with_token(node, user, request, progress).await;
+    if let Some(unused) = issued.filter(|_| is_dry_run || joined.is_err()) {
+        unused.revoke(node).await;
+    }
+    joined
+}
+
+async fn join_with_token(
+    node: &LocalNode,
+    user: &str,
+    request: JoinClusterRequest,
+    progress: &Progress,
+) -> Result<JoinClusterResponse> {
     let (validate_only, force, votes) = (request.validate_only, request.force, request.votes);
     let (mut plan, mut checks) = plan::make(node, request).await?;
     let what = format!("cannot join cluster '{}'", plan.token.cluster);
@@ -295,9 +312,13 @@ fn application(node: &LocalNode, plan: &Plan) -> AdmitNodeRequest {
 
 /// Adds the join token as the bearer credential.
 fn authorized<T>(plan: &Plan, message: T, limit: Duration) -> Request<T> {
+    with_token(&plan.token, message, limit)
+}
+
+fn with_token<T>(token: &JoinToken, message: T, limit: Duration) -> Request<T> {
     let mut request: Request<_> = deadline(message, limit);
     let bearer: MetadataValue<_> =
-        format!("Bearer {}", plan.token).parse().expect("a token is base64url, which is ASCII");
+        format!("Bearer {token}").parse().expect("a token is base64url, which is ASCII");
     request.metadata_mut().insert("authorization", bearer);
     request
 }

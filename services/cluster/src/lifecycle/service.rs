@@ -131,7 +131,7 @@ impl ClusterService for Service {
         &self,
         request: Request<RevokeTokenRequest>,
     ) -> Result<Response<RevokeTokenResponse>, Status> {
-        tokens::revoke(&self.node, request.get_ref()).await?;
+        tokens::revoke(&self.node, &Caller::of(&request), request.get_ref()).await?;
         Ok(Response::new(RevokeTokenResponse {}))
     }
 

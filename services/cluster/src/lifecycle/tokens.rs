@@ -15,7 +15,9 @@ use quorate_types::{NodeName, Reason};
 use tonic::Code;
 
 use crate::{
-    LocalNode, corosync,
+    LocalNode,
+    caller::Caller,
+    corosync,
     error::{Context as _, Error, Result},
 };
 
@@ -167,17 +169,27 @@ pub async fn list(node: &LocalNode) -> Result<ListTokensResponse> {
 /// Revokes a token.
 ///
 /// # Errors
-/// INVALID_ARGUMENT for a malformed ID; `TOKEN_UNKNOWN`; a config store error.
-pub async fn revoke(node: &LocalNode, request: &RevokeTokenRequest) -> Result<()> {
+/// INVALID_ARGUMENT for a malformed ID; `PERMISSION_DENIED`; `TOKEN_UNKNOWN`; a config store error.
+pub async fn revoke(node: &LocalNode, caller: &Caller, request: &RevokeTokenRequest) -> Result<()> {
     let id = request.token_id.parse::<TokenId>();
     let id = id.map_err(|_| Error::invalid_field("token_id", "invalid token ID: expected 16 hex digits"))?;
     let what = format!("cannot revoke join token {id}");
+    check_revoker(caller, id).context(&what)?;
     if node.store.delete(&id.path(), None).await.context(&what)? {
         tracing::info!(token_id = %id, "join token revoked");
         return Ok(());
     }
     let message = format!("{what}: there is no such token; 'pvecm token list' shows the valid ones");
     Err(Error::new(Code::NotFound, Reason::TokenUnknown, message).with("token_id", id))
+}
+
+/// The gateway also admits the holder of any token.
+fn check_revoker(caller: &Caller, id: TokenId) -> Result<()> {
+    if matches!(caller, Caller::Token(own) if *own != id) {
+        let message = "a join token can revoke only itself; run 'pvecm token revoke' on a member";
+        return Err(Error::new(Code::PermissionDenied, Reason::PermissionDenied, message));
+    }
+    Ok(())
 }
 
 /// Consumes a token by compare-and-delete, so that only one of two concurrent callers succeeds.
@@ -209,6 +221,14 @@ mod tests {
 
     fn duration(seconds: i64) -> Option<prost_types::Duration> {
         Some(prost_types::Duration { seconds, nanos: 0 })
+    }
+
+    #[test]
+    fn a_token_revokes_only_itself() {
+        let (own, other) = (TokenId([1; 8]), TokenId([2; 8]));
+        assert!(check_revoker(&Caller::Token(own), own).is_ok());
+        assert_eq!(check_revoker(&Caller::Token(own), other).unwrap_err().code(), Code::PermissionDenied);
+        assert!(check_revoker(&Caller::Local { uid: Some(0) }, other).is_ok());
     }
 
     #[test]

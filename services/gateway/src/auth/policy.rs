@@ -21,6 +21,8 @@ pub enum Rule {
     Read,
     /// The operator, a cluster member, or a logged-in administrator.
     Manage,
+    /// The same, or the holder of a join token, whom the service restricts to that token.
+    ManageOrJoinToken,
     /// A user whose session cookie was presented to this node.
     Session,
     /// The operator, a cluster member, a user, or the holder of a join token.
@@ -32,8 +34,8 @@ pub enum Rule {
 /// The rule of every method, by full service name and method.
 const RULES: &[(&str, &[(&str, Rule)])] = {
     use Rule::{
-        AnyAuthenticated, JoinToken, Local, LocalOrNodeCertificate, Manage, NodeCertificate, Public, Read,
-        Session,
+        AnyAuthenticated, JoinToken, Local, LocalOrNodeCertificate, Manage, ManageOrJoinToken,
+        NodeCertificate, Public, Read, Session,
     };
     &[
         (
@@ -46,7 +48,7 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 // A joined node gets the ring key and the whole config store, which is more than any session may read.
                 ("CreateToken", LocalOrNodeCertificate),
                 ("ListTokens", Read),
-                ("RevokeToken", Manage),
+                ("RevokeToken", ManageOrJoinToken),
                 ("AdmitNode", JoinToken),
                 ("CheckNode", JoinToken),
                 ("ProbeLinks", JoinToken),
@@ -301,6 +303,9 @@ pub fn check(rule: Rule, caller: &Caller, method: &str) -> Result<(), Error> {
             caller,
             Caller::Local { .. } | Caller::Node { .. } | Caller::User { role: Role::Administrator, .. }
         ),
+        Rule::ManageOrJoinToken => {
+            matches!(caller, Caller::Token(_)) || check(Rule::Manage, caller, method).is_ok()
+        }
         Rule::Session => matches!(caller, Caller::User { session: Some(_), .. }),
         Rule::Local => matches!(caller, Caller::Local { .. }),
         Rule::LocalOrNodeCertificate => matches!(caller, Caller::Local { .. } | Caller::Node { .. }),
@@ -324,7 +329,7 @@ fn needed(rule: Rule) -> &'static str {
         Rule::NodeCertificate => "a certificate of a node of the cluster",
         Rule::JoinToken => "a join token",
         Rule::Read => "the node's own socket, a certificate of a node of the cluster or a session",
-        Rule::Manage => {
+        Rule::Manage | Rule::ManageOrJoinToken => {
             "the node's own socket, a certificate of a node of the cluster or a session of an administrator"
         }
         Rule::Session => "a session",
@@ -393,6 +398,7 @@ mod tests {
             (Rule::JoinToken, [false, false, true, false, false, false, false]),
             (Rule::Read, [true, true, false, false, true, true, true]),
             (Rule::Manage, [true, true, false, false, false, true, true]),
+            (Rule::ManageOrJoinToken, [true, true, true, false, false, true, true]),
             (Rule::Session, [false, false, false, false, true, true, false]),
             (Rule::AnyAuthenticated, [true, true, true, false, true, true, true]),
             (Rule::Public, [true, true, true, true, true, true, true]),

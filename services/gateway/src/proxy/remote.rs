@@ -56,8 +56,14 @@ pub fn requested_node(
         return Ok(Some(name));
     }
     let is_interactive = matches!(caller, Caller::Local { .. } | Caller::User { .. });
-    let is_forwardable =
-        matches!(rule, Rule::Read | Rule::Manage | Rule::LocalOrNodeCertificate | Rule::AnyAuthenticated);
+    let is_forwardable = matches!(
+        rule,
+        Rule::Read
+            | Rule::Manage
+            | Rule::ManageOrJoinToken
+            | Rule::LocalOrNodeCertificate
+            | Rule::AnyAuthenticated
+    );
     if is_interactive && is_forwardable {
         return Ok(Some(name));
     }
@@ -199,6 +205,7 @@ mod tests {
         assert_eq!(requested_by(&operator, Rule::Read, "hp2").unwrap(), Some("hp2".parse().unwrap()));
         assert_eq!(requested_by(&operator, Rule::Local, "hp1").unwrap(), Some("hp1".parse().unwrap()));
         assert!(requested_by(&user(Role::Auditor), Rule::Read, "hp2").is_ok());
+        assert!(requested_by(&operator, Rule::ManageOrJoinToken, "hp2").is_ok());
         for (caller, rule) in
             [(&node, Rule::Read), (&operator, Rule::Local), (&user(Role::Auditor), Rule::Session)]
         {

@@ -1,13 +1,18 @@
 //! Joining side of a join by password: fetches a member's fingerprint, and exchanges its root password for a join token.
 
-use quorate_daemon::{client::deadline, telemetry::chain};
+use quorate_daemon::{
+    client::{DaemonChannel, deadline},
+    telemetry::chain,
+};
 use quorate_pki::{
     fingerprint::Fingerprint,
     peer::{self, DialError},
     tls,
+    token::JoinToken,
 };
 use quorate_proto::gateway::v1::{
-    JoinClusterRequest, RequestJoinTokenRequest, access_service_client::AccessServiceClient,
+    JoinClusterRequest, RequestJoinTokenRequest, RevokeTokenRequest,
+    access_service_client::AccessServiceClient, cluster_service_client::ClusterServiceClient,
 };
 use quorate_types::Reason;
 use tonic::Code;
@@ -35,14 +40,34 @@ pub async fn fingerprint(node: &LocalNode, address: &str) -> Result<Fingerprint>
     }
 }
 
+/// A token that was issued for a password, with the connection to its issuer.
+pub(super) struct IssuedToken {
+    token: JoinToken,
+    member: DaemonChannel,
+}
+
+impl IssuedToken {
+    /// Best effort: the token may have been consumed, and expires within minutes.
+    pub(super) async fn revoke(self, node: &LocalNode) {
+        let message = RevokeTokenRequest { token_id: self.token.id.to_string() };
+        let request = super::with_token(&self.token, message, node.timeouts.dial);
+        if let Err(status) = ClusterServiceClient::new(self.member).revoke_token(request).await {
+            tracing::info!(token_id = %self.token.id, reason = status.message(), "the join token was not revoked");
+        }
+    }
+}
+
 /// Replaces the request's root password, if it has one, with a token.
 ///
 /// # Errors
 /// INVALID_ARGUMENT without a fingerprint; `FINGERPRINT_MISMATCH`, `NODE_OUTDATED`, or the member's error.
-pub(super) async fn exchange(node: &LocalNode, request: &mut JoinClusterRequest) -> Result<()> {
+pub(super) async fn exchange(
+    node: &LocalNode,
+    request: &mut JoinClusterRequest,
+) -> Result<Option<IssuedToken>> {
     let root_password = std::mem::take(&mut request.root_password);
     if root_password.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     if !request.token.is_empty() {
         return Err(Error::invalid_field("root_password", "cannot be combined with a token"));
@@ -53,7 +78,7 @@ pub(super) async fn exchange(node: &LocalNode, request: &mut JoinClusterRequest)
     let address = peer::with_port(&request.address);
     let channel = peer::connect(&address, config, node.timeouts.dial).await.map_err(not_connected)?;
     let message = RequestJoinTokenRequest { root_password, node_name: node.name.to_string() };
-    let mut member = AccessServiceClient::new(channel);
+    let mut member = AccessServiceClient::new(channel.clone());
     request.token = match member.request_join_token(deadline(message, node.timeouts.member)).await {
         Ok(response) => response.into_inner().token,
         Err(status) if status.code() == Code::Unimplemented => {
@@ -65,7 +90,7 @@ pub(super) async fn exchange(node: &LocalNode, request: &mut JoinClusterRequest)
         }
         Err(status) => return Err(Error::from(status).context(format!("{WHAT} through {address}"))),
     };
-    Ok(())
+    Ok(request.token.parse().ok().map(|token| IssuedToken { token, member: channel }))
 }
 
 fn not_connected(error: DialError) -> Error {
