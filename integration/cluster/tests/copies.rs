@@ -1,6 +1,6 @@
 //! Of the two copies of corosync.conf, the higher valid version wins wherever it was written, and no copy undoes a removal.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use cluster_tests::{Lab, cli, mount, wait};
 use playground::{Node, shell, votes::members};
@@ -198,7 +198,19 @@ async fn edits_under_an_override_stay_and_so_does_the_override_until_its_end_is_
     cli::done(node, &["expected", "1", "--for", "never"]).await;
 
     let moved = local(node).replace(&format!("{}\n", away.address()), &format!("{}\n", away.address_in(1)));
-    cli::put(node, "corosync.conf", &with_version(&moved, 10)).await;
+    let edited = with_version(&moved, 10);
+    if mount::possible() {
+        let at = mount::of(node).await;
+        mount::writable(&at, true).await;
+        mount::overwrite(&at.join("corosync.conf.new"), edited.as_bytes()).expect("writable");
+        mount::shell(&at, "mv corosync.conf.new corosync.conf");
+    } else {
+        cli::put(node, "corosync.conf", &edited).await;
+    }
+    local_version(node, 10).await;
+    // Nothing announces that no rollback is coming, so outlast the 10 s of a trial.
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    assert_eq!(local(node), edited);
     // Another transport also rebuilds the ring.
     let plain = moved.replace("transport: knet", "transport: udpu").replace("secauth: on", "secauth: off");
     let plain = with_version(&plain.replace("  link_mode: passive\n", ""), 11);

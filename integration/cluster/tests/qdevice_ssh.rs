@@ -26,7 +26,7 @@ pub(crate) fn isolate(home: &Path) {
     let none = Path::new("none");
     // First, so that no mount below propagates to the host.
     attach(none, "/", MsFlags::MS_REC | MsFlags::MS_PRIVATE);
-    for directory in ["/etc/ssh", QNETD_DIR, "/run"] {
+    for directory in ["/etc/ssh", QNETD_DIR, "/run"].into_iter().filter(|path| Path::new(path).exists()) {
         attach(none, directory, MsFlags::empty());
     }
     for directory in ["/run/sshd", "/run/corosync-qnetd"] {

@@ -15,7 +15,7 @@ use tokio::{
 use tonic::{Code, Request};
 
 use super::refused;
-use crate::qdevice_ssh::{QNETD_DIR, SSHD, generate_key, isolate, run};
+use crate::qdevice_ssh::{SSHD, generate_key, isolate, run};
 
 const PASSWORD: &str = "correct horse";
 
@@ -184,8 +184,8 @@ fn a_node_joins_over_ssh_with_an_authorized_key() {
     if !networks::possible() {
         return;
     }
-    if !Path::new(SSHD).exists() || !Path::new(QNETD_DIR).exists() {
-        return playground::skip::not_tested("needs sshd and corosync-qnetd (scripts/install-deps test)");
+    if !Path::new(SSHD).exists() {
+        return playground::skip::not_tested("needs sshd (scripts/install-deps test)");
     }
     let home = tempfile::tempdir().unwrap();
     let isolated = || {

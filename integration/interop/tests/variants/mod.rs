@@ -1,4 +1,4 @@
-//! Every corosync.conf that corosync starts with works here, unless it is unsafe; then the error names the line.
+//! Every corosync.conf that corosync starts with works here, unless it is unsafe; then the error names the line and the fix.
 //!
 //! Node 1 runs Quorate and node 2 corosync. `VARIANT=N` replays one seed of a long test.
 
@@ -12,9 +12,33 @@ use interop_tests::{
     Kind::{Corosync, Quorate},
     PATIENCE, Ring, Timers, until,
 };
-use quorate_proto::membership::v1::{
-    GetStatusRequest, ReloadRequest, membership_service_client::MembershipServiceClient,
+use quorate_proto::{
+    membership::v1::{GetStatusRequest, ReloadRequest, membership_service_client::MembershipServiceClient},
+    quorum::v1::{self as quorum, quorum_service_client::QuorumServiceClient},
 };
+
+/// For each unsafe choice: the fix, and the text on the line that the error must name.
+const FIXES: &[(&str, &str)] = &[
+    ("set 'secauth: on'", "totem"),
+    ("set 'secauth: on'", "secauth"),
+    ("is not one of on, off, yes, no", "secauth"),
+    ("set one or remove the line", "secauth"),
+    ("each node needs its own", "node"),
+    ("each node needs its own", "_addr"),
+    ("add 'provider: corosync_votequorum'", "quorum"),
+    ("give each node its own number", "node"),
+    ("knet supports IDs up to 65535", "node"),
+];
+
+fn names_line_and_fix(message: &str, variant: &Variant) -> bool {
+    let text = String::from_utf8_lossy(&variant.content);
+    let line_at = |rest: &str| {
+        let number: usize = rest.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok()?;
+        text.lines().nth(number.checked_sub(1)?)
+    };
+    let named: Vec<&str> = message.split("line ").skip(1).filter_map(line_at).collect();
+    FIXES.iter().any(|(fix, key)| message.contains(fix) && named.iter().any(|line| line.contains(key)))
+}
 
 /// Three nodes, so that the third one's names resolve. It never starts.
 fn ring() -> anyhow::Result<Option<Ring>> {
@@ -37,6 +61,8 @@ async fn compare_verdicts(seeds: Range<u64>) -> anyhow::Result<()> {
     let Some(mut ring) = ring()? else { return Ok(()) };
     ring[1].start_daemon("membershipd").await?;
     let mut membershipd = MembershipServiceClient::new(ring[1].channel("membershipd"));
+    ring[1].start_daemon("quorumd").await?;
+    let mut quorumd = QuorumServiceClient::new(ring[1].channel("quorumd"));
     let (mut accepted, mut rejected, mut wrong) = (0, 0, Vec::new());
     for seed in seeds.clone() {
         let variant = variant(seed);
@@ -45,8 +71,11 @@ async fn compare_verdicts(seeds: Range<u64>) -> anyhow::Result<()> {
         }
         match membershipd.reload(ReloadRequest {}).await {
             Ok(_) if variant.is_unsafe => wrong.push((seed, "an unsafe file was accepted".to_owned())),
-            Ok(_) => accepted += 1,
-            Err(error) if variant.is_unsafe && error.message().contains("line ") => rejected += 1,
+            Ok(_) => match quorumd.reload(quorum::ReloadRequest {}).await {
+                Ok(_) => accepted += 1,
+                Err(error) => wrong.push((seed, format!("quorumd: {}", error.message()))),
+            },
+            Err(error) if variant.is_unsafe && names_line_and_fix(error.message(), &variant) => rejected += 1,
             Err(error) => wrong.push((seed, error.message().to_owned())),
         }
     }
