@@ -144,6 +144,38 @@ async fn the_certificate_of_a_removed_node_is_worthless_at_once() {
 }
 
 #[tokio::test]
+async fn a_removed_node_cannot_keep_its_certificate_valid_by_calling_without_a_pause() {
+    let (_world, n1, n2) = pair().await;
+    let mut removed = ClusterServiceClient::new(n1.remote(Some(&n2.identity())).await);
+    let removal = async {
+        let request = quorate_proto::gateway::v1::RemoveNodeRequest {
+            node: "n2".into(),
+            force: true,
+            validate_only: false,
+        };
+        n1.operator().remove_node(request).await.unwrap();
+        std::time::Instant::now()
+    };
+    let calls = async {
+        let mut last_accepted = std::time::Instant::now();
+        loop {
+            let began = std::time::Instant::now();
+            match removed.get_cluster(GetClusterRequest {}).await {
+                Ok(_) => last_accepted = began,
+                Err(status) => return (last_accepted, status),
+            }
+        }
+    };
+
+    let both = async { tokio::join!(removal, calls) };
+    let (removed_at, (last_accepted, status)) =
+        tokio::time::timeout(std::time::Duration::from_secs(60), both).await.unwrap();
+
+    assert_eq!(status.code(), Code::PermissionDenied);
+    assert!(last_accepted < removed_at + std::time::Duration::from_millis(100));
+}
+
+#[tokio::test]
 async fn an_older_certificate_of_a_node_is_worthless_once_there_is_a_newer_one() {
     let (world, n1, n2) = pair().await;
     let certificate = world.cluster_store.content("nodes/n1/pve-ssl.pem").unwrap();

@@ -2,7 +2,12 @@
 //!
 //! A certificate outlives its node's membership. Every remote call therefore checks that the node is in the nodelist of
 //! corosync.conf and that the certificate is the one published for it. Removing a node, or admitting another under its name,
-//! revokes the old certificate immediately.
+//! revokes the old certificate immediately; for a busy caller, within 0.1 s (`busy_callers.rs`).
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Instant,
+};
 
 use corosync_conf::ClusterConf;
 use quorate_client::ConfigStore;
@@ -13,6 +18,7 @@ use quorate_pki::{
 };
 use quorate_types::NodeName;
 
+use super::busy_callers::BusyCallers;
 use crate::error::Error;
 
 /// The members of the cluster.
@@ -20,13 +26,14 @@ use crate::error::Error;
 pub struct Members {
     root: Root,
     store: ConfigStore,
+    busy: Arc<Mutex<BusyCallers>>,
 }
 
 impl Members {
     /// Reads from the config store, and from the local corosync.conf while configd is unavailable.
     #[must_use]
     pub fn new(root: Root, store: ConfigStore) -> Self {
-        Self { root, store }
+        Self { root, store, busy: Arc::default() }
     }
 
     /// The cluster's configuration; `None` if this node is in no cluster or its configuration is broken.
@@ -39,6 +46,23 @@ impl Members {
     /// # Errors
     /// [`Error::CertificateUnusable`], [`Error::NodeRemoved`] or [`Error::CertificateSuperseded`].
     pub async fn verify_certificate(&self, certificate: &[u8]) -> Result<NodeName, Error> {
+        let began = Instant::now();
+        if let Some(name) = self.busy().get(certificate, began) {
+            return Ok(name);
+        }
+        let checked = self.check_certificate(certificate).await;
+        match &checked {
+            Ok(name) => self.busy().accepted(certificate, name, began),
+            Err(_) => self.busy().rejected(certificate),
+        }
+        checked
+    }
+
+    fn busy(&self) -> MutexGuard<'_, BusyCallers> {
+        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn check_certificate(&self, certificate: &[u8]) -> Result<NodeName, Error> {
         let name = CertificateFacts::from_der(certificate)
             .ok()
             .and_then(|facts| facts.common_name.parse::<NodeName>().ok())

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `caller.rs`, `authenticator.rs` | the identity of a call, and how it is established |
 //! | `policy.rs` | the rule of every method |
-//! | `members.rs` | node certificates, checked against the membership |
+//! | `members.rs`, `busy_callers.rs` | node certificates, checked against the membership |
 //! | `service.rs`, `login.rs`, `users.rs` | AccessService: logins and user management |
 //! | `ticket.rs`, `sessions.rs` | signed tickets; the key and the revocation list |
 //! | `links.rs`, `throttle.rs` | login links; limits on failed logins |
@@ -19,6 +19,7 @@
 pub mod accounts;
 pub mod acl;
 pub mod authenticator;
+mod busy_callers;
 mod caller;
 pub mod compat;
 pub mod factors;
