@@ -67,11 +67,11 @@ pub(crate) fn run(
         Some(_) => println!("| what | Quorate | baseline | ratio |\n|---|---|---|---|"),
         None => println!("| what | Quorate |\n|---|---|"),
     }
-    for (temporary, flag) in [(Temporary::Truncated, "O_TRUNC"), (Temporary::Exclusive, "O_EXCL")] {
-        for (writers, who) in [(1, "1 writer"), (8, "8 writers")] {
-            let what = format!("replacing a file of {size} bytes, {flag} and rename, {who}");
-            row(&what, &clusters, rounds, |mounts, _| replace(&mounts.own, load, writers, temporary))?;
-        }
+    for (writers, who) in [(1, "1 writer"), (8, "8 writers")] {
+        let ways = [(Temporary::Truncated, "O_TRUNC"), (Temporary::Exclusive, "O_EXCL")];
+        let titles =
+            ways.map(|(_, flag)| format!("replacing a file of {size} bytes, {flag} and rename, {who}"));
+        rows(&titles, &clusters, rounds, |way, mounts, _| replace(&mounts.own, load, writers, ways[way].0))?;
     }
     let what = format!("open, read and close of {size} bytes");
     row(&what, &clusters, rounds, |mounts, _| read(&mounts.own.join("bench-0"), load))?;
@@ -100,17 +100,34 @@ fn row(
     rounds: usize,
     round: impl Fn(&Mounts, usize) -> anyhow::Result<Latencies>,
 ) -> anyhow::Result<()> {
-    let mut all = vec![[const { Vec::new() }; 3]; clusters.len()];
+    rows(&[what.to_owned()], clusters, rounds, |_, mounts, number| round(mounts, number))
+}
+
+/// The same for rows that take turns, so that they can be compared with each other. `round` gets the index of the row.
+fn rows(
+    titles: &[String],
+    clusters: &[Mounts],
+    rounds: usize,
+    round: impl Fn(usize, &Mounts, usize) -> anyhow::Result<Latencies>,
+) -> anyhow::Result<()> {
+    let mut all = vec![vec![[const { Vec::new() }; 3]; clusters.len()]; titles.len()];
     for number in 0..rounds {
-        for (mounts, all) in clusters.iter().zip(&mut all) {
-            let begun = Instant::now();
-            let seen = round(mounts, number)?;
-            let rate = seen.count() as f64 / begun.elapsed().as_secs_f64();
-            all.iter_mut()
-                .zip([rate, seen.median() as f64, seen.at(0.99) as f64])
-                .for_each(|(all, one)| all.push(one));
+        for (index, row) in all.iter_mut().enumerate() {
+            for (mounts, all) in clusters.iter().zip(row) {
+                let begun = Instant::now();
+                let seen = round(index, mounts, number)?;
+                let rate = seen.count() as f64 / begun.elapsed().as_secs_f64();
+                all.iter_mut()
+                    .zip([rate, seen.median() as f64, seen.at(0.99) as f64])
+                    .for_each(|(all, one)| all.push(one));
+            }
         }
     }
+    titles.iter().zip(all).for_each(|(what, all)| print_row(what, all));
+    Ok(())
+}
+
+fn print_row(what: &str, all: Vec<[Vec<f64>; 3]>) {
     let medians: Vec<[f64; 3]> = all.into_iter().map(|figures| figures.map(median)).collect();
     let mut cells: Vec<String> =
         medians.iter().map(|[rate, p50, p99]| format!("{rate:.0}/s, p50 {p50} us, p99 {p99} us")).collect();
@@ -118,7 +135,6 @@ fn row(
         cells.push(format!("{:.2}x", ours[0] / baseline[0]));
     }
     println!("| {what} | {} |", cells.join(" | "));
-    Ok(())
 }
 
 /// Each writer replaces files in a directory of its own.
