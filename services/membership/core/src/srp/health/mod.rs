@@ -35,6 +35,9 @@ use super::{Destination, Drop, Pace, Reason, Ring, State, Votes, message::MembJo
 
 /// The largest cluster that probes. The cost grows with the square of its size.
 const NODES_MAX: usize = 32;
+/// All nodes together send one ping in this time at most. Nodes that share their CPUs or a link would otherwise miss probes
+/// because of the probes, and never leave quarantine.
+const PING_SPACING: Duration = Duration::from_micros(250);
 /// For this many intervals, a sign of trouble keeps the probes going and a report counts.
 const LINGER_INTERVALS: u32 = 5;
 /// While all members receive this many bytes per second, probes are late because they queue behind messages.
@@ -81,7 +84,9 @@ impl Ring {
     }
 
     fn probe_interval(&self) -> Duration {
-        Pace::fast(&self.params).token / WINDOW
+        let nodes = self.params.votes.as_ref().map_or(0, |votes| votes.nodes().count());
+        let paths = u32::try_from(nodes * nodes.saturating_sub(1)).unwrap_or(u32::MAX);
+        (Pace::fast(&self.params).token / WINDOW).max(PING_SPACING.saturating_mul(paths))
     }
 
     /// Adds the mark of a probing node to a join or a merge detect.
