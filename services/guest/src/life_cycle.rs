@@ -19,6 +19,7 @@ use crate::{
     qemu::{
         isolation,
         launch::{LaunchOptions, START_TIMEOUT, launch},
+        qmp::QmpError,
     },
     settings,
 };
@@ -167,7 +168,11 @@ impl Guests {
             return container.wait_for_shutdown(timeout, force).await;
         }
         let Some(vm) = self.vm(vmid) else { return Ok(false) };
-        vm.execute("system_powerdown", Value::Null).await?;
+        match vm.execute("system_powerdown", Value::Null).await {
+            // A guest may power off before QEMU has sent its response.
+            Ok(_) | Err(Error::Qmp { source: QmpError::Closed, .. }) => {}
+            Err(error) => return Err(error),
+        }
         drop(guest_lock);
         if tokio::time::timeout(timeout, vm.cleaned_up.cancelled()).await.is_ok() {
             return Ok(false);
