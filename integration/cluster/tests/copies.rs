@@ -1,6 +1,6 @@
 //! Of the two copies of corosync.conf, the higher valid version wins wherever it was written, and no copy undoes a removal.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use cluster_tests::{Lab, cli, mount, wait};
 use playground::{Node, shell, votes::members};
@@ -57,6 +57,39 @@ async fn a_node_that_is_removed_after_a_repair_of_the_local_files_is_out_and_no_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_removal_that_a_member_cannot_store_fails_and_completes_when_it_is_repeated() {
+    let lab = Lab::cluster(3).await;
+    let [first, second, gone] = [1, 2, 3].map(|number| lab.node(number));
+    gone.kill(None).await.expect("it runs");
+    lab.settled(&[first, second]).await;
+    let obstacle = second.root().corosync_conf().with_added_extension("prepared");
+    fs::create_dir(&obstacle).expect("no change is in progress");
+
+    let said = cli::pvecm(first, &["delnode", "hp3"]).await;
+    let words = ["CONF_ROLLED_BACK", "cannot store it", "priv/removed/hp3-", "repeat the command"];
+    assert!(said.code == Some(255) && words.iter().all(|word| said.err.contains(word)), "{said:?}");
+    wait::until("hp2 to refuse the restored file too", async || {
+        let stored = cli::done(second, &["cfg", "get", "corosync.conf"]).await;
+        let notes = cli::pvecm(second, &["status"]).await.err;
+        if stored.contains("hp3") && notes.contains("is not applied") { Ok(()) } else { Err(notes) }
+    })
+    .await;
+
+    fs::remove_dir(&obstacle).expect("it is empty");
+    cli::done(first, &["delnode", "hp3"]).await;
+
+    let without = cli::done(first, &["cfg", "get", "corosync.conf"]).await;
+    assert!(!without.contains("hp3"), "{without}");
+    wait::until("both members to use it", async || {
+        let files = [first, second].map(local);
+        if files.iter().all(|file| *file == without) { Ok(()) } else { Err(files.concat()) }
+    })
+    .await;
+    let key = |node: &Node| fs::read(node.root().authkey()).expect("there is a key");
+    assert!(key(first) == key(second) && key(first) != key(gone));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_local_file_drops_offline_nodes_only_where_delnode_has_no_quorum() {
     let lab = Lab::cluster(3).await;
     let [first, second, third] = [1, 2, 3].map(|number| lab.node(number));
@@ -78,6 +111,23 @@ async fn a_local_file_drops_offline_nodes_only_where_delnode_has_no_quorum() {
     write_local(first, &without(&["hp2", "hp3"]));
     cluster_log_says(first, &["(config_version 20) has replaced the cluster's; it omits hp2, hp3"]).await;
     cli::put(first, "after", "writable again").await;
+    let overridden = "(config_version 20) has overridden the quorum without a majority; missing: hp2, hp3";
+    cluster_log_says(first, &[overridden]).await;
+    wait::until("the audit entry", async || {
+        let audit = cli::pvecm(first, &["cfg", "get", "priv/quorate/overrides.log"]).await.out;
+        if audit.contains(overridden) { Ok(()) } else { Err(audit) }
+    })
+    .await;
+    let doctor = cli::pvecm(first, &["doctor"]).await.out;
+    assert!(doctor.contains(overridden) && !doctor.contains("is split"), "{doctor}");
+
+    // The dropped nodes are a majority under their own file.
+    tokio::try_join!(second.start(), third.start()).expect("they start");
+    wait::until("doctor to report the split", async || {
+        let doctor = cli::pvecm(first, &["doctor"]).await.out;
+        if doctor.contains("accepts writes, with hp2, hp3") { Ok(()) } else { Err(doctor) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -148,7 +198,19 @@ async fn edits_under_an_override_stay_and_so_does_the_override_until_its_end_is_
     cli::done(node, &["expected", "1", "--for", "never"]).await;
 
     let moved = local(node).replace(&format!("{}\n", away.address()), &format!("{}\n", away.address_in(1)));
-    cli::put(node, "corosync.conf", &with_version(&moved, 10)).await;
+    let edited = with_version(&moved, 10);
+    if mount::possible() {
+        let at = mount::of(node).await;
+        mount::writable(&at, true).await;
+        mount::overwrite(&at.join("corosync.conf.new"), edited.as_bytes()).expect("writable");
+        mount::shell(&at, "mv corosync.conf.new corosync.conf");
+    } else {
+        cli::put(node, "corosync.conf", &edited).await;
+    }
+    local_version(node, 10).await;
+    // Nothing announces that no rollback is coming, so outlast the 10 s of a trial.
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    assert_eq!(local(node), edited);
     // Another transport also rebuilds the ring.
     let plain = moved.replace("transport: knet", "transport: udpu").replace("secauth: on", "secauth: off");
     let plain = with_version(&plain.replace("  link_mode: passive\n", ""), 11);

@@ -23,6 +23,7 @@ use crate::{
         agent, isolation,
         launch::{LaunchOptions, START_TIMEOUT, launch},
         plan,
+        qmp::QmpError,
     },
     settings,
 };
@@ -186,7 +187,11 @@ impl Guests {
         let Some(vm) = self.vm(vmid) else { return Ok(false) };
         self.announce_stop(vmid).await;
         if !agent::shut_down(&vm).await {
-            vm.execute("system_powerdown", Value::Null).await?;
+            match vm.execute("system_powerdown", Value::Null).await {
+                // A guest may power off before QEMU has sent its response.
+                Ok(_) | Err(Error::Qmp { source: QmpError::Closed, .. }) => {}
+                Err(error) => return Err(error),
+            }
         }
         drop(guest_lock);
         if tokio::time::timeout(timeout, vm.cleaned_up.cancelled()).await.is_ok() {

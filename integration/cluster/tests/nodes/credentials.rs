@@ -15,7 +15,7 @@ use tokio::{
 use tonic::{Code, Request};
 
 use super::refused;
-use crate::qdevice_ssh::{QNETD_DIR, SSHD, generate_key, isolate, run};
+use crate::qdevice_ssh::{SSHD, generate_key, isolate, run};
 
 const PASSWORD: &str = "correct horse";
 
@@ -73,6 +73,13 @@ async fn a_node_joins_with_the_root_password_once_the_fingerprint_is_confirmed()
     assert!(!cli::done(first, &["log"]).await.contains("rhost"), "the member saw no password");
     assert!(piped("wrong", &fingerprint).await.err.contains("LOGIN_REFUSED"));
     assert!(cli::done(first, &["log"]).await.contains("authentication failure for a join"));
+
+    for (option, code) in [(&["--dry-run"][..], 0), (&["--nodeid", "1"], 255)] {
+        let add = [&["add", &member, "--fingerprint", &fingerprint][..], option].concat();
+        let said = cli::pipe(third, PASSWORD, &add).await;
+        assert_eq!(said.code, Some(code), "{said:?}");
+        assert!(!cli::done(first, &["token", "list"]).await.contains("hp3"), "{option:?} left a token");
+    }
 
     let shown = add_on_terminal(second, &member, "yes").await;
     assert!(shown.contains("is a member of cluster 'lab'") && !shown.contains(PASSWORD), "{shown}");
@@ -165,6 +172,8 @@ async fn join_over_ssh(home: &Path) {
 
     assert!(refused(second, &add, "INVALID_PARAMETERS").await.contains("Permission denied"));
     fs::write(ssh_dir.join("authorized_keys"), user_key).unwrap();
+    cli::done(second, &[&add[..], &["--dry-run"]].concat()).await;
+    assert!(!cli::done(first, &["token", "list"]).await.contains("hp2"), "the dry run left a token");
     cli::done(second, &add).await;
 
     lab.settled(&lab.all()).await;
@@ -175,8 +184,8 @@ fn a_node_joins_over_ssh_with_an_authorized_key() {
     if !networks::possible() {
         return;
     }
-    if !Path::new(SSHD).exists() || !Path::new(QNETD_DIR).exists() {
-        return playground::skip::not_tested("needs sshd and corosync-qnetd (scripts/install-deps test)");
+    if !Path::new(SSHD).exists() {
+        return playground::skip::not_tested("needs sshd (scripts/install-deps test)");
     }
     let home = tempfile::tempdir().unwrap();
     let isolated = || {

@@ -16,6 +16,8 @@ use crate::{
 
 /// The writer of a local file, in the history of the store's copy.
 const CALLER: &str = "configd:local-file";
+/// The same if the file overrides the quorum. clusterd recognizes an override by it.
+const OVERRIDING_CALLER: &str = "configd:override";
 
 impl Task {
     /// Reads the local file, which an operator may have edited. Returns whether it is unchanged since the previous call: a
@@ -94,9 +96,14 @@ impl Task {
         // The replica offers its copy only once that is known to be the cluster's.
         let is_offered = self.offered.as_ref().is_some_and(|offered| offered.id == stored.file.id);
         let is_idle = self.change.waits_for().is_none();
+        // A crash can leave a file in the store that a member has refused. Once active here, it could not be taken back.
+        let was_refused =
+            self.rollback.as_ref().is_some_and(|it| it.config_version == stored.file.id.version);
         // The node missed the activation, and the others may no longer be reachable with its old file.
-        let is_stranded =
-            !is_quorate && self.last_quorate.elapsed() >= BOUND && stored.gives_votes_to(&self.parts.name);
+        let is_stranded = !is_quorate
+            && !was_refused
+            && self.last_quorate.elapsed() >= BOUND
+            && stored.gives_votes_to(&self.parts.name);
         let is_rolling_back =
             |file: &ConfFile| self.back.as_ref().is_some_and(|back| back.file.id == file.id);
         let done = match (winner, local) {
@@ -143,8 +150,12 @@ impl Task {
 
     async fn publish(&mut self, local: &ConfFile, stored: &StoredConf) {
         let Some(LocalCopy::Valid(copy)) = self.local_copy() else { return };
-        let dropped = stored.file.to_copy().beyond(&copy).map(|node| node.name.clone()).collect();
-        match self.write(local, stored.version, CALLER).await {
+        let before = stored.file.to_copy();
+        let dropped = before.beyond(&copy).map(|node| node.name.clone()).collect();
+        let has_other_rule = local.conf.quorum != stored.file.conf.quorum;
+        let is_override = copy.overrides(&before, self.change.members(), has_other_rule);
+        let caller = if is_override { OVERRIDING_CALLER } else { CALLER };
+        match self.write(local, stored.version, caller).await {
             Ok(()) => {
                 tracing::info!(
                     config_version = local.id.version,
