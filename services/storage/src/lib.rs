@@ -29,7 +29,7 @@ use quorate_formats::storage::Storage;
 pub use crate::{
     dir::{check_file, location::Location},
     error::Error,
-    plugin::{Image, Name, Plugin, SnapshotAction, Space, Transfer, Usage},
+    plugin::{Image, Name, Observer, Plugin, SnapshotAction, Space, Transfer, Usage},
     source::Source,
 };
 

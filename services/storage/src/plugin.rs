@@ -123,10 +123,13 @@ pub enum SnapshotAction {
     Delete,
 }
 
+/// Receives the completed fraction of an operation, from 0 to 1, at least ten times a second. `Break` cancels it.
+pub type Observer<'a> = &'a mut dyn FnMut(f64) -> ControlFlow<()>;
+
 /// The controls of a running copy.
 pub struct Transfer<'a> {
     /// The bandwidth limit; 0 is unlimited.
     pub bytes_per_second: u64,
-    /// Receives the completed fraction, from 0 to 1, at least ten times a second. `Break` cancels the copy.
-    pub observe: &'a mut dyn FnMut(f64) -> ControlFlow<()>,
+    /// Follows the copy.
+    pub observe: Observer<'a>,
 }

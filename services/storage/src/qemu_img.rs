@@ -2,8 +2,8 @@
 
 use std::{
     fmt::Display,
-    io::{self, BufRead as _, BufReader},
-    process::{Command, Output, Stdio},
+    io::{self, BufRead, BufReader},
+    process::{Command, ExitStatus, Stdio},
     sync::mpsc::{self, RecvTimeoutError},
     thread,
     time::Duration,
@@ -11,10 +11,14 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{Error, Transfer};
+use crate::{Error, Observer};
 
 const PROGRAM: &str = "qemu-img";
-/// The longest time between two calls of a transfer's observer.
+/// The exit status of `setpriv` if the program does not exist.
+const NOT_FOUND: i32 = 127;
+/// The most lines of standard error in a message.
+const MESSAGE_LINES: usize = 2;
+/// The longest time between two calls of an observer.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A command with these first arguments, which reports errors in English.
@@ -24,18 +28,20 @@ pub(crate) fn command(arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs a command on an image, whatever its exit status.
-pub(crate) fn output(image: impl Display, command: &mut Command) -> Result<Output, Error> {
-    command.output().map_err(|error| not_started(image, &error))
+/// A command for [`watch`]. It dies with the calling thread: an orphaned copy would keep its source locked.
+pub(crate) fn long_command(arguments: &[&str]) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL", PROGRAM]).args(arguments).env("LC_ALL", "C").stdin(Stdio::null());
+    command
 }
 
 /// Runs a command on an image, and returns its standard output.
 pub(crate) fn run(image: impl Display, command: &mut Command) -> Result<Vec<u8>, Error> {
-    let output = output(&image, command)?;
+    let output = command.output().map_err(|error| not_started(&image, error))?;
     if output.status.success() {
         return Ok(output.stdout);
     }
-    Err(failure(image, &String::from_utf8_lossy(&output.stderr)))
+    Err(failure(image, &messages(output.stderr.as_slice(), || ())))
 }
 
 /// Runs a command that prints JSON.
@@ -44,46 +50,88 @@ pub(crate) fn query(image: impl Display, command: &mut Command) -> Result<Value,
         .map_err(|error| Error::failed(image, format!("invalid output of {PROGRAM}: {error}")))
 }
 
-/// Runs a command with `-p`, and kills it if the observer cancels it.
-pub(crate) fn run_observed(
+/// The end of a [`long_command`].
+pub(crate) struct Outcome {
+    pub(crate) status: ExitStatus,
+    /// The first lines of its standard error; its status if there are none.
+    pub(crate) messages: String,
+}
+
+/// What a running command has printed.
+enum Event {
+    Progress(f64),
+    Corruption,
+}
+
+/// Runs a [`long_command`], and kills it at the first corruption that it reports.
+///
+/// # Errors
+/// If it cannot be started, or the observer has cancelled it.
+pub(crate) fn watch(
     image: impl Display,
     command: &mut Command,
-    transfer: Transfer<'_>,
-) -> Result<(), Error> {
+    observe: Observer<'_>,
+) -> Result<Outcome, Error> {
     let spawned = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut child = spawned.map_err(|error| not_started(&image, &error))?;
+    let mut child = spawned.map_err(|error| Error::failed(&image, format!("cannot run setpriv: {error}")))?;
     let (stdout, stderr) = child.stdout.take().zip(child.stderr.take()).expect("both are piped");
-    let (sender, fractions) = mpsc::channel();
+    let (sender, events) = mpsc::channel();
+    // The receiver outlives both threads.
+    let notify = move |event| {
+        let _ = sender.send(event);
+    };
     let (is_cancelled, messages) = thread::scope(|scope| {
+        let notify_too = notify.clone();
+        let messages =
+            scope.spawn(move || messages(BufReader::new(stderr), || notify_too(Event::Corruption)));
         scope.spawn(move || {
             let lines = BufReader::new(stdout).split(b'\r').map_while(Result::ok);
-            for done in lines.filter_map(|line| fraction(&line)) {
-                // The receiver outlives this thread.
-                let _ = sender.send(done);
-            }
+            lines.filter_map(|line| fraction(&line)).map(Event::Progress).for_each(notify);
         });
-        let messages = scope.spawn(move || io::read_to_string(stderr).unwrap_or_default());
         let mut done = 0.0;
-        let is_cancelled = loop {
-            match fractions.recv_timeout(OBSERVE_INTERVAL) {
-                Ok(fraction) => done = fraction,
+        let mut is_cancelled = false;
+        let must_kill = loop {
+            match events.recv_timeout(OBSERVE_INTERVAL) {
+                Ok(Event::Progress(fraction)) => done = fraction,
+                Ok(Event::Corruption) => break true,
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break false,
             }
-            if (transfer.observe)(done).is_break() {
-                // Fails only if it has exited.
-                let _ = child.kill();
+            is_cancelled = observe(done).is_break();
+            if is_cancelled {
                 break true;
             }
         };
+        if must_kill {
+            // Fails only if it has exited.
+            let _ = child.kill();
+        }
         (is_cancelled, messages.join().unwrap_or_default())
     });
-    match child.wait().map_err(|error| Error::failed(&image, error))? {
-        _ if is_cancelled => Err(Error::failed(image, "the copy was cancelled")),
-        status if status.success() => Ok(()),
-        status if messages.is_empty() => Err(Error::failed(image, format!("{PROGRAM} failed: {status}"))),
-        _ => Err(failure(image, &messages)),
+    let status = child.wait().map_err(|error| Error::failed(&image, error))?;
+    match status.code() {
+        _ if is_cancelled => Err(Error::failed(image, "the operation was cancelled")),
+        Some(NOT_FOUND) => Err(not_started(image, messages)),
+        _ if messages.is_empty() => Ok(Outcome { status, messages: format!("{PROGRAM} failed: {status}") }),
+        _ => Ok(Outcome { status, messages }),
     }
+}
+
+/// The first lines of standard error. A damaged image can produce a line for each of its clusters, gigabytes in all, so
+/// reading ends at the first corruption.
+fn messages(stderr: impl BufRead, on_corruption: impl FnOnce()) -> String {
+    let mut kept = Vec::new();
+    // Leaks are harmless.
+    for line in stderr.split(b'\n').map_while(Result::ok).filter(|line| !line.starts_with(b"Leaked ")) {
+        if kept.len() < MESSAGE_LINES {
+            kept.push(String::from_utf8_lossy(&line).into_owned());
+        }
+        if line.starts_with(b"ERROR") {
+            on_corruption();
+            break;
+        }
+    }
+    kept.join("; ")
 }
 
 /// Parses a progress line such as `(12.50/100%)`.
@@ -92,16 +140,16 @@ fn fraction(line: &[u8]) -> Option<f64> {
     percent.parse::<f64>().ok().map(|percent| (percent / 100.0).clamp(0.0, 1.0))
 }
 
-fn not_started(image: impl Display, error: &io::Error) -> Error {
+fn not_started(image: impl Display, error: impl Display) -> Error {
     Error::failed(image, format!("cannot run {PROGRAM}: {error}; is the package qemu-utils installed?"))
 }
 
-/// The error for a failed command. A damaged image can produce a line for each of its clusters, so only the first are kept.
-pub(crate) fn failure(image: impl Display, stderr: &str) -> Error {
-    if stderr.contains("No space left on device") {
+/// The error for a failed command.
+pub(crate) fn failure(image: impl Display, messages: &str) -> Error {
+    if messages.contains("No space left on device") {
         return Error::File { path: image.to_string().into(), source: io::ErrorKind::StorageFull.into() };
     }
-    Error::failed(image, stderr.lines().take(2).collect::<Vec<_>>().join("; "))
+    Error::failed(image, messages)
 }
 
 #[cfg(test)]
@@ -112,5 +160,16 @@ mod tests {
     fn only_progress_lines_have_a_fraction() {
         assert_eq!(fraction(b"    (12.50/100%)"), Some(0.125));
         assert_eq!(fraction(b"\n"), None);
+    }
+
+    #[test]
+    fn a_flood_of_errors_ends_at_the_first() {
+        let mut flood = Command::new("sh");
+        flood.args([
+            "-c",
+            "trap '' PIPE; echo 'Leaked cluster 1' >&2; while :; do echo 'ERROR cluster 2' >&2; done",
+        ]);
+        let outcome = watch("a.img", &mut flood, &mut |_| std::ops::ControlFlow::Continue(())).unwrap();
+        assert_eq!((outcome.status.code(), outcome.messages.as_str()), (None, "ERROR cluster 2"));
     }
 }

@@ -7,16 +7,16 @@
 use std::{
     ffi::OsString,
     fs::{self, File},
-    io::{self, Read as _},
+    io::Read as _,
     os::unix::fs::FileTypeExt as _,
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
 };
 
 use serde_json::json;
 
 use crate::{
-    Error, Image,
+    Error, Image, Observer,
     dir::confinement::{self, Fault},
     qcow2, qemu_img,
 };
@@ -41,6 +41,8 @@ const CHECK_PASSED: [i32; 3] = [0, 3, 63];
 pub struct Source {
     /// Size of the disk in it: a multiple of 512.
     pub virtual_bytes: u64,
+    /// Its file or device.
+    pub(crate) path: PathBuf,
     /// QEMU's name for its format.
     driver: &'static str,
     /// An absolute path, or a `json:` specification.
@@ -53,14 +55,20 @@ impl Source {
     #[must_use]
     pub fn of_volume(image: Image, snapshot: Option<&str>) -> Self {
         let (driver, snapshot) = (image.format.name(), snapshot.map(str::to_owned));
-        Self { virtual_bytes: image.virtual_bytes, driver, file: image.path.into(), snapshot }
+        Self {
+            virtual_bytes: image.virtual_bytes,
+            file: image.path.clone().into(),
+            path: image.path,
+            driver,
+            snapshot,
+        }
     }
 
     /// Checks an untrusted raw, qcow2, vmdk, VDI, VHD or VHDX image, or a block device, at an absolute path.
     ///
     /// # Errors
     /// [`Error::Unsafe`] if it refers to another file; [`Error::Failed`] if it is damaged or no disk image.
-    pub fn inspect(path: &Path) -> Result<Self, Error> {
+    pub fn inspect(path: &Path, observe: Observer<'_>) -> Result<Self, Error> {
         let name = path.display();
         let driver = detect_file(path).map_err(|fault| fault.about(&name))?;
         // Without a backing file, whatever the header says by the time that QEMU reads it.
@@ -71,14 +79,13 @@ impl Source {
                 format!("json:{}", json!({ "backing": null, "file": file })).into()
             }
         };
-        let mut source = Self { virtual_bytes: 0, driver, file, snapshot: None };
+        let mut source = Self { virtual_bytes: 0, path: path.to_owned(), driver, file, snapshot: None };
         if driver != "raw" {
             // A conversion would read zeroes in place of what a truncated image lacks.
-            let checked = qemu_img::output(&name, source.add_to(&mut qemu_img::command(&["check", "-q"])))?;
+            let mut check = qemu_img::long_command(&["check", "-q"]);
+            let checked = qemu_img::watch(&name, source.add_to(&mut check), observe)?;
             if !checked.status.code().is_some_and(|code| CHECK_PASSED.contains(&code)) {
-                let stderr = String::from_utf8_lossy(&checked.stderr);
-                let detail = stderr.lines().next().unwrap_or_default();
-                let detail = detail.replace(&*source.file.to_string_lossy(), &name.to_string());
+                let detail = source.plain(&checked.messages);
                 return Err(Error::failed(name, format!("it is damaged, incomplete or in use: {detail}")));
             }
         }
@@ -87,6 +94,11 @@ impl Source {
         source.virtual_bytes =
             bytes.filter(|bytes| *bytes > 0).ok_or_else(|| Error::failed(name, "the image is empty"))?;
         Ok(source)
+    }
+
+    /// A message of `qemu-img`, with the path in place of the `json:` specification.
+    pub(crate) fn plain(&self, message: &str) -> String {
+        message.replace(&*self.file.to_string_lossy(), &self.path.to_string_lossy())
     }
 
     /// Appends the arguments that open it.
@@ -136,13 +148,19 @@ fn detect(head: &[u8], file_bytes: u64) -> Result<&'static str, Fault> {
     let has = |offset: usize, bytes: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(bytes));
     let contains = |text: &[u8]| head.windows(text.len()).any(|window| window == text);
     let little_endian = |offset: usize| {
-        let bytes = head.get(offset..offset + 4).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
+        let bytes =
+            head.get(offset..offset + 4).ok_or_else(|| Fault::Broken("it is incomplete".to_owned()))?;
         Ok::<_, Fault>(bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     };
     if let Some((.., kind)) = PACKED.iter().find(|(offset, signature, _)| has(*offset, signature)) {
         return Err(Fault::Broken(format!("it is a {kind} file, not a disk image; unpack it first")));
     }
     if has(0, &qcow2::MAGIC) {
+        if little_endian(32)? != 0 {
+            return Err(Fault::Broken(
+                "it is encrypted; decrypt it with 'qemu-img convert' first".to_owned(),
+            ));
+        }
         Ok("qcow2")
     } else if has(0, b"KDMV") {
         // With a capacity of 0, QEMU opens the extents that the embedded descriptor lists.
@@ -182,6 +200,10 @@ mod tests {
 
     use super::*;
 
+    fn inspect(path: &Path) -> Result<Source, Error> {
+        Source::inspect(path, &mut |_| std::ops::ControlFlow::Continue(()))
+    }
+
     fn qemu_img(directory: &Path, line: &str) {
         let mut command = qemu_img::command(&line.split(' ').collect::<Vec<_>>());
         qemu_img::run(line, command.current_dir(directory)).unwrap();
@@ -191,14 +213,14 @@ mod tests {
     fn every_format_is_detected_and_rejected_if_truncated() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("data.img"), vec![7; 4 << 20]).unwrap();
-        assert_eq!(Source::inspect(&dir.path().join("data.img")).unwrap().driver, "raw");
+        assert_eq!(inspect(&dir.path().join("data.img")).unwrap().driver, "raw");
         for driver in ["qcow2", "vmdk", "vdi", "vhdx", "vpc"] {
             qemu_img(dir.path(), &format!("convert -f raw -O {driver} data.img a,b.img"));
             let path = dir.path().join("a,b.img");
-            let source = Source::inspect(&path).unwrap();
+            let source = inspect(&path).unwrap();
             assert_eq!((source.driver, source.virtual_bytes >> 20), (driver, 4));
             File::options().write(true).open(&path).unwrap().set_len(2 << 20).unwrap();
-            let error = Source::inspect(&path).unwrap_err().to_string();
+            let error = inspect(&path).unwrap_err().to_string();
             assert!(error.contains("incomplete") && !error.contains("json:"), "{driver}: {error}");
         }
     }
@@ -219,12 +241,12 @@ mod tests {
         let empty = File::options().write(true).open(dir.path().join("empty.vmdk")).unwrap();
         empty.write_all_at(&[0; 8], 12).unwrap();
         for name in ["backed.img", "split.img", "child.vmdk", "descriptor.vmdk", "empty.vmdk"] {
-            let inspected = Source::inspect(&dir.path().join(name));
+            let inspected = inspect(&dir.path().join(name));
             assert!(matches!(inspected, Err(Error::Unsafe { .. })), "{name}: {inspected:?}");
         }
-        assert_eq!(Source::inspect(&dir.path().join("descriptor-flat.vmdk")).unwrap().driver, "raw");
+        assert_eq!(inspect(&dir.path().join("descriptor-flat.vmdk")).unwrap().driver, "raw");
         fs::rename(dir.path().join("backed.img"), dir.path().join("guest.raw")).unwrap();
-        assert_eq!(Source::inspect(&dir.path().join("guest.raw")).unwrap().driver, "raw");
+        assert_eq!(inspect(&dir.path().join("guest.raw")).unwrap().driver, "raw");
     }
 
     #[test]
@@ -234,13 +256,15 @@ mod tests {
             ("a.img.xz", &b"\xfd7zXZ\0data"[..], "unpack it first"),
             ("a.qcow2", b"<html>404</html>", "no qcow2 header"),
             ("a.img", b"", "is empty"),
+            ("a.img", b"QFI\xfb", "is incomplete"),
+            ("a.img", &[&qcow2::MAGIC[..], &[0; 31], &[2]].concat()[..], "is encrypted"),
         ] {
             fs::write(dir.path().join(name), content).unwrap();
-            let error = Source::inspect(&dir.path().join(name)).unwrap_err().to_string();
+            let error = inspect(&dir.path().join(name)).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         }
-        assert!(Source::inspect(dir.path()).unwrap_err().to_string().contains("neither a regular file"));
-        assert!(matches!(Source::inspect(&dir.path().join("gone")), Err(Error::Missing(_))));
+        assert!(inspect(dir.path()).unwrap_err().to_string().contains("neither a regular file"));
+        assert!(matches!(inspect(&dir.path().join("gone")), Err(Error::Missing(_))));
     }
 
     proptest! {

@@ -3,7 +3,7 @@
 //! An image is copied before the configuration changes, and without the guest lock: a long copy delays no other command. The
 //! task's undo record deletes the new volume unless a configuration refers to it.
 
-use std::sync::Arc;
+use std::{ops::ControlFlow, sync::Arc};
 
 use quorate_formats::{
     guest::{
@@ -186,7 +186,7 @@ impl Guests {
         format: Option<Format>,
     ) -> Result<(VolumeId, u64), Error> {
         self.check_content(storage, GuestKind::Vm).await?;
-        let image = self.import_source(source).await?;
+        let image = self.import_source(task, source).await?;
         let bytes = image.virtual_bytes;
         let volume = self.allocate_in(task, undo, storage, vmid, bytes, format).await?;
         task.progress.log(format!("importing {bytes} bytes to {volume}"));
@@ -194,7 +194,7 @@ impl Guests {
         Ok((volume, bytes))
     }
 
-    async fn import_source(&self, text: &str) -> Result<Source, Error> {
+    async fn import_source(&self, task: &Task, text: &str) -> Result<Source, Error> {
         let parsed = text.parse::<import::Source>();
         let path =
             match parsed.map_err(|why| Error::InvalidField { field: OPTION, reason: why.to_string() })? {
@@ -211,6 +211,12 @@ impl Guests {
                     return Ok(Source::of_volume(self.check_volume(&volume).await?, None));
                 }
             };
-        Ok(blocking(move || Source::inspect(&path)).await?)
+        let cancelled = task.cancelled.clone();
+        let mut observe = move |_| {
+            if cancelled.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        let inspected = blocking(move || Source::inspect(&path, &mut observe)).await;
+        task.check_cancelled()?;
+        Ok(inspected?)
     }
 }

@@ -137,7 +137,12 @@ impl Directory {
 
 /// Sizes a raw image. A sparse file needs no `qemu-img`, which a node that only runs containers may lack.
 pub(super) fn set_length(path: &Path, bytes: u64) -> Result<(), Error> {
-    File::options().write(true).open(path).and_then(|file| file.set_len(bytes)).map_err(Error::file(path))
+    match File::options().write(true).open(path).and_then(|file| file.set_len(bytes)) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::FileTooLarge | io::ErrorKind::InvalidInput) => {
+            Err(Error::failed(path.display(), format!("its file system cannot hold a file of {bytes} bytes")))
+        }
+        sized => sized.map_err(Error::file(path)),
+    }
 }
 
 /// A file without a name, on the file system of `image`. It vanishes with its last descriptor.

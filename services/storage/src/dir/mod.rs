@@ -15,6 +15,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io,
+    ops::ControlFlow,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
@@ -222,13 +223,19 @@ impl Plugin for Directory {
 
     fn import(&self, source: &Source, volume: &VolumeId, transfer: Transfer<'_>) -> Result<(), Error> {
         // The default cache mode never flushes.
-        let mut command = qemu_img::command(&["convert", "-p", "-n", "--target-is-zero", "-t", "writeback"]);
+        let mut command =
+            qemu_img::long_command(&["convert", "-p", "-n", "--target-is-zero", "-t", "writeback"]);
         command.args(["-O", volume.format().name()]);
         if transfer.bytes_per_second > 0 {
             command.arg("-r").arg(transfer.bytes_per_second.to_string());
         }
         source.add_to(&mut command).arg(self.open(volume)?.path);
-        qemu_img::run_observed(volume, &mut command, transfer)
+        let outcome = qemu_img::watch(volume, &mut command, transfer.observe)?;
+        if outcome.status.success() {
+            return Ok(());
+        }
+        let reason = format!("cannot copy {}: {}", source.path.display(), source.plain(&outcome.messages));
+        Err(qemu_img::failure(volume, &reason))
     }
 
     fn export(&self, volume: &VolumeId, standalone: bool) -> Result<File, Error> {
@@ -237,9 +244,9 @@ impl Plugin for Directory {
             return File::open(&path).map_err(Error::file(path));
         }
         let copy = files::unnamed_beside(&path)?;
-        let mut command = qemu_img::command(&["convert", "-f", "qcow2", "-O", "qcow2"]);
+        let mut command = qemu_img::long_command(&["convert", "-f", "qcow2", "-O", "qcow2"]);
         command.arg(&path).arg("/proc/self/fd/0").stdin(copy.try_clone().map_err(Error::file(&path))?);
-        qemu_img::run(volume, &mut command)?;
-        Ok(copy)
+        let outcome = qemu_img::watch(volume, &mut command, &mut |_| ControlFlow::Continue(()))?;
+        if outcome.status.success() { Ok(copy) } else { Err(qemu_img::failure(volume, &outcome.messages)) }
     }
 }
