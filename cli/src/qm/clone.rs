@@ -7,6 +7,7 @@ use quorate_formats::{paths, storage::StorageConfig, syntax::property::boolean};
 use quorate_proto::{
     guest::v1::{self as api, CloneMode},
     migration::v1::MigrateRequest,
+    quorum::v1::{GetStatusRequest, quorum_node::State},
 };
 use serde_json::json;
 use tonic::Request;
@@ -137,6 +138,14 @@ async fn plan_migration(
     let node = client.guests().get_config(query).await.map_err(client.failure())?.into_inner().node;
     if node == target {
         return Ok(None);
+    }
+    // The migration would find out only after the disks were copied.
+    let status = client.quorum().get_status(client.request(GetStatusRequest {})).await;
+    let nodes = status.map_err(client.failure())?.into_inner().status.unwrap_or_default().nodes;
+    if !nodes.iter().any(|one| one.name == target && one.state() == State::Member) {
+        let reason =
+            format!("--target: '{}' is not an online node; see 'pvecm nodes'", target.escape_debug());
+        return Err(Error::Parameters(vec![reason]));
     }
     let bytes_per_second = Some(request.bytes_per_second).filter(|limit| *limit > 0);
     let mut migration = MigrateRequest { target, bytes_per_second, ..MigrateRequest::default() };
