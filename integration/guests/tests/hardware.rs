@@ -129,6 +129,7 @@ async fn options_reach_qemu_and_survive_backup_snapshot_and_live_migration() {
     run_ok(node, "vzdump", &["100"]).await;
     qm_line(node, "migrate 100 hp2 --online --with-local-disks").await;
     check(other).await;
+    assert_eq!(link(node, "vmbr0").await["mtu"], 4000, "the bridge has changed with its last port");
     let generation = setting(other, "100", "vmgenid").await;
     qm_line(other, "snapshot 100 ram --vmstate").await;
     qm_line(other, "rollback 100 ram").await;

@@ -137,7 +137,11 @@ fn no_key_that_is_always_ignored_reaches_qemu_or_lxc() {
         };
         let keys: Vec<_> =
             schema(kind).rows.iter().filter(is_ignored).flat_map(|row| row.patterns()).collect();
-        assert!(keys.len() >= if kind == GuestKind::Vm { 3 } else { 2 }, "{kind}");
+        let expected: &[&str] = match kind {
+            GuestKind::Vm => &["vmstate", "vmstatestorage", "spice_enhancements"],
+            GuestKind::Container => &["hookscript", "env"],
+        };
+        assert_eq!(keys.iter().map(|(stem, _)| *stem).collect::<Vec<_>>(), expected);
         for (stem, count) in keys {
             let line = format!("{stem}{}: 7", if count.is_some() { "0" } else { "" });
             assert_eq!(launched(kind, &line), launched(kind, ""), "{line}");

@@ -7,6 +7,7 @@ use quorate_formats::{guest::values, syntax::property::Properties};
 use serde_json::Value;
 
 const TAP_ADDRESS: &str = "fe:ff:ff:ff:ff:ff";
+const DEFAULT_MTU: u32 = 1500;
 /// The longest name of an interface.
 const NAME_MAX: usize = 15;
 
@@ -43,7 +44,7 @@ impl Links {
         let link = |link: &Value| Link {
             name: text(&link["ifname"]),
             kind: text(&link["linkinfo"]["info_kind"]),
-            mtu: link["mtu"].as_u64().and_then(|mtu| mtu.try_into().ok()).unwrap_or(1500),
+            mtu: link["mtu"].as_u64().and_then(|mtu| mtu.try_into().ok()).unwrap_or(DEFAULT_MTU),
             address: text(&link["address"]),
             master: text(&link["master"]),
             is_vlan_aware: link["linkinfo"]["info_data"]["vlan_filtering"] == 1,
@@ -90,9 +91,8 @@ impl Links {
             Some(tag) if !bridge.is_vlan_aware => self.vlan_bridge(bridge, tag, &mut commands)?,
             _ => bridge.name.clone(),
         };
-        // A bridge without ports would take the address of its first one, unless its own has been set.
-        if master == bridge.name && self.ports(&master).is_empty() && bridge.address != "00:00:00:00:00:00" {
-            commands.push(command(&["ip", "link", "set", "dev", &master, "address", &bridge.address]));
+        if master == bridge.name && self.ports(&master).is_empty() {
+            commands.extend(pin(bridge));
         }
         let set = |more: &[&str]| command(&[&["ip", "link", "set", "dev", tap], more].concat());
         commands.push(set(&["address", TAP_ADDRESS, "mtu", &bridge.mtu.to_string(), "master", &master]));
@@ -166,6 +166,22 @@ impl Links {
         commands.push(command(&["ip", "link", "set", "dev", &name, "up"]));
         Ok(name)
     }
+}
+
+/// Makes a bridge without ports keep its address and its MTU. Unless they have been set, it takes the address of its first port,
+/// and falls back to the default MTU when its last port leaves.
+fn pin(bridge: &Link) -> Vec<Command> {
+    let set = |name: &str, value: &str| command(&["ip", "link", "set", "dev", &bridge.name, name, value]);
+    let mut commands = Vec::new();
+    if bridge.address != "00:00:00:00:00:00" {
+        commands.push(set("address", &bridge.address));
+    }
+    if bridge.mtu != DEFAULT_MTU {
+        // The kernel counts only a change as setting it.
+        let other = if bridge.mtu > DEFAULT_MTU { bridge.mtu - 1 } else { bridge.mtu + 1 };
+        commands.extend([other, bridge.mtu].map(|mtu| set("mtu", &mtu.to_string())));
+    }
+    commands
 }
 
 /// The VLANs of a port of a VLAN-aware bridge. Without `tag` and `trunks`, the port is a trunk of all VLANs.
