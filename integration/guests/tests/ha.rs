@@ -236,6 +236,14 @@ async fn neither_a_lock_nor_a_mistake_in_the_file_takes_a_guest_out_of_high_avai
     counted_on(node).await;
     assert!(ha(node, &["status"]).await.ends_with("service vm:100 (hp3, started)\n"), "it did not fail");
 
+    // A reboot leaves the start to HA, and applies the pending changes.
+    let before = pid(node, "100").await;
+    done(node, &["set", "100", "--memory", "24"]).await;
+    done(node, &["reboot", "100"]).await;
+    assert!(process(node).is_some_and(|after| after != before));
+    assert!(done(node, &["config", "100", "--current"]).await.contains("memory: 24"));
+    counted_on(node).await;
+
     cli::put(first, "ha/resources.cfg", "vm: 100\nstate started\n").await;
     // One that was not there when the file made sense knows as much as the others.
     kill(Pid::from_raw(first.pid("had").expect("it runs")), Signal::SIGKILL).expect("it runs");

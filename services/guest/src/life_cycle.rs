@@ -30,6 +30,8 @@ use crate::{
 
 /// How long HA's start waits for an image whose open blocks. HA then reports the cause and retries.
 const HA_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a reboot waits for HA to start the VM again.
+const HA_RESTART_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Options for starting a guest.
 #[derive(Debug, Clone, Default)]
@@ -206,15 +208,44 @@ impl Guests {
 
     /// Shuts a VM down and starts it again. A VM that could not start again is left running.
     pub(crate) async fn reboot(self: &Arc<Self>, vmid: Vmid, timeout: Duration) -> Result<(), Error> {
-        self.check_ha(vmid, false).await?;
         let guest_lock = self.lock_guest(vmid).await;
         let config = self.load_latest_vm_config(vmid).await?.config;
         check_lock(vmid, &config, false)?;
         self.running_vm(vmid)?;
+        let is_managed = self.ha(vmid).await?.is_managed;
+        // HA does not start a resource that is ignored or in the error state, and its lease does not list those.
+        if is_managed && !self.ha_lease().guarded.contains(&vmid.into()) {
+            return Err(Error::HaNoLease(vmid.get()));
+        }
         settings::check(vmid, GuestKind::Vm, &config)?;
         plan::check_restart(self, vmid, &config).await?;
         self.power_down(vmid, guest_lock, timeout, false).await?;
+        if is_managed {
+            return self.wait_for_ha_start(vmid).await;
+        }
         self.start(vmid, StartOptions::default()).await
+    }
+
+    /// Waits for the HA agent, which alone may start its VMs, and does so as soon as one has stopped.
+    async fn wait_for_ha_start(&self, vmid: Vmid) -> Result<(), Error> {
+        let mut changes = self.changes.subscribe();
+        let started = async {
+            loop {
+                // A start holds the lock until the VM runs.
+                drop(self.lock_guest(vmid).await);
+                if self.is_running(vmid) {
+                    return;
+                }
+                let _ = changes.recv().await;
+            }
+        };
+        tokio::time::timeout(HA_RESTART_TIMEOUT, started).await.map_err(|_| {
+            let seconds = HA_RESTART_TIMEOUT.as_secs();
+            let reason = format!(
+                "it was shut down, but HA has not started it on this node within {seconds} s; see 'ha-manager status'"
+            );
+            Error::Qemu { vmid: vmid.get(), reason }
+        })
     }
 
     /// Stops a guest immediately, and returns whether it was running. Works without quorum.
