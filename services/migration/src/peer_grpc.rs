@@ -1,6 +1,6 @@
 //! `MigrationPeerService`: the target's API, called by the source's migrationd.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use migration_core::host::Cpu;
 use quorate_daemon::client::deadline;
@@ -31,6 +31,8 @@ use crate::{
 
 /// Memory that must remain available to the host after the guest has arrived.
 const SPARE_MEMORY_MIB: u64 = 64;
+/// The directory of the pools of huge pages, one for each size.
+const HUGE_PAGE_POOLS: &str = "/sys/kernel/mm/hugepages";
 /// Volume chunks buffered on the way to guestd.
 const CHUNKS_IN_FLIGHT: usize = 4;
 
@@ -140,6 +142,17 @@ fn available_mib() -> Option<u64> {
     line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib / 1024)
 }
 
+/// The MiB that a VM with this `hugepages` setting can take from a pool. `MemAvailable` does not include them.
+fn free_huge_mib(pools: &Path, setting: &str) -> u64 {
+    let free_mib = |page_mib: u64| {
+        let pool = pools.join(format!("hugepages-{}kB", page_mib * 1024));
+        let read = |name| std::fs::read_to_string(pool.join(name)).ok()?.trim().parse::<u64>().ok();
+        Some(read("free_hugepages")?.saturating_sub(read("resv_hugepages")?) * page_mib)
+    };
+    let sizes = [2, 1024].into_iter().filter(|mib| setting == "any" || setting.parse() == Ok(*mib));
+    sizes.filter_map(free_mib).max().unwrap_or(0)
+}
+
 #[tonic::async_trait]
 impl MigrationPeerService for Service {
     type ReceiveStream = ReceiverStream<Result<ReceiveResponse, Status>>;
@@ -166,7 +179,8 @@ impl MigrationPeerService for Service {
         let host = self.node.local.support().get_host(query).await?;
         obstacles.extend(check_runtime(&self.node.name, &request, &host.into_inner()));
         obstacles.extend(check_hardware(&self.node.name, &request));
-        let needed = request.memory_mib + SPARE_MEMORY_MIB;
+        let pooled = free_huge_mib(Path::new(HUGE_PAGE_POOLS), &request.huge_pages);
+        let needed = request.memory_mib.saturating_sub(pooled) + SPARE_MEMORY_MIB;
         let has_too_little = |available: &u64| request.memory_mib > 0 && *available < needed;
         if let Some(available) = available_mib().filter(has_too_little) {
             let name = &self.node.name;
@@ -246,6 +260,21 @@ impl MigrationPeerService for Service {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn free_huge_pages_count_only_for_a_vm_that_uses_their_size() {
+        let pools = tempfile::tempdir().unwrap();
+        for (name, free, reserved) in
+            [("hugepages-2048kB", "30\n", "10\n"), ("hugepages-1048576kB", "2\n", "0\n")]
+        {
+            let pool = pools.path().join(name);
+            std::fs::create_dir(&pool).unwrap();
+            std::fs::write(pool.join("free_hugepages"), free).unwrap();
+            std::fs::write(pool.join("resv_hugepages"), reserved).unwrap();
+        }
+        let found = ["", "2", "1024", "any"].map(|setting| free_huge_mib(pools.path(), setting));
+        assert_eq!(found, [0, 40, 2048, 2048]);
+    }
 
     #[test]
     fn a_guest_goes_where_it_is_run_as_before_with_or_without_kvm() {

@@ -232,6 +232,14 @@ async fn lock_and_check(
                     "node '{}' has Quorate {theirs}, which cannot take a cloud-init drive; upgrade it first",
                     request.target
                 ));
+            } else if version::is_earlier_release(&theirs, ours)
+                && is_container(&facts)
+                && let Some(key) = migration_core::container::key_unknown_to_first_release(&config)
+            {
+                obstacles.push(format!(
+                    "node '{}' has Quorate {theirs}, which cannot start a container with this {key}; upgrade it first",
+                    request.target
+                ));
             }
         }
         Err(error @ Error::PeerUnreachable { .. }) => obstacles.push(error.message()),
@@ -336,6 +344,7 @@ async fn check_target(
         bridges: if is_on { bridges(config) } else { Vec::new() },
         container: is_container(facts),
         cpu_model: enforced_cpu(config).filter(|_| kvm).unwrap_or_default().to_owned(),
+        huge_pages: huge_pages(config, &facts.machine).unwrap_or_default().to_owned(),
     };
     node.peers.require_member(&request.target).await?;
     if !node.local.is_member(&request.target).await? {
@@ -375,6 +384,11 @@ fn uses_host_cpu(config: &VmConfig) -> bool {
 /// The running QEMU's `-cpu` option, if a QEMU whose host lacks one of its features would refuse it.
 fn enforced_cpu(config: &VmConfig) -> Option<&str> {
     config.get("runningcpu").filter(|cpu| property::find(cpu, "enforce") == Some("on"))
+}
+
+/// The `hugepages` setting, unless the VM has the hardware of release 0.1.0, which ignored it.
+fn huge_pages<'a>(config: &'a VmConfig, machine: &str) -> Option<&'a str> {
+    config.get("hugepages").filter(|_| machine.contains("+pve"))
 }
 
 /// The bridges of the NICs of a VM or container, without duplicates.
