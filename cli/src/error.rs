@@ -253,6 +253,7 @@ impl Error {
                 [causes(self), vec!["an existing key is never overwritten: move or delete it first".into()]].concat(),
             ),
             Self::WriteOutput(_) => report(Reason::WriteOutput, causes(self)),
+            Self::Transfer { .. } => report(Reason::WriteOutput, Vec::new()),
             Self::Probe { .. } => report(Reason::Probe, causes(self)),
             Self::Start(_) => report(Reason::Start, causes(self)),
         }

@@ -10,6 +10,7 @@ use guest_tests::{
     },
     run, run_ok,
 };
+use nix::sys::stat::{Mode, umask};
 use playground::Node;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -46,8 +47,9 @@ async fn converse(node: &Node, line: &str, steps: &[(&str, &str)]) {
     let mut script = Command::new("script");
     script.args(["-qec", &format!("stty rows 31 cols 97; {} {line}", program.join(" ")), "/dev/null"]);
     script.envs(pct.get_envs().filter_map(|(key, value)| Some((key, value?))));
-    let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-    let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+    script.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+    let mut child = script.spawn().expect("script(1) is installed");
+    let (mut stdin, mut stdout) = child.stdin.take().zip(child.stdout.take()).expect("they are piped");
     let mut seen = String::new();
     let talk = async {
         for (expected, typed) in steps {
@@ -67,7 +69,10 @@ async fn a_container_gets_its_name_address_dns_and_credentials() {
     if !has_lxc() || !has_users() || !networks::possible() {
         return;
     }
+    // The daemons get the umask of their systemd units.
+    let own_umask = umask(Mode::from_bits_truncate(0o027));
     let lab = Lab::cluster_apart(1).await;
+    umask(own_umask);
     let (node, files) = (lab.node(1), tempfile::tempdir().unwrap());
     allow_unprivileged(node);
     install_system(node);
@@ -96,10 +101,10 @@ async fn a_container_gets_its_name_address_dns_and_credentials() {
         .await;
     };
     resolves().await;
-    let script = "hostname; cat /etc/hostname; grep web /etc/hosts; ip route | head -1; nproc; grep Umask /proc/1/status; \
+    let script = "hostname; cat /etc/hostname; grep web /etc/hosts; ip route | head -1; nproc; grep Umask /proc/1/status; umask; \
         test -c /dev/fuse; stat -c %u:%a /root/.ssh /etc/ssh/ssh_host_ed25519_key; cut -d' ' -f3 /etc/ssh/*ed25519*.pub; grep ssh /root/.ssh/*";
     let expected = format!(
-        "web web 10.0.0.5 web.example.org web default via 10.0.0.1 dev eth0 1 Umask: 0022 0:700 0:600 root@web {KEY}"
+        "web web 10.0.0.5 web.example.org web default via 10.0.0.1 dev eth0 1 Umask: 0022 0022 0:700 0:600 root@web {KEY}"
     );
     assert_eq!(words(&sh(node, "101", script).await), words(&expected));
 
@@ -229,6 +234,13 @@ async fn mount_points_follow_a_container_through_snapshot_clone_backup_and_migra
     let (bytes, cut) = (fs::read(&archive).unwrap(), directory.join("cut.tar.gz"));
     fs::write(&cut, &bytes[..bytes.len() / 2]).unwrap();
     refused(node, &["restore", "103", cut.to_str().unwrap()], "ARCHIVE_UNUSABLE").await;
+    // tar itself accepts an archive that ends between two members.
+    let unpack = format!("gzip -dc {archive} >{0}; tar -tRf {0} | tail -2 | head -1", cut.display());
+    let last = run_ok(node, "sh", &["-c", &unpack]).await;
+    let block: u64 = last.split([' ', ':']).nth(1).unwrap().parse().unwrap();
+    fs::File::options().write(true).open(&cut).unwrap().set_len(block * 512).unwrap();
+    let why = refused(node, &["restore", "103", cut.to_str().unwrap()], "ARCHIVE_UNUSABLE").await;
+    assert!(why.contains("truncated"), "{why}");
     assert!(volumes(node, "103").is_empty() && !pct(node, &["list"]).await.contains("103"));
     let restored = pct(
         node,

@@ -66,7 +66,9 @@ impl Guests {
         let config = super::require_container(vmid, self.load_config(vmid).await?)?.config;
         self.containers.get(vmid).ok_or(Error::NotRunning(vmid.get()))?;
         let mode = if request.console { config.get("cmode").unwrap_or("tty") } else { "shell" };
-        let mut command = Command::new("setsid");
+        let mut command = Command::new("sh");
+        // The session must not inherit the umask of guestd.
+        command.args(["-c", r#"umask 022 && exec setsid "$@""#, "sh"]);
         command.args(request.terminal.map(|_| "--ctty"));
         command.arg(if mode == "shell" { "lxc-attach" } else { "lxc-console" });
         command.arg("-n").arg(vmid.to_string()).arg("-P").arg(lxc_path(self)).current_dir("/");

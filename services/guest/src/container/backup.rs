@@ -59,7 +59,7 @@ impl Guests {
         for mount in omitted {
             task.progress.log(format!("{} (/{}) is not included in the archive", mount.key, mount.target));
         }
-        let mut located = self.locate(vmid, included).await?;
+        let mut located = self.locate_mounts(vmid, included).await?;
         let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
         let text = portable(config).to_string();
         let rules =

@@ -1,6 +1,10 @@
 //! `pct clone`: a full copy of a container, or of one of its snapshots.
 
-use guest_core::container::{IdMap, copy::portable, setup};
+use guest_core::container::{
+    IdMap,
+    copy::{portable, unshared},
+    setup,
+};
 use quorate_client::Priority;
 use quorate_formats::guest::{
     VmConfig,
@@ -71,11 +75,12 @@ impl Guests {
             ));
         }
         let (mut copies, mut new_volumes) = (Vec::new(), Vec::new());
-        for from in self.locate(vmid, mounts).await? {
+        for from in self.locate_mounts(vmid, mounts).await? {
             let Some(volume) = from.mount.volume() else { continue };
             let storage = if request.storage.is_empty() { volume.storage() } else { &request.storage };
             let bytes = self.check_volume(volume).await?.virtual_bytes;
-            let new = reservation.allocate(&mut config, &from.mount, storage, bytes).await?;
+            let line = if storage == volume.storage() { from.mount.clone() } else { unshared(&from.mount)? };
+            let new = reservation.allocate(&mut config, &line, storage, bytes).await?;
             task.progress.log(format!("{}: {bytes} bytes to {}", from.mount.key, new.path.display()));
             copies.push((from, new.path.clone()));
             new_volumes.push(new);

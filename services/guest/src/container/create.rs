@@ -110,7 +110,7 @@ impl Guests {
                 located.push(new);
             } else {
                 // It is not filled, but it must exist.
-                self.locate(vmid, vec![mount]).await?;
+                self.locate_mounts(vmid, vec![mount]).await?;
             }
         }
         let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);

@@ -54,7 +54,7 @@ pub(super) async fn plan(
     config: &VmConfig,
 ) -> Result<(Vec<Located>, Host), Error> {
     container::check(vmid, config).map_err(Error::setting(vmid))?;
-    let located = guests.locate(vmid, Mount::all(config).map_err(Error::setting(vmid))?).await?;
+    let located = guests.locate_mounts(vmid, Mount::all(config).map_err(Error::setting(vmid))?).await?;
     let has_cgroup1 = !Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
     let others = guests.containers.all();
     let taken: Vec<usize> = others.iter().flat_map(|other| lock(&other.run_state).cpus.clone()).collect();
@@ -93,6 +93,7 @@ pub(super) async fn launch(
 ) -> Result<Arc<Container>, Error> {
     let (located, host) = plan(guests, vmid, config).await?;
     stage::check_unused(vmid, &located)?;
+    stage::check_writable(vmid, &located)?;
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
     let exclusive = located.iter().filter(|one| one.is_exclusive());
     let run_state = RunState {

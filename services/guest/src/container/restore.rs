@@ -27,6 +27,7 @@ use quorate_types::{GuestKind, Vmid};
 use super::{
     reservation::Reservation,
     stage::{self, Located},
+    tar::Terminated,
     volumes,
 };
 use crate::{
@@ -175,11 +176,11 @@ impl Guests {
         let mut throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
         let extract = move |stage: &stage::Stage| {
             let extracted = Decompressor::new(file).map_err(CopyError::Archive).and_then(|mut archive| {
-                super::tar::extract(stage, &mut archive, None, &mut throttle)?;
+                let mut members = Terminated::new(&mut archive);
+                super::tar::extract(stage, &mut members, None, &mut throttle)?;
                 // The decompressor verifies its checksum at the end.
-                io::copy(&mut archive, &mut io::sink())
-                    .and_then(|_| archive.finish())
-                    .map_err(CopyError::Archive)
+                io::copy(&mut members, &mut io::sink()).map_err(CopyError::Archive)?;
+                archive.finish().map_err(CopyError::Archive)
             });
             extracted.map_err(|source| match source {
                 CopyError::Cancelled => Error::Cancelled(vmid.get()),

@@ -16,8 +16,8 @@ use std::{
 use guest_core::container::{IdMap, setup::RootFs};
 use nix::{
     errno::Errno,
-    fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2, renameat},
-    sys::stat::{Mode, mkdirat},
+    fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2, readlinkat, renameat},
+    sys::stat::{Mode, fstat, mkdirat},
     unistd::{Gid, Uid, UnlinkatFlags, fchownat, symlinkat, unlinkat},
 };
 
@@ -47,11 +47,15 @@ impl Directory {
     }
 
     /// Opens the directory for a mount, creating it if needed. No component may be a link.
+    ///
+    /// A new directory gets the owner of its parent. The parent may be a directory of the host, in which the container must not
+    /// gain a place that it can write to.
     pub(super) fn mount_point(&self, target: &str) -> Result<OwnedFd, String> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let step = |parent: OwnedFd, name: &str| match openat(&parent, name, flags, Mode::empty()) {
             Err(Errno::ENOENT) => {
-                self.mkdir(&parent, name, 0o755)?;
+                let owner = fstat(&parent)?;
+                mkdir(&parent, name, 0o755, (owner.st_uid, owner.st_gid))?;
                 openat(&parent, name, flags, Mode::empty())
             }
             opened => opened,
@@ -74,22 +78,12 @@ impl Directory {
         attempts.find(|opened| !matches!(opened, Err(Errno::EAGAIN))).unwrap_or(Err(Errno::EAGAIN))
     }
 
-    fn mkdir(&self, parent: &OwnedFd, name: &str, mode: u32) -> nix::Result<()> {
-        mkdirat(parent, name, Mode::from_bits_truncate(mode))?;
-        self.give_to_root(parent, name)
-    }
-
-    fn give_to_root(&self, parent: &OwnedFd, name: &str) -> nix::Result<()> {
-        let (uid, gid) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
-        fchownat(parent, name, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW)
-    }
-
     /// Opens a directory, creating it and its parents if needed.
     fn directory(&self, path: &str, mode: u32) -> nix::Result<OwnedFd> {
         match self.lookup(path, OFlag::O_DIRECTORY) {
             Err(Errno::ENOENT) if path != "/" => {
                 let (parent, name) = split(path);
-                self.mkdir(&self.directory(parent, 0o755)?, name, mode)?;
+                mkdir(&self.directory(parent, 0o755)?, name, mode, (self.uid, self.gid))?;
                 self.lookup(path, OFlag::O_DIRECTORY)
             }
             opened => opened,
@@ -153,9 +147,14 @@ impl RootFs for Directory {
     }
 
     fn symlink(&mut self, path: &str, target: &str) -> Result<(), String> {
+        let old = self.lookup(path, OFlag::O_NOFOLLOW).and_then(|old| readlinkat(&old, ""));
+        // A read-only root volume may have the link already.
+        if old.is_ok_and(|old| old == target) {
+            return Ok(());
+        }
         self.replace(path, |parent| {
             symlinkat(target, parent, TEMPORARY)?;
-            Ok(self.give_to_root(parent, TEMPORARY)?)
+            Ok(chown(parent, TEMPORARY, (self.uid, self.gid))?)
         })
     }
 
@@ -173,6 +172,15 @@ impl RootFs for Directory {
             Err(errno) => Err(format!("cannot remove {path}: {}", errno.desc())),
         }
     }
+}
+
+fn mkdir(parent: &OwnedFd, name: &str, mode: u32, owner: (u32, u32)) -> nix::Result<()> {
+    mkdirat(parent, name, Mode::from_bits_truncate(mode))?;
+    chown(parent, name, owner)
+}
+
+fn chown(parent: &OwnedFd, name: &str, (uid, gid): (u32, u32)) -> nix::Result<()> {
+    fchownat(parent, name, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::AT_SYMLINK_NOFOLLOW)
 }
 
 /// The parent and the name of an absolute path.

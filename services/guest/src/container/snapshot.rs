@@ -167,7 +167,7 @@ impl Guests {
         allocated: &mut Vec<VolumeId>,
     ) -> Result<(), Error> {
         let mut copies = Vec::new();
-        for from in self.locate(vmid, covered(vmid, config)?).await? {
+        for from in self.locate_mounts(vmid, covered(vmid, config)?).await? {
             let Some(volume) = from.mount.volume() else { continue };
             let bytes = self.check_volume(volume).await?.virtual_bytes;
             let copy = self.allocate_for(vmid, &from.mount, volume.storage(), bytes).await?;

@@ -108,6 +108,18 @@ pub(super) fn check_unused(vmid: Vmid, located: &[Located]) -> Result<(), Error>
     Ok(())
 }
 
+/// Rejects images that would be mounted read-only although their lines do not ask for that.
+pub(super) fn check_writable(vmid: Vmid, located: &[Located]) -> Result<(), Error> {
+    for one in located.iter().filter(|one| !one.mount.is_of_host() && !one.mount.is_read_only) {
+        if let Err(error) = fs::OpenOptions::new().write(true).open(&one.path) {
+            let path = one.path.display();
+            let reason = format!("cannot write to {path}: {error}; make it writable, or set ro=1");
+            return Err(Error::container(vmid, &one.mount.key)(reason));
+        }
+    }
+    Ok(())
+}
+
 /// Runs `work` with these file systems mounted. They stay mounted for as long as a process that it has started runs.
 ///
 /// `work` must not use tokio's blocking pool: a new thread of the pool would inherit the namespace.

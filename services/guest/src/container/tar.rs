@@ -24,12 +24,41 @@ const COMMON: [&str; 9] = [
     "--anchored",
 ];
 /// LXC creates the device nodes, which an unprivileged tar could not.
-const NOT_EXTRACTED: [&str; 4] = ["./dev/*", "dev/*", "./lost+found", DIRECTORY];
+const NOT_EXTRACTED: [&str; 4] = ["./dev/*", "dev/*", "lost+found", DIRECTORY];
 /// Temporary files. Source: vzdump(1).
 const NOT_ARCHIVED: [&str; 3] = ["./tmp/?*", "./var/tmp/?*", "./var/run/?*.pid"];
 const CHUNK_BYTES: usize = 1 << 20;
+/// Two blocks of zeros end an archive. Source: tar(5).
+const END_MARKER_BYTES: usize = 1024;
 /// The file in the stage that receives tar's messages.
 const LOG: &str = "tar.log";
+
+/// An uncompressed archive that fails at its end unless it has the end-of-archive marker. tar accepts an archive that is cut off
+/// between two members.
+pub(super) struct Terminated<R> {
+    archive: R,
+    trailing_zeros: usize,
+}
+
+impl<R> Terminated<R> {
+    pub(super) fn new(archive: R) -> Self {
+        Self { archive, trailing_zeros: 0 }
+    }
+}
+
+impl<R: Read> Read for Terminated<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.archive.read(buffer)?;
+        if read == 0 && !buffer.is_empty() && self.trailing_zeros < END_MARKER_BYTES {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it is truncated or damaged"));
+        }
+        self.trailing_zeros = match buffer[..read].iter().rposition(|byte| *byte != 0) {
+            Some(last) => read - last - 1,
+            None => self.trailing_zeros.saturating_add(read),
+        };
+        Ok(read)
+    }
+}
 
 /// Extracts an archive into the container. `packed` is tar's option for its compression.
 pub(super) fn extract(
@@ -40,7 +69,7 @@ pub(super) fn extract(
 ) -> Result<(), CopyError> {
     let mut command = tar(stage).map_err(CopyError::Archive)?;
     command.args(["--extract", "--preserve-permissions"]).args(packed);
-    command.args(NOT_EXTRACTED.map(|pattern| format!("--exclude={pattern}")));
+    exclude(&mut command, stage, &NOT_EXTRACTED);
     let mut child = spawn(command.current_dir(stage.root()).stdin(Stdio::piped()))?;
     let copied = match pump(archive, &mut child.stdin.take().expect("it is piped"), throttle) {
         // tar has exited, and its status tells why.
@@ -67,11 +96,7 @@ pub(super) fn create(
     });
     let mut command = prepared.map_err(CopyError::Archive)?;
     command.args(["--create", "--warning=no-file-ignored"]);
-    command.args(NOT_ARCHIVED.map(|pattern| format!("--exclude={pattern}"))).arg("--no-wildcards");
-    // These belong to the host's root.
-    let targets =
-        stage.mounts.iter().map(|mount| format!("./{}/lost+found", mount.target).replace("//", "/"));
-    command.args(targets.map(|path| format!("--exclude={path}")));
+    exclude(&mut command, stage, &NOT_ARCHIVED);
     command.args([CONFIG, FIREWALL, "--directory=root", "."]);
     let mut child = spawn(command.current_dir(&stage.directory).stdout(Stdio::piped()))?;
     let copied = pump(&mut child.stdout.take().expect("it is piped"), archive, throttle);
@@ -90,6 +115,13 @@ fn tar(stage: &Stage) -> io::Result<Command> {
     command.args(&words[1..]).stdin(Stdio::null()).stdout(Stdio::null());
     command.stderr(File::create(stage.directory.join(LOG))?);
     Ok(command)
+}
+
+/// Excludes these patterns, and each volume's `lost+found`, which belongs to the host's root.
+fn exclude(command: &mut Command, stage: &Stage, patterns: &[&str]) {
+    command.args(patterns.iter().map(|pattern| format!("--exclude={pattern}"))).arg("--no-wildcards");
+    let paths = stage.mounts.iter().map(|mount| format!("./{}/lost+found", mount.target).replace("//", "/"));
+    command.args(paths.map(|path| format!("--exclude={path}")));
 }
 
 fn spawn(command: &mut Command) -> Result<Child, CopyError> {

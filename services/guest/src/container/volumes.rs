@@ -45,7 +45,7 @@ pub(super) fn bytes_of(size: u64) -> u64 {
 
 impl Guests {
     /// Finds the sources of these file systems on this node.
-    pub(super) async fn locate(&self, vmid: Vmid, mounts: Vec<Mount>) -> Result<Vec<Located>, Error> {
+    pub(super) async fn locate_mounts(&self, vmid: Vmid, mounts: Vec<Mount>) -> Result<Vec<Located>, Error> {
         let mut located = Vec::new();
         for mount in mounts {
             let key = mount.key.clone();

@@ -61,6 +61,17 @@ pub fn from_archive(bytes: &[u8]) -> Result<(VmConfig, Vec<String>), ConfigError
     Ok((config, remarks))
 }
 
+/// A line for a copy of its volume on another storage: `shared=1` described the original, and would make a migration leave the
+/// copy behind.
+///
+/// # Errors
+/// [`KeyError`] for an invalid line.
+pub fn unshared(mount: &Mount) -> Result<Mount, KeyError> {
+    let line = mount.to_string();
+    let parts: Vec<&str> = line.split(',').filter(|part| !part.starts_with("shared=")).collect();
+    Mount::parse(&mount.key, &parts.join(","))
+}
+
 /// Gives each NIC a new MAC address.
 ///
 /// # Errors
@@ -80,6 +91,12 @@ pub fn renew_addresses(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_copy_on_another_storage_is_not_shared() {
+        let mount = Mount::parse("mp0", "nas:101/a.raw,mp=/data,shared=1,size=1G").unwrap();
+        assert_eq!(unshared(&mount).unwrap().to_string(), "nas:101/a.raw,mp=/data,size=1G");
+    }
 
     #[test]
     fn a_restore_leaves_out_state_and_access_to_the_host() {

@@ -107,14 +107,36 @@ fn write_ifcfg(files: &mut Files<'_>, nic: &Interface, dns: &Dns) -> Result<(), 
     lines.extend((!dns.domains.is_empty()).then(|| format!("DOMAIN=\"{}\"", dns.domains.join(" "))));
     files.write(&format!("/etc/sysconfig/network-scripts/ifcfg-{name}"), &joined(lines), 0o644)?;
     for (file, addressing) in [("route", v4), ("route6", v6)] {
-        if let Some(Addressing::Static { address, prefix, gateway: Some(gateway) }) = addressing
-            && is_off_link(address, prefix, gateway)
-        {
-            let routes = format!("{gateway} dev {name}\ndefault via {gateway} dev {name}\n");
-            files.write(&format!("/etc/sysconfig/network-scripts/{file}-{name}"), &routes, 0o644)?;
-        }
+        let gateway = match addressing {
+            Some(Addressing::Static { address, prefix, gateway }) => {
+                gateway.filter(|gateway| is_off_link(address, prefix, *gateway))
+            }
+            _ => None,
+        };
+        write_routes(files, &format!("/etc/sysconfig/network-scripts/{file}-{name}"), name, gateway)?;
     }
     Ok(())
+}
+
+/// Replaces the routes to and through a gateway outside the subnet. The administrator's routes stay.
+fn write_routes(
+    files: &mut Files<'_>,
+    path: &str,
+    name: &str,
+    gateway: Option<IpAddr>,
+) -> Result<(), String> {
+    let routes =
+        |gateway: &str| [format!("{gateway} dev {name}"), format!("default via {gateway} dev {name}")];
+    let old = files.read(path)?;
+    let mut lines: Vec<&str> = old.lines().collect();
+    let former = routes(old.split(' ').next().unwrap_or_default());
+    if lines.iter().take(2).eq(&former) {
+        lines.drain(..2);
+    } else if gateway.is_none() {
+        return Ok(());
+    }
+    let own = gateway.into_iter().flat_map(|gateway| routes(&gateway.to_string()));
+    files.write(path, &(joined(own) + &joined(lines)), 0o644)
 }
 
 /// NetworkManager adds the host route to a gateway itself.

@@ -145,6 +145,16 @@ fn each_family_gets_the_files_of_its_network_service() {
 }
 
 #[test]
+fn the_routes_of_a_former_gateway_go_and_those_of_the_administrator_stay() {
+    let (path, own) = ("/etc/sysconfig/network-scripts/route-eth0", "192.0.2.0/24 via 10.0.0.9\n");
+    let mut root = Memory::new("ID=rocky\nVERSION_ID=9", &[("/sbin/ifup", ""), (path, own)]);
+    root.start("net0: name=eth0,ip=10.0.0.5/24,gw=10.9.0.1\n");
+    assert_eq!(root.0[path], format!("10.9.0.1 dev eth0\ndefault via 10.9.0.1 dev eth0\n{own}"));
+    root.start("net0: name=eth0,ip=10.0.0.5/24,gw=10.0.0.1\n");
+    assert_eq!(root.0[path], own);
+}
+
+#[test]
 fn defaults_come_from_the_node_and_what_cannot_be_applied_is_reported() {
     let mut root =
         Memory::new("", &[("/etc/.pve-ignore.hostname", ""), ("/usr/share/zoneinfo/Europe/Vienna", "")]);
