@@ -116,9 +116,9 @@ impl Options {
             complete.extend(known.filter(|_| is_bare).map(|(_, value)| (*value).to_owned()));
         }
         let read = entries::read(&complete)?;
-        if !read.delete.is_empty() || !read.digest.is_empty() {
+        if !read.delete.is_empty() || !read.revert.is_empty() || !read.digest.is_empty() {
             return Err(Error::Parameters(vec![
-                "--delete and --digest are valid only with `set`".to_owned(),
+                "--delete, --revert and --digest are valid only with `set`".to_owned(),
             ]));
         }
         let mut options = Self { entries: read.set, start: read.start, storage: None };

@@ -62,7 +62,7 @@ Examples:
 pub(crate) struct SetArgs {
     /// VM ID
     vmid: u32,
-    /// Configuration options as --KEY VALUE; also --delete KEY,..., --digest SHA1 and --skiplock
+    /// Configuration options as --KEY VALUE; also --delete KEY,..., --revert KEY,... (discards pending changes), --digest SHA1 and --skiplock
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     options: Vec<String>,
 }
@@ -126,8 +126,9 @@ pub(crate) async fn make(
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
     let read = entries::read(options)?;
-    if !read.delete.is_empty() || !read.digest.is_empty() {
-        return Err(Error::Parameters(vec!["--delete and --digest are valid only with `set`".to_owned()]));
+    if !read.delete.is_empty() || !read.revert.is_empty() || !read.digest.is_empty() {
+        let problem = "--delete, --revert and --digest are valid only with `set`";
+        return Err(Error::Parameters(vec![problem.to_owned()]));
     }
     let entries::Entries { set: entries, start, .. } = read;
     let message =
@@ -181,8 +182,13 @@ pub(crate) async fn change(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let read = entries::read(options)?;
-    if read.set.is_empty() && read.delete.is_empty() {
+    let mut read = entries::read(options)?;
+    if read.start {
+        return Err(Error::Parameters(vec!["--start is valid only with `create`".to_owned()]));
+    }
+    if !read.revert.is_empty() {
+        super::pending::revert(kind, vmid, &mut read, client).await?;
+    } else if read.set.is_empty() && read.delete.is_empty() {
         return Err(Error::Parameters(vec![
             "no changes specified: use --KEY VALUE or --delete KEY".to_owned(),
         ]));

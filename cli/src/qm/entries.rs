@@ -16,6 +16,8 @@ pub(crate) struct Entries {
     pub(crate) set: Vec<ConfigEntry>,
     /// Keys to remove.
     pub(crate) delete: Vec<String>,
+    /// Keys whose pending change is discarded.
+    pub(crate) revert: Vec<String>,
     /// The configuration must have this digest.
     pub(crate) digest: String,
     /// Start the machine afterwards.
@@ -63,11 +65,14 @@ fn flag(attached: Option<String>, words: &mut std::slice::Iter<'_, String>) -> b
     !matches!(attached.or(next).as_deref(), Some("0" | "no" | "off" | "false"))
 }
 
+fn key_list(value: &str) -> impl Iterator<Item = String> {
+    value.split([',', ';', ' ']).filter(|key| !key.is_empty()).map(str::to_owned)
+}
+
 fn put(entries: &mut Entries, key: &str, value: String) {
     match key {
-        "delete" => {
-            entries.delete.extend(value.split([',', ' ']).filter(|key| !key.is_empty()).map(str::to_owned))
-        }
+        "delete" => entries.delete.extend(key_list(&value)),
+        "revert" => entries.revert.extend(key_list(&value)),
         "cdrom" => put(entries, "ide2", format!("{value},media=cdrom")),
         "digest" => entries.digest = value,
         _ if references::is_disk_key(key) => {

@@ -1,11 +1,17 @@
-//! `qm pending`.
+//! `qm pending` and `qm set --revert`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::guest::v1::{self as api, GuestType};
 use serde::Serialize;
 
-use crate::{client::Client, error::Error, exit::Exit, output::Output};
+use super::entries::Entries;
+use crate::{
+    client::Client,
+    error::Error,
+    exit::Exit,
+    output::{Output, remark},
+};
 
 /// Print the configuration of a VM with the changes that wait for its next start.
 ///
@@ -40,12 +46,8 @@ pub(crate) async fn show(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let values = async |current: bool| -> Result<BTreeMap<String, String>, Error> {
-        let request = client.request(api::GetConfigRequest { vmid, current, r#type: kind.into() });
-        let response = client.guests().get_config(request).await.map_err(client.failure())?.into_inner();
-        Ok(response.entries.into_iter().map(|entry| (entry.key, entry.value)).collect())
-    };
-    let (current, next) = (values(true).await?, values(false).await?);
+    let ((current, _), (next, _)) =
+        (values(kind, vmid, true, client).await?, values(kind, vmid, false, client).await?);
     let keys: BTreeSet<&str> = current.keys().chain(next.keys()).map(String::as_str).collect();
     let entry = |key| {
         let [value, next] = [&current, &next].map(|values| values.get(key).map(String::as_str));
@@ -54,6 +56,43 @@ pub(crate) async fn show(
     let entries: Vec<Entry<'_>> = keys.into_iter().map(entry).collect();
     out.answer(&entries, || entries.iter().map(lines).collect())?;
     Ok(Exit::Success)
+}
+
+/// Turns `--revert` into changes back to the current values.
+pub(super) async fn revert(
+    kind: GuestType,
+    vmid: u32,
+    entries: &mut Entries,
+    client: &Client,
+) -> Result<(), Error> {
+    let ((current, digest), (next, _)) =
+        (values(kind, vmid, true, client).await?, values(kind, vmid, false, client).await?);
+    for key in std::mem::take(&mut entries.revert) {
+        if entries.delete.contains(&key) || entries.set.iter().any(|entry| entry.key == key) {
+            return Err(Error::Parameters(vec![format!("--revert: '{key}' is given more than once")]));
+        }
+        match current.get(&key) {
+            value if value == next.get(&key) => remark("note", &format!("'{key}' has no pending change")),
+            Some(value) => entries.set.push(api::ConfigEntry { key, value: value.clone() }),
+            None => entries.delete.push(key),
+        }
+    }
+    if entries.digest.is_empty() {
+        entries.digest = digest;
+    }
+    Ok(())
+}
+
+/// The values of a guest without or with its pending changes, and the digest of its configuration.
+async fn values(
+    kind: GuestType,
+    vmid: u32,
+    current: bool,
+    client: &Client,
+) -> Result<(BTreeMap<String, String>, String), Error> {
+    let request = client.request(api::GetConfigRequest { vmid, current, r#type: kind.into() });
+    let response = client.guests().get_config(request).await.map_err(client.failure())?.into_inner();
+    Ok((response.entries.into_iter().map(|entry| (entry.key, entry.value)).collect(), response.digest))
 }
 
 fn lines(entry: &Entry<'_>) -> String {

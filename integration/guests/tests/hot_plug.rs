@@ -51,13 +51,6 @@ async fn a_running_vm_takes_disks_nics_and_media_and_still_migrates() {
     qm_line(node, "start 100").await;
     counted(node, "100", 1).await;
 
-    // What the node cannot provide is an error, and changes nothing.
-    let before = qm_line(node, "config 100").await;
-    let words = ["set", "100", "--scsi1", "local:0.001", "--net1", "virtio,bridge=vmbr9"];
-    assert!(refused(node, &words, "KEY_INVALID").await.contains("net1: bridge 'vmbr9' does not exist"));
-    assert_eq!(qm_line(node, "config 100").await, before);
-    assert_eq!(fs::read_dir(storage.join("images/100")).expect("a directory").count(), 1);
-
     let nic = "--net1 virtio=BC:24:11:00:00:01";
     set(node, &format!("{nic},bridge=vmbr0 --virtio7 local:0.25,iothread=1,iops=900")).await;
     set(node, "--scsi1 local:0.001 --scsi2 local:0.001,serial=a%22%20%5C%2Cb --cdrom local:iso/a.iso").await;
@@ -66,6 +59,17 @@ async fn a_running_vm_takes_disks_nics_and_media_and_still_migrates() {
     assert_eq!(medium(node, "virtio7").await["iops"], 900);
     assert_eq!(medium(node, "ide2").await["image"]["virtual-size"], 4096);
     assert!(tap(node).await.contains("mtu 1400") && tap(node).await.contains("master vmbr0"));
+
+    // What the node cannot provide stays pending, as in release 0.1.0, and the VM keeps what it has.
+    let before = qm_line(node, "config 100").await;
+    let missing = "set 100 --net1 e1000,bridge=vmbr9 --net2 virtio,bridge=vmbr9 --cdrom /nonexistent.iso";
+    let said = qm(node, &missing.split(' ').collect::<Vec<_>>()).await;
+    assert!(said.ok && said.err.matches("bridge 'vmbr9' does not exist").count() == 2, "{said:?}");
+    assert!(said.err.contains("ide2: the running VM has not taken the change: cannot access"), "{said:?}");
+    assert_eq!(pending(node).await.len(), 3);
+    assert!(tap(node).await.contains("master vmbr0") && !medium(node, "ide2").await.is_null());
+    set(node, "--revert net1,net2,ide2").await;
+    assert_eq!(qm_line(node, "config 100").await, before);
 
     let disk = "--virtio7 local:100/vm-100-disk-1.raw,iothread=1";
     set(node, &format!("{nic},bridge=vmbr1 {disk} --cdrom none --delete scsi1 --balloon 16 --shares 5"))
@@ -94,7 +98,7 @@ async fn a_running_vm_takes_disks_nics_and_media_and_still_migrates() {
     qm_line(other, "monitor 100 o /w 0xae08 0x80000").await;
     wait::until("the removal is complete", async || match pending(other).await {
         lines if lines == ["new memory: 32"] => Ok(()),
-        lines => Err(lines),
+        lines => Err(lines.join("; ")),
     })
     .await;
     assert!(!run_ok(other, "ip", &["link"]).await.contains("tap100i1"));

@@ -176,23 +176,20 @@ impl Guests {
             self.discard_new(&allocated).await;
             return Err(error);
         }
-        let mut warnings = crate::settings::warnings_of(loaded.kind, entries);
-        warnings.extend(self.track_cloud_init(vmid, &before, &mut loaded.config).await);
+        let warnings = crate::settings::warnings_of(loaded.kind, entries);
+        quorate_formats::guest::cloud_init::pending::record(&before, &mut loaded.config);
         let pending = loaded.config.pending_keys();
         let text = loaded.config.to_string();
         let digest = digest(text.as_bytes());
         let keys: BTreeSet<&str> =
             resolved.iter().map(|(key, _)| *key).chain(delete.iter().map(String::as_str)).collect();
-        let saved = async {
-            hot_plug::check(self, vmid, &loaded.config, &keys).await?;
-            self.save_config(vmid, &loaded, text).await
-        };
-        if let Err(error) = saved.await {
+        if let Err(error) = self.save_config(vmid, &loaded, text).await {
             self.discard_new(&allocated).await;
             return Err(error);
         }
         let mut update = ConfigUpdate { pending, digest, warnings };
         hot_plug::apply(self, vmid, &keys, &mut update).await?;
+        self.hot_plug_cloud_init(vmid, &loaded.config, &mut update).await;
         Ok(update)
     }
 

@@ -37,23 +37,14 @@ fn changeable(guests: &Guests, vmid: Vmid) -> Option<Arc<Vm>> {
     guests.vm(vmid).filter(|vm| vm.hardware().is_some() && vm.run_state().incoming.is_none())
 }
 
-/// Fails if this node cannot provide a pending change of one of `keys` that the running VM would take.
-pub(crate) async fn check(
-    guests: &Guests,
-    vmid: Vmid,
-    config: &VmConfig,
-    keys: &BTreeSet<&str>,
-) -> Result<(), Error> {
-    let Some(vm) = changeable(guests, vmid) else { return Ok(()) };
-    for key in keys {
-        let next = applied(config, key);
-        match live::change_of(config, key) {
-            Some(Change::Plug | Change::Replug) => drop(addition(guests, &vm, &next, key, true).await?),
-            Some(Change::Connection { .. }) => drop(addition(guests, &vm, &next, key, false).await?),
-            Some(Change::Medium { new, .. }) => drop(plan::image(guests, vmid, &new).await?),
-            Some(Change::Balloon) => command_line::check_balloon(&next)?,
-            _ => {}
-        }
+/// Fails if this node cannot provide a change, before the VM has lost the device or the medium that it replaces.
+async fn check(guests: &Guests, vm: &Vm, change: &Change, next: &VmConfig, key: &str) -> Result<(), Error> {
+    match change {
+        Change::Replug => drop(addition(guests, vm, next, key, true).await?),
+        Change::Connection { .. } => drop(addition(guests, vm, next, key, false).await?),
+        Change::Medium { new, .. } => drop(plan::image(guests, vm.vmid, new).await?),
+        Change::Balloon => command_line::check_balloon(next)?,
+        _ => {}
     }
     Ok(())
 }
@@ -101,14 +92,23 @@ pub(super) async fn finish_removals(guests: Arc<Guests>, vm: Arc<Vm>) {
     }
 }
 
+/// The reason for a warning, which names the key itself and must not say that the VM cannot start.
 fn text(error: Error) -> String {
-    chain(&error)
+    match error {
+        Error::HostLacks { reason, .. } | Error::Key(KeyError { reason, .. }) => reason,
+        Error::AboutKey { error, .. } => chain(&*error),
+        other => chain(&other),
+    }
 }
 
 async fn apply_one(guests: &Guests, vm: &Vm, key: &str) -> Result<(), String> {
     let config = guests.load_latest_vm_config(vm.vmid).await.map_err(text)?.config;
     let next = applied(&config, key);
-    match live::change_of(&config, key) {
+    let change = live::change_of(&config, key);
+    if let Some(change) = &change {
+        check(guests, vm, change, &next, key).await.map_err(text)?;
+    }
+    match change {
         // Setting an unchanged NIC again retries its firewall.
         None if network::number_of(key).is_some() && config.pending_keys().iter().all(|one| one != key) => {
             return activate(guests, vm, &config, key).await;
@@ -184,7 +184,7 @@ async fn addition(
     let mut context = context(vm, config)?;
     if let Some(disk) = context.disks.iter_mut().find(|disk| disk.drive.slot.to_string() == key) {
         if let Some(volume) = disk.drive.volume().filter(|_| !disk.drive.is_read_only) {
-            guests.check_writable(vm.vmid, volume).await.map_err(Error::about_key(key))?;
+            guests.check_writable(vm.vmid, volume).await?;
         }
         disk.image = plan::image(guests, vm.vmid, &disk.drive).await?;
     }
@@ -193,21 +193,13 @@ async fn addition(
         if is_new {
             running.host_mtus.remove(&nic.number);
         }
-        let mtus = bridges::check(vm.vmid, &context.nics, &settings::implemented(config)).await;
-        context.host.bridge_mtus = mtus.map_err(as_invalid_key)?;
+        context.host.bridge_mtus =
+            bridges::check(vm.vmid, &context.nics, &settings::implemented(config)).await?;
         if nic.bridge.is_none() {
             firewall::check(guests, GuestKind::Vm, vm.vmid, &only(config, key)).await?;
         }
     }
     Ok(planned::addition(config, &context, key)?)
-}
-
-/// The VM runs, so the error must not say that it cannot start.
-fn as_invalid_key(error: Error) -> Error {
-    match error {
-        Error::HostLacks { key, reason, .. } => KeyError { key, reason }.into(),
-        other => other,
-    }
 }
 
 fn only(config: &VmConfig, key: &str) -> VmConfig {
