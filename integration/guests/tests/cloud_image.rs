@@ -3,7 +3,7 @@
 
 use std::{fs, process::Stdio, time::Instant};
 
-use cluster_tests::{Lab, networks, wait};
+use cluster_tests::{Lab, networks};
 use guest_tests::{
     agent::{Agent, DEADLINE},
     done,
@@ -67,11 +67,14 @@ impl Connection {
 /// Runs a `qm guest cmd` that lists interfaces, and checks the address. On a busy host, the emulated agent may miss a deadline.
 async fn check_address(node: &Node, command: &str) {
     let words: Vec<&str> = command.split(' ').collect();
-    let listed = wait::until(command, async || match qm(node, &words).await {
-        said if said.ok => Ok(said.out),
-        said => Err(said.err),
-    });
-    let interfaces: Value = serde_json::from_str(&listed.await).expect("JSON");
+    let started = Instant::now();
+    let interfaces: Value = loop {
+        let said = qm(node, &words).await;
+        if said.ok {
+            break serde_json::from_str(&said.out).expect("JSON");
+        }
+        assert!(said.err.contains("does not respond") && started.elapsed() < DEADLINE, "{said:?}");
+    };
     let nic = interfaces.as_array().expect("a list").iter().find(|one| one["name"] == "eth0");
     let nic = nic.unwrap_or_else(|| panic!("no eth0: {interfaces}"));
     assert_eq!(nic["ip-addresses"][0]["ip-address"], "192.0.2.5", "{nic}");
@@ -103,7 +106,7 @@ async fn a_cloud_image_is_cloned_configured_and_live_migrated_with_an_open_conne
     assert!(setting(first, "100", "scsi0").await.starts_with("shared:9000/base-9000-"));
     assert_eq!(setting(first, "100", "scsi1").await, "local:100/vm-100-cloudinit.qcow2,media=cdrom");
     let log = "-set chardev.serial0.logfile=serial.log";
-    done(first, &["set", "100", "--memory", "320", "--kvm", "0", "--cipassword", "a: 'b'", "--args", log])
+    done(first, &["set", "100", "--memory", "320", "--kvm", "0", "--cipassword", "a: 'b' ", "--args", log])
         .await;
     let started = Instant::now();
     qm_line(first, start).await;
@@ -117,7 +120,7 @@ async fn a_cloud_image_is_cloned_configured_and_live_migrated_with_an_open_conne
         format!("web1.example.org\n{SSH_KEY}")
     );
     assert!(agent.sh("ip route").await.contains("default via 192.0.2.1 dev eth0"));
-    let verify = r#"perl -e '$h = (getpwnam "admin")[1]; print crypt("a: \x27b\x27", $h) eq $h'"#;
+    let verify = r#"perl -e '$h = (getpwnam "admin")[1]; print crypt("a: \x27b\x27 ", $h) eq $h'"#;
     assert_eq!(agent.sh(verify).await, "1", "the password is wrong");
     assert_eq!(
         agent.sh("cat /sys/firmware/efi/fw_platform_size /sys/class/tpm/tpm0/tpm_version_major").await,
@@ -159,7 +162,7 @@ async fn a_cloud_image_is_cloned_configured_and_live_migrated_with_an_open_conne
     qm_line(second, "set 100 --ciuser operator").await;
     qm_line(second, "cloudinit update 100").await;
     // The drive reports an open tray first.
-    let read = "for _ in $(seq 60); do mount -r /dev/sr0 /mnt 2>/dev/null && break; sleep 1; done; grep ^user: /mnt/user-data";
+    let read = "until mount -r /dev/sr0 /mnt 2>/dev/null; do sleep 1; done; grep ^user: /mnt/user-data";
     assert_eq!(agent.sh(read).await, "user: operator");
     connection.echo().await;
 }

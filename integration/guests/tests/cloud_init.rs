@@ -78,6 +78,10 @@ async fn the_drive_follows_its_vm_through_update_snapshot_migration_backup_clone
         dumps.map(|entry| entry.path()).find(|path| path.extension().is_some_and(|end| end == "vma"));
     run_ok(other, "qmrestore", &[archive.unwrap().to_str().unwrap(), "101"]).await;
     qm_line(other, "clone 100 102 --name copy").await;
+    // No start has allocated the clone's volume yet.
+    qm_line(other, "migrate 102 hp1").await;
+    assert!(volume(node, "102").exists());
+    qm_line(node, "migrate 102 hp2").await;
     for vmid in ["101", "102"] {
         assert_eq!(
             setting(other, vmid, "ide2").await,
@@ -134,12 +138,15 @@ async fn user_text_stays_text_and_bad_input_names_its_key() {
     }
     let network = yaml(node, &qm_line(node, "cloudinit dump 100 network").await).await;
     assert_eq!(network["config"], json!([{ "type": "nameserver", "address": ["192.0.2.53"] }]));
+    let said = qm(node, &["set", "100", "--cipassword", "hunter2 "]).await;
+    assert!(!said.ok && said.err.contains("cipassword: ") && !said.err.contains("hunter2"), "{said:?}");
     qm_line(node, "set 100 --ostype l26").await;
     assert!(qm_line(node, "cloudinit dump 100 user").await.contains("\npassword: $6$"));
 
     let before = qm_line(node, "config 100").await;
     for (key, value) in [
         ("ciuser", "a\nruncmd: [b]"),
+        ("nameserver", "192.0.2.1 'a"),
         ("ipconfig0", "ip=192.0.2.5"),
         ("virtio0", "local:cloudinit"),
         ("sata1", "local:cloudinit,format=raw"),

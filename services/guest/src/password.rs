@@ -4,8 +4,8 @@ use sha_crypt::{PasswordHasher as _, ShaCrypt};
 
 /// The SHA-512 hash of a password, which every Linux distribution verifies. A value that is a hash already is returned as it is.
 pub(crate) fn hash(password: &str) -> String {
-    if is_hash(password) {
-        return password.to_owned();
+    if is_hash(password.trim()) {
+        return password.trim().to_owned();
     }
     // Twelve bytes encode to the 16 characters that crypt(3) uses at most.
     let hash = ShaCrypt::SHA512.hash_password_with_salt(password.as_bytes(), &rand::random::<[u8; 12]>());

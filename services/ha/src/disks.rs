@@ -70,7 +70,11 @@ fn nodes_with_disks(
     }
     // SeaBIOS does not open the UEFI variables.
     attached.retain(|one| one.key != "efidisk0" || config.get("bios") == Some("ovmf"));
-    let disks: Vec<_> = attached.iter().filter_map(|one| Some((one.storage()?, one.is_shared))).collect();
+    // A start generates the cloud-init volume on any node that has its storage.
+    let disks: Vec<_> = attached
+        .iter()
+        .filter_map(|one| Some((one.storage()?, one.is_shared || one.is_cloudinit())))
+        .collect();
     let has = |node: &&String| {
         disks.iter().all(|(name, declared)| {
             let storage = storages.get(name);
@@ -124,6 +128,7 @@ mod tests {
             ("hostpci0: 01:00", 1),
             ("scsi0: /dev/sdz", 1),
             ("scsi0: /dev/sdz,shared=1", 3),
+            ("ide2: local:102/vm-102-cloudinit.qcow2,media=cdrom", 3),
         ] {
             files.set("nodes/hp1/qemu-server/102.conf", Some(file(line)));
             assert_eq!(disks.update(&files, &nodes)[&"102".parse().unwrap()].len(), count, "{line}");

@@ -175,6 +175,9 @@ impl<'a> Cluster<'a> {
             Ok(_) if reference.target == Target::Unsupported => {
                 format!("'{volume}' is not a raw or qcow2 image; convert it")
             }
+            Ok(_) if reference.key == TPM && !is_raw => {
+                format!("swtpm needs a raw volume; convert '{volume}' with 'qemu-img convert -O raw'")
+            }
             Ok(storage) if storage.kind == "btrfs" && is_raw => {
                 format!(
                     "storage '{name}' keeps '{volume}' in a btrfs subvolume; move it to a directory or share"

@@ -26,8 +26,14 @@ use quorate_proto::guest::v1::ConfigEntry;
 use quorate_types::{GuestKind, Vmid};
 
 use crate::{
-    backup::restore::storage_for, error::Error, guests::Guests, life_cycle::check_lock, password,
-    qemu::hot_plug, storage::blocking,
+    backup::restore::storage_for,
+    config_change::{ConfigUpdate, digest},
+    error::Error,
+    guests::Guests,
+    life_cycle::check_lock,
+    password,
+    qemu::hot_plug,
+    storage::blocking,
 };
 
 /// The largest snippet, and the most bytes of all of a VM's snippets. Source: qm.conf(5).
@@ -47,12 +53,17 @@ pub(crate) fn complete(vmid: Vmid, config: &mut VmConfig, entries: &[ConfigEntry
     let mut next = config.clone();
     next.apply_pending();
     let is_set = |key: &str| entries.iter().any(|entry| entry.key == key);
+    // The entry has the blanks around the password, which the configuration drops.
+    let entered = entries.iter().rfind(|entry| entry.key == PASSWORD).map(|entry| entry.value.as_str());
     // A change of `ostype` can leave a Windows password in a Linux VM.
-    if (is_set(PASSWORD) || is_set("ostype"))
-        && !cloud_init::is_windows(&next)
-        && let Some(hash) = config.get(PASSWORD).map(password::hash)
-    {
-        config.set(PASSWORD, &hash);
+    let password = entered.or(config.get(PASSWORD).filter(|_| is_set("ostype")));
+    match password {
+        Some(password) if !cloud_init::is_windows(&next) => config.set(PASSWORD, &password::hash(password)),
+        Some(password) if password != password.trim() => {
+            let reason = "a password for Windows cannot begin or end with a blank";
+            return Err(KeyError::new(PASSWORD, reason).into());
+        }
+        _ => {}
     }
     if let Some((slot, _)) = cloud_init::lines(&next).find(|(slot, _)| is_set(&slot.to_string())) {
         cloud_init::check_single_drive(&next)?;
@@ -119,24 +130,42 @@ impl Guests {
         Ok(())
     }
 
-    /// Notes the changes since `before` that the drive lacks. With `cloudinit` in `hotplug`, a running VM gets them at once.
-    /// Returns a warning if that fails.
-    pub(crate) async fn track_cloud_init(
-        &self,
-        vmid: Vmid,
-        before: &VmConfig,
-        config: &mut VmConfig,
-    ) -> Option<String> {
-        pending::record(before, config);
-        let is_hot = values::hot_plugs(config.get("hotplug"), "cloudinit");
-        if !(is_hot && self.vm(vmid).is_some() && pending::any(config)) {
-            return None;
+    /// Allocates the drive's volume if no start has yet, so that a migration can map it to a storage of the target.
+    pub(crate) async fn ensure_cloud_init_volume(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+        if let Some((_, volume)) = cloud_init::drive(config, vmid)
+            && let Err(Error::VolumeUnknown(_)) = self.volume_file(&volume).await
+        {
+            self.allocate_cloud_init_volume(vmid, &volume).await?;
         }
-        let error = self.replace_cloud_init_medium(vmid, config).await.err()?;
-        Some(format!(
-            "the cloud-init drive was not updated: {}; retry with 'qm cloudinit update {vmid}'",
-            chain(&error)
-        ))
+        Ok(())
+    }
+
+    /// With `cloudinit` in `hotplug`, gives a running VM the changes that were just stored. A failure is a warning in `update`.
+    /// The caller holds the guest lock.
+    pub(crate) async fn hot_plug_cloud_init(&self, vmid: Vmid, config: &VmConfig, update: &mut ConfigUpdate) {
+        // A backup or a migration works with the present drive, even if the caller skips its lock.
+        let is_hot = values::hot_plugs(config.get("hotplug"), "cloudinit") && config.lock().is_none();
+        if !is_hot || self.vm(vmid).is_none() {
+            return;
+        }
+        let updated = async {
+            // A hot-plugged NIC has changed the file since.
+            let mut loaded = self.load_latest_vm_config(vmid).await?;
+            if pending::any(&loaded.config) {
+                self.replace_cloud_init_medium(vmid, &mut loaded.config).await?;
+                let text = loaded.config.to_string();
+                let new_digest = digest(text.as_bytes());
+                self.save_config(vmid, &loaded, text).await?;
+                update.digest = new_digest;
+            }
+            Ok::<(), Error>(())
+        };
+        if let Err(error) = updated.await {
+            update.warnings.push(format!(
+                "the cloud-init drive was not updated: {}; retry with 'qm cloudinit update {vmid}'",
+                chain(&error)
+            ));
+        }
     }
 
     /// `qm cloudinit update`.
@@ -174,13 +203,11 @@ impl Guests {
     pub(crate) async fn generate_cloud_init(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
         let Some((slot, volume)) = cloud_init::drive(config, vmid) else { return Ok(()) };
         let data = self.cloud_init_data(vmid, config).await?;
-        let path = match self.volume_file(&volume).await {
-            Err(Error::VolumeUnknown(_)) => {
-                self.allocate_cloud_init_volume(vmid, &volume).await?;
-                self.volume_file(&volume).await?
-            }
-            found => found?,
+        let path = async {
+            self.ensure_cloud_init_volume(vmid, config).await?;
+            self.volume_file(&volume).await
         };
+        let path = path.await.map_err(Error::about_key(&slot.to_string()))?;
         let scratch = self.run_dir().join(format!("{vmid}.cloudinit"));
         image::write(data, &scratch, &volume, &path).await.map_err(|error| Error::InvalidSetting {
             vmid: vmid.get(),

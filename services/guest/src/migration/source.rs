@@ -43,6 +43,7 @@ impl Guests {
             begun.obstacles.extend(of_others);
             return Ok(begun);
         }
+        self.ensure_cloud_init_volume(vmid, &loaded.config).await?;
         // Before the lock is set, so that missing disks leave the guest unlocked.
         let mut volumes = self.guest_volumes(&loaded.config).await?;
         let unsupported = self.unsupported_volume_obstacles(&loaded.config).await?;

@@ -16,7 +16,7 @@ impl Guests {
         let mut volumes = Vec::new();
         for (volume, named) in referenced_volumes(config)? {
             let info = match self.volume(&volume).await {
-                // The next start allocates it.
+                // That of a snapshot or a pending change. A start allocates it.
                 Err(Error::VolumeUnknown(_)) if volume.is_cloudinit() => continue,
                 info => info?,
             };

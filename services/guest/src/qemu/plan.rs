@@ -56,7 +56,9 @@ impl Plan {
         }
         for drive in drive::drives(config)? {
             if let Some((_, volume)) = generated.as_ref().filter(|(slot, _)| *slot == drive.slot) {
-                disks.push(Disk { image: Some(guests.future_cloud_init_image(volume).await?), drive });
+                let image = guests.future_cloud_init_image(volume).await;
+                let image = Some(image.map_err(Error::about_key(&drive.slot.to_string()))?);
+                disks.push(Disk { image, drive });
                 continue;
             }
             disks.push(Disk { image: image(guests, vmid, &drive).await?, drive });

@@ -46,7 +46,11 @@ const GUESTS: [Case; 17] = [
         "scsi0: nas:102/vm-102-disk-0.qcow2\n",
         &[("scsi0", "not enabled for node 'pve2'")],
     ),
-    ("pve1/qemu-server/103", "sata0: local:103/vm-103-disk-0.vmdk\n", &[("sata0", "not a raw or qcow2")]),
+    (
+        "pve1/qemu-server/103",
+        "sata0: local:103/vm-103-disk-0.vmdk\ntpmstate0: local:103/vm-103-disk-1.qcow2,version=v2.0\n",
+        &[("sata0", "not a raw or qcow2"), ("tpmstate0", "needs a raw volume")],
+    ),
     (
         "pve1/qemu-server/104",
         "hostpci0: mapping=gpu\nvirtiofs0: media\n",

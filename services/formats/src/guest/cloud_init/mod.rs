@@ -202,6 +202,30 @@ pub fn check(key: &str, value: &str) -> Result<(), KeyError> {
     reason.map_or(Ok(()), |reason| Err(KeyError::new(key, reason)))
 }
 
+/// Why the layout, a snippet or the guest's operating system leaves a key without effect.
+fn overridden(config: &VmConfig, key: &str) -> Option<&'static str> {
+    let citype = config.get("citype");
+    if citype == Some("opennebula") {
+        return matches!(key, "cicustom" | "ciupgrade").then_some("ignored with 'citype: opennebula'");
+    }
+    let has_snippet = |file| property::find(config.get("cicustom").unwrap_or_default(), file).is_some();
+    // On a config drive, Windows also gets its password and keys in the meta data.
+    let is_in_meta = is_windows(config) && citype != Some("nocloud") && matches!(key, PASSWORD | "sshkeys");
+    let is_network = key == "nameserver" || ipconfig::number_of(key).is_some();
+    match key {
+        PASSWORD | "ciupgrade" | "ciuser" | "sshkeys" if has_snippet("user") && !is_in_meta => {
+            Some("ignored: the 'user' snippet of cicustom replaces it; a 'vendor' snippet would add to it")
+        }
+        PASSWORD if is_windows(config) && config.get(key).is_some_and(|value| value.starts_with("$6$")) => {
+            Some("Windows takes this hash for the password itself; set the password again")
+        }
+        _ if is_network && has_snippet("network") => {
+            Some("ignored: the 'network' snippet of cicustom replaces it")
+        }
+        _ => None,
+    }
+}
+
 /// Warnings about cloud-init keys that the VM's other settings leave without effect.
 pub(super) fn without_effect(config: &VmConfig) -> Vec<Finding> {
     let warn = |key: &str, reason: String| Finding::new(key, Support::Ignored, reason);
@@ -214,10 +238,7 @@ pub(super) fn without_effect(config: &VmConfig) -> Vec<Finding> {
         Some(number) if config.get(&format!("net{number}")).is_none() => {
             Some(warn(key, format!("ignored: it needs net{number}")))
         }
-        None if key == "cicustom" && config.get("citype") == Some("opennebula") => {
-            Some(warn(key, "ignored: 'citype: opennebula' has no such files".to_owned()))
-        }
-        _ => None,
+        _ => overridden(config, key).map(|reason| warn(key, reason.to_owned())),
     });
     // OVMF leaves the channels of the i440FX's IDE controller disabled, so Linux's ata_piix skips them.
     let is_q35 = config.get("machine").is_some_and(|machine| machine.contains("q35"));

@@ -98,6 +98,17 @@ fn keys_without_a_drive_or_a_nic_draw_a_warning() {
         warned(&format!("{DRIVE}ipconfig0: ip=dhcp\nipconfig1: ip=dhcp\nnet0: virtio\n")),
         ["ipconfig1"]
     );
+    let keys = format!("{DRIVE}cipassword: a\nciupgrade: 0\nciuser: a\nipconfig0: ip=dhcp\nnet0: virtio\n");
+    for (more, expected) in [
+        ("cicustom: vendor=local:snippets/a\n", &[][..]),
+        ("cicustom: network=local:snippets/a\n", &["ipconfig0"]),
+        ("cicustom: user=local:snippets/a\n", &["cipassword", "ciupgrade", "ciuser"]),
+        ("cicustom: user=local:snippets/a\nostype: win11\n", &["ciupgrade", "ciuser"]),
+        ("cicustom: user=local:snippets/a\ncitype: opennebula\n", &["cicustom", "ciupgrade"]),
+        ("cipassword: $6$a$b\nostype: win11\n", &["cipassword"]),
+    ] {
+        assert_eq!(warned(&format!("{keys}{more}")), expected, "{more}");
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The meta data of a config drive, and its network data in the syntax of Debian's interfaces(5).
+//! The meta data of a config drive, and its network data: in the syntax of Debian's interfaces(5), and as OpenStack's JSON.
 
 use quorate_formats::guest::cloud_init::ipconfig::Method;
 use serde_json::{Map, json};
@@ -17,6 +17,40 @@ pub(super) fn meta_data(instance: &Instance<'_>, id: &str) -> String {
         data["public_keys"] = keys.collect::<Map<_, _>>().into();
     }
     format!("{data:#}\n")
+}
+
+/// `network_data.json`, which cloud-init prefers. Its parser of interfaces(5) rejects a NIC with both IPv4 and IPv6.
+pub(super) fn network_json(instance: &Instance<'_>) -> String {
+    let (mut links, mut networks) = (Vec::new(), Vec::new());
+    for interface in &instance.interfaces {
+        let name = format!("eth{}", interface.number);
+        links.push(json!({ "id": name, "name": name, "type": "phy", "ethernet_mac_address": interface.mac }));
+        for (family, any, method) in
+            [("ipv4", "0.0.0.0", interface.addresses.v4), ("ipv6", "::", interface.addresses.v6)]
+        {
+            let mut network = match method {
+                None => continue,
+                Some(Method::Dhcp) => json!({ "type": format!("{family}_dhcp") }),
+                Some(Method::Slaac) => json!({ "type": "ipv6_slaac" }),
+                Some(Method::Static { address, gateway }) => {
+                    let route = gateway.map(|via| json!({ "network": any, "netmask": any, "gateway": via }));
+                    let (address, netmask) = (address.addr(), address.netmask());
+                    json!({ "type": family, "ip_address": address, "netmask": netmask, "routes": route.as_slice() })
+                }
+            };
+            network["id"] = format!("{name}-{family}").into();
+            network["link"] = name.as_str().into();
+            for (key, items) in
+                [("dns_nameservers", &instance.dns.nameservers), ("dns_search", &instance.dns.search)]
+            {
+                if !items.is_empty() {
+                    network[key] = json!(items);
+                }
+            }
+            networks.push(network);
+        }
+    }
+    format!("{:#}\n", json!({ "links": links, "networks": networks }))
 }
 
 pub(super) fn interfaces(instance: &Instance<'_>) -> String {

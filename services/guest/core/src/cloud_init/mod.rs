@@ -93,6 +93,8 @@ pub struct Data {
     pub meta: Vec<u8>,
     /// The vendor data.
     pub vendor: Vec<u8>,
+    /// The generated network data of a config drive for cloud-init, in its second form.
+    network_json: Option<Vec<u8>>,
 }
 
 impl Data {
@@ -104,10 +106,13 @@ impl Data {
         let (layout, instance) = (Layout::of(config)?, Instance::of(vmid, config, host)?);
         if layout == Layout::OpenNebula {
             let user = opennebula::context(&instance).into_bytes();
-            return Ok(Self { layout, user, network: Vec::new(), meta: Vec::new(), vendor: Vec::new() });
+            let [network, meta, vendor] = [const { Vec::new() }; 3];
+            return Ok(Self { layout, user, network, meta, vendor, network_json: None });
         }
         let is_nocloud = layout == Layout::NoCloud;
         let user = snippets.user.unwrap_or_else(|| cloud_config::user_data(&instance).into_bytes());
+        let network_json = (!is_nocloud && !instance.is_windows && snippets.network.is_none())
+            .then(|| config_drive::network_json(&instance).into_bytes());
         let network_data = if is_nocloud { cloud_config::network_data } else { config_drive::interfaces };
         let network = snippets.network.unwrap_or_else(|| network_data(&instance).into_bytes());
         let id = data_encoding::HEXLOWER
@@ -118,7 +123,8 @@ impl Data {
             (config_drive::meta_data(&instance, &id), "{}\n")
         };
         let meta = snippets.meta.unwrap_or_else(|| meta.into_bytes());
-        Ok(Self { layout, user, network, meta, vendor: snippets.vendor.unwrap_or_else(|| vendor.into()) })
+        let vendor = snippets.vendor.unwrap_or_else(|| vendor.into());
+        Ok(Self { layout, user, network, meta, vendor, network_json })
     }
 
     /// The files of the drive, as path and content.
@@ -134,7 +140,8 @@ impl Data {
             ],
             Layout::OpenNebula => &["context.sh"],
         };
-        paths.iter().copied().zip([self.user, self.network, self.meta, self.vendor]).collect()
+        let files = paths.iter().copied().zip([self.user, self.network, self.meta, self.vendor]);
+        files.chain(self.network_json.map(|json| ("openstack/latest/network_data.json", json))).collect()
     }
 }
 
@@ -165,7 +172,10 @@ impl<'a> Instance<'a> {
         let name = config.get("name").map_or_else(|| format!("VM{vmid}"), str::to_owned);
         let (hostname, fqdn) = match (name.split_once('.'), config.get("searchdomain")) {
             (Some((hostname, _)), _) => (hostname.to_owned(), name.clone()),
-            (None, Some(domain)) => (name.clone(), format!("{name}.{domain}")),
+            // Of several domains, the further ones become aliases in the guest's /etc/hosts.
+            (None, Some(domains)) => {
+                (name.clone(), format!("{name}.{}", text::list(domains).collect::<Vec<_>>().join(" ")))
+            }
             (None, None) => (name.clone(), name.clone()),
         };
         let list = |key: &str, default: &[String]| match config.get(key) {

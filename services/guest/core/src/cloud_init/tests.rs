@@ -108,6 +108,25 @@ fn windows_gets_a_config_drive_with_its_password_in_the_meta_data() {
 }
 
 #[test]
+fn a_config_drive_for_linux_has_json_network_data_unless_a_snippet_replaces_it() {
+    let config = format!("{CONFIG}citype: configdrive2\n");
+    let found: serde_json::Value = serde_json::from_str(&files(&config)[4]).unwrap();
+    let link = serde_json::json!({ "id": "eth0", "name": "eth0", "type": "phy", "ethernet_mac_address": "bc:24:11:00:00:01" });
+    assert_eq!(found["links"][0], link);
+    let networks = found["networks"].as_array().unwrap();
+    let kinds: Vec<_> = networks.iter().map(|one| [&one["link"], &one["type"]]).collect();
+    assert_eq!(kinds, [["eth0", "ipv4"], ["eth0", "ipv6_slaac"], ["eth10", "ipv6"], ["eth2", "ipv4_dhcp"]]);
+    let expected = serde_json::json!({
+        "id": "eth10-ipv6", "link": "eth10", "type": "ipv6", "ip_address": "2001:db8::5", "netmask": "ffff:ffff:ffff:ffff::",
+        "routes": [{ "network": "::", "netmask": "::", "gateway": "2001:db8::1" }],
+        "dns_nameservers": ["192.0.2.53"], "dns_search": ["example.org"],
+    });
+    assert_eq!(networks[2], expected);
+    let snippets = Snippets { network: Some(Vec::new()), ..Snippets::default() };
+    assert_eq!(data(&config, snippets).into_files().len(), 4);
+}
+
+#[test]
 fn opennebula_values_are_quoted_for_the_shell() {
     let context = files(&format!("{CONFIG}citype: opennebula\nciuser: o'neil $HOME\n"));
     assert_eq!(context.len(), 1);
