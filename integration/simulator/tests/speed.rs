@@ -147,9 +147,10 @@ fn one_member_switches_both_off_and_on_under_load_within_one_ring() {
     scenario.ends_well();
 }
 
+/// One in five of the seeds that `make test` runs.
 #[test]
 fn many_seeds_have_both() {
-    let visits: Vec<_> = (1..=30).map(|seed| run(Options::of(seed)).tally.visits).collect();
-    assert!(visits.iter().filter(|it| it.accelerated > 0).count() >= 6, "{visits:?}");
-    assert!(visits.iter().filter(|it| it.widened > 0).count() >= 6, "{visits:?}");
+    let visits: Vec<_> = (1..=50).map(|seed| run(Options::of(seed)).tally.visits).collect();
+    assert!(visits.iter().filter(|it| it.accelerated > 0).count() >= 10, "{visits:?}");
+    assert!(visits.iter().filter(|it| it.widened > 0).count() >= 10, "{visits:?}");
 }
