@@ -151,6 +151,14 @@ pub enum Error {
         /// The cause.
         reason: String,
     },
+    /// The storage has not responded within its deadline.
+    #[error("storage '{name}' does not respond on this node: {reason}")]
+    StorageHung {
+        /// Its name.
+        name: String,
+        /// The cause.
+        reason: String,
+    },
     /// There is no such volume.
     #[error("volume '{0}' does not exist on this node")]
     VolumeUnknown(String),
@@ -424,6 +432,7 @@ impl Error {
             | Self::ImageUnsafe { .. }
             | Self::InvalidField { .. }
             | Self::Qemu { .. }
+            | Self::StorageHung { .. }
             | Self::StorageUnknown(_)
             | Self::StorageUnusable { .. }
             | Self::VolumeExists(_)
@@ -508,6 +517,9 @@ impl Error {
             Self::VolumeName(_) => (InvalidArgument, Reason::VolumeInvalid, vec![]),
             Self::StorageConfig(_) => (FailedPrecondition, Reason::StorageConfigMalformed, vec![]),
             Self::StorageUnknown(name) => (NotFound, Reason::StorageUnknown, vec![("storage", name.clone())]),
+            Self::StorageHung { name, .. } => {
+                (FailedPrecondition, Reason::StorageNotResponding, vec![("storage", name.clone())])
+            }
             Self::StorageUnusable { name, .. } => {
                 (FailedPrecondition, Reason::StorageUnusable, vec![("storage", name.clone())])
             }

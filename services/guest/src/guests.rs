@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     metrics::GuestMetrics,
     qemu::{reattach::HungVm, vm::Vm},
-    storage::Probes,
+    storage::{Gates, Probes},
     task::Tasks,
 };
 
@@ -52,6 +52,8 @@ pub struct Guests {
     pub(crate) containers: Containers,
     /// Opens of images that are blocked.
     pub(crate) probes: Probes,
+    /// The threads and the state of each storage.
+    pub(crate) gates: Gates,
     vms: Mutex<BTreeMap<Vmid, Arc<Vm>>>,
     failures: Mutex<BTreeMap<Vmid, String>>,
     guest_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
@@ -78,6 +80,7 @@ impl Guests {
             tasks: Tasks::new(&daemon.state_dir()),
             containers: Containers::default(),
             probes: Probes::default(),
+            gates: Gates::default(),
             vms: Mutex::default(),
             failures: Mutex::default(),
             guest_locks: Mutex::default(),

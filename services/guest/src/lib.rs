@@ -125,6 +125,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("leases", lease::release_stale(guests.clone(), ended.clone()));
     tasks.spawn("guards", ha::supervise_guards(guests.clone(), ended.clone()));
     tasks.spawn("balloons", qemu::balloon::run(guests.clone(), ended.clone()));
+    tasks.spawn("storages", storage::health::monitor(guests.clone(), ended.clone()));
     tasks.spawn("clear-up", task::recover_interrupted(guests.clone(), ended.clone()));
     tasks.spawn("host", from_boot_to_shutdown(daemon, guests, ended));
     Ok(tasks.run().await?)

@@ -8,7 +8,7 @@ use quorate_formats::{
     settings::excerpt,
 };
 
-use crate::{error::Error, guests::Guests, storage::blocking};
+use crate::{error::Error, guests::Guests};
 
 impl Guests {
     /// The file of `STORAGE:snippets/NAME`, which exists and is no symbolic link out of its storage.
@@ -22,8 +22,9 @@ impl Guests {
             let reason = "its content in storage.cfg does not include 'snippets'".to_owned();
             return Err(Error::StorageUnusable { name: name.to_owned(), reason });
         }
-        let path = storage.directory.join("snippets").join(file);
-        blocking(move || storage.check_file(&path).map(|()| path)).await
+        let path = storage.directory()?.join("snippets").join(file);
+        storage.check_file(&path).await?;
+        Ok(path)
     }
 
     /// This node's DNS settings; none if it has no readable `/etc/resolv.conf`.

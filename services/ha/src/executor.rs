@@ -32,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay doubles up to this while an image is locked, since each attempt runs QEMU and writes to the config store.
 const LOCKED_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Transient failures, which do not count towards `max_restart`.
-const RETRYABLE_REASONS: [Reason; 10] = [
+const RETRYABLE_REASONS: [Reason; 11] = [
     Reason::NotQuorate,
     Reason::Synchronising,
     Reason::OutcomeUnknown,
@@ -45,6 +45,8 @@ const RETRYABLE_REASONS: [Reason; 10] = [
     Reason::GuestLocked,
     // An NFS server keeps the locks of a failed node for longer than its HA lease. No other node could start the guest either.
     Reason::ImageLocked,
+    // An outage of a file server must not leave all of its guests in the error state.
+    Reason::StorageNotResponding,
 ];
 
 /// The result of a command.

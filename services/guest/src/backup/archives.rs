@@ -44,7 +44,7 @@ pub(crate) async fn destination(guests: &Guests, request: &api::BackupRequest) -
             None => online.entry.settings.get("prune-backups").map(|text| keep(text)).transpose()?,
             requested => requested,
         };
-        (online.prepare(DUMP)?, Some(storage.to_owned()), keep)
+        (online.prepare(DUMP).await?, Some(storage.to_owned()), keep)
     } else {
         let directory = PathBuf::from(&request.directory);
         if !directory.is_absolute() || !directory.is_dir() {
@@ -98,7 +98,7 @@ pub(crate) async fn list(
     storage: &str,
     only: Option<Vmid>,
 ) -> Result<Vec<api::Archive>, Error> {
-    let directory = guests.backup_storage(storage).await?.directory.join(DUMP);
+    let directory = guests.backup_storage(storage).await?.directory()?.join(DUMP);
     let mut found = Vec::new();
     for name in names(&directory).into_iter().filter(|name| only.is_none_or(|vmid| vmid == name.vmid)) {
         let path = directory.join(name.to_string());

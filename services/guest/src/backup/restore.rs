@@ -129,8 +129,8 @@ pub(crate) async fn find(guests: &Guests, archive: &str) -> Result<PathBuf, Erro
         Error::InvalidField { field: "archive", reason }
     })?;
     let storage = guests.backup_storage(storage).await?;
-    let path = storage.directory.join(DUMP).join(name.to_string());
-    match storage.check_file(&path) {
+    let path = storage.directory()?.join(DUMP).join(name.to_string());
+    match storage.check_file(&path).await {
         // Opening it reports that.
         Ok(()) | Err(Error::VolumeUnknown(_)) => Ok(path),
         Err(error) => Err(error),

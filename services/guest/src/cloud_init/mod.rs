@@ -218,7 +218,7 @@ impl Guests {
 
     /// The image that a start is about to generate. It may be missing or damaged until then.
     pub(crate) async fn future_cloud_init_image(&self, volume: &VolumeId) -> Result<Image, Error> {
-        let path = self.storage(volume.storage()).await?.directory.join(volume.relative_path());
+        let path = self.storage(volume.storage()).await?.directory()?.join(volume.relative_path());
         // It is replaced, never changed, so a lock would protect nothing.
         Ok(Image { path, format: volume.format(), is_device: false, is_direct: false, uses_locks: false })
     }

@@ -11,7 +11,7 @@ impl Guests {
     /// The templates on a storage, by name.
     pub(crate) async fn container_templates(&self, name: &str) -> Result<Vec<ContainerTemplate>, Error> {
         let (directory, name) =
-            (self.storage(name).await?.directory.join(Template::DIRECTORY), name.to_owned());
+            (self.storage(name).await?.directory()?.join(Template::DIRECTORY), name.to_owned());
         blocking(move || {
             let entries = match fs::read_dir(&directory) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

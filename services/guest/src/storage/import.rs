@@ -201,8 +201,8 @@ impl Guests {
                 import::Source::Path(path) => path,
                 import::Source::Content { storage, file } => {
                     let storage = self.storage(&storage).await?;
-                    let path = storage.directory.join(file);
-                    storage.check_file(&path)?;
+                    let path = storage.directory()?.join(file);
+                    storage.check_file(&path).await?;
                     path
                 }
                 import::Source::Volume(volume) => {

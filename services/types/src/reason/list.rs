@@ -226,6 +226,7 @@ reasons! {
         SnapshotUnknown = "SNAPSHOT_UNKNOWN": "There is no such snapshot.",
         StorageConfigMalformed = "STORAGE_CONFIG_MALFORMED": "storage.cfg is invalid.",
         StorageFull = "STORAGE_FULL": "The storage has no space left.",
+        StorageNotResponding = "STORAGE_NOT_RESPONDING": "The storage has not responded within its deadline; retry.",
         StorageUnknown = "STORAGE_UNKNOWN": "There is no such storage.",
         StorageUnusable = "STORAGE_UNUSABLE": "The storage is offline, disabled or not available on this node.",
         TaskCancelled = "TASK_CANCELLED": "The task was cancelled.",

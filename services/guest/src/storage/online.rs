@@ -1,0 +1,203 @@
+//! Looking up a storage, and the calls that reach it.
+//!
+//! Every access to a storage goes through an [`OnlineStorage`], even a `stat` or the `close` of a file: on the runtime's
+//! thread, it would freeze the whole daemon together with the storage.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use quorate_daemon::telemetry::chain;
+use quorate_formats::{guest::VolumeId, storage::Storage as Entry};
+use quorate_storage::{Error as PluginError, Location, Plugin};
+
+use super::gate::{DEADLINE, Gate};
+use crate::{error::Error, guests::Guests};
+
+/// A storage that was online when it was looked up.
+#[derive(Debug, Clone)]
+pub(crate) struct OnlineStorage {
+    /// Its section of `storage.cfg`.
+    pub(crate) entry: Entry,
+    /// `image-locking`: QEMU locks the images of a running VM.
+    pub(crate) locks_images: bool,
+    /// `None` if it holds no files.
+    directory: Option<PathBuf>,
+    creates_subdirs: bool,
+    plugin: Arc<dyn Plugin>,
+    gate: Arc<Gate>,
+}
+
+impl OnlineStorage {
+    /// Calls its plugin on one of its threads, for as long as that takes while the storage responds.
+    ///
+    /// The work may outlive this future. Move the guards that protect it into the closure.
+    ///
+    /// # Errors
+    /// The plugin's, or [`Error::StorageHung`].
+    pub(crate) async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Plugin) -> Result<T, PluginError> + Send + 'static,
+    ) -> Result<T, Error> {
+        self.call_or_undo(work, |_, _| Ok(())).await
+    }
+
+    /// Like [`Self::call`], for work that creates something. If it succeeds after its caller has gone, `undo` gets the result.
+    pub(crate) async fn call_or_undo<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Plugin) -> Result<T, PluginError> + Send + 'static,
+        undo: impl FnOnce(&dyn Plugin, T) -> Result<(), PluginError> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (worker, undoer, storage) = (self.plugin.clone(), self.plugin.clone(), self.entry.name.clone());
+        let undo = move |outcome: Result<T, PluginError>| {
+            if let Ok(created) = outcome
+                && let Err(error) = undo(&*undoer, created)
+            {
+                tracing::warn!(storage, error = chain(&error), "cannot undo an abandoned operation");
+            }
+        };
+        Ok(self.gate.run(move || work(&*worker), undo).await??)
+    }
+
+    /// Like [`Self::call`], for the caller's own access to the storage's files and devices.
+    pub(crate) async fn io<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        self.gate.run(work, drop).await?
+    }
+
+    /// Awaits something that hangs if the storage does, such as a child process, and drops it in that case.
+    ///
+    /// # Errors
+    /// [`Error::StorageHung`].
+    pub(crate) async fn watch<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        self.gate.watch(work).await
+    }
+
+    /// Its directory, which need not exist before the first use.
+    pub(crate) fn directory(&self) -> Result<&Path, Error> {
+        let reason = || format!("a storage of the type '{}' holds no files, only disks", self.entry.kind);
+        self.directory.as_deref().ok_or_else(|| unusable(&self.entry, reason()))
+    }
+
+    /// A content directory such as `dump`, which is created if the storage allows that.
+    pub(crate) async fn prepare(&self, subdir: &str) -> Result<PathBuf, Error> {
+        let (path, entry, creates) =
+            (self.directory()?.join(subdir), self.entry.clone(), self.creates_subdirs);
+        self.io(move || {
+            if !creates && !path.is_dir() {
+                let reason =
+                    format!("{} does not exist, and storage.cfg forbids creating it", path.display());
+                return Err(unusable(&entry, reason));
+            }
+            fs::create_dir_all(&path).map_err(Error::file(&path))?;
+            Ok(path)
+        })
+        .await
+    }
+
+    /// Rejects a file in one of its content directories that is missing, or a symbolic link out of the storage.
+    pub(crate) async fn check_file(&self, path: &Path) -> Result<(), Error> {
+        let (directory, path) = (self.directory()?.to_owned(), path.to_owned());
+        self.call(move |_| quorate_storage::check_file(&directory, &path)).await
+    }
+}
+
+/// The error for a storage that cannot be used for this reason.
+pub(super) fn unusable(entry: &Entry, reason: String) -> Error {
+    Error::StorageUnusable { name: entry.name.clone(), reason }
+}
+
+/// All that a plugin is activated from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Definition {
+    entry: Entry,
+    /// Nodes that share a machine have the paths of `storage.cfg` below their roots.
+    root: PathBuf,
+}
+
+impl Definition {
+    fn activate(&self) -> Result<Arc<dyn Plugin>, PluginError> {
+        quorate_storage::activate(&self.entry, &self.root)
+    }
+}
+
+/// The gate of each storage, by name.
+#[derive(Debug, Default)]
+pub(crate) struct Gates(Mutex<BTreeMap<String, (Definition, Arc<Gate>)>>);
+
+impl Gates {
+    /// A changed definition gets a new gate: it may name another server.
+    fn of(&self, definition: &Definition) -> Arc<Gate> {
+        let (name, mut gates) =
+            (&definition.entry.name, self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Some((_, gate)) = gates.get(name).filter(|(known, _)| known == definition) {
+            return gate.clone();
+        }
+        let probed = definition.clone();
+        let gate = Gate::new(name, DEADLINE, move || {
+            probed.activate().and_then(|plugin| plugin.status()).map_err(|error| match error {
+                PluginError::Unusable { reason, .. } => reason,
+                error => chain(&error),
+            })
+        });
+        gates.insert(name.clone(), (definition.clone(), gate.clone()));
+        gate
+    }
+
+    /// Forgets the storages that `keep` rejects.
+    pub(super) fn retain(&self, keep: impl Fn(&str) -> bool) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|name, _| keep(name));
+    }
+}
+
+impl Guests {
+    /// Looks up a storage and activates it. Every access to a storage starts here.
+    pub(crate) async fn storage(&self, name: &str) -> Result<OnlineStorage, Error> {
+        let entry = self.storage_entry(name).await?;
+        let definition = self.definition(&entry).await?;
+        let gate = self.gates.of(&definition);
+        let plugin = gate.run(move || definition.activate(), drop).await??;
+        let location = Location::of(&entry).ok();
+        Ok(OnlineStorage {
+            locks_images: location.as_ref().is_none_or(|location| location.locks_images),
+            creates_subdirs: location.as_ref().is_some_and(|location| location.creates_subdirs),
+            directory: location.map(|location| self.root.as_path().join(location.path)),
+            entry,
+            plugin,
+            gate,
+        })
+    }
+
+    /// Calls the plugin of a volume's storage. The caller has checked that no guest needs what the call changes.
+    pub(crate) async fn with_plugin<T: Send + 'static>(
+        &self,
+        volume: &VolumeId,
+        work: impl FnOnce(&dyn Plugin, &VolumeId) -> Result<T, PluginError> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (storage, volume) = (self.storage(volume.storage()).await?, volume.clone());
+        storage.call(move |plugin| work(plugin, &volume)).await
+    }
+
+    /// A storage's section of `storage.cfg`, without touching the storage.
+    pub(crate) async fn storage_entry(&self, name: &str) -> Result<Entry, Error> {
+        let config = self.storage_config().await?;
+        config.get(name).cloned().ok_or_else(|| Error::StorageUnknown(name.to_owned()))
+    }
+
+    /// The gate of a storage that this node is meant to use.
+    pub(super) async fn gate(&self, entry: &Entry) -> Result<Arc<Gate>, Error> {
+        Ok(self.gates.of(&self.definition(entry).await?))
+    }
+
+    async fn definition(&self, entry: &Entry) -> Result<Definition, Error> {
+        if !entry.is_for(&self.node) {
+            return Err(unusable(entry, "storage.cfg disables it, or does not name this node".to_owned()));
+        }
+        Ok(Definition { entry: entry.clone(), root: self.root.as_path().to_owned() })
+    }
+}
