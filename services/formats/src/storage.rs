@@ -11,8 +11,10 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
+use quorate_types::Vmid;
+
 use crate::{
-    guest::volume::is_storage_name,
+    guest::volume::{Format, VolumeError, VolumeId, is_storage_name},
     syntax::{
         property::boolean,
         section::{self, Section, SectionError},
@@ -31,6 +33,31 @@ pub struct Storage {
     pub settings: BTreeMap<String, String>,
     /// The later lines of repeated keys. They have no effect here, but the first release used the last of them.
     pub repeated: Vec<(String, String)>,
+}
+
+/// What a type of storage can do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Capabilities {
+    /// It is a directory: volumes are raw or qcow2 files, and it can hold ISO images, templates, backups and snippets.
+    /// Other storages hold only guests' volumes, and their disks are raw.
+    pub has_files: bool,
+    /// How it takes snapshots.
+    pub snapshots: Snapshots,
+    /// It has base images and linked clones.
+    pub has_linked_clones: bool,
+    /// A container's volume is a [subvolume](crate::guest::volume::Format::Subvol), not a raw image.
+    pub has_subvolumes: bool,
+}
+
+/// How a type of storage takes snapshots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Snapshots {
+    /// It has none.
+    None,
+    /// Inside qcow2 images. While a VM runs, only its QEMU may create and delete them.
+    Qcow2,
+    /// The storage creates and deletes them, also while a guest uses the volume.
+    Native,
 }
 
 /// All storages.
@@ -144,19 +171,78 @@ impl Storage {
         self.settings.get("path").map(String::as_str)
     }
 
+    /// What its type can do. A type that is not supported counts as a directory.
+    #[must_use]
+    pub fn capabilities(&self) -> Capabilities {
+        let (has_files, snapshots) = match self.kind.as_str() {
+            "lvm" => (false, Snapshots::None),
+            "lvmthin" | "zfspool" | "rbd" => (false, Snapshots::Native),
+            _ => (true, Snapshots::Qcow2),
+        };
+        let (has_linked_clones, has_subvolumes) = (self.kind != "lvm", self.kind == "zfspool");
+        Capabilities { has_files, snapshots, has_linked_clones, has_subvolumes }
+    }
+
+    /// The ID of a guest's volume on it, such as `vm-100-cloudinit` for the `label` `cloudinit`.
+    ///
+    /// # Errors
+    /// [`VolumeError`] if the label is not valid in a name.
+    pub fn volume_id(&self, vmid: Vmid, label: &str, format: Format) -> Result<VolumeId, VolumeError> {
+        let name = match (self.capabilities().has_files, format) {
+            (true, _) => format!("{vmid}/vm-{vmid}-{label}.{}", format.name()),
+            (false, Format::Raw) => format!("vm-{vmid}-{label}"),
+            (false, Format::Qcow2) => format!("vm-{vmid}-{label}.qcow2"),
+            (false, Format::Subvol) => format!("subvol-{vmid}-{label}"),
+        };
+        format!("{}:{name}", self.name).parse()
+    }
+
+    /// The value of a key that decides which data a volume ID refers to.
+    ///
+    /// # Errors
+    /// As part of a sentence, if the key is missing or has two different values.
+    pub fn required(&self, key: &str) -> Result<&str, String> {
+        let first = self.settings.get(key).ok_or_else(|| format!("it has no '{key}'"))?;
+        match self.repeated.iter().find(|(repeated, value)| repeated == key && value != first) {
+            Some((_, later)) => {
+                Err(format!("it has both '{key} {first}' and '{key} {later}'; remove one from storage.cfg"))
+            }
+            None => Ok(first),
+        }
+    }
+
+    /// The value of a boolean key.
+    ///
+    /// # Errors
+    /// As part of a sentence, if the value is not a boolean.
+    pub fn flag(&self, key: &str, default: bool) -> Result<bool, String> {
+        self.settings.get(key).map_or(Ok(default), |value| {
+            boolean(value).ok_or_else(|| format!("invalid '{key} {value}': expected 0 or 1"))
+        })
+    }
+
     /// The content types that it allows.
     #[must_use]
     pub fn content(&self) -> Vec<&str> {
-        let content =
-            self.settings.get("content").map_or("images,rootdir,vztmpl,iso,backup,snippets", String::as_str);
-        text::list(content).collect()
+        let default = match self.kind.as_str() {
+            "lvm" | "rbd" => "images",
+            "lvmthin" | "zfspool" => "images,rootdir",
+            _ => "images,rootdir,vztmpl,iso,backup,snippets",
+        };
+        let has_files = self.capabilities().has_files;
+        let content = text::list(self.settings.get("content").map_or(default, String::as_str));
+        content.filter(|content| has_files || matches!(*content, "images" | "rootdir")).collect()
     }
 
-    /// Whether all nodes see the same files.
+    /// Whether all nodes see the same volumes.
     #[must_use]
     pub fn is_shared(&self) -> bool {
-        let declared = self.settings.get("shared").and_then(|value| boolean(value)).unwrap_or(false);
-        declared || matches!(self.kind.as_str(), "nfs" | "cifs" | "cephfs" | "glusterfs")
+        match self.kind.as_str() {
+            "nfs" | "cifs" | "cephfs" | "glusterfs" | "rbd" => true,
+            // Only one host at a time can use a thin pool or a ZFS pool.
+            "lvmthin" | "zfspool" => false,
+            _ => self.flag("shared", false).unwrap_or(false),
+        }
     }
 
     /// Whether it is enabled for a node.

@@ -1,6 +1,6 @@
 //! The errors of storage operations.
 
-use std::{fmt::Display, io, path::PathBuf};
+use std::{fmt::Display, io, path::PathBuf, time::Duration};
 
 /// Why a storage operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -12,6 +12,24 @@ pub enum Error {
         storage: String,
         /// The cause.
         reason: String,
+    },
+    /// The storage has too little free space.
+    #[error("storage '{storage}' is full: {reason}")]
+    Full {
+        /// Its name.
+        storage: String,
+        /// What is exhausted, and the remedy.
+        reason: String,
+    },
+    /// A tool was killed at its deadline. Its change may or may not have been made.
+    #[error("storage '{storage}' does not respond: {program} did not finish within {} s", deadline.as_secs())]
+    TimedOut {
+        /// Its name.
+        storage: String,
+        /// The tool.
+        program: &'static str,
+        /// The time that it had.
+        deadline: Duration,
     },
     /// The volume or file does not exist.
     #[error("'{0}' does not exist")]
@@ -50,6 +68,11 @@ impl Error {
     pub(crate) fn file(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { path, source }
+    }
+
+    /// [`Self::Unusable`].
+    pub(crate) fn unusable(storage: &str, reason: impl Display) -> Self {
+        Self::Unusable { storage: storage.to_owned(), reason: reason.to_string() }
     }
 
     /// [`Self::Failed`].

@@ -7,6 +7,9 @@
 //! | file | holds |
 //! |---|---|
 //! | `plugin.rs` | the interface |
+//! | `host.rs` | what a plugin needs from its node |
+//! | `tool.rs` | running a tool with a deadline |
+//! | `names.rs` | the names of volumes and snapshots on LVM, ZFS and RBD |
 //! | `dir/` | the plugin for directories and mounted shares |
 //! | `source.rs` | the source of a copy, and the checks of an untrusted image |
 //! | `qcow2.rs` | the files that a qcow2 header refers to |
@@ -17,29 +20,31 @@
 
 mod dir;
 mod error;
+mod host;
+mod names;
 mod plugin;
 mod qcow2;
 mod qemu_img;
 mod source;
+mod tool;
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use quorate_formats::storage::Storage;
 
 pub use crate::{
     dir::{check_file, location::Location},
     error::Error,
+    host::{ClusterLock, Host, LOCK_VALIDITY},
     plugin::{Image, Name, Observer, Plugin, SnapshotAction, Space, Transfer, Usage},
     source::Source,
 };
 
-/// Verifies that a storage of `storage.cfg` is online, and returns its plugin. Its paths are below `root`.
+/// Verifies that a storage of `storage.cfg` is online, and returns its plugin.
 ///
 /// # Errors
 /// [`Error::Unusable`] if it is offline, misconfigured or of an unsupported type.
-pub fn activate(entry: &Storage, root: &Path) -> Result<Arc<dyn Plugin>, Error> {
-    match dir::Directory::activate(entry, root) {
-        Ok(directory) => Ok(Arc::new(directory)),
-        Err(reason) => Err(Error::Unusable { storage: entry.name.clone(), reason }),
-    }
+pub fn activate(entry: &Storage, host: &Host) -> Result<Arc<dyn Plugin>, Error> {
+    let unusable = |reason| Error::unusable(&entry.name, reason);
+    Ok(Arc::new(dir::Directory::activate(entry, &host.root).map_err(unusable)?))
 }

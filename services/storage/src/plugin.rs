@@ -2,14 +2,19 @@
 
 use std::{collections::BTreeSet, fmt::Debug, fs::File, ops::ControlFlow, path::PathBuf};
 
-use quorate_formats::guest::{VolumeId, volume::Format};
+use quorate_formats::guest::{
+    VolumeId,
+    volume::{Access, Format},
+};
 use quorate_types::Vmid;
 
-use crate::{Error, Source};
+use crate::{Error, Source, qemu_img};
 
 /// An active storage. An operation that creates a volume either succeeds or leaves none behind.
 ///
-/// Every method fails with [`Error`]. Those that change a volume require that no guest has it open.
+/// Every method fails with [`Error`]. Those that change a volume require that no guest has it open, unless they say
+/// otherwise. A plugin takes the [cluster lock](crate::ClusterLock) itself where it needs it.
+/// [`Storage::capabilities`](quorate_formats::storage::Storage::capabilities) says which operations a type supports.
 pub trait Plugin: Debug + Send + Sync {
     /// Its capacity.
     fn status(&self) -> Result<Space, Error>;
@@ -17,29 +22,68 @@ pub trait Plugin: Debug + Send + Sync {
     /// The volumes of one guest or of all, sorted by name.
     fn list(&self, vmid: Option<Vmid>) -> Result<Vec<VolumeId>, Error>;
 
-    /// The sizes of a volume. Succeeds for a damaged one, so that it can be listed and deleted.
+    /// The sizes of a volume, without activating it. Succeeds for a damaged one, so that it can be listed and deleted.
     fn describe(&self, volume: &VolumeId) -> Result<Usage, Error>;
 
-    /// The file or device of a volume whose bytes are copied without being interpreted.
-    fn locate(&self, volume: &VolumeId) -> Result<PathBuf, Error>;
+    /// [`Self::list`] with [`Self::describe`] of each volume.
+    fn inventory(&self, vmid: Option<Vmid>) -> Result<Vec<(VolumeId, Usage)>, Error> {
+        let described = self.list(vmid)?.into_iter().map(|volume| match self.describe(&volume) {
+            // It was deleted since it was listed.
+            Err(Error::Missing(_)) => None,
+            usage => Some(usage.map(|usage| (volume, usage))),
+        });
+        described.flatten().collect()
+    }
 
-    /// Makes a volume available to QEMU, its tools or LXC, after checking that it refers to nothing outside the storage.
+    /// Activates a volume for QEMU and its tools, after checking that it refers to nothing outside the storage. Repeatable,
+    /// also while a guest uses the volume.
     fn open(&self, volume: &VolumeId) -> Result<Image, Error>;
 
-    /// Creates a volume that reads as zeroes. `bytes` is a multiple of 512.
+    /// As [`Self::open`], for reading a snapshot. A guest may have the volume open.
+    fn open_snapshot(&self, volume: &VolumeId, name: &str) -> Result<Image, Error>;
+
+    /// Opens a volume or its snapshot as a file, device or directory, never as [`Access::Rbd`]: for LXC, swtpm and `mkfs`.
+    fn map(&self, volume: &VolumeId, snapshot: Option<&str>) -> Result<Image, Error> {
+        snapshot.map_or_else(|| self.open(volume), |name| self.open_snapshot(volume, name))
+    }
+
+    /// The file or device of a volume whose bytes are copied without being interpreted. Activates it.
+    fn locate(&self, volume: &VolumeId) -> Result<PathBuf, Error> {
+        Ok(self.map(volume, None)?.path)
+    }
+
+    /// Deactivates a volume or its snapshot on this node. Succeeds without effect if it is inactive, in use or missing.
+    fn close(&self, _volume: &VolumeId, _snapshot: Option<&str>) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Creates a volume of at least `bytes`, a multiple of 512. LVM, ZFS and RBD round the size up.
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error>;
+
+    /// Whether the unwritten parts of a new volume read as zeroes. If not, a copy must write its zeroes too.
+    fn zeroes_new_volumes(&self) -> bool {
+        true
+    }
 
     /// Verifies, without changing anything, that [`Self::free`] would reach the volume.
     fn check_free(&self, volume: &VolumeId) -> Result<(), Error>;
 
-    /// Deletes a volume with its snapshots; `false` if there was none.
+    /// Deactivates and deletes a volume with its snapshots; `false` if there was none. With `saferemove`, it takes as long
+    /// as overwriting the volume.
     fn free(&self, volume: &VolumeId) -> Result<bool, Error>;
 
-    /// Grows a volume.
+    /// Grows a volume to at least `bytes`. A guest may have an [`Access::Device`] or [`Access::Directory`] open.
     fn resize(&self, volume: &VolumeId, bytes: u64) -> Result<(), Error>;
 
-    /// Creates, applies or deletes a snapshot of a volume.
+    /// Creates, applies or deletes a snapshot of a volume. A guest may have the volume open while a
+    /// [native](quorate_formats::storage::Snapshots::Native) snapshot is created or deleted.
     fn snapshot(&self, volume: &VolumeId, action: SnapshotAction, name: &str) -> Result<(), Error>;
+
+    /// Verifies, without changing anything, that the storage allows a rollback to this snapshot. A guest may have the
+    /// volume open.
+    fn check_rollback(&self, _volume: &VolumeId, _name: &str) -> Result<(), Error> {
+        Ok(())
+    }
 
     /// The names of a volume's snapshots. A guest may have it open.
     fn snapshots(&self, volume: &VolumeId) -> Result<Vec<String>, Error>;
@@ -53,12 +97,20 @@ pub trait Plugin: Debug + Send + Sync {
     /// One of these volumes that another volume needs as its base, and that other volume.
     fn find_linked_clone(&self, bases: &BTreeSet<VolumeId>) -> Result<Option<(VolumeId, VolumeId)>, Error>;
 
-    /// Fills a newly allocated volume, durably and without writing zeroes. After an error, the volume must be freed.
-    fn import(&self, source: &Source, volume: &VolumeId, transfer: Transfer<'_>) -> Result<(), Error>;
+    /// Fills a newly allocated disk image durably, keeping it thin. After an error, the volume must be freed.
+    fn import(&self, source: &Source, volume: &VolumeId, transfer: Transfer<'_>) -> Result<(), Error> {
+        qemu_img::convert(source, volume, &self.open(volume)?, self.zeroes_new_volumes(), transfer)
+    }
 
-    /// Opens a volume's bytes in its own format. With `standalone`, a linked clone is merged with its base, without its
-    /// snapshots.
-    fn export(&self, volume: &VolumeId, standalone: bool) -> Result<File, Error>;
+    /// Opens a disk image's bytes in its own format. With `standalone`, a linked clone is merged with its base, without its
+    /// snapshots. The metadata of a device has no length: seek to its end.
+    fn export(&self, volume: &VolumeId, _standalone: bool) -> Result<File, Error> {
+        if volume.format() == Format::Subvol {
+            return Err(Error::failed(volume, "it is a file system, not a disk image"));
+        }
+        let path = self.locate(volume)?;
+        File::open(&path).map_err(Error::file(path))
+    }
 }
 
 /// The capacity of a storage.
@@ -73,11 +125,11 @@ pub struct Space {
 /// The place and sizes of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Usage {
-    /// Its file or device.
+    /// As [`Image::path`]. It need not exist while the volume is inactive.
     pub path: PathBuf,
     /// Size of the disk that a guest sees; 0 if the image is damaged.
     pub virtual_bytes: u64,
-    /// Size of the file.
+    /// Size of the file or device.
     pub file_bytes: u64,
     /// Space that it occupies.
     pub allocated_bytes: u64,
@@ -86,14 +138,26 @@ pub struct Usage {
 /// A volume that refers to no file outside its storage, and so may be given to QEMU, its tools or LXC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Image {
-    /// Its file or device.
+    /// Its file, device or directory. For [`Access::Rbd`], the `rbd:` file name that QEMU's tools accept.
     pub path: PathBuf,
+    /// What the path is.
+    pub access: Access,
     /// Its format.
     pub format: Format,
     /// Size of the disk as QEMU presents it: whole sectors.
     pub virtual_bytes: u64,
     /// The file alone is not the whole disk.
     pub has_backing_file: bool,
+    /// The snapshot inside a qcow2 image that is to be read in place of its current content.
+    pub internal_snapshot: Option<String>,
+}
+
+impl Image {
+    /// A volume or snapshot that the storage presents whole.
+    pub(crate) fn plain(path: PathBuf, access: Access, virtual_bytes: u64) -> Self {
+        let format = if access == Access::Directory { Format::Subvol } else { Format::Raw };
+        Self { path, access, format, virtual_bytes, has_backing_file: false, internal_snapshot: None }
+    }
 }
 
 /// The name of a new volume.
@@ -101,13 +165,13 @@ pub struct Image {
 pub enum Name {
     /// This one; [`Error::Exists`] if it is in use.
     Exact(VolumeId),
-    /// `vm-VMID-disk-N`, with the lowest free number.
+    /// `vm-VMID-disk-N` or `subvol-VMID-disk-N`, with the lowest free number.
     Next {
         /// The owner.
         vmid: Vmid,
-        /// The format; `None` for the storage's default.
+        /// The format; `None` for the storage's default for a VM.
         format: Option<Format>,
-        /// File names that count as used although no such volume may exist.
+        /// [File names](VolumeId::file_name) that count as used although no such volume may exist.
         taken: BTreeSet<String>,
     },
 }

@@ -9,9 +9,10 @@ use std::{
     time::Duration,
 };
 
+use quorate_formats::guest::{VolumeId, volume::Access};
 use serde_json::Value;
 
-use crate::{Error, Observer};
+use crate::{Error, Image, Observer, Source, Transfer};
 
 const PROGRAM: &str = "qemu-img";
 /// The exit status of `setpriv` if the program does not exist.
@@ -48,6 +49,34 @@ pub(crate) fn run(image: impl Display, command: &mut Command) -> Result<Vec<u8>,
 pub(crate) fn query(image: impl Display, command: &mut Command) -> Result<Value, Error> {
     serde_json::from_slice(&run(&image, command)?)
         .map_err(|error| Error::failed(image, format!("invalid output of {PROGRAM}: {error}")))
+}
+
+/// Copies an image into the open, newly allocated `volume`.
+pub(crate) fn convert(
+    source: &Source,
+    volume: &VolumeId,
+    target: &Image,
+    is_zeroed: bool,
+    transfer: Transfer<'_>,
+) -> Result<(), Error> {
+    // The default cache mode never flushes. The page cache of a shared device would go stale.
+    let cache = if target.access == Access::Device { "none" } else { "writeback" };
+    let mut command = long_command(&["convert", "-p", "-n", "-t", cache, "-O", target.format.name()]);
+    if is_zeroed {
+        command.arg("--target-is-zero");
+    }
+    if transfer.bytes_per_second > 0 {
+        command.arg("-r").arg(transfer.bytes_per_second.to_string());
+    }
+    source.add_to(&mut command).arg(&target.path);
+    let outcome = watch(volume, &mut command, transfer.observe)?;
+    if outcome.status.success() {
+        return Ok(());
+    }
+    Err(failure(
+        volume,
+        &format!("cannot copy {}: {}", source.path.display(), source.plain(&outcome.messages)),
+    ))
 }
 
 /// The end of a [`long_command`].

@@ -51,16 +51,15 @@ pub struct Source {
 }
 
 impl Source {
-    /// A volume, or one of its snapshots. Only a snapshot can be read while a guest writes to the volume.
+    /// An open volume or snapshot. Only a snapshot can be read while a guest writes to the volume.
     #[must_use]
-    pub fn of_volume(image: Image, snapshot: Option<&str>) -> Self {
-        let (driver, snapshot) = (image.format.name(), snapshot.map(str::to_owned));
+    pub fn of_volume(image: Image) -> Self {
         Self {
             virtual_bytes: image.virtual_bytes,
             file: image.path.clone().into(),
             path: image.path,
-            driver,
-            snapshot,
+            driver: image.format.name(),
+            snapshot: image.internal_snapshot,
         }
     }
 

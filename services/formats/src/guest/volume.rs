@@ -2,8 +2,11 @@
 //!
 //! A directory storage has disk images in `images/VMID/` and ISO images in `template/iso/`. The name of a linked clone starts
 //! with that of its base image: `local:100/base-100-disk-0.raw/101/vm-101-disk-0.qcow2`.
+//!
+//! LVM, ZFS and RBD have no directories and no extensions: `local-lvm:vm-100-disk-0`, the linked clone
+//! `local-zfs:base-100-disk-0/vm-101-disk-0`, and a container's ZFS file system `local-zfs:subvol-102-disk-0`.
 
-use std::{fmt, path::PathBuf, str::FromStr};
+use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr};
 
 use quorate_types::Vmid;
 
@@ -17,26 +20,45 @@ pub struct VolumeId {
 /// An invalid volume ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "invalid volume ID '{0}': expected STORAGE:VMID/NAME.raw, STORAGE:VMID/NAME.qcow2 or STORAGE:iso/NAME.iso"
+    "invalid volume ID '{0}': expected STORAGE:VMID/NAME.raw, STORAGE:VMID/NAME.qcow2, STORAGE:vm-VMID-NAME or STORAGE:iso/NAME.iso"
 )]
 pub struct VolumeError(String);
 
-/// The format of a disk image.
+/// The prefixes of a volume that is not a file, each with the prefix that it gets as a base image.
+const PREFIXES: [(&str, &str); 2] = [("vm", "base"), ("subvol", "basevol")];
+
+/// How an open volume is reached.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Access {
+    /// A regular file: QEMU's driver `file`.
+    File,
+    /// A block device: QEMU's driver `host_device`.
+    Device,
+    /// The directory on which a [`Format::Subvol`] is mounted.
+    Directory,
+    /// QEMU's driver `rbd` with these options, such as `pool`, `image`, `conf` and `user`.
+    Rbd(BTreeMap<String, String>),
+}
+
+/// The format of a volume. Only those of disk images are parsed from text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// A raw image.
     Raw,
     /// QEMU's own format.
     Qcow2,
+    /// A container's file system without an image: a ZFS dataset.
+    Subvol,
 }
 
 impl Format {
-    /// QEMU's name for it, which is also the file extension.
+    /// Its name. For a disk image, that is QEMU's driver and the file extension.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Raw => "raw",
             Self::Qcow2 => "qcow2",
+            Self::Subvol => "subvol",
         }
     }
 }
@@ -59,6 +81,19 @@ impl VolumeId {
     pub fn disk(storage: &str, vmid: Vmid, number: u32, format: Format) -> Self {
         let name = format!("{vmid}/vm-{vmid}-disk-{number}.{}", format.name());
         Self { storage: storage.to_owned(), name }
+    }
+
+    /// The ID of a guest's disk with this number on LVM, ZFS or RBD.
+    #[must_use]
+    pub fn block_disk(storage: &str, vmid: Vmid, number: u32, format: Format) -> Self {
+        let prefix = if format == Format::Subvol { "subvol" } else { "vm" };
+        Self { storage: storage.to_owned(), name: format!("{prefix}-{vmid}-disk-{number}") }
+    }
+
+    /// Whether it is named like a file of a directory or share, and not like a volume of LVM, ZFS or RBD.
+    #[must_use]
+    pub fn is_file(&self) -> bool {
+        self.is_iso() || self.name.starts_with(|first: char| first.is_ascii_digit())
     }
 
     /// The storage.
@@ -85,9 +120,9 @@ impl VolumeId {
         super::cloud_init::is_volume(&self.to_string())
     }
 
-    /// The name of a linked clone's base image, and the volume's own `FOLDER/FILE`.
+    /// The name of a linked clone's base image, and the volume's own `FOLDER/FILE` or `NAME`.
     fn parts(&self) -> (Option<&str>, &str) {
-        match self.name.match_indices('/').nth(1) {
+        match self.name.match_indices('/').nth(usize::from(self.is_file())) {
             Some((at, _)) => (Some(&self.name[..at]), &self.name[at + 1..]),
             None => (None, &self.name),
         }
@@ -119,11 +154,17 @@ impl VolumeId {
             return Some(self.clone());
         }
         let (owner, file) = (self.owner()?, self.file_name());
-        let rest = file.strip_prefix(&format!("vm-{owner}-")).unwrap_or(file);
-        format!("{}:{}base-{owner}-{rest}", self.storage, self.name.strip_suffix(file)?).parse().ok()
+        let (prefix, base) = self.prefixes();
+        let rest = file.strip_prefix(&format!("{prefix}-{owner}-")).unwrap_or(file);
+        format!("{}:{}{base}-{owner}-{rest}", self.storage, self.name.strip_suffix(file)?).parse().ok()
     }
 
-    /// The name of its file.
+    /// Its prefix as an ordinary volume and as a base image.
+    fn prefixes(&self) -> (&'static str, &'static str) {
+        PREFIXES[usize::from(self.format() == Format::Subvol)]
+    }
+
+    /// The name of its file, logical volume, dataset or RBD image.
     #[must_use]
     pub fn file_name(&self) -> &str {
         self.name.rsplit('/').next().unwrap_or_default()
@@ -132,22 +173,34 @@ impl VolumeId {
     /// Whether it is a template's base image, by its name.
     #[must_use]
     pub fn is_base(&self) -> bool {
-        self.owner().is_some_and(|owner| self.file_name().starts_with(&format!("base-{owner}-")))
+        let (_, base) = self.prefixes();
+        self.owner().is_some_and(|owner| self.file_name().starts_with(&format!("{base}-{owner}-")))
     }
 
     /// The guest that owns it, by its name.
     #[must_use]
     pub fn owner(&self) -> Option<Vmid> {
-        self.parts().1.split_once('/')?.0.parse().ok()
+        if self.is_file() {
+            self.parts().1.split_once('/')?.0.parse().ok()
+        } else {
+            self.file_name().split('-').nth(1)?.parse().ok()
+        }
     }
 
     /// Its format, by its name.
     #[must_use]
     pub fn format(&self) -> Format {
-        if self.name.ends_with(".qcow2") { Format::Qcow2 } else { Format::Raw }
+        let prefix = self.file_name().split('-').next();
+        if !self.is_file() && matches!(prefix, Some("subvol" | "basevol")) {
+            Format::Subvol
+        } else if self.name.ends_with(".qcow2") {
+            Format::Qcow2
+        } else {
+            Format::Raw
+        }
     }
 
-    /// Its path relative to the storage's directory.
+    /// The path of a [file](Self::is_file) relative to the storage's directory.
     #[must_use]
     pub fn relative_path(&self) -> PathBuf {
         PathBuf::from(if self.is_iso() { "template" } else { "images" }).join(self.parts().1)
@@ -159,9 +212,11 @@ impl FromStr for VolumeId {
 
     fn from_str(text: &str) -> Result<Self, VolumeError> {
         let (storage, name) = text.split_once(':').ok_or_else(|| VolumeError(text.to_owned()))?;
-        let is_image = |folder: &str, file| folder.parse::<Vmid>().is_ok() && is_file(file, ["raw", "qcow2"]);
+        let is_image = |folder: &str, file| is_vmid(folder) && is_file(file, ["raw", "qcow2"]);
         let fits = match name.splitn(5, '/').collect::<Vec<_>>()[..] {
             ["iso", file] => is_file(file, ["iso", "img"]),
+            [name] => is_block_volume(name),
+            [base, name] if base.starts_with("base") => is_block_volume(base) && is_block_volume(name),
             [folder, file] => is_image(folder, file),
             [base_folder, base, folder, file] => is_image(base_folder, base) && is_image(folder, file),
             _ => false,
@@ -190,9 +245,24 @@ pub fn snippet(text: &str) -> Option<(&str, &str)> {
 
 /// Whether this is a plain file name with one of these extensions.
 fn is_file(file: &str, extensions: [&str; 2]) -> bool {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'+');
     let fits = file.rsplit_once('.').is_some_and(|(_, extension)| extensions.contains(&extension));
-    fits && !file.starts_with('.') && file.bytes().all(plain) && file.len() <= 200
+    fits && !file.starts_with('.') && is_plain(file)
+}
+
+/// Whether this is `PREFIX-VMID-NAME`.
+fn is_block_volume(name: &str) -> bool {
+    let [prefix, vmid, rest] = name.splitn(3, '-').collect::<Vec<_>>()[..] else { return false };
+    let is_known = PREFIXES.iter().any(|(plain, base)| prefix == *plain || prefix == *base);
+    is_known && is_vmid(vmid) && !rest.is_empty() && is_plain(name)
+}
+
+fn is_vmid(text: &str) -> bool {
+    text.parse::<Vmid>().is_ok()
+}
+
+fn is_plain(name: &str) -> bool {
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'+');
+    name.bytes().all(plain) && name.len() <= 200
 }
 
 impl fmt::Display for VolumeId {
@@ -241,6 +311,29 @@ mod tests {
     }
 
     #[test]
+    fn volumes_of_lvm_zfs_and_rbd_have_owners_and_bases() {
+        for (text, format, promoted) in [
+            ("s:base-100-disk-0/vm-101-disk-1", Format::Raw, "s:base-100-disk-0/base-101-disk-1"),
+            (
+                "s:basevol-100-disk-0/subvol-101-disk-1",
+                Format::Subvol,
+                "s:basevol-100-disk-0/basevol-101-disk-1",
+            ),
+        ] {
+            let clone: VolumeId = text.parse().unwrap();
+            assert_eq!((clone.owner().map(Vmid::get), clone.format()), (Some(101), format));
+            let (base, own) = (clone.base().unwrap(), clone.without_base());
+            assert_eq!(own, VolumeId::block_disk("s", clone.owner().unwrap(), 1, format));
+            assert_eq!((base.owner().map(Vmid::get), base.format()), (Some(100), format));
+            assert!(base.is_base() && !clone.is_base() && !clone.is_file() && own.base().is_none());
+            assert_eq!(own.with_base(&base), clone);
+            assert_eq!(clone.to_base().unwrap().to_string(), promoted);
+        }
+        assert!("s:vm-100-cloudinit".parse::<VolumeId>().unwrap().is_cloudinit());
+        assert_eq!("s:100/subvol-100-a.raw".parse::<VolumeId>().unwrap().format(), Format::Raw);
+    }
+
+    #[test]
     fn no_name_leads_out_of_the_storage() {
         for bad in [
             "",
@@ -257,6 +350,15 @@ mod tests {
             "local:100/x.vmdk",
             "local:iso/x.raw",
             "local:100/x,y.raw",
+            "lvm:root",
+            "lvm:--force",
+            "lvm:vm-100-",
+            "lvm:vm-99-disk-0",
+            "lvm:snap_vm-100-disk-0_a",
+            "zfs:vm-100-disk-0@a",
+            "zfs:vm-100-disk-0%",
+            "zfs:vm-100-disk-0/vm-101-disk-0",
+            "zfs:base-100-disk-0/..",
             "local:100/a.raw/../x.raw",
             "local:iso/a.iso/101/x.raw",
             "local:100/a.raw/101/b.qcow2/102/c.qcow2",
@@ -267,7 +369,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_a_volume_is_printed_as_it_was_and_stays_below(text in "[a-z:/.0-9]{0,20}|local:1[0-9]{2}/[a-z.]{1,8}(raw|qcow2)") {
+        fn what_is_a_volume_is_printed_as_it_was_and_stays_below(text in "[a-z:/.0-9]{0,20}|local:1[0-9]{2}/[a-z.]{1,8}(raw|qcow2)|s:(base-100-a/)?(vm|subvol)-1[0-9]{2}-[a-z./]{0,4}") {
             if let Ok(volume) = text.parse::<VolumeId>() {
                 prop_assert_eq!(volume.to_string(), text);
                 prop_assert!(volume.relative_path().components().all(|part| matches!(part, std::path::Component::Normal(_))));

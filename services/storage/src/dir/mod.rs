@@ -22,13 +22,17 @@ use std::{
 
 use nix::sys::statvfs::statvfs;
 use quorate_formats::{
-    guest::{VolumeId, runtime::escape_path, volume::Format},
+    guest::{
+        VolumeId,
+        runtime::escape_path,
+        volume::{Access, Format},
+    },
     storage::Storage,
 };
 use quorate_types::Vmid;
 
 use self::location::Location;
-use crate::{Error, Image, Name, Plugin, SnapshotAction, Source, Space, Transfer, Usage, qcow2, qemu_img};
+use crate::{Error, Image, Name, Plugin, SnapshotAction, Space, Usage, qcow2, qemu_img};
 
 /// Unit of `st_blocks`, and of the size of a disk.
 const SECTOR: u64 = 512;
@@ -103,7 +107,7 @@ impl Plugin for Directory {
         };
         let virtual_bytes = match volume.format() {
             // The state file of a TPM has any length.
-            Format::Raw => metadata.len().next_multiple_of(SECTOR),
+            Format::Raw | Format::Subvol => metadata.len().next_multiple_of(SECTOR),
             Format::Qcow2 => confinement::read_header(&path).map_or(0, |header| header.virtual_bytes),
         };
         Ok(Usage {
@@ -126,12 +130,26 @@ impl Plugin for Directory {
             None => fs::metadata(&path).map_err(Error::file(&path))?.len().next_multiple_of(SECTOR),
         };
         let has_backing_file = header.is_some_and(|header| header.backing_file.is_some());
-        Ok(Image { path, format: volume.format(), virtual_bytes, has_backing_file })
+        Ok(Image {
+            format: volume.format(),
+            has_backing_file,
+            ..Image::plain(path, Access::File, virtual_bytes)
+        })
+    }
+
+    fn open_snapshot(&self, volume: &VolumeId, name: &str) -> Result<Image, Error> {
+        match self.open(volume)? {
+            image if image.format == Format::Qcow2 => {
+                Ok(Image { internal_snapshot: Some(name.to_owned()), ..image })
+            }
+            _ => Err(Error::failed(volume, "only qcow2 images have snapshots")),
+        }
     }
 
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error> {
         self.create(name, |volume, path| match volume.format() {
             Format::Raw => files::set_length(path, bytes),
+            Format::Subvol => Err(Error::failed(volume, "a directory storage has no subvolumes")),
             Format::Qcow2 => {
                 let mut command = qemu_img::command(&["create", "-q", "-f", "qcow2"]);
                 qemu_img::run(volume, command.arg(path).arg(bytes.to_string())).map(drop)
@@ -151,7 +169,7 @@ impl Plugin for Directory {
         let image = self.open(volume)?;
         match image.format {
             _ if bytes < image.virtual_bytes => Err(Error::failed(volume, "a volume cannot shrink")),
-            Format::Raw => files::set_length(&image.path, bytes),
+            Format::Raw | Format::Subvol => files::set_length(&image.path, bytes),
             Format::Qcow2 => {
                 let mut command = qemu_img::command(&["resize", "-q", "-f", "qcow2"]);
                 qemu_img::run(volume, command.arg(image.path).arg(bytes.to_string())).map(drop)
@@ -219,23 +237,6 @@ impl Plugin for Directory {
         let images = self.list(None)?.into_iter();
         let mut others = images.filter(|image| image.format() == Format::Qcow2 && !bases.contains(image));
         Ok(others.find_map(|image| Some((base_of(&image)?, image))))
-    }
-
-    fn import(&self, source: &Source, volume: &VolumeId, transfer: Transfer<'_>) -> Result<(), Error> {
-        // The default cache mode never flushes.
-        let mut command =
-            qemu_img::long_command(&["convert", "-p", "-n", "--target-is-zero", "-t", "writeback"]);
-        command.args(["-O", volume.format().name()]);
-        if transfer.bytes_per_second > 0 {
-            command.arg("-r").arg(transfer.bytes_per_second.to_string());
-        }
-        source.add_to(&mut command).arg(self.open(volume)?.path);
-        let outcome = qemu_img::watch(volume, &mut command, transfer.observe)?;
-        if outcome.status.success() {
-            return Ok(());
-        }
-        let reason = format!("cannot copy {}: {}", source.path.display(), source.plain(&outcome.messages));
-        Err(qemu_img::failure(volume, &reason))
     }
 
     fn export(&self, volume: &VolumeId, standalone: bool) -> Result<File, Error> {
