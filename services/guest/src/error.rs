@@ -151,6 +151,14 @@ pub enum Error {
         /// The cause.
         reason: String,
     },
+    /// The storage has too little free space.
+    #[error("storage '{name}' is full: {reason}")]
+    StorageFull {
+        /// Its name.
+        name: String,
+        /// What is exhausted, and the remedy.
+        reason: String,
+    },
     /// The storage has not responded within its deadline.
     #[error("storage '{name}' does not respond on this node: {reason}")]
     StorageHung {
@@ -432,6 +440,7 @@ impl Error {
             | Self::ImageUnsafe { .. }
             | Self::InvalidField { .. }
             | Self::Qemu { .. }
+            | Self::StorageFull { .. }
             | Self::StorageHung { .. }
             | Self::StorageUnknown(_)
             | Self::StorageUnusable { .. }
@@ -517,6 +526,9 @@ impl Error {
             Self::VolumeName(_) => (InvalidArgument, Reason::VolumeInvalid, vec![]),
             Self::StorageConfig(_) => (FailedPrecondition, Reason::StorageConfigMalformed, vec![]),
             Self::StorageUnknown(name) => (NotFound, Reason::StorageUnknown, vec![("storage", name.clone())]),
+            Self::StorageFull { name, .. } => {
+                (ResourceExhausted, Reason::StorageFull, vec![("storage", name.clone())])
+            }
             Self::StorageHung { name, .. } => {
                 (FailedPrecondition, Reason::StorageNotResponding, vec![("storage", name.clone())])
             }
@@ -648,6 +660,11 @@ impl From<quorate_storage::Error> for Error {
         use quorate_storage::Error as Storage;
         match error {
             Storage::Unusable { storage, reason } => Self::StorageUnusable { name: storage, reason },
+            Storage::Full { storage, reason } => Self::StorageFull { name: storage, reason },
+            Storage::TimedOut { storage, program, deadline } => {
+                let reason = format!("{program} did not finish within {} s", deadline.as_secs());
+                Self::StorageHung { name: storage, reason }
+            }
             Storage::Missing(volume) => Self::VolumeUnknown(volume),
             Storage::Exists(volume) => Self::VolumeExists(volume),
             Storage::Failed { volume, reason } => Self::VolumeFailed { volume, reason },

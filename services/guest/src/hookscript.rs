@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File},
+    io,
     os::unix::fs::PermissionsExt as _,
     path::PathBuf,
     process::Stdio,
@@ -15,7 +16,7 @@ use quorate_types::Vmid;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{process::Command, sync::OwnedMutexGuard};
 
-use crate::{error::Error, guests::Guests};
+use crate::{error::Error, guests::Guests, storage::OnlineStorage};
 
 /// The key.
 pub(crate) const KEY: &str = "hookscript";
@@ -87,27 +88,31 @@ impl Guests {
         }
     }
 
-    /// The path of an executable snippet.
-    pub(crate) async fn script_path(&self, script: &str) -> Result<PathBuf, KeyError> {
-        let path = self.snippet_path(script).await.map_err(|error| KeyError::new(KEY, chain(&error)))?;
-        if fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o111 != 0) {
-            return Ok(path);
+    /// The storage and the path of an executable snippet.
+    pub(crate) async fn script_path(&self, script: &str) -> Result<(OnlineStorage, PathBuf), KeyError> {
+        let failed = |error: Error| KeyError::new(KEY, chain(&error));
+        let (storage, path) = self.snippet(script).await.map_err(failed)?;
+        let file = path.clone();
+        let metadata = storage.io(move || fs::metadata(&file).map_err(Error::file(file))).await;
+        if metadata.map_err(failed)?.permissions().mode() & 0o111 != 0 {
+            return Ok((storage, path));
         }
         Err(KeyError::new(KEY, format!("'{script}' is not executable; run chmod +x {}", path.display())))
     }
 
     async fn run_script(&self, vmid: Vmid, script: &str, phase: Phase) -> Result<(), String> {
-        let path = self.script_path(script).await.map_err(|error| error.reason)?;
+        let (storage, path) = self.script_path(script).await.map_err(|error| error.reason)?;
         // A file, since a daemon that the script starts would keep a pipe open. A start empties the guest's own directory.
         let log = self.run_dir().join(format!("{vmid}-{}.log", phase.name()));
-        let spawn = || {
-            fs::create_dir_all(self.run_dir())?;
-            let output = File::create(&log)?;
-            let mut command = Command::new(&path);
-            command.arg(vmid.to_string()).arg(phase.name()).current_dir("/").process_group(0);
-            command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).kill_on_drop(true).spawn()
-        };
-        let mut child = spawn().map_err(|error| format!("cannot run {}: {error}", path.display()))?;
+        let cannot_run = |error: io::Error| format!("cannot run {}: {error}", path.display());
+        let output =
+            fs::create_dir_all(self.run_dir()).and_then(|()| File::create(&log)).map_err(cannot_run)?;
+        let mut command = Command::new(&path);
+        command.arg(vmid.to_string()).arg(phase.name()).current_dir("/").process_group(0).kill_on_drop(true);
+        command.stdin(Stdio::null()).stdout(output.try_clone().map_err(cannot_run)?).stderr(output);
+        // Spawning waits until the kernel has read the script.
+        let spawned = storage.io(move || Ok(command.spawn())).await.map_err(|error| chain(&error))?;
+        let mut child = spawned.map_err(cannot_run)?;
         let outcome = match tokio::time::timeout(TIMEOUT, child.wait()).await {
             Ok(Ok(status)) if status.success() => return Ok(()),
             Ok(Ok(status)) => status.to_string(),

@@ -8,11 +8,11 @@ use quorate_formats::{
     settings::excerpt,
 };
 
-use crate::{error::Error, guests::Guests};
+use crate::{error::Error, guests::Guests, storage::OnlineStorage};
 
 impl Guests {
-    /// The file of `STORAGE:snippets/NAME`, which exists and is no symbolic link out of its storage.
-    pub(crate) async fn snippet_path(&self, id: &str) -> Result<PathBuf, Error> {
+    /// The storage and the file of `STORAGE:snippets/NAME`, which exists and is no symbolic link out of its storage.
+    pub(crate) async fn snippet(&self, id: &str) -> Result<(OnlineStorage, PathBuf), Error> {
         let (name, file) = volume::snippet(id).ok_or_else(|| Error::InvalidField {
             field: "snippet",
             reason: format!("expected STORAGE:snippets/NAME, not '{}'", excerpt(id)),
@@ -24,7 +24,7 @@ impl Guests {
         }
         let path = storage.directory()?.join("snippets").join(file);
         storage.check_file(&path).await?;
-        Ok(path)
+        Ok((storage, path))
     }
 
     /// This node's DNS settings; none if it has no readable `/etc/resolv.conf`.

@@ -33,7 +33,6 @@ use crate::{
     life_cycle::check_lock,
     password,
     qemu::hot_plug,
-    storage::blocking,
 };
 
 /// The largest snippet, and the most bytes of all of a VM's snippets. Source: qm.conf(5).
@@ -240,12 +239,15 @@ impl Guests {
         let (mut contents, mut total) = ([None, None, None, None], 0);
         for (kind, content) in ["user", "network", "meta", "vendor"].into_iter().zip(&mut contents) {
             let Some(id) = options.get(kind) else { continue };
-            let path = self.snippet_path(id).await.map_err(|error| format!("{id}: {}", chain(&error)))?;
-            let read = blocking(move || {
+            let failed = |error: Error| format!("{id}: {}", chain(&error));
+            let (storage, path) = self.snippet(id).await.map_err(failed)?;
+            let read = storage.io(move || {
                 let mut bytes = Vec::new();
-                std::fs::File::open(path)?.take(SNIPPET_MAX as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
+                let file = std::fs::File::open(&path).map_err(Error::file(&path))?;
+                file.take(SNIPPET_MAX as u64 + 1).read_to_end(&mut bytes).map_err(Error::file(path))?;
+                Ok(bytes)
             });
-            let bytes = read.await.map_err(|error| format!("cannot read {id}: {error}"))?;
+            let bytes = read.await.map_err(failed)?;
             total += bytes.len();
             if bytes.len() > SNIPPET_MAX || total > SNIPPETS_MAX {
                 return Err(format!(

@@ -7,10 +7,10 @@ use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::storage::Storage as Entry;
 use quorate_proto::guest::v1::Storage;
-use quorate_storage::{Location, Space};
+use quorate_storage::Space;
 use tokio_util::sync::CancellationToken;
 
-use super::gate::DEADLINE;
+use super::{gate::DEADLINE, online::location};
 use crate::{error::Error, guests::Guests};
 
 /// How long a listing waits for the storages. A slower one is listed with the result of its previous probe.
@@ -41,7 +41,7 @@ impl Guests {
             Err(Error::StorageUnusable { reason, .. }) => Err(reason),
             Err(error) => Err(chain(&error)),
         };
-        let location = Location::of(entry).ok().filter(|_| entry.is_for(&self.node));
+        let location = location(entry).filter(|_| entry.is_for(&self.node));
         let path = location.map(|location| self.root.as_path().join(location.path));
         let mut storage = Storage {
             name: entry.name.clone(),

@@ -12,7 +12,7 @@ use std::{
 
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{guest::VolumeId, storage::Storage as Entry};
-use quorate_storage::{Error as PluginError, Location, Plugin};
+use quorate_storage::{Error as PluginError, Host, Location, Plugin};
 
 use super::gate::{DEADLINE, Gate};
 use crate::{error::Error, guests::Guests};
@@ -112,17 +112,25 @@ pub(super) fn unusable(entry: &Entry, reason: String) -> Error {
     Error::StorageUnusable { name: entry.name.clone(), reason }
 }
 
+/// The directory of a storage that holds files and has valid settings.
+pub(super) fn location(entry: &Entry) -> Option<Location> {
+    entry.capabilities().has_files.then(|| Location::of(entry).ok()).flatten()
+}
+
 /// All that a plugin is activated from.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 struct Definition {
     entry: Entry,
-    /// Nodes that share a machine have the paths of `storage.cfg` below their roots.
-    root: PathBuf,
+    host: Host,
 }
 
 impl Definition {
     fn activate(&self) -> Result<Arc<dyn Plugin>, PluginError> {
-        quorate_storage::activate(&self.entry, &self.root)
+        quorate_storage::activate(&self.entry, &self.host)
+    }
+
+    fn equals(&self, other: &Self) -> bool {
+        self.entry == other.entry && self.host.secrets == other.host.secrets
     }
 }
 
@@ -135,7 +143,7 @@ impl Gates {
     fn of(&self, definition: &Definition) -> Arc<Gate> {
         let (name, mut gates) =
             (&definition.entry.name, self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        if let Some((_, gate)) = gates.get(name).filter(|(known, _)| known == definition) {
+        if let Some((_, gate)) = gates.get(name).filter(|(known, _)| known.equals(definition)) {
             return gate.clone();
         }
         let probed = definition.clone();
@@ -162,7 +170,7 @@ impl Guests {
         let definition = self.definition(&entry).await?;
         let gate = self.gates.of(&definition);
         let plugin = gate.run(move || definition.activate(), drop).await??;
-        let location = Location::of(&entry).ok();
+        let location = location(&entry);
         Ok(OnlineStorage {
             locks_images: location.as_ref().is_none_or(|location| location.locks_images),
             creates_subdirs: location.as_ref().is_some_and(|location| location.creates_subdirs),
@@ -198,6 +206,14 @@ impl Guests {
         if !entry.is_for(&self.node) {
             return Err(unusable(entry, "storage.cfg disables it, or does not name this node".to_owned()));
         }
-        Ok(Definition { entry: entry.clone(), root: self.root.as_path().to_owned() })
+        let mut secrets = BTreeMap::new();
+        for path in quorate_storage::secret_paths(entry) {
+            if let Some(file) = self.store.get(&path).await? {
+                secrets.insert(path, file.content.to_vec());
+            }
+        }
+        // Nodes that share a machine have the paths of storage.cfg below their roots.
+        let host = Host { root: self.root.as_path().to_owned(), secrets, cluster_lock: self.cluster_lock() };
+        Ok(Definition { entry: entry.clone(), host })
     }
 }
