@@ -298,6 +298,20 @@ tests:
               summary: "A guest on hp2 exited unexpectedly: its process crashed or was killed"
               description: "`pvecm log` names the guest; `qm status` and run/quorate/guests/VMID/stderr.log have details."
 
+  - name: a storage that is offline briefly, and one that stays offline
+    interval: 15s
+    input_series:
+      - {series: 'guest_storage_online{cluster="lab", node="hp1", storage="nas"}', values: "1x13 0x10"}
+      - {series: 'guest_storage_online{cluster="lab", node="hp2", storage="nas"}', values: "1x4 0x20"}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: QuorateStorageOffline
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab, node: hp2, storage: nas}
+            exp_annotations:
+              summary: "Storage nas is offline on hp2"
+              description: "`pvecm doctor` shows the cause. See docs/operations/storage.md."
+
   - name: a lease that is renewed in time, one that hardly is, one of a slow ring, a node that has none, and a ring that becomes slow
     interval: 5s
     input_series:

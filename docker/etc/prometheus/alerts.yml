@@ -183,6 +183,14 @@ groups:
           summary: "A guest on {{ $labels.node }} exited unexpectedly: its process crashed or was killed"
           description: "`pvecm log` names the guest; `qm status` and run/quorate/guests/VMID/stderr.log have details."
 
+      - alert: QuorateStorageOffline
+        expr: guest_storage_online == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Storage {{ $labels.storage }} is offline on {{ $labels.node }}"
+          description: "`pvecm doctor` shows the cause. See docs/operations/storage.md."
+
       - alert: QuorateHaNodeFenced
         expr: increase(ha_fenced_total[10m]) > 0
         labels: {severity: critical}

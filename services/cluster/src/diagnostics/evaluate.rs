@@ -168,6 +168,13 @@ fn of_node(node: &NodeReport, answer: &NodeResponse, now: SystemTime, found: &mu
             "give the copy that is right the highest config_version; it then replaces all others",
         );
     }
+    for storage in &facts.offline_storages {
+        add(
+            Reason::StorageOffline,
+            format!("storage '{}': {}", storage.name, storage.problem),
+            "bring it back; if this node does not need it, set 'nodes' or 'disable' with 'pvesm set'",
+        );
+    }
     of_host(facts, now, &mut add);
     of_links(facts, &mut add);
 }
@@ -370,6 +377,7 @@ mod tests {
         assert_eq!(after(|node| node.facts.quorate = false), ["NOT_QUORATE"]);
         assert_eq!(after(|node| node.facts.free_bytes = Some(FREE_MIN - 1)), ["DISK_FULL"]);
         assert_eq!(after(|node| node.facts.sync_time = None), ["DISK_FAILED"]);
+        assert_eq!(after(|node| node.facts.offline_storages = vec![Default::default()]), ["STORAGE_OFFLINE"]);
         assert_eq!(
             after(|node| node.facts.sync_time = Duration::from_secs(1).try_into().ok()),
             ["DISK_SLOW"]

@@ -11,6 +11,7 @@
 //! | `renames` | unfinished renames |
 //! | `rollbacks` | the last rollback of corosync.conf |
 //! | `settings` | ignored and unsupported settings |
+//! | `storages` | storages that are offline |
 
 mod collect;
 mod evaluate;
@@ -21,6 +22,7 @@ mod policies;
 mod renames;
 mod rollbacks;
 mod settings;
+mod storages;
 
 use std::{sync::Arc, time::SystemTime};
 

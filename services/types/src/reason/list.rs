@@ -316,6 +316,7 @@ reasons! {
         SettingsNotChecked = "SETTINGS_NOT_CHECKED": "The settings check failed or timed out; run it again.",
         SettingIgnored = "SETTING_IGNORED": "A setting has no effect.",
         SettingUnsupported = "SETTING_UNSUPPORTED": "A file has a rejected setting.",
+        StorageOffline = "STORAGE_OFFLINE": "A storage that is enabled on a node is offline there.",
         TreeDiffers = "TREE_DIFFERS": "Replicas at the same version have different checksums.",
         UserCfgInvalid = "USER_CFG_INVALID": "user.cfg has invalid lines.",
         VersionDiffers = "VERSION_DIFFERS": "The nodes run different releases.",
