@@ -9,10 +9,13 @@
 //! The storage `local` exists even if the file does not define it. Unknown types and keys are not errors here; the [support
 //! table](crate::settings) reports them. A repeated storage is an error, whereas Proxmox VE silently takes the last.
 
+mod validation;
+
 use std::collections::{BTreeMap, btree_map::Entry};
 
 use quorate_types::Vmid;
 
+pub use self::validation::{block_bytes, is_fixed, is_lvm_name};
 use crate::{
     guest::volume::{Format, VolumeError, VolumeId, is_storage_name},
     syntax::{

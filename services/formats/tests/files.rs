@@ -30,7 +30,7 @@ fn each_file_is_checked_against_its_own_table() {
         ("virtual-guest/cpu-models.conf", "cpu-model: a\n\tflags avx\n", "rejected cpu-model:a"),
         ("nodes/a/lxc/101.conf", "hostname: a\ndev0: /dev/null\n", "rejected dev0"),
         ("datacenter.cfg", "migration: secure\nmax_workers: 4\n", "ignored max_workers"),
-        ("storage.cfg", "lvmthin: thin\n\tvgname pve\n", "rejected lvmthin:thin"),
+        ("storage.cfg", "iscsi: san\n\tportal a\n\nlvm: thick\n\tvgname pve\n", "rejected iscsi:san"),
         ("jobs.cfg", "\u{feff}vzdump: daily\r\n\tall 1\r\n", "rejected vzdump:daily"),
         ("ha/resources.cfg", "ct: 100\n\nvm: 101\n\tstate startd\n", "rejected vm:101"),
         ("ha/groups.cfg", "group: a\n\tnodes x\n\trestricted yes\n", "rejected group:a"),

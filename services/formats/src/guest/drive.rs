@@ -5,7 +5,7 @@ use std::{fmt, path::PathBuf, str::FromStr as _};
 use crate::{
     guest::{
         ReadError, VmConfig, import,
-        volume::{VolumeError, VolumeId},
+        volume::{Format, VolumeError, VolumeId},
     },
     settings::excerpt,
     syntax::property::{Properties, PropertyError, boolean},
@@ -135,6 +135,9 @@ impl Drive {
             None if file.starts_with('/') => Medium::Host(file.into()),
             None => medium(&file)?,
         };
+        if matches!(&medium, Medium::Volume(volume) if volume.format() == Format::Subvol) {
+            return Err(setting("file", &file, "a disk image, not a container's file system"));
+        }
         let is_iso = matches!(&medium, Medium::Volume(volume) if volume.is_iso());
         let is_read_only = options.boolean("ro", false)? || is_cdrom || is_iso;
         let is_shared = options.boolean("shared", false)?;
@@ -331,6 +334,7 @@ mod tests {
         );
         assert_eq!(error("local:1,media=tape"), "invalid value 'media=tape'; expected disk or cdrom");
         assert!(error("sda").starts_with("invalid volume ID 'sda'"));
+        assert!(error("tank:subvol-100-disk-0").contains("not a container's file system"));
         assert_eq!(error("size=1G"), "the volume is missing; write STORAGE:GIB for a new one");
     }
 

@@ -6,7 +6,7 @@ use crate::{
         drive::DriveError,
         import,
         keys::KeyError,
-        volume::{VolumeId, is_storage_name},
+        volume::{Format, VolumeId, is_storage_name},
     },
     syntax::property::Properties,
 };
@@ -55,7 +55,7 @@ impl StateDisk {
             }
             _ => Source::Volume(file.parse()?),
         };
-        if matches!(&source, Source::Volume(volume) if volume.is_iso()) {
+        if matches!(&source, Source::Volume(volume) if volume.is_iso() || volume.format() == Format::Subvol) {
             return Err(DriveError::Setting { key: "file", value: file, expected: "a disk image" });
         }
         Ok(Self { source, options })

@@ -156,12 +156,12 @@ fn source(text: &str) -> Result<Source, String> {
         return Ok(if path.starts_with("/dev/") { Source::Device(path) } else { Source::Directory(path) });
     }
     match drive::medium(text) {
-        Ok(Medium::Volume(volume)) if !volume.is_iso() && volume.format() == Format::Raw => {
+        Ok(Medium::Volume(volume)) if !volume.is_iso() && volume.format() != Format::Qcow2 => {
             Ok(Source::Volume(volume))
         }
         Ok(Medium::New { storage, size }) => Ok(Source::New { storage, size }),
         _ => Err(format!(
-            "invalid volume '{}': expected STORAGE:GIB, or a raw image, STORAGE:VMID/NAME.raw",
+            "invalid volume '{}': expected STORAGE:GIB, or a raw image or ZFS subvolume such as STORAGE:VMID/NAME.raw",
             excerpt(text)
         )),
     }
