@@ -255,11 +255,11 @@ async fn doctor_lists_rejected_settings_as_findings_and_ignored_ones_as_warnings
         })
     };
     assert_eq!(doctor(&[]).await, ["", ""]);
-    let storages = "dir: local\n\tpath /var/lib/vz\n\tcontent iso\n\nlvmthin: thin\n\tvgname pve\n";
+    let storages = "dir: local\n\tpath /var/lib/vz\n\tcontent iso\n\niscsi: san\n\tportal san.example\n";
     cli::put(node, "storage.cfg", storages).await;
     cli::put(node, "datacenter.cfg", "max_workers: 2\n").await;
     cli::put(node, "nodes/hp1/qemu-server/100.conf", "net0: virtio,host-tunnel=1,tag=0\n").await;
-    cli::put(node, "nodes/hp1/qemu-server/101.conf", "scsi0: thin:vm-101-disk-0\n").await;
+    cli::put(node, "nodes/hp1/qemu-server/101.conf", "scsi0: san:0.0.1.scsi-36001\n").await;
     cli::put(node, "nodes/hp1/host.fw", "[OPTIONS]\nnf_conntrack_max: 1000000\n").await;
     let conf = cli::done(node, &["cfg", "get", "corosync.conf"]).await;
     let proposed = node.root().as_path().join("proposed.conf");
@@ -272,10 +272,7 @@ async fn doctor_lists_rejected_settings_as_findings_and_ignored_ones_as_warnings
     .await;
 
     for (list, expected) in [
-        (
-            &findings,
-            &["storage.cfg: lvmthin:thin: ", "qemu-server/100.conf: net0: invalid value 'tag=0'"][..],
-        ),
+        (&findings, &["storage.cfg: iscsi:san: ", "qemu-server/100.conf: net0: invalid value 'tag=0'"][..]),
         (
             &warnings,
             &["totem.tokn", "datacenter.cfg: max_workers: ", "100.conf: net0: 'host-tunnel'", "host.fw:2: "]
@@ -288,9 +285,7 @@ async fn doctor_lists_rejected_settings_as_findings_and_ignored_ones_as_warnings
         );
     }
     assert_eq!(cli::pvecm(node, &["doctor"]).await.code, Some(2));
-    assert!(
-        refused(node, &["start", "101"], "CONFIG_MALFORMED").await.contains("'lvmthin' are not supported")
-    );
+    assert!(refused(node, &["start", "101"], "CONFIG_MALFORMED").await.contains("'iscsi' are not supported"));
     assert!(
         refused(node, &["create", "102", "--scsi0", "local:1"], "STORAGE_UNUSABLE")
             .await

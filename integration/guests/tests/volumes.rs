@@ -110,9 +110,9 @@ async fn backup_restore_clone_migration_and_destroy_handle_every_volume() {
         let said = run(node, program, arguments).await;
         assert!(!said.ok && said.err.contains("sata0 (/dev/null)"), "{said:?}");
     }
-    edit(node, "100", |text| text.replace("sata0: /dev/null", "unused9: thin:vm-100-disk-0")).await;
+    edit(node, "100", |text| text.replace("sata0: /dev/null", "unused9: thin:100/vm-100-disk-0.vmdk")).await;
     let why = refused(node, &["migrate", "100", "hp2"], "PREFLIGHT_FAILED").await;
-    assert!(why.contains("unused9 (thin:vm-100-disk-0)"), "{why}");
+    assert!(why.contains("unused9 (thin:100/vm-100-disk-0.vmdk)"), "{why}");
     done(node, &["set", "100", "--delete", "unused9"]).await;
 
     done(node, &["migrate", "100", "hp2"]).await;

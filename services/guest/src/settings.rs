@@ -78,7 +78,7 @@ impl Guests {
         Ok(manager.service_status.get(&Sid::from(vmid)).is_some_and(|service| service.has_run))
     }
 
-    /// Blames the storage for a volume such as `local-lvm:vm-100-disk-0`, which would otherwise be reported as a syntax error.
+    /// Blames the storage for a volume such as `san:0.0.1.scsi-36001`, which would otherwise be reported as a syntax error.
     async fn check_storage_types(&self, vmid: Vmid, kind: GuestKind, config: &VmConfig) -> Result<(), Error> {
         let mut next = config.clone();
         settings::apply_supported_pending(kind, &mut next);

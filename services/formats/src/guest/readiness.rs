@@ -10,7 +10,7 @@ use crate::{
         file::{File, Kind},
     },
     guest::{
-        VmConfig, cloud_init,
+        VmConfig, VolumeId, cloud_init,
         container::{Interface, Mount},
         drive::Slot,
         keys::{self, KeyError},
@@ -140,18 +140,15 @@ impl<'a> Cluster<'a> {
         if !STORAGE.implements(&storage.kind) {
             let kind = excerpt(&storage.kind);
             return Err(format!(
-                "storage '{name}' has the unsupported type {kind}; move the volume to a directory or share"
+                "storage '{name}' has the unsupported type {kind}; move the volume to another storage"
             ));
         }
         if !storage.is_for(guest.node) {
             return Err(format!("storage '{name}' is disabled, or not enabled for node '{}'", guest.node));
         }
-        if !matches!(storage.kind.as_str(), "dir" | "btrfs") {
-            let path = storage.path().map_or_else(|| format!("/mnt/pve/{name}"), str::to_owned);
-            needs.insert(format!("storage {name} mounted at {path}"));
-        } else if storage.path().is_none() {
-            return Err(format!("storage '{name}' has no path"));
-        }
+        needs.extend(
+            storage_needs(storage).map_err(|cause| format!("storage '{name}' cannot be used: {cause}"))?,
+        );
         Ok(storage)
     }
 
@@ -169,11 +166,18 @@ impl<'a> Cluster<'a> {
             return None;
         };
         let volume = excerpt(&reference.text);
-        let is_raw = reference.volume().is_some_and(|volume| volume.format() == Format::Raw);
+        let has_format = |format| reference.volume().is_some_and(|volume| volume.format() == format);
+        let (is_raw, is_file) = (has_format(Format::Raw), reference.volume().is_none_or(VolumeId::is_file));
         let cause = match self.storage(guest, name, needs) {
             Err(cause) => cause,
             Ok(_) if reference.target == Target::Unsupported => {
                 format!("'{volume}' is not a raw or qcow2 image; convert it")
+            }
+            Ok(storage) if is_file != storage.capabilities().has_files => {
+                format!("'{volume}' is not a valid name on a storage of the type {}", storage.kind)
+            }
+            Ok(_) if !is_file && has_format(Format::Qcow2) => {
+                format!("'{volume}' is a qcow2 image on a block storage; move it to a raw volume")
             }
             Ok(_) if reference.key == TPM && !is_raw => {
                 format!("swtpm needs a raw volume; convert '{volume}' with 'qemu-img convert -O raw'")
@@ -273,6 +277,28 @@ impl<'a> Cluster<'a> {
         }
         found
     }
+}
+
+/// What a node must provide for a storage.
+fn storage_needs(storage: &Storage) -> Result<Vec<String>, String> {
+    let package = |name: &str| format!("package {name}");
+    let has_server = storage.settings.contains_key("server");
+    Ok(match storage.kind.as_str() {
+        "dir" | "btrfs" => storage.required("path").map(|_| Vec::new())?,
+        "lvm" => vec![package("lvm2"), format!("volume group {}", storage.required("vgname")?)],
+        "lvmthin" => {
+            let pool = format!("thin pool {}/{}", storage.required("vgname")?, storage.required("thinpool")?);
+            vec![package("lvm2"), package("thin-provisioning-tools"), pool]
+        }
+        "zfspool" => vec![package("zfsutils-linux"), format!("ZFS dataset {}", storage.dataset()?)],
+        "rbd" => vec![package("ceph-common"), package("qemu-block-extra")],
+        "nfs" if has_server => vec![package("nfs-common")],
+        "cifs" if has_server => vec![package("cifs-utils")],
+        _ => {
+            let path = storage.path().map_or_else(|| format!("/mnt/pve/{}", storage.name), str::to_owned);
+            vec![format!("storage {} mounted at {path}", storage.name)]
+        }
+    })
 }
 
 fn rejected(key: &str, reason: impl std::fmt::Display) -> Finding {

@@ -9,6 +9,7 @@ const STORAGES: &str = "\
 dir: local\n\tpath /var/lib/vz\n\tcontent iso,vztmpl,backup,images,rootdir\n
 lvmthin: local-lvm\n\tthinpool data\n\tvgname pve\n\tcontent rootdir,images\n
 zfspool: tank\n\tpool tank\n\tcontent images,rootdir\n
+iscsi: san\n\tportal san.example\n\ttarget iqn.2026-01.example:san\n
 btrfs: fast\n\tpath /fast\n\tcontent images\n
 nfs: nas\n\texport /vm\n\tserver nas.example\n\tcontent images,snippets\n\tnodes pve1\n";
 
@@ -28,18 +29,18 @@ ostype: win11
 scsi0: nas:100/vm-100-disk-1.qcow2,discard=on,iothread=1,size=64G,ssd=1
 scsihw: virtio-scsi-single
 tpmstate0: nas:100/vm-100-disk-2.raw,size=4M,version=v2.0
-unused0: local-lvm:vm-100-disk-0
+unused0: san:0.0.1.scsi-36001
 ";
 
 /// Path below `nodes/`, configuration, and the keys that block the guest with a word of each reason.
 type Case = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-const GUESTS: [Case; 17] = [
+const GUESTS: [Case; 18] = [
     ("pve1/qemu-server/100", WINDOWS, &[]),
     (
         "pve1/qemu-server/101",
         "cipassword: hunter2\nide2: local-lvm:vm-101-cloudinit,media=cdrom\nscsi0: local-lvm:vm-101-disk-0,size=32G\n",
-        &[("ide2", "'local-lvm' has the unsupported type lvmthin"), ("scsi0", "lvmthin")],
+        &[],
     ),
     (
         "pve2/qemu-server/102",
@@ -75,7 +76,7 @@ const GUESTS: [Case; 17] = [
     ),
     (
         "pve1/qemu-server/110",
-        "scsi0: local:110/a.qcow2\n[old]\nscsi0: tank:vm-110-disk-0\nsnaptime: 1\n",
+        "scsi0: local:110/a.qcow2\n[old]\nscsi0: san:0.0.2.scsi-36002\nsnaptime: 1\n",
         &[],
     ),
     (
@@ -84,11 +85,20 @@ const GUESTS: [Case; 17] = [
         &[("cicustom", "lacks 'snippets'")],
     ),
     (
+        "pve1/qemu-server/112",
+        "scsi0: san:0.0.3.scsi-36003\nscsi1: local:vm-112-disk-0\nscsi2: local-lvm:vm-112-disk-1.qcow2\n",
+        &[
+            ("scsi0", "'san' has the unsupported type iscsi"),
+            ("scsi1", "not a valid name"),
+            ("scsi2", "qcow2 image on a block storage"),
+        ],
+    ),
+    (
         "pve1/lxc/200",
         "hostname: dns\nnet0: name=eth0,bridge=vmbr0,ip=dhcp\nrootfs: local:200/vm-200-disk-0.raw,size=4G\nunprivileged: 1\n",
         &[],
     ),
-    ("pve2/lxc/201", "rootfs: tank:subvol-201-disk-0,size=8G\n", &[("rootfs", "zfspool")]),
+    ("pve2/lxc/201", "rootfs: tank:subvol-201-disk-0,size=8G\n", &[]),
     (
         "pve2/lxc/202",
         "mp0: /srv,mp=/a\nmp1: /mnt,mp=/a\nrootfs: local:202/a.raw\n",
@@ -153,17 +163,19 @@ fn a_directory_and_a_database_give_the_same_report() {
     let (exit, report) = doctor(&cluster.path().join("pve")).unwrap();
     assert_eq!(doctor(&cluster.path().join("config.db")).unwrap(), (exit, report.clone()));
     assert_eq!(exit, Exit::Unfit);
-    let needs = "  needs: QEMU 9.2 or later, bridge vmbr0, package nftables, package ovmf, packages swtpm and swtpm-tools, \
-        storage nas mounted at /mnt/pve/nas\n";
+    let needs = "  needs: QEMU 9.2 or later, bridge vmbr0, package nfs-common, package nftables, package ovmf, \
+        packages swtpm and swtpm-tools\n";
     for part in [
         needs,
         "yes (template)\n",
-        "\n201\n  blocker: rootfs: storage 'tank'",
+        "\n112\n  blocker: scsi0: storage 'san'",
+        "package lvm2, package thin-provisioning-tools, thin pool pve/data\n",
+        "  needs: ZFS dataset tank, package lxc, package zfsutils-linux\n",
         "  warning: replication.cfg: ",
     ] {
         assert!(report.contains(part), "{part}\n{report}");
     }
-    assert!(report.ends_with("\n5 of 17 guests will run here\n"), "{report}");
+    assert!(report.ends_with("\n7 of 18 guests will run here\n"), "{report}");
     assert!(!report.contains("hunter2") && !report.contains('\u{1b}'), "{report}");
 }
 
