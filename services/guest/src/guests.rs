@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     metrics::GuestMetrics,
     qemu::{reattach::HungVm, vm::Vm},
-    storage::{Gates, Probes},
+    storage::{ActiveVolumes, Gates, Probes, StorageLocks},
     task::Tasks,
 };
 
@@ -54,6 +54,10 @@ pub struct Guests {
     pub(crate) probes: Probes,
     /// The threads and the state of each storage.
     pub(crate) gates: Gates,
+    /// The cluster locks of shared storages.
+    pub(crate) storage_locks: Arc<StorageLocks>,
+    /// The volumes that have to be deactivated after their use.
+    pub(crate) active_volumes: ActiveVolumes,
     vms: Mutex<BTreeMap<Vmid, Arc<Vm>>>,
     failures: Mutex<BTreeMap<Vmid, String>>,
     guest_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
@@ -81,6 +85,8 @@ impl Guests {
             containers: Containers::default(),
             probes: Probes::default(),
             gates: Gates::default(),
+            storage_locks: StorageLocks::new(ConfigStore::local(&daemon.root)),
+            active_volumes: ActiveVolumes::default(),
             vms: Mutex::default(),
             failures: Mutex::default(),
             guest_locks: Mutex::default(),

@@ -1,6 +1,6 @@
 //! guestd: runs this node's VMs and containers.
 //!
-//! - **Owns** the node's QEMU and LXC processes, their files in `run/quorate/guests/VMID/`, and the volumes on directory storages.
+//! - **Owns** the node's QEMU and LXC processes, their files in `run/quorate/guests/VMID/`, and the volumes on its storages.
 //! - **Calls** configd: guest configurations, `storage.cfg`, leases and the cluster log are in the config store.
 //! - **Called by** gatewayd for `qm` and `pct`, by had, and by migrationd, which reaches QEMU only through this daemon.
 //! - **Guests outlive it**: QEMU is not its child. After a restart, it reattaches by PID, verified against the command line.
@@ -126,6 +126,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("guards", ha::supervise_guards(guests.clone(), ended.clone()));
     tasks.spawn("balloons", qemu::balloon::run(guests.clone(), ended.clone()));
     tasks.spawn("storages", storage::health::monitor(guests.clone(), ended.clone()));
+    tasks.spawn("volumes", storage::activation::close_idle(guests.clone(), ended.clone()));
     tasks.spawn("clear-up", task::recover_interrupted(guests.clone(), ended.clone()));
     tasks.spawn("host", from_boot_to_shutdown(daemon, guests, ended));
     Ok(tasks.run().await?)

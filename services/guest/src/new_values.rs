@@ -117,7 +117,7 @@ impl Guests {
             return Ok(drive.to_string());
         };
         let bytes = (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT);
-        let volume = self.allocate_disk(vmid, storage, bytes, &drive.options, allocated).await?;
+        let (volume, bytes) = self.allocate_disk(vmid, storage, bytes, &drive.options, allocated).await?;
         Ok(drive.with_volume(volume, Some(&print_size(bytes))).to_string())
     }
 
@@ -147,7 +147,11 @@ impl Guests {
             efi::check_installed(&ovmf.variables).map_err(|reason| KeyError::new(key, reason))?;
         }
         let bytes = ovmf.as_ref().map_or(tpm::STATE_BYTES, |ovmf| ovmf.variable_bytes);
-        let volume = self.allocate_disk(vmid, &storage, bytes, &options, allocated).await?;
+        if key == TPM && options.get("format").is_none() {
+            // Whatever the storage's default is.
+            options.set("format", Format::Raw.name());
+        }
+        let (volume, bytes) = self.allocate_disk(vmid, &storage, bytes, &options, allocated).await?;
         if let Some(ovmf) = &ovmf {
             efi::initialize(self, ovmf, &volume).await?;
         }
@@ -156,6 +160,7 @@ impl Guests {
         Ok(options.print_after(volume))
     }
 
+    /// Returns the volume and its size, which the storage may have rounded up.
     async fn allocate_disk(
         &self,
         vmid: Vmid,
@@ -163,11 +168,12 @@ impl Guests {
         bytes: u64,
         options: &Properties,
         allocated: &mut Vec<VolumeId>,
-    ) -> Result<VolumeId, Error> {
+    ) -> Result<(VolumeId, u64), Error> {
         let format: Option<Format> = options.get("format").map(str::parse).transpose()?;
         self.check_content(storage, GuestKind::Vm).await?;
-        let volume: VolumeId = self.allocate(storage, vmid, bytes, format, "").await?.volume_id.parse()?;
+        let new = self.allocate(storage, vmid, bytes, format, "").await?;
+        let volume: VolumeId = new.volume_id.parse()?;
         allocated.push(volume.clone());
-        Ok(volume)
+        Ok((volume, new.virtual_bytes))
     }
 }

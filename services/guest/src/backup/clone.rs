@@ -20,25 +20,28 @@ use quorate_storage::Source as ImageSource;
 use quorate_types::Vmid;
 
 use super::{
-    restore::{Volumes, commit_config, reserve, storage_for, target, with_volumes},
-    vma_reader::{Target, write_volume},
+    restore::{Volumes, commit_config, reserve, storage_for, with_volumes},
+    vma_reader::write_volume,
     vma_writer::{CopyError, Source, Throttle, read_disk},
     vzdump::{disk_bytes, lock_config, log_omitted, read_disks},
 };
 use crate::{
     access::Access,
+    block::writer::Target,
     error::Error,
     guests::Guests,
     life_cycle::check_lock,
     storage::{
         copy::{format_of_copy, requested_format},
-        needs_base_images,
+        has_linked_clones, has_native_snapshots, needs_base_images,
     },
     task::{ProgressSink, Task, UndoRecord},
 };
 
 /// The config lock of the source of a full clone.
 const LOCK: &str = "clone";
+/// The directory that takes what a running VM overwrites during its clone, if its disks are not files.
+const SCRATCH: &str = "var/tmp";
 
 /// A clone whose source cannot change.
 struct Cloner<'a> {
@@ -90,6 +93,11 @@ async fn clone_linked(
     let _guest_lock = guests.lock_guest(vmid).await;
     let mut original = guests.load_latest_vm_config(vmid).await?.config;
     let is_unprepared = needs_base_images(vmid, &original);
+    let storages = guests.storage_config().await?;
+    let unlinkable = references::active(&original).into_iter().find(|one| {
+        let is_disk = one.is_attached() && !one.is_cdrom && Slot::of(&one.key).is_some();
+        is_disk && one.volume().is_some_and(|volume| !has_linked_clones(&storages, volume))
+    });
     let obstacle = if !original.flag("template") {
         Some(format!("VM {vmid} is not a template; run 'qm template {vmid}'"))
     } else if [&request.storage, &request.format, &request.snapshot].iter().any(|field| !field.is_empty()) {
@@ -97,7 +105,7 @@ async fn clone_linked(
     } else if is_unprepared && original.snapshots().next().is_some() {
         Some("the template has snapshots".to_owned())
     } else {
-        None
+        unlinkable.map(|disk| format!("{disk} is on thick LVM; move it to another storage"))
     };
     match obstacle {
         Some(reason) if request.mode() == CloneMode::Linked => {
@@ -144,6 +152,7 @@ fn state_to_clone(vmid: Vmid, current: &VmConfig, name: &str) -> Result<VmConfig
     }
     let unknown = || Error::SnapshotUnknown { vmid: vmid.get(), name: name.to_owned() };
     let mut snapshot = current.snapshot(name).ok_or_else(unknown)?;
+    crate::snapshot::native::check_complete(name, &snapshot)?;
     snapshot.set("description", current.get("description").unwrap_or_default());
     snapshot.remove("vmstate");
     if let (Some(copy), Some(line)) = (snapshot.remove(TPM_COPY), snapshot.get(TPM)) {
@@ -202,8 +211,8 @@ impl Cloner<'_> {
             volumes.insert(disk.key.clone(), created.map_err(Error::about_key(&disk.key))?);
         }
         match self.task {
-            Some(task) if request.snapshot.is_empty() => {
-                self.copy_together(task, new_vmid, &disks, &volumes).await?
+            Some(task) if request.snapshot.is_empty() && guests.vm(vmid).is_some() => {
+                self.copy_together(task, &disks, &volumes).await?
             }
             task => self.copy_each(task.unwrap_or(clone_task), &disks, &volumes).await?,
         }
@@ -236,55 +245,57 @@ impl Cloner<'_> {
     ) -> Result<(VolumeId, u64), Error> {
         let Self { guests, request, progress, .. } = *self;
         let (bytes, is_linked) = (disk_bytes(guests, disk).await?, self.task.is_none());
-        // The UEFI and TPM state is small, and always copied.
-        if is_linked && disk.volume.is_base() && Slot::of(&disk.key).is_some() {
+        if self.links(disk) {
             let volume = guests.link(&disk.volume, new_vmid).await?;
             clone_task.add_volume(undo, &volume)?;
             progress.log(format!("{}: linked as {volume}", disk.key));
             return Ok((volume, bytes));
         }
-        // All disks of a linked clone are qcow2, so that it can have snapshots.
+        // All files of a linked clone are qcow2, so that it can have snapshots.
         let wanted = if is_linked { Some(Format::Qcow2) } else { requested_format(&request.format)? };
         let format = format_of_copy(self.original, disk, bytes, wanted);
         let storage = storage_for(guests, &request.storage, disk.volume.storage()).await?;
+        let format =
+            if request.format.is_empty() { guests.format_on(&storage, format).await? } else { format };
         let volume = guests.allocate_in(clone_task, undo, &storage, new_vmid, bytes, Some(format)).await?;
         progress.log(format!("{}: {bytes} bytes to {volume}", disk.key));
         Ok((volume, bytes))
     }
 
-    /// Copies the disks of a stopped or running VM as of one point in time.
-    async fn copy_together(
-        &self,
-        task: &Task,
-        new_vmid: Vmid,
-        disks: &[Disk],
-        volumes: &Volumes,
-    ) -> Result<(), Error> {
+    /// Whether a disk is linked and not copied. The UEFI and TPM state is small, and always copied.
+    fn links(&self, disk: &Disk) -> bool {
+        self.task.is_none() && disk.volume.is_base() && Slot::of(&disk.key).is_some()
+    }
+
+    /// Copies the disks of a running VM as of one point in time.
+    async fn copy_together(&self, task: &Task, disks: &[Disk], volumes: &Volumes) -> Result<(), Error> {
         let vmid = Vmid::try_from(self.request.vmid)?;
         let mut targets = BTreeMap::new();
         for (key, (volume, bytes)) in volumes {
-            targets.insert(key.clone(), (*bytes, target(self.guests, new_vmid, key, volume).await?));
+            targets.insert(key.clone(), (*bytes, self.guests.write_target(volume).await?));
         }
         let throttle =
             Throttle::new(task.cancelled.clone(), task.counters.clone(), self.request.bytes_per_second);
         let work = move |sources| copy_disks(targets, sources, throttle);
-        read_disks(self.guests, task, vmid, self.guests.vm(vmid), disks, work).await
+        let scratch = self.guests.root.as_path().join(SCRATCH);
+        std::fs::create_dir_all(&scratch).map_err(Error::file(&scratch))?;
+        read_disks(self.guests, task, vmid, self.guests.vm(vmid), disks, &scratch, work).await
     }
 
-    /// Copies disks that cannot change: those of a snapshot, and those of a template that are not linked.
+    /// Copies disks that cannot change: those of a stopped VM or a snapshot, and those of a template that are not linked.
     async fn copy_each(&self, task: &Task, disks: &[Disk], volumes: &Volumes) -> Result<(), Error> {
         let name = self.request.snapshot.as_str();
-        let all = references::active(self.original);
+        let (all, storages) = (references::active(self.original), self.guests.storage_config().await?);
         for disk in disks {
-            let Some((volume, _)) = volumes.get(&disk.key).filter(|(volume, _)| volume.base().is_none())
-            else {
-                continue;
-            };
+            let Some((volume, _)) = volumes.get(&disk.key).filter(|_| !self.links(disk)) else { continue };
             // A snapshot leaves read-only disks out, and keeps a raw TPM state as a volume of its own.
             let is_read_only = all.iter().any(|one| one.key == disk.key && one.is_read_only);
-            let is_plain = is_read_only || disk.key == TPM && disk.volume.format() == Format::Raw;
-            let snapshot = Some(name).filter(|name| !name.is_empty() && !is_plain);
-            let source = ImageSource::of_volume(self.guests.check_volume(&disk.volume).await?, snapshot);
+            let is_raw_tpm = disk.key == TPM && disk.volume.format() == Format::Raw;
+            let is_plain = is_read_only || is_raw_tpm && !has_native_snapshots(&storages, &disk.volume);
+            let source = ImageSource::of_volume(match name.is_empty() || is_plain {
+                true => self.guests.check_volume(&disk.volume).await?,
+                false => self.guests.open_snapshot(&disk.volume, name).await?,
+            });
             let copied = self.guests.fill(task, source, volume, self.request.bytes_per_second).await;
             copied.map_err(Error::about_key(&disk.key))?;
         }

@@ -26,7 +26,7 @@ use quorate_types::{GuestKind, Vmid};
 
 use super::{
     archives::DUMP,
-    vma_reader::{Target, VmaReader},
+    vma_reader::VmaReader,
     vma_writer::{CopyError, Throttle},
 };
 use crate::{
@@ -232,32 +232,21 @@ async fn restore_disks(
             continue;
         };
         let storage = storage_for(guests, &request.storage, &disk.storage).await?;
-        let volume = guests.allocate(&storage, vmid, device.bytes, Some(disk.format), "").await?;
+        let format = guests.format_on(&storage, disk.format).await?;
+        let volume = guests.allocate(&storage, vmid, device.bytes, Some(format), "").await?;
         task.progress.log(format!("{}: {} bytes to {}", disk.key, device.bytes, volume.volume_id));
         let id: VolumeId = volume.volume_id.parse()?;
         if let UndoRecord::AbortCreate { volumes, .. } = undo {
             volumes.push(volume.volume_id);
         }
         task.record_undo(undo)?;
-        targets.insert(device.id, target(guests, vmid, &disk.key, &id).await?);
-        volumes.insert(disk.key.clone(), (id, device.bytes));
+        targets.insert(device.id, guests.write_target(&id).await?);
+        volumes.insert(disk.key.clone(), (id, volume.virtual_bytes));
     }
     let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
     let filled = tokio::task::spawn_blocking(move || reader.extract(targets, throttle)).await;
     filled.map_err(|_| Error::Cancelled(vmid.get()))?.map_err(Error::copy(vmid))?;
     Ok(volumes)
-}
-
-/// Describes a newly allocated volume as a write target.
-pub(crate) async fn target(
-    guests: &Guests,
-    vmid: Vmid,
-    key: &str,
-    volume: &VolumeId,
-) -> Result<Target, Error> {
-    let socket = guests.run_dir().join(format!("{vmid}-{key}.sock"));
-    std::fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
-    Ok(Target { path: guests.volume_path(volume).await?, format: volume.format(), socket })
 }
 
 /// The requested storage; else the disk's original one, if that is configured for this node; else `local`. Fails unless its

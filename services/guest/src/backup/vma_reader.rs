@@ -7,37 +7,23 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io::{self, Read},
-    os::unix::net::UnixStream,
-    path::PathBuf,
 };
 
 use guest_core::archive::{ArchiveError, BLOCK, CLUSTER, ClusterTracker, Extent, Header, extent};
-use quorate_formats::guest::volume::Format;
 
 use super::{
     compression::Decompressor,
     vma_writer::{CopyError, Throttle},
 };
 use crate::block::{
-    nbd::{Nbd, NbdError},
-    qemu_nbd::QemuNbd,
+    nbd::NbdError,
+    writer::{DiskWriter, Target},
 };
-
-/// A volume that a disk is written to.
-pub(crate) struct Target {
-    /// The image file.
-    pub(crate) path: PathBuf,
-    /// The image format.
-    pub(crate) format: Format,
-    /// A unique socket path for `qemu-nbd`.
-    pub(crate) socket: PathBuf,
-}
 
 /// A target that is open.
 struct OpenTarget {
     name: String,
-    disk: Nbd<UnixStream>,
-    _image: QemuNbd,
+    disk: DiskWriter,
 }
 
 /// A VMA archive, positioned after its header.
@@ -81,9 +67,8 @@ impl VmaReader {
                 .find(|device| device.id == id)
                 .map(|device| device.name.clone())
                 .unwrap_or_default();
-            let opened = QemuNbd::open(&target.path, target.format, target.socket, true);
-            let (image, disk) = opened.map_err(|error| CopyError::Disk(name.clone(), error))?;
-            open.insert(id, OpenTarget { name, disk, _image: image });
+            let disk = DiskWriter::open(target).map_err(|error| CopyError::Disk(name.clone(), error))?;
+            open.insert(id, OpenTarget { name, disk });
         }
         let mut data = vec![0; CLUSTER];
         while let Some(head) = self.next_head()? {
@@ -102,9 +87,8 @@ impl VmaReader {
         }
         self.rest.finish().map_err(CopyError::Archive)?;
         trackers.values().try_for_each(|(_, tracker)| tracker.check_complete())?;
-        for OpenTarget { name, mut disk, _image } in open.into_values() {
-            disk.flush().map_err(|error| CopyError::Disk(name, error))?;
-            disk.disconnect();
+        for OpenTarget { name, mut disk } in open.into_values() {
+            disk.finish().map_err(|error| CopyError::Disk(name, error))?;
         }
         Ok(())
     }
@@ -130,15 +114,12 @@ impl VmaReader {
 pub(crate) fn write_volume(
     name: &str,
     target: Target,
-    write: impl FnOnce(&mut Nbd<UnixStream>) -> Result<(), CopyError>,
+    write: impl FnOnce(&mut DiskWriter) -> Result<(), CopyError>,
 ) -> Result<(), CopyError> {
     let failed = |error| CopyError::Disk(name.to_owned(), error);
-    let (_image, mut disk) =
-        QemuNbd::open(&target.path, target.format, target.socket, true).map_err(failed)?;
+    let mut disk = DiskWriter::open(target).map_err(failed)?;
     write(&mut disk)?;
-    disk.flush().map_err(failed)?;
-    disk.disconnect();
-    Ok(())
+    disk.finish().map_err(failed)
 }
 
 fn write(

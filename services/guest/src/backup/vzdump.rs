@@ -179,7 +179,7 @@ async fn dump_vm(
         }
         other => other,
     };
-    read_disks(guests, task, vmid, vm, &disks, work).await
+    read_disks(guests, task, vmid, vm, &disks, part.parent().unwrap_or(part), work).await
 }
 
 /// Names each volume of the current configuration that is not among the copied disks.
@@ -212,13 +212,14 @@ impl Drop for Scratch {
     }
 }
 
-/// Runs `work` on a blocking thread with a point-in-time view of these disks.
+/// Runs `work` on a blocking thread with a point-in-time view of these disks. For `directory`, see [`fleecing::start`].
 pub(crate) async fn read_disks(
     guests: &Guests,
     task: &Task,
     vmid: Vmid,
     vm: Option<Arc<Vm>>,
     disks: &[Disk],
+    directory: &Path,
     work: impl FnOnce(Vec<(String, Source)>) -> Result<(), vma_writer::CopyError> + Send + 'static,
 ) -> Result<(), Error> {
     fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
@@ -228,11 +229,12 @@ pub(crate) async fn read_disks(
     let (mut sources, mut scratch) = (Vec::new(), Scratch::default());
     for disk in disks {
         let socket = guests.run_dir().join(format!("{vmid}-{}.sock", disk.key));
-        let (mut path, bytes) = (guests.volume_path(&disk.volume).await?, disk_bytes(guests, disk).await?);
-        if is_copied(disk) && bytes <= tpm::COPY_MAX {
+        let (mut path, bytes) =
+            (guests.check_volume(&disk.volume).await?.path, disk_bytes(guests, disk).await?);
+        if is_copied(disk) && (bytes <= tpm::COPY_MAX || !disk.volume.is_file()) {
             let copy = socket.with_extension("raw");
             scratch.0.push(copy.clone());
-            tpm::copy(&path, &copy, bytes).await?;
+            guests.copy_state(&disk.volume, &copy, bytes).await?;
             path = copy;
         }
         sources.push((disk.key.clone(), Source::File(path, disk.volume.format(), socket)));
@@ -245,7 +247,7 @@ pub(crate) async fn read_disks(
         if !live.is_empty() {
             agent::freeze(vm).await.into_iter().for_each(|message| task.progress.log(message));
             let began = Instant::now();
-            let exports = fleecing::start(guests, vm, &live).await;
+            let exports = fleecing::start(guests, vm, &live, directory).await;
             let took = began.elapsed().as_millis();
             agent::thaw(vm).await;
             let exports = exports?;

@@ -10,7 +10,13 @@
 //!
 //! After a crash of guestd, its successor finds leftover nodes by name and removes them.
 
-use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use quorate_formats::guest::{references::Disk, state_disk::EFI};
 use serde_json::{Value, json};
@@ -34,17 +40,24 @@ pub(crate) struct Export {
 }
 
 /// Inserts the filters and exports these disks. On failure, the VM is left unchanged.
-pub(crate) async fn start(guests: &Guests, vm: &Arc<Vm>, disks: &[Disk]) -> Result<Vec<Export>, Error> {
-    let started = try_start(guests, vm, disks).await;
+///
+/// The directory `scratch` takes the fleecing images of disks that are not files.
+pub(crate) async fn start(
+    guests: &Guests,
+    vm: &Arc<Vm>,
+    disks: &[Disk],
+    scratch: &Path,
+) -> Result<Vec<Export>, Error> {
+    let started = try_start(guests, vm, disks, scratch).await;
     if started.is_err() {
         teardown(vm).await?;
     }
     started
 }
 
-async fn try_start(guests: &Guests, vm: &Vm, disks: &[Disk]) -> Result<Vec<Export>, Error> {
+async fn try_start(guests: &Guests, vm: &Vm, disks: &[Disk], scratch: &Path) -> Result<Vec<Export>, Error> {
     for disk in disks {
-        add_fleecing_image(guests, vm, disk).await?;
+        add_fleecing_image(guests, vm, disk, scratch).await?;
         let slot = &disk.key;
         let filter = json!({
             "driver": "copy-before-write", "node-name": format!("{FILTER_NODE}{slot}"), "file": disk.block_node(),
@@ -83,22 +96,30 @@ async fn try_start(guests: &Guests, vm: &Vm, disks: &[Disk]) -> Result<Vec<Expor
     Ok(exports)
 }
 
-/// Adds a sparse fleecing image next to the disk, where speed and free space are the same.
-async fn add_fleecing_image(guests: &Guests, vm: &Vm, disk: &Disk) -> Result<(), Error> {
-    let image = guests.check_volume(&disk.volume).await?;
-    // Not a valid volume name, so it is never listed before it is unlinked.
-    let path = image.path.with_file_name(format!(".{FLEECING_NODE}{}", disk.key));
-    // Replace an existing file or symbolic link instead of following it.
-    let _ = fs::remove_file(&path);
-    let made = fs::File::create_new(&path).and_then(|file| file.set_len(image.virtual_bytes));
-    made.map_err(Error::file(&path))?;
+/// Adds a sparse fleecing image next to the disk's file, where speed and free space are the same, or else in `scratch`.
+async fn add_fleecing_image(guests: &Guests, vm: &Vm, disk: &Disk, scratch: &Path) -> Result<(), Error> {
+    let (storage, image) = guests.open_volume(&disk.volume).await?;
+    // Not a valid name of a volume or an archive, so it is never listed before it is unlinked.
+    let name = format!(".{FLEECING_NODE}{}-{}", vm.vmid, disk.key);
+    let path = if disk.volume.is_file() { image.path.with_file_name(name) } else { scratch.join(name) };
+    let file = path.clone();
+    let create = move || {
+        // Replace an existing file or symbolic link instead of following it.
+        let _ = fs::remove_file(&file);
+        let mut options = fs::OpenOptions::new();
+        let made = options.write(true).create_new(true).mode(0o600).open(&file);
+        made.and_then(|made| made.set_len(image.virtual_bytes)).map_err(Error::file(&file))
+    };
     let node = json!({
         "driver": "file", "node-name": format!("{FLEECING_NODE}{}", disk.key), "filename": path, "discard": "unmap",
         "read-only": false, "auto-read-only": false,
     });
-    let opened = vm.execute("blockdev-add", node).await;
-    fs::remove_file(&path).map_err(Error::file(&path))?;
-    opened.map(drop)
+    let opened = match storage.io(create).await {
+        Ok(()) => vm.execute("blockdev-add", node).await.map(drop),
+        failed => failed,
+    };
+    let removed = storage.io(move || fs::remove_file(&path).map_err(Error::file(&path))).await;
+    opened.and(removed)
 }
 
 /// Points a device's `drive` property at a block node. QEMU aborts if it already points there, which is the case when guestd

@@ -1,6 +1,6 @@
 //! Switches a disk of a running VM to another image.
 //!
-//! 1. [`copy`] mirrors the disk until both images are in step.
+//! 1. After [`add_target`], [`copy`] mirrors the disk until both images are in step.
 //! 2. [`hold`] pauses the VM, ends the mirror, and adds a placeholder node. While that node exists, the images are identical
 //!    and the VM stays paused, so the configuration alone decides which image is the disk.
 //! 3. The caller writes the configuration.
@@ -11,11 +11,12 @@
 
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
-use guest_core::command_line::{Image, parts::of_image};
-use quorate_formats::guest::{drive, keys::KeyError};
+use guest_core::command_line::parts::of_image;
+use quorate_formats::guest::{VolumeId, drive, keys::KeyError};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::sink;
 use crate::{
     error::Error,
     guests::Guests,
@@ -38,20 +39,21 @@ const STEP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a job may take for any step but the copy.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Mirrors a disk into a new image of its size. The mirror continues until [`hold`] or [`settle`].
-pub(crate) async fn copy(
-    task: &Task,
-    vm: &Vm,
-    key: &str,
-    image: &Image,
-    bytes_per_second: u64,
-) -> Result<(), Error> {
-    let locking = if image.uses_locks { "auto" } else { "off" };
+/// Opens a new volume of the disk's size as the target of [`copy`].
+pub(crate) async fn add_target(guests: &Guests, vm: &Vm, volume: &VolumeId, bytes: u64) -> Result<(), Error> {
+    if sink::add_node(guests, vm, TARGET_NODE, volume, bytes).await? {
+        return Ok(());
+    }
+    let image = guests.image(volume).await?;
     let target = json!({
         "driver": image.format.name(), "node-name": TARGET_NODE, "discard": "unmap", "detect-zeroes": "unmap",
-        "file": { "driver": "file", "filename": image.path, "discard": "unmap", "locking": locking },
+        "file": image.protocol_node(),
     });
-    vm.execute("blockdev-add", target).await?;
+    vm.execute("blockdev-add", target).await.map(drop)
+}
+
+/// Mirrors a disk into its target. The mirror continues until [`hold`] or [`settle`].
+pub(crate) async fn copy(task: &Task, vm: &Vm, key: &str, bytes_per_second: u64) -> Result<(), Error> {
     // Write-blocking, so that the copy converges however fast the guest writes.
     let mirror = json!({
         "job-id": JOB, "device": format!("drive-{key}"), "target": TARGET_NODE, "sync": "full",

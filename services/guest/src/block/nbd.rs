@@ -10,16 +10,16 @@ use std::{
     time::Duration,
 };
 
-const GREETING: [u8; 16] = *b"NBDMAGICIHAVEOPT";
-const OPTION: u64 = 0x4948_4156_454f_5054;
-const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
-const REQUEST: u32 = 0x2560_9513;
-const SIMPLE_REPLY: u32 = 0x6744_6698;
+pub(super) const GREETING: [u8; 16] = *b"NBDMAGICIHAVEOPT";
+pub(super) const OPTION: u64 = 0x4948_4156_454f_5054;
+pub(super) const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
+pub(super) const REQUEST: u32 = 0x2560_9513;
+pub(super) const SIMPLE_REPLY: u32 = 0x6744_6698;
 const STRUCTURED_REPLY: u32 = 0x668e_33ef;
 /// Client flags: `NBD_FLAG_C_FIXED_NEWSTYLE` and `NBD_FLAG_C_NO_ZEROES`.
 const HANDSHAKE: u32 = 0b11;
 /// Set in the type of an option reply that is an error.
-const REPLY_ERROR_BIT: u32 = 1 << 31;
+pub(super) const REPLY_ERROR_BIT: u32 = 1 << 31;
 /// Transmission flag: the server supports unfragmented reads.
 const FLAG_SEND_DF: u16 = 1 << 7;
 /// Set in the type of a structured reply chunk that is an error.

@@ -12,35 +12,47 @@ use guest_core::cloud_init::Data;
 use quorate_formats::guest::{VolumeId, cloud_init::VOLUME_BYTES};
 use tokio::process::Command;
 
-use crate::{
-    error::Error,
-    storage::{blocking, run_qemu_img},
-};
+use crate::{error::Error, guests::Guests, storage::run_qemu_img};
 
 const GENISOIMAGE: &str = "genisoimage";
 
-/// Replaces the volume's file at `path` atomically. `scratch` is a directory that this function creates and removes.
-///
-/// A rename needs no lock on the old file, which a running QEMU or a failed node may hold. The file is not synced, since every
-/// start writes it again.
-pub(super) async fn write(data: Data, scratch: &Path, volume: &VolumeId, path: &Path) -> Result<(), Error> {
-    let temporary = path.with_file_name(format!(".{}.tmp", volume.file_name()));
+/// Writes the volume. `scratch` is a directory that this function creates and removes.
+pub(super) async fn write(
+    guests: &Guests,
+    data: Data,
+    scratch: &Path,
+    volume: &VolumeId,
+) -> Result<(), Error> {
     let iso = scratch.join("image.iso");
     let written = async {
         make_iso(data, scratch, &iso, volume).await?;
-        let new = temporary.clone();
-        blocking(move || create_private(&new)).await.map_err(Error::file(&temporary))?;
-        let mut convert = Command::new("qemu-img");
-        convert.args(["convert", "-f", "raw", "-O", volume.format().name()]).arg(&iso).arg(&temporary);
-        run_qemu_img(volume, &mut convert).await?;
-        tokio::fs::rename(&temporary, path).await.map_err(Error::file(path))
+        if volume.is_file() {
+            return replace_file(guests, &iso, volume).await;
+        }
+        guests.write_head(volume, fs::read(&iso).map_err(Error::file(&iso))?).await
     };
     let written = written.await;
-    if written.is_err() {
-        let _ = tokio::fs::remove_file(&temporary).await;
-    }
     let _ = fs::remove_dir_all(scratch);
     written
+}
+
+/// Replaces the volume's file atomically.
+///
+/// A rename needs no lock on the old file, which a running QEMU or a failed node may hold. The file is not synced, since every
+/// start writes it again.
+async fn replace_file(guests: &Guests, iso: &Path, volume: &VolumeId) -> Result<(), Error> {
+    let (storage, path) = (guests.storage(volume.storage()).await?, guests.volume_file(volume).await?);
+    let temporary = path.with_file_name(format!(".{}.tmp", volume.file_name()));
+    let new = temporary.clone();
+    storage.io(move || create_private(&new).map_err(Error::file(&new))).await?;
+    let mut convert = Command::new("qemu-img");
+    convert.args(["convert", "-f", "raw", "-O", volume.format().name()]).arg(iso).arg(&temporary);
+    let converted = storage.watch(run_qemu_img(volume, &mut convert)).await?;
+    let finish = move || {
+        let renamed = converted.and_then(|_| fs::rename(&temporary, &path).map_err(Error::file(&path)));
+        renamed.inspect_err(|_| drop(fs::remove_file(&temporary)))
+    };
+    storage.io(finish).await
 }
 
 /// Creates an empty file that only its owner can read, in place of any leftover.

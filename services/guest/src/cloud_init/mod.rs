@@ -19,8 +19,9 @@ use quorate_formats::{
         drive::Slot,
         keys::KeyError,
         references, values,
+        volume::{Access, Format},
     },
-    syntax::property::Properties,
+    syntax::property::{self, Properties},
 };
 use quorate_proto::guest::v1::ConfigEntry;
 use quorate_types::{GuestKind, Vmid};
@@ -97,12 +98,30 @@ impl Guests {
     ) -> Result<String, Error> {
         let drive = cloud_init::new_drive(slot, value, storage, vmid)?;
         self.check_content(storage, GuestKind::Vm).await?;
+        // A format that the storage lacks is rejected by the allocation.
+        let format = property::find(value, "format").map_or(Ok(Format::Raw), str::parse)?;
+        let drive = self.fit_to_storage(vmid, drive, storage, format).await?;
         if let Some(volume) = drive.volume()
             && self.allocate_cloud_init_volume(vmid, volume).await?
         {
             allocated.push(volume.clone());
         }
         Ok(drive.to_string())
+    }
+
+    /// Gives a new drive the name that its volume has on a storage without files.
+    async fn fit_to_storage(
+        &self,
+        vmid: Vmid,
+        drive: Drive,
+        storage: &str,
+        format: Format,
+    ) -> Result<Drive, Error> {
+        let entry = self.storage_entry(storage).await?;
+        if entry.capabilities().has_files {
+            return Ok(drive);
+        }
+        Ok(drive.with_volume(entry.volume_id(vmid, "cloudinit", format)?, None))
     }
 
     /// Returns whether the volume was missing.
@@ -124,7 +143,9 @@ impl Guests {
         for (slot, value) in cloud_init::lines(&archived) {
             let storage =
                 storage_for(self, requested, cloud_init::storage_of(value).unwrap_or_default()).await?;
-            config.set(&slot.to_string(), &cloud_init::new_drive(slot, value, &storage, vmid)?.to_string());
+            let drive = cloud_init::new_drive(slot, value, &storage, vmid)?;
+            let drive = self.fit_to_storage(vmid, drive, &storage, Format::Raw).await?;
+            config.set(&slot.to_string(), &drive.to_string());
         }
         Ok(())
     }
@@ -132,7 +153,7 @@ impl Guests {
     /// Allocates the drive's volume if no start has yet, so that a migration can map it to a storage of the target.
     pub(crate) async fn ensure_cloud_init_volume(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
         if let Some((_, volume)) = cloud_init::drive(config, vmid)
-            && let Err(Error::VolumeUnknown(_)) = self.volume_file(&volume).await
+            && let Err(Error::VolumeUnknown(_)) = self.volume(&volume).await
         {
             self.allocate_cloud_init_volume(vmid, &volume).await?;
         }
@@ -198,28 +219,35 @@ impl Guests {
         Ok(())
     }
 
-    /// Writes the drive's volume, if the VM has one. A running QEMU keeps reading the former content.
+    /// Writes the drive's volume, if the VM has one. A running QEMU keeps reading the former content of a file.
     pub(crate) async fn generate_cloud_init(&self, vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
         let Some((slot, volume)) = cloud_init::drive(config, vmid) else { return Ok(()) };
         let data = self.cloud_init_data(vmid, config).await?;
-        let path = async {
-            self.ensure_cloud_init_volume(vmid, config).await?;
-            self.volume_file(&volume).await
-        };
-        let path = path.await.map_err(Error::about_key(&slot.to_string()))?;
+        self.ensure_cloud_init_volume(vmid, config).await.map_err(Error::about_key(&slot.to_string()))?;
         let scratch = self.run_dir().join(format!("{vmid}.cloudinit"));
-        image::write(data, &scratch, &volume, &path).await.map_err(|error| Error::InvalidSetting {
-            vmid: vmid.get(),
-            key: slot.to_string(),
-            reason: chain(&error),
+        image::write(self, data, &scratch, &volume).await.map_err(|error| match error {
+            Error::StorageHung { .. } | Error::ImageUnsafe { .. } => {
+                Error::about_key(&slot.to_string())(error)
+            }
+            _ => Error::InvalidSetting { vmid: vmid.get(), key: slot.to_string(), reason: chain(&error) },
         })
     }
 
     /// The image that a start is about to generate. It may be missing or damaged until then.
-    pub(crate) async fn future_cloud_init_image(&self, volume: &VolumeId) -> Result<Image, Error> {
+    pub(crate) async fn future_cloud_init_image(
+        &self,
+        vmid: Vmid,
+        config: &VmConfig,
+        volume: &VolumeId,
+    ) -> Result<Image, Error> {
+        if !volume.is_file() {
+            // Only the storage knows how an existing volume is reached.
+            self.ensure_cloud_init_volume(vmid, config).await?;
+            return self.image(volume).await;
+        }
         let path = self.storage(volume.storage()).await?.directory()?.join(volume.relative_path());
         // It is replaced, never changed, so a lock would protect nothing.
-        Ok(Image { path, format: volume.format(), is_device: false, is_direct: false, uses_locks: false })
+        Ok(Image { path, format: volume.format(), access: Access::File, is_direct: false, uses_locks: false })
     }
 
     /// The data that a VM's drive would get now.

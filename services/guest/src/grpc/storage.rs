@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use quorate_formats::guest::VolumeId;
+use futures_util::future::join_all;
+use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_proto::guest::v1::{self as api, storage_service_server::StorageService};
 use quorate_types::Vmid;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{ResponseStream, run_to_completion};
-use crate::{error::Error, guests::Guests, storage::transfer};
+use crate::{error::Error, guests::Guests};
 
 /// Serves volumes.
 pub(crate) struct Service {
@@ -26,9 +27,18 @@ impl Service {
 impl StorageService for Service {
     async fn list_storages(
         &self,
-        _: Request<api::ListStoragesRequest>,
+        request: Request<api::ListStoragesRequest>,
     ) -> Result<Response<api::ListStoragesResponse>, Status> {
-        Ok(Response::new(api::ListStoragesResponse { storages: self.guests.storages().await? }))
+        let names = request.into_inner().names;
+        if names.is_empty() {
+            return Ok(Response::new(api::ListStoragesResponse { storages: self.guests.storages().await? }));
+        }
+        let config = self.guests.storage_config().await?;
+        let wanted = config.all().iter().filter(|entry| names.contains(&entry.name));
+        let found = join_all(wanted.map(|entry| self.guests.storage_status(&entry.name))).await;
+        let mut storages = found.into_iter().collect::<Result<Vec<_>, Error>>()?;
+        storages.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(Response::new(api::ListStoragesResponse { storages }))
     }
 
     async fn list_volumes(
@@ -51,8 +61,11 @@ impl StorageService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
-            let format = Some(request.format.as_str()).filter(|format| !format.is_empty());
-            let format = format.map(str::parse).transpose()?;
+            let format = match request.format.as_str() {
+                "" => None,
+                "subvol" => Some(Format::Subvol),
+                name => Some(name.parse()?),
+            };
             let volume =
                 guests.allocate(&request.storage, vmid, request.virtual_bytes, format, &request.name).await?;
             Ok(api::AllocateVolumeResponse { volume: Some(volume) })
@@ -83,12 +96,8 @@ impl StorageService for Service {
         &self,
         request: Request<api::ReadVolumeRequest>,
     ) -> Result<Response<Self::ReadVolumeStream>, Status> {
-        let api::ReadVolumeRequest { volume_id, standalone } = request.into_inner();
-        let volume: VolumeId = volume_id.parse().map_err(Error::from)?;
-        let path = self.guests.volume_file(&volume).await?;
-        let file = self.guests.with_plugin(&volume, move |plugin, volume| plugin.export(volume, standalone));
-        let file = file.await?;
-        Ok(Response::new(Box::pin(ReceiverStream::new(transfer::read(file, path)))))
+        let parts = self.guests.read_volume(request.into_inner()).await?;
+        Ok(Response::new(Box::pin(ReceiverStream::new(parts))))
     }
 
     async fn write_volume(
@@ -100,10 +109,7 @@ impl StorageService for Service {
             .message()
             .await?
             .ok_or_else(|| quorate_daemon::status::invalid_field("volume_id", "a volume ID is required"))?;
-        let volume: VolumeId = first.volume_id.parse().map_err(Error::from)?;
-        let path = self.guests.begin_import(&volume).await?;
-        let bytes_written = transfer::write(path.clone(), first, parts).await?;
-        self.guests.finish_import(&volume, &path).await?;
+        let bytes_written = self.guests.write_volume(first, parts).await?;
         Ok(Response::new(api::WriteVolumeResponse { bytes_written }))
     }
 }

@@ -32,11 +32,12 @@ pub(super) fn check_size(ovmf: &Ovmf, volume: &VolumeId, bytes: u64) -> Result<(
     ))
 }
 
-/// Writes the template into a new volume of its size.
+/// Writes the template into a new volume of at least its size.
 pub(crate) async fn initialize(guests: &Guests, ovmf: &Ovmf, volume: &VolumeId) -> Result<(), Error> {
     let mut command = Command::new("qemu-img");
     command.args(["convert", "-n", "-f", "raw", "-O", volume.format().name()]).arg(&ovmf.variables);
-    run_qemu_img(volume, command.arg(guests.volume_path(volume).await?)).await.map(drop)
+    let (storage, image) = guests.open_volume(volume).await?;
+    storage.watch(run_qemu_img(volume, command.args(["-t", "writeback"]).arg(image.path))).await?.map(drop)
 }
 
 /// Creates the store of a VM without `efidisk0` in its run directory.

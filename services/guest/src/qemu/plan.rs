@@ -14,7 +14,7 @@ use quorate_formats::{
         drive::{self, Drive, Medium},
         network, settings,
         state_disk::{self, EFI},
-        volume::Format,
+        volume::{Access, Format},
     },
     settings::CPU_MODELS,
     version::major_minor,
@@ -56,7 +56,7 @@ impl Plan {
         }
         for drive in drive::drives(config)? {
             if let Some((_, volume)) = generated.as_ref().filter(|(slot, _)| *slot == drive.slot) {
-                let image = guests.future_cloud_init_image(volume).await;
+                let image = guests.future_cloud_init_image(vmid, config, volume).await;
                 let image = Some(image.map_err(Error::about_key(&drive.slot.to_string()))?);
                 disks.push(Disk { image, drive });
                 continue;
@@ -128,7 +128,7 @@ async fn host_image(path: PathBuf, format: Option<&str>) -> Result<Image, String
         Ok(Image {
             path,
             format: Format::Raw,
-            is_device: kind.is_block_device(),
+            access: if kind.is_block_device() { Access::Device } else { Access::File },
             is_direct,
             uses_locks: true,
         })

@@ -1,6 +1,6 @@
 //! A VM's TPM: one swtpm beside its QEMU, with the raw volume `tpmstate0` as its state file. Source: swtpm(8), swtpm_setup(8).
 //!
-//! swtpm resizes that file as it needs. While the VM runs, the state also travels in QEMU's migration stream and saved memory.
+//! swtpm resizes that file as it needs, and uses the beginning of a device. While the VM runs, the state also travels in QEMU's migration stream and saved memory.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -76,7 +76,7 @@ pub(super) async fn start(state: &State, directory: &Path, is_incoming: bool) ->
     let is_blank =
         blocking(move || is_blank(&path)).await.map_err(|error| format!("cannot read its state: {error}"))?;
     if is_blank && !is_incoming {
-        manufacture(state).await?;
+        manufacture(state, directory).await?;
     }
     let log = directory.join("swtpm.log");
     let output = OpenOptions::new()
@@ -107,9 +107,8 @@ fn is_blank(path: &Path) -> io::Result<bool> {
 }
 
 /// Creates the state in a scratch file and then copies it, so that a failure never leaves a TPM without its certificates.
-async fn manufacture(state: &State) -> Result<(), String> {
-    // Not a valid volume name, so it is never listed.
-    let scratch = State { path: state.path.with_file_name(".new-tpmstate"), is_v2: state.is_v2 };
+async fn manufacture(state: &State, directory: &Path) -> Result<(), String> {
+    let scratch = State { path: directory.join("new-tpmstate"), is_v2: state.is_v2 };
     let _ = fs::remove_file(&scratch.path);
     let uri = scratch.uri();
     let mut arguments =
@@ -142,29 +141,36 @@ pub(super) async fn stop(directory: &Path) {
     tracing::error!(pid = process.pid(), "swtpm does not exit");
 }
 
-/// Copies a small state file that may be in use, padded with zeroes to `bytes`. It is read until two reads agree.
+/// Copies a small state file or device that may be in use, padded with zeroes to `bytes`. It is read until two reads agree.
 pub(crate) async fn copy(from: &Path, to: &Path, bytes: u64) -> Result<(), Error> {
     let (from, to) = (from.to_owned(), to.to_owned());
     blocking(move || {
         let content = read_settled(&from).map_err(Error::file(&from))?;
-        let write = || {
-            let mut file =
-                OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&to)?;
-            file.write_all(&content)?;
-            file.set_len(content.len() as u64)?;
-            file.set_len(bytes.max(content.len() as u64))?;
-            file.sync_all()
-        };
-        write().map_err(Error::file(&to))
+        write(&to, &content, bytes).map_err(Error::file(&to))
     })
     .await
 }
 
+/// Writes a state to a file or device, padded with zeroes to `bytes`.
+pub(crate) fn write(to: &Path, content: &[u8], bytes: u64) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(to)?;
+    file.write_all(content)?;
+    if file.metadata()?.is_file() {
+        file.set_len(content.len() as u64)?;
+        file.set_len(bytes.max(content.len() as u64))?;
+    } else {
+        io::copy(&mut io::repeat(0).take(bytes.saturating_sub(content.len() as u64)), &mut file)?;
+    }
+    file.sync_all()
+}
+
 fn read_settled(path: &Path) -> io::Result<Vec<u8>> {
+    // A storage may have rounded a device up to any size.
+    let limit = if fs::metadata(path)?.is_file() { COPY_MAX + 1 } else { STATE_BYTES };
     let mut last = None;
     for _ in 0..COPY_ATTEMPTS {
         let mut content = Vec::new();
-        if File::open(path)?.take(COPY_MAX + 1).read_to_end(&mut content)? as u64 > COPY_MAX {
+        if File::open(path)?.take(limit).read_to_end(&mut content)? as u64 > COPY_MAX {
             return Err(io::Error::other("it is too large for the state of a TPM"));
         }
         if last.as_ref() == Some(&content) {

@@ -57,7 +57,7 @@ impl Guests {
         to: &VolumeId,
         bytes_per_second: u64,
     ) -> Result<(), Error> {
-        let source = Source::of_volume(self.check_volume(from).await?, None);
+        let source = Source::of_volume(self.check_volume(from).await?);
         self.fill(task, source, to, bytes_per_second).await
     }
 
@@ -70,7 +70,10 @@ impl Guests {
         bytes_per_second: u64,
     ) -> Result<(), Error> {
         let (cancelled, counters, bytes) =
-            (task.cancelled.clone(), task.counters.clone(), source.virtual_bytes);
+            (task.cancelled.child_token(), task.counters.clone(), source.virtual_bytes);
+        // The copy must not outlive a call that has given up on the storage.
+        let _abandoned = cancelled.clone().drop_guard();
+        self.active_volumes.note(to, None).await;
         let before = counters.total.fetch_add(bytes, Ordering::Relaxed);
         let mut observe = move |fraction: f64| {
             counters.set_done(before + (fraction * bytes as f64) as u64);

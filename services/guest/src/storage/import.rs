@@ -191,6 +191,7 @@ impl Guests {
         let volume = self.allocate_in(task, undo, storage, vmid, bytes, format).await?;
         task.progress.log(format!("importing {bytes} bytes to {volume}"));
         self.fill(task, image, &volume, 0).await?;
+        let bytes = self.volume(&volume).await?.virtual_bytes;
         Ok((volume, bytes))
     }
 
@@ -208,7 +209,7 @@ impl Guests {
                 import::Source::Volume(volume) => {
                     // Unlike a clone, an import takes no point-in-time view.
                     self.check_not_running(&volume, true).await?;
-                    return Ok(Source::of_volume(self.check_volume(&volume).await?, None));
+                    return Ok(Source::of_volume(self.check_volume(&volume).await?));
                 }
             };
         let cancelled = task.cancelled.clone();

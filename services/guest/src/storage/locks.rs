@@ -13,12 +13,10 @@ use std::{
     time::Duration,
 };
 
-use guest_core::command_line::Image;
 use quorate_formats::guest::{VmConfig, VolumeId, references};
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
-use super::blocking;
 use crate::{error::Error, guests::Guests};
 
 /// The opens that have not returned yet. A blocked open cannot be cancelled, so later starts wait for the same one.
@@ -57,7 +55,7 @@ impl Guests {
         let mut probes = Vec::new();
         for reference in references::active(config).into_iter().filter(references::Reference::is_attached) {
             // ISO images are opened, too.
-            let Ok(volume) = &reference.text.parse::<VolumeId>() else { continue };
+            let Some(volume) = &reference.text.parse().ok().filter(VolumeId::is_file) else { continue };
             let writes = !reference.is_read_only && !volume.is_iso();
             probes.push((
                 volume.clone(),
@@ -74,20 +72,6 @@ impl Guests {
         }
         Ok(())
     }
-
-    /// Checks a volume for a start of QEMU.
-    pub(crate) async fn image(&self, volume: &VolumeId) -> Result<Image, Error> {
-        let uses_locks = self.storage(volume.storage()).await?.locks_images;
-        let (path, format) = (self.volume_path(volume).await?, volume.format());
-        Ok(blocking(move || Image {
-            is_direct: supports_direct_io(&path),
-            path,
-            format,
-            is_device: false,
-            uses_locks,
-        })
-        .await)
-    }
 }
 
 /// Whether a file can be opened with `O_DIRECT`.
@@ -97,8 +81,12 @@ pub(crate) fn supports_direct_io(path: &Path) -> bool {
 
 /// Opens an image as QEMU will, and closes it.
 async fn probe(guests: Arc<Guests>, volume: VolumeId, writes: bool) {
-    let Ok(path) = guests.volume_file(&volume).await else { return };
-    blocking(move || drop(OpenOptions::new().read(true).write(writes).open(path))).await;
+    let opened = guests.with_plugin(&volume, move |plugin, volume| {
+        drop(OpenOptions::new().read(true).write(writes).open(plugin.locate(volume)?));
+        Ok(())
+    });
+    // The checks of the start report the fault.
+    let _ = opened.await;
 }
 
 /// The error for a QEMU that has exited with this output, if the cause is a lock.

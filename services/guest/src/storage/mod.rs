@@ -6,12 +6,16 @@
 //! | `online.rs`, `gate.rs` | the calls that reach a storage; their threads and deadline |
 //! | `health.rs` | whether each storage is online |
 //! | `volumes.rs` | allocating, listing and opening volumes |
+//! | `activation.rs`, `cluster_lock.rs` | deactivating idle volumes; the lock of shared LVM |
+//! | `small.rs` | reading and writing VM state in a raw volume |
 //! | `copy.rs`, `transfer.rs` | copying a volume on this node; streaming it to another |
 //! | `import.rs`, `move_disk.rs`, `resize.rs` | `import-from` and `qm disk` |
 //! | `locks.rs` | images that another process or host holds |
 //! | `removal.rs` | the only code that deletes volumes, and the search for guests and images that need them |
 //! | `templates.rs` | `qm template`, and what keeps templates and their base images unchanged |
 
+pub(crate) mod activation;
+mod cluster_lock;
 pub(crate) mod copy;
 mod gate;
 pub(crate) mod health;
@@ -21,10 +25,11 @@ mod move_disk;
 mod online;
 mod removal;
 mod resize;
+mod small;
 mod templates;
 #[cfg(test)]
 mod tests;
-pub(crate) mod transfer;
+mod transfer;
 mod volumes;
 
 use std::path::PathBuf;
@@ -32,16 +37,18 @@ use std::path::PathBuf;
 use guest_core::container::Template;
 use quorate_formats::{
     guest::{
-        VmConfig,
+        VmConfig, VolumeId,
         references::{self, Disk, Reference, Target},
     },
     paths,
-    storage::{Storage as Entry, StorageConfig},
+    storage::{Snapshots, Storage as Entry, StorageConfig},
 };
 use quorate_storage::Location;
 
 use self::online::unusable;
 pub(crate) use self::{
+    activation::ActiveVolumes,
+    cluster_lock::StorageLocks,
     locks::{Probes, lock_conflict, supports_direct_io},
     online::{Gates, OnlineStorage},
     resize::grown_size,
@@ -54,6 +61,16 @@ use crate::{error::Error, guests::Guests};
 pub(crate) fn is_shared(storages: &StorageConfig, reference: &Reference) -> bool {
     reference.is_shared
         || reference.storage().and_then(|name| storages.get(name)).is_some_and(Entry::is_shared)
+}
+
+/// Whether a volume's storage takes its snapshots, rather than QEMU.
+pub(crate) fn has_native_snapshots(storages: &StorageConfig, volume: &VolumeId) -> bool {
+    storages.get(volume.storage()).is_some_and(|entry| entry.capabilities().snapshots == Snapshots::Native)
+}
+
+/// Whether a volume's storage has base images and linked clones.
+pub(crate) fn has_linked_clones(storages: &StorageConfig, volume: &VolumeId) -> bool {
+    storages.get(volume.storage()).is_none_or(|entry| entry.capabilities().has_linked_clones)
 }
 
 /// Runs blocking work off the runtime's thread. For work on a storage, see [`OnlineStorage::io`].
@@ -74,13 +91,17 @@ impl Guests {
         }
     }
 
+    /// Whether a storage is enabled for this node and of a supported type, be it online or not.
+    fn is_meant_to_use(&self, entry: &Entry) -> bool {
+        entry.is_for(&self.node) && (!entry.capabilities().has_files || Location::of(entry).is_ok())
+    }
+
     /// Whether this node is configured to keep VM disks on a storage, be it online or not.
     pub(crate) async fn takes_images(&self, name: &str) -> Result<bool, Error> {
         let config = self.storage_config().await?;
-        let fits = |entry: &Entry| {
-            Location::of(entry).is_ok() && entry.is_for(&self.node) && entry.content().contains(&"images")
-        };
-        Ok(config.get(name).is_some_and(fits))
+        Ok(config
+            .get(name)
+            .is_some_and(|entry| self.is_meant_to_use(entry) && entry.content().contains(&"images")))
     }
 
     /// The attached disks of a VM that `wanted` selects; an unsupported one is an error that ends with `remedy`.

@@ -111,8 +111,10 @@ impl Guests {
         if wanted.is_some_and(|wanted| wanted != format) {
             return reject(&format!("this volume must stay in the format {}", format.name()));
         }
+        let format = if wanted.is_some() { format } else { self.format_on(&request.storage, format).await? };
         let is_in_place = request.storage == disk.volume.storage() && format == disk.volume.format();
-        if is_in_place && !self.check_volume(&disk.volume).await?.has_backing_file {
+        let is_block_clone = !disk.volume.is_file() && disk.volume.base().is_some();
+        if is_in_place && !is_block_clone && !self.check_volume(&disk.volume).await?.has_backing_file {
             return reject("it is already on that storage, in that format");
         }
         if let Some(vm) = self.vm(vmid)
@@ -134,9 +136,15 @@ impl Guests {
         let volume = self.allocate_in(task, undo, &request.storage, vmid, *bytes, Some(*format)).await?;
         task.progress.log(format!("{key}: {bytes} bytes to {volume}"));
         let vm = self.vm(vmid);
+        let (old_bytes, bytes) = (*bytes, self.volume(&volume).await?.virtual_bytes);
         match &vm {
             Some(vm) => {
-                mirror::copy(task, vm, key, &self.image(&volume).await?, request.bytes_per_second).await?
+                // The target was rounded up, and a device can only switch between nodes of one size.
+                if bytes > old_bytes {
+                    self.grow_disk(Some(vm), &disk.block_node(), &disk.volume, bytes).await?;
+                }
+                mirror::add_target(self, vm, &volume, bytes).await?;
+                mirror::copy(task, vm, key, request.bytes_per_second).await?;
             }
             None => self.copy_volume(task, &disk.volume, &volume, request.bytes_per_second).await?,
         }
@@ -150,12 +158,12 @@ impl Guests {
                 KeyError::new(key, "the VM was changed, started or stopped during the copy; retry").into()
             );
         }
-        replace_volume(&mut loaded.config, disk, &volume, *bytes, !request.delete)?;
+        replace_volume(&mut loaded.config, disk, &volume, bytes, !request.delete)?;
         if request.delete {
             task.add_volume(undo, &disk.volume)?;
         }
         if let Some(vm) = &vm {
-            mirror::hold(vm, key, *bytes).await?;
+            mirror::hold(vm, key, bytes).await?;
         }
         self.save_config(vmid, &loaded, loaded.config.to_string()).await?;
         if let Some(vm) = &vm {

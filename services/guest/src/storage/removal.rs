@@ -38,9 +38,18 @@ pub(crate) struct VolumeUsers {
 }
 
 impl VolumeUsers {
-    /// Identifies a volume by its path, as two storages may have the same directory.
+    /// Identifies a volume by its place, as two storages may have the same directory, volume group or pool.
     fn file(&self, volume: &VolumeId) -> Option<PathBuf> {
-        Some(Location::of(self.storages.get(volume.storage())?).ok()?.path.join(volume.relative_path()))
+        let entry = self.storages.get(volume.storage())?;
+        let setting = |key: &str, default| entry.settings.get(key).map_or(default, String::as_str);
+        let place = match entry.kind.as_str() {
+            "lvm" | "lvmthin" => format!("lvm:{}", setting("vgname", "")),
+            "zfspool" => format!("zfs:{}", setting("pool", "")),
+            // The monitors are left out: one cluster can be named in several ways.
+            "rbd" => format!("rbd:{}/{}", setting("pool", "rbd"), setting("namespace", "")),
+            _ => return Some(Location::of(entry).ok()?.path.join(volume.relative_path())),
+        };
+        Some(PathBuf::from(place).join(volume.file_name()))
     }
 
     fn add(&mut self, vmid: Vmid, is_on_this_node: bool, reference: &Reference) {
@@ -249,7 +258,7 @@ impl Guests {
             let holds_guests = entry.content().iter().any(|content| matches!(*content, "images" | "rootdir"));
             match self.storage(&entry.name).await {
                 Ok(storage) => found.extend(storage.call(move |plugin| plugin.list(Some(vmid))).await?),
-                Err(error) if holds_guests && self.location(entry).is_ok() => return Err(error),
+                Err(error) if holds_guests && self.is_meant_to_use(entry) => return Err(error),
                 Err(_) => {}
             }
         }

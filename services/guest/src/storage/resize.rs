@@ -1,14 +1,15 @@
 //! `qm resize`.
 
 use quorate_formats::{
-    guest::{Drive, ReadError, VolumeId, drive::Slot},
+    guest::{Drive, ReadError, VolumeId, drive::Slot, volume::Access},
     syntax::property,
 };
 use quorate_types::Vmid;
 use serde_json::json;
 
 use crate::{
-    config_change::digest, error::Error, guests::Guests, life_cycle::check_lock, storage::check_not_template,
+    config_change::digest, error::Error, guests::Guests, life_cycle::check_lock, qemu::vm::Vm,
+    storage::check_not_template,
 };
 
 impl Guests {
@@ -45,12 +46,7 @@ impl Guests {
             );
             field("size", reason)
         })?;
-        match self.vm(vmid) {
-            Some(vm) => {
-                vm.execute("block_resize", json!({ "node-name": drive.block_node(), "size": bytes })).await?;
-            }
-            None => self.grow_volume(&volume, bytes).await?,
-        }
+        let bytes = self.grow_disk(self.vm(vmid).as_deref(), &drive.block_node(), &volume, bytes).await?;
         let line = drive.with_volume(volume, Some(&property::print_size(bytes))).to_string();
         loaded.config.set(disk, &line);
         let text = loaded.config.to_string();
@@ -58,9 +54,30 @@ impl Guests {
         Ok(bytes)
     }
 
-    /// Grows a volume that no guest has open.
-    pub(crate) async fn grow_volume(&self, volume: &VolumeId, bytes: u64) -> Result<(), Error> {
-        self.with_plugin(volume, move |plugin, volume| plugin.resize(volume, bytes)).await
+    /// Grows a disk, which `vm` has open as the block node `node`. Returns its size, which the storage may have rounded up.
+    pub(super) async fn grow_disk(
+        &self,
+        vm: Option<&Vm>,
+        node: &str,
+        volume: &VolumeId,
+        mut bytes: u64,
+    ) -> Result<u64, Error> {
+        let Some(vm) = vm else { return self.grow_volume(volume, bytes).await };
+        // QEMU grows files and RBD images itself. For a device, it only reads the new size.
+        if self.check_volume(volume).await?.access == Access::Device {
+            bytes = self.grow_volume(volume, bytes).await?;
+        }
+        vm.execute("block_resize", json!({ "node-name": node, "size": bytes })).await?;
+        Ok(bytes)
+    }
+
+    /// Grows a volume that no QEMU has open as a file, and returns its size.
+    pub(crate) async fn grow_volume(&self, volume: &VolumeId, bytes: u64) -> Result<u64, Error> {
+        self.with_plugin(volume, move |plugin, volume| {
+            plugin.resize(volume, bytes)?;
+            Ok(plugin.describe(volume)?.virtual_bytes)
+        })
+        .await
     }
 }
 

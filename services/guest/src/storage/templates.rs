@@ -7,6 +7,7 @@ use quorate_formats::guest::{
 };
 use quorate_types::Vmid;
 
+use super::has_linked_clones;
 use crate::{error::Error, guests::Guests, life_cycle::check_lock};
 
 /// Rejects a template.
@@ -56,7 +57,9 @@ impl Guests {
             Ok(disks) => disks,
             Err(reference) => return Err(self.unsupported(&reference, "move or detach it first").await),
         };
-        disks.retain(|disk| !disk.volume.is_base());
+        // On thick LVM the disks keep their names, and only `template: 1` protects them.
+        let storages = self.storage_config().await?;
+        disks.retain(|disk| !disk.volume.is_base() && has_linked_clones(&storages, &disk.volume));
         let volumes: Vec<VolumeId> = disks.iter().map(|disk| disk.volume.clone()).collect();
         // A new name takes a volume away from others just as its deletion would.
         self.check_removable(vmid, &volumes).await?;

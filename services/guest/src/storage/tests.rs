@@ -1,9 +1,10 @@
 //! Storages and volumes of one node, with real files and the real `qemu-img`.
 
-use std::{os::unix::fs::symlink, process::Command};
+use std::{fs, os::unix::fs::symlink, process::Command, sync::Arc};
 
 use quorate_daemon::status;
 use quorate_formats::guest::volume::Format;
+use quorate_proto::guest::v1::WriteVolumeRequest;
 use quorate_types::Vmid;
 use tempfile::TempDir;
 
@@ -51,6 +52,12 @@ impl Node {
 
     fn configure(&self, node: &str, vmid: u32, text: &str) {
         self.configd.put(&format!("nodes/{node}/qemu-server/{vmid}.conf"), text);
+    }
+
+    async fn overwrite(&self, volume: &VolumeId, data: Vec<u8>) -> Result<u64, Error> {
+        let (volume_id, file_bytes, data) = (volume.to_string(), data.len() as u64, data.into());
+        let whole = WriteVolumeRequest { volume_id, file_bytes, data, complete: true, ..Default::default() };
+        self.guests.write_volume(whole, tokio_stream::empty()).await
     }
 
     async fn destroy(&self, number: u32) -> Result<Vec<String>, Error> {
@@ -179,7 +186,7 @@ async fn a_base_image_stays_while_an_overlay_needs_it_even_if_no_configuration_s
     let text = "is the base image of local:101/vm-101-disk-0.qcow2";
     assert_fails(node.destroy(100).await, "VOLUME_REFERENCED", text);
     assert_fails(node.guests.free_requested(&volume).await, "VOLUME_REFERENCED", text);
-    assert_fails(node.guests.begin_import(&volume).await, "VOLUME_REFERENCED", text);
+    assert_fails(node.overwrite(&volume, Vec::new()).await, "VOLUME_REFERENCED", text);
     let convert = node.guests.set_config(vmid(100), &[], &["template".to_owned()], "", false).await;
     assert_fails(convert, "VOLUME_REFERENCED", text);
     assert_fails(node.guests.check_writable(vmid(102), &volume).await, "VOLUME_READ_ONLY", "base image");
@@ -239,7 +246,11 @@ async fn an_image_is_opened_only_if_its_whole_chain_is_inside_its_storage() {
     assert!(!node.guests.check_volume(&local("100/guest.raw")).await.unwrap().has_backing_file);
 
     let (imported, path) = (local("100/absolute.qcow2"), node.image("100/absolute.qcow2"));
-    assert_fails(node.guests.finish_import(&imported, &path).await, "IMAGE_UNSAFE", "outside the storage");
+    assert_fails(
+        node.overwrite(&imported, fs::read(&path).unwrap()).await,
+        "IMAGE_UNSAFE",
+        "outside the storage",
+    );
     assert_eq!(fs::metadata(path).unwrap().len(), 0);
 }
 

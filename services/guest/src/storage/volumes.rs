@@ -1,19 +1,18 @@
 //! Allocating, listing and opening volumes.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::{Path, PathBuf},
-    process::Stdio,
-};
+use std::{collections::BTreeSet, path::PathBuf, process::Stdio};
 
-use quorate_formats::guest::{VolumeId, references, volume::Format};
+use guest_core::command_line;
+use quorate_formats::guest::{
+    VolumeId, references,
+    volume::{Access, Format},
+};
 use quorate_proto::guest::v1::Volume;
-use quorate_storage::{Image, Name, Usage};
+use quorate_storage::{Image, Name, Plugin, Usage};
 use quorate_types::{GuestKind, Vmid};
 use tokio::process::Command;
 
-use super::OnlineStorage;
+use super::{OnlineStorage, supports_direct_io};
 use crate::{error::Error, guests::Guests};
 
 /// The program that creates and changes images.
@@ -22,39 +21,57 @@ const QEMU_IMG: &str = "qemu-img";
 const SECTOR: u64 = 512;
 
 impl Guests {
-    /// Checks a volume and its backing chain before anything opens it.
+    /// Activates a volume, and checks it and its backing chain before anything opens it.
     pub(crate) async fn check_volume(&self, volume: &VolumeId) -> Result<Image, Error> {
-        self.with_plugin(volume, |plugin, volume| plugin.open(volume)).await
+        Ok(self.open_volume(volume).await?.1)
     }
 
-    /// The file of a volume that passed [`Self::check_volume`].
+    /// Like [`Self::check_volume`], and returns the storage, too.
+    pub(crate) async fn open_volume(&self, volume: &VolumeId) -> Result<(OnlineStorage, Image), Error> {
+        let (storage, id) = (self.storage(volume.storage()).await?, volume.clone());
+        self.active_volumes.note(volume, None).await;
+        let image = storage.call(move |plugin| plugin.open(&id)).await?;
+        Ok((storage, image))
+    }
+
+    /// Opens a snapshot of a volume for QEMU's tools.
+    pub(crate) async fn open_snapshot(&self, volume: &VolumeId, name: &str) -> Result<Image, Error> {
+        self.active_volumes.note(volume, Some(name)).await;
+        let name = name.to_owned();
+        self.with_plugin(volume, move |plugin, volume| plugin.open_snapshot(volume, &name)).await
+    }
+
+    /// Opens a volume or its snapshot as a file, device or directory. An RBD image needs the kernel's driver for that.
+    pub(crate) async fn map_volume(&self, volume: &VolumeId, snapshot: Option<&str>) -> Result<Image, Error> {
+        self.active_volumes.note(volume, snapshot).await;
+        let snapshot = snapshot.map(str::to_owned);
+        self.with_plugin(volume, move |plugin, volume| plugin.map(volume, snapshot.as_deref())).await
+    }
+
+    /// The path of a [mapped](Self::map_volume) volume.
     pub(crate) async fn volume_path(&self, volume: &VolumeId) -> Result<PathBuf, Error> {
-        Ok(self.check_volume(volume).await?.path)
+        Ok(self.map_volume(volume, None).await?.path)
     }
 
-    /// The file of a volume whose bytes are copied without being interpreted.
+    /// The file of a volume on a directory or share, whose bytes are copied without being interpreted.
     pub(crate) async fn volume_file(&self, volume: &VolumeId) -> Result<PathBuf, Error> {
         self.with_plugin(volume, |plugin, volume| plugin.locate(volume)).await
     }
 
-    /// The file of a volume whose whole content may be replaced.
-    pub(crate) async fn begin_import(&self, volume: &VolumeId) -> Result<PathBuf, Error> {
-        let path = self.volume_file(volume).await?;
-        self.check_not_running(volume, true).await?;
-        self.check_no_overlays(std::slice::from_ref(volume)).await?;
-        Ok(path)
+    /// Checks a volume for QEMU.
+    pub(crate) async fn image(&self, volume: &VolumeId) -> Result<command_line::Image, Error> {
+        let (storage, Image { path, access, format, .. }) = self.open_volume(volume).await?;
+        let file = path.clone();
+        let is_direct = access != Access::File || storage.io(move || Ok(supports_direct_io(&file))).await?;
+        Ok(command_line::Image { path, format, access, is_direct, uses_locks: storage.locks_images })
     }
 
-    /// Checks what was imported into `path`, and empties the file if it is rejected.
-    pub(crate) async fn finish_import(&self, volume: &VolumeId, path: &Path) -> Result<(), Error> {
-        let checked = self.check_volume(volume).await.map(drop);
-        if matches!(checked, Err(Error::ImageUnsafe { .. })) {
-            fs::OpenOptions::new().write(true).truncate(true).open(path).map_err(Error::file(path))?;
-        }
-        checked
+    /// The format that a copy of a disk gets on a storage: its own, if the storage has that.
+    pub(crate) async fn format_on(&self, storage: &str, format: Format) -> Result<Format, Error> {
+        Ok(if self.storage_entry(storage).await?.capabilities().has_files { format } else { Format::Raw })
     }
 
-    /// Creates a volume, with the guest's next free name if `name` is empty.
+    /// Creates a volume, with the guest's next free name if `name` is empty. The storage may round its size up.
     pub(crate) async fn allocate(
         &self,
         storage: &str,
@@ -84,15 +101,26 @@ impl Guests {
             Some(volume) => Name::Exact(volume),
             None => Name::Next { vmid, format, taken: self.referenced_names(vmid, storage).await? },
         };
-        let volume = online.call(move |plugin| plugin.allocate(&name, bytes)).await?;
+        let create = move |plugin: &dyn Plugin| {
+            let volume = plugin.allocate(&name, bytes)?;
+            let usage = plugin.describe(&volume).inspect_err(|_| drop(plugin.free(&volume)))?;
+            Ok((volume, usage))
+        };
+        let (volume, usage) =
+            online.call_or_undo(create, |plugin, (volume, _)| plugin.free(&volume).map(drop)).await?;
         tracing::info!(%volume, bytes, "volume allocated");
-        self.volume(&volume).await
+        Ok(describe(&online, &volume, usage))
     }
 
     /// Creates a linked clone of a base image for a guest.
     pub(crate) async fn link(&self, base: &VolumeId, vmid: Vmid) -> Result<VolumeId, Error> {
         let taken = self.referenced_names(vmid, base.storage()).await?;
-        let volume = self.with_plugin(base, move |plugin, base| plugin.link(base, vmid, &taken)).await?;
+        let (storage, base) = (self.storage(base.storage()).await?, base.clone());
+        let linked = storage.call_or_undo(
+            move |plugin| plugin.link(&base, vmid, &taken),
+            |plugin, volume| plugin.free(&volume).map(drop),
+        );
+        let volume = linked.await?;
         tracing::info!(%volume, "linked clone created");
         Ok(volume)
     }
@@ -113,29 +141,22 @@ impl Guests {
 
     /// Describes a volume. Its content is not validated: see [`Self::check_volume`].
     pub(crate) async fn volume(&self, volume: &VolumeId) -> Result<Volume, Error> {
-        describe(&self.storage(volume.storage()).await?, volume).await
+        let (storage, id) = (self.storage(volume.storage()).await?, volume.clone());
+        let usage = storage.call(move |plugin| plugin.describe(&id)).await?;
+        Ok(describe(&storage, volume, usage))
     }
 
     /// The volumes on a storage, of one guest or of all, by name.
     pub(crate) async fn volumes(&self, storage: &str, vmid: Option<Vmid>) -> Result<Vec<Volume>, Error> {
         let storage = self.storage(storage).await?;
-        let mut volumes = Vec::new();
-        for volume in storage.call(move |plugin| plugin.list(vmid)).await? {
-            match describe(&storage, &volume).await {
-                // It was deleted since it was listed.
-                Err(Error::VolumeUnknown(_)) => {}
-                described => volumes.push(described?),
-            }
-        }
-        Ok(volumes)
+        let found = storage.call(move |plugin| plugin.inventory(vmid)).await?;
+        Ok(found.into_iter().map(|(volume, usage)| describe(&storage, &volume, usage)).collect())
     }
 }
 
-async fn describe(storage: &OnlineStorage, volume: &VolumeId) -> Result<Volume, Error> {
-    let id = volume.clone();
-    let Usage { path, virtual_bytes, file_bytes, allocated_bytes } =
-        storage.call(move |plugin| plugin.describe(&id)).await?;
-    Ok(Volume {
+fn describe(storage: &OnlineStorage, volume: &VolumeId, usage: Usage) -> Volume {
+    let Usage { path, virtual_bytes, file_bytes, allocated_bytes } = usage;
+    Volume {
         volume_id: volume.to_string(),
         path: path.display().to_string(),
         format: volume.format().name().to_owned(),
@@ -144,7 +165,7 @@ async fn describe(storage: &OnlineStorage, volume: &VolumeId) -> Result<Volume, 
         allocated_bytes,
         vmid: volume.owner().map_or(0, Vmid::get),
         shared: storage.entry.is_shared(),
-    })
+    }
 }
 
 /// Runs `qemu-img` on a volume and returns its standard output.

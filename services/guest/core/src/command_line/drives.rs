@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use quorate_formats::{
     guest::{
         drive::{Bus, Drive, Slot},
-        volume::Format,
+        volume::{Access, Format},
     },
     settings::{Support, VM, Values},
     syntax::{property::Properties, text::percent_decode},
@@ -107,9 +107,9 @@ pub(super) fn write_cache(drive: &Drive) -> Option<&'static str> {
 
 /// The options of the node that opens an image's file.
 pub(super) fn file_node(key: &str, image: &Image) -> Options {
-    let driver = if image.is_device { "driver=host_device" } else { "driver=file" };
-    let node = Options::new(driver).set("node-name", format!("file-{key}"));
-    node.set("filename", image.path.display()).when(!image.uses_locks, "locking=off")
+    let (driver, options) = image.protocol();
+    let node = Options::new(&format!("driver={driver}")).set("node-name", format!("file-{key}"));
+    options.iter().fold(node, |node, (name, value)| node.set(name, value))
 }
 
 /// Adds the nodes for an image's file and format, and returns the name of the upper one.
@@ -131,7 +131,9 @@ pub(super) fn add_nodes(drive: &Drive, image: &Image, is_incoming: bool, line: &
     // guest's discards.
     let (file, common) = (common(discards || is_incoming && image.format == Format::Raw), common(discards));
     let aio = options.get("aio").filter(|aio| *aio != "native" || is_direct).unwrap_or("threads");
-    line.add(&key, "-blockdev", file_node(&key, image).set("aio", aio).raw(&file));
+    // librbd does its own I/O.
+    let aio = Some(aio).filter(|_| !matches!(image.access, Access::Rbd(_)));
+    line.add(&key, "-blockdev", file_node(&key, image).maybe("aio", aio).raw(&file));
     let detects_zeroes = !drive.is_read_only && !is_off(options, "detect_zeroes");
     let format =
         Options::new(&format!("driver={},node-name={node},file=file-{key},{common}", image.format.name()));
@@ -144,9 +146,10 @@ pub(super) fn add_nodes(drive: &Drive, image: &Image, is_incoming: bool, line: &
 fn add_overlay(drive: &Drive, image: &Image, line: &mut Line) -> String {
     let id = format!("transient-{}", drive.slot);
     let options = Options::new("if=none,snapshot=on").set("id", &id).set("driver", image.format.name());
-    let options = options.set("file.driver", if image.is_device { "host_device" } else { "file" });
+    let (driver, selection) = image.protocol();
+    let options = options.set("file.driver", driver);
     let options =
-        options.set("file.filename", image.path.display()).when(!image.uses_locks, "file.locking=off");
+        selection.iter().fold(options, |all, (name, value)| all.set(&format!("file.{name}"), value));
     line.add(
         &drive.slot.to_string(),
         "-drive",

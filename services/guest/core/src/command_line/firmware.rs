@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use quorate_formats::guest::{
     VmConfig,
     state_disk::{EFI, TPM},
-    volume::Format,
+    volume::{Access, Format},
 };
 
 use super::{Image, Line, Options, Vm, drives, is_on, machine, options_of};
@@ -69,7 +69,8 @@ fn add_ovmf(vm: &Vm<'_>, line: &mut Line) {
         Options::new("driver=file,node-name=ovmf-code,read-only=on").set("filename", ovmf.code.display());
     line.add("bios", "-blockdev", code);
     let path = vm.files().efi_variables();
-    let temporary = Image { path, format: Format::Raw, is_device: false, is_direct: false, uses_locks: true };
+    let temporary =
+        Image { path, format: Format::Raw, access: Access::File, is_direct: false, uses_locks: true };
     let (image, node) = match &vm.context.efi_disk {
         Some(image) => (image, "drive-efidisk0"),
         None => (&temporary, "ovmf-variables"),

@@ -44,7 +44,7 @@ use quorate_formats::{
         network::Nic,
         runtime::{RuntimeFiles, escape_path, socket_option},
         settings,
-        volume::Format,
+        volume::{Access, Format},
     },
     syntax::property::{self, Properties},
 };
@@ -110,19 +110,45 @@ pub struct Disk {
     pub image: Option<Image>,
 }
 
-/// A file or block device, and how QEMU opens it.
+/// A file, a block device or an RBD image, and how QEMU opens it.
 #[derive(Debug, Clone)]
 pub struct Image {
     /// Its path.
     pub path: PathBuf,
     /// Its format, which is never probed.
     pub format: Format,
-    /// It is a block device.
-    pub is_device: bool,
+    /// What the path is.
+    pub access: Access,
     /// It supports `O_DIRECT`.
     pub is_direct: bool,
     /// QEMU locks it, which is its default.
     pub uses_locks: bool,
+}
+
+impl Image {
+    /// The driver of the block node that reads its bytes, and the options that select it. A guest's disk is never a directory.
+    #[must_use]
+    pub fn protocol(&self) -> (&'static str, Vec<(String, String)>) {
+        let driver = match &self.access {
+            Access::Rbd(options) => return ("rbd", options.clone().into_iter().collect()),
+            Access::Device => "host_device",
+            Access::File | Access::Directory => "file",
+        };
+        let mut options = vec![("filename".to_owned(), self.path.display().to_string())];
+        options.extend((!self.uses_locks).then(|| ("locking".to_owned(), "off".to_owned())));
+        (driver, options)
+    }
+
+    /// That node for QMP's `blockdev-add`. It passes discards on.
+    #[must_use]
+    pub fn protocol_node(&self) -> serde_json::Value {
+        let (driver, options) = self.protocol();
+        let mut node = serde_json::json!({ "driver": driver, "discard": "unmap" });
+        for (name, value) in options {
+            node[name] = value.into();
+        }
+        node
+    }
 }
 
 /// How to start a VM.

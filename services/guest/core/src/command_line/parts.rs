@@ -11,7 +11,7 @@ use quorate_formats::{
         drive::{Drive, Medium},
         keys::KeyError,
         network, settings,
-        volume::Format,
+        volume::{Access, Format},
     },
     syntax::property,
 };
@@ -77,7 +77,7 @@ pub fn removal(config: &VmConfig, context: &LaunchContext, key: &str) -> Option<
     let mut context = context.clone();
     let disk = context.disks.iter_mut().find(|disk| disk.drive.slot.to_string() == key)?;
     let path = PathBuf::new();
-    let any = Image { path, format: Format::Raw, is_device: false, is_direct: false, uses_locks: true };
+    let any = Image { path, format: Format::Raw, access: Access::File, is_direct: false, uses_locks: true };
     disk.image = (disk.drive.medium != Medium::Empty).then_some(any);
     Some(addition(config, &context, key).ok()??.parts)
 }

@@ -14,14 +14,13 @@ fn parse(text: &str) -> VmConfig {
 
 /// A node with QEMU 10.0 and KVM, on which every image and device exists.
 fn context(config: &VmConfig) -> LaunchContext {
-    let image =
-        |path, format, is_device| Image { path, format, is_device, is_direct: true, uses_locks: true };
+    let image = |path, format, access| Image { path, format, access, is_direct: true, uses_locks: true };
     let of_volume = |volume: &quorate_formats::guest::VolumeId| {
-        image(Path::new("/s").join(volume.relative_path()), volume.format(), false)
+        image(Path::new("/s").join(volume.relative_path()), volume.format(), Access::File)
     };
     let disk = |drive: Drive| Disk {
         image: match &drive.medium {
-            Medium::Host(path) => Some(image(path.clone(), Format::Raw, true)),
+            Medium::Host(path) => Some(image(path.clone(), Format::Raw, Access::Device)),
             _ => drive.volume().map(of_volume),
         },
         drive,
@@ -409,4 +408,22 @@ proptest! {
     fn no_arguments_make_the_divider_panic(text in ".{0,60}") {
         let _ = words(&text);
     }
+}
+
+#[test]
+fn an_rbd_image_is_opened_without_the_options_of_files() {
+    let config = parse("scsi0: ceph:vm-100-disk-0,aio=native\nscsi1: ceph:vm-100-disk-1,snapshot=1\n");
+    let mut context = context(&config);
+    for image in context.disks.iter_mut().filter_map(|disk| disk.image.as_mut()) {
+        let options = [("conf", "/run/a,b"), ("image", "disk"), ("pool", "rbd")];
+        image.access = Access::Rbd(options.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
+        image.uses_locks = false;
+    }
+    let line = build(&config, &context).unwrap().line.arguments().collect::<Vec<_>>().join(" ");
+    assert!(
+        line.contains("driver=rbd,node-name=file-scsi0,conf=/run/a,,b,image=disk,pool=rbd,discard"),
+        "{line}"
+    );
+    assert!(line.contains("file.driver=rbd,file.conf=/run/a,,b,file.image=disk,file.pool=rbd "), "{line}");
+    assert!(!line.contains("aio=") && !line.contains("locking="), "{line}");
 }
