@@ -639,7 +639,7 @@ fn command_hint(is: GuestKind, vmid: u32) -> String {
 fn snapshot_obstacle(disks: &[String]) -> String {
     match disks {
         [] => "it has no disk to store the memory state".to_owned(),
-        disks => format!("snapshots need qcow2 disks; not qcow2: {}", disks.join(", ")),
+        disks => format!("snapshots need LVM-thin, ZFS, RBD or qcow2 disks; not qcow2: {}", disks.join(", ")),
     }
 }
 

@@ -2,6 +2,10 @@
 //!
 //! In the configuration a snapshot is a section with what was in effect; `vmstate` names the volume that has the memory as well.
 //! The state of a TPM is a raw file, so a snapshot keeps a copy of it in the volume `tpmsnapshot`.
+//! On LVM-thin, ZFS and RBD, the storage takes the snapshots ([`native`]), and the [`memory`] gets a volume of its own.
+
+mod memory;
+pub(crate) mod native;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -26,7 +30,7 @@ use crate::{
     guests::{Guests, LoadedConfig},
     life_cycle::{StartOptions, check_lock},
     qemu::{agent, plan, tpm, vm::Vm},
-    storage::check_not_template,
+    storage::{check_not_template, has_native_snapshots},
 };
 
 /// The longest name. Source: qm.conf.
@@ -133,11 +137,15 @@ impl Guests {
         }
         check_not_template(vmid, &loaded.config)?;
         let disks = self.disks(&loaded.config, is_covered, "detach it to take a snapshot").await?;
-        check_formats(vmid, disks.iter().filter(|disk| !is_copied(disk)))?;
+        let storages = self.storage_config().await?;
+        let is_native = |disk: &Disk| has_native_snapshots(&storages, &disk.volume);
+        check_formats(vmid, disks.iter().filter(|disk| !is_copied(disk) && !is_native(disk)))?;
         for disk in &disks {
             self.check_writable(vmid, &disk.volume).await?;
             self.check_volume(&disk.volume).await?;
         }
+        let (native, disks): (Vec<Disk>, Vec<Disk>) = disks.into_iter().partition(is_native);
+        let native: Vec<VolumeId> = native.into_iter().map(|disk| disk.volume).collect();
         let mut snapshot = loaded.config.without_sections();
         snapshot.set("description", description);
         snapshot.set("snaptime", &now().to_string());
@@ -153,27 +161,37 @@ impl Guests {
         snapshot.remove(TPM_COPY);
         Running::default().write(&mut snapshot);
         if let Some(vm) = vm.as_ref().filter(|_| memory) {
-            let first =
-                live.first().ok_or(Error::SnapshotImpossible { vmid: vmid.get(), disks: Vec::new() })?;
-            snapshot.set("vmstate", &first.volume.to_string());
+            let state = match (live.first(), native.first()) {
+                (Some(first), _) => first.volume.clone(),
+                (None, Some(first)) => memory::name_volume(self, vmid, first, name).await?,
+                (None, None) => {
+                    return Err(Error::SnapshotImpossible { vmid: vmid.get(), disks: Vec::new() });
+                }
+            };
+            snapshot.set("vmstate", &state.to_string());
             vm.running().await?.write(&mut snapshot);
         }
+        self.prepare_snapshot(vmid, &mut loaded, (name, &snapshot), &native).await?;
         let (mut done, mut copies) = (Vec::new(), Vec::new());
         let taken = async {
             for disk in &files {
                 if is_copied(disk) {
-                    let copy = self.allocate(disk.volume.storage(), vmid, tpm::STATE_BYTES, None, "").await?;
-                    copies.push(copy.volume_id.parse()?);
-                    snapshot.set(TPM_COPY, &copy.volume_id);
-                    tpm::copy(&self.volume_path(&disk.volume).await?, copy.path.as_ref(), tpm::STATE_BYTES)
-                        .await?;
+                    let copy =
+                        self.allocate(disk.volume.storage(), vmid, tpm::STATE_BYTES, Some(Format::Raw), "");
+                    let copy: VolumeId = copy.await?.volume_id.parse()?;
+                    copies.push(copy.clone());
+                    snapshot.set(TPM_COPY, &copy.to_string());
+                    self.copy_state(&disk.volume, &self.volume_path(&copy).await?, tpm::STATE_BYTES).await?;
                 } else {
-                    self.snapshot_volume(disk, SnapshotAction::Create, name).await?;
+                    self.snapshot_volume(&disk.volume, SnapshotAction::Create, name).await?;
                     done.push(disk);
                 }
             }
             match &vm {
-                Some(vm) if memory => run_job(vm, "snapshot-save", name, &live).await,
+                _ if !native.is_empty() => {
+                    self.snapshot_together(vm.as_deref(), (name, &snapshot), &native, &live).await
+                }
+                Some(vm) if memory => run_job(vm, "snapshot-save", name, &block_nodes(&live)).await,
                 Some(vm) => self.snapshot_live_disks(vm, name, &live).await,
                 None => Ok(()),
             }
@@ -181,10 +199,11 @@ impl Guests {
         if let Err(error) = taken.await {
             // A later snapshot of this name would otherwise roll back to this attempt.
             for disk in done {
-                if let Err(error) = self.snapshot_volume(disk, SnapshotAction::Delete, name).await {
+                if let Err(error) = self.snapshot_volume(&disk.volume, SnapshotAction::Delete, name).await {
                     tracing::warn!(%error, name, "cannot remove a partial snapshot");
                 }
             }
+            self.abort_snapshot(vmid, name).await;
             self.discard_new(&copies).await;
             return Err(error);
         }
@@ -200,16 +219,14 @@ impl Guests {
 
     /// Snapshots the disks of a running VM at one instant, with its file systems frozen if it has a guest agent.
     async fn snapshot_live_disks(&self, vm: &Vm, name: &str, disks: &[Disk]) -> Result<(), Error> {
-        let one = |disk: &Disk| json!({ "type": "blockdev-snapshot-internal-sync", "data": { "device": disk.block_node(), "name": name } });
-        let actions: Vec<Value> = disks.iter().map(one).collect();
         let message = agent::freeze(vm).await;
-        let taken = vm.execute("transaction", json!({ "actions": actions })).await;
+        let taken = snapshot_qcow2_disks(vm, name, disks).await;
         agent::thaw(vm).await;
         if let Some(message) = message {
             self.cluster_log(Priority::Info, format!("guest {}: snapshot '{name}': {message}", vm.vmid))
                 .await;
         }
-        taken.map(drop)
+        taken
     }
 
     /// The snapshots of a guest from the oldest to the newest, and the one from which its present state comes.
@@ -239,10 +256,15 @@ impl Guests {
         if !force {
             deleted?;
         }
+        let deleted = self.delete_native_snapshots(name, &snapshot).await;
+        if !force {
+            deleted?;
+        }
         remove_section(&mut loaded, name, &snapshot);
         // Proxmox VE keeps the memory in a volume of its own.
         for state in references::active(&snapshot).iter().filter(|one| one.key == "vmstate") {
             let is_gone = match state.volume() {
+                Some(_) if memory::volume_of(&snapshot).is_some() => true,
                 Some(volume) => matches!(self.volume(volume).await, Err(Error::VolumeUnknown(_))),
                 None => false,
             };
@@ -252,6 +274,7 @@ impl Guests {
         }
         let text = loaded.config.to_string();
         self.save_config(vmid, &loaded, text).await?;
+        memory::free(self, vmid, &snapshot).await;
         let copy = tpm_copy(&snapshot).filter(|copy| copy.owner() == Some(vmid));
         for reason in self.free_and_report(copy.as_slice()).await.1 {
             self.cluster_log(
@@ -293,7 +316,7 @@ impl Guests {
                     let arguments = json!({ "device": disk.block_node(), "name": name });
                     vm.execute("blockdev-snapshot-delete-internal-sync", arguments).await?;
                 }
-                None => self.snapshot_volume(disk, SnapshotAction::Delete, name).await?,
+                None => self.snapshot_volume(&disk.volume, SnapshotAction::Delete, name).await?,
             }
         }
         Ok(())
@@ -301,12 +324,19 @@ impl Guests {
 
     /// The disks that a rollback reverts. Fails, before anything is changed, if one of them cannot be reverted.
     async fn disks_to_revert(&self, vmid: Vmid, name: &str, snapshot: &VmConfig) -> Result<Vec<Disk>, Error> {
+        native::check_complete(name, snapshot)?;
         let covered = self.disks(snapshot, is_covered, "this snapshot cannot be rolled back here").await?;
-        check_formats(vmid, covered.iter().filter(|disk| is_always_covered(disk)))?;
+        let storages = self.storage_config().await?;
+        let is_native = |disk: &Disk| has_native_snapshots(&storages, &disk.volume);
+        check_formats(vmid, covered.iter().filter(|disk| is_always_covered(disk) && !is_native(disk)))?;
+        if let Some(volume) = memory::volume_of(snapshot) {
+            memory::check(self, &volume).await?;
+        }
         let mut disks = Vec::new();
         for disk in covered {
             let is_kept = match tpm_copy(snapshot).filter(|_| is_copied(&disk)) {
                 Some(copy) => self.check_volume(&copy).await.map(|_| true)?,
+                None if is_native(&disk) => self.check_native_rollback(&disk.volume, name).await?,
                 None => disk.volume.format() == Format::Qcow2 && self.has_snapshot(&disk, name).await?,
             };
             if is_kept {
@@ -340,7 +370,7 @@ impl Guests {
         check_not_template(vmid, &loaded.config)?;
         let mut disks = self.disks_to_revert(vmid, name, &snapshot).await?;
         let next = rolled_back(&loaded.config, name, &snapshot);
-        let has_memory = snapshot.get("vmstate").is_some();
+        let has_memory = snapshot.get("vmstate").is_some() && !memory::is_foreign(&snapshot);
         let resumed = Running::read(&snapshot).filter(|_| has_memory);
         if start || has_memory {
             plan::check_rollback(self, vmid, &loaded.config, &next, resumed.clone()).await?;
@@ -351,13 +381,16 @@ impl Guests {
         for disk in &disks {
             match tpm_copy(&snapshot).filter(|_| is_copied(disk)) {
                 Some(copy) => {
-                    let (from, to) = (self.volume_path(&copy).await?, self.volume_path(&disk.volume).await?);
-                    tpm::copy(&from, &to, tpm::STATE_BYTES).await?;
+                    self.copy_state(&copy, &self.volume_path(&disk.volume).await?, tpm::STATE_BYTES).await?;
                 }
-                None => self.snapshot_volume(disk, SnapshotAction::RollBack, name).await?,
+                None => self.snapshot_volume(&disk.volume, SnapshotAction::RollBack, name).await?,
             }
         }
         self.save_config(vmid, &loaded, next.to_string()).await?;
+        if memory::is_foreign(&snapshot) {
+            let lost = "only its disks were rolled back, as Proxmox VE has saved its memory";
+            self.cluster_log(Priority::Warning, format!("guest {vmid}: snapshot '{name}': {lost}")).await;
+        }
         if !start && !has_memory {
             return Ok(());
         }
@@ -372,8 +405,13 @@ impl Guests {
         let vm = self.running_vm(vmid)?;
         let loaded = async {
             let written = vm.written_disks().await?;
-            disks.retain(|disk| written.contains(&disk.key));
-            run_job(&vm, "snapshot-load", name, &disks).await?;
+            disks.retain(|disk| written.contains(&disk.key) && disk.volume.format() == Format::Qcow2);
+            let mut nodes = block_nodes(&disks);
+            if let Some(volume) = memory::volume_of(&snapshot) {
+                nodes.insert(0, memory::attach(self, &vm, &volume).await?);
+            }
+            run_job(&vm, "snapshot-load", name, &nodes).await?;
+            memory::detach(&vm).await?;
             vm.execute("cont", Value::Null).await?;
             vm.query_status().await.map_err(Error::qmp(vmid))
         };
@@ -383,12 +421,6 @@ impl Guests {
             return Err(error);
         }
         Ok(())
-    }
-
-    /// Creates, applies or deletes a snapshot of a volume that no QEMU has open.
-    async fn snapshot_volume(&self, disk: &Disk, action: SnapshotAction, name: &str) -> Result<(), Error> {
-        let name = name.to_owned();
-        self.with_plugin(&disk.volume, move |plugin, volume| plugin.snapshot(volume, action, &name)).await
     }
 
     /// Whether a volume has a snapshot; QEMU may have it open.
@@ -420,13 +452,31 @@ pub(crate) fn remove_section(loaded: &mut LoadedConfig, name: &str, snapshot: &V
     }
 }
 
-/// Has QEMU write or read a snapshot with the memory; the guest stands still meanwhile.
-async fn run_job(vm: &Vm, command: &str, name: &str, disks: &[Disk]) -> Result<(), Error> {
-    let nodes: Vec<String> = disks.iter().map(Disk::block_node).collect();
-    let arguments = json!({ "job-id": command, "tag": name, "vmstate": nodes.first(), "devices": nodes });
+fn block_nodes(disks: &[Disk]) -> Vec<String> {
+    disks.iter().map(Disk::block_node).collect()
+}
+
+/// Snapshots the qcow2 disks of a running VM in one transaction.
+async fn snapshot_qcow2_disks(vm: &Vm, name: &str, disks: &[Disk]) -> Result<(), Error> {
+    let one = |disk: &Disk| json!({ "type": "blockdev-snapshot-internal-sync", "data": { "device": disk.block_node(), "name": name } });
+    let actions: Vec<Value> = disks.iter().map(one).collect();
+    vm.execute("transaction", json!({ "actions": actions })).await.map(drop)
+}
+
+/// Has QEMU write or read a snapshot of these block nodes, with the memory in the first. The VM is paused meanwhile.
+async fn run_job(vm: &Vm, command: &str, name: &str, nodes: &[String]) -> Result<(), Error> {
+    let arguments = json!({ "tag": name, "vmstate": nodes.first(), "devices": nodes });
     // A migration leaves it switched on, and QEMU has no snapshots with it.
     let off = json!({ "capabilities": [{ "capability": "multifd", "state": false }] });
     vm.execute("migrate-set-capabilities", off).await?;
+    await_job(vm, command, arguments).await
+}
+
+/// Runs a command that starts a job, and waits for the job's end.
+async fn await_job(vm: &Vm, command: &str, mut arguments: Value) -> Result<(), Error> {
+    // A crash of guestd may have left the previous one.
+    let _ = vm.execute("job-dismiss", json!({ "id": command })).await;
+    arguments["job-id"] = command.into();
     let execute = |name, arguments| vm.qmp.execute(name, arguments, false, JOB_TIMEOUT);
     execute(command, arguments).await.map_err(Error::qmp(vm.vmid))?;
     let ended = loop {

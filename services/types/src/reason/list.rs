@@ -222,7 +222,7 @@ reasons! {
         RootMounted = "ROOT_MOUNTED": "The container's image is mounted elsewhere; see `losetup -a`.",
         ShutdownTimeout = "SHUTDOWN_TIMEOUT": "The guest did not shut down in time.",
         SnapshotExists = "SNAPSHOT_EXISTS": "A snapshot with this name already exists.",
-        SnapshotImpossible = "SNAPSHOT_IMPOSSIBLE": "A writable disk is not qcow2.",
+        SnapshotImpossible = "SNAPSHOT_IMPOSSIBLE": "A writable disk is neither qcow2 nor on LVM-thin, ZFS or RBD.",
         SnapshotUnknown = "SNAPSHOT_UNKNOWN": "There is no such snapshot.",
         StorageConfigMalformed = "STORAGE_CONFIG_MALFORMED": "storage.cfg is invalid.",
         StorageFull = "STORAGE_FULL": "The storage has no space left.",
