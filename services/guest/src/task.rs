@@ -317,6 +317,9 @@ async fn apply_undo(guests: &Guests, vmid: Vmid, undo: &UndoRecord) -> Result<()
                 guests.store.delete(&guests.config_path(loaded.kind, vmid), Some(loaded.version)).await?;
                 guests.notify_changed(vmid);
             } else {
+                if loaded.kind == GuestKind::Container && matches!(undo, UndoRecord::Unlock { .. }) {
+                    guests.delete_temporary_snapshots(&loaded.config).await;
+                }
                 loaded.config.remove("lock");
                 let text = loaded.config.to_string();
                 guests.save_config(vmid, &loaded, text).await?;

@@ -1,6 +1,6 @@
 //! `vzdump` of a container: a tar archive of its files, in the format of Proxmox VE.
 //!
-//! A running container is archived from temporary copies of its volumes, or is shut down for the duration in stop mode.
+//! A running container is archived from temporary snapshots or copies of its volumes, or is shut down for the duration in stop mode.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -14,13 +14,14 @@ use guest_core::{
     archive::name::Compression,
     container::{IdMap, copy::portable},
 };
-use quorate_formats::guest::{VmConfig, container::Mount};
+use quorate_formats::guest::{VmConfig, VolumeId, container::Mount};
 use quorate_proto::guest::v1::{BackupMode, BackupRequest};
 use quorate_types::Vmid;
 
 use super::{
     stage::{self, Located},
     tar,
+    volumes::Destination,
 };
 use crate::{
     backup::{
@@ -83,7 +84,7 @@ impl Guests {
             return stage::with_mounted(self, vmid, &located, ids, write).await;
         }
         if request.mode() != BackupMode::Stop {
-            let _copies = self.switch_to_copies(task, vmid, &mut located).await?;
+            let _copies = self.switch_to_copies(task, vmid, &mut located, archive.path).await?;
             return stage::with_mounted(self, vmid, &located, ids, write).await;
         }
         self.check_container_start(vmid, config).await?;
@@ -95,25 +96,30 @@ impl Guests {
         self.start(vmid, options).await.and(written)
     }
 
-    /// Replaces each image with a point-in-time copy beside it. The copies have no names, and last as long as the returned files.
+    /// Replaces each volume with a snapshot, or else with a point-in-time copy beside its file or the `archive`. The copies have no
+    /// names, and last as long as the returned files.
     async fn switch_to_copies(
         &self,
         task: &Task,
         vmid: Vmid,
         located: &mut [Located],
+        archive: &Path,
     ) -> Result<Vec<File>, Error> {
         let (mut files, mut copies) = (Vec::new(), Vec::new());
-        for one in located {
-            let name = one.path.with_extension(format!("{:08x}.vzdump", rand::random::<u32>()));
+        let began = std::time::Instant::now();
+        let snapshotted = self.switch_to_temporary(vmid, located).await?;
+        for one in located.iter_mut().filter(|one| !snapshotted.contains(&one.mount.key)) {
+            let place =
+                if one.mount.volume().is_some_and(VolumeId::is_file) { one.path.as_path() } else { archive };
+            let name = place.with_extension(format!("{:08x}.vzdump", rand::random::<u32>()));
             let file = File::create_new(&name).and_then(|file| fs::remove_file(&name).map(|()| file));
             let file = file.map_err(Error::file(name))?;
             let copy = PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()));
-            copies.push((one.clone(), copy.clone()));
+            copies.push((one.clone(), Destination { path: copy.clone(), is_zeroed: true }));
             files.push(file);
             one.path = copy;
             one.mount.is_read_only = false;
         }
-        let began = std::time::Instant::now();
         let copied = task.cancelled.run_until_cancelled(self.copy_images(vmid, &copies)).await;
         copied.ok_or(Error::Cancelled(vmid.get()))??;
         task.progress

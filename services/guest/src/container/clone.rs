@@ -18,7 +18,7 @@ use crate::{
     access::Access,
     error::Error,
     guests::Guests,
-    snapshot::find_snapshot,
+    snapshot::{find_snapshot, native::check_complete},
     task::{Task, UndoRecord},
 };
 
@@ -37,7 +37,11 @@ impl Guests {
         let cloned = async {
             let mut config = match request.snapshot.as_str() {
                 "" => portable(&original),
-                name => portable(&find_snapshot(vmid, &original, name)?),
+                name => {
+                    let snapshot = find_snapshot(vmid, &original, name)?;
+                    check_complete(name, &snapshot)?;
+                    portable(&snapshot)
+                }
             };
             access.check_container_clone(vmid, &config)?;
             config.remove("template");
@@ -75,14 +79,25 @@ impl Guests {
             ));
         }
         let (mut copies, mut new_volumes) = (Vec::new(), Vec::new());
-        for from in self.locate_mounts(vmid, mounts).await? {
+        let mut sources = self.locate_mounts(vmid, mounts).await?;
+        if !request.snapshot.is_empty() {
+            self.switch_to_snapshot(vmid, &mut sources, &request.snapshot).await?;
+        } else if self.is_running(vmid) {
+            self.switch_to_temporary(vmid, &mut sources).await?;
+        }
+        for from in sources {
             let Some(volume) = from.mount.volume() else { continue };
             let storage = if request.storage.is_empty() { volume.storage() } else { &request.storage };
             let bytes = self.check_volume(volume).await?.virtual_bytes;
             let line = if storage == volume.storage() { from.mount.clone() } else { unshared(&from.mount)? };
             let new = reservation.allocate(&mut config, &line, storage, bytes).await?;
             task.progress.log(format!("{}: {bytes} bytes to {}", from.mount.key, new.path.display()));
-            copies.push((from, new.path.clone()));
+            if from.is_subvolume() {
+                task.check_cancelled()?;
+                self.copy_files(&from, &new).await?;
+            } else {
+                copies.push((from, self.destination(&new).await?));
+            }
             new_volumes.push(new);
         }
         let copied = task.cancelled.run_until_cancelled(self.copy_images(vmid, &copies)).await;

@@ -1,7 +1,9 @@
-//! Loop devices: attaching an image, and whether one is still attached in any mount namespace.
+//! Loop devices: attaching an image, and whether one is still attached in any mount namespace. A volume that is a block device
+//! needs none, and counts as attached while it is mounted.
 
 use std::{
     fs,
+    os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
@@ -42,8 +44,22 @@ impl LoopDevice {
     }
 }
 
-/// A loop device that has this image as its backing file. Source: `Documentation/ABI/testing/sysfs-block-loop` of Linux.
+/// Whether a volume's path is a block device.
+pub(super) fn is_device(image: &Path) -> bool {
+    // Any other path may be on a share that does not respond.
+    image.starts_with("/dev")
+        && fs::metadata(image).is_ok_and(|metadata| metadata.file_type().is_block_device())
+}
+
+/// The device itself if it is mounted, or a loop device that has this image as its backing file. Source: `Documentation/ABI/testing/sysfs-block-loop` of Linux.
 pub(super) fn device_of(image: &Path) -> Option<PathBuf> {
+    if is_device(image) {
+        // Source: open(2), `O_EXCL`.
+        let opened = fs::OpenOptions::new().read(true).custom_flags(nix::libc::O_EXCL).open(image);
+        return opened
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy)
+            .then(|| image.to_owned());
+    }
     let image = fs::canonicalize(image).unwrap_or_else(|_| image.to_owned());
     fs::read_dir("/sys/block").into_iter().flatten().flatten().find_map(|device| {
         let file = fs::read_to_string(device.path().join("loop/backing_file")).ok()?;

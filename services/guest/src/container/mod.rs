@@ -1,7 +1,7 @@
 //! LXC containers.
 //!
 //! A container is tracked through its monitor process, which is not a child of this daemon and exits last. Its file systems are
-//! mounted only in the monitor's mount namespace. It counts as stopped once the loop devices of its images are detached: then no
+//! mounted only in the monitor's mount namespace. It counts as stopped once the devices of its images are released: then no
 //! process is left, and all its writes are in the files.
 //!
 //! | file | holds |
@@ -10,6 +10,7 @@
 //! | `stage.rs`, `loop_device.rs` | the private mount namespace; images as block devices |
 //! | `root_fs.rs`, `tar.rs` | confined access to a container's files; archives of them |
 //! | `volumes.rs`, `resize.rs`, `snapshot.rs` | formatting and copying volumes; growing them; snapshots |
+//! | `native.rs`, `files.rs` | snapshots that the storage takes; copying a subvolume file by file |
 //! | `network.rs` | veth devices on bridges |
 //! | `attach.rs` | commands and consoles |
 //! | `reservation.rs` | the VMID and volumes of a new container |
@@ -21,9 +22,11 @@ mod attach;
 pub(crate) mod backup;
 mod clone;
 mod create;
+pub(crate) mod files;
 mod launch;
 mod life_cycle;
 mod loop_device;
+mod native;
 mod network;
 mod reservation;
 mod resize;

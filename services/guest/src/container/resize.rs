@@ -45,7 +45,7 @@ impl Guests {
         let volume = mount.volume().filter(|_| !mount.is_read_only).cloned();
         let volume = volume.ok_or_else(|| invalid("disk", format!("{key} is read-only or has no volume")))?;
         self.check_writable(vmid, &volume).await?;
-        let image = self.check_volume(&volume).await?;
+        let image = self.map_volume(&volume, None).await?;
         let bytes = grown_size(image.virtual_bytes, &request.size).ok_or_else(|| {
             let (size, present) = (&request.size, print_size(image.virtual_bytes));
             invalid(
@@ -56,13 +56,17 @@ impl Guests {
             )
         })?;
         let mut container = self.containers.get(vmid);
-        if container.as_ref().map(|running| running.key_of(&image.path)).transpose()?.flatten().is_none() {
+        // A subvolume only gets a higher quota.
+        let is_image = !stage::is_subvolume(&mount);
+        if is_image
+            && container.as_ref().map(|running| running.key_of(&image.path)).transpose()?.flatten().is_none()
+        {
             container = None;
             stage::check_unused(vmid, &[Located { mount: mount.clone(), path: image.path.clone() }])?;
             let arguments = ["-f".as_ref(), "-p".as_ref(), image.path.as_os_str()];
             run("e2fsck", &arguments).await.map_err(|reason| volume_failed(&mount, reason))?;
         }
-        self.grow_volume(&volume, bytes).await?;
+        let bytes = self.grow_volume(&volume, bytes).await?;
         // A pending change of the line must survive.
         let (pending, is_pending) =
             (loaded.config.pending(), loaded.config.pending_keys().contains(&request.disk));
@@ -74,6 +78,9 @@ impl Guests {
         }
         let text = loaded.config.to_string();
         self.save_config(vmid, &loaded, text).await?;
+        if !is_image {
+            return Ok(bytes);
+        }
         grow_file_system(&image.path, container.as_deref()).await.map_err(|why| {
             let remedy = format!("to retry, stop the container and run 'pct resize {vmid} {key} +0'");
             volume_failed(&mount, format!("the volume has grown, but not its file system: {why}; {remedy}"))
@@ -86,7 +93,9 @@ impl Guests {
 async fn grow_file_system(image: &Path, container: Option<&Container>) -> Result<(), String> {
     let Some(container) = container else { return run("resize2fs", &[image.as_os_str()]).await };
     let device = loop_device::device_of(image).ok_or("it is no longer mounted")?;
-    run("losetup", &["--set-capacity".as_ref(), device.as_os_str()]).await?;
+    if device != image {
+        run("losetup", &["--set-capacity".as_ref(), device.as_os_str()]).await?;
+    }
     let enter = container.nsenter_arguments();
     let arguments: Vec<&OsStr> =
         enter.iter().map(OsStr::new).chain(["resize2fs".as_ref(), device.as_os_str()]).collect();

@@ -96,6 +96,9 @@ impl Guests {
                 Err(_) if is_shared && !reference.is_attached() => continue,
                 info => info.map_err(Error::about_key(&reference.label()))?,
             };
+            if info.virtual_bytes == 0 && !is_shared {
+                obstacles.push(format!("{reference} has no size; set one with 'pct resize'"));
+            }
             if volumes.iter().all(|known| known.volume_id != info.volume_id) {
                 // Not `read_only`: an image that the container only reads has to move all the same.
                 volumes.push(GuestVolume {

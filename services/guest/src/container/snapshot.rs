@@ -2,6 +2,8 @@
 //!
 //! The copies are ordinary volumes of the container: they migrate and are destroyed with it. A rollback copies them again and
 //! switches to the new volumes in one write of the configuration, so a failure changes nothing.
+//!
+//! Where the storage takes [snapshots](super::native), the section names the volume itself, and a rollback reverts it in place.
 
 use std::sync::Arc;
 
@@ -9,13 +11,13 @@ use guest_core::container::copy::portable;
 use quorate_formats::guest::{VmConfig, VolumeId, container::Mount, references};
 use quorate_types::Vmid;
 
-use super::loop_device;
+use super::{loop_device, stage};
 use crate::{
     clock::now,
     error::Error,
     guests::Guests,
     life_cycle::{StartOptions, check_lock},
-    snapshot::{check_name, find_snapshot, remove_section, rolled_back},
+    snapshot::{check_name, find_snapshot, native::check_complete, remove_section, rolled_back},
     storage::check_not_template,
 };
 
@@ -60,8 +62,12 @@ impl Guests {
         if let Some(parent) = loaded.config.get("parent") {
             snapshot.set("parent", parent);
         }
+        let native = self.with_native_snapshots(covered(vmid, &snapshot)?).await?;
+        let volumes: Vec<VolumeId> = native.iter().filter_map(Mount::volume).cloned().collect();
+        self.prepare_snapshot(vmid, &mut loaded, (name, &snapshot), &volumes).await?;
         let taken = async {
-            self.duplicate_volumes(vmid, &mut snapshot, &mut allocated).await?;
+            self.snapshot_mounts(vmid, &native, name).await?;
+            self.duplicate_volumes(vmid, &mut snapshot, &volumes, &mut allocated).await?;
             loaded.config.set_snapshot(name, &snapshot);
             loaded.config.set("parent", name);
             let text = loaded.config.to_string();
@@ -69,6 +75,7 @@ impl Guests {
         };
         let taken = taken.await;
         if taken.is_err() {
+            self.abort_snapshot(vmid, name).await;
             self.discard_new(&allocated).await;
         }
         taken
@@ -85,6 +92,10 @@ impl Guests {
         let mut loaded = self.load_container_config(vmid).await?;
         check_lock(vmid, &loaded.config, false)?;
         let snapshot = find_snapshot(vmid, &loaded.config, name)?;
+        let deleted = self.delete_native_snapshots(name, &snapshot).await;
+        if !force {
+            deleted?;
+        }
         let mut copies = Vec::new();
         for reference in
             references::active(&snapshot).iter().filter(|one| one.is_attached() && !one.is_read_only)
@@ -123,7 +134,18 @@ impl Guests {
         let mut snapshot = find_snapshot(vmid, &loaded.config, name)?;
         let (mut kept, mut replaced, present) =
             (loaded.config.clone(), Vec::new(), references::active(&loaded.config));
+        check_complete(name, &snapshot)?;
+        let mut reverted = Vec::new();
         for mount in covered(vmid, &snapshot)? {
+            if let Some(volume) = mount.volume()
+                && self.check_native_rollback(volume, name).await?
+            {
+                reverted.push(volume.clone());
+                continue;
+            }
+            if stage::is_subvolume(&mount) {
+                return Err(unsupported(&mount, "it has no such snapshot; nothing was rolled back"));
+            }
             if present.iter().any(|one| one.volume() == mount.volume()) {
                 return Err(unsupported(
                     &mount,
@@ -141,7 +163,7 @@ impl Guests {
         }
         let mut allocated = Vec::new();
         let switched = async {
-            self.duplicate_volumes(vmid, &mut snapshot, &mut allocated).await?;
+            self.duplicate_volumes(vmid, &mut snapshot, &reverted, &mut allocated).await?;
             let mut next = rolled_back(&kept, name, &snapshot);
             // Removing a key has also dropped its pending change.
             references::keep_as_unused(&mut next, &references::active(&loaded.config.pending()));
@@ -151,6 +173,9 @@ impl Guests {
             if let Some(container) = self.containers.get(vmid) {
                 container.terminate().await?;
             }
+            for volume in &reverted {
+                self.revert_volume(volume, name).await?;
+            }
             self.save_config(vmid, &loaded, next.to_string()).await
         };
         let switched = switched.await;
@@ -159,21 +184,24 @@ impl Guests {
         if start { self.start_holding_lock(vmid, StartOptions::default()).await } else { Ok(()) }
     }
 
-    /// Replaces each covered volume in `config` with a copy on the same storage, which is added to `allocated`.
+    /// Replaces each covered volume in `config`, other than the `native` ones, with a copy on the same storage, which is added to `allocated`.
     async fn duplicate_volumes(
         &self,
         vmid: Vmid,
         config: &mut VmConfig,
+        native: &[VolumeId],
         allocated: &mut Vec<VolumeId>,
     ) -> Result<(), Error> {
         let mut copies = Vec::new();
-        for from in self.locate_mounts(vmid, covered(vmid, config)?).await? {
+        let mut mounts = covered(vmid, config)?;
+        mounts.retain(|mount| mount.volume().is_none_or(|volume| !native.contains(volume)));
+        for from in self.locate_mounts(vmid, mounts).await? {
             let Some(volume) = from.mount.volume() else { continue };
             let bytes = self.check_volume(volume).await?.virtual_bytes;
             let copy = self.allocate_for(vmid, &from.mount, volume.storage(), bytes).await?;
             allocated.extend(copy.mount.volume().cloned());
             config.set(&copy.mount.key, &copy.mount.to_string());
-            copies.push((from, copy.path));
+            copies.push((from, self.destination(&copy).await?));
         }
         self.copy_images(vmid, &copies).await
     }

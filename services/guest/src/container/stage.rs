@@ -27,7 +27,10 @@ use nix::{
         statvfs::{FsFlags, statvfs},
     },
 };
-use quorate_formats::guest::container::{Mount, ROOTFS, Source};
+use quorate_formats::guest::{
+    container::{Mount, ROOTFS, Source},
+    volume::Format,
+};
 use quorate_types::Vmid;
 
 use super::{
@@ -59,6 +62,16 @@ impl Located {
     pub(super) fn is_exclusive(&self) -> bool {
         !self.mount.is_of_host() && (!self.mount.is_read_only || self.mount.key == ROOTFS)
     }
+
+    /// Whether it is a ZFS file system, which is mounted like a directory of the host.
+    pub(super) fn is_subvolume(&self) -> bool {
+        is_subvolume(&self.mount)
+    }
+}
+
+/// Whether a line's volume is a ZFS file system.
+pub(super) fn is_subvolume(mount: &Mount) -> bool {
+    mount.volume().is_some_and(|volume| volume.format() == Format::Subvol)
 }
 
 /// The mount point of the stage: empty on the host, and the same for all containers. The users of unprivileged containers must be
@@ -110,7 +123,9 @@ pub(super) fn check_unused(vmid: Vmid, located: &[Located]) -> Result<(), Error>
 
 /// Rejects images that would be mounted read-only although their lines do not ask for that.
 pub(super) fn check_writable(vmid: Vmid, located: &[Located]) -> Result<(), Error> {
-    for one in located.iter().filter(|one| !one.mount.is_of_host() && !one.mount.is_read_only) {
+    for one in
+        located.iter().filter(|one| !one.mount.is_of_host() && !one.mount.is_read_only && !one.is_subvolume())
+    {
         if let Err(error) = fs::OpenOptions::new().write(true).open(&one.path) {
             let path = one.path.display();
             let reason = format!("cannot write to {path}: {error}; make it writable, or set ro=1");
@@ -162,7 +177,10 @@ impl Stage {
 
     fn mount_all(&self, located: &[Located]) -> Result<(), Error> {
         // Before the namespace exists: the kernel then keeps reporting each image under its path on the host.
-        let attach = |one: &Located| match one.mount.is_of_host() {
+        let attach = |one: &Located| match one.mount.is_of_host()
+            || one.is_subvolume()
+            || loop_device::is_device(&one.path)
+        {
             true => Ok(None),
             false => LoopDevice::attach(&one.path, one.mount.is_read_only)
                 .map(Some)
@@ -193,14 +211,16 @@ impl Stage {
         fs::create_dir(&alone).map_err(|error| format!("cannot create {}: {error}", alone.display()))?;
         let options = wanted.mount_options();
         match wanted.source {
-            Source::Directory(_) => {
+            Source::Device(_) => mount_device(source, "auto", &options, &alone)?,
+            Source::Volume(_) | Source::New { .. } if !is_subvolume(wanted) => {
+                mount_device(source, "ext4", &options, &alone)?;
+            }
+            _ => {
                 let directory = open_host_directory(source)?;
                 bind(&descriptor_path(&directory), &alone)
                     .and_then(|()| restrict(&alone, &options))
                     .map_err(|errno| format!("cannot mount {}: {}", source.display(), errno.desc()))?;
             }
-            Source::Device(_) => mount_device(source, "auto", &options, &alone)?,
-            Source::Volume(_) | Source::New { .. } => mount_device(source, "ext4", &options, &alone)?,
         }
         let target = Directory::open(&self.root(), &self.ids)?.mount_point(&wanted.target)?;
         bind(&alone, &descriptor_path(&target))

@@ -3,6 +3,7 @@
 use std::{
     ffi::OsStr,
     fs,
+    os::unix::fs::chown,
     path::{Path, PathBuf},
     process::Stdio,
 };
@@ -21,7 +22,10 @@ use tokio::{
     process::{Child, Command},
 };
 
-use super::stage::{self, Located};
+use super::{
+    loop_device::is_device,
+    stage::{self, Located},
+};
 use crate::{
     config_change::{SIZE_ALIGNMENT, THOUSANDTH_GIB},
     error::Error,
@@ -41,6 +45,13 @@ read -r line
 /// The size in bytes of a volume of so many thousandths of a GiB.
 pub(super) fn bytes_of(size: u64) -> u64 {
     (size * THOUSANDTH_GIB).next_multiple_of(SIZE_ALIGNMENT)
+}
+
+/// An empty file or device that takes the copy of an image.
+pub(super) struct Destination {
+    pub(super) path: PathBuf,
+    /// It reads as zeroes.
+    pub(super) is_zeroed: bool,
 }
 
 impl Guests {
@@ -69,7 +80,8 @@ impl Guests {
         Ok(located)
     }
 
-    /// Allocates an empty raw volume for a line, which is returned with that volume.
+    /// Allocates an empty volume for a line, which is returned with that volume. It is a subvolume if the storage has those, unless
+    /// the line names an image, which it is to take a copy of.
     pub(super) async fn allocate_for(
         &self,
         vmid: Vmid,
@@ -79,10 +91,29 @@ impl Guests {
     ) -> Result<Located, Error> {
         let allocated = async {
             self.check_content(storage, GuestKind::Container).await?;
-            self.allocate(storage, vmid, bytes, Some(Format::Raw), "").await
+            let is_image = mount.volume().is_some() && !stage::is_subvolume(mount);
+            let has_subvolumes = self.storage_entry(storage).await?.capabilities().has_subvolumes;
+            let format = if has_subvolumes && !is_image { Format::Subvol } else { Format::Raw };
+            let new = self.allocate(storage, vmid, bytes, Some(format), "").await?;
+            let volume: VolumeId = new.volume_id.parse()?;
+            match self.volume_path(&volume).await {
+                Ok(path) => Ok(Located { mount: mount.on(volume, new.virtual_bytes), path }),
+                Err(error) => {
+                    self.discard_new(&[volume]).await;
+                    Err(error)
+                }
+            }
         };
-        let volume = allocated.await.map_err(Error::about_key(&mount.key))?;
-        Ok(Located { mount: mount.on(volume.volume_id.parse()?, bytes), path: volume.path.into() })
+        allocated.await.map_err(Error::about_key(&mount.key))
+    }
+
+    /// A newly allocated raw volume as the target of [`Self::copy_images`].
+    pub(super) async fn destination(&self, new: &Located) -> Result<Destination, Error> {
+        let is_zeroed = match new.mount.volume() {
+            Some(volume) => self.with_plugin(volume, |plugin, _| Ok(plugin.zeroes_new_volumes())).await?,
+            None => false,
+        };
+        Ok(Destination { path: new.path.clone(), is_zeroed })
     }
 
     /// Completes a value that is set: a NIC gets its MAC address, and a mount point its new volume, which is added to `allocated`.
@@ -140,21 +171,22 @@ impl Guests {
     }
 
     /// Copies images as of one instant, each to its path. If the container has them mounted, its writes block meanwhile.
-    pub(super) async fn copy_images(&self, vmid: Vmid, copies: &[(Located, PathBuf)]) -> Result<(), Error> {
-        let freezer = self.freeze(vmid, copies).await?;
+    pub(super) async fn copy_images(
+        &self,
+        vmid: Vmid,
+        copies: &[(Located, Destination)],
+    ) -> Result<(), Error> {
+        let sources: Vec<Located> = copies.iter().map(|(from, _)| from.clone()).collect();
+        let freezer = self.freeze(vmid, &sources).await?;
         for (from, to) in copies {
-            let arguments = ["--reflink=auto".as_ref(), from.path.as_os_str(), to.as_os_str()];
-            run("cp", &arguments).await.map_err(|reason| volume_failed(&from.mount, reason))?;
+            copy_image(&from.path, to).await.map_err(|reason| volume_failed(&from.mount, reason))?;
         }
         if let Some(mut freezer) = freezer {
             // This closes its input.
             let _ = freezer.wait().await;
         }
-        for (_, to) in copies {
-            // The copy of a mounted image is marked as in use, which would delay its first mount. An image without multiple
-            // mount protection has no mark to clear.
-            let _ =
-                run("tune2fs", &["-f".as_ref(), "-E".as_ref(), "clear_mmp".as_ref(), to.as_os_str()]).await;
+        for (_, Destination { path: to, .. }) in copies {
+            clear_mount_mark(to).await;
             let path = to.clone();
             blocking(move || fs::File::open(path)?.sync_all()).await.map_err(Error::file(to))?;
         }
@@ -162,9 +194,9 @@ impl Guests {
     }
 
     /// Freezes those images that the container has mounted, until the returned process is waited for or dropped.
-    async fn freeze(&self, vmid: Vmid, copies: &[(Located, PathBuf)]) -> Result<Option<Child>, Error> {
+    pub(super) async fn freeze(&self, vmid: Vmid, images: &[Located]) -> Result<Option<Child>, Error> {
         let (container, mut directories) = (self.containers.get(vmid), Vec::new());
-        for (from, _) in copies.iter().filter(|(from, _)| !from.mount.is_read_only) {
+        for from in images.iter().filter(|from| !from.mount.is_read_only) {
             match container.as_ref().map(|container| container.key_of(&from.path)).transpose()?.flatten() {
                 Some(key) => directories.push(stage::volume_directory(&stage::directory(self), &key)),
                 None => stage::check_unused(vmid, std::slice::from_ref(from))?,
@@ -186,8 +218,31 @@ impl Guests {
     }
 }
 
+async fn copy_image(from: &Path, to: &Destination) -> Result<(), String> {
+    if !is_device(from) && !is_device(&to.path) {
+        return run("cp", &["--reflink=auto".as_ref(), from.as_os_str(), to.path.as_os_str()]).await;
+    }
+    let (input, output) = (format!("if={}", from.display()), format!("of={}", to.path.display()));
+    let conversion = if to.is_zeroed { "conv=notrunc,sparse" } else { "conv=notrunc" };
+    let mut arguments = vec![input.as_str(), output.as_str(), "ibs=4M", "obs=64K", conversion, "status=none"];
+    // The page cache of a mounted device does not follow the writes to its files.
+    arguments.extend(is_device(from).then_some("iflag=direct"));
+    let arguments: Vec<&OsStr> = arguments.into_iter().map(OsStr::new).collect();
+    run("dd", &arguments).await
+}
+
+/// The copy or snapshot of a mounted image is marked as in use, which would delay its first mount.
+pub(super) async fn clear_mount_mark(image: &Path) {
+    // An image without multiple mount protection has no mark to clear.
+    let _ = run("tune2fs", &["-f".as_ref(), "-E".as_ref(), "clear_mmp".as_ref(), image.as_os_str()]).await;
+}
+
 /// Creates the file system of a new volume. Multiple mount protection keeps two nodes from mounting it at once.
 pub(super) async fn format(new: &Located, ids: &IdMap) -> Result<(), Error> {
+    if new.is_subvolume() {
+        let (path, uid, gid) = (new.path.clone(), ids.root_uid, ids.root_gid);
+        return blocking(move || chown(path, Some(uid), Some(gid))).await.map_err(Error::file(&new.path));
+    }
     let owner = format!("root_owner={}:{}", ids.root_uid, ids.root_gid);
     let options = ["-q", "-F", "-O", "mmp", "-E", owner.as_str()].map(OsStr::new);
     let arguments = [&options[..], &[new.path.as_os_str()]].concat();
