@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     Node,
     error::{Error, Result},
-    local::{READ_TIMEOUT, SLOW_TIMEOUT, WRITE_TIMEOUT},
+    local::{READ_TIMEOUT, SLOW_TIMEOUT, STORAGE_TIMEOUT, WRITE_TIMEOUT},
 };
 
 /// Interval between owner checks.
@@ -79,7 +79,8 @@ impl PendingVolume {
 /// The guest's volumes on a local storage. On shared storage the source may allocate concurrently.
 async fn volumes(node: &Node, vmid: u32, storage: &str) -> Result<Vec<String>> {
     let list = ListVolumesRequest { storage: storage.to_owned(), vmid };
-    let found = node.local.storage().list_volumes(deadline(list, READ_TIMEOUT)).await?.into_inner().volumes;
+    let found =
+        node.local.storage().list_volumes(deadline(list, STORAGE_TIMEOUT)).await?.into_inner().volumes;
     Ok(found.into_iter().filter(|volume| !volume.shared).map(|volume| volume.volume_id).collect())
 }
 

@@ -7,6 +7,7 @@ use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
 };
+use quorate_formats::{paths::STORAGE_CFG, storage::StorageConfig};
 use quorate_proto::{
     guest::v1::{
         guest_service_client::GuestServiceClient,
@@ -22,6 +23,8 @@ use crate::error::Result;
 pub(crate) const READ_TIMEOUT: Duration = quorate_daemon::client::DEADLINE;
 /// Deadline of calls that need a quorum.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Deadline of calls that examine storages. It is longer than the time after which guestd reports one as hung.
+pub(crate) const STORAGE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Deadline of calls that start or stop a process, or allocate a volume.
 pub(crate) const SLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -34,6 +37,12 @@ pub(crate) struct LocalClients {
 }
 
 impl LocalClients {
+    /// `storage.cfg`. guestd reports an invalid one.
+    pub(crate) async fn storage_config(&self) -> Result<StorageConfig> {
+        let file = self.store.get(STORAGE_CFG).await?;
+        Ok(file.and_then(|file| StorageConfig::parse(&file.content).ok()).unwrap_or_default())
+    }
+
     pub(crate) fn new(root: &Root) -> Self {
         let channel = |daemon| daemon_channel(root, daemon);
         Self {

@@ -25,7 +25,7 @@ use crate::{
     Node,
     error::{Error, Result},
     incoming,
-    local::{READ_TIMEOUT, WRITE_TIMEOUT},
+    local::{STORAGE_TIMEOUT, WRITE_TIMEOUT},
     receive,
 };
 
@@ -47,7 +47,8 @@ impl Service {
 
     /// Checks that this node's storages can hold the guest's disks.
     async fn check_storages(&self, request: &InspectRequest, obstacles: &mut Vec<String>) -> Result<()> {
-        let query = deadline(ListStoragesRequest {}, READ_TIMEOUT);
+        let names = request.storages.keys().cloned().collect();
+        let query = deadline(ListStoragesRequest { names }, STORAGE_TIMEOUT);
         let storages = self.node.local.storage().list_storages(query).await?.into_inner().storages;
         let name = &self.node.name;
         for (storage, bytes) in &request.storages {
@@ -169,7 +170,7 @@ impl MigrationPeerService for Service {
         };
         self.check_storages(&request, &mut obstacles).await?;
         for volume_id in &request.volumes {
-            let query = deadline(GetVolumeRequest { volume_id: volume_id.clone() }, READ_TIMEOUT);
+            let query = deadline(GetVolumeRequest { volume_id: volume_id.clone() }, STORAGE_TIMEOUT);
             if let Err(status) = self.node.local.storage().get_volume(query).await {
                 let name = &self.node.name;
                 obstacles.push(format!("node '{name}' cannot use {volume_id}: {}", status.message()));
@@ -228,6 +229,7 @@ impl MigrationPeerService for Service {
                 offset: chunk.offset,
                 data: chunk.data,
                 complete: chunk.complete,
+                archive: chunk.archive,
             };
             if sender.send(chunk).await.is_err() {
                 break;

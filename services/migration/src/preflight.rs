@@ -6,7 +6,7 @@ use std::{
 };
 
 use data_encoding::HEXLOWER;
-use migration_core::{Disk, MigrationId, Plan, host::Cpu};
+use migration_core::{Disk, MigrationId, Plan, formats, host::Cpu};
 use quorate_daemon::{client::deadline, trace_context};
 use quorate_formats::{
     cidr::Cidr,
@@ -14,6 +14,7 @@ use quorate_formats::{
     guest::{VmConfig, cloud_init, network, volume::storage_of},
     migration::{Record, State},
     paths,
+    storage::StorageConfig,
     syntax::property::{self, Properties},
     version,
 };
@@ -30,7 +31,7 @@ use tonic::Status;
 use crate::{
     Node,
     error::{Error, Result, has_any_reason},
-    local::{READ_TIMEOUT, WRITE_TIMEOUT},
+    local::{READ_TIMEOUT, STORAGE_TIMEOUT, WRITE_TIMEOUT},
     peer_grpc, receive,
     records::StoredRecord,
 };
@@ -53,6 +54,8 @@ pub(crate) struct Preflight {
     pub(crate) kind: datacenter::MigrationType,
     /// Set for a running container, which is shut down and restarted on the target.
     pub(crate) shutdown_timeout: Option<Duration>,
+    /// How long the target may be busy zeroing its volumes.
+    pub(crate) zeroing_time: Duration,
 }
 
 /// The request's options, with defaults from `datacenter.cfg`.
@@ -93,7 +96,7 @@ async fn bandwidth_limit(
     if let Some(given) = request.bytes_per_second {
         return Ok(Some(given).filter(|given| *given > 0));
     }
-    let query = deadline(ListStoragesRequest {}, READ_TIMEOUT);
+    let query = deadline(ListStoragesRequest::default(), READ_TIMEOUT);
     let storages = node.local.storage().list_storages(query).await?.into_inner().storages;
     let is_used = |name: &str| {
         volumes.iter().any(|volume| volume.storage == name || storage_name(&volume.volume_id) == name)
@@ -200,7 +203,7 @@ async fn lock_and_check(
         for_ha: request.for_ha,
         restart: request.restart,
     };
-    let facts = node.local.support().begin_migration(deadline(lock, WRITE_TIMEOUT)).await?.into_inner();
+    let facts = node.local.support().begin_migration(deadline(lock, STORAGE_TIMEOUT)).await?.into_inner();
     let config = VmConfig::parse(&facts.config)
         .map_err(|error| Error::Internal(format!("invalid config of guest {vmid}: {error}")))?;
     let record = &mut stored.record;
@@ -215,7 +218,23 @@ async fn lock_and_check(
     obstacles.extend(receive::address(node, &network).await.err());
     let local: Vec<&GuestVolume> =
         facts.volumes.iter().filter(|volume| !volume.shared && !volume.read_only).collect();
-    let volumes: Vec<IncomingVolume> = local.iter().map(|volume| incoming_volume(volume, request)).collect();
+    let storages = node.local.storage_config().await?;
+    let volumes: Vec<IncomingVolume> =
+        local.iter().map(|volume| incoming_volume(volume, request, &storages)).collect();
+    if !record.online && config.snapshots().next().is_some() {
+        let converted =
+            local.iter().zip(&volumes).filter(|(from, to)| from.format == "qcow2" && to.format != "qcow2");
+        let converted = converted.filter(|(from, _)| !cloud_init::is_volume(&from.volume_id));
+        obstacles.extend(converted.map(|(_, IncomingVolume { key, volume_id, storage, .. })| {
+            format!(
+                "disk {key} ({volume_id}) would lose its snapshots on storage '{storage}', which has no qcow2; \
+                 delete the snapshots, or choose a directory or share"
+            )
+        }));
+    }
+    let zeroing =
+        |volume: &IncomingVolume| formats::zeroing_time(volume.virtual_bytes, storages.get(&volume.storage));
+    let zeroing_time = volumes.iter().map(zeroing).sum();
     match check_target(node, request, &facts, &config, &volumes, &network).await {
         Ok(inspection) => {
             obstacles.extend(inspection.obstacles);
@@ -256,7 +275,7 @@ async fn lock_and_check(
     record.free_volumes = local.iter().map(|volume| volume.volume_id.clone()).collect();
     let limit = bandwidth_limit(node, request, &volumes, bwlimit).await?;
     let plan = Plan { has_detached_volumes, ..plan(node, request, record, id, &facts, &config, limit)? };
-    Ok(Preflight { plan, stored, facts, volumes, network, kind, shutdown_timeout })
+    Ok(Preflight { plan, stored, facts, volumes, network, kind, shutdown_timeout, zeroing_time })
 }
 
 fn is_container(facts: &BeginMigrationResponse) -> bool {
@@ -294,7 +313,11 @@ fn check_source(request: &MigrateRequest, record: &Record, facts: &BeginMigratio
     obstacles
 }
 
-fn incoming_volume(volume: &GuestVolume, request: &MigrateRequest) -> IncomingVolume {
+fn incoming_volume(
+    volume: &GuestVolume,
+    request: &MigrateRequest,
+    storages: &StorageConfig,
+) -> IncomingVolume {
     let own = storage_name(&volume.volume_id);
     let storage = if request.target_storage.is_empty() { own } else { &request.target_storage };
     IncomingVolume {
@@ -302,7 +325,7 @@ fn incoming_volume(volume: &GuestVolume, request: &MigrateRequest) -> IncomingVo
         volume_id: volume.volume_id.clone(),
         storage: storage.to_owned(),
         virtual_bytes: volume.virtual_bytes,
-        format: volume.format.clone(),
+        format: formats::of_copy(&volume.format, storages.get(storage)).to_owned(),
     }
 }
 
@@ -352,7 +375,7 @@ async fn check_target(
         return Err(Error::peer(&request.target, why));
     }
     let mut peer = node.peers.migration(&request.target).await?;
-    match peer.inspect(deadline(query, WRITE_TIMEOUT)).await {
+    match peer.inspect(deadline(query, STORAGE_TIMEOUT)).await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) => Err(node.peers.diagnose(&request.target, status).await),
     }

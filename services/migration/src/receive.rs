@@ -183,6 +183,12 @@ async fn cloud_init_name(node: &Node, volume: &IncomingVolume) -> Result<String>
     let Some(id) = volume.volume_id.parse::<VolumeId>().ok().filter(VolumeId::is_cloudinit) else {
         return Ok(String::new());
     };
+    // Its name depends on the type of the storage.
+    let storages = node.local.storage_config().await?;
+    let target =
+        storages.get(&volume.storage).filter(|storage| !id.is_file() || !storage.capabilities().has_files);
+    let renamed = || target?.volume_id(id.owner()?, "cloudinit", volume.format.parse().ok()?).ok();
+    let id = renamed().unwrap_or(id);
     let leftover = FreeVolumeRequest { volume_id: format!("{}:{}", volume.storage, id.name()) };
     node.local.storage().free_volume(deadline(leftover, SLOW_TIMEOUT)).await?;
     Ok(id.name().to_owned())
@@ -196,6 +202,7 @@ async fn start_incoming(node: &Node, begin: &Begin, ready: &Ready) -> Result<Sta
         volumes: ready.volumes.clone(),
         machine: begin.machine.clone(),
         source: begin.source.clone(),
+        disk_bytes: begin.volumes.iter().map(|volume| (volume.key.clone(), volume.virtual_bytes)).collect(),
     };
     Ok(node.local.support().start_incoming(deadline(request, SLOW_TIMEOUT)).await?.into_inner())
 }

@@ -147,6 +147,7 @@ pub(crate) fn start(node: Arc<Node>, preflight: Preflight) -> EventStream {
     let mut timings = Timings::default();
     // Preparation includes the shutdown of a container.
     timings.prepare += preflight.shutdown_timeout.unwrap_or_default();
+    timings.stall += preflight.zeroing_time;
     let state_machine = Migration::new(Instant::now(), preflight.plan.clone(), timings);
     let stored = preflight.stored.clone();
     spawn(node, state_machine, stored, Some(preflight))

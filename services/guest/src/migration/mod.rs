@@ -8,10 +8,12 @@
 //! |---|---|
 //! | `source.rs`, `target.rs` | the two sides |
 //! | `volumes.rs` | the volumes that move, and obstacles among them |
+//! | `mirror_targets.rs` | the block nodes through which disks arrive on LVM, ZFS and RBD |
 //! | `owner.rs` | the lookup of a guest's owner |
 //! | `fd_passing.rs` | the connection to the other node that migrationd passes to QEMU |
 
 pub(crate) mod fd_passing;
+mod mirror_targets;
 mod owner;
 mod source;
 mod target;

@@ -76,6 +76,8 @@ impl Guests {
         if self.vm(vmid).is_some()
             && has_snapshots
             && volumes.iter().any(|v| !v.shared && !v.read_only && !cloud_init::is_volume(&v.volume_id))
+            // On a storage without files, they have an obstacle of their own.
+            && volumes.iter().any(|v| !v.shared && v.volume_id.parse().is_ok_and(|id: VolumeId| id.is_file()))
         {
             let lost = "it has snapshots on local disks, which a live migration would lose; migrate it offline to keep them";
             obstacles.push(lost.to_owned());

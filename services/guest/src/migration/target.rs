@@ -11,7 +11,7 @@ use quorate_proto::guest::v1::{StartIncomingRequest, StartIncomingResponse};
 use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
 
-use super::{ID, check_config, check_id, conflict_error, mismatch, volumes::map_volumes};
+use super::{ID, check_config, check_id, conflict_error, mirror_targets, mismatch, volumes::map_volumes};
 use crate::{
     clock::now,
     error::Error,
@@ -69,11 +69,14 @@ impl Guests {
             let name = format!("{}-{key}", if raw.contains(&key) { "file" } else { "drive" });
             (key, name)
         };
+        let mut block_nodes = vm.written_disks().await?.into_iter().map(node).collect();
+        // After a failure, migrationd stops this QEMU.
+        mirror_targets::add(self, &vm, &config, &request.disk_bytes, &mut block_nodes).await?;
         let running = settings::of_next_start(GuestKind::Vm, &config.without_sections());
         self.log_findings(vmid, &running).await;
         Ok(StartIncomingResponse {
             pid: vm.process.pid(),
-            block_nodes: vm.written_disks().await?.into_iter().map(node).collect(),
+            block_nodes,
             socket_directory: vm.directory.display().to_string(),
         })
     }
@@ -138,6 +141,9 @@ impl Guests {
                 vm.clear_incoming()?;
                 vm.query_status().await.map_err(Error::qmp(vmid))?;
                 self.notify_changed(vmid);
+                if let Err(error) = mirror_targets::remove(&vm).await {
+                    tracing::warn!(vmid = vmid.get(), %error, "cannot delete the block nodes of a migration");
+                }
             }
             // The lease came with the commit, but the process has since exited.
             None => lease::release(self, vmid).await,

@@ -33,7 +33,8 @@ impl Guests {
         Ok(volumes)
     }
 
-    /// An obstacle for each volume that would be deleted here after its copy, and that another guest owns or names.
+    /// An obstacle for each volume that would be deleted here after its copy, and that another guest owns or names, or whose
+    /// storage has snapshots of it.
     pub(super) async fn foreign_volume_obstacles(
         &self,
         vmid: Vmid,
@@ -48,6 +49,12 @@ impl Guests {
         let (mut obstacles, mut files) = (Vec::new(), Vec::new());
         for GuestVolume { key, volume_id, .. } in moved {
             let volume: VolumeId = volume_id.parse()?;
+            if let Some(name) = self.native_snapshots(&volume).await?.first() {
+                obstacles.push(format!(
+                    "disk {key} ({volume}) has snapshots on its storage, such as '{name}', which a migration would lose; \
+                     delete them first"
+                ));
+            }
             let whose =
                 match (volume.owner().filter(|owner| *owner != vmid), users.check(&volume, Some(vmid))) {
                     (Some(owner), _) => format!("belongs to guest {owner}; remove it"),
@@ -75,7 +82,7 @@ impl Guests {
         let stays = |one: &Reference| one.target == Target::Unsupported && !is_shared(&storages, one);
         let stay = references::all(config).into_iter().filter(stays);
         Ok(stay
-            .map(|one| format!("{one} cannot be copied: only raw and qcow2 files can; remove it"))
+            .map(|one| format!("{one} cannot be copied: only raw and qcow2 images can; remove it"))
             .collect())
     }
 

@@ -182,6 +182,8 @@ impl Command {
                 "export": export,
                 // Without it, the source's holes are allocated on the target.
                 "discard": "unmap",
+                // A block device has no holes to report: its zeroes are read as data.
+                "detect-zeroes": "unmap",
             })),
             Self::Mirror { job, device, target } => Some(json!({
                 "job-id": job,

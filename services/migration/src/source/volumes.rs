@@ -8,6 +8,7 @@ use std::{
 use hyper_util::rt::TokioIo;
 use migration_core::Input;
 use quorate_daemon::client::{DaemonChannel, traced};
+use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_proto::{
     guest::v1::ReadVolumeRequest,
     migration::v1::{WriteVolumeRequest, migration_peer_service_client::MigrationPeerServiceClient},
@@ -79,7 +80,13 @@ impl<'a> VolumeCopier<'a> {
         // Merging a linked clone with its base image takes a while, and is not a stall.
         let merging = Input::Copying { done: self.done, total: self.total.max(self.done), storing: true };
         let _ = self.inputs.send(merging).await;
-        let read = ReadVolumeRequest { volume_id: from.to_owned(), standalone: true };
+        let has_format =
+            |volume: &str, format| volume.parse::<VolumeId>().is_ok_and(|id| id.format() == format);
+        let read = ReadVolumeRequest {
+            volume_id: from.to_owned(),
+            standalone: true,
+            raw: has_format(to, Format::Raw),
+        };
         let mut chunks = self.local.storage().read_volume(read).await?.into_inner();
         let _ = self.inputs.send(Input::Copying { done: self.done, total: self.total, storing: false }).await;
         let (sender, stream) = mpsc::channel(CHUNKS_IN_FLIGHT);
@@ -89,12 +96,22 @@ impl<'a> VolumeCopier<'a> {
         let mut first = WriteVolumeRequest {
             migration_id: self.migration_id.to_owned(),
             volume_id: to.to_owned(),
+            archive: has_format(from, Format::Subvol),
             ..WriteVolumeRequest::default()
         };
         while let Some(chunk) = chunks.next().await {
             // Dropping the sender without `complete` makes the target reject the volume.
             let mut chunk = chunk?;
             let mut offset = chunk.offset;
+            if chunk.data.is_empty() && offset > 0 {
+                // guestd is skipping zeroes, which is not a stall.
+                let _ = self.inputs.try_send(Input::Copying {
+                    done: self.done,
+                    total: self.total,
+                    storing: true,
+                });
+                continue;
+            }
             loop {
                 let data = chunk
                     .data
