@@ -1,7 +1,6 @@
 //! What a plugin needs from the node on which it runs.
 
 use std::{
-    any::Any,
     collections::BTreeMap,
     fmt::{self, Debug},
     path::PathBuf,
@@ -37,5 +36,5 @@ pub trait ClusterLock: Debug + Send + Sync {
     ///
     /// # Errors
     /// [`Error::Unusable`] without quorum, or if the lock stays taken.
-    fn acquire(&self, storage: &str) -> Result<Box<dyn Any>, Error>;
+    fn acquire(&self, storage: &str) -> Result<Box<dyn Send>, Error>;
 }

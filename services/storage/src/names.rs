@@ -1,11 +1,14 @@
-//! The names of volumes and snapshots on LVM, ZFS and RBD.
+//! The names and sizes of volumes and snapshots on LVM, ZFS and RBD.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
 
 use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_types::Vmid;
 
-use crate::{Error, Name};
+use crate::{Error, Name, Usage};
 
 /// The snapshot of a base image from which ZFS and RBD clone.
 pub(crate) const BASE_SNAPSHOT: &str = "__base__";
@@ -33,6 +36,47 @@ fn check_format(storage: &str, format: Format, formats: &[Format]) -> Result<(),
         return Ok(());
     }
     Err(Error::unusable(storage, format!("it does not support the format {}; use raw", format.name())))
+}
+
+/// The volumes of one guest or of all, sorted by name and each once.
+pub(crate) fn inventory(
+    found: impl Iterator<Item = (VolumeId, Usage)>,
+    vmid: Option<Vmid>,
+) -> Vec<(VolumeId, Usage)> {
+    let wanted = found.filter(|(volume, _)| vmid.is_none() || volume.owner() == vmid);
+    wanted.collect::<BTreeMap<_, _>>().into_iter().collect()
+}
+
+/// Takes this process's lock of that name. Under it, a name that was free and exists after a failed command was created by
+/// that command.
+pub(crate) fn exclusive(name: String) -> MutexGuard<'static, ()> {
+    // One is leaked for each volume group or dataset that storage.cfg has ever named.
+    static LOCKS: Mutex<BTreeMap<String, &'static Mutex<()>>> = Mutex::new(BTreeMap::new());
+    let lock = *LOCKS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .entry(name)
+        .or_insert_with(|| Box::leak(Box::default()));
+    lock.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The multiple of `unit` to which a volume must grow to have `wanted` bytes; `None` if it has that size.
+pub(crate) fn grown_size(
+    volume: &VolumeId,
+    bytes: u64,
+    wanted: u64,
+    unit: u64,
+) -> Result<Option<u64>, Error> {
+    match wanted.checked_next_multiple_of(unit) {
+        None => Err(Error::failed(volume, format!("a size of {wanted} bytes is too large"))),
+        Some(rounded) if rounded < bytes => Err(Error::failed(volume, "a volume cannot shrink")),
+        Some(rounded) => Ok((wanted > bytes).then_some(rounded)),
+    }
+}
+
+/// The error for a snapshot that does not exist.
+pub(crate) fn no_snapshot(volume: &VolumeId, name: &str) -> Error {
+    Error::Missing(format!("{volume}@{}", name.escape_debug()))
 }
 
 /// Creates a volume under a name that is not among the `present` ones. If `create` returns [`Error::Exists`], because

@@ -17,6 +17,8 @@ use crate::{Error, Image, Observer, Source, Transfer};
 const PROGRAM: &str = "qemu-img";
 /// The exit status of `setpriv` if the program does not exist.
 const NOT_FOUND: i32 = 127;
+/// The text of `ENOSPC`.
+const NO_SPACE: &str = "No space left on device";
 /// The most lines of standard error in a message.
 const MESSAGE_LINES: usize = 2;
 /// The longest time between two calls of an observer.
@@ -72,6 +74,11 @@ pub(crate) fn convert(
     let outcome = watch(volume, &mut command, transfer.observe)?;
     if outcome.status.success() {
         return Ok(());
+    }
+    if target.access != Access::File && outcome.messages.contains(NO_SPACE) {
+        let reason =
+            format!("no space is left for '{volume}'; delete volumes or snapshots, or grow the pool");
+        return Err(Error::Full { storage: volume.storage().to_owned(), reason });
     }
     Err(failure(
         volume,
@@ -175,7 +182,7 @@ fn not_started(image: impl Display, error: impl Display) -> Error {
 
 /// The error for a failed command.
 pub(crate) fn failure(image: impl Display, messages: &str) -> Error {
-    if messages.contains("No space left on device") {
+    if messages.contains(NO_SPACE) {
         return Error::File { path: image.to_string().into(), source: io::ErrorKind::StorageFull.into() };
     }
     Error::failed(image, messages)

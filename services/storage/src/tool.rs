@@ -9,10 +9,11 @@ use std::{
     fs::File,
     io::{self, Read as _, Seek as _},
     os::unix::process::CommandExt as _,
+    path::Path,
     process::{Command, ExitStatus, Stdio},
     sync::mpsc,
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use nix::{
@@ -29,11 +30,12 @@ use crate::Error;
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 /// The time between SIGTERM and SIGKILL, in which LVM resumes the devices that it has suspended.
 pub(crate) const GRACE: Duration = Duration::from_secs(2);
+/// The pause between two attempts of [`poll`].
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most lines of standard error in a message.
 const MESSAGE_LINES: usize = 4;
 
 /// A command line that has not run yet.
-#[derive(Debug)]
 #[must_use]
 pub(crate) struct Tool {
     storage: String,
@@ -43,6 +45,7 @@ pub(crate) struct Tool {
     deadline: Duration,
     /// The first value that looks like an option.
     rejected: Option<String>,
+    guard: Option<Box<dyn Send>>,
 }
 
 /// The result of a tool that has exited.
@@ -62,7 +65,15 @@ impl Tool {
         path.push(":/usr/sbin:/sbin");
         let mut command = Command::new(program);
         command.env("PATH", path).env("LC_ALL", "C").stdin(Stdio::null()).process_group(0);
-        Self { storage: storage.to_owned(), program, package, command, deadline: DEADLINE, rejected: None }
+        Self {
+            storage: storage.to_owned(),
+            program,
+            package,
+            command,
+            deadline: DEADLINE,
+            rejected: None,
+            guard: None,
+        }
     }
 
     /// Appends subcommands and options.
@@ -98,6 +109,12 @@ impl Tool {
         self
     }
 
+    /// Keeps a lock until the tool has exited, even after its deadline: it may still have a write in flight.
+    pub(crate) fn holding(mut self, guard: Box<dyn Send>) -> Self {
+        self.guard = Some(guard);
+        self
+    }
+
     /// Runs it, and returns its standard output. A failure is [`Error::Failed`] on `subject`.
     pub(crate) fn run(self, subject: impl Display) -> Result<String, Error> {
         let output = self.output()?;
@@ -114,12 +131,12 @@ impl Tool {
     /// # Errors
     /// [`Error::TimedOut`]; [`Error::Unusable`] if it cannot be started or a value is invalid.
     pub(crate) fn output(self) -> Result<Output, Error> {
-        let Self { storage, program, package, mut command, deadline, rejected } = self;
+        let Self { storage, program, package, mut command, deadline, rejected, guard } = self;
         if let Some(value) = rejected {
             let reason = format!("invalid argument '{value}' for {program}: it is empty or begins with '-'");
             return Err(Error::unusable(&storage, reason));
         }
-        match execute(&mut command, deadline) {
+        match execute(&mut command, deadline, guard) {
             Ok(Some((status, stdout, stderr))) => Ok(Output { status, stdout, stderr, program }),
             Ok(None) => Err(Error::TimedOut { storage, program, deadline }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -141,15 +158,44 @@ impl Output {
     }
 }
 
+/// Whether udev is running, and so creates the nodes and links of new devices.
+pub(crate) fn has_udev() -> bool {
+    Path::new("/run/udev/control").exists()
+}
+
+/// Repeats `attempt` until it returns a value; `None` after the deadline.
+pub(crate) fn poll<T>(
+    deadline: Duration,
+    mut attempt: impl FnMut() -> Result<Option<T>, Error>,
+) -> Result<Option<T>, Error> {
+    let began = Instant::now();
+    loop {
+        let value = attempt()?;
+        if value.is_some() || began.elapsed() >= deadline {
+            return Ok(value);
+        }
+        #[expect(clippy::disallowed_methods, reason = "the interval of a wait with a deadline")]
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
 /// The status, standard output and standard error of a command; `None` after the deadline.
-fn execute(command: &mut Command, deadline: Duration) -> io::Result<Option<(ExitStatus, String, String)>> {
+fn execute(
+    command: &mut Command,
+    deadline: Duration,
+    guard: Option<Box<dyn Send>>,
+) -> io::Result<Option<(ExitStatus, String, String)>> {
     // Unlike pipes, files need no reader, and a daemon that the tool starts cannot delay their end.
     let capture = || memfd_create("tool", MFdFlags::MFD_CLOEXEC).map(File::from);
     let (stdout, stderr) = (capture()?, capture()?);
     let mut child = command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?).spawn()?;
     let group = Pid::from_raw(child.id().cast_signed());
     let (sender, exited) = mpsc::channel();
-    thread::Builder::new().name("storage-tool".to_owned()).spawn(move || sender.send(child.wait()))?;
+    thread::Builder::new().name("storage-tool".to_owned()).spawn(move || {
+        let status = child.wait();
+        drop(guard);
+        sender.send(status)
+    })?;
     if let Ok(status) = exited.recv_timeout(deadline) {
         return Ok(Some((status?, text(stdout)?, text(stderr)?)));
     }
@@ -169,8 +215,6 @@ fn text(mut file: File) -> io::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
 
     fn shell(script: &'static str) -> Tool {

@@ -1,0 +1,15 @@
+//! The plugins for LVM: a volume is the logical volume (LV) with its name, and a guest gets the device `/dev/VG/NAME`.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `thick.rs` | `lvm`: fully allocated LVs, in a volume group that several nodes may share |
+//! | `thin.rs` | `lvmthin`: thin LVs, with snapshots and clones |
+//! | `group.rs` | the commands that both run |
+//! | `report.rs` | the output of `lvs` and `vgs` |
+
+mod group;
+mod report;
+mod thick;
+mod thin;
+
+pub(crate) use self::{thick::Thick, thin::Thin};
