@@ -295,11 +295,27 @@ async fn retry_undo(guests: Arc<Guests>, vmid: Vmid, undo: UndoRecord) {
     guests.cluster_log(Priority::Error, format!("guest {vmid}: an interrupted task was rolled back")).await;
 }
 
+/// Deletes a partial archive. A hung storage must not keep the guest locked, so the deletion is then left to a later time.
+async fn remove_partial(guests: &Guests, file: &Path) {
+    let (place, file) = (guests.place_of(file).await, file.to_owned());
+    let remove = move || {
+        let (place, file) = (place.clone(), file.clone());
+        async move { place.io(move || Ok(fs::remove_file(file))).await.is_ok() }
+    };
+    if !remove().await {
+        tokio::spawn(async move {
+            while !remove().await {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        });
+    }
+}
+
 async fn apply_undo(guests: &Guests, vmid: Vmid, undo: &UndoRecord) -> Result<(), Error> {
     let (lock, is_new, volumes) = match undo {
         UndoRecord::Unlock { lock, file } => {
             if let Some(file) = file {
-                let _ = fs::remove_file(file);
+                remove_partial(guests, file).await;
             }
             (lock.as_str(), false, &[][..])
         }

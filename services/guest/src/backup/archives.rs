@@ -11,7 +11,7 @@ use guest_core::archive::{Name, Retention, name::Timestamp};
 use quorate_proto::guest::v1 as api;
 use quorate_types::{GuestKind, Vmid};
 
-use crate::{error::Error, guests::Guests};
+use crate::{error::Error, guests::Guests, storage::Place};
 
 /// Maximum size of an archive's notes, in bytes.
 pub(crate) const NOTES_MAX: usize = 64 << 10;
@@ -23,6 +23,8 @@ pub(crate) const DUMP: &str = "dump";
 pub(crate) struct Destination {
     /// The directory.
     pub(crate) directory: PathBuf,
+    /// Every access to the directory goes through it.
+    pub(crate) place: Place,
     /// The storage; `None` if the request named a directory.
     pub(crate) storage: Option<String>,
     /// The retention policy; `None` keeps all archives.
@@ -47,14 +49,15 @@ pub(crate) async fn destination(guests: &Guests, request: &api::BackupRequest) -
         (online.prepare(DUMP).await?, Some(storage.to_owned()), keep)
     } else {
         let directory = PathBuf::from(&request.directory);
-        if !directory.is_absolute() || !directory.is_dir() {
+        let checked = directory.clone();
+        if !guests.place(&directory).await.io(move || Ok(checked.is_absolute() && checked.is_dir())).await? {
             let reason =
                 format!("'{}' is not a directory on this node; expected an absolute path", request.directory);
             return Err(Error::InvalidField { field: "directory", reason });
         }
         (directory, None, requested)
     };
-    Ok(Destination { directory, storage, keep })
+    Ok(Destination { place: guests.place(&directory).await, directory, storage, keep })
 }
 
 /// Opens a file of a backup. Others may write to its directory, so a symbolic link is not followed, nor a FIFO waited for.
@@ -98,14 +101,26 @@ pub(crate) async fn list(
     storage: &str,
     only: Option<Vmid>,
 ) -> Result<Vec<api::Archive>, Error> {
-    let directory = guests.backup_storage(storage).await?.directory()?.join(DUMP);
+    let online = guests.backup_storage(storage).await?;
+    let directory = online.directory()?.join(DUMP);
+    let read = move || {
+        let examine = |name: Name| {
+            let path = directory.join(name.to_string());
+            // Skip an archive that was deleted concurrently.
+            let bytes = fs::metadata(&path).ok()?.len();
+            Some((
+                path,
+                name,
+                bytes,
+                read_notes(&directory.join(format!("{name}.notes"))).unwrap_or_default(),
+            ))
+        };
+        let wanted = names(&directory).into_iter().filter(|name| only.is_none_or(|vmid| vmid == name.vmid));
+        Ok(wanted.filter_map(examine).collect::<Vec<_>>())
+    };
     let mut found = Vec::new();
-    for name in names(&directory).into_iter().filter(|name| only.is_none_or(|vmid| vmid == name.vmid)) {
-        let path = directory.join(name.to_string());
-        // Skip an archive that was deleted concurrently.
-        let Ok(metadata) = fs::metadata(&path) else { continue };
-        let notes = read_notes(&directory.join(format!("{name}.notes"))).unwrap_or_default();
-        found.push(describe(guests, Some(storage), &path, name, metadata.len(), notes));
+    for (path, name, bytes, notes) in online.io(read).await? {
+        found.push(describe(guests, Some(storage), &path, name, bytes, notes));
     }
     found.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(found)

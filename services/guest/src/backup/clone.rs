@@ -23,7 +23,7 @@ use super::{
     restore::{Volumes, commit_config, reserve, storage_for, with_volumes},
     vma_reader::write_volume,
     vma_writer::{CopyError, Source, Throttle, read_disk},
-    vzdump::{disk_bytes, lock_config, log_omitted, read_disks},
+    vzdump::{Output, disk_bytes, lock_config, log_omitted, read_disks},
 };
 use crate::{
     access::Access,
@@ -279,7 +279,9 @@ impl Cloner<'_> {
         let work = move |sources| copy_disks(targets, sources, throttle);
         let scratch = self.guests.root.as_path().join(SCRATCH);
         std::fs::create_dir_all(&scratch).map_err(Error::file(&scratch))?;
-        read_disks(self.guests, task, vmid, self.guests.vm(vmid), disks, &scratch, work).await
+        let storages = volumes.values().map(|(volume, _)| volume.storage().to_owned()).collect();
+        let output = Output { directory: &scratch, storages };
+        read_disks(self.guests, task, vmid, self.guests.vm(vmid), disks, output, work).await
     }
 
     /// Copies disks that cannot change: those of a stopped VM or a snapshot, and those of a template that are not linked.
@@ -296,7 +298,9 @@ impl Cloner<'_> {
                 true => self.guests.check_volume(&disk.volume).await?,
                 false => self.guests.open_snapshot(&disk.volume, name).await?,
             });
-            let copied = self.guests.fill(task, source, volume, self.request.bytes_per_second).await;
+            let copy = self.guests.fill(task, source, volume, self.request.bytes_per_second);
+            let copied =
+                self.guests.watch_storages([disk.volume.storage().to_owned()].into(), copy).await.flatten();
             copied.map_err(Error::about_key(&disk.key))?;
         }
         Ok(())

@@ -33,6 +33,7 @@ use crate::{
     error::Error,
     guests::{Guests, LoadedConfig},
     life_cycle::{StartOptions, check_lock},
+    storage::{Held, Place},
     task::{Task, UndoRecord},
 };
 
@@ -60,10 +61,11 @@ pub(crate) async fn restore(
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     let path = find(guests, &request.archive).await?;
-    let file = File::open(&path).map_err(Error::file(&path))?;
+    let (place, file) = (guests.place_of(&path).await, path.clone());
     let unusable = |source| Error::Archive { path: path.clone(), source };
-    let opened = tokio::task::spawn_blocking(move || VmaReader::open(file)).await;
-    let reader = opened.map_err(|_| unusable(CopyError::Cancelled))?.map_err(unusable)?;
+    let opened =
+        place.io(move || Ok(VmaReader::open(File::open(&file).map_err(Error::file(file))?).map(Held::new)));
+    let reader = opened.await?.map_err(unusable)?;
     let archived = read_config(&reader.header, vmid).map_err(|why| match why {
         Some(error) => error,
         None => Error::InvalidField {
@@ -84,7 +86,7 @@ pub(crate) async fn restore(
     let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new };
     let restored = async {
         let replaced = replaced_volumes(guests, vmid, reservation.old.as_ref(), &archived).await?;
-        let volumes = restore_disks(guests, task, request, reader, &archived, &mut undo).await?;
+        let volumes = restore_disks(guests, task, request, (&place, reader), &archived, &mut undo).await?;
         // While the guest is still locked, so that it can never start without its rules.
         if let Some(rules) = header.file(FIREWALL) {
             crate::firewall::install_rules(guests, vmid, rules).await?;
@@ -220,7 +222,7 @@ async fn restore_disks(
     guests: &Guests,
     task: &Task,
     request: &api::RestoreRequest,
-    reader: VmaReader,
+    (place, reader): (&Place, Held<VmaReader>),
     archived: &ArchivedConfig,
     undo: &mut UndoRecord,
 ) -> Result<Volumes, Error> {
@@ -244,8 +246,9 @@ async fn restore_disks(
         volumes.insert(disk.key.clone(), (id, volume.virtual_bytes));
     }
     let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
-    let filled = tokio::task::spawn_blocking(move || reader.extract(targets, throttle)).await;
-    filled.map_err(|_| Error::Cancelled(vmid.get()))?.map_err(Error::copy(vmid))?;
+    let storages = volumes.values().map(|(volume, _)| volume.storage().to_owned()).collect();
+    let extract = move || reader.into_inner().extract(targets, throttle).map_err(Error::copy(vmid));
+    guests.watch_storages(storages, place.io(extract)).await??;
     Ok(volumes)
 }
 

@@ -6,11 +6,12 @@
 //! 4. On every path, tear down the exports and remove the lock.
 
 use std::{
-    fs::{self, OpenOptions},
-    io::Write as _,
+    collections::BTreeSet,
+    fs::{self, File, OpenOptions},
+    io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -43,6 +44,7 @@ use crate::{
     guests::Guests,
     life_cycle::{StartOptions, check_lock},
     qemu::{agent, isolation, plan, tpm, vm::Vm},
+    storage::Held,
     task::{ProgressSink, Task, UndoRecord},
 };
 
@@ -76,7 +78,8 @@ pub(crate) async fn backup(
         GuestKind::Container => guests.lock_container_config(task, vmid, &undo).await?,
     };
     let log = destination.directory.join(format!("{}.log", name.stem()));
-    task.progress = tee_to_file(&log, &task.progress);
+    let lines = Arc::default();
+    task.progress = tee(&lines, &task.progress);
     let noun = if kind == GuestKind::Vm { "VM" } else { "container" };
     task.progress.log(format!("starting backup of {noun} {vmid} on node {}", guests.node));
     task.progress.log(format!("creating vzdump archive '{}'", path.display()));
@@ -88,32 +91,41 @@ pub(crate) async fn backup(
                 compression: name.compression,
                 shutdown_timeout: shutdown_timeout(request),
             };
-            guests.dump_container(task, request, &config, file).await
+            let dump = guests.dump_container(task, request, &config, file);
+            // A container that was shut down is started again only by the dump, however long the storage hangs.
+            match request.mode() == BackupMode::Stop {
+                true => dump.await,
+                false => destination.place.watch(dump).await.flatten(),
+            }
         }
     };
-    let finished = match &written {
-        Ok(()) => publish(&part, &path),
-        Err(_) => Ok(()),
+    let (place, published) = (&destination.place, path.clone());
+    let finished = match written {
+        Ok(()) => place.io(move || publish(&part, &published)).await,
+        Err(error) => Err(error),
     };
     task.undo(undo).await;
-    if let Err(error) = written.and(finished) {
-        let _ = fs::remove_file(log);
-        return Err(error);
-    }
+    let bytes = finished?;
     let notes = notes(&request.notes, guests, vmid, &config);
     if !notes.is_empty() {
-        let file = destination.directory.join(format!("{name}.notes"));
-        let opened = open(OpenOptions::new().write(true).create(true).truncate(true), &file);
-        opened.and_then(|mut file| file.write_all(notes.as_bytes())).map_err(Error::file(file))?;
+        let (file, notes) = (destination.directory.join(format!("{name}.notes")), notes.clone());
+        let write = move || {
+            let opened = open(OpenOptions::new().write(true).create(true).truncate(true), &file);
+            opened.and_then(|mut file| file.write_all(notes.as_bytes())).map_err(Error::file(file))
+        };
+        place.io(write).await?;
     }
-    let bytes = fs::metadata(&path).map_err(Error::file(&path))?.len();
     let took = started.elapsed().as_secs_f32();
     task.progress.log(format!("archive file size: {:.2} MB, in {took:.1} s", bytes as f64 / 1e6));
-    if let Some(keep) = &destination.keep {
-        for removed in prune(&destination.directory, kind, vmid, keep)? {
-            task.progress.log(format!("pruned old archive '{removed}'"));
-        }
+    let (directory, keep) = (destination.directory, destination.keep);
+    let pruned =
+        place.io(move || keep.map_or(Ok(Vec::new()), |keep| prune(&directory, kind, vmid, &keep))).await;
+    for removed in pruned.iter().flatten() {
+        task.progress.log(format!("pruned old archive '{removed}'"));
     }
+    // The archive is complete without its log.
+    let _ = place.io(move || Ok(append_log(&log, &lines))).await;
+    pruned?;
     guests.cluster_log(Priority::Info, format!("guest {vmid} was backed up to {}", path.display())).await;
     Ok(describe(guests, destination.storage.as_deref(), &path, name, bytes, notes))
 }
@@ -164,9 +176,9 @@ async fn dump_vm(
     task.check_cancelled()?;
     let compression = compression(request.compression());
     let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
-    let opened = open(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600), part);
-    let file = opened.map_err(Error::file(part))?;
-    let work = move |sources| write_archive(&header, sources, file, compression, throttle);
+    let path = part.to_owned();
+    let file = guests.place_of(part).await.io(move || create_partial(&path).map(Held::new)).await?;
+    let work = move |sources| write_archive(&header, sources, file.into_inner(), compression, throttle);
     // The shutdown comes last, so that no failing step can leave the VM stopped.
     let vm = match guests.vm(vmid) {
         Some(vm) if request.mode() == BackupMode::Stop => {
@@ -179,7 +191,8 @@ async fn dump_vm(
         }
         other => other,
     };
-    read_disks(guests, task, vmid, vm, &disks, part.parent().unwrap_or(part), work).await
+    let output = Output { directory: part.parent().unwrap_or(part), storages: BTreeSet::new() };
+    read_disks(guests, task, vmid, vm, &disks, output, work).await
 }
 
 /// Names each volume of the current configuration that is not among the copied disks.
@@ -212,14 +225,22 @@ impl Drop for Scratch {
     }
 }
 
-/// Runs `work` on a blocking thread with a point-in-time view of these disks. For `directory`, see [`fleecing::start`].
+/// What the reader of a VM's disks writes to. It is given up if any of that hangs.
+pub(crate) struct Output<'a> {
+    /// The directory of its file, if it has one, and of the images of [`fleecing::start`].
+    pub(crate) directory: &'a Path,
+    /// The storages of its volumes.
+    pub(crate) storages: BTreeSet<String>,
+}
+
+/// Runs `work` on a blocking thread with a point-in-time view of these disks.
 pub(crate) async fn read_disks(
     guests: &Guests,
     task: &Task,
     vmid: Vmid,
     vm: Option<Arc<Vm>>,
     disks: &[Disk],
-    directory: &Path,
+    Output { directory, mut storages }: Output<'_>,
     work: impl FnOnce(Vec<(String, Source)>) -> Result<(), vma_writer::CopyError> + Send + 'static,
 ) -> Result<(), Error> {
     fs::create_dir_all(guests.run_dir()).map_err(Error::file(guests.run_dir()))?;
@@ -263,16 +284,15 @@ pub(crate) async fn read_disks(
             vm.set_paused_by_daemon(false)?;
         }
     }
-    let copied = tokio::task::spawn_blocking(move || work(sources)).await;
+    storages.extend(disks.iter().map(|disk| disk.volume.storage().to_owned()));
+    let place = guests.place(directory).await;
+    let copied =
+        guests.watch_storages(storages, place.io(move || work(sources).map_err(Error::copy(vmid)))).await;
     let torn_down = match &vm {
         Some(vm) if !vm.cleaned_up.is_cancelled() => fleecing::teardown(vm).await,
         _ => Ok(()),
     };
-    let copied = copied.map_err(|_| Error::InvalidField {
-        field: "vmid",
-        reason: "the thread that reads the disks panicked".to_owned(),
-    })?;
-    copied.map_err(Error::copy(vmid))?;
+    copied??;
     torn_down
 }
 
@@ -306,23 +326,37 @@ fn shutdown_timeout(request: &api::BackupRequest) -> Duration {
     }
 }
 
-/// Also appends the task's messages to a log file, on a best-effort basis.
-fn tee_to_file(path: &Path, progress: &ProgressSink) -> ProgressSink {
-    let progress = progress.clone();
-    let file = open(OpenOptions::new().append(true).create(true).mode(0o600), path).ok();
+/// Also collects the task's messages, for the log beside the archive.
+fn tee(lines: &Arc<Mutex<String>>, progress: &ProgressSink) -> ProgressSink {
+    let (lines, progress) = (lines.clone(), progress.clone());
     ProgressSink::new(move |event| {
-        if let (Some(Event::Message(message)), Some(mut file)) = (&event.event, file.as_ref()) {
+        if let Some(Event::Message(message)) = &event.event {
             let now = jiff::ZonedDateTime::now().strftime("%Y-%m-%d %H:%M:%S").to_string();
-            let _ = writeln!(file, "{now} INFO: {message}");
+            lines
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .push_str(&format!("{now} INFO: {message}\n"));
         }
         progress.send(event);
     })
 }
 
-/// Renames a complete archive to its final name, durably.
-fn publish(part: &Path, path: &Path) -> Result<(), Error> {
+fn append_log(path: &Path, lines: &Mutex<String>) -> io::Result<()> {
+    let lines = lines.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    open(OpenOptions::new().append(true).create(true).mode(0o600), path)?.write_all(lines.as_bytes())
+}
+
+/// Creates the file of an archive that is being written.
+pub(crate) fn create_partial(path: &Path) -> Result<File, Error> {
+    open(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600), path)
+        .map_err(Error::file(path))
+}
+
+/// Renames a complete archive to its final name, durably, and returns its size.
+fn publish(part: &Path, path: &Path) -> Result<u64, Error> {
     fs::rename(part, path).map_err(Error::file(path))?;
-    atomic_file::sync_parent(path).map_err(Error::file(path.parent().unwrap_or(path)))
+    atomic_file::sync_parent(path).map_err(Error::file(path.parent().unwrap_or(path)))?;
+    Ok(fs::metadata(path).map_err(Error::file(path))?.len())
 }
 
 fn compression(wanted: api::Compression) -> Compression {

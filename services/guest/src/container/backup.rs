@@ -3,8 +3,8 @@
 //! A running container is archived from temporary snapshots or copies of its volumes, or is shut down for the duration in stop mode.
 
 use std::{
-    fs::{self, File, OpenOptions},
-    os::{fd::AsRawFd as _, unix::fs::OpenOptionsExt as _},
+    fs::{self, File},
+    os::fd::AsRawFd as _,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -25,13 +25,14 @@ use super::{
 };
 use crate::{
     backup::{
-        archives::open,
         compression::Compressor,
         vma_writer::{CopyError, Throttle},
+        vzdump::create_partial,
     },
     error::Error,
     guests::Guests,
     life_cycle::StartOptions,
+    storage::Held,
     task::Task,
 };
 
@@ -65,13 +66,16 @@ impl Guests {
         let text = portable(config).to_string();
         let rules =
             self.store.get(&crate::firewall::path(vmid)).await?.map(|file| file.content).unwrap_or_default();
-        let opened =
-            open(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600), archive.path);
-        let compressor = Compressor::new(opened.map_err(Error::file(archive.path))?, archive.compression);
-        let mut compressor = compressor.map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))?;
+        let (path, compression) = (archive.path.to_owned(), archive.compression);
+        let start = move || {
+            let compressor = Compressor::new(create_partial(&path)?, compression);
+            compressor.map(Held::new).map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
+        };
+        let compressor = self.place_of(archive.path).await.io(start).await?;
         let mut throttle =
             Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
         let write = move |stage: &stage::Stage| {
+            let mut compressor = compressor.into_inner();
             let written = match tar::create(stage, (text.as_bytes(), &rules), &mut compressor, &mut throttle)
             {
                 Ok(()) => compressor.finish().map_err(CopyError::Archive),
@@ -104,7 +108,7 @@ impl Guests {
         vmid: Vmid,
         located: &mut [Located],
         archive: &Path,
-    ) -> Result<Vec<File>, Error> {
+    ) -> Result<Vec<Held<File>>, Error> {
         let (mut files, mut copies) = (Vec::new(), Vec::new());
         let began = std::time::Instant::now();
         let snapshotted = self.switch_to_temporary(vmid, located).await?;
@@ -112,8 +116,9 @@ impl Guests {
             let place =
                 if one.mount.volume().is_some_and(VolumeId::is_file) { one.path.as_path() } else { archive };
             let name = place.with_extension(format!("{:08x}.vzdump", rand::random::<u32>()));
-            let file = File::create_new(&name).and_then(|file| fs::remove_file(&name).map(|()| file));
-            let file = file.map_err(Error::file(name))?;
+            let place = self.place_of(&name).await;
+            let file =
+                place.io(move || create_unnamed(&name).map(Held::new).map_err(Error::file(name))).await?;
             let copy = PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()));
             copies.push((one.clone(), Destination { path: copy.clone(), is_zeroed: true }));
             files.push(file);
@@ -126,4 +131,11 @@ impl Guests {
             .log(format!("point-in-time copy of the volumes taken in {} ms", began.elapsed().as_millis()));
         Ok(files)
     }
+}
+
+/// Creates an empty file and deletes its name. Its writers open it anew, through `/proc`.
+fn create_unnamed(name: &Path) -> std::io::Result<File> {
+    File::create_new(name)?;
+    let file = File::open(name);
+    fs::remove_file(name).and(file)
 }

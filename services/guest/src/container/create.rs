@@ -114,8 +114,9 @@ impl Guests {
             }
         }
         let throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
-        stage::with_mounted(self, vmid, &located, ids, move |stage| fill(stage, config, &content, throttle))
-            .await
+        let place = self.place_of(&content.archive).await;
+        let work = move |stage: &Stage| fill(stage, config, &content, throttle);
+        place.watch(stage::with_mounted(self, vmid, &located, ids, work)).await?
     }
 }
 

@@ -92,8 +92,8 @@ pub(super) async fn launch(
     config: &VmConfig,
 ) -> Result<Arc<Container>, Error> {
     let (located, host) = plan(guests, vmid, config).await?;
-    stage::check_unused(vmid, &located)?;
-    stage::check_writable(vmid, &located)?;
+    stage::check_unused(guests, vmid, &located).await?;
+    stage::check_writable(guests, vmid, &located).await?;
     let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
     let exclusive = located.iter().filter(|one| one.is_exclusive());
     let run_state = RunState {

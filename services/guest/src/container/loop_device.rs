@@ -12,6 +12,7 @@ use std::{
 use quorate_types::Vmid;
 
 use super::stage::run;
+use crate::{error::Error, guests::Guests, storage::blocking};
 
 /// The kernel sends no notification when a loop device is detached.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -52,7 +53,18 @@ pub(super) fn is_device(image: &Path) -> bool {
 }
 
 /// The device itself if it is mounted, or a loop device that has this image as its backing file. Source: `Documentation/ABI/testing/sysfs-block-loop` of Linux.
-pub(super) fn device_of(image: &Path) -> Option<PathBuf> {
+pub(super) async fn device_of(guests: &Guests, image: &Path) -> Result<Option<PathBuf>, Error> {
+    let path = image.to_owned();
+    guests.place_of(image).await.io(move || Ok(find_device(&resolve(path)))).await
+}
+
+/// The path by which the kernel knows an image. Blocks if its share does.
+fn resolve(image: PathBuf) -> PathBuf {
+    if is_device(&image) { image } else { fs::canonicalize(&image).unwrap_or(image) }
+}
+
+/// [`device_of`] a resolved path. Does not touch its share.
+fn find_device(image: &Path) -> Option<PathBuf> {
     if is_device(image) {
         // Source: open(2), `O_EXCL`.
         let opened = fs::OpenOptions::new().read(true).custom_flags(nix::libc::O_EXCL).open(image);
@@ -60,23 +72,19 @@ pub(super) fn device_of(image: &Path) -> Option<PathBuf> {
             .is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy)
             .then(|| image.to_owned());
     }
-    let image = fs::canonicalize(image).unwrap_or_else(|_| image.to_owned());
     fs::read_dir("/sys/block").into_iter().flatten().flatten().find_map(|device| {
         let file = fs::read_to_string(device.path().join("loop/backing_file")).ok()?;
         (Path::new(file.trim_end_matches('\n')) == image).then(|| Path::new("/dev").join(device.file_name()))
     })
 }
 
-/// Whether an image is the backing file of a loop device.
-pub(super) fn is_attached(image: &Path) -> bool {
-    device_of(image).is_some()
-}
-
 /// Waits until no loop device uses the image.
 pub(super) async fn wait_until_detached(vmid: Vmid, image: &Path) {
     let since = Instant::now();
     let mut is_logged = false;
-    while is_attached(image) {
+    let path = image.to_owned();
+    let resolved = blocking(move || resolve(path)).await;
+    while find_device(&resolved).is_some() {
         if since.elapsed() > WARN_AFTER && !std::mem::replace(&mut is_logged, true) {
             let image = image.display();
             tracing::error!(vmid = vmid.get(), %image, "the container has exited, but its file system is still mounted");
@@ -93,8 +101,8 @@ mod tests {
     fn a_file_that_nobody_mounts_is_free() {
         let dir = tempfile::tempdir().unwrap();
         let image = dir.path().join("a.raw");
-        assert!(!is_attached(&image));
+        assert_eq!(find_device(&resolve(image.clone())), None);
         fs::write(&image, "x").unwrap();
-        assert!(!is_attached(&image));
+        assert_eq!(find_device(&resolve(image.clone())), None);
     }
 }

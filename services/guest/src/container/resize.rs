@@ -1,6 +1,9 @@
 //! `pct resize`: grows a volume and the ext4 file system in it.
 
-use std::{ffi::OsStr, path::Path};
+use std::{
+    ffi::OsStr,
+    path::{Path, PathBuf},
+};
 
 use quorate_formats::{
     guest::container::{Mount, ROOTFS},
@@ -62,7 +65,8 @@ impl Guests {
             && container.as_ref().map(|running| running.key_of(&image.path)).transpose()?.flatten().is_none()
         {
             container = None;
-            stage::check_unused(vmid, &[Located { mount: mount.clone(), path: image.path.clone() }])?;
+            stage::check_unused(self, vmid, &[Located { mount: mount.clone(), path: image.path.clone() }])
+                .await?;
             let arguments = ["-f".as_ref(), "-p".as_ref(), image.path.as_os_str()];
             run("e2fsck", &arguments).await.map_err(|reason| volume_failed(&mount, reason))?;
         }
@@ -81,7 +85,8 @@ impl Guests {
         if !is_image {
             return Ok(bytes);
         }
-        grow_file_system(&image.path, container.as_deref()).await.map_err(|why| {
+        let device = loop_device::device_of(self, &image.path).await?;
+        grow_file_system(&image.path, device, container.as_deref()).await.map_err(|why| {
             let remedy = format!("to retry, stop the container and run 'pct resize {vmid} {key} +0'");
             volume_failed(&mount, format!("the volume has grown, but not its file system: {why}; {remedy}"))
         })?;
@@ -89,10 +94,14 @@ impl Guests {
     }
 }
 
-/// `container` has the image mounted.
-async fn grow_file_system(image: &Path, container: Option<&Container>) -> Result<(), String> {
+/// `container` has the image mounted, from `device`.
+async fn grow_file_system(
+    image: &Path,
+    device: Option<PathBuf>,
+    container: Option<&Container>,
+) -> Result<(), String> {
     let Some(container) = container else { return run("resize2fs", &[image.as_os_str()]).await };
-    let device = loop_device::device_of(image).ok_or("it is no longer mounted")?;
+    let device = device.ok_or("it is no longer mounted")?;
     if device != image {
         run("losetup", &["--set-capacity".as_ref(), device.as_os_str()]).await?;
     }

@@ -39,7 +39,6 @@ use crate::{
     error::Error,
     guests::Guests,
     life_cycle::StartOptions,
-    storage::blocking,
     task::Task,
 };
 
@@ -57,8 +56,8 @@ impl Guests {
     ) -> Result<(), Error> {
         let vmid = Vmid::try_from(request.vmid)?;
         let path = find(self, &request.archive).await?;
-        let file = File::open(&path).map_err(Error::file(&path))?;
-        let head = blocking(move || read_head(file)).await;
+        let (place, file) = (self.place_of(&path).await, path.clone());
+        let head = place.io(move || Ok(read_head(File::open(&file).map_err(Error::file(file))?))).await?;
         let (text, rules) =
             head.map_err(|error| Error::Archive { path: path.clone(), source: CopyError::Archive(error) })?;
         let (mut config, remarks) =
@@ -78,7 +77,7 @@ impl Guests {
             if let Some(old) = &reservation.old {
                 replaced = self.retire_volumes(task, vmid, old, &mut config).await?;
             }
-            self.extract_backup(task, vmid, &path, &config, &located).await?;
+            place.watch(self.extract_backup(task, vmid, &path, &config, &located)).await??;
             // While the container is still locked, so that it can never start without its rules.
             if !rules.is_empty() {
                 crate::firewall::install_rules(self, vmid, &rules).await?;
@@ -172,9 +171,10 @@ impl Guests {
         located: &[Located],
     ) -> Result<(), Error> {
         let ids = IdMap::of(config).map_err(Error::setting(vmid))?;
-        let (file, path) = (File::open(path).map_err(Error::file(path))?, path.to_owned());
+        let path = path.to_owned();
         let mut throttle = Throttle::new(task.cancelled.clone(), task.counters.clone(), 0);
         let extract = move |stage: &stage::Stage| {
+            let file = File::open(&path).map_err(Error::file(&path))?;
             let extracted = Decompressor::new(file).map_err(CopyError::Archive).and_then(|mut archive| {
                 let mut members = Terminated::new(&mut archive);
                 super::tar::extract(stage, &mut members, None, &mut throttle)?;

@@ -104,8 +104,11 @@ impl Guests {
                 continue;
             };
             match self.volume_path(volume).await {
-                Ok(path) if loop_device::is_attached(&path) => {}
-                Ok(_) => copies.push(volume.clone()),
+                Ok(path) => {
+                    if loop_device::device_of(self, &path).await?.is_none() {
+                        copies.push(volume.clone());
+                    }
+                }
                 Err(Error::VolumeUnknown(_)) => {}
                 Err(_) if force => {}
                 Err(error) => return Err(Error::about_key(&reference.key)(error)),

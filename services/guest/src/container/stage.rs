@@ -98,19 +98,25 @@ pub(super) async fn with_mounted<T: Send + 'static>(
     ids: IdMap,
     work: impl FnOnce(&Stage) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    check_unused(vmid, located)?;
-    let result = enter(guests, vmid, located, ids, work).await;
-    for one in located.iter().filter(|one| one.is_exclusive()) {
-        loop_device::wait_until_detached(vmid, &one.path).await;
-    }
-    result
+    check_unused(guests, vmid, located).await?;
+    let storages = located.iter().filter_map(|one| Some(one.mount.volume()?.storage().to_owned())).collect();
+    let mounted = async {
+        let result = enter(guests, vmid, located, ids, work).await;
+        for one in located {
+            if one.is_exclusive() {
+                loop_device::wait_until_detached(vmid, &one.path).await;
+            }
+        }
+        result
+    };
+    guests.watch_storages(storages, mounted).await?
 }
 
 /// Rejects images that are mounted on this node.
-pub(super) fn check_unused(vmid: Vmid, located: &[Located]) -> Result<(), Error> {
+pub(super) async fn check_unused(guests: &Guests, vmid: Vmid, located: &[Located]) -> Result<(), Error> {
     let mut seen = Vec::new();
     for one in located.iter().filter(|one| one.is_exclusive()) {
-        if loop_device::is_attached(&one.path) {
+        if loop_device::device_of(guests, &one.path).await?.is_some() {
             return Err(Error::StillMounted(vmid.get()));
         }
         if seen.contains(&&one.path) {
@@ -122,11 +128,13 @@ pub(super) fn check_unused(vmid: Vmid, located: &[Located]) -> Result<(), Error>
 }
 
 /// Rejects images that would be mounted read-only although their lines do not ask for that.
-pub(super) fn check_writable(vmid: Vmid, located: &[Located]) -> Result<(), Error> {
+pub(super) async fn check_writable(guests: &Guests, vmid: Vmid, located: &[Located]) -> Result<(), Error> {
     for one in
         located.iter().filter(|one| !one.mount.is_of_host() && !one.mount.is_read_only && !one.is_subvolume())
     {
-        if let Err(error) = fs::OpenOptions::new().write(true).open(&one.path) {
+        let path = one.path.clone();
+        let open = move || Ok(fs::OpenOptions::new().write(true).open(path).map(drop));
+        if let Err(error) = guests.place_of(&one.path).await.io(open).await? {
             let path = one.path.display();
             let reason = format!("cannot write to {path}: {error}; make it writable, or set ro=1");
             return Err(Error::container(vmid, &one.mount.key)(reason));

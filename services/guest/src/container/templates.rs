@@ -5,14 +5,14 @@ use std::{fs, io};
 use guest_core::container::Template;
 use quorate_proto::guest::v1::ContainerTemplate;
 
-use crate::{error::Error, guests::Guests, storage::blocking};
+use crate::{error::Error, guests::Guests};
 
 impl Guests {
     /// The templates on a storage, by name.
     pub(crate) async fn container_templates(&self, name: &str) -> Result<Vec<ContainerTemplate>, Error> {
-        let (directory, name) =
-            (self.storage(name).await?.directory()?.join(Template::DIRECTORY), name.to_owned());
-        blocking(move || {
+        let storage = self.storage(name).await?;
+        let (directory, name) = (storage.directory()?.join(Template::DIRECTORY), name.to_owned());
+        let list = move || {
             let entries = match fs::read_dir(&directory) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
                 entries => entries.map_err(Error::file(&directory))?,
@@ -26,7 +26,7 @@ impl Guests {
             let mut templates: Vec<ContainerTemplate> = entries.flatten().filter_map(describe).collect();
             templates.sort_by(|a, b| a.volume_id.cmp(&b.volume_id));
             Ok(templates)
-        })
-        .await
+        };
+        storage.io(list).await
     }
 }

@@ -68,7 +68,11 @@ impl Guests {
                 }
                 Source::Directory(path) => {
                     let path = PathBuf::from(path);
-                    blocking(move || stage::open_host_directory(&path).map(|_| path)).await.map_err(failed)?
+                    let place = self.place(&path).await;
+                    place
+                        .io(move || Ok(stage::open_host_directory(&path).map(|_| path)))
+                        .await?
+                        .map_err(failed)?
                 }
                 Source::Device(path) if Path::new(path).exists() => path.into(),
                 Source::Device(path) => {
@@ -179,7 +183,9 @@ impl Guests {
         let sources: Vec<Located> = copies.iter().map(|(from, _)| from.clone()).collect();
         let freezer = self.freeze(vmid, &sources).await?;
         for (from, to) in copies {
-            copy_image(&from.path, to).await.map_err(|reason| volume_failed(&from.mount, reason))?;
+            let (source, target) = (self.place_of(&from.path).await, self.place_of(&to.path).await);
+            let copied = source.watch(target.watch(copy_image(&from.path, to))).await??;
+            copied.map_err(|reason| volume_failed(&from.mount, reason))?;
         }
         if let Some(mut freezer) = freezer {
             // This closes its input.
@@ -199,7 +205,7 @@ impl Guests {
         for from in images.iter().filter(|from| !from.mount.is_read_only) {
             match container.as_ref().map(|container| container.key_of(&from.path)).transpose()?.flatten() {
                 Some(key) => directories.push(stage::volume_directory(&stage::directory(self), &key)),
-                None => stage::check_unused(vmid, std::slice::from_ref(from))?,
+                None => stage::check_unused(self, vmid, std::slice::from_ref(from)).await?,
             }
         }
         let Some(container) = container.filter(|_| !directories.is_empty()) else { return Ok(None) };

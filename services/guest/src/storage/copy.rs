@@ -58,7 +58,8 @@ impl Guests {
         bytes_per_second: u64,
     ) -> Result<(), Error> {
         let source = Source::of_volume(self.check_volume(from).await?);
-        self.fill(task, source, to, bytes_per_second).await
+        self.watch_storages([from.storage().to_owned()].into(), self.fill(task, source, to, bytes_per_second))
+            .await?
     }
 
     /// Copies an image into a newly allocated volume, with the task's progress and cancellation.

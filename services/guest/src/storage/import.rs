@@ -20,7 +20,7 @@ use quorate_proto::guest::v1::{ConfigEntry, ImportDiskRequest};
 use quorate_storage::Source;
 use quorate_types::{GuestKind, Vmid};
 
-use super::{blocking, copy::requested_format};
+use super::{Place, copy::requested_format};
 use crate::{
     error::Error,
     guests::Guests,
@@ -186,16 +186,16 @@ impl Guests {
         format: Option<Format>,
     ) -> Result<(VolumeId, u64), Error> {
         self.check_content(storage, GuestKind::Vm).await?;
-        let image = self.import_source(task, source).await?;
+        let (image, place) = self.import_source(task, source).await?;
         let bytes = image.virtual_bytes;
         let volume = self.allocate_in(task, undo, storage, vmid, bytes, format).await?;
         task.progress.log(format!("importing {bytes} bytes to {volume}"));
-        self.fill(task, image, &volume, 0).await?;
+        place.watch(self.fill(task, image, &volume, 0)).await??;
         let bytes = self.volume(&volume).await?.virtual_bytes;
         Ok((volume, bytes))
     }
 
-    async fn import_source(&self, task: &Task, text: &str) -> Result<Source, Error> {
+    async fn import_source(&self, task: &Task, text: &str) -> Result<(Source, Place), Error> {
         let parsed = text.parse::<import::Source>();
         let path =
             match parsed.map_err(|why| Error::InvalidField { field: OPTION, reason: why.to_string() })? {
@@ -209,15 +209,17 @@ impl Guests {
                 import::Source::Volume(volume) => {
                     // Unlike a clone, an import takes no point-in-time view.
                     self.check_not_running(&volume, true).await?;
-                    return Ok(Source::of_volume(self.check_volume(&volume).await?));
+                    let (storage, image) = self.open_volume(&volume).await?;
+                    return Ok((Source::of_volume(image), storage.place()));
                 }
             };
         let cancelled = task.cancelled.clone();
         let mut observe = move |_| {
             if cancelled.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        let inspected = blocking(move || Source::inspect(&path, &mut observe)).await;
+        let place = self.place_of(&path).await;
+        let inspected = place.io(move || Ok(Source::inspect(&path, &mut observe)?)).await;
         task.check_cancelled()?;
-        Ok(inspected?)
+        Ok((inspected?, place))
     }
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `mod.rs` | what `storage.cfg` allows on a storage |
 //! | `online.rs`, `gate.rs` | the calls that reach a storage; their threads and deadline |
+//! | `place.rs` | the same deadline for a path, or for several storages |
 //! | `health.rs` | whether each storage is online |
 //! | `volumes.rs` | allocating, listing and opening volumes |
 //! | `activation.rs`, `cluster_lock.rs` | deactivating idle volumes; the lock of shared LVM |
@@ -23,6 +24,7 @@ mod import;
 mod locks;
 mod move_disk;
 mod online;
+mod place;
 mod removal;
 mod resize;
 mod small;
@@ -51,6 +53,7 @@ pub(crate) use self::{
     cluster_lock::StorageLocks,
     locks::{Probes, lock_conflict, supports_direct_io},
     online::{Gates, OnlineStorage},
+    place::{Held, Place},
     resize::grown_size,
     templates::{check_not_template, needs_base_images},
     volumes::run_qemu_img,

@@ -7,14 +7,18 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, Weak},
 };
 
+use nix::sys::statvfs::statvfs;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::{guest::VolumeId, storage::Storage as Entry};
-use quorate_storage::{Error as PluginError, Host, Location, Plugin};
+use quorate_storage::{Error as PluginError, Host, Location, Plugin, Space};
 
-use super::gate::{DEADLINE, Gate};
+use super::{
+    Place,
+    gate::{DEADLINE, Gate},
+};
 use crate::{error::Error, guests::Guests};
 
 /// A storage that was online when it was looked up.
@@ -78,6 +82,11 @@ impl OnlineStorage {
         self.gate.watch(work).await
     }
 
+    /// Its threads and deadline, without its plugin.
+    pub(crate) fn place(&self) -> Place {
+        Place(self.gate.clone())
+    }
+
     /// Its directory, which need not exist before the first use.
     pub(crate) fn directory(&self) -> Result<&Path, Error> {
         let reason = || format!("a storage of the type '{}' holds no files, only disks", self.entry.kind);
@@ -134,15 +143,18 @@ impl Definition {
     }
 }
 
-/// The gate of each storage, by name.
+/// The gate of each storage, and of each other directory that is being accessed.
 #[derive(Debug, Default)]
-pub(crate) struct Gates(Mutex<BTreeMap<String, (Definition, Arc<Gate>)>>);
+pub(crate) struct Gates {
+    storages: Mutex<BTreeMap<String, (Definition, Arc<Gate>)>>,
+    directories: Mutex<BTreeMap<PathBuf, Weak<Gate>>>,
+}
 
 impl Gates {
     /// A changed definition gets a new gate: it may name another server.
     fn of(&self, definition: &Definition) -> Arc<Gate> {
         let (name, mut gates) =
-            (&definition.entry.name, self.0.lock().unwrap_or_else(PoisonError::into_inner));
+            (&definition.entry.name, self.storages.lock().unwrap_or_else(PoisonError::into_inner));
         if let Some((_, gate)) = gates.get(name).filter(|(known, _)| known.equals(definition)) {
             return gate.clone();
         }
@@ -157,9 +169,26 @@ impl Gates {
         gate
     }
 
+    /// The gate of a directory outside all storages. It lasts while a caller or a blocked thread has it.
+    pub(super) fn of_directory(&self, directory: &Path) -> Arc<Gate> {
+        let mut gates = self.directories.lock().unwrap_or_else(PoisonError::into_inner);
+        gates.retain(|_, gate| gate.strong_count() > 0);
+        if let Some(gate) = gates.get(directory).and_then(Weak::upgrade) {
+            return gate;
+        }
+        let probed = directory.to_owned();
+        let gate = Gate::new(&directory.to_string_lossy(), DEADLINE, move || {
+            // Any response will do. Its errors are for the work to report.
+            let _ = statvfs(&probed);
+            Ok(Space { total_bytes: 0, free_bytes: 0 })
+        });
+        gates.insert(directory.to_owned(), Arc::downgrade(&gate));
+        gate
+    }
+
     /// Forgets the storages that `keep` rejects.
     pub(super) fn retain(&self, keep: impl Fn(&str) -> bool) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|name, _| keep(name));
+        self.storages.lock().unwrap_or_else(PoisonError::into_inner).retain(|name, _| keep(name));
     }
 }
 
