@@ -205,7 +205,7 @@ async fn a_storage_is_used_only_while_it_is_mounted() {
     }
     let lab = Lab::cluster(2).await;
     let node = lab.node(1);
-    let storages = "nfs: nas\n\tserver 127.0.0.1\n\texport /none\n\tpath /mnt/pve/nas\n\tcontent images\n\n\
+    let storages = "nfs: nas\n\tpath /mnt/pve/nas\n\tcontent images\n\n\
         dir: usb\n\tpath /mnt/usb\n\tis_mountpoint 1\n\tcontent images,backup\n";
     cli::put(node, "storage.cfg", storages).await;
     let why = refused(node, &["create", "100", "--scsi0", "nas:1"], "STORAGE_UNUSABLE").await;

@@ -112,7 +112,7 @@ async fn nothing_is_allocated_or_deleted_on_a_storage_that_is_not_there() {
         node.configd.put("storage.cfg", section);
         assert_fails(node.guests.allocate("s", vmid(100), 512, None, "").await, "STORAGE_UNUSABLE", cause);
         assert_fails(node.guests.backup_storage("s").await, "STORAGE_UNUSABLE", cause);
-        let listed = node.guests.storages().await.unwrap().pop().unwrap();
+        let listed = node.guests.storage_status("s").await.unwrap();
         assert!(!listed.active && listed.problem.contains(cause), "{listed:?}");
         node.configure("hp1", 100, "scsi0: s:100/vm-100-disk-0.raw\n");
         assert_fails(node.destroy(100).await, "STORAGE_UNUSABLE", cause);
