@@ -6,6 +6,8 @@ pub const GENERATED: [&str; 6] = [".version", ".members", ".vmlist", ".clusterlo
 const SYMLINKS: [&str; 4] = ["local", "qemu-server", "lxc", "openvz"];
 /// Locks and leases belong to their current holders.
 const LOCK_DIRECTORIES: [&str; 2] = ["priv/lock/", "priv/lease/"];
+/// The state of the backup jobs. An old one would repeat runs, or report them as missed.
+const JOB_STATE: &str = "priv/quorate/jobs";
 /// The HA manager's state and command queue.
 const HA_STATE: [&str; 2] = ["ha/manager_status", "ha/crm_commands"];
 
@@ -14,6 +16,7 @@ const HA_STATE: [&str; 2] = ["ha/manager_status", "ha/crm_commands"];
 pub fn is_runtime_state(path: &str) -> bool {
     let in_node = path.strip_prefix("nodes/").and_then(|rest| rest.split_once('/'));
     LOCK_DIRECTORIES.iter().any(|directory| path.starts_with(directory))
+        || is_below(path, JOB_STATE)
         || HA_STATE.contains(&path)
         || SYMLINKS.iter().chain(&GENERATED).any(|name| is_below(path, name))
         || matches!(in_node, Some((_, "lrm_status" | "joining")))

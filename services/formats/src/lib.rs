@@ -10,6 +10,8 @@
 //! | [`paths`] | paths in `/etc/pve` |
 //! | [`guest`] | `qemu-server/VMID.conf`, `lxc/VMID.conf`, guest leases |
 //! | [`storage`] | `storage.cfg` |
+//! | [`content`] | the names of ISO images, templates, snippets and archives on a storage |
+//! | [`jobs`] | `jobs.cfg`, calendar events, the state of backup jobs |
 //! | [`datacenter`] | `datacenter.cfg` |
 //! | [`users`] | `user.cfg` |
 //! | [`credentials`] | `priv/shadow.cfg`, `priv/tfa.cfg`, `priv/token.cfg`, `domains.cfg` |
@@ -23,11 +25,13 @@
 //! | [`cidr`], [`version`] | networks; versions of Quorate, QEMU and machine types |
 
 pub mod cidr;
+pub mod content;
 pub mod credentials;
 pub mod datacenter;
 pub mod firewall;
 pub mod guest;
 pub mod ha;
+pub mod jobs;
 pub mod limits;
 pub mod migration;
 pub mod paths;

@@ -4,6 +4,8 @@ use quorate_types::{GuestKind, Vmid};
 
 /// Storage definitions.
 pub const STORAGE_CFG: &str = "storage.cfg";
+/// Scheduled jobs.
+pub const JOBS_CFG: &str = "jobs.cfg";
 /// Cluster-wide options.
 pub const DATACENTER_CFG: &str = "datacenter.cfg";
 /// Users, groups and permissions.

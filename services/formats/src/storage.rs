@@ -9,6 +9,7 @@
 //! The storage `local` exists even if the file does not define it. Unknown types and keys are not errors here; the [support
 //! table](crate::settings) reports them. A repeated storage is an error, whereas Proxmox VE silently takes the last.
 
+pub mod edit;
 mod validation;
 
 use std::collections::{BTreeMap, btree_map::Entry};

@@ -193,6 +193,19 @@ impl UserConfig {
         self.lines.iter().map(Line::parse)
     }
 
+    /// The items in the guest list of a pool; `None` if there is no such pool.
+    #[must_use]
+    pub fn pool(&self, name: &str) -> Option<Vec<String>> {
+        self.lines.iter().map(Record::text).find_map(|text| {
+            match record::fields(&text).collect::<Vec<_>>()[..] {
+                ["pool", found, ref rest @ ..] if found == name => {
+                    Some(list(rest.get(1).copied().unwrap_or_default()))
+                }
+                _ => None,
+            }
+        })
+    }
+
     /// One warning for each type of record that has no effect.
     #[must_use]
     pub fn ignored_records(&self) -> Vec<Finding> {

@@ -3,14 +3,13 @@
 use quorate_types::Vmid;
 
 use crate::{
-    paths::{HA_RESOURCES, HA_RULES},
+    paths::{HA_RESOURCES, HA_RULES, JOBS_CFG as JOBS},
     syntax::{
         section::{self, Section, SectionError},
         text,
     },
 };
 
-const JOBS: &str = "jobs.cfg";
 const REPLICATION: &str = "replication.cfg";
 
 /// The files, relative to `/etc/pve`.

@@ -16,7 +16,7 @@ pub static USERS: Schema = strict(&[
         "a propagating Administrator, PVEAdmin or PVEAuditor on /; a user whom other entries would limit is denied login",
     ),
     ignored("role", Any, "custom roles grant nothing, and a redefined built-in role denies its users login"),
-    ignored("pool", Any, "there are no resource pools"),
+    ignored("pool", Any, "pools only select guests for backup jobs"),
     ignored("token", Any, "API tokens cannot log in"),
 ]);
 

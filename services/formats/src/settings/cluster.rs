@@ -2,9 +2,10 @@
 
 use super::schema::{
     DataFile, Schema, SectionSchema, Support, UnreadFile,
-    Values::{Any, Boolean, Decimal, False, Integer, OneOf, Other, True},
+    Values::{Any, Boolean, Decimal, False, Form, Integer, OneOf, Other, True},
     ignored, implemented, lenient, options, rejected, strict,
 };
+use crate::storage::{block_bytes, is_lvm_name};
 
 /// `storage.cfg`. A storage of a rejected type is offline.
 pub static STORAGE: SectionSchema = SectionSchema {
@@ -13,9 +14,14 @@ pub static STORAGE: SectionSchema = SectionSchema {
     types: &[
         implemented("dir", Any, "a directory with image files"),
         implemented("btrfs", Any, "used as a directory; images that are stored in subvolumes are not found"),
-        implemented("nfs cifs cephfs glusterfs", Any, "a shared directory that the administrator mounts"),
+        implemented("nfs cifs", Any, "a share that is mounted on first use"),
+        implemented("cephfs glusterfs", Any, "a shared directory that the administrator mounts"),
+        implemented("lvm", Any, "logical volumes in a volume group, which may be shared"),
+        implemented("lvmthin", Any, "thin volumes in an LVM thin pool"),
+        implemented("zfspool", Any, "zvols, and file systems for containers, in a local ZFS pool"),
+        implemented("rbd", Any, "images in a Ceph pool"),
         rejected(
-            "lvm lvmthin zfspool zfs rbd iscsi iscsidirect pbs esxi",
+            "zfs iscsi iscsidirect pbs esxi",
             Any,
             "the storage is offline, and guests with volumes on it do not start",
         ),
@@ -41,17 +47,53 @@ pub static STORAGE: SectionSchema = SectionSchema {
         options("bwlimit", None, &BWLIMIT),
         implemented("comment", Any, "stored"),
         ignored("content-dirs", Any, "the default subdirectories are used"),
-        implemented("format", OneOf("raw"), "the default"),
-        ignored("format", Other, "new volumes are raw unless the drive has format=qcow2"),
-        implemented("preallocation", OneOf("off"), "new volumes are sparse"),
-        ignored("preallocation", Other, "new volumes are sparse"),
+        implemented("format", OneOf("raw qcow2"), "the default format of new disks in a directory or share"),
+        ignored("format", OneOf("vmdk subvol"), "new volumes are raw unless the drive has format=qcow2"),
+        implemented(
+            "preallocation",
+            OneOf("off metadata falloc full"),
+            "for new image files, as in qemu-img",
+        ),
         implemented("snapshot-as-volume-chain nocow", False, "the default"),
-        ignored("snapshot-as-volume-chain", Other, "snapshots are stored inside qcow2 files"),
+        ignored(
+            "snapshot-as-volume-chain",
+            Other,
+            "snapshots are stored inside qcow2 files; qcow2 volumes on LVM cannot be used",
+        ),
         ignored("nocow", Other, "files inherit the attributes of their directory"),
         ignored("maxfiles max-protected-backups", Any, "only prune-backups limits the number of backups"),
+        implemented(
+            "server export share subdir options domain",
+            Any,
+            "nfs and cifs: what to mount, and how; without a server, the administrator mounts it",
+        ),
+        implemented("smbversion", OneOf("default 2.0 2.1 3 3.0 3.11"), "the SMB protocol version"),
+        implemented("username", Any, "the user for cifs and rbd"),
+        implemented(
+            "vgname thinpool",
+            Form("an LVM name", is_lvm_name),
+            "the volume group and the thin pool",
+        ),
+        implemented("tagged_only", Boolean, "lvm lists only volumes with a tag pve-vm-VMID"),
+        implemented("saferemove", Boolean, "lvm overwrites a volume with zeroes before it deletes it"),
+        ignored("saferemove-stepsize saferemove_throughput", Any, "volumes are overwritten at full speed"),
+        ignored("base", Any, "the host must log in to the iSCSI target, for example with open-iscsi"),
+        implemented("pool", Any, "the ZFS dataset or the Ceph pool"),
+        implemented("sparse", Boolean, "new zvols reserve no space"),
+        implemented(
+            "blocksize",
+            Form("a power of two such as 16k", |text| block_bytes(text).is_some()),
+            "the volblocksize of new zvols",
+        ),
+        implemented("mountpoint", Any, "stored; containers' file systems are used where ZFS mounts them"),
+        implemented(
+            "monhost namespace data-pool",
+            Any,
+            "rbd: the monitors, the namespace, and a pool for data",
+        ),
+        implemented("krbd", Boolean, "VMs use the kernel's RBD driver, as containers do"),
         ignored(
-            "server server2 export share subdir volume transport options username domain smbversion monhost \
-             fs-name fuse keyring",
+            "server2 volume transport fs-name fuse keyring",
             Any,
             "the share is not mounted automatically; mount it at the storage's path",
         ),
@@ -75,14 +117,15 @@ pub static DATACENTER: Schema = lenient(&[
     ignored("crs", Any, "HA does not place guests by load"),
     implemented(
         "mac_prefix",
-        super::Values::Form("one to three hex pairs", crate::guest::network::is_mac_prefix),
+        Form("one to three hex pairs", crate::guest::network::is_mac_prefix),
         "the beginning of new MAC addresses of VMs; those of containers begin with BC:24:11",
     ),
     ignored("mac_prefix", Other, "new MAC addresses begin with BC:24:11"),
     ignored("replication", Any, "there is no storage replication"),
     ignored("max_workers", Any, "it does not limit parallel tasks"),
     options("next-id", None, &NEXT_ID),
-    ignored("email_from notify http_proxy", Any, "no mail is sent, and nothing is downloaded"),
+    implemented("http_proxy", Any, "the proxy for downloads to a storage"),
+    ignored("email_from notify", Any, "no mail is sent"),
     ignored("u2f webauthn", Any, "these second factors are not available"),
     ignored("user-tag-access registered-tags", Any, "every administrator can set every tag"),
     ignored("keyboard language console tag-style consent-text location", Any, "the web UI does not use it"),
@@ -159,17 +202,6 @@ pub static HA_RULES: SectionSchema = SectionSchema {
     keys: lenient(&[]),
 };
 
-/// `jobs.cfg`.
-pub static JOBS: SectionSchema = SectionSchema {
-    path: "jobs.cfg",
-    disabled_by: Some(("enabled", False)),
-    types: &[
-        rejected("vzdump", Any, "this backup job never runs; call vzdump from cron or a systemd timer"),
-        ignored("realm-sync", Any, "this job never runs"),
-    ],
-    keys: lenient(&[]),
-};
-
 /// `limits.cfg`. A file with a rejected line cannot be written.
 pub static LIMITS: Schema = strict(&[
     implemented("file", Any, "bytes of one file, such as 4M"),
@@ -200,6 +232,7 @@ pub static DATA: &[DataFile] = &[
         "priv/quorate/sessions priv/quorate/tokens priv/quorate/overrides.log",
         "logins, join tokens, vote overrides",
     ),
+    data("priv/quorate/jobs", "state of the backup jobs"),
     data("ha/manager_status ha/crm_commands nodes/NODE/lrm_status", "state of HA"),
     data("priv/lease priv/lock migrations/VMID.json migrations/left", "leases, locks and migration records"),
 ];
@@ -210,13 +243,13 @@ const fn unread(path: &'static str, support: Support, note: &'static str) -> Unr
 
 /// Files of Proxmox VE that no daemon reads.
 pub static UNREAD: &[UnreadFile] = &[
-    unread(
-        "vzdump.cron",
-        Support::Rejected,
-        "these backup jobs never run; call vzdump from cron or a systemd timer",
-    ),
+    unread("vzdump.cron", Support::Rejected, "these backup jobs never run; define them in jobs.cfg"),
     unread("replication.cfg", Support::Rejected, "no volume is replicated"),
-    unread("vzdump.conf", Support::Ignored, "vzdump takes its options from the command line only"),
+    unread(
+        "vzdump.conf",
+        Support::Ignored,
+        "vzdump takes its options from the command line and jobs.cfg only",
+    ),
     unread("ha/fence.cfg", Support::Ignored, "a node fences itself; fence devices are not used"),
     unread("status.cfg", Support::Ignored, "no metrics are sent to these servers"),
     unread("notifications.cfg", Support::Ignored, "no notifications are sent"),

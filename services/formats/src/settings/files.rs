@@ -8,6 +8,7 @@ use crate::{
     credentials::shadow,
     datacenter,
     guest::{self, VmConfig},
+    jobs,
     paths::{DATACENTER_CFG, GuestPath, LIMITS_CFG, SHADOW_CFG, TOKEN_CFG, USER_CFG},
     storage::StorageConfig,
     syntax::{
@@ -84,6 +85,7 @@ fn check_settings(path: &str, content: &[u8]) -> Result<Vec<Finding>, String> {
         (DATACENTER_CFG, _) => datacenter::check(&text),
         (USER_CFG, _) => UserConfig::parse(content).ignored_records(),
         (SHADOW_CFG, _) => shadow::check(&text),
+        _ if path == JOBS.path => jobs::check(&text).map_err(|error| error.to_string())?,
         _ if path == STORAGE.path => {
             let config = StorageConfig::parse(content).map_err(|error| error.to_string())?;
             config.all().iter().flat_map(|one| STORAGE.check(&one.kind, &one.name, one.entries())).collect()

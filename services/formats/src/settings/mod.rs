@@ -7,7 +7,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `schema.rs` | the types of the table |
-//! | `vm.rs`, `container.rs`, `cluster.rs`, `corosync.rs`, `access.rs`, `firewall.rs` | the table |
+//! | `vm.rs`, `container.rs`, `cluster.rs`, `corosync.rs`, `access.rs`, `firewall.rs`, `jobs.rs` | the table |
 //! | `check.rs`, `files.rs` | the checker, for a setting and for a whole file |
 //! | `reference.rs` | the reference page |
 //!
@@ -27,17 +27,19 @@ mod container;
 mod corosync;
 mod files;
 mod firewall;
+mod jobs;
 mod reference;
 mod schema;
 mod vm;
 
 pub use access::{DOMAINS, SECOND_FACTORS, TFA, USERS};
 pub use check::{FINDINGS_MAX, Finding, KEYS_MAX, OPTIONS_MAX, excerpt};
-pub use cluster::{DATA, DATACENTER, HA_GROUPS, HA_RESOURCES, HA_RULES, JOBS, LIMITS, STORAGE, UNREAD};
+pub use cluster::{DATA, DATACENTER, HA_GROUPS, HA_RESOURCES, HA_RULES, LIMITS, STORAGE, UNREAD};
 pub use container::CONTAINER;
 pub use corosync::{COROSYNC, corosync_keys};
 pub use files::{check_file, check_line_ends, checked_files};
 pub use firewall::{FIREWALL_CLUSTER, FIREWALL_GUEST, FIREWALL_HOST};
+pub use jobs::JOBS;
 pub use reference::reference_page;
 pub use schema::{CorosyncSection, DataFile, Row, Schema, SectionSchema, Support, UnreadFile, Values};
 pub use vm::{CPU_MODELS, VM};
