@@ -8,6 +8,7 @@
 //! | [`cloud_init`] | the files of a cloud-init drive |
 //! | [`container`] | LXC's configuration for a container, its log, and templates |
 //! | [`archive`] | backup archives in the format of Proxmox VE |
+//! | [`schedule`] | when and where backup jobs run |
 //! | [`qmp`] | the messages of QEMU's control socket |
 //!
 //! Sources: qm.conf(5), pct.conf(5); QEMU's QMP reference and invocation.
@@ -19,6 +20,7 @@ pub mod command_line;
 pub mod container;
 pub mod live;
 pub mod qmp;
+pub mod schedule;
 #[cfg(test)]
 mod support_tests;
 pub mod tap;

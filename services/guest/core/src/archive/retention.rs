@@ -5,8 +5,10 @@
 
 use std::{collections::BTreeSet, str::FromStr};
 
+use quorate_formats::jobs::retention::KeepCounts;
+pub use quorate_formats::jobs::retention::RetentionError;
+
 use super::name::Timestamp;
-use quorate_formats::syntax::property::{Properties, PropertyError};
 
 /// The number of archives to keep for each period.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,41 +16,11 @@ pub struct Retention {
     counts: [usize; 6],
 }
 
-/// The options, from the shortest time to the longest.
-const OPTIONS: [&str; 6] =
-    ["keep-last", "keep-hourly", "keep-daily", "keep-weekly", "keep-monthly", "keep-yearly"];
-/// Keeps all; stands alone.
-const ALL: &str = "keep-all";
-
-/// An invalid retention policy.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RetentionError {
-    /// The property string is malformed.
-    #[error(transparent)]
-    Property(#[from] PropertyError),
-    /// An option is unknown or not a number.
-    #[error(
-        "invalid option '{0}'; expected keep-last=N, keep-hourly, keep-daily, keep-weekly, keep-monthly, keep-yearly, or keep-all=1 alone"
-    )]
-    Option(String),
-}
-
 impl FromStr for Retention {
     type Err = RetentionError;
 
     fn from_str(text: &str) -> Result<Self, RetentionError> {
-        let options = Properties::parse(text, None)?;
-        let wrong = |key: &str, value: &str| RetentionError::Option(format!("{key}={value}"));
-        let mut keep = Self { counts: [0; 6] };
-        for (key, value) in options.iter() {
-            let number = value.parse().map_err(|_| wrong(key, value))?;
-            match OPTIONS.iter().position(|option| *option == key) {
-                Some(option) => keep.counts[option] = number,
-                None if key == ALL && options.iter().count() == 1 => {}
-                None => return Err(wrong(key, value)),
-            }
-        }
-        Ok(keep)
+        text.parse().map(|KeepCounts(counts)| Self { counts })
     }
 }
 
@@ -104,6 +76,7 @@ fn days(year: i64, month: i64, day: i64) -> i64 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use quorate_formats::jobs::retention::OPTIONS;
 
     use super::*;
 
@@ -144,7 +117,57 @@ mod tests {
         assert!(error("keep-last=x").contains("keep-last=x"));
     }
 
+    /// Distinct times within three years, dense enough to share hours, days and weeks.
+    fn history() -> impl Strategy<Value = Vec<Timestamp>> {
+        let time = (2025_u16..2028, prop::sample::select(vec![1_u8, 2, 12]), 1_u8..29, 0_u8..2, 0_u8..2);
+        let time = time.prop_map(|(year, month, day, hour, minute)| Timestamp {
+            year,
+            month,
+            day,
+            hour,
+            minute,
+            second: 0,
+        });
+        prop::collection::btree_set(time, 1..60)
+            .prop_flat_map(|times| Just(Vec::from_iter(times)).prop_shuffle())
+    }
+
+    fn kept(counts: [usize; 6], archives: &[Timestamp]) -> BTreeSet<Timestamp> {
+        let gone = Retention { counts }.superfluous(archives);
+        (0..archives.len()).filter(|index| !gone.contains(index)).map(|index| archives[index]).collect()
+    }
+
     proptest! {
+        #[test]
+        fn pruning_is_bounded_idempotent_and_independent_of_the_order(counts in any::<[u8; 6]>(), archives in history()) {
+            let counts = counts.map(|count| usize::from(count % 4));
+            prop_assume!(counts != [0; 6]);
+            let stays = kept(counts, &archives);
+            prop_assert!(stays.len() <= counts.iter().sum());
+            let mut sorted = archives.clone();
+            sorted.sort();
+            prop_assert!(sorted.iter().rev().take(counts[0].max(1)).all(|newest| stays.contains(newest)));
+            prop_assert_eq!(&kept(counts, &sorted), &stays);
+            prop_assert_eq!(&kept(counts, &Vec::from_iter(stays.iter().copied())), &stays);
+        }
+
+        #[test]
+        fn one_option_keeps_the_newest_archive_of_the_newest_periods(option in 1_usize..6, count in 1_usize..9, archives in history()) {
+            let period = |time: &Timestamp| {
+                let [month, day] = [time.month, time.day].map(|number| i8::try_from(number).unwrap());
+                let year = i16::try_from(time.year).unwrap();
+                let week = jiff::civil::date(year, month, day).iso_week_date();
+                let hour = time.hour;
+                [(year, month, day, hour), (year, month, day, 0), (week.year(), week.week(), 0, 0), (year, month, 0, 0), (year, 0, 0, 0)]
+                    [option - 1]
+            };
+            let sorted = BTreeSet::from_iter(archives.iter().copied());
+            let newest: std::collections::BTreeMap<_, _> = sorted.iter().map(|time| (period(time), *time)).collect();
+            let mut counts = [0; 6];
+            counts[option] = count;
+            prop_assert_eq!(kept(counts, &archives), newest.into_values().rev().take(count).collect::<BTreeSet<_>>());
+        }
+
         #[test]
         fn the_newest_always_stays(count in 1_usize..4, days in prop::collection::vec((1_u8..28, 0_u8..24), 1..12), option in 0_usize..6) {
             let archives: Vec<Timestamp> = days.into_iter().map(|(day, hour)| at(day, hour)).collect();
