@@ -4,7 +4,7 @@ use std::{env, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 23] = [
+const FILES: [&str; 25] = [
     "quorate/types/v1/types.proto",
     "quorate/membership/v1/membership.proto",
     "quorate/quorum/v1/quorum.proto",
@@ -20,6 +20,8 @@ const FILES: [&str; 23] = [
     "quorate/firewall/v1/firewall.proto",
     "quorate/guest/v1/backup.proto",
     "quorate/guest/v1/container.proto",
+    "quorate/guest/v1/storage.proto",
+    "quorate/guest/v1/job.proto",
     "quorate/cluster/v1/procedure.proto",
     "quorate/cluster/v1/link.proto",
     "quorate/cluster/v1/node.proto",

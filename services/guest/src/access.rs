@@ -23,6 +23,16 @@ impl Access {
         if caller::sees_private(request) { Self::Full } else { Self::Session }
     }
 
+    /// Rejects a web session, for this reason.
+    pub(crate) fn require_root(self, key: &str, reason: &str) -> Result<(), Error> {
+        match self {
+            Self::Full => Ok(()),
+            Self::Session => {
+                Err(Error::OperatorOnly(session::Denied { key: key.to_owned(), reason: reason.to_owned() }))
+            }
+        }
+    }
+
     /// Checks the keys of a new guest.
     pub(crate) fn check_create(self, request: &api::CreateRequest) -> Result<(), Error> {
         if self == Self::Full {
@@ -93,11 +103,10 @@ impl Access {
 
     /// Checks the destination of a backup.
     pub(crate) fn check_backup(self, request: &api::BackupRequest) -> Result<(), Error> {
-        if self == Self::Full || request.directory.is_empty() {
+        if request.directory.is_empty() {
             return Ok(());
         }
-        let reason = "a web login cannot choose a host path, only a storage".to_owned();
-        Err(Error::OperatorOnly(session::Denied { key: "directory".to_owned(), reason }))
+        self.require_root("directory", "a web login cannot choose a host path, only a storage")
     }
 }
 

@@ -127,7 +127,7 @@ pub enum Error {
     #[error(transparent)]
     Key(#[from] KeyError),
     /// A web session asks for something that is reserved for root.
-    #[error("{0}; only root can do this, with 'qm', 'pct' or 'vzdump' on a node")]
+    #[error("{0}; only root can do this, with 'qm', 'pct', 'pvesm' or 'vzdump' on a node")]
     OperatorOnly(quorate_formats::guest::session::Denied),
     /// The configuration is not the one that the caller saw.
     #[error(
@@ -140,6 +140,52 @@ pub enum Error {
     /// `storage.cfg` is invalid.
     #[error("storage.cfg: {0}")]
     StorageConfig(#[from] StorageError),
+    /// `storage.cfg` is not the one that the caller saw.
+    #[error("storage.cfg was modified concurrently: read it again and retry")]
+    StorageConfigChanged,
+    /// The name of a new storage is in use.
+    #[error("storage '{0}' already exists; change it with 'pvesm set', or choose another name")]
+    StorageExists(String),
+    /// A definition of a storage is rejected.
+    #[error("storage '{name}': {reason}")]
+    StorageInvalid {
+        /// Its name.
+        name: String,
+        /// The cause.
+        reason: String,
+    },
+    /// `jobs.cfg` cannot be parsed.
+    #[error("jobs.cfg: {0}; no backup job runs until this is corrected")]
+    JobConfig(quorate_formats::syntax::section::SectionError),
+    /// The content type, name or ID of a file is invalid.
+    #[error(transparent)]
+    Content(#[from] quorate_formats::content::ContentError),
+    /// An upload or download did not complete.
+    #[error("'{volume}' was not stored: {reason}")]
+    TransferFailed {
+        /// The file.
+        volume: String,
+        /// The cause.
+        reason: String,
+    },
+    /// The data of an upload or download is not the expected one.
+    #[error("'{volume}' was not stored: its {algorithm} checksum is {found}, but {expected} was expected")]
+    ChecksumMismatch {
+        /// The file.
+        volume: String,
+        /// The hash function.
+        algorithm: &'static str,
+        /// The checksum of the request.
+        expected: String,
+        /// The checksum of the data.
+        found: String,
+    },
+    /// The limit of concurrent uploads and downloads is reached.
+    #[error(
+        "this node already runs {} uploads and downloads; retry when one has finished",
+        crate::content::journal::TRANSFERS_MAX
+    )]
+    TooManyTransfers,
     /// There is no such storage.
     #[error("storage '{0}' does not exist in storage.cfg")]
     StorageUnknown(String),
@@ -525,6 +571,22 @@ impl Error {
             Self::DigestMismatch(id) => (Aborted, Reason::DigestMismatch, vec![vmid(id)]),
             Self::VolumeName(_) => (InvalidArgument, Reason::VolumeInvalid, vec![]),
             Self::StorageConfig(_) => (FailedPrecondition, Reason::StorageConfigMalformed, vec![]),
+            Self::StorageConfigChanged => (Aborted, Reason::DigestMismatch, vec![]),
+            Self::StorageExists(name) => {
+                (AlreadyExists, Reason::StorageExists, vec![("storage", name.clone())])
+            }
+            Self::StorageInvalid { name, .. } => {
+                (InvalidArgument, Reason::StorageInvalid, vec![("storage", name.clone())])
+            }
+            Self::JobConfig(_) => (FailedPrecondition, Reason::JobConfigMalformed, vec![]),
+            Self::Content(_) => (InvalidArgument, Reason::VolumeInvalid, vec![]),
+            Self::TransferFailed { volume, .. } => {
+                (FailedPrecondition, Reason::TransferFailed, vec![("volume", volume.clone())])
+            }
+            Self::ChecksumMismatch { volume, .. } => {
+                (FailedPrecondition, Reason::ChecksumMismatch, vec![("volume", volume.clone())])
+            }
+            Self::TooManyTransfers => (ResourceExhausted, Reason::TooManyTransfers, vec![]),
             Self::StorageUnknown(name) => (NotFound, Reason::StorageUnknown, vec![("storage", name.clone())]),
             Self::StorageFull { name, .. } => {
                 (ResourceExhausted, Reason::StorageFull, vec![("storage", name.clone())])

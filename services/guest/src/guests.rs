@@ -14,6 +14,7 @@ use tokio::sync::{Notify, OwnedMutexGuard, broadcast};
 
 use crate::{
     container::Containers,
+    content::journal::Transfers,
     error::Error,
     metrics::GuestMetrics,
     qemu::{reattach::HungVm, vm::Vm},
@@ -48,6 +49,8 @@ pub struct Guests {
     pub(crate) lease_sweep_needed: Notify,
     /// Long-running tasks.
     pub(crate) tasks: Tasks,
+    /// Uploads and downloads.
+    pub(crate) transfers: Transfers,
     /// Running containers.
     pub(crate) containers: Containers,
     /// Opens of images that are blocked.
@@ -82,6 +85,7 @@ impl Guests {
             changes: broadcast::Sender::new(CHANGES_MAX),
             lease_sweep_needed: Notify::new(),
             tasks: Tasks::new(&daemon.state_dir()),
+            transfers: Transfers::new(&daemon.state_dir()),
             containers: Containers::default(),
             probes: Probes::default(),
             gates: Gates::default(),

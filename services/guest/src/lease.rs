@@ -3,13 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_client::Transaction;
-use quorate_daemon::client::{daemon_channel, deadline};
 use quorate_formats::{
     guest::{Lease, lease},
     paths,
-};
-use quorate_proto::quorum::v1::{
-    GetStatusRequest, quorum_node::State, quorum_service_client::QuorumServiceClient,
 };
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
@@ -84,11 +80,7 @@ fn is_lease_conflict(error: &quorate_client::Error) -> bool {
 
 /// Whether a node is a member of the ring.
 pub(crate) async fn is_online(guests: &Guests, node: &str) -> Result<bool, Error> {
-    let mut quorum = QuorumServiceClient::new(daemon_channel(&guests.root, "quorumd"));
-    let limit = quorate_daemon::client::DEADLINE;
-    let status = quorum.get_status(deadline(GetStatusRequest {}, limit)).await?.into_inner().status;
-    let nodes = status.map(|status| status.nodes).unwrap_or_default();
-    Ok(nodes.iter().any(|one| one.name == node && one.state() == State::Member))
+    Ok(guests.cluster_nodes().await?.get(node) == Some(&true))
 }
 
 /// Releases the lease of a guest whose process has exited. On failure, [`release_stale`] retries.

@@ -20,13 +20,15 @@
 //! | `migration/` | the source and target side of a migration |
 //! | `backup/`, `block/` | backup, restore and clone; NBD and image fleecing |
 //! | `storage/` | storages and volumes |
+//! | `storage_config/`, `content/` | `pvesm`: definitions and status of storages; their files, uploads and downloads |
+//! | `jobs/` | scheduled backups |
 //! | `hookscript.rs` | the script around a start and a stop |
 //! | `task.rs` | long-running tasks: progress, cancellation, rollback after a crash |
 //! | `lease.rs`, `ha.rs` | guest leases; HA guards |
 //! | `onboot.rs`, `host_shutdown.rs` | guests at the host's boot and shutdown |
 //! | `settings.rs`, `firewall.rs`, `access.rs` | checks of settings, firewall rules and web sessions |
 //! | `host.rs`, `process.rs`, `run_dir.rs`, `clock.rs` | host capabilities, pidfds, run directories, time |
-//! | `guest_index.rs`, `vmid.rs` | the node and type of each guest; the next free VMID |
+//! | `guest_index.rs`, `vmid.rs`, `members.rs` | the node and type of each guest; the next free VMID; the nodes |
 //! | `grpc/`, `error.rs`, `metrics.rs` | the services, their errors and metrics |
 
 mod access;
@@ -36,6 +38,7 @@ mod clock;
 mod cloud_init;
 mod config_change;
 mod container;
+mod content;
 mod error;
 mod firewall;
 mod grpc;
@@ -45,8 +48,10 @@ mod ha;
 mod hookscript;
 mod host;
 mod host_shutdown;
+mod jobs;
 mod lease;
 mod life_cycle;
+mod members;
 mod metrics;
 mod migration;
 mod new_values;
@@ -60,6 +65,7 @@ mod snapshot;
 mod snippets;
 mod status;
 mod storage;
+mod storage_config;
 mod task;
 #[cfg(test)]
 mod testing;
@@ -69,10 +75,11 @@ use std::sync::Arc;
 
 use quorate_daemon::{Daemon, Failure, Server, Tasks};
 use quorate_proto::guest::v1::{
-    backup_service_server::BackupServiceServer, container_service_server::ContainerServiceServer,
+    backup_job_service_server::BackupJobServiceServer, backup_service_server::BackupServiceServer,
+    container_service_server::ContainerServiceServer, content_service_server::ContentServiceServer,
     guest_service_server::GuestServiceServer,
     migration_support_service_server::MigrationSupportServiceServer,
-    storage_service_server::StorageServiceServer,
+    storage_config_service_server::StorageConfigServiceServer, storage_service_server::StorageServiceServer,
 };
 
 use tokio_util::sync::CancellationToken;
@@ -83,11 +90,14 @@ use crate::guests::Guests;
 pub const NAME: &str = "guestd";
 
 /// Its services, by their full names.
-const SERVICES: [&str; 5] = [
+const SERVICES: [&str; 8] = [
+    "quorate.guest.v1.BackupJobService",
     "quorate.guest.v1.BackupService",
     "quorate.guest.v1.ContainerService",
+    "quorate.guest.v1.ContentService",
     "quorate.guest.v1.GuestService",
     "quorate.guest.v1.MigrationSupportService",
+    "quorate.guest.v1.StorageConfigService",
     "quorate.guest.v1.StorageService",
 ];
 
@@ -113,7 +123,11 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         .service(ContainerServiceServer::new(grpc::container::Service::new(guests.clone(), ended.clone())))
         .service(MigrationSupportServiceServer::new(grpc::migration::Service::new(guests.clone())))
         .service(StorageServiceServer::new(grpc::storage::Service::new(guests.clone())))
+        .service(StorageConfigServiceServer::new(grpc::storage_config::Service::new(guests.clone())))
+        .service(ContentServiceServer::new(grpc::content::Service::new(guests.clone())))
+        .service(BackupJobServiceServer::new(grpc::jobs::Service::new(guests.clone())))
         .bind(&daemon.socket())?;
+    content::journal::discard_leftovers(&guests);
     // Before serving, so that a running guest is never reported as stopped.
     qemu::reattach::reattach_all(&guests).await;
     container::reattach_all(&guests).await;
@@ -128,6 +142,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("storages", storage::health::monitor(guests.clone(), ended.clone()));
     tasks.spawn("volumes", storage::activation::close_idle(guests.clone(), ended.clone()));
     tasks.spawn("clear-up", task::recover_interrupted(guests.clone(), ended.clone()));
+    tasks.spawn("jobs", jobs::run(guests.clone(), daemon.shutdown.clone(), ended.clone()));
     tasks.spawn("host", from_boot_to_shutdown(daemon, guests, ended));
     Ok(tasks.run().await?)
 }

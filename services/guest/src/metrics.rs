@@ -9,6 +9,8 @@ use prometheus_client::{
 };
 use quorate_proto::guest::v1::Storage;
 
+use crate::jobs::JobMetrics;
+
 /// Upper bounds of the durations of a start, in seconds.
 const START: [f64; 8] = [0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
 
@@ -26,6 +28,8 @@ pub(crate) struct GuestMetrics {
     pub(crate) running: Gauge,
     /// Processes that ended unasked.
     pub(crate) failures: Counter,
+    /// Scheduled backups.
+    pub(crate) jobs: JobMetrics,
     start: Histogram,
     storage_online: StorageGauges,
     storage_size: StorageGauges,
@@ -34,7 +38,9 @@ pub(crate) struct GuestMetrics {
 
 impl GuestMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
+        let registry = registry.sub_registry_with_prefix("guest");
         let metrics = Self {
+            jobs: JobMetrics::register(registry),
             running: Gauge::default(),
             failures: Counter::default(),
             start: Histogram::new(START),
@@ -42,7 +48,6 @@ impl GuestMetrics {
             storage_size: Family::default(),
             storage_free: Family::default(),
         };
-        let registry = registry.sub_registry_with_prefix("guest");
         registry.register("running", "Guests with a running process on this node", metrics.running.clone());
         let failures = "Unexpected exits of guest processes; the cluster log has the cause of each";
         registry.register("failures", failures, metrics.failures.clone());

@@ -250,12 +250,35 @@ const RULES: &[(&str, &[(&str, Rule)])] = {
                 ("ListStorages", Read),
                 ("ListVolumes", Read),
                 ("GetVolume", Read),
-                ("AllocateVolume", Local),
+                ("AllocateVolume", Manage),
                 ("FreeVolume", Local),
                 ("ReadVolume", Local),
                 ("WriteVolume", Local),
             ],
         ),
+        (
+            "quorate.guest.v1.StorageConfigService",
+            &[
+                ("GetStorageStatus", Read),
+                ("GetStorageConfig", Read),
+                // A definition names host paths, devices and mount options.
+                ("AddStorage", LocalOrNodeCertificate),
+                ("UpdateStorage", LocalOrNodeCertificate),
+                ("RemoveStorage", LocalOrNodeCertificate),
+            ],
+        ),
+        (
+            "quorate.guest.v1.ContentService",
+            &[
+                ("ListContent", Read),
+                ("GetContent", Read),
+                ("UploadContent", Manage),
+                // The node reaches networks that the caller may not.
+                ("DownloadContent", LocalOrNodeCertificate),
+                ("DeleteContent", Manage),
+            ],
+        ),
+        ("quorate.guest.v1.BackupJobService", &[("ListBackupJobs", Read)]),
         (
             "quorate.migration.v1.MigrationService",
             // A check locks the guest while it runs.
@@ -434,7 +457,8 @@ mod tests {
             ["Put", "Delete", "Rename", "Mkdir", "Transact", "Set", "Create", "Start", "Stop", "Shutdown"];
         let changing = changing
             .into_iter()
-            .chain(["Reset", "Destroy", "Unlock", "Migrate", "Cancel", "Revoke", "Touch"]);
+            .chain(["Reset", "Destroy", "Unlock", "Migrate", "Cancel", "Revoke", "Touch"])
+            .chain(["Add", "Update", "Allocate", "Free", "Upload", "Download"]);
         let changing: Vec<&str> =
             changing.chain(["Remove", "End", "Reload", "Publish", "Append", "Monitor", "Check"]).collect();
         let auditor = user(Role::Auditor, true);
@@ -457,6 +481,9 @@ mod tests {
             ("quorate.guest.v1.BackupService", "Restore"),
             ("quorate.guest.v1.ContainerService", "Attach"),
             ("quorate.guest.v1.ContainerService", "RestoreContainer"),
+            ("quorate.guest.v1.StorageConfigService", "AddStorage"),
+            ("quorate.guest.v1.StorageConfigService", "UpdateStorage"),
+            ("quorate.guest.v1.ContentService", "DownloadContent"),
         ] {
             let rule = rule(service, method).unwrap();
             assert!(check(rule, &Caller::Local { uid: 0 }, method).is_ok(), "{method}");

@@ -97,7 +97,10 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         "quorate.firewall.v1.FirewallService" => Some("filterd"),
         "quorate.guest.v1.GuestService"
         | "quorate.guest.v1.BackupService"
+        | "quorate.guest.v1.BackupJobService"
         | "quorate.guest.v1.ContainerService"
+        | "quorate.guest.v1.ContentService"
+        | "quorate.guest.v1.StorageConfigService"
         | "quorate.guest.v1.MigrationSupportService"
         | "quorate.guest.v1.StorageService" => Some("guestd"),
         "quorate.ha.v1.HaService" => Some("had"),

@@ -106,12 +106,13 @@ pub(crate) async fn backup(
     };
     task.undo(undo).await;
     let bytes = finished?;
-    let notes = notes(&request.notes, guests, vmid, &config);
-    if !notes.is_empty() {
-        let (file, notes) = (destination.directory.join(format!("{name}.notes")), notes.clone());
+    let notes = notes(&request.notes, guests, vmid, &config).await;
+    let companions = [(request.protected, "protected", ""), (!notes.is_empty(), "notes", &notes)];
+    for (_, extension, text) in companions.into_iter().filter(|(is_wanted, ..)| *is_wanted) {
+        let (file, text) = (destination.directory.join(format!("{name}.{extension}")), text.to_owned());
         let write = move || {
             let opened = open(OpenOptions::new().write(true).create(true).truncate(true), &file);
-            opened.and_then(|mut file| file.write_all(notes.as_bytes())).map_err(Error::file(file))
+            opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(Error::file(file))
         };
         place.io(write).await?;
     }
@@ -368,9 +369,11 @@ fn compression(wanted: api::Compression) -> Compression {
     }
 }
 
-fn notes(template: &str, guests: &Guests, vmid: Vmid, config: &VmConfig) -> String {
+async fn notes(template: &str, guests: &Guests, vmid: Vmid, config: &VmConfig) -> String {
     let name = config.get("name").or(config.get("hostname")).unwrap_or_default();
+    let cluster = if template.contains("{{cluster}}") { guests.cluster_name().await } else { None };
     template
+        .replace("{{cluster}}", cluster.as_deref().unwrap_or("standalone node"))
         .replace("{{guestname}}", name)
         .replace("{{node}}", &guests.node)
         .replace("{{vmid}}", &vmid.to_string())

@@ -2,10 +2,13 @@
 
 pub(crate) mod backup;
 pub(crate) mod container;
+pub(crate) mod content;
 pub(crate) mod guest;
+pub(crate) mod jobs;
 pub(crate) mod migration;
 mod qmp_stream;
 pub(crate) mod storage;
+pub(crate) mod storage_config;
 
 use std::pin::Pin;
 

@@ -1,0 +1,125 @@
+//! The content of a storage as `pvesm` sees it: the guests' volumes, and ISO images, templates, snippets, imports and backups.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `mod.rs` | listing |
+//! | `delete.rs` | deleting |
+//! | `incoming.rs` | a new file: validation, writing, publishing |
+//! | `journal.rs` | the records of partial files, and their removal after a crash |
+//! | `upload.rs`, `download.rs` | the two sources of a new file |
+//! | `curl.rs` | the process that fetches a URL |
+
+mod curl;
+mod delete;
+pub(crate) mod download;
+mod incoming;
+pub(crate) mod journal;
+pub(crate) mod upload;
+
+use std::collections::BTreeSet;
+
+use guest_core::archive::Name;
+use quorate_formats::{
+    content::{FileId, FileType},
+    guest::VolumeId,
+    settings::excerpt,
+};
+use quorate_proto::guest::v1::{Content, Volume};
+use quorate_storage::content::{self, FileInfo};
+use quorate_types::{GuestKind, Vmid};
+
+use crate::{error::Error, guests::Guests, storage::OnlineStorage};
+
+/// The content types of guests' volumes.
+const VOLUME_TYPES: [&str; 2] = ["images", "rootdir"];
+
+impl Guests {
+    /// The content of a storage: of one type or, if that is empty, of all.
+    pub(crate) async fn list_content(
+        &self,
+        name: &str,
+        only: &str,
+        vmid: Option<Vmid>,
+    ) -> Result<Vec<Content>, Error> {
+        if !only.is_empty() && !VOLUME_TYPES.contains(&only) && FileType::named(only).is_none() {
+            let known = [&VOLUME_TYPES[..], &FileType::ALL.map(FileType::name)[..]].concat().join(", ");
+            let reason = format!("invalid content type '{}': expected one of {known}", excerpt(only));
+            return Err(Error::InvalidField { field: "content", reason });
+        }
+        let storage = self.storage(name).await?;
+        let allowed = storage.entry.content();
+        let is_wanted = |kind: &str| allowed.contains(&kind) && (only.is_empty() || only == kind);
+        let mut found = Vec::new();
+        if VOLUME_TYPES.into_iter().any(is_wanted) {
+            let containers = self.container_vmids().await?;
+            found.extend(
+                self.volumes(name, vmid).await?.into_iter().map(|volume| of_volume(volume, &containers)),
+            );
+        }
+        let kinds: Vec<FileType> = FileType::ALL.into_iter().filter(|kind| is_wanted(kind.name())).collect();
+        for kind in kinds {
+            let (directory, name) = (storage.directory()?.to_owned(), name.to_owned());
+            found.extend(
+                storage.call(move |_| content::list(&directory, &name, kind)).await?.into_iter().map(of_file),
+            );
+        }
+        found.retain(|one| {
+            (only.is_empty() || only == one.content) && vmid.is_none_or(|vmid| vmid.get() == one.vmid)
+        });
+        found.sort_by(|a, b| (a.vmid == 0, a.vmid, &a.volume_id).cmp(&(b.vmid == 0, b.vmid, &b.volume_id)));
+        Ok(found)
+    }
+
+    /// The metadata of a volume or a file.
+    pub(crate) async fn content(&self, volume_id: &str) -> Result<Content, Error> {
+        if FileId::is_meant(volume_id) {
+            let id: FileId = volume_id.parse()?;
+            return describe_file(&self.storage(id.storage()).await?, id).await;
+        }
+        let volume: VolumeId = volume_id.parse()?;
+        let described = self.volume(&volume).await?;
+        Ok(of_volume(described, &self.container_vmids().await?))
+    }
+
+    async fn container_vmids(&self) -> Result<BTreeSet<u32>, Error> {
+        let guests = self.placements().await?.into_iter();
+        let containers =
+            guests.filter(|(_, placement)| GuestKind::of_index(&placement.kind) == GuestKind::Container);
+        Ok(containers.map(|(vmid, _)| vmid.get()).collect())
+    }
+}
+
+async fn describe_file(storage: &OnlineStorage, id: FileId) -> Result<Content, Error> {
+    let directory = storage.directory()?.to_owned();
+    Ok(of_file(storage.call(move |_| content::describe(&directory, &id)).await?))
+}
+
+fn of_volume(volume: Volume, containers: &BTreeSet<u32>) -> Content {
+    let is_container = volume.format == "subvol" || containers.contains(&volume.vmid);
+    Content {
+        volume_id: volume.volume_id,
+        content: VOLUME_TYPES[usize::from(is_container)].to_owned(),
+        format: volume.format,
+        size_bytes: volume.virtual_bytes,
+        allocated_bytes: volume.allocated_bytes,
+        vmid: volume.vmid,
+        path: volume.path,
+        ..Content::default()
+    }
+}
+
+fn of_file(file: FileInfo) -> Content {
+    let archive = file.id.name().parse::<Name>().ok().filter(|_| file.id.kind() == FileType::Backup);
+    Content {
+        volume_id: file.id.to_string(),
+        content: file.id.kind().name().to_owned(),
+        format: file.id.format().to_owned(),
+        size_bytes: file.bytes,
+        allocated_bytes: file.allocated_bytes,
+        vmid: archive.map_or(0, |archive| archive.vmid.get()),
+        path: file.path.display().to_string(),
+        modified: Some(prost_types::Timestamp { seconds: file.modified, nanos: 0 }),
+        notes: file.notes,
+        protected: file.is_protected,
+    }
+}

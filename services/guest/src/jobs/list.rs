@@ -1,0 +1,88 @@
+//! `pvesm jobs`: the backup jobs, and the state of each for each guest.
+
+use guest_core::schedule::{Guest, next_after, selects};
+use jiff::{Timestamp, tz::TimeZone};
+use quorate_formats::jobs::{
+    Definition,
+    record::{JobState, RunResult},
+};
+use quorate_proto::guest::v1::{
+    BackupJob, BackupJobGuest, BackupRun, BackupRunState, ConfigEntry, ListBackupJobsResponse,
+};
+
+use super::view::{Records, View};
+use crate::{error::Error, guests::Guests};
+
+impl Guests {
+    /// The backup jobs of the cluster.
+    pub(crate) async fn backup_jobs(&self) -> Result<ListBackupJobsResponse, Error> {
+        let mut records = Records::default();
+        records.refresh(self).await?;
+        let view = View::read(self).await?;
+        let definitions = view.definitions.as_ref().map_err(|error| Error::JobConfig(error.clone()))?;
+        let running = definitions.iter().filter(|definition| definition.is_enabled);
+        let running: Vec<_> = running.filter_map(|definition| definition.job.as_ref().ok()).collect();
+        let not_backed_up = view.guests().filter(|guest| !running.iter().any(|job| selects(job, *guest)));
+        Ok(ListBackupJobsResponse {
+            jobs: definitions.iter().map(|definition| describe(definition, &view, &records)).collect(),
+            not_backed_up: not_backed_up.map(|guest| guest.vmid.get()).collect(),
+        })
+    }
+}
+
+fn describe(definition: &Definition, view: &View, records: &Records) -> BackupJob {
+    let entries = definition.settings.iter().cloned().map(|(key, value)| ConfigEntry { key, value });
+    let described = BackupJob {
+        id: definition.id.clone(),
+        entries: entries.collect(),
+        enabled: definition.is_enabled,
+        ..BackupJob::default()
+    };
+    let job = match &definition.job {
+        Ok(job) => job,
+        Err(problem) => return BackupJob { problem: problem.clone(), ..described },
+    };
+    let next = next_after(&job.schedule, Timestamp::now().as_second(), &TimeZone::system());
+    let guests = view.guests().filter(|guest| selects(job, *guest)).map(|guest| {
+        let state = records.get(guest.vmid).and_then(|record| record.jobs.get(&definition.id));
+        describe_guest(guest, state.cloned().unwrap_or_default())
+    });
+    BackupJob {
+        next_run: next.filter(|_| definition.is_enabled).map(timestamp),
+        guests: guests.collect(),
+        unknown_vmids: view.unknown_vmids(job),
+        ..described
+    }
+}
+
+fn describe_guest(guest: Guest<'_>, state: JobState) -> BackupJobGuest {
+    let run = |state: BackupRunState, event, node, detail| BackupRun {
+        state: state.into(),
+        scheduled: Some(timestamp(event)),
+        node,
+        detail,
+    };
+    let current = state.run.map(|current| match current.node {
+        Some(node) => run(BackupRunState::Running, current.event, node, String::new()),
+        None => run(BackupRunState::Queued, current.event, guest.node.to_owned(), String::new()),
+    });
+    let last = state.last.map(|last| {
+        let state = match last.result {
+            RunResult::Succeeded => BackupRunState::Succeeded,
+            RunResult::Failed => BackupRunState::Failed,
+            RunResult::Missed => BackupRunState::Missed,
+        };
+        run(state, last.event, last.node, last.detail)
+    });
+    BackupJobGuest {
+        vmid: guest.vmid.get(),
+        node: guest.node.to_owned(),
+        current,
+        last,
+        last_success: state.last_success.map(timestamp),
+    }
+}
+
+fn timestamp(seconds: i64) -> prost_types::Timestamp {
+    prost_types::Timestamp { seconds, nanos: 0 }
+}

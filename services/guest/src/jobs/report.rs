@@ -1,0 +1,156 @@
+//! What operators see of the backup jobs: the cluster log and the metrics.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::atomic::AtomicU64,
+};
+
+use jiff::{Timestamp, tz::TimeZone};
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    registry::Registry,
+};
+use quorate_client::Priority;
+use quorate_formats::{
+    jobs::record::{Outcome, RunResult},
+    settings::excerpt,
+};
+use quorate_types::Vmid;
+
+use super::view::{Records, View};
+use crate::guests::Guests;
+
+/// The most guests that one log entry names.
+const NAMED_MAX: usize = 20;
+
+type Label = [(&'static str, &'static str); 1];
+
+/// Metrics of the backup jobs, prefix `guest_backup_`.
+#[derive(Debug, Default)]
+pub(crate) struct JobMetrics {
+    jobs: Family<Label, Gauge<u64, AtomicU64>>,
+    results: Family<Label, Gauge<u64, AtomicU64>>,
+    runs: Family<Label, Counter>,
+}
+
+/// Collects the log entries of one round, so that a node's failure does not take one entry for each of its guests.
+#[derive(Default)]
+pub(super) struct Reporter {
+    /// The guests, by the text before and after them.
+    outcomes: BTreeMap<(String, String), Vec<Vmid>>,
+    problems: BTreeSet<String>,
+    new_problems: Vec<String>,
+}
+
+impl JobMetrics {
+    /// Registers them below guestd's prefix. Every series exists from the start.
+    pub(crate) fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        let help =
+            "Enabled backup jobs of the cluster; an invalid one does not run, and `pvesm jobs` has the cause";
+        registry.register("backup_jobs", help, metrics.jobs.clone());
+        let help = "Pairs of backup job and guest in the cluster by the result of their last run; failed and missed should be 0";
+        registry.register("backup_job_results", help, metrics.results.clone());
+        registry.register(
+            "backup_job_runs",
+            "Runs of backup jobs whose result this node recorded",
+            metrics.runs.clone(),
+        );
+        metrics.set_counts(0, 0, &[]);
+        for result in RunResult::ALL {
+            metrics.runs.get_or_create(&[("result", result.as_str())]).inc_by(0);
+        }
+        metrics
+    }
+
+    /// Updates the gauges. A file that cannot be parsed counts as one invalid job.
+    pub(super) fn set(&self, view: &View, records: &Records) {
+        let enabled = view.definitions.iter().flatten().filter(|definition| definition.is_enabled);
+        let (valid, invalid): (Vec<_>, Vec<_>) = enabled.partition(|definition| definition.job.is_ok());
+        let states = records.of(view).flat_map(|(_, record)| record.jobs.values());
+        let results: Vec<RunResult> = states.filter_map(|state| Some(state.last.as_ref()?.result)).collect();
+        self.set_counts(valid.len(), invalid.len() + usize::from(view.definitions.is_err()), &results);
+    }
+
+    fn set_counts(&self, valid: usize, invalid: usize, results: &[RunResult]) {
+        for (state, count) in [("valid", valid), ("invalid", invalid)] {
+            self.jobs.get_or_create(&[("state", state)]).set(count as u64);
+        }
+        for result in RunResult::ALL {
+            let count = results.iter().filter(|found| **found == result).count();
+            self.results.get_or_create(&[("result", result.as_str())]).set(count as u64);
+        }
+    }
+}
+
+impl Reporter {
+    /// Takes the outcomes that were written to a guest's record. The backup itself logs a success.
+    pub(super) fn note_outcomes(
+        &mut self,
+        metrics: &JobMetrics,
+        vmid: Vmid,
+        reports: Vec<(String, Outcome)>,
+    ) {
+        for (job, Outcome { event, result, node, detail }) in reports {
+            metrics.runs.get_or_create(&[("result", result.as_str())]).inc();
+            let verb = match result {
+                RunResult::Succeeded => continue,
+                RunResult::Failed => "failed",
+                RunResult::Missed => "was missed",
+            };
+            let time =
+                Timestamp::from_second(event).unwrap_or_default().to_zoned_datetime(TimeZone::system());
+            let before = format!(
+                "backup job '{}': the run of {} {verb}",
+                excerpt(&job),
+                time.strftime("%Y-%m-%d %H:%M:%S")
+            );
+            self.outcomes.entry((before, format!("on node {node}: {detail}"))).or_default().push(vmid);
+        }
+    }
+
+    /// Takes the faults of the enabled jobs. Every node sees them, so only the one with `is_responsible` logs a new one.
+    pub(super) fn note_problems(&mut self, view: &View, is_responsible: bool) {
+        let mut problems: BTreeSet<String> = BTreeSet::new();
+        problems.extend(
+            view.definitions.as_ref().err().map(|error| format!("no backup job runs: jobs.cfg: {error}")),
+        );
+        for definition in view.definitions.iter().flatten().filter(|definition| definition.is_enabled) {
+            let id = excerpt(&definition.id);
+            problems.extend(match definition.job.as_ref().map(|job| view.unknown_vmids(job)) {
+                Err(reason) => Some(format!("backup job '{id}' does not run: {reason}")),
+                Ok(vmids) if vmids.is_empty() => None,
+                Ok(vmids) => {
+                    Some(format!("backup job '{id}' skips {}: there is no such guest", name_guests(&vmids)))
+                }
+            });
+        }
+        if is_responsible {
+            self.new_problems.extend(problems.difference(&self.problems).cloned());
+        }
+        self.problems = problems;
+    }
+
+    /// Writes the collected entries.
+    pub(super) async fn flush(&mut self, guests: &Guests) {
+        let mut messages = mem::take(&mut self.new_problems);
+        for ((before, after), vmids) in mem::take(&mut self.outcomes) {
+            messages.push(format!("{before} for {} {after}", name_guests(&vmids)));
+        }
+        for message in messages {
+            tracing::error!("{message}");
+            guests.cluster_log(Priority::Error, message).await;
+        }
+    }
+}
+
+/// `guest 100`, `guests 100, 101`, or the first ones `and 7 more`.
+fn name_guests(vmids: &[impl ToString]) -> String {
+    let named: Vec<String> = vmids.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    match vmids.len() {
+        1 => format!("guest {}", named[0]),
+        count if count <= NAMED_MAX => format!("guests {}", named.join(", ")),
+        count => format!("guests {} and {} more", named.join(", "), count - NAMED_MAX),
+    }
+}
