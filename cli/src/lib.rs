@@ -22,6 +22,7 @@
 //!
 //! - `pvecm/`: one module per command; the probe engine of `netcheck` is the crate in `cli/netcheck`
 //! - `qm/`, `pct/`, `pveam.rs`: VMs, containers and their templates
+//! - `pvesm/`: storages, their content, and backup jobs
 //! - `ha/`: `ha-manager`
 //! - `firewall/`: `pve-firewall`
 //! - `archive/`: `vzdump` and `qmrestore`
@@ -44,6 +45,7 @@ mod procedure;
 mod program;
 pub mod pveam;
 pub mod pvecm;
+pub mod pvesm;
 pub mod qm;
 pub mod time;
 mod usage;

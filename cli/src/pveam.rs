@@ -22,7 +22,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 /// List the container templates on this node.
 ///
-/// A template is a tar archive in a storage's template/cache directory. pveam does not download templates; copy them there.
+/// A template is a tar archive in a storage's template/cache directory. Add one with 'pvesm download' or 'pvesm upload'.
 #[derive(Debug, Parser)]
 #[command(
     name = "pveam",

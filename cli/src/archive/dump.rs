@@ -59,9 +59,12 @@ pub(super) struct Cli {
     /// Retention of the VM's older archives, such as keep-last=3,keep-daily=7 [default: from storage.cfg, or keep all]
     #[arg(long, value_name = "KEEP", default_value = "", hide_default_value = true)]
     prune_backups: String,
-    /// Notes to store with the archive; {{guestname}}, {{node}} and {{vmid}} are substituted
+    /// Notes to store with the archive; {{cluster}}, {{guestname}}, {{node}} and {{vmid}} are substituted
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     notes_template: String,
+    /// Protect the archives from pruning and deletion
+    #[arg(long)]
+    protected: bool,
 }
 
 /// An archive, as `-o json` prints it.
@@ -139,6 +142,7 @@ fn wanted(cli: &Cli, vmid: u32) -> Result<api::BackupRequest, Error> {
         prune_backups: cli.prune_backups.clone(),
         notes: cli.notes_template.clone(),
         stop_timeout_ms: cli.stopwait.saturating_mul(60_000),
+        protected: cli.protected,
     })
 }
 

@@ -30,6 +30,10 @@ pub(super) const SUBCOMMANDS: &[(&str, &str)] = &[
     ),
     ("ha-manager crm-command", "migrate node-maintenance relocate stop"),
     ("ha-manager crm-command node-maintenance", "disable enable"),
+    (
+        "pvesm",
+        "add alloc apiinfo export extractconfig free help import list path prune-backups remove scan set status",
+    ),
     ("pve-firewall", "compile help localnet restart simulate start status stop"),
 ];
 
@@ -100,6 +104,9 @@ pub(super) const OPTIONS: &[(&str, &str)] = &[
     ("ha-manager status", "verbose"),
     ("pve-firewall simulate", "dest dport from protocol source sport to verbose"),
     ("pve-firewall start", "debug"),
+    ("pvesm alloc", "format"),
+    ("pvesm list", "content vmid"),
+    ("pvesm status", "content enabled format storage target"),
     ("qmrestore", "bwlimit force ha-managed live-restore pool start storage unique"),
     (
         "vzdump",

@@ -2,11 +2,11 @@
 
 use clap::CommandFactory as _;
 
-use crate::{archive, firewall, ha, pct, pveam, qm};
+use crate::{archive, firewall, ha, pct, pveam, pvesm, qm};
 
 /// The names of all programs, in the order of [`all`].
-pub(super) const NAMES: [&str; 8] =
-    ["pvecm", "qm", "pct", "pveam", "ha-manager", "pve-firewall", "vzdump", "qmrestore"];
+pub(super) const NAMES: [&str; 9] =
+    ["pvecm", "qm", "pct", "pveam", "pvesm", "ha-manager", "pve-firewall", "vzdump", "qmrestore"];
 
 /// The argument definitions of all programs.
 pub(super) fn all() -> impl Iterator<Item = clap::Command> {
@@ -15,6 +15,7 @@ pub(super) fn all() -> impl Iterator<Item = clap::Command> {
         qm::Cli::command(),
         pct::Cli::command(),
         pveam::Cli::command(),
+        pvesm::Cli::command(),
         ha::Cli::command(),
         firewall::Cli::command(),
     ]

@@ -2,7 +2,7 @@
 
 use std::{env, ffi::CString, path::PathBuf, process::ExitCode};
 
-use quorate_cli::{archive, firewall, ha, pct, pveam, pvecm, qm};
+use quorate_cli::{archive, firewall, ha, pct, pveam, pvecm, pvesm, qm};
 
 fn main() -> ExitCode {
     let invoked_as = PathBuf::from(env::args_os().next().unwrap_or_default());
@@ -11,6 +11,7 @@ fn main() -> ExitCode {
         "qm" => qm::main,
         "pct" => pct::main,
         "pveam" => pveam::main,
+        "pvesm" => pvesm::main,
         "ha-manager" => ha::main,
         "pve-firewall" => firewall::main,
         "vzdump" => archive::vzdump,
