@@ -20,7 +20,8 @@ use quorate_proto::{
         log_in_request::{Password, Proof},
     },
     guest::v1::{
-        self as guest, backup_service_client::BackupServiceClient, guest_service_client::GuestServiceClient,
+        self as guest, backup_service_client::BackupServiceClient,
+        content_service_client::ContentServiceClient, guest_service_client::GuestServiceClient,
     },
 };
 use tonic::{Code, Request, Status};
@@ -154,6 +155,32 @@ async fn an_administrators_login_manages_the_cluster_and_reaches_no_host() {
     let config = shell::run_program(far, "qm", &["config", "100"], "").await.out;
     assert!(config.contains("memory: 32") && !config.contains("lock"), "{config}");
     lab.settled(&lab.all()).await;
+
+    // It may add files to a storage of another node, but no program, and it cannot make a node fetch one.
+    assert_eq!(
+        shell::run_program(far, "pvesm", &["set", "local", "--content", "snippets"], "").await.code,
+        Some(0)
+    );
+    let mut content = ContentServiceClient::new(session.channel.clone().at(&far.name().parse().unwrap()));
+    let file = guest::NewFile {
+        storage: "local".into(),
+        content: "snippets".into(),
+        filename: "a".into(),
+        ..Default::default()
+    };
+    let upload = |executable| {
+        let file = Some(guest::NewFile { executable, ..file.clone() });
+        session.request(tonic::codegen::tokio_stream::once(guest::UploadContentRequest {
+            file,
+            complete: true,
+            ..Default::default()
+        }))
+    };
+    is_reserved(content.upload_content(upload(true)).await);
+    content.upload_content(upload(false)).await.unwrap();
+    assert!(far.root().as_path().join("var/lib/vz/snippets/a").exists());
+    let download = content.download_content(session.request(guest::DownloadContentRequest::default())).await;
+    assert_eq!(download.unwrap_err().code(), Code::PermissionDenied);
 
     let ring = cli::done(near, &["cfg", "get", "corosync.conf"]).await;
     let other_key = ring.replace("totem {", &format!("totem {{\n  keyfile: {directory}/key"));

@@ -1,6 +1,7 @@
 //! The integration tests of `guest-tests`, linked into one executable.
 
 mod backup;
+mod backup_jobs;
 mod cloud_image;
 mod cloud_init;
 mod commands;
@@ -23,6 +24,8 @@ mod moves;
 mod networks;
 mod ownership;
 mod provisioning;
+mod pvesm;
+mod rbd;
 mod refused_moves;
 mod sessions;
 mod settings;
