@@ -312,6 +312,40 @@ tests:
               summary: "Storage nas is offline on hp2"
               description: "`pvecm doctor` shows the cause. See docs/operations/storage.md."
 
+  - name: backups that fail until a later one succeeds, a missed one, and an invalid job
+    interval: 1m
+    input_series:
+      - {series: 'guest_backup_job_results{cluster="lab", node="hp1", result="failed"}', values: "0 0 2x3 0x10"}
+      - {series: 'guest_backup_job_results{cluster="lab", node="hp2", result="failed"}', values: "0 0 2x3 0x10"}
+      - {series: 'guest_backup_job_results{cluster="lab", node="hp1", result="missed"}', values: "0x7 1x8"}
+      - {series: 'guest_backup_job_results{cluster="lab", node="hp1", result="succeeded"}', values: "5x16"}
+      - {series: 'guest_backup_jobs{cluster="lab", node="hp1", state="invalid"}', values: "0 1x15"}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: QuorateBackupFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab}
+            exp_annotations:
+              summary: "The last scheduled backup of 2 guest(s) failed"
+              description: "`pvesm jobs` lists them with the cause. See docs/operations/backup.md."
+      - {eval_time: 4m, alertname: QuorateBackupMissed, exp_alerts: []}
+      - {eval_time: 4m, alertname: QuorateBackupJobInvalid, exp_alerts: []}
+      - {eval_time: 10m, alertname: QuorateBackupFailed, exp_alerts: []}
+      - eval_time: 10m
+        alertname: QuorateBackupMissed
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab}
+            exp_annotations:
+              summary: "The last scheduled backup of 1 guest(s) did not start"
+              description: "`pvesm jobs` lists them with the cause. See docs/operations/backup.md."
+      - eval_time: 10m
+        alertname: QuorateBackupJobInvalid
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab}
+            exp_annotations:
+              summary: "1 backup job(s) in jobs.cfg are invalid and do not run"
+              description: "`pvesm jobs` names the fault. See docs/operations/backup.md."
+
   - name: a lease that is renewed in time, one that hardly is, one of a slow ring, a node that has none, and a ring that becomes slow
     interval: 5s
     input_series:

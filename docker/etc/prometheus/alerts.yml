@@ -191,6 +191,29 @@ groups:
           summary: "Storage {{ $labels.storage }} is offline on {{ $labels.node }}"
           description: "`pvecm doctor` shows the cause. See docs/operations/storage.md."
 
+      # The gauges of the backup jobs are the same on every node. A failed or missed run counts until a later one succeeds.
+      - alert: QuorateBackupFailed
+        expr: max by (cluster) (guest_backup_job_results{result="failed"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The last scheduled backup of {{ $value }} guest(s) failed"
+          description: "`pvesm jobs` lists them with the cause. See docs/operations/backup.md."
+
+      - alert: QuorateBackupMissed
+        expr: max by (cluster) (guest_backup_job_results{result="missed"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The last scheduled backup of {{ $value }} guest(s) did not start"
+          description: "`pvesm jobs` lists them with the cause. See docs/operations/backup.md."
+
+      - alert: QuorateBackupJobInvalid
+        expr: max by (cluster) (guest_backup_jobs{state="invalid"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} backup job(s) in jobs.cfg are invalid and do not run"
+          description: "`pvesm jobs` names the fault. See docs/operations/backup.md."
+
       - alert: QuorateHaNodeFenced
         expr: increase(ha_fenced_total[10m]) > 0
         labels: {severity: critical}
