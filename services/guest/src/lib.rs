@@ -1,7 +1,8 @@
 //! guestd: runs this node's VMs and containers.
 //!
 //! - **Owns** the node's QEMU and LXC processes, their files in `run/quorate/guests/VMID/`, and the volumes on its storages.
-//! - **Calls** configd: guest configurations, `storage.cfg`, leases and the cluster log are in the config store.
+//! - **Calls** configd: guest configurations, `storage.cfg`, leases and the cluster log are in the config store. The status of
+//!   other nodes' storages comes through gatewayd.
 //! - **Called by** gatewayd for `qm` and `pct`, by had, and by migrationd, which reaches QEMU only through this daemon.
 //! - **Guests outlive it**: QEMU is not its child. After a restart, it reattaches by PID, verified against the command line.
 //! - **One node only**: a guest starts on the node that owns its configuration, with a lease that is acquired in the same
