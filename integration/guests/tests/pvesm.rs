@@ -93,6 +93,7 @@ async fn serve(directory: PathBuf) -> String {
             ("local.iso", _) => {
                 (format!("302 Found\r\nLocation: file://{}/data.iso", directory.display()), Vec::new())
             }
+            ("choice.iso", _) => ("300 Multiple Choices".to_owned(), b"<html>".to_vec()),
             ("short.iso" | "endless.iso", _) => ("200 OK\r\nContent-Length: 9000".to_owned(), vec![1; 100]),
             (_, Ok(body)) => (format!("200 OK\r\nContent-Length: {}", body.len()), body),
             (_, Err(_)) => ("404 Not Found".to_owned(), b"<html>".to_vec()),
@@ -228,6 +229,7 @@ async fn uploads_and_downloads_are_verified_and_leave_no_partial_file() {
     assert!(["moved.iso", "packed.iso"].iter().all(|name| fs::read(isos.join(name)).unwrap() == data));
     for (source, reason, cause) in [
         ("absent.iso", "TRANSFER_FAILED", "404"),
+        ("choice.iso", "TRANSFER_FAILED", "status 300"),
         ("short.iso", "TRANSFER_FAILED", "curl: (18)"),
         ("local.iso", "TRANSFER_FAILED", "\"file\""),
         ("data.iso --compression gz", "TRANSFER_FAILED", "gzip cannot decompress"),

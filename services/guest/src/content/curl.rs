@@ -26,6 +26,8 @@ const ENVIRONMENT: [&str; 4] = ["PATH", "CURL_CA_BUNDLE", "SSL_CERT_FILE", "SSL_
 const URL_MAX: usize = 8 << 10;
 /// The most bytes of response headers, over all redirects.
 const HEADERS_MAX: u64 = 1 << 20;
+/// The HTTP status of a response that has the whole file.
+const OK: u16 = 200;
 
 /// What to fetch.
 pub(super) struct Fetch<'a> {
@@ -46,7 +48,14 @@ pub(super) struct Curl {
     pub(super) body: ChildStdout,
     /// The length of the body.
     pub(super) length: Length,
-    message: JoinHandle<String>,
+    summary: JoinHandle<Summary>,
+}
+
+/// The HTTP status of the last response, and curl's last error message.
+#[derive(Default)]
+struct Summary {
+    status: Option<u16>,
+    message: Option<String>,
 }
 
 /// The length of a body, from its headers.
@@ -101,17 +110,19 @@ impl Curl {
             .await
             .map_err(|error| format!("cannot pass the URL to curl: {error}"))?;
         let length = Length::default();
-        Ok(Self { child, body, message: tokio::spawn(read_headers(errors, length.clone())), length })
+        Ok(Self { child, body, summary: tokio::spawn(read_headers(errors, length.clone())), length })
     }
 
-    /// Call this once at the end of the body: returns curl's message unless the body is complete.
+    /// Call this once at the end of the body: returns the cause unless the body is the whole file.
     pub(super) async fn wait(&mut self) -> Result<(), String> {
-        let status = self.child.wait().await.map_err(|error| format!("cannot wait for curl: {error}"))?;
-        if status.success() {
-            return Ok(());
+        let exit = self.child.wait().await.map_err(|error| format!("cannot wait for curl: {error}"))?;
+        let Summary { status, message } = (&mut self.summary).await.unwrap_or_default();
+        match (exit.success(), message) {
+            (true, _) if status == Some(OK) => Ok(()),
+            // curl accepts every status below 400.
+            (true, _) => Err(format!("the server responded with status {}, not {OK}", status.unwrap_or(0))),
+            (false, message) => Err(message.unwrap_or_else(|| format!("curl ended with {exit}"))),
         }
-        let message = (&mut self.message).await.unwrap_or_default();
-        Err(if message.is_empty() { format!("curl ended with {status}") } else { message })
     }
 }
 
@@ -121,25 +132,25 @@ fn line(option: &str, value: &str) -> String {
     format!("{option} = \"{escaped}\"\n")
 }
 
-/// Follows the headers for the length of the last response, and returns curl's last error message.
-async fn read_headers(errors: ChildStderr, Length(total): Length) -> String {
-    let (mut lines, mut message) = (BufReader::new(errors.take(HEADERS_MAX)).split(b'\n'), String::new());
-    let mut is_final = false;
+/// Follows the headers and messages on curl's standard error.
+async fn read_headers(errors: ChildStderr, Length(total): Length) -> Summary {
+    let (mut lines, mut summary) =
+        (BufReader::new(errors.take(HEADERS_MAX)).split(b'\n'), Summary::default());
     while let Ok(Some(line)) = lines.next_segment().await {
         let line = String::from_utf8_lossy(&line);
         if line.starts_with("HTTP/") {
-            is_final = line.split_whitespace().nth(1) == Some("200");
+            summary.status = line.split_whitespace().nth(1).and_then(|status| status.parse().ok());
             total.store(0, Ordering::Relaxed);
         } else if line.starts_with("curl: (") {
-            message = line.chars().filter(|letter| !letter.is_control()).take(300).collect();
+            summary.message = Some(line.chars().filter(|letter| !letter.is_control()).take(300).collect());
         } else if let Some((name, value)) = line.split_once(':')
-            && is_final
+            && summary.status == Some(OK)
             && name.eq_ignore_ascii_case("content-length")
         {
             total.store(value.trim().parse().unwrap_or(0), Ordering::Relaxed);
         }
     }
-    message
+    summary
 }
 
 #[cfg(test)]
