@@ -98,11 +98,11 @@ async fn try_start(guests: &Guests, vm: &Vm, disks: &[Disk], scratch: &Path) -> 
 
 /// Adds a sparse fleecing image next to the disk's file, where speed and free space are the same, or else in `scratch`.
 async fn add_fleecing_image(guests: &Guests, vm: &Vm, disk: &Disk, scratch: &Path) -> Result<(), Error> {
-    let (storage, image) = guests.open_volume(&disk.volume).await?;
+    let image = guests.check_volume(&disk.volume).await?;
     // Not a valid name of a volume or an archive, so it is never listed before it is unlinked.
     let name = format!(".{FLEECING_NODE}{}-{}", vm.vmid, disk.key);
     let path = if disk.volume.is_file() { image.path.with_file_name(name) } else { scratch.join(name) };
-    let file = path.clone();
+    let (place, file) = (guests.place_of(&path).await, path.clone());
     let create = move || {
         // Replace an existing file or symbolic link instead of following it.
         let _ = fs::remove_file(&file);
@@ -114,11 +114,11 @@ async fn add_fleecing_image(guests: &Guests, vm: &Vm, disk: &Disk, scratch: &Pat
         "driver": "file", "node-name": format!("{FLEECING_NODE}{}", disk.key), "filename": path, "discard": "unmap",
         "read-only": false, "auto-read-only": false,
     });
-    let opened = match storage.io(create).await {
+    let opened = match place.io(create).await {
         Ok(()) => vm.execute("blockdev-add", node).await.map(drop),
         failed => failed,
     };
-    let removed = storage.io(move || fs::remove_file(&path).map_err(Error::file(&path))).await;
+    let removed = place.io(move || fs::remove_file(&path).map_err(Error::file(&path))).await;
     opened.and(removed)
 }
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use quorate_formats::guest::volume::Format;
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::nbd::{Nbd, NbdError};
 
@@ -17,10 +18,12 @@ const QEMU_NBD: &str = "qemu-nbd";
 const EXPORT: &str = "disk";
 /// How long `qemu-nbd` may take to listen.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between connection attempts.
+/// How long it may take to close its image.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between connection attempts, and between looks for its exit.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A `qemu-nbd` process that serves one connection. It is killed on drop.
+/// A `qemu-nbd` process that serves one connection. It is ended on drop.
 #[derive(Debug)]
 pub(crate) struct QemuNbd {
     child: Child,
@@ -75,6 +78,15 @@ fn is_not_listening(error: &io::Error) -> bool {
 
 impl Drop for QemuNbd {
     fn drop(&mut self) {
+        // If it were killed, Ceph would keep the image watched and locked for another 30 s.
+        if matches!(self.child.try_wait(), Ok(None)) {
+            let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
+        }
+        let begun = Instant::now();
+        while matches!(self.child.try_wait(), Ok(None)) && begun.elapsed() < STOP_TIMEOUT {
+            #[expect(clippy::disallowed_methods, reason = "a child cannot be awaited with a deadline")]
+            std::thread::sleep(RETRY_INTERVAL);
+        }
         // Flushed data is durable, so killing it is safe.
         let _ = self.child.kill();
         let _ = self.child.wait();

@@ -142,7 +142,7 @@ mod tests {
 
         #[test]
         fn a_thin_device_stays_thin_and_a_thick_one_keeps_no_old_data(
-            is_zeroed: bool,
+            is_zeroed in any::<bool>(),
             marks in prop::collection::vec(0..BYTES, 0..4),
             starts in Just((0..BYTES).step_by(100_000).collect::<Vec<_>>()).prop_shuffle(),
         ) {

@@ -24,6 +24,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(10);
 /// The delay after a failure, or while another guest uses the volume.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// After so many failures, a volume is left as it is.
+const FAILURES_MAX: u32 = 60;
 
 /// A volume, or one of its snapshots.
 type Key = (VolumeId, Option<String>);
@@ -36,6 +38,8 @@ pub(crate) struct ActiveVolumes(Mutex<BTreeMap<Key, Use>>);
 struct Use {
     /// It stays active at least until then.
     until: Instant,
+    /// The failed attempts to close it since it was last opened.
+    failures: u32,
     /// Held while it is being closed.
     closing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -49,8 +53,8 @@ impl ActiveVolumes {
         let (key, until) = ((volume.without_base(), snapshot.map(str::to_owned)), Instant::now() + GRACE);
         let closing = {
             let mut all = self.all();
-            let entry = all.entry(key).or_insert_with(|| Use { until, closing: Arc::default() });
-            entry.until = until;
+            let entry = all.entry(key).or_insert_with(|| Use { until, failures: 0, closing: Arc::default() });
+            (entry.until, entry.failures) = (until, 0);
             entry.closing.clone()
         };
         drop(closing.lock().await);
@@ -58,6 +62,16 @@ impl ActiveVolumes {
 
     fn all(&self) -> MutexGuard<'_, BTreeMap<Key, Use>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets a volume, or with `failures` schedules another attempt; unless it is being opened again.
+    fn finish_close(&self, key: &Key, failures: Option<u32>) {
+        let mut all = self.all();
+        let Some(entry) = all.get_mut(key).filter(|entry| entry.until <= Instant::now()) else { return };
+        match failures {
+            Some(failures) => (entry.until, entry.failures) = (Instant::now() + RETRY_DELAY, failures),
+            None => drop(all.remove(key)),
+        }
     }
 
     fn is_due(&self, key: &Key) -> bool {
@@ -75,7 +89,7 @@ impl Guests {
 
     async fn close_idle_volumes(&self) {
         let recorded = self.active_volumes.all().clone();
-        for (key, Use { closing, .. }) in recorded {
+        for (key, Use { closing, failures, .. }) in recorded {
             // An open that comes after this check waits for the close.
             let _closing = closing.lock().await;
             let (volume, snapshot) = key.clone();
@@ -87,19 +101,15 @@ impl Guests {
                 self.with_plugin(&volume, move |plugin, volume| plugin.close(volume, snapshot.as_deref()))
                     .await
             };
-            let is_closed = match closed.await {
-                Ok(()) | Err(Error::StorageUnknown(_)) => true,
-                Err(Error::VolumeInUse(_)) => false,
+            let failures = match closed.await {
+                Ok(()) | Err(Error::StorageUnknown(_) | Error::VolumeUnknown(_)) => None,
+                Err(Error::VolumeInUse(_)) => Some(failures),
                 Err(error) => {
-                    tracing::warn!(%volume, error = chain(&error), "cannot deactivate a volume; will retry");
-                    false
+                    tracing::warn!(%volume, error = chain(&error), failures, "cannot deactivate a volume");
+                    Some(failures + 1).filter(|failures| *failures < FAILURES_MAX)
                 }
             };
-            if is_closed && self.active_volumes.is_due(&key) {
-                self.active_volumes.all().remove(&key);
-            } else if let Some(entry) = self.active_volumes.all().get_mut(&key).filter(|_| !is_closed) {
-                entry.until = Instant::now() + RETRY_DELAY;
-            }
+            self.active_volumes.finish_close(&key, failures);
         }
     }
 

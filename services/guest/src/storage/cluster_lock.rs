@@ -4,7 +4,6 @@
 //! longer than [`quorate_storage::LOCK_VALIDITY`], so a holder never has to refresh it.
 
 use std::{
-    any::Any,
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -118,7 +117,7 @@ impl StorageLocks {
 }
 
 impl ClusterLock for StorageLocks {
-    fn acquire(&self, storage: &str) -> Result<Box<dyn Any>, Error> {
+    fn acquire(&self, storage: &str) -> Result<Box<dyn Send>, Error> {
         match Handle::current().block_on(self.wait_for(storage)) {
             Ok(held) => Ok(Box::new(held)),
             Err(reason) => Err(Error::Unusable { storage: storage.to_owned(), reason }),

@@ -109,6 +109,8 @@ impl Guests {
         let (volume, usage) =
             online.call_or_undo(create, |plugin, (volume, _)| plugin.free(&volume).map(drop)).await?;
         tracing::info!(%volume, bytes, "volume allocated");
+        // LVM activates what it creates.
+        self.active_volumes.note(&volume, None).await;
         Ok(describe(&online, &volume, usage))
     }
 
