@@ -4,6 +4,7 @@
 //! machine only.
 
 mod compare;
+mod disks;
 mod etcd;
 mod files;
 mod idle;
@@ -123,6 +124,15 @@ enum What {
         #[arg(long, default_value_t = 256)]
         memory: u64,
     },
+    /// A disk is copied between two storages: by `qemu-img convert`, and by `qm disk move`.
+    Disks {
+        /// Copies of each kind.
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
+        /// Data on the disk, in MiB. It has as many holes.
+        #[arg(long, default_value_t = 2048)]
+        data: u64,
+    },
     /// Group messages and idle daemons beside corosync (Debian's), as root: a ring of three nodes of each, in network
     /// namespaces of their own, in turns. Medians and their ratios, as a table. It needs no playground.
     Ring {
@@ -173,6 +183,7 @@ async fn main() -> anyhow::Result<()> {
         What::Migration { rounds, memory } => {
             migration::run(&playground()?, migration::Load { rounds, memory }).await
         }
+        What::Disks { rounds, data } => disks::run(&playground()?, rounds, data).await,
         What::Recovery { files, size, rounds } => {
             recovery::run(&playground()?, recovery::Load { files, size, rounds }).await
         }
