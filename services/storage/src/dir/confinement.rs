@@ -102,8 +102,17 @@ pub(super) fn check_folder(storage: &Path, folder: &Path) -> Result<(), Fault> {
     Bounds::of_images(storage)?.resolve(folder).map(drop)
 }
 
+/// Rejects the name of a volume of LVM, ZFS or RBD.
+pub(super) fn check_name(volume: &VolumeId) -> Result<(), Fault> {
+    if volume.is_file() {
+        return Ok(());
+    }
+    Err(Fault::Broken("its storage holds files; expected a name such as 100/vm-100-disk-0.raw".to_owned()))
+}
+
 /// Checks a volume's file without looking at its content, and returns its path.
 pub(super) fn check_path(storage: &Path, volume: &VolumeId) -> Result<PathBuf, Fault> {
+    check_name(volume)?;
     let path = storage.join(volume.relative_path());
     if volume.is_iso() {
         check_file(storage, &path)?;

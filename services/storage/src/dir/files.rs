@@ -30,13 +30,17 @@ impl Directory {
     ) -> Result<VolumeId, Error> {
         let volume = match name {
             Name::Exact(volume) => {
+                confinement::check_name(volume).map_err(|fault| fault.about(volume))?;
                 self.prepare_folder(volume.owner().ok_or_else(|| Error::failed(volume, "it has no owner"))?)?;
                 self.reserve(volume)?
                     .then(|| volume.clone())
                     .ok_or_else(|| Error::Exists(volume.to_string()))?
             }
+            Name::Next { format: Some(Format::Subvol), .. } => {
+                return Err(Error::unusable(&self.name, "it has no subvolumes; use the format raw"));
+            }
             Name::Next { vmid, format, taken } => {
-                self.reserve_next(*vmid, format.unwrap_or(Format::Raw), taken)?
+                self.reserve_next(*vmid, format.unwrap_or(self.format), taken)?
             }
         };
         if let Err(error) = initialize(&volume, &self.path_of(&volume)) {
@@ -103,6 +107,7 @@ impl Directory {
 
     /// Whether the directory of a volume exists. One that links out of the storage is an error.
     pub(super) fn has_folder(&self, volume: &VolumeId) -> Result<bool, Error> {
+        confinement::check_name(volume).map_err(|fault| fault.about(volume))?;
         match confinement::check_folder(&self.path, self.path_of(volume).parent().unwrap_or(&self.path)) {
             Ok(()) => Ok(true),
             Err(Fault::Missing) => Ok(false),

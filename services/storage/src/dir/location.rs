@@ -41,9 +41,10 @@ impl Location {
     pub fn of(storage: &Storage) -> Result<Self, String> {
         if !STORAGE.implements(&storage.kind) {
             let kind = &storage.kind;
-            return Err(format!(
-                "storages of the type '{kind}' are not supported, only directories and shares"
-            ));
+            return Err(format!("storages of the type '{kind}' are not supported"));
+        }
+        if !storage.capabilities().has_files {
+            return Err("it holds no files".to_owned());
         }
         for (key, later) in storage.repeated.iter().filter(|(key, _)| LOCATING_KEYS.contains(&key.as_str())) {
             if let Some(first) = storage.settings.get(key).filter(|first| *first != later) {
@@ -65,20 +66,16 @@ impl Location {
                 None => Some(relative("is_mountpoint", value)?),
             },
         };
-        let flag = |key: &str, default: bool| match storage.settings.get(key) {
-            None => Ok(default),
-            Some(value) => boolean(value).ok_or_else(|| format!("invalid '{key} {value}': expected 0 or 1")),
-        };
-        let mkdir = flag("mkdir", true)?;
+        let mkdir = storage.flag("mkdir", true)?;
         // A directory that one node creates for itself is not the one that the others see.
         let can_be_created = !storage.is_shared() || mount_point.is_some();
         Ok(Self {
             path,
             mount_point,
             file_systems: share.map(|(_, file_systems)| *file_systems).unwrap_or_default(),
-            creates_path: flag("create-base-path", mkdir)? && can_be_created && share.is_none(),
-            creates_subdirs: flag("create-subdirs", mkdir)?,
-            locks_images: flag("image-locking", true)?,
+            creates_path: storage.flag("create-base-path", mkdir)? && can_be_created && share.is_none(),
+            creates_subdirs: storage.flag("create-subdirs", mkdir)?,
+            locks_images: storage.flag("image-locking", true)?,
         })
     }
 }
@@ -93,9 +90,11 @@ fn relative(key: &str, value: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// An entry of the kernel's mount table.
+/// An entry of the kernel's mount table, or of `/etc/fstab`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Mount {
+    /// The device or share.
+    pub(super) source: String,
     /// The mount point.
     pub(super) point: PathBuf,
     /// The file system type.
@@ -107,14 +106,15 @@ impl Mount {
     #[must_use]
     pub(super) fn containing(table: &str, path: &Path) -> Option<Self> {
         let mounts = table.lines().filter_map(|line| {
-            let mut fields = line.split(' ').skip(1);
+            let mut fields = line.split_ascii_whitespace();
+            let source = unescape(fields.next().filter(|source| !source.starts_with('#'))?);
             let point = PathBuf::from(unescape(fields.next()?));
-            Some(Self { point, file_system: fields.next()?.to_owned() })
+            Some(Self { source, point, file_system: fields.next()?.to_owned() })
         });
         // Of several mounts on one directory the last is on top, and `max_by_key` returns the last.
         mounts
             .filter(|mount| path.starts_with(&mount.point))
-            .max_by_key(|mount| mount.point.as_os_str().len())
+            .max_by_key(|mount| mount.point.components().count())
     }
 }
 
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn an_unusable_storage_is_explained() {
         for (text, reason) in [
-            ("lvmthin: s\n\tvgname pve\n", "'lvmthin' are not supported"),
+            ("iscsi: s\n\tportal san\n", "'iscsi' are not supported"),
             ("plugin: s\n\tpath /mnt/s\n", "'plugin' are not supported"),
             ("dir: s\n", "no 'path'"),
             ("dir: s\n\tpath /old\n\tpath /new\n", "both 'path /old' and 'path /new'"),

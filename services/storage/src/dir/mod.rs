@@ -1,8 +1,9 @@
-//! The plugin for `dir` storages and mounted shares: a volume is a raw or qcow2 file in `images/VMID/`.
+//! The plugin for `dir`, `nfs` and `cifs` storages: a volume is a raw or qcow2 file in `images/VMID/`.
 //!
 //! | file | holds |
 //! |---|---|
 //! | `location.rs`, `mount.rs` | the storage's directory, and what must be mounted there |
+//! | `share.rs` | mounting NFS and CIFS |
 //! | `confinement.rs` | the check that an image refers to no file outside its storage |
 //! | `files.rs` | naming, creating, renaming and deleting image files |
 
@@ -10,6 +11,7 @@ pub(crate) mod confinement;
 mod files;
 pub(crate) mod location;
 mod mount;
+pub(crate) mod share;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,12 +34,14 @@ use quorate_formats::{
 use quorate_types::Vmid;
 
 use self::location::Location;
-use crate::{Error, Image, Name, Plugin, SnapshotAction, Space, Usage, qcow2, qemu_img};
+use crate::{Error, Host, Image, Name, Plugin, SnapshotAction, Space, Usage, qcow2, qemu_img};
 
 /// Unit of `st_blocks`, and of the size of a disk.
 const SECTOR: u64 = 512;
 /// With subclusters, a small write to a linked clone does not copy a whole cluster from its base.
 const OVERLAY_OPTIONS: &str = "extended_l2=on,cluster_size=128k";
+/// A raw image has no metadata, and stays sparse.
+const METADATA_ONLY: &str = "preallocation=metadata";
 
 /// A directory storage that was online when it was activated.
 #[derive(Debug)]
@@ -46,6 +50,10 @@ pub(crate) struct Directory {
     /// It need not exist before the first use.
     path: PathBuf,
     creates_subdirs: bool,
+    /// The format of new volumes, unless the caller chooses one.
+    format: Format,
+    /// The option for `qemu-img` that reserves space for a new image; `None` if images are sparse.
+    preallocation: Option<&'static str>,
 }
 
 /// Rejects a file in a content directory of the storage at `directory` that is a symbolic link out of the storage.
@@ -57,12 +65,27 @@ pub fn check_file(directory: &Path, path: &Path) -> Result<(), Error> {
 }
 
 impl Directory {
-    /// Fails with the reason why the storage is offline.
-    pub(crate) fn activate(entry: &Storage, root: &Path) -> Result<Self, String> {
-        let location = Location::of(entry)?;
-        mount::check_online(root, &location)?;
-        let (path, creates_subdirs) = (root.join(location.path), location.creates_subdirs);
-        Ok(Self { name: entry.name.clone(), path, creates_subdirs })
+    /// Mounts the storage if it is a share, and verifies that it is online.
+    pub(crate) fn activate(entry: &Storage, host: &Host) -> Result<Self, Error> {
+        let unusable = |reason: String| Error::unusable(&entry.name, reason);
+        let location = Location::of(entry).map_err(unusable)?;
+        share::ensure_mounted(entry, &location, host)?;
+        mount::check_online(&host.root, &location).map_err(unusable)?;
+        // The settings check reports other values of these two keys.
+        let format = entry.settings.get("format").and_then(|format| format.parse().ok());
+        let preallocation = match entry.settings.get("preallocation").map(String::as_str) {
+            Some("metadata") => Some(METADATA_ONLY),
+            Some("falloc") => Some("preallocation=falloc"),
+            Some("full") => Some("preallocation=full"),
+            _ => None,
+        };
+        Ok(Self {
+            name: entry.name.clone(),
+            path: host.root.join(location.path),
+            creates_subdirs: location.creates_subdirs,
+            format: format.unwrap_or(Format::Raw),
+            preallocation,
+        })
     }
 
     fn path_of(&self, volume: &VolumeId) -> PathBuf {
@@ -97,6 +120,7 @@ impl Plugin for Directory {
     }
 
     fn describe(&self, volume: &VolumeId) -> Result<Usage, Error> {
+        confinement::check_name(volume).map_err(|fault| fault.about(volume))?;
         let path = self.path_of(volume);
         let metadata = match fs::metadata(&path) {
             Ok(metadata) => metadata,
@@ -147,11 +171,11 @@ impl Plugin for Directory {
     }
 
     fn allocate(&self, name: &Name, bytes: u64) -> Result<VolumeId, Error> {
-        self.create(name, |volume, path| match volume.format() {
-            Format::Raw => files::set_length(path, bytes),
-            Format::Subvol => Err(Error::failed(volume, "a directory storage has no subvolumes")),
-            Format::Qcow2 => {
-                let mut command = qemu_img::command(&["create", "-q", "-f", "qcow2"]);
+        self.create(name, |volume, path| match (volume.format(), self.preallocation) {
+            (Format::Raw, None | Some(METADATA_ONLY)) => files::set_length(path, bytes),
+            (format, preallocation) => {
+                let mut command = qemu_img::command(&["create", "-q", "-f", format.name()]);
+                command.args(preallocation.into_iter().flat_map(|option| ["-o", option]));
                 qemu_img::run(volume, command.arg(path).arg(bytes.to_string())).map(drop)
             }
         })

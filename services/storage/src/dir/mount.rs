@@ -5,6 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use nix::sys::statvfs::statvfs;
+
 use super::location::{Location, Mount};
 
 /// The mounts that this process sees.
@@ -28,11 +30,19 @@ pub(super) fn check_online(root: &Path, location: &Location) -> Result<(), Strin
         let is_mounted = mount_of(&directory)?
             .is_some_and(|(_, mount)| location.file_systems.contains(&mount.file_system.as_str()));
         if !is_mounted {
+            let alternative = match *kind {
+                "nfs" => ", or set 'server' and 'export'",
+                "cifs" => ", or set 'server' and 'share'",
+                _ => "",
+            };
             return Err(format!(
-                "it is offline: its {kind} share is not mounted at {}; mount it there, for example in /etc/fstab",
+                "it is offline: its {kind} share is not mounted at {}; mount it there{alternative}",
                 directory.display()
             ));
         }
+        // Unlike `stat`, this is never served from a cache, so nothing begins on a share whose server is down.
+        statvfs(&directory)
+            .map_err(|error| format!("it is offline: {}: {}", directory.display(), error.desc()))?;
     }
     // A dangling symbolic link points at something that is not mounted.
     let can_be_created = location.creates_path && fs::symlink_metadata(&directory).is_err();
@@ -43,7 +53,7 @@ pub(super) fn check_online(root: &Path, location: &Location) -> Result<(), Strin
 }
 
 /// A directory's canonical path and the mount that holds it; `None` if the directory does not exist.
-fn mount_of(directory: &Path) -> Result<Option<(PathBuf, Mount)>, String> {
+pub(super) fn mount_of(directory: &Path) -> Result<Option<(PathBuf, Mount)>, String> {
     // Looking inside the directory triggers an automount.
     let canonical = match fs::metadata(directory.join(".")).and_then(|_| directory.canonicalize()) {
         Ok(canonical) => canonical,
