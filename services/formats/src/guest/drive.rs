@@ -132,7 +132,7 @@ impl Drive {
         let file = if file == "cdrom" { "/dev/cdrom".to_owned() } else { file };
         let medium = match options.get(import::OPTION) {
             Some(_) => Medium::New { storage: import::target(&file, is_cdrom)?.to_owned(), size: 0 },
-            None if file.starts_with('/') => Medium::Host(file.into()),
+            None if file.starts_with('/') => Medium::Host(file.as_str().into()),
             None => medium(&file)?,
         };
         if matches!(&medium, Medium::Volume(volume) if volume.format() == Format::Subvol) {
