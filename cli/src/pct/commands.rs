@@ -24,6 +24,8 @@ const START: Duration = Duration::from_secs(180);
 const SHUTDOWN: Duration = Duration::from_secs(60);
 /// More than that for the answer.
 const ANSWER: Duration = Duration::from_secs(20);
+/// Timeout of a stop, which may first have to find out that a storage hangs.
+const STOP: Duration = Duration::from_secs(60);
 
 /// List the containers on this node.
 ///
@@ -289,7 +291,7 @@ pub(super) async fn shutdown(
 pub(super) async fn stop(args: &StopArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let (vmid, skip_lock) = (args.vmid, args.skiplock);
     let message = api::StopRequest { vmid, skip_lock, for_ha: false, r#type: CONTAINER.into() };
-    let answer = client.guests().stop(deadline(message, client.timeout_or(ANSWER))).await;
+    let answer = client.guests().stop(deadline(message, client.timeout_or(STOP))).await;
     let was_running = answer.map_err(client.failure())?.into_inner().was_running;
     out.answer(&json!({ "was_running": was_running }), String::new)?;
     Ok(Exit::Success)

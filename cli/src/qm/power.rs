@@ -16,6 +16,8 @@ const START: Duration = Duration::from_secs(60);
 const SHUTDOWN: Duration = Duration::from_secs(60);
 /// More than that for the answer.
 const ANSWER: Duration = Duration::from_secs(20);
+/// Timeout of a stop, which may first have to find out that a storage hangs.
+const STOP: Duration = Duration::from_secs(60);
 const MACHINE: i32 = GuestType::VirtualMachine as i32;
 
 /// Start a VM.
@@ -165,7 +167,7 @@ pub(super) async fn shutdown(
 pub(super) async fn stop(args: &StopArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let (vmid, skip_lock) = (args.vmid, args.skiplock);
     let message = api::StopRequest { vmid, skip_lock, for_ha: false, r#type: MACHINE };
-    let answer = client.guests().stop(deadline(message, client.timeout_or(ANSWER))).await;
+    let answer = client.guests().stop(deadline(message, client.timeout_or(STOP))).await;
     if answer.as_ref().is_err_and(ha::is_managed) {
         return ha::want_for_qm(args.vmid, "stopped", client).await;
     }

@@ -1,13 +1,14 @@
 //! Start, shutdown, stop, suspend and reset.
 
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use guest_core::command_line::Running;
 use quorate_client::Priority;
-use quorate_formats::guest::{VmConfig, cloud_init::pending, settings::Finding};
+use quorate_formats::guest::{VmConfig, cloud_init::pending, references, settings::Finding};
 use quorate_types::{GuestKind, Vmid};
 use serde_json::Value;
 use tokio::sync::OwnedMutexGuard;
@@ -72,6 +73,12 @@ impl Guests {
         options: StartOptions,
     ) -> Result<(), Error> {
         let began = Instant::now();
+        if let Some(name) = self.vm(vmid).and_then(|vm| vm.stuck_on.get().cloned()) {
+            return Err(Error::StorageHung {
+                name,
+                reason: format!("the previous QEMU of guest {vmid} still waits for it"),
+            });
+        }
         if self.is_running(vmid) {
             return Err(Error::Running(vmid.get()));
         }
@@ -202,7 +209,7 @@ impl Guests {
         if !force {
             return Err(Error::ShutdownTimeout { vmid: vmid.get(), timeout });
         }
-        vm.terminate().await?;
+        self.await_exit(vmid, vm.terminate()).await?;
         Ok(true)
     }
 
@@ -254,18 +261,54 @@ impl Guests {
         let hung = self.hung(vmid);
         if let Some(hung) = &hung {
             self.check_stop(vmid, skip_lock, for_ha).await?;
-            hung.terminate().await?;
+            self.await_exit(vmid, hung.terminate()).await?;
         }
         let _guest_lock = self.lock_guest(vmid).await;
         self.check_stop(vmid, skip_lock, for_ha).await?;
         if let Some(container) = self.containers.get(vmid) {
-            container.terminate().await?;
+            self.await_exit(vmid, container.terminate()).await?;
             return Ok(true);
         }
         let Some(vm) = self.vm(vmid) else { return Ok(hung.is_some()) };
+        if vm.stuck_on.get().is_some() && !for_ha {
+            return Ok(false);
+        }
         self.announce_stop(vmid).await;
-        vm.terminate().await?;
-        Ok(true)
+        match self.await_exit(vmid, vm.terminate()).await {
+            // It will never run again. Its last writes may still arrive, so it keeps its lease, and HA must keep waiting.
+            Err(Error::StorageHung { name, .. }) if !for_ha => {
+                tracing::warn!(vmid = vmid.get(), storage = name, "QEMU was killed, but waits for a storage");
+                let _ = vm.stuck_on.set(name);
+                self.notify_changed(vmid);
+                Ok(true)
+            }
+            exited => exited.map(|()| true),
+        }
+    }
+
+    /// Awaits the end of a guest that `kill` kills at once. The kernel keeps even a killed process until the server of its
+    /// files has released their locks and answered their writes.
+    async fn await_exit(
+        &self,
+        vmid: Vmid,
+        kill: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Error> {
+        // The kill does not wait for the config store.
+        let mut kill = std::pin::pin!(kill);
+        let config = tokio::select! {
+            biased;
+            exited = &mut kill => return exited,
+            loaded = self.load_config(vmid) => loaded.map(|loaded| loaded.config).unwrap_or_default(),
+        };
+        let storages: BTreeSet<String> =
+            references::active(&config).iter().filter_map(|one| one.storage().map(str::to_owned)).collect();
+        self.watch_storages(storages, kill).await.map_err(|error| match error {
+            Error::StorageHung { name, .. } => Error::StorageHung {
+                name,
+                reason: format!("guest {vmid} was killed, but exits only when it responds"),
+            },
+            other => other,
+        })?
     }
 
     async fn check_stop(&self, vmid: Vmid, skip_lock: bool, for_ha: bool) -> Result<(), Error> {

@@ -98,7 +98,9 @@ impl Guests {
         let hung = self.hung(vmid);
         let pid = vm.as_ref().map(|vm| vm.process.pid()).or(hung.as_ref().map(|hung| hung.pid()));
         let failure = match (&vm, &hung) {
-            (Some(_), _) => String::new(),
+            (Some(vm), _) => vm.stuck_on.get().map_or_else(String::new, |storage| {
+                format!("QEMU was killed, but exits only when the storage '{storage}' responds")
+            }),
             (None, Some(_)) => "QEMU is running but not responding; 'qm stop' kills it".to_owned(),
             (None, None) => self.failure(vmid),
         };
@@ -130,6 +132,7 @@ fn timestamp(seconds: u64) -> Timestamp {
 
 fn state(vm: &Vm) -> GuestState {
     match vm.status().as_str() {
+        _ if vm.stuck_on.get().is_some() => GuestState::Stopped,
         "running" => GuestState::Running,
         "postmigrate" => GuestState::Postmigrate,
         _ if vm.run_state().incoming.is_some() => GuestState::Incoming,

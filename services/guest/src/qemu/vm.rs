@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     path::PathBuf,
     sync::{
-        Mutex, PoisonError,
+        Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -84,6 +84,8 @@ pub(crate) struct Vm {
     guard: Mutex<Option<Process>>,
     status: Mutex<String>,
     exit_expected: AtomicBool,
+    /// The hung storage that keeps the killed process from exiting.
+    pub(crate) stuck_on: OnceLock<String>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -115,6 +117,7 @@ impl Vm {
             guard: Mutex::default(),
             status: Mutex::default(),
             exit_expected: AtomicBool::new(false),
+            stuck_on: OnceLock::new(),
             directory,
         };
         vm.set_guard(crate::ha::find_guard(&vm.directory));
