@@ -4,6 +4,7 @@
 //! test's process.
 
 #[path = "../../playground/src/skip.rs"]
+#[allow(unreachable_pub, reason = "it is public in the playground")]
 mod skip;
 
 use std::{

@@ -15,6 +15,7 @@
 //! | `rbd/` | the plugin for Ceph |
 //! | `content/` | ISO images, templates, snippets and other files of a storage |
 //! | `source.rs` | the source of a copy, and the checks of an untrusted image |
+//! | `write_cache.rs` | writing to NFS without making new processes wait for it |
 //! | `qcow2.rs` | the files that a qcow2 header refers to |
 //! | `qemu_img.rs` | running `qemu-img` |
 //!
@@ -33,6 +34,7 @@ mod qemu_img;
 mod rbd;
 mod source;
 mod tool;
+pub mod write_cache;
 mod zfs;
 
 use std::sync::Arc;

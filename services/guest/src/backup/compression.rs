@@ -7,6 +7,7 @@ use std::{
 };
 
 use guest_core::archive::name::Compression;
+use quorate_storage::write_cache;
 
 /// Buffer size.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -20,6 +21,7 @@ struct Program {
 /// Compresses a stream into a file.
 pub(crate) struct Compressor {
     out: Output,
+    /// Read-only: see [`write_cache`].
     file: File,
 }
 
@@ -82,16 +84,21 @@ impl Drop for Program {
 impl Compressor {
     /// Compresses into an empty file. Fails if the program cannot be started.
     pub(crate) fn new(file: File, compression: Compression) -> io::Result<Self> {
-        let out = match compression.program() {
-            None => Output::Plain(BufWriter::with_capacity(CHUNK_BYTES, file.try_clone()?)),
-            Some(name) => {
-                let mut program =
-                    Program::start(name, &["-q", "-c"], Stdio::piped(), file.try_clone()?.into())?;
+        let program = match compression.program() {
+            Some(name) => Some((name, &["-q", "-c"][..])),
+            // Only a child process may have cached writes to such a file.
+            None => write_cache::flushes_on_close(&file)?.then_some(("cat", &[][..])),
+        };
+        let (read_only, writable) = (write_cache::read_only(&file)?, file);
+        let out = match program {
+            None => Output::Plain(BufWriter::with_capacity(CHUNK_BYTES, writable)),
+            Some((name, arguments)) => {
+                let mut program = Program::start(name, arguments, Stdio::piped(), writable.into())?;
                 let stdin = program.child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
                 Output::Piped(program, BufWriter::with_capacity(CHUNK_BYTES, stdin))
             }
         };
-        Ok(Self { out, file })
+        Ok(Self { out, file: read_only })
     }
 
     /// Flushes, waits for the compressor and syncs the file.

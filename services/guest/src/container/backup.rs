@@ -133,7 +133,8 @@ impl Guests {
     }
 }
 
-/// Creates an empty file and deletes its name. Its writers open it anew, through `/proc`.
+/// Creates an empty file and deletes its name. Its writers open it anew, through `/proc`: see
+/// [`write_cache`](quorate_storage::write_cache).
 fn create_unnamed(name: &Path) -> std::io::Result<File> {
     File::create_new(name)?;
     let file = File::open(name);

@@ -8,6 +8,7 @@ use std::{
 
 use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{VolumeId, volume::Access};
+use quorate_storage::write_cache;
 
 use crate::{
     block::{nbd::NbdError, qemu_nbd::QemuNbd},
@@ -65,8 +66,11 @@ impl Guests {
                 disk.disconnect();
                 return Ok(());
             }
-            let mut file =
-                OpenOptions::new().write(true).open(&image.path).map_err(Error::file(&image.path))?;
+            let mut file = OpenOptions::new()
+                .write(true)
+                .open(&image.path)
+                .and_then(write_cache::bypass)
+                .map_err(Error::file(&image.path))?;
             file.write_all(&data).and_then(|()| file.sync_all()).map_err(Error::file(&image.path))
         };
         storage.io(write).await

@@ -260,7 +260,8 @@ where
 }
 
 fn write_parts(path: &Path, size: u64, mut parts: Incoming) -> io::Result<u64> {
-    let file = OpenOptions::new().write(true).truncate(true).open(path)?;
+    let file =
+        quorate_storage::write_cache::bypass(OpenOptions::new().write(true).truncate(true).open(path)?)?;
     file.set_len(size)?;
     let mut written = 0;
     while let Some(part) = parts.blocking_recv() {

@@ -13,7 +13,7 @@ use nix::{
 };
 use quorate_formats::content::{FileId, FileType};
 
-use crate::{Error, Source};
+use crate::{Error, Source, write_cache};
 
 /// Data is synced after this many bytes, which bounds both the dirty pages and the duration of any one call.
 const SYNC_BYTES: u64 = 64 << 20;
@@ -49,6 +49,7 @@ impl PartialFile {
             .create_new(true)
             .mode(mode)
             .open(&path)
+            .and_then(write_cache::bypass)
             .map_err(Error::file(&path))?;
         Ok(Self { id, path, file: Some(file), bytes: 0, unsynced_bytes: 0 })
     }

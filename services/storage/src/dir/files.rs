@@ -16,7 +16,7 @@ use super::{
     Directory,
     confinement::{self, Fault},
 };
-use crate::{Error, Name, Plugin as _};
+use crate::{Error, Name, Plugin as _, write_cache};
 
 /// The most disks of one guest on one storage.
 const DISKS_MAX: u32 = 1000;
@@ -150,12 +150,13 @@ pub(super) fn set_length(path: &Path, bytes: u64) -> Result<(), Error> {
     }
 }
 
-/// A file without a name, on the file system of `image`. It vanishes with its last descriptor.
+/// A read-only descriptor of a new file without a name, on the file system of `image`. It vanishes with its last descriptor.
 pub(super) fn unnamed_beside(image: &Path) -> Result<File, Error> {
     // Not a valid volume name, so it is never listed.
     let path = image.with_file_name(format!(".{}", image.file_name().unwrap_or_default().display()));
     let _ = fs::remove_file(&path);
-    let file = File::create_new(&path).map_err(Error::file(&path))?;
+    let file =
+        File::create_new(&path).and_then(|file| write_cache::read_only(&file)).map_err(Error::file(&path))?;
     fs::remove_file(&path).map_err(Error::file(path))?;
     Ok(file)
 }
