@@ -17,7 +17,7 @@ use quorate_proto::guest::v1::{
 };
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
     process::{Child, Command},
 };
 
@@ -76,35 +76,34 @@ fn peak_memory(node: &Node, daemon: &str) -> u64 {
     kib.trim_end_matches("kB").trim().parse::<u64>().unwrap() >> 10
 }
 
+async fn respond(stream: TcpStream, directory: PathBuf) -> std::io::Result<()> {
+    let mut lines = BufReader::new(stream).lines();
+    let request = lines.next_line().await?.unwrap_or_default();
+    while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
+    let target = request.split(' ').nth(1).unwrap_or_default();
+    let name = if target.starts_with("http:") { "proxied" } else { &target[1..] };
+    let (head, body) = match (name, fs::read(directory.join(name))) {
+        ("moved.iso", _) => ("302 Found\r\nLocation: /data.iso\r\nContent-Length: 0".to_owned(), Vec::new()),
+        ("local.iso", _) => {
+            (format!("302 Found\r\nLocation: file://{}/data.iso", directory.display()), Vec::new())
+        }
+        ("choice.iso", _) => ("300 Multiple Choices".to_owned(), b"<html>".to_vec()),
+        ("short.iso" | "endless.iso", _) => ("200 OK\r\nContent-Length: 9000".to_owned(), vec![1; 100]),
+        (_, Ok(body)) => (format!("200 OK\r\nContent-Length: {}", body.len()), body),
+        (_, Err(_)) => ("404 Not Found".to_owned(), b"<html>".to_vec()),
+    };
+    let response = [format!("HTTP/1.1 {head}\r\nConnection: close\r\n\r\n").into_bytes(), body].concat();
+    lines.get_mut().write_all(&response).await?;
+    if name == "endless.iso" {
+        lines.next_line().await?;
+    }
+    Ok(())
+}
+
 /// Serves the files of a directory on loopback, also as a proxy for itself, and returns its URL.
 async fn serve(directory: PathBuf) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let respond = async |stream: tokio::net::TcpStream, directory: PathBuf| {
-        let mut lines = BufReader::new(stream).lines();
-        let request = lines.next_line().await?.unwrap_or_default();
-        while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
-        let target = request.split(' ').nth(1).unwrap_or_default();
-        let name = if target.starts_with("http:") { "proxied" } else { &target[1..] };
-        let (head, body) = match (name, fs::read(directory.join(name))) {
-            ("moved.iso", _) => {
-                ("302 Found\r\nLocation: /data.iso\r\nContent-Length: 0".to_owned(), Vec::new())
-            }
-            ("local.iso", _) => {
-                (format!("302 Found\r\nLocation: file://{}/data.iso", directory.display()), Vec::new())
-            }
-            ("choice.iso", _) => ("300 Multiple Choices".to_owned(), b"<html>".to_vec()),
-            ("short.iso" | "endless.iso", _) => ("200 OK\r\nContent-Length: 9000".to_owned(), vec![1; 100]),
-            (_, Ok(body)) => (format!("200 OK\r\nContent-Length: {}", body.len()), body),
-            (_, Err(_)) => ("404 Not Found".to_owned(), b"<html>".to_vec()),
-        };
-        let response = [format!("HTTP/1.1 {head}\r\nConnection: close\r\n\r\n").into_bytes(), body].concat();
-        lines.get_mut().write_all(&response).await?;
-        if name == "endless.iso" {
-            lines.next_line().await?;
-        }
-        std::io::Result::Ok(())
-    };
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(respond(stream, directory.clone()));
@@ -233,7 +232,7 @@ async fn uploads_and_downloads_are_verified_and_leave_no_partial_file() {
         ("short.iso", "TRANSFER_FAILED", "curl: (18)"),
         ("local.iso", "TRANSFER_FAILED", "\"file\""),
         ("data.iso --compression gz", "TRANSFER_FAILED", "gzip cannot decompress"),
-        (&format!("data.iso {wrong}"), "CHECKSUM_MISMATCH", "md5"),
+        (format!("data.iso {wrong}").as_str(), "CHECKSUM_MISMATCH", "md5"),
         ("b.qcow2", "IMAGE_UNSAFE", "backing file"),
     ] {
         let error = rejected(node, &format!("download local {url}/{source}"), reason).await;

@@ -105,7 +105,8 @@ impl Driver {
         self.records.refresh(&guests).await?;
         let view = View::read(&guests).await?;
         let jobs = view.enabled_jobs(&self.records);
-        self.has_jobs = !jobs.is_empty();
+        // The run of a job that was removed may still be in progress.
+        self.has_jobs = !(jobs.is_empty() && self.records.is_empty());
         // The store is writable without quorumd only on a standalone node.
         let nodes =
             if self.has_jobs { guests.cluster_nodes().await.unwrap_or_default() } else { Default::default() };
@@ -138,7 +139,7 @@ impl Driver {
         self.active = Some(Active::Ended(id.clone(), ending));
     }
 
-    /// These three return `false` if another node has changed a record first.
+    /// Records the ending of this node's run. Like the next two, it returns `false` if another node has changed a record first.
     async fn record_ending(&mut self) -> Result<bool, Error> {
         let Some(Active::Ended(id, ending)) = &self.active else { return Ok(true) };
         let (id, ending) = (id.clone(), ending.clone());

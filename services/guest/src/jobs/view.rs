@@ -78,7 +78,7 @@ impl Records {
         let entries = guests.store.list(DIRECTORY).await?;
         let versions: BTreeMap<Vmid, u64> =
             entries.iter().filter_map(|entry| Some((Record::vmid_of(&entry.path)?, entry.version))).collect();
-        self.0.retain(|vmid, (version, _)| versions.get(vmid) == Some(version));
+        self.0.retain(|vmid, (version, _)| versions.get(vmid) == Some(&*version));
         for vmid in versions.into_keys() {
             if !self.0.contains_key(&vmid) {
                 let file = guests.store.get(&Record::path(vmid)).await?;
@@ -117,6 +117,11 @@ impl Records {
     /// A guest's record; `None` if it is of a newer release.
     pub(super) fn get(&self, vmid: Vmid) -> Option<&Record> {
         self.0.get(&vmid).map_or(Some(&EMPTY), |(_, record)| record.as_ref())
+    }
+
+    /// Whether no guest has a record.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Each guest with its record.

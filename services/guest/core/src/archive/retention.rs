@@ -143,7 +143,7 @@ mod tests {
             let counts = counts.map(|count| usize::from(count % 4));
             prop_assume!(counts != [0; 6]);
             let stays = kept(counts, &archives);
-            prop_assert!(stays.len() <= counts.iter().sum());
+            prop_assert!(stays.len() <= counts.iter().sum::<usize>());
             let mut sorted = archives.clone();
             sorted.sort();
             prop_assert!(sorted.iter().rev().take(counts[0].max(1)).all(|newest| stays.contains(newest)));

@@ -109,8 +109,9 @@ pub fn resolve(definition: &Definition, users: &UserConfig) -> Result<Job, Strin
     let mut job = definition.job.clone()?;
     if let Selection::Pool(name) = &job.selection {
         let members = users.pool(name).ok_or_else(|| format!("pool '{name}' does not exist in user.cfg"))?;
-        let parse =
-            |vmid: &String| vmid.parse().map_err(|_| format!("pool '{name}' has an invalid VMID '{vmid}'"));
+        let parse = |vmid: &String| {
+            vmid.parse::<Vmid>().map_err(|_| format!("pool '{name}' has an invalid VMID '{vmid}'"))
+        };
         job.selection = Selection::Listed(members.iter().map(parse).collect::<Result<_, _>>()?);
     }
     Ok(job)
@@ -165,7 +166,7 @@ impl Scheduler {
         let ids: BTreeSet<&String> = record.jobs.keys().chain(self.jobs.keys()).collect();
         for id in ids {
             let mut state = update.record.jobs.remove(id);
-            let mut outcomes = Vec::new();
+            let mut outcomes: Vec<Outcome> = Vec::new();
             if let Some(state) = &mut state {
                 let is_active = active.is_some_and(|run| (run.vmid, &run.job) == (guest.vmid, id));
                 outcomes.extend(self.end_interrupted(state, is_active));
@@ -214,12 +215,14 @@ impl Scheduler {
         Some(Outcome { event, result: RunResult::Failed, node, detail: detail.to_owned() })
     }
 
-    /// Reports the events that are too old to be queued, as one outcome.
+    /// Reports the queued run of an offline owner, or else the events that are too old to be queued, as one outcome.
     fn report_missed(&self, job: &Job, guest: Guest<'_>, state: &mut JobState) -> Option<Outcome> {
         if self.is_lost(guest.node)
             && let Some(queued) = state.run.take_if(|run| run.node.is_none())
         {
-            state.due = Some(queued.event);
+            // It is due again, for `repeat-missed`.
+            (state.due, state.reported) = (Some(queued.event), state.reported.max(queued.event));
+            return Some(missed(queued.event, guest, "the node went offline before the backup started"));
         }
         let due = state.due?;
         let event = if due > state.reported { due } else { self.next(job, state.reported)? };

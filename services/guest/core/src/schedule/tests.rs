@@ -268,7 +268,7 @@ proptest! {
         skews in [-90_i64..90, -90_i64..90],
     ) {
         let mut cluster = Cluster::new(&format!("schedule hourly;all 1;lockwait 90;repeat-missed {repeats}"));
-        (cluster.nodes[1].skew, cluster.nodes[2].skew) = skews.into();
+        [cluster.nodes[1].skew, cluster.nodes[2].skew] = skews;
         for step in steps {
             match step {
                 Step::Wait(minutes) => cluster.run_until(cluster.now - START + minutes * 60),
