@@ -232,6 +232,10 @@ pub static DATA: &[DataFile] = &[
         "priv/quorate/sessions priv/quorate/tokens priv/quorate/overrides.log",
         "logins, join tokens, vote overrides",
     ),
+    data(
+        "priv/ceph.client.admin.keyring",
+        "copied for a new rbd storage without monhost, username and keyring",
+    ),
     data("priv/quorate/jobs", "state of the backup jobs"),
     data("ha/manager_status ha/crm_commands nodes/NODE/lrm_status", "state of HA"),
     data("priv/lease priv/lock migrations/VMID.json migrations/left", "leases, locks and migration records"),

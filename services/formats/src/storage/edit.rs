@@ -118,7 +118,7 @@ fn apply(
             _ if matches!(key.as_str(), "password" | "keyring") && !value.is_empty() => {
                 return invalid("is not a setting of this type of storage");
             }
-            _ if !STORAGE.keys.knows(key) && !(value.is_empty() && section.get(key).is_some()) => {
+            _ if !(STORAGE.keys.knows(key) || (value.is_empty() && section.get(key).is_some())) => {
                 return invalid("is not a setting of a storage");
             }
             _ if before.is_some()
