@@ -107,9 +107,10 @@ pub(crate) async fn backup(
     task.undo(undo).await;
     let bytes = finished?;
     let notes = notes(&request.notes, guests, vmid, &config).await;
-    let companions = [(request.protected, "protected", ""), (!notes.is_empty(), "notes", &notes)];
-    for (_, extension, text) in companions.into_iter().filter(|(is_wanted, ..)| *is_wanted) {
-        let (file, text) = (destination.directory.join(format!("{name}.{extension}")), text.to_owned());
+    let protected = request.protected.then(|| ("protected", String::new()));
+    let noted = (!notes.is_empty()).then(|| ("notes", notes.clone()));
+    for (extension, text) in protected.into_iter().chain(noted) {
+        let file = destination.directory.join(format!("{name}.{extension}"));
         let write = move || {
             let opened = open(OpenOptions::new().write(true).create(true).truncate(true), &file);
             opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(Error::file(file))
