@@ -84,9 +84,9 @@ impl Group {
         if tool::has_udev() { tool } else { tool.env("DM_DISABLE_UDEV", "1") }
     }
 
-    /// `lvcreate` for an LV with this name, which no node activates at boot.
+    /// `lvcreate` for an LV with this name.
     pub(super) fn lvcreate(&self, name: &str) -> Tool {
-        self.tool("lvcreate").args(&["--yes", "--setautoactivation", "n"]).option("--name", name)
+        self.tool("lvcreate").args(&["--yes"]).option("--name", name)
     }
 
     /// `VG/NAME`.

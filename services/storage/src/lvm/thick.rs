@@ -133,7 +133,7 @@ impl Plugin for Thick {
         let arguments = |volume: &VolumeId, lvcreate: Tool| {
             let owner = volume.owner().map_or(0, Vmid::get);
             lvcreate
-                .args(&["--zero", "y", "--wipesignatures", "y"])
+                .args(&["--zero", "y", "--wipesignatures", "y", "--setautoactivation", "n"])
                 .option("--addtag", format!("{TAG_PREFIX}{owner}"))
                 .option("--size", format!("{bytes}b"))
                 .value(&self.group.name)
