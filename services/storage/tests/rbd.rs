@@ -93,17 +93,15 @@ fn an_image_is_copied_snapshotted_cloned_and_freed_under_the_names_of_proxmox_ve
     assert_fails(plugin.free(&base), "rbd/vm-101-disk-0 is a clone of it");
     plugin.snapshot(&clone, SnapshotAction::Create, "kept").unwrap();
     assert_eq!([&clone, &clone].map(|volume| plugin.free(volume).unwrap()), [true, false]);
-    ceph.rbd(&["clone", "rbd/lab/base-100-disk-1@__base__", "rbd/vm-7-disk-0"]);
-    assert_fails(plugin.check_free(&base), "rbd/vm-7-disk-0 is a clone of it");
-    ceph.rbd(&["rm", "rbd/vm-7-disk-0"]);
+    ceph.rbd(&["clone", "rbd/lab/base-100-disk-1@__base__", "rbd/lab/theirs"]);
+    assert_fails(plugin.check_free(&base), "rbd/theirs is a clone of it");
+    ceph.rbd(&["rm", "rbd/lab/theirs"]);
     assert!(plugin.free(&base).unwrap());
     assert_eq!(ceph.rbd(&["ls", "rbd/lab"]), "foreign\nvm-100-disk-0");
     let space = plugin.status().unwrap();
     assert!(space.total_bytes > 7 << 30 && space.free_bytes <= space.total_bytes, "{space:?}");
 
     // A storage that cannot be reached is never taken for one without the volume.
-    let without_key = node.activate(&ceph.section("s"), &[]).unwrap();
-    assert_fails(without_key.free(&disk), "couldn't connect to the cluster");
     for (settings, cause) in
         [("\tpool none\n", "error opening pool 'none'"), ("\tnamespace none\n", "namespace 'none'")]
     {
@@ -142,6 +140,10 @@ fn long_a_full_pool_an_open_image_and_a_hung_cluster_are_errors_that_damage_noth
     assert_eq!(plugin.snapshots(&held).unwrap(), ["kept"]);
     assert!(holder.wait().unwrap().success());
 
+    let without_key = node.activate(&ceph.section("s"), &[]).unwrap();
+    assert_fails(without_key.free(&held), "check its monhost, pool, namespace, username and keyring");
+
+    let plugin = activate(&node, &ceph, "");
     ceph.pause();
     assert!(matches!(plugin.status(), Err(Error::TimedOut { storage, .. }) if storage == "s"));
     ceph.resume();

@@ -23,8 +23,8 @@ pub(crate) struct Node(pub(crate) TempDir);
 
 impl Node {
     pub(crate) fn new() -> Self {
-        // The characters that QEMU's and Ceph's syntaxes give a meaning.
-        Self(tempfile::Builder::new().prefix("a:b, c#=@").tempdir().expect("TMPDIR is writable"))
+        // Separators in QEMU's file names for RBD.
+        Self(tempfile::Builder::new().prefix("a:b@").tempdir().expect("TMPDIR is writable"))
     }
 
     /// Activates the storage `s` of this `storage.cfg`, with files of the config store.

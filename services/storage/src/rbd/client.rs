@@ -9,9 +9,10 @@ use std::{
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
+    time::Duration,
 };
 
-use nix::libc::{EDQUOT, EEXIST, ENOENT, ENOSPC};
+use nix::libc::{EDQUOT, EEXIST, ENOENT, ENOSPC, ETIMEDOUT};
 use quorate_formats::{storage::Storage, syntax::text};
 use serde_json::Value;
 
@@ -24,6 +25,8 @@ use crate::{
 const RUN_DIR: &str = "run/quorate/storage";
 /// The configuration of a Ceph cluster on the nodes themselves, in the config store.
 const OWN_CONF: &str = "ceph.conf";
+/// How long a client without a key tries to connect.
+const KEYLESS_DEADLINE: Duration = Duration::from_secs(10);
 const PACKAGE: &str = "ceph-common";
 /// Messages of `rbd` about the cluster or the pool, and not about an image.
 const UNREACHABLE: [&str; 4] = [
@@ -61,6 +64,12 @@ impl Client {
         let (pool, namespace, user) =
             (name("pool", "rbd")?, name("namespace", "")?, name("username", "admin")?);
         let directory = host.root.join(RUN_DIR).join(&entry.name);
+        if directory.to_string_lossy().contains([',', ';', '=', ' ', '\t', '$', '#', '"']) {
+            let shown = directory.display();
+            return Err(unusable(format!(
+                "Ceph cannot read files in '{shown}'; choose a --root without blanks or ,;=$#\""
+            )));
+        }
         let [base, keyring] = secret_paths(entry).map(|path| host.secrets.get(&path).map(Vec::as_slice));
         // Ceph takes the cluster's name from that of the file.
         let (conf, keyring_path) = (directory.join("ceph.conf"), directory.join("keyring"));
@@ -84,7 +93,7 @@ impl Client {
 
     /// The file name by which QEMU's tools open an image.
     pub(super) fn file_name(&self, image: &str, snapshot: Option<&str>) -> PathBuf {
-        let conf = self.conf.to_string_lossy().replace('\\', "\\\\").replace(':', "\\:");
+        let conf = self.conf.to_string_lossy().replace('\\', "\\\\").replace(':', "\\:").replace('@', "\\@");
         format!("rbd:{}:id={}:conf={conf}", self.spec(image, snapshot), self.user).into()
     }
 
@@ -140,6 +149,13 @@ impl Client {
 
     /// The error of a failed `rbd`, whose exit status is an errno.
     pub(super) fn failure(&self, subject: impl Display, output: &Output) -> Error {
+        if output.status.code() == Some(ETIMEDOUT) && !output.stderr.contains("handle_auth_bad_method") {
+            return Error::TimedOut {
+                storage: self.storage.clone(),
+                program: "rbd",
+                deadline: KEYLESS_DEADLINE,
+            };
+        }
         if UNREACHABLE.iter().any(|message| output.stderr.contains(message)) {
             let remedy = "check its monhost, pool, namespace, username and keyring";
             return Error::unusable(&self.storage, format!("{}; {remedy}", output.message()));
@@ -183,7 +199,13 @@ fn configuration(
     }
     match keyring {
         Some(path) => text += &format!("keyring = \"{}\"\nauth_client_required = cephx\n", path.display()),
-        None if is_external => text += "auth_client_required = none\n",
+        // If the cluster wants a key, the client would retry for minutes and look like one whose cluster is down.
+        None if is_external => {
+            text += &format!(
+                "auth_client_required = none\nclient_mount_timeout = {}\n",
+                KEYLESS_DEADLINE.as_secs()
+            );
+        }
         None => {}
     }
     Ok(text)
@@ -231,7 +253,7 @@ mod tests {
         let external = configuration(&entry("\tmonhost a.example:3300; fd00::1\n"), "u", None, None);
         assert_eq!(
             external.unwrap(),
-            "\n[client.u]\nmon_host = a.example:3300,[fd00::1]\nauth_client_required = none\n"
+            "\n[client.u]\nmon_host = a.example:3300,[fd00::1]\nauth_client_required = none\nclient_mount_timeout = 10\n"
         );
         assert_eq!(
             configuration(&entry(""), "u", Some(b"[global]"), None).unwrap(),
