@@ -3,31 +3,14 @@
 use std::{
     fs::{self, File, TryLockError},
     path::Path,
-    sync::Once,
 };
 
-use kernel_tests::{program, require_vm, sh, try_sh};
+use kernel_tests::{program, require_vm, sh, shares::start_nfs, try_sh};
 
 /// Mounts the export `/run/nfs/export`. The first call starts the server.
 fn mount(point: &str) {
-    static SERVER: Once = Once::new();
-    SERVER.call_once(start_server);
+    start_nfs();
     sh(&format!("mkdir -p {point}; mount -t nfs4 -o vers=4.2,retry=0 127.0.0.1:/ {point}"));
-}
-
-fn start_server() {
-    // The root file system is an overlay, which cannot be exported.
-    sh("mkdir -p /run/nfs/export /var/lib/nfs
-        mount -t tmpfs export /run/nfs/export
-        mount -t tmpfs state /var/lib/nfs
-        mkdir /var/lib/nfs/v4recovery
-        touch /var/lib/nfs/etab
-        modprobe -a nfsd nfsv4
-        mount -t nfsd nfsd /proc/fs/nfsd
-        exportfs -i -o rw,fsid=0,no_root_squash,no_subtree_check 127.0.0.1:/run/nfs/export
-        rpc.mountd --no-nfs-version 2 --no-nfs-version 3
-        rpc.nfsd --no-nfs-version 3 --host 127.0.0.1 2
-        echo Y >/proc/fs/nfsd/v4_end_grace");
 }
 
 #[test]
@@ -51,14 +34,13 @@ fn an_export_is_mounted_and_shares_data_and_locks_with_the_server() {
 }
 
 #[test]
-fn an_nfs_storage_is_online_only_while_its_share_is_mounted() {
+fn an_nfs_storage_without_a_server_is_online_only_while_its_share_is_mounted() {
     require_vm();
     let playground = format!("{} --dir /run/nfs-node", program("playground").display());
     let on_node = |command: &str| try_sh(&format!("{playground} exec hp1 -- {command}"));
     let point = "/run/nfs-node/hp1/mnt/pve/nas";
     sh(&format!("{playground} up --nodes 1; mkdir -p {point}"));
-    fs::write("/run/nfs-storage.cfg", "nfs: nas\n\tserver 127.0.0.1\n\texport /\n\tcontent images\n")
-        .unwrap();
+    fs::write("/run/nfs-storage.cfg", "nfs: nas\n\tcontent images\n").unwrap();
     on_node("pvecm cfg put storage.cfg /run/nfs-storage.cfg").unwrap();
 
     let rejected = on_node("qm create 100 --scsi0 nas:0.001").unwrap_err();
