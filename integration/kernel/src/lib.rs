@@ -2,6 +2,9 @@
 //!
 //! All tests but the long ones share one boot and run concurrently, so each uses its own names for devices, namespaces and cgroups.
 
+pub mod pools;
+pub mod shares;
+
 use std::{
     fmt::Display,
     fs::{self, File},
