@@ -4,14 +4,17 @@ use guest_core::tap::{LIST_LINKS, Links};
 use kernel_tests::{Namespace, require_vm, wait_until};
 use quorate_formats::syntax::property::Properties;
 
+fn links(host: &Namespace) -> Links {
+    Links::parse(host.sh(&format!("ip {}", LIST_LINKS.join(" "))).as_bytes()).expect("JSON")
+}
+
 /// A guest with the address 192.0.2.NUMBER on `vmbr0` of a host.
 fn guest(host: &Namespace, number: u32, options: &str) -> Namespace {
     let (guest, tap) = (Namespace::new(&format!("{}-{number}", host.name())), format!("tap{number}i0"));
     host.connect(&tap, &guest, "eth0");
     guest.sh(&format!("ip address add 192.0.2.{number}/24 dev eth0"));
-    let links = Links::parse(host.sh(&format!("ip {}", LIST_LINKS.join(" "))).as_bytes()).expect("JSON");
-    let commands =
-        links.connect(&tap, "vmbr0", &Properties::parse(options, None).expect("options")).expect("a bridge");
+    let options = Properties::parse(options, None).expect("options");
+    let commands = links(host).connect(&tap, "vmbr0", &options).expect("a bridge");
     host.sh(&commands.iter().map(|command| command.join(" ") + "\n").collect::<String>());
     guest
 }
@@ -56,6 +59,12 @@ fn a_tag_on_a_plain_bridge_reaches_that_vlan_of_the_uplink() {
 
     assert_reaches(&first, "192.0.2.9", "192.0.2.3");
     assert_reaches(&first, "192.0.2.2", "192.0.2.4");
+
+    // A guest does not take a VLAN away from the host.
+    host.sh("ip link add link eno1 name ring up type vlan id 30; ip address add 10.0.30.1/24 dev ring");
+    let options = Properties::parse("tag=30", None).expect("options");
+    let error = links(&host).connect("tap5i0", "vmbr0", &options).expect_err("the host uses it");
+    assert!(error.contains("VLAN 30 on 'ring'"), "{error}");
 }
 
 #[test]

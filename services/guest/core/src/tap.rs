@@ -12,7 +12,7 @@ const DEFAULT_MTU: u32 = 1500;
 const NAME_MAX: usize = 15;
 
 /// The arguments of `ip` that print what [`Links::parse`] reads.
-pub const LIST_LINKS: [&str; 4] = ["-details", "-json", "link", "show"];
+pub const LIST_LINKS: [&str; 4] = ["-details", "-json", "address", "show"];
 
 /// The network interfaces of a node.
 #[derive(Debug, Clone, Default)]
@@ -27,6 +27,10 @@ struct Link {
     address: String,
     master: String,
     is_vlan_aware: bool,
+    /// For a VLAN interface, its parent and its VLAN ID.
+    vlan: Option<(String, u64)>,
+    /// The host has an IP address on it that is not link-local.
+    has_ip: bool,
 }
 
 /// A program and its arguments.
@@ -48,6 +52,11 @@ impl Links {
             address: text(&link["address"]),
             master: text(&link["master"]),
             is_vlan_aware: link["linkinfo"]["info_data"]["vlan_filtering"] == 1,
+            vlan: link["linkinfo"]["info_data"]["id"]
+                .as_u64()
+                .filter(|_| link["linkinfo"]["info_kind"] == "vlan")
+                .map(|id| (text(&link["link"]), id)),
+            has_ip: link["addr_info"].as_array().into_iter().flatten().any(|one| one["scope"] != "link"),
         };
         Some(Self(serde_json::from_slice::<Value>(json).ok()?.as_array()?.iter().map(link).collect()))
     }
@@ -58,6 +67,12 @@ impl Links {
 
     fn ports(&self, bridge: &str) -> Vec<&Link> {
         self.0.iter().filter(|link| link.master == bridge).collect()
+    }
+
+    /// The interface for a VLAN of `parent`, whatever its name.
+    fn vlan(&self, parent: &Link, id: u16) -> Option<&Link> {
+        let wanted = Some((parent.name.clone(), u64::from(id)));
+        self.0.iter().find(|link| link.vlan == wanted)
     }
 
     fn bridge(&self, name: &str) -> Result<&Link, String> {
@@ -106,7 +121,8 @@ impl Links {
 
     /// The bridge `BRIDGEvTAG`, which reaches the VLAN through each uplink of a plain bridge. Missing parts are created.
     fn vlan_bridge(&self, parent: &Link, tag: &str, commands: &mut Vec<Command>) -> Result<String, String> {
-        let tag = tag.parse::<u16>().map_err(|_| "the VLAN tag is invalid")?.to_string();
+        let id = tag.parse::<u16>().map_err(|_| "the VLAN tag is invalid")?;
+        let tag = id.to_string();
         let checked = |name: String| match name.len() {
             ..=NAME_MAX => Ok(name),
             _ => Err(format!(
@@ -140,27 +156,26 @@ impl Links {
             commands.push(command(&["ip", "link", "set", "dev", &name, "addrgenmode", "none"]));
         }
         for uplink in uplinks {
-            let vlan = checked(format!("{}.{tag}", uplink.name))?;
-            match self.get(&vlan).map(|link| link.master.as_str()) {
-                Some(master) if master == name => continue,
-                Some("") => {}
-                Some(other) => {
-                    return Err(format!("'{vlan}' is a port of '{other}'; use that bridge, without 'tag'"));
+            let vlan = match (self.vlan(uplink, id), self.vlan(parent, id)) {
+                (Some(vlan), _) if vlan.master == name => continue,
+                (Some(Link { name: vlan, master, .. }), _) if !master.is_empty() => {
+                    return Err(format!("'{vlan}' is a port of '{master}'; use that bridge, without 'tag'"));
                 }
-                None => commands.push(command(&[
-                    "ip",
-                    "link",
-                    "add",
-                    "link",
-                    &uplink.name,
-                    "name",
-                    &vlan,
-                    "type",
-                    "vlan",
-                    "id",
-                    &tag,
-                ])),
-            }
+                // The new bridge would take all frames of the VLAN, which may be the one that the cluster uses.
+                (Some(used @ Link { has_ip: true, .. }), _) | (_, Some(used)) => {
+                    return Err(format!(
+                        "the host uses VLAN {tag} on '{}', and would lose it; move its addresses to a bridge '{name}'",
+                        used.name
+                    ));
+                }
+                (Some(vlan), None) => vlan.name.clone(),
+                (None, None) => {
+                    let vlan = checked(format!("{}.{tag}", uplink.name))?;
+                    let add = ["ip", "link", "add", "link", &uplink.name, "name", &vlan];
+                    commands.push(command(&[&add[..], &["type", "vlan", "id", &tag]].concat()));
+                    vlan
+                }
+            };
             commands.push(command(&["ip", "link", "set", "dev", &vlan, "master", &name, "up"]));
         }
         commands.push(command(&["ip", "link", "set", "dev", &name, "up"]));
@@ -219,7 +234,10 @@ mod tests {
 
     const LINKS: &str = r#"[
         {"ifname": "eno1", "mtu": 9000, "master": "vmbr0"},
-        {"ifname": "eno1.30", "master": "other", "linkinfo": {"info_kind": "vlan"}},
+        {"ifname": "eno1.30", "link": "eno1", "master": "other", "linkinfo": {"info_kind": "vlan", "info_data": {"id": 30}}},
+        {"ifname": "ring", "link": "eno1", "linkinfo": {"info_kind": "vlan", "info_data": {"id": 40}}, "addr_info": [{"scope": "global"}]},
+        {"ifname": "vmbr0.50", "link": "vmbr0", "linkinfo": {"info_kind": "vlan", "info_data": {"id": 50}}},
+        {"ifname": "spare", "link": "eno1", "linkinfo": {"info_kind": "vlan", "info_data": {"id": 60}}, "addr_info": [{"scope": "link"}]},
         {"ifname": "tap7i0", "master": "vmbr0", "linkinfo": {"info_kind": "tun"}},
         {"ifname": "vmbr0", "mtu": 9000, "linkinfo": {"info_kind": "bridge", "info_data": {"vlan_filtering": 0}}},
         {"ifname": "empty", "mtu": 1500, "address": "02:00:00:00:00:01", "linkinfo": {"info_kind": "bridge"}},
@@ -246,6 +264,7 @@ mod tests {
                 "ip link set dev tap100i0 up",
             ]
         );
+        assert_eq!(connect("vmbr0", "tag=60").unwrap()[2], "ip link set dev spare master vmbr0v60 up");
     }
 
     #[test]
@@ -255,6 +274,8 @@ mod tests {
             ("eno1", "", "not a Linux bridge"),
             ("vmbr0", "trunks=10", "VLAN-aware"),
             ("vmbr0", "tag=30", "port of 'other'"),
+            ("vmbr0", "tag=40", "the host uses VLAN 40 on 'ring'"),
+            ("vmbr0", "tag=50", "the host uses VLAN 50 on 'vmbr0.50'"),
             ("empty", "tag=20", "is neither"),
             ("fourteen-bytes", "tag=20", "too long"),
         ] {

@@ -25,7 +25,7 @@ static CHANGING: Mutex<()> = Mutex::const_new(());
 
 async fn links() -> Result<Links, String> {
     let json = host::run("ip", &LIST_LINKS, PACKAGE).await?;
-    Links::parse(&json).ok_or_else(|| "'ip -json link' printed invalid JSON".to_owned())
+    Links::parse(&json).ok_or_else(|| "'ip -json address' printed invalid JSON".to_owned())
 }
 
 /// The NICs on a bridge, each with its key and that bridge.
@@ -34,8 +34,14 @@ fn bridged(nics: &[Nic]) -> Vec<(&Nic, String, &str)> {
 }
 
 fn commands(links: &Links, vmid: Vmid, nic: &Nic, settings: &VmConfig) -> Result<Vec<Command>, String> {
-    let options = options_of(settings, &format!("net{}", nic.number), "model");
-    links.connect(&tap_name(vmid, nic.number), nic.bridge.as_deref().unwrap_or_default(), &options)
+    let (key, bridge) = (format!("net{}", nic.number), nic.bridge.as_deref().unwrap_or_default());
+    let options = options_of(settings, &key, "model");
+    let mut commands = links.connect(&tap_name(vmid, nic.number), bridge, &options)?;
+    // A VM of release 0.1.0 has no settings. Its port stays in the bridge's default VLAN, rather than become a trunk.
+    if settings.get(&key).is_none() {
+        commands.retain(|command| command[0] != "bridge");
+    }
+    Ok(commands)
 }
 
 /// Checks that each NIC could be connected, and returns the MTUs of the bridges.
@@ -127,11 +133,33 @@ async fn run_all(commands: Vec<Command>) -> Result<(), String> {
             for name in created.iter().rev() {
                 let _ = host::run("ip", &["link", "delete", "dev", name.as_str()], PACKAGE).await;
             }
-            return Err(format!("{reason} ({})", command.join(" ")));
+            let hint = match command[0].as_str() {
+                "tc" => "; 'rate' needs the kernel modules sch_htb, cls_u32 and act_police",
+                _ => "",
+            };
+            return Err(format!("{} ({}){hint}", reason.replace('\n', " "), command.join(" ")));
         }
         if command.starts_with(&["ip", "link", "add"].map(str::to_owned)) {
             created.extend(command.into_iter().skip_while(|word| word != "name").nth(1));
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vm_of_the_first_release_does_not_become_a_trunk() {
+        let json =
+            br#"[{"ifname": "a", "linkinfo": {"info_kind": "bridge", "info_data": {"vlan_filtering": 1}}}]"#;
+        let (links, vmid) = (Links::parse(json).unwrap(), Vmid::try_from(100).unwrap());
+        let config = VmConfig::parse(b"net0: virtio,bridge=a\n").unwrap();
+        let nic = Nic::parse(0, "virtio,bridge=a").unwrap();
+        let is_trunk = |settings: &VmConfig| {
+            commands(&links, vmid, &nic, settings).unwrap().iter().flatten().any(|word| word == "2-4094")
+        };
+        assert!(is_trunk(&config) && !is_trunk(&VmConfig::default()));
+    }
 }
