@@ -46,7 +46,7 @@ async fn devices_keep_their_addresses_on_both_chipsets_whatever_is_added() {
     assert_eq!(addresses(&keys).await, expected);
 
     // Linux calls the first NIC enp6s18 there.
-    qm_line(node, "set 100 --machine q35 --scsihw virtio-scsi-single --ostype l26").await;
+    qm_line(node, "set 100 --machine q35,viommu=virtio --scsihw virtio-scsi-single --ostype l26").await;
     assert_eq!(addresses(&["net0", "virtioscsi1", "audiodev0"]).await, ["06:12.0", "09:02.0", "08:0c.0"]);
 
     // `qm showcmd` prints what QEMU is started with.
@@ -195,7 +195,7 @@ async fn a_setting_that_cannot_be_met_is_one_error_with_its_key_and_leaves_nothi
         ("tpmstate0", "local:100/missing.raw", "does not exist"),
         ("hookscript", "local:snippets/missing", "pre-start"),
         ("hugepages", "2", "numa"),
-        ("sata0", "none", ""),
+        ("sata0", "none", "media=cdrom"),
         ("ide0", "none,media=cdrom,wwn=0x0000000000000001,unknown=1", "unknown option"),
         ("cpu", "Pentium9", "CPU model"),
         ("cpu", "custom-missing", "no section"),

@@ -123,7 +123,7 @@ async fn a_vm_that_runs_with_a_rejected_setting_is_not_lost() {
     // A value with which QEMU would not start again fails a stop-mode backup before the shutdown.
     let path = "nodes/hp1/qemu-server/100.conf";
     let valid = cli::done(node, &["cfg", "get", path]).await;
-    cli::put(node, path, &format!("{valid}vga: qxl2\n")).await;
+    cli::put(node, path, &format!("{valid}vga: qxl5\n")).await;
     let said = run(node, "vzdump", &["100", "--mode", "stop"]).await;
     assert!(!said.ok && said.err.contains("vga: invalid value"), "{said:?}");
     assert_eq!(pid(node, "100").await, process);

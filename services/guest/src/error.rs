@@ -121,8 +121,8 @@ pub enum Error {
         source: ConfigError,
     },
     /// No QEMU command line can be built from a configuration.
-    #[error(transparent)]
-    CommandLine(#[from] ReadError),
+    #[error("{0}")]
+    CommandLine(ReadError),
     /// A key cannot be set.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -398,6 +398,13 @@ pub enum Error {
     /// A call to configd or another daemon failed. Its status is passed on unchanged.
     #[error("{}", .0.message())]
     ConfigStore(Box<Status>),
+}
+
+/// Not a source: its message already has the cause, which a chain would repeat.
+impl From<ReadError> for Error {
+    fn from(error: ReadError) -> Self {
+        Self::CommandLine(error)
+    }
 }
 
 impl Error {

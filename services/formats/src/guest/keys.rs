@@ -227,10 +227,8 @@ fn machine(value: &str) -> Result<(), String> {
 
 fn vga(value: &str) -> Result<(), String> {
     let properties = Properties::parse(value, Some("type")).map_err(|why| why.to_string())?;
-    one_of(
-        properties.get("type").unwrap_or("std"),
-        &["std", "none", "cirrus", "vmware", "qxl", "virtio", "serial0", "serial1", "serial2", "serial3"],
-    )
+    let types = "std none cirrus vmware qxl qxl2 qxl3 qxl4 virtio virtio-gl serial0 serial1 serial2 serial3";
+    one_of(properties.get("type").unwrap_or("std"), &types.split(' ').collect::<Vec<_>>())
 }
 
 fn properties(key: &str, value: &str) -> Result<(), String> {

@@ -341,6 +341,8 @@ static VGA: Schema = strict(&[
         OneOf("std cirrus vmware qxl virtio"),
         "the graphics adapter, with VNC on a Unix socket",
     ),
+    implemented("type", OneOf("qxl2 qxl3 qxl4"), "qxl for that many monitors, of which VNC shows the first"),
+    rejected("type", OneOf("virtio-gl"), "the VM would have no 3D acceleration; use 'vga: virtio'"),
     implemented("type", OneOf("none serial0 serial1 serial2 serial3"), "no graphics adapter"),
     implemented("memory", Range(4, 512), "MiB"),
     ignored("clipboard", Any, "VNC has no clipboard"),

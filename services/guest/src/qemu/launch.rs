@@ -165,6 +165,10 @@ async fn spawn(plan: &Plan, run_state: RunState) -> Result<Vm, Error> {
         let machine_type = plan.line.value_of("-machine").unwrap_or_default();
         return Err(failed(match host::check_qemu_version(machine_type).await {
             Some(why) => format!("{why} ({})", output.lines().next().unwrap_or("no error output")),
+            None if output.contains("'qxl-vga' is not a valid device") => {
+                "vga: this QEMU has no qxl adapter; install qemu-system-modules-spice, or use 'vga: std'"
+                    .to_owned()
+            }
             None => plan.line.blame(&output).map(|key| format!("{key}: ")).unwrap_or_default() + &output,
         }));
     }

@@ -63,6 +63,7 @@ impl Plan {
             }
             disks.push(Disk { image: image(guests, vmid, &drive).await?, drive });
         }
+        command_line::check_drives(&disks).map_err(Error::setting(vmid))?;
         let is_custom = settings.get("cpu").is_some_and(|cpu| cpu.contains("custom-"));
         let cpu_models = if is_custom { guests.store.get(CPU_MODELS.path).await? } else { None };
         let host = Host {

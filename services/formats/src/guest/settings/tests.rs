@@ -44,7 +44,7 @@ fn a_vm_can_restart_with_an_unsupported_setting_but_not_with_an_invalid_value() 
         check_runnable(&parse("arch: aarch64\nnet0: virtio,tga=20\nagent: x\nserial0: /dev/ttyS0\n")),
         Ok(())
     );
-    for (key, value) in [("vga", "qxl2"), ("scsihw", "x"), ("cpu", "a=b"), ("cores", "0")] {
+    for (key, value) in [("vga", "qxl5"), ("scsihw", "x"), ("cpu", "a=b"), ("cores", "0")] {
         assert_eq!(check_runnable(&parse(&format!("{key}: {value}"))).unwrap_err().key, key);
     }
 }
@@ -85,6 +85,11 @@ fn malformed_pending_lines_are_reported_and_kept_and_have_no_effect() {
     config.apply_pending();
     assert_eq!(config.to_string(), format!("memory: 64\n\n[PENDING]\n{lines}"));
     assert_eq!(config.lxc_lines().count(), 0);
+}
+
+#[test]
+fn the_pending_section_of_a_proxmox_container_is_reported() {
+    assert_eq!(findings(GuestKind::Container, "[pve:pending]\nmemory: 64\n"), ["ignored [pve:pending]"]);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use super::{Line, Options, Vm, is_on, listening_socket, passthrough, pci::Device
 pub(super) fn add(vm: &Vm<'_>, line: &mut Line) {
     add_display(vm, line);
     let display = display_type(vm);
-    if vm.flag("tablet", display != "qxl" && !display.starts_with("serial")) {
+    if vm.flag("tablet", !display.starts_with("qxl") && !display.starts_with("serial")) {
         let bus = if vm.machine.is_q35 { "ehci" } else { "uhci" };
         line.device("tablet", format!("usb-tablet,id=tablet,bus={bus}.0,port=1"));
     }
@@ -41,7 +41,7 @@ pub(super) fn adapter(vm: &Vm<'_>) -> Option<&'static str> {
         "cirrus" => Some("cirrus-vga"),
         "vmware" => Some("vmware-svga"),
         "virtio" => Some("virtio-vga"),
-        "qxl" => Some("qxl-vga"),
+        "qxl" | "qxl2" | "qxl3" | "qxl4" => Some("qxl-vga"),
         _ => None,
     }
 }
@@ -51,19 +51,25 @@ fn add_display(vm: &Vm<'_>, line: &mut Line) {
     let Some(driver) = adapter(vm) else { return };
     let address = if vm.machine.is_q35 { "bus=pcie.0,addr=0x1" } else { "bus=pci.0,addr=0x2" };
     let mib = vm.options("vga").get("memory").and_then(|mib| mib.parse::<u64>().ok());
+    // Windows needs an adapter for each monitor; other systems need more memory in the one.
+    let monitors = display_type(vm).strip_prefix("qxl").and_then(|count| count.parse().ok()).unwrap_or(1);
+    let is_enlarged = monitors > 1 && vm.windows() == 0;
     let device = Options::new(driver).set("id", "vga").raw(address);
     let device = match driver {
         "virtio-vga" => device.maybe("max_hostmem", mib.map(|mib| mib << 20)),
         "qxl-vga" => device
             .maybe("vgamem_mb", mib)
-            .maybe("ram_size_mb", mib.map(|mib| 4 * mib))
-            .maybe("vram_size_mb", mib.map(|mib| 2 * mib))
+            .maybe("ram_size_mb", mib.map(|mib| 4 * mib).or(is_enlarged.then_some(128)))
+            .maybe("vram_size_mb", mib.map(|mib| 2 * mib).or(is_enlarged.then_some(64)))
             .when(vm.windows() == 0 && vm.machine.is_at_least(4, 1, 0), "max_outputs=4"),
         _ => device
             .maybe("vgamem_mb", mib)
             .when(driver == "VGA" && vm.windows() > 0 && !vm.is_uefi(), "edid=off"),
     };
     line.device("vga", device);
+    for index in (1..monitors).filter(|_| !is_enlarged) {
+        line.device("vga", Device::Display(index).options("qxl", &format!("vga{index}")));
+    }
     line.add("vga", "-vnc", vnc_address(vm.context));
     if let Some(layout) = vm.config.get("keyboard") {
         line.add("keyboard", "-k", layout);

@@ -2,11 +2,12 @@
 //!
 //! An image is the node `drive-KEY` of QEMU's block graph, by which migration, backup and snapshots address it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_formats::{
     guest::{
         drive::{Bus, Drive, Slot},
+        keys::KeyError,
         volume::Format,
     },
     settings::{Support, VM, Values},
@@ -15,6 +16,26 @@ use quorate_formats::{
 use serde_json::{Value, json};
 
 use super::{Disk, Image, Line, Options, Vm, is_off, is_on, on_off, pci::Device};
+
+/// Rejects the drives for which QEMU's own error would not name the cause.
+///
+/// # Errors
+/// [`KeyError`].
+pub fn check_drives(disks: &[Disk]) -> Result<(), KeyError> {
+    let mut written = BTreeMap::new();
+    for Disk { drive, image } in disks.iter().filter(|disk| !disk.drive.is_cdrom) {
+        let invalid = |reason: &str| Err(KeyError::new(&drive.slot.to_string(), reason));
+        let Some(image) = image else { return invalid("a disk cannot be empty; add media=cdrom") };
+        if drive.is_read_only && matches!(drive.slot.bus, Bus::Ide | Bus::Sata) {
+            return invalid("an IDE or SATA disk cannot be read-only; add media=cdrom, or use SCSI");
+        }
+        let is_exclusive = !drive.is_read_only && !drive.is_transient() && image.uses_locks;
+        if is_exclusive && let Some(first) = written.insert(&image.path, drive.slot) {
+            return invalid(&format!("{first} has the same volume; delete one of them"));
+        }
+    }
+    Ok(())
+}
 
 pub(super) fn add(vm: &Vm<'_>, line: &mut Line) {
     let mut controllers = BTreeSet::new();

@@ -14,7 +14,7 @@ use quorate_formats::{
 };
 
 use super::{
-    BootOrder, Disk, LaunchContext, Line, Options, drives, first_option, listening_socket, memory_mib,
+    BootOrder, Disk, LaunchContext, Line, MEMORY_DEFAULT, Options, drives, first_option, listening_socket,
     options_of, vnc_address,
 };
 
@@ -26,7 +26,8 @@ pub(super) fn add(config: &VmConfig, context: &LaunchContext, machine: &str, lin
     line.add("cpu", "-cpu", cpu(options_of(config, "cpu", "cputype").get("cputype").unwrap_or("kvm64")));
     let (cores, sockets) = (config.number("cores", 1), config.number("sockets", 1));
     line.add("cores", "-smp", format!("{},sockets={sockets},cores={cores}", cores.saturating_mul(sockets)));
-    line.add("memory", "-m", memory_mib(config));
+    // That release did not read the spelling `current=N`.
+    line.add("memory", "-m", config.number("memory", MEMORY_DEFAULT));
     line.add("", "-display", "none");
     match options_of(config, "vga", "type").get("type").unwrap_or("std") {
         "none" | "serial0" => line.add("vga", "-vga", "none"),

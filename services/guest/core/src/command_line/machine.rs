@@ -154,7 +154,9 @@ fn add_iommu(vm: &Vm<'_>, line: &mut Line) -> Result<(), KeyError> {
     let options = vm.options("machine");
     let device = match options.get("viommu") {
         None => return Ok(()),
-        Some("virtio") => "virtio-iommu-pci",
+        // It must be on the root bus, where QEMU would give it the slot of a later device.
+        Some("virtio") if vm.machine.is_q35 => "virtio-iommu-pci,bus=pcie.0,addr=0x2",
+        Some("virtio") => "virtio-iommu-pci,bus=pci.0,addr=0x1d",
         Some(_) if !vm.machine.is_q35 => {
             return Err(KeyError::new("machine", "'viommu=intel' needs the type q35"));
         }

@@ -43,7 +43,7 @@ pub fn check_balloon(config: &VmConfig) -> Result<(), KeyError> {
 pub(super) fn add(vm: &Vm<'_>, line: &mut Line) -> Result<Vec<HugePages>, KeyError> {
     let config = vm.config;
     let (cores, sockets) = (config.number("cores", 1), config.number("sockets", config.number("smp", 1)));
-    let (all, mib) = (cores * sockets, memory_mib(config));
+    let (all, mib) = (cores.saturating_mul(sockets), memory_mib(config));
     if !(1..=4096).contains(&all) {
         let key = if sockets == 0 { "sockets" } else { "cores" };
         return Err(KeyError::new(key, format!("sockets times cores is {all}; expected 1 to 4096")));

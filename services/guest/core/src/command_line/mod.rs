@@ -52,7 +52,7 @@ use quorate_types::Vmid;
 
 use self::{boot::BootOrder, line::Options, machine::Machine};
 pub use self::{
-    drives::{no_throttle, throttle},
+    drives::{check_drives, no_throttle, throttle},
     line::Line,
     memory::{HugePages, check_balloon},
     running::Running,

@@ -17,6 +17,8 @@ pub(super) enum Device {
     VirtioDisk(u32),
     Nic(u32),
     HostPci(u32),
+    /// A graphics adapter other than the first.
+    Display(u32),
     Xhci,
     Rng,
     Audio,
@@ -35,6 +37,7 @@ impl Device {
             Self::VirtioDisk(index @ 0..6) => (0, 0x0a + index),
             Self::HostPci(index @ 0..2) => (0, 0x10 + index),
             Self::Nic(index @ 0..6) => (0, 0x12 + index),
+            Self::Display(index) => (0, 0x17 + index),
             Self::HostPci(index @ 2..4) => (0, 0x1b + index - 2),
             Self::Nic(index) => (1, index - 5),
             Self::Xhci => (1, 0x1b),

@@ -127,7 +127,7 @@ fn no_two_devices_of_a_full_vm_share_an_address() {
     let numbered = |stem: &str, count: u32, value: &str| {
         (0..count).map(|index| format!("{stem}{index}: {value}\n")).collect::<String>()
     };
-    let mut text = "agent: 1\naudio0: device=AC97\nrng0: /dev/urandom\nusb0: 1-2\nusb1: 1-3,usb3=1\nvga: qxl\nwatchdog: i6300esb\n".to_owned();
+    let mut text = "agent: 1\naudio0: device=AC97\nrng0: /dev/urandom\nusb0: 1-2\nusb1: 1-3,usb3=1\nvga: qxl4\nwatchdog: i6300esb\n".to_owned();
     text += &[("scsi", 31), ("virtio", 16), ("sata", 6)]
         .map(|(bus, count)| numbered(bus, count, "local:100/a.raw"))
         .concat();
@@ -156,6 +156,8 @@ fn windows_keeps_its_machine_version_and_gets_its_clock_and_enlightenments() {
     assert_has("meta: creation-qemu=9.2.0\nostype: win11\n", &["pc-i440fx-9.2 ", "!disable_s3"]);
     assert_has("bios: ovmf\nostype: win7\n", &["!hv_"]);
     assert_has("kvm: 0\nostype: win11\n", &["!hv_", "!kvm-pit", "!enforce"]);
+    assert_has("ostype: win10\nvga: qxl3\n", &["qxl,id=vga2,bus=pci.0,addr=0x19", "!vga3", "!ram_size"]);
+    assert_has("ostype: l26\nvga: qxl3\n", &["ram_size_mb=128,vram_size_mb=64", "!vga1", "!usb-tablet"]);
     assert_has("ostype: wxp\n", &["cirrus-vga", "!hpet"]);
     assert_has("ostype: l26\n", &["pc-i440fx-10.0 ", "base=utc ", "PIIX4_PM.disable_s3=1", "!hv_"]);
     let mut config = parse("machine: q35,viommu=intel\nostype: win10\n");
@@ -271,7 +273,7 @@ fn a_vm_of_the_first_release_keeps_its_devices_in_their_order() {
     let config = parse(
         "agent: 1\nbios: ovmf\ncpu: x86-64-v2,flags=+aes\nnet0: virtio,bridge=vmbr0,queues=2\nostype: win11\n\
          sata0: none,media=cdrom\nscsi8: local:100/a.raw,iothread=1,ssd=1\nscsihw: virtio-scsi-single\nserial0: socket\n\
-         virtio0: local:100/b.raw,snapshot=1\nwatchdog: i6300esb\nboot: order=x\n",
+         virtio0: local:100/b.raw,snapshot=1\nwatchdog: i6300esb\nboot: order=x\nmemory: current=64\n",
     );
     let resumed = Some(Running { machine: "pc-i440fx-7.2".to_owned(), ..Running::default() });
     let launch = build(&config, &LaunchContext { resumed, is_incoming: true, ..context(&config) }).unwrap();
@@ -344,6 +346,20 @@ fn limits_are_converted_to_bytes_and_qemus_names() {
     });
     assert_eq!(set, expected);
     assert_eq!(limits("scsi0: local:100/a.raw,mbps=0,iops_max_length=5,iopsx=1"), None);
+}
+
+#[test]
+fn a_drive_that_qemu_would_reject_is_an_error_with_a_remedy() {
+    for (text, key, remedy) in [
+        ("scsi1: none", "scsi1", "media=cdrom"),
+        ("ide3: local:iso/a.iso", "ide3", "media=cdrom"),
+        ("sata0: local:100/a.raw\nvirtio0: local:100/a.raw", "virtio0", "sata0 has the same volume"),
+    ] {
+        let error = check_drives(&context(&parse(text)).disks).unwrap_err();
+        assert!(error.key == key && error.reason.contains(remedy), "{error}");
+    }
+    let readers = parse("scsi0: local:iso/a.iso\nscsi1: local:iso/a.iso\nide2: none,media=cdrom");
+    assert_eq!(check_drives(&context(&readers).disks), Ok(()));
 }
 
 #[test]
