@@ -8,11 +8,9 @@ use std::{
     path::Path,
 };
 
+use guest_core::readiness::{self, Cluster};
 use quorate_config_backup::{FILE_MAX, Node, database};
-use quorate_formats::{
-    guest::readiness::{self, Cluster},
-    settings::{Finding, check_file, checked_files},
-};
+use quorate_formats::settings::{Finding, check_file, checked_files};
 use quorate_types::GuestKind;
 use serde::Serialize;
 

@@ -5,7 +5,6 @@
 //! | [`config`] | [`VmConfig`]: the file, with its pending changes and snapshots |
 //! | [`keys`], [`container::keys`] | which keys a user may set, and their valid values |
 //! | [`settings`] | the ignored and the rejected settings of a config |
-//! | [`readiness`] | whether a guest of Proxmox VE would start here |
 //! | [`session`] | the allow-list for web sessions |
 //! | [`drive`], [`network`], [`container`] | disk, NIC and root file system lines |
 //! | [`state_disk`], [`values`] | the UEFI and TPM disks; machine types, device addresses and other values |
@@ -25,7 +24,6 @@ pub mod keys;
 pub mod lease;
 pub mod network;
 pub mod purge;
-pub mod readiness;
 pub mod references;
 pub mod runtime;
 pub mod session;

@@ -7,6 +7,7 @@
 //! | [`tap`], [`balloon`] | a VM's ports on the host's bridges; automatic ballooning |
 //! | [`cloud_init`] | the files of a cloud-init drive |
 //! | [`container`] | LXC's configuration for a container, its log, and templates |
+//! | [`readiness`] | whether a guest of Proxmox VE would start here |
 //! | [`archive`] | backup archives in the format of Proxmox VE |
 //! | [`qmp`] | the messages of QEMU's control socket |
 //!
@@ -19,6 +20,7 @@ pub mod command_line;
 pub mod container;
 pub mod live;
 pub mod qmp;
+pub mod readiness;
 #[cfg(test)]
 mod support_tests;
 pub mod tap;

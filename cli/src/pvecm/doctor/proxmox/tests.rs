@@ -9,6 +9,7 @@ const STORAGES: &str = "\
 dir: local\n\tpath /var/lib/vz\n\tcontent iso,vztmpl,backup,images,rootdir\n
 lvmthin: local-lvm\n\tthinpool data\n\tvgname pve\n\tcontent rootdir,images\n
 zfspool: tank\n\tpool tank\n\tcontent images,rootdir\n
+dir: usb\n\tpath /mnt/usb/pve\n\tcontent images\n\tis_mountpoint /mnt/usb\n
 btrfs: fast\n\tpath /fast\n\tcontent images\n
 nfs: nas\n\texport /vm\n\tserver nas.example\n\tcontent images,snippets\n\tnodes pve1\n";
 
@@ -34,7 +35,7 @@ unused0: local-lvm:vm-100-disk-0
 /// Path below `nodes/`, configuration, and the keys that block the guest with a word of each reason.
 type Case = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-const GUESTS: [Case; 17] = [
+const GUESTS: [Case; 22] = [
     ("pve1/qemu-server/100", WINDOWS, &[]),
     (
         "pve1/qemu-server/101",
@@ -67,7 +68,7 @@ const GUESTS: [Case; 17] = [
         &[("virtio0", "not in storage.cfg"), ("net0", "SDN")],
     ),
     ("pve1/qemu-server/107", "[a]\n[a]\n", &[("file", "duplicate section")]),
-    ("pve1/qemu-server/108", "ide2: cdrom,media=cdrom\n", &[("ide2", "invalid volume ID")]),
+    ("pve1/qemu-server/108", "ide2: debian.iso,media=cdrom\n", &[("ide2", "invalid volume ID")]),
     (
         "pve1/qemu-server/109",
         "memory: 512\n[PENDING]\nscsi0: fast:109/vm-109-disk-0.raw\n",
@@ -84,6 +85,19 @@ const GUESTS: [Case; 17] = [
         &[("cicustom", "lacks 'snippets'")],
     ),
     (
+        "pve1/qemu-server/112",
+        "cores: 2\nlock: suspended\nvcpus: 4\n",
+        &[("lock", "resume"), ("vcpus", "more than")],
+    ),
+    ("pve1/qemu-server/113", "hostpci0: 01:00,pcie=1\n", &[("hostpci0", "q35")]),
+    (
+        "pve1/qemu-server/114",
+        "hostpci0: 01:00,pcie=1\nhugepages: 1024\nide2: cdrom,media=cdrom\nmachine: q35\nmemory: 2048\n\
+         net0: virtio,bridge=vmbr0,mtu=9000\nnuma: 1\nscsi0: usb:114/a.raw\nusb7: host=1-2\nostype: l26\n",
+        &[],
+    ),
+    ("pve1/qemu-server/115", "scsi0: local:9000/base-9000-disk-0.raw\n", &[("scsi0", "base image")]),
+    (
         "pve1/lxc/200",
         "hostname: dns\nnet0: name=eth0,bridge=vmbr0,ip=dhcp\nrootfs: local:200/vm-200-disk-0.raw,size=4G\nunprivileged: 1\n",
         &[],
@@ -94,6 +108,7 @@ const GUESTS: [Case; 17] = [
         "mp0: /srv,mp=/a\nmp1: /mnt,mp=/a\nrootfs: local:202/a.raw\n",
         &[("mp1", "already mounted")],
     ),
+    ("pve2/lxc/203", "rootfs: local:203/a.raw\nlxc.idmap: u 1 100000 5\n", &[("lxc.idmap", "user 0")]),
     ("pve1/qemu-server/9000", "name: a\u{1b}b\nscsi0: local:9000/base-9000-disk-0.raw\ntemplate: 1\n", &[]),
     ("pve1/qemu-server/10000", "scsi0: local:9000/base-9000-disk-0.raw/10000/vm-10000-disk-0.qcow2\n", &[]),
 ];
@@ -157,13 +172,14 @@ fn a_directory_and_a_database_give_the_same_report() {
         storage nas mounted at /mnt/pve/nas\n";
     for part in [
         needs,
+        "path /dev/cdrom, storage usb mounted at /mnt/usb\n",
         "yes (template)\n",
         "\n201\n  blocker: rootfs: storage 'tank'",
         "  warning: replication.cfg: ",
     ] {
         assert!(report.contains(part), "{part}\n{report}");
     }
-    assert!(report.ends_with("\n5 of 17 guests will run here\n"), "{report}");
+    assert!(report.ends_with("\n6 of 22 guests will run here\n"), "{report}");
     assert!(!report.contains("hunter2") && !report.contains('\u{1b}'), "{report}");
 }
 

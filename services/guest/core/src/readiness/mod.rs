@@ -1,16 +1,16 @@
 //! Whether a guest of Proxmox VE would start here, as far as the files of `/etc/pve` show.
 
+mod dry_run;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_types::GuestKind;
-
-use crate::{
+use quorate_formats::{
     firewall::{
         self,
         file::{File, Kind},
     },
     guest::{
-        VmConfig, cloud_init,
+        VmConfig, VolumeId, cloud_init,
         container::{Interface, Mount},
         drive::Slot,
         keys::{self, KeyError},
@@ -26,6 +26,9 @@ use crate::{
     storage::{Storage, StorageConfig},
     syntax::{property, section},
 };
+use quorate_types::GuestKind;
+
+use crate::container::IdMap;
 
 /// The SDN networks, which NICs name as their bridge.
 const VNETS: &str = "sdn/vnets.cfg";
@@ -100,31 +103,45 @@ impl<'a> Cluster<'a> {
         let mut findings = settings::of_next_start(guest.kind, &config);
         config.apply_pending();
         let mut needs = BTreeSet::new();
-        findings.extend(
-            references::all(&config).iter().filter_map(|one| self.check_volume(guest, one, &mut needs)),
-        );
-        findings.extend(config.lock().map(|lock| {
-            rejected(
-                "lock",
-                format!("the guest is locked ({}); let that task finish, or unlock it", excerpt(lock)),
-            )
-        }));
+        let is_template = config.flag("template");
+        for reference in references::all(&config) {
+            findings.extend(self.check_volume(guest, is_template, &reference, &mut needs));
+        }
+        findings.extend(config.lock().map(check_lock));
         if guest.kind == GuestKind::Vm {
-            findings.extend(self.check_cpu_model(&config));
             findings.extend(self.check_snippets(guest, &config, &mut needs));
             needs.extend(programs(&config));
         } else {
             needs.insert("package lxc".to_owned());
         }
-        let invalid = invalid_values(guest.kind, &config, &findings);
-        findings.extend(invalid);
+        for KeyError { key, reason } in self.start_errors(guest, &config) {
+            if !findings.iter().any(|one| one.is_rejected() && one.key == key) {
+                findings.push(rejected(&key, reason));
+            }
+        }
         findings.extend(self.check_networks(guest, &config, &mut needs));
         Readiness {
             name: config.get("name").or(config.get("hostname")).map(str::to_owned),
-            is_template: config.flag("template"),
+            is_template,
             findings: Finding::collect(findings),
             needs,
         }
+    }
+
+    /// The values that a start could not parse, and the first that contradicts another one.
+    fn start_errors(&self, guest: GuestPath<'_>, config: &VmConfig) -> Vec<KeyError> {
+        if guest.kind == GuestKind::Container {
+            let errors = [Mount::all(config).err(), Interface::all(config).err(), IdMap::of(config).err()];
+            return errors.into_iter().flatten().collect();
+        }
+        let is_parsed = |key: &str| {
+            Slot::of(key).is_some()
+                || network::number_of(key).is_some()
+                || matches!(key, EFI | TPM | "cores" | "sockets")
+        };
+        let values = config.values().filter(|(key, _)| is_parsed(key));
+        let invalid = values.filter_map(|(key, value)| keys::check_value(key, value).err());
+        invalid.chain(dry_run::check_vm(guest.vmid, config, self.text(CPU_MODELS.path)).err()).collect()
     }
 
     /// A storage that the guest's node can use, or why it cannot.
@@ -146,12 +163,20 @@ impl<'a> Cluster<'a> {
         if !storage.is_for(guest.node) {
             return Err(format!("storage '{name}' is disabled, or not enabled for node '{}'", guest.node));
         }
-        if !matches!(storage.kind.as_str(), "dir" | "btrfs") {
-            let path = storage.path().map_or_else(|| format!("/mnt/pve/{name}"), str::to_owned);
-            needs.insert(format!("storage {name} mounted at {path}"));
-        } else if storage.path().is_none() {
-            return Err(format!("storage '{name}' has no path"));
-        }
+        let is_share = !matches!(storage.kind.as_str(), "dir" | "btrfs");
+        let path = match storage.path() {
+            Some(path) => path.to_owned(),
+            None if is_share => format!("/mnt/pve/{name}"),
+            None => return Err(format!("storage '{name}' has no path")),
+        };
+        // Its value is a boolean or a path.
+        let mount_point = storage.entries().find(|(key, _)| *key == "is_mountpoint").map(|(_, value)| value);
+        let mount_point = match mount_point.map(|value| (value, property::boolean(value))) {
+            Some((other, None)) => Some(other),
+            Some((_, Some(true))) => Some(path.as_str()),
+            _ => is_share.then_some(path.as_str()),
+        };
+        needs.extend(mount_point.map(|path| format!("storage {name} mounted at {path}")));
         Ok(storage)
     }
 
@@ -159,21 +184,28 @@ impl<'a> Cluster<'a> {
     fn check_volume(
         &self,
         guest: GuestPath<'_>,
+        is_template: bool,
         reference: &Reference,
         needs: &mut BTreeSet<String>,
     ) -> Option<Finding> {
         let Some(name) = reference.storage() else {
-            if reference.is_attached() && reference.text.starts_with('/') {
-                needs.insert(format!("path {}", reference.text));
+            if reference.is_attached() && reference.target == Target::HostPath {
+                let path = if reference.text == "cdrom" { "/dev/cdrom" } else { &reference.text };
+                needs.insert(format!("path {path}"));
             }
             return None;
         };
         let volume = excerpt(&reference.text);
         let is_raw = reference.volume().is_some_and(|volume| volume.format() == Format::Raw);
+        let is_written = !is_template && reference.is_attached() && !reference.is_read_only;
         let cause = match self.storage(guest, name, needs) {
             Err(cause) => cause,
+            Ok(_) if is_written && reference.volume().is_some_and(VolumeId::is_base) => {
+                format!("'{volume}' is the base image of a template, which is read-only; use a clone")
+            }
             Ok(_) if reference.target == Target::Unsupported => {
-                format!("'{volume}' is not a raw or qcow2 image; convert it")
+                let formats = if guest.kind == GuestKind::Vm { "raw or qcow2" } else { "raw" };
+                format!("'{volume}' is not a {formats} image; convert it")
             }
             Ok(_) if reference.key == TPM && !is_raw => {
                 format!("swtpm needs a raw volume; convert '{volume}' with 'qemu-img convert -O raw'")
@@ -215,23 +247,6 @@ impl<'a> Cluster<'a> {
             }
         }
         found
-    }
-
-    fn check_cpu_model(&self, config: &VmConfig) -> Option<Finding> {
-        let name = default_option(config, "cpu", "cputype")?.strip_prefix("custom-")?;
-        let cause = match section::parse(&self.text(CPU_MODELS.path)) {
-            Err(error) => error.to_string(),
-            Ok(models) => {
-                match models.iter().rfind(|model| model.kind == "cpu-model" && model.name == name) {
-                    None => format!("there is no section 'cpu-model: {}'", excerpt(name)),
-                    Some(model) => {
-                        let found = CPU_MODELS.check(&model.kind, name, model.entries());
-                        found.into_iter().find(Finding::is_rejected)?.to_string()
-                    }
-                }
-            }
-        };
-        Some(rejected("cpu", format!("{}: {cause}", CPU_MODELS.path)))
     }
 
     /// The guest's bridges, and its firewall file.
@@ -279,31 +294,19 @@ fn rejected(key: &str, reason: impl std::fmt::Display) -> Finding {
     Finding::new(key, Support::Rejected, reason.to_string())
 }
 
+fn check_lock(lock: &str) -> Finding {
+    let remedy = match lock {
+        "suspended" => "resume it and shut it down first, since its saved memory is not loaded here",
+        _ => "let that task finish, or unlock it",
+    };
+    rejected("lock", format!("the guest is locked ({}); {remedy}", excerpt(lock)))
+}
+
 /// The option of a property string that may be given without its name.
 fn default_option<'a>(config: &'a VmConfig, key: &str, option: &str) -> Option<&'a str> {
     property::parts(config.get(key)?)
         .find(|part| part.key.is_none_or(|name| name == option))
         .map(|part| part.value)
-}
-
-/// The devices and CPU counts that a start could not parse, other than the keys that are rejected already.
-fn invalid_values(kind: GuestKind, config: &VmConfig, known: &[Finding]) -> Vec<Finding> {
-    let is_parsed = |key: &str| {
-        Slot::of(key).is_some()
-            || network::number_of(key).is_some()
-            || matches!(key, EFI | TPM | "cores" | "sockets")
-    };
-    let errors: Vec<KeyError> = match kind {
-        GuestKind::Vm => {
-            let values = config.values().filter(|(key, _)| is_parsed(key));
-            values.filter_map(|(key, value)| keys::check_value(key, value).err()).collect()
-        }
-        GuestKind::Container => {
-            Mount::all(config).err().into_iter().chain(Interface::all(config).err()).collect()
-        }
-    };
-    let is_new = |error: &KeyError| !known.iter().any(|one| one.is_rejected() && one.key == error.key);
-    errors.into_iter().filter(is_new).map(|error| rejected(&error.key, error.reason)).collect()
 }
 
 /// The programs and devices that a VM's settings need of its node.
