@@ -25,17 +25,19 @@ pub(super) fn network_json(instance: &Instance<'_>) -> String {
     for interface in &instance.interfaces {
         let name = format!("eth{}", interface.number);
         links.push(json!({ "id": name, "name": name, "type": "phy", "ethernet_mac_address": interface.mac }));
-        for (family, any, method) in
-            [("ipv4", "0.0.0.0", interface.addresses.v4), ("ipv6", "::", interface.addresses.v6)]
-        {
+        for (family, method) in [("ipv4", interface.addresses.v4), ("ipv6", interface.addresses.v6)] {
             let mut network = match method {
                 None => continue,
                 Some(Method::Dhcp) => json!({ "type": format!("{family}_dhcp") }),
                 Some(Method::Slaac) => json!({ "type": "ipv6_slaac" }),
                 Some(Method::Static { address, gateway }) => {
-                    let route = gateway.map(|via| json!({ "network": any, "netmask": any, "gateway": via }));
-                    let (address, netmask) = (address.addr(), address.netmask());
-                    json!({ "type": family, "ip_address": address, "netmask": netmask, "routes": route.as_slice() })
+                    let mut network =
+                        json!({ "type": family, "ip_address": address.addr(), "netmask": address.netmask() });
+                    // Not in `routes`: for ifupdown, cloud-init adds those with route(8), which Debian lacks.
+                    if let Some(gateway) = gateway {
+                        network["gateway"] = json!(gateway);
+                    }
+                    network
                 }
             };
             network["id"] = format!("{name}-{family}").into();

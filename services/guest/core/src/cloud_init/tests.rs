@@ -118,8 +118,7 @@ fn a_config_drive_for_linux_has_json_network_data_unless_a_snippet_replaces_it()
     assert_eq!(kinds, [["eth0", "ipv4"], ["eth0", "ipv6_slaac"], ["eth10", "ipv6"], ["eth2", "ipv4_dhcp"]]);
     let expected = serde_json::json!({
         "id": "eth10-ipv6", "link": "eth10", "type": "ipv6", "ip_address": "2001:db8::5", "netmask": "ffff:ffff:ffff:ffff::",
-        "routes": [{ "network": "::", "netmask": "::", "gateway": "2001:db8::1" }],
-        "dns_nameservers": ["192.0.2.53"], "dns_search": ["example.org"],
+        "gateway": "2001:db8::1", "dns_nameservers": ["192.0.2.53"], "dns_search": ["example.org"],
     });
     assert_eq!(networks[2], expected);
     let snippets = Snippets { network: Some(Vec::new()), ..Snippets::default() };
