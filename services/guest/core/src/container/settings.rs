@@ -65,11 +65,7 @@ pub fn settings(vmid: Vmid, config: &VmConfig, host: &Host) -> Result<String, Ke
     features(config, host, &mut lines);
     lines.add("uts.name", setup::hostname(vmid, config));
     lines.add("arch", config.get("arch").unwrap_or("amd64"));
-    lines.add("tty.max", config.number("tty", 2));
-    if config.get("console").is_some() && !config.flag("console") {
-        lines.add("console.path", "none");
-    }
-    lines.add("environment", "TERM=linux");
+    terminals(config, &mut lines);
     lines.add("rootfs.path", format!("dir:{}", host.rootfs.display()));
     limits(config, host, &mut lines);
     let nics = Interface::all(config)?;
@@ -85,6 +81,23 @@ pub fn settings(vmid: Vmid, config: &VmConfig, host: &Host) -> Result<String, Ke
     // Last, so that they override.
     config.lxc_lines().for_each(|(key, value)| lines.add(key.trim_start_matches("lxc."), value));
     Ok(lines.0)
+}
+
+/// systemd runs a getty on each terminal in `container_ttys`, which LXC 5.0 fails to set. Source: systemd-getty-generator(8).
+fn terminals(config: &VmConfig, lines: &mut Lines) {
+    let count = config.number("tty", 2);
+    let has_console = config.get("console").is_none() || config.flag("console");
+    lines.add("tty.max", count);
+    if !has_console {
+        lines.add("console.path", "none");
+    }
+    lines.add("environment", "TERM=linux");
+    // LXC allocates them in the container's devpts, after the console.
+    let first = u64::from(has_console);
+    let names: Vec<String> = (first..first + count.min(6)).map(|number| format!("pts/{number}")).collect();
+    if !names.is_empty() {
+        lines.add("environment", format!("container_ttys={}", names.join(" ")));
+    }
 }
 
 fn feature_list(config: &VmConfig) -> Properties {
@@ -242,6 +255,14 @@ mod tests {
         );
         let text = of(config, &Host { has_cgroup1: true, ..host }).unwrap();
         assert!(text.contains("lxc.cgroup.cpuset.cpus = 1,3\n") && !text.contains("cgroup2"), "{text}");
+    }
+
+    #[test]
+    fn systemd_learns_the_terminals_that_follow_the_console() {
+        let of = |text| of(text, &Host::default()).unwrap();
+        assert!(of("").contains("lxc.environment = container_ttys=pts/1 pts/2\n"));
+        assert!(of("console: 0\ntty: 1\n").contains("lxc.environment = container_ttys=pts/0\n"));
+        assert!(!of("tty: 0\n").contains("container_ttys"));
     }
 
     #[test]

@@ -120,6 +120,12 @@ fn write_password(files: &mut Files<'_>, hash: Option<&str>) -> Result<(), Strin
 fn adjust_template(files: &mut Files<'_>, distribution: &Distribution) -> Result<(), String> {
     // It configures eth0 for DHCP, and would take precedence.
     files.remove("/etc/netplan/10-lxc.yaml")?;
+    if files.exists("/etc/systemd/system") {
+        // They fail in a container, and systemd would report it as degraded.
+        for unit in ["sys-kernel-config.mount", "sys-kernel-debug.mount"] {
+            files.symlink(&format!("/etc/systemd/system/{unit}"), "/dev/null")?;
+        }
+    }
     if distribution.ostype == "alpine" {
         let services =
             [("boot", "networking"), ("boot", "bootmisc"), ("boot", "hostname"), ("shutdown", "killprocs")];

@@ -126,7 +126,7 @@ pub fn at_start(root: &mut dyn RootFs, vmid: Vmid, config: &VmConfig, node: &Nod
     Outcome { has_network_files: distribution.network.is_some(), problems }
 }
 
-/// Runs one getty on each terminal. systemd needs no file for that: LXC passes it the terminals.
+/// Runs one getty on each terminal. systemd needs no file for that: its environment names the terminals.
 fn write_inittab(files: &mut Files<'_>, distribution: &Distribution, terminals: u64) -> Result<(), String> {
     const PATH: &str = "/etc/inittab";
     let old = files.read(PATH)?;

@@ -205,6 +205,10 @@ fn a_new_container_has_credentials_and_an_identity_of_its_own() {
     }
     at_creation(&mut root, &parse(""), &Credentials::default(), host_key).unwrap();
     assert!(root.0["/etc/shadow"].starts_with("root:*:"), "the template's password is disabled");
+    assert!(!root.exists("/etc/systemd"));
+    let mut systemd = Memory::new("ID=debian", &[("/etc/systemd/system/a.service", "")]);
+    at_creation(&mut systemd, &parse(""), &Credentials::default(), host_key).unwrap();
+    assert_eq!(systemd.0["/etc/systemd/system/sys-kernel-debug.mount"], "-> /dev/null");
     assert!(at_creation(&mut Memory::new("", &[]), &parse(""), &credentials, host_key).is_err());
     assert!(check_public_keys(&format!("{KEY}\n-----BEGIN")).unwrap_err().starts_with("line 2 "));
 }
@@ -229,6 +233,8 @@ proptest! {
         let mut root = Memory::new("ID=centos\nVERSION_ID=9", &files);
         root.start(&format!("{CONFIG}{key}: {value}\n"));
         let all: String = root.0.values().cloned().collect();
-        prop_assert!(!all.contains(['$', '`', '\'', ';', '\r', '\\']) && all.matches('"').count() <= 2, "{}", all);
+        // The only quotes are those around each NIC's list of domains.
+        let lines = all.lines().map(|line| line.strip_prefix("DOMAIN=\"").and_then(|list| list.strip_suffix('"')).unwrap_or(line));
+        prop_assert!(!all.contains('\r') && !joined(lines).contains(['$', '`', '\'', '"', ';', '\\']), "{}", all);
     }
 }
