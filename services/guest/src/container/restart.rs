@@ -13,7 +13,7 @@ use quorate_formats::guest::{
     VmConfig,
     container::Mount,
     keys::KeyError,
-    references::{self, Target},
+    references::{self, Section, Target},
     settings,
 };
 use quorate_proto::guest::v1::{BeginMigrationResponse, GuestVolume};
@@ -84,6 +84,8 @@ impl Guests {
             let Some(volume) = reference.volume() else {
                 match reference.target {
                     _ if is_shared => {}
+                    // A snapshot holds no data of a host's path, and its lines cannot be changed.
+                    Target::HostPath if matches!(reference.section, Section::Named(_)) => {}
                     Target::HostPath => obstacles.push(format!(
                         "{reference} is a path of this node; remove it, or set shared=1 if the target has the same files"
                     )),
