@@ -137,6 +137,10 @@ fn of_state(kind: GuestKind, next: &VmConfig) -> Vec<Finding> {
     let header = next.malformed_header().map(|header| {
         Finding::new(header, Support::Rejected, "malformed section header: the lines below it have no effect")
     });
+    let foreign = next.section_names().find(|name| *name == "pve:pending").map(|name| {
+        let reason = "ignored: the changes in this section are not applied; move them under [PENDING]";
+        Finding::new(&format!("[{name}]"), Support::Ignored, reason)
+    });
     let entries = next.values().flat_map(|(key, value)| {
         if has_bare_cr(value) {
             vec![Finding::new(key, Support::Rejected, BARE_CR)]
@@ -147,7 +151,8 @@ fn of_state(kind: GuestKind, next: &VmConfig) -> Vec<Finding> {
     let malformed = unparsed().map(|line| of_unparsed(kind, line));
     let pending = next.unparsed_pending_lines().map(|line| of_unparsed_pending(kind, line));
     let combined = if kind == GuestKind::Vm { combinations::without_effect(next) } else { Vec::new() };
-    Finding::collect(header.into_iter().chain(entries).chain(combined).chain(malformed).chain(pending))
+    let sections = header.into_iter().chain(foreign);
+    Finding::collect(sections.chain(entries).chain(combined).chain(malformed).chain(pending))
 }
 
 /// Fails for an unknown key, and for the first rejected part of a known one.

@@ -185,7 +185,11 @@ async fn start(vmid: Vmid, lxc_path: &Path, directory: &Path) -> Result<Process,
         log::first_error(&log).or(stderr.lines().next()).unwrap_or("no error output").to_owned()
     };
     if !ended.success() {
-        return Err(failed(output()));
+        let cause = output();
+        // The kernel has AppArmor enabled, and Debian's lxc only recommends its tools.
+        let remedy =
+            cause.contains("apparmor_parser not available").then_some("; install the package apparmor");
+        return Err(failed(cause + remedy.unwrap_or_default()));
     }
     find(vmid, lxc_path, directory)
         .ok_or_else(|| failed(format!("the container exited immediately: {}", output())))
