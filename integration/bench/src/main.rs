@@ -6,9 +6,11 @@
 mod compare;
 mod etcd;
 mod files;
+mod guests;
 mod idle;
 mod migration;
 mod multicast;
+mod qemu;
 mod reads;
 mod recovery;
 mod report;
@@ -114,6 +116,12 @@ enum What {
         #[arg(long, default_value_t = 5)]
         rounds: usize,
     },
+    /// The time of a linked clone, and what `qm start` adds to QEMU's own start with the same command line.
+    Guests {
+        /// How often each is measured.
+        #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
+        rounds: u32,
+    },
     /// A running guest moves between two nodes: by QEMU alone, through an ssh tunnel, and by Quorate.
     Migration {
         /// Migrations of each kind.
@@ -170,6 +178,7 @@ async fn main() -> anyhow::Result<()> {
         What::Compare { rounds, seconds } => {
             compare::run(&playground()?, rounds, Duration::from_secs(seconds)).await
         }
+        What::Guests { rounds } => guests::run(&playground()?, rounds).await,
         What::Migration { rounds, memory } => {
             migration::run(&playground()?, migration::Load { rounds, memory }).await
         }

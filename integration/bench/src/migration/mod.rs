@@ -18,7 +18,8 @@ use anyhow::{Context as _, ensure};
 use playground::{Node, Playground};
 use quorate_proto::migration::v1::MigrationType;
 
-use self::{qemu::Qemu, witness::Witness};
+use self::witness::Witness;
+use crate::qemu::Qemu;
 
 /// Number of the guest.
 const VMID: u32 = 900;
@@ -173,14 +174,12 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// QEMU alone; `tunnel`: through ssh. Gives how long the start took, too.
-    async fn alone(&self, tunnel: bool) -> anyhow::Result<(Measure, Duration)> {
+    /// QEMU alone; `tunnel`: through ssh.
+    async fn alone(&self, tunnel: bool) -> anyhow::Result<Measure> {
         let (here, there) = (self.directory.join("source"), self.directory.join("target"));
         let image = self.directory.join("alone.raw");
         disk(&image, self.load.memory)?;
-        let begun = Instant::now();
         let mut source = Qemu::start(self.first, &here, &image, self.load.memory, false).await?;
-        let start = begun.elapsed();
         counts(&source.serial()).await?;
         let mut target = Qemu::start(self.second, &there, &image, self.load.memory, true).await?;
         let measure = if tunnel {
@@ -198,12 +197,12 @@ impl Bench<'_> {
         };
         source.quit().await;
         target.quit().await;
-        Ok((measure, start))
+        Ok(measure)
     }
 
     /// Quorate: there in clear, back encrypted.
-    async fn ours(&self) -> anyhow::Result<(Measure, Measure, Duration)> {
-        let start = ours::start(self.first).await?;
+    async fn ours(&self) -> anyhow::Result<(Measure, Measure)> {
+        ours::start(self.first).await?;
         let serial = |node: &Node| node.root().run_dir().join(format!("guests/{VMID}/serial.log"));
         counts(&serial(self.first)).await?;
         let insecure =
@@ -212,7 +211,7 @@ impl Bench<'_> {
         let secure =
             ours::migrate(&self.witness, self.second, self.first, MigrationType::Secure, None).await?;
         ours::stop(self.first).await?;
-        Ok((insecure, secure, start))
+        Ok((insecure, secure))
     }
 
     /// How much is sent with a limit, as a share of it: the guest's memory takes some seconds.
@@ -242,17 +241,13 @@ pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<(
     let mut tunnel = Kind::new("QEMU through an ssh tunnel");
     let mut insecure = Kind::new("Quorate, insecure");
     let mut secure = Kind::new("Quorate, secure");
-    let (mut starts, mut our_starts) = (Vec::new(), Vec::new());
     for _ in 0..load.rounds {
-        let (measure, start) = bench.alone(false).await.context("QEMU alone")?;
-        plain.measures.push(measure);
-        starts.push(start);
-        let (clear, encrypted, start) = bench.ours().await.context("Quorate")?;
+        plain.measures.push(bench.alone(false).await.context("QEMU alone")?);
+        let (clear, encrypted) = bench.ours().await.context("Quorate")?;
         insecure.measures.push(clear);
         secure.measures.push(encrypted);
-        our_starts.push(start);
         if ssh::is_there() {
-            tunnel.measures.push(bench.alone(true).await.context("the ssh tunnel")?.0);
+            tunnel.measures.push(bench.alone(true).await.context("the ssh tunnel")?);
         }
     }
     let limited = bench.limited().await.context("a limit")?;
@@ -278,9 +273,5 @@ pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<(
             kind.stopped() - plain.stopped()
         );
     }
-    let millis =
-        |starts: Vec<Duration>| median(starts.into_iter()).unwrap_or_default().as_secs_f64() * 1000.0;
-    let (ours, alone) = (millis(our_starts), millis(starts));
-    println!("start: {ours:.0} ms, QEMU alone {alone:.0} ms; {:.0} ms more (wanted: 100)", ours - alone);
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::{
     path::Path,
-    time::{Duration, Instant, UNIX_EPOCH},
+    time::{Instant, UNIX_EPOCH},
 };
 
 use anyhow::{Context as _, bail, ensure};
@@ -32,12 +32,11 @@ pub(super) async fn create(node: &Node, memory: u64, witness: &Path) -> anyhow::
     Ok(())
 }
 
-/// Starts the guest; how long `qm start` took.
-pub(super) async fn start(node: &Node) -> anyhow::Result<Duration> {
-    let begun = Instant::now();
+/// Starts the guest.
+pub(super) async fn start(node: &Node) -> anyhow::Result<()> {
     let said = playground::shell::run_program(node, "qm", &["start", &VMID.to_string()], "").await;
     ensure!(said.code == Some(0), "qm start: {}", said.err);
-    Ok(begun.elapsed())
+    Ok(())
 }
 
 /// Ends the guest.

@@ -11,7 +11,7 @@ use tokio::{
     sync::watch,
 };
 
-use super::qemu::{PATIENCE, timestamp};
+use crate::qemu::{PATIENCE, timestamp};
 
 /// When each of them happened last, since 1970.
 #[derive(Debug, Clone, Copy, Default)]
