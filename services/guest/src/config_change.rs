@@ -14,6 +14,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::ConfigEntry;
 use quorate_types::{GuestKind, Vmid};
 use sha1::{Digest as _, Sha1};
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     backup::restore::{commit_config, reserve},
@@ -56,8 +57,13 @@ fn check(entries: &[ConfigEntry]) -> Result<(), Error> {
 }
 
 impl Guests {
-    /// Creates a VM and its disks.
-    pub(crate) async fn create(self: &Arc<Self>, vmid: Vmid, entries: &[ConfigEntry]) -> Result<(), Error> {
+    /// Creates a VM and its disks. `abandoned` cancels its imports.
+    pub(crate) async fn create(
+        self: &Arc<Self>,
+        vmid: Vmid,
+        entries: &[ConfigEntry],
+        abandoned: &CancellationToken,
+    ) -> Result<(), Error> {
         let mut entries = entries.to_vec();
         self.expand_volume_names(&mut entries).await;
         check(&entries)?;
@@ -68,6 +74,7 @@ impl Guests {
         }
         let task =
             Task::begin(self, vmid, ProgressSink::new(|_| ())).map_err(|_| exists(self.node.clone()))?;
+        task.cancel_with(abandoned);
         // configd rejects a VMID that any node uses, so the first writer wins.
         let reservation = reserve(self, &task, vmid, false).await?;
         let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true };

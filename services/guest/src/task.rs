@@ -169,6 +169,15 @@ impl Task {
         Ok(task)
     }
 
+    /// Cancels the task when `token` is cancelled.
+    pub(crate) fn cancel_with(&self, token: &CancellationToken) {
+        let (token, cancelled) = (token.clone(), self.cancelled.clone());
+        tokio::spawn(async move {
+            cancelled.run_until_cancelled(token.cancelled()).await;
+            cancelled.cancel();
+        });
+    }
+
     /// Replaces the task's undo record. Call it before the step that it covers.
     pub(crate) fn record_undo(&self, undo: &UndoRecord) -> Result<(), Error> {
         self.guests.tasks.save_record(self.vmid, undo)

@@ -101,10 +101,13 @@ impl GuestService for Service {
     ) -> Result<Response<api::CreateResponse>, Status> {
         let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
+        let abandoned = CancellationToken::new();
+        let _caller = abandoned.clone().drop_guard();
         run_to_completion(async move {
             let with = |vmid: Vmid| api::CreateRequest { vmid: vmid.get(), ..request.clone() };
-            let (vmid, ()) =
-                guests.with_vmid(request.vmid, |vmid| create(&guests, access, with(vmid))).await?;
+            let (vmid, ()) = guests
+                .with_vmid(request.vmid, |vmid| create(&guests, access, with(vmid), &abandoned))
+                .await?;
             if request.start {
                 guests.start(vmid, StartOptions::default()).await?;
             }
@@ -121,9 +124,11 @@ impl GuestService for Service {
         Access::of(&request).check_set(&self.guests, request.get_ref()).await?;
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
+        let abandoned = CancellationToken::new();
+        let _caller = abandoned.clone().drop_guard();
         run_to_completion(async move {
             let api::SetConfigRequest { mut entries, delete, digest, skip_lock, .. } = request;
-            let imports = guests.stage_imports(vmid, &mut entries, skip_lock).await?;
+            let imports = guests.stage_imports(vmid, &mut entries, &digest, skip_lock, &abandoned).await?;
             let changed = guests.set_config(vmid, &entries, &delete, &digest, skip_lock).await;
             imports.finish(changed.is_ok()).await;
             let changed = changed?;
@@ -494,13 +499,18 @@ impl GuestService for Service {
 }
 
 /// Creates a guest of either type.
-async fn create(guests: &Arc<Guests>, access: Access, request: api::CreateRequest) -> Result<(), Error> {
+async fn create(
+    guests: &Arc<Guests>,
+    access: Access,
+    request: api::CreateRequest,
+    abandoned: &CancellationToken,
+) -> Result<(), Error> {
     access.check_create(&request)?;
     let vmid = Vmid::try_from(request.vmid)?;
     if request.r#type() == api::GuestType::Container {
         guests.create_container(vmid, &request).await
     } else {
-        guests.create(vmid, &request.entries).await
+        guests.create(vmid, &request.entries, abandoned).await
     }
 }
 

@@ -19,9 +19,11 @@ use quorate_formats::{
 use quorate_proto::guest::v1::{ConfigEntry, ImportDiskRequest};
 use quorate_storage::Source;
 use quorate_types::{GuestKind, Vmid};
+use tokio_util::sync::CancellationToken;
 
 use super::{blocking, copy::requested_format};
 use crate::{
+    config_change::digest,
     error::Error,
     guests::Guests,
     life_cycle::check_lock,
@@ -74,20 +76,29 @@ impl Guests {
         found.next().filter(|_| found.next().is_none())
     }
 
-    /// Performs the imports among the entries of a `SetConfig` request, and replaces them by their volumes.
+    /// Performs the imports among the entries of a `SetConfig` request, and replaces them by their volumes. `abandoned`
+    /// cancels them.
     pub(crate) async fn stage_imports(
         self: &Arc<Self>,
         vmid: Vmid,
         entries: &mut [ConfigEntry],
+        expected_digest: &str,
         skip_lock: bool,
+        abandoned: &CancellationToken,
     ) -> Result<StagedImports, Error> {
         self.expand_volume_names(entries).await;
         if !entries.iter().any(is_import) {
             return Ok(StagedImports(None));
         }
-        check_lock(vmid, &self.load_latest_vm_config(vmid).await?.config, skip_lock)?;
+        // `set_config` repeats these checks, but only after the copy.
+        let loaded = self.load_latest_vm_config(vmid).await?;
+        if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
+            return Err(Error::DigestMismatch(vmid.get()));
+        }
+        check_lock(vmid, &loaded.config, skip_lock)?;
         entries.iter().try_for_each(|entry| keys::check(&entry.key, &entry.value))?;
         let task = Task::begin(self, vmid, ProgressSink::new(|_| ()))?;
+        task.cancel_with(abandoned);
         let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: false };
         if let Err(error) = self.import_entries(&task, &mut undo, vmid, entries).await {
             task.undo(undo).await;
