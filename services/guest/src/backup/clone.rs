@@ -154,6 +154,12 @@ fn state_to_clone(vmid: Vmid, current: &VmConfig, name: &str) -> Result<VmConfig
     Ok(snapshot)
 }
 
+/// `Copy-of-NAME`, or `Copy-of-VM-VMID` if that is not a valid name.
+fn default_name(vmid: Vmid, original: &VmConfig) -> String {
+    let name = original.get("name").map(|name| format!("Copy-of-{name}"));
+    name.filter(|name| keys::check("name", name).is_ok()).unwrap_or_else(|| format!("Copy-of-VM-{vmid}"))
+}
+
 impl Cloner<'_> {
     async fn run(&self) -> Result<Vmid, Error> {
         Ok(self.guests.with_vmid(self.request.new_vmid, |new_vmid| self.create(new_vmid)).await?.0)
@@ -211,14 +217,7 @@ impl Cloner<'_> {
         guests.restore_cloud_init_drive(new_vmid, &mut config, &request.storage).await?;
         config.remove("template");
         config::make_unique(&mut config, guests.mac_prefix().await?.as_deref(), rand::random)?;
-        let name = match request.name.as_str() {
-            "" => format!(
-                "Copy-of-{}",
-                original.get("name").map_or_else(|| format!("VM-{vmid}"), str::to_owned)
-            ),
-            name => name.to_owned(),
-        };
-        keys::check("name", &name)?;
+        let name = if request.name.is_empty() { default_name(vmid, original) } else { request.name.clone() };
         config.set("name", &name);
         if !request.description.is_empty() {
             config.set("description", &request.description);
