@@ -1,7 +1,7 @@
 //! `qm resize`.
 
 use quorate_formats::{
-    guest::{Drive, ReadError, VolumeId, drive::Slot},
+    guest::{Drive, ReadError, VolumeId, drive::Slot, keys::KeyError},
     syntax::property,
 };
 use quorate_types::Vmid;
@@ -45,12 +45,18 @@ impl Guests {
             );
             field("size", reason)
         })?;
-        match self.vm(vmid) {
-            Some(vm) => {
-                vm.execute("block_resize", json!({ "node-name": drive.block_node(), "size": bytes })).await?;
+        let grown = match self.vm(vmid) {
+            Some(vm) if vm.transient_drives().iter().any(|key| key == disk) => {
+                let reason = "a disk with snapshot=1 grows only while the VM is stopped";
+                return Err(KeyError::new(disk, reason).into());
             }
-            None => self.grow_volume(&volume, bytes).await?,
-        }
+            Some(vm) => {
+                let arguments = json!({ "node-name": drive.block_node(), "size": bytes });
+                vm.execute("block_resize", arguments).await.map(drop)
+            }
+            None => self.grow_volume(&volume, bytes).await,
+        };
+        grown.map_err(Error::about_key(disk))?;
         let line = drive.with_volume(volume, Some(&property::print_size(bytes))).to_string();
         loaded.config.set(disk, &line);
         let text = loaded.config.to_string();
@@ -64,14 +70,14 @@ impl Guests {
     }
 }
 
-/// The new size in bytes: a whole number of sectors, not below the present one.
+/// The new size in bytes: a whole number of sectors, not below the present one, and a valid file offset.
 pub(crate) fn grown_size(present: u64, size: &str) -> Option<u64> {
     let bytes = match size.strip_prefix('+') {
         Some(more) => present.checked_add(property::size(more)?)?,
         None => property::size(size)?,
     };
     let bytes = bytes.checked_next_multiple_of(512)?;
-    (bytes >= present && bytes > 0).then_some(bytes)
+    (bytes >= present && bytes > 0 && i64::try_from(bytes).is_ok()).then_some(bytes)
 }
 
 #[cfg(test)]
@@ -84,7 +90,7 @@ mod tests {
         assert_eq!(grown_size(GIB, "+1G"), Some(2 * GIB));
         assert_eq!(grown_size(GIB, "3G"), Some(3 * GIB));
         assert_eq!(grown_size(GIB, "1G"), Some(GIB));
-        for bad in ["512M", "-1G", "+x", "", "+99999999T"] {
+        for bad in ["512M", "-1G", "+x", "", "+9999999T", "+99999999T"] {
             assert_eq!(grown_size(GIB, bad), None, "{bad}");
         }
     }
