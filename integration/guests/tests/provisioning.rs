@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    os::unix::fs::{MetadataExt as _, symlink},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
@@ -18,7 +18,10 @@ use serde_json::json;
 const STORAGES: &str = "dir: local\n\tpath /var/lib/vz\n\ndir: nas\n\tpath /nas\n\tshared 1\n";
 
 async fn cluster() -> Lab {
-    let lab = Lab::cluster(2).await;
+    with_storages(Lab::cluster(2).await).await
+}
+
+async fn with_storages(lab: Lab) -> Lab {
     fs::create_dir(path(lab.node(1), "nas")).expect("a directory");
     symlink(path(lab.node(1), "nas"), path(lab.node(2), "nas")).expect("a link");
     cli::put(lab.node(1), "storage.cfg", STORAGES).await;
@@ -63,12 +66,41 @@ async fn refused_line(node: &Node, line: &str, reason: &str) -> String {
     refused(node, &line.split(' ').collect::<Vec<_>>(), reason).await
 }
 
+/// A `PATH` on which `qemu-img` copies a file named `slow.img` at 1 KiB/s.
+fn throttling_path(directory: &Path) -> String {
+    let script = "#!/bin/sh\nPATH=${PATH#*throttled:}\n\
+                  case \"$*\" in convert*slow.img*) shift; set -- convert -r 1k \"$@\" ;; esac\n\
+                  exec qemu-img \"$@\"\n";
+    let directory = directory.join("throttled");
+    fs::create_dir(&directory).expect("a directory");
+    fs::write(directory.join("qemu-img"), script).expect("written");
+    fs::set_permissions(directory.join("qemu-img"), fs::Permissions::from_mode(0o755)).expect("a mode");
+    format!("{}:{}", directory.display(), std::env::var("PATH").expect("a PATH"))
+}
+
+/// Kills `qm` on `caller` while `node` creates the volume of an import, and waits for the rollback.
+async fn abandon_import(caller: &Node, node: &Node, command: &str, volume: &str) {
+    let disk = format!("local:0,import-from={}", path(node, "slow.img").display());
+    let mut qm = caller.command("qm").args(command.split(' ')).args(["--sata0", &disk]).spawn().expect("qm");
+    let file = path(node, "var/lib/vz/images").join(volume);
+    wait::until("the copy begins", async || if file.exists() { Ok(()) } else { Err("no volume") }).await;
+    qm.kill().and_then(|()| qm.wait()).expect("qm ends");
+    wait::until("the import is rolled back", async || {
+        let tasks = files_in(&path(node, "var/lib/quorate/guestd/tasks"));
+        if tasks.is_empty() && !file.exists() { Ok(()) } else { Err(format!("{tasks:?}")) }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn images_are_imported_in_every_form_and_bad_ones_leave_nothing_behind() {
     if !has_qemu() {
         return;
     }
-    let lab = cluster().await;
+    let programs = tempfile::tempdir().expect("a directory");
+    let lab = Lab::nodes_with(2, [("PATH".to_owned(), throttling_path(programs.path()))].into()).await;
+    lab.form().await;
+    let lab = with_storages(lab).await;
     let node = lab.node(1);
     qemu_img(node, "create -q -f qcow2 cloud.img 64M");
     tool(node, "qemu-io", &["-c", "write -q -P 7 1M 1M", "cloud.img"]);
@@ -115,12 +147,14 @@ async fn images_are_imported_in_every_form_and_bad_ones_leave_nothing_behind() {
         }
         refused_line(node, &format!("disk import 100 {bad} local"), reason).await;
     }
-    refused_line(
-        node,
-        &format!("set 100 --sata0 local:0,import-from={source} --digest 0"),
-        "DIGEST_MISMATCH",
-    )
-    .await;
+    let stale = format!("set 100 --sata0 local:0,import-from={source} --digest 0");
+    refused_line(node, &stale, "DIGEST_MISMATCH").await;
+    // Fails only after the copy.
+    let late = format!("set 100 --sata0 local:0,import-from={source} --sata1 gone:1");
+    refused_line(node, &late, "STORAGE_UNKNOWN").await;
+    fs::write(path(node, "slow.img"), vec![7; 8 << 20]).expect("written");
+    abandon_import(node, node, "create 101", "101/vm-101-disk-0.raw").await;
+    abandon_import(lab.node(2), node, "set 100", "100/vm-100-disk-3.raw").await;
     refused_line(node, &format!("set 100 --sata0 local:8,import-from={source}"), "KEY_INVALID").await;
     refused_line(node, &format!("disk import 100 {source} local --target-disk scsi0"), "FIELD_INVALID").await;
     refused_line(node, "status 101", "GUEST_UNKNOWN").await;
@@ -156,6 +190,7 @@ async fn linked_and_full_clones_of_a_template_run_on_any_node() {
     qm_line(node, "set 900 --efidisk0 local:1,efitype=4m --tpmstate0 local:1,version=v2.0").await;
     let error = refused_line(node, "clone 900 --full 0", "FIELD_INVALID").await;
     assert!(error.contains("qm template 900"), "{error}");
+    qm_line(node, &format!("set 900 --name {}", "n".repeat(63))).await;
     qm_line(node, "template 900").await;
     qm_line(node, "template 900").await;
     refused_line(node, "start 900", "GUEST_IS_TEMPLATE").await;
@@ -178,6 +213,7 @@ async fn linked_and_full_clones_of_a_template_run_on_any_node() {
             assert!(identities.insert(setting(node, vmid, key).await), "{key} of {vmid} is not its own");
         }
     }
+    assert_eq!(setting(node, "100", "name").await, "Copy-of-VM-900", "a longer name would be invalid");
     let linked = "local:900/base-900-disk-0.raw/100/vm-100-disk-0.qcow2,size=11M";
     assert_eq!(setting(node, "100", "virtio0").await, linked);
     assert!(setting(node, "100", "ide2").await.starts_with("local:100/vm-100-cloudinit"));
@@ -234,8 +270,13 @@ async fn a_disk_moves_while_its_vm_runs_and_an_interrupted_move_is_rolled_back()
     refused_line(node, "disk move 100 virtio0 local", "KEY_INVALID").await;
     qm_line(node, "move_disk 100 virtio0 local --format qcow2").await;
     assert_eq!(setting(node, "100", "unused0").await, "local:100/vm-100-disk-0.raw");
+    qm_line(node, "set 100 --scsi1 local:0.001,format=qcow2,snapshot=1").await;
     qm_line(node, "start 100").await;
     counted(node, "100", 2).await;
+    for line in ["disk resize 100 scsi1 +1M", "disk move 100 scsi1 nas"] {
+        let error = refused_line(node, line, "KEY_INVALID").await;
+        assert!(error.contains("scsi1: ") && error.contains("snapshot=1"), "{error}");
+    }
     let write = async |pattern: u8, range: &str| {
         let line = format!("qemu-io -d scsi0 \"write -q -P {pattern} {range}\"");
         assert_eq!(qmp(node, "100", "human-monitor-command", json!({ "command-line": line })).await, "");
