@@ -90,6 +90,8 @@ fn terminals(config: &VmConfig, lines: &mut Lines) {
     lines.add("tty.max", count);
     if !has_console {
         lines.add("console.path", "none");
+        // LXC creates the directory of the terminals only for the console.
+        lines.add("tty.dir", "");
     }
     lines.add("environment", "TERM=linux");
     // LXC allocates them in the container's devpts, after the console.
