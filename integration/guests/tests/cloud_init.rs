@@ -146,6 +146,7 @@ async fn user_text_stays_text_and_bad_input_names_its_key() {
     let before = qm_line(node, "config 100").await;
     for (key, value) in [
         ("ciuser", "a\nruncmd: [b]"),
+        ("cipassword", "a".repeat(512).as_str()),
         ("nameserver", "192.0.2.1 'a"),
         ("ipconfig0", "ip=192.0.2.5"),
         ("virtio0", "local:cloudinit"),
@@ -165,7 +166,7 @@ async fn user_text_stays_text_and_bad_input_names_its_key() {
     for name in ["missing", "large", "link"] {
         qm_line(node, &format!("set 100 --cicustom vendor=local:snippets/{name}")).await;
         let error = refused(node, &["start", "100"], "CONFIG_MALFORMED").await;
-        assert!(error.contains("cicustom") && error.contains(name), "{error}");
+        assert!(error.contains("cicustom") && error.contains(name) && !error.contains("image"), "{error}");
     }
     qm_line(node, "set 100 --cicustom vendor=local:snippets/good").await;
     fs::write(volume(node, "100"), "damaged").unwrap();

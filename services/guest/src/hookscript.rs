@@ -9,7 +9,6 @@ use std::{
 };
 
 use quorate_client::Priority;
-use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{VmConfig, keys::KeyError};
 use quorate_types::Vmid;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -89,7 +88,7 @@ impl Guests {
 
     /// The path of an executable snippet.
     pub(crate) async fn script_path(&self, script: &str) -> Result<PathBuf, KeyError> {
-        let path = self.snippet_path(script).await.map_err(|error| KeyError::new(KEY, chain(&error)))?;
+        let path = self.snippet_path(script).await.map_err(|error| KeyError::new(KEY, error))?;
         if fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o111 != 0) {
             return Ok(path);
         }

@@ -2,14 +2,20 @@
 
 use sha_crypt::{PasswordHasher as _, ShaCrypt};
 
+/// The longest password that crypt(3) verifies, in bytes. The time for a hash also grows with the square of the length.
+const LENGTH_MAX: usize = 511;
+
 /// The SHA-512 hash of a password, which every Linux distribution verifies. A value that is a hash already is returned as it is.
-pub(crate) fn hash(password: &str) -> String {
+pub(crate) fn hash(password: &str) -> Result<String, String> {
+    if password.len() > LENGTH_MAX {
+        return Err(format!("the password is too long; Linux verifies at most {LENGTH_MAX} bytes"));
+    }
     if is_hash(password.trim()) {
-        return password.trim().to_owned();
+        return Ok(password.trim().to_owned());
     }
     // Twelve bytes encode to the 16 characters that crypt(3) uses at most.
     let hash = ShaCrypt::SHA512.hash_password_with_salt(password.as_bytes(), &rand::random::<[u8; 12]>());
-    hash.expect("the salt and the default parameters are valid").as_str().to_owned()
+    Ok(hash.expect("the salt and the default parameters are valid").as_str().to_owned())
 }
 
 /// Whether this has the form of an MD5, bcrypt, SHA-2 or yescrypt hash.
@@ -30,13 +36,13 @@ mod tests {
     #[test]
     fn a_password_is_hashed_once() {
         for password in ["secret", "$6$only$short"] {
-            let hashed = hash(password);
+            let hashed = hash(password).unwrap();
             assert!(
                 PasswordVerifier::<str>::verify_password(&ShaCrypt::SHA512, password.as_bytes(), &hashed)
                     .is_ok()
             );
-            assert_eq!(hash(&hashed), hashed);
-            assert_ne!(hash(password), hashed);
+            assert_eq!(hash(&hashed).unwrap(), hashed);
+            assert_ne!(hash(password).unwrap(), hashed);
         }
     }
 }

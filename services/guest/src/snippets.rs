@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use quorate_daemon::telemetry::chain;
 use quorate_formats::{
     guest::volume,
     resolv_conf::{self, Resolver},
@@ -11,19 +12,24 @@ use quorate_formats::{
 use crate::{error::Error, guests::Guests, storage::blocking};
 
 impl Guests {
-    /// The file of `STORAGE:snippets/NAME`, which exists and is no symbolic link out of its storage.
-    pub(crate) async fn snippet_path(&self, id: &str) -> Result<PathBuf, Error> {
-        let (name, file) = volume::snippet(id).ok_or_else(|| Error::InvalidField {
-            field: "snippet",
-            reason: format!("expected STORAGE:snippets/NAME, not '{}'", excerpt(id)),
-        })?;
-        let storage = self.storage(name).await?;
+    /// The file of `STORAGE:snippets/NAME`, which exists and is no symbolic link out of its storage. The error is a cause with
+    /// its remedy, for the key that names the snippet.
+    pub(crate) async fn snippet_path(&self, id: &str) -> Result<PathBuf, String> {
+        let (name, file) = volume::snippet(id)
+            .ok_or_else(|| format!("expected STORAGE:snippets/NAME, not '{}'", excerpt(id)))?;
+        let storage = self.storage(name).await.map_err(|error| format!("{id}: {}", chain(&error)))?;
         if !storage.entry.content().contains(&"snippets") {
-            let reason = "its content in storage.cfg does not include 'snippets'".to_owned();
-            return Err(Error::StorageUnusable { name: name.to_owned(), reason });
+            return Err(format!(
+                "{id}: the content of storage '{name}' in storage.cfg does not include 'snippets'"
+            ));
         }
         let path = storage.directory.join("snippets").join(file);
-        blocking(move || storage.check_file(&path).map(|()| path)).await
+        let checked = blocking(move || storage.check_file(&path).map(|()| path)).await;
+        checked.map_err(|error| match error {
+            Error::VolumeUnknown(path) => format!("{id} does not exist on this node; create {path}"),
+            Error::ImageUnsafe { volume, reason } => format!("{id}: {reason}; make {volume} a regular file"),
+            error => format!("{id}: {}", chain(&error)),
+        })
     }
 
     /// This node's DNS settings; none if it has no readable `/etc/resolv.conf`.

@@ -58,7 +58,9 @@ pub(crate) fn complete(vmid: Vmid, config: &mut VmConfig, entries: &[ConfigEntry
     // A change of `ostype` can leave a Windows password in a Linux VM.
     let password = entered.or(config.get(PASSWORD).filter(|_| is_set("ostype")));
     match password {
-        Some(password) if !cloud_init::is_windows(&next) => config.set(PASSWORD, &password::hash(password)),
+        Some(password) if !cloud_init::is_windows(&next) => {
+            config.set(PASSWORD, &password::hash(password).map_err(|why| KeyError::new(PASSWORD, why))?);
+        }
         Some(password) if password != password.trim() => {
             let reason = "a password for Windows cannot begin or end with a blank";
             return Err(KeyError::new(PASSWORD, reason).into());
@@ -144,14 +146,13 @@ impl Guests {
     /// The caller holds the guest lock.
     pub(crate) async fn hot_plug_cloud_init(&self, vmid: Vmid, config: &VmConfig, update: &mut ConfigUpdate) {
         // A backup or a migration works with the present drive, even if the caller skips its lock.
-        let is_hot = values::hot_plugs(config.get("hotplug"), "cloudinit") && config.lock().is_none();
-        if !is_hot || self.vm(vmid).is_none() {
+        if config.lock().is_some() || cloud_init::drive(config, vmid).is_none() || self.vm(vmid).is_none() {
             return;
         }
         let updated = async {
-            // A hot-plugged NIC has changed the file since.
+            // Hot plug has changed the file since, perhaps `hotplug` itself.
             let mut loaded = self.load_latest_vm_config(vmid).await?;
-            if pending::any(&loaded.config) {
+            if values::hot_plugs(loaded.config.get("hotplug"), "cloudinit") && pending::any(&loaded.config) {
                 self.replace_cloud_init_medium(vmid, &mut loaded.config).await?;
                 let text = loaded.config.to_string();
                 let new_digest = digest(text.as_bytes());
@@ -180,8 +181,12 @@ impl Guests {
     /// Regenerates the drive, changes the CD of a running VM, and clears the pending changes.
     async fn replace_cloud_init_medium(&self, vmid: Vmid, config: &mut VmConfig) -> Result<(), Error> {
         let Some((slot, _)) = cloud_init::drive(config, vmid) else {
-            let reason =
-                format!("the VM has no such drive; add one with 'qm set {vmid} --ide2 STORAGE:cloudinit'");
+            let reason = match cloud_init::lines(&config.pending()).next() {
+                Some((slot, _)) => format!("the drive {slot} is pending; the next start generates it"),
+                None => {
+                    format!("the VM has no such drive; add one with 'qm set {vmid} --ide2 STORAGE:cloudinit'")
+                }
+            };
             return Err(Error::setting(vmid)(KeyError::new("cloudinit", reason)));
         };
         self.generate_cloud_init(vmid, config).await?;
@@ -240,7 +245,7 @@ impl Guests {
         let (mut contents, mut total) = ([None, None, None, None], 0);
         for (kind, content) in ["user", "network", "meta", "vendor"].into_iter().zip(&mut contents) {
             let Some(id) = options.get(kind) else { continue };
-            let path = self.snippet_path(id).await.map_err(|error| format!("{id}: {}", chain(&error)))?;
+            let path = self.snippet_path(id).await?;
             let read = blocking(move || {
                 let mut bytes = Vec::new();
                 std::fs::File::open(path)?.take(SNIPPET_MAX as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)

@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File},
+    io::Read,
     path::PathBuf,
     process::Command,
     sync::Arc,
@@ -125,7 +126,10 @@ fn fill(
     content: &Content,
     mut throttle: Throttle,
 ) -> Result<VmConfig, Error> {
-    let mut archive = File::open(&content.archive).map_err(Error::file(&content.archive))?;
+    let file = File::open(&content.archive).map_err(Error::file(&content.archive))?;
+    // A decompressor detects truncation itself.
+    let mut archive: Box<dyn Read> =
+        if content.packed.is_some() { Box::new(file) } else { Box::new(tar::Terminated::new(file)) };
     tar::extract(stage, &mut archive, content.packed, &mut throttle).map_err(|error| match error {
         CopyError::Cancelled => Error::Cancelled(stage.vmid.get()),
         error => {
@@ -168,5 +172,7 @@ fn credentials(given: &api::ContainerCredentials) -> Result<Credentials, Error> 
     }
     let public_keys = setup::check_public_keys(&given.ssh_public_keys)
         .map_err(|reason| Error::InvalidField { field: "ssh_public_keys", reason })?;
-    Ok(Credentials { password_hash: password.map(password::hash), public_keys })
+    let hashed = password.map(password::hash).transpose();
+    let password_hash = hashed.map_err(|reason| Error::InvalidField { field: "password", reason })?;
+    Ok(Credentials { password_hash, public_keys })
 }

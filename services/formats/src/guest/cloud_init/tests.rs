@@ -74,7 +74,7 @@ fn invalid_values_are_rejected_and_secrets_are_not_quoted() {
         ("ipconfig0", "ip=dhcp,gw=192.0.2.1", "static address"),
         ("ipconfig0", "ip=192.0.2.5/24,gw=::1", "IPv4 address"),
         ("ipconfig0", "ip=dhcp,dns=192.0.2.1", "dns"),
-        ("ipconfig32", "ip=dhcp", "no such key"),
+        ("ipconfig32", "ip=dhcp", "expected ipconfig0 to ipconfig31"),
         ("nameserver", "dns.example", "IP addresses"),
         ("searchdomain", "a'b", "domain names"),
         ("citype", "ec2", "nocloud"),
