@@ -45,9 +45,9 @@ async fn tpm_identity(node: &Node, vmid: &str) -> Vec<u8> {
     state[issuer..issuer + 300].to_vec()
 }
 
-/// Whether OVMF has stored its boot order, which the template lacks.
-async fn has_boot_order(node: &Node, vmid: &str) -> bool {
-    let name: Vec<u8> = "BootOrder".bytes().flat_map(|byte| [byte, 0]).collect();
+/// Whether OVMF has stored a boot entry for the virtio disk, which the templates lack.
+async fn has_boot_entry(node: &Node, vmid: &str) -> bool {
+    let name: Vec<u8> = "UEFI Misc Device".bytes().flat_map(|byte| [byte, 0]).collect();
     position(&fs::read(file_of(node, vmid, "efidisk0").await).expect("a volume"), &name).is_some()
 }
 
@@ -78,6 +78,8 @@ async fn a_tpm_keeps_its_identity_through_migration_snapshot_and_backup() {
     let (node, other) = (lab.node(1), lab.node(2));
     create_qcow2(node, "100").await;
     qm_line(node, "set 100 --delete unused0 --tpmstate0 local:1,version=v2.0").await;
+    let images = node.root().as_path().join("var/lib/vz/images/100");
+    fs::remove_file(images.join("vm-100-disk-0.raw")).expect("the detached disk");
     let volume = setting(node, "100", "tpmstate0").await.replace("v2.0", "v1.2");
     refused(node, &["set", "100", "--tpmstate0", &volume], "KEY_INVALID").await;
 
@@ -115,8 +117,7 @@ async fn a_tpm_keeps_its_identity_through_migration_snapshot_and_backup() {
         counted(node, "100", 2).await;
         assert_eq!(tpm_identity(node, "100").await, identity, "{snapshot}");
     }
-    let volumes =
-        || fs::read_dir(node.root().as_path().join("var/lib/vz/images/100")).expect("a directory").count();
+    let volumes = || fs::read_dir(&images).expect("a directory").count();
     assert_eq!(volumes(), 4);
     qm_line(node, "delsnapshot 100 disks").await;
     qm_line(node, "delsnapshot 100 ram").await;
@@ -134,21 +135,21 @@ async fn ovmf_enforces_secure_boot_and_its_variables_follow_the_vm() {
     let uefi = "set 100 --delete unused0 --memory 256 --machine q35 --bios ovmf \
         --efidisk0 local:1,format=qcow2,efitype=4m,pre-enrolled-keys=1";
     qm_line(node, uefi).await;
-    assert!(!has_boot_order(node, "100").await);
+    assert!(!has_boot_entry(node, "100").await);
     done(node, &["start", "100"]).await;
     // The disk has no EFI program, and the built-in shell is not signed.
     booted(node, "100", "Security Violation").await;
-    assert!(has_boot_order(node, "100").await);
+    assert!(has_boot_entry(node, "100").await);
 
     run_ok(node, "vzdump", &["100"]).await;
     restore_as(node, "101").await;
-    assert!(has_boot_order(node, "101").await);
+    assert!(has_boot_entry(node, "101").await);
 
     qm_line(node, "migrate 100 hp2 --online --with-local-disks").await;
     qm_line(other, "snapshot 100 ram --vmstate").await;
     qm_line(other, "rollback 100 ram").await;
     done(other, &["stop", "100"]).await;
-    assert!(has_boot_order(other, "100").await);
+    assert!(has_boot_entry(other, "100").await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -171,18 +172,23 @@ async fn ovmf_boots_from_an_oversized_raw_volume_but_not_from_one_that_is_too_sm
     qm_line(node, "clone 100 101").await;
     qm_line(node, "migrate 100 hp2 --online --with-local-disks").await;
     done(other, &["stop", "100"]).await;
-    assert!(has_boot_order(node, "101").await && has_boot_order(other, "100").await);
+    assert!(has_boot_entry(node, "101").await && has_boot_entry(other, "100").await);
 }
 
-/// Waits for a text on the serial port. Emulated on a busy host, OVMF may need longer than an ordinary wait allows.
+/// Waits for a text on the serial port. OVMF is silent for seconds of CPU time, so on a busy host its progress counts.
 async fn booted(node: &Node, vmid: &str, text: &str) {
-    let mut seen = 0;
-    while !printed(node, vmid).contains(text) {
-        seen =
-            wait::until(&format!("OVMF prints more, up to '{text}'"), async || match printed(node, vmid) {
-                output if output.len() > seen => Ok(output.len()),
-                output => Err(output),
-            })
-            .await;
+    let stat = format!("/proc/{}/stat", pid(node, vmid).await);
+    let cpu_seconds = || {
+        let stat = fs::read_to_string(&stat).expect("QEMU runs");
+        let user_time = stat.rsplit(") ").next().and_then(|fields| fields.split(' ').nth(11));
+        user_time.and_then(|ticks| ticks.parse::<u64>().ok()).expect("a number") / 100
+    };
+    for second in 1..=60 {
+        wait::until(&format!("OVMF works towards '{text}'"), async || match printed(node, vmid) {
+            output if output.contains(text) || cpu_seconds() >= second => Ok(()),
+            output => Err(output),
+        })
+        .await;
     }
+    assert!(printed(node, vmid).contains(text), "{}", printed(node, vmid));
 }

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
-use cluster_tests::{Lab, networks, wait};
+use cluster_tests::{Lab, cli, networks, wait};
 use guest_tests::{counted, create, has_qemu, pci_addresses, pid, qm, qm_line, qmp, refused, run_ok, status};
 use nix::{
     sys::signal::{Signal, kill},
@@ -114,6 +114,8 @@ async fn a_hookscript_sees_each_phase_and_can_abort_a_start() {
     let (node, other) = (lab.node(1), lab.node(2));
     create(node, "100", &[]).await;
     let words = ["set", "100", "--hookscript", "local:snippets/hook.sh"];
+    assert!(refused(node, &words, "KEY_INVALID").await.contains("does not include 'snippets'"));
+    cli::put(node, "storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tcontent images,snippets\n").await;
     assert!(refused(node, &words, "KEY_INVALID").await.contains("hookscript: "));
     let (log, veto) = (node.root().as_path().join("phases"), node.root().as_path().join("veto"));
     for node in [node, other] {

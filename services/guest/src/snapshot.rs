@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use guest_core::{archive::config::renew_generation, command_line::Running};
 use quorate_client::Priority;
+use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
     VmConfig, VolumeId, cloud_init,
     drive::Slot,
@@ -253,12 +254,14 @@ impl Guests {
         let text = loaded.config.to_string();
         self.save_config(vmid, &loaded, text).await?;
         let copy = tpm_copy(&snapshot).filter(|copy| copy.owner() == Some(vmid));
-        for reason in self.free_and_report(copy.as_slice()).await.1 {
-            self.cluster_log(
-                Priority::Warning,
-                format!("guest {vmid}: a snapshot's volume was not deleted: {reason}"),
-            )
-            .await;
+        // No process opens the copy, so it can go while the VM runs.
+        let freed = async {
+            let outcomes = self.free_volumes(copy.as_slice(), true).await?;
+            outcomes.into_iter().try_for_each(|(_, outcome)| outcome.map(drop))
+        };
+        if let Err(error) = freed.await {
+            let message = format!("guest {vmid}: a snapshot's TPM state was not deleted: {}", chain(&error));
+            self.cluster_log(Priority::Warning, message).await;
         }
         Ok(())
     }

@@ -70,7 +70,8 @@ fn add_display(vm: &Vm<'_>, line: &mut Line) {
     for index in (1..monitors).filter(|_| !is_enlarged) {
         line.device("vga", Device::Display(index).options("qxl", &format!("vga{index}")));
     }
-    line.add("vga", "-vnc", vnc_address(vm.context));
+    // QEMU reports a bad keyboard layout for this option, so it has no key.
+    line.add("", "-vnc", vnc_address(vm.context));
     if let Some(layout) = vm.config.get("keyboard") {
         line.add("keyboard", "-k", layout);
     }

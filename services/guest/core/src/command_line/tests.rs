@@ -63,7 +63,7 @@ pub(crate) fn line(text: &str) -> String {
 
 #[track_caller]
 fn assert_has(text: &str, parts: &[&str]) {
-    let line = line(text);
+    let line = line(text) + " ";
     for part in parts {
         match part.strip_prefix('!') {
             Some(absent) => assert!(!line.contains(absent), "{text}: {part} in {line}"),
