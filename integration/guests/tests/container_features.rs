@@ -189,6 +189,11 @@ async fn mount_points_follow_a_container_through_snapshot_clone_backup_and_migra
     )
     .await;
     assert!(why.contains("mp1: ") && volumes(node, "101").is_empty(), "{why}");
+    let templates = node.root().as_path().join("var/lib/vz/template/cache");
+    // The first member is the root directory, which is a single block.
+    fs::write(templates.join("cut.tar"), &fs::read(templates.join("system.tar")).unwrap()[..512]).unwrap();
+    let why = refused(node, &words(&create.replace("system", "cut")), "VOLUME_FAILED").await;
+    assert!(why.contains("truncated") && volumes(node, "101").is_empty(), "{why}");
     let mounts =
         format!("--mp0 local:0.008,mp=/data,backup=1 --mp1 {},mp=/data/host,ro=1", directory.display());
     pct(node, &words(&format!("{create} {mounts} --unprivileged 1 --start"))).await;
@@ -244,7 +249,9 @@ async fn mount_points_follow_a_container_through_snapshot_clone_backup_and_migra
     assert!(volumes(node, "103").is_empty() && !pct(node, &["list"]).await.contains("103"));
     let restored = pct(
         node,
-        &["restore", "102", &archive, "--force", "--unprivileged", "0", "--rootfs", "0.032", "--start"],
+        &words(&format!(
+            "restore 102 {archive} --force --unprivileged 0 --rootfs 0.032 --tty 1 --console 0 --start"
+        )),
     )
     .await;
     assert!(restored.contains("not restored") && restored.contains("mp1: /"), "{restored}");
