@@ -88,7 +88,10 @@ async fn options_reach_qemu_and_survive_backup_snapshot_and_live_migration() {
             async |id: &str, name: &str| property(node, &format!("/machine/peripheral/{id}"), name).await;
         assert_eq!(device("scsi0", "serial").await, "a,b");
         assert_eq!(device("scsi0", "rotation_rate").await, 1);
-        assert_eq!(device("virtioscsi0", "iothread").await, "/objects/iothread-scsi0");
+        let has_threads =
+            qmp(node, "100", "query-version", json!({})).await["qemu"]["major"].as_u64() >= Some(9);
+        let thread = if has_threads { "/objects/iothread-scsi0" } else { "" };
+        assert_eq!(device("virtioscsi0", "iothread").await, thread);
         assert_eq!(
             (device("net0", "host_mtu").await, device("net0", "mq").await),
             (json!(4000), json!(true))
@@ -230,7 +233,9 @@ async fn a_cpu_limit_is_a_cgroup_that_ends_with_the_vm() {
     let node = lab.node(1);
     create(node, "100", &["--cpulimit", "0.5", "--freeze", "1"]).await;
     done(node, &["start", "100"]).await;
-    assert_eq!(status(node, "100").await, "paused");
+    assert_eq!(status(node, "100").await, "prelaunch");
+    done(node, &["resume", "100"]).await;
+    counted(node, "100", 1).await;
     let process = pid(node, "100").await;
     let name = format!("quorate.vms/100.{process}");
     assert!(fs::read_to_string(format!("/proc/{process}/cgroup")).expect("it runs").contains(&name));

@@ -52,7 +52,9 @@ impl Guests {
             return Err(error);
         }
         self.check_storage_types(vmid, kind, config).await?;
-        Ok(settings::of_restart(kind, config))
+        let mut found = settings::of_restart(kind, config);
+        found.extend(crate::qemu::iothreads::findings(config).await);
+        Ok(found)
     }
 
     /// Logs the settings without effect of a guest that has started or is arriving.
@@ -68,7 +70,9 @@ impl Guests {
     /// The warnings about a guest's configuration, for the caller that has started it.
     pub(crate) async fn warnings(&self, vmid: Vmid) -> Result<Vec<String>, Error> {
         let loaded = self.load_config(vmid).await?;
-        Ok(settings::of_next_start(loaded.kind, &loaded.config).iter().map(ToString::to_string).collect())
+        let mut found = settings::of_next_start(loaded.kind, &loaded.config);
+        found.extend(crate::qemu::iothreads::findings(&loaded.config).await);
+        Ok(found.iter().map(ToString::to_string).collect())
     }
 
     async fn has_run_under_ha(&self, vmid: Vmid) -> Result<bool, Error> {

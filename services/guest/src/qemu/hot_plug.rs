@@ -199,7 +199,7 @@ async fn addition(
             firewall::check(guests, GuestKind::Vm, vm.vmid, &only(config, key)).await?;
         }
     }
-    Ok(planned::addition(config, &context, key)?)
+    Ok(planned::addition(&super::iothreads::limit(config).await, &context, key)?)
 }
 
 fn only(config: &VmConfig, key: &str) -> VmConfig {

@@ -9,6 +9,7 @@
 //! | `cgroup.rs`, `huge_pages.rs` | CPU limit and weight; the host's pools of huge pages |
 //! | `efi.rs`, `tpm.rs` | UEFI variables; swtpm and its state |
 //! | `agent.rs`, `balloon.rs` | the guest agent; automatic ballooning |
+//! | `iothreads.rs` | the I/O threads that an old QEMU does not get |
 //! | `isolation.rs` | NICs that start with their link down because of a rejected option |
 //! | `vm.rs` | the handle of a running VM, and its persisted run state |
 //! | `supervisor.rs` | QMP events, and the cleanup after an exit |
@@ -24,6 +25,7 @@ pub(crate) mod efi;
 pub(crate) mod hardware;
 pub(crate) mod hot_plug;
 mod huge_pages;
+pub(crate) mod iothreads;
 pub(crate) mod isolation;
 pub(crate) mod launch;
 pub(crate) mod monitor;

@@ -21,7 +21,7 @@ use quorate_formats::{
 };
 use quorate_types::{GuestKind, Vmid};
 
-use super::{bridges, efi, hardware::Hardware, huge_pages, launch::QEMU, passthrough, tpm};
+use super::{bridges, efi, hardware::Hardware, huge_pages, iothreads, launch::QEMU, passthrough, tpm};
 use crate::{config_change::apply_supported_pending, error::Error, guests::Guests, host, storage};
 
 /// How to start a VM on this node.
@@ -77,7 +77,8 @@ impl Plan {
         };
         let (directory, efi_disk) = (guests.guest_run_dir(vmid), efi_disk(guests, vmid, &settings).await?);
         let context = LaunchContext { vmid, directory, host, disks, efi_disk, nics, resumed, is_incoming };
-        let launch = command_line::build(config, &context).map_err(Error::setting(vmid))?;
+        let launch =
+            command_line::build(&iothreads::limit(config).await, &context).map_err(Error::setting(vmid))?;
         let hardware = launch.running.map(|running| Hardware::new(running, &settings, &context));
         let tpm = tpm::State::of(guests, vmid, &settings).await?;
         Ok(Self { context, line: launch.line, hardware, settings, huge_pages: launch.huge_pages, tpm })
