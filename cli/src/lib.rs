@@ -15,6 +15,7 @@
 //! - `output.rs`: text or JSON on standard output; a closed pipe is not an error
 //! - `error.rs`, `exit.rs`: errors as `error[REASON]: message`, and exit statuses
 //! - `time.rs`, `number.rs`: parsing and formatting of times, durations and numbers
+//! - `password.rs`: reads a new password from the terminal or standard input
 //! - `usage.rs`: reports all invalid arguments at once
 //! - `program.rs`: the shared `main` of all tools except `pvecm`
 //!
@@ -38,6 +39,7 @@ pub mod global;
 pub mod ha;
 pub mod number;
 pub mod output;
+mod password;
 pub mod pct;
 mod prefix;
 mod procedure;

@@ -34,7 +34,7 @@ mod separate;
 mod status;
 mod token;
 mod updatecerts;
-pub(crate) mod user;
+mod user;
 mod view;
 mod web;
 

@@ -1,7 +1,5 @@
 //! `pvecm user`: who may log in to the page with a password.
 
-use std::io::{self, BufRead as _, IsTerminal as _};
-
 use clap::{Subcommand, ValueEnum};
 use quorate_proto::gateway::v1::{
     DeleteUserRequest, EndSessionsRequest, ListUsersRequest, Role, SetUserRequest, User,
@@ -13,6 +11,7 @@ use crate::{
     error::Error,
     exit::Exit,
     output::{Output, columns, printable, remark},
+    password,
 };
 
 /// Manage users who log in to the web UI of any node with a password.
@@ -165,8 +164,8 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
             client.access().end_sessions(request).await.map_err(client.failure())?;
             return Ok(Exit::Success);
         }
-        Action::Add { name, role } => (name, role.into(), password()?),
-        Action::Passwd { name } => (name, Role::Unspecified, password()?),
+        Action::Add { name, role } => (name, role.into(), password::read_new()?),
+        Action::Passwd { name } => (name, Role::Unspecified, password::read_new()?),
         Action::Role { name, role } => (name, role.into(), String::new()),
     };
     let request = client.request(SetUserRequest { name, role: role.into(), password });
@@ -184,30 +183,6 @@ pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Re
     }
     out.answer(&user, String::new)?;
     Ok(Exit::Success)
-}
-
-/// A new password: typed twice, or the first line of standard input.
-pub(crate) fn password() -> Result<String, Error> {
-    let unreadable = |source| Error::ReadInput { path: "standard input".into(), source };
-    if !io::stdin().is_terminal() {
-        let mut line = String::new();
-        io::stdin().lock().read_line(&mut line).map_err(unreadable)?;
-        return given(line.trim_end_matches(['\r', '\n']).to_owned());
-    }
-    let first = rpassword::prompt_password("New password: ").map_err(unreadable)?;
-    let second = rpassword::prompt_password("Retype new password: ").map_err(unreadable)?;
-    if first != second {
-        return Err(Error::Parameters(vec!["password: the passwords do not match".into()]));
-    }
-    given(first)
-}
-
-/// An empty password would mean "as before" to the node.
-fn given(password: String) -> Result<String, Error> {
-    if password.is_empty() {
-        return Err(Error::Parameters(vec!["password: no password was provided on standard input".into()]));
-    }
-    Ok(password)
 }
 
 async fn list(client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {

@@ -85,7 +85,7 @@ pub(super) async fn guest(args: &GuestArgs, client: &Client, out: &mut Output<'_
         Command::Cmd(args) => return cmd(args, client, out).await,
         Command::Exec(args) => exec(client, args).await?,
         Command::Passwd { vmid, username, crypted } => {
-            let password = BASE64.encode(crate::pvecm::user::password()?.as_bytes());
+            let password = BASE64.encode(crate::password::read_new()?.as_bytes());
             let arguments = json!({ "username": username, "password": password, "crypted": crypted });
             call(client, *vmid, "set-user-password", arguments).await?
         }
