@@ -220,5 +220,5 @@ pub static UNREAD: &[UnreadFile] = &[
     unread("ha/fence.cfg", Support::Ignored, "a node fences itself; fence devices are not used"),
     unread("status.cfg", Support::Ignored, "no metrics are sent to these servers"),
     unread("notifications.cfg", Support::Ignored, "no notifications are sent"),
-    unread("sdn/zones.cfg", Support::Ignored, "no SDN zones or bridges are created"),
+    unread("sdn/zones.cfg", Support::Ignored, "no SDN zones are created, and no bridges for sdn/vnets.cfg"),
 ];
