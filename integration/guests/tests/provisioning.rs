@@ -270,7 +270,7 @@ async fn a_disk_moves_while_its_vm_runs_and_an_interrupted_move_is_rolled_back()
     refused_line(node, "disk move 100 virtio0 local", "KEY_INVALID").await;
     qm_line(node, "move_disk 100 virtio0 local --format qcow2").await;
     assert_eq!(setting(node, "100", "unused0").await, "local:100/vm-100-disk-0.raw");
-    qm_line(node, "set 100 --scsi1 local:0.001,format=qcow2,snapshot=1").await;
+    qm_line(node, "set 100 --boot order=virtio0 --scsi1 local:0.001,format=qcow2,snapshot=1").await;
     qm_line(node, "start 100").await;
     counted(node, "100", 2).await;
     for line in ["disk resize 100 scsi1 +1M", "disk move 100 scsi1 nas"] {

@@ -83,7 +83,7 @@ fn implemented_hardware_settings_reach_qemu_or_lxc() {
         ("kvm: 0", "-accel tcg"),
         ("machine: type=q35", "-machine pc-q35-10.0"),
         ("smbios1: uuid=11111111-2222-3333-4444-555555555555", "uuid=11111111-"),
-        ("boot: order=net0", "tx_queue_size=256,bootindex=100"),
+        ("boot: order=net0\nnet0: virtio", "tx_queue_size=256,bootindex=100"),
         ("bootdisk: scsi1", "device_id=drive-scsi1,bootindex=100"),
         ("cores: 2", "cores=2"),
         ("sockets: 2", "sockets=2"),

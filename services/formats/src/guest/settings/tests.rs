@@ -44,7 +44,7 @@ fn a_vm_can_restart_with_an_unsupported_setting_but_not_with_an_invalid_value() 
         check_runnable(&parse("arch: aarch64\nnet0: virtio,tga=20\nagent: x\nserial0: /dev/ttyS0\n")),
         Ok(())
     );
-    for (key, value) in [("vga", "qxl5"), ("scsihw", "x"), ("cpu", "a=b"), ("cores", "0")] {
+    for (key, value) in [("vga", "qxl5"), ("scsihw", "x"), ("cpu", "hidden=x"), ("cores", "0")] {
         assert_eq!(check_runnable(&parse(&format!("{key}: {value}"))).unwrap_err().key, key);
     }
 }
