@@ -6,12 +6,12 @@
 
 use std::{
     fs,
-    os::unix::fs::symlink,
+    os::unix::fs::{FileExt as _, symlink},
     time::{Duration, Instant},
 };
 
 use cluster_tests::{Lab, cli, mount, wait};
-use guest_tests::{counted, create, done, ha, has_qemu, pid, qm, run, status_is};
+use guest_tests::{counted, create, done, ha, has_qemu, pid, printed, qm, run, status_is};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::{Pid, geteuid},
@@ -238,6 +238,7 @@ async fn neither_a_lock_nor_a_mistake_in_the_file_takes_a_guest_out_of_high_avai
 
     // A reboot leaves the start to HA, and applies the pending changes.
     let before = pid(node, "100").await;
+    obey_power_button_once(node).await;
     done(node, &["set", "100", "--memory", "24"]).await;
     done(node, &["reboot", "100"]).await;
     assert!(process(node).is_some_and(|after| after != before));
@@ -262,6 +263,22 @@ async fn neither_a_lock_nor_a_mistake_in_the_file_takes_a_guest_out_of_high_avai
     let began = Instant::now();
     node.kill(None).await.expect("the node runs");
     comes_back(&lab, node, began).await;
+}
+
+/// Resets the guest into code that obeys the power button. After its next start it counts again.
+async fn obey_power_button_once(node: &Node) {
+    let path = node.root().as_path().join("var/lib/vz/images/100/vm-100-disk-0.raw");
+    let disk = fs::OpenOptions::new().read(true).write(true).open(path).expect("a disk");
+    let mut counter = [0; 512];
+    disk.read_exact_at(&mut counter, 0).expect("a boot sector");
+    disk.write_all_at(&crate::life_cycle::OBEYS.concat(), 0).expect("writable");
+    done(node, &["monitor", "100", "system_reset"]).await;
+    wait::until("the guest watches its power button", async || match printed(node, "100") {
+        output if output.ends_with('R') => Ok(()),
+        output => Err(output),
+    })
+    .await;
+    disk.write_all_at(&counter, 0).expect("writable");
 }
 
 async fn counted_on(node: &Node) {

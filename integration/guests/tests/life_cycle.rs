@@ -15,7 +15,7 @@ use nix::{
 };
 
 /// Code of a boot sector that obeys the power button, which the guest that counts does not. ACPI's registers are at port 0x600.
-const OBEYS: [&[u8]; 4] = [
+pub(crate) const OBEYS: [&[u8]; 4] = [
     // Enables the button: 0x100 to PM1_EN.
     &[0xba, 0x02, 0x06, 0xb8, 0x00, 0x01, 0xef],
     // Prints `R`.
