@@ -88,10 +88,7 @@ async fn options_reach_qemu_and_survive_backup_snapshot_and_live_migration() {
             async |id: &str, name: &str| property(node, &format!("/machine/peripheral/{id}"), name).await;
         assert_eq!(device("scsi0", "serial").await, "a,b");
         assert_eq!(device("scsi0", "rotation_rate").await, 1);
-        let has_threads =
-            qmp(node, "100", "query-version", json!({})).await["qemu"]["major"].as_u64() >= Some(9);
-        let thread = if has_threads { "/objects/iothread-scsi0" } else { "" };
-        assert_eq!(device("virtioscsi0", "iothread").await, thread);
+        assert_eq!(device("virtioscsi0", "iothread").await, "/objects/iothread-scsi0");
         assert_eq!(
             (device("net0", "host_mtu").await, device("net0", "mq").await),
             (json!(4000), json!(true))
