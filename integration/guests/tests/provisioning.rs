@@ -270,13 +270,9 @@ async fn a_disk_moves_while_its_vm_runs_and_an_interrupted_move_is_rolled_back()
     refused_line(node, "disk move 100 virtio0 local", "KEY_INVALID").await;
     qm_line(node, "move_disk 100 virtio0 local --format qcow2").await;
     assert_eq!(setting(node, "100", "unused0").await, "local:100/vm-100-disk-0.raw");
-    qm_line(node, "set 100 --boot order=virtio0 --scsi1 local:0.001,format=qcow2,snapshot=1").await;
+    qm_line(node, "set 100 --boot order=virtio0").await;
     qm_line(node, "start 100").await;
     counted(node, "100", 2).await;
-    for line in ["disk resize 100 scsi1 +1M", "disk move 100 scsi1 nas"] {
-        let error = refused_line(node, line, "KEY_INVALID").await;
-        assert!(error.contains("scsi1: ") && error.contains("snapshot=1"), "{error}");
-    }
     let write = async |pattern: u8, range: &str| {
         let line = format!("qemu-io -d scsi0 \"write -q -P {pattern} {range}\"");
         assert_eq!(qmp(node, "100", "human-monitor-command", json!({ "command-line": line })).await, "");
@@ -331,4 +327,11 @@ async fn a_disk_moves_while_its_vm_runs_and_an_interrupted_move_is_rolled_back()
         tool(node, "qemu-io", &["-c", read, &file]);
     }
     assert!(fs::metadata(&file).expect("a disk").blocks() * 512 < 56 << 20, "the disk is sparse");
+
+    qm_line(node, "create 101 --memory 16 --kvm 0 --scsi1 local:0.001,snapshot=1 --start").await;
+    for line in ["disk resize 101 scsi1 +1M", "disk move 101 scsi1 nas"] {
+        let error = refused_line(node, line, "KEY_INVALID").await;
+        assert!(error.contains("scsi1: ") && error.contains("snapshot=1"), "{error}");
+    }
+    qm_line(node, "stop 101").await;
 }
