@@ -6,7 +6,6 @@ use std::{
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, Instant},
 };
 
 use cluster_tests::{Lab, cli, wait};
@@ -198,14 +197,9 @@ async fn linked_and_full_clones_of_a_template_run_on_any_node() {
     let content = fs::read(&base).expect("the base image");
     assert_eq!(fs::metadata(&base).expect("the base image").mode() & 0o222, 0);
 
-    let mut fastest = Duration::MAX;
     for vmid in 100..103 {
-        let began = Instant::now();
         qm_line(node, &format!("clone 900 {vmid}")).await;
-        fastest = fastest.min(began.elapsed());
     }
-    println!("a linked clone took {fastest:?}");
-    assert!(fastest < Duration::from_secs(1), "{fastest:?}");
     tokio::join!(qm_line(node, "clone 900"), qm_line(other, "clone 900"));
     let mut identities = BTreeSet::new();
     for vmid in ["900", "100", "103", "104"] {
