@@ -137,6 +137,9 @@ async fn debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
 
     // Without acpid, only the agent can shut the guest down.
     agent.sh("systemctl stop acpid").await;
+    // The agent runs shutdown(8), which needs D-Bus, and the image has none.
+    let script = r"printf '#!/bin/sh\nexec systemctl --no-block poweroff\n' >/sbin/shutdown";
+    agent.sh(&format!("rm /sbin/shutdown; {script}; chmod +x /sbin/shutdown")).await;
     drop(agent);
 
     // On a busy host the emulated agent may miss guestd's short deadline.
