@@ -218,10 +218,12 @@ impl Driver {
                 self.attachment = Some(attachment);
                 self.ring = Ring::Absent("membershipd has no ring yet".to_owned());
             }
-            // What a link that was given up still had to say is of the past.
-            LinkEvent::Ring(_) if self.attachment.is_none() => {}
             LinkEvent::Ring(events) => {
                 for event in events {
+                    // The events of a dropped attachment are stale.
+                    if self.attachment.is_none() {
+                        break;
+                    }
                     self.handle_ring(event).await;
                 }
             }
@@ -232,6 +234,11 @@ impl Driver {
 
     async fn handle_ring(&mut self, event: RingEvent) {
         match event {
+            RingEvent::SyncStarted { members, .. }
+                if self.role.node_id().is_some_and(|own| !members.contains(&own)) =>
+            {
+                self.follow_new_node_id().await;
+            }
             RingEvent::SyncStarted { ring, members, transitional } => {
                 // Until the members have exchanged their votes, the state of the ring before counts.
                 if self.ring != Ring::Synchronised {
@@ -269,6 +276,15 @@ impl Driver {
                 }
                 Err(err) => tracing::error!(error = chain(&err), "corosync.conf is not applied"),
             },
+        }
+    }
+
+    /// membershipd has reloaded a corosync.conf with another ID for this node. If the file has changed again since, the next
+    /// attachment retries.
+    async fn follow_new_node_id(&mut self) {
+        match read_again(&self.daemon).await {
+            Ok(role) if role.node_id() != self.role.node_id() => self.reload(role).await,
+            _ => self.lose_ring("membershipd uses another node ID than corosync.conf".to_owned()).await,
         }
     }
 

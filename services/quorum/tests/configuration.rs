@@ -6,6 +6,7 @@ use std::fs;
 
 use quorate_daemon::{Failure, status};
 use quorate_proto::{
+    membership::v1::service_event::{Event, SyncStarted},
     quorum::v1::{ReloadRequest, SetExpectedRequest},
     types::v1::RingId,
 };
@@ -38,6 +39,28 @@ async fn a_malformed_file_at_start_is_a_configuration_error_with_file_line_and_k
         text.contains("etc/corosync/corosync.conf: line 10: nodelist.node.quorum_votes: 'one' "),
         "{text}"
     );
+}
+
+#[tokio::test]
+async fn a_ring_under_a_new_node_id_counts_once_the_file_has_that_id() {
+    let mut node = Node::start(Some(&three_nodes()));
+    let mut watch = node.watch().await;
+    let mut link = node.attached().await;
+    link.form_ring(8, &ALL).await;
+    watch.until(|status| status.quorate).await;
+    let ring = Some(RingId { rep: 9, seq: 12 });
+    let started = Event::SyncStarted(SyncStarted { ring, members: vec![9], transitional: vec![9] });
+
+    link.send(vec![started.clone()]).await;
+    let lost = watch.until(|status| !status.quorate).await;
+    assert!(lost.reason.contains("another node ID"), "{}", lost.reason);
+
+    node.write_conf(&corosync_conf(8, &[("hp1", 9, 1)], ""));
+    let link = node.attached().await;
+    link.send(vec![started]).await;
+    let mut link = node.attached().await;
+    link.form_ring(12, &[(9, 1, 1)]).await;
+    assert_eq!(watch.until(|status| status.quorate).await.expected_votes, 1);
 }
 
 #[tokio::test]
