@@ -116,6 +116,8 @@ pub(super) struct Variant {
     pub(super) content: Vec<u8>,
     /// Whether Quorate must reject it.
     pub(super) is_unsafe: bool,
+    /// What `token_coefficient` adds in Quorate alone, in milliseconds. corosync counts only the nodes on link 0.
+    pub(super) longer_token: i64,
 }
 
 struct Choices {
@@ -168,7 +170,9 @@ pub(super) fn variant(seed: u64) -> Variant {
     let (from, to) = choose.any(LAYOUTS);
     // knet's packets have 16 bits for a node id.
     let is_unsafe = choose.is_unsafe || text.contains("nodeid: 7000") && !text.contains("udpu");
-    Variant { content: replace(text.as_bytes(), from, to), is_unsafe }
+    let has_coefficient = !text.contains("token_coefficient: 0");
+    let longer_token = if has_coefficient && links[0] != 0 { (count - 2) * 650 } else { 0 };
+    Variant { content: replace(text.as_bytes(), from, to), is_unsafe, longer_token }
 }
 
 fn replace(mut rest: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {

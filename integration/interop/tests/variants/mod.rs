@@ -89,8 +89,8 @@ async fn compare_verdicts(seeds: Range<u64>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Both nodes form one ring, count the same votes and have the same token timeout.
-async fn form_ring(ring: &mut Ring) -> anyhow::Result<()> {
+/// Both nodes form one ring, count the same votes and have the expected token timeouts.
+async fn form_ring(ring: &mut Ring, variant: &Variant) -> anyhow::Result<()> {
     ring[1].start().await?;
     ring[2].start().await?;
     let ring = &*ring;
@@ -103,9 +103,10 @@ async fn form_ring(ring: &mut Ring) -> anyhow::Result<()> {
     let mut membershipd = MembershipServiceClient::new(ring[1].channel("membershipd"));
     let status = membershipd.get_status(GetStatusRequest {}).await?.into_inner();
     let token = status.token_timeout.context("no token timeout")?;
-    let ours = format!("(u32) = {}\n", token.seconds * 1000 + i64::from(token.nanos) / 1_000_000);
+    let ours = token.seconds * 1000 + i64::from(token.nanos) / 1_000_000;
+    let expected = format!("(u32) = {}\n", ours - variant.longer_token);
     let theirs = ring[2].run("corosync-cmapctl", &["-g", "runtime.config.totem.token"])?;
-    ensure!(theirs.ends_with(&ours), "corosync has {theirs}, Quorate {ours}");
+    ensure!(theirs.ends_with(&expected), "corosync has {theirs}, Quorate {ours}");
     Ok(())
 }
 
@@ -114,7 +115,7 @@ async fn form_rings(seeds: Range<u64>, mut count: usize) -> anyhow::Result<()> {
     for (seed, variant) in seeds.map(|seed| (seed, variant(seed))).filter(|(_, variant)| !variant.is_unsafe) {
         let Some(mut ring) = ring()? else { return Ok(()) };
         if corosync_accepts(&ring, &variant)? {
-            form_ring(&mut ring).await.with_context(|| describe(seed, &variant))?;
+            form_ring(&mut ring, &variant).await.with_context(|| describe(seed, &variant))?;
             count -= 1;
         }
         if count == 0 {
