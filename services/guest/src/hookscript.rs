@@ -91,7 +91,7 @@ impl Guests {
     /// The storage and the path of an executable snippet.
     pub(crate) async fn script_path(&self, script: &str) -> Result<(OnlineStorage, PathBuf), KeyError> {
         let failed = |error: Error| KeyError::new(KEY, chain(&error));
-        let (storage, path) = self.snippet(script).await.map_err(failed)?;
+        let (storage, path) = self.snippet(script).await.map_err(|cause| KeyError::new(KEY, cause))?;
         let file = path.clone();
         let metadata = storage.io(move || fs::metadata(&file).map_err(Error::file(file))).await;
         if metadata.map_err(failed)?.permissions().mode() & 0o111 != 0 {

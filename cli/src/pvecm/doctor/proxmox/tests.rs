@@ -10,6 +10,7 @@ dir: local\n\tpath /var/lib/vz\n\tcontent iso,vztmpl,backup,images,rootdir\n
 lvmthin: local-lvm\n\tthinpool data\n\tvgname pve\n\tcontent rootdir,images\n
 zfspool: tank\n\tpool tank\n\tcontent images,rootdir\n
 iscsi: san\n\tportal san.example\n\ttarget iqn.2026-01.example:san\n
+dir: usb\n\tpath /mnt/usb/pve\n\tcontent images\n\tis_mountpoint /mnt/usb\n
 btrfs: fast\n\tpath /fast\n\tcontent images\n
 nfs: nas\n\texport /vm\n\tserver nas.example\n\tcontent images,snippets\n\tnodes pve1\n";
 
@@ -35,7 +36,7 @@ unused0: san:0.0.1.scsi-36001
 /// Path below `nodes/`, configuration, and the keys that block the guest with a word of each reason.
 type Case = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-const GUESTS: [Case; 18] = [
+const GUESTS: [Case; 23] = [
     ("pve1/qemu-server/100", WINDOWS, &[]),
     (
         "pve1/qemu-server/101",
@@ -68,7 +69,7 @@ const GUESTS: [Case; 18] = [
         &[("virtio0", "not in storage.cfg"), ("net0", "SDN")],
     ),
     ("pve1/qemu-server/107", "[a]\n[a]\n", &[("file", "duplicate section")]),
-    ("pve1/qemu-server/108", "ide2: cdrom,media=cdrom\n", &[("ide2", "invalid volume ID")]),
+    ("pve1/qemu-server/108", "ide2: debian.iso,media=cdrom\n", &[("ide2", "invalid volume ID")]),
     (
         "pve1/qemu-server/109",
         "memory: 512\n[PENDING]\nscsi0: fast:109/vm-109-disk-0.raw\n",
@@ -86,7 +87,20 @@ const GUESTS: [Case; 18] = [
     ),
     (
         "pve1/qemu-server/112",
-        "scsi0: san:0.0.3.scsi-36003\nscsi1: local:vm-112-disk-0\nscsi2: local-lvm:vm-112-disk-1.qcow2\n",
+        "cores: 2\nlock: suspended\nvcpus: 4\n",
+        &[("lock", "resume"), ("vcpus", "more than")],
+    ),
+    ("pve1/qemu-server/113", "hostpci0: 01:00,pcie=1\n", &[("hostpci0", "q35")]),
+    (
+        "pve1/qemu-server/114",
+        "hostpci0: 01:00,pcie=1\nhugepages: 1024\nide2: cdrom,media=cdrom\nmachine: q35\nmemory: 2048\n\
+         net0: virtio,bridge=vmbr0,mtu=9000\nnuma: 1\nscsi0: usb:114/a.raw\nusb7: host=1-2\nostype: l26\n",
+        &[],
+    ),
+    ("pve1/qemu-server/115", "scsi0: local:9000/base-9000-disk-0.raw\n", &[("scsi0", "base image")]),
+    (
+        "pve1/qemu-server/116",
+        "scsi0: san:0.0.3.scsi-36003\nscsi1: local:vm-116-disk-0\nscsi2: local-lvm:vm-116-disk-1.qcow2\n",
         &[
             ("scsi0", "'san' has the unsupported type iscsi"),
             ("scsi1", "not a valid name"),
@@ -104,6 +118,7 @@ const GUESTS: [Case; 18] = [
         "mp0: /srv,mp=/a\nmp1: /mnt,mp=/a\nrootfs: local:202/a.raw\n",
         &[("mp1", "already mounted")],
     ),
+    ("pve2/lxc/203", "rootfs: local:203/a.raw\nlxc.idmap: u 1 100000 5\n", &[("lxc.idmap", "user 0")]),
     ("pve1/qemu-server/9000", "name: a\u{1b}b\nscsi0: local:9000/base-9000-disk-0.raw\ntemplate: 1\n", &[]),
     ("pve1/qemu-server/10000", "scsi0: local:9000/base-9000-disk-0.raw/10000/vm-10000-disk-0.qcow2\n", &[]),
 ];
@@ -167,15 +182,16 @@ fn a_directory_and_a_database_give_the_same_report() {
         packages swtpm and swtpm-tools\n";
     for part in [
         needs,
+        "path /dev/cdrom, storage usb mounted at /mnt/usb\n",
         "yes (template)\n",
-        "\n112\n  blocker: scsi0: storage 'san'",
+        "\n116\n  blocker: scsi0: storage 'san'",
         "package lvm2, package thin-provisioning-tools, thin pool pve/data\n",
         "  needs: ZFS dataset tank, package lxc, package zfsutils-linux\n",
         "  warning: replication.cfg: ",
     ] {
         assert!(report.contains(part), "{part}\n{report}");
     }
-    assert!(report.ends_with("\n7 of 18 guests will run here\n"), "{report}");
+    assert!(report.ends_with("\n8 of 23 guests will run here\n"), "{report}");
     assert!(!report.contains("hunter2") && !report.contains('\u{1b}'), "{report}");
 }
 
