@@ -9,7 +9,8 @@ use std::{
 
 use guest_core::archive::{Name, Retention, name::Timestamp};
 use quorate_proto::guest::v1 as api;
-use quorate_types::{GuestKind, Vmid};
+use quorate_storage::content::is_protected;
+use quorate_types::Vmid;
 
 use crate::{error::Error, guests::Guests, storage::Place};
 
@@ -65,16 +66,19 @@ pub(crate) fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     options.custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK).open(path)
 }
 
-/// Deletes a guest's archives that the retention policy does not keep, and returns their names.
-pub(crate) fn prune(
-    directory: &Path,
-    kind: GuestKind,
-    vmid: Vmid,
-    keep: &Retention,
-) -> Result<Vec<String>, Error> {
-    let is_protected = |name: &Name| directory.join(format!("{name}.protected")).exists();
-    let mut names = names(directory);
-    names.retain(|name| (name.kind, name.vmid) == (kind, vmid) && !is_protected(name));
+/// Deletes the archives of `new`'s guest that the retention policy does not keep, and returns their names.
+///
+/// Archives with a later time than `new`, from a wrong clock or another time zone, are neither counted nor deleted: they
+/// would displace every new backup.
+pub(crate) fn prune(directory: &Path, new: Name, keep: &Retention) -> Result<Vec<String>, Error> {
+    let mut names = names(directory)?;
+    names.retain(|name| {
+        (name.kind, name.vmid) == (new.kind, new.vmid)
+            && name.begun <= new.begun
+            && !is_protected(&directory.join(name.to_string()))
+    });
+    // Of several archives from the same second, the first counts as the newest.
+    names.sort_by_key(|name| *name != new);
     let moments: Vec<Timestamp> = names.iter().map(|name| name.begun).collect();
     let mut removed = Vec::new();
     for index in keep.superfluous(&moments) {
@@ -90,9 +94,12 @@ pub(crate) fn prune(
 }
 
 /// The archives in a directory.
-fn names(directory: &Path) -> Vec<Name> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+fn names(directory: &Path) -> Result<Vec<Name>, Error> {
+    let entries = match fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries.map_err(Error::file(directory))?,
+    };
+    Ok(entries.iter().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
 }
 
 /// The archives on a storage, of one guest or of all, by name.
@@ -108,19 +115,15 @@ pub(crate) async fn list(
             let path = directory.join(name.to_string());
             // Skip an archive that was deleted concurrently.
             let bytes = fs::metadata(&path).ok()?.len();
-            Some((
-                path,
-                name,
-                bytes,
-                read_notes(&directory.join(format!("{name}.notes"))).unwrap_or_default(),
-            ))
+            let notes = read_notes(&directory.join(format!("{name}.notes"))).unwrap_or_default();
+            Some((is_protected(&path), path, name, bytes, notes))
         };
-        let wanted = names(&directory).into_iter().filter(|name| only.is_none_or(|vmid| vmid == name.vmid));
+        let wanted = names(&directory)?.into_iter().filter(|name| only.is_none_or(|vmid| vmid == name.vmid));
         Ok(wanted.filter_map(examine).collect::<Vec<_>>())
     };
     let mut found = Vec::new();
-    for (path, name, bytes, notes) in online.io(read).await? {
-        found.push(describe(guests, Some(storage), &path, name, bytes, notes));
+    for (protected, path, name, bytes, notes) in online.io(read).await? {
+        found.push(api::Archive { protected, ..describe(guests, Some(storage), &path, name, bytes, notes) });
     }
     found.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(found)
@@ -132,7 +135,7 @@ fn read_notes(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&notes).into_owned())
 }
 
-/// The API representation of an archive.
+/// The API representation of an unprotected archive.
 pub(crate) fn describe(
     guests: &Guests,
     storage: Option<&str>,
@@ -148,6 +151,7 @@ pub(crate) fn describe(
         file_bytes: bytes,
         node: guests.node.clone(),
         notes,
+        protected: false,
     }
 }
 
@@ -156,24 +160,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pruning_deletes_notes_and_logs_and_keeps_protected_archives() {
+    fn pruning_deletes_notes_and_logs_and_keeps_protected_and_later_archives() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| dir.path().join(name);
         let name = |vmid: u32, day: u32| format!("vzdump-qemu-{vmid}-2026_12_{day}-18_00_00");
-        for (vmid, day) in [(100, 10), (100, 11), (100, 12), (101, 10)] {
+        for (vmid, day) in [(100, 10), (100, 11), (100, 12), (100, 31), (101, 10)] {
             fs::write(file(&format!("{}.vma.zst", name(vmid, day))), "").unwrap();
             fs::write(file(&format!("{}.vma.zst.notes", name(vmid, day))), "").unwrap();
             fs::write(file(&format!("{}.log", name(vmid, day))), "").unwrap();
         }
         fs::write(file(&format!("{}.vma.zst.protected", name(100, 10))), "").unwrap();
-        let removed =
-            prune(dir.path(), GuestKind::Vm, 100.try_into().unwrap(), &"keep-last=1".parse().unwrap())
-                .unwrap();
+        let new: Name = format!("{}.vma.zst", name(100, 12)).parse().unwrap();
+        let keep: Retention = "keep-last=1".parse().unwrap();
+        let removed = prune(dir.path(), new, &keep).unwrap();
         assert_eq!(removed, [format!("{}.vma.zst", name(100, 11))]);
-        let mut left: Vec<String> = names(dir.path()).iter().map(Name::stem).collect();
+        let mut left: Vec<String> = names(dir.path()).unwrap().iter().map(Name::stem).collect();
         left.sort();
-        assert_eq!(left, [name(100, 10), name(100, 12), name(101, 10)]);
+        assert_eq!(left, [name(100, 10), name(100, 12), name(100, 31), name(101, 10)]);
         assert!(!file(&format!("{}.log", name(100, 11))).exists());
+        assert!(prune(&file(&new.to_string()), new, &keep).is_err(), "a directory that cannot be read");
     }
 
     #[test]

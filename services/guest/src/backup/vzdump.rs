@@ -120,8 +120,7 @@ pub(crate) async fn backup(
     let took = started.elapsed().as_secs_f32();
     task.progress.log(format!("archive file size: {:.2} MB, in {took:.1} s", bytes as f64 / 1e6));
     let (directory, keep) = (destination.directory, destination.keep);
-    let pruned =
-        place.io(move || keep.map_or(Ok(Vec::new()), |keep| prune(&directory, kind, vmid, &keep))).await;
+    let pruned = place.io(move || keep.map_or(Ok(Vec::new()), |keep| prune(&directory, name, &keep))).await;
     for removed in pruned.iter().flatten() {
         task.progress.log(format!("pruned old archive '{removed}'"));
     }
@@ -129,7 +128,8 @@ pub(crate) async fn backup(
     let _ = place.io(move || Ok(append_log(&log, &lines))).await;
     pruned?;
     guests.cluster_log(Priority::Info, format!("guest {vmid} was backed up to {}", path.display())).await;
-    Ok(describe(guests, destination.storage.as_deref(), &path, name, bytes, notes))
+    let archive = describe(guests, destination.storage.as_deref(), &path, name, bytes, notes);
+    Ok(api::Archive { protected: request.protected, ..archive })
 }
 
 /// Sets the config lock that `undo` names, unless the VM is locked. Returns the configuration without the lock.

@@ -104,9 +104,17 @@ pub fn describe(storage: &Path, id: &FileId) -> Result<FileInfo, Error> {
         } else {
             String::new()
         },
-        is_protected: is_backup && path.with_added_extension("protected").exists(),
+        is_protected: is_backup && is_protected(&path),
         path,
     })
+}
+
+/// Whether a backup has the marker `ARCHIVE.protected`. A marker that cannot be examined counts as present.
+#[must_use]
+pub fn is_protected(archive: &Path) -> bool {
+    let marker = fs::symlink_metadata(archive.with_added_extension("protected"));
+    !marker
+        .is_err_and(|error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename))
 }
 
 /// Others may write to the directory, so a symbolic link is not followed, nor a FIFO waited for.
@@ -193,7 +201,12 @@ mod tests {
         assert_eq!((backup.notes.as_str(), backup.is_protected), ("text", true));
         assert!(remove(storage.path(), &backup.id).unwrap_err().to_string().contains("protected"));
 
-        fs::remove_file(directory.join("a.vma.zst.protected")).unwrap();
+        let marker = directory.join("a.vma.zst.protected");
+        fs::remove_file(&marker).unwrap();
+        symlink(&marker, &marker).unwrap();
+        assert!(remove(storage.path(), &backup.id).is_err(), "a marker that cannot be followed");
+
+        fs::remove_file(&marker).unwrap();
         remove(storage.path(), &backup.id).unwrap();
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
     }
