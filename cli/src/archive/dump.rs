@@ -106,10 +106,23 @@ async fn one(cli: &Cli, vmid: u32, client: &Client, out: &mut Output<'_>) -> Res
     let answers = client.archives().backup(request).await.map_err(client.failure())?.into_inner();
     let read = |answer: api::BackupResponse| (answer.event, answer.archive);
     let archive = follow(client, vmid, answers, read, out).await?;
+    if let Some(warning) = missing_protection(cli, &archive) {
+        crate::output::remark("warning", &warning);
+    }
     let api::Archive { path, volume_id, file_bytes, node, .. } = archive;
     let text = format!("INFO: finished backup of VM {vmid}: {path} on node {node}");
     out.line(&Archive { event: "archive", vmid, node, path, volume_id, file_bytes }, || text)?;
     Ok(())
+}
+
+/// The warning for a node that has ignored `--protected`.
+fn missing_protection(cli: &Cli, archive: &api::Archive) -> Option<String> {
+    let api::Archive { node, path, protected, .. } = archive;
+    (cli.protected && !protected).then(|| {
+        format!(
+            "the archive is not protected, as node {node} runs release 0.1.0; create {path}.protected there"
+        )
+    })
 }
 
 fn wanted(cli: &Cli, vmid: u32) -> Result<api::BackupRequest, Error> {
@@ -151,6 +164,16 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
+
+    #[test]
+    fn a_node_that_ignores_the_protection_is_reported() {
+        let warning = |line: &str, protected| {
+            let archive = api::Archive { path: "/a.vma".into(), protected, ..Default::default() };
+            missing_protection(&Cli::try_parse_from(line.split(' ')).unwrap(), &archive)
+        };
+        assert!(warning("vzdump 100 --protected", false).unwrap().contains("/a.vma.protected"));
+        assert_eq!([warning("vzdump 100 --protected", true), warning("vzdump 100", false)], [None, None]);
+    }
 
     #[test]
     fn the_options_of_the_original_are_understood() {
