@@ -158,27 +158,26 @@ async fn an_administrators_login_manages_the_cluster_and_reaches_no_host() {
 
     // It may add files to a storage of another node, but no program, and it cannot make a node fetch one.
     assert_eq!(
-        shell::run_program(far, "pvesm", &["set", "local", "--content", "snippets"], "").await.code,
+        shell::run_program(far, "pvesm", &["set", "local", "--content", "iso,snippets"], "").await.code,
         Some(0)
     );
     let mut content = ContentServiceClient::new(session.channel.clone().at(&far.name().parse().unwrap()));
-    let file = guest::NewFile {
-        storage: "local".into(),
-        content: "snippets".into(),
-        filename: "a".into(),
-        ..Default::default()
-    };
-    let upload = |executable| {
-        let file = Some(guest::NewFile { executable, ..file.clone() });
+    let upload = |kind: &str| {
+        let file = Some(guest::NewFile {
+            storage: "local".into(),
+            content: kind.into(),
+            filename: "a.iso".into(),
+            ..Default::default()
+        });
         session.request(tonic::codegen::tokio_stream::once(guest::UploadContentRequest {
             file,
             complete: true,
             ..Default::default()
         }))
     };
-    is_reserved(content.upload_content(upload(true)).await);
-    content.upload_content(upload(false)).await.unwrap();
-    assert!(far.root().as_path().join("var/lib/vz/snippets/a").exists());
+    is_reserved(content.upload_content(upload("snippets")).await);
+    content.upload_content(upload("iso")).await.unwrap();
+    assert!(far.root().as_path().join("var/lib/vz/template/iso/a.iso").exists());
     let download = content.download_content(session.request(guest::DownloadContentRequest::default())).await;
     assert_eq!(download.unwrap_err().code(), Code::PermissionDenied);
 

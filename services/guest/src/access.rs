@@ -1,7 +1,10 @@
 //! Authorization of requests from web sessions. The allow-list is in [`quorate_formats::guest::session`]; root and other daemons are not restricted.
 
 use quorate_daemon::caller;
-use quorate_formats::guest::{VmConfig, container, keys, session};
+use quorate_formats::{
+    content::FileType,
+    guest::{VmConfig, container, keys, session},
+};
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
 use quorate_types::{GuestKind, Vmid};
 use tonic::Request;
@@ -99,6 +102,19 @@ impl Access {
             Self::Full => Ok(()),
             Self::Session => session::check_clone(vmid, original).map_err(Error::OperatorOnly),
         }
+    }
+
+    /// Checks the type of a file that is uploaded or deleted.
+    pub(crate) fn check_file(self, kind: FileType) -> Result<(), Error> {
+        let reason = match kind {
+            // Even a file that is not executable: Python, for one, imports modules from the directory of its script.
+            FileType::Snippet => "a web login cannot change snippets, as hookscripts run as root",
+            FileType::Template => {
+                "a web login cannot change templates, as root may create a privileged container from one"
+            }
+            FileType::Backup | FileType::Import | FileType::Iso => return Ok(()),
+        };
+        self.require_root(kind.name(), reason)
     }
 
     /// Checks the destination of a backup.

@@ -6,13 +6,20 @@ use quorate_formats::{
 };
 use quorate_storage::content;
 
-use crate::{error::Error, guests::Guests, life_cycle::check_lock};
+use crate::{access::Access, error::Error, guests::Guests, life_cycle::check_lock};
 
 impl Guests {
     /// Deletes a file or a volume. With `force`, a reference to a file, or that of a volume's stopped owner, does not prevent it.
-    pub(crate) async fn delete_content(&self, volume_id: &str, force: bool) -> Result<(), Error> {
+    pub(crate) async fn delete_content(
+        &self,
+        volume_id: &str,
+        force: bool,
+        access: Access,
+    ) -> Result<(), Error> {
         if FileId::is_meant(volume_id) {
-            return self.delete_file(volume_id.parse()?, force).await;
+            let id: FileId = volume_id.parse()?;
+            access.check_file(id.kind())?;
+            return self.delete_file(id, force).await;
         }
         let volume: VolumeId = volume_id.parse()?;
         self.check_owner_is_idle(&volume).await?;

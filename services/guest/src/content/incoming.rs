@@ -50,16 +50,13 @@ impl Incoming {
     ) -> Result<(Self, Verifier), Error> {
         let id = FileId::for_new_file(&new.storage, &new.content, &new.filename)?;
         let verifier = Verifier::new(&id, new)?;
-        let (is_snippet, is_executable) = (id.kind() == FileType::Snippet, new.executable);
-        if is_executable && !is_snippet {
+        access.check_file(id.kind())?;
+        let is_executable = new.executable;
+        if is_executable && id.kind() != FileType::Snippet {
             return Err(Error::InvalidField {
                 field: "executable",
                 reason: "only a snippet can be executable".to_owned(),
             });
-        }
-        // A hookscript runs as root.
-        if is_snippet && (is_executable || new.overwrite) {
-            access.require_root("snippets", "a web login cannot replace a snippet or make it executable")?;
         }
         let slot = guests.transfers.admit()?;
         let storage = open_storage(guests, &id, new.overwrite).await?;
@@ -79,12 +76,8 @@ impl Incoming {
             Err(error) => (None, Err(error)),
         };
         let overwrite = new.overwrite;
-        let mut incoming = Self { guests: guests.clone(), storage, id, overwrite, file, entry, _slot: slot };
-        let checked = match outcome {
-            Ok(()) if is_snippet && access != Access::Full => incoming.check_not_executable(access).await,
-            other => other,
-        };
-        match checked {
+        let incoming = Self { guests: guests.clone(), storage, id, overwrite, file, entry, _slot: slot };
+        match outcome {
             Ok(()) => Ok((incoming, verifier)),
             Err(error) => Err(incoming.abort(error).await),
         }
@@ -156,13 +149,6 @@ impl Incoming {
         }
         self.entry.discard(&self.guests).await;
         error
-    }
-
-    async fn check_not_executable(&mut self, access: Access) -> Result<(), Error> {
-        if self.with_file(|file| file.is_executable()).await? {
-            access.require_root("snippets", "this storage makes every file executable")?;
-        }
-        Ok(())
     }
 
     /// Lends the file to a thread of its storage.

@@ -76,12 +76,12 @@ mod tests {
     #[tokio::test]
     async fn a_rejected_upload_has_its_reason_and_leaves_no_file() {
         let configd = crate::testing::FakeStore::default();
-        configd.put("storage.cfg", "dir: local\n\tpath /vz\n\tcontent snippets\n");
+        configd.put("storage.cfg", "dir: local\n\tpath /vz\n\tcontent iso,snippets,vztmpl\n");
         let (root, guests) = crate::testing::guests("hp1", &configd);
         let file = NewFile {
             storage: "local".into(),
-            content: "snippets".into(),
-            filename: "a".into(),
+            content: "iso".into(),
+            filename: "a.iso".into(),
             ..NewFile::default()
         };
         let whole = UploadContentRequest {
@@ -91,6 +91,9 @@ mod tests {
             ..Default::default()
         };
         let with = |file| UploadContentRequest { file: Some(file), ..whole.clone() };
+        let named = |content: &str, filename: &str| {
+            with(NewFile { content: content.into(), filename: filename.into(), ..file.clone() })
+        };
         let send =
             async |message, access| upload(&guests, futures_util::stream::iter([Ok(message)]), access).await;
 
@@ -102,22 +105,28 @@ mod tests {
             (UploadContentRequest { checksum: "0".repeat(64), ..whole.clone() }, Reason::ChecksumMismatch),
             (with(NewFile { checksum: "0".into(), ..file.clone() }), Reason::FieldInvalid),
             (with(NewFile { filename: "../a".into(), ..file.clone() }), Reason::VolumeInvalid),
-            (
-                with(NewFile { content: "iso".into(), filename: "a.iso".into(), ..file.clone() }),
-                Reason::StorageUnusable,
-            ),
-            (with(NewFile { executable: true, ..file.clone() }), Reason::OperatorOnly),
-            (with(NewFile { overwrite: true, ..file.clone() }), Reason::OperatorOnly),
+            (with(NewFile { executable: true, ..file.clone() }), Reason::FieldInvalid),
+            (named("import", "a.raw"), Reason::StorageUnusable),
+            (named("snippets", "a.py"), Reason::OperatorOnly),
+            (named("vztmpl", "a.tar"), Reason::OperatorOnly),
         ] {
             let status = Status::from(send(message, Access::Session).await.unwrap_err());
             assert_eq!(quorate_daemon::status::reason_of(&status), Some(reason), "{status}");
         }
         let count = |directory: &str| fs::read_dir(root.path().join(directory)).unwrap().count();
-        assert_eq!([count("vz/snippets"), count("var/lib/quorate/guestd/transfers")], [0, 0]);
+        assert_eq!([count("vz/template/iso"), count("var/lib/quorate/guestd/transfers")], [0, 0]);
 
         let stored = send(whole.clone(), Access::Session).await.unwrap();
         assert!(stored.checksum.starts_with("ba7816bf"), "the SHA-256 of 'abc'");
         assert_eq!(fs::read(stored.content.unwrap().path).unwrap(), b"abc");
         assert!(matches!(send(whole.clone(), Access::Full).await, Err(Error::VolumeExists(_))));
+        guests.delete_content("local:iso/a.iso", false, Access::Session).await.unwrap();
+
+        for (content, filename) in [("snippets", "a.py"), ("vztmpl", "a.tar")] {
+            let stored = send(named(content, filename), Access::Full).await.unwrap().content.unwrap();
+            let denied = guests.delete_content(&stored.volume_id, false, Access::Session).await;
+            assert!(matches!(denied, Err(Error::OperatorOnly(_))), "{content}");
+            guests.delete_content(&stored.volume_id, false, Access::Full).await.unwrap();
+        }
     }
 }

@@ -88,12 +88,13 @@ impl ContentService for Service {
         &self,
         request: Request<api::DeleteContentRequest>,
     ) -> Result<Response<api::DeleteContentResponse>, Status> {
+        let access = Access::of(&request);
         if request.get_ref().force {
-            Access::of(&request).require_root("force", "a web login cannot delete what a guest refers to")?;
+            access.require_root("force", "a web login cannot delete what a guest refers to")?;
         }
         let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
-            guests.delete_content(&request.volume_id, request.force).await?;
+            guests.delete_content(&request.volume_id, request.force, access).await?;
             Ok(api::DeleteContentResponse {})
         })
         .await

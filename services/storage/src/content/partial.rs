@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     ops::ControlFlow,
-    os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _},
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -52,14 +52,6 @@ impl PartialFile {
             .and_then(write_cache::bypass)
             .map_err(Error::file(&path))?;
         Ok(Self { id, path, file: Some(file), bytes: 0, unsynced_bytes: 0 })
-    }
-
-    /// Whether it can be run. Some file systems, such as CIFS, make every file executable.
-    ///
-    /// # Errors
-    /// [`Error::File`].
-    pub fn is_executable(&self) -> Result<bool, Error> {
-        Ok(self.file().metadata().map_err(self.error())?.permissions().mode() & 0o111 != 0)
     }
 
     /// Appends data.
