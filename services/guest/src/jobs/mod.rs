@@ -13,7 +13,11 @@ mod list;
 mod report;
 mod view;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use guest_core::schedule::{Ending, RunId, Scheduler, Update};
 use jiff::{Timestamp, tz::TimeZone};
@@ -68,6 +72,7 @@ pub(crate) async fn run(guests: Arc<Guests>, stopping: CancellationToken, ended:
         loop {
             changes = changes.resubscribe();
             let round = driver.round(!stopping.is_cancelled()).await;
+            driver.reporter.note_round(round.as_ref().err().map(|error| chain(error)), Instant::now());
             driver.reporter.flush(&driver.guests).await;
             let pause = round.unwrap_or_else(|error| {
                 tracing::debug!(error = chain(&error), "cannot schedule the backup jobs; will retry");

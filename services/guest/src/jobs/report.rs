@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
     sync::atomic::AtomicU64,
+    time::{Duration, Instant},
 };
 
 use jiff::{Timestamp, tz::TimeZone};
@@ -23,6 +24,8 @@ use crate::guests::Guests;
 
 /// The most guests that one log entry names.
 const NAMED_MAX: usize = 20;
+/// Rounds that fail for less than this, as during a change of the membership, are not reported.
+const STALL_TIME: Duration = Duration::from_secs(60);
 
 type Label = [(&'static str, &'static str); 1];
 
@@ -41,6 +44,9 @@ pub(super) struct Reporter {
     outcomes: BTreeMap<(String, String), Vec<Vmid>>,
     problems: BTreeSet<String>,
     new_problems: Vec<String>,
+    /// The first of the rounds that have failed in a row.
+    failing_since: Option<Instant>,
+    is_stall_reported: bool,
 }
 
 impl JobMetrics {
@@ -132,6 +138,18 @@ impl Reporter {
         self.problems = problems;
     }
 
+    /// Takes the error of a round, if it has one. While rounds fail, no backup starts, and none is recorded as missed.
+    pub(super) fn note_round(&mut self, error: Option<String>, now: Instant) {
+        let Some(error) = error else {
+            (self.failing_since, self.is_stall_reported) = (None, false);
+            return;
+        };
+        let since = *self.failing_since.get_or_insert(now);
+        if now - since >= STALL_TIME && !mem::replace(&mut self.is_stall_reported, true) {
+            self.new_problems.push(format!("no backup job runs on this node: {error}"));
+        }
+    }
+
     /// Writes the collected entries.
     pub(super) async fn flush(&mut self, guests: &Guests) {
         let mut messages = mem::take(&mut self.new_problems);
@@ -152,5 +170,22 @@ fn name_guests(vmids: &[impl ToString]) -> String {
         1 => format!("guest {}", named[0]),
         count if count <= NAMED_MAX => format!("guests {}", named.join(", ")),
         count => format!("guests {} and {} more", named.join(", "), count - NAMED_MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_that_keep_failing_are_reported_once() {
+        let (mut reporter, start) = (Reporter::default(), Instant::now());
+        let rounds = [(0, true), (59, true), (60, false), (61, true), (121, true), (500, true)];
+        let reported = rounds.map(|(second, fails)| {
+            reporter.note_round(fails.then(|| "full".to_owned()), start + Duration::from_secs(second));
+            reporter.new_problems.len()
+        });
+        assert_eq!(reported, [0, 0, 0, 0, 1, 1]);
+        assert_eq!(reporter.new_problems, ["no backup job runs on this node: full"]);
     }
 }
