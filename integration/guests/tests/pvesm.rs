@@ -130,6 +130,9 @@ async fn storages_are_managed_and_listed_for_all_nodes_while_one_hangs() {
     let created = pvesm(node, "--at hp2 alloc data 100 vm-100-disk-7.qcow2 8M").await;
     assert_eq!(created, "successfully created 'data:100/vm-100-disk-7.qcow2'\n");
     rejected(other, "alloc data 100 vm-100-disk-7.qcow2 8M", "VOLUME_EXISTS").await;
+    pvesm(other, "add dir isos --path /isos --content iso").await;
+    rejected(other, "alloc isos 100 vm-100-disk-0.raw 8M", "STORAGE_UNUSABLE").await;
+    pvesm(other, "remove isos").await;
     pvesm(other, "alloc data 101 '' 1024").await;
     assert_eq!(
         pvesm(other, "list data").await,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use quorate_formats::guest::{VolumeId, volume::Format};
 use quorate_proto::guest::v1::{self as api, storage_service_server::StorageService};
-use quorate_types::Vmid;
+use quorate_types::{GuestKind, Vmid};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -66,6 +66,10 @@ impl StorageService for Service {
                 "subvol" => Some(Format::Subvol),
                 name => Some(name.parse()?),
             };
+            let is_for_containers =
+                guests.storage_entry(&request.storage).await?.content().contains(&"rootdir");
+            let kind = if is_for_containers { GuestKind::Container } else { GuestKind::Vm };
+            guests.check_content(&request.storage, kind).await?;
             let volume =
                 guests.allocate(&request.storage, vmid, request.virtual_bytes, format, &request.name).await?;
             Ok(api::AllocateVolumeResponse { volume: Some(volume) })
