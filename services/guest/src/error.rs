@@ -46,10 +46,7 @@ pub enum Error {
         node: String,
     },
     /// The configuration is locked.
-    #[error(
-        "guest {vmid} is locked ({lock}): wait for that operation to finish; if the lock is stale, run 'qm \
-         unlock {vmid}', or 'pct unlock {vmid}' for a container"
-    )]
+    #[error("guest {vmid} is locked ({lock}): wait for that operation to finish; {}", lock_remedy(*.vmid, .lock))]
     Locked {
         /// The guest.
         vmid: u32,
@@ -467,6 +464,14 @@ impl From<ReadError> for Error {
     fn from(error: ReadError) -> Self {
         Self::CommandLine(error)
     }
+}
+
+/// What to do about a config lock that its operation has left behind.
+fn lock_remedy(vmid: u32, lock: &str) -> String {
+    if lock == crate::snapshot::native::ROLLBACK_LOCK {
+        return "if it has failed, the disks may be partly reverted; repeat the rollback".to_owned();
+    }
+    format!("if the lock is stale, run 'qm unlock {vmid}', or 'pct unlock {vmid}' for a container")
 }
 
 impl Error {

@@ -109,6 +109,7 @@ pub(crate) fn rolled_back(now: &VmConfig, name: &str, snapshot: &VmConfig) -> Vm
     // The description of a snapshot is not that of its guest.
     config.set("description", now.get("description").unwrap_or_default());
     config.set("parent", name);
+    config.remove("lock");
     // What was unused then may have been deleted since.
     for reference in references::active(snapshot).iter().filter(|one| one.is_unused()) {
         config.remove(&reference.key);
@@ -367,8 +368,8 @@ impl Guests {
         start: bool,
     ) -> Result<(), Error> {
         let _guest_lock = self.lock_guest(vmid).await;
-        let loaded = self.load_latest_vm_config(vmid).await?;
-        check_lock(vmid, &loaded.config, false)?;
+        let mut loaded = self.load_latest_vm_config(vmid).await?;
+        native::check_rollback_lock(vmid, &loaded.config)?;
         let snapshot = find_snapshot(vmid, &loaded.config, name)?;
         check_not_template(vmid, &loaded.config)?;
         let mut disks = self.disks_to_revert(vmid, name, &snapshot).await?;
@@ -380,6 +381,10 @@ impl Guests {
         }
         if let Some(vm) = self.vm(vmid) {
             vm.terminate().await?;
+        }
+        let storages = self.storage_config().await?;
+        if disks.iter().any(|disk| has_native_snapshots(&storages, &disk.volume)) {
+            self.lock_for_rollback(vmid, &mut loaded).await?;
         }
         for disk in &disks {
             match tpm_copy(&snapshot).filter(|_| is_copied(disk)) {

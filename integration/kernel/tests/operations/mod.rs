@@ -220,6 +220,31 @@ fn long_a_disk_moves_and_migrates_between_any_two_of_dir_lvm_lvmthin_and_zfs() {
     }
 }
 
+#[test]
+#[ignore = "takes minutes; run-tests --long"]
+fn long_snapshots_on_lvmthin_and_zfs_stay_whole() {
+    let cluster = cluster(1);
+    thin_pool("pve", 512);
+    zfs_pool("tank", 512);
+    cluster.put("storage.cfg", &format!("{LOCAL}lvmthin: thin\n{THIN}\nzfspool: zfs\n{ZFS}"));
+    cluster.create_counter(100, "zfs:0,cache=unsafe");
+    cluster.on(1, "qm set 100 --scsi1 thin:0.004");
+    cluster.on(1, "qm start 100");
+    cluster.write(1, 100, "scsi0", "2M", 1);
+    cluster.on(1, "qm snapshot 100 before");
+    cluster.write(1, 100, "scsi0", "2M", 2);
+    cluster.on(1, "qm stop 100");
+
+    // LVM does not replace an open volume, so only the first disk is reverted.
+    let obstacle = fs::File::open("/dev/pve/vm-100-disk-0").unwrap();
+    let error = cluster.try_on(1, "qm rollback 100 before").unwrap_err();
+    assert!(error.contains("is in use"), "{error}");
+    drop(obstacle);
+    let error = cluster.try_on(1, "qm start 100").unwrap_err();
+    assert!(error.contains("is locked (rollback)") && error.contains("repeat the rollback"), "{error}");
+    cluster.on(1, "qm rollback 100 before --start");
+}
+
 /// `storage.cfg` as the installer of Proxmox VE writes it.
 const DEFAULT_STORAGES: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent iso,vztmpl,backup\n\n\
     lvmthin: local-lvm\n\tthinpool data\n\tvgname pve\n\tcontent rootdir,images\n\n";

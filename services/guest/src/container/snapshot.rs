@@ -17,7 +17,11 @@ use crate::{
     error::Error,
     guests::Guests,
     life_cycle::{StartOptions, check_lock},
-    snapshot::{check_name, find_snapshot, native::check_complete, remove_section, rolled_back},
+    snapshot::{
+        check_name, find_snapshot,
+        native::{check_complete, check_rollback_lock},
+        remove_section, rolled_back,
+    },
     storage::check_not_template,
 };
 
@@ -131,8 +135,8 @@ impl Guests {
         start: bool,
     ) -> Result<(), Error> {
         let _guest_lock = self.lock_guest(vmid).await;
-        let loaded = self.load_container_config(vmid).await?;
-        check_lock(vmid, &loaded.config, false)?;
+        let mut loaded = self.load_container_config(vmid).await?;
+        check_rollback_lock(vmid, &loaded.config)?;
         check_not_template(vmid, &loaded.config)?;
         let mut snapshot = find_snapshot(vmid, &loaded.config, name)?;
         let (mut kept, mut replaced, present) =
@@ -175,6 +179,9 @@ impl Guests {
             }
             if let Some(container) = self.containers.get(vmid) {
                 container.terminate().await?;
+            }
+            if !reverted.is_empty() {
+                self.lock_for_rollback(vmid, &mut loaded).await?;
             }
             for volume in &reverted {
                 self.revert_volume(volume, name).await?;

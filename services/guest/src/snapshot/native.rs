@@ -1,7 +1,8 @@
 //! Snapshots that the storage takes: LVM-thin, ZFS and RBD.
 //!
 //! Each volume gets its snapshot by a command of its own. The section is therefore written first, with `snapstate: prepare`:
-//! what a crash leaves is listed, cannot be rolled back to, and is removed by deleting the snapshot.
+//! what a crash leaves is listed, cannot be rolled back to, and is removed by deleting the snapshot. A rollback also takes
+//! a command per volume, and that of RBD is not atomic, so the guest has a config lock until all have succeeded.
 
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
@@ -17,12 +18,20 @@ use super::{block_nodes, find_snapshot, memory, remove_section, run_job, snapsho
 use crate::{
     error::Error,
     guests::{Guests, LoadedConfig},
+    life_cycle::check_lock,
     qemu::{agent, vm::Vm},
     storage::has_native_snapshots,
 };
 
 /// The key that marks an incomplete snapshot, as in Proxmox VE.
 const STATE: &str = "snapstate";
+/// The config lock of a guest whose volumes are being reverted, as in Proxmox VE.
+pub(crate) const ROLLBACK_LOCK: &str = "rollback";
+
+/// Rejects a guest with a config lock, other than that of an interrupted rollback.
+pub(crate) fn check_rollback_lock(vmid: Vmid, config: &VmConfig) -> Result<(), Error> {
+    check_lock(vmid, config, config.lock() == Some(ROLLBACK_LOCK))
+}
 
 /// Rejects a snapshot whose creation or deletion was interrupted.
 pub(crate) fn check_complete(name: &str, snapshot: &VmConfig) -> Result<(), Error> {
@@ -65,6 +74,14 @@ impl Guests {
         self.with_plugin(volume, move |plugin, volume| plugin.check_rollback(volume, &name))
             .await
             .map(|()| true)
+    }
+
+    /// Keeps a guest from starting until the configuration of a snapshot replaces its own. The caller holds the guest lock.
+    pub(crate) async fn lock_for_rollback(&self, vmid: Vmid, loaded: &mut LoadedConfig) -> Result<(), Error> {
+        loaded.config.set("lock", ROLLBACK_LOCK);
+        self.save_config(vmid, loaded, loaded.config.to_string()).await?;
+        *loaded = self.load_latest_config(vmid).await?;
+        Ok(())
     }
 
     /// Stores a snapshot as incomplete, if `volumes` are about to get native ones. The caller holds the guest lock.
