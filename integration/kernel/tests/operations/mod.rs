@@ -243,6 +243,8 @@ fn long_snapshots_on_lvmthin_and_zfs_stay_whole() {
     let error = cluster.try_on(1, "qm start 100").unwrap_err();
     assert!(error.contains("is locked (rollback)") && error.contains("repeat the rollback"), "{error}");
     cluster.on(1, "qm rollback 100 before --start");
+    // This write was only in the page cache when the VM was paused.
+    cluster.assert_disk(1, 100, 1);
 }
 
 /// `storage.cfg` as the installer of Proxmox VE writes it.

@@ -4,11 +4,14 @@
 //! what a crash leaves is listed, cannot be rolled back to, and is removed by deleting the snapshot. A rollback also takes
 //! a command per volume, and that of RBD is not atomic, so the guest has a config lock until all have succeeded.
 
+use std::fs::File;
+
 use quorate_client::Priority;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::guest::{
     VmConfig, VolumeId,
     references::{self, Disk},
+    volume::Access,
 };
 use quorate_storage::SnapshotAction;
 use quorate_types::Vmid;
@@ -157,7 +160,21 @@ impl Guests {
         volumes: &[VolumeId],
         live: &[Disk],
     ) -> Result<(), Error> {
+        let mut devices = Vec::new();
+        for volume in volumes.iter().filter(|_| vm.is_some()) {
+            let (storage, image) = self.open_volume(volume).await?;
+            if image.access == Access::Device {
+                devices.push((storage, image.path));
+            }
+        }
         let create = async {
+            // With `cache=unsafe`, the pause leaves writes in the page cache, which ZFS and Ceph do not see.
+            for (storage, path) in devices {
+                let sync = move || {
+                    File::open(&path).and_then(|device| device.sync_data()).map_err(Error::file(&path))
+                };
+                storage.io(sync).await?;
+            }
             for volume in volumes {
                 self.snapshot_volume(volume, SnapshotAction::Create, name).await?;
             }
