@@ -245,6 +245,11 @@ fn long_snapshots_on_lvmthin_and_zfs_stay_whole() {
     cluster.on(1, "qm rollback 100 before --start");
     // This write was only in the page cache when the VM was paused.
     cluster.assert_disk(1, 100, 1);
+
+    cluster.on(1, "qm disk resize 100 scsi1 64M");
+    cluster.on(1, "qm clone 100 101 --snapname before");
+    let size = |vmid: u32| sh(&format!("blockdev --getsize64 /dev/pve/vm-{vmid}-disk-0")).parse::<u64>().unwrap();
+    assert!(size(101) <= 8 << 20 && size(100) == 64 << 20, "a clone has the size of its snapshot");
 }
 
 /// `storage.cfg` as the installer of Proxmox VE writes it.

@@ -16,7 +16,7 @@ use quorate_formats::{
     syntax::property,
 };
 use quorate_proto::guest::v1::{CloneGuestRequest, CloneMode};
-use quorate_storage::Source as ImageSource;
+use quorate_storage::{Image, Source as ImageSource};
 use quorate_types::Vmid;
 
 use super::{
@@ -243,7 +243,12 @@ impl Cloner<'_> {
         disk: &Disk,
     ) -> Result<(VolumeId, u64), Error> {
         let Self { guests, request, progress, .. } = *self;
-        let (bytes, is_linked) = (disk_bytes(guests, disk).await?, self.task.is_none());
+        let is_linked = self.task.is_none();
+        // The volume may have been resized since the snapshot.
+        let bytes = match request.snapshot.is_empty() || disk.key == TPM {
+            true => disk_bytes(guests, disk).await?,
+            false => self.open_source(disk).await?.virtual_bytes,
+        };
         if self.links(disk) {
             let volume = guests.link(&disk.volume, new_vmid).await?;
             clone_task.add_volume(undo, &volume)?;
@@ -283,20 +288,25 @@ impl Cloner<'_> {
         read_disks(self.guests, task, vmid, self.guests.vm(vmid), disks, output, work).await
     }
 
-    /// Copies disks that cannot change: those of a stopped VM or a snapshot, and those of a template that are not linked.
-    async fn copy_each(&self, task: &Task, disks: &[Disk], volumes: &Volumes) -> Result<(), Error> {
+    /// Opens a disk as of the requested snapshot, or else as it is.
+    async fn open_source(&self, disk: &Disk) -> Result<Image, Error> {
         let name = self.request.snapshot.as_str();
         let (all, storages) = (references::active(self.original), self.guests.storage_config().await?);
+        // A snapshot leaves read-only disks out, and keeps a raw TPM state as a volume of its own.
+        let is_read_only = all.iter().any(|one| one.key == disk.key && one.is_read_only);
+        let is_raw_tpm = disk.key == TPM && disk.volume.format() == Format::Raw;
+        let is_plain = is_read_only || is_raw_tpm && !has_native_snapshots(&storages, &disk.volume);
+        match name.is_empty() || is_plain {
+            true => self.guests.check_volume(&disk.volume).await,
+            false => self.guests.open_snapshot(&disk.volume, name).await,
+        }
+    }
+
+    /// Copies disks that cannot change: those of a stopped VM or a snapshot, and those of a template that are not linked.
+    async fn copy_each(&self, task: &Task, disks: &[Disk], volumes: &Volumes) -> Result<(), Error> {
         for disk in disks {
             let Some((volume, _)) = volumes.get(&disk.key).filter(|_| !self.links(disk)) else { continue };
-            // A snapshot leaves read-only disks out, and keeps a raw TPM state as a volume of its own.
-            let is_read_only = all.iter().any(|one| one.key == disk.key && one.is_read_only);
-            let is_raw_tpm = disk.key == TPM && disk.volume.format() == Format::Raw;
-            let is_plain = is_read_only || is_raw_tpm && !has_native_snapshots(&storages, &disk.volume);
-            let source = ImageSource::of_volume(match name.is_empty() || is_plain {
-                true => self.guests.check_volume(&disk.volume).await?,
-                false => self.guests.open_snapshot(&disk.volume, name).await?,
-            });
+            let source = ImageSource::of_volume(self.open_source(disk).await?);
             let copy = self.guests.fill(task, source, volume, self.request.bytes_per_second);
             let copied =
                 self.guests.watch_storages([disk.volume.storage().to_owned()].into(), copy).await.flatten();

@@ -88,7 +88,12 @@ impl Guests {
         for from in sources {
             let Some(volume) = from.mount.volume() else { continue };
             let storage = if request.storage.is_empty() { volume.storage() } else { &request.storage };
-            let bytes = self.check_volume(volume).await?.virtual_bytes;
+            // The volume may have been resized since the snapshot.
+            let name = request.snapshot.as_str();
+            let bytes = match !name.is_empty() && self.has_native_snapshot(volume, name).await? {
+                true => self.open_snapshot(volume, name).await?.virtual_bytes,
+                false => self.check_volume(volume).await?.virtual_bytes,
+            };
             let line = if storage == volume.storage() { from.mount.clone() } else { unshared(&from.mount)? };
             let new = reservation.allocate(&mut config, &line, storage, bytes).await?;
             task.progress.log(format!("{}: {bytes} bytes to {}", from.mount.key, new.path.display()));
