@@ -261,10 +261,16 @@ async fn free_unused(node: &Node, entry: &Entry) -> Result<()> {
     let request = GetConfigRequest { vmid: entry.vmid, ..GetConfigRequest::default() };
     let config = node.local.guests().get_config(deadline(request, READ_TIMEOUT)).await?.into_inner();
     let config = String::from_utf8_lossy(&config.text).into_owned();
-    for volume_id in entry.volumes.iter().filter(|volume| !config.contains(volume.as_str())) {
+    for volume_id in entry.volumes.iter().filter(|volume| !mentions(&config, volume)) {
         free(node, volume_id).await?;
     }
     Ok(())
+}
+
+/// Whether a config names a volume. On LVM, ZFS and RBD, the ID of disk 1 is also the beginning of that of disk 10.
+fn mentions(config: &str, volume_id: &str) -> bool {
+    let goes_on = |rest: &str| rest.starts_with(|next: char| next.is_ascii_digit());
+    config.split(volume_id).skip(1).any(|rest| !goes_on(rest))
 }
 
 /// Deletes a volume unless a guest references it: a migrated guest may have moved on and use it on shared storage.
@@ -326,6 +332,13 @@ mod tests {
             volumes: vec!["local:x".into()],
             pending_volume: None,
         }
+    }
+
+    #[test]
+    fn a_longer_volume_id_is_no_mention() {
+        let config = "scsi0: s:vm-100-disk-10,size=1G\nunused0: s:vm-100-disk-2";
+        let found = [1, 2, 10].map(|number| mentions(config, &format!("s:vm-100-disk-{number}")));
+        assert_eq!(found, [false, true, true]);
     }
 
     #[test]
