@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File},
+    io::{Seek as _, SeekFrom},
     os::unix::fs::FileExt as _,
     path::PathBuf,
     process::{Command, Stdio},
@@ -124,11 +125,18 @@ impl Cluster {
     /// Asserts that a running VM has the counter's disk, with `byte` at 2 MiB and no former volume's data.
     #[track_caller]
     pub(crate) fn assert_disk(&self, node: u8, vmid: u32, byte: u8) {
+        // A device is read to its end, beyond the size of the disk that was copied into it.
+        let path = self.on(node, &format!("pvesm path {}", self.volume(node, vmid, "scsi0")));
+        let bytes = match path.starts_with("/dev/") {
+            true => File::open(path).and_then(|mut device| device.seek(SeekFrom::End(0))).unwrap(),
+            false => DISK_BYTES,
+        };
+        let rest = bytes - (3 << 20);
         self.assert_holds(
             node,
             vmid,
             "scsi0",
-            &["0 64k 64k", "7 1M 64k", &format!("{byte} 2M 64k"), "0 3M 45M"],
+            &["0 64k 64k", "7 1M 64k", &format!("{byte} 2M 64k"), &format!("0 3M {rest}")],
         );
     }
 
