@@ -130,12 +130,16 @@ impl Guests {
     /// File names on a storage that a guest of this node refers to. One whose file was lost is not reused: the old
     /// line would then point at the new disk.
     async fn referenced_names(&self, vmid: Vmid, storage: &str) -> Result<BTreeSet<String>, Error> {
+        // Pools of one name in two Ceph clusters count as one place, where a namesake would prevent a deletion.
+        let storages = self.storage_config().await?;
+        let is_rbd = |name: &str| storages.get(name).is_some_and(|entry| entry.kind == "rbd");
+        let shares_names = |other: &str| other == storage || is_rbd(storage) && is_rbd(other);
         let mut found = BTreeSet::new();
         for kind in GuestKind::ALL {
             let Some(file) = self.store.get(&self.config_path(kind, vmid)).await? else { continue };
             let references = references::in_file(&file.content);
             let volumes = references.iter().filter_map(|reference| reference.volume());
-            let volumes = volumes.filter(|volume| volume.storage() == storage);
+            let volumes = volumes.filter(|volume| shares_names(volume.storage()));
             found.extend(volumes.map(|volume| volume.file_name().to_owned()));
         }
         Ok(found)
@@ -181,4 +185,22 @@ pub(crate) async fn run_qemu_img(volume: &VolumeId, command: &mut Command) -> Re
         return Ok(output.stdout);
     }
     Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_new_rbd_image_is_no_namesake_of_the_guests_images_in_other_pools() {
+        let configd = FakeStore::default();
+        configd.put("storage.cfg", "rbd: old\n\tdisable\n\nrbd: new\n\tdisable\n\nlvm: san\n\tdisable\n");
+        configd.put("nodes/hp1/qemu-server/100.conf", "scsi0: old:vm-100-disk-0\nscsi1: san:vm-100-disk-1\n");
+        let (_root, guests) = guests("hp1", &configd);
+        for (storage, taken) in [("new", "vm-100-disk-0"), ("san", "vm-100-disk-1")] {
+            let names = guests.referenced_names(Vmid::try_from(100).unwrap(), storage).await.unwrap();
+            assert_eq!(names, BTreeSet::from([taken.to_owned()]));
+        }
+    }
 }
