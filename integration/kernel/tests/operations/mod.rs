@@ -248,7 +248,8 @@ fn long_snapshots_on_lvmthin_and_zfs_stay_whole() {
 
     cluster.on(1, "qm disk resize 100 scsi1 64M");
     cluster.on(1, "qm clone 100 101 --snapname before");
-    let size = |vmid: u32| sh(&format!("blockdev --getsize64 /dev/pve/vm-{vmid}-disk-0")).parse::<u64>().unwrap();
+    let size =
+        |vmid: u32| sh(&format!("blockdev --getsize64 /dev/pve/vm-{vmid}-disk-0")).parse::<u64>().unwrap();
     assert!(size(101) <= 8 << 20 && size(100) == 64 << 20, "a clone has the size of its snapshot");
 }
 
