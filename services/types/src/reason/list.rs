@@ -205,7 +205,7 @@ reasons! {
         GuestEnding = "GUEST_ENDING": "The container is still shutting down.",
         GuestExists = "GUEST_EXISTS": "The VMID is already in use.",
         GuestIsTemplate = "GUEST_IS_TEMPLATE": "The guest is a template; clone it.",
-        GuestLocked = "GUEST_LOCKED": "A task is running or was interrupted; in the latter case, run `qm unlock VMID`.",
+        GuestLocked = "GUEST_LOCKED": "A task is running or was interrupted; in the latter case, run `qm unlock VMID`. For the lock `rollback`, repeat the rollback instead.",
         GuestProtected = "GUEST_PROTECTED": "The guest's `protection` flag is set.",
         GuestRunning = "GUEST_RUNNING": "The guest is running.",
         GuestStopped = "GUEST_STOPPED": "The guest is not running.",
