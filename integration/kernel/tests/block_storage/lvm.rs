@@ -115,3 +115,27 @@ fn long_only_own_volumes_are_listed_and_an_interrupted_wipe_resumes() -> Result<
     assert_eq!((listing(&*plugin).as_str(), is_erased(&device)), ("", true));
     Ok(())
 }
+
+#[test]
+#[ignore = "needs a boot of its own; run-tests --long"]
+fn long_a_wipe_stops_when_another_node_has_finished_it() -> Result<(), Error> {
+    require_vm();
+    volume_group("san", 264);
+    let lock = Arc::new(Lock::default());
+    let plugin = activate_with("lvm: s\n\tvgname san\n\tshared 1\n\tsaferemove 1\n", lock.clone())?;
+    let disk = plugin.allocate(&next("100"), 264 * MIB)?;
+
+    // Between the two steps, the other node deletes the volume and gives its extents to guest 200, which writes to the last.
+    let other_node = r#"export DM_DISABLE_UDEV=1; real "$@"
+        lvremove -f san/del-vm-100-disk-0 --config global/activation=0
+        lvcreate -L 256M -n vm-200-disk-0 san; lvcreate -L 8M -n vm-200-disk-1 san
+        printf data | dd of=/dev/san/vm-200-disk-1 bs=1M seek=1 conv=fsync"#;
+    let replaced = Replaced::new("blkdiscard", Some(other_node));
+    assert!(plugin.free(&disk)?);
+    drop(replaced);
+
+    assert_eq!(&read(&plugin.open(&id("vm-200-disk-1"))?), b"data");
+    assert!(!sh("dmsetup ls").contains("del"));
+    assert!(lock.holders.lock().is_ok_and(|holders| holders.contains_key("s-del-vm-100-disk-0")));
+    Ok(())
+}

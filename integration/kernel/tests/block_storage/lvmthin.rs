@@ -85,7 +85,7 @@ fn long_a_full_pool_is_reported_and_recovers() -> Result<(), Error> {
     lvm("lvchange --zero n pve/data");
     let plugin = activate(&config("pve"))?;
     assert!(!plugin.zeroes_new_volumes());
-    import(&*plugin, &plugin.allocate(&next("103"), 4 * MIB)?, 4, 1)
+    import(&*plugin, &plugin.allocate(&next("103"), 3 * MIB)?, 3, 1)
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::{
     os::unix::fs::FileExt as _,
     path::Path,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
 };
@@ -31,8 +31,8 @@ const MIB: u64 = 1 << 20;
 #[derive(Debug, Default)]
 struct Lock {
     acquired: AtomicUsize,
-    /// Has one more owner while the lock is held.
-    holder: Arc<()>,
+    /// By name. Each has one more owner while it is held.
+    holders: Mutex<BTreeMap<String, Arc<()>>>,
     is_unavailable: AtomicBool,
 }
 
@@ -41,9 +41,11 @@ impl ClusterLock for Lock {
         if self.is_unavailable.load(SeqCst) {
             return Err(Error::Unusable { storage: storage.to_owned(), reason: "no quorum".to_owned() });
         }
-        assert_eq!(Arc::strong_count(&self.holder), 1, "the lock was not released");
+        let holder =
+            self.holders.lock().expect("no holder panics").entry(storage.to_owned()).or_default().clone();
+        assert_eq!(Arc::strong_count(&holder), 2, "the lock was not released");
         self.acquired.fetch_add(1, SeqCst);
-        Ok(Box::new(self.holder.clone()))
+        Ok(Box::new(holder))
     }
 }
 
@@ -103,7 +105,8 @@ fn read(image: &Image) -> [u8; 4] {
     word
 }
 
-/// Imports an image of this size, whose first `data_mebibytes` are random and whose rest is a hole. Compares the copy.
+/// Imports an image of this size, whose first `data_mebibytes` are random and whose rest is a hole. Compares the copy,
+/// which must continue with zeroes.
 #[track_caller]
 fn import(plugin: &dyn Plugin, volume: &VolumeId, mebibytes: u64, data_mebibytes: u64) -> Result<(), Error> {
     let directory = tempfile::tempdir().expect("TMPDIR is writable");
@@ -113,7 +116,8 @@ fn import(plugin: &dyn Plugin, volume: &VolumeId, mebibytes: u64, data_mebibytes
     let mut observe = |_| ControlFlow::Continue(());
     let source = Source::inspect(&path, &mut observe)?;
     plugin.import(&source, volume, Transfer { bytes_per_second: 0, observe: &mut observe })?;
-    sh(&format!("cmp -n {mebibytes}M {file} {}", plugin.locate(volume)?.display()));
+    let Image { path: device, virtual_bytes, .. } = plugin.open(volume)?;
+    sh(&format!("truncate -s {virtual_bytes} {file}; cmp {file} {}", device.display()));
     Ok(())
 }
 

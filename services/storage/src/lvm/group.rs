@@ -5,6 +5,7 @@
 
 use std::{
     fs,
+    ops::Range,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{Arc, MutexGuard},
@@ -33,6 +34,8 @@ const _: () = assert!(tool::DEADLINE.as_secs() + tool::GRACE.as_secs() < LOCK_VA
 const FORMATS: [Format; 1] = [Format::Raw];
 /// Activating a thin pool runs `thin_check` on all its metadata.
 const POOL_ACTIVATION_DEADLINE: Duration = Duration::from_secs(600);
+/// The largest sector size of a physical volume.
+const SECTOR_MAX: u64 = 4096;
 /// How `lvcreate` and `lvextend` report a lack of space, in lower case.
 const FULL_MESSAGES: [&str; 3] = ["insufficient free", "insufficient suitable", "free space in thin pool"];
 
@@ -75,6 +78,16 @@ impl Group {
     /// Excludes this process's other changes that take several commands.
     pub(super) fn exclusive(&self) -> MutexGuard<'static, ()> {
         names::exclusive(format!("lvm {}", self.name))
+    }
+
+    /// Takes a lock on one LV, which on a shared group excludes other nodes too. [`Self::change`] may be called under it.
+    pub(super) fn lock_volume(&self, name: &str) -> Result<impl Sized, Error> {
+        let local = names::exclusive(format!("lvm volumes {}", self.name));
+        let shared = self.cluster_lock.as_ref().map(|lock| lock.acquire(&format!("{}-{name}", self.storage)));
+        match shared.transpose() {
+            Err(Error::Unusable { reason, .. }) => Err(Error::unusable(&self.storage, reason)),
+            shared => Ok((shared?, local)),
+        }
     }
 
     /// An LVM command.
@@ -173,6 +186,31 @@ impl Group {
         })
     }
 
+    /// Zeroes what rounding has added to a new volume of `bytes`. A copy does not overwrite that part, but its guest can read
+    /// it. Deletes the volume if this fails.
+    pub(super) fn zero_tail(&self, volume: VolumeId, bytes: u64) -> Result<VolumeId, Error> {
+        let zeroed = self.volumes().and_then(|volumes| match volumes.get(volume.file_name()) {
+            Some(lv) if lv.bytes > bytes => {
+                self.zero(&volume, &self.open(&volume, lv)?, bytes / SECTOR_MAX * SECTOR_MAX..lv.bytes)
+            }
+            _ => Ok(()),
+        });
+        if zeroed.is_err() {
+            // The first error explains this one.
+            let _ = self.remove(&volume, volume.file_name());
+        }
+        zeroed.map(|()| volume)
+    }
+
+    /// Overwrites bytes of an open LV with zeroes.
+    pub(super) fn zero(&self, volume: &VolumeId, image: &Image, range: Range<u64>) -> Result<(), Error> {
+        let blkdiscard = Tool::new(&self.storage, "blkdiscard", "util-linux")
+            .args(&["--zeroout"])
+            .option("--offset", range.start.to_string())
+            .option("--length", (range.end - range.start).to_string());
+        blkdiscard.value(&image.path).run(volume).map(drop)
+    }
+
     pub(super) fn rename(&self, volume: &VolumeId, from: &str, to: &str) -> Result<(), Error> {
         self.change(volume, self.tool("lvrename").value(&self.name).value(from).value(to))
     }
@@ -245,7 +283,7 @@ impl Group {
 
     /// Removes the device of a former LV with this name, which another node deleted while it was active here. Its extents
     /// may belong to another guest by now.
-    fn remove_stale_device(&self, volume: &VolumeId, name: &str) -> Result<(), Error> {
+    pub(super) fn remove_stale_device(&self, volume: &VolumeId, name: &str) -> Result<(), Error> {
         let mapped = format!("{}-{}", self.name.replace('-', "--"), name.replace('-', "--"));
         if !self.is_shared() || !Path::new("/dev/mapper").join(&mapped).exists() {
             return Ok(());

@@ -3,7 +3,7 @@
 //! With `saferemove`, a volume is renamed `del-NAME` while it is overwritten. If that is interrupted, it is still listed as
 //! `NAME` so that it can be freed again, but no guest can open it.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, time::Instant};
 
 use quorate_formats::{guest::VolumeId, storage::Storage};
 use quorate_types::Vmid;
@@ -12,12 +12,15 @@ use super::{
     group::{Group, lv_name},
     report::{LogicalVolume, Volumes},
 };
-use crate::{Error, Host, Image, Name, Plugin, SnapshotAction, Space, Usage, names, tool::Tool};
+use crate::{
+    Error, Host, Image, LOCK_VALIDITY, Name, Plugin, SnapshotAction, Space, Usage, names,
+    tool::{self, Tool},
+};
 
 /// Precedes the name of an LV that is being overwritten.
 const WIPE_PREFIX: &str = "del-";
-/// The bytes that one `blkdiscard` overwrites, and its deadline.
-const WIPE_STEP: (u64, Duration) = (1 << 30, Duration::from_secs(600));
+/// The bytes that one `blkdiscard` overwrites within its deadline, if the disk writes 9 MiB/s.
+const WIPE_STEP_BYTES: u64 = 256 << 20;
 /// Precedes the owner's VMID in an LV's tag.
 const TAG_PREFIX: &str = "pve-vm-";
 
@@ -65,19 +68,27 @@ impl Thick {
         }
     }
 
-    /// Overwrites and deletes an LV. The cluster lock is not held meanwhile.
-    fn wipe(&self, volume: &VolumeId, lv: &LogicalVolume) -> Result<(), Error> {
-        let (device, (step, deadline)) = (self.group.open(volume, lv)?.path, WIPE_STEP);
-        for offset in (0..lv.bytes.div_ceil(step)).map(|index| index * step) {
-            Tool::new(&self.group.storage, "blkdiscard", "util-linux")
-                .args(&["--zeroout"])
-                .option("--offset", offset.to_string())
-                .option("--length", step.min(lv.bytes - offset).to_string())
-                .value(&device)
-                .deadline(deadline)
-                .run(volume)?;
+    /// Overwrites and deletes the LV `del-NAME`.
+    ///
+    /// Another node may be doing the same. When that one has deleted the LV, its extents can go to another guest while they
+    /// are still mapped here, so each step verifies under a lock that the LV exists.
+    fn wipe(&self, volume: &VolumeId) -> Result<(), Error> {
+        let (name, mut offset) = (format!("{WIPE_PREFIX}{}", volume.file_name()), 0);
+        loop {
+            let (_lock, locked_at) = (self.group.lock_volume(&name)?, Instant::now());
+            let Some(lv) = self.volumes()?.remove(&name) else {
+                return self.group.remove_stale_device(volume, &name);
+            };
+            if offset >= lv.bytes {
+                return self.group.remove(volume, &name);
+            }
+            let (image, end) = (self.group.open(volume, &lv)?, lv.bytes.min(offset + WIPE_STEP_BYTES));
+            if locked_at.elapsed() + tool::DEADLINE + tool::GRACE > LOCK_VALIDITY {
+                return Err(Error::failed(volume, "LVM responds too slowly to erase it; retry"));
+            }
+            self.group.zero(volume, &image, offset..end)?;
+            offset = end;
         }
-        self.group.remove(volume, &lv.name)
     }
 
     fn unsupported<T>(&self, feature: &str) -> Result<T, Error> {
@@ -138,7 +149,7 @@ impl Plugin for Thick {
                 .option("--size", format!("{bytes}b"))
                 .value(&self.group.name)
         };
-        self.group.allocate(name, |_| Ok(()), arguments)
+        self.group.zero_tail(self.group.allocate(name, |_| Ok(()), arguments)?, bytes)
     }
 
     fn zeroes_new_volumes(&self) -> bool {
@@ -151,8 +162,8 @@ impl Plugin for Thick {
 
     fn free(&self, volume: &VolumeId) -> Result<bool, Error> {
         let [found, leftover] = self.find(volume)?;
-        if let Some(lv) = &leftover {
-            self.wipe(volume, lv)?;
+        if leftover.is_some() {
+            self.wipe(volume)?;
         }
         let Some(lv) = found else { return Ok(leftover.is_some()) };
         self.group.release(volume, &lv)?;
@@ -160,10 +171,7 @@ impl Plugin for Thick {
             return self.group.remove(volume, &lv.name).map(|()| true);
         }
         self.group.rename(volume, &lv.name, &format!("{WIPE_PREFIX}{}", lv.name))?;
-        if let [_, Some(renamed)] = self.find(volume)? {
-            self.wipe(volume, &renamed)?;
-        }
-        Ok(true)
+        self.wipe(volume).map(|()| true)
     }
 
     fn resize(&self, volume: &VolumeId, bytes: u64) -> Result<(), Error> {

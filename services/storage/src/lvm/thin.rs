@@ -205,7 +205,8 @@ impl Plugin for Thin {
         let arguments = |_: &VolumeId, lvcreate: Tool| {
             lvcreate.option("--virtualsize", format!("{bytes}b")).option("--thinpool", &pool)
         };
-        self.group.allocate(name, |volumes| self.check_space(volumes), arguments)
+        let volume = self.group.allocate(name, |volumes| self.check_space(volumes), arguments)?;
+        if self.zeroes_chunks { Ok(volume) } else { self.group.zero_tail(volume, bytes) }
     }
 
     /// Otherwise a write to part of a chunk exposes former data in the rest of it.
