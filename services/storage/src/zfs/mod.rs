@@ -124,7 +124,7 @@ impl Zfs {
             let dataset = self.pool.qualified(volume.file_name());
             let is_subvolume = volume.format() == Format::Subvol;
             if is_subvolume {
-                self.mount_parent(volume)?;
+                self.mount_ancestors(volume)?;
             }
             let mut created = self.pool.change(volume, || tool(volume).value(&dataset));
             if is_subvolume {

@@ -81,6 +81,10 @@ impl Pool {
         format!("{}/{name}", self.dataset)
     }
 
+    fn pool_name(&self) -> &str {
+        self.dataset.split('/').next().unwrap_or_default()
+    }
+
     /// Verifies that the dataset exists, and imports its pool if necessary. It never forces an import: a pool that another
     /// host has imported stays offline.
     pub(super) fn activate(&self) -> Result<(), Error> {
@@ -88,7 +92,7 @@ impl Pool {
             return Ok(());
         }
         let _exclusive = crate::names::exclusive("zpool import".to_owned());
-        let pool = self.dataset.split('/').next().unwrap_or_default();
+        let pool = self.pool_name();
         let zpool = |arguments| Tool::new(&self.storage, "zpool", PACKAGE).args(arguments);
         if !zpool(&["list", "-H", "-o", "name"]).value(pool).output()?.status.success() {
             let import = || zpool(&["import", "-o", "cachefile=none"]).deadline(CHANGE_DEADLINE);
@@ -125,6 +129,13 @@ impl Pool {
             }
         }
         Ok(children)
+    }
+
+    /// All file systems of the pool, each before its children.
+    pub(super) fn file_systems(&self) -> Result<Vec<Dataset>, Error> {
+        let text = self.list(&["-r", "-t", "filesystem", "-o", PROPERTIES], self.pool_name())?;
+        let text = text.ok_or_else(|| self.offline())?;
+        text.lines().map(|line| Dataset::parse(line).ok_or_else(|| self.invalid_output())).collect()
     }
 
     /// The dataset with this full name.

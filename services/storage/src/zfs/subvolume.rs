@@ -25,7 +25,7 @@ impl Zfs {
         };
         if !dataset.is_mounted {
             let _exclusive = names::exclusive("zfs mount".to_owned());
-            self.mount_parent(volume)?;
+            self.mount_ancestors(volume)?;
             if self.pool.get(&dataset.name)?.is_some_and(|dataset| !dataset.is_mounted) {
                 self.pool.change(volume, || self.pool.zfs(&["mount"]).value(&dataset.name))?;
             }
@@ -33,13 +33,19 @@ impl Zfs {
         Ok(directory)
     }
 
-    /// Mounts the storage's own dataset before its first child, which it would hide if it were mounted later.
-    pub(super) fn mount_parent(&self, volume: &VolumeId) -> Result<(), Error> {
-        let is_due = |parent: Dataset| parent.can_mount && !parent.is_mounted && parent.mount_point.is_some();
-        if self.pool.get(&self.pool.dataset)?.is_some_and(is_due)
-            && !self.pool.children()?.values().any(|child| child.is_mounted)
-        {
-            self.pool.change(volume, || self.pool.zfs(&["mount"]).value(&self.pool.dataset))?;
+    /// Mounts the storage's dataset and its ancestors, which would hide a volume if they were mounted after it. One that
+    /// would already hide something is left alone.
+    pub(super) fn mount_ancestors(&self, volume: &VolumeId) -> Result<(), Error> {
+        let _exclusive = names::exclusive("zfs ancestors".to_owned());
+        let (all, own) = (self.pool.file_systems()?, self.pool.qualified(""));
+        let mounted = || all.iter().filter(|one| one.is_mounted).filter_map(|one| one.mount_point.as_ref());
+        for ancestor in all.iter().filter(|one| one.can_mount && own.starts_with(&format!("{}/", one.name))) {
+            let is_free = |point: &PathBuf| {
+                point.parent().is_some() && !mounted().any(|other| other.starts_with(point))
+            };
+            if ancestor.mount_point.as_ref().is_some_and(is_free) {
+                self.pool.change(volume, || self.pool.zfs(&["mount"]).value(&ancestor.name))?;
+            }
         }
         Ok(())
     }
