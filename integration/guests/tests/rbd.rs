@@ -27,7 +27,7 @@ const KERNEL_ROWS: [&str; 2] = ["UEFI, TPM and cloud-init volumes", "container, 
 /// Three nodes with the RBD storage `s`.
 async fn cluster_on(ceph: &Ceph) -> (Lab, Cluster) {
     let lab = Lab::cluster(3).await;
-    let program = playground::bin_dir().unwrap().join("playground");
+    let program = playground::bin_dir().expect("the programs are built").join("playground");
     let cluster = Cluster { program, directory: lab.playground().dir().to_owned() };
     let local = "dir: local\n\tpath /var/lib/vz\n\tcontent images,backup\n\n";
     cluster.put("priv/ceph/s.keyring", &ceph.keyring());

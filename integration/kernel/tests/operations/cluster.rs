@@ -79,16 +79,16 @@ impl Cluster {
     /// Writes a file of the config store.
     pub(crate) fn put(&self, path: &str, content: &str) {
         let file = self.directory.join("content");
-        fs::write(&file, content).unwrap();
+        fs::write(&file, content).expect("the directory is writable");
         self.on(1, &format!("pvecm cfg put -p {path} {}", file.display()));
     }
 
     /// Creates a stopped VM on hp1 that counts. `disk` is its storage, with `:0` and any options.
     pub(crate) fn create_counter(&self, vmid: u32, disk: &str) {
         let image = self.directory.join("counter.raw");
-        let file = File::create(&image).unwrap();
-        file.set_len(DISK_BYTES).and_then(|()| file.write_all_at(GUEST, 0)).unwrap();
-        file.write_all_at(&[7; 1 << 16], 1 << 20).unwrap();
+        let file = File::create(&image).expect("the directory is writable");
+        file.set_len(DISK_BYTES).and_then(|()| file.write_all_at(GUEST, 0)).expect("the image is writable");
+        file.write_all_at(&[7; 1 << 16], 1 << 20).expect("the image is writable");
         self.on(1, &format!("qm create {vmid} {MACHINE} --scsi0 {disk},import-from={}", image.display()));
     }
 
@@ -128,7 +128,9 @@ impl Cluster {
         // A device is read to its end, beyond the size of the disk that was copied into it.
         let path = self.on(node, &format!("pvesm path {}", self.volume(node, vmid, "scsi0")));
         let bytes = match path.starts_with("/dev/") {
-            true => File::open(path).and_then(|mut device| device.seek(SeekFrom::End(0))).unwrap(),
+            true => File::open(path)
+                .and_then(|mut device| device.seek(SeekFrom::End(0)))
+                .expect("the device is readable"),
             false => DISK_BYTES,
         };
         let rest = bytes - (3 << 20);

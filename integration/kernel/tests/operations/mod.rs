@@ -39,7 +39,7 @@ fn cluster(nodes: u8) -> Cluster {
     // Not through the cluster's own pipes, which the daemons would inherit.
     sh(&format!("modprobe ext4; {} --dir /run/nodes up --nodes {nodes}", cluster.program.display()));
     cluster.on(1, "pvecm create lab");
-    let address = cluster.playground("status | awk '$1 == \"hp1\" { print $2 }'").unwrap();
+    let address = cluster.playground("status | awk '$1 == \"hp1\" { print $2 }'").expect("the cluster runs");
     for node in 2..=nodes {
         let token = eventually("hp1 issues a token", || cluster.try_on(1, "pvecm token create"));
         cluster.on(node, &format!("pvecm add {address} --token {token}"));
@@ -49,21 +49,22 @@ fn cluster(nodes: u8) -> Cluster {
 
 fn walk_all(cluster: &Cluster, section: &str, used: &dyn Fn() -> u64) {
     cluster.put("storage.cfg", &format!("{LOCAL}{section}"));
-    let kind = section.split(':').next().unwrap();
+    let kind = section.split(':').next().expect("a type");
     walk(cluster, &Subject { kind, has_files: matches!(kind, "dir" | "nfs" | "cifs"), used }, |_| true);
 }
 
 fn disk_usage(directories: &str) -> u64 {
-    sh(&format!("du -scB1 {directories} | tail -n 1 | cut -f 1")).parse().unwrap()
+    sh(&format!("du -scB1 {directories} | tail -n 1 | cut -f 1")).parse().expect("a number of bytes")
 }
 
 fn thin_usage() -> u64 {
     let report = lvm("lvs --noheadings --units b --nosuffix -o lv_size,data_percent pve/data");
-    (report.split_whitespace().map(|number| number.parse::<f64>().unwrap()).product::<f64>() / 100.0) as u64
+    (report.split_whitespace().map(|number| number.parse::<f64>().expect("a number")).product::<f64>()
+        / 100.0) as u64
 }
 
 fn zfs_usage() -> u64 {
-    sh("zpool sync tank; zfs get -Hp -o value used tank/data").parse().unwrap()
+    sh("zpool sync tank; zfs get -Hp -o value used tank/data").parse().expect("a number of bytes")
 }
 
 /// A volume group whose extents hold a former volume's data.

@@ -33,7 +33,7 @@ struct Walk<'a> {
 pub(crate) fn rbd_usage(ceph: &Ceph) -> u64 {
     let report = ceph.rbd(&["du", "--exact", "--format", "json"]);
     let (_, total) = report.split_once("\"total_used_size\":").unwrap_or_else(|| panic!("{report}"));
-    total.trim_end_matches('}').parse().unwrap()
+    total.trim_end_matches('}').parse().expect("a number of bytes")
 }
 
 /// Each row's operation, and whether the column allows it.
@@ -326,7 +326,7 @@ impl Walk<'_> {
         let guard =
             |node: u8| self.cluster.directory.join(format!("hp{node}/run/quorate/guests/100/guard.pid"));
         eventually("HA guards the VM", || guard(1).exists().then_some(()).ok_or_else(String::new));
-        self.cluster.playground("kill hp1").unwrap();
+        self.cluster.playground("kill hp1").expect("the node runs");
         let survivor = eventually("HA has decided", || {
             let status = self.cluster.try_on(2, "ha-manager status 2>&1")?;
             match [2, 3].into_iter().find(|node| guard(*node).exists()) {
