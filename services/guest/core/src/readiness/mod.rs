@@ -295,9 +295,11 @@ fn storage_needs(storage: &Storage) -> Result<Vec<String>, String> {
         "dir" | "btrfs" => {
             let path = storage.required("path")?;
             // Its value is a boolean or a path.
-            let mount_point = storage.entries().find(|(key, _)| *key == "is_mountpoint").and_then(|(_, value)| {
-                property::boolean(value).map_or(Some(value), |is_mount_point| is_mount_point.then_some(path))
-            });
+            let mount_point =
+                storage.entries().find(|(key, _)| *key == "is_mountpoint").and_then(|(_, value)| {
+                    property::boolean(value)
+                        .map_or(Some(value), |is_mount_point| is_mount_point.then_some(path))
+                });
             mount_point.map(mounted).into_iter().collect()
         }
         "lvm" => vec![package("lvm2"), format!("volume group {}", storage.required("vgname")?)],
