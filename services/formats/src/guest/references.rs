@@ -352,7 +352,7 @@ mod tests {
     const EVERY_KIND: &str = "efidisk0: efitype=4m,file=local:100/efi.raw\nide0: local:iso/a b.iso,media=cdrom\n\
         ide1: none,media=cdrom\nide2: local:100/vm-100-cloudinit.qcow2,media=cdrom\nmp0: mp=/srv,volume=local:100/mp.raw\n\
         mp1: /host/dir,mp=/mnt\nrootfs: local:100/root.raw,size=1G\nsata0: size=1G, file=local:100/sata.raw,future=1\n\
-        scsi0: local:900/base-900-disk-0.raw/100/clone.qcow2\nscsi1: san:0.0.1.scsi-36001,backup=0\n\
+        scsi0: local:900/base-900-disk-0.raw/100/clone.qcow2\nscsi1: old:100/vm-100-disk-0.vmdk,backup=0\n\
         scsihw: virtio-scsi-pci\ntpmstate0: local:100/tpm.raw,version=v2.0\nunused0: local:100/unused.raw\n\
         virtio0: local:100/virtio.raw,ro=1\n\n[PENDING]\ndelete: virtio0\nsata0: local:100/pending.raw\n\n\
         [old]\nscsi0: local:100/old.qcow2\nvmstate: local:100/state.raw\n\n[special:fleecing]\n\
