@@ -29,20 +29,24 @@ fn on(node: u8, command: &str) -> Result<String, String> {
 }
 
 /// Starts the server, and mounts its export on three nodes. Returns the server's namespace, then those of the clients.
+///
+/// In a network namespace, the server skips its grace period only if `nfsdcld` tracks its clients.
 fn share() -> (Namespace, Vec<Namespace>) {
     let server = Namespace::new("nas");
     server.sh("mkdir -p /run/export /var/lib/nfs
          mount -t tmpfs export /run/export
          mkdir /run/export/unlocked
          mount -t tmpfs state /var/lib/nfs
-         mkdir /var/lib/nfs/v4recovery
+         mkdir /var/lib/nfs/nfsdcld /var/lib/nfs/rpc_pipefs
          touch /var/lib/nfs/etab
          modprobe -a nfsd nfsv4
          mount -t nfsd nfsd /proc/fs/nfsd
+         mount -t rpc_pipefs pipes /var/lib/nfs/rpc_pipefs
+         nfsdcld --pipefsdir /var/lib/nfs/rpc_pipefs
          exportfs -i -o rw,fsid=0,no_root_squash,no_subtree_check 10.99.0.0/16:/run/export
          rpc.mountd --no-nfs-version 2 --no-nfs-version 3
          rpc.nfsd --no-nfs-version 3 4
-         echo Y >/proc/fs/nfsd/v4_end_grace");
+         grep -qx Y /proc/fs/nfsd/v4_end_grace");
     let mount = |node: u8| {
         let client = Namespace::new(&format!("nas-hp{node}"));
         server.connect(&format!("hp{node}"), &client, "nas");
@@ -69,7 +73,7 @@ fn cluster() {
         WATCHDOG.as_secs()
     ));
     playground("kill hp1 had").expect("it runs");
-    on(1, "pvecm create lab").expect("hp1 is new");
+    on(1, "pvecm --timeout 2m create lab").expect("hp1 is new");
     let address = playground("status | awk '$1 == \"hp1\" { print $2 }'").expect("hp1 exists");
     for node in [2, 3] {
         let token = wait_until("hp1 issues a token", || on(1, "pvecm token create 2>/dev/null"));
@@ -140,12 +144,12 @@ fn long_vms_wait_for_the_locks_of_a_dead_nfs_client_and_then_start() {
         if status.contains("waiting: ") { Err(status) } else { Ok(()) }
     });
 
-    // hp1 has received a VM. The others would wait for its watchdog on top of the lease that its guards enforce.
+    // hp1 has received a VM. The others would wait two watchdog timeouts on top of the lease that its guards enforce.
     let lifetime = |node: u8| {
         let text = on(2, &format!("pvecm cfg get nodes/hp{node}/lrm_status")).unwrap();
         status::parse::<AgentStatus>(&text).unwrap().lifetime()
     };
-    assert_eq!(lifetime(1), lifetime(2) + WATCHDOG);
+    assert_eq!(lifetime(1), lifetime(2) + 2 * WATCHDOG);
     let lease = fs::read_to_string(format!("{NODES}/hp1/run/quorate/ha-lease")).unwrap();
     assert!(LocalLease::parse(&lease).left(uptime()) <= lifetime(2));
 }
