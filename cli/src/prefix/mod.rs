@@ -145,13 +145,14 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
-    use crate::{archive, firewall, ha, pct, pvecm, qm};
+    use crate::{archive, firewall, ha, pct, pvecm, pvesm, qm};
 
     fn program(name: &str) -> Command {
         let with_subcommands = [
             pvecm::Cli::command(),
             qm::Cli::command(),
             pct::Cli::command(),
+            pvesm::Cli::command(),
             ha::Cli::command(),
             firewall::Cli::command(),
         ];
