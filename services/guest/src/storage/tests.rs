@@ -245,7 +245,7 @@ async fn an_image_is_opened_only_if_its_whole_chain_is_inside_its_storage() {
     fs::copy(node.image("100/absolute.qcow2"), node.image("100/guest.raw")).unwrap();
     assert!(!node.guests.check_volume(&local("100/guest.raw")).await.unwrap().has_backing_file);
 
-    let (imported, path) = (local("100/absolute.qcow2"), node.image("100/absolute.qcow2"));
+    let (imported, path) = (local("100/relative.qcow2"), node.image("100/relative.qcow2"));
     assert_fails(
         node.overwrite(&imported, fs::read(&path).unwrap()).await,
         "IMAGE_UNSAFE",
