@@ -107,7 +107,16 @@ async fn disks_move_with_a_guest_that_is_off_and_with_one_that_runs() {
     create(first, "100", &[]).await;
     let content = std::fs::read(disk(first)).expect("a disk");
 
+    // A volume that no plugin reaches is an obstacle, unless it is shared.
+    let path = "nodes/hp1/qemu-server/100.conf";
+    let config = cli::done(first, &["cfg", "get", path]).await;
+    cli::put(first, path, &format!("{config}unused0: gone:vm-100-disk-7\n")).await;
+    let why = refused(first, &["migrate", "100", "hp2"], "PREFLIGHT_FAILED").await;
+    assert!(why.contains("unused0 (") && why.contains("not in storage.cfg"), "{why}");
+    cli::put(first, path, &format!("{config}[old]\nvirtio1: gone:vm-100-disk-7,shared=1\nsnaptime: 1\n"))
+        .await;
     println!("{}", done(first, &["migrate", "100", "hp2"]).await);
+    cli::put(second, "nodes/hp2/qemu-server/100.conf", &config).await;
     assert_eq!(status(second, "100").await, "stopped");
     assert!(std::fs::read(disk(second)).expect("a disk") == content, "the copy differs");
     assert!(!disk(first).exists(), "the source has let go of it");

@@ -25,7 +25,7 @@ use crate::{
     guests::{Guests, LoadedConfig},
     life_cycle::{StartOptions, check_lock},
     migration::ID,
-    storage::is_shared,
+    storage::{is_shared, lacks_plugin},
 };
 
 /// The key that says that the container is to be started when its migration is over.
@@ -81,7 +81,7 @@ impl Guests {
         let (mut volumes, mut obstacles) = (Vec::<GuestVolume>::new(), Vec::new());
         for reference in references::all(config) {
             let is_shared = is_shared(&storages, &reference);
-            let Some(volume) = reference.volume() else {
+            let Some(volume) = reference.volume().filter(|volume| !lacks_plugin(&storages, volume)) else {
                 match reference.target {
                     _ if is_shared => {}
                     // A snapshot holds no data of a host's path, and its lines cannot be changed.

@@ -9,12 +9,20 @@ use quorate_formats::guest::{
 use quorate_proto::guest::v1::GuestVolume;
 use quorate_types::Vmid;
 
-use crate::{error::Error, guests::Guests, storage::is_shared};
+use crate::{
+    error::Error,
+    guests::Guests,
+    storage::{is_shared, lacks_plugin},
+};
 
 impl Guests {
     pub(super) async fn guest_volumes(&self, config: &VmConfig) -> Result<Vec<GuestVolume>, Error> {
-        let mut volumes = Vec::new();
+        let (storages, mut volumes) = (self.storage_config().await?, Vec::new());
         for (volume, named) in referenced_volumes(config)? {
+            // It stays in place, and is an obstacle unless it is shared.
+            if lacks_plugin(&storages, &volume) {
+                continue;
+            }
             let info = match self.volume(&volume).await {
                 // That of a snapshot or a pending change. A start allocates it.
                 Err(Error::VolumeUnknown(_)) if volume.is_cloudinit() => continue,
@@ -79,11 +87,18 @@ impl Guests {
     /// An obstacle for each volume that is only on this node and of a kind that cannot be copied.
     pub(super) async fn unsupported_volume_obstacles(&self, config: &VmConfig) -> Result<Vec<String>, Error> {
         let storages = self.storage_config().await?;
-        let stays = |one: &Reference| one.target == Target::Unsupported && !is_shared(&storages, one);
-        let stay = references::all(config).into_iter().filter(stays);
-        Ok(stay
-            .map(|one| format!("{one} cannot be copied: only raw and qcow2 images can; remove it"))
-            .collect())
+        let local = references::all(config).into_iter().filter(|one| !is_shared(&storages, one));
+        let obstacles = local.filter_map(|one| {
+            let cause = match &one.target {
+                Target::Unsupported => "only raw and qcow2 images can",
+                Target::Volume(volume) if lacks_plugin(&storages, volume) => {
+                    "its storage is not in storage.cfg, or has an unsupported type"
+                }
+                _ => return None,
+            };
+            Some(format!("{one} cannot be copied: {cause}; remove it"))
+        });
+        Ok(obstacles.collect())
     }
 
     /// An obstacle for each unsafe volume, and for each linked clone whose snapshots a standalone copy would lose.

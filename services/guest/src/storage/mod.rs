@@ -43,6 +43,7 @@ use quorate_formats::{
         references::{self, Disk, Reference, Target},
     },
     paths,
+    settings::STORAGE,
     storage::{Snapshots, Storage as Entry, StorageConfig},
 };
 use quorate_storage::Location;
@@ -64,6 +65,11 @@ use crate::{error::Error, guests::Guests};
 pub(crate) fn is_shared(storages: &StorageConfig, reference: &Reference) -> bool {
     reference.is_shared
         || reference.storage().and_then(|name| storages.get(name)).is_some_and(Entry::is_shared)
+}
+
+/// Whether no plugin can reach a volume that is not a file: its storage is missing from `storage.cfg`, or of an unsupported type.
+pub(crate) fn lacks_plugin(storages: &StorageConfig, volume: &VolumeId) -> bool {
+    !volume.is_file() && storages.get(volume.storage()).is_none_or(|entry| !STORAGE.implements(&entry.kind))
 }
 
 /// Whether a volume's storage takes its snapshots, rather than QEMU.
