@@ -26,6 +26,7 @@ impl Guests {
         if !force {
             self.volume_users().await?.check(&volume, None)?;
         }
+        self.check_owner_is_here(&volume).await?;
         if self.free_requested(&volume).await? {
             Ok(())
         } else {
@@ -36,6 +37,8 @@ impl Guests {
     /// A restore, clone or migration creates volumes before a configuration refers to them.
     async fn check_owner_is_idle(&self, volume: &VolumeId) -> Result<(), Error> {
         let Some(vmid) = volume.owner() else { return Ok(()) };
+        // `qm set` and a container's snapshot fill their volumes under this lock alone.
+        drop(self.lock_guest(vmid).await);
         if self.tasks.is_busy(vmid) {
             return Err(Error::TaskRunning(vmid.get()));
         }
@@ -43,6 +46,20 @@ impl Guests {
         let file = self.store.get_linearizable(&placement.config_path(vmid)).await?;
         let config = file.and_then(|file| VmConfig::parse(&file.content).ok());
         config.map_or(Ok(()), |config| check_lock(vmid, &config, false))
+    }
+
+    /// Only a guest's own node knows its tasks and its process. On LVM, that node would go on writing to the extents of a deleted
+    /// volume, which another guest can get.
+    async fn check_owner_is_here(&self, volume: &VolumeId) -> Result<(), Error> {
+        let Some(vmid) = volume.owner() else { return Ok(()) };
+        if !self.storage_entry(volume.storage()).await?.is_shared() {
+            return Ok(());
+        }
+        // A linearizable read, since the replica may lack a guest that is being created.
+        match self.load_latest_config(vmid).await {
+            Ok(_) | Err(Error::GuestUnknown(_) | Error::ConfigSyntax { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     async fn delete_file(&self, id: FileId, force: bool) -> Result<(), Error> {

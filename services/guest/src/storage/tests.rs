@@ -295,3 +295,20 @@ async fn a_snapshot_of_an_earlier_release_without_the_excluded_disks_is_still_ro
 
     assert_eq!(node.configd.text("nodes/hp1/qemu-server/100.conf").unwrap(), disks);
 }
+
+#[tokio::test]
+async fn a_shared_volume_is_freed_only_on_the_node_of_its_guest() {
+    let node = Node::new();
+    let file = node.raw("100/vm-100-disk-0.raw");
+    node.configd.put("storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tshared 1\n");
+    // An import takes no config lock.
+    node.configure("hp2", 100, "memory: 16\n");
+    let (id, access) = ("local:100/vm-100-disk-0.raw", crate::access::Access::Full);
+    for force in [false, true] {
+        assert_fails(node.guests.delete_content(id, force, access).await, "GUEST_ELSEWHERE", "'hp2'");
+    }
+    assert!(file.exists());
+    node.configd.rename("nodes/hp2/qemu-server/100.conf", "nodes/hp1/qemu-server/100.conf");
+    node.guests.delete_content(id, false, access).await.unwrap();
+    assert!(!file.exists());
+}
