@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 use quorate_client::Transaction;
 use quorate_formats::{
     guest::{
-        Lease, VmConfig, VolumeId, cloud_init, keys, lease,
+        Lease, VmConfig, VolumeId, cloud_init, drive, keys, lease,
         references::{self, Target},
         state_disk::{EFI, TPM},
     },
@@ -63,6 +63,7 @@ impl Guests {
             running.write(&mut loaded.config);
             machine = running.machine;
             mark_state_disks(&vm, &mut volumes).await?;
+            obstacles.extend(unflushed_disk_obstacles(&loaded.config, &volumes)?);
             obstacles.extend(vm.transient_drives().iter().map(|key| {
                 format!("disk {key} has snapshot=1, and its temporary writes cannot be migrated; migrate the VM offline")
             }));
@@ -227,6 +228,22 @@ fn local_device_obstacles(config: &VmConfig) -> Vec<String> {
     devices.chain(paths).collect()
 }
 
+/// An obstacle for each shared disk whose last writes would stay in this node's cache: QEMU does not flush it at the switchover.
+fn unflushed_disk_obstacles(config: &VmConfig, volumes: &[GuestVolume]) -> Result<Vec<String>, Error> {
+    let mut obstacles = Vec::new();
+    for drive in drive::drives(config)? {
+        let key = drive.slot.to_string();
+        let is_shared = drive.is_shared || volumes.iter().any(|volume| volume.key == key && volume.shared);
+        if is_shared && !drive.is_read_only && drive.options.get("cache") == Some("unsafe") {
+            obstacles.push(format!(
+                "disk {key} is shared and has cache=unsafe, so the target could read outdated blocks; \
+                 choose another cache mode and restart the VM, or migrate it offline"
+            ));
+        }
+    }
+    Ok(obstacles)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -247,5 +264,17 @@ mod tests {
         assert_eq!(record.state, State::Committed);
         assert!(configd.text("nodes/hp2/qemu-server/100.conf").is_some());
         assert!(configd.text("priv/lease/100").unwrap().starts_with("node: hp2\n"));
+    }
+
+    #[test]
+    fn only_a_shared_writable_disk_must_be_flushed() {
+        let text = "scsi0: san:vm-100-disk-0,cache=unsafe\nscsi1: san:vm-100-disk-1,cache=writeback\n\
+            scsi2: san:vm-100-disk-2,cache=unsafe,ro=1\nscsi3: thin:vm-100-disk-0,cache=unsafe\n\
+            scsi4: /dev/sdb,cache=unsafe,shared=1\n";
+        let volumes = [("scsi0", true), ("scsi1", true), ("scsi2", true), ("scsi3", false)]
+            .map(|(key, shared)| GuestVolume { key: key.to_owned(), shared, ..GuestVolume::default() });
+        let found = unflushed_disk_obstacles(&VmConfig::parse(text.as_bytes()).unwrap(), &volumes).unwrap();
+        let keys: Vec<&str> = found.iter().filter_map(|obstacle| obstacle.split(' ').nth(1)).collect();
+        assert_eq!(keys, ["scsi0", "scsi4"]);
     }
 }
