@@ -18,7 +18,7 @@ use crate::{
     error::Error,
     metrics::GuestMetrics,
     qemu::{reattach::HungVm, vm::Vm},
-    storage::{ActiveVolumes, Gates, Probes, StorageLocks},
+    storage::{ActiveVolumes, Gates, Probes, StorageLocks, VolumeJournal},
     task::Tasks,
 };
 
@@ -49,6 +49,8 @@ pub struct Guests {
     pub(crate) lease_sweep_needed: Notify,
     /// Long-running tasks.
     pub(crate) tasks: Tasks,
+    /// The volumes that a crash would orphan.
+    pub(crate) volume_journal: VolumeJournal,
     /// Uploads and downloads.
     pub(crate) transfers: Transfers,
     /// Running containers.
@@ -85,6 +87,7 @@ impl Guests {
             changes: broadcast::Sender::new(CHANGES_MAX),
             lease_sweep_needed: Notify::new(),
             tasks: Tasks::new(&daemon.state_dir()),
+            volume_journal: VolumeJournal::new(&daemon.state_dir()),
             transfers: Transfers::new(&daemon.state_dir()),
             containers: Containers::default(),
             probes: Probes::default(),

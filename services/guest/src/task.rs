@@ -180,7 +180,13 @@ impl Task {
 
     /// Replaces the task's undo record. Call it before the step that it covers.
     pub(crate) fn record_undo(&self, undo: &UndoRecord) -> Result<(), Error> {
-        self.guests.tasks.save_record(self.vmid, undo)
+        self.guests.tasks.save_record(self.vmid, undo)?;
+        if let UndoRecord::AbortCreate { volumes, .. } = undo {
+            for volume in volumes.iter().filter_map(|volume| volume.parse::<VolumeId>().ok()) {
+                self.guests.volume_journal.forget(&volume);
+            }
+        }
+        Ok(())
     }
 
     /// Adds a volume to an [`UndoRecord::AbortCreate`], and records that.
@@ -269,7 +275,7 @@ async fn report(over: CancellationToken, counters: Arc<ByteCounters>, progress: 
     }
 }
 
-/// Rolls back the tasks that an earlier guestd left unfinished.
+/// Rolls back the tasks that an earlier guestd left unfinished, and then keeps the journal of volumes.
 pub(crate) async fn recover_interrupted(guests: Arc<Guests>, shutdown: CancellationToken) {
     for (vmid, undo) in guests.tasks.load_records() {
         tracing::info!(
@@ -285,7 +291,7 @@ pub(crate) async fn recover_interrupted(guests: Arc<Guests>, shutdown: Cancellat
             guests.tasks.running().remove(&vmid);
         });
     }
-    shutdown.cancelled().await;
+    crate::storage::journal::run(&guests, shutdown).await;
 }
 
 async fn retry_undo(guests: Arc<Guests>, vmid: Vmid, undo: UndoRecord) {

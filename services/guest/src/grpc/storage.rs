@@ -72,6 +72,8 @@ impl StorageService for Service {
             guests.check_content(&request.storage, kind).await?;
             let volume =
                 guests.allocate(&request.storage, vmid, request.virtual_bytes, format, &request.name).await?;
+            // It is the caller's, and no configuration has to refer to it.
+            guests.volume_journal.forget(&volume.volume_id.parse::<VolumeId>()?);
             Ok(api::AllocateVolumeResponse { volume: Some(volume) })
         })
         .await

@@ -7,6 +7,7 @@
 //! | `place.rs` | the same deadline for a path, or for several storages |
 //! | `health.rs` | whether each storage is online |
 //! | `volumes.rs` | allocating, listing and opening volumes |
+//! | `journal.rs` | the volumes that a crash would orphan |
 //! | `activation.rs`, `cluster_lock.rs` | deactivating idle volumes; the lock of shared LVM |
 //! | `small.rs` | reading and writing VM state in a raw volume |
 //! | `copy.rs`, `transfer.rs` | copying a volume on this node; streaming it to another |
@@ -21,6 +22,7 @@ pub(crate) mod copy;
 mod gate;
 pub(crate) mod health;
 mod import;
+pub(crate) mod journal;
 mod locks;
 mod move_disk;
 mod online;
@@ -51,6 +53,7 @@ use self::online::unusable;
 pub(crate) use self::{
     activation::ActiveVolumes,
     cluster_lock::StorageLocks,
+    journal::VolumeJournal,
     locks::{Probes, lock_conflict, supports_direct_io},
     online::{Gates, OnlineStorage},
     place::{Held, Place},

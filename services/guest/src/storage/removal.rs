@@ -268,6 +268,7 @@ impl Guests {
 
     async fn remove(&self, volume: &VolumeId) -> Result<bool, Error> {
         let existed = self.with_plugin(volume, |plugin, volume| plugin.free(volume)).await?;
+        self.volume_journal.forget(volume);
         if existed {
             tracing::info!(%volume, "volume deleted");
         }

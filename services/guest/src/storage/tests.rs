@@ -312,3 +312,42 @@ async fn a_shared_volume_is_freed_only_on_the_node_of_its_guest() {
     node.guests.delete_content(id, false, access).await.unwrap();
     assert!(!file.exists());
 }
+
+#[tokio::test]
+async fn the_next_guestd_deletes_the_recorded_volumes_that_no_guest_needs() {
+    let node = Node::new();
+    let root = quorate_daemon::Root::new(node.root.path());
+    let restart = || {
+        let config = quorate_daemon::NodeConfig::named("hp1".parse().unwrap());
+        Guests::new(&quorate_daemon::Daemon::new(crate::NAME, root.clone(), config))
+    };
+    let mut files = Vec::new();
+    for number in [100, 100, 101] {
+        files.push(PathBuf::from(
+            node.guests.allocate("local", vmid(number), 512, None, "").await.unwrap().path,
+        ));
+    }
+    node.configure("hp1", 100, "scsi0: local:100/vm-100-disk-0.raw\n");
+    node.configure("hp2", 101, "memory: 16\n");
+    // A volume that was never created, in version 1 of the file.
+    let record = node.root.path().join("var/lib/quorate/guestd/volumes/0.json");
+    fs::write(record, r#"{"format_version":1,"vmid":100,"volume":"local:100/vm-100-disk-2.raw"}"#).unwrap();
+
+    let next = restart();
+    let leftovers = next.volume_journal.leftovers();
+    assert_eq!(leftovers.len(), 4);
+    let new = next.allocate("local", vmid(100), 512, None, "").await.unwrap();
+    assert_eq!(new.volume_id, "local:100/vm-100-disk-3.raw");
+    files.push(new.path.into());
+    for (owner, volume) in leftovers {
+        next.settle_leftover(owner, &volume).await.unwrap();
+    }
+    assert_eq!(files.iter().map(|file| file.exists()).collect::<Vec<_>>(), [true, false, true, true]);
+
+    let guest_lock = next.lock_guest(vmid(100)).await;
+    next.end_idle_records();
+    assert_eq!(restart().volume_journal.leftovers(), [(vmid(100), local("100/vm-100-disk-3.raw"))]);
+    drop(guest_lock);
+    next.end_idle_records();
+    assert!(restart().volume_journal.leftovers().is_empty());
+}

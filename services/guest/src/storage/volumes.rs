@@ -97,17 +97,24 @@ impl Guests {
             return Err(Error::InvalidField { field: "name", reason });
         }
         let online = self.storage(storage).await?;
-        let name = match named {
-            Some(volume) => Name::Exact(volume),
-            None => Name::Next { vmid, format, taken: self.referenced_names(vmid, storage).await? },
+        let (name, next) = match named {
+            Some(volume) => (Name::Exact(volume), None),
+            None => {
+                let taken = self.referenced_names(vmid, storage).await?;
+                let formats = format.map_or_else(|| image_formats(&online), |format| vec![format]);
+                (Name::Next { vmid, format, taken: taken.clone() }, Some((vmid, formats, taken)))
+            }
         };
         let create = move |plugin: &dyn Plugin| {
             let volume = plugin.allocate(&name, bytes)?;
             let usage = plugin.describe(&volume).inspect_err(|_| drop(plugin.free(&volume)))?;
             Ok((volume, usage))
         };
-        let (volume, usage) =
-            online.call_or_undo(create, |plugin, (volume, _)| plugin.free(&volume).map(drop)).await?;
+        let created = online.call_or_undo(create, |plugin, (volume, _)| plugin.free(&volume).map(drop));
+        let (volume, usage) = match next {
+            Some(next) => self.create_recorded(&online, next, created).await?,
+            None => created.await?,
+        };
         tracing::info!(%volume, bytes, "volume allocated");
         // LVM activates what it creates.
         self.active_volumes.note(&volume, None).await;
@@ -118,23 +125,28 @@ impl Guests {
     pub(crate) async fn link(&self, base: &VolumeId, vmid: Vmid) -> Result<VolumeId, Error> {
         let taken = self.referenced_names(vmid, base.storage()).await?;
         let (storage, base) = (self.storage(base.storage()).await?, base.clone());
+        let format = if storage.entry.capabilities().has_files { Format::Qcow2 } else { Format::Raw };
+        let next = (vmid, vec![format], taken.clone());
         let linked = storage.call_or_undo(
-            move |plugin| plugin.link(&base, vmid, &taken),
-            |plugin, volume| plugin.free(&volume).map(drop),
+            move |plugin| plugin.link(&base, vmid, &taken).map(|volume| (volume, ())),
+            |plugin, (volume, ())| plugin.free(&volume).map(drop),
         );
-        let volume = linked.await?;
+        let (volume, ()) = self.create_recorded(&storage, next, linked).await?;
         tracing::info!(%volume, "linked clone created");
         Ok(volume)
     }
 
     /// File names on a storage that a guest of this node refers to. One whose file was lost is not reused: the old
-    /// line would then point at the new disk.
+    /// line would then point at the new disk. Nor is one that the journal is about to delete.
     async fn referenced_names(&self, vmid: Vmid, storage: &str) -> Result<BTreeSet<String>, Error> {
         // Pools of one name in two Ceph clusters count as one place, where a namesake would prevent a deletion.
         let storages = self.storage_config().await?;
         let is_rbd = |name: &str| storages.get(name).is_some_and(|entry| entry.kind == "rbd");
         let shares_names = |other: &str| other == storage || is_rbd(storage) && is_rbd(other);
-        let mut found = BTreeSet::new();
+        let leftovers = self.volume_journal.leftovers().into_iter();
+        let leftovers = leftovers.filter(|(owner, _)| *owner == vmid);
+        let mut found: BTreeSet<String> =
+            leftovers.map(|(_, volume)| volume.file_name().to_owned()).collect();
         for kind in GuestKind::ALL {
             let Some(file) = self.store.get(&self.config_path(kind, vmid)).await? else { continue };
             let references = references::in_file(&file.content);
@@ -158,6 +170,11 @@ impl Guests {
         let found = storage.call(move |plugin| plugin.inventory(vmid)).await?;
         Ok(found.into_iter().map(|(volume, usage)| describe(&storage, &volume, usage)).collect())
     }
+}
+
+/// The formats that a storage's default can be.
+fn image_formats(storage: &OnlineStorage) -> Vec<Format> {
+    if storage.entry.capabilities().has_files { vec![Format::Raw, Format::Qcow2] } else { vec![Format::Raw] }
 }
 
 fn describe(storage: &OnlineStorage, volume: &VolumeId, usage: Usage) -> Volume {
