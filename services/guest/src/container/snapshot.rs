@@ -1,7 +1,8 @@
 //! Snapshots of containers. A raw image cannot hold one, so a snapshot's section names copies of the writable volumes.
 //!
 //! The copies are ordinary volumes of the container: they migrate and are destroyed with it. A rollback copies them again and
-//! switches to the new volumes in one write of the configuration, so a failure changes nothing.
+//! switches to the new volumes in one write of the configuration, so a failure changes nothing. After a crash, the
+//! [journal](crate::storage::journal) deletes whichever volumes the configuration does not name.
 //!
 //! Where the storage takes [snapshots](super::native), the section names the volume itself, and a rollback reverts it in place.
 
@@ -118,6 +119,7 @@ impl Guests {
                 Err(error) => return Err(Error::about_key(&reference.key)(error)),
             }
         }
+        self.volume_journal.record(vmid, &copies)?;
         remove_section(&mut loaded, name, &snapshot);
         let text = loaded.config.to_string();
         self.save_config(vmid, &loaded, text).await?;
@@ -186,6 +188,7 @@ impl Guests {
             for volume in &reverted {
                 self.revert_volume(volume, name).await?;
             }
+            self.volume_journal.record(vmid, &replaced)?;
             self.save_config(vmid, &loaded, next.to_string()).await
         };
         let switched = switched.await;
