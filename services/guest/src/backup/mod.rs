@@ -8,10 +8,12 @@
 //! | `archives.rs` | destination, listing and pruning of archives |
 //! | `vma_writer.rs`, `vma_reader.rs` | blocking I/O between disks and VMA archives |
 //! | `compression.rs` | gzip, zstd and lzop |
+//! | `relay.rs` | keeping a container's file systems apart from a storage that hangs |
 
 pub(crate) mod archives;
 pub(crate) mod clone;
 pub(crate) mod compression;
+pub(crate) mod relay;
 pub(crate) mod restore;
 mod vma_reader;
 pub(crate) mod vma_writer;

@@ -92,7 +92,7 @@ pub(crate) async fn backup(
                 shutdown_timeout: shutdown_timeout(request),
             };
             let dump = guests.dump_container(task, request, &config, file);
-            // A container that was shut down is started again only by the dump, however long the storage hangs.
+            // A container that was shut down is started again only by the dump, which therefore keeps its own deadline.
             match request.mode() == BackupMode::Stop {
                 true => dump.await,
                 false => destination.place.watch(dump).await.flatten(),

@@ -4,6 +4,7 @@
 
 use std::{
     fs::{self, File},
+    io::Write as _,
     os::fd::AsRawFd as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -26,6 +27,7 @@ use super::{
 use crate::{
     backup::{
         compression::Compressor,
+        relay::{self, Chunks, Relay},
         vma_writer::{CopyError, Throttle},
         vzdump::create_partial,
     },
@@ -71,33 +73,37 @@ impl Guests {
             let compressor = Compressor::new(create_partial(&path)?, compression);
             compressor.map(Held::new).map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
         };
-        let compressor = self.place_of(archive.path).await.io(start).await?;
+        let place = self.place_of(archive.path).await;
+        let compressor = place.io(start).await?;
         let mut throttle =
             Throttle::new(task.cancelled.clone(), task.counters.clone(), request.bytes_per_second);
-        let write = move |stage: &stage::Stage| {
-            let mut compressor = compressor.into_inner();
-            let written = match tar::create(stage, (text.as_bytes(), &rules), &mut compressor, &mut throttle)
-            {
-                Ok(()) => compressor.finish().map_err(CopyError::Archive),
-                Err(CopyError::Archive(error)) => Err(CopyError::Archive(compressor.explain(error))),
-                Err(error) => Err(error),
+        let produce = move |mut relay: Relay| async move {
+            let write = move |stage: &stage::Stage| {
+                tar::create(stage, (text.as_bytes(), &rules), &mut relay, &mut throttle)
+                    .map_err(Error::copy(vmid))
             };
-            written.map_err(Error::copy(vmid))
+            if !self.is_running(vmid) {
+                return stage::with_mounted(self, vmid, &located, ids, write).await;
+            }
+            if request.mode() != BackupMode::Stop {
+                let _copies = self.switch_to_copies(task, vmid, &mut located, archive.path).await?;
+                return stage::with_mounted(self, vmid, &located, ids, write).await;
+            }
+            self.check_container_start(vmid, config).await?;
+            task.progress.log("shutting down the guest (stop mode)");
+            self.shut_down(vmid, archive.shutdown_timeout, false, true, false).await?;
+            let written = stage::with_mounted(self, vmid, &located, ids, write).await;
+            task.progress.log("restarting the guest");
+            let options = StartOptions { skip_lock: true, was_running: true, ..StartOptions::default() };
+            self.start(vmid, options).await.and(written)
         };
-        if !self.is_running(vmid) {
-            return stage::with_mounted(self, vmid, &located, ids, write).await;
-        }
-        if request.mode() != BackupMode::Stop {
-            let _copies = self.switch_to_copies(task, vmid, &mut located, archive.path).await?;
-            return stage::with_mounted(self, vmid, &located, ids, write).await;
-        }
-        self.check_container_start(vmid, config).await?;
-        task.progress.log("shutting down the guest (stop mode)");
-        self.shut_down(vmid, archive.shutdown_timeout, false, true, false).await?;
-        let written = stage::with_mounted(self, vmid, &located, ids, write).await;
-        task.progress.log("restarting the guest");
-        let options = StartOptions { skip_lock: true, was_running: true, ..StartOptions::default() };
-        self.start(vmid, options).await.and(written)
+        let store = move |mut chunks: Chunks| async move {
+            // The chunks come back, so that the producer does not fail before the cause is known.
+            let (stored, _chunks) =
+                place.io(move || Ok((compress(&mut chunks, compressor.into_inner()), chunks))).await?;
+            stored.map_err(|error| Error::copy(vmid)(CopyError::Archive(error)))
+        };
+        relay::run(produce, store).await
     }
 
     /// Replaces each volume with a snapshot, or else with a point-in-time copy beside its file or the `archive`. The copies have no
@@ -131,6 +137,16 @@ impl Guests {
             .log(format!("point-in-time copy of the volumes taken in {} ms", began.elapsed().as_millis()));
         Ok(files)
     }
+}
+
+/// Writes all chunks, and completes the archive.
+fn compress(chunks: &mut Chunks, mut compressor: Compressor) -> std::io::Result<()> {
+    while let Some(chunk) = chunks.blocking_recv() {
+        if let Err(error) = compressor.write_all(&chunk) {
+            return Err(compressor.explain(error));
+        }
+    }
+    compressor.finish()
 }
 
 /// Creates an empty file and deletes its name. Its writers open it anew, through `/proc`: see
