@@ -5,7 +5,10 @@ use std::{
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     process::Stdio,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -46,6 +49,17 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const SECCOMP: &str = "/usr/share/lxc/config/common.seccomp";
 /// Pause between two looks for what is being started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Decides between the thread that boots a mounted container and the caller that gives up on a hung storage.
+#[derive(Clone, Default)]
+struct Claim(Arc<AtomicBool>);
+
+impl Claim {
+    /// `true` for the first of them.
+    fn take(&self) -> bool {
+        !self.0.swap(true, Ordering::SeqCst)
+    }
+}
 
 /// Checks that this node can run a container, and returns its file systems and what else it gets.
 pub(super) async fn plan(
@@ -105,14 +119,35 @@ pub(super) async fn launch(
     };
     let directory = host.directory.clone();
     run_dir::create(&directory)?;
-    let started = async {
+    let claim = Claim::default();
+    let starting = async {
         save_run_state(&directory, &run_state)?;
         network::prepare(vmid, config, &directory).await?;
         let (config, node, lxc_path) = (config.clone(), guests.node_defaults(), lxc_path(guests));
-        stage::enter(guests, vmid, &located, ids, move |stage| boot(stage, &config, &node, host, &lxc_path))
-            .await
+        let claim = claim.clone();
+        let work = move |stage: &Stage| {
+            // The start has been given up, and nothing would supervise this container.
+            if !claim.take() {
+                return Err(Error::Cancelled(vmid.get()));
+            }
+            boot(stage, &config, &node, host, &lxc_path)
+        };
+        stage::enter(guests, vmid, &located, ids, work).await
     };
-    match started.await {
+    let started = {
+        let mut starting = std::pin::pin!(starting);
+        let watched = guests.watch_storages(stage::storages(&located), &mut starting).await;
+        match watched {
+            Ok(started) => started,
+            Err(hung) if claim.take() => {
+                run_dir::clean(&directory);
+                return Err(hung);
+            }
+            // It is mounted and may write, so it must keep its lease.
+            Err(_) => starting.await,
+        }
+    };
+    match started {
         Ok((process, problems)) => {
             let container = supervise(guests, Container::new(guests, vmid, process, run_state));
             if !problems.is_empty() {

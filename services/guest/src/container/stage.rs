@@ -7,6 +7,7 @@
 //! sees. Nothing in a container can redirect the former.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, DirBuilder},
     os::{
         fd::{AsRawFd, OwnedFd},
@@ -90,6 +91,11 @@ pub(super) fn descriptor_path(file: &impl AsRawFd) -> PathBuf {
     PathBuf::from(format!("/proc/thread-self/fd/{}", file.as_raw_fd()))
 }
 
+/// The storages of these file systems.
+pub(super) fn storages(located: &[Located]) -> BTreeSet<String> {
+    located.iter().filter_map(|one| Some(one.mount.volume()?.storage().to_owned())).collect()
+}
+
 /// Runs `work` with these file systems mounted, and waits until they are unmounted again.
 pub(super) async fn with_mounted<T: Send + 'static>(
     guests: &Guests,
@@ -99,7 +105,6 @@ pub(super) async fn with_mounted<T: Send + 'static>(
     work: impl FnOnce(&Stage) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     check_unused(guests, vmid, located).await?;
-    let storages = located.iter().filter_map(|one| Some(one.mount.volume()?.storage().to_owned())).collect();
     let mounted = async {
         let result = enter(guests, vmid, located, ids, work).await;
         for one in located {
@@ -109,7 +114,7 @@ pub(super) async fn with_mounted<T: Send + 'static>(
         }
         result
     };
-    guests.watch_storages(storages, mounted).await?
+    guests.watch_storages(storages(located), mounted).await?
 }
 
 /// Rejects images that are mounted on this node.
