@@ -136,6 +136,13 @@ pub(crate) fn check(content: &str) -> Result<Vec<Finding>, SectionError> {
     Ok(findings)
 }
 
+/// The first of a job's keys that is unknown. Such a job prunes nothing.
+#[must_use]
+pub fn unknown_key(settings: &[(String, String)]) -> Option<&str> {
+    let mut keys = settings.iter().map(|(key, _)| key.as_str());
+    keys.find(|key| !JOBS.keys.rows.iter().any(|row| row.has_name(key)))
+}
+
 /// Parses a list of VMIDs.
 pub(crate) fn vmids(list: &str) -> Option<BTreeSet<Vmid>> {
     text::list(list).map(|vmid| vmid.parse().ok()).collect()
@@ -190,6 +197,8 @@ impl BackupOptions {
         }
         let prune_backups = match (section.get("prune-backups"), section.get("maxfiles")) {
             _ if !section.flag("remove", true) => retention::KEEP_ALL.to_owned(),
+            // It may be a misspelled `prune-backups`, `remove` or `protected`.
+            _ if unknown_key(&section.settings).is_some() => retention::KEEP_ALL.to_owned(),
             (None, Some(count)) => format!("keep-last={count}"),
             _ => text("prune-backups"),
         };
@@ -240,6 +249,18 @@ mod tests {
         assert_eq!(policy("maxfiles 3"), "keep-last=3");
         assert_eq!(policy("maxfiles 3;prune-backups keep-daily=1"), "keep-daily=1");
         assert_eq!(policy("remove 0;prune-backups keep-daily=1"), "keep-all=1");
+    }
+
+    #[test]
+    fn a_job_with_an_unknown_key_prunes_nothing() {
+        for (lines, expected) in [
+            ("prune-backup keep-last=30", "keep-all=1"),
+            ("remov 0;prune-backups keep-last=1", "keep-all=1"),
+            ("mailto root;prune-backups keep-last=1", "keep-last=1"),
+        ] {
+            let job = job(&format!("schedule daily;vmid 100;{lines}")).unwrap();
+            assert_eq!(job.options.prune_backups, expected, "{lines}");
+        }
     }
 
     #[test]

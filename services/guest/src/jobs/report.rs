@@ -14,7 +14,10 @@ use prometheus_client::{
 };
 use quorate_client::Priority;
 use quorate_formats::{
-    jobs::record::{Outcome, RunResult},
+    jobs::{
+        record::{Outcome, RunResult},
+        unknown_key,
+    },
     settings::excerpt,
 };
 use quorate_types::Vmid;
@@ -124,6 +127,12 @@ impl Reporter {
         );
         for definition in view.definitions.iter().flatten().filter(|definition| definition.is_enabled) {
             let id = excerpt(&definition.id);
+            problems.extend(unknown_key(&definition.settings).map(|key| {
+                format!(
+                    "backup job '{id}' prunes nothing: its key '{}' is unknown; correct or remove it",
+                    excerpt(key)
+                )
+            }));
             problems.extend(match definition.job.as_ref().map(|job| view.unknown_vmids(job)) {
                 Err(reason) => Some(format!("backup job '{id}' does not run: {reason}")),
                 Ok(vmids) if vmids.is_empty() => None,
