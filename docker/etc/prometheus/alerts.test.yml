@@ -346,6 +346,21 @@ tests:
               summary: "1 backup job(s) in jobs.cfg are invalid and do not run"
               description: "`pvesm jobs` names the fault. See docs/operations/backup.md."
 
+  - name: a backup scheduler that stalls for long, and one that recovers
+    interval: 1m
+    input_series:
+      - {series: 'guest_backup_scheduler_stalled{cluster="lab", node="hp1"}', values: "0 1x10"}
+      - {series: 'guest_backup_scheduler_stalled{cluster="lab", node="hp2"}', values: "0 1 1 0x8"}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: QuorateBackupSchedulerStalled, exp_alerts: []}
+      - eval_time: 8m
+        alertname: QuorateBackupSchedulerStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab, node: hp1}
+            exp_annotations:
+              summary: "hp1 starts no scheduled backups"
+              description: "`pvecm log` and the log of guestd have the cause. See docs/operations/backup.md."
+
   - name: a lease that is renewed in time, one that hardly is, one of a slow ring, a node that has none, and a ring that becomes slow
     interval: 5s
     input_series:

@@ -214,6 +214,14 @@ groups:
           summary: "{{ $value }} backup job(s) in jobs.cfg are invalid and do not run"
           description: "`pvesm jobs` names the fault. See docs/operations/backup.md."
 
+      - alert: QuorateBackupSchedulerStalled
+        expr: max by (cluster, node) (guest_backup_scheduler_stalled) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} starts no scheduled backups"
+          description: "`pvecm log` and the log of guestd have the cause. See docs/operations/backup.md."
+
       - alert: QuorateHaNodeFenced
         expr: increase(ha_fenced_total[10m]) > 0
         labels: {severity: critical}

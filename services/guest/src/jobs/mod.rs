@@ -72,7 +72,8 @@ pub(crate) async fn run(guests: Arc<Guests>, stopping: CancellationToken, ended:
         loop {
             changes = changes.resubscribe();
             let round = driver.round(!stopping.is_cancelled()).await;
-            driver.reporter.note_round(round.as_ref().err().map(|error| chain(error)), Instant::now());
+            let failure = round.as_ref().err().map(|error| chain(error));
+            driver.reporter.note_round(&driver.guests.metrics.jobs, failure, Instant::now());
             driver.reporter.flush(&driver.guests).await;
             let pause = round.unwrap_or_else(|error| {
                 tracing::debug!(error = chain(&error), "cannot schedule the backup jobs; will retry");

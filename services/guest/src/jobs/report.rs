@@ -38,6 +38,7 @@ pub(crate) struct JobMetrics {
     jobs: Family<Label, Gauge<u64, AtomicU64>>,
     results: Family<Label, Gauge<u64, AtomicU64>>,
     runs: Family<Label, Counter>,
+    stalled: Gauge<u64, AtomicU64>,
 }
 
 /// Collects the log entries of one round, so that a node's failure does not take one entry for each of its guests.
@@ -66,6 +67,9 @@ impl JobMetrics {
             "Runs of backup jobs whose result this node recorded",
             metrics.runs.clone(),
         );
+        let help =
+            "1 if this node has been unable to schedule backups for a minute; `pvecm log` has the cause";
+        registry.register("backup_scheduler_stalled", help, metrics.stalled.clone());
         metrics.set_counts(0, 0, &[]);
         for result in RunResult::ALL {
             metrics.runs.get_or_create(&[("result", result.as_str())]).inc_by(0);
@@ -148,13 +152,15 @@ impl Reporter {
     }
 
     /// Takes the error of a round, if it has one. While rounds fail, no backup starts, and none is recorded as missed.
-    pub(super) fn note_round(&mut self, error: Option<String>, now: Instant) {
+    pub(super) fn note_round(&mut self, metrics: &JobMetrics, error: Option<String>, now: Instant) {
         let Some(error) = error else {
             (self.failing_since, self.is_stall_reported) = (None, false);
+            metrics.stalled.set(0);
             return;
         };
         let since = *self.failing_since.get_or_insert(now);
         if now - since >= STALL_TIME && !mem::replace(&mut self.is_stall_reported, true) {
+            metrics.stalled.set(1);
             self.new_problems.push(format!("no backup job runs on this node: {error}"));
         }
     }
@@ -189,12 +195,20 @@ mod tests {
     #[test]
     fn rounds_that_keep_failing_are_reported_once() {
         let (mut reporter, start) = (Reporter::default(), Instant::now());
+        let metrics = JobMetrics::default();
         let rounds = [(0, true), (59, true), (60, false), (61, true), (121, true), (500, true)];
         let reported = rounds.map(|(second, fails)| {
-            reporter.note_round(fails.then(|| "full".to_owned()), start + Duration::from_secs(second));
+            reporter.note_round(
+                &metrics,
+                fails.then(|| "full".to_owned()),
+                start + Duration::from_secs(second),
+            );
             reporter.new_problems.len()
         });
         assert_eq!(reported, [0, 0, 0, 0, 1, 1]);
         assert_eq!(reporter.new_problems, ["no backup job runs on this node: full"]);
+        assert_eq!(metrics.stalled.get(), 1);
+        reporter.note_round(&metrics, None, start + Duration::from_secs(501));
+        assert_eq!(metrics.stalled.get(), 0);
     }
 }
