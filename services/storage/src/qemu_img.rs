@@ -24,6 +24,10 @@ const MESSAGE_LINES: usize = 2;
 /// The longest time between two calls of an observer.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The options of `prlimit` for a look at an untrusted image: 2 GiB of memory, which checks about 50 TiB of qcow2, and two minutes
+/// of CPU time. Waiting for a slow storage does not count.
+const LIMITS: [&str; 3] = ["--data=2147483648", "--cpu=120", "--core=0"];
+
 /// A command with these first arguments, which reports errors in English.
 pub(crate) fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(PROGRAM);
@@ -38,13 +42,30 @@ pub(crate) fn long_command(arguments: &[&str]) -> Command {
     command
 }
 
+/// A [`long_command`] with [`LIMITS`].
+pub(crate) fn limited_command(arguments: &[&str]) -> Command {
+    limited(PROGRAM, arguments)
+}
+
+fn limited(program: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL", "prlimit"]).args(LIMITS).args(["--", program]);
+    command.args(arguments).env("LC_ALL", "C").stdin(Stdio::null());
+    command
+}
+
 /// Runs a command on an image, and returns its standard output.
 pub(crate) fn run(image: impl Display, command: &mut Command) -> Result<Vec<u8>, Error> {
     let output = command.output().map_err(|error| not_started(&image, error))?;
     if output.status.success() {
         return Ok(output.stdout);
     }
-    Err(failure(image, &messages(output.stderr.as_slice(), || ())))
+    let messages = messages(output.stderr.as_slice(), || ());
+    match output.status.code() {
+        Some(NOT_FOUND) => Err(not_started(image, messages)),
+        _ if messages.is_empty() => Err(Error::failed(image, format!("{PROGRAM} failed: {}", output.status))),
+        _ => Err(failure(image, &messages)),
+    }
 }
 
 /// Runs a command that prints JSON.
@@ -207,5 +228,13 @@ mod tests {
         ]);
         let outcome = watch("a.img", &mut flood, &mut |_| std::ops::ControlFlow::Continue(())).unwrap();
         assert_eq!((outcome.status.code(), outcome.messages.as_str()), (None, "ERROR cluster 2"));
+    }
+
+    #[test]
+    fn a_limited_command_has_its_limits_and_its_death_is_reported() {
+        let limits = run("a.img", &mut limited("sh", &["-c", "ulimit -H -d; ulimit -H -t"])).unwrap();
+        assert_eq!(limits, b"2097152\n120\n");
+        let error = run("a.img", &mut limited("sh", &["-c", "kill -KILL $$"])).unwrap_err().to_string();
+        assert!(error.contains("a.img") && error.contains("SIGKILL"), "{error}");
     }
 }

@@ -81,14 +81,17 @@ impl Source {
         let mut source = Self { virtual_bytes: 0, path: path.to_owned(), driver, file, snapshot: None };
         if driver != "raw" {
             // A conversion would read zeroes in place of what a truncated image lacks.
-            let mut check = qemu_img::long_command(&["check", "-q"]);
+            let mut check = qemu_img::limited_command(&["check", "-q"]);
             let checked = qemu_img::watch(&name, source.add_to(&mut check), observe)?;
             if !checked.status.code().is_some_and(|code| CHECK_PASSED.contains(&code)) {
                 let detail = source.plain(&checked.messages);
                 return Err(Error::failed(name, format!("it is damaged, incomplete or in use: {detail}")));
             }
         }
-        let info = qemu_img::query(&name, source.add_to(&mut qemu_img::command(&["info", "--output=json"])))?;
+        let info = qemu_img::query(
+            &name,
+            source.add_to(&mut qemu_img::limited_command(&["info", "--output=json"])),
+        )?;
         let bytes = info["virtual-size"].as_u64().and_then(|bytes| bytes.checked_next_multiple_of(512));
         source.virtual_bytes =
             bytes.filter(|bytes| *bytes > 0).ok_or_else(|| Error::failed(name, "the image is empty"))?;
