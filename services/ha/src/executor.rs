@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use ha_core::{Files, Sid, agent::Output, files::config_path};
@@ -13,7 +13,10 @@ use quorate_daemon::{
 };
 use quorate_formats::guest::{VmConfig, startup::Startup};
 use quorate_proto::{
-    guest::v1::{ShutdownRequest, StartRequest, StopRequest, guest_service_client::GuestServiceClient},
+    guest::v1::{
+        GetStorageStatusRequest, NodeStorages, ShutdownRequest, StartRequest, StopRequest,
+        guest_service_client::GuestServiceClient, storage_config_service_client::StorageConfigServiceClient,
+    },
     migration::v1::{
         MigrateRequest, migrate_response::Event, migration_service_client::MigrationServiceClient,
     },
@@ -31,6 +34,12 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay doubles up to this while an image is locked, since each attempt runs QEMU and writes to the config store.
 const LOCKED_DELAY_MAX: Duration = Duration::from_secs(5);
+/// After waiting this long for a storage that another node reaches, a start counts as failed, so that the guest is relocated.
+const STORAGE_PATIENCE: Duration = Duration::from_secs(120);
+/// Failures that are further apart than this belong to different outages.
+const OUTAGE_GAP: Duration = Duration::from_secs(90);
+/// Deadline of the query for the other nodes' storages.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Transient failures, which do not count towards `max_restart`.
 const RETRYABLE_REASONS: [Reason; 11] = [
     Reason::NotQuorate,
@@ -90,13 +99,41 @@ impl Backoff {
     }
 }
 
+/// The first and the latest of each guest's starts that have failed in a row because a storage hangs.
+#[derive(Clone, Default)]
+struct Outages(Arc<Mutex<BTreeMap<Sid, (Instant, Instant)>>>);
+
+impl Outages {
+    /// Takes the result of a start, and returns the storage for which the guest has waited [`STORAGE_PATIENCE`].
+    fn overdue(&self, sid: Sid, result: &Result<(), Status>, now: Instant) -> Option<String> {
+        let mut outages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = outages.remove(&sid).filter(|(_, latest)| now - *latest < OUTAGE_GAP);
+        let status = result.as_ref().err()?;
+        if !quorate_daemon::status::has_reason(status, Reason::StorageNotResponding) {
+            return None;
+        }
+        let first = known.map_or(now, |(first, _)| first);
+        outages.insert(sid, (first, now));
+        let storage = quorate_daemon::status::reason(status)?.metadata.remove("storage");
+        storage.filter(|_| now - first >= STORAGE_PATIENCE)
+    }
+}
+
+/// Whether a shared storage is online on another node than `node`.
+fn is_online_elsewhere(nodes: &[NodeStorages], node: &str, storage: &str) -> bool {
+    let mut theirs = nodes.iter().filter(|other| other.node != node).flat_map(|other| &other.storages);
+    theirs.any(|one| one.name == storage && one.shared && one.active)
+}
+
 /// Clients of the daemons that operate on guests.
 #[derive(Clone)]
 pub(crate) struct Executor {
     node: String,
     guests: GuestServiceClient<DaemonChannel>,
     migrations: MigrationServiceClient<DaemonChannel>,
+    storages: StorageConfigServiceClient<DaemonChannel>,
     backoff: Backoff,
+    outages: Outages,
 }
 
 impl Executor {
@@ -105,7 +142,9 @@ impl Executor {
             node: node.to_owned(),
             guests: GuestServiceClient::new(daemon_channel(root, "guestd")),
             migrations: MigrationServiceClient::new(daemon_channel(root, "migrationd")),
+            storages: StorageConfigServiceClient::new(daemon_channel(root, "guestd")),
             backoff: Backoff::default(),
+            outages: Outages::default(),
         }
     }
 
@@ -126,11 +165,24 @@ impl Executor {
             Output::Start(sid) => self.backoff.next(*sid, &result),
             _ => RETRY_DELAY,
         };
+        if let Output::Start(sid) = output
+            && let Some(storage) = self.outages.overdue(*sid, &result, Instant::now())
+            && let Err(status) = &result
+            && self.is_only_offline_here(&storage).await
+        {
+            return Outcome::Failed(status.message().to_owned());
+        }
         let outcome = Outcome::from(result);
         if matches!(outcome, Outcome::Retryable(_)) {
             tokio::time::sleep(delay).await;
         }
         outcome
+    }
+
+    async fn is_only_offline_here(&mut self, storage: &str) -> bool {
+        let request = deadline(GetStorageStatusRequest { all_nodes: true }, STATUS_TIMEOUT);
+        let response = self.storages.get_storage_status(request).await;
+        response.is_ok_and(|response| is_online_elsewhere(&response.get_ref().nodes, &self.node, storage))
     }
 
     async fn start(&mut self, sid: Sid) -> Result<(), Status> {
@@ -220,5 +272,29 @@ mod tests {
     fn the_shutdown_timeout_comes_from_the_startup_option() {
         assert_eq!(shutdown_timeout("startup: order=1,down=5\n"), Duration::from_secs(5));
         assert_eq!(shutdown_timeout(""), DEFAULT_SHUTDOWN_TIMEOUT);
+    }
+
+    #[test]
+    fn a_hung_storage_fails_a_start_after_two_minutes_if_another_node_has_it() {
+        let (outages, sid, began) = (Outages::default(), "vm:100".parse().unwrap(), Instant::now());
+        let reason = Reason::StorageNotResponding;
+        let hung =
+            Err(quorate_daemon::status::error(Code::FailedPrecondition, reason, "no", [("storage", "nas")]));
+        let overdue = |second: u64| outages.overdue(sid, &hung, began + Duration::from_secs(second));
+        let found = [0, 60, 119, 120, 130, 500].map(|second| overdue(second).as_deref() == Some("nas"));
+        assert_eq!(found, [false, false, false, true, true, false]);
+
+        let node = |node: &str, shared, active| {
+            let nas = quorate_proto::guest::v1::Storage {
+                name: "nas".to_owned(),
+                shared,
+                active,
+                ..Default::default()
+            };
+            NodeStorages { node: node.to_owned(), storages: vec![nas], ..NodeStorages::default() }
+        };
+        let nodes = [node("hp1", true, true), node("hp2", true, false), node("hp3", false, true)];
+        assert!(!is_online_elsewhere(&nodes, "hp1", "nas"));
+        assert!(is_online_elsewhere(&nodes, "hp2", "nas"));
     }
 }
