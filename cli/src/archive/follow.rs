@@ -20,29 +20,61 @@ enum Line<'a> {
     Progress { done_bytes: u64, total_bytes: u64, data_bytes: u64 },
 }
 
+/// Decides when Ctrl-C is passed on.
+#[derive(Default)]
+struct Cancellation {
+    is_requested: bool,
+    /// The guest's task is known to be this command's.
+    has_task: bool,
+    is_sent: bool,
+}
+
+impl Cancellation {
+    /// `true` at most once.
+    fn take_due(&mut self) -> bool {
+        self.is_requested && self.has_task && !std::mem::replace(&mut self.is_sent, true)
+    }
+}
+
 /// Prints what happens until the end, which `read` tells from events. `vmid` is the machine whose task it is.
 pub(crate) async fn follow<T, E>(
     client: &Client,
     vmid: u32,
+    answers: Streaming<T>,
+    read: impl Fn(T) -> (Option<TaskEvent>, Option<E>),
+    out: &mut Output<'_>,
+) -> Result<E, Error> {
+    follow_with(client, vmid, answers, None, read, out).await
+}
+
+/// Like [`follow`]. With `proves_task`, the guest's task may be another caller's, so Ctrl-C takes effect only once a response has
+/// shown that it is this one's.
+pub(crate) async fn follow_with<T, E>(
+    client: &Client,
+    vmid: u32,
     mut answers: Streaming<T>,
+    proves_task: Option<fn(&T) -> bool>,
     read: impl Fn(T) -> (Option<TaskEvent>, Option<E>),
     out: &mut Output<'_>,
 ) -> Result<E, Error> {
     let mut told = 0;
-    let mut asked = false;
+    let mut cancellation = Cancellation { has_task: proves_task.is_none(), ..Cancellation::default() };
     loop {
+        if cancellation.take_due() {
+            cancel(client, vmid).await.map_err(client.failure())?;
+        }
         let answer = tokio::select! {
             answer = answers.message() => answer.map_err(client.failure())?,
             _ = tokio::signal::ctrl_c() => {
                 // Whoever is in a hurry need not see the end.
-                if std::mem::replace(&mut asked, true) {
+                if std::mem::replace(&mut cancellation.is_requested, true) {
                     return Err(Error::Incomplete("the task"));
                 }
-                cancel(client, vmid).await.map_err(client.failure())?;
                 continue;
             }
         };
         let Some(answer) = answer else { return Err(Error::Incomplete("the task")) };
+        cancellation.has_task |= proves_task.is_some_and(|proves| proves(&answer));
         let (event, end) = read(answer);
         if let Some(end) = end {
             return Ok(end);
@@ -78,4 +110,18 @@ fn tell(progress: &TaskProgress, told: &mut u64, out: &mut Output<'_>) -> io::Re
             gib(data_bytes)
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_task_of_this_command_is_cancelled_and_only_once() {
+        assert!(!Cancellation { has_task: true, ..Cancellation::default() }.take_due());
+        let mut cancellation = Cancellation { is_requested: true, ..Cancellation::default() };
+        assert!(!cancellation.take_due());
+        cancellation.has_task = true;
+        assert_eq!([cancellation.take_due(), cancellation.take_due()], [true, false]);
+    }
 }

@@ -8,7 +8,7 @@ use std::{ffi::OsString, process::ExitCode};
 
 use clap::CommandFactory as _;
 
-pub(crate) use follow::follow;
+pub(crate) use follow::{follow, follow_with};
 pub(crate) use restore::archive;
 
 use crate::{

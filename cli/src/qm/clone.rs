@@ -14,7 +14,7 @@ use tonic::Request;
 
 use super::migrate;
 use crate::{
-    archive::follow,
+    archive::follow_with,
     client::Client,
     error::Error,
     exit::Exit,
@@ -24,7 +24,7 @@ use crate::{
 /// The default deadline for renaming or deleting a VM's volumes.
 const VOLUMES: Duration = Duration::from_secs(60);
 
-/// Clone a VM, even while it is running. Ctrl-C cancels the clone.
+/// Clone a VM, even while it is running. Ctrl-C cancels a full clone.
 ///
 /// The clone of a template is linked: it stores only its changes to the template's disks. Any other clone gets a point-in-time
 /// copy of the disks. Both get new MAC addresses and IDs.
@@ -106,7 +106,9 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         let end = (response.vmid != 0).then_some((response.vmid, response.mode()));
         (response.event, end)
     };
-    let (new_vmid, mode) = follow(client, vmid, responses, read, out).await?;
+    // A linked clone runs beside the template's task, which may be a backup or a full clone.
+    let is_full: fn(&api::CloneGuestResponse) -> bool = |response| response.mode() != CloneMode::Linked;
+    let (new_vmid, mode) = follow_with(client, vmid, responses, Some(is_full), read, out).await?;
     if has_new_options && mode == CloneMode::Unspecified {
         remark(
             "warning",

@@ -54,12 +54,13 @@ struct Cloner<'a> {
     original: &'a VmConfig,
 }
 
-/// Clones a VM, and returns the clone's VMID and whether it is full or linked.
+/// Clones a VM, and returns the clone's VMID and whether it is full or linked. Calls `on_full` before a full clone's first event.
 pub(crate) async fn clone_vm(
     guests: &Arc<Guests>,
     progress: &ProgressSink,
     request: &CloneGuestRequest,
     access: Access,
+    on_full: impl FnOnce(),
 ) -> Result<(Vmid, CloneMode), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
     requested_format(&request.format)?;
@@ -74,7 +75,10 @@ pub(crate) async fn clone_vm(
     };
     let (new_vmid, mode) = match linked {
         Some(new_vmid) => (new_vmid, CloneMode::Linked),
-        None => (clone_full(guests, progress, vmid, request, access).await?, CloneMode::Full),
+        None => {
+            on_full();
+            (clone_full(guests, progress, vmid, request, access).await?, CloneMode::Full)
+        }
     };
     guests.cluster_log(Priority::Info, format!("guest {new_vmid} was cloned from guest {vmid}")).await;
     Ok((new_vmid, mode))

@@ -1,6 +1,9 @@
 //! BackupService: each call is a task, which goes on if its caller goes away.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use quorate_proto::guest::v1::{self as api, TaskEvent, backup_service_server::BackupService};
 use quorate_types::Vmid;
@@ -107,10 +110,17 @@ impl BackupService for Service {
     ) -> Result<Response<Self::CloneGuestStream>, Status> {
         let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        let event = |event| api::CloneGuestResponse { event: Some(event), ..Default::default() };
+        let is_full = Arc::new(AtomicBool::new(false));
+        let shared = is_full.clone();
+        let on_full = move || shared.store(true, Ordering::SeqCst);
+        let event = move |event| {
+            let mode =
+                if is_full.load(Ordering::SeqCst) { api::CloneMode::Full } else { api::CloneMode::Linked };
+            api::CloneGuestResponse { event: Some(event), vmid: 0, mode: mode.into() }
+        };
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
-                let (vmid, mode) = clone::clone_vm(&guests, &progress, &request, access).await?;
+                let (vmid, mode) = clone::clone_vm(&guests, &progress, &request, access, on_full).await?;
                 Ok(api::CloneGuestResponse { event: None, vmid: vmid.get(), mode: mode.into() })
             })
         }))
