@@ -25,6 +25,7 @@ use crate::{
         launch::{LaunchOptions, START_TIMEOUT, launch},
         plan,
         qmp::QmpError,
+        vm::Vm,
     },
     settings,
 };
@@ -56,6 +57,14 @@ pub(crate) fn check_lock(vmid: Vmid, config: &VmConfig, skip: bool) -> Result<()
     match config.lock().filter(|_| !skip) {
         Some(lock) => Err(Error::Locked { vmid: vmid.get(), lock: lock.to_owned() }),
         None => Ok(()),
+    }
+}
+
+async fn press_power_button(vm: &Vm) -> Result<(), Error> {
+    match vm.execute("system_powerdown", Value::Null).await {
+        // A guest may power off before QEMU has sent its response.
+        Ok(_) | Err(Error::Qmp { source: QmpError::Closed, .. }) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 
@@ -195,15 +204,21 @@ impl Guests {
         }
         let Some(vm) = self.vm(vmid) else { return Ok(false) };
         self.announce_stop(vmid).await;
-        if !agent::shut_down(&vm).await {
-            match vm.execute("system_powerdown", Value::Null).await {
-                // A guest may power off before QEMU has sent its response.
-                Ok(_) | Err(Error::Qmp { source: QmpError::Closed, .. }) => {}
-                Err(error) => return Err(error),
-            }
+        let request = agent::shut_down(&vm).await;
+        if request.is_none() {
+            press_power_button(&vm).await?;
         }
         drop(guest_lock);
-        if tokio::time::timeout(timeout, vm.cleaned_up.cancelled()).await.is_ok() {
+        let fall_back = async {
+            if let Some(request) = request
+                && request.fails().await
+            {
+                press_power_button(&vm).await?;
+            }
+            std::future::pending::<Result<(), Error>>().await
+        };
+        if let Ok(ended) = tokio::time::timeout(timeout, vm.cleaned_up.run_until_cancelled(fall_back)).await {
+            ended.transpose()?;
             return Ok(false);
         }
         if !force {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::UnixStream,
+    sync::MutexGuard,
     time::timeout,
 };
 
@@ -31,16 +32,28 @@ const THAW_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 type Stream = BufReader<UnixStream>;
 
+/// A shutdown that the agent has been asked for. It keeps the agent's port.
+pub(crate) struct Shutdown<'a> {
+    _exclusive: MutexGuard<'a, ()>,
+    stream: Stream,
+}
+
+/// Takes the agent's port. The error is the cause.
+async fn open(vm: &Vm) -> Result<(MutexGuard<'_, ()>, Stream), &'static str> {
+    if !vm.hardware().is_some_and(|hardware| hardware.has_agent) {
+        return Err("the VM has no port for it; set 'agent: 1', then stop and start the VM");
+    }
+    let connected = timeout(SYNC_TIMEOUT, async { (vm.agent.lock().await, connect(vm).await) }).await;
+    match connected {
+        Ok((exclusive, Ok(stream))) => Ok((exclusive, stream)),
+        _ => Err("it does not respond; is qemu-guest-agent running in the VM?"),
+    }
+}
+
 /// Executes one command.
 pub(crate) async fn call(vm: &Vm, command: &str, arguments: Value) -> Result<Value, Error> {
     let failed = |reason: &str| Error::Agent { vmid: vm.vmid.get(), reason: reason.to_owned() };
-    if !vm.hardware().is_some_and(|hardware| hardware.has_agent) {
-        return Err(failed("the VM has no port for it; set 'agent: 1', then stop and start the VM"));
-    }
-    let connected = timeout(SYNC_TIMEOUT, async { (vm.agent.lock().await, connect(vm).await) }).await;
-    let Ok((_exclusive, Ok(mut stream))) = connected else {
-        return Err(failed("it does not respond; is qemu-guest-agent running in the VM?"));
-    };
+    let (_exclusive, mut stream) = open(vm).await.map_err(failed)?;
     let is_silent = command == "guest-shutdown" || command.starts_with("guest-suspend-");
     let exchange = async {
         send(&mut stream, command, arguments).await?;
@@ -91,9 +104,22 @@ async fn read_line(stream: &mut Stream) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Requests a shutdown through the agent. `false` if there is none to take the request.
-pub(crate) async fn shut_down(vm: &Vm) -> bool {
-    vm.status() == "running" && call(vm, "guest-shutdown", Value::Null).await.is_ok()
+/// Requests a shutdown through the agent. `None` if there is none to take the request.
+pub(crate) async fn shut_down(vm: &Vm) -> Option<Shutdown<'_>> {
+    if vm.status() != "running" {
+        return None;
+    }
+    let (exclusive, mut stream) = open(vm).await.ok()?;
+    timeout(SYNC_TIMEOUT, send(&mut stream, "guest-shutdown", Value::Null)).await.ok()?.ok()?;
+    Some(Shutdown { _exclusive: exclusive, stream })
+}
+
+impl Shutdown<'_> {
+    /// Whether the agent reports a failure. It replies only then, after the guest's own shutdown command has ended.
+    pub(crate) async fn fails(mut self) -> bool {
+        let Ok(Ok(line)) = timeout(COMMAND_TIMEOUT, read_line(&mut self.stream)).await else { return false };
+        !serde_json::from_slice::<Value>(&line).is_ok_and(|reply| reply.get("return").is_some())
+    }
 }
 
 /// Freezes the guest's file systems, if the VM is configured for that, until [`thaw`]. Returns a message for the log.
@@ -135,5 +161,26 @@ pub(crate) async fn thaw(vm: &Vm) {
             vmid,
             "the file systems may still be frozen; run 'qm guest cmd {vmid} fsfreeze-thaw'"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_late_reply_is_a_failed_shutdown_and_a_closed_port_is_not() {
+        let port = tokio::sync::Mutex::new(());
+        let (ours, mut agent) = UnixStream::pair().unwrap();
+        let request = Shutdown { _exclusive: port.lock().await, stream: BufReader::new(ours) };
+        let mut fails = Box::pin(request.fails());
+        assert!(timeout(SILENT_TIMEOUT + Duration::from_millis(200), &mut fails).await.is_err());
+        agent.write_all(b"{\"error\":{\"desc\":\"child process has failed to shutdown\"}}\n").await.unwrap();
+        assert!(fails.await);
+
+        let (ours, agent) = UnixStream::pair().unwrap();
+        drop(agent);
+        let request = Shutdown { _exclusive: port.lock().await, stream: BufReader::new(ours) };
+        assert!(!request.fails().await);
     }
 }
