@@ -63,7 +63,7 @@ fn nodes_with_disks(
     let mut attached = references::active(&config);
     attached.retain(references::Reference::is_attached);
     // At the same address or path, another node has another device.
-    let is_pinned = config.values().any(|(key, _)| keys::is_passthrough(key))
+    let is_pinned = config.values().any(|(key, value)| keys::needs_host_device(key, value))
         || attached.iter().any(|one| one.storage().is_none() && !one.is_shared);
     if is_pinned {
         return Some(nodes.iter().filter(|node| *node == owner).cloned().collect());

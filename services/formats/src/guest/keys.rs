@@ -58,6 +58,20 @@ pub fn is_passthrough(key: &str) -> bool {
     matches!(key.trim_end_matches(|letter: char| letter.is_ascii_digit()), "hostpci" | "usb")
 }
 
+/// Whether a line is a USB port for a SPICE client, which is ignored.
+#[must_use]
+pub fn is_spice_port(key: &str, value: &str) -> bool {
+    is_passthrough(key)
+        && key.starts_with("usb")
+        && Properties::parse(value, Some("host")).is_ok_and(|options| options.get("host") == Some("spice"))
+}
+
+/// Whether a line needs a PCI or USB device of the node.
+#[must_use]
+pub fn needs_host_device(key: &str, value: &str) -> bool {
+    is_passthrough(key) && !is_spice_port(key, value)
+}
+
 /// An invalid key or value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {reason}")]

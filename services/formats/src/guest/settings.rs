@@ -110,6 +110,9 @@ pub fn implemented(config: &VmConfig) -> VmConfig {
             kept.set(key, value);
             continue;
         };
+        if keys::is_spice_port(key, value) {
+            continue;
+        }
         let Ok(all) = Properties::parse(value, default) else { continue };
         if (keys::is_passthrough(key) || key == TPM) && VM.check(key, value).iter().any(Finding::is_rejected)
         {

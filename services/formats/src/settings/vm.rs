@@ -376,7 +376,7 @@ static USB: Schema = strict(&[
         Form("VENDOR:PRODUCT or BUS-PORT", |text| UsbDevice::parse(text).is_some()),
         "the host's device",
     ),
-    rejected("host", OneOf("spice"), "there is no SPICE client to redirect a device from"),
+    ignored("host", OneOf("spice"), "there is no SPICE, so the VM has no port for a redirected device"),
     implemented("usb3", Boolean, "uses an xHCI controller, as current Linux and Windows VMs always do"),
     rejected("mapping", Any, "resource mappings are not read; name the device with host="),
 ]);

@@ -216,8 +216,10 @@ async fn mark_state_disks(vm: &Vm, volumes: &mut [GuestVolume]) -> Result<(), Er
 
 /// An obstacle for each device or path of this node that the VM uses.
 fn local_device_obstacles(config: &VmConfig) -> Vec<String> {
-    let is_local = |key: &str| keys::is_passthrough(key) || key.starts_with("parallel") || key == "ivshmem";
-    let devices = config.values().filter(|(key, _)| is_local(key));
+    let is_local = |key: &str, value: &str| {
+        keys::needs_host_device(key, value) || key.starts_with("parallel") || key == "ivshmem"
+    };
+    let devices = config.values().filter(|(key, value)| is_local(key, value));
     let devices = devices.map(|(key, value)| {
         format!("{key} ({value}) is a local device of this node; remove it, and restart the VM if it runs")
     });
@@ -276,5 +278,11 @@ mod tests {
         let found = unflushed_disk_obstacles(&VmConfig::parse(text.as_bytes()).unwrap(), &volumes).unwrap();
         let keys: Vec<&str> = found.iter().filter_map(|obstacle| obstacle.split(' ').nth(1)).collect();
         assert_eq!(keys, ["scsi0", "scsi4"]);
+    }
+
+    #[test]
+    fn a_spice_port_is_no_local_device() {
+        let found = local_device_obstacles(&VmConfig::parse(b"usb0: spice\nusb1: 1-2\n").unwrap());
+        assert!(matches!(&found[..], [only] if only.starts_with("usb1 ")), "{found:?}");
     }
 }

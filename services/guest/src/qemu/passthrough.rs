@@ -24,7 +24,7 @@ pub(super) fn find(
     settings: &VmConfig,
 ) -> Result<BTreeMap<String, Vec<String>>, Error> {
     let mut functions = BTreeMap::new();
-    for (key, _) in settings.values().filter(|(key, _)| keys::is_passthrough(key)) {
+    for (key, _) in settings.values().filter(|(key, value)| keys::needs_host_device(key, value)) {
         let options = options_of(settings, key, "host");
         let Some(host) = options.get("host") else { continue };
         if key.starts_with("usb") {

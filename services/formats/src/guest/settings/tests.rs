@@ -13,9 +13,16 @@ fn findings(kind: GuestKind, text: &str) -> Vec<String> {
 }
 
 #[test]
+fn a_spice_port_is_ignored_and_left_out() {
+    let text = "usb0: spice\nusb1: host=spice,usb3=1\nusb2: 1-2\n";
+    assert_eq!(findings(GuestKind::Vm, text), ["ignored usb0", "ignored usb1"]);
+    assert_eq!(implemented(&parse(text)).to_string(), "usb2: host=1-2\n");
+}
+
+#[test]
 fn pending_changes_count_and_snapshots_do_not() {
     let text =
-        "arch: aarch64\nvmstatestorage: a\n[PENDING]\ndelete: arch\nusb0: spice\n[old]\nvirtiofs0: a\n";
+        "arch: aarch64\nvmstatestorage: a\n[PENDING]\ndelete: arch\nusb0: mapping=a\n[old]\nvirtiofs0: a\n";
     assert_eq!(findings(GuestKind::Vm, text), ["rejected usb0", "ignored vmstatestorage"]);
 }
 

@@ -22,7 +22,7 @@ pub(super) fn check_vm(vmid: Vmid, config: &VmConfig, cpu_models: String) -> Res
     let drives = config.values().filter_map(|(key, value)| Drive::parse(Slot::of(key)?, value).ok());
     let nics: Vec<Nic> =
         config.values().filter_map(|(key, value)| Nic::parse(network::number_of(key)?, value).ok()).collect();
-    let devices = config.values().filter(|(key, _)| keys::is_passthrough(key));
+    let devices = config.values().filter(|(key, value)| keys::needs_host_device(key, value));
     let host = Host {
         qemu_version: QEMU_VERSION,
         kvm_flag: Some("vmx"),

@@ -348,7 +348,7 @@ fn programs(config: &VmConfig) -> Vec<String> {
     let version = default_option(config, "machine", "type")
         .and_then(MachineType::parse)
         .and_then(|machine| machine.version);
-    let devices = config.values().filter(|(key, _)| keys::is_passthrough(key));
+    let devices = config.values().filter(|(key, value)| keys::needs_host_device(key, value));
     let devices = devices
         .filter_map(|(key, _)| Some(format!("device {} ({key})", default_option(config, key, "host")?)));
     packages
