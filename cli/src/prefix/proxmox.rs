@@ -56,6 +56,7 @@ pub(super) const OPTIONS: &[(&str, &str)] = &[
     ("qm disk import", "format target-disk"),
     ("qm disk move", "bwlimit delete digest format target-digest target-disk target-vmid"),
     ("qm disk resize", "digest skiplock"),
+    ("qm disk unlink", "force idlist"),
     ("qm importdisk", "format target-disk"),
     ("qm list", "full"),
     (
@@ -81,6 +82,7 @@ pub(super) const OPTIONS: &[(&str, &str)] = &[
     ("qm suspend", "skiplock statestorage todisk"),
     ("qm terminal", "escape iface"),
     ("qm wait", "timeout"),
+    ("qm unlink", "force idlist"),
     ("pct config", "current snapshot"),
     ("pct create", CONTAINER_KEYS),
     (

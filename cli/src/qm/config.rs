@@ -19,7 +19,7 @@ use crate::{
 const DISKS: Duration = Duration::from_secs(60);
 /// Time for copying an image of any size.
 const IMPORT: Duration = Duration::from_secs(24 * 3600);
-const MACHINE: GuestType = GuestType::VirtualMachine;
+pub(super) const MACHINE: GuestType = GuestType::VirtualMachine;
 
 /// Create a VM and its disks.
 ///
@@ -194,8 +194,15 @@ pub(crate) async fn change(
         ]));
     }
     let entries::Entries { set, delete, digest, skip_lock, .. } = read;
-    let message =
-        api::SetConfigRequest { vmid, entries: set, delete, digest, skip_lock, r#type: kind.into() };
+    let message = api::SetConfigRequest {
+        vmid,
+        entries: set,
+        delete,
+        digest,
+        skip_lock,
+        r#type: kind.into(),
+        delete_volumes: false,
+    };
     let request = deadline(message, client.timeout_or(disk_timeout(options)));
     let answer = client.guests().set_config(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);

@@ -16,7 +16,7 @@ use crate::{archive::follow, client::Client, error::Error, exit::Exit, output::O
 /// The default deadline of a resize.
 const RESIZE: Duration = Duration::from_secs(60);
 
-/// Import, move or grow the disks of a VM.
+/// Import, move, grow or unlink the disks of a VM.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DiskArgs {
     #[command(subcommand)]
@@ -28,6 +28,7 @@ enum DiskCommand {
     Import(ImportArgs),
     Move(MoveArgs),
     Resize(ResizeArgs),
+    Unlink(super::unlink::UnlinkArgs),
 }
 
 /// Copy a disk image into a new volume of a VM. Ctrl-C cancels the import.
@@ -116,6 +117,7 @@ pub(super) async fn disk(args: DiskArgs, client: &Client, out: &mut Output<'_>) 
         DiskCommand::Import(args) => import(args, client, out).await,
         DiskCommand::Move(args) => move_disk(args, client, out).await,
         DiskCommand::Resize(args) => resize(args, client, out).await,
+        DiskCommand::Unlink(args) => super::unlink::unlink(args, client, out).await,
     }
 }
 

@@ -65,7 +65,7 @@ fn flag(attached: Option<String>, words: &mut std::slice::Iter<'_, String>) -> b
     !matches!(attached.or(next).as_deref(), Some("0" | "no" | "off" | "false"))
 }
 
-fn key_list(value: &str) -> impl Iterator<Item = String> {
+pub(super) fn key_list(value: &str) -> impl Iterator<Item = String> {
     value.split([',', ';', ' ']).filter(|key| !key.is_empty()).map(str::to_owned)
 }
 

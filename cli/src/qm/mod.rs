@@ -18,6 +18,7 @@ mod run;
 mod showcmd;
 pub(crate) mod snapshot;
 pub(crate) mod terminal;
+mod unlink;
 
 use std::{ffi::OsString, process::ExitCode};
 
@@ -96,6 +97,8 @@ pub(crate) enum Command {
     MoveDisk(disk::MoveArgs),
     /// Grow a disk; the same as `qm disk resize`.
     Resize(disk::ResizeArgs),
+    /// Detach or delete disks; the same as `qm disk unlink`.
+    Unlink(unlink::UnlinkArgs),
     Snapshot(snapshot::SnapshotArgs),
     #[command(name = "listsnapshot")]
     ListSnapshots(snapshot::ListArgs),

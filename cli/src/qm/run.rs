@@ -56,6 +56,7 @@ impl Program for Cli {
             Command::Importdisk(args) => disk::import(args, client, out).await,
             Command::MoveDisk(args) => disk::move_disk(args, client, out).await,
             Command::Resize(args) => disk::resize(args, client, out).await,
+            Command::Unlink(args) => super::unlink::unlink(args, client, out).await,
             Command::Snapshot(args) => snapshot::create(args, client, out).await,
             Command::ListSnapshots(args) => {
                 snapshot::list(GuestType::VirtualMachine, &args, client, out).await

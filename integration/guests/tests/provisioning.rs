@@ -328,4 +328,11 @@ async fn a_disk_moves_while_its_vm_runs_and_an_interrupted_move_is_rolled_back()
         assert!(error.contains("scsi1: ") && error.contains("snapshot=1"), "{error}");
     }
     qm_line(node, "stop 101").await;
+
+    qm_line(node, "set 101 --scsi2 local:0.001").await;
+    qm_line(node, "disk unlink 101 --idlist scsi1").await;
+    assert_eq!(files_in(&path(node, "var/lib/vz/images/101")).len(), 2);
+    qm_line(node, "unlink 101 --idlist unused0,scsi2 --force").await;
+    assert_eq!(files_in(&path(node, "var/lib/vz/images/101")), BTreeSet::new());
+    assert!(!qm_line(node, "config 101").await.contains("unused"));
 }

@@ -127,7 +127,17 @@ impl GuestService for Service {
         let abandoned = CancellationToken::new();
         let _caller = abandoned.clone().drop_guard();
         run_to_completion(async move {
-            let api::SetConfigRequest { mut entries, delete, digest, skip_lock, .. } = request;
+            let api::SetConfigRequest { mut entries, delete, digest, skip_lock, delete_volumes, .. } =
+                request;
+            if delete_volumes {
+                if !entries.is_empty() {
+                    let reason = "expected none with delete_volumes".to_owned();
+                    return Err(Error::InvalidField { field: "entries", reason });
+                }
+                let (digest, volumes) = guests.delete_unused(vmid, &delete, &digest, skip_lock).await?;
+                let deleted_volumes = volumes.iter().map(ToString::to_string).collect();
+                return Ok(api::SetConfigResponse { digest, deleted_volumes, ..Default::default() });
+            }
             let imports = guests.stage_imports(vmid, &mut entries, &digest, skip_lock, &abandoned).await?;
             let changed = guests.set_config(vmid, &entries, &delete, &digest, skip_lock).await;
             imports.finish(changed.is_ok()).await;
@@ -136,6 +146,7 @@ impl GuestService for Service {
                 pending: changed.pending,
                 digest: changed.digest,
                 warnings: changed.warnings,
+                deleted_volumes: Vec::new(),
             })
         })
         .await

@@ -11,7 +11,7 @@
 //! | `activation.rs`, `cluster_lock.rs` | deactivating idle volumes; the lock of shared LVM |
 //! | `small.rs` | reading and writing VM state in a raw volume |
 //! | `copy.rs`, `transfer.rs` | copying a volume on this node; streaming it to another |
-//! | `import.rs`, `move_disk.rs`, `resize.rs` | `import-from` and `qm disk` |
+//! | `import.rs`, `move_disk.rs`, `resize.rs`, `unlink.rs` | `import-from` and `qm disk` |
 //! | `locks.rs` | images that another process or host holds |
 //! | `removal.rs` | the only code that deletes volumes, and the search for guests and images that need them |
 //! | `templates.rs` | `qm template`, and what keeps templates and their base images unchanged |
@@ -34,6 +34,7 @@ mod templates;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod unlink;
 mod volumes;
 
 use std::path::PathBuf;

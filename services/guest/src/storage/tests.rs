@@ -351,3 +351,19 @@ async fn the_next_guestd_deletes_the_recorded_volumes_that_no_guest_needs() {
     next.end_idle_records();
     assert!(restart().volume_journal.leftovers().is_empty());
 }
+
+#[tokio::test]
+async fn only_an_unused_disk_that_nothing_needs_is_unlinked_with_its_volume() {
+    let node = Node::new();
+    let files = ["100/a.raw", "100/b.raw", "100/c.raw", "101/d.raw"].map(|name| node.raw(name));
+    let text = "scsi0: local:100/a.raw\nunused0: local:100/b.raw\nunused1: local:100/c.raw\n\
+                unused2: local:101/d.raw\n\n[old]\nscsi1: local:100/c.raw\n";
+    node.configure("hp1", 100, text);
+    let unlink = async |key: &str| node.guests.delete_unused(vmid(100), &[key.to_owned()], "", false).await;
+    assert_fails(unlink("scsi0").await, "KEY_INVALID", "expected an unused disk");
+    assert_fails(unlink("unused1").await, "VOLUME_REFERENCED", "old.scsi1");
+    assert_fails(unlink("unused2").await, "KEY_INVALID", "that the guest owns");
+    assert_eq!(unlink("unused0").await.unwrap().1, [local("100/b.raw")]);
+    assert_eq!(files.map(|file| file.exists()), [true, false, true, true]);
+    assert!(!node.configd.text("nodes/hp1/qemu-server/100.conf").unwrap().contains("unused0"));
+}
