@@ -20,6 +20,7 @@ use quorate_formats::guest::{
 };
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
 use quorate_types::Vmid;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     reservation::Reservation,
@@ -48,11 +49,12 @@ struct Content {
 }
 
 impl Guests {
-    /// Creates a container.
+    /// Creates a container. `abandoned` cancels that.
     pub(crate) async fn create_container(
         self: &Arc<Self>,
         vmid: Vmid,
         request: &api::CreateRequest,
+        abandoned: &CancellationToken,
     ) -> Result<(), Error> {
         let mut config = VmConfig::default();
         config.set(ROOTFS, DEFAULT_ROOTFS);
@@ -68,9 +70,10 @@ impl Guests {
         };
         let message = format!("guest {vmid} was created from {}", content.archive.display());
         let task = Task::begin(self, vmid, ProgressSink::new(|_| {}))?;
+        task.cancel_with(abandoned);
         let mut reservation = Reservation::new(self, &task, vmid, false).await?;
         let config = self.fill_container(&task, &mut reservation, config, content).await;
-        reservation.finish(config).await?;
+        reservation.finish(task.check_cancelled().and(config)).await?;
         self.cluster_log(Priority::Info, message).await;
         Ok(())
     }
@@ -104,6 +107,7 @@ impl Guests {
     ) -> Result<VmConfig, Error> {
         let (vmid, ids, mut located) = (reservation.vmid, IdMap::of(&config)?, Vec::new());
         for mount in Mount::all(&config)? {
+            task.check_cancelled()?;
             if let Source::New { storage, size } = &mount.source {
                 let new =
                     reservation.allocate(&mut config, &mount, storage, volumes::bytes_of(*size)).await?;
@@ -176,4 +180,26 @@ fn credentials(given: &api::ContainerCredentials) -> Result<Credentials, Error> 
     let hashed = password.map(password::hash).transpose();
     let password_hash = hashed.map_err(|reason| Error::InvalidField { field: "password", reason })?;
     Ok(Credentials { password_hash, public_keys })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeStore, guests};
+
+    #[tokio::test]
+    async fn a_create_whose_caller_has_gone_leaves_nothing() {
+        let configd = FakeStore::default();
+        let (root, guests) = guests("hp1", &configd);
+        let templates = root.path().join("var/lib/vz/template/cache");
+        fs::create_dir_all(&templates).unwrap();
+        fs::write(templates.join("a.tar"), [0; 1024]).unwrap();
+        let request = api::CreateRequest { template: "local:vztmpl/a.tar".to_owned(), ..Default::default() };
+        let (vmid, abandoned) = (Vmid::try_from(100).unwrap(), CancellationToken::new());
+        abandoned.cancel();
+        let created = guests.create_container(vmid, &request, &abandoned).await;
+        assert!(matches!(created, Err(Error::Cancelled(100))), "{created:?}");
+        assert!(configd.text("nodes/hp1/lxc/100.conf").is_none());
+        assert!(guests.volumes("local", Some(vmid)).await.unwrap().is_empty());
+    }
 }

@@ -519,7 +519,7 @@ async fn create(
     access.check_create(&request)?;
     let vmid = Vmid::try_from(request.vmid)?;
     if request.r#type() == api::GuestType::Container {
-        guests.create_container(vmid, &request).await
+        guests.create_container(vmid, &request, abandoned).await
     } else {
         guests.create(vmid, &request.entries, abandoned).await
     }
