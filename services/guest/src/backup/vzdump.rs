@@ -69,7 +69,8 @@ pub(crate) async fn backup(
         });
     }
     let kind = guests.load_config(vmid).await?.kind;
-    let name = Name { kind, vmid, begun: wall_clock(), compression: compression(request.compression()) };
+    let named = || Name { kind, vmid, begun: wall_clock(), compression: compression(request.compression()) };
+    let name = unused_name(&destination.place, &destination.directory, named).await?;
     let path = destination.directory.join(name.to_string());
     let part = destination.directory.join(format!("{name}.part"));
     let undo = UndoRecord::Unlock { lock: LOCK.to_owned(), file: Some(part.clone()) };
@@ -354,6 +355,24 @@ pub(crate) fn create_partial(path: &Path) -> Result<File, Error> {
         .map_err(Error::file(path))
 }
 
+/// The first of the names, one for each second, that no archive in the directory has.
+async fn unused_name<N: std::fmt::Display>(
+    place: &crate::storage::Place,
+    directory: &Path,
+    mut named: impl FnMut() -> N,
+) -> Result<N, Error> {
+    const ATTEMPTS: usize = 5;
+    for _ in 0..ATTEMPTS {
+        let name = named();
+        let path = directory.join(name.to_string());
+        if !place.io(move || Ok(fs::symlink_metadata(path).is_ok())).await? {
+            return Ok(name);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Err(Error::file(directory.join(named().to_string()))(std::io::ErrorKind::AlreadyExists.into()))
+}
+
 /// Renames a complete archive to its final name, durably, and returns its size.
 fn publish(part: &Path, path: &Path) -> Result<u64, Error> {
     fs::rename(part, path).map_err(Error::file(path))?;
@@ -390,5 +409,19 @@ fn wall_clock() -> Timestamp {
         hour: small(now.hour()),
         minute: small(now.minute()),
         second: small(now.second()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_archive_of_the_same_second_is_not_replaced() {
+        let configd = crate::testing::FakeStore::default();
+        let (root, guests) = crate::testing::guests("hp1", &configd);
+        fs::write(root.path().join("0"), "").unwrap();
+        let (place, mut seconds) = (guests.place(root.path()).await, 0..9_u8);
+        assert_eq!(unused_name(&place, root.path(), || seconds.next().unwrap()).await.unwrap(), 1);
     }
 }
