@@ -295,3 +295,75 @@ async fn a_snapshot_of_an_earlier_release_without_the_excluded_disks_is_still_ro
 
     assert_eq!(node.configd.text("nodes/hp1/qemu-server/100.conf").unwrap(), disks);
 }
+
+#[tokio::test]
+async fn a_shared_volume_is_freed_only_on_the_node_of_its_guest() {
+    let node = Node::new();
+    let file = node.raw("100/vm-100-disk-0.raw");
+    node.configd.put("storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tshared 1\n");
+    // An import takes no config lock.
+    node.configure("hp2", 100, "memory: 16\n");
+    let (id, access) = ("local:100/vm-100-disk-0.raw", crate::access::Access::Full);
+    for force in [false, true] {
+        assert_fails(node.guests.delete_content(id, force, access).await, "GUEST_ELSEWHERE", "'hp2'");
+    }
+    assert!(file.exists());
+    node.configd.rename("nodes/hp2/qemu-server/100.conf", "nodes/hp1/qemu-server/100.conf");
+    node.guests.delete_content(id, false, access).await.unwrap();
+    assert!(!file.exists());
+}
+
+#[tokio::test]
+async fn the_next_guestd_deletes_the_recorded_volumes_that_no_guest_needs() {
+    let node = Node::new();
+    let root = quorate_daemon::Root::new(node.root.path());
+    let restart = || {
+        let config = quorate_daemon::NodeConfig::named("hp1".parse().unwrap());
+        Guests::new(&quorate_daemon::Daemon::new(crate::NAME, root.clone(), config))
+    };
+    let mut files = Vec::new();
+    for number in [100, 100, 101] {
+        files.push(PathBuf::from(
+            node.guests.allocate("local", vmid(number), 512, None, "").await.unwrap().path,
+        ));
+    }
+    node.configure("hp1", 100, "scsi0: local:100/vm-100-disk-0.raw\n");
+    node.configure("hp2", 101, "memory: 16\n");
+    // A volume that was never created, in version 1 of the file.
+    let record = node.root.path().join("var/lib/quorate/guestd/volumes/0.json");
+    fs::write(record, r#"{"format_version":1,"vmid":100,"volume":"local:100/vm-100-disk-2.raw"}"#).unwrap();
+
+    let next = restart();
+    let leftovers = next.volume_journal.leftovers();
+    assert_eq!(leftovers.len(), 4);
+    let new = next.allocate("local", vmid(100), 512, None, "").await.unwrap();
+    assert_eq!(new.volume_id, "local:100/vm-100-disk-3.raw");
+    files.push(new.path.into());
+    for (owner, volume) in leftovers {
+        next.settle_leftover(owner, &volume).await.unwrap();
+    }
+    assert_eq!(files.iter().map(|file| file.exists()).collect::<Vec<_>>(), [true, false, true, true]);
+
+    let guest_lock = next.lock_guest(vmid(100)).await;
+    next.end_idle_records();
+    assert_eq!(restart().volume_journal.leftovers(), [(vmid(100), local("100/vm-100-disk-3.raw"))]);
+    drop(guest_lock);
+    next.end_idle_records();
+    assert!(restart().volume_journal.leftovers().is_empty());
+}
+
+#[tokio::test]
+async fn only_an_unused_disk_that_nothing_needs_is_unlinked_with_its_volume() {
+    let node = Node::new();
+    let files = ["100/a.raw", "100/b.raw", "100/c.raw", "101/d.raw"].map(|name| node.raw(name));
+    let text = "scsi0: local:100/a.raw\nunused0: local:100/b.raw\nunused1: local:100/c.raw\n\
+                unused2: local:101/d.raw\n\n[old]\nscsi1: local:100/c.raw\n";
+    node.configure("hp1", 100, text);
+    let unlink = async |key: &str| node.guests.delete_unused(vmid(100), &[key.to_owned()], "", false).await;
+    assert_fails(unlink("scsi0").await, "KEY_INVALID", "expected an unused disk");
+    assert_fails(unlink("unused1").await, "VOLUME_REFERENCED", "old.scsi1");
+    assert_fails(unlink("unused2").await, "KEY_INVALID", "that the guest owns");
+    assert_eq!(unlink("unused0").await.unwrap().1, [local("100/b.raw")]);
+    assert_eq!(files.map(|file| file.exists()), [true, false, true, true]);
+    assert!(!node.configd.text("nodes/hp1/qemu-server/100.conf").unwrap().contains("unused0"));
+}
