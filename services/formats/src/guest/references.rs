@@ -40,13 +40,13 @@ pub enum Section {
 /// The target of a reference.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// A raw or qcow2 image on a directory storage.
+    /// A raw or qcow2 volume: a file, a logical volume, a ZFS volume or an RBD image.
     Volume(VolumeId),
     /// An ISO image, which no guest owns.
     Iso,
     /// A device or directory of the host.
     HostPath,
-    /// Any other volume, such as a logical volume, a subvolume or a vmdk file.
+    /// Any other volume, such as a vmdk file.
     Unsupported,
 }
 

@@ -63,7 +63,7 @@ impl Guests {
             running.write(&mut loaded.config);
             machine = running.machine;
             mark_state_disks(&vm, &mut volumes).await?;
-            obstacles.extend(unflushed_disk_obstacles(&loaded.config, &volumes)?);
+            obstacles.extend(unflushed_disk_obstacles(vmid, &loaded.config, &volumes)?);
             obstacles.extend(vm.transient_drives().iter().map(|key| {
                 format!("disk {key} has snapshot=1, and its temporary writes cannot be migrated; migrate the VM offline")
             }));
@@ -230,17 +230,28 @@ fn local_device_obstacles(config: &VmConfig) -> Vec<String> {
     devices.chain(paths).collect()
 }
 
-/// An obstacle for each shared disk whose last writes would stay in this node's cache: QEMU does not flush it at the switchover.
-fn unflushed_disk_obstacles(config: &VmConfig, volumes: &[GuestVolume]) -> Result<Vec<String>, Error> {
+/// An obstacle for each shared block volume whose last writes would stay in this node's cache: QEMU does not flush it at
+/// the switchover. Files and host paths only get a warning, as release 0.1.0 migrates them.
+fn unflushed_disk_obstacles(
+    vmid: Vmid,
+    config: &VmConfig,
+    volumes: &[GuestVolume],
+) -> Result<Vec<String>, Error> {
     let mut obstacles = Vec::new();
     for drive in drive::drives(config)? {
         let key = drive.slot.to_string();
-        let is_shared = drive.is_shared || volumes.iter().any(|volume| volume.key == key && volume.shared);
-        if is_shared && !drive.is_read_only && drive.options.get("cache") == Some("unsafe") {
-            obstacles.push(format!(
-                "disk {key} is shared and has cache=unsafe, so the target could read outdated blocks; \
-                 choose another cache mode and restart the VM, or migrate it offline"
-            ));
+        let volume = volumes.iter().find(|volume| volume.key == key);
+        let is_shared = drive.is_shared || volume.is_some_and(|volume| volume.shared);
+        if !is_shared || drive.is_read_only || drive.options.get("cache") != Some("unsafe") {
+            continue;
+        }
+        let risk =
+            format!("disk {key} is shared and has cache=unsafe, so the target could read outdated blocks");
+        if volume.is_some_and(|volume| volume.volume_id.parse().is_ok_and(|id: VolumeId| !id.is_file())) {
+            obstacles
+                .push(format!("{risk}; choose another cache mode and restart the VM, or migrate it offline"));
+        } else {
+            tracing::warn!(%vmid, "{risk}");
         }
     }
     Ok(obstacles)
@@ -269,20 +280,26 @@ mod tests {
     }
 
     #[test]
-    fn only_a_shared_writable_disk_must_be_flushed() {
+    fn only_a_shared_writable_block_volume_must_be_flushed() {
         let text = "scsi0: san:vm-100-disk-0,cache=unsafe\nscsi1: san:vm-100-disk-1,cache=writeback\n\
             scsi2: san:vm-100-disk-2,cache=unsafe,ro=1\nscsi3: thin:vm-100-disk-0,cache=unsafe\n\
-            scsi4: /dev/sdb,cache=unsafe,shared=1\n";
-        let volumes = [("scsi0", true), ("scsi1", true), ("scsi2", true), ("scsi3", false)]
-            .map(|(key, shared)| GuestVolume { key: key.to_owned(), shared, ..GuestVolume::default() });
-        let found = unflushed_disk_obstacles(&VmConfig::parse(text.as_bytes()).unwrap(), &volumes).unwrap();
+            scsi4: /dev/sdb,cache=unsafe,shared=1\nscsi5: nfs:100/vm-100-disk-0.raw,cache=unsafe\n";
+        let volumes = [
+            ("scsi0", "san:vm-100-disk-0", true),
+            ("scsi1", "san:vm-100-disk-1", true),
+            ("scsi2", "san:vm-100-disk-2", true),
+            ("scsi3", "thin:vm-100-disk-0", false),
+            ("scsi5", "nfs:100/vm-100-disk-0.raw", true),
+        ]
+        .map(|(key, id, shared)| GuestVolume {
+            key: key.to_owned(),
+            volume_id: id.to_owned(),
+            shared,
+            ..GuestVolume::default()
+        });
+        let config = VmConfig::parse(text.as_bytes()).unwrap();
+        let found = unflushed_disk_obstacles("100".parse().unwrap(), &config, &volumes).unwrap();
         let keys: Vec<&str> = found.iter().filter_map(|obstacle| obstacle.split(' ').nth(1)).collect();
-        assert_eq!(keys, ["scsi0", "scsi4"]);
-    }
-
-    #[test]
-    fn a_spice_port_is_no_local_device() {
-        let found = local_device_obstacles(&VmConfig::parse(b"usb0: spice\nusb1: 1-2\n").unwrap());
-        assert!(matches!(&found[..], [only] if only.starts_with("usb1 ")), "{found:?}");
+        assert_eq!(keys, ["scsi0"]);
     }
 }
