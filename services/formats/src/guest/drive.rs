@@ -266,14 +266,16 @@ pub(crate) fn medium(file: &str) -> Result<Medium, DriveError> {
     }
 }
 
-/// Reads a positive number with at most three digits after the point.
+/// Reads a positive decimal number, rounded up to thousandths.
 fn thousandths(text: &str) -> Option<u64> {
     let (whole, part) = text.split_once('.').unwrap_or((text, ""));
     let digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    if whole.is_empty() || part.len() > 3 || !digits(whole) || !digits(part) || whole.len() > 9 {
+    if whole.is_empty() || !digits(whole) || !digits(part) || whole.len() > 9 {
         return None;
     }
-    let number: u64 = format!("{whole}{part:0<3}").parse().ok()?;
+    let (part, rest) = part.split_at(part.len().min(3));
+    let remainder = u64::from(rest.bytes().any(|digit| digit != b'0'));
+    let number = format!("{whole}{part:0<3}").parse::<u64>().ok()? + remainder;
     (number > 0).then_some(number)
 }
 
@@ -319,7 +321,9 @@ mod tests {
         assert_eq!(size("local:32,format=qcow2"), Some(32_000));
         assert_eq!(size("local:0.25"), Some(250));
         assert_eq!(size("local:0"), None);
-        assert_eq!(size("local:1.2345"), None);
+        assert_eq!(size("local:0.0625"), Some(63));
+        assert_eq!(size("local:1.250000"), Some(1250));
+        assert_eq!(size("local:1.2e3"), None);
         let made = drive("local:1,format=qcow2,cache=none").unwrap();
         let made = made.with_volume("local:100/vm-100-disk-0.qcow2".parse().unwrap(), Some("1G"));
         assert_eq!(made.to_string(), "local:100/vm-100-disk-0.qcow2,cache=none,size=1G");
