@@ -72,6 +72,8 @@ pub(crate) enum Command {
     Push(files::PushArgs),
     Pull(files::PullArgs),
     Resize(volumes::ResizeArgs),
+    #[command(alias = "move_volume")]
+    MoveVolume(volumes::MoveArgs),
     Snapshot(volumes::SnapshotArgs),
     #[command(name = "listsnapshot")]
     ListSnapshots(snapshot::ListArgs),

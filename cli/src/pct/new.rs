@@ -72,7 +72,7 @@ pub(crate) struct RestoreArgs {
 
 /// Clone a container on its node. Ctrl-C cancels the clone.
 ///
-/// The clone gets copies of the volumes, new MAC addresses and a new machine ID. A running container cannot write during the copy.
+/// The clone gets volumes of its own, new MAC addresses and a new machine ID. A running container cannot write during the copy.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CloneArgs {
     /// Container ID
@@ -91,9 +91,10 @@ pub(crate) struct CloneArgs {
     /// Clone this snapshot instead of the current state
     #[arg(long, value_name = "NAME")]
     snapname: Option<String>,
-    /// Accepted for compatibility; clones of containers are always full clones
-    #[arg(long, num_args = 0..=1, default_missing_value = "1", value_parser = ["1"])]
-    full: Option<String>,
+    /// 1 copies the volumes; 0 requires a linked clone [default: linked for a template on LVM-thin, ZFS or RBD]
+    #[arg(long, value_name = "0|1", num_args = 0..=1, default_missing_value = "1")]
+    #[arg(value_parser = crate::qm::clone::parse_full)]
+    full: Option<api::CloneMode>,
 }
 
 /// The `--KEY VALUE` options of a new container.
@@ -216,6 +217,7 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         storage: args.storage.unwrap_or_default(),
         snapshot: args.snapname.unwrap_or_default(),
         description: args.description.unwrap_or_default(),
+        mode: args.full.unwrap_or(api::CloneMode::Auto).into(),
     };
     let responses =
         client.containers().clone_container(request).await.map_err(client.failure())?.into_inner();

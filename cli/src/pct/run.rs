@@ -55,6 +55,7 @@ impl Program for Cli {
             Command::Push(args) => files::push(args, client).await,
             Command::Pull(args) => files::pull(args, client).await,
             Command::Resize(args) => volumes::resize(args, client, out).await,
+            Command::MoveVolume(args) => volumes::move_volume(args, client, out).await,
             Command::Snapshot(args) => volumes::snapshot(args, client, out).await,
             Command::ListSnapshots(args) => snapshot::list(CONTAINER, &args, client, out).await,
             Command::DeleteSnapshot(args) => snapshot::delete(CONTAINER, args, client, out).await,

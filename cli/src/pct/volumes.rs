@@ -1,4 +1,4 @@
-//! `pct resize` and `snapshot`.
+//! `pct resize`, `move-volume` and `snapshot`.
 
 use std::time::Duration;
 
@@ -30,6 +30,26 @@ pub(crate) struct ResizeArgs {
     digest: String,
 }
 
+/// Move a volume of a stopped container to another storage. Ctrl-C cancels the move.
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  pct move-volume 101 rootfs local-lvm --delete")]
+pub(crate) struct MoveArgs {
+    /// Container ID
+    vmid: u32,
+    /// Volume to move: rootfs, or a mount point such as mp0
+    volume: String,
+    /// Target storage
+    storage: String,
+    /// Delete the old volume instead of keeping it as an unused one
+    #[arg(long)]
+    delete: bool,
+    /// Fail unless the configuration has this SHA-1 digest
+    #[arg(long, default_value = "", hide_default_value = true)]
+    digest: String,
+}
+
 /// Create a snapshot of a container, by copying its volumes. A running container cannot write meanwhile.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SnapshotArgs {
@@ -50,6 +70,17 @@ pub(super) async fn resize(args: ResizeArgs, client: &Client, out: &mut Output<'
     let bytes = response.map_err(client.failure())?.into_inner().virtual_bytes;
     out.answer(&json!({ "virtual_bytes": bytes }), String::new)?;
     Ok(Exit::Success)
+}
+
+pub(super) async fn move_volume(
+    args: MoveArgs,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let MoveArgs { vmid, volume: disk, storage, delete, digest } = args;
+    let r#type = CONTAINER.into();
+    let message = api::MoveDiskRequest { vmid, disk, storage, delete, digest, r#type, ..Default::default() };
+    qm::disk::follow_move(message, client, out).await
 }
 
 pub(super) async fn snapshot(

@@ -75,7 +75,7 @@ pub(crate) struct TemplateArgs {
     vmid: u32,
 }
 
-fn parse_full(text: &str) -> Result<CloneMode, &'static str> {
+pub(crate) fn parse_full(text: &str) -> Result<CloneMode, &'static str> {
     boolean(text)
         .map(|is_full| if is_full { CloneMode::Full } else { CloneMode::Linked })
         .ok_or("expected 0 or 1")

@@ -141,16 +141,27 @@ pub(super) async fn import(args: ImportArgs, client: &Client, out: &mut Output<'
 }
 
 pub(super) async fn move_disk(args: MoveArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let MoveArgs { vmid, disk: key, storage, format, delete, digest, bwlimit } = args;
-    let request = Request::new(api::MoveDiskRequest {
+    let MoveArgs { vmid, disk, storage, format, delete, digest, bwlimit } = args;
+    let message = api::MoveDiskRequest {
         vmid,
-        disk: key.clone(),
+        disk,
         storage,
         format: format.unwrap_or_default(),
         delete,
         digest,
         bytes_per_second: bwlimit.saturating_mul(1024),
-    });
+        ..Default::default()
+    };
+    follow_move(message, client, out).await
+}
+
+/// Moves a VM's disk or a container's volume, and prints the progress.
+pub(crate) async fn follow_move(
+    request: api::MoveDiskRequest,
+    client: &Client,
+    out: &mut Output<'_>,
+) -> Result<Exit, Error> {
+    let (vmid, key) = (request.vmid, request.disk.clone());
     let responses = client.archives().move_disk(request).await.map_err(client.failure())?.into_inner();
     let read =
         |api::MoveDiskResponse { event, volume_id }| (event, Some(volume_id).filter(|id| !id.is_empty()));

@@ -2,10 +2,10 @@
 //!
 //! A file for each kind of command; `entries.rs` reads `--KEY VALUE`, which may be any key of a configuration.
 
-mod clone;
+pub(crate) mod clone;
 mod cloudinit;
 pub(crate) mod config;
-mod disk;
+pub(crate) mod disk;
 pub(crate) mod entries;
 mod follow;
 mod guest;

@@ -22,7 +22,11 @@ use self::{
 };
 
 /// The rows that need the kernel's RBD driver.
-const KERNEL_ROWS: [&str; 2] = ["UEFI, TPM and cloud-init volumes", "container, with snapshots"];
+const KERNEL_ROWS: [&str; 3] = [
+    "UEFI, TPM and cloud-init volumes",
+    "container, with snapshots and moves",
+    "linked clone of a container",
+];
 
 /// Three nodes with the RBD storage `s`.
 async fn cluster_on(ceph: &Ceph) -> (Lab, Cluster) {

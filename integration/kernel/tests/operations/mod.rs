@@ -39,6 +39,10 @@ fn cluster(nodes: u8) -> Cluster {
     // Not through the cluster's own pipes, which the daemons would inherit.
     sh(&format!("modprobe ext4; {} --dir /run/nodes up --nodes {nodes}", cluster.program.display()));
     cluster.on(1, "pvecm create lab");
+    // Emulated nodes pause for longer than the default timeouts allow.
+    let edit = r"s/token: .*/token: 12000\n quorate_fast_detection: no/; s/config_version: /&1/";
+    let conf = sh(&format!("sed '{edit}' /run/nodes/hp1/etc/corosync/corosync.conf"));
+    cluster.put("corosync.conf", &format!("{conf}\n"));
     let address = cluster.playground("status | awk '$1 == \"hp1\" { print $2 }'").expect("the cluster runs");
     for node in 2..=nodes {
         let token = eventually("hp1 issues a token", || cluster.try_on(1, "pvecm token create"));
@@ -50,7 +54,9 @@ fn cluster(nodes: u8) -> Cluster {
 fn walk_all(cluster: &Cluster, section: &str, used: &dyn Fn() -> u64) {
     cluster.put("storage.cfg", &format!("{LOCAL}{section}"));
     let kind = section.split(':').next().expect("a type");
-    walk(cluster, &Subject { kind, has_files: matches!(kind, "dir" | "nfs" | "cifs"), used }, |_| true);
+    let rows = std::env::var("QUORATE_TABLE_ROWS").unwrap_or_default();
+    let is_wanted = |row: &str| rows.split(',').any(|part| row.contains(part));
+    walk(cluster, &Subject { kind, has_files: matches!(kind, "dir" | "nfs" | "cifs"), used }, is_wanted);
 }
 
 fn disk_usage(directories: &str) -> u64 {

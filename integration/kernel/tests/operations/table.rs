@@ -11,6 +11,11 @@ use super::cluster::{Cluster, eventually};
 const PAGE: &str = include_str!("../../../../docs/operations/storage-operations.md");
 /// The most that one copy of the counter's disk, which is nearly empty, may occupy on a thin storage.
 const THIN_BYTES_MAX: u64 = 16 << 20;
+/// Writes the container template `local:vztmpl/idle.tar`.
+const CREATE_TEMPLATE: &str = r##"sh -ec 'cache=$QUORATE_ROOT/var/lib/vz/template/cache; cd $(mktemp -d)
+    mkdir -p $cache bin sbin dev proc sys; cp $(command -v busybox) bin; ln -s busybox bin/sh
+    printf "#!/bin/sh\nexec busybox sleep 100000\n" >sbin/init; chmod 755 . sbin/init
+    tar -cf $cache/idle.tar .'"##;
 
 /// The storage `s` of a cluster with three nodes.
 pub(crate) struct Subject<'a> {
@@ -69,7 +74,8 @@ pub(crate) fn walk(cluster: &Cluster, subject: &Subject<'_>, wanted: impl Fn(&st
             "move disk" => walk.move_disk(),
             "offline migration" => walk.migrate(Cluster::migrate_offline),
             "live migration" => walk.migrate(Cluster::migrate_live),
-            "container, with snapshots" => walk.container(),
+            "container, with snapshots and moves" => walk.container(),
+            "linked clone of a container" => walk.linked_container(),
             "HA" => return assert_eq!(walk.fail_over(), is_supported, "{operation}"),
             other => panic!("the table's row '{other}' has no test"),
         };
@@ -282,11 +288,7 @@ impl Walk<'_> {
             assert_eq!(shell(node, vmid, "busybox cat /file /data/file"), format!("{word}\n{word}"));
         };
         let write = |word: &str| shell(1, 200, &format!("echo {word} >/file; echo {word} >/data/file"));
-        let template = r##"sh -ec 'cache=$QUORATE_ROOT/var/lib/vz/template/cache; cd $(mktemp -d)
-            mkdir -p $cache bin sbin dev proc sys; cp $(command -v busybox) bin; ln -s busybox bin/sh
-            printf "#!/bin/sh\nexec busybox sleep 100000\n" >sbin/init; chmod 755 . sbin/init
-            tar -cf $cache/idle.tar .'"##;
-        self.cluster.on(1, template);
+        self.cluster.on(1, CREATE_TEMPLATE);
         pct(1, "create 200 local:vztmpl/idle.tar --rootfs s:0.016 --mp0 s:0.008,mp=/data,backup=1 --start");
         write("one");
         pct(1, "snapshot 200 before");
@@ -312,12 +314,42 @@ impl Walk<'_> {
         pct(1, "stop 200");
         pct(1, "migrate 200 hp2");
         pct(2, "migrate 200 hp1 --target-storage local");
+        pct(1, "move-volume 200 rootfs s --delete");
+        pct(1, "move-volume 200 mp0 s --delete");
+        pct(1, "move-volume 200 mp0 local --delete");
         pct(1, "start 200");
         assert_files(1, 200, "one");
         pct(1, "stop 200");
         pct(1, "destroy 200");
         assert_eq!(self.cluster.list(1, "local", "images"), [""; 0]);
         true
+    }
+
+    fn linked_container(&self) -> bool {
+        let pct = |arguments: &str| self.cluster.on(1, &format!("pct {arguments}"));
+        // Fails if another clone's file has reached the template.
+        let write_first = |vmid: u32| {
+            pct(&format!("start {vmid}"));
+            pct(&format!("exec {vmid} -- /bin/sh -ec 'test ! -e /file; echo >/file'"));
+            pct(&format!("stop {vmid}"));
+        };
+        self.cluster.on(1, CREATE_TEMPLATE);
+        pct("create 210 local:vztmpl/idle.tar --rootfs s:0.016");
+        pct("template 210");
+        let linked = self.cluster.try_on(1, "pct clone 210 211 --full 0");
+        match &linked {
+            Ok(_) => {
+                assert!(pct("config 210").contains("rootfs: s:base"));
+                write_first(211);
+                self.back_up_and_restore(210, "pct restore 213 ARCHIVE");
+                pct("clone 210 212 --full");
+                write_first(212);
+                [211, 212, 213].into_iter().for_each(|vmid| drop(pct(&format!("destroy {vmid}"))));
+            }
+            Err(error) => assert!(error.contains("cannot create a linked clone"), "{error}"),
+        }
+        pct("destroy 210");
+        linked.is_ok()
     }
 
     /// Whether VM 100 runs again after the loss of its node.

@@ -1,4 +1,4 @@
-//! `pct clone`: a full copy of a container, or of one of its snapshots.
+//! `pct clone`: a copy of a container or of one of its snapshots, or a linked clone of a template.
 
 use guest_core::container::{
     IdMap,
@@ -32,6 +32,7 @@ impl Guests {
         access: Access,
     ) -> Result<(), Error> {
         let (vmid, new_vmid) = (Vmid::try_from(request.vmid)?, Vmid::try_from(request.new_vmid)?);
+        let is_linked = self.prepare_linked_clone(request).await?;
         let undo = UndoRecord::Unlock { lock: "clone".to_owned(), file: None };
         let original = self.lock_container_config(task, vmid, &undo).await?;
         let cloned = async {
@@ -53,7 +54,7 @@ impl Guests {
             }
             self.renew_mac_addresses(vmid, &mut config).await?;
             let mut reservation = Reservation::new(self, clone_task, new_vmid, false).await?;
-            let config = self.copy_container(task, &mut reservation, request, config).await;
+            let config = self.copy_container(task, &mut reservation, request, config, is_linked).await;
             reservation.finish(config).await
         };
         let cloned = cloned.await;
@@ -69,6 +70,7 @@ impl Guests {
         reservation: &mut Reservation<'_>,
         request: &CloneContainerRequest,
         mut config: VmConfig,
+        is_linked: bool,
     ) -> Result<VmConfig, Error> {
         let (vmid, new_vmid) = (Vmid::try_from(request.vmid)?, reservation.vmid);
         let mounts = Mount::all(&config).map_err(Error::setting(vmid))?;
@@ -79,7 +81,13 @@ impl Guests {
             ));
         }
         let (mut copies, mut new_volumes) = (Vec::new(), Vec::new());
-        let mut sources = self.locate_mounts(vmid, mounts).await?;
+        let (linked, copied): (Vec<Mount>, Vec<Mount>) = mounts.into_iter().partition(|_| is_linked);
+        for mount in &linked {
+            let Some(base) = mount.volume() else { continue };
+            task.progress.log(format!("{}: linked to {base}", mount.key));
+            new_volumes.push(reservation.link(&mut config, mount, base).await?);
+        }
+        let mut sources = self.locate_mounts(vmid, copied).await?;
         if !request.snapshot.is_empty() {
             self.switch_to_snapshot(vmid, &mut sources, &request.snapshot).await?;
         } else if self.is_running(vmid) {

@@ -9,12 +9,12 @@
 //! | `launch.rs`, `life_cycle.rs` | starting LXC and reattaching to it; start, reboot, shutdown, stop |
 //! | `stage.rs`, `loop_device.rs` | the private mount namespace; images as block devices |
 //! | `root_fs.rs`, `tar.rs` | confined access to a container's files; archives of them |
-//! | `volumes.rs`, `resize.rs`, `snapshot.rs` | formatting and copying volumes; growing them; snapshots |
+//! | `volumes.rs`, `resize.rs`, `move_volume.rs`, `snapshot.rs` | formatting and copying volumes; growing and moving them; snapshots |
 //! | `native.rs`, `files.rs` | snapshots that the storage takes; copying a subvolume file by file |
 //! | `network.rs` | veth devices on bridges |
 //! | `attach.rs` | commands and consoles |
 //! | `reservation.rs` | the VMID and volumes of a new container |
-//! | `create.rs`, `templates.rs`, `clone.rs` | new containers |
+//! | `create.rs`, `templates.rs`, `clone.rs`, `link.rs` | new containers |
 //! | `backup.rs`, `restore.rs` | backups |
 //! | `restart.rs` | restart-mode migration |
 
@@ -25,7 +25,9 @@ mod create;
 pub(crate) mod files;
 mod launch;
 mod life_cycle;
+mod link;
 mod loop_device;
+mod move_volume;
 mod native;
 mod network;
 mod reservation;

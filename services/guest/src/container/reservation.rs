@@ -1,6 +1,6 @@
 //! The VMID and the new volumes of a container that is being created, restored or cloned. A failure or a crash releases both.
 
-use quorate_formats::guest::{VmConfig, container::Mount};
+use quorate_formats::guest::{VmConfig, VolumeId, container::Mount};
 use quorate_types::{GuestKind, Vmid};
 
 use super::stage::Located;
@@ -90,6 +90,23 @@ impl<'a> Reservation<'a> {
         config.set(&mount.key, &new.mount.to_string());
         new.mount.is_read_only = false;
         Ok(new)
+    }
+
+    /// Like [`Self::allocate`], for a linked clone of the line's base image.
+    pub(super) async fn link(
+        &mut self,
+        config: &mut VmConfig,
+        mount: &Mount,
+        base: &VolumeId,
+    ) -> Result<Located, Error> {
+        let volume = self.guests.link(base, self.vmid).await.map_err(Error::about_key(&mount.key))?;
+        self.volumes.push(volume.to_string());
+        self.task.record_undo(&self.undo_record())?;
+        let image = self.guests.map_volume(&volume, None).await?;
+        let mut mount = mount.on(volume, image.virtual_bytes);
+        config.set(&mount.key, &mount.to_string());
+        mount.is_read_only = false;
+        Ok(Located { mount, path: image.path })
     }
 
     /// Commits the finished configuration, or rolls everything back.

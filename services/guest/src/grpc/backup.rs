@@ -156,7 +156,10 @@ impl BackupService for Service {
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let task = Task::begin(&guests, vmid, progress)?;
-                let volume = guests.move_disk(&task, &request).await?;
+                let volume = match request.r#type() {
+                    api::GuestType::Container => guests.move_container_volume(&task, &request).await?,
+                    _ => guests.move_disk(&task, &request).await?,
+                };
                 Ok(api::MoveDiskResponse { event: None, volume_id: volume.to_string() })
             })
         }))

@@ -1,0 +1,60 @@
+//! Linked clones of a container template. A raw file has no overlay that the kernel could mount, so they need LVM-thin, ZFS or RBD.
+
+use quorate_formats::guest::{VolumeId, container::Mount, references};
+use quorate_proto::guest::v1::{CloneContainerRequest, CloneMode};
+use quorate_types::Vmid;
+
+use crate::{error::Error, guests::Guests, life_cycle::check_lock, storage::has_linked_clones};
+
+impl Guests {
+    /// Whether the clone is to be a linked one. If so, the template's volumes are base images afterwards.
+    pub(super) async fn prepare_linked_clone(&self, request: &CloneContainerRequest) -> Result<bool, Error> {
+        if matches!(request.mode(), CloneMode::Full | CloneMode::Unspecified) {
+            return Ok(false);
+        }
+        let vmid = Vmid::try_from(request.vmid)?;
+        let _guest_lock = self.lock_guest(vmid).await;
+        let mut loaded = self.load_container_config(vmid).await?;
+        let mounts = Mount::all(&loaded.config).map_err(Error::setting(vmid))?;
+        let volumes = || mounts.iter().filter_map(Mount::volume);
+        let ordinary: Vec<VolumeId> = volumes().filter(|volume| !volume.is_base()).cloned().collect();
+        let storages = self.storage_config().await?;
+        let obstacle = if !loaded.config.flag("template") {
+            Some(format!("container {vmid} is not a template; run 'pct template {vmid}'"))
+        } else if !request.storage.is_empty() || !request.snapshot.is_empty() {
+            Some("a storage or a snapshot is given; omit it".to_owned())
+        } else if !ordinary.is_empty() && loaded.config.snapshots().next().is_some() {
+            Some("the template has snapshots; delete them".to_owned())
+        } else if let Some(foreign) = ordinary.iter().find(|volume| volume.owner() != Some(vmid)) {
+            Some(format!("{foreign} belongs to another guest; detach it"))
+        } else {
+            let unlinkable =
+                volumes().find(|volume| volume.is_file() || !has_linked_clones(&storages, volume));
+            unlinkable.map(|volume| format!("{volume} is not on LVM-thin, ZFS or RBD; move it there"))
+        };
+        match obstacle {
+            Some(reason) if request.mode() == CloneMode::Linked => {
+                let reason = format!("cannot create a linked clone: {reason}, or create a full clone");
+                return Err(Error::InvalidField { field: "mode", reason });
+            }
+            Some(_) => return Ok(false),
+            None if ordinary.is_empty() => return Ok(true),
+            None => {}
+        }
+        check_lock(vmid, &loaded.config, false)?;
+        // A new name takes a volume away from others just as its deletion would.
+        self.check_removable(vmid, &ordinary).await?;
+        // After an interruption, the next call finds each volume under either name.
+        let mut renamed = Ok(true);
+        for volume in &ordinary {
+            match self.with_plugin(volume, |plugin, volume| plugin.make_base(volume)).await {
+                Ok(base) => references::rename(&mut loaded.config, |old| {
+                    (old.without_base() == volume.without_base()).then(|| base.clone())
+                }),
+                Err(error) => renamed = Err(error),
+            }
+        }
+        self.save_config(vmid, &loaded, loaded.config.to_string()).await?;
+        renamed
+    }
+}
