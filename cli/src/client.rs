@@ -184,6 +184,11 @@ impl Client {
         deadline(message, self.global.timeout().saturating_sub(elapsed).max(LAST))
     }
 
+    /// A request that reaches a storage. By default it outlasts guestd's deadlines, whose errors name the storage.
+    pub fn storage_request<T>(&self, message: T) -> Request<T> {
+        deadline(message, self.timeout_or(Duration::from_secs(180)))
+    }
+
     /// The same client, whose next request begins a new `--timeout`: for a command of many steps.
     #[must_use]
     pub fn with_new_deadline(&self) -> Self {

@@ -71,8 +71,10 @@ impl Program for Cli {
 
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
         let Command::List { storage } = self.command;
-        let response =
-            client.containers().list_templates(client.request(ListTemplatesRequest { storage })).await;
+        let response = client
+            .containers()
+            .list_templates(client.storage_request(ListTemplatesRequest { storage }))
+            .await;
         let listed = response.map_err(client.failure())?.into_inner().templates.into_iter();
         let templates: Vec<Template> =
             listed.map(|one| Template { volume_id: one.volume_id, file_bytes: one.file_bytes }).collect();

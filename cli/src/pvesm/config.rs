@@ -11,7 +11,6 @@ use quorate_proto::guest::v1::{
 };
 use serde::Serialize;
 
-use super::storage_request;
 use crate::{
     client::Client,
     error::Error,
@@ -176,7 +175,7 @@ pub(super) async fn show(client: &Client, out: &mut Output<'_>) -> Result<(), Er
 pub(super) async fn add(args: AddArgs, client: &Client) -> Result<(), Error> {
     let storage =
         StorageDefinition { name: args.storage, r#type: args.kind, entries: args.settings.resolve()? };
-    let request = storage_request(client, AddStorageRequest { storage: Some(storage) });
+    let request = client.storage_request(AddStorageRequest { storage: Some(storage) });
     warn(&service(client).add_storage(request).await.map_err(client.failure())?.into_inner().warnings);
     Ok(())
 }

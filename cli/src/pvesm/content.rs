@@ -10,7 +10,6 @@ use quorate_proto::guest::v1::{
 };
 use serde::Serialize;
 
-use super::storage_request;
 use crate::{
     client::Client,
     error::Error,
@@ -120,7 +119,7 @@ pub(super) async fn list(args: ListArgs, client: &Client, out: &mut Output<'_>) 
         content: args.content.unwrap_or_default(),
         vmid: args.vmid.unwrap_or(0),
     };
-    let response = service(client).list_content(storage_request(client, request)).await;
+    let response = service(client).list_content(client.storage_request(request)).await;
     let contents = response.map_err(client.failure())?.into_inner().contents;
     let contents: Vec<Content> = contents.into_iter().map(Content::from).collect();
     Ok(out.answer(&contents, || table(&contents))?)
@@ -177,7 +176,7 @@ pub(super) async fn free(args: FreeArgs, client: &Client, out: &mut Output<'_>) 
 }
 
 pub(super) async fn path(args: PathArgs, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
-    let request = storage_request(client, GetContentRequest { volume_id: args.volume });
+    let request = client.storage_request(GetContentRequest { volume_id: args.volume });
     let response = service(client).get_content(request).await.map_err(client.failure())?;
     let content = Content::from(response.into_inner().content.unwrap_or_default());
     Ok(out.answer(&content, || format!("{}\n", content.path))?)

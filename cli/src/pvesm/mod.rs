@@ -15,11 +15,9 @@ mod progress;
 mod status;
 mod transfer;
 
-use std::{ffi::OsString, process::ExitCode, time::Duration};
+use std::{ffi::OsString, process::ExitCode};
 
 use clap::{Parser, Subcommand};
-use quorate_daemon::client::deadline;
-use tonic::Request;
 
 use crate::{
     client::Client,
@@ -30,8 +28,6 @@ use crate::{
     program::{self, Program},
 };
 
-/// The default timeout of a call that reaches a storage. It outlasts guestd's deadlines, whose errors name the storage.
-const STORAGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// The largest listing, in bytes.
 const RESPONSE_MAX: usize = 64 << 20;
 
@@ -114,11 +110,6 @@ impl Program for Cli {
         }?;
         Ok(Exit::Success)
     }
-}
-
-/// A request that reaches a storage.
-fn storage_request<T>(client: &Client, message: T) -> Request<T> {
-    deadline(message, client.timeout_or(STORAGE_TIMEOUT))
 }
 
 #[cfg(test)]

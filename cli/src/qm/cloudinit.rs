@@ -65,7 +65,7 @@ pub(super) async fn cloudinit(
 ) -> Result<Exit, Error> {
     match args.command {
         Command::Dump { vmid, kind } => {
-            let request = client.request(api::DumpCloudInitRequest { vmid });
+            let request = client.storage_request(api::DumpCloudInitRequest { vmid });
             let data = client.guests().dump_cloud_init(request).await.map_err(client.failure())?.into_inner();
             let file = match kind {
                 Kind::User => data.user_data,
@@ -92,7 +92,7 @@ pub(super) async fn cloudinit(
             out.answer(&document, || pending(&keys))?;
         }
         Command::Update { vmid } => {
-            let request = client.request(api::UpdateCloudInitRequest { vmid });
+            let request = client.storage_request(api::UpdateCloudInitRequest { vmid });
             client.guests().update_cloud_init(request).await.map_err(client.failure())?;
             out.answer(&json!({}), String::new)?;
         }

@@ -20,7 +20,7 @@ pub(super) async fn showcmd(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let request = client.request(api::GetCommandLineRequest { vmid: args.vmid });
+    let request = client.storage_request(api::GetCommandLineRequest { vmid: args.vmid });
     let words = client.guests().get_command_line(request).await.map_err(client.failure())?.into_inner().words;
     out.answer(&json!({ "words": words }), || for_shell(&words, args.pretty))?;
     Ok(Exit::Success)
