@@ -40,7 +40,7 @@ const LXC_START: &str = "lxc-start";
 /// What LXC says, in a container's directory.
 pub(super) const LOG: &str = "lxc.log";
 /// What LXC is told, there.
-const SETTINGS: &str = "lxc.conf";
+pub(super) const SETTINGS: &str = "lxc.conf";
 /// The file with the monitor's process id, there.
 const PID: &str = "lxc.pid";
 /// How long it may take until the container's first process runs.

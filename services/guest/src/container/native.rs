@@ -18,6 +18,7 @@ use tokio::{
 };
 
 use super::{
+    launch,
     stage::{self, Located},
     volumes,
 };
@@ -83,6 +84,8 @@ impl Guests {
             .arg(vmid.to_string())
             .arg("-P")
             .arg(&container.lxc_path);
+        // Unlike LXC's other tools, these two fail without the container's configuration.
+        command.arg("--rcfile").arg(container.directory.join(launch::SETTINGS));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         let mut helper = command.spawn().map_err(|error| failed(format!("cannot run sh: {error}")))?;
         if helper.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {
