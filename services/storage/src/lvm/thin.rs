@@ -4,7 +4,11 @@
 //! on it. A rollback replaces the volume in three steps: it creates `rollback_VOLUME` from the snapshot, deletes the volume,
 //! and renames the new LV. The next activation undoes or completes one that was interrupted.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    path::Path,
+};
 
 use quorate_formats::{guest::VolumeId, storage::Storage};
 use quorate_types::Vmid;
@@ -18,6 +22,8 @@ use crate::{
     tool::Tool,
 };
 
+/// LVM's own directory of locks, which only root can enter.
+const LOCK_DIRECTORY: &str = "/run/lock/lvm";
 const SNAPSHOT_PREFIX: &str = "snap_";
 const ROLLBACK_PREFIX: &str = "rollback_";
 /// Makes the snapshot that `lvcreate` takes an ordinary volume.
@@ -123,6 +129,7 @@ impl Thin {
         // Proxmox VE leaves no volume if it is interrupted in a rollback.
         let present = self.member(volumes, own);
         present.map_or(Ok(()), |lv| self.group.release(volume, lv))?;
+        let rollback_lock = self.lock_rollbacks()?;
         let replacement = format!("{ROLLBACK_PREFIX}{own}");
         let lvcreate = self.group.lvcreate(&replacement).args(&WRITABLE_SNAPSHOT);
         let replaced = self
@@ -130,6 +137,7 @@ impl Thin {
             .create(volume, &replacement, lvcreate.value(self.group.qualified(&snapshot.name)))
             .and_then(|()| present.map_or(Ok(()), |_| self.group.remove(volume, own)))
             .and_then(|()| self.group.rename(volume, &replacement, own));
+        drop(rollback_lock);
         if replaced.is_err() {
             // If this fails too, the next activation tries again and reports it.
             let _ = self.recover_rollbacks();
@@ -147,8 +155,16 @@ impl Thin {
         })
     }
 
-    /// The caller holds [`Group::exclusive`], so no rollback is running.
+    /// Keeps the other nodes of this host, which see the same pool, from mistaking a running rollback for an interrupted one.
+    fn lock_rollbacks(&self) -> Result<File, Error> {
+        let path = Path::new(LOCK_DIRECTORY).join(format!("quorate-rollback-{}", self.group.name));
+        let file = fs::create_dir_all(LOCK_DIRECTORY).and_then(|()| File::create(&path));
+        file.and_then(|file| file.lock().map(|()| file)).map_err(Error::file(&path))
+    }
+
+    /// The caller holds [`Group::exclusive`].
     fn recover_rollbacks(&self) -> Result<(), Error> {
+        let _rollback_lock = self.lock_rollbacks()?;
         let volumes = self.group.volumes()?;
         for (replacement, volume) in self.replacements(&volumes) {
             if volumes.contains_key(volume.file_name()) {
