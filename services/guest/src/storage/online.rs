@@ -8,6 +8,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError, Weak},
+    time::{Duration, Instant},
 };
 
 use nix::sys::statvfs::statvfs;
@@ -20,6 +21,9 @@ use super::{
     gate::{DEADLINE, Gate},
 };
 use crate::{error::Error, guests::Guests};
+
+/// How long the activation of a storage without files is reused.
+const ACTIVATION_VALIDITY: Duration = Duration::from_secs(10);
 
 /// A storage that was online when it was looked up.
 #[derive(Debug, Clone)]
@@ -148,9 +152,36 @@ impl Definition {
 pub(crate) struct Gates {
     storages: Mutex<BTreeMap<String, (Definition, Arc<Gate>)>>,
     directories: Mutex<BTreeMap<PathBuf, Weak<Gate>>>,
+    activations: Mutex<BTreeMap<String, Activation>>,
+}
+
+/// The latest activation of a storage without files.
+#[derive(Debug)]
+struct Activation {
+    definition: Definition,
+    time: Instant,
+    plugin: Arc<dyn Plugin>,
 }
 
 impl Gates {
+    /// A directory is checked at each use, as a write would otherwise land below a vanished mount. The tools of other storages
+    /// fail by themselves, so the steps of one operation share an activation, which costs a command.
+    async fn activate(&self, gate: &Arc<Gate>, definition: Definition) -> Result<Arc<dyn Plugin>, Error> {
+        let activations = || self.activations.lock().unwrap_or_else(PoisonError::into_inner);
+        let name = definition.entry.name.clone();
+        activations().retain(|_, known| known.time.elapsed() < ACTIVATION_VALIDITY);
+        if let Some(known) = activations().get(&name).filter(|known| known.definition.equals(&definition)) {
+            return Ok(known.plugin.clone());
+        }
+        let activated = definition.clone();
+        let plugin = gate.run(move || activated.activate(), drop).await??;
+        if !definition.entry.capabilities().has_files {
+            activations()
+                .insert(name, Activation { definition, time: Instant::now(), plugin: plugin.clone() });
+        }
+        Ok(plugin)
+    }
+
     /// A changed definition gets a new gate: it may name another server.
     fn of(&self, definition: &Definition) -> Arc<Gate> {
         let (name, mut gates) =
@@ -198,7 +229,7 @@ impl Guests {
         let entry = self.storage_entry(name).await?;
         let definition = self.definition(&entry).await?;
         let gate = self.gates.of(&definition);
-        let plugin = gate.run(move || definition.activate(), drop).await??;
+        let plugin = self.gates.activate(&gate, definition).await?;
         let location = location(&entry);
         Ok(OnlineStorage {
             locks_images: location.as_ref().is_none_or(|location| location.locks_images),
