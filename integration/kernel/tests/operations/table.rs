@@ -357,7 +357,11 @@ impl Walk<'_> {
         self.cluster.on(1, "ha-manager add vm:100");
         let guard =
             |node: u8| self.cluster.directory.join(format!("hp{node}/run/quorate/guests/100/guard.pid"));
-        eventually("HA guards the VM", || guard(1).exists().then_some(()).ok_or_else(String::new));
+        eventually("the other nodes know that HA guards the VM", || {
+            let status = self.cluster.try_on(2, "pvecm cfg get nodes/hp1/lrm_status")?;
+            let guarded = status.split_once("\"guarded\"").and_then(|(_, rest)| rest.split(']').next());
+            if guarded.is_some_and(|list| list.contains("vm:100")) { Ok(()) } else { Err(status) }
+        });
         self.cluster.playground("kill hp1").expect("the node runs");
         let survivor = eventually("HA has decided", || {
             let status = self.cluster.try_on(2, "ha-manager status 2>&1")?;
