@@ -314,9 +314,10 @@ impl Walk<'_> {
         pct(1, "stop 200");
         pct(1, "migrate 200 hp2");
         pct(2, "migrate 200 hp1 --target-storage local");
-        pct(1, "move-volume 200 rootfs s --delete");
-        pct(1, "move-volume 200 mp0 s --delete");
-        pct(1, "move-volume 200 mp0 local --delete");
+        // The migration has left the volumes of a shared storage in place.
+        for storage in if self.allows("HA") { ["local", "s"] } else { ["s", "local"] } {
+            pct(1, &format!("move-volume 200 mp0 {storage} --delete"));
+        }
         pct(1, "start 200");
         assert_files(1, 200, "one");
         pct(1, "stop 200");
