@@ -8,7 +8,7 @@ mod table;
 use std::{
     fs,
     io::{self, Write as _},
-    net::Ipv4Addr,
+    net::{Ipv4Addr, Shutdown},
     os::unix::net::UnixStream,
     time::Duration,
 };
@@ -270,10 +270,34 @@ fn long_linux_is_cloned_on_local_lvm_snapshotted_backed_up_and_live_migrated_to_
     let cluster = cluster(2);
     thin_pool("pve", 2048);
     cluster.put("storage.cfg", &format!("{DEFAULT_STORAGES}{}", nfs_section("nas")));
-    let image = std::env::var("QUORATE_LINUX_GUEST").expect("run-tests sets it");
+    // Under two levels of emulation, systemd runs into its own timeouts. A shell takes its place.
+    let image = "/run/linux.raw";
+    sh(&format!(
+        r"qemu-img convert -O raw $QUORATE_LINUX_GUEST {image}
+          printf 'cd /usr/sbin\nrm init\nsymlink init /usr/bin/dash\n' | debugfs -w -f - '{image}?offset=1048576'"
+    ));
     let console = |node: u8| {
         let log = fs::read(format!("/run/nodes/hp{node}/run/quorate/guests/100/serial.log"));
         String::from_utf8_lossy(&log.unwrap_or_default()).into_owned()
+    };
+
+    let line_after = |node: u8, marker: &str| {
+        eventually_within(BOOT_DEADLINE, "the shell responds", || {
+            let text = console(node);
+            let line = text.split_once(marker).and_then(|(_, rest)| rest.split_once('\n'));
+            line.map(|(line, _)| line.trim().to_owned()).ok_or_else(|| text.clone())
+        })
+    };
+    // Types a command, and returns its output.
+    let run = |node: u8, tag: &str, command: &str| {
+        let mut keyboard =
+            UnixStream::connect(format!("/run/nodes/hp{node}/run/quorate/guests/100/t.sock")).unwrap();
+        let mut screen = keyboard.try_clone().unwrap();
+        std::thread::spawn(move || io::copy(&mut screen, &mut io::sink()));
+        writeln!(keyboard, "echo {tag}''=$({command})").unwrap();
+        let output = line_after(node, &format!("{tag}="));
+        keyboard.shutdown(Shutdown::Both).unwrap();
+        output
     };
 
     // The VM has no NIC, and so no route out of this machine.
@@ -291,31 +315,21 @@ fn long_linux_is_cloned_on_local_lvm_snapshotted_backed_up_and_live_migrated_to_
     assert_eq!(cluster.volume(1, 100, "scsi0"), "local-lvm:vm-100-disk-0");
     assert!(thin_usage() < template + (16 << 20) && template < 900 << 20, "the clone shares a thin base");
     cluster.on(1, "qm start 100");
-    // The guest's own write to the superblock: it has mounted its root.
-    eventually_within(BOOT_DEADLINE, "Linux has mounted its disk", || {
-        let statistics = cluster.try_on(1, "qm monitor 100 info blockstats")?;
-        let has_written =
-            statistics.split(' ').any(|field| field.starts_with("wr_bytes=") && field != "wr_bytes=0");
-        if has_written { Ok(()) } else { Err(console(1)) }
-    });
+    line_after(1, "job control turned off");
+    // The boot ID shows that the kernel has not restarted.
+    let digest = "sync; echo 3 >/proc/sys/vm/drop_caches; cat /data /proc/sys/kernel/random/boot_id | md5sum";
+    let written = run(1, "written", &format!("head -c 256k /dev/urandom >/data; {digest}"));
+    assert_eq!(written.split(' ').next().map(str::len), Some(32), "{written}");
 
-    cluster.on(1, "qm snapshot 100 booting --vmstate");
+    cluster.on(1, "qm snapshot 100 before --vmstate");
+    assert_ne!(run(1, "changed", &format!("echo more >>/data; {digest}")), written);
     cluster.on(1, "vzdump 100 --storage local");
     assert_eq!(cluster.list(1, "local", "backup").len(), 1);
-    cluster.on(1, "qm rollback 100 booting");
-    cluster.on(1, "qm delsnapshot 100 booting");
+    cluster.on(1, "qm rollback 100 before");
+    cluster.on(1, "qm delsnapshot 100 before");
     cluster.on(1, "qm migrate 100 hp2 --online --with-local-disks --targetstorage nas");
 
-    // Root is logged in once the boot is complete. cloud-init sets the host name, and the program is read from the copy.
-    let mut keyboard = UnixStream::connect("/run/nodes/hp2/run/quorate/guests/100/t.sock").unwrap();
-    let mut screen = keyboard.try_clone().unwrap();
-    std::thread::spawn(move || io::copy(&mut screen, &mut io::sink()));
-    let printed = eventually_within(BOOT_DEADLINE, "the shell responds", || {
-        keyboard.write_all(b"\necho 3 >/proc/sys/vm/drop_caches; echo on-$(uname -n)\n").unwrap();
-        let text = console(2);
-        if text.contains("on-web1") { Ok(text) } else { Err(text) }
-    });
-    assert!(!printed.contains("GRUB"), "the VM was restarted");
+    assert_eq!(run(2, "migrated", digest), written);
     assert_eq!(cluster.volume(2, 100, "scsi0"), "nas:100/vm-100-disk-0.raw");
     assert!(disk_usage(NFS_ROOT) < template + (256 << 20), "the copy is sparse");
     assert!(cluster.list(1, "local-lvm", "images").iter().all(|volume| volume.contains("-9000-")));
