@@ -74,6 +74,7 @@ impl StorageService for Service {
                 guests.allocate(&request.storage, vmid, request.virtual_bytes, format, &request.name).await?;
             // It is the caller's, and no configuration has to refer to it.
             guests.volume_journal.forget(&volume.volume_id.parse::<VolumeId>()?);
+            guests.volume_journal.sync()?;
             Ok(api::AllocateVolumeResponse { volume: Some(volume) })
         })
         .await

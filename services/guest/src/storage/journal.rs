@@ -42,8 +42,10 @@ struct Record {
     vmid: Vmid,
     /// Without its base.
     volume: VolumeId,
-    /// An earlier guestd wrote it.
+    /// It lasts until its volume is settled: an earlier guestd wrote it, or the volume is being deleted.
     is_leftover: bool,
+    /// [`run`] is to start settling it.
+    is_due: bool,
 }
 
 /// The content of a record's file.
@@ -81,7 +83,7 @@ impl VolumeJournal {
             let text = serde_json::to_vec(&FILE_FORMAT.marked(&stored)).map_err(io::Error::from);
             text.and_then(|text| AtomicWrite::new().create_parents().write(&path, text))
                 .map_err(Error::file(&path))?;
-            self.records().insert(path, Record { vmid, volume, is_leftover: false });
+            self.records().insert(path, Record { vmid, volume, is_leftover: false, is_due: false });
         }
         Ok(())
     }
@@ -90,6 +92,37 @@ impl VolumeJournal {
     pub(crate) fn forget(&self, volume: &VolumeId) {
         let volume = volume.without_base();
         self.end(|record| record.volume == volume);
+    }
+
+    /// Makes the ends of records durable.
+    pub(crate) fn sync(&self) -> Result<(), Error> {
+        match fs::File::open(&self.directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            opened => opened.and_then(|directory| directory.sync_all()).map_err(Error::file(&self.directory)),
+        }
+    }
+
+    /// Keeps the records of a volume that is deleted without its guest's lock.
+    pub(super) fn keep(&self, volume: &VolumeId) {
+        self.update(volume, |record| record.is_leftover = true);
+    }
+
+    /// Has the failed deletion of a recorded volume retried in the background.
+    pub(super) fn retry(&self, volume: &VolumeId) {
+        self.update(volume, |record| (record.is_leftover, record.is_due) = (true, true));
+    }
+
+    fn update(&self, volume: &VolumeId, change: impl Fn(&mut Record)) {
+        let volume = volume.without_base();
+        self.records().values_mut().filter(|record| record.volume == volume).for_each(change);
+    }
+
+    /// The leftovers that no earlier call has returned.
+    fn take_due(&self) -> Vec<(Vmid, VolumeId)> {
+        let take = |record: &mut Record| {
+            std::mem::take(&mut record.is_due).then(|| (record.vmid, record.volume.clone()))
+        };
+        self.records().values_mut().filter_map(take).collect()
     }
 
     fn end(&self, has_ended: impl Fn(&Record) -> bool) {
@@ -116,6 +149,7 @@ fn read(path: &Path) -> Option<Record> {
         vmid: Vmid::try_from(stored.vmid).ok()?,
         volume: stored.volume.parse().ok()?,
         is_leftover: true,
+        is_due: true,
     })
 }
 
@@ -206,23 +240,47 @@ impl Guests {
 
 /// Settles the leftover records, and ends the others, until `ended`. The interrupted tasks must be registered before.
 pub(crate) async fn run(guests: &Arc<Guests>, ended: CancellationToken) {
-    for (vmid, volume) in guests.volume_journal.leftovers() {
-        let guests = guests.clone();
-        tokio::spawn(async move {
-            let mut is_logged = false;
-            while let Err(error) = guests.settle_leftover(vmid, &volume).await {
-                if !std::mem::replace(&mut is_logged, true) {
-                    tracing::warn!(%volume, error = chain(&error), "cannot check a leftover volume; will retry");
-                }
-                sleep(RETRY_INTERVAL).await;
-            }
-        });
-    }
     loop {
+        for (vmid, volume) in guests.volume_journal.take_due() {
+            tokio::spawn(settle(guests.clone(), vmid, volume));
+        }
         let is_over = ended.run_until_cancelled(sleep(INTERVAL)).await.is_none();
         guests.end_idle_records();
         if is_over {
             return;
         }
+    }
+}
+
+async fn settle(guests: Arc<Guests>, vmid: Vmid, volume: VolumeId) {
+    let mut is_logged = false;
+    while let Err(error) = guests.settle_leftover(vmid, &volume).await {
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::warn!(%volume, error = chain(&error), "cannot check a leftover volume; will retry");
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_deletion_is_retried_once_and_its_record_lasts() {
+        let state = tempfile::tempdir().unwrap();
+        let (journal, vmid) = (VolumeJournal::new(state.path()), Vmid::try_from(100).unwrap());
+        let volumes: [VolumeId; 2] = ["s:vm-100-disk-0", "s:vm-100-disk-1"].map(|id| id.parse().unwrap());
+        journal.record(vmid, &volumes).unwrap();
+        journal.keep(&volumes[0]);
+        assert_eq!(journal.take_due(), []);
+
+        journal.retry(&volumes[0]);
+        journal.end(|record| !record.is_leftover);
+
+        let expected = [(vmid, volumes[0].clone())];
+        assert_eq!(journal.take_due(), expected);
+        assert_eq!(journal.take_due(), []);
+        assert_eq!(VolumeJournal::new(state.path()).take_due(), expected);
     }
 }

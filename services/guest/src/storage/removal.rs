@@ -240,11 +240,13 @@ impl Guests {
         let users = match self.volume_users().await {
             Ok(users) => users,
             Err(error) => {
+                volumes.iter().for_each(|volume| self.volume_journal.retry(volume));
                 return tracing::warn!(?volumes, %error, "cannot delete the volumes of a failed request");
             }
         };
         for volume in volumes.iter().filter(|volume| users.check(volume, None).is_ok()) {
             if let Err(error) = self.remove(volume).await {
+                self.volume_journal.retry(volume);
                 tracing::warn!(%volume, %error, "cannot delete a volume of a failed request");
             }
         }

@@ -18,7 +18,7 @@ impl Guests {
         expected_digest: &str,
         skip_lock: bool,
     ) -> Result<(String, Vec<VolumeId>), Error> {
-        let _guest_lock = self.lock_guest(vmid).await;
+        let guest_lock = self.lock_guest(vmid).await;
         let mut loaded = self.load_latest_config(vmid).await?;
         if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
             return Err(Error::DigestMismatch(vmid.get()));
@@ -51,10 +51,13 @@ impl Guests {
         let text = loaded.config.to_string();
         let new_digest = digest(text.as_bytes());
         self.save_config(vmid, &loaded, text).await?;
+        // A wipe can take hours, for which a stop must not wait.
+        volumes.iter().for_each(|volume| self.volume_journal.keep(volume));
+        drop(guest_lock);
         // A disk becomes unused only once QEMU has closed it.
-        for (_, outcome) in self.free_volumes(&volumes, true).await? {
-            outcome?;
-        }
+        let freed = self.free_volumes(&volumes, true).await;
+        let freed = freed.and_then(|all| all.into_iter().try_for_each(|(_, outcome)| outcome.map(drop)));
+        freed.inspect_err(|_| volumes.iter().for_each(|volume| self.volume_journal.retry(volume)))?;
         Ok((new_digest, volumes))
     }
 }

@@ -125,7 +125,7 @@ impl Guests {
     pub(crate) async fn link(&self, base: &VolumeId, vmid: Vmid) -> Result<VolumeId, Error> {
         let taken = self.referenced_names(vmid, base.storage()).await?;
         let (storage, base) = (self.storage(base.storage()).await?, base.clone());
-        let format = if storage.entry.capabilities().has_files { Format::Qcow2 } else { Format::Raw };
+        let format = if storage.entry.capabilities().has_files { Format::Qcow2 } else { base.format() };
         let next = (vmid, vec![format], taken.clone());
         let linked = storage.call_or_undo(
             move |plugin| plugin.link(&base, vmid, &taken).map(|volume| (volume, ())),
