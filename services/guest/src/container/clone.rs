@@ -32,7 +32,7 @@ impl Guests {
         access: Access,
     ) -> Result<(), Error> {
         let (vmid, new_vmid) = (Vmid::try_from(request.vmid)?, Vmid::try_from(request.new_vmid)?);
-        let is_linked = self.prepare_linked_clone(request).await?;
+        let is_linked = self.prepare_linked_clone(request, access).await?;
         let undo = UndoRecord::Unlock { lock: "clone".to_owned(), file: None };
         let original = self.lock_container_config(task, vmid, &undo).await?;
         let cloned = async {

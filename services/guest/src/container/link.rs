@@ -1,14 +1,26 @@
 //! Linked clones of a container template. A raw file has no overlay that the kernel could mount, so they need LVM-thin, ZFS or RBD.
 
-use quorate_formats::guest::{VolumeId, container::Mount, references};
+use guest_core::container::{IdMap, copy::portable};
+use quorate_formats::guest::{
+    VolumeId,
+    container::{Mount, keys},
+    references,
+};
 use quorate_proto::guest::v1::{CloneContainerRequest, CloneMode};
 use quorate_types::Vmid;
 
-use crate::{error::Error, guests::Guests, life_cycle::check_lock, storage::has_linked_clones};
+use super::stage;
+use crate::{
+    access::Access, error::Error, guests::Guests, life_cycle::check_lock, storage::has_linked_clones,
+};
 
 impl Guests {
     /// Whether the clone is to be a linked one. If so, the template's volumes are base images afterwards.
-    pub(super) async fn prepare_linked_clone(&self, request: &CloneContainerRequest) -> Result<bool, Error> {
+    pub(super) async fn prepare_linked_clone(
+        &self,
+        request: &CloneContainerRequest,
+        access: Access,
+    ) -> Result<bool, Error> {
         if matches!(request.mode(), CloneMode::Full | CloneMode::Unspecified) {
             return Ok(false);
         }
@@ -25,6 +37,8 @@ impl Guests {
             Some("a storage or a snapshot is given; omit it".to_owned())
         } else if !ordinary.is_empty() && loaded.config.snapshots().next().is_some() {
             Some("the template has snapshots; delete them".to_owned())
+        } else if let Some(mount) = mounts.iter().find(|mount| mount.is_of_host()) {
+            Some(format!("{} is a directory or device of the host; remove it", mount.key))
         } else if let Some(foreign) = ordinary.iter().find(|volume| volume.owner() != Some(vmid)) {
             Some(format!("{foreign} belongs to another guest; detach it"))
         } else {
@@ -41,7 +55,27 @@ impl Guests {
             None if ordinary.is_empty() => return Ok(true),
             None => {}
         }
+        // The conversion is irreversible, so a clone that would be rejected must not cause it.
         check_lock(vmid, &loaded.config, false)?;
+        access.check_container_clone(vmid, &portable(&loaded.config))?;
+        for (key, value) in [("hostname", &request.hostname), ("description", &request.description)] {
+            if !value.is_empty() {
+                keys::check(key, value)?;
+            }
+        }
+        let new_vmid = Vmid::try_from(request.new_vmid)?;
+        if let Some(placement) = self.placement(new_vmid).await? {
+            return Err(Error::GuestExists { vmid: new_vmid.get(), node: placement.node });
+        }
+        // This creates the directories of the mount points, which a backup needs in the read-only root. It finds no volume
+        // after an interrupted conversion, which has done the same.
+        match self.locate_mounts(vmid, mounts.clone()).await {
+            Ok(located) if mounts.len() > 1 && ordinary.len() == mounts.len() => {
+                let ids = IdMap::of(&loaded.config).map_err(Error::setting(vmid))?;
+                stage::with_mounted(self, vmid, &located, ids, |_| Ok(())).await?;
+            }
+            _ => {}
+        }
         // A new name takes a volume away from others just as its deletion would.
         self.check_removable(vmid, &ordinary).await?;
         // After an interruption, the next call finds each volume under either name.
