@@ -338,7 +338,7 @@ impl Walk<'_> {
         pct("create 210 local:vztmpl/idle.tar --rootfs s:0.016");
         pct("set 210 --mp0 s:0.008,mp=/data,backup=1");
         pct("template 210");
-        let error = self.cluster.try_on(1, "pct clone 210 100").unwrap_err();
+        let error = self.cluster.try_on(1, "pct clone 210 100").expect_err("the VMID is taken");
         assert!(error.contains("GUEST_EXISTS") && !pct("config 210").contains("s:base"), "{error}");
         let linked = self.cluster.try_on(1, "pct clone 210 211 --full 0");
         match &linked {

@@ -149,7 +149,7 @@ fn compress(chunks: &mut Chunks, mut compressor: Compressor) -> std::io::Result<
     compressor.finish()
 }
 
-/// Creates an empty file and deletes its name. Its writers open it anew, through `/proc`: see
+/// Creates an empty file and deletes its name. Its writers reopen it through `/proc`: see
 /// [`write_cache`](quorate_storage::write_cache).
 fn create_unnamed(name: &Path) -> std::io::Result<File> {
     File::create_new(name)?;

@@ -107,7 +107,7 @@ impl Records {
                 None
             }
             Err(error) => {
-                tracing::warn!(vmid = vmid.get(), %error, "the state of the guest's backup jobs is damaged; starting anew");
+                tracing::warn!(vmid = vmid.get(), %error, "the state of the guest's backup jobs is damaged; resetting it");
                 Some(Record::default())
             }
         };
