@@ -1,6 +1,7 @@
 //! Source side of a migration: one driver task per migration runs the state machine.
 
 mod executor;
+mod pending;
 mod qmp_links;
 mod volumes;
 
@@ -248,7 +249,7 @@ impl Driver {
                 let rolling_back = self.state_machine.state() == State::Aborting;
                 self.executor.to_source(command, rolling_back);
             }
-            Output::Qmp { side: Side::Target, command } => self.executor.to_target(command),
+            Output::Qmp { side: Side::Target, command } => self.executor.to_target(&command),
             Output::CloseTunnel => self.executor.close_tunnel(),
             Output::Commit => self.executor.commit(),
             Output::Abort => self.executor.abort(),

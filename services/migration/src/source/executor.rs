@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::Path,
-    sync::Arc,
+    sync::{Arc, Once, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -30,6 +30,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Status;
 
 use super::{
+    pending::PendingCommands,
     qmp_links::{SourceLink, TargetLink},
     volumes::VolumeCopier,
 };
@@ -48,6 +49,8 @@ use crate::{
 /// Sockets in a guest's directory.
 const MEMORY: &str = "mig-memory";
 const DISKS: &str = "mig-disks";
+/// How long a rollback may wait for the source's QEMU before the user is notified.
+const SLOW_ROLLBACK: Duration = Duration::from_secs(30);
 
 /// The QMP links and the tunnel.
 #[derive(Default)]
@@ -60,6 +63,9 @@ struct Links {
 /// Executes the outputs of one migration.
 pub(super) struct Executor {
     shared: Arc<Shared>,
+    /// When the rollback sent its first command to the source's QEMU.
+    rollback_start: OnceLock<Instant>,
+    slow_rollback_notice: Once,
 }
 
 struct Shared {
@@ -71,6 +77,8 @@ struct Shared {
     writes: TaskTracker,
     preflight: Option<Preflight>,
     links: std::sync::Mutex<Links>,
+    /// Commands that were sent through the monitor RPC.
+    monitor_commands: PendingCommands,
     closed: CancellationToken,
     /// For a container restart: when it was shut down, and its downtime once it runs on the target.
     restart: std::sync::Mutex<(Option<Instant>, Duration)>,
@@ -108,10 +116,11 @@ impl Executor {
             publisher,
             preflight,
             links: std::sync::Mutex::default(),
+            monitor_commands: PendingCommands::default(),
             closed: CancellationToken::new(),
             restart: std::sync::Mutex::default(),
         };
-        Self { shared: Arc::new(shared) }
+        Self { shared: Arc::new(shared), rollback_start: OnceLock::new(), slow_rollback_notice: Once::new() }
     }
 
     /// Spawns a step and sends its result to the state machine.
@@ -153,19 +162,36 @@ impl Executor {
 
     /// Sends a command to the source's QEMU. A rollback without a working link, as after a restart, uses the monitor RPC.
     pub(super) fn to_source(&self, command: Command, rolling_back: bool) {
+        if rolling_back && self.rollback_start.get_or_init(Instant::now).elapsed() > SLOW_ROLLBACK {
+            self.slow_rollback_notice.call_once(|| self.report_slow_rollback());
+        }
         let link = self.shared.links().source.clone();
         match link {
-            Some(link) if !link.is_broken() => link.command(command),
+            Some(link) if !link.is_broken() => link.command(&command),
             _ if rolling_back => self.send_through_monitor(command),
             _ => {}
         }
     }
 
+    /// The rollback cannot give up, because the VM may still be paused.
+    fn report_slow_rollback(&self) {
+        let vmid = self.shared.vmid;
+        let message = format!(
+            "the rollback has been waiting {} s for the QEMU of VM {vmid} and keeps retrying; check the VM's storage, \
+             or end it with 'qm stop {vmid} --skiplock'",
+            SLOW_ROLLBACK.as_secs()
+        );
+        tracing::warn!(vmid, "{message}");
+        self.shared.publisher.publish(Event::Message(message));
+    }
+
     fn send_through_monitor(&self, command: Command) {
+        let Some(id) = self.shared.monitor_commands.register(&command) else { return };
         let shared = self.shared.clone();
         tokio::spawn(async move {
             let monitor = MonitorRequest { vmid: shared.vmid, command: Some(Monitor::Qmp(command.line())) };
             let response = shared.node.local.guests().monitor(deadline(monitor, WRITE_TIMEOUT)).await;
+            shared.monitor_commands.complete(id);
             let side = Side::Source;
             let input = match response.map(tonic::Response::into_inner) {
                 Ok(response) => {
@@ -189,7 +215,7 @@ impl Executor {
         });
     }
 
-    pub(super) fn to_target(&self, command: Command) {
+    pub(super) fn to_target(&self, command: &Command) {
         if let Some(link) = &self.shared.links().target {
             link.command(command);
         }

@@ -1,11 +1,8 @@
 //! QMP links to the two QEMUs: the source's through guestd, the target's through its migrationd.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
 };
 
 use migration_core::{Input, Side, qmp::Command};
@@ -27,6 +24,7 @@ use tokio::sync::mpsc;
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Status, Streaming};
 
+use super::pending::PendingCommands;
 use crate::{
     Node,
     error::{Error, Result},
@@ -36,25 +34,6 @@ use crate::{
 const COMMANDS_MAX: usize = 64;
 /// Longer than the state machine's own timeouts.
 const COMMAND_TIMEOUT_MS: u64 = 15_000;
-
-/// Commands awaiting a reply, by ID.
-#[derive(Default)]
-struct PendingCommands {
-    next: AtomicU64,
-    open: Mutex<BTreeMap<u64, Command>>,
-}
-
-impl PendingCommands {
-    fn register(&self, command: Command) -> u64 {
-        let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).insert(id, command);
-        id
-    }
-
-    fn complete(&self, id: u64) -> Option<Command> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&id)
-    }
-}
 
 /// The sending half of a QMP link.
 #[derive(Clone)]
@@ -125,13 +104,14 @@ impl SourceLink {
         Ok((link, attached))
     }
 
-    pub(super) fn command(&self, command: Command) {
+    pub(super) fn command(&self, command: &Command) {
+        let Some(id) = self.pending.register(command) else { return };
         let request = QmpCommand {
             execute: command.name().to_owned(),
-            arguments: arguments(&command),
+            arguments: arguments(command),
             oob: command.out_of_band(),
             timeout_ms: COMMAND_TIMEOUT_MS,
-            id: self.pending.register(command),
+            id,
         };
         self.send(QmpRequest { request: Some(ToQmp::Command(request)) });
     }
@@ -208,12 +188,9 @@ impl TargetLink {
         Ok((link, ready))
     }
 
-    pub(super) fn command(&self, command: Command) {
-        let request = PeerCommand {
-            execute: command.name().to_owned(),
-            arguments: arguments(&command),
-            id: self.pending.register(command),
-        };
+    pub(super) fn command(&self, command: &Command) {
+        let Some(id) = self.pending.register(command) else { return };
+        let request = PeerCommand { execute: command.name().to_owned(), arguments: arguments(command), id };
         self.send(ReceiveRequest { request: Some(PeerRequest::Command(request)) });
     }
 }
@@ -256,5 +233,33 @@ impl QmpReader {
         }
         self.broken.store(true, Ordering::Relaxed);
         let _ = inputs.send(Input::QemuLost { side: Side::Target, why }).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn polling_a_blocked_qemu_builds_no_backlog_and_keeps_the_link() {
+        let (commands, mut sent) = mpsc::channel(COMMANDS_MAX);
+        let link = SourceLink::new(commands);
+        let mut drain = || -> Vec<(String, u64)> {
+            std::iter::from_fn(|| match sent.try_recv().ok()?.request? {
+                ToQmp::Command(command) => Some((command.execute, command.id)),
+                ToQmp::Attach(_) => None,
+            })
+            .collect()
+        };
+        // The polls of a switchover that lasts 10 s.
+        (0..1000).for_each(|_| link.command(&Command::QueryJobs));
+        link.command(&Command::Cancel);
+        assert!(!link.is_broken());
+        let expected = [("query-jobs", 1), ("query-jobs", 2), ("migrate_cancel", 3)];
+        assert_eq!(drain(), expected.map(|(name, id)| (name.to_owned(), id)));
+
+        assert_eq!(link.pending.complete(1), Some(Command::QueryJobs));
+        (0..1000).for_each(|_| link.command(&Command::QueryJobs));
+        assert_eq!(drain(), [("query-jobs".to_owned(), 4)]);
     }
 }
