@@ -72,6 +72,14 @@ pub mod guest {
     }
 }
 
+/// guestd: resources and their usage.
+pub mod usage {
+    /// Version 1.
+    pub mod v1 {
+        tonic::include_proto!("quorate.usage.v1");
+    }
+}
+
 /// migrationd: guest migration.
 pub mod migration {
     /// Version 1.
