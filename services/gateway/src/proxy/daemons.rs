@@ -100,6 +100,7 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         | "quorate.guest.v1.BackupJobService"
         | "quorate.guest.v1.ContainerService"
         | "quorate.guest.v1.ContentService"
+        | "quorate.usage.v1.UsageService"
         | "quorate.guest.v1.StorageConfigService"
         | "quorate.guest.v1.MigrationSupportService"
         | "quorate.guest.v1.StorageService" => Some("guestd"),
