@@ -31,6 +31,7 @@ const FILES: [&str; 26] = [
     "quorate/cluster/v1/restore.proto",
     "quorate/cluster/v1/evacuation.proto",
     "quorate/config/v1/replication.proto",
+    "quorate/task/v1/task.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
