@@ -103,3 +103,18 @@ pub mod firewall {
         tonic::include_proto!("quorate.firewall.v1");
     }
 }
+
+/// gatewayd: the record and log of every long operation.
+pub mod task {
+    /// Request header of a long method. With the value [`ASYNC`], the call returns as soon as its task is under way.
+    pub const MODE_HEADER: &str = "quorate-task";
+    /// The only value of [`MODE_HEADER`].
+    pub const ASYNC: &str = "async";
+    /// Response header of a long method: the UPID of its task.
+    pub const ID_HEADER: &str = "quorate-task-id";
+
+    /// Version 1.
+    pub mod v1 {
+        tonic::include_proto!("quorate.task.v1");
+    }
+}
