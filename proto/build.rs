@@ -4,7 +4,7 @@ use std::{env, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 26] = [
+const FILES: &[&str] = &[
     "quorate/usage/v1/usage.proto",
     "quorate/types/v1/types.proto",
     "quorate/membership/v1/membership.proto",
