@@ -76,6 +76,7 @@ pub mod multicast;
 pub mod node;
 pub mod node_edit;
 pub mod ownership;
+pub mod page;
 pub mod paths;
 pub mod reflection;
 pub mod restart;
