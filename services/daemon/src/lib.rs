@@ -50,6 +50,7 @@
 //! | `timeout.rs` | the deadline of a call |
 //! | `telemetry.rs`, `export.rs` | logs, spans and their export |
 //! | `metrics.rs` | [`Metrics`]: one registry per daemon |
+//! | `page.rs` | [`page::page`]: one page of a sorted list |
 //! | `status.rs` | builds and reads gRPC errors with details |
 //! | `tasks.rs`, `shutdown.rs` | [`Tasks`] and the signals that stop a daemon |
 //!
