@@ -290,6 +290,7 @@ reasons! {
     }
     "High availability" {
         HaConfigMalformed = "HA_CONFIG_MALFORMED": "An HA configuration file is invalid.",
+        HaGroupExists = "HA_GROUP_EXISTS": "An HA group with this name already exists.",
         HaGroupInUse = "HA_GROUP_IN_USE": "Resources still use the HA group.",
         HaGroupUnknown = "HA_GROUP_UNKNOWN": "There is no such HA group.",
         HaGuardFailed = "HA_GUARD_FAILED": "The guest cannot be placed under the fencing guard.",
