@@ -199,7 +199,7 @@ reasons! {
         ConfigMalformed = "CONFIG_MALFORMED": "The guest's configuration is invalid or has a rejected setting.",
         ConsoleInUse = "CONSOLE_IN_USE": "The guest's console is in use.",
         CopyFailed = "COPY_FAILED": "A disk copy failed.",
-        DigestMismatch = "DIGEST_MISMATCH": "The guest's configuration, or storage.cfg, changed since it was read.",
+        DigestMismatch = "DIGEST_MISMATCH": "The configuration file changed since it was read.",
         FieldInvalid = "FIELD_INVALID": "A field of the request is invalid.",
         GuestElsewhere = "GUEST_ELSEWHERE": "The guest is on another node; if it has just moved, retry.",
         GuestEnding = "GUEST_ENDING": "The container is still shutting down.",
