@@ -7,7 +7,7 @@
 use std::fs;
 
 use opentelemetry_otlp::{SpanExporter, WithTonicConfig as _};
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 use crate::telemetry::chain;
 
@@ -30,6 +30,8 @@ struct Collector {
     endpoint: String,
     /// A file with the certificates of the authorities to trust.
     certificate: String,
+    /// The PEM files with the client certificate and its key, for mutual TLS.
+    identity: Option<(String, String)>,
 }
 
 impl Export {
@@ -58,10 +60,29 @@ impl Export {
             warnings.push(format!("unsupported OTEL_EXPORTER_OTLP_PROTOCOL '{protocol}'; using grpc"));
         }
         let insecure = otlp("INSECURE").is_some_and(is_true);
+        let identity = match (otlp("CLIENT_CERTIFICATE"), otlp("CLIENT_KEY")) {
+            (Some(certificate), Some(key)) => Some((certificate, key)),
+            (None, None) => None,
+            _ => {
+                warnings.push(
+                    "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE and OTEL_EXPORTER_OTLP_CLIENT_KEY must be set together; \
+                     no spans are exported"
+                        .to_owned(),
+                );
+                return Self { collector: None, warnings };
+            }
+        };
         let collector = Collector {
+            identity,
             endpoint: with_scheme(endpoint, insecure),
             certificate: otlp("CERTIFICATE").unwrap_or_else(|| SYSTEM_CERTIFICATES.to_owned()),
         };
+        if collector.identity.is_some() && !collector.endpoint.starts_with("https://") {
+            warnings.push(
+                "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE has no effect, as the endpoint does not use TLS"
+                    .to_owned(),
+            );
+        }
         Self { collector: Some(collector), warnings }
     }
 
@@ -89,10 +110,15 @@ impl Collector {
     fn channel(&self) -> Result<Channel, String> {
         let mut endpoint = Endpoint::from_shared(self.endpoint.clone()).map_err(|error| chain(&error))?;
         if endpoint.uri().scheme_str() == Some("https") {
-            let path = &self.certificate;
-            let pem =
-                fs::read(path).map_err(|error| format!("cannot read the certificates in {path}: {error}"))?;
-            let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem));
+            let read = |what: &str, path: &str| {
+                fs::read(path).map_err(|error| format!("cannot read the {what} in {path}: {error}"))
+            };
+            let authorities = Certificate::from_pem(read("certificates", &self.certificate)?);
+            let mut tls = ClientTlsConfig::new().ca_certificate(authorities);
+            if let Some((certificate, key)) = &self.identity {
+                let (certificate, key) = (read("client certificate", certificate)?, read("client key", key)?);
+                tls = tls.identity(Identity::from_pem(certificate, key));
+            }
             endpoint = endpoint.tls_config(tls).map_err(|error| chain(&error))?;
         }
         Ok(endpoint.connect_lazy())
@@ -167,6 +193,16 @@ mod tests {
             let (exporter, warnings) = export.exporter();
             assert!(exporter.is_some(), "{endpoint}: {warnings:?}");
         }
+    }
+
+    #[test]
+    fn a_client_certificate_needs_its_key_and_tls() {
+        let certificate = ("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", "/a.pem");
+        let half = export(&[ENDPOINT, certificate]);
+        assert!(half.collector.is_none() && half.warnings[0].contains("must be set together"));
+        let plain = export(&[ENDPOINT, certificate, ("OTEL_EXPORTER_OTLP_TRACES_CLIENT_KEY", "/a.key")]);
+        assert_eq!(plain.collector.unwrap().identity, Some(("/a.pem".to_owned(), "/a.key".to_owned())));
+        assert!(plain.warnings[0].contains("has no effect"));
     }
 
     #[tokio::test]

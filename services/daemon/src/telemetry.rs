@@ -6,6 +6,7 @@
 //! | `QUORATE_LOG_FORMAT` | `text` or `json` | `text` |
 //! | `OTEL_EXPORTER_OTLP_ENDPOINT`, `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` | export spans over gRPC to this address | no export |
 //! | `OTEL_EXPORTER_OTLP_CERTIFICATE`, `OTEL_EXPORTER_OTLP_INSECURE` | whom to trust with TLS; no TLS without a scheme | the system's; TLS |
+//! | `OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE`, `OTEL_EXPORTER_OTLP_CLIENT_KEY` | the identity for mutual TLS | none |
 //! | `OTEL_TRACES_EXPORTER=none`, `OTEL_SDK_DISABLED=true` | no export | |
 //! | `OTEL_TRACES_SAMPLER`, `OTEL_TRACES_SAMPLER_ARG` | which traces, unless a caller has decided | all |
 //!
@@ -14,11 +15,14 @@
 
 use std::{env, error::Error, fmt::Write as _, io::IsTerminal as _, sync::OnceLock, time::Duration};
 
-use opentelemetry::{KeyValue, trace::TracerProvider as _};
+use opentelemetry::{
+    Context, KeyValue,
+    trace::{Link, SpanKind, TraceId, TracerProvider as _},
+};
 use opentelemetry_otlp::SpanExporter;
 use opentelemetry_sdk::{
     Resource,
-    trace::{Sampler, SdkTracerProvider},
+    trace::{Config, Sampler, SamplingResult, SdkTracerProvider, ShouldSample},
 };
 use tracing::{Level, Metadata, Subscriber};
 use tracing_subscriber::{
@@ -30,14 +34,18 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-use crate::{export::Export, node::NodeConfig, trace_context::is_traced};
+use crate::{
+    export::Export,
+    node::NodeConfig,
+    trace_context::{BACKGROUND_TRACE, is_traced},
+};
 
 /// The longest that the last spans may take to be exported at the end.
 const FLUSH: Duration = Duration::from_secs(3);
 
 /// Crates whose spans and events are exported. Those of the RPC stack below would drown them, and the
 /// exporter's own would feed back into it.
-const EXPORTED: [&str; 10] = [
+const EXPORTED: [&str; 11] = [
     "quorate",
     "membership",
     "quorum",
@@ -45,6 +53,7 @@ const EXPORTED: [&str; 10] = [
     "configd",
     "gateway",
     "guest",
+    "had",
     "migration",
     "corosync_conf",
     "pvecm",
@@ -92,12 +101,12 @@ impl Telemetry {
     ///
     /// # Errors
     /// [`TelemetryError`] if a variable for the log makes no sense.
-    pub fn start_command(command: &'static str) -> Result<Self, TelemetryError> {
+    pub fn start_command(command: &str) -> Result<Self, TelemetryError> {
         Self::start_with(command, None, "off")
     }
 
     fn start_with(
-        service: &'static str,
+        service: &str,
         node: Option<&NodeConfig>,
         default_filter: &str,
     ) -> Result<Self, TelemetryError> {
@@ -127,15 +136,37 @@ impl Telemetry {
     }
 }
 
+/// The sampler of the environment, except that it never samples background calls.
+#[derive(Debug, Clone)]
+struct Foreground(Box<dyn ShouldSample>);
+
+impl ShouldSample for Foreground {
+    fn should_sample(
+        &self,
+        parent: Option<&Context>,
+        trace: TraceId,
+        name: &str,
+        kind: &SpanKind,
+        attributes: &[KeyValue],
+        links: &[Link],
+    ) -> SamplingResult {
+        let sampler: &dyn ShouldSample =
+            if trace == BACKGROUND_TRACE { &Sampler::AlwaysOff } else { &*self.0 };
+        sampler.should_sample(parent, trace, name, kind, attributes, links)
+    }
+}
+
 fn tracer_provider(resource: Resource, exporter: Option<SpanExporter>) -> SdkTracerProvider {
     let builder = SdkTracerProvider::builder().with_resource(resource);
     match exporter {
-        Some(exporter) => builder.with_batch_exporter(exporter).build(),
+        Some(exporter) => {
+            builder.with_sampler(Foreground(Config::default().sampler)).with_batch_exporter(exporter).build()
+        }
         None => builder.with_sampler(Sampler::ParentBased(Box::new(Sampler::AlwaysOff))).build(),
     }
 }
 
-fn resource(service: &'static str, node: Option<&NodeConfig>) -> Resource {
+fn resource(service: &str, node: Option<&NodeConfig>) -> Resource {
     let of_node = node.map(|node| {
         [
             KeyValue::new("service.instance.id", format!("{}/{service}", node.name)),
@@ -144,7 +175,7 @@ fn resource(service: &'static str, node: Option<&NodeConfig>) -> Resource {
     });
     let host = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     Resource::builder()
-        .with_service_name(service)
+        .with_service_name(service.to_owned())
         .with_attributes([
             KeyValue::new("service.namespace", "quorate"),
             KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
@@ -155,7 +186,7 @@ fn resource(service: &'static str, node: Option<&NodeConfig>) -> Resource {
 }
 
 /// Makes OpenTelemetry spans of the spans of this project's crates.
-pub(crate) fn span_layer<S>(provider: &SdkTracerProvider, service: &'static str) -> impl Layer<S> + use<S>
+pub(crate) fn span_layer<S>(provider: &SdkTracerProvider, service: &str) -> impl Layer<S> + use<S>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
@@ -165,7 +196,7 @@ where
         .with_target(false)
         .with_tracked_inactivity(false)
         .with_context_activation(false)
-        .with_tracer(provider.tracer(service))
+        .with_tracer(provider.tracer(service.to_owned()))
         .with_filter(dynamic_filter_fn(|span, _| is_traced() && is_exported(span)))
         .with_filter(LevelFilter::INFO)
 }

@@ -27,6 +27,12 @@ pub const TRACEPARENT: &str = "traceparent";
 /// Length of a traceparent of version 00 in bytes.
 pub const TRACEPARENT_LEN: usize = 55;
 
+/// The traceparent of polls, probes and other calls that belong to no operation. No span of this trace is sampled.
+pub(crate) const BACKGROUND: &str = "00-00000000000000000000000000000001-0000000000000001-00";
+
+/// The trace ID in [`BACKGROUND`].
+pub(crate) const BACKGROUND_TRACE: TraceId = TraceId::from_bytes(1_u128.to_be_bytes());
+
 /// Whether this process exports spans: only then is its decision not to sample worth passing on.
 static EXPORTING: AtomicBool = AtomicBool::new(false);
 
@@ -45,6 +51,11 @@ pub(crate) fn set_traced() {
 
 pub(crate) fn is_traced() -> bool {
     TRACED.load(Ordering::Relaxed)
+}
+
+/// Whether a call that starts here belongs to no operation, and would otherwise be exported as a trace of its own.
+pub(crate) fn is_background() -> bool {
+    EXPORTING.load(Ordering::Relaxed) && Span::current().is_none()
 }
 
 /// The traceparent of the current span.
@@ -138,6 +149,12 @@ mod tests {
         assert_eq!(carried.len(), TRACEPARENT_LEN);
         assert_eq!(carried[..36], SAMPLE[..36], "same trace");
         assert_ne!(carried[36..52], SAMPLE[36..52], "another span");
+    }
+
+    #[test]
+    fn the_background_trace_is_valid_and_not_sampled() {
+        let context = parse(BACKGROUND).unwrap();
+        assert_eq!((context.trace_id(), context.is_sampled()), (BACKGROUND_TRACE, false));
     }
 
     #[test]

@@ -92,12 +92,16 @@ impl Call {
         }
     }
 
-    /// Whether a code marks the span as failed. To a server only what is its own fault.
+    /// Whether a code marks the span as failed. To a server only what is its own fault. To a client not the routine
+    /// outcomes of a lookup, a compare-and-swap or a watch that it no longer needs: their code is only an attribute.
     ///
     /// Source: semantic conventions, grpc.md, "gRPC status".
     fn is_error(&self, code: Code) -> bool {
         match self.side {
-            Side::Client => code != Code::Ok,
+            Side::Client => !matches!(
+                code,
+                Code::Ok | Code::Cancelled | Code::NotFound | Code::AlreadyExists | Code::Aborted
+            ),
             Side::Server => matches!(
                 code,
                 Code::Unknown

@@ -17,7 +17,7 @@ use tracing::{Instrument as _, Span};
 use super::{body, call::Call, names};
 use crate::{
     tasks::BoxError,
-    trace_context::{self, TRACEPARENT},
+    trace_context::{self, BACKGROUND, TRACEPARENT},
 };
 
 /// Header that names the node for which a call to a gateway is.
@@ -83,7 +83,11 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let method = names::method_of(request.uri().path());
-        let span = match trace_context::is_traced() {
+        let is_background = trace_context::is_background();
+        if is_background {
+            request.headers_mut().entry(TRACEPARENT).or_insert(HeaderValue::from_static(BACKGROUND));
+        }
+        let span = match trace_context::is_traced() && !is_background {
             true => tracing::info_span!("rpc", otel.name = method, otel.kind = "client"),
             false => Span::none(),
         };

@@ -14,7 +14,7 @@ use tower::{Layer, Service};
 use tracing::{Instrument as _, Span};
 
 use super::{body, call::Call, metrics::RpcMetrics, names, oversize};
-use crate::trace_context::{self, TRACEPARENT};
+use crate::trace_context::{self, BACKGROUND, TRACEPARENT};
 
 /// Wraps a gRPC service, see the module.
 #[derive(Debug, Clone)]
@@ -80,7 +80,8 @@ fn span_of<B>(method: &'static str, request: &Request<B>) -> Span {
         trace_context::set_traced();
     }
     let span = tracing::info_span!(parent: None, "rpc", otel.name = method, otel.kind = "server");
-    if let Some(parent) = parent {
+    // A load balancer's probes are no operations.
+    if let Some(parent) = parent.or_else(|| method.starts_with("grpc.health.").then_some(BACKGROUND)) {
         trace_context::set_remote_parent(&span, parent);
     }
     span
