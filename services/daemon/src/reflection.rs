@@ -26,7 +26,9 @@ pub fn add(routes: Routes, services: Option<Vec<&'static str>>) -> Routes {
 fn builder(services: Option<Vec<&'static str>>, own: &'static str) -> Builder<'static> {
     let all = Builder::configure()
         .register_encoded_file_descriptor_set(quorate_proto::DESCRIPTORS)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        // No method refers to `google.rpc`, but clients need it to decode the details of an error.
+        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET);
     let Some(services) = services else { return all };
     ["grpc.health.v1.Health", own].into_iter().chain(services).fold(all, Builder::with_service_name)
 }
