@@ -7,6 +7,9 @@ use prost::Message as _;
 const FILES: &[&str] = &[
     "quorate/usage/v1/usage.proto",
     "quorate/types/v1/types.proto",
+    "quorate/access/v1/permission.proto",
+    "quorate/access/v1/ticket.proto",
+    "quorate/access/v1/user.proto",
     "quorate/membership/v1/membership.proto",
     "quorate/quorum/v1/quorum.proto",
     "quorate/config/v1/config.proto",
