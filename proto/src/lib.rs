@@ -56,6 +56,14 @@ pub mod gateway {
     }
 }
 
+/// gatewayd: tickets, users, API tokens and permissions.
+pub mod access {
+    /// Version 1.
+    pub mod v1 {
+        tonic::include_proto!("quorate.access.v1");
+    }
+}
+
 /// clusterd: journaled procedures.
 pub mod cluster {
     /// Version 1.
