@@ -118,6 +118,7 @@ pub(super) async fn list(args: ListArgs, client: &Client, out: &mut Output<'_>) 
         storage: args.storage,
         content: args.content.unwrap_or_default(),
         vmid: args.vmid.unwrap_or(0),
+        ..Default::default()
     };
     let response = service(client).list_content(client.storage_request(request)).await;
     let contents = response.map_err(client.failure())?.into_inner().contents;

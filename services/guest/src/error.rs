@@ -154,6 +154,29 @@ pub enum Error {
     /// `jobs.cfg` cannot be parsed.
     #[error("jobs.cfg: {0}; no backup job runs until this is corrected")]
     JobConfig(quorate_formats::syntax::section::SectionError),
+    /// `jobs.cfg` changed since it was read.
+    #[error("jobs.cfg was changed by someone else; read it again, then retry")]
+    JobsChanged,
+    /// The ID of a new job is in use.
+    #[error("backup job '{0}' already exists; change it, or choose another ID")]
+    JobExists(String),
+    /// There is no such job.
+    #[error("backup job '{0}' does not exist; 'pvesm jobs' lists the jobs")]
+    JobUnknown(String),
+    /// A job could not run as it is requested.
+    #[error("backup job '{id}' is invalid: {reason}")]
+    JobInvalid {
+        /// Its ID.
+        id: String,
+        /// The cause.
+        reason: String,
+    },
+    /// A backup of a one-time job failed. Clients of the REST API compare this text.
+    #[error("job errors")]
+    JobErrors,
+    /// A server did not describe the file at a URL.
+    #[error("cannot query the URL: {0}")]
+    UrlFailed(String),
     /// The content type, name or ID of a file is invalid.
     #[error(transparent)]
     Content(#[from] quorate_formats::content::ContentError),
@@ -591,6 +614,12 @@ impl Error {
                 (InvalidArgument, Reason::StorageInvalid, vec![("storage", name.clone())])
             }
             Self::JobConfig(_) => (FailedPrecondition, Reason::JobConfigMalformed, vec![]),
+            Self::JobsChanged => (Aborted, Reason::DigestMismatch, vec![]),
+            Self::JobExists(id) => (AlreadyExists, Reason::JobExists, vec![("job", id.clone())]),
+            Self::JobUnknown(id) => (NotFound, Reason::JobUnknown, vec![("job", id.clone())]),
+            Self::JobInvalid { id, .. } => (InvalidArgument, Reason::JobInvalid, vec![("job", id.clone())]),
+            Self::JobErrors => (Aborted, Reason::JobErrors, vec![]),
+            Self::UrlFailed(_) => (FailedPrecondition, Reason::TransferFailed, vec![]),
             Self::Content(_) => (InvalidArgument, Reason::VolumeInvalid, vec![]),
             Self::TransferFailed { volume, .. } => {
                 (FailedPrecondition, Reason::TransferFailed, vec![("volume", volume.clone())])

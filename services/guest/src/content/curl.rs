@@ -25,7 +25,7 @@ const ENVIRONMENT: [&str; 4] = ["PATH", "CURL_CA_BUNDLE", "SSL_CERT_FILE", "SSL_
 /// The longest URL, in bytes.
 const URL_MAX: usize = 8 << 10;
 /// The most bytes of response headers, over all redirects.
-const HEADERS_MAX: u64 = 1 << 20;
+pub(super) const HEADERS_MAX: u64 = 1 << 20;
 /// The HTTP status of a response that has the whole file.
 const OK: u16 = 200;
 
@@ -39,6 +39,8 @@ pub(super) struct Fetch<'a> {
     pub(super) is_insecure: bool,
     /// Follow a redirect from HTTPS to HTTP.
     pub(super) may_downgrade: bool,
+    /// Send a HEAD request; the response headers then take the place of the body.
+    pub(super) is_head: bool,
 }
 
 /// A running curl. Dropping it kills the process.
@@ -88,6 +90,7 @@ impl Curl {
         let redirects =
             if fetch.may_downgrade || fetch.url.starts_with("http:") { "=http,https" } else { "=https" };
         command.args(OPTIONS.split_whitespace()).args(["--proto-redir", redirects]);
+        command.args(fetch.is_head.then_some("--head"));
         command.args(fetch.is_insecure.then_some("--insecure")).env_clear();
         command.envs(ENVIRONMENT.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
         let child = command

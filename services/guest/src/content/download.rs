@@ -36,27 +36,28 @@ struct Body<'a> {
     reported: Option<Instant>,
 }
 
-/// Stores the content of a URL, unless `cancelled` completes first. Only root may call this.
+/// Stores the content of a URL, unless `cancelled` completes first.
 pub(crate) async fn download(
     guests: &Arc<Guests>,
     request: DownloadContentRequest,
+    access: Access,
     report: Report<'_>,
     cancelled: impl Future<Output = ()>,
 ) -> Result<DownloadContentResponse, Error> {
     curl::check_url(&request.url).map_err(|reason| Error::InvalidField { field: "url", reason })?;
     let decompressor = decompressor(&request.compression)?;
     let new = request.file.unwrap_or_default();
-    let datacenter =
-        guests.store.get(paths::DATACENTER_CFG).await?.map(|file| file.text()).unwrap_or_default();
-    let datacenter = DatacenterConfig::parse(&datacenter);
+    let proxy = proxy(guests).await?;
     let fetch = Fetch {
         url: &request.url,
-        proxy: datacenter.get("http_proxy"),
+        proxy: proxy.as_deref(),
         is_insecure: request.insecure,
         may_downgrade: !new.checksum.is_empty(),
+        is_head: false,
     };
-    let (mut incoming, verifier) = Incoming::begin(guests, &new, Access::Full).await?;
-    let gone = incoming.failed("the caller disconnected");
+    let (mut incoming, verifier) = Incoming::begin(guests, &new, access).await?;
+    quorate_task::log(format!("downloading to {}", incoming.id()));
+    let gone = incoming.failed("the download was cancelled");
     let mut bytes = 0;
     let transfer = async {
         let curl = Curl::start(&fetch).await.map_err(|reason| incoming.failed(reason))?;
@@ -75,6 +76,12 @@ pub(crate) async fn download(
     };
     let (content, checksum) = incoming.finish(received).await?;
     Ok(DownloadContentResponse { done_bytes: bytes, total_bytes: bytes, content: Some(content), checksum })
+}
+
+/// The HTTP proxy of `datacenter.cfg`.
+pub(super) async fn proxy(guests: &Guests) -> Result<Option<String>, Error> {
+    let text = guests.store.get(paths::DATACENTER_CFG).await?.map(|file| file.text()).unwrap_or_default();
+    Ok(DatacenterConfig::parse(&text).get("http_proxy").map(str::to_owned))
 }
 
 fn decompressor(compression: &str) -> Result<Option<&'static str>, Error> {

@@ -7,6 +7,7 @@
 //! | `incoming.rs` | a new file: validation, writing, publishing |
 //! | `journal.rs` | the records of partial files, and their removal after a crash |
 //! | `upload.rs`, `download.rs` | the two sources of a new file |
+//! | `query.rs` | the name and size of the file at a URL |
 //! | `curl.rs` | the process that fetches a URL |
 
 mod curl;
@@ -14,6 +15,7 @@ mod delete;
 pub(crate) mod download;
 mod incoming;
 pub(crate) mod journal;
+pub(crate) mod query;
 pub(crate) mod upload;
 
 use std::collections::BTreeSet;
@@ -66,7 +68,7 @@ impl Guests {
         found.retain(|one| {
             (only.is_empty() || only == one.content) && vmid.is_none_or(|vmid| vmid.get() == one.vmid)
         });
-        found.sort_by(|a, b| (a.vmid == 0, a.vmid, &a.volume_id).cmp(&(b.vmid == 0, b.vmid, &b.volume_id)));
+        found.sort_by_cached_key(sort_key);
         Ok(found)
     }
 
@@ -87,6 +89,11 @@ impl Guests {
             guests.filter(|(_, placement)| GuestKind::of_index(&placement.kind) == GuestKind::Container);
         Ok(containers.map(|(vmid, _)| vmid.get()).collect())
     }
+}
+
+/// Volumes and backups by VMID, then the other files.
+pub(crate) fn sort_key(content: &Content) -> String {
+    format!("{:010}/{}", content.vmid.wrapping_sub(1), content.volume_id)
 }
 
 async fn describe_file(storage: &OnlineStorage, id: FileId) -> Result<Content, Error> {

@@ -180,6 +180,10 @@ impl BackupService for Service {
         let request = request.into_inner();
         let only = if request.vmid == 0 { None } else { Some(vmid(request.vmid)?) };
         let archives = archives::list(&self.guests, &request.storage, only).await?;
-        Ok(Response::new(api::ListArchivesResponse { archives }))
+        let (archives, next_page_token) =
+            quorate_daemon::page::page(archives, request.page_size, &request.page_token, |one| {
+                one.volume_id.clone()
+            });
+        Ok(Response::new(api::ListArchivesResponse { archives, next_page_token }))
     }
 }

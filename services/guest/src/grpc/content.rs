@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_daemon::page::page;
 use quorate_proto::guest::v1::{self as api, content_service_server::ContentService};
 use quorate_types::Vmid;
 use tokio::sync::mpsc;
@@ -12,7 +13,7 @@ use tracing::Instrument as _;
 use super::{ResponseStream, run_to_completion};
 use crate::{
     access::Access,
-    content::{download::download, upload::upload},
+    content::{download::download, query::query, sort_key, upload::upload},
     error::Error,
     guests::Guests,
 };
@@ -37,10 +38,11 @@ impl ContentService for Service {
         &self,
         request: Request<api::ListContentRequest>,
     ) -> Result<Response<api::ListContentResponse>, Status> {
-        let api::ListContentRequest { storage, content, vmid } = request.into_inner();
+        let api::ListContentRequest { storage, content, vmid, page_size, page_token } = request.into_inner();
         let vmid = (vmid != 0).then(|| Vmid::try_from(vmid)).transpose().map_err(Error::from)?;
         let contents = self.guests.list_content(&storage, &content, vmid).await?;
-        Ok(Response::new(api::ListContentResponse { contents }))
+        let (contents, next_page_token) = page(contents, page_size, &page_token, sort_key);
+        Ok(Response::new(api::ListContentResponse { contents, next_page_token }))
     }
 
     async fn get_content(
@@ -65,23 +67,32 @@ impl ContentService for Service {
         &self,
         request: Request<api::DownloadContentRequest>,
     ) -> Result<Response<Self::DownloadContentStream>, Status> {
-        // The node reaches networks that the caller may not.
-        Access::of(&request).require_root("url", "a web login cannot make a node fetch a URL")?;
-        let (guests, request) = (self.guests.clone(), request.into_inner());
+        // The node reaches networks that the caller may not, so the gateway requires Sys.AccessNetwork.
+        let (guests, access, request) = (self.guests.clone(), Access::of(&request), request.into_inner());
         let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
         let work = async move {
             let report = |done_bytes, total_bytes| {
+                quorate_task::progress(done_bytes, total_bytes);
                 let _ = responses.try_send(Ok(api::DownloadContentResponse {
                     done_bytes,
                     total_bytes,
                     ..Default::default()
                 }));
             };
-            let ended = download(&guests, request, &report, responses.closed()).await;
+            let ended =
+                download(&guests, request, access, &report, quorate_task::cancellation().cancelled_owned())
+                    .await;
             let _ = responses.send(ended.map_err(Status::from)).await;
         };
-        tokio::spawn(work.in_current_span());
+        tokio::spawn(quorate_task::inherit(work).in_current_span());
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+
+    async fn query_url(
+        &self,
+        request: Request<api::QueryUrlRequest>,
+    ) -> Result<Response<api::QueryUrlResponse>, Status> {
+        Ok(Response::new(query(&self.guests, request.get_ref()).await?))
     }
 
     async fn delete_content(

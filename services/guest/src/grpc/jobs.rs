@@ -5,7 +5,8 @@ use std::sync::Arc;
 use quorate_proto::guest::v1::{self as api, backup_job_service_server::BackupJobService};
 use tonic::{Request, Response, Status};
 
-use crate::guests::Guests;
+use super::{ResponseStream, backup::stream_task, run_to_completion};
+use crate::{access::Access, guests::Guests, jobs::one_time};
 
 /// Serves the backup jobs.
 pub(crate) struct Service {
@@ -25,5 +26,41 @@ impl BackupJobService for Service {
         _: Request<api::ListBackupJobsRequest>,
     ) -> Result<Response<api::ListBackupJobsResponse>, Status> {
         Ok(Response::new(self.guests.backup_jobs().await?))
+    }
+
+    async fn set_backup_job(
+        &self,
+        request: Request<api::SetBackupJobRequest>,
+    ) -> Result<Response<api::SetBackupJobResponse>, Status> {
+        let (guests, access, request) = (self.guests.clone(), Access::of(&request), request.into_inner());
+        run_to_completion(async move { guests.set_backup_job(request, access).await }).await
+    }
+
+    async fn delete_backup_job(
+        &self,
+        request: Request<api::DeleteBackupJobRequest>,
+    ) -> Result<Response<api::DeleteBackupJobResponse>, Status> {
+        let (guests, id) = (self.guests.clone(), request.into_inner().id);
+        run_to_completion(async move {
+            guests.delete_backup_job(&id).await.map(|()| api::DeleteBackupJobResponse {})
+        })
+        .await
+    }
+
+    type RunBackupJobStream = ResponseStream<api::RunBackupJobResponse>;
+
+    async fn run_backup_job(
+        &self,
+        request: Request<api::RunBackupJobRequest>,
+    ) -> Result<Response<Self::RunBackupJobStream>, Status> {
+        let (guests, access, request) = (self.guests.clone(), Access::of(&request), request.into_inner());
+        request.options.iter().try_for_each(|options| access.check_backup(options))?;
+        let event = |event| api::RunBackupJobResponse { event: Some(event), archives: Vec::new() };
+        Ok(stream_task(event, move |progress| {
+            Box::pin(async move {
+                let archives = one_time::run(&guests, request, progress).await?;
+                Ok(api::RunBackupJobResponse { event: None, archives })
+            })
+        }))
     }
 }

@@ -7,6 +7,7 @@ use quorate_daemon::telemetry::chain;
 use quorate_formats::jobs::BackupOptions;
 use quorate_proto::guest::v1::{BackupMode, BackupRequest, Compression};
 use quorate_types::Vmid;
+use tracing::Instrument as _;
 
 use crate::{
     backup::vzdump,
@@ -52,7 +53,7 @@ pub(super) async fn run(guests: Arc<Guests>, request: BackupRequest) -> Ending {
         vzdump::backup(&guests, &mut task, &request).await
     };
     let detail = |error: &Error| chain(error).chars().take(DETAIL_MAX).collect();
-    match backup.await {
+    match backup.instrument(tracing::info_span!("backup.scheduled", vmid = request.vmid)).await {
         Ok(archive) if archive.volume_id.is_empty() => Ending::Succeeded(archive.path),
         Ok(archive) => Ending::Succeeded(archive.volume_id),
         // These come before the guest is locked or touched.

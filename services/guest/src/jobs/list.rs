@@ -26,6 +26,7 @@ impl Guests {
         Ok(ListBackupJobsResponse {
             jobs: definitions.iter().map(|definition| describe(definition, &view, &records)).collect(),
             not_backed_up: not_backed_up.map(|guest| guest.vmid.get()).collect(),
+            digest: view.digest.clone(),
         })
     }
 }

@@ -7,9 +7,13 @@
 //! | `attempt.rs` | one backup |
 //! | `report.rs` | the cluster log and the metrics |
 //! | `list.rs` | `pvesm jobs` |
+//! | `edit.rs` | changes of `jobs.cfg` |
+//! | `one_time.rs` | a job that runs once, on request |
 
 mod attempt;
+mod edit;
 mod list;
+pub(crate) mod one_time;
 mod report;
 mod view;
 

@@ -1,6 +1,6 @@
 //! The jobs, the guests and their records, as this node's replica has them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use guest_core::schedule::{self, Guest, Jobs};
 use quorate_client::File;
@@ -10,12 +10,13 @@ use quorate_formats::{
         record::{DIRECTORY, Record},
     },
     paths::{JOBS_CFG, USER_CFG},
+    settings::excerpt,
     syntax::section::SectionError,
     users::UserConfig,
 };
 use quorate_types::Vmid;
 
-use crate::{error::Error, guests::Guests};
+use crate::{config_change::digest, error::Error, guests::Guests};
 
 /// The record of a guest that has none.
 static EMPTY: Record = Record { jobs: BTreeMap::new() };
@@ -24,6 +25,8 @@ static EMPTY: Record = Record { jobs: BTreeMap::new() };
 pub(super) struct View {
     /// The jobs, with their pools resolved.
     pub(super) definitions: Result<Vec<Definition>, SectionError>,
+    /// The digest of `jobs.cfg`.
+    pub(super) digest: String,
     /// The owner of each guest.
     owners: BTreeMap<Vmid, String>,
 }
@@ -32,11 +35,21 @@ pub(super) struct View {
 #[derive(Default)]
 pub(super) struct Records(BTreeMap<Vmid, (u64, Option<Record>)>);
 
+/// The guests of a pool.
+pub(super) async fn pool_members(guests: &Guests, pool: &str) -> Result<BTreeSet<Vmid>, Error> {
+    let users =
+        UserConfig::parse(&guests.store.get(USER_CFG).await?.map(|file| file.content).unwrap_or_default());
+    let unknown =
+        || Error::InvalidField { field: "pool", reason: format!("pool '{}' does not exist", excerpt(pool)) };
+    Ok(users.pool(pool).ok_or_else(unknown)?.iter().filter_map(|vmid| vmid.parse().ok()).collect())
+}
+
 impl View {
     /// Read it after the [`Records`]: a record that is still current when it is replaced was then written for an older view.
     pub(super) async fn read(guests: &Guests) -> Result<Self, Error> {
         let content = |file: Option<File>| file.map(|file| file.content).unwrap_or_default();
-        let mut definitions = jobs::parse(&content(guests.store.get(JOBS_CFG).await?));
+        let file = content(guests.store.get(JOBS_CFG).await?);
+        let mut definitions = jobs::parse(&file);
         if let Some(definitions) = definitions.as_mut().ok().filter(|definitions| !definitions.is_empty()) {
             let users = UserConfig::parse(&content(guests.store.get(USER_CFG).await?));
             for definition in definitions {
@@ -44,7 +57,7 @@ impl View {
             }
         }
         let owners = guests.placements().await?.into_iter().map(|(vmid, placement)| (vmid, placement.node));
-        Ok(Self { definitions, owners: owners.collect() })
+        Ok(Self { definitions, digest: digest(&file), owners: owners.collect() })
     }
 
     /// The scheduler's jobs. While the file cannot be parsed, all that have a state count as invalid.

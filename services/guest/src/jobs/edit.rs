@@ -1,0 +1,178 @@
+//! Changes of `jobs.cfg`. Its other sections and its comments are kept.
+
+use quorate_client::Priority;
+use quorate_formats::{
+    jobs,
+    paths::JOBS_CFG,
+    settings::{JOBS, excerpt},
+    syntax::{
+        property,
+        section::{self, Section},
+    },
+};
+use quorate_proto::guest::v1::{ConfigEntry, SetBackupJobRequest, SetBackupJobResponse};
+
+use super::view::pool_members;
+use crate::{access::Access, config_change::digest, error::Error, guests::Guests};
+
+/// Attempts of a change that conflicts with another one.
+const ATTEMPTS: usize = 8;
+/// The section type of a backup job.
+const KIND: &str = "vzdump";
+/// The keys that name host paths.
+const RESERVED: [&str; 3] = ["dumpdir", "tmpdir", "script"];
+/// The keys of each way to select guests.
+const SELECTORS: [&[&str]; 3] = [&["vmid"], &["pool"], &["all", "exclude"]];
+
+impl Guests {
+    /// Creates or changes a job.
+    pub(crate) async fn set_backup_job(
+        &self,
+        mut request: SetBackupJobRequest,
+        access: Access,
+    ) -> Result<SetBackupJobResponse, Error> {
+        if request.add && request.id.is_empty() {
+            request.id = format!("backup-{:08x}-{:04x}", rand::random::<u32>(), rand::random::<u16>());
+        }
+        for ConfigEntry { key, value } in request.entries.iter().filter(|entry| !entry.value.is_empty()) {
+            match key.as_str() {
+                "storage" => drop(self.storage_entry(value).await?),
+                "pool" => drop(pool_members(self, value).await?),
+                _ => {}
+            }
+        }
+        self.change_jobs(&request.digest, |text| set(text, &request, access)).await?;
+        let findings = request.entries.iter().filter(|entry| !entry.value.is_empty());
+        let findings = findings.flat_map(|entry| JOBS.keys.check(&entry.key, &entry.value));
+        let warnings: Vec<String> = findings.map(|finding| finding.to_string()).collect();
+        let (id, verb) = (request.id, if request.add { "added" } else { "changed" });
+        self.cluster_log(Priority::Info, format!("backup job '{id}' was {verb}")).await;
+        if !warnings.is_empty() {
+            self.cluster_log(Priority::Warning, format!("backup job '{id}': {}", warnings.join("; "))).await;
+        }
+        Ok(SetBackupJobResponse { id, warnings })
+    }
+
+    /// Deletes a job.
+    pub(crate) async fn delete_backup_job(&self, id: &str) -> Result<(), Error> {
+        let remove = |text: &str| {
+            let mut file = section::parse(text).map_err(Error::JobConfig)?;
+            match file.remove_matching(|section| section.kind == KIND && section.name == id) {
+                true => Ok(file.to_string()),
+                false => Err(Error::JobUnknown(excerpt(id))),
+            }
+        };
+        self.change_jobs("", remove).await?;
+        self.cluster_log(Priority::Info, format!("backup job '{id}' was deleted")).await;
+        Ok(())
+    }
+
+    async fn change_jobs(
+        &self,
+        expected_digest: &str,
+        change: impl Fn(&str) -> Result<String, Error>,
+    ) -> Result<(), Error> {
+        for _ in 0..ATTEMPTS {
+            let file = self.store.get_linearizable(JOBS_CFG).await?;
+            let (content, version) = file.map(|file| (file.content, file.version)).unwrap_or_default();
+            if !expected_digest.is_empty() && expected_digest != digest(&content) {
+                break;
+            }
+            let text = change(&String::from_utf8_lossy(&content))?;
+            match self.store.put(JOBS_CFG, text, Some(version)).await {
+                Ok(_) => return Ok(()),
+                Err(error) if error.is_conflict() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(Error::JobsChanged)
+    }
+}
+
+/// The text of the file after a request.
+fn set(text: &str, request: &SetBackupJobRequest, access: Access) -> Result<String, Error> {
+    let id = request.id.as_str();
+    let invalid = |reason: String| Error::JobInvalid { id: excerpt(id), reason };
+    let mut file = section::parse(text).map_err(Error::JobConfig)?;
+    let is_job = |section: &Section| section.kind == KIND && section.name == id;
+    if !request.add && !file.iter().any(is_job) {
+        return Err(Error::JobUnknown(excerpt(id)));
+    }
+    if request.add && file.iter().any(|section| section.name == id) {
+        return Err(Error::JobExists(excerpt(id)));
+    }
+    if request.add && !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)) {
+        return Err(invalid("invalid ID: expected letters, digits, '-' and '_'".to_owned()));
+    }
+    let section = file.find_or_insert(is_job, Section::new(KIND, id));
+    let selects = |keys: &[&str]| {
+        request.entries.iter().any(|ConfigEntry { key, value }| {
+            keys.contains(&key.as_str()) && !value.is_empty() && property::boolean(value) != Some(false)
+        })
+    };
+    if SELECTORS.into_iter().any(selects) {
+        for key in SELECTORS.into_iter().filter(|keys| !selects(keys)).flatten() {
+            section.set(key, "");
+        }
+    }
+    for ConfigEntry { key, value } in &request.entries {
+        if !(JOBS.keys.knows(key) || (value.is_empty() && section.get(key).is_some())) {
+            return Err(invalid(format!("'{}' is not a setting of a backup job", excerpt(key))));
+        }
+        if value.contains(char::is_control) {
+            return Err(invalid(format!("'{key}' must be one line without control characters")));
+        }
+        section.set(key, value);
+    }
+    if let Some(key) = RESERVED.into_iter().find(|key| section.get(key).is_some()) {
+        access.require_root(key, "only root can change a backup job that names a host path")?;
+    }
+    let text = file.to_string();
+    let definitions = jobs::parse(text.as_bytes()).map_err(Error::JobConfig)?;
+    // A job that was already invalid can still be disabled.
+    let checked = definitions.into_iter().find(|job| job.id == id && (request.add || job.is_enabled));
+    match checked.and_then(|definition| definition.job.err()) {
+        Some(reason) => Err(invalid(reason)),
+        None => Ok(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(id: &str, add: bool, entries: &str) -> SetBackupJobRequest {
+        let pairs = entries.split(';').filter_map(|pair| pair.split_once('='));
+        let entries =
+            pairs.map(|(key, value)| ConfigEntry { key: key.into(), value: value.into() }).collect();
+        SetBackupJobRequest { id: id.to_owned(), entries, add, digest: String::new() }
+    }
+
+    #[test]
+    fn a_new_selection_replaces_the_old_one_and_the_rest_stays() {
+        let before = "# kept\nvzdump: a\n\tschedule daily\n\tall 1\n\texclude 101\n";
+        let after = set(before, &request("a", false, "vmid=100,102"), Access::Session).unwrap();
+        assert_eq!(after, "# kept\nvzdump: a\n\tschedule daily\n\tvmid 100,102\n");
+    }
+
+    #[test]
+    fn a_rejected_change_has_its_reason() {
+        let file = "vzdump: usb\n\tschedule daily\n\tall 1\n\tdumpdir /mnt\n\nvzdump: broken\n";
+        for (id, add, entries, reason) in [
+            ("usb", true, "schedule=daily;all=1", "JOB_EXISTS"),
+            ("a", false, "all=1", "JOB_UNKNOWN"),
+            ("a b", true, "schedule=daily;all=1", "JOB_INVALID"),
+            ("a", true, "schedule=25:00;all=1;enabled=0", "JOB_INVALID"),
+            ("a", true, "schedule=daily;all=1;vmid=100", "JOB_INVALID"),
+            ("a", true, "schedule=daily;all=1;storag=b", "JOB_INVALID"),
+            ("a", true, "schedule=daily;all=1;comment=a\n\tdumpdir /etc", "JOB_INVALID"),
+            ("a", true, "schedule=daily;all=1;dumpdir=/etc", "OPERATOR_ONLY"),
+            ("usb", false, "maxfiles=1", "OPERATOR_ONLY"),
+        ] {
+            let status = set(file, &request(id, add, entries), Access::Session).unwrap_err().into();
+            assert_eq!(quorate_daemon::status::reason(&status).unwrap().reason, reason, "{entries}");
+        }
+        assert!(set(file, &request("usb", false, "maxfiles=1"), Access::Full).is_ok());
+        assert!(set(file, &request("broken", false, "enabled=0"), Access::Session).is_ok());
+    }
+}
