@@ -75,7 +75,7 @@ pub(crate) fn is_managed(status: &Status) -> bool {
 /// `qm start`, `shutdown` and `stop` of such a guest: changes what is wanted, and says so.
 pub(crate) async fn want_for_qm(vmid: u32, state: &str, client: &Client) -> Result<Exit, Error> {
     let settings = vec![Setting { key: "state".to_owned(), value: state.to_owned() }];
-    let request = SetResourceRequest { sid: vmid.to_string(), settings, add: false };
+    let request = SetResourceRequest { sid: vmid.to_string(), settings, add: false, ..Default::default() };
     client.ha().set_resource(client.request(request)).await.map_err(client.failure())?;
     let text = format!(
         "vm:{vmid} is managed by HA; requested state '{state}', see 'ha-manager status' for progress"

@@ -68,7 +68,7 @@ pub(super) async fn set(args: SetArgs, client: &Client) -> Result<Exit, Error> {
     ];
     let given =
         all.into_iter().filter_map(|(key, value)| Some(Setting { key: key.to_owned(), value: value? }));
-    let request = SetGroupRequest { name: args.name, settings: given.collect() };
+    let request = SetGroupRequest { name: args.name, settings: given.collect(), ..Default::default() };
     client.ha().set_group(client.request(request)).await.map_err(client.failure())?;
     Ok(Exit::Success)
 }

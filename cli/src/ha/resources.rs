@@ -85,7 +85,7 @@ struct Resource {
 }
 
 pub(super) async fn config(_: &ConfigArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
-    let request = client.request(ListResourcesRequest {});
+    let request = client.request(ListResourcesRequest::default());
     let answer = client.ha().list_resources(request).await.map_err(client.failure())?.into_inner();
     let resource = |resource: quorate_proto::ha::v1::Resource| Resource {
         sid: resource.sid,
@@ -106,7 +106,12 @@ pub(super) fn section(name: &str, settings: &BTreeMap<String, String>) -> String
 }
 
 pub(super) async fn add(args: AddArgs, client: &Client) -> Result<Exit, Error> {
-    let request = SetResourceRequest { sid: args.sid, settings: args.settings.given(), add: true };
+    let request = SetResourceRequest {
+        sid: args.sid,
+        settings: args.settings.given(),
+        add: true,
+        ..Default::default()
+    };
     client.ha().set_resource(client.request(request)).await.map_err(client.failure())?;
     Ok(Exit::Success)
 }
@@ -114,7 +119,7 @@ pub(super) async fn add(args: AddArgs, client: &Client) -> Result<Exit, Error> {
 pub(super) async fn set(args: SetArgs, client: &Client) -> Result<Exit, Error> {
     let mut settings = args.settings.given();
     settings.extend(args.delete.into_iter().map(|key| Setting { key, value: String::new() }));
-    let request = SetResourceRequest { sid: args.sid, settings, add: false };
+    let request = SetResourceRequest { sid: args.sid, settings, add: false, ..Default::default() };
     client.ha().set_resource(client.request(request)).await.map_err(client.failure())?;
     Ok(Exit::Success)
 }

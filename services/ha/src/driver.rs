@@ -18,6 +18,7 @@ use tokio::{
     task,
 };
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use crate::{
     cluster::Cluster,
@@ -199,8 +200,9 @@ impl Driver {
                     tracing::info!(?output, "executing HA command");
                     let (executor, completion_sender, files) =
                         (self.main.executor.clone(), self.completion_sender.clone(), self.files.clone());
+                    let span = tracing::info_span!("ha.command", command = ?output);
                     self.main.runtime.spawn(async move {
-                        let outcome = executor.execute(&output, &files).await;
+                        let outcome = executor.execute(&output, &files).instrument(span).await;
                         let _ = completion_sender.send(Completion::Command(output, outcome)).await;
                     });
                 }

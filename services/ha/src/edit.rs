@@ -6,6 +6,7 @@ use quorate_formats::{
     syntax::section::SectionError,
 };
 use quorate_proto::ha::v1::Setting;
+use sha1::{Digest as _, Sha1};
 
 use crate::{
     error::{Error, Result},
@@ -32,7 +33,28 @@ pub(crate) async fn update(store: &Store, path: &str, change: impl Fn(&str) -> R
     }
 }
 
-fn malformed(path: &'static str) -> impl Fn(SectionError) -> Error {
+/// The digest of a file's text.
+pub(crate) fn digest(text: &str) -> String {
+    format!("{:x}", Sha1::digest(text))
+}
+
+/// Rejects a text without the expected digest, unless that is empty.
+pub(crate) fn check_digest(path: &'static str, text: &str, expected: &str) -> Result<()> {
+    if expected.is_empty() || expected == digest(text) { Ok(()) } else { Err(Error::Changed(path)) }
+}
+
+/// Rejects a group that exists if `add` is true, and one that does not if it is false.
+pub(crate) fn check_group_is_new(text: &str, name: &str, add: Option<bool>) -> Result<()> {
+    let exists = Groups::parse(text).map_err(malformed(groups::PATH))?.get(name).is_some();
+    match (add, exists) {
+        (Some(true), true) => Err(Error::GroupExists(name.to_owned())),
+        (Some(false), false) => Err(Error::UnknownGroup(name.to_owned())),
+        _ => Ok(()),
+    }
+}
+
+/// The error for a file that cannot be parsed.
+pub(crate) fn malformed(path: &'static str) -> impl Fn(SectionError) -> Error {
     move |error| Error::MalformedConfig { path, error }
 }
 

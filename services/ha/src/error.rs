@@ -30,6 +30,10 @@ pub(crate) enum Error {
     ResourceExists(Sid),
     #[error("HA group '{0}' does not exist; 'ha-manager groupconfig' lists the groups")]
     UnknownGroup(String),
+    #[error("HA group '{0}' already exists; change it with 'ha-manager groupset {0}'")]
+    GroupExists(String),
+    #[error("{0} was changed by someone else; read it again, then retry")]
+    Changed(&'static str),
     #[error("HA group '{group}' is used by {sid}; run 'ha-manager set {sid} --delete group' first")]
     GroupInUse { group: String, sid: Sid },
     #[error("node '{0}' is not in this cluster; 'pvecm nodes' lists the nodes")]
@@ -62,7 +66,7 @@ impl From<Status> for Error {
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
-        use Code::{AlreadyExists, FailedPrecondition, InvalidArgument, NotFound};
+        use Code::{Aborted, AlreadyExists, FailedPrecondition, InvalidArgument, NotFound};
 
         let message = error.to_string();
         let (code, reason, metadata) = match error {
@@ -82,6 +86,8 @@ impl From<Error> for Status {
                 (AlreadyExists, Reason::HaResourceExists, vec![("sid", sid.to_string())])
             }
             Error::UnknownGroup(group) => (NotFound, Reason::HaGroupUnknown, vec![("group", group)]),
+            Error::GroupExists(group) => (AlreadyExists, Reason::HaGroupExists, vec![("group", group)]),
+            Error::Changed(path) => (Aborted, Reason::DigestMismatch, vec![("path", path.to_owned())]),
             Error::GroupInUse { group, sid } => {
                 (FailedPrecondition, Reason::HaGroupInUse, vec![("group", group), ("sid", sid.to_string())])
             }

@@ -1,9 +1,11 @@
 //! `HaService`, the API behind `ha-manager`: serves this node's view and writes changes to the config store.
 
 use ha_core::manager;
+use quorate_daemon::page::page;
 use quorate_formats::{
     ha::{Groups, Resources, Sid, groups, resources},
-    syntax::section::Section,
+    paths::HA_RULES,
+    syntax::section::{self, Section},
 };
 use quorate_proto::ha::v1::{self as api, command_request::Command, ha_service_server::HaService};
 use tokio::sync::watch;
@@ -28,9 +30,12 @@ impl Service {
 
     /// The HA resources; the last valid version if the file is invalid.
     async fn resources(&self) -> Result<Resources> {
-        let read = Resources::parse(&self.store.text(resources::PATH).await?);
+        Ok(self.resources_in(&self.store.text(resources::PATH).await?))
+    }
+
+    fn resources_in(&self, text: &str) -> Resources {
         let last_valid = |_| Resources::parse(self.views.borrow().snapshot.files.text(resources::PATH));
-        Ok(read.or_else(last_valid).unwrap_or_default())
+        Resources::parse(text).or_else(last_valid).unwrap_or_default()
     }
 
     /// Rejects a node that is not in the cluster.
@@ -62,20 +67,34 @@ impl HaService for Service {
 
     async fn list_resources(
         &self,
-        _: Request<api::ListResourcesRequest>,
+        request: Request<api::ListResourcesRequest>,
     ) -> Result<Response<api::ListResourcesResponse>, Status> {
-        let resources = self.resources().await?;
-        let all = resources.sections().into_iter();
-        let all =
-            all.map(|(sid, section)| api::Resource { sid: sid.to_string(), settings: settings(section) });
-        Ok(Response::new(api::ListResourcesResponse { resources: all.collect() }))
+        let api::ListResourcesRequest { page_size, page_token, sid: only } = request.into_inner();
+        let text = self.store.text(resources::PATH).await?;
+        let resources = self.resources_in(&text);
+        let all = if only.is_empty() {
+            resources.sections().into_iter().collect()
+        } else {
+            let only = sid(&only)?;
+            vec![(only, resources.section(only).ok_or(Error::UnknownResource(only))?)]
+        };
+        let (all, next_page_token) =
+            page(all, page_size, &page_token, |(sid, _)| format!("{:010}", sid.vmid()));
+        let all = all
+            .into_iter()
+            .map(|(sid, section)| api::Resource { sid: sid.to_string(), settings: settings(section) });
+        Ok(Response::new(api::ListResourcesResponse {
+            resources: all.collect(),
+            next_page_token,
+            digest: edit::digest(&text),
+        }))
     }
 
     async fn set_resource(
         &self,
         request: Request<api::SetResourceRequest>,
     ) -> Result<Response<api::SetResourceResponse>, Status> {
-        let api::SetResourceRequest { sid: name, settings, add } = request.into_inner();
+        let api::SetResourceRequest { sid: name, settings, add, digest } = request.into_inner();
         let sid = sid(&name)?;
         if add && !self.views.borrow().cluster.in_cluster {
             return Err(Error::NotInCluster.into());
@@ -84,8 +103,11 @@ impl HaService for Service {
             return Err(Error::UnknownVm(sid.vmid()).into());
         }
         edit::check_group(&self.store.text(groups::PATH).await?, &settings)?;
-        edit::update(&self.store, resources::PATH, |text| edit::set_resource(text, sid, &settings, add))
-            .await?;
+        edit::update(&self.store, resources::PATH, |text| {
+            edit::check_digest(resources::PATH, text, &digest)?;
+            edit::set_resource(text, sid, &settings, add)
+        })
+        .await?;
         Ok(Response::new(api::SetResourceResponse {}))
     }
 
@@ -102,23 +124,29 @@ impl HaService for Service {
         &self,
         _: Request<api::ListGroupsRequest>,
     ) -> Result<Response<api::ListGroupsResponse>, Status> {
-        let read = Groups::parse(&self.store.text(groups::PATH).await?);
+        let text = self.store.text(groups::PATH).await?;
+        let read = Groups::parse(&text);
         let groups = read.unwrap_or_else(|_| self.views.borrow().snapshot.files.groups().clone());
         let all =
             groups.sections().map(|group| api::Group { name: group.name.clone(), settings: settings(group) });
-        Ok(Response::new(api::ListGroupsResponse { groups: all.collect() }))
+        Ok(Response::new(api::ListGroupsResponse { groups: all.collect(), digest: edit::digest(&text) }))
     }
 
     async fn set_group(
         &self,
         request: Request<api::SetGroupRequest>,
     ) -> Result<Response<api::SetGroupResponse>, Status> {
-        let api::SetGroupRequest { name, settings } = request.into_inner();
+        let api::SetGroupRequest { name, settings, add, digest } = request.into_inner();
         let nodes = settings.iter().find(|setting| setting.key == "nodes");
         for node in groups::nodes(nodes.map_or("", |nodes| &nodes.value)).keys() {
             self.check_node(node)?;
         }
-        edit::update(&self.store, groups::PATH, |text| edit::set_group(text, &name, &settings)).await?;
+        edit::update(&self.store, groups::PATH, |text| {
+            edit::check_digest(groups::PATH, text, &digest)?;
+            edit::check_group_is_new(text, &name, add)?;
+            edit::set_group(text, &name, &settings)
+        })
+        .await?;
         Ok(Response::new(api::SetGroupResponse {}))
     }
 
@@ -130,6 +158,20 @@ impl HaService for Service {
         let resources = self.resources().await?;
         edit::update(&self.store, groups::PATH, |text| edit::remove_group(text, &name, &resources)).await?;
         Ok(Response::new(api::RemoveGroupResponse {}))
+    }
+
+    async fn list_rules(
+        &self,
+        _: Request<api::ListRulesRequest>,
+    ) -> Result<Response<api::ListRulesResponse>, Status> {
+        let text = self.store.text(HA_RULES).await?;
+        let file = section::parse(&text).map_err(edit::malformed(HA_RULES))?;
+        let rules = file.iter().map(|rule| api::Rule {
+            name: rule.name.clone(),
+            r#type: rule.kind.clone(),
+            settings: settings(rule),
+        });
+        Ok(Response::new(api::ListRulesResponse { rules: rules.collect(), digest: edit::digest(&text) }))
     }
 
     async fn command(
