@@ -223,7 +223,7 @@ impl Client {
     }
 }
 
-/// Runs a command that needs the daemons, inside its trace.
+/// Runs a command that needs the daemons, inside its trace. `name` is the program and its subcommands.
 ///
 /// # Errors
 /// The command's own, and [`Error::Start`] if the process cannot be set up.
@@ -235,12 +235,13 @@ where
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| start(error.into()))?;
     let result = runtime.block_on(async {
-        let telemetry = Telemetry::start_command("pvecm").map_err(|error| start(error.into()))?;
-        let span = tracing::info_span!("command", otel.name = name, otel.kind = "client", error.type = tracing::field::Empty);
+        let program = name.split(' ').next().unwrap_or(name);
+        let telemetry = Telemetry::start_command(program).map_err(|error| start(error.into()))?;
+        let span = tracing::info_span!("command", otel.name = name, otel.kind = "client", error.type = tracing::field::Empty, otel.status_code = tracing::field::Empty);
         let client = Client::new(global);
         let result = command(&client).instrument(span.clone()).await;
         if let Err(error) = &result {
-            span.record("error.type", error.report().reason);
+            span.record("error.type", error.report().reason).record("otel.status_code", "error");
         }
         drop((span, client));
         telemetry.stop().await;
