@@ -1,0 +1,175 @@
+//! `/nodes/{node}/vzdump` and `/cluster/backup`: one-time and scheduled backups.
+
+use std::collections::BTreeSet;
+
+use quorate_formats::{
+    jobs::retention::KEEP_ALL,
+    settings::{JOBS, excerpt},
+    syntax::property,
+};
+use quorate_proto::guest::v1::{
+    self as api, BackupMode, Compression, ConfigEntry, backup_job_service_client::BackupJobServiceClient,
+};
+use serde_json::{Value, json};
+
+use super::{resources::resources, section};
+use crate::{
+    Context, Error, MESSAGE_MAX, Param, Result, Route,
+    reply::{flag, object},
+};
+
+/// The parameters of `vzdump` that have no effect.
+const HINTS: &str = "exclude-path fleecing ionice mailnotification mailto notification-mode pbs-change-detection-mode \
+    performance pigz quiet stdexcludes zstd";
+
+pub(super) fn routes() -> Vec<Route> {
+    let hints = HINTS.split(' ').map(|name| Param::string(name).describe("No effect; the task log says so."));
+    vec![
+        Route::post(
+            "/nodes/{node}/vzdump",
+            "Back up guests of the node; those of other nodes are skipped.",
+            run,
+        )
+        .params([
+            Param::list("vmid"),
+            Param::string("pool"),
+            Param::boolean("all"),
+            Param::list("exclude").describe("Selects all guests but these."),
+            Param::string("storage").describe("Default: local."),
+            Param::string("dumpdir").describe("Reserved for root on a node."),
+            Param::choice("mode", &["snapshot", "suspend", "stop"]),
+            Param::choice("compress", &["0", "1", "gzip", "lzo", "zstd"]),
+            Param::integer("bwlimit").min(0).describe("In KiB/s."),
+            Param::integer("stopwait").min(0).describe("In minutes."),
+            Param::string("notes-template"),
+            Param::string("prune-backups"),
+            Param::boolean("remove").describe("0: prune nothing."),
+            Param::boolean("protected"),
+        ])
+        .params(hints),
+        Route::get("/cluster/backup", "List the backup jobs.", list),
+        Route::post("/cluster/backup", "Create a backup job.", |c| set(c, true))
+            .params([Param::string("id").describe("Generated if it is omitted.")])
+            .params(section::params(&JOBS.keys, false)),
+        Route::get("/cluster/backup/{id}", "Read a backup job.", read),
+        Route::put("/cluster/backup/{id}", "Change a backup job.", |c| set(c, false))
+            .params(section::params(&JOBS.keys, true)),
+        Route::delete("/cluster/backup/{id}", "Delete a backup job.", delete),
+        Route::get(
+            "/cluster/backup-info/not-backed-up",
+            "List the guests that no job backs up.",
+            not_backed_up,
+        ),
+    ]
+}
+
+fn vmids(c: &Context, name: &str) -> Result<Vec<u32>> {
+    let parse = |text: &String| {
+        let vmid = text.parse::<quorate_types::Vmid>();
+        vmid.map(|vmid| vmid.get())
+            .map_err(|_| Error::param(name, format!("'{}' is not a VMID", excerpt(text))))
+    };
+    c.list(name).iter().map(parse).collect()
+}
+
+async fn run(c: Context) -> Result<Value> {
+    let mode = match c.str("mode") {
+        Some("stop") => BackupMode::Stop,
+        Some("suspend") => BackupMode::Suspend,
+        _ => BackupMode::Snapshot,
+    };
+    let compression = match c.str("compress") {
+        Some("gzip") => Compression::Gzip,
+        Some("zstd") => Compression::Zstd,
+        Some("lzo" | "1") => Compression::Lzo,
+        _ => Compression::Unspecified,
+    };
+    if c.has("storage") && c.has("dumpdir") {
+        return Err(Error::param("dumpdir", "'storage' and 'dumpdir' exclude each other"));
+    }
+    // Line breaks are written as `\n`, and backslashes are doubled.
+    let notes: Vec<String> =
+        c.text("notes-template").split("\\\\").map(|part| part.replace("\\n", "\n")).collect();
+    let options = api::BackupRequest {
+        vmid: 0,
+        mode: mode.into(),
+        storage: c.text("storage"),
+        directory: c.text("dumpdir"),
+        compression: compression.into(),
+        bytes_per_second: c.uint::<u64>("bwlimit")?.unwrap_or(0).saturating_mul(1024),
+        prune_backups: if c.bool("remove") == Some(false) {
+            KEEP_ALL.to_owned()
+        } else {
+            c.text("prune-backups")
+        },
+        notes: notes.join("\\"),
+        stop_timeout_ms: c.uint::<u64>("stopwait")?.unwrap_or(0).saturating_mul(60_000),
+        protected: c.flag("protected"),
+    };
+    let hint = |key: &str| Some(ConfigEntry { key: key.to_owned(), value: c.str(key)?.to_owned() });
+    let exclude = vmids(&c, "exclude")?;
+    let request = api::RunBackupJobRequest {
+        vmids: vmids(&c, "vmid")?,
+        pool: c.text("pool"),
+        all: c.flag("all") || !exclude.is_empty(),
+        exclude,
+        options: Some(options),
+        hints: HINTS.split(' ').filter_map(hint).collect(),
+    };
+    c.task(c.channel(), "quorate.guest.v1.BackupJobService/RunBackupJob", &request).await
+}
+
+async fn jobs(c: &Context) -> Result<api::ListBackupJobsResponse> {
+    let mut client = BackupJobServiceClient::new(c.local()).max_decoding_message_size(MESSAGE_MAX);
+    Ok(client.list_backup_jobs(api::ListBackupJobsRequest {}).await?.into_inner())
+}
+
+fn describe(job: api::BackupJob, digest: &str) -> Value {
+    let mut described =
+        section::object(&JOBS.keys, job.entries.into_iter().map(|entry| (entry.key, entry.value)));
+    let counts = described["prune-backups"].as_str().map(|policy| {
+        property::parts(policy).filter_map(|part| Some((part.key?.to_owned(), part.value))).collect::<Value>()
+    });
+    described["prune-backups"] = json!(counts);
+    described["id"] = json!(job.id);
+    described["type"] = json!("vzdump");
+    described["enabled"] = json!(flag(job.enabled));
+    described["next-run"] = json!(job.next_run.map(|time| time.seconds));
+    described["problem"] = json!((!job.problem.is_empty()).then_some(&job.problem));
+    described["digest"] = json!(digest);
+    object(described)
+}
+
+async fn list(c: Context) -> Result<Value> {
+    let api::ListBackupJobsResponse { jobs, digest, .. } = jobs(&c).await?;
+    Ok(jobs.into_iter().map(|job| describe(job, &digest)).collect())
+}
+
+async fn read(c: Context) -> Result<Value> {
+    let (id, api::ListBackupJobsResponse { jobs, digest, .. }) = (c.text("id"), jobs(&c).await?);
+    let found = jobs.into_iter().find(|job| job.id == id).map(|job| describe(job, &digest));
+    found.ok_or_else(|| Error::failed(format!("backup job '{}' does not exist", excerpt(&id))))
+}
+
+async fn set(c: Context, add: bool) -> Result<Value> {
+    let entries =
+        section::settings(&c, &["id"])?.into_iter().map(|(key, value)| ConfigEntry { key, value }).collect();
+    let request = api::SetBackupJobRequest { id: c.text("id"), entries, add, digest: c.text("digest") };
+    BackupJobServiceClient::new(c.local()).set_backup_job(request).await?;
+    Ok(Value::Null)
+}
+
+async fn delete(c: Context) -> Result<Value> {
+    let request = api::DeleteBackupJobRequest { id: c.text("id") };
+    BackupJobServiceClient::new(c.local()).delete_backup_job(request).await?;
+    Ok(Value::Null)
+}
+
+async fn not_backed_up(c: Context) -> Result<Value> {
+    let vmids: BTreeSet<u64> = jobs(&c).await?.not_backed_up.into_iter().map(u64::from).collect();
+    let guests = resources(&c).await?.into_iter();
+    let guests = guests.filter(|guest| guest["vmid"].as_u64().is_some_and(|vmid| vmids.contains(&vmid)));
+    Ok(guests
+        .map(|guest| object(json!({"vmid": guest["vmid"], "type": guest["type"], "name": guest["name"]})))
+        .collect())
+}
