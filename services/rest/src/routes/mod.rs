@@ -1,5 +1,10 @@
 //! The routes, one module per area.
 
+mod backup;
+mod content;
+mod ha;
+mod section;
+mod storage;
 // modules
 
 use crate::Route;
