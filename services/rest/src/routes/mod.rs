@@ -12,6 +12,10 @@ use crate::Route;
 /// Every route of the API.
 pub(crate) fn all() -> Vec<Route> {
     let tables = [
+        backup::routes(),
+        content::routes(),
+        ha::routes(),
+        storage::routes(),
         // tables
     ];
     tables.into_iter().flatten().collect()
