@@ -28,7 +28,7 @@ HAS_NEXTEST = $(shell PATH="$(PATH)" $(CARGO) nextest --version >/dev/null 2>&1 
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 .PHONY: help demo install package check test test-long programs build release deps deps-demo deps-lint deps-test format \
-    lint unit quick-unit docs licences simulate suites python browser monitoring kernel cluster interop test-package test-install \
+    lint unit quick-unit docs licences simulate suites python ecosystem browser monitoring kernel cluster interop test-package test-install \
     test-build background test-demo bench bench-short web clean
 
 help: ## List the targets
