@@ -139,7 +139,7 @@ interop: build deps-test ## Of these, only the rings with corosync, as root: mak
 # Each of these keeps less than one core busy. The longest start first.
 suites: build deps-test
 	$(MAKE) -j3 --output-sync=target --keep-going -o build -o deps-test \
-	    kernel test-package bench-short browser python monitoring test-demo test-install
+	    ecosystem kernel test-package bench-short browser python monitoring test-demo test-install
 
 python: build deps-test ## Test the Python client and the trace sink against real nodes
 	integration/python/run-tests
