@@ -144,6 +144,9 @@ suites: build deps-test
 python: build deps-test ## Test the Python client and the trace sink against real nodes
 	integration/python/run-tests
 
+ecosystem: build deps-test ## Test proxmoxer, Ansible and other clients of Proxmox VE against real nodes, as root
+	integration/ecosystem/run-tests
+
 browser: build deps-test ## Test the web UI in a real browser against real nodes
 	integration/web/run-tests
 
