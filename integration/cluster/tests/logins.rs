@@ -178,8 +178,18 @@ async fn an_administrators_login_manages_the_cluster_and_reaches_no_host() {
     is_reserved(content.upload_content(upload("snippets")).await);
     content.upload_content(upload("iso")).await.unwrap();
     assert!(far.root().as_path().join("var/lib/vz/template/iso/a.iso").exists());
-    let download = content.download_content(session.request(guest::DownloadContentRequest::default())).await;
-    assert_eq!(download.unwrap_err().code(), Code::PermissionDenied);
+    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let download = session.request(guest::DownloadContentRequest {
+        file: Some(guest::NewFile {
+            storage: "local".into(),
+            content: "snippets".into(),
+            filename: "a.sh".into(),
+            ..Default::default()
+        }),
+        url: format!("http://{}/a.sh", server.local_addr().unwrap()),
+        ..Default::default()
+    });
+    is_reserved(async { content.download_content(download).await?.into_inner().message().await }.await);
 
     let ring = cli::done(near, &["cfg", "get", "corosync.conf"]).await;
     let other_key = ring.replace("totem {", &format!("totem {{\n  keyfile: {directory}/key"));
