@@ -20,6 +20,7 @@ use crate::{
     qemu::{reattach::HungVm, vm::Vm},
     storage::{ActiveVolumes, Gates, Probes, StorageLocks, VolumeJournal},
     task::Tasks,
+    usage::Usage,
 };
 
 /// Capacity of the change channel. A watcher that falls further behind is sent a full snapshot.
@@ -63,10 +64,13 @@ pub struct Guests {
     pub(crate) storage_locks: Arc<StorageLocks>,
     /// The volumes that have to be deactivated after their use.
     pub(crate) active_volumes: ActiveVolumes,
+    /// The last samples of usage, and their history.
+    pub(crate) usage: Usage,
     vms: Mutex<BTreeMap<Vmid, Arc<Vm>>>,
     failures: Mutex<BTreeMap<Vmid, String>>,
     guest_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
     hook_locks: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
+    clone_queues: Mutex<BTreeMap<Vmid, Arc<tokio::sync::Mutex<()>>>>,
     /// QEMU processes that do not respond on QMP.
     hung: Mutex<BTreeMap<Vmid, Arc<HungVm>>>,
 }
@@ -94,10 +98,12 @@ impl Guests {
             gates: Gates::default(),
             storage_locks: StorageLocks::new(ConfigStore::local(&daemon.root)),
             active_volumes: ActiveVolumes::default(),
+            usage: Usage::new(daemon),
             vms: Mutex::default(),
             failures: Mutex::default(),
             guest_locks: Mutex::default(),
             hook_locks: Mutex::default(),
+            clone_queues: Mutex::default(),
             hung: Mutex::default(),
         }
     }
@@ -119,6 +125,11 @@ impl Guests {
         mutex.lock_owned().await
     }
 
+    /// The queue of the clones that need a template's config lock.
+    pub(crate) fn clone_queue(&self, vmid: Vmid) -> Arc<tokio::sync::Mutex<()>> {
+        lock(&self.clone_queues).entry(vmid).or_default().clone()
+    }
+
     fn guest_mutex(&self, vmid: Vmid) -> Arc<tokio::sync::Mutex<()>> {
         lock(&self.guest_locks).entry(vmid).or_default().clone()
     }
@@ -126,6 +137,11 @@ impl Guests {
     /// The guest's QEMU, if it is hung. The task that retries it holds the guest lock, so kill it before taking that lock.
     pub(crate) fn hung(&self, vmid: Vmid) -> Option<Arc<HungVm>> {
         lock(&self.hung).get(&vmid).cloned()
+    }
+
+    /// The VMs whose QEMU is hung.
+    pub(crate) fn hung_vmids(&self) -> Vec<Vmid> {
+        lock(&self.hung).keys().copied().collect()
     }
 
     /// Marks a QEMU as hung, or clears the mark.

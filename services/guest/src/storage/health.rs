@@ -68,6 +68,7 @@ impl Guests {
         let own = config.all().iter().filter(|entry| entry.is_for(&self.node));
         let storages = join_all(own.map(|entry| self.describe(entry, DEADLINE))).await;
         self.metrics.set_storages(&storages);
+        self.usage.set_storages(&storages);
         let before = std::mem::take(online);
         for Storage { name, active, problem, .. } in storages {
             match (before.get(&name), active) {

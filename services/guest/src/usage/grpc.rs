@@ -1,0 +1,146 @@
+//! `UsageService`.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use quorate_daemon::client::{DaemonChannel, daemon_channel, deadline};
+use quorate_proto::usage::v1::{
+    self as api, Consolidation, Point, Timeframe, usage_service_client::UsageServiceClient,
+    usage_service_server::UsageService,
+};
+use quorate_types::{NodeName, Vmid};
+use tonic::{Request, Response, Status};
+
+use super::{
+    history::{self, Subject},
+    interfaces, node,
+};
+use crate::{clock::now, error::Error, guests::Guests};
+
+/// How long a guest's history waits for another node's part.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Reply<T> = Result<Response<T>, Status>;
+
+/// Serves resources and their usage.
+pub(crate) struct Service {
+    guests: Arc<Guests>,
+    gateway: DaemonChannel,
+}
+
+impl Service {
+    pub(crate) fn new(guests: Arc<Guests>) -> Self {
+        Self { gateway: daemon_channel(&guests.root, "gatewayd"), guests }
+    }
+
+    async fn points(
+        &self,
+        subject: Subject,
+        timeframe: i32,
+        consolidation: i32,
+    ) -> Result<Vec<Point>, Status> {
+        let unknown =
+            |field, number: i32| Error::InvalidField { field, reason: format!("unknown value {number}") };
+        let timeframe = Timeframe::try_from(timeframe).map_err(|_| unknown("timeframe", timeframe))?;
+        let consolidation =
+            Consolidation::try_from(consolidation).map_err(|_| unknown("consolidation", consolidation))?;
+        let history = self.guests.usage.history.clone();
+        let points =
+            tokio::task::spawn_blocking(move || history.points(&subject, now(), timeframe, consolidation));
+        Ok(points.await.map_err(|error| Status::internal(format!("cannot read the history: {error}")))??)
+    }
+
+    /// What another node recorded of a guest; `None` if it cannot be reached.
+    async fn remote_points(
+        &self,
+        node: &str,
+        online: bool,
+        request: api::GetGuestHistoryRequest,
+    ) -> Option<Vec<Point>> {
+        let node = node.parse::<NodeName>().ok().filter(|_| online)?;
+        let mut client = UsageServiceClient::new(self.gateway.clone().at(&node));
+        // Each gateway shortens the deadline, so it is longer than the wait here.
+        let request = deadline(api::GetGuestHistoryRequest { local_only: true, ..request }, 2 * PEER_TIMEOUT);
+        let response = tokio::time::timeout(PEER_TIMEOUT, client.get_guest_history(request)).await;
+        Some(response.ok()?.ok()?.into_inner().points)
+    }
+}
+
+#[tonic::async_trait]
+impl UsageService for Service {
+    async fn list_resources(
+        &self,
+        request: Request<api::ListResourcesRequest>,
+    ) -> Reply<api::ListResourcesResponse> {
+        Ok(Response::new(self.guests.resources(&request.into_inner()).await?))
+    }
+
+    async fn get_guest_usage(
+        &self,
+        request: Request<api::GetGuestUsageRequest>,
+    ) -> Reply<api::GetGuestUsageResponse> {
+        let vmid = Vmid::try_from(request.into_inner().vmid).map_err(Error::from)?;
+        Ok(Response::new(api::GetGuestUsageResponse { guest: Some(self.guests.guest_resource(vmid).await?) }))
+    }
+
+    async fn get_node_status(
+        &self,
+        _: Request<api::GetNodeStatusRequest>,
+    ) -> Reply<api::GetNodeStatusResponse> {
+        let usage = self.guests.usage.samples.lock().node.usage.clone();
+        Ok(Response::new(node::status(usage)))
+    }
+
+    async fn list_network_interfaces(
+        &self,
+        _: Request<api::ListNetworkInterfacesRequest>,
+    ) -> Reply<api::ListNetworkInterfacesResponse> {
+        Ok(Response::new(api::ListNetworkInterfacesResponse { interfaces: interfaces::list().await? }))
+    }
+
+    async fn get_guest_history(
+        &self,
+        request: Request<api::GetGuestHistoryRequest>,
+    ) -> Reply<api::GetGuestHistoryResponse> {
+        let request = request.into_inner();
+        let vmid = Vmid::try_from(request.vmid).map_err(Error::from)?;
+        let mut points = self.points(Subject::Guest(vmid), request.timeframe, request.consolidation).await?;
+        let mut unreachable_nodes = Vec::new();
+        if request.local_only {
+            points.retain(|point| point.samples > 0);
+        } else {
+            self.guests.load_config(vmid).await?;
+            let mut nodes = self.guests.cluster_nodes().await?;
+            nodes.remove(&self.guests.node);
+            let parts: Vec<_> =
+                nodes.iter().map(|(node, online)| self.remote_points(node, *online, request)).collect();
+            let parts = join_all(parts).await;
+            for (node, part) in nodes.into_keys().zip(parts) {
+                match part {
+                    Some(part) => history::merge(&mut points, part, request.consolidation()),
+                    None => unreachable_nodes.push(node),
+                }
+            }
+        }
+        Ok(Response::new(api::GetGuestHistoryResponse { points, unreachable_nodes }))
+    }
+
+    async fn get_node_history(
+        &self,
+        request: Request<api::GetNodeHistoryRequest>,
+    ) -> Reply<api::GetNodeHistoryResponse> {
+        let request = request.into_inner();
+        let points = self.points(Subject::Node, request.timeframe, request.consolidation).await?;
+        Ok(Response::new(api::GetNodeHistoryResponse { points }))
+    }
+
+    async fn get_storage_history(
+        &self,
+        request: Request<api::GetStorageHistoryRequest>,
+    ) -> Reply<api::GetStorageHistoryResponse> {
+        let request = request.into_inner();
+        let subject = Subject::Storage(self.guests.storage_entry(&request.storage).await?.name);
+        let points = self.points(subject, request.timeframe, request.consolidation).await?;
+        Ok(Response::new(api::GetStorageHistoryResponse { points }))
+    }
+}

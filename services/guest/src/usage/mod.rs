@@ -1,0 +1,117 @@
+//! Usage of this node, its guests and its storages: sampled, published cluster-wide, and kept as history.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `sampler.rs` | the task that takes a sample every 10 s |
+//! | `node.rs`, `counters.rs` | the kernel's counters of the host, and those of a guest's process or cgroup |
+//! | `report.rs` | publishing to the status store, and reading other nodes' reports |
+//! | `resources.rs`, `configured.rs` | the list of resources; the fields that come from a guest's configuration |
+//! | `history.rs` | the round-robin files |
+//! | `interfaces.rs` | the node's network interfaces |
+//! | `metrics.rs`, `grpc.rs` | Prometheus metrics; `UsageService` |
+
+mod configured;
+mod counters;
+mod grpc;
+mod history;
+mod interfaces;
+mod metrics;
+mod node;
+mod report;
+mod resources;
+mod sampler;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use quorate_daemon::Daemon;
+use quorate_proto::{
+    guest::v1::Storage,
+    usage::v1::{GuestResource, GuestUsage, StorageResource, storage_resource},
+};
+use quorate_types::Vmid;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use self::grpc::Service;
+use self::{history::History, node::NodeSample};
+use crate::guests::Guests;
+
+/// The last sample of a guest that has a process.
+#[derive(Debug, Clone)]
+struct GuestSample {
+    /// The fields from its configuration.
+    guest: GuestResource,
+    usage: GuestUsage,
+    /// CPU time since its start.
+    cpu_seconds: f64,
+}
+
+/// The last samples.
+#[derive(Debug)]
+struct Samples {
+    node: NodeSample,
+    /// The fingerprint of the gateway's certificate.
+    fingerprint: String,
+    guests: BTreeMap<Vmid, GuestSample>,
+    /// Only name, state and space are set.
+    storages: Vec<StorageResource>,
+}
+
+/// [`Samples`], shared with the metrics registry.
+#[derive(Debug, Clone)]
+struct SharedSamples(Arc<Mutex<Samples>>);
+
+impl SharedSamples {
+    fn lock(&self) -> MutexGuard<'_, Samples> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// This node's usage.
+pub(crate) struct Usage {
+    samples: SharedSamples,
+    history: History,
+    /// Wakes the publisher after a new sample.
+    sampled: Notify,
+}
+
+impl Usage {
+    /// Takes the first sample of the node, so that there is never a time without one.
+    pub(crate) fn new(daemon: &Daemon) -> Self {
+        let samples = SharedSamples(Arc::new(Mutex::new(Samples {
+            node: NodeSample::take(daemon.root.as_path(), &counters::interfaces(), None),
+            fingerprint: String::new(),
+            guests: BTreeMap::new(),
+            storages: Vec::new(),
+        })));
+        daemon.metrics.register(|registry| registry.register_collector(Box::new(samples.clone())));
+        Self { samples, history: History::new(daemon.state_dir().join("history")), sampled: Notify::new() }
+    }
+
+    /// Takes the result of a probe of this node's storages. A change of state is published at once.
+    pub(crate) fn set_storages(&self, storages: &[Storage]) {
+        use storage_resource::State;
+        let resource = |storage: &Storage| StorageResource {
+            name: storage.name.clone(),
+            state: if storage.active { State::Available } else { State::Unavailable }.into(),
+            total_bytes: storage.total_bytes,
+            used_bytes: storage.total_bytes.saturating_sub(storage.free_bytes),
+            ..StorageResource::default()
+        };
+        let after: Vec<_> = storages.iter().map(resource).collect();
+        let mut samples = self.samples.lock();
+        let before = samples.storages.iter().map(|storage| (&storage.name, storage.state));
+        if before.ne(after.iter().map(|storage| (&storage.name, storage.state))) {
+            self.sampled.notify_one();
+        }
+        samples.storages = after;
+    }
+}
+
+/// Samples and publishes until `ended`.
+pub(crate) async fn run(guests: Arc<Guests>, ended: CancellationToken) {
+    ended.run_until_cancelled(async { tokio::join!(sampler::run(&guests), report::publish(&guests)) }).await;
+}
