@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use prometheus_client::{encoding::text, registry::Registry};
+use prometheus_client::{encoding::text, metrics::info::Info, registry::Registry};
 
 use crate::rpc::metrics::RpcMetrics;
 
@@ -17,10 +17,12 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// A registry with the metrics of the gRPC server.
+    /// A registry with `quorate_build_info` and the metrics of the gRPC server.
     #[must_use]
     pub fn new() -> Self {
         let mut registry = Registry::default();
+        let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
+        registry.register("quorate_build", "The version of the running daemon", build);
         let rpc = RpcMetrics::register(&mut registry);
         Self { registry: Arc::new(RwLock::new(registry)), rpc }
     }
@@ -71,6 +73,11 @@ mod tests {
 
         let text = metrics.encode();
         assert!(text.contains("quorum_quorate 1\n"), "{text}");
+        assert!(text.contains(concat!(
+            "quorate_build_info{version=\"",
+            env!("CARGO_PKG_VERSION"),
+            "\"} 1\n"
+        )));
         assert!(text.ends_with("# EOF\n"));
     }
 }
