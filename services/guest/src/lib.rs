@@ -70,6 +70,7 @@ mod storage_config;
 mod task;
 #[cfg(test)]
 mod testing;
+mod usage;
 mod vmid;
 
 use std::sync::Arc;
