@@ -22,6 +22,7 @@
 //! | `backup/`, `block/` | backup, restore and clone; NBD and image fleecing |
 //! | `storage/` | storages and volumes |
 //! | `storage_config/`, `content/` | `pvesm`: definitions and status of storages; their files, uploads and downloads |
+//! | `usage/` | usage of the node, its guests and storages; the list of all resources |
 //! | `jobs/` | scheduled backups |
 //! | `hookscript.rs` | the script around a start and a stop |
 //! | `task.rs` | long-running tasks: progress, cancellation, rollback after a crash |
