@@ -93,7 +93,8 @@ use crate::guests::Guests;
 pub const NAME: &str = "guestd";
 
 /// Its services, by their full names.
-const SERVICES: [&str; 8] = [
+const SERVICES: [&str; 9] = [
+    "quorate.usage.v1.UsageService",
     "quorate.guest.v1.BackupJobService",
     "quorate.guest.v1.BackupService",
     "quorate.guest.v1.ContainerService",
