@@ -85,6 +85,7 @@ use quorate_proto::guest::v1::{
     storage_config_service_server::StorageConfigServiceServer, storage_service_server::StorageServiceServer,
 };
 
+use quorate_proto::usage::v1::usage_service_server::UsageServiceServer;
 use tokio_util::sync::CancellationToken;
 
 use crate::guests::Guests;
