@@ -131,6 +131,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         .service(StorageConfigServiceServer::new(grpc::storage_config::Service::new(guests.clone())))
         .service(ContentServiceServer::new(grpc::content::Service::new(guests.clone())))
         .service(BackupJobServiceServer::new(grpc::jobs::Service::new(guests.clone())))
+        .service(UsageServiceServer::new(usage::Service::new(guests.clone())))
         .bind(&daemon.socket())?;
     content::journal::discard_leftovers(&guests);
     // Before serving, so that a running guest is never reported as stopped.
