@@ -144,6 +144,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("grpc", server.serve(ended.clone()));
     tasks.spawn("leases", lease::release_stale(guests.clone(), ended.clone()));
     tasks.spawn("guards", ha::supervise_guards(guests.clone(), ended.clone()));
+    tasks.spawn("usage", usage::run(guests.clone(), ended.clone()));
     tasks.spawn("balloons", qemu::balloon::run(guests.clone(), ended.clone()));
     tasks.spawn("storages", storage::health::monitor(guests.clone(), ended.clone()));
     tasks.spawn("volumes", storage::activation::close_idle(guests.clone(), ended.clone()));
