@@ -3,6 +3,9 @@
 mod backup;
 mod content;
 mod ha;
+mod nodes;
+mod resources;
+mod rrddata;
 mod section;
 mod storage;
 // modules
