@@ -19,6 +19,9 @@ pub(crate) fn all() -> Vec<Route> {
         content::routes(),
         ha::routes(),
         storage::routes(),
+        nodes::routes(),
+        resources::routes(),
+        rrddata::routes(),
         // tables
     ];
     tables.into_iter().flatten().collect()
