@@ -11,21 +11,23 @@ import tempfile
 import time
 import unittest
 
-from nodes import PATIENCE_SECONDS, Cluster
+from nodes import BIN, PATIENCE_SECONDS, Cluster
 
 # Between two looks at what has arrived: the exporters hand over what they have every few seconds.
 EVERY_SECONDS = 0.2
 PUT = "quorate.config.v1.ConfigService/Put"
 NODES = {"hp1", "hp2", "hp3"}
+# Longer than the period of the usage sampling and of the HA lease renewal.
+IDLE_SECONDS = 11
 
 
 class Sink:
     """The collector that keeps what it gets, and perhaps another one in front of it."""
 
-    def __init__(self, case):
+    def __init__(self, case, *identity):
         self.case = case
         self.path = os.path.join(tempfile.mkdtemp(prefix="quorate-spans-"), "spans.jsonl")
-        sink = self.start(sys.executable, "trace_sink.py", "127.0.0.1:0", self.path, stdout=subprocess.PIPE)
+        sink = self.start(sys.executable, "trace_sink.py", "127.0.0.1:0", self.path, *identity, stdout=subprocess.PIPE)
         self.address = sink.stdout.readline().strip()
 
     def start(self, *command, **options):
@@ -83,7 +85,7 @@ class Traced:
     @classmethod
     def setUpClass(cls):
         cls.sink = Sink(cls)
-        exporting = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{cls.collector()}"}
+        exporting = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{cls.collector()}", "OTEL_BSP_SCHEDULE_DELAY": "200"}
         cls.cluster = cls.enterClassContext(Cluster(cls.nodes, **exporting))
 
     @classmethod
@@ -94,7 +96,7 @@ class Traced:
     def traces(self, command):
         """The spans that have arrived of each trace that began with this command."""
         spans = self.sink.spans()
-        roots = [span for span in spans if span["service"] == "pvecm" and span["name"] == command]
+        roots = [span for span in spans if span["service"] == command.split()[0] and span["name"] == command]
         return [[span for span in spans if span["trace"] == root["trace"]] for root in roots]
 
     def wait_for(self, what, command, look):
@@ -197,6 +199,55 @@ class TraceOfAMigration(Traced, unittest.TestCase):
             self.assertEqual(span["parent"], whole["span"], span["name"])
         for before, after in zip(phases, phases[1:]):
             self.assertLessEqual(before["end"], after["end"])
+        self.check_idle()
+        # By now every span has arrived.
+        for command in ("qm create", "qm start", "qm migrate", "ha-manager add"):
+            (trace,) = self.traces(command)
+            self.assertEqual([span for span in trace if span["error"]], [], command)
+
+    def check_idle(self):
+        """A cluster with a running HA guest exports nothing while nobody uses it."""
+        self.cluster.playground("exec", "hp1", "--", "ha-manager", "add", "vm:100")
+        status = ("exec", "hp1", "--", "ha-manager", "status")
+        self.wait_for("HA to adopt the guest", "ha-manager add", lambda: "hp2, started" in self.cluster.playground(*status))
+        began = time.time_ns()
+        time.sleep(IDLE_SECONDS)
+        ended = time.time_ns()
+        self.cluster.pvecm("hp1", "cfg", "put", "awake.cfg", stdin="a: b\n")
+
+        def applied():
+            return {span["node"] for trace in self.traces("pvecm cfg put") for span in trace if span["name"] == "config.apply"}
+
+        self.wait_for("the export to resume on both nodes", "pvecm cfg put", lambda: len(applied()) == self.nodes)
+        idle = {(span["node"], span["service"], span["name"]) for span in self.sink.spans() if began < span["start"] < ended}
+        self.assertEqual(idle, set())
+
+
+class TraceOverMutualTls(unittest.TestCase):
+    """Commands without a node, and a collector that requires a client certificate."""
+
+    def test_each_program_exports_its_failure_under_its_own_name(self):
+        directory = self.enterContext(tempfile.TemporaryDirectory(prefix="quorate-tls-"))
+        certificate, key = os.path.join(directory, "cert.pem"), os.path.join(directory, "key.pem")
+        request = "openssl req -x509 -nodes -days 1 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=collector"
+        extensions = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+        subprocess.run([*request.split(), *extensions.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
+        sink = Sink(type(self), certificate, key)
+        anonymous = {"OTEL_EXPORTER_OTLP_ENDPOINT": sink.address, "OTEL_EXPORTER_OTLP_CERTIFICATE": certificate}
+        known = {**anonymous, "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE": certificate, "OTEL_EXPORTER_OTLP_CLIENT_KEY": key}
+
+        def run(command, variables):
+            program, *arguments = command.split()
+            line = [os.path.join(BIN, program), "--root", directory, *arguments]
+            subprocess.run(line, env={**os.environ, **variables}, capture_output=True, timeout=PATIENCE_SECONDS, check=False)
+
+        run("qm list", anonymous)
+        self.assertEqual(sink.spans(), [])
+        commands = ["pvecm nodes", "qm list", "pct list", "pvesm status", "ha-manager status", "pve-firewall status"]
+        for command in commands:
+            run(command, known)
+        roots = [(span["service"], span["name"], span["error"]) for span in sink.spans() if not span["parent"]]
+        self.assertEqual(roots, [(command.split()[0], command, True) for command in commands])
 
 
 @unittest.skipUnless(rotel_program(), "the collector rotel cannot be installed here")

@@ -2,12 +2,14 @@
 """An OTLP collector of few lines for tests: writes each span that it receives as one line of JSON.
 
     trace_sink.py 127.0.0.1:0 spans.jsonl      prints the address that it listens on
+    trace_sink.py ADDRESS FILE CERT KEY        the same with TLS, for clients that present this certificate
 """
 
 import json
 import sys
 import threading
 from concurrent import futures
+from pathlib import Path
 
 import grpc
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
@@ -44,15 +46,22 @@ def line(resource, span):
         "kind": span.kind,
         "start": span.start_time_unix_nano,
         "end": span.end_time_unix_nano,
+        "error": span.status.code == span.status.STATUS_CODE_ERROR,
+        "message": span.status.message,
         "links": [link.trace_id.hex() for link in span.links],
     }
 
 
 def main():
-    listen, path = sys.argv[1:]
+    listen, path, *identity = sys.argv[1:]
     server = grpc.server(futures.ThreadPoolExecutor(max_workers=4))
     trace_service_pb2_grpc.add_TraceServiceServicer_to_server(Sink(path), server)
-    port = server.add_insecure_port(listen)
+    if identity:
+        certificate, key = (Path(file).read_bytes() for file in identity)
+        credentials = grpc.ssl_server_credentials([(key, certificate)], certificate, require_client_auth=True)
+        port = server.add_secure_port(listen, credentials)
+    else:
+        port = server.add_insecure_port(listen)
     server.start()
     print(f"{listen.rsplit(':', 1)[0]}:{port}", flush=True)
     server.wait_for_termination()
