@@ -9,6 +9,7 @@ mod datacenter;
 mod error;
 mod grpc;
 mod index;
+mod next_vmid;
 mod note;
 mod task;
 #[cfg(test)]
