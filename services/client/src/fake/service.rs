@@ -232,6 +232,10 @@ impl<B: Backend> StatusService for FakeConfigd<B> {
         unimplemented()
     }
 
+    async fn get_next_vmid(&self, _: Request<api::GetNextVmidRequest>) -> Reply<api::GetNextVmidResponse> {
+        unimplemented()
+    }
+
     async fn verify_token(&self, _: Request<api::VerifyTokenRequest>) -> Reply<api::VerifyTokenResponse> {
         unimplemented()
     }

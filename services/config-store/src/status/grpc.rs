@@ -98,6 +98,15 @@ impl StatusService for Grpc {
         Ok(Response::new(GetGuestPropertiesResponse { guests: guests.collect() }))
     }
 
+    async fn get_next_vmid(
+        &self,
+        request: Request<proto::GetNextVmidRequest>,
+    ) -> Answer<proto::GetNextVmidResponse> {
+        let used = self.status.guests().1.into_iter().map(|line| line.vmid).collect();
+        let vmid = super::next_vmid::find(&self.view.tree(), &used, request.into_inner().vmid)?;
+        Ok(Response::new(proto::GetNextVmidResponse { vmid }))
+    }
+
     async fn verify_token(&self, request: Request<VerifyTokenRequest>) -> Answer<VerifyTokenResponse> {
         let request = request.into_inner();
         token_file::verify(&self.view.tree(), &request.user_id, &request.secret)?;

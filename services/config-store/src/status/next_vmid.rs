@@ -1,0 +1,61 @@
+//! Finds a free VMID.
+
+use std::collections::BTreeSet;
+
+use config_store_core::{ConfigPath, Tree};
+use quorate_daemon::status;
+use quorate_formats::{datacenter::DatacenterConfig, paths::DATACENTER_CFG};
+use quorate_types::{Reason, Vmid};
+use tonic::{Code, Status};
+
+/// Returns `requested` if it is free or, if that is 0, the lowest free VMID in the range `next-id`.
+pub(super) fn find(tree: &Tree, used: &BTreeSet<u32>, requested: u32) -> Result<u32, Status> {
+    if requested != 0 {
+        if let Err(error) = Vmid::try_from(requested) {
+            return Err(status::plain(Code::InvalidArgument, Reason::VmidInvalid, error.to_string()));
+        }
+        if used.contains(&requested) {
+            let message = format!("guest {requested} already exists; choose another VMID");
+            return Err(status::error(
+                Code::AlreadyExists,
+                Reason::GuestExists,
+                message,
+                [("vmid", requested)],
+            ));
+        }
+        return Ok(requested);
+    }
+    let path: ConfigPath = DATACENTER_CFG.parse().expect("a constant path is valid");
+    let content = tree.get(&path).map(|entry| entry.content().clone()).unwrap_or_default();
+    let range = DatacenterConfig::parse(&String::from_utf8_lossy(&content)).next_ids();
+    range.clone().find(|vmid| !used.contains(vmid)).ok_or_else(|| {
+        let message = format!(
+            "no VMID from {} up to {} is free; widen 'next-id' in datacenter.cfg",
+            range.start, range.end
+        );
+        status::plain(Code::ResourceExhausted, Reason::ResourceExhausted, message)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use config_store_core::{Expect, Operation};
+
+    use super::*;
+
+    #[test]
+    fn the_lowest_free_vmid_of_the_configured_range_is_found() {
+        let (mut tree, used) = (Tree::new(), BTreeSet::from([100, 102, 200, 201]));
+        let code = |tree: &Tree, requested| find(tree, &used, requested).map_err(|status| status.code());
+        assert_eq!(code(&tree, 0), Ok(101));
+        assert_eq!(code(&tree, 103), Ok(103));
+        assert_eq!(code(&tree, 102), Err(Code::AlreadyExists));
+        assert_eq!(code(&tree, 99), Err(Code::InvalidArgument));
+
+        let content = Bytes::from_static(b"next-id: lower=200,upper=202\n");
+        let put = Operation::Put { path: DATACENTER_CFG.parse().unwrap(), expect: Expect::Any, content };
+        tree.apply(0, 1, &put).unwrap();
+        assert_eq!(code(&tree, 0), Err(Code::ResourceExhausted));
+    }
+}
