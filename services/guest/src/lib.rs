@@ -36,6 +36,7 @@
 mod access;
 mod backup;
 mod block;
+mod bulk;
 mod clock;
 mod cloud_init;
 mod config_change;
