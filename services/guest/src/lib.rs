@@ -40,6 +40,7 @@ mod bulk;
 mod clock;
 mod cloud_init;
 mod config_change;
+mod config_view;
 mod container;
 mod content;
 mod error;
