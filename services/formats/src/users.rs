@@ -1,16 +1,15 @@
-//! `user.cfg` of Proxmox VE: reading its lines, and editing it without touching any byte of other users' lines.
+//! `user.cfg` of Proxmox VE: reading its lines, and editing it without touching any byte of unrelated lines.
 //!
-//! The gateway derives a user's role from it. Source: the Proxmox VE Administration Guide, "User Management".
+//! [`access`](crate::access) evaluates it. Source: the Proxmox VE Administration Guide, "User Management".
 
-use std::collections::BTreeSet;
+mod edit;
+
+pub use edit::{TokenChange, UserChange};
 
 pub use crate::paths::USER_CFG;
-use crate::{
-    settings::{Finding, Support, USERS},
-    syntax::{
-        record::{self, Record},
-        text::{self, percent_decode},
-    },
+use crate::syntax::{
+    record::{self, Record},
+    text::{self, percent_decode},
 };
 
 /// The superuser, who needs no line.
@@ -30,9 +29,11 @@ const MEMBERS: usize = 2;
 const PATHS: usize = 2;
 /// Index of the list of users and groups in an `acl:` line.
 const SUBJECTS: usize = 3;
+/// Index of the role list in an `acl:` line.
+const ROLES: usize = 4;
 
 /// A `user:` line.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UserLine {
     /// Name with realm.
     pub name: String,
@@ -40,10 +41,60 @@ pub struct UserLine {
     pub enabled: bool,
     /// Unix seconds at which the account expires; 0: never.
     pub expires: u64,
+    /// The first name, decoded.
+    pub first_name: String,
+    /// The last name, decoded.
+    pub last_name: String,
+    /// The e-mail address.
+    pub email: String,
     /// The comment, decoded.
     pub comment: String,
     /// The `keys` field is set: it marks a second factor, or holds legacy OATH or Yubico keys.
     pub has_keys: bool,
+}
+
+/// A `token:` line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TokenLine {
+    /// `USER!NAME`.
+    pub id: String,
+    /// Unix seconds at which the token expires; 0: with its user.
+    pub expires: u64,
+    /// Whether the token needs ACL entries of its own.
+    pub separates_privileges: bool,
+    /// The comment, decoded.
+    pub comment: String,
+}
+
+/// A `group:` line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GroupLine {
+    /// The name, without `@`.
+    pub name: String,
+    /// User names with realm.
+    pub members: Vec<String>,
+    /// The comment, decoded.
+    pub comment: String,
+}
+
+/// A `pool:` line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PoolLine {
+    /// The name; that of a nested pool has slashes.
+    pub name: String,
+    /// The comment, decoded.
+    pub comment: String,
+    /// The items of the guest list, valid or not.
+    pub guests: Vec<String>,
+    /// Storage IDs.
+    pub storages: Vec<String>,
+}
+
+impl PoolLine {
+    /// The valid items of the guest list.
+    pub fn vmids(&self) -> impl Iterator<Item = u32> {
+        self.guests.iter().filter_map(|guest| guest.parse().ok())
+    }
 }
 
 /// An `acl:` line.
@@ -65,17 +116,21 @@ pub enum Line {
     /// A user.
     User(UserLine),
     /// A group.
-    Group {
-        /// The name, without `@`.
-        name: String,
-        /// User names with realm.
-        members: Vec<String>,
-    },
+    Group(GroupLine),
+    /// An API token.
+    Token(TokenLine),
+    /// A pool.
+    Pool(PoolLine),
     /// An ACL entry.
     Acl(AclLine),
-    /// The definition of the role of this name.
-    Role(String),
-    /// Blank, a comment, a pool or an API token: it restricts no login.
+    /// The definition of a role.
+    Role {
+        /// The name.
+        name: String,
+        /// The names of its privileges, known or not.
+        privileges: Vec<String>,
+    },
+    /// Blank, a comment, or an API token with an invalid field: it grants and restricts nothing.
     Irrelevant,
     /// Anything else, with its text.
     Invalid(String),
@@ -90,7 +145,7 @@ pub struct UserConfig {
 /// An invalid user name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "invalid user name '{0}': expected letters, digits, '.', '_' or '-', at most {NAME_MAX} characters with the realm, such as alice@pve"
+    "invalid user name '{0}': expected letters, digits, '.', '_', '+' or '-', at most {NAME_MAX} characters with the realm, such as alice@pve or alice@example.org@pve"
 )]
 pub struct NameError(pub String);
 
@@ -100,23 +155,37 @@ pub struct NameError(pub String);
 /// [`NameError`].
 pub fn full_name(name: &str) -> Result<String, NameError> {
     let (user, realm) = name.rsplit_once('@').unwrap_or((name, REALM));
-    let plain = |text: &str| {
-        text.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))
-    };
     let full = format!("{user}@{realm}");
-    if plain(user) && plain(realm) && full.len() <= NAME_MAX {
+    let is_valid_user = user.splitn(2, '@').all(|part| is_plain(&part.replace('+', "-")));
+    if is_valid_user && is_plain(realm) && full.len() <= NAME_MAX {
         Ok(full)
     } else {
         Err(NameError(name.to_owned()))
     }
 }
 
+/// Whether this can name a token, group, role or level of a pool: a letter or digit, then also `.`, `_` and `-`, 64 at most.
+#[must_use]
+pub fn is_plain(name: &str) -> bool {
+    name.len() <= NAME_MAX
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))
+}
+
+/// The user of a token ID, or the name itself if it is a user's.
+#[must_use]
+pub fn owner(id: &str) -> &str {
+    let realm = id.rfind('@').unwrap_or(0);
+    id[realm..].find('!').map_or(id, |at| &id[..realm + at])
+}
+
 fn list(field: &str) -> Vec<String> {
     text::list(field).map(str::to_owned).collect()
 }
 
-fn normalized(path: &str) -> String {
+/// An ACL path with one leading slash, and without repeated or trailing ones.
+#[must_use]
+pub fn normalized(path: &str) -> String {
     format!("/{}", path.split('/').filter(|name| !name.is_empty()).collect::<Vec<_>>().join("/"))
 }
 
@@ -143,32 +212,56 @@ impl Line {
         let required = |index: usize| Some(field(index)).filter(|text| !text.is_empty());
         // Text behind the last field is probably a second line that lost its newline.
         let ends_after = |count: usize| fields.iter().skip(count).all(|text| text.is_empty()).then_some(());
+        let time = |index: usize| required(index).map_or(Some(0), |text| text.parse().ok());
         Some(match field(0) {
             "user" => {
                 ends_after(9)?;
                 Self::User(UserLine {
                     name: required(1)?.to_owned(),
                     enabled: flag(field(2))?,
-                    expires: required(3).map_or(Some(0), |text| text.parse().ok())?,
+                    expires: time(3)?,
+                    first_name: percent_decode(field(4)),
+                    last_name: percent_decode(field(5)),
+                    email: field(6).to_owned(),
                     comment: percent_decode(field(7)),
                     has_keys: required(8).is_some(),
                 })
             }
             "group" => {
                 ends_after(4)?;
-                Self::Group { name: required(1)?.to_owned(), members: list(field(MEMBERS)) }
+                let (members, comment) = (list(field(MEMBERS)), percent_decode(field(3)));
+                Self::Group(GroupLine { name: required(1)?.to_owned(), members, comment })
             }
             "acl" => {
                 ends_after(5)?;
                 let subjects = list(field(SUBJECTS));
                 let paths = list(required(PATHS)?).iter().map(|path| normalized(path)).collect();
-                let acl = AclLine { propagates: flag(field(1))?, paths, subjects, roles: list(required(4)?) };
+                let acl =
+                    AclLine { propagates: flag(field(1))?, paths, subjects, roles: list(required(ROLES)?) };
                 // A name without realm or `@` matches nobody, although its author meant somebody.
                 acl.subjects.iter().all(|subject| subject.contains('@')).then_some(Self::Acl(acl))?
             }
-            "role" => ends_after(3).and(required(1)).map(|name| Self::Role(name.to_owned()))?,
-            kind if USERS.support(kind, "") == Support::Ignored => {
-                ends_after(5).map(|()| Self::Irrelevant)?
+            "role" => {
+                ends_after(3)?;
+                Self::Role { name: required(1)?.to_owned(), privileges: list(field(2)) }
+            }
+            "pool" => {
+                ends_after(5)?;
+                required(1).map_or(Self::Irrelevant, |name| {
+                    let (name, comment) = (name.to_owned(), percent_decode(field(2)));
+                    Self::Pool(PoolLine { name, comment, guests: list(field(3)), storages: list(field(4)) })
+                })
+            }
+            "token" => {
+                ends_after(5)?;
+                let id = required(1).filter(|id| owner(id) != *id);
+                match (id, time(2), flag(field(3))) {
+                    (Some(id), Some(expires), Some(separates_privileges)) => {
+                        let (id, comment) = (id.to_owned(), percent_decode(field(4)));
+                        Self::Token(TokenLine { id, expires, separates_privileges, comment })
+                    }
+                    _ => Self::Irrelevant,
+                }
             }
             _ => return None,
         })
@@ -206,67 +299,10 @@ impl UserConfig {
         })
     }
 
-    /// One warning for each type of record that has no effect.
-    #[must_use]
-    pub fn ignored_records(&self) -> Vec<Finding> {
-        let texts: Vec<String> = self.lines.iter().map(Record::text).collect();
-        let kinds = texts.iter().filter_map(|text| record::fields(text).next());
-        let ignored: BTreeSet<&str> =
-            kinds.filter(|kind| USERS.support(kind, "") == Support::Ignored).collect();
-        ignored.into_iter().flat_map(|kind| USERS.check(kind, "")).collect()
-    }
-
     /// Whether there is a `user:` line of this name, valid or not.
     #[must_use]
     pub fn has_user(&self, name: &str) -> bool {
         self.lines.iter().any(|line| user_of(&line.text()) == Some(name))
-    }
-
-    /// Adds the user if it is missing, and replaces its own roles on `/` with the role of this name. Its entries on other paths stay.
-    pub fn set(&mut self, name: &str, role: Option<&str>) {
-        if !self.has_user(name) {
-            let after =
-                self.lines.iter().rposition(|line| user_of(&line.text()).is_some()).map_or(0, |at| at + 1);
-            self.lines.insert(after, Record::new(&["user", name, "1", "0", "", "", "", ""]));
-        }
-        let Some(role) = role else { return };
-        self.withdraw(name, |path| path == "/");
-        self.lines.push(Record::new(&["acl", "1", "/", name, role]));
-    }
-
-    /// Removes the user, its ACL entries and its group memberships.
-    pub fn remove(&mut self, name: &str) {
-        self.lines.retain(|line| user_of(&line.text()) != Some(name));
-        self.withdraw(name, |_| true);
-        for line in &mut self.lines {
-            if let Line::Group { members, .. } = Line::parse(line)
-                && members.iter().any(|member| member == name)
-            {
-                *line = line.with_field(MEMBERS, &without(&members, name));
-            }
-        }
-    }
-
-    /// Takes a user out of the ACL entries on some paths. A line that names other paths, too, is split.
-    fn withdraw(&mut self, name: &str, is_meant: impl Fn(&str) -> bool) {
-        for line in std::mem::take(&mut self.lines) {
-            match Line::parse(&line) {
-                Line::Acl(AclLine { mut paths, subjects, .. })
-                    if subjects.iter().any(|subject| subject == name)
-                        && paths.iter().any(|path| is_meant(path)) =>
-                {
-                    let others = without(&subjects, name);
-                    if !others.is_empty() {
-                        self.lines.push(line.with_field(SUBJECTS, &others));
-                    }
-                    paths.retain(|path| !is_meant(path));
-                    if !paths.is_empty() {
-                        self.lines.push(line.with_field(SUBJECTS, name).with_field(PATHS, &paths.join(",")));
-                    }
-                }
-                _ => self.lines.push(line),
-            }
-        }
     }
 }
 
@@ -275,10 +311,6 @@ impl UserConfig {
 pub fn user_of(line: &str) -> Option<&str> {
     let mut fields = record::fields(line);
     (fields.next()? == "user").then(|| fields.next())?.filter(|name| !name.is_empty())
-}
-
-fn without(names: &[String], name: &str) -> String {
-    names.iter().filter(|other| *other != name).map(String::as_str).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
@@ -341,7 +373,10 @@ future:line:
     fn a_name_without_realm_is_of_pve_and_separators_are_refused() {
         assert_eq!(full_name("alice").unwrap(), "alice@pve");
         assert_eq!(full_name("root@pam").unwrap(), "root@pam");
-        for bad in ["", "@pve", "a:b", "a,b", "a b", "a@", "@ops", "a@b@c", &"x".repeat(70)] {
+        assert_eq!(full_name("a+b@example.org@pve").unwrap(), "a+b@example.org@pve");
+        assert_eq!([owner("a@b@pve!ci"), owner("a!b@pve")], ["a@b@pve", "a!b@pve"]);
+        for bad in ["", "@pve", "a:b", "a,b", "a b", "a@", "@ops", "a@b@c@d", "a@@b", "a!b", &"x".repeat(70)]
+        {
             assert!(full_name(bad).is_err(), "{bad}");
         }
     }

@@ -36,11 +36,7 @@ fn each_file_is_checked_against_its_own_table() {
         ("ha/groups.cfg", "group: a\n\tnodes x\n\trestricted yes\n", "rejected group:a"),
         ("replication.cfg", "local: 100-0\n\ttarget b\n", "rejected replication.cfg"),
         ("replication.cfg", "\n", ""),
-        (
-            "user.cfg",
-            "user:a@pve:1:0:::::\npool:a:::\npool:b:::\ntoken:a@pve!b:0:1::\n",
-            "ignored pool, ignored token",
-        ),
+        ("user.cfg", "user:a@pve:1:0:::::\npool:a:::\npool:b:::\ntoken:a@pve!b:0:1::\n", ""),
         (
             "domains.cfg",
             "ldap: a\n\tport 1\n\npve: pve\n\ttfa type=oath\n",

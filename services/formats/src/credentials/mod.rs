@@ -3,11 +3,13 @@
 //! | module | file |
 //! |---|---|
 //! | [`shadow`] | `priv/shadow.cfg` |
-//! | [`tfa`] | `priv/tfa.cfg` |
+//! | [`tfa`], [`factors`], [`totp`] | `priv/tfa.cfg`: who has a second factor; reading and editing them; TOTP URIs |
 //! | [`tokens`] | `priv/token.cfg` |
 //! | [`domains`] | `domains.cfg` |
 
 pub mod domains;
+pub mod factors;
 pub mod shadow;
 pub mod tfa;
 pub mod tokens;
+pub mod totp;

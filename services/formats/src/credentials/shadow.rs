@@ -11,7 +11,20 @@ use crate::{
         record::{self, Record},
         text,
     },
+    users::{REALM, ROOT},
 };
+
+/// The name under which a user's hash is stored; `None` for a user who cannot have one. That of `root@pam` is no valid user
+/// name, so no user of the realm `pve` shares it.
+#[must_use]
+pub fn name_of(user: &str) -> Option<&str> {
+    const OF_ROOT: &str = "root!pam";
+    match user.rsplit_once('@')? {
+        _ if user == ROOT => Some(OF_ROOT),
+        (name, REALM) if name != OF_ROOT => Some(name),
+        _ => None,
+    }
+}
 
 /// The name and the hash, which may be empty. The first release needs no final colon; Proxmox VE allows indentation.
 fn entry(line: &str) -> Option<(&str, &str)> {
@@ -38,6 +51,13 @@ pub fn hash_of<'a>(shadow: &'a str, user: &str) -> Option<&'a str> {
     let is_plain = |line: &&str| line.strip_prefix(user).is_some_and(|rest| rest.starts_with(':'));
     let (_, hash) = entry(own().find(is_plain).or_else(|| own().next_back())?)?;
     Some(hash).filter(|hash| !hash.is_empty())
+}
+
+/// The names that have a hash.
+#[must_use]
+pub fn names(shadow: &str) -> BTreeSet<&str> {
+    let entries = text::lf_lines(shadow).filter_map(entry);
+    entries.filter(|(_, hash)| !hash.is_empty()).map(|(name, _)| name).collect()
 }
 
 /// The file with a user's hash replaced, or removed if `hash` is `None`. All its earlier lines go, valid or not.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::{
-    settings::{SECOND_FACTORS, Support, TFA},
+    settings::TFA,
     syntax::{record, text},
 };
 
@@ -35,10 +35,7 @@ fn of_json(text: &str) -> Option<BTreeSet<String>> {
         // An unknown key may be `users`, misspelled.
         return file.as_object()?.keys().all(|key| TFA.knows(key)).then(BTreeSet::new);
     };
-    let restricts = |(kind, value): (&String, &Value)| {
-        SECOND_FACTORS.support(kind, "") == Support::Rejected && is_active(value)
-    };
-    let has_factor = |user: &Value| user.as_object().is_none_or(|kinds| kinds.iter().any(restricts));
+    let has_factor = |user: &Value| user.as_object().is_none_or(|kinds| kinds.values().any(is_active));
     Some(
         users
             .as_object()?

@@ -4,20 +4,12 @@ use super::schema::{Schema, SectionSchema, Values::Any, ignored, implemented, le
 
 /// The types of records in `user.cfg`.
 pub static USERS: Schema = strict(&[
-    implemented(
-        "user",
-        Any,
-        "an account; enable and expire apply, keys denies its login, the other fields are stored",
-    ),
+    implemented("user", Any, "an account; keys denies its login unless priv/tfa.cfg has a usable factor"),
     implemented("group", Any, "its members have its ACL entries"),
-    implemented(
-        "acl",
-        Any,
-        "a propagating Administrator, PVEAdmin or PVEAuditor on /; a user whom other entries would limit is denied login",
-    ),
-    ignored("role", Any, "custom roles grant nothing, and a redefined built-in role denies its users login"),
-    ignored("pool", Any, "pools only select guests for backup jobs"),
-    ignored("token", Any, "API tokens cannot log in"),
+    implemented("acl", Any, "roles on a path; an undefined role grants nothing"),
+    implemented("role", Any, "a custom role; a line for a built-in role can only narrow it"),
+    implemented("pool", Any, "its guests and storages get the roles on its path"),
+    implemented("token", Any, "an API token, whose secret is in priv/token.cfg"),
 ]);
 
 /// `domains.cfg`.
@@ -26,13 +18,13 @@ pub static DOMAINS: SectionSchema = SectionSchema {
     disabled_by: None,
     types: &[
         implemented("pve", Any, "users with a password in priv/shadow.cfg"),
-        ignored("pam", Any, "its users have no password login; root logs in with 'pvecm web'"),
+        ignored("pam", Any, "host accounts cannot log in; root@pam has the password of 'pveum passwd'"),
         ignored("ldap ad openid", Any, "the users of this realm cannot log in"),
     ],
     keys: lenient(&[
         implemented("comment", Any, "stored"),
         implemented("default", Any, "pve is always the default realm"),
-        rejected("tfa", Any, "no user of the realm can log in"),
+        rejected("tfa", Any, "only users with a TOTP secret or recovery keys can log in"),
     ]),
 };
 
@@ -44,10 +36,7 @@ pub static TFA: Schema = lenient(&[
 
 /// The record of a user in `priv/tfa.cfg`.
 pub static SECOND_FACTORS: Schema = strict(&[
-    rejected(
-        "totp webauthn u2f yubico recovery",
-        Any,
-        "the user cannot log in, unless all entries are disabled",
-    ),
-    rejected("totp-locked tfa-locked-until", Any, "the user cannot log in while it is set"),
+    implemented("totp recovery", Any, "a login needs a code or key"),
+    rejected("webauthn u2f yubico", Any, "a user who has no other factor cannot log in"),
+    implemented("totp-locked tfa-locked-until", Any, "lock TOTP, or all factors"),
 ]);

@@ -15,7 +15,6 @@ use crate::{
         section::{self, Section},
         text,
     },
-    users::UserConfig,
 };
 
 /// The files of sections.
@@ -83,7 +82,6 @@ fn check_settings(path: &str, content: &[u8]) -> Result<Vec<Finding>, String> {
     let text = String::from_utf8_lossy(content);
     Ok(match (path, SECTION_FILES.iter().find(|schema| schema.path == path)) {
         (DATACENTER_CFG, _) => datacenter::check(&text),
-        (USER_CFG, _) => UserConfig::parse(content).ignored_records(),
         (SHADOW_CFG, _) => shadow::check(&text),
         _ if path == JOBS.path => jobs::check(&text).map_err(|error| error.to_string())?,
         _ if path == STORAGE.path => {

@@ -21,12 +21,15 @@ impl Record {
         String::from_utf8_lossy(&self.0).trim_start_matches(BOM).trim().to_owned()
     }
 
-    /// A copy with one field replaced. All other bytes are kept.
+    /// A copy with one field replaced; missing fields are added. All other bytes are kept.
     #[must_use]
     pub fn with_field(&self, index: usize, value: &str) -> Self {
-        let fields = self.0.split(|byte| *byte == b':').enumerate();
-        let fields: Vec<&[u8]> =
-            fields.map(|(at, field)| if at == index { value.as_bytes() } else { field }).collect();
+        let mut fields: Vec<&[u8]> = self.0.split(|byte| *byte == b':').collect();
+        if fields.len() < index + 2 {
+            fields = self.0.trim_ascii_end().split(|byte| *byte == b':').collect();
+            fields.resize(index + 2, &[]);
+        }
+        fields[index] = value.as_bytes();
         Self(fields.join(&b':'))
     }
 }
