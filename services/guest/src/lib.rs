@@ -49,6 +49,7 @@ mod grpc;
 mod guest_index;
 pub mod guests;
 mod ha;
+mod ha_power;
 mod hookscript;
 mod host;
 mod host_shutdown;
