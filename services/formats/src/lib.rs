@@ -24,6 +24,7 @@
 //! | [`settings`] | which keys of these files are implemented, ignored or rejected |
 //! | [`cidr`], [`version`] | networks; versions of Quorate, QEMU and machine types |
 
+pub mod access;
 pub mod cidr;
 pub mod content;
 pub mod credentials;
