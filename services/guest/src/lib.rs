@@ -59,6 +59,7 @@ mod life_cycle;
 mod members;
 mod metrics;
 mod migration;
+mod mobility;
 mod new_values;
 mod onboot;
 mod password;
