@@ -13,7 +13,7 @@
 //! | [`content`] | the names of ISO images, templates, snippets and archives on a storage |
 //! | [`jobs`] | `jobs.cfg`, calendar events, the state of backup jobs |
 //! | [`datacenter`] | `datacenter.cfg` |
-//! | [`users`] | `user.cfg` |
+//! | [`users`], [`access`] | `user.cfg`; privileges, roles and their evaluation |
 //! | [`credentials`] | `priv/shadow.cfg`, `priv/tfa.cfg`, `priv/token.cfg`, `domains.cfg` |
 //! | [`ssh_keys`] | `priv/authorized_keys`, `priv/known_hosts` |
 //! | [`resolv_conf`] | the host's `/etc/resolv.conf` |
