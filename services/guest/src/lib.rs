@@ -63,6 +63,7 @@ mod mobility;
 mod new_values;
 mod onboot;
 mod password;
+mod pools;
 mod process;
 mod qemu;
 mod run_dir;
