@@ -94,6 +94,9 @@ reasons! {
         VersionNotKept = "VERSION_NOT_KEPT": "This node no longer keeps that version's content; another node may.",
     }
     "Gateway and logins" {
+        AccessEntryExists = "ACCESS_ENTRY_EXISTS": "The user, API token, group, role or pool already exists.",
+        AccessEntryInUse = "ACCESS_ENTRY_IN_USE": "The pool is not empty, or the guest is in another pool.",
+        AccessEntryUnknown = "ACCESS_ENTRY_UNKNOWN": "There is no such API token, group, role or second factor.",
         CertificateSuperseded = "CERTIFICATE_SUPERSEDED": "The calling node's certificate has been replaced.",
         CertificateUnusable = "CERTIFICATE_UNUSABLE": "The client certificate does not identify a node.",
         DaemonTimeout = "DAEMON_TIMEOUT": "The daemon did not respond in time; a change may still take effect.",
