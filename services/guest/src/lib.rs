@@ -15,6 +15,8 @@
 //! | `guests.rs` | [`guests::Guests`]: state shared by all requests, and per-guest locks |
 //! | `life_cycle.rs`, `status.rs` | start, shutdown, stop, suspend, reset; status |
 //! | `config_change.rs`, `snapshot.rs` | create, set, destroy; snapshots |
+//! | `config_view.rs`, `pools.rs` | a configuration as callers see it; pool membership and ACLs of new and destroyed guests |
+//! | `bulk.rs`, `ha_power.rs`, `mobility.rs` | all guests at once; start and stop through HA; what ties a guest to its node |
 //! | `new_values.rs` | what create and set generate: volumes, MAC addresses, UUIDs |
 //! | `cloud_init/`, `snippets.rs`, `password.rs` | the cloud-init drive; host files and password hashes for guests |
 //! | `qemu/`, `container/` | QEMU and LXC processes |
