@@ -111,6 +111,8 @@ reasons! {
         PermissionDenied = "PERMISSION_DENIED": "The caller's role does not allow the call.",
         RequestTimeout = "REQUEST_TIMEOUT": "An unauthenticated request did not arrive in time.",
         RequestTooLarge = "REQUEST_TOO_LARGE": "An unauthenticated request exceeds the size limit.",
+        SecondFactorRequired = "SECOND_FACTOR_REQUIRED": "The password is right, but the login also needs a TOTP code or recovery key.",
+        TfaCfgInvalid = "TFA_CFG_INVALID": "priv/tfa.cfg is invalid or has the old line format, so it cannot be edited.",
         TooManyAttempts = "TOO_MANY_ATTEMPTS": "Too many logins have failed; wait and retry.",
         TooManyCalls = "TOO_MANY_CALLS": "Too many unauthenticated calls are in progress.",
         Unauthenticated = "UNAUTHENTICATED": "The credentials are missing, expired or revoked.",
