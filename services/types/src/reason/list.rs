@@ -216,6 +216,7 @@ reasons! {
         GuestStopped = "GUEST_STOPPED": "The guest is not running.",
         GuestType = "GUEST_TYPE": "The VMID is a container where a VM is expected, or the reverse.",
         GuestUnknown = "GUEST_UNKNOWN": "There is no guest with this VMID.",
+        GuestsFailed = "GUESTS_FAILED": "Some guests could not be started or stopped; the task log has the causes.",
         ImageLocked = "IMAGE_LOCKED": "Another process or host holds a disk image, or its server does not respond; retry.",
         ImageUnsafe = "IMAGE_UNSAFE": "The disk image refers to a file that the guest may not open.",
         JobConfigMalformed = "JOB_CONFIG_MALFORMED": "jobs.cfg cannot be parsed; no backup job runs.",
