@@ -109,6 +109,7 @@ reasons! {
         NodeUnreachable = "NODE_UNREACHABLE": "The node's gateway does not respond.",
         NotPassedOn = "NOT_PASSED_ON": "The call cannot be forwarded; make it on the node itself.",
         PermissionDenied = "PERMISSION_DENIED": "The caller's role does not allow the call.",
+        PoolUnknown = "POOL_UNKNOWN": "There is no such pool.",
         RequestTimeout = "REQUEST_TIMEOUT": "An unauthenticated request did not arrive in time.",
         RequestTooLarge = "REQUEST_TOO_LARGE": "An unauthenticated request exceeds the size limit.",
         SecondFactorRequired = "SECOND_FACTOR_REQUIRED": "The password is right, but the login also needs a TOTP code or recovery key.",
