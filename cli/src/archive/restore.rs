@@ -58,6 +58,7 @@ pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> 
         force: cli.force,
         start: cli.start,
         bytes_per_second: cli.bwlimit.saturating_mul(1024),
+        ..Default::default()
     };
     let answers =
         client.archives().restore(Request::new(request)).await.map_err(client.failure())?.into_inner();

@@ -245,6 +245,7 @@ pub(super) async fn destroy(
         skip_lock,
         r#type: CONTAINER.into(),
         purge: args.purge,
+        ..Default::default()
     };
     config::remove(message, client, out).await
 }
@@ -290,7 +291,8 @@ pub(super) async fn shutdown(
 
 pub(super) async fn stop(args: &StopArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let (vmid, skip_lock) = (args.vmid, args.skiplock);
-    let message = api::StopRequest { vmid, skip_lock, for_ha: false, r#type: CONTAINER.into() };
+    let message =
+        api::StopRequest { vmid, skip_lock, for_ha: false, r#type: CONTAINER.into(), ..Default::default() };
     let answer = client.guests().stop(deadline(message, client.timeout_or(STOP))).await;
     let was_running = answer.map_err(client.failure())?.into_inner().was_running;
     out.answer(&json!({ "was_running": was_running }), String::new)?;

@@ -178,6 +178,7 @@ pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'
         r#type: CONTAINER.into(),
         template: args.template,
         credentials: Some(api::ContainerCredentials { password, ssh_public_keys }),
+        ..Default::default()
     };
     let request = deadline(message, client.timeout_or(UNPACK));
     let response = client.guests().create(request).await.map_err(client.failure())?.into_inner();
@@ -199,6 +200,7 @@ pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output
         storage: options.storage.unwrap_or_default(),
         start: options.start,
         entries: options.entries,
+        ..Default::default()
     };
     let responses =
         client.containers().restore_container(request).await.map_err(client.failure())?.into_inner();
@@ -218,6 +220,7 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         snapshot: args.snapname.unwrap_or_default(),
         description: args.description.unwrap_or_default(),
         mode: args.full.unwrap_or(api::CloneMode::Auto).into(),
+        ..Default::default()
     };
     let responses =
         client.containers().clone_container(request).await.map_err(client.failure())?.into_inner();

@@ -93,6 +93,7 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         format: args.format.unwrap_or_default(),
         snapshot: args.snapname,
         description: args.description,
+        ..Default::default()
     };
     let migration = match args.target {
         Some(target) => plan_migration(client, target, &mut request).await?,
@@ -189,7 +190,10 @@ pub(super) async fn template(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let request = deadline(api::ConvertToTemplateRequest { vmid: args.vmid }, client.timeout_or(VOLUMES));
+    let request = deadline(
+        api::ConvertToTemplateRequest { vmid: args.vmid, ..Default::default() },
+        client.timeout_or(VOLUMES),
+    );
     client.guests().convert_to_template(request).await.map_err(client.failure())?;
     out.answer(&json!({ "vmid": args.vmid }), String::new)?;
     Ok(Exit::Success)

@@ -131,8 +131,15 @@ pub(crate) async fn make(
         return Err(Error::Parameters(vec![problem.to_owned()]));
     }
     let entries::Entries { set: entries, start, .. } = read;
-    let message =
-        api::CreateRequest { vmid, entries, start, r#type: kind.into(), template, credentials: None };
+    let message = api::CreateRequest {
+        vmid,
+        entries,
+        start,
+        r#type: kind.into(),
+        template,
+        credentials: None,
+        ..Default::default()
+    };
     let request = deadline(message, client.timeout_or(patience));
     let answer = client.guests().create(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);
@@ -155,7 +162,8 @@ pub(crate) async fn show(
     client: &Client,
     out: &mut Output<'_>,
 ) -> Result<Exit, Error> {
-    let request = client.request(api::GetConfigRequest { vmid, current, r#type: kind.into() });
+    let request =
+        client.request(api::GetConfigRequest { vmid, current, r#type: kind.into(), ..Default::default() });
     let answer = client.guests().get_config(request).await.map_err(client.failure())?.into_inner();
     let mut entries: BTreeMap<String, String> =
         answer.entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
@@ -202,6 +210,7 @@ pub(crate) async fn change(
         skip_lock,
         r#type: kind.into(),
         delete_volumes: false,
+        ..Default::default()
     };
     let request = deadline(message, client.timeout_or(disk_timeout(options)));
     let answer = client.guests().set_config(request).await.map_err(client.failure())?.into_inner();
@@ -245,6 +254,7 @@ pub(super) async fn destroy(
         skip_lock: args.skiplock,
         purge: args.purge,
         r#type: MACHINE.into(),
+        ..Default::default()
     };
     remove(message, client, out).await
 }

@@ -90,7 +90,8 @@ async fn values(
     current: bool,
     client: &Client,
 ) -> Result<(BTreeMap<String, String>, String), Error> {
-    let request = client.request(api::GetConfigRequest { vmid, current, r#type: kind.into() });
+    let request =
+        client.request(api::GetConfigRequest { vmid, current, r#type: kind.into(), ..Default::default() });
     let response = client.guests().get_config(request).await.map_err(client.failure())?.into_inner();
     Ok((response.entries.into_iter().map(|entry| (entry.key, entry.value)).collect(), response.digest))
 }

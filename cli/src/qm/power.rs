@@ -133,7 +133,15 @@ pub(crate) struct MonitorArgs {
 
 pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let StartArgs { vmid, skiplock: skip_lock, paused, node_is_off } = args;
-    let message = api::StartRequest { vmid, skip_lock, paused, node_is_off, for_ha: false, r#type: MACHINE };
+    let message = api::StartRequest {
+        vmid,
+        skip_lock,
+        paused,
+        node_is_off,
+        for_ha: false,
+        r#type: MACHINE,
+        ..Default::default()
+    };
     let answer = client.guests().start(deadline(message, client.timeout_or(START))).await;
     if answer.as_ref().is_err_and(ha::is_managed) {
         return ha::want_for_qm(vmid, "started", client).await;
@@ -153,8 +161,15 @@ pub(super) async fn shutdown(
     let within = client.timeout_or(SHUTDOWN);
     let timeout_ms = within.as_millis().try_into().unwrap_or(u64::MAX);
     let (vmid, force_stop, skip_lock) = (args.vmid, args.force_stop, args.skiplock);
-    let message =
-        api::ShutdownRequest { vmid, timeout_ms, force_stop, skip_lock, for_ha: false, r#type: MACHINE };
+    let message = api::ShutdownRequest {
+        vmid,
+        timeout_ms,
+        force_stop,
+        skip_lock,
+        for_ha: false,
+        r#type: MACHINE,
+        ..Default::default()
+    };
     let answer = client.guests().shutdown(deadline(message, within + ANSWER)).await;
     if answer.as_ref().is_err_and(ha::is_managed) {
         return ha::want_for_qm(vmid, "stopped", client).await;
@@ -166,7 +181,7 @@ pub(super) async fn shutdown(
 
 pub(super) async fn stop(args: &StopArgs, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let (vmid, skip_lock) = (args.vmid, args.skiplock);
-    let message = api::StopRequest { vmid, skip_lock, for_ha: false, r#type: MACHINE };
+    let message = api::StopRequest { vmid, skip_lock, for_ha: false, r#type: MACHINE, ..Default::default() };
     let answer = client.guests().stop(deadline(message, client.timeout_or(STOP))).await;
     if answer.as_ref().is_err_and(ha::is_managed) {
         return ha::want_for_qm(args.vmid, "stopped", client).await;

@@ -103,7 +103,7 @@ fn unused_keys(config: &VmConfig, volumes: &[Reference]) -> Vec<String> {
 
 /// A VM's configuration, and its digest.
 async fn read(client: &Client, vmid: u32) -> Result<(VmConfig, String), Error> {
-    let query = api::GetConfigRequest { vmid, current: true, r#type: MACHINE.into() };
+    let query = api::GetConfigRequest { vmid, current: true, r#type: MACHINE.into(), ..Default::default() };
     let client = client.with_new_deadline();
     let response =
         client.guests().get_config(client.request(query)).await.map_err(client.failure())?.into_inner();
