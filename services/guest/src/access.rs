@@ -61,8 +61,15 @@ impl Access {
         }
         let vmid = Vmid::try_from(request.vmid)?;
         let loaded = guests.load_latest_config(vmid).await?;
-        check_entries(loaded.kind, vmid, &request.entries)?;
-        let mut entries = request.entries.iter().filter(|_| loaded.kind == GuestKind::Container);
+        // Reverting a pending change is setting the current value again.
+        let pending = loaded.config.pending_keys();
+        let restored = pending
+            .into_iter()
+            .filter(|key| request.revert.contains(key))
+            .filter_map(|key| Some(ConfigEntry { value: loaded.config.get(&key)?.to_owned(), key }));
+        let entries: Vec<ConfigEntry> = request.entries.iter().cloned().chain(restored).collect();
+        check_entries(loaded.kind, vmid, &entries)?;
+        let mut entries = entries.iter().filter(|_| loaded.kind == GuestKind::Container);
         entries
             .try_for_each(|entry| session::check_container_key(&loaded.config, &entry.key))
             .map_err(Error::OperatorOnly)
@@ -102,6 +109,20 @@ impl Access {
             Self::Full => Ok(()),
             Self::Session => session::check_clone(vmid, original).map_err(Error::OperatorOnly),
         }
+    }
+
+    /// Checks the source of a restore and the settings that replace those of a container's archive. The resulting
+    /// configuration is checked like that of a clone.
+    pub(crate) fn check_restore(
+        self,
+        vmid: Vmid,
+        archive: &str,
+        entries: &[ConfigEntry],
+    ) -> Result<(), Error> {
+        if archive.starts_with('/') {
+            self.require_root("archive", "a login cannot choose a host path, only STORAGE:backup/NAME")?;
+        }
+        if self == Self::Full { Ok(()) } else { check_entries(GuestKind::Container, vmid, entries) }
     }
 
     /// Checks the type of a file that is uploaded or deleted.

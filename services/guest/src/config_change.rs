@@ -1,11 +1,13 @@
 //! Create, set, unlock, destroy: what changes a configuration.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_client::{Priority, Transaction};
 use quorate_formats::{
     guest::{
-        VmConfig, VolumeId, container, keys, purge,
+        VmConfig, VolumeId,
+        container::{self, Mount},
+        keys, purge,
         references::{self, Target},
         settings,
     },
@@ -57,11 +59,12 @@ fn check(entries: &[ConfigEntry]) -> Result<(), Error> {
 }
 
 impl Guests {
-    /// Creates a VM and its disks. `abandoned` cancels its imports.
+    /// Creates a VM and its disks, in a pool unless `pool` is empty. `abandoned` cancels its imports.
     pub(crate) async fn create(
         self: &Arc<Self>,
         vmid: Vmid,
         entries: &[ConfigEntry],
+        pool: &str,
         abandoned: &CancellationToken,
     ) -> Result<(), Error> {
         let mut entries = entries.to_vec();
@@ -76,7 +79,7 @@ impl Guests {
             Task::begin(self, vmid, ProgressSink::new(|_| ())).map_err(|_| exists(self.node.clone()))?;
         task.cancel_with(abandoned);
         // configd rejects a VMID that any node uses, so the first writer wins.
-        let reservation = reserve(self, &task, vmid, false).await?;
+        let reservation = reserve(self, &task, vmid, false, pool).await?;
         let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true };
         let mut allocated = Vec::new();
         let created = async {
@@ -121,12 +124,54 @@ impl Guests {
         cloud_init::complete(vmid, config, entries)
     }
 
-    /// Changes a configuration.
+    /// Sets and removes keys.
     pub(crate) async fn set_config(
         &self,
         vmid: Vmid,
         entries: &[ConfigEntry],
         delete: &[String],
+        expected_digest: &str,
+        skip_lock: bool,
+    ) -> Result<ConfigUpdate, Error> {
+        self.change_config(vmid, entries, delete, &[], expected_digest, skip_lock).await
+    }
+
+    /// Removes the entries that repeat a container's volume lines, as clients do that send a whole configuration. Such a line
+    /// would be rejected as a change.
+    pub(crate) async fn drop_repeated_mounts(
+        &self,
+        vmid: Vmid,
+        entries: &mut Vec<ConfigEntry>,
+    ) -> Result<(), Error> {
+        if !entries.iter().any(|entry| Mount::is_key(&entry.key)) {
+            return Ok(());
+        }
+        let LoadedConfig { kind, config, .. } = self.load_latest_config(vmid).await?;
+        let options = |line: &str| {
+            let parsed = property::Properties::parse(line.trim(), Some("volume")).ok()?;
+            Some(parsed.iter().map(|(key, value)| format!("{key}={value}")).collect::<BTreeSet<_>>())
+        };
+        let pending = config.pending_keys();
+        entries.retain(|ConfigEntry { key, value }| {
+            let is_settled = kind == GuestKind::Container && Mount::is_key(key) && !pending.contains(key);
+            let (Some(old), Some(new)) =
+                (config.get(key).filter(|_| is_settled).and_then(options), options(value))
+            else {
+                return true;
+            };
+            // The size only describes the volume.
+            !(new.is_subset(&old) && old.difference(&new).all(|option| option.starts_with("size=")))
+        });
+        Ok(())
+    }
+
+    /// Like [`Self::set_config`], and discards the pending changes of the keys in `revert`.
+    pub(crate) async fn change_config(
+        &self,
+        vmid: Vmid,
+        entries: &[ConfigEntry],
+        delete: &[String],
+        revert: &[String],
         expected_digest: &str,
         skip_lock: bool,
     ) -> Result<ConfigUpdate, Error> {
@@ -143,6 +188,13 @@ impl Guests {
                     .iter()
                     .try_for_each(|entry| container::keys::check_change(&entry.key, &entry.value))?;
                 delete.iter().try_for_each(|key| container::keys::check_delete(key))?;
+            }
+        }
+        let changed: BTreeSet<&String> = entries.iter().map(|entry| &entry.key).chain(delete).collect();
+        for key in revert {
+            keys::check_delete(key)?;
+            if changed.contains(key) {
+                return Err(keys::KeyError::new(key, "the key cannot be changed and reverted at once").into());
             }
         }
         if !expected_digest.is_empty() && expected_digest != digest(&loaded.text) {
@@ -175,6 +227,7 @@ impl Guests {
             }
         }
         let before = loaded.config.clone();
+        revert_pending(&mut loaded.config, revert);
         apply_changes(&mut loaded.config, &resolved, delete, is_running);
         if is_running && loaded.kind == GuestKind::Container {
             crate::container::defer_dns_changes(&before, &mut loaded.config);
@@ -210,12 +263,28 @@ impl Guests {
         if text.as_bytes() == loaded.text {
             return Ok(());
         }
+        self.save_in_pool(vmid, loaded, text, "").await
+    }
+
+    /// Like [`Self::save_config`]; the same transaction adds the guest to a pool unless `pool` is empty.
+    pub(crate) async fn save_in_pool(
+        &self,
+        vmid: Vmid,
+        loaded: &LoadedConfig,
+        text: String,
+        pool: &str,
+    ) -> Result<(), Error> {
         let detached = cloud_init::detached_volumes(vmid, &loaded.text, text.as_bytes());
-        let put =
-            self.store.compare_and_swap(&self.config_path(loaded.kind, vmid), text, loaded.version).await;
-        put.map_err(|error| {
-            if error.is_version_mismatch() { Error::DigestMismatch(vmid.get()) } else { error.into() }
-        })?;
+        let path = self.config_path(loaded.kind, vmid);
+        if pool.is_empty() {
+            self.store.compare_and_swap(&path, text, loaded.version).await.map_err(|error| {
+                if error.is_version_mismatch() { Error::DigestMismatch(vmid.get()) } else { error.into() }
+            })?;
+        } else {
+            let mut transaction = Transaction::default();
+            transaction.put(path, text, Some(loaded.version));
+            self.join_pool(transaction, vmid, pool).await?;
+        }
         self.notify_changed(vmid);
         self.discard_new(&detached).await;
         Ok(())
@@ -272,11 +341,30 @@ impl Guests {
         if purge {
             self.purge(vmid, &mut transaction).await?;
         }
-        self.store.transact(transaction).await?;
+        self.drop_permissions(transaction, vmid).await?;
         self.notify_changed(vmid);
         let (freed, reasons) = self.free_and_report(&volumes).await;
         self.cluster_log(Priority::Info, format!("guest {vmid} was removed")).await;
         if reasons.is_empty() { Ok(freed) } else { Err(Error::VolumesLeft { vmid: vmid.get(), reasons }) }
+    }
+
+    /// Stops a guest that is about to be destroyed, unless its protection would prevent that.
+    pub(crate) async fn stop_for_destroy(
+        &self,
+        vmid: Vmid,
+        skip_lock: bool,
+        purge: bool,
+    ) -> Result<(), Error> {
+        if self.load_latest_config(vmid).await?.config.flag("protection") {
+            return Err(Error::Protected(vmid.get()));
+        }
+        match self.stop(vmid, skip_lock, false).await {
+            Err(Error::HaManaged(_)) if purge => {
+                self.stop_through_ha(vmid, Duration::ZERO, true, skip_lock).await
+            }
+            stopped => stopped,
+        }
+        .map(drop)
     }
 
     /// Adds the writes that remove a guest from HA and from jobs.
@@ -306,6 +394,20 @@ fn apply_changes(config: &mut VmConfig, entries: &[(&str, String)], delete: &[St
     }
     references::drop_stale_unused(config);
     references::keep_as_unused(config, &former);
+}
+
+/// Discards pending changes. A pending disk becomes an unused one.
+fn revert_pending(config: &mut VmConfig, keys: &[String]) {
+    keeping_volumes(config, |config| {
+        for key in keys {
+            // A change to the current state replaces the pending one.
+            match config.get(key).map(str::to_owned) {
+                Some(value) => config.set_pending(key, &value),
+                None => config.remove_pending(key),
+            }
+        }
+        true
+    });
 }
 
 /// Puts pending changes into effect; says whether there were any.
@@ -388,6 +490,13 @@ mod tests {
         set(&mut config, "memory", "32", true);
         set(&mut config, "name", "b", true);
         assert_eq!(config.to_string(), "memory: 16\nname: b\n\n[PENDING]\nmemory: 32\n");
+    }
+
+    #[test]
+    fn a_reverted_disk_becomes_unused_and_other_pending_changes_stay() {
+        let mut config = config("cores: 2\n[PENDING]\ndelete: cores\nmemory: 32\nscsi0: local:100/p.raw\n");
+        revert_pending(&mut config, &["cores", "scsi0", "name"].map(str::to_owned));
+        assert_eq!(config.to_string(), "cores: 2\nunused0: local:100/p.raw\n\n[PENDING]\nmemory: 32\n");
     }
 
     #[test]

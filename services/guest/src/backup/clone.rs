@@ -18,6 +18,7 @@ use quorate_formats::{
 use quorate_proto::guest::v1::{CloneGuestRequest, CloneMode};
 use quorate_storage::{Image, Source as ImageSource};
 use quorate_types::Vmid;
+use tokio::sync::OwnedMutexGuard;
 
 use super::{
     restore::{Volumes, commit_config, reserve, storage_for, with_volumes},
@@ -81,6 +82,7 @@ pub(crate) async fn clone_vm(
         }
     };
     guests.cluster_log(Priority::Info, format!("guest {new_vmid} was cloned from guest {vmid}")).await;
+    guests.hand_over_clone(new_vmid, &request.target).await?;
     Ok((new_vmid, mode))
 }
 
@@ -136,6 +138,7 @@ async fn clone_full(
     request: &CloneGuestRequest,
     access: Access,
 ) -> Result<Vmid, Error> {
+    let _turn = wait_for_turn(guests, vmid, request.new_vmid).await?;
     let task = Task::begin(guests, vmid, progress.clone())?;
     let undo = UndoRecord::Unlock { lock: LOCK.to_owned(), file: None };
     let current = lock_config(guests, &task, vmid, &undo).await?;
@@ -147,6 +150,30 @@ async fn clone_full(
     let cloned = cloned.await;
     task.undo(undo).await;
     cloned
+}
+
+/// Queues a clone that locks its source behind the others of the same template. `None` for any other source, whose second
+/// clone fails at once. Hold the result until the source's task has ended.
+pub(crate) async fn wait_for_turn(
+    guests: &Guests,
+    vmid: Vmid,
+    new_vmid: u32,
+) -> Result<Option<OwnedMutexGuard<()>>, Error> {
+    if !guests.load_config(vmid).await?.config.flag("template") {
+        return Ok(None);
+    }
+    let queue = guests.clone_queue(vmid);
+    if let Ok(turn) = queue.clone().try_lock_owned() {
+        return Ok(Some(turn));
+    }
+    if let Ok(new_vmid) = Vmid::try_from(new_vmid)
+        && let Some(placement) = guests.placement(new_vmid).await?
+    {
+        return Err(Error::GuestExists { vmid: new_vmid.get(), node: placement.node });
+    }
+    quorate_task::accept();
+    let turn = quorate_task::cancellation().run_until_cancelled(queue.lock_owned()).await;
+    turn.map(Some).ok_or(Error::Cancelled(vmid.get()))
 }
 
 /// The current configuration, or that of a snapshot.
@@ -175,6 +202,7 @@ fn default_name(vmid: Vmid, original: &VmConfig) -> String {
 
 impl Cloner<'_> {
     async fn run(&self) -> Result<Vmid, Error> {
+        self.guests.check_clone_target(self.original, &self.request.storage, &self.request.target).await?;
         Ok(self.guests.with_vmid(self.request.new_vmid, |new_vmid| self.create(new_vmid)).await?.0)
     }
 
@@ -185,7 +213,7 @@ impl Cloner<'_> {
             return Err(Error::GuestExists { vmid: new_vmid.get(), node: placement.node });
         }
         let clone_task = Task::begin(guests, new_vmid, ProgressSink::new(|_| ()))?;
-        let reserved = reserve(guests, &clone_task, new_vmid, false).await?;
+        let reserved = reserve(guests, &clone_task, new_vmid, false, &self.request.pool).await?;
         let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true };
         let committed = async {
             let config = self.configure(&clone_task, &mut undo, new_vmid).await?;

@@ -30,6 +30,7 @@ use super::{
     vma_writer::{CopyError, Throttle},
 };
 use crate::{
+    access::Access,
     error::Error,
     guests::{Guests, LoadedConfig},
     life_cycle::{StartOptions, check_lock},
@@ -48,6 +49,8 @@ pub(crate) struct Reservation {
     placeholder: LoadedConfig,
     /// The guest that is replaced.
     old: Option<VmConfig>,
+    /// The pool that it joins; empty for none.
+    pool: String,
 }
 
 /// New disks of a guest, by their keys, with their sizes in bytes.
@@ -58,8 +61,10 @@ pub(crate) async fn restore(
     guests: &Arc<Guests>,
     task: &Task,
     request: &api::RestoreRequest,
+    access: Access,
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
+    access.check_restore(vmid, &request.archive, &[])?;
     let path = find(guests, &request.archive).await?;
     let (place, file) = (guests.place_of(&path).await, path.clone());
     let unusable = |source| Error::Archive { path: path.clone(), source };
@@ -73,6 +78,9 @@ pub(crate) async fn restore(
             reason: "the archive contains no VM configuration".to_owned(),
         },
     })?;
+    if access != Access::Full {
+        access.check_clone(vmid, &preview(vmid, &archived)?)?;
+    }
     archived.remarks.iter().for_each(|remark| task.progress.log(remark.replace("VMID", &vmid.to_string())));
     for device in &reader.header.devices {
         if archived.disks.iter().all(|disk| disk.device != device.name) {
@@ -80,7 +88,7 @@ pub(crate) async fn restore(
                 .log(format!("skipping {}: the archive maps it to no disk", device.name.escape_debug()));
         }
     }
-    let reservation = reserve(guests, task, vmid, request.force).await?;
+    let reservation = reserve(guests, task, vmid, request.force, &request.pool).await?;
     let is_new = reservation.old.is_none();
     let header = reader.header.clone();
     let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new };
@@ -107,6 +115,18 @@ pub(crate) async fn restore(
         guests.start(vmid, StartOptions::default()).await?;
     }
     Ok(())
+}
+
+/// The configuration that a restore will write, with a placeholder for each new volume.
+fn preview(vmid: Vmid, archived: &ArchivedConfig) -> Result<VmConfig, Error> {
+    let volume: VolumeId = format!("local:{vmid}/vm-{vmid}-disk-0.raw").parse()?;
+    let volumes = archived.disks.iter().map(|disk| (disk.key.clone(), (volume.clone(), 1 << 20))).collect();
+    let mut config = with_volumes(vmid, archived, &volumes)?;
+    for drive in references::active(&config).into_iter().filter(Reference::is_cloudinit) {
+        let line = config.get(&drive.key).unwrap_or_default().replacen(&drive.text, "none", 1);
+        config.set(&drive.key, &line);
+    }
+    Ok(config)
 }
 
 /// Parses the configuration in an archive; `Err(None)` if it has none.
@@ -175,7 +195,9 @@ pub(crate) async fn reserve(
     task: &Task,
     vmid: Vmid,
     force: bool,
+    pool: &str,
 ) -> Result<Reservation, Error> {
+    guests.check_pool(pool).await?;
     let _guest_lock = guests.lock_guest(vmid).await;
     let placement = guests.placement(vmid).await?;
     let old = match placement {
@@ -208,6 +230,7 @@ pub(crate) async fn reserve(
             Ok(Reservation {
                 placeholder: LoadedConfig { kind: GuestKind::Vm, config: locked, text, version },
                 old: old.map(|loaded| loaded.config),
+                pool: pool.to_owned(),
             })
         }
         Err(error) => {
@@ -313,7 +336,7 @@ pub(crate) async fn commit_config(
     config: &VmConfig,
 ) -> Result<(), Error> {
     let _guest_lock = guests.lock_guest(vmid).await;
-    guests.save_config(vmid, &reservation.placeholder, config.to_string()).await?;
+    guests.save_in_pool(vmid, &reservation.placeholder, config.to_string(), &reservation.pool).await?;
     task.commit();
     Ok(())
 }

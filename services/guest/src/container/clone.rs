@@ -45,6 +45,7 @@ impl Guests {
                 }
             };
             access.check_container_clone(vmid, &config)?;
+            self.check_clone_target(&config, &request.storage, &request.target).await?;
             config.remove("template");
             for (key, value) in [("hostname", &request.hostname), ("description", &request.description)] {
                 if !value.is_empty() {
@@ -53,7 +54,7 @@ impl Guests {
                 }
             }
             self.renew_mac_addresses(vmid, &mut config).await?;
-            let mut reservation = Reservation::new(self, clone_task, new_vmid, false).await?;
+            let mut reservation = Reservation::new(self, clone_task, new_vmid, false, &request.pool).await?;
             let config = self.copy_container(task, &mut reservation, request, config, is_linked).await;
             reservation.finish(config).await
         };
@@ -61,7 +62,7 @@ impl Guests {
         task.undo(undo).await;
         cloned?;
         self.cluster_log(Priority::Info, format!("guest {new_vmid} was cloned from guest {vmid}")).await;
-        Ok(())
+        self.hand_over_clone(new_vmid, &request.target).await
     }
 
     async fn copy_container(

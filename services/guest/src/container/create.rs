@@ -71,7 +71,7 @@ impl Guests {
         let message = format!("guest {vmid} was created from {}", content.archive.display());
         let task = Task::begin(self, vmid, ProgressSink::new(|_| {}))?;
         task.cancel_with(abandoned);
-        let mut reservation = Reservation::new(self, &task, vmid, false).await?;
+        let mut reservation = Reservation::new(self, &task, vmid, false, &request.pool).await?;
         let config = self.fill_container(&task, &mut reservation, config, content).await;
         reservation.finish(task.check_cancelled().and(config)).await?;
         self.cluster_log(Priority::Info, message).await;

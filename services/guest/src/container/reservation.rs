@@ -20,6 +20,8 @@ pub(super) struct Reservation<'a> {
     pub(super) old: Option<VmConfig>,
     placeholder: LoadedConfig,
     volumes: Vec<String>,
+    /// The pool that it joins; empty for none.
+    pool: String,
 }
 
 impl<'a> Reservation<'a> {
@@ -29,7 +31,9 @@ impl<'a> Reservation<'a> {
         task: &'a Task,
         vmid: Vmid,
         force: bool,
+        pool: &str,
     ) -> Result<Self, Error> {
+        guests.check_pool(pool).await?;
         let _guest_lock = guests.lock_guest(vmid).await;
         let old = match guests.placement(vmid).await? {
             None => None,
@@ -63,7 +67,7 @@ impl<'a> Reservation<'a> {
                 guests.notify_changed(vmid);
                 let text = config.to_string().into_bytes().into();
                 let placeholder = LoadedConfig { kind, config, text, version };
-                Ok(Self { guests, task, vmid, old, placeholder, volumes: Vec::new() })
+                Ok(Self { guests, task, vmid, old, placeholder, volumes: Vec::new(), pool: pool.to_owned() })
             }
             Err(error) => {
                 task.commit();
@@ -114,7 +118,7 @@ impl<'a> Reservation<'a> {
         let committed = async {
             let text = config?.to_string();
             let _guest_lock = self.guests.lock_guest(self.vmid).await;
-            self.guests.save_config(self.vmid, &self.placeholder, text).await
+            self.guests.save_in_pool(self.vmid, &self.placeholder, text, &self.pool).await
         };
         let committed = committed.await;
         match committed {

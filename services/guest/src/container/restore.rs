@@ -31,6 +31,7 @@ use super::{
     volumes,
 };
 use crate::{
+    access::Access,
     backup::{
         compression::Decompressor,
         restore::find,
@@ -53,8 +54,10 @@ impl Guests {
         self: &Arc<Self>,
         task: &Task,
         request: &RestoreContainerRequest,
+        access: Access,
     ) -> Result<(), Error> {
         let vmid = Vmid::try_from(request.vmid)?;
+        access.check_restore(vmid, &request.archive, &request.entries)?;
         let path = find(self, &request.archive).await?;
         let (place, file) = (self.place_of(&path).await, path.clone());
         let head = place.io(move || Ok(read_head(File::open(&file).map_err(Error::file(file))?))).await?;
@@ -70,10 +73,12 @@ impl Guests {
         if !config.flag("unprivileged") {
             task.progress.log("the container is privileged: its root user is root on the host");
         }
-        let mut reservation = Reservation::new(self, task, vmid, request.force).await?;
+        let mut reservation = Reservation::new(self, task, vmid, request.force, &request.pool).await?;
         let mut replaced = Vec::new();
         let restored = async {
             let located = self.allocate_restored(task, &mut reservation, request, &mut config).await?;
+            // Now that its volumes are its own, and before anything is extracted.
+            access.check_container_clone(vmid, &config)?;
             if let Some(old) = &reservation.old {
                 replaced = self.retire_volumes(task, vmid, old, &mut config).await?;
             }

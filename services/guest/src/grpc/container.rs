@@ -12,6 +12,8 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{ResponseStream, backup::stream_task};
 use crate::{
     access::Access,
+    backup::clone::wait_for_turn,
+    error::Error,
     guests::Guests,
     task::{ProgressSink, Task},
 };
@@ -64,7 +66,9 @@ impl ContainerService for Service {
         let event = |event| api::CloneContainerResponse { event: Some(event), vmid: 0 };
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
-                let task = Task::begin(&guests, Vmid::try_from(request.vmid)?, progress)?;
+                let vmid = Vmid::try_from(request.vmid)?;
+                let _turn = wait_for_turn(&guests, vmid, request.new_vmid).await?;
+                let task = Task::begin(&guests, vmid, progress)?;
                 let clone_task =
                     Task::begin(&guests, Vmid::try_from(request.new_vmid)?, ProgressSink::new(|_| ()))?;
                 guests.clone_container(&task, &clone_task, &request, access).await?;
@@ -79,14 +83,25 @@ impl ContainerService for Service {
         &self,
         request: Request<api::RestoreContainerRequest>,
     ) -> Result<Response<Self::RestoreContainerStream>, Status> {
+        let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let event = |event| api::RestoreContainerResponse { event: Some(event), vmid: 0 };
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let task = Task::begin(&guests, Vmid::try_from(request.vmid)?, progress)?;
-                guests.restore_container(&task, &request).await?;
+                guests.restore_container(&task, &request, access).await?;
                 Ok(api::RestoreContainerResponse { event: None, vmid: request.vmid })
             })
+        }))
+    }
+
+    async fn list_interfaces(
+        &self,
+        request: Request<api::ListInterfacesRequest>,
+    ) -> Result<Response<api::ListInterfacesResponse>, Status> {
+        let vmid = Vmid::try_from(request.get_ref().vmid).map_err(Error::from)?;
+        Ok(Response::new(api::ListInterfacesResponse {
+            interfaces: self.guests.container_interfaces(vmid).await?,
         }))
     }
 

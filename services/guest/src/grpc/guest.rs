@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_formats::guest::{cloud_init::pending, runtime::RuntimeFiles};
+use quorate_formats::{
+    guest::{VolumeId, cloud_init::pending, runtime::RuntimeFiles},
+    syntax::property::Properties,
+};
 use quorate_proto::guest::v1::{self as api, guest_service_server::GuestService, monitor_request::Command};
 use quorate_types::{GuestKind, Vmid};
 use tokio::{
@@ -14,14 +17,14 @@ use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{ResponseStream, run_to_completion};
+use super::{ResponseStream, backup::stream_task, run_to_completion};
 use crate::{
     access::Access,
-    cloud_init,
-    config_change::{apply_pending, digest},
+    bulk::Bulk,
+    config_change::{ConfigUpdate, apply_pending},
     error::Error,
     guests::Guests,
-    life_cycle::StartOptions,
+    life_cycle::{StartOptions, check_lock},
     qemu::{agent, monitor, plan, vm::Vm},
 };
 
@@ -79,20 +82,9 @@ impl GuestService for Service {
         &self,
         request: Request<api::GetConfigRequest>,
     ) -> Result<Response<api::GetConfigResponse>, Status> {
-        let request = request.into_inner();
+        let (access, request) = (Access::of(&request), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        let mut loaded = self.guests.load_config(vmid).await?;
-        if !request.current {
-            apply_pending(&mut loaded.config);
-        }
-        cloud_init::mask_password(&mut loaded.config);
-        let entries = loaded.config.entries().into_iter().map(|(key, value)| api::ConfigEntry { key, value });
-        Ok(Response::new(api::GetConfigResponse {
-            entries: entries.collect(),
-            digest: digest(&loaded.text),
-            text: loaded.text,
-            node: self.guests.node.clone(),
-        }))
+        Ok(Response::new(self.guests.view_config(vmid, &request, access).await?))
     }
 
     async fn create(
@@ -101,8 +93,7 @@ impl GuestService for Service {
     ) -> Result<Response<api::CreateResponse>, Status> {
         let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
-        let abandoned = CancellationToken::new();
-        let _caller = abandoned.clone().drop_guard();
+        let abandoned = quorate_task::cancellation();
         run_to_completion(async move {
             let with = |vmid: Vmid| api::CreateRequest { vmid: vmid.get(), ..request.clone() };
             let (vmid, ()) = guests
@@ -121,35 +112,12 @@ impl GuestService for Service {
         &self,
         request: Request<api::SetConfigRequest>,
     ) -> Result<Response<api::SetConfigResponse>, Status> {
-        Access::of(&request).check_set(&self.guests, request.get_ref()).await?;
-        let (guests, request) = (self.guests.clone(), request.into_inner());
+        let (access, guests, mut request) = (Access::of(&request), self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        let abandoned = CancellationToken::new();
-        let _caller = abandoned.clone().drop_guard();
-        run_to_completion(async move {
-            let api::SetConfigRequest { mut entries, delete, digest, skip_lock, delete_volumes, .. } =
-                request;
-            if delete_volumes {
-                if !entries.is_empty() {
-                    let reason = "expected none with delete_volumes".to_owned();
-                    return Err(Error::InvalidField { field: "entries", reason });
-                }
-                let (digest, volumes) = guests.delete_unused(vmid, &delete, &digest, skip_lock).await?;
-                let deleted_volumes = volumes.iter().map(ToString::to_string).collect();
-                return Ok(api::SetConfigResponse { digest, deleted_volumes, ..Default::default() });
-            }
-            let imports = guests.stage_imports(vmid, &mut entries, &digest, skip_lock, &abandoned).await?;
-            let changed = guests.set_config(vmid, &entries, &delete, &digest, skip_lock).await;
-            imports.finish(changed.is_ok()).await;
-            let changed = changed?;
-            Ok(api::SetConfigResponse {
-                pending: changed.pending,
-                digest: changed.digest,
-                warnings: changed.warnings,
-                deleted_volumes: Vec::new(),
-            })
-        })
-        .await
+        guests.drop_repeated_mounts(vmid, &mut request.entries).await?;
+        access.check_set(&guests, &request).await?;
+        let abandoned = quorate_task::cancellation();
+        run_to_completion(async move { set_config(&guests, vmid, request, &abandoned).await }).await
     }
 
     async fn start(
@@ -159,13 +127,19 @@ impl GuestService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         run_to_completion(async move {
-            let api::StartRequest { skip_lock, paused, node_is_off, for_ha, .. } = request;
-            guests
-                .start(
-                    vmid,
-                    StartOptions { skip_lock, paused, node_is_off, for_ha, ..StartOptions::default() },
-                )
-                .await?;
+            let api::StartRequest { skip_lock, paused, node_is_off, for_ha, hand_to_ha, .. } = request;
+            let options = StartOptions { skip_lock, paused, node_is_off, for_ha, ..StartOptions::default() };
+            match guests.start(vmid, options).await {
+                Err(Error::HaManaged(_)) if hand_to_ha => {
+                    guests.start_through_ha(vmid, skip_lock).await?;
+                    // HA may have chosen another node.
+                    return Ok(api::StartResponse {
+                        status: guests.status(vmid).await.ok(),
+                        warnings: Vec::new(),
+                    });
+                }
+                started => started?,
+            }
             let warnings = guests.warnings(vmid).await?;
             Ok(api::StartResponse { status: Some(guests.status(vmid).await?), warnings })
         })
@@ -179,8 +153,13 @@ impl GuestService for Service {
         let request = request.into_inner();
         let timeout = shutdown_timeout(request.timeout_ms);
         let vmid = self.guest(request.vmid, request.r#type()).await?;
-        let api::ShutdownRequest { force_stop, skip_lock, for_ha, .. } = request;
-        let forced = self.guests.shut_down(vmid, timeout, force_stop, skip_lock, for_ha).await?;
+        let api::ShutdownRequest { force_stop, skip_lock, for_ha, hand_to_ha, .. } = request;
+        let forced = match self.guests.shut_down(vmid, timeout, force_stop, skip_lock, for_ha).await {
+            Err(Error::HaManaged(_)) if hand_to_ha => {
+                self.guests.stop_through_ha(vmid, timeout, force_stop, skip_lock).await?
+            }
+            forced => forced?,
+        };
         Ok(Response::new(api::ShutdownResponse { forced }))
     }
 
@@ -188,7 +167,14 @@ impl GuestService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         run_to_completion(async move {
-            let was_running = guests.stop(vmid, request.skip_lock, request.for_ha).await?;
+            let was_running = match guests.stop(vmid, request.skip_lock, request.for_ha).await {
+                Err(Error::HaManaged(_)) if request.hand_to_ha => {
+                    let was_running = guests.is_running(vmid);
+                    guests.stop_through_ha(vmid, Duration::ZERO, true, request.skip_lock).await?;
+                    was_running
+                }
+                was_running => was_running?,
+            };
             Ok(api::StopResponse { was_running })
         })
         .await
@@ -227,6 +213,9 @@ impl GuestService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = self.guest(request.vmid, request.r#type()).await?;
         run_to_completion(async move {
+            if request.force && guests.is_running(vmid) {
+                guests.stop_for_destroy(vmid, request.skip_lock, request.purge).await?;
+            }
             let freed =
                 guests.destroy(vmid, request.unreferenced_disks, request.skip_lock, request.purge).await?;
             Ok(api::DestroyResponse { freed })
@@ -238,9 +227,15 @@ impl GuestService for Service {
         &self,
         request: Request<api::ConvertToTemplateRequest>,
     ) -> Result<Response<api::ConvertToTemplateResponse>, Status> {
-        let (guests, vmid) = (self.guests.clone(), vmid(request.get_ref().vmid)?);
+        let (guests, request) = (self.guests.clone(), request.into_inner());
+        let vmid = self.guest(request.vmid, request.r#type()).await?;
         run_to_completion(async move {
-            guests.make_template(vmid).await?;
+            if request.r#type() == api::GuestType::Container {
+                let entry = api::ConfigEntry { key: "template".to_owned(), value: "1".to_owned() };
+                guests.set_config(vmid, &[entry], &[], "", false).await?;
+            } else {
+                guests.make_template(vmid).await?;
+            }
             Ok(api::ConvertToTemplateResponse {})
         })
         .await
@@ -370,8 +365,18 @@ impl GuestService for Service {
         request: Request<api::GetStatusRequest>,
     ) -> Result<Response<api::GetStatusResponse>, Status> {
         let request = request.into_inner();
-        let status = self.guests.status(self.guest(request.vmid, request.r#type()).await?).await?;
-        Ok(Response::new(api::GetStatusResponse { status: Some(status) }))
+        let vmid = self.guest(request.vmid, request.r#type()).await?;
+        let (status, ha, loaded) =
+            tokio::join!(self.guests.status(vmid), self.guests.ha(vmid), self.guests.load_config(vmid));
+        // An incoming VM has no configuration here.
+        let agent = loaded
+            .ok()
+            .and_then(|loaded| Properties::parse(loaded.config.get("agent")?, Some("enabled")).ok());
+        Ok(Response::new(api::GetStatusResponse {
+            status: Some(status?),
+            ha_managed: ha.is_ok_and(|ha| ha.is_managed),
+            agent: agent.is_some_and(|agent| agent.boolean("enabled", false) == Ok(true)),
+        }))
     }
 
     type WatchStream = ResponseStream<api::WatchResponse>;
@@ -478,6 +483,60 @@ impl GuestService for Service {
         Ok(Response::new(api::CallAgentResponse { result: result.to_string() }))
     }
 
+    async fn send_key(
+        &self,
+        request: Request<api::SendKeyRequest>,
+    ) -> Result<Response<api::SendKeyResponse>, Status> {
+        let request = request.into_inner();
+        let vmid = vmid(request.vmid)?;
+        check_lock(vmid, &self.guests.load_vm_config(vmid).await?.config, request.skip_lock)?;
+        let vm = self.guests.running_vm(vmid)?;
+        monitor::send_key(&vm, &request.key).await?;
+        Ok(Response::new(api::SendKeyResponse {}))
+    }
+
+    async fn get_mobility(
+        &self,
+        request: Request<api::GetMobilityRequest>,
+    ) -> Result<Response<api::GetMobilityResponse>, Status> {
+        let request = request.into_inner();
+        Ok(Response::new(self.guests.mobility(self.guest(request.vmid, request.r#type()).await?).await?))
+    }
+
+    type StartAllStream = ResponseStream<api::StartAllResponse>;
+
+    async fn start_all(
+        &self,
+        request: Request<api::StartAllRequest>,
+    ) -> Result<Response<Self::StartAllStream>, Status> {
+        let (guests, request, cancelled) =
+            (self.guests.clone(), request.into_inner(), quorate_task::cancellation());
+        let event = |event| api::StartAllResponse { message: line_of(event) };
+        Ok(stream_task(event, move |progress| {
+            Box::pin(async move {
+                Bulk::new(guests, progress, cancelled).start(&request).await?;
+                Ok(api::StartAllResponse { message: "finished starting guests".to_owned() })
+            })
+        }))
+    }
+
+    type StopAllStream = ResponseStream<api::StopAllResponse>;
+
+    async fn stop_all(
+        &self,
+        request: Request<api::StopAllRequest>,
+    ) -> Result<Response<Self::StopAllStream>, Status> {
+        let (guests, request, cancelled) =
+            (self.guests.clone(), request.into_inner(), quorate_task::cancellation());
+        let event = |event| api::StopAllResponse { message: line_of(event) };
+        Ok(stream_task(event, move |progress| {
+            Box::pin(async move {
+                Bulk::new(guests, progress, cancelled).stop(&request).await?;
+                Ok(api::StopAllResponse { message: "finished stopping guests".to_owned() })
+            })
+        }))
+    }
+
     type ConsoleStream = ResponseStream<api::ConsoleResponse>;
 
     async fn console(
@@ -509,6 +568,47 @@ impl GuestService for Service {
     }
 }
 
+fn line_of(event: api::TaskEvent) -> String {
+    if let Some(api::task_event::Event::Message(line)) = event.event { line } else { String::new() }
+}
+
+/// Changes a configuration, with the imports and the deletions of volumes that the request asks for.
+async fn set_config(
+    guests: &Arc<Guests>,
+    vmid: Vmid,
+    request: api::SetConfigRequest,
+    abandoned: &CancellationToken,
+) -> Result<api::SetConfigResponse, Error> {
+    let deletion = request.volume_deletion();
+    let api::SetConfigRequest { mut entries, mut delete, revert, digest, skip_lock, delete_volumes, .. } =
+        request;
+    let names = |volumes: Vec<VolumeId>| -> Vec<String> { volumes.iter().map(ToString::to_string).collect() };
+    if delete_volumes {
+        if !entries.is_empty() || !revert.is_empty() {
+            let reason = "expected none with delete_volumes".to_owned();
+            return Err(Error::InvalidField {
+                field: if entries.is_empty() { "revert" } else { "entries" },
+                reason,
+            });
+        }
+        let (digest, volumes) = guests.delete_unused(vmid, &delete, &digest, skip_lock).await?;
+        return Ok(api::SetConfigResponse { digest, deleted_volumes: names(volumes), ..Default::default() });
+    }
+    let doomed = guests.volumes_to_delete(vmid, &mut delete, deletion).await?;
+    let imports = guests.stage_imports(vmid, &mut entries, &digest, skip_lock, abandoned).await?;
+    let changed = guests.change_config(vmid, &entries, &delete, &revert, &digest, skip_lock).await;
+    imports.finish(changed.is_ok()).await;
+    let ConfigUpdate { pending, digest, mut warnings } = changed?;
+    let (digest, volumes) =
+        guests.delete_detached(vmid, &doomed, skip_lock).await?.unwrap_or((digest, Vec::new()));
+    for kept in doomed.iter().filter(|volume| !volumes.contains(volume)) {
+        warnings.push(format!(
+            "{kept} was not deleted: it is in use until the next start, and then kept as unused"
+        ));
+    }
+    Ok(api::SetConfigResponse { pending, digest, warnings, deleted_volumes: names(volumes) })
+}
+
 /// Creates a guest of either type.
 async fn create(
     guests: &Arc<Guests>,
@@ -521,7 +621,7 @@ async fn create(
     if request.r#type() == api::GuestType::Container {
         guests.create_container(vmid, &request, abandoned).await
     } else {
-        guests.create(vmid, &request.entries, abandoned).await
+        guests.create(vmid, &request.entries, &request.pool, abandoned).await
     }
 }
 

@@ -1,13 +1,35 @@
-//! `qm monitor`: passes the operator's HMP and QMP commands to a running VM.
+//! `qm monitor` and `SendKey`: passes HMP and QMP commands and key presses to a running VM.
 
 use serde_json::{Value, json};
 
 use crate::{error::Error, qemu::vm::Vm};
 
+/// The longest key combination.
+const KEY_BYTES_MAX: usize = 128;
+
 /// Runs an HMP command line.
 pub(crate) async fn human_monitor(vm: &Vm, line: &str) -> Result<String, Error> {
     let output = vm.execute("human-monitor-command", json!({ "command-line": line })).await?;
     Ok(output.as_str().unwrap_or_default().to_owned())
+}
+
+/// Presses keys together: QEMU's key names or hexadecimal codes, joined by `-`.
+pub(crate) async fn send_key(vm: &Vm, keys: &str) -> Result<(), Error> {
+    let invalid = |reason: String| Error::InvalidField { field: "key", reason };
+    if keys.len() > KEY_BYTES_MAX {
+        return Err(invalid(format!("expected at most {KEY_BYTES_MAX} bytes, such as ctrl-alt-delete")));
+    }
+    let key = |name: &str| match name.strip_prefix("0x").and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
+        Some(code) => json!({ "type": "number", "data": code }),
+        None => json!({ "type": "qcode", "data": if name == "<" { "less" } else { name } }),
+    };
+    let keys: Vec<Value> = keys.trim().split('-').map(key).collect();
+    match vm.execute("send-key", json!({ "keys": keys })).await {
+        Err(Error::Qmp { source: crate::qemu::qmp::QmpError::Rejected { source, .. }, .. }) => {
+            Err(invalid(source.description))
+        }
+        sent => sent.map(drop),
+    }
 }
 
 /// Runs a QMP command given as JSON.

@@ -5,11 +5,58 @@ use quorate_formats::guest::{
     keys::KeyError,
     references::{self, Reference},
 };
+use quorate_proto::guest::v1::VolumeDeletion;
 use quorate_types::Vmid;
 
 use crate::{config_change::digest, error::Error, guests::Guests, life_cycle::check_lock};
 
 impl Guests {
+    /// The volumes that go with the keys in `delete`. The `unusedN` keys among them are taken out of `delete`, as they must
+    /// stay until [`Self::delete_detached`].
+    pub(crate) async fn volumes_to_delete(
+        &self,
+        vmid: Vmid,
+        delete: &mut Vec<String>,
+        deletion: VolumeDeletion,
+    ) -> Result<Vec<VolumeId>, Error> {
+        if deletion == VolumeDeletion::Unspecified || delete.is_empty() {
+            return Ok(Vec::new());
+        }
+        let config = self.load_latest_config(vmid).await?.config;
+        let mut doomed = references::active(&config);
+        doomed.retain(|one| {
+            let is_own = one.volume().is_some() && one.owner() == Some(vmid) && !one.is_cdrom;
+            is_own && delete.contains(&one.key) && (one.is_unused() || deletion == VolumeDeletion::All)
+        });
+        if !doomed.is_empty() && config.flag("protection") {
+            return Err(Error::Protected(vmid.get()));
+        }
+        delete.retain(|key| !doomed.iter().any(|one| one.key == *key && one.is_unused()));
+        Ok(doomed.iter().filter_map(Reference::volume).map(VolumeId::without_base).collect())
+    }
+
+    /// Deletes those of the volumes that are unused disks now; `None` if there is none.
+    pub(crate) async fn delete_detached(
+        &self,
+        vmid: Vmid,
+        volumes: &[VolumeId],
+        skip_lock: bool,
+    ) -> Result<Option<(String, Vec<VolumeId>)>, Error> {
+        if volumes.is_empty() {
+            return Ok(None);
+        }
+        let loaded = self.load_latest_config(vmid).await?;
+        let is_doomed =
+            |one: &Reference| one.volume().is_some_and(|volume| volumes.contains(&volume.without_base()));
+        let unused =
+            references::active(&loaded.config).into_iter().filter(|one| one.is_unused() && is_doomed(one));
+        let keys: Vec<String> = unused.map(|one| one.key).collect();
+        if keys.is_empty() {
+            return Ok(None);
+        }
+        self.delete_unused(vmid, &keys, &digest(&loaded.text), skip_lock).await.map(Some)
+    }
+
     /// Removes `unusedN` keys and deletes their volumes, also while the guest runs. Returns the new digest, and the volumes.
     pub(crate) async fn delete_unused(
         &self,
