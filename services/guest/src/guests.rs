@@ -50,6 +50,8 @@ pub struct Guests {
     pub(crate) lease_sweep_needed: Notify,
     /// Long-running tasks.
     pub(crate) tasks: Tasks,
+    /// The records and logs of all long operations.
+    pub(crate) recorder: quorate_task::Recorder,
     /// The volumes that a crash would orphan.
     pub(crate) volume_journal: VolumeJournal,
     /// Uploads and downloads.
@@ -91,6 +93,7 @@ impl Guests {
             changes: broadcast::Sender::new(CHANGES_MAX),
             lease_sweep_needed: Notify::new(),
             tasks: Tasks::new(&daemon.state_dir()),
+            recorder: quorate_task::Recorder::new(&daemon.root, daemon.node.name.as_str(), crate::NAME),
             volume_journal: VolumeJournal::new(&daemon.state_dir()),
             transfers: Transfers::new(&daemon.state_dir()),
             containers: Containers::default(),
@@ -277,9 +280,23 @@ impl Guests {
         })
     }
 
-    /// Appends to the cluster log, on a best-effort basis.
+    /// Appends to the current task's log and, in the name of the current user, to the cluster log. Best effort.
     pub(crate) async fn cluster_log(&self, priority: Priority, message: String) {
-        self.store.log(crate::NAME, priority, message).await;
+        match priority {
+            Priority::Error | Priority::Warning => quorate_task::warn(&message),
+            Priority::Notice | Priority::Info => quorate_task::log(&message),
+        }
+        quorate_task::cluster_log(&self.store, crate::NAME, priority, message).await;
+    }
+
+    /// The user whose running task has made a guest's process exit; root if there is none.
+    pub(crate) async fn stopped_by(&self, vmid: Vmid) -> String {
+        const STOPPING: [&str; 7] = ["stop", "shutdown", "reboot", "rollback", "destroy", "igrate", "vzdump"];
+        let id = vmid.to_string();
+        let user = self.recorder.user_of(|task| {
+            task.kind == "stopall" || (task.id == id && STOPPING.iter().any(|kind| task.kind.ends_with(kind)))
+        });
+        user.await.unwrap_or_else(|| quorate_task::ROOT.to_owned())
     }
 
     /// Writes to the cluster log that a guest has stopped.

@@ -27,7 +27,8 @@
 //! | `usage/` | usage of the node, its guests and storages; the list of all resources |
 //! | `jobs/` | scheduled backups |
 //! | `hookscript.rs` | the script around a start and a stop |
-//! | `task.rs` | long-running tasks: progress, cancellation, rollback after a crash |
+//! | `task.rs` | operations that copy disks: progress, cancellation, rollback after a crash |
+//! | `grpc/long_methods.rs` | which calls are recorded as tasks |
 //! | `lease.rs`, `ha.rs` | guest leases; HA guards |
 //! | `onboot.rs`, `host_shutdown.rs` | guests at the host's boot and shutdown |
 //! | `settings.rs`, `firewall.rs`, `access.rs` | checks of settings, firewall rules and web sessions |
@@ -129,17 +130,48 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     qemu::reattach::check_formats(&guests).map_err(Failure::configuration)?;
     let server = Server::new(&daemon);
     let health = server.health();
+    let (recorder, methods) = (&guests.recorder, Arc::new(grpc::long_methods::LongMethods(guests.clone())));
     let server = server
-        .service(GuestServiceServer::new(grpc::guest::Service::new(guests.clone(), ended.clone())))
-        .service(BackupServiceServer::new(grpc::backup::Service::new(guests.clone())))
-        .service(ContainerServiceServer::new(grpc::container::Service::new(guests.clone(), ended.clone())))
-        .service(MigrationSupportServiceServer::new(grpc::migration::Service::new(guests.clone())))
-        .service(StorageServiceServer::new(grpc::storage::Service::new(guests.clone())))
-        .service(StorageConfigServiceServer::new(grpc::storage_config::Service::new(guests.clone())))
-        .service(ContentServiceServer::new(grpc::content::Service::new(guests.clone())))
-        .service(BackupJobServiceServer::new(grpc::jobs::Service::new(guests.clone())))
+        .service(recorder.wrap(
+            methods.clone(),
+            GuestServiceServer::new(grpc::guest::Service::new(guests.clone(), ended.clone())),
+        ))
+        .service(
+            recorder
+                .wrap(methods.clone(), BackupServiceServer::new(grpc::backup::Service::new(guests.clone()))),
+        )
+        .service(recorder.wrap(
+            methods.clone(),
+            ContainerServiceServer::new(grpc::container::Service::new(guests.clone(), ended.clone())),
+        ))
+        .service(recorder.wrap(
+            methods.clone(),
+            MigrationSupportServiceServer::new(grpc::migration::Service::new(guests.clone())),
+        ))
+        .service(
+            recorder.wrap(
+                methods.clone(),
+                StorageServiceServer::new(grpc::storage::Service::new(guests.clone())),
+            ),
+        )
+        .service(recorder.wrap(
+            methods.clone(),
+            StorageConfigServiceServer::new(grpc::storage_config::Service::new(guests.clone())),
+        ))
+        .service(
+            recorder.wrap(
+                methods.clone(),
+                ContentServiceServer::new(grpc::content::Service::new(guests.clone())),
+            ),
+        )
+        .service(
+            recorder
+                .wrap(methods.clone(), BackupJobServiceServer::new(grpc::jobs::Service::new(guests.clone()))),
+        )
         .service(UsageServiceServer::new(usage::Service::new(guests.clone())))
         .bind(&daemon.socket())?;
+    // No task of guestd is resumable.
+    drop(recorder.recover());
     content::journal::discard_leftovers(&guests);
     // Before serving, so that a running guest is never reported as stopped.
     qemu::reattach::reattach_all(&guests).await;

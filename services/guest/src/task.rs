@@ -1,4 +1,5 @@
-//! Long-running tasks: at most one per guest, cancellable, and rolled back after a crash.
+//! Operations that copy disks: at most one per guest, cancellable, and rolled back after a crash. Each is part of a recorded
+//! task (`quorate_task`), which receives its log and progress.
 //!
 //! Before each step that would need cleanup, a task writes an undo record to `var/lib/quorate/guestd/tasks/VMID.json`. The
 //! next guestd applies leftover records as soon as the config store is writable.
@@ -73,7 +74,7 @@ pub(crate) struct Tasks {
 pub(crate) struct Task {
     guests: Arc<Guests>,
     vmid: Vmid,
-    /// Cancelled by `CancelTask`, and on drop.
+    /// Cancelled by `CancelTask`, with the recorded task, and on drop.
     pub(crate) cancelled: CancellationToken,
     /// Receives its messages and progress.
     pub(crate) progress: ProgressSink,
@@ -81,9 +82,12 @@ pub(crate) struct Task {
     pub(crate) counters: Arc<ByteCounters>,
 }
 
-/// Delivers task events to the caller. Lossy: the caller may be slow or gone.
+/// Delivers task events to the recorded task, and to the caller. The latter is lossy: the caller may be slow or gone.
 #[derive(Clone)]
-pub(crate) struct ProgressSink(Arc<dyn Fn(TaskEvent) + Send + Sync>);
+pub(crate) struct ProgressSink {
+    send: Arc<dyn Fn(TaskEvent) + Send + Sync>,
+    recorded: Option<quorate_task::Task>,
+}
 
 /// The progress of a copy.
 #[derive(Debug, Default)]
@@ -157,7 +161,7 @@ impl Tasks {
 impl Task {
     /// Begins a task; [`Error::TaskRunning`] if the guest has one.
     pub(crate) fn begin(guests: &Arc<Guests>, vmid: Vmid, progress: ProgressSink) -> Result<Self, Error> {
-        let cancelled = CancellationToken::new();
+        let cancelled = quorate_task::cancellation();
         match guests.tasks.running().entry(vmid) {
             Entry::Occupied(_) => return Err(Error::TaskRunning(vmid.get())),
             Entry::Vacant(free) => {
@@ -229,17 +233,21 @@ impl Drop for Task {
 impl ProgressSink {
     /// Passes events to `send`, which must not block.
     pub(crate) fn new(send: impl Fn(TaskEvent) + Send + Sync + 'static) -> Self {
-        Self(Arc::new(send))
+        Self { send: Arc::new(send), recorded: quorate_task::current() }
     }
 
-    /// Sends an event.
+    /// Sends an event to the caller only.
     pub(crate) fn send(&self, event: TaskEvent) {
-        (self.0)(event);
+        (self.send)(event);
     }
 
     /// Sends a line of task output.
     pub(crate) fn log(&self, message: impl Into<String>) {
-        self.send(TaskEvent { event: Some(Event::Message(message.into())) });
+        let message = message.into();
+        if let Some(task) = &self.recorded {
+            task.log(&message);
+        }
+        self.send(TaskEvent { event: Some(Event::Message(message)) });
     }
 }
 
@@ -270,6 +278,9 @@ async fn report(over: CancellationToken, counters: Arc<ByteCounters>, progress: 
         let now = counters.to_proto();
         if now != last {
             last = now;
+            if let Some(task) = &progress.recorded {
+                task.progress(now.done_bytes, now.total_bytes);
+            }
             progress.send(TaskEvent { event: Some(Event::Progress(now)) });
         }
     }

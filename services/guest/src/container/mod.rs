@@ -232,8 +232,10 @@ async fn watch_monitor(guests: Arc<Guests>, container: Arc<Container>) {
     guests.update_running_gauge();
     run_dir::clean(&container.directory);
     guests.notify_changed(vmid);
+    // Before `cleaned_up`, which ends that user's task.
+    let user = guests.stopped_by(vmid).await;
     container.cleaned_up.cancel();
-    guests.log_stopped(vmid, failure).await;
+    quorate_task::as_user(user, guests.log_stopped(vmid, failure)).await;
 }
 
 /// The file with [`RunState`] in a container's run directory.

@@ -55,7 +55,7 @@ pub(super) fn stream_task<T: Send + 'static>(
         });
         let _ = responses.send(ended).await;
     };
-    tokio::spawn(whole.in_current_span());
+    tokio::spawn(quorate_task::inherit(whole).in_current_span());
     Response::new(Box::pin(ReceiverStream::new(stream)))
 }
 

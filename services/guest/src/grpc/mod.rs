@@ -5,6 +5,7 @@ pub(crate) mod container;
 pub(crate) mod content;
 pub(crate) mod guest;
 pub(crate) mod jobs;
+pub(crate) mod long_methods;
 pub(crate) mod migration;
 mod qmp_stream;
 pub(crate) mod storage;
@@ -25,7 +26,7 @@ pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>>
 pub(crate) async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
-    let done = tokio::spawn(work.in_current_span()).await;
+    let done = tokio::spawn(quorate_task::inherit(work).in_current_span()).await;
     let done = done.map_err(|error| Status::internal(format!("request handler failed: {error}")))?;
     Ok(Response::new(done?))
 }

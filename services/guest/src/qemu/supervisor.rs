@@ -69,7 +69,19 @@ impl Guests {
         if let Some((config, turn)) = hook {
             let _ = self.run_hook_in_turn(vmid, &config, Phase::PostStop, turn).await;
         }
+        // Before `cleaned_up`, which ends that user's task.
+        let user = self.stopped_by(vmid).await;
         vm.cleaned_up.cancel();
+        quorate_task::as_user(user, self.log_exit(vmid, is_incoming, migrated_to, failure)).await;
+    }
+
+    async fn log_exit(
+        &self,
+        vmid: Vmid,
+        is_incoming: bool,
+        migrated_to: Option<String>,
+        failure: Option<String>,
+    ) {
         match (migrated_to, failure) {
             (Some(node), None) => {
                 self.cluster_log(Priority::Info, format!("guest {vmid} was migrated to node '{node}'")).await;
