@@ -7,6 +7,7 @@ use quorate_proto::migration::v1::{
     CancelRequest, CancelResponse, CheckRequest, CheckResponse, ListRequest, ListResponse, MigrateRequest,
     Migration, WatchRequest, WatchResponse, migration_service_server::MigrationService,
 };
+use quorate_proto::task::ID_HEADER;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 
@@ -56,8 +57,14 @@ impl MigrationService for Service {
         let vmid = request.get_ref().vmid;
         if let Some(owner) = self.remote_owner(&request, vmid).await? {
             let mut peer = self.node.peers.service(&owner).await?;
-            let stream = peer.migrate(request.into_inner()).await?.into_inner();
-            return Ok(Response::new(Box::pin(stream)));
+            let origin = quorate_task::Origin::of(&request)?;
+            let forwarded = peer.migrate(origin.apply(Request::new(request.into_inner()))).await?;
+            let upid = forwarded.metadata().get(ID_HEADER).cloned();
+            let mut response = Response::new(Box::pin(forwarded.into_inner()) as EventStream);
+            if let Some(upid) = upid {
+                response.metadata_mut().insert(ID_HEADER, upid);
+            }
+            return Ok(response);
         }
         let id = preflight::new_id(vmid);
         let reservation = self.node.active.reserve(vmid, &id).ok_or(Error::AlreadyRunning(vmid))?;

@@ -246,7 +246,8 @@ pub(crate) async fn resume(
 ) -> Result<bool> {
     let _guard = node.incoming.lock_migration(id).await;
     let request = ResumeRequest { vmid, migration_id: id.to_owned(), stay_paused, keep_lock: false };
-    let resumed = node.local.support().resume(deadline(request, WRITE_TIMEOUT)).await?.into_inner();
+    let request = quorate_task::on_behalf(deadline(request, WRITE_TIMEOUT));
+    let resumed = node.local.support().resume(request).await?.into_inner();
     let state = resumed.status.map(|status| status.state()).unwrap_or_default();
     let alive = offline || state != GuestState::Stopped;
     if !alive && let Some(entry) = node.incoming.get(id) {

@@ -17,6 +17,7 @@
 //! | `incoming.rs` | target side: the journal, and the decision to resume or discard |
 //! | `recovery.rs` | migrations interrupted by a daemon restart or the loss of the source |
 //! | `records.rs`, `events.rs` | migration records in the config store; progress events |
+//! | `tasks.rs` | the task of a migration |
 //! | `local.rs`, `peer.rs`, `tls.rs` | clients of local daemons and of other nodes |
 //! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
 
@@ -34,11 +35,12 @@ mod receive;
 mod records;
 mod recovery;
 mod source;
+mod tasks;
 mod throttle;
 mod tls;
 mod tunnel;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use quorate_daemon::{Daemon, Failure, Server, Tasks};
 use quorate_proto::migration::v1::{
@@ -59,6 +61,9 @@ struct Node {
     active: source::ActiveMigrations,
     incoming: incoming::Journal,
     metrics: metrics::MigrationMetrics,
+    recorder: quorate_task::Recorder,
+    /// Tasks of the previous run that await the recovery of their migrations.
+    interrupted: Mutex<Vec<quorate_task::Task>>,
     /// The gRPC routes served on a tunnel's `volumes` channel; set before the first request.
     volumes: OnceLock<Routes>,
 }
@@ -86,14 +91,22 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         })?,
         local,
         metrics: daemon.metrics.register(metrics::MigrationMetrics::register),
+        recorder: quorate_task::Recorder::new(&daemon.root, daemon.node.name.as_str(), NAME),
+        interrupted: Mutex::default(),
         volumes: OnceLock::new(),
     });
     let volumes = MigrationPeerServiceServer::new(peer_grpc::Service::new(node.clone()));
     let _ = node.volumes.set(Server::new(&daemon).service(volumes).into_router().into());
+    let (recorder, methods) = (&node.recorder, Arc::new(tasks::LongMethods(node.clone())));
     let server = Server::new(&daemon)
-        .service(MigrationServiceServer::new(grpc::Service::new(node.clone())))
-        .service(MigrationPeerServiceServer::new(peer_grpc::Service::new(node.clone())))
+        .service(
+            recorder.wrap(methods.clone(), MigrationServiceServer::new(grpc::Service::new(node.clone()))),
+        )
+        .service(
+            recorder.wrap(methods, MigrationPeerServiceServer::new(peer_grpc::Service::new(node.clone()))),
+        )
         .bind(&daemon.socket())?;
+    *node.interrupted.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = recorder.recover();
     let mut tasks = Tasks::new(shutdown.clone());
     tasks.spawn("grpc", server.serve(shutdown.clone()));
     tasks.spawn("recovery", recovery::reconcile_loop(node.clone(), shutdown.clone()));

@@ -17,7 +17,7 @@ use crate::{
     error::Result,
     local::{SLOW_TIMEOUT, WRITE_TIMEOUT},
     records::{self, StoredRecord},
-    source,
+    tasks,
 };
 
 /// Interval between scans of the migration records.
@@ -53,6 +53,9 @@ pub(crate) async fn reconcile_loop(node: Arc<Node>, shutdown: CancellationToken)
                 );
             }
         }
+        if let Err(error) = tasks::end_orphans(&node).await {
+            tracing::info!(error = error.message(), "cannot end the interrupted tasks yet; retrying");
+        }
         let archived = records::list_archived(&node.local.store).await.unwrap_or_default();
         for record in archived.into_iter().filter(|record| record.source == node.name) {
             if let Err(error) = delete_disks(&node, &record).await {
@@ -76,7 +79,7 @@ async fn recover_own(node: &Arc<Node>, record: Record) -> Result<()> {
         return Ok(());
     };
     let is_ours = newest.source == node.name && !node.active.has(newest.vmid);
-    if is_ours && !source::recover(node, newest) {
+    if is_ours && !tasks::resume(node, newest).await {
         tracing::warn!(vmid = record.vmid, "ignoring an invalid migration record");
     }
     Ok(())

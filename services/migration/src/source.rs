@@ -15,6 +15,7 @@ use migration_core::{
     Input, Migration, MigrationId, Outcome, Output, Side, Timings,
     qmp::{self, Command},
 };
+use quorate_client::Priority;
 use quorate_daemon::trace_context;
 use quorate_formats::migration::{Record, State};
 use quorate_proto::migration::v1::{self as proto, MigrateResponse, migrate_response::Event};
@@ -163,6 +164,7 @@ fn spawn(
     let record = &stored.record;
     let (sender, inputs) = mpsc::channel(INPUTS_MAX);
     let (vmid, id) = (record.vmid, record.id.clone());
+    let route = format!("from node '{}' to node '{}'", record.source, record.target);
     let publisher = EventPublisher::new(id.clone(), node.name.clone());
     let events = publisher.subscribe();
     let span = tracing::info_span!("migration", vmid, id, source = record.source, target = record.target);
@@ -184,22 +186,33 @@ fn spawn(
         phase,
         sent: (0, 0),
     };
-    tokio::spawn(driver.run().instrument(span));
+    tokio::spawn(quorate_task::as_user(quorate_task::user(), driver.run(route)).instrument(span));
     events
 }
 
 impl Driver {
-    async fn run(mut self) {
+    /// `route` names the source and the target for the cluster log.
+    async fn run(mut self, route: String) {
         let vmid = self.state_machine.plan().vmid;
         loop {
             while let Some(output) = self.state_machine.poll_output() {
                 if let Output::Ended(outcome) = output {
                     self.executor.clean_up(&outcome).await;
                     self.node.metrics.ended(&outcome, self.started.elapsed());
-                    let ended = Event::Ended(self.end(outcome));
+                    let ended = self.end(outcome);
+                    let (priority, result) = if ended.moved {
+                        (Priority::Info, "succeeded".to_owned())
+                    } else {
+                        (Priority::Error, format!("failed: {}", ended.message))
+                    };
+                    let ended = Event::Ended(ended);
                     self.node.active.results.push(self.publisher.response(ended.clone()));
                     self.node.active.lock().remove(&vmid);
                     self.publisher.publish(ended);
+                    let (node, message) =
+                        (self.node.clone(), format!("guest {vmid}: migration {route} {result}"));
+                    drop(self);
+                    quorate_task::cluster_log(&node.local.store, crate::NAME, priority, message).await;
                     return;
                 }
                 let phase = self.phase_of(&output);
@@ -329,13 +342,12 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Starts a driver for a migration interrupted by a restart. Returns `false` if the record is invalid.
-pub(crate) fn recover(node: &Arc<Node>, record: Record) -> bool {
-    let Some(plan) = preflight::plan_from_record(&record) else { return false };
+/// Starts a driver for a migration interrupted by a restart. Returns `None` if the record is invalid.
+pub(crate) fn recover(node: &Arc<Node>, record: Record) -> Option<EventStream> {
+    let plan = preflight::plan_from_record(&record)?;
     tracing::warn!(vmid = record.vmid, state = record.state.as_str(), "recovering an interrupted migration");
     let state_machine = Migration::recover(Instant::now(), plan, Timings::default(), record.state);
-    drop(spawn(node.clone(), state_machine, StoredRecord::existing(record), None));
-    true
+    Some(spawn(node.clone(), state_machine, StoredRecord::existing(record), None))
 }
 
 fn parse_event(name: &str, data: &str) -> Option<qmp::Event> {

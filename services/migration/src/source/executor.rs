@@ -130,7 +130,7 @@ impl Executor {
         let work = async move {
             let _ = inputs.send(work.await).await;
         };
-        tokio::spawn(tracing::Instrument::instrument(work, tracing::Span::current()));
+        tokio::spawn(tracing::Instrument::instrument(quorate_task::inherit(work), tracing::Span::current()));
     }
 
     pub(super) fn prepare(&self) {
@@ -285,7 +285,9 @@ impl Executor {
             };
             let done = async {
                 let mut peer = shared.node.peers.migration(&shared.target).await?;
-                peer.resume(deadline(request, WRITE_TIMEOUT)).await.map_err(Error::from)
+                peer.resume(quorate_task::on_behalf(deadline(request, WRITE_TIMEOUT)))
+                    .await
+                    .map_err(Error::from)
             };
             Input::Resumed(match done.await.map(tonic::Response::into_inner) {
                 Ok(response) if response.alive => {
@@ -513,7 +515,8 @@ impl Shared {
             skip_lock: true,
             ..ShutdownRequest::default()
         };
-        self.node.local.guests().shutdown(deadline(request, timeout + SLOW_TIMEOUT)).await?;
+        let request = quorate_task::on_behalf(deadline(request, timeout + SLOW_TIMEOUT));
+        self.node.local.guests().shutdown(request).await?;
         Ok(())
     }
 }
