@@ -7,6 +7,7 @@ use std::{
 };
 
 use ha_core::{Files, Sid, agent::Output, files::config_path};
+use quorate_client::ConfigStore;
 use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
@@ -21,6 +22,7 @@ use quorate_proto::{
         MigrateRequest, migrate_response::Event, migration_service_client::MigrationServiceClient,
     },
 };
+use quorate_task::on_behalf;
 use quorate_types::Reason;
 use tonic::{Code, Status};
 
@@ -129,6 +131,7 @@ fn is_online_elsewhere(nodes: &[NodeStorages], node: &str, storage: &str) -> boo
 #[derive(Clone)]
 pub(crate) struct Executor {
     node: String,
+    store: ConfigStore,
     guests: GuestServiceClient<DaemonChannel>,
     migrations: MigrationServiceClient<DaemonChannel>,
     storages: StorageConfigServiceClient<DaemonChannel>,
@@ -140,6 +143,7 @@ impl Executor {
     pub(crate) fn new(root: &Root, node: &str) -> Self {
         Self {
             node: node.to_owned(),
+            store: ConfigStore::local(root),
             guests: GuestServiceClient::new(daemon_channel(root, "guestd")),
             migrations: MigrationServiceClient::new(daemon_channel(root, "migrationd")),
             storages: StorageConfigServiceClient::new(daemon_channel(root, "guestd")),
@@ -149,7 +153,12 @@ impl Executor {
     }
 
     /// Executes a command. Sleeps after a retryable failure, because the agent repeats the command immediately.
-    pub(crate) async fn execute(mut self, output: &Output, files: &Files) -> Outcome {
+    pub(crate) async fn execute(self, output: &Output, files: &Files) -> Outcome {
+        let user = crate::tasks::requester(&self.store, &self.node, output).await;
+        quorate_task::as_user(user, self.run(output, files)).await
+    }
+
+    async fn run(mut self, output: &Output, files: &Files) -> Outcome {
         let result = match output {
             Output::Start(sid) => self.start(*sid).await,
             Output::Stop(sid) => {
@@ -187,7 +196,7 @@ impl Executor {
 
     async fn start(&mut self, sid: Sid) -> Result<(), Status> {
         let request = StartRequest { vmid: sid.vmid(), for_ha: true, ..StartRequest::default() };
-        self.guests.start(deadline(request, START_TIMEOUT)).await.map(drop)
+        self.guests.start(on_behalf(deadline(request, START_TIMEOUT))).await.map(drop)
     }
 
     async fn stop(&mut self, sid: Sid, timeout: Duration) -> Result<(), Status> {
@@ -200,7 +209,7 @@ impl Executor {
             for_ha: true,
             ..ShutdownRequest::default()
         };
-        self.guests.shutdown(deadline(request, timeout + KILL_TIMEOUT)).await.map(drop)
+        self.guests.shutdown(on_behalf(deadline(request, timeout + KILL_TIMEOUT))).await.map(drop)
     }
 
     async fn kill(&mut self, sid: Sid) -> Result<(), Status> {
@@ -217,6 +226,7 @@ impl Executor {
             for_ha: true,
             ..MigrateRequest::default()
         };
+        let request = on_behalf(tonic::Request::new(request));
         let text = |status: Status| status.message().to_owned();
         let mut events = self.migrations.migrate(request).await.map_err(text)?.into_inner();
         while let Some(response) = events.message().await.map_err(text)? {

@@ -19,6 +19,7 @@
 //! | `lease_file.rs`, `watchdog.rs` | self-fencing: the file that the guards read; the watchdog as the last resort |
 //! | `shutdown.rs` | the shutdown policy |
 //! | `grpc.rs`, `edit.rs`, `status.rs` | the API: configuration changes and status |
+//! | `tasks.rs` | requests as tasks; the user behind an action |
 //! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
 
 mod cluster;
@@ -36,6 +37,7 @@ mod processes;
 mod shutdown;
 mod status;
 mod store;
+mod tasks;
 mod unsupported;
 mod validation;
 mod watchdog;
@@ -73,7 +75,11 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let server = Server::new(&daemon);
     let health = server.health();
     let service = grpc::Service::new(store.clone(), views);
-    let server = server.service(HaServiceServer::new(service)).bind(&daemon.socket())?;
+    let recorder = quorate_task::Recorder::new(&daemon.root, daemon.node.name.as_str(), NAME);
+    let service = recorder.wrap(Arc::new(tasks::LongMethods), HaServiceServer::new(service));
+    let server = server.service(service).bind(&daemon.socket())?;
+    // No task of had is resumable.
+    drop(recorder.recover());
     health.set(SERVICE, true).await;
     let watchdog = watchdog::Watchdog::attach(&daemon).await?;
     let (root, name) = (daemon.root.clone(), daemon.node.name.to_string());
