@@ -102,6 +102,7 @@ impl Clusterd {
     /// The task that failed.
     pub async fn run(self) -> Result<(), TaskError> {
         let Self { node, procedures, server, health } = self;
+        procedures.runner.record_tasks(quorate_task::Recorder::new(&node.root, node.name.as_str(), NAME));
         // Before serving, so that a client cannot cancel a procedure that has no task yet to roll it back.
         procedures.resume();
         let mut tasks = Tasks::new(node.shutdown.clone());

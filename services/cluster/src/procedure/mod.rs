@@ -10,6 +10,7 @@
 //! | `context.rs` | [`Context`]: the state of one procedure, its events and its watchers |
 //! | `journal.rs` | the journal files and their format |
 //! | `service.rs` | [`Procedures`]: the gRPC service |
+//! | `tasks.rs` | the task of each procedure |
 //! | `store.rs` | [`Store`]: access to the config store in the caller's name |
 
 mod context;
@@ -17,6 +18,7 @@ mod journal;
 mod runner;
 mod service;
 mod store;
+mod tasks;
 #[cfg(test)]
 mod tests;
 

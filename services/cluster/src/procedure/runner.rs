@@ -4,13 +4,14 @@ use std::{
     collections::VecDeque,
     io,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
 use bytes::Bytes;
 use prost::Message;
 use prost_types::Any;
 use quorate_state::Newer;
+use quorate_task::Recorder;
 use quorate_types::Reason;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -38,6 +39,7 @@ struct Shared {
     procedures: Mutex<Vec<Context>>,
     /// A journal file that this release cannot read. It might hold any lock, so nothing may start.
     newer: Option<Newer>,
+    recorder: OnceLock<Recorder>,
     shutdown: CancellationToken,
 }
 
@@ -67,7 +69,13 @@ impl Runner {
         let procedures =
             loaded.records.into_iter().map(|record| Context::new(journal.clone(), cluster.clone(), record));
         let procedures = Mutex::new(procedures.collect());
-        Ok(Self(Arc::new(Shared { journal, cluster, procedures, newer: loaded.newer, shutdown })))
+        let (newer, recorder) = (loaded.newer, OnceLock::new());
+        Ok(Self(Arc::new(Shared { journal, cluster, procedures, newer, recorder, shutdown })))
+    }
+
+    /// Records procedures as tasks from now on. Call it once, before [`Self::resume`].
+    pub fn record_tasks(&self, recorder: Recorder) {
+        super::tasks::recover(self, self.0.recorder.get_or_init(|| recorder));
     }
 
     /// Journals a procedure and runs it in the background. Returns its ID.
@@ -117,6 +125,9 @@ impl Runner {
                     context.set_starting(false);
                     runner.trim_history().await;
                     return Err(error);
+                }
+                if let Some(recorder) = runner.0.recorder.get() {
+                    super::tasks::begin(&runner, recorder, &context).await;
                 }
                 context.set_starting(false);
                 tracing::info!(procedure = id, user = context.user(), "started: {}", procedure.description());
