@@ -15,6 +15,7 @@ mod qemu;
 mod reads;
 mod recovery;
 mod report;
+mod resources;
 mod ring;
 mod writes;
 
@@ -123,6 +124,15 @@ enum What {
         #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
         rounds: u32,
     },
+    /// The time of one call that lists all guests. It fills a fresh cluster of three nodes, and kills one.
+    Resources {
+        /// Guests in all.
+        #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        guests: u32,
+        /// How often it is measured.
+        #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
+        rounds: u32,
+    },
     /// A running guest moves between two nodes: by QEMU alone, through an ssh tunnel, and by Quorate.
     Migration {
         /// Migrations of each kind.
@@ -189,6 +199,7 @@ async fn main() -> anyhow::Result<()> {
             compare::run(&playground()?, rounds, Duration::from_secs(seconds)).await
         }
         What::Guests { rounds } => guests::run(&playground()?, rounds).await,
+        What::Resources { guests, rounds } => resources::run(&playground()?, guests, rounds).await,
         What::Migration { rounds, memory } => {
             migration::run(&playground()?, migration::Load { rounds, memory }).await
         }
