@@ -11,7 +11,7 @@ CONFIG = os.path.join(ETC, "prometheus/prometheus.yml")
 RULE_TESTS = os.path.join(ETC, "prometheus/alerts.test.yml")
 
 # Metrics of a node, with what stands in braces behind them.
-SELECTOR = re.compile(r"\b((?:up\b|(?:membership|quorum|store|rpc|quorate|guest|migration|gateway|ha)_)\w*)(\{[^}]*\})?")
+SELECTOR = re.compile(r"\b((?:up\b|(?:membership|quorum|store|rpc|quorate|guest|migration|gateway|ha|usage)_)\w*)(\{[^}]*\})?")
 # A healthy cluster has no calls with such a code.
 FAILING_CODE = re.compile(r',?\s*code=~"[^"]*"')
 

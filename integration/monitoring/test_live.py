@@ -23,6 +23,8 @@ WINDOW = "15s"
 # So long must a condition last for an alert to fire, instead of minutes.
 IMPATIENCE_SECONDS = 2
 EVERY_SECONDS = 0.5
+# These describe the host that runs the test, which may well be busy or nearly full.
+OF_THE_HOST = {"QuorateNodeCpuHigh", "QuorateNodeMemoryLow", "QuorateNodeRootFull", "QuorateStorageFull"}
 
 
 class Prometheus:
@@ -80,8 +82,8 @@ class Prometheus:
             raise AssertionError(f"{expression}: {error.read().decode()}") from error
 
     def firing(self):
-        """Names of the alerts that fire."""
-        return {sample["metric"]["alertname"] for sample in self.query('ALERTS{alertstate="firing"}')}
+        """Names of the alerts that fire, apart from those about the host."""
+        return {sample["metric"]["alertname"] for sample in self.query('ALERTS{alertstate="firing"}')} - OF_THE_HOST
 
 
 def until(what, condition):
@@ -97,6 +99,10 @@ class Live(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         cls.cluster = cls.enterClassContext(Cluster(3))
+        # A guest has metrics only while it has a process. Suspended, it needs no CPU time.
+        cls.cluster.qm("hp1", "create", "100", "--memory", "16", "--kvm", "0", "--vga", "none")
+        cls.cluster.qm("hp1", "start", "100")
+        cls.cluster.qm("hp1", "suspend", "100")
         nodes = ["hp1", "hp2", "hp3"]
         targets = {node: f"{cls.cluster.address(node)}:{METRICS_PORT}" for node in nodes}
         cls.prometheus = cls.enterClassContext(Prometheus(targets))

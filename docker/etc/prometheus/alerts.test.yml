@@ -412,3 +412,69 @@ tests:
             exp_annotations:
               summary: "1 HA resource(s) in state 'error'"
               description: "`ha-manager status` lists them with the cause. See docs/operations/ha.md."
+
+  - name: a node that runs out of everything, beside one that does not
+    interval: 1m
+    input_series:
+      - {series: 'usage_node_cpu_ratio{cluster="lab", node="hp1"}', values: "0.99x60"}
+      - {series: 'usage_node_cpu_ratio{cluster="lab", node="hp2"}', values: "0.8x60"}
+      - {series: 'usage_node_memory_used_bytes{cluster="lab", node="hp1"}', values: "96x60"}
+      - {series: 'usage_node_memory_used_bytes{cluster="lab", node="hp2"}', values: "80x60"}
+      - {series: 'usage_node_memory_bytes{cluster="lab", node="hp1"}', values: "100x60"}
+      - {series: 'usage_node_memory_bytes{cluster="lab", node="hp2"}', values: "100x60"}
+      - {series: 'usage_node_root_used_bytes{cluster="lab", node="hp1"}', values: "96x60"}
+      - {series: 'usage_node_root_used_bytes{cluster="lab", node="hp2"}', values: "80x60"}
+      - {series: 'usage_node_root_bytes{cluster="lab", node="hp1"}', values: "100x60"}
+      - {series: 'usage_node_root_bytes{cluster="lab", node="hp2"}', values: "100x60"}
+      - {series: 'guest_storage_free_bytes{cluster="lab", node="hp1", storage="local"}', values: "4x60"}
+      - {series: 'guest_storage_free_bytes{cluster="lab", node="hp2", storage="local"}', values: "20x60"}
+      - {series: 'guest_storage_size_bytes{cluster="lab", node="hp1", storage="local"}', values: "100x60"}
+      - {series: 'guest_storage_size_bytes{cluster="lab", node="hp2", storage="local"}', values: "100x60"}
+      - {series: 'usage_guest_disk_used_bytes{cluster="lab", node="hp1", vmid="101"}', values: "96x60"}
+      - {series: 'usage_guest_disk_bytes{cluster="lab", node="hp1", vmid="101"}', values: "100x60"}
+      - {series: 'usage_guest_disk_used_bytes{cluster="lab", node="hp1", vmid="102"}', values: "96x60"}
+      - {series: 'usage_guest_disk_bytes{cluster="lab", node="hp1", vmid="102"}', values: "0x60"}
+      - {series: 'quorate_build_info{cluster="lab", node="hp1", version="0.1.0"}', values: "1x60"}
+      - {series: 'quorate_build_info{cluster="lab", node="hp2", version="0.2.0"}', values: "1x60"}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: QuorateNodeCpuHigh, exp_alerts: []}
+      - eval_time: 40m
+        alertname: QuorateNodeCpuHigh
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab, node: hp1}
+            exp_annotations:
+              summary: "The CPUs of hp1 have been over 95% busy for 30 minutes"
+              description: "Guests are slowed down, and the node can miss the ring's token. Migrate guests to other nodes."
+      - {eval_time: 5m, alertname: QuorateNodeMemoryLow, exp_alerts: []}
+      - eval_time: 40m
+        alertname: QuorateNodeMemoryLow
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab, node: hp1}
+            exp_annotations:
+              summary: "hp1 uses 96% of its memory"
+              description: "The kernel kills guests when memory runs out. Migrate or stop guests."
+      - {eval_time: 5m, alertname: QuorateNodeRootFull, exp_alerts: []}
+      - eval_time: 40m
+        alertname: QuorateNodeRootFull
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab, node: hp1}
+            exp_annotations:
+              summary: "The root file system of hp1 is 96% full"
+              description: "On a full disk, configd rejects writes and leaves its group."
+      - {eval_time: 5m, alertname: QuorateStorageFull, exp_alerts: []}
+      - eval_time: 40m
+        alertname: QuorateStorageFull
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab, node: hp1, storage: local}
+            exp_annotations:
+              summary: "Storage local on hp1 is 96% full"
+              description: "Guests with thin disks cannot write to a full storage."
+      - {eval_time: 5m, alertname: QuorateContainerDiskFull, exp_alerts: []}
+      - eval_time: 40m
+        alertname: QuorateContainerDiskFull
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab, node: hp1, vmid: "101"}
+            exp_annotations:
+              summary: "The root file system of container 101 is 96% full"
+              description: "Grow it with `pct resize`."
+      - {eval_time: 40m, alertname: QuorateVersionsDiffer, exp_alerts: []}

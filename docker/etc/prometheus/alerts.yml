@@ -246,6 +246,56 @@ groups:
           summary: "{{ $value }} HA resource(s) in state '{{ $labels.state }}'"
           description: "`ha-manager status` lists them with the cause. See docs/operations/ha.md."
 
+  - name: usage
+    rules:
+      - alert: QuorateNodeCpuHigh
+        expr: avg_over_time(usage_node_cpu_ratio[5m]) > 0.95
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The CPUs of {{ $labels.node }} have been over 95% busy for 30 minutes"
+          description: "Guests are slowed down, and the node can miss the ring's token. Migrate guests to other nodes."
+
+      - alert: QuorateNodeMemoryLow
+        expr: usage_node_memory_used_bytes / usage_node_memory_bytes > 0.95
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} uses {{ $value | humanizePercentage }} of its memory"
+          description: "The kernel kills guests when memory runs out. Migrate or stop guests."
+
+      - alert: QuorateNodeRootFull
+        expr: usage_node_root_used_bytes / usage_node_root_bytes > 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The root file system of {{ $labels.node }} is {{ $value | humanizePercentage }} full"
+          description: "On a full disk, configd rejects writes and leaves its group."
+
+      - alert: QuorateStorageFull
+        expr: 1 - guest_storage_free_bytes / guest_storage_size_bytes > 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Storage {{ $labels.storage }} on {{ $labels.node }} is {{ $value | humanizePercentage }} full"
+          description: "Guests with thin disks cannot write to a full storage."
+
+      - alert: QuorateContainerDiskFull
+        expr: usage_guest_disk_used_bytes / (usage_guest_disk_bytes > 0) > 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The root file system of container {{ $labels.vmid }} is {{ $value | humanizePercentage }} full"
+          description: "Grow it with `pct resize`."
+
+      - alert: QuorateVersionsDiffer
+        expr: count by (cluster) (count by (cluster, version) (quorate_build_info)) > 1
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} has run {{ $value }} versions for a day"
+          description: "Complete the upgrade. See docs/operations/upgrade.md."
+
   - name: members
     rules:
       - alert: QuorateRemovedNodeTransmitting

@@ -59,7 +59,9 @@ async fn the_page_has_the_documented_names_and_no_others() {
     let page = page(lab.node(1)).await;
     let seen: BTreeSet<String> = page.names().map(|sample| family(sample).to_owned()).collect();
     let mut documented = documented();
-    documented.retain(|name| !ONLY_WHEN_IT_HAPPENS.contains(&name.as_str()));
+    // No guest runs here; the usage test of guest-tests reads those metrics.
+    documented
+        .retain(|name| !ONLY_WHEN_IT_HAPPENS.contains(&name.as_str()) && !name.starts_with("usage_guest_"));
     assert!(documented.len() > 20, "the table was read: {documented:?}");
     documented.insert("quorate_daemon_up".to_owned());
 
