@@ -29,5 +29,6 @@ mod rbd;
 mod refused_moves;
 mod sessions;
 mod settings;
+mod usage;
 mod volumes;
 mod watching;
