@@ -47,6 +47,7 @@ mod procedure;
 mod program;
 pub mod pveam;
 pub mod pvecm;
+pub mod pvenode;
 pub mod pvesm;
 pub mod qm;
 pub mod time;
