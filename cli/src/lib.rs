@@ -23,6 +23,7 @@
 //!
 //! - `pvecm/`: one module per command; the probe engine of `netcheck` is the crate in `cli/netcheck`
 //! - `qm/`, `pct/`, `pveam.rs`: VMs, containers and their templates
+//! - `pvenode.rs`: tasks
 //! - `pvesm/`: storages, their content, and backup jobs
 //! - `ha/`: `ha-manager`
 //! - `firewall/`: `pve-firewall`
