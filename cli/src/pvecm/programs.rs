@@ -2,7 +2,7 @@
 
 use clap::CommandFactory as _;
 
-use crate::{archive, firewall, ha, pct, pveam, pvesm, qm};
+use crate::{archive, firewall, ha, pct, pveam, pvenode, pvesm, qm};
 
 /// The names of all programs, in the order of [`all`].
 pub(super) const NAMES: [&str; 9] =
