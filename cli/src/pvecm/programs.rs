@@ -5,7 +5,7 @@ use clap::CommandFactory as _;
 use crate::{archive, firewall, ha, pct, pveam, pvenode, pvesm, qm};
 
 /// The names of all programs, in the order of [`all`].
-pub(super) const NAMES: [&str; 9] =
+pub(super) const NAMES: [&str; 10] =
     ["pvecm", "qm", "pct", "pveam", "pvesm", "ha-manager", "pve-firewall", "vzdump", "qmrestore"];
 
 /// The argument definitions of all programs.
