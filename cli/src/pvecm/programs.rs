@@ -6,7 +6,7 @@ use crate::{archive, firewall, ha, pct, pveam, pvenode, pvesm, qm};
 
 /// The names of all programs, in the order of [`all`].
 pub(super) const NAMES: [&str; 10] =
-    ["pvecm", "qm", "pct", "pveam", "pvesm", "ha-manager", "pve-firewall", "vzdump", "qmrestore"];
+    ["pvecm", "qm", "pct", "pveam", "pvenode", "pvesm", "ha-manager", "pve-firewall", "vzdump", "qmrestore"];
 
 /// The argument definitions of all programs.
 pub(super) fn all() -> impl Iterator<Item = clap::Command> {
