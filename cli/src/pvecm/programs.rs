@@ -15,6 +15,7 @@ pub(super) fn all() -> impl Iterator<Item = clap::Command> {
         qm::Cli::command(),
         pct::Cli::command(),
         pveam::Cli::command(),
+        pvenode::Cli::command(),
         pvesm::Cli::command(),
         ha::Cli::command(),
         firewall::Cli::command(),
