@@ -27,7 +27,7 @@ ENTRYPOINT ["quorate-node", "--foreground-logs"]
 FROM base AS prebuilt
 COPY target/release/quorate-node target/release/membershipd target/release/quorumd target/release/configd target/release/gatewayd \
     target/release/guestd target/release/migrationd target/release/had target/release/quorate-guard target/release/filterd \
-    target/release/pvecm target/release/qm target/release/pct target/release/pveam target/release/pvesm target/release/ha-manager target/release/pve-firewall \
+    target/release/pvecm target/release/qm target/release/pct target/release/pveam target/release/pvenode target/release/pvesm target/release/ha-manager target/release/pve-firewall \
     target/release/vzdump target/release/qmrestore target/release/clusterd /usr/local/bin/
 # A program that lacks a library fails here and not on the first start.
 RUN for program in /usr/local/bin/*; do "$program" --version || exit 1; done
