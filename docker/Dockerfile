@@ -44,7 +44,7 @@ COPY cli cli
 COPY integration integration
 RUN make release
 RUN cd target/release && strip --strip-unneeded quorate-node membershipd quorumd configd gatewayd guestd migrationd had \
-    quorate-guard filterd clusterd pvecm qm pct pveam pvesm ha-manager pve-firewall vzdump qmrestore
+    quorate-guard filterd clusterd pvecm qm pct pveam pvenode pvesm ha-manager pve-firewall vzdump qmrestore
 
 # The node with programs compiled here: what is built when no target is named.
 FROM base AS runtime
