@@ -51,6 +51,6 @@ FROM base AS runtime
 COPY --from=build /src/target/release/quorate-node /src/target/release/membershipd /src/target/release/quorumd \
     /src/target/release/configd /src/target/release/gatewayd /src/target/release/guestd /src/target/release/migrationd \
     /src/target/release/had /src/target/release/quorate-guard /src/target/release/filterd /src/target/release/pvecm \
-    /src/target/release/qm /src/target/release/pct /src/target/release/pveam /src/target/release/pvesm /src/target/release/ha-manager /src/target/release/pve-firewall \
+    /src/target/release/qm /src/target/release/pct /src/target/release/pveam /src/target/release/pvenode /src/target/release/pvesm /src/target/release/ha-manager /src/target/release/pve-firewall \
     /src/target/release/vzdump /src/target/release/qmrestore /src/target/release/clusterd /usr/local/bin/
 RUN for program in /usr/local/bin/*; do "$program" --version || exit 1; done
