@@ -2,7 +2,7 @@
 
 use std::{env, ffi::CString, path::PathBuf, process::ExitCode};
 
-use quorate_cli::{archive, firewall, ha, pct, pveam, pvecm, pvesm, qm};
+use quorate_cli::{archive, firewall, ha, pct, pveam, pvecm, pvenode, pvesm, qm};
 
 fn main() -> ExitCode {
     let invoked_as = PathBuf::from(env::args_os().next().unwrap_or_default());
