@@ -11,6 +11,7 @@ fn main() -> ExitCode {
         "qm" => qm::main,
         "pct" => pct::main,
         "pveam" => pveam::main,
+        "pvenode" => pvenode::main,
         "pvesm" => pvesm::main,
         "ha-manager" => ha::main,
         "pve-firewall" => firewall::main,
