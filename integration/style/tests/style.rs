@@ -35,8 +35,18 @@ const FORBIDDEN_DEPENDENCIES: [&str; 8] =
     ["tokio", "tonic", "nix", "socket2", "rand", "rocksdb", "quorate-daemon", "quorate-proto"];
 
 /// The directories under `services/` that every crate may depend on. Each other directory is one service.
-const SHARED: [&str; 10] =
-    ["client", "config-backup", "corosync-conf", "daemon", "formats", "pki", "state", "storage", "types"];
+const SHARED: [&str; 10] = [
+    "client",
+    "config-backup",
+    "corosync-conf",
+    "daemon",
+    "formats",
+    "pki",
+    "state",
+    "storage",
+    "task",
+    "types",
+];
 
 fn all(ending: &str) -> Vec<Source> {
     sources(ending).expect("the sources can be read")
