@@ -29,6 +29,7 @@ mod rbd;
 mod refused_moves;
 mod sessions;
 mod settings;
+mod tasks;
 mod usage;
 mod volumes;
 mod watching;
