@@ -62,7 +62,7 @@ pub trait Methods: Send + Sync + 'static {
     /// Sees each encoded response message, to log what it reports.
     ///
     /// # Errors
-    /// A failure that the message reports. It becomes the task's result, but not the status of the call.
+    /// A failure that the last message reports. It becomes the task's result, but not the status of the call.
     fn observe(&self, _method: &str, _task: &Task, _response: Bytes) -> Result<(), Status> {
         Ok(())
     }
