@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`proxy`] | listeners, connection limits, and the path of a call to a daemon or another node |
 //! | [`auth`] | authentication, the rule of each method, users and sessions |
+//! | `tasks` | the task service |
 //! | [`pki`] | the certificates of the TLS port |
 //! | [`web`] | the web UI's files, gRPC-Web and origin checks |
 //! | [`metrics`] | one metrics page for the whole node |
@@ -24,6 +25,7 @@ pub mod metrics;
 pub mod node;
 pub mod pki;
 pub mod proxy;
+mod tasks;
 pub mod web;
 
 use std::{
@@ -162,6 +164,7 @@ impl Gateway {
         let local = serve::local_calls(self.router, self.socket, shutdown.clone());
         tasks.spawn("socket-calls", local);
         tasks.spawn("browser-certificate", self.tls.follow_browser_certificate(shutdown.clone()));
+        tasks.spawn("prune-tasks", tasks::prune(self.daemon.clone()));
         expiry::register(&self.daemon.metrics, self.node.identity.clone());
         tasks.spawn(
             "removed-nodes",
@@ -188,18 +191,21 @@ fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> Proxy {
     let authenticator = Authenticator::new(owner, members.clone(), node.store.clone(), sessions.clone());
     let health = NodeHealth::new(node.daemons.clone(), daemon.shutdown.clone());
     let peers = Peers::new(node.clone(), members.clone());
+    let tasks = tasks::Tasks::new(daemon, node.clone(), members.clone(), peers.clone());
     let access = Access::new(Logins::new(node.clone(), members, sessions));
     Proxy::new(
         authenticator,
         peers,
         node.daemons.clone(),
-        own_services(access, health),
+        own_services(access, health, tasks),
         daemon.metrics.clone(),
     )
 }
 
 /// The services that the gateway serves itself. Reflection describes those of all daemons.
-fn own_services(access: Access, health: NodeHealth) -> Router {
+fn own_services(access: Access, health: NodeHealth, tasks: tasks::Tasks) -> Router {
     let routes = Routes::new(AccessServiceServer::new(access)).add_service(HealthServer::new(health));
+    let routes =
+        routes.add_service(quorate_proto::task::v1::task_service_server::TaskServiceServer::new(tasks));
     quorate_daemon::reflection::add(routes, None).prepare().into_axum_router()
 }
