@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_daemon::client::{daemon_channel, deadline};
 use quorate_formats::ha::{
     Sid,
-    resources::{self, RequestedState, Resources},
+    resources::RequestedState,
     status::{self, ManagerStatus, State},
 };
+use quorate_proto::ha::v1::{SetResourceRequest, Setting, ha_service_client::HaServiceClient};
 use quorate_types::Vmid;
 use tokio::time::Instant;
 
@@ -17,8 +19,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a stop waits for the manager to accept it.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most concurrent writes of `ha/resources.cfg` that a request may lose to.
-const ATTEMPTS_MAX: usize = 100;
 
 impl Guests {
     /// Returns once the guest runs here, or HA has started it on another node.
@@ -66,27 +66,13 @@ impl Guests {
 
     async fn request_state(&self, vmid: Vmid, state: RequestedState, skip_lock: bool) -> Result<(), Error> {
         check_lock(vmid, &self.load_config(vmid).await?.config, skip_lock)?;
-        let sid = Sid::from(vmid);
-        for _ in 0..ATTEMPTS_MAX {
-            let Some(file) = self.store.get_linearizable(resources::PATH).await? else { break };
-            let mut all = Resources::parse(&file.text()).map_err(|why| Error::InvalidField {
-                field: "hand_to_ha",
-                reason: format!("{}: {why}", resources::PATH),
-            })?;
-            if all.section(sid).is_none() {
-                break;
-            }
-            all.section_mut(sid).set("state", state.word());
-            match self.store.compare_and_swap(resources::PATH, all.print(), file.version).await {
-                Ok(_) => {
-                    quorate_task::log(format!("{sid} is managed by HA; requested the state '{state}'"));
-                    return Ok(());
-                }
-                Err(error) if error.is_version_mismatch() => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Err(Error::Unavailable(format!("the HA resource {sid} was changed concurrently; retry")))
+        let settings = vec![Setting { key: "state".to_owned(), value: state.to_string() }];
+        let request = SetResourceRequest { sid: vmid.to_string(), settings, ..Default::default() };
+        let mut ha = HaServiceClient::new(daemon_channel(&self.root, "had"));
+        ha.set_resource(quorate_task::on_behalf(deadline(request, MANAGER_TIMEOUT))).await?;
+        quorate_task::log(format!("guest {vmid} is managed by HA; requested the state '{state}'"));
+        quorate_task::accept();
+        Ok(())
     }
 
     /// The manager's record of the guest.

@@ -164,14 +164,14 @@ impl Guests {
         let isolated = self.vm(vmid).map(|vm| vm.run_state().isolated_nics).unwrap_or_default();
         let guests = self.clone();
         // The start does not wait for the cluster log.
-        tokio::spawn(async move {
+        tokio::spawn(quorate_task::as_user(quorate_task::user(), async move {
             guests.cluster_log(Priority::Info, format!("guest {vmid} was started")).await;
             guests.log_findings(vmid, &findings).await;
             for message in isolated.into_iter().map(|number| isolation::describe(vmid, number)) {
                 tracing::error!(vmid = vmid.get(), "{message}");
                 guests.cluster_log(Priority::Error, message).await;
             }
-        });
+        }));
     }
 
     /// Shuts a guest down gracefully. Returns whether it had to be stopped by force.
@@ -197,6 +197,7 @@ impl Guests {
         timeout: Duration,
         force: bool,
     ) -> Result<bool, Error> {
+        quorate_task::accept();
         if let Some(container) = self.containers.get(vmid) {
             container.request_shutdown(timeout).await?;
             drop(guest_lock);

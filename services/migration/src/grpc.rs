@@ -66,6 +66,9 @@ impl MigrationService for Service {
             }
             return Ok(response);
         }
+        if let Some(events) = crate::ha::migrate(&self.node, request.get_ref()).await? {
+            return Ok(Response::new(events));
+        }
         let id = preflight::new_id(vmid);
         let reservation = self.node.active.reserve(vmid, &id).ok_or(Error::AlreadyRunning(vmid))?;
         let checked = preflight::run(&self.node, request.get_ref(), id, false).await;

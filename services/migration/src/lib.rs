@@ -25,6 +25,7 @@ mod error;
 mod events;
 mod fd_passing;
 mod grpc;
+mod ha;
 mod incoming;
 mod local;
 mod metrics;

@@ -14,6 +14,7 @@ use quorate_proto::{
         migration_support_service_client::MigrationSupportServiceClient,
         storage_service_client::StorageServiceClient,
     },
+    ha::v1::ha_service_client::HaServiceClient,
     quorum::v1::{GetStatusRequest, quorum_node::State, quorum_service_client::QuorumServiceClient},
 };
 
@@ -34,6 +35,7 @@ pub(crate) struct LocalClients {
     pub(crate) store: ConfigStore,
     guestd: DaemonChannel,
     quorumd: DaemonChannel,
+    had: DaemonChannel,
 }
 
 impl LocalClients {
@@ -50,11 +52,16 @@ impl LocalClients {
                 .with_timeouts(Timeouts { read: READ_TIMEOUT, write: WRITE_TIMEOUT }),
             guestd: channel("guestd"),
             quorumd: channel("quorumd"),
+            had: channel("had"),
         }
     }
 
     pub(crate) fn guests(&self) -> GuestServiceClient<DaemonChannel> {
         GuestServiceClient::new(self.guestd.clone())
+    }
+
+    pub(crate) fn ha(&self) -> HaServiceClient<DaemonChannel> {
+        HaServiceClient::new(self.had.clone())
     }
 
     pub(crate) fn support(&self) -> MigrationSupportServiceClient<DaemonChannel> {

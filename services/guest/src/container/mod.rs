@@ -11,7 +11,7 @@
 //! | `root_fs.rs`, `tar.rs` | confined access to a container's files; archives of them |
 //! | `volumes.rs`, `resize.rs`, `move_volume.rs`, `snapshot.rs` | formatting and copying volumes; growing and moving them; snapshots |
 //! | `native.rs`, `files.rs` | snapshots that the storage takes; copying a subvolume file by file |
-//! | `network.rs` | veth devices on bridges |
+//! | `network.rs`, `interfaces.rs` | veth devices on bridges; the interfaces inside a container |
 //! | `attach.rs` | commands and consoles |
 //! | `reservation.rs` | the VMID and volumes of a new container |
 //! | `create.rs`, `templates.rs`, `clone.rs`, `link.rs` | new containers |
@@ -23,6 +23,7 @@ pub(crate) mod backup;
 mod clone;
 mod create;
 pub(crate) mod files;
+mod interfaces;
 mod launch;
 mod life_cycle;
 mod link;

@@ -90,13 +90,14 @@ impl BackupService for Service {
         &self,
         request: Request<api::RestoreRequest>,
     ) -> Result<Response<Self::RestoreStream>, Status> {
+        let access = Access::of(&request);
         let (guests, request) = (self.guests.clone(), request.into_inner());
         let vmid = vmid(request.vmid)?;
         let event = |event| api::RestoreResponse { event: Some(event), vmid: 0 };
         Ok(stream_task(event, move |progress| {
             Box::pin(async move {
                 let task = Task::begin(&guests, vmid, progress)?;
-                restore::restore(&guests, &task, &request).await?;
+                restore::restore(&guests, &task, &request, access).await?;
                 Ok(api::RestoreResponse { event: None, vmid: vmid.get() })
             })
         }))

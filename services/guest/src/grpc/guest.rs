@@ -2,10 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_formats::{
-    guest::{VolumeId, cloud_init::pending, runtime::RuntimeFiles},
-    syntax::property::Properties,
-};
+use quorate_formats::guest::{VolumeId, cloud_init::pending, runtime::RuntimeFiles};
 use quorate_proto::guest::v1::{self as api, guest_service_server::GuestService, monitor_request::Command};
 use quorate_types::{GuestKind, Vmid};
 use tokio::{
@@ -365,18 +362,8 @@ impl GuestService for Service {
         request: Request<api::GetStatusRequest>,
     ) -> Result<Response<api::GetStatusResponse>, Status> {
         let request = request.into_inner();
-        let vmid = self.guest(request.vmid, request.r#type()).await?;
-        let (status, ha, loaded) =
-            tokio::join!(self.guests.status(vmid), self.guests.ha(vmid), self.guests.load_config(vmid));
-        // An incoming VM has no configuration here.
-        let agent = loaded
-            .ok()
-            .and_then(|loaded| Properties::parse(loaded.config.get("agent")?, Some("enabled")).ok());
-        Ok(Response::new(api::GetStatusResponse {
-            status: Some(status?),
-            ha_managed: ha.is_ok_and(|ha| ha.is_managed),
-            agent: agent.is_some_and(|agent| agent.boolean("enabled", false) == Ok(true)),
-        }))
+        let status = self.guests.status(self.guest(request.vmid, request.r#type()).await?).await?;
+        Ok(Response::new(api::GetStatusResponse { status: Some(status) }))
     }
 
     type WatchStream = ResponseStream<api::WatchResponse>;

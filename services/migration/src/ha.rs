@@ -1,0 +1,75 @@
+//! `hand_to_ha`: asks HA to migrate one of its guests, and follows the migration that HA then starts.
+
+use std::time::Duration;
+
+use quorate_daemon::client::deadline;
+use quorate_formats::ha::{Sid, resources};
+use quorate_proto::{
+    ha::v1::{
+        CommandRequest,
+        command_request::{Command, Move},
+    },
+    migration::v1::{Ended, MigrateRequest, MigrateResponse, migrate_response::Event},
+};
+use tokio::time::Instant;
+
+use crate::{
+    Node,
+    error::{Error, Result},
+    events::EventStream,
+    local::WRITE_TIMEOUT,
+    preflight,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long HA may take to begin the migration.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The events of the migration; `None` unless the request is for HA and the guest is an HA resource.
+pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Option<EventStream>> {
+    let vmid = request.vmid;
+    if !request.hand_to_ha || !is_managed(node, vmid).await? {
+        return Ok(None);
+    }
+    if !request.target_storage.is_empty() {
+        return Err(Error::invalid_field("target_storage", "HA migrates the guest, and keeps its storages"));
+    }
+    // HA would only log an obstacle.
+    let (id, checked) = (preflight::new_id(vmid), MigrateRequest { for_ha: true, ..request.clone() });
+    let reservation = node.active.reserve(vmid, &id).ok_or(Error::AlreadyRunning(vmid))?;
+    preflight::run(node, &checked, id, true).await?;
+    drop(reservation);
+    let command = Some(Command::Migrate(Move { sid: vmid.to_string(), node: request.target.clone() }));
+    node.local
+        .ha()
+        .command(quorate_task::on_behalf(deadline(CommandRequest { command }, WRITE_TIMEOUT)))
+        .await?;
+    quorate_task::log(format!("guest {vmid} is managed by HA, which migrates it with its own options"));
+    let limit = Instant::now() + BEGIN_TIMEOUT;
+    while Instant::now() < limit {
+        if let Some(events) = node.active.subscribe(vmid, "") {
+            return Ok(Some(events));
+        }
+        // A short migration may begin and end between two polls.
+        let guests = node.local.store.guests().await?;
+        if guests.iter().any(|guest| guest.vmid == vmid && guest.node == request.target) {
+            let event = Some(Event::Ended(Ended { moved: true, ..Ended::default() }));
+            let ended = MigrateResponse { source: node.name.clone(), event, ..MigrateResponse::default() };
+            return Ok(Some(Box::pin(tokio_stream::once(Ok(ended)))));
+        }
+        if quorate_task::cancellation().is_cancelled() {
+            quorate_task::warn("HA has the request, and may still migrate the guest");
+            return Err(Error::Cancelled(vmid));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let seconds = BEGIN_TIMEOUT.as_secs();
+    let obstacle = format!("HA has not begun the migration within {seconds} s; see 'ha-manager status'");
+    Err(Error::Preflight { vmid, obstacles: vec![obstacle] })
+}
+
+async fn is_managed(node: &Node, vmid: u32) -> Result<bool> {
+    let file = node.local.store.get(resources::PATH).await?;
+    let all = file.and_then(|file| resources::Resources::parse(&file.text()).ok());
+    Ok(all.zip(vmid.to_string().parse::<Sid>().ok()).is_some_and(|(all, sid)| all.section(sid).is_some()))
+}
