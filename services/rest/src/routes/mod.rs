@@ -2,6 +2,7 @@
 
 mod backup;
 mod content;
+mod guest;
 mod ha;
 mod nodes;
 mod resources;
