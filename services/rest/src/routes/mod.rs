@@ -23,6 +23,7 @@ pub(crate) fn all() -> Vec<Route> {
         nodes::routes(),
         resources::routes(),
         rrddata::routes(),
+        guest::routes(),
         // tables
     ];
     tables.into_iter().flatten().collect()
