@@ -9,7 +9,8 @@
 //! | module | holds |
 //! |---|---|
 //! | [`proxy`] | listeners, connection limits, and the path of a call to a daemon or another node |
-//! | [`auth`] | authentication, the rule of each method, users and sessions |
+//! | [`auth`] | authentication, users and sessions |
+//! | [`authz`] | what each method requires of its caller |
 //! | `tasks` | the task service |
 //! | [`pki`] | the certificates of the TLS port |
 //! | [`web`] | the web UI's files, gRPC-Web and origin checks |
