@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 
 use super::{connections::RunningCall, framing::MessageBoundary};
 
-/// How often the credentials of an open call are checked again.
+/// The longest time between two checks of an open call's credentials.
 pub const RECHECK: Duration = Duration::from_secs(5);
 
 /// The signal that ends one call. Cheap to clone.

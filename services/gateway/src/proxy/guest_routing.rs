@@ -22,11 +22,11 @@ const FIRST_FIELD: usize = 6;
 /// The protobuf tag of field 1 as a varint.
 const FIELD_1: u8 = 0x08;
 
-/// Whether a call is routed by its guest: it originates on this node and names an existing guest. A forwarded call has no
-/// session and is excluded, because it would loop while two replicas disagree about the owner.
+/// Whether a call is routed by its guest: it originates on this node and names an existing guest. A forwarded call is
+/// excluded, because it would loop while two replicas disagree about the owner.
 #[must_use]
 pub fn applies_to((service, method): (&str, &str), caller: &Caller) -> bool {
-    let originates_here = matches!(caller, Caller::Local { .. } | Caller::User { session: Some(_), .. });
+    let originates_here = matches!(caller, Caller::Local { .. } | Caller::User { forwarded: false, .. });
     originates_here && targets_existing_guest(service, method)
 }
 
@@ -51,8 +51,10 @@ async fn owner_of(daemons: &Daemons, vmid: u32) -> Option<NodeName> {
 /// Whether the first field of a method's request is the VMID of an existing guest.
 fn targets_existing_guest(service: &str, method: &str) -> bool {
     match service {
-        "quorate.guest.v1.ContainerService" => matches!(method, "Attach" | "CloneContainer"),
-        "quorate.guest.v1.GuestService" => !matches!(method, "List" | "Create"),
+        "quorate.guest.v1.ContainerService" => {
+            matches!(method, "Attach" | "CloneContainer" | "ListInterfaces")
+        }
+        "quorate.guest.v1.GuestService" => !matches!(method, "List" | "Create" | "StartAll" | "StopAll"),
         "quorate.guest.v1.BackupService" => {
             matches!(method, "Backup" | "CloneGuest" | "ImportDisk" | "MoveDisk" | "CancelTask")
         }
@@ -101,7 +103,6 @@ mod tests {
     use quorate_proto::guest::v1::{GetStatusRequest, SetConfigRequest};
 
     use super::*;
-    use crate::auth::{Role, ticket::Ticket};
 
     fn framed(message: &[u8]) -> Vec<u8> {
         let length = u32::try_from(message.len()).unwrap().to_be_bytes();
@@ -142,11 +143,13 @@ mod tests {
 
     #[test]
     fn a_call_is_forwarded_at_most_once() {
-        let session = Some(Ticket::new("alice@pve".into(), Role::Administrator, 0, 0));
-        let user = |session| Caller::User { name: "alice@pve".into(), role: Role::Administrator, session };
+        let user = |forwarded| {
+            let permissions = quorate_formats::access::Permissions::unrestricted();
+            Caller::User { name: "alice@pve".into(), permissions, session: None, forwarded }
+        };
         let call = ("quorate.guest.v1.GuestService", "Start");
-        assert!(applies_to(call, &Caller::Local { uid: 0 }) && applies_to(call, &user(session)));
-        let forwarded = [Caller::Node { name: "hp1".parse().unwrap() }, user(None)];
+        assert!(applies_to(call, &Caller::Local { uid: 0 }) && applies_to(call, &user(false)));
+        let forwarded = [Caller::Node { name: "hp1".parse().unwrap() }, user(true)];
         assert!(forwarded.iter().all(|caller| !applies_to(call, caller)));
     }
 

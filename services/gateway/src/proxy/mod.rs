@@ -8,6 +8,7 @@
 //! | `local.rs`, `daemons.rs` | forwarding to this node's daemons |
 //! | `remote.rs`, `guest_routing.rs` | forwarding to another node, by name or by guest |
 //! | `abort.rs`, `framing.rs` | aborting calls whose credentials were revoked; frames and messages of forwarded bodies |
+//! | `revocation.rs`, `messages.rs` | when open calls are checked again; reading a request and filtering a response |
 //! | `health.rs` | one health service for the whole node |
 
 pub mod abort;
@@ -20,7 +21,9 @@ pub mod health;
 pub mod limits;
 pub mod listen;
 pub mod local;
+mod messages;
 pub mod ports;
 pub mod remote;
+mod revocation;
 pub mod router;
 pub mod serve;

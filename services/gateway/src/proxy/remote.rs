@@ -10,20 +10,22 @@ use std::{
 };
 
 use http::{HeaderMap, HeaderValue, Request, Response};
-use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER};
+use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER, status};
+use quorate_formats::access::Privileges;
 use quorate_pki::{nodes, peer, validity};
-use quorate_types::NodeName;
+use quorate_types::{NodeName, Reason};
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
 
 use super::local;
 use crate::{
-    auth::{Caller, Role, Rule, compat, members::Members},
+    auth::{Caller, compat, members::Members},
+    authz::Rule,
     error::Error,
     node::LocalNode,
 };
 
-/// The header that names the role and user of a forwarded call: `administrator alice@pve`.
+/// The header that names the user or API token of a forwarded call: `user alice@pve`.
 pub const BEHALF_HEADER: &str = "quorate-behalf";
 
 /// How long a channel is reused before the address and certificate are looked up again.
@@ -55,7 +57,7 @@ pub fn requested_node(
     if name == *own {
         return Ok(Some(name));
     }
-    let is_interactive = matches!(caller, Caller::Local { .. } | Caller::User { .. });
+    let is_interactive = matches!(caller, Caller::Local { .. } | Caller::User { forwarded: false, .. });
     let is_forwardable = matches!(
         rule,
         Rule::Read
@@ -70,19 +72,32 @@ pub fn requested_node(
     Err(Error::NotForwardable(name))
 }
 
-/// The user on whose behalf another gateway calls, if the header names one.
+/// The user or API token on whose behalf another gateway calls, and whether its session is read-only.
 #[must_use]
-pub fn on_behalf(headers: &HeaderMap) -> Option<Caller> {
-    let (role, name) = headers.get(BEHALF_HEADER)?.to_str().ok()?.split_once(' ')?;
-    // An unknown role gets the least privilege.
-    let role = if role == "administrator" { Role::Administrator } else { Role::Auditor };
-    Some(Caller::User { name: name.to_owned(), role, session: None })
+pub fn on_behalf(headers: &HeaderMap) -> Option<(String, bool)> {
+    let (word, name) = headers.get(BEHALF_HEADER)?.to_str().ok()?.split_once(' ')?;
+    // An unknown word gets the least privilege.
+    Some((name.to_owned(), !matches!(word, "administrator" | "user")))
 }
 
+/// A node of release 0.1 takes every word but `administrator` for an auditor. This gateway has already checked the call, and
+/// filters the response.
 fn behalf(caller: &Caller) -> Option<HeaderValue> {
-    let Caller::User { name, role, .. } = caller else { return None };
-    let role = if *role == Role::Administrator { "administrator" } else { "auditor" };
-    HeaderValue::from_str(&format!("{role} {name}")).ok()
+    let Caller::User { name, permissions, .. } = caller else { return None };
+    let word = match (permissions.is_capped(), permissions.everywhere() == Privileges::ALL) {
+        (true, _) => "auditor",
+        (false, true) => "administrator",
+        (false, false) => "user",
+    };
+    HeaderValue::from_str(&format!("{word} {name}")).ok()
+}
+
+/// Whether the other gateway rejected the kind of credentials. This one accepted them, so the other has older rules.
+fn is_rejected_by_rule(response: &Response<Body>) -> bool {
+    let reason = Status::from_header_map(response.headers()).and_then(|rejection| status::reason(&rejection));
+    reason.is_some_and(|info| {
+        info.reason == Reason::PermissionDenied.as_str() && info.metadata.contains_key("needed")
+    })
 }
 
 impl Peers {
@@ -140,14 +155,18 @@ impl Peers {
         if compat::needs_allow_list(caller, request.uri().path()) {
             compat::check_target(node, channel.clone()).await.inspect_err(|_| self.evict(node))?;
         }
-        channel.oneshot(request).await.map_err(|error| {
+        let response = channel.oneshot(request).await.map_err(|error| {
             self.evict(node);
             let why = Status::from_error(error);
             match why.code() {
                 Code::DeadlineExceeded => Error::Upstream(why),
                 _ => unreachable(node, why.message()),
             }
-        })
+        })?;
+        if matches!(caller, Caller::User { .. }) && is_rejected_by_rule(&response) {
+            return Err(Error::NodeOutdated(node.clone()));
+        }
+        Ok(response)
     }
 
     async fn channel(&self, node: &NodeName) -> Result<DaemonChannel, Error> {
@@ -186,12 +205,12 @@ fn unreachable(node: &NodeName, cause: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use http::HeaderName;
-    use quorate_types::Reason;
+    use quorate_formats::access::Permissions;
 
     use super::*;
 
-    fn user(role: Role) -> Caller {
-        Caller::User { name: "alice@pve".into(), role, session: None }
+    fn user(permissions: Permissions) -> Caller {
+        Caller::User { name: "alice@pve".into(), permissions, session: None, forwarded: false }
     }
 
     fn requested_by(caller: &Caller, rule: Rule, node: &'static str) -> Result<Option<NodeName>, Error> {
@@ -204,10 +223,10 @@ mod tests {
         let (operator, node) = (Caller::Local { uid: 0 }, Caller::Node { name: "hp3".parse().unwrap() });
         assert_eq!(requested_by(&operator, Rule::Read, "hp2").unwrap(), Some("hp2".parse().unwrap()));
         assert_eq!(requested_by(&operator, Rule::Local, "hp1").unwrap(), Some("hp1".parse().unwrap()));
-        assert!(requested_by(&user(Role::Auditor), Rule::Read, "hp2").is_ok());
+        assert!(requested_by(&user(Permissions::none()), Rule::Read, "hp2").is_ok());
         assert!(requested_by(&operator, Rule::ManageOrJoinToken, "hp2").is_ok());
         for (caller, rule) in
-            [(&node, Rule::Read), (&operator, Rule::Local), (&user(Role::Auditor), Rule::Session)]
+            [(&node, Rule::Read), (&operator, Rule::Local), (&user(Permissions::none()), Rule::Session)]
         {
             assert_eq!(requested_by(caller, rule, "hp2").unwrap_err().reason(), Some(Reason::NotPassedOn));
         }
@@ -223,10 +242,16 @@ mod tests {
             let name = HeaderName::from_static(BEHALF_HEADER);
             on_behalf(&HeaderMap::from_iter([(name, text.parse().unwrap())]))
         };
-        for role in [Role::Auditor, Role::Administrator] {
-            assert_eq!(parse(behalf(&user(role)).unwrap().to_str().unwrap()), Some(user(role)));
+        let alice = |is_capped| Some(("alice@pve".to_owned(), is_capped));
+        for (permissions, header, is_capped) in [
+            (Permissions::unrestricted(), "administrator alice@pve", false),
+            (Permissions::unrestricted().capped(), "auditor alice@pve", true),
+            (Permissions::none(), "user alice@pve", false),
+        ] {
+            assert_eq!(behalf(&user(permissions)).unwrap(), header);
+            assert_eq!(parse(header), alice(is_capped));
         }
-        assert_eq!(parse("emperor alice@pve"), Some(user(Role::Auditor)), "an unknown role is an auditor");
+        assert_eq!(parse("emperor alice@pve"), alice(true), "an unknown word is read-only");
         assert_eq!(on_behalf(&HeaderMap::new()), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The request router: every call is authenticated, authorized by its rule, and dispatched.
+//! The request router: every call is authenticated, authorized (`authz/`), and dispatched.
 //!
 //! | request | destination |
 //! |---|---|
@@ -6,6 +6,7 @@
 //! | a service of another daemon | its Unix socket (`local.rs`) |
 //! | a call with the header `quorate-node`, or for another node's guest | that node's gateway (`remote.rs`, `guest_routing.rs`) |
 //! | `GET /metrics`, `GET /metrics/<daemon>` | `metrics/scrape.rs` |
+//! | `/api2/...` | the REST API (`web/rest.rs`), whose gRPC calls come back here |
 //! | `GET /`, `/app.js`, ... | the web UI (`web/assets.rs`) |
 //! | anything else | UNIMPLEMENTED |
 //!
@@ -14,35 +15,46 @@
 use std::{
     convert::Infallible,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
+    time::{Duration, Instant},
 };
 
 use axum::{Router, extract::State, response::IntoResponse as _};
+use bytes::Bytes;
 use http::{
     Request, Response, StatusCode,
     header::{AUTHORIZATION, COOKIE},
     request::Parts,
 };
+use quorate_client::ConfigStore;
 use quorate_daemon::{Metrics, rpc::server::ServerLayer};
+use quorate_formats::access::Privileges;
 use quorate_types::NodeName;
 use tonic::{Code, Status, body::Body, transport::server::UdsConnectInfo};
 use tower::{Service, ServiceExt as _};
 
 use super::{
-    abort::{Abort, RECHECK},
+    abort::Abort,
     anonymous,
     connections::Connection,
     daemons::{Daemons, daemon_of},
-    guest_routing, local,
+    guest_routing, local, messages,
     remote::{self, Peers},
+    revocation::{Rechecks, Revocations},
 };
 use crate::{
-    auth::{self, Caller, Rule, authenticator::Authenticator},
+    auth::{Caller, authenticator::Authenticator},
+    authz::{self, Method, Needs, Rule},
     error::{self, Error},
     metrics::scrape,
-    web::{assets, grpc_web::translate},
+    web::{assets, grpc_web::translate, rest},
 };
+
+/// The header in which root or a member names the user for whom it acts. It is for logs and grants nothing.
+const USER_HEADER: &str = "quorate-user";
+/// How long the permissions that were read at the start of a call are used without reading them again.
+const FRESH: Duration = Duration::from_millis(100);
 
 /// The service behind the Unix socket and the TLS port. Cheap to clone.
 #[derive(Clone)]
@@ -54,6 +66,8 @@ struct ProxyState {
     authenticator: Authenticator,
     peers: Peers,
     daemons: Daemons,
+    store: ConfigStore,
+    revocations: Revocations,
     own: Router,
     metrics: Metrics,
 }
@@ -71,7 +85,21 @@ impl Proxy {
         own: Router,
         metrics: Metrics,
     ) -> Self {
-        Self { state: Arc::new(ProxyState { authenticator, peers, daemons, own, metrics }) }
+        let store = daemons.store();
+        let revocations = Revocations::follow(&store);
+        Self {
+            state: Arc::new(ProxyState { authenticator, peers, daemons, store, revocations, own, metrics }),
+        }
+    }
+
+    /// Authenticates a request without authorizing it, so that the REST API can reject one before it reads the body.
+    pub(crate) async fn identify(&self, call: &Parts) -> Result<Caller, Error> {
+        self.state.identify(call).await
+    }
+
+    /// This node's name.
+    pub(crate) fn node(&self) -> &NodeName {
+        self.state.peers.own()
     }
 
     /// All routes. gRPC calls are traced and timed; scrapes and the web UI's files are not.
@@ -80,8 +108,9 @@ impl Proxy {
         let guarded = self
             .metrics_router()
             .route_layer(axum::middleware::from_fn_with_state(self.state.clone(), authorize_scrape));
-        let calls = Router::new().fallback_service(tower::Layer::layer(&layer, self));
-        calls.layer(axum::middleware::from_fn(translate)).merge(guarded).merge(assets::router())
+        let calls = Router::new().fallback_service(tower::Layer::layer(&layer, self.clone()));
+        let rest = rest::router(self, calls.clone());
+        calls.layer(axum::middleware::from_fn(translate)).merge(guarded).merge(assets::router()).merge(rest)
     }
 
     /// The metrics routes without authentication, for the `metrics_listen` address.
@@ -111,34 +140,124 @@ fn rejection(status: &Status) -> HttpResponse {
     error::truncated(status).into_http::<Body>().map(AxumBody::new)
 }
 
+/// A call with credentials, for as long as they have to stay valid.
+struct OpenCall {
+    parts: Parts,
+    method: &'static Method,
+    /// What a user needs for it; set once its request has been read.
+    needs: OnceLock<Needs>,
+    began: Instant,
+}
+
+impl OpenCall {
+    fn name(&self) -> &str {
+        local::split(self.parts.uri.path()).map_or("", |(_, method)| method)
+    }
+}
+
+fn log_rejection(method: &str, error: &Error) {
+    let (code, reason) = (error.code(), error.to_string());
+    // Unauthenticated clients must not be able to fill the log.
+    if code == Code::PermissionDenied {
+        tracing::warn!(method, ?code, reason, "call rejected");
+    } else {
+        tracing::debug!(method, ?code, reason, "call rejected");
+    }
+}
+
 impl ProxyState {
     async fn handle(self: Arc<Self>, request: Request<AxumBody>) -> Result<HttpResponse, Error> {
         let (mut parts, body) = request.into_parts();
         let path = parts.uri.path().to_owned();
         let unknown = || Error::UnknownMethod(path.clone());
-        let (service, method) = local::split(&path).ok_or_else(unknown)?;
-        let rule = auth::rule(service, method).ok_or_else(unknown)?;
-        let caller = self.authorize(&parts, rule, method).await?;
+        let target = local::split(&path).ok_or_else(unknown)?;
+        let method = authz::method(target.0, target.1).ok_or_else(unknown)?;
+        let rechecks = self.revocations.subscribe();
+        let caller = self.authorize(&parts, method.rule, target.1).await?;
         let name = caller.name(parts.extensions.get::<UdsConnectInfo>());
         parts.extensions.insert(caller.clone());
-        let named = remote::requested_node(&parts.headers, self.peers.own(), rule, &caller)?;
+        if !matches!(caller, Caller::Local { .. } | Caller::Node { .. }) {
+            parts.headers.remove(USER_HEADER);
+        }
+        let named = remote::requested_node(&parts.headers, self.peers.own(), method.rule, &caller)?;
         let connection = parts.extensions.get::<Arc<Connection>>().cloned();
         // Also for a caller that has credentials: the cost of a password hash grows with the password.
-        if rule == Rule::Public {
+        if method.rule == Rule::Public {
             let _admitted = connection.as_deref().map(Connection::begin_anonymous_call).transpose()?;
             let request = Request::from_parts(parts, anonymous::read(body).await?);
-            return Ok(self.dispatch(request, (service, method), named, &caller, &name).await);
+            return Ok(self.dispatch(request, target, named, &caller, &name).await);
         }
         let running = connection.map(|connection| connection.begin_call(&name));
         let abort = Abort::default();
         let is_revocable = !matches!(caller, Caller::Local { .. });
-        let watchdog = is_revocable.then(|| abort.watch(self.clone().revoked(parts.clone(), rule)));
+        let open = is_revocable.then(|| {
+            Arc::new(OpenCall { parts: parts.clone(), method, needs: OnceLock::new(), began: Instant::now() })
+        });
+        let watchdog = open.clone().map(|open| abort.watch(self.clone().revoked(open, rechecks)));
         // A unary call is watched only until its request is complete: it may revoke its own credentials, as AdmitNode does.
         let stream_watchdog = watchdog.clone().filter(|_| local::is_stream(&path));
-        let request = Request::from_parts(parts, abort.request(body, watchdog));
-        Ok(match abort.or(self.dispatch(request, (service, method), named, &caller, &name)).await {
-            Ok(response) => response.map(|body| abort.response(body, stream_watchdog, running)),
-            Err(status) => rejection(&status),
+        let mut body = abort.request(body, watchdog);
+        let user_call = open.filter(|_| matches!(caller, Caller::User { .. }));
+        let response = async {
+            if let Some(call) = &user_call {
+                let node = named.as_ref().unwrap_or(self.peers.own());
+                let checked = self.check_privileges(call, body, node, &caller).await;
+                body = checked.inspect_err(|error| log_rejection(target.1, error))?;
+            }
+            Ok::<_, Error>(
+                self.dispatch(Request::from_parts(parts, body), target, named, &caller, &name).await,
+            )
+        };
+        let response = match abort.or(response).await {
+            Ok(response) => response?,
+            Err(status) => return Ok(rejection(&status)),
+        };
+        // A rejection has its status in the headers, and no body.
+        let has_body = !response.headers().contains_key(Status::GRPC_STATUS);
+        let response = match user_call.filter(|_| method.is_filtered() && has_body) {
+            Some(call) => response.map(|body| self.filter(body, call, caller)),
+            None => response,
+        };
+        Ok(response.map(|body| abort.response(body, stream_watchdog, running)))
+    }
+
+    /// Checks the privileges of a user or API token for a call to `node`, and returns the unchanged request body.
+    async fn check_privileges(
+        &self,
+        call: &OpenCall,
+        body: AxumBody,
+        node: &NodeName,
+        caller: &Caller,
+    ) -> Result<AxumBody, Error> {
+        // An administrator's stream may outlive the role, and then it matters what the call really needs.
+        if !local::is_stream(call.parts.uri.path()) && caller.permissions().everywhere() == Privileges::ALL {
+            let _ = call.needs.set(Needs::administrator(caller));
+            return Ok(body);
+        }
+        let (request, body) =
+            if call.method.reads_request() { messages::first(body).await? } else { (Bytes::new(), body) };
+        let mut needs = call.method.needs(request, node.as_str(), caller)?;
+        // A caller that fails here causes no reads, and learns nothing from them.
+        needs.check(caller, call.name())?;
+        needs.look_up(&self.store).await?;
+        let needs = call.needs.get_or_init(|| needs);
+        // The client may have held its request back, and lost a privilege meanwhile.
+        if call.began.elapsed() > FRESH {
+            return needs.check(&self.current_caller(call).await?, call.name()).map(|()| body);
+        }
+        needs.check(caller, call.name()).map(|()| body)
+    }
+
+    /// Filters a response. A stream's messages are filtered by the permissions at their time, so that a watch shows a guest from
+    /// the change that puts it into the caller's pool.
+    fn filter(self: Arc<Self>, body: AxumBody, call: Arc<OpenCall>, caller: Caller) -> AxumBody {
+        let method = call.method;
+        if !local::is_stream(call.parts.uri.path()) {
+            return messages::filtered(body, method, move || std::future::ready(Ok(caller.clone())));
+        }
+        messages::filtered(body, method, move || {
+            let (state, call) = (self.clone(), call.clone());
+            async move { state.current_caller(&call).await }
         })
     }
 
@@ -168,21 +287,29 @@ impl ProxyState {
         }
     }
 
-    /// Returns once the credentials of an open call no longer authorize it. A check that fails transiently does not end the
-    /// call.
-    async fn revoked(self: Arc<Self>, call: Parts, rule: Rule) -> Status {
-        let method = local::split(call.uri.path()).map_or("", |(_, method)| method);
+    /// The caller of an open call as it is now, if the call is still authorized.
+    async fn current_caller(&self, call: &OpenCall) -> Result<Caller, Error> {
+        let caller = self.authenticator.authenticate(&call.parts).await?;
+        if matches!(caller, Caller::Anonymous) {
+            return Err(Error::SessionEnded { method: call.name().to_owned() });
+        }
+        call.method.rule.check(&caller, call.name())?;
+        if let Some(needs) = call.needs.get() {
+            needs.check(&caller, call.name())?;
+        }
+        Ok(caller)
+    }
+
+    /// Returns once an open call is no longer authorized. A check that fails transiently does not end the call.
+    async fn revoked(self: Arc<Self>, call: Arc<OpenCall>, mut rechecks: Rechecks) -> Status {
+        let method = call.name();
         loop {
-            tokio::time::sleep(RECHECK).await;
-            let checked = match self.authenticator.authenticate(&call).await {
-                Ok(Caller::Anonymous) => Err(Error::SessionEnded { method: method.to_owned() }),
-                Ok(caller) => auth::check(rule, &caller, method),
-                Err(error) => Err(error),
-            };
+            rechecks.next().await;
+            let checked = self.current_caller(&call).await;
             let Err(error) = checked else { continue };
             // A routine renewal must not abort a running migration.
             let is_renewal = matches!(error, Error::CertificateSuperseded { .. })
-                && self.authenticator.has_renewed_certificate(&call).await;
+                && self.authenticator.has_renewed_certificate(&call.parts).await;
             // FAILED_PRECONDITION: the session record is from a newer release, which may have ended the session.
             let is_denied = matches!(
                 error.code(),
@@ -201,22 +328,17 @@ impl ProxyState {
 
     /// Authenticates the caller and checks it against `rule`.
     async fn authorize(&self, call: &Parts, rule: Rule, method: &str) -> Result<Caller, Error> {
-        let log = |error: &Error| {
-            let (code, reason) = (error.code(), error.to_string());
-            // Unauthenticated clients must not be able to fill the log.
-            if code == Code::PermissionDenied {
-                tracing::warn!(method, ?code, reason, "call rejected");
-            } else {
-                tracing::debug!(method, ?code, reason, "call rejected");
-            }
-        };
+        let checked =
+            self.identify(call).await.and_then(|caller| rule.check(&caller, method).map(|()| caller));
+        checked.inspect_err(|error| log_rejection(method, error))
+    }
+
+    async fn identify(&self, call: &Parts) -> Result<Caller, Error> {
         // Checking a session or a token reads from configd.
         let has_credentials = call.headers.contains_key(COOKIE) || call.headers.contains_key(AUTHORIZATION);
         let connection = call.extensions.get::<Arc<Connection>>().filter(|_| has_credentials);
-        let _admitted = connection.map(Connection::begin_verification).transpose().inspect_err(log)?;
-        let caller = self.authenticator.authenticate(call).await.inspect_err(log)?;
-        auth::check(rule, &caller, method).inspect_err(log)?;
-        Ok(caller)
+        let _admitted = connection.map(Connection::begin_verification).transpose()?;
+        self.authenticator.authenticate(call).await
     }
 }
 

@@ -1,0 +1,235 @@
+//! The needs of operations on guests that depend on more than the VMID.
+
+use quorate_formats::{
+    access::Privilege::{
+        self, DatastoreAllocate, PoolAllocate, SysConsole, VmAllocate, VmBackup, VmClone, VmConfigDisk,
+        VmGuestAgentAudit, VmGuestAgentFileRead, VmGuestAgentFileSystemMgmt, VmGuestAgentFileWrite,
+        VmGuestAgentUnrestricted, VmMigrate, VmPowerMgmt,
+    },
+    guest::{VmConfig, container::ROOTFS, network, references},
+};
+use quorate_proto::{cluster::v1::EvacuationOptions, guest::v1 as api, migration::v1::MigrateRequest};
+use quorate_types::GuestKind;
+
+use super::{
+    keys::{self, CONFIGURE, Subject},
+    needs::{Needs, pool_path, storage_path},
+    volumes,
+};
+
+/// The storage that guestd uses for a backup or a container's root file system if the request names none.
+const DEFAULT_STORAGE: &str = "local";
+
+/// Starting, stopping and the like. `is_overriding`: the request ignores a lock, or claims to come from HA.
+pub(super) fn power(vmid: u32, is_overriding: bool, needs: &mut Needs) {
+    needs.guest(vmid, &[VmPowerMgmt]);
+    needs.if_overriding(is_overriding);
+}
+
+/// Starting or stopping the listed guests, or all of the node.
+pub(super) fn power_all(vmids: &[u32], needs: &mut Needs) {
+    if vmids.is_empty() {
+        needs.guests_of(needs.node.clone(), &[], &[VmPowerMgmt]);
+    }
+    vmids.iter().for_each(|vmid| needs.guest(*vmid, &[VmPowerMgmt]));
+}
+
+/// Taking a free VMID. guestd rejects one that is in use, so a pool's privileges never reach an existing guest this way.
+fn allocate(guest: Subject<'_>, needs: &mut Needs) {
+    if !guest.pool.is_empty() {
+        needs.on(pool_path(guest.pool), &[VmAllocate, PoolAllocate]);
+    }
+    guest.require(&[VmAllocate], needs);
+}
+
+pub(super) fn create(request: api::CreateRequest, needs: &mut Needs) {
+    let is_container = request.r#type() == api::GuestType::Container;
+    let kind = if is_container { GuestKind::Container } else { GuestKind::Vm };
+    let guest = Subject { vmid: request.vmid, kind, pool: &request.pool };
+    allocate(guest, needs);
+    request.entries.iter().for_each(|entry| guest.set(&entry.key, &entry.value, needs));
+    if is_container && !request.entries.iter().any(|entry| entry.key == ROOTFS) {
+        needs.space(DEFAULT_STORAGE);
+    }
+    if !request.template.is_empty() {
+        volumes::read(&request.template, needs);
+    }
+    if request.start {
+        guest.require(&[VmPowerMgmt], needs);
+    }
+}
+
+pub(super) fn set_config(request: api::SetConfigRequest, needs: &mut Needs) {
+    needs.guest(request.vmid, CONFIGURE);
+    needs.if_overriding(request.skip_lock);
+    needs.by_config(request.vmid, move |kind, config, needs| {
+        let (guest, pending) = (Subject { vmid: request.vmid, kind, pool: "" }, config.pending());
+        let old_values = |key: &str| [config.get(key), pending.get(key)].map(|old| old.map(str::to_owned));
+        for entry in &request.entries {
+            guest.set(&entry.key, &entry.value, needs);
+            // A CD must not replace a disk without the privilege for disks.
+            old_values(&entry.key).iter().flatten().for_each(|old| guest.change(&entry.key, old, needs));
+        }
+        for key in request.delete.iter().chain(&request.revert) {
+            match old_values(key) {
+                [None, None] => guest.change(key, "", needs),
+                old => old.iter().flatten().for_each(|old| guest.change(key, old, needs)),
+            }
+        }
+    });
+}
+
+/// Requires space on the storages of a guest's disks, or of the one under `key`.
+fn space_of_disks(config: &VmConfig, key: Option<&str>, needs: &mut Needs) {
+    for disk in references::active(config) {
+        let is_meant = key.map_or(!disk.is_unused(), |key| disk.key == key);
+        if let Some(storage) = disk.storage().filter(|_| is_meant && disk.owner().is_some()) {
+            needs.space(storage);
+        }
+    }
+}
+
+pub(super) fn resize(request: api::ResizeDiskRequest, needs: &mut Needs) {
+    needs.guest(request.vmid, &[VmConfigDisk]);
+    needs.if_overriding(request.skip_lock);
+    needs.by_config(request.vmid, move |_, config, needs| space_of_disks(config, Some(&request.disk), needs));
+}
+
+pub(super) fn move_disk(request: api::MoveDiskRequest, needs: &mut Needs) {
+    needs.guest(request.vmid, &[VmConfigDisk]);
+    needs.space(&request.storage);
+}
+
+fn clone(source: u32, new: Subject<'_>, storage: &str, snapshot: String, needs: &mut Needs) {
+    needs.guest(source, &[VmClone]);
+    allocate(new, needs);
+    let keeps_storages = storage.is_empty();
+    if !keeps_storages {
+        needs.space(storage);
+    }
+    needs.by_config(source, move |_, config, needs| {
+        let snapshot = config.snapshot(&snapshot);
+        let copied = snapshot.as_ref().unwrap_or(config);
+        if keeps_storages {
+            space_of_disks(copied, None, needs);
+        }
+        let nics = copied.values().filter(|(key, _)| network::number_of(key).is_some());
+        nics.for_each(|(_, value)| keys::nic(value, needs));
+    });
+}
+
+pub(super) fn clone_vm(request: api::CloneGuestRequest, needs: &mut Needs) {
+    let new = Subject { vmid: request.new_vmid, kind: GuestKind::Vm, pool: &request.pool };
+    clone(request.vmid, new, &request.storage, request.snapshot, needs);
+}
+
+pub(super) fn clone_container(request: api::CloneContainerRequest, needs: &mut Needs) {
+    let new = Subject { vmid: request.new_vmid, kind: GuestKind::Container, pool: &request.pool };
+    clone(request.vmid, new, &request.storage, request.snapshot, needs);
+}
+
+/// `force` may replace a guest, so the pool's privileges do not count for it.
+fn restore(new: Subject<'_>, archive: &str, storage: &str, force: bool, needs: &mut Needs) {
+    let is_own_archive = volumes::archive_owner(archive) == Some(new.vmid);
+    if force {
+        needs.guest(new.vmid, if is_own_archive { &[VmBackup, VmAllocate] } else { &[VmAllocate] });
+    }
+    if !force || !new.pool.is_empty() {
+        allocate(new, needs);
+    }
+    if force && !new.pool.is_empty() {
+        needs.guest(new.vmid, &[VmAllocate]);
+    }
+    volumes::archive(archive, needs);
+    // Only guestd reads the archive, which names the original storages.
+    let path = if storage.is_empty() { "/storage".to_owned() } else { storage_path(storage) };
+    needs.on(path, &[Privilege::DatastoreAllocateSpace]);
+}
+
+pub(super) fn restore_vm(request: api::RestoreRequest, needs: &mut Needs) {
+    let new = Subject { vmid: request.vmid, kind: GuestKind::Vm, pool: &request.pool };
+    restore(new, &request.archive, &request.storage, request.force, needs);
+    if request.start {
+        new.require(&[VmPowerMgmt], needs);
+    }
+}
+
+pub(super) fn restore_container(request: api::RestoreContainerRequest, needs: &mut Needs) {
+    let new = Subject { vmid: request.vmid, kind: GuestKind::Container, pool: &request.pool };
+    restore(new, &request.archive, &request.storage, request.force, needs);
+    request.entries.iter().for_each(|entry| new.set(&entry.key, &entry.value, needs));
+    if request.start {
+        new.require(&[VmPowerMgmt], needs);
+    }
+}
+
+fn backup_target(options: &api::BackupRequest, needs: &mut Needs) {
+    let storage = if options.storage.is_empty() { DEFAULT_STORAGE } else { options.storage.as_str() };
+    needs.space(storage);
+    if !options.prune_backups.is_empty() {
+        needs.on(storage_path(storage), &[DatastoreAllocate]);
+    }
+}
+
+pub(super) fn backup(request: api::BackupRequest, needs: &mut Needs) {
+    needs.guest(request.vmid, &[VmBackup]);
+    backup_target(&request, needs);
+}
+
+pub(super) fn run_backup_job(request: api::RunBackupJobRequest, needs: &mut Needs) {
+    request.vmids.iter().for_each(|vmid| needs.guest(*vmid, &[VmBackup]));
+    if !request.pool.is_empty() {
+        needs.members(&request.pool, &[VmBackup]);
+    }
+    if request.all || (request.vmids.is_empty() && request.pool.is_empty()) {
+        needs.guests_of(needs.node.clone(), &request.exclude, &[VmBackup]);
+    }
+    backup_target(&request.options.unwrap_or_default(), needs);
+}
+
+pub(super) fn migrate(request: MigrateRequest, needs: &mut Needs) {
+    needs.guest(request.vmid, &[VmMigrate]);
+    if !request.target_storage.is_empty() {
+        needs.space(&request.target_storage);
+    }
+    needs.if_overriding(
+        request.for_ha || request.migration_type != 0 || !request.migration_network.is_empty(),
+    );
+}
+
+pub(super) fn evacuate(options: Option<EvacuationOptions>, needs: &mut Needs) {
+    let options = options.unwrap_or_default();
+    needs.on("/", &[SysConsole]);
+    needs.if_overriding(!options.migration_network.is_empty());
+    let node = if options.node.is_empty() { needs.node.clone() } else { options.node };
+    needs.guests_of(node, &[], &[VmMigrate]);
+}
+
+pub(super) fn call_agent(request: api::CallAgentRequest, needs: &mut Needs) {
+    const READ: &[Privilege] = &[VmGuestAgentFileRead, VmGuestAgentUnrestricted];
+    let opens_for_reading = || {
+        let arguments = serde_json::from_str::<serde_json::Value>(&request.arguments);
+        arguments.is_ok_and(|arguments| arguments.get("mode").is_none_or(|mode| mode == "r" || mode == "rb"))
+    };
+    let command = request.command.strip_prefix("guest-").unwrap_or(&request.command);
+    let privileges: &'static [Privilege] = match command {
+        _ if command.starts_with("get-") => &[VmGuestAgentAudit, VmGuestAgentUnrestricted],
+        "ping" | "info" | "network-get-interfaces" | "fsfreeze-status" => {
+            &[VmGuestAgentAudit, VmGuestAgentUnrestricted]
+        }
+        "file-read" => READ,
+        "file-open" if opens_for_reading() => READ,
+        "file-open" | "file-write" | "file-flush" => &[VmGuestAgentFileWrite, VmGuestAgentUnrestricted],
+        "file-close" | "file-seek" => {
+            &[VmGuestAgentFileRead, VmGuestAgentFileWrite, VmGuestAgentUnrestricted]
+        }
+        "fsfreeze-freeze" | "fsfreeze-thaw" | "fstrim" => {
+            &[VmGuestAgentFileSystemMgmt, VmGuestAgentUnrestricted]
+        }
+        "shutdown" | "suspend-disk" | "suspend-ram" | "suspend-hybrid" => {
+            &[VmPowerMgmt, VmGuestAgentUnrestricted]
+        }
+        _ => &[VmGuestAgentUnrestricted],
+    };
+    needs.guest(request.vmid, privileges);
+}

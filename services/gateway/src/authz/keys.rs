@@ -1,0 +1,126 @@
+//! The needs of a guest's settings, by key. Which keys and values a user may set at all is up to guestd's allow-list.
+
+use quorate_formats::{
+    access::Privilege::{
+        self, SdnUse, SysAccessNetwork, VmAllocate, VmConfigCdrom, VmConfigCloudinit, VmConfigCpu,
+        VmConfigDisk, VmConfigHwType, VmConfigMemory, VmConfigNetwork, VmConfigOptions,
+    },
+    guest::{VolumeId, cloud_init, drive::Slot, import, keys, network, references, volume},
+    syntax::property,
+};
+use quorate_types::GuestKind;
+
+use super::{
+    needs::{Need, Needs, guest_path, pool_path},
+    volumes,
+};
+
+/// Every privilege that allows a change to a guest's settings.
+#[rustfmt::skip]
+pub(super) const CONFIGURE: &[Privilege] = &[
+    VmConfigOptions, VmConfigDisk, VmConfigCdrom, VmConfigCpu, VmConfigMemory, VmConfigNetwork, VmConfigHwType,
+    VmConfigCloudinit, VmAllocate,
+];
+/// The ACL path of the bridges.
+const BRIDGES: &str = "/sdn/zones/localnetwork";
+
+/// The guest that a call creates or changes.
+#[derive(Clone, Copy)]
+pub(super) struct Subject<'a> {
+    pub(super) vmid: u32,
+    pub(super) kind: GuestKind,
+    /// The pool that a new guest joins, whose privileges already count; empty for none.
+    pub(super) pool: &'a str,
+}
+
+impl Subject<'_> {
+    /// Requires one of `privileges` on the guest.
+    pub(super) fn require(self, privileges: &'static [Privilege], needs: &mut Needs) {
+        let need = Need::on(guest_path(self.vmid), privileges);
+        needs.add(if self.pool.is_empty() { need } else { need.or(pool_path(self.pool), privileges) });
+    }
+
+    /// Removing or replacing a key that has this value.
+    pub(super) fn change(self, key: &str, value: &str, needs: &mut Needs) {
+        self.require(privileges(self.kind, key, value), needs);
+        if Slot::of(key).is_some() && is_cloud_init_drive(value) {
+            self.require(&[VmConfigCloudinit], needs);
+        }
+        if key == "template" {
+            self.require(&[VmAllocate], needs);
+        }
+        needs.if_overriding(matches!(key, "lock" | "startup") || keys::gives_host_access(key));
+    }
+
+    /// Setting a key to this value.
+    pub(super) fn set(self, key: &str, value: &str, needs: &mut Needs) {
+        self.change(key, value, needs);
+        if network::number_of(key).is_some() {
+            nic(value, needs);
+        } else if references::is_volume_key(key) {
+            for part in property::parts(value) {
+                match part.key {
+                    None | Some("file" | "volume") => medium(part.value, needs),
+                    Some(import::OPTION) => volumes::read(part.value, needs),
+                    Some(_) => {}
+                }
+            }
+        }
+    }
+}
+
+/// The volume of a drive or mount point. guestd rejects host paths and the volumes of other guests.
+fn medium(file: &str, needs: &mut Needs) {
+    match (file.parse::<VolumeId>(), volume::storage_of(file)) {
+        (Ok(volume), _) if volume.is_iso() => volumes::read(file, needs),
+        (Err(_), Some(storage)) => needs.space(storage),
+        _ => {}
+    }
+}
+
+fn is_cloud_init_drive(value: &str) -> bool {
+    cloud_init::requested_storage(value).or_else(|| cloud_init::storage_of(value)).is_some()
+}
+
+/// Whether a drive's line is a CD drive that allocates no disk.
+fn is_cd_drive(value: &str) -> bool {
+    let is_size = |text: &str| text.parse::<f64>().is_ok();
+    let allocates =
+        property::parts(value).any(|part| part.value.split_once(':').is_some_and(|(_, size)| is_size(size)));
+    is_cloud_init_drive(value) || (property::find(value, "media") == Some("cdrom") && !allocates)
+}
+
+fn privileges(kind: GuestKind, key: &str, value: &str) -> &'static [Privilege] {
+    match (key.trim_end_matches(|letter: char| letter.is_ascii_digit()), kind) {
+        _ if Slot::of(key).is_some() && is_cd_drive(value) => &[VmConfigCdrom],
+        _ if references::is_volume_key(key) => &[VmConfigDisk],
+        ("boot" | "bootdisk" | "vmstatestorage", _) => &[VmConfigDisk],
+        ("cores" | "sockets" | "cpu" | "vcpus" | "numa" | "cpulimit" | "cpuunits" | "affinity", _) => {
+            &[VmConfigCpu]
+        }
+        ("memory" | "balloon" | "shares" | "swap" | "hugepages" | "keephugepages", _) => &[VmConfigMemory],
+        ("net", _) | ("hostname" | "nameserver" | "searchdomain", GuestKind::Container) => &[VmConfigNetwork],
+        (
+            "acpi" | "audio" | "hostpci" | "hotplug" | "kvm" | "machine" | "rng" | "scsihw" | "serial"
+            | "smbios" | "tablet" | "usb" | "vga" | "watchdog",
+            _,
+        ) => &[VmConfigHwType],
+        ("features", GuestKind::Container) => &[VmAllocate],
+        _ if cloud_init::is_key(key) => &[VmConfigCloudinit, VmConfigNetwork],
+        _ => &[VmConfigOptions],
+    }
+}
+
+/// Connecting a NIC to its bridge, or to one VLAN of it. Without a bridge it reaches what the node itself reaches.
+pub(super) fn nic(value: &str, needs: &mut Needs) {
+    let Some(bridge) = property::find(value, "bridge") else { return needs.on("/", &[SysAccessNetwork]) };
+    let tag = property::find(value, "tag");
+    let trunks = property::find(value, "trunks");
+    if let Some(tag) = tag {
+        let tag = tag.parse::<u16>().map_or_else(|_| tag.to_owned(), |tag| tag.to_string());
+        needs.on(format!("{BRIDGES}/{bridge}/{tag}"), &[SdnUse]);
+    }
+    if tag.is_none() || trunks.is_some() {
+        needs.on(format!("{BRIDGES}/{bridge}"), &[SdnUse]);
+    }
+}

@@ -1,0 +1,214 @@
+//! The privileges that one call needs.
+//!
+//! They are derived once from the request. An open stream is checked against them again whenever permissions may have changed.
+
+use quorate_client::ConfigStore;
+use quorate_formats::{
+    access::{Permissions, Privilege, Privileges},
+    guest::VmConfig,
+    paths,
+};
+use quorate_proto::config::v1::Guest;
+use quorate_types::{GuestKind, Vmid};
+
+use crate::{auth::Caller, error::Error};
+
+/// The ACL path of a guest.
+pub(super) fn guest_path(vmid: u32) -> String {
+    format!("/vms/{vmid}")
+}
+
+/// The ACL path of a storage.
+pub(super) fn storage_path(storage: &str) -> String {
+    format!("/storage/{storage}")
+}
+
+/// The ACL path of a node.
+pub(super) fn node_path(node: &str) -> String {
+    format!("/nodes/{node}")
+}
+
+/// The ACL path of a pool.
+pub(super) fn pool_path(pool: &str) -> String {
+    format!("/pool/{pool}")
+}
+
+/// One condition.
+#[derive(Debug, Clone)]
+pub(super) enum Need {
+    /// One of the privileges on its path. A rejection names the first.
+    Any(Vec<(String, &'static [Privilege])>),
+    /// Every privilege on every path.
+    Administrator,
+}
+
+impl Need {
+    /// One of `privileges` on `path`.
+    pub(super) fn on(path: impl Into<String>, privileges: &'static [Privilege]) -> Self {
+        Self::Any(vec![(path.into(), privileges)])
+    }
+
+    /// The same condition, which one of `privileges` on `path` also satisfies.
+    pub(super) fn or(mut self, path: impl Into<String>, privileges: &'static [Privilege]) -> Self {
+        if let Self::Any(choices) = &mut self {
+            choices.push((path.into(), privileges));
+        }
+        self
+    }
+
+    /// Whether a caller with these permissions satisfies it.
+    pub(super) fn is_met(&self, permissions: &Permissions) -> bool {
+        match self {
+            Self::Administrator => permissions.everywhere() == Privileges::ALL,
+            Self::Any(choices) => choices.iter().any(|(path, privileges)| {
+                let held = permissions.on(path);
+                privileges.iter().any(|privilege| held.contains(*privilege))
+            }),
+        }
+    }
+
+    /// The path and the privileges, as a rejection names them.
+    fn describe(&self) -> (String, String) {
+        match self {
+            Self::Administrator => ("/".to_owned(), "Administrator".to_owned()),
+            Self::Any(choices) => {
+                let (path, privileges) = &choices[0];
+                let names: Vec<&str> = privileges.iter().map(|privilege| privilege.name()).collect();
+                (path.clone(), names.join("|"))
+            }
+        }
+    }
+}
+
+type ConfigLookup = Box<dyn FnOnce(GuestKind, &VmConfig, &mut Needs) + Send + Sync>;
+
+/// Needs that depend on the config store.
+enum Lookup {
+    /// On the configuration of a guest.
+    Config(u32, ConfigLookup),
+    /// One of the privileges on each guest of a node, except the listed ones.
+    Guests { node: String, except: Vec<u32>, privileges: &'static [Privilege] },
+}
+
+/// All conditions of one call.
+pub(crate) struct Needs {
+    /// The node that serves the call, unless it is routed by its guest.
+    pub(super) node: String,
+    permissions: Permissions,
+    all: Vec<Need>,
+    lookups: Vec<Lookup>,
+}
+
+impl Needs {
+    /// No conditions yet, for a call of `caller` to `node`.
+    pub(super) fn new(node: &str, caller: &Caller) -> Self {
+        Self {
+            node: node.to_owned(),
+            permissions: caller.permissions(),
+            all: Vec::new(),
+            lookups: Vec::new(),
+        }
+    }
+
+    /// The needs of a call that was admitted, without a look at its request, because its caller may do everything.
+    pub(crate) fn administrator(caller: &Caller) -> Self {
+        Self { all: vec![Need::Administrator], ..Self::new("", caller) }
+    }
+
+    pub(super) fn add(&mut self, need: Need) {
+        self.all.push(need);
+    }
+
+    /// Requires one of `privileges` on `path`.
+    pub(super) fn on(&mut self, path: impl Into<String>, privileges: &'static [Privilege]) {
+        self.add(Need::on(path, privileges));
+    }
+
+    /// Requires one of `privileges` on a guest.
+    pub(super) fn guest(&mut self, vmid: u32, privileges: &'static [Privilege]) {
+        self.on(guest_path(vmid), privileges);
+    }
+
+    /// Requires the right to create volumes on a storage.
+    pub(super) fn space(&mut self, storage: &str) {
+        self.on(storage_path(storage), &[Privilege::DatastoreAllocateSpace]);
+    }
+
+    /// Requires `Sys.Modify` on `/` if the request overrides a lock or a cluster-wide setting.
+    pub(super) fn if_overriding(&mut self, is_overriding: bool) {
+        if is_overriding {
+            self.on("/", &[Privilege::SysModify]);
+        }
+    }
+
+    /// Requires one of `privileges` on each member of a pool.
+    pub(super) fn members(&mut self, pool: &str, privileges: &'static [Privilege]) {
+        for vmid in self.permissions.pool_members(pool) {
+            self.guest(vmid, privileges);
+        }
+    }
+
+    /// Requires one of `privileges` on `/vms`, and on each guest of a node that is not in `except`.
+    pub(super) fn guests_of(&mut self, node: String, except: &[u32], privileges: &'static [Privilege]) {
+        self.on("/vms", privileges);
+        let mut except = except.to_vec();
+        except.sort_unstable();
+        self.lookups.push(Lookup::Guests { node, except, privileges });
+    }
+
+    /// Adds the needs that depend on a guest's configuration. An unknown guest is an empty VM; its daemon rejects the call.
+    pub(super) fn by_config(
+        &mut self,
+        vmid: u32,
+        add: impl FnOnce(GuestKind, &VmConfig, &mut Self) + Send + Sync + 'static,
+    ) {
+        self.lookups.push(Lookup::Config(vmid, Box::new(add)));
+    }
+
+    /// Adds the needs that depend on the config store.
+    ///
+    /// # Errors
+    /// The config store's.
+    pub(crate) async fn look_up(&mut self, store: &ConfigStore) -> Result<(), Error> {
+        for lookup in std::mem::take(&mut self.lookups) {
+            match lookup {
+                Lookup::Config(vmid, add) => {
+                    let (kind, config) = config_of(store, vmid).await?;
+                    add(kind, &config, self);
+                }
+                Lookup::Guests { node, except, privileges } => {
+                    for guest in store.guests().await? {
+                        if guest.node == node && except.binary_search(&guest.vmid).is_err() {
+                            self.guest(guest.vmid, privileges);
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the conditions that are known so far.
+    ///
+    /// # Errors
+    /// [`Error::PrivilegeMissing`] for the first one that `caller` does not meet.
+    pub(crate) fn check(&self, caller: &Caller, method: &str) -> Result<(), Error> {
+        let permissions = caller.permissions();
+        let Some(need) = self.all.iter().find(|need| !need.is_met(&permissions)) else { return Ok(()) };
+        let (path, privilege) = need.describe();
+        Err(Error::PrivilegeMissing { method: method.to_owned(), path, privilege, caller: caller.describe() })
+    }
+}
+
+async fn config_of(store: &ConfigStore, vmid: u32) -> Result<(GuestKind, VmConfig), Error> {
+    let found = store.guests().await?.into_iter().find(|guest| guest.vmid == vmid);
+    let (Some(Guest { node, r#type, .. }), Ok(vmid)) = (found, Vmid::try_from(vmid)) else {
+        return Ok((GuestKind::Vm, VmConfig::default()));
+    };
+    let kind = if r#type == "lxc" { GuestKind::Container } else { GuestKind::Vm };
+    let Some(file) = store.get(&paths::guest_config(&node, kind, vmid)).await? else {
+        let message = format!("guest {vmid} has just been moved or destroyed; retry the call");
+        return Err(Error::Upstream(tonic::Status::aborted(message)));
+    };
+    Ok((kind, VmConfig::parse(&file.content).unwrap_or_default()))
+}

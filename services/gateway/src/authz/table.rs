@@ -1,0 +1,512 @@
+//! The requirement of every method. `docs/reference/methods.md` is generated from this table.
+
+use std::{collections::HashMap, sync::LazyLock};
+
+use quorate_formats::access::Privilege::{
+    DatastoreAllocateSpace, SysAccessNetwork, SysAudit, SysConsole, SysModify, VmAllocate, VmAudit, VmBackup,
+    VmConfigCloudinit, VmConfigDisk, VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot,
+    VmSnapshotRollback,
+};
+use quorate_proto::{
+    cluster::v1 as clusterd, config::v1 as config, guest::v1 as api, migration::v1 as migration,
+};
+
+use super::{
+    Method,
+    Rule::{
+        AnyAuthenticated, JoinToken, Local, LocalOrNodeCertificate as Root, Manage, ManageOrJoinToken,
+        NodeCertificate, Public, Read, Session,
+    },
+    files, filters,
+    guests::{self, power},
+    method::{by, cluster, guest, list, node, only, open, storage},
+    volumes::{self, USE_STORAGE},
+};
+
+type Methods = Vec<(&'static str, Method)>;
+type Services = Vec<(&'static str, Methods)>;
+
+/// By full service name and method.
+pub(super) static TABLE: LazyLock<HashMap<&str, HashMap<&str, Method>>> = LazyLock::new(|| {
+    let services = [access(), membership(), config_store(), guest_services(), storages(), placement()];
+    services.into_iter().flatten().map(|(name, methods)| (name, methods.into_iter().collect())).collect()
+});
+
+/// The requirement of a method; `None` for an unknown method, which no caller may invoke.
+#[must_use]
+pub fn method(service: &str, method: &str) -> Option<&'static Method> {
+    TABLE.get(service)?.get(method)
+}
+
+/// Methods that have the same requirement. `names` is separated by blanks.
+fn each(names: &'static str, method: impl Fn() -> Method) -> Methods {
+    names.split_whitespace().map(|name| (name, method())).collect()
+}
+
+fn service<const N: usize>(name: &'static str, methods: [Methods; N]) -> (&'static str, Methods) {
+    (name, methods.into_iter().flatten().collect())
+}
+
+const NONE: &str = "no privilege";
+
+/// The gateway's own services. Those for access control check privileges themselves, against the version of `user.cfg` that
+/// they replace; the task service knows who owns a task.
+fn access() -> Services {
+    const ACCOUNTS: &str = "[depends on the account](../operations/access.md)";
+    const PERMISSIONS: &str = "[depends on the object](../operations/access.md)";
+    vec![
+        service(
+            "quorate.gateway.v1.AccessService",
+            [
+                each("LogIn RequestJoinToken", || only(Public)),
+                each("GetSession LogOut", || only(Session)),
+                each("CreateLoginLink", || only(Local)),
+                each("ListUsers", || open(Read, ACCOUNTS)),
+                each("EndSessions SetUser DeleteUser", || open(Manage, ACCOUNTS)),
+            ],
+        ),
+        service("quorate.access.v1.TicketService", [each("CreateTicket ListRealms", || only(Public))]),
+        service(
+            "quorate.access.v1.UserService",
+            [
+                each("ListUsers ListTokens ListFactors ListGroups", || open(Read, ACCOUNTS)),
+                each("CreateUser UpdateUser DeleteUser SetPassword", || open(Manage, ACCOUNTS)),
+                each("CreateToken UpdateToken DeleteToken", || open(Manage, ACCOUNTS)),
+                each("AddTotp CreateRecoveryKeys DeleteFactor UnlockFactors", || open(Manage, ACCOUNTS)),
+                each("CreateGroup UpdateGroup DeleteGroup", || open(Manage, PERMISSIONS)),
+            ],
+        ),
+        service(
+            "quorate.access.v1.PermissionService",
+            [
+                each("ListRoles ListAcl GetPermissions ListPools", || open(Read, PERMISSIONS)),
+                each("CreateRole UpdateRole DeleteRole UpdateAcl", || open(Manage, PERMISSIONS)),
+                each("CreatePool UpdatePool DeletePool", || open(Manage, PERMISSIONS)),
+            ],
+        ),
+        service(
+            "quorate.task.v1.TaskService",
+            [
+                each("ListTasks GetTask ReadTaskLog WatchTask", || {
+                    open(Read, "its own task, or `Sys.Audit` on the node")
+                }),
+                each("StopTask", || open(Manage, "its own task, or `Sys.Modify` on the node")),
+            ],
+        ),
+        service("grpc.health.v1.Health", [each("Check Watch", || open(AnyAuthenticated, NONE))]),
+        service(
+            "grpc.reflection.v1.ServerReflection",
+            [each("ServerReflectionInfo", || open(AnyAuthenticated, NONE))],
+        ),
+        service(
+            "grpc.reflection.v1alpha.ServerReflection",
+            [each("ServerReflectionInfo", || open(AnyAuthenticated, NONE))],
+        ),
+    ]
+}
+
+fn audit() -> Method {
+    cluster(Read, &[SysAudit])
+}
+
+fn audit_node() -> Method {
+    node(Read, &[SysAudit])
+}
+
+fn audit_guest() -> Method {
+    guest(Read, &[VmAudit])
+}
+
+fn membership() -> Services {
+    vec![
+        service(
+            "quorate.gateway.v1.ClusterService",
+            [
+                each("CreateCluster JoinCluster GetPeerFingerprint AdoptRing SeparateNode", || only(Local)),
+                each("OverrideVotes UpdateCertificates VerifyMembership", || only(Local)),
+                // A joined node gets the ring key and the whole config store, which is more than any user may read.
+                each("CreateToken", || only(Root)),
+                each("AdmitNode CheckNode ProbeLinks", || only(JoinToken)),
+                each("ConfirmNode WithdrawNode", || only(NodeCertificate)),
+                each("ListTokens ListRemovedNodes", audit),
+                each("RevokeToken", || cluster(ManageOrJoinToken, &[SysModify])),
+                each("RemoveNode", || cluster(Manage, &[SysModify])),
+                each("GetCluster", || open(AnyAuthenticated, NONE)),
+                each("GetNode", audit_node),
+            ],
+        ),
+        service("quorate.gateway.v1.DiagnosticsService", [each("ExamineNode ExamineCluster", audit)]),
+        service(
+            "quorate.cluster.v1.ProcedureService",
+            [
+                each("ListProcedures GetProcedure WatchProcedure", audit),
+                each("CancelProcedure", || cluster(Manage, &[SysModify])),
+            ],
+        ),
+        service(
+            "quorate.cluster.v1.LinkService",
+            [each("ListLinks", audit), each("ChangeLink", || only(Root))],
+        ),
+        service(
+            "quorate.cluster.v1.NodeService",
+            [
+                each("RenameNode ChangeAddress", || only(Local)),
+                each("GetConf InstallConf", || only(NodeCertificate)),
+            ],
+        ),
+        service(
+            "quorate.cluster.v1.QdeviceService",
+            [each("CreateQdeviceCsr SetUpQdevice RemoveQdevice", || only(Root))],
+        ),
+        service("quorate.cluster.v1.SshKeyService", [each("UpdateSshKeys", || only(Local))]),
+        service("quorate.cluster.v1.RestoreService", [each("PlanRestore ApplyRestore", || only(Root))]),
+        service(
+            "quorate.quorum.v1.QuorumService",
+            [each("GetStatus Watch", audit), each("SetExpected Reload", || only(Local))],
+        ),
+        service(
+            "quorate.membership.v1.MembershipService",
+            [
+                each("GetStatus ListMembers ListLinks ListGroups WatchConfigurations", audit),
+                each("Group AttachService Reload Leave", || only(Local)),
+                each("CheckConfiguration", || only(Root)),
+            ],
+        ),
+        service(
+            "quorate.firewall.v1.FirewallService",
+            [
+                each("GetStatus GetNetwork", audit_node),
+                each("Compile Simulate", audit),
+                each("CheckGuest Start Stop", || only(Local)),
+            ],
+        ),
+    ]
+}
+
+fn config_store() -> Services {
+    const READ: &str = "[read access](../security.md#files) to the path";
+    const WRITE: &str = "[write access](../security.md#files) to each path";
+    const VISIBLE: &str = "the [paths](../security.md#files) that it may read";
+    vec![
+        service(
+            "quorate.config.v1.ConfigService",
+            [vec![
+                ("Get", by(Read, READ, |r: config::GetRequest, needs| files::read(&r.path, needs))),
+                ("Put", by(Manage, WRITE, |r: config::PutRequest, needs| files::write(&r.path, needs))),
+                ("Mkdir", by(Manage, WRITE, |r: config::MkdirRequest, needs| files::write(&r.path, needs))),
+                ("Delete", by(Manage, WRITE, |r: config::DeleteRequest, needs| files::write(&r.path, needs))),
+                ("Touch", by(Manage, WRITE, |r: config::TouchRequest, needs| files::write(&r.path, needs))),
+                (
+                    "Rename",
+                    by(Manage, WRITE, |r: config::RenameRequest, needs| files::rename(&r.from, &r.to, needs)),
+                ),
+                ("Transact", by(Manage, WRITE, files::transact)),
+                ("List", list(VISIBLE, filters::entries)),
+                ("Watch", list(VISIBLE, filters::changes)),
+                ("GetStatus", audit()),
+                ("Reload", only(Local)),
+            ]],
+        ),
+        service(
+            "quorate.config.v1.StatusService",
+            [
+                each("Publish AppendLog SetDebug", || only(Local)),
+                each("Fetch GetGuestProperties VerifyToken GetGenerated", || only(Root)),
+                each("ReadLog", || {
+                    list("its own entries, or all with `Sys.Audit` or `Sys.Syslog` on `/`", filters::log)
+                }),
+                each("ListGuests", || list(GUESTS, filters::guest_index)),
+                each("GetNextVmid", || open(Read, NONE)),
+            ],
+        ),
+        service(
+            "quorate.config.v1.HistoryService",
+            [
+                each("ListVersions", || {
+                    by(Read, READ, |r: config::ListVersionsRequest, needs| files::read(&r.path, needs))
+                }),
+                each("GetVersion", || {
+                    by(Read, READ, |r: config::GetVersionRequest, needs| files::read(&r.path, needs))
+                }),
+                each("ListConflicts", audit),
+                each("Backup GetConflict", || only(Root)),
+                each("DropConflict", || only(Local)),
+            ],
+        ),
+        service("quorate.config.v1.ReplicationService", [each("FetchSnapshot", || only(NodeCertificate))]),
+    ]
+}
+
+const GUESTS: &str = "guests with `VM.Audit`";
+
+fn guest_services() -> Services {
+    const CREATE: &str =
+        "`VM.Allocate` on the new guest or its pool; [each setting's](../security.md#settings)";
+    const SET: &str = "[each setting's](../security.md#settings)";
+    const CLONE: &str = "`VM.Clone` on the source; `VM.Allocate` on the new guest or its pool; \
+                         `Datastore.AllocateSpace`; `SDN.Use`";
+    const RESTORE: &str = "`VM.Allocate` on the new guest or its pool, or `VM.Backup` to replace a guest with its own \
+                           archive; [the archive's](../security.md#volumes); `Datastore.AllocateSpace`";
+    const BACKUP: &str =
+        "`VM.Backup` on each guest; `Datastore.AllocateSpace`; `Datastore.Allocate` for `prune_backups`";
+    const DISK: &str = "`VM.Config.Disk` on the guest; `Datastore.AllocateSpace`";
+    const POWER: &str = "`VM.PowerMgmt` on the guest";
+    const POWER_ALL: &str = "`VM.PowerMgmt` on each guest";
+    const AGENT: &str = "the command's `VM.GuestAgent.*` on the guest";
+    vec![
+        service(
+            "quorate.guest.v1.GuestService",
+            [
+                vec![
+                    ("List", list(GUESTS, filters::guests)),
+                    ("Watch", list(GUESTS, filters::guest_event)),
+                    ("Create", by(Manage, CREATE, guests::create)),
+                    ("SetConfig", by(Manage, SET, guests::set_config)),
+                    ("ResizeDisk", by(Manage, DISK, guests::resize)),
+                    (
+                        "Start",
+                        by(Manage, POWER, |r: api::StartRequest, needs| {
+                            power(r.vmid, r.skip_lock || r.for_ha || !r.node_is_off.is_empty(), needs);
+                        }),
+                    ),
+                    (
+                        "Shutdown",
+                        by(Manage, POWER, |r: api::ShutdownRequest, needs| {
+                            power(r.vmid, r.skip_lock || r.for_ha, needs);
+                        }),
+                    ),
+                    (
+                        "Stop",
+                        by(Manage, POWER, |r: api::StopRequest, needs| {
+                            power(r.vmid, r.skip_lock || r.for_ha, needs);
+                        }),
+                    ),
+                    (
+                        "Reset",
+                        by(Manage, POWER, |r: api::ResetRequest, needs| power(r.vmid, r.skip_lock, needs)),
+                    ),
+                    (
+                        "SuspendGuest",
+                        by(Manage, POWER, |r: api::SuspendGuestRequest, needs| {
+                            power(r.vmid, r.skip_lock, needs)
+                        }),
+                    ),
+                    (
+                        "ResumeGuest",
+                        by(Manage, POWER, |r: api::ResumeGuestRequest, needs| {
+                            power(r.vmid, r.skip_lock, needs)
+                        }),
+                    ),
+                    ("Reboot", guest(Manage, &[VmPowerMgmt])),
+                    (
+                        "StartAll",
+                        by(Manage, POWER_ALL, |r: api::StartAllRequest, needs| {
+                            guests::power_all(&r.vmids, needs)
+                        }),
+                    ),
+                    (
+                        "StopAll",
+                        by(Manage, POWER_ALL, |r: api::StopAllRequest, needs| {
+                            guests::power_all(&r.vmids, needs)
+                        }),
+                    ),
+                    (
+                        "Destroy",
+                        by(Manage, "`VM.Allocate` on the guest", |r: api::DestroyRequest, needs| {
+                            needs.guest(r.vmid, &[VmAllocate]);
+                            needs.if_overriding(r.skip_lock);
+                        }),
+                    ),
+                    (
+                        "Unlock",
+                        by(
+                            Manage,
+                            "`VM.Config.Options` on the guest; `Sys.Modify` on `/`",
+                            |r: api::UnlockRequest, needs| {
+                                needs.guest(r.vmid, &[VmConfigOptions]);
+                                needs.if_overriding(true);
+                            },
+                        ),
+                    ),
+                    (
+                        "SendKey",
+                        by(Manage, "`VM.Console` on the guest", |r: api::SendKeyRequest, needs| {
+                            needs.guest(r.vmid, &[VmConsole]);
+                            needs.if_overriding(r.skip_lock);
+                        }),
+                    ),
+                    ("CallAgent", by(Manage, AGENT, guests::call_agent)),
+                    ("ConvertToTemplate", guest(Manage, &[VmAllocate])),
+                    ("RollbackSnapshot", guest(Manage, &[VmSnapshot, VmSnapshotRollback])),
+                    ("GetMobility", guest(Read, &[VmMigrate])),
+                ],
+                each("GetConfig GetStatus ListSnapshots ListCloudInitKeys", audit_guest),
+                each("CreateSnapshot DeleteSnapshot", || guest(Manage, &[VmSnapshot])),
+                // A dump has the hash of the password.
+                each("DumpCloudInit UpdateCloudInit", || guest(Manage, &[VmConfigCloudinit])),
+                each("GetCommandLine Monitor Console", || only(Root)),
+            ],
+        ),
+        service(
+            "quorate.guest.v1.BackupService",
+            [vec![
+                ("Backup", by(Manage, BACKUP, guests::backup)),
+                ("Restore", by(Manage, RESTORE, guests::restore_vm)),
+                ("CloneGuest", by(Manage, CLONE, guests::clone_vm)),
+                ("ImportDisk", only(Root)),
+                ("MoveDisk", by(Manage, DISK, guests::move_disk)),
+                ("CancelTask", guest(Manage, &[VmBackup, VmConfigDisk, VmAllocate])),
+                ("ListArchives", storage(Read, USE_STORAGE).showing(VOLUMES, filters::archives)),
+            ]],
+        ),
+        service(
+            "quorate.guest.v1.BackupJobService",
+            [
+                each("ListBackupJobs", audit),
+                each("SetBackupJob DeleteBackupJob", || cluster(Manage, &[SysModify])),
+                each("RunBackupJob", || by(Manage, BACKUP, guests::run_backup_job)),
+            ],
+        ),
+        service(
+            "quorate.guest.v1.ContainerService",
+            [vec![
+                // Root in a privileged container is root on the host.
+                ("Attach", only(Root)),
+                ("RestoreContainer", by(Manage, RESTORE, guests::restore_container)),
+                ("CloneContainer", by(Manage, CLONE, guests::clone_container)),
+                ("ListTemplates", storage(Read, USE_STORAGE)),
+                ("ListInterfaces", audit_guest()),
+            ]],
+        ),
+        service(
+            "quorate.guest.v1.MigrationSupportService",
+            [
+                each("GetHost BeginMigration EndMigration StartIncoming StopIncoming", || only(Local)),
+                each("Commit GetOwner Resume ReleaseSource Qmp", || only(Local)),
+            ],
+        ),
+        service(
+            "quorate.usage.v1.UsageService",
+            [
+                each("ListResources", || {
+                    list(
+                        "all nodes, and the guests, storages, pools and node usage that it may audit",
+                        filters::resources,
+                    )
+                }),
+                each("GetGuestUsage GetGuestHistory", audit_guest),
+                each("GetNodeStatus GetNodeHistory ListNetworkInterfaces", audit_node),
+                each("GetStorageHistory", || storage(Read, USE_STORAGE)),
+            ],
+        ),
+    ]
+}
+
+const VOLUMES: &str = "the [volumes](../security.md#volumes) that it may see";
+
+fn storages() -> Services {
+    const STORAGES: &str = "storages with any `Datastore.*` privilege";
+    const VOLUME: &str = "[the volume's](../security.md#volumes)";
+    const UPLOAD: &str = "`Datastore.AllocateTemplate` on the storage";
+    const DOWNLOAD: &str = "`Datastore.AllocateTemplate` on the storage; `Sys.AccessNetwork` on the node";
+    vec![
+        service(
+            "quorate.guest.v1.StorageService",
+            [
+                vec![
+                    ("ListStorages", list(STORAGES, filters::storages)),
+                    ("ListVolumes", storage(Read, USE_STORAGE).showing(VOLUMES, filters::volumes)),
+                    (
+                        "GetVolume",
+                        by(Read, VOLUME, |r: api::GetVolumeRequest, needs| {
+                            volumes::inspect(&r.volume_id, needs)
+                        }),
+                    ),
+                    ("AllocateVolume", storage(Manage, &[DatastoreAllocateSpace])),
+                ],
+                each("FreeVolume ReadVolume WriteVolume", || only(Local)),
+            ],
+        ),
+        service(
+            "quorate.guest.v1.StorageConfigService",
+            [
+                each("GetStorageStatus", || list(STORAGES, filters::storage_status)),
+                each("GetStorageConfig", || list(STORAGES, filters::storage_config)),
+                // A definition names host paths, devices and mount options.
+                each("AddStorage UpdateStorage RemoveStorage", || only(Root)),
+            ],
+        ),
+        service(
+            "quorate.guest.v1.ContentService",
+            [vec![
+                ("ListContent", storage(Read, USE_STORAGE).showing(VOLUMES, filters::contents)),
+                (
+                    "GetContent",
+                    by(Read, VOLUME, |r: api::GetContentRequest, needs| {
+                        volumes::inspect(&r.volume_id, needs)
+                    }),
+                ),
+                ("UploadContent", by(Manage, UPLOAD, volumes::upload)),
+                // The node reaches networks that the caller may not.
+                ("DownloadContent", by(Manage, DOWNLOAD, volumes::download)),
+                ("QueryUrl", node(Manage, &[SysAccessNetwork])),
+                ("DeleteContent", by(Manage, VOLUME, volumes::delete)),
+            ]],
+        ),
+    ]
+}
+
+fn placement() -> Services {
+    const MIGRATE: &str = "`VM.Migrate` on the guest; `Datastore.AllocateSpace` on `target_storage`";
+    const EVACUATE: &str = "`Sys.Console` on `/`; `VM.Migrate` on `/vms` and on each guest of the node";
+    const RESOURCES: &str = "guests with `VM.Audit`, or everything with `Sys.Audit` on `/`";
+    vec![
+        service(
+            "quorate.migration.v1.MigrationService",
+            [vec![
+                ("Migrate", by(Manage, MIGRATE, guests::migrate)),
+                // A check locks the guest while it runs.
+                (
+                    "Check",
+                    by(Manage, MIGRATE, |r: migration::CheckRequest, needs| {
+                        guests::migrate(r.migrate.unwrap_or_default(), needs);
+                    }),
+                ),
+                ("Cancel", guest(Manage, &[VmMigrate])),
+                ("Watch", guest(Read, &[VmAudit, VmMigrate])),
+                ("List", list(GUESTS, filters::migrations)),
+            ]],
+        ),
+        service(
+            "quorate.migration.v1.MigrationPeerService",
+            [each("Inspect Receive WriteVolume Discard Resume", || only(NodeCertificate))],
+        ),
+        service(
+            "quorate.cluster.v1.EvacuationService",
+            [
+                // A plan runs the migration checks.
+                each("PlanEvacuation", || {
+                    by(Manage, EVACUATE, |r: clusterd::PlanEvacuationRequest, needs| {
+                        guests::evacuate(r.options, needs)
+                    })
+                }),
+                each("EvacuateNode", || {
+                    by(Manage, EVACUATE, |r: clusterd::EvacuateNodeRequest, needs| {
+                        guests::evacuate(r.options, needs)
+                    })
+                }),
+            ],
+        ),
+        service(
+            "quorate.ha.v1.HaService",
+            [
+                each("GetStatus", || list(RESOURCES, filters::ha_status)),
+                each("ListResources", || list(RESOURCES, filters::ha_resources)),
+                each("ListGroups ListRules", audit),
+                each("SetResource RemoveResource SetGroup RemoveGroup Command", || {
+                    cluster(Manage, &[SysConsole])
+                }),
+            ],
+        ),
+    ]
+}

@@ -1,0 +1,402 @@
+//! The table against the descriptors, the generated reference, and the needs of particular requests.
+
+use std::{fmt::Write as _, fs, path::Path};
+
+use prost::Message;
+use prost_types::{FileDescriptorProto, FileDescriptorSet};
+use quorate_client::{ConfigStore, fake::FakeStore};
+use quorate_daemon::Root;
+use quorate_formats::access::{AccessControl, Permissions};
+use quorate_pki::token::TokenId;
+use quorate_proto::{config::v1 as config, guest::v1 as api, migration::v1 as migration, usage::v1 as usage};
+
+use super::{Rule, method, table::TABLE};
+use crate::{auth::Caller, error::Error};
+
+const USER_CFG: &str = "user:al@pve:1:0::::::
+pool:dev::100,102::
+pool:prod::200::
+acl:1:/pool/dev:al@pve:PVEVMAdmin,PVEPoolUser:
+acl:1:/vms/300:al@pve:PVEVMUser:
+acl:1:/storage/dev:al@pve:PVEDatastoreUser:
+acl:1:/sdn/zones/localnetwork/vmbr0:al@pve:PVESDNUser:
+acl:1:/sdn/zones/localnetwork/vmbr1/10:al@pve:PVESDNUser:
+";
+
+fn files() -> Vec<FileDescriptorProto> {
+    FileDescriptorSet::decode(quorate_proto::DESCRIPTORS).unwrap().file
+}
+
+fn user(permissions: Permissions) -> Caller {
+    Caller::User { name: "al@pve".into(), permissions, session: None, forwarded: false }
+}
+
+fn pool_user() -> Caller {
+    user(AccessControl::parse(USER_CFG.as_bytes()).permissions("al@pve"))
+}
+
+#[test]
+fn every_method_has_an_entry_and_every_entry_a_method() {
+    for (path, _) in quorate_proto::METHODS {
+        let (service, name) = path.split_once('/').unwrap();
+        assert!(method(service, name).is_some(), "{path} has no entry in authz/table.rs");
+    }
+    let ours = TABLE.iter().filter(|(service, _)| service.starts_with("quorate."));
+    assert_eq!(ours.map(|(_, methods)| methods.len()).sum::<usize>(), quorate_proto::METHODS.len());
+    assert!(method("quorate.quorum.v1.QuorumService", "Explode").is_none());
+    assert!(method("quorate.quorum.v2.QuorumService", "GetStatus").is_none());
+}
+
+#[test]
+fn each_rule_accepts_exactly_its_callers() {
+    let callers = [
+        Caller::Local { uid: 0 },
+        Caller::Node { name: "n1".parse().unwrap() },
+        Caller::Token(TokenId([0; 8])),
+        Caller::Anonymous,
+        user(Permissions::unrestricted().capped()),
+        user(Permissions::unrestricted()),
+    ];
+    for (rule, expected) in [
+        (Rule::Local, "x....."),
+        (Rule::LocalOrNodeCertificate, "xx...."),
+        (Rule::NodeCertificate, ".x...."),
+        (Rule::JoinToken, "..x..."),
+        (Rule::Read, "xx..xx"),
+        (Rule::Manage, "xx...x"),
+        (Rule::ManageOrJoinToken, "xxx..x"),
+        (Rule::Session, "......"),
+        (Rule::AnyAuthenticated, "xxx.xx"),
+        (Rule::Public, "xxxxxx"),
+    ] {
+        let mark = |caller| if rule.check(caller, "m").is_ok() { 'x' } else { '.' };
+        assert_eq!(callers.iter().map(mark).collect::<String>(), expected, "{rule:?}");
+    }
+    assert_eq!(Rule::Local.check(&callers[3], "m").unwrap_err().code(), tonic::Code::Unauthenticated);
+    assert_eq!(Rule::Local.check(&callers[1], "m").unwrap_err().code(), tonic::Code::PermissionDenied);
+}
+
+/// The first sentence of a method's comment.
+fn summary(file: &FileDescriptorProto, service: usize, method: usize) -> String {
+    let path = [6, service, 2, method].map(|number| i32::try_from(number).unwrap());
+    let locations = &file.source_code_info.as_ref().unwrap().location;
+    let comment = locations.iter().find(|location| location.path == path).unwrap().leading_comments();
+    let text = comment.split_whitespace().collect::<Vec<_>>().join(" ");
+    text.split(". ").next().unwrap().trim_end_matches('.').replace('|', "\\|")
+}
+
+fn reference_page() -> String {
+    let mut page = "# Methods\n\n\
+        <!-- Generated from the .proto files and services/gateway/src/authz/table.rs: UPDATE_DOCS=1 cargo test -p gatewayd reference -->\n\n\
+        Every gRPC method, with the privileges that a user or API token needs for it. Root on a node's socket and the cluster's nodes\n\
+        need none. [Security](../security.md#authorization) explains the checks, and lists the options that also need `Sys.Modify`.\n\
+        The `.proto` files document the messages.\n"
+        .to_owned();
+    let mut files = files();
+    files.sort_by(|a, b| a.name.cmp(&b.name));
+    for file in &files {
+        for (service_index, service) in file.service.iter().enumerate() {
+            let name = format!("{}.{}", file.package(), service.name());
+            write!(page, "\n## {name}\n\n| method | summary | requirement |\n|---|---|---|\n").unwrap();
+            for (index, described) in service.method.iter().enumerate() {
+                let entry = method(&name, described.name()).unwrap();
+                let requirement = match entry.rule {
+                    Rule::Local => "root on this node only",
+                    Rule::LocalOrNodeCertificate => "root only",
+                    Rule::NodeCertificate => "cluster nodes only",
+                    Rule::JoinToken => "a join token",
+                    Rule::Session => "a web session",
+                    Rule::Public => "no credentials",
+                    _ => entry.requirement.as_str(),
+                };
+                let summary = summary(file, service_index, index);
+                writeln!(page, "| `{}` | {summary} | {requirement} |", described.name()).unwrap();
+            }
+        }
+    }
+    page
+}
+
+#[test]
+fn the_method_reference_is_up_to_date() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/methods.md");
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        fs::write(&path, reference_page()).unwrap();
+    }
+    assert!(
+        fs::read_to_string(&path).unwrap() == reference_page(),
+        "docs/reference/methods.md is stale: UPDATE_DOCS=1 cargo test -p gatewayd reference"
+    );
+}
+
+/// The entry of `Service/Method`.
+fn entry(name: &str) -> &'static super::Method {
+    let (path, _) =
+        quorate_proto::METHODS.iter().find(|(path, _)| path.ends_with(&format!(".{name}"))).unwrap();
+    let (service, name) = path.split_once('/').unwrap();
+    method(service, name).unwrap()
+}
+
+/// Judges requests of the user who is limited to the pool `dev`.
+struct Judge {
+    store: ConfigStore,
+    _running: (tokio_util::sync::DropGuard, tempfile::TempDir),
+}
+
+impl Judge {
+    fn new() -> Self {
+        let (directory, store) = (tempfile::tempdir().unwrap(), FakeStore::default());
+        let root = Root::new(directory.path());
+        let vm = |vmid: u32, storage: &str, bridge: &str| {
+            let config = format!(
+                "ide2: none,media=cdrom\nnet0: virtio,bridge={bridge}\nscsi0: {storage}:{vmid}/vm-{vmid}-disk-0.raw\n"
+            );
+            store.put(&format!("nodes/n1/qemu-server/{vmid}.conf"), config);
+        };
+        vm(100, "dev", "vmbr0");
+        vm(102, "prod", "vmbr1");
+        vm(200, "prod", "vmbr0");
+        vm(300, "dev", "vmbr0");
+        Self { _running: (store.serve(&root).drop_guard(), directory), store: ConfigStore::local(&root) }
+    }
+
+    /// Asserts which path and privilege the rejection names; `expected` is empty if the call is allowed.
+    async fn expect(&self, name: &str, request: impl Message + std::fmt::Debug, expected: &str) {
+        let caller = pool_user();
+        let mut needs = entry(name).needs(request.encode_to_vec().into(), "n1", &caller).unwrap();
+        needs.look_up(&self.store).await.unwrap();
+        let verdict = match needs.check(&caller, name) {
+            Ok(()) => String::new(),
+            Err(Error::PrivilegeMissing { path, privilege, .. }) => {
+                format!("{path} {}", privilege.split('|').next().unwrap())
+            }
+            Err(other) => panic!("{other}"),
+        };
+        assert_eq!(verdict, expected, "{name} {request:?}");
+    }
+}
+
+/// `KEY:VALUE`, separated by blanks.
+fn entries(text: &str) -> Vec<api::ConfigEntry> {
+    let pairs = text.split_whitespace().map(|entry| entry.split_once(':').unwrap());
+    pairs.map(|(key, value)| api::ConfigEntry { key: key.into(), value: value.into() }).collect()
+}
+
+#[tokio::test]
+async fn a_new_guest_takes_its_privileges_from_its_pool() {
+    let judge = Judge::new();
+    for (pool, settings, expected) in [
+        (
+            "dev",
+            "cores:2 scsi0:dev:8 ide2:dev:iso/a.iso,media=cdrom ide0:dev:cloudinit net0:virtio,bridge=vmbr0",
+            "",
+        ),
+        ("", "", "/vms/101 VM.Allocate"),
+        ("prod", "", "/pool/prod VM.Allocate"),
+        ("dev", "scsi0:prod:8", "/storage/prod Datastore.AllocateSpace"),
+        ("dev", "efidisk0:file=prod:1", "/storage/prod Datastore.AllocateSpace"),
+        ("dev", "ide0:prod:cloudinit", "/storage/prod Datastore.AllocateSpace"),
+        ("dev", "ide2:prod:iso/a.iso,media=cdrom", "/storage/prod Datastore.Audit"),
+        ("dev", "scsi0:dev:0,import-from=dev:import/a.raw", ""),
+        ("dev", "scsi0:dev:0,import-from=dev:100/vm-100-disk-0.raw", ""),
+        ("dev", "scsi0:dev:0,import-from=dev:200/vm-200-disk-0.raw", "/vms/200 VM.Clone"),
+        ("dev", "scsi0:dev:0,import-from=prod:import/a.raw", "/storage/prod Datastore.Audit"),
+        ("dev", "scsi0:dev:0,import-from=/dev/sda", "/storage Datastore.Allocate"),
+        ("dev", "net0:virtio,bridge=vmbr1", "/sdn/zones/localnetwork/vmbr1 SDN.Use"),
+        ("dev", "net0:virtio,bridge=vmbr1,tag=10", ""),
+        ("dev", "net0:virtio,bridge=vmbr1,tag=11", "/sdn/zones/localnetwork/vmbr1/11 SDN.Use"),
+        ("dev", "net0:virtio,bridge=vmbr1,tag=10,trunks=11", "/sdn/zones/localnetwork/vmbr1 SDN.Use"),
+        ("dev", "net0:virtio", "/ Sys.AccessNetwork"),
+        ("dev", "startup:order=1", "/ Sys.Modify"),
+    ] {
+        let (pool, entries) = (pool.into(), entries(settings));
+        let request = api::CreateRequest { vmid: 101, pool, entries, start: true, ..Default::default() };
+        judge.expect("GuestService/Create", request, expected).await;
+    }
+    for (template, settings, expected) in [
+        ("dev:vztmpl/a.tar.gz", "rootfs:dev:1", ""),
+        ("prod:vztmpl/a.tar.gz", "rootfs:dev:1", "/storage/prod Datastore.Audit"),
+        (
+            "dev:backup/vzdump-lxc-200-2026_01_01-00_00_00.tar",
+            "rootfs:dev:1",
+            "/storage/dev Datastore.Allocate",
+        ),
+        ("dev:vztmpl/a.tar.gz", "", "/storage/local Datastore.AllocateSpace"),
+        ("dev:vztmpl/a.tar.gz", "rootfs:dev:1 mp0:prod:1,mp=/a", "/storage/prod Datastore.AllocateSpace"),
+    ] {
+        let request = api::CreateRequest {
+            vmid: 101,
+            pool: "dev".into(),
+            r#type: api::GuestType::Container.into(),
+            template: template.into(),
+            entries: entries(settings),
+            ..Default::default()
+        };
+        judge.expect("GuestService/Create", request, expected).await;
+    }
+}
+
+#[tokio::test]
+async fn a_change_needs_the_privilege_of_each_key_and_of_what_it_replaces() {
+    let judge = Judge::new();
+    for (vmid, settings, deleted, expected) in [
+        (100, "memory:512 name:a ciuser:b", "scsi0", ""),
+        (200, "name:a", "", "/vms/200 VM.Config.Options"),
+        (100, "", "args", "/ Sys.Modify"),
+        (100, "", "lock", "/ Sys.Modify"),
+        (300, "ide2:dev:iso/a.iso,media=cdrom ciuser:b", "", ""),
+        (300, "", "ide2", ""),
+        (300, "scsi0:none,media=cdrom", "", "/vms/300 VM.Config.Disk"),
+        (300, "ide1:dev:8,media=cdrom", "", "/vms/300 VM.Config.Disk"),
+        (300, "", "scsi0", "/vms/300 VM.Config.Disk"),
+        (300, "cores:4", "", "/vms/300 VM.Config.CPU"),
+        (300, "balloon:0", "", "/vms/300 VM.Config.Memory"),
+        (300, "serial0:socket", "", "/vms/300 VM.Config.HWType"),
+        (300, "", "net0", "/vms/300 VM.Config.Network"),
+        (300, "tags:a", "", "/vms/300 VM.Config.Options"),
+    ] {
+        let delete = deleted.split_whitespace().map(str::to_owned).collect();
+        let request =
+            api::SetConfigRequest { vmid, entries: entries(settings), delete, ..Default::default() };
+        judge.expect("GuestService/SetConfig", request, expected).await;
+    }
+    for (vmid, expected) in [(100, ""), (102, "/storage/prod Datastore.AllocateSpace")] {
+        let request = api::ResizeDiskRequest { vmid, disk: "scsi0".into(), ..Default::default() };
+        judge.expect("GuestService/ResizeDisk", request, expected).await;
+    }
+}
+
+#[tokio::test]
+async fn clones_backups_and_restores_stay_inside_the_pool() {
+    let judge = Judge::new();
+    for (vmid, pool, storage, expected) in [
+        (100, "dev", "", ""),
+        (100, "", "", "/vms/101 VM.Allocate"),
+        (200, "dev", "dev", "/vms/200 VM.Clone"),
+        (100, "dev", "prod", "/storage/prod Datastore.AllocateSpace"),
+        (102, "dev", "", "/storage/prod Datastore.AllocateSpace"),
+        (102, "dev", "dev", "/sdn/zones/localnetwork/vmbr1 SDN.Use"),
+    ] {
+        let (pool, storage) = (pool.into(), storage.into());
+        let request = api::CloneGuestRequest { vmid, new_vmid: 101, pool, storage, ..Default::default() };
+        judge.expect("BackupService/CloneGuest", request, expected).await;
+    }
+    for (vmid, owner, pool, force, expected) in [
+        (101, 100, "dev", false, ""),
+        (101, 200, "dev", false, "/vms/200 VM.Backup"),
+        (200, 100, "dev", true, "/vms/200 VM.Allocate"),
+        (300, 300, "", true, ""),
+        (300, 100, "", true, "/vms/300 VM.Allocate"),
+        (300, 300, "dev", true, "/vms/300 VM.Allocate"),
+    ] {
+        let archive = format!("dev:backup/vzdump-qemu-{owner}-2026_01_01-00_00_00.vma");
+        let (pool, storage) = (pool.into(), "dev".into());
+        let request = api::RestoreRequest { vmid, archive, pool, force, storage, ..Default::default() };
+        judge.expect("BackupService/Restore", request, expected).await;
+    }
+    for (vmids, pool, prune, expected) in [
+        (vec![100, 300], "", "", ""),
+        (vec![], "dev", "", ""),
+        (vec![100, 200], "", "", "/vms/200 VM.Backup"),
+        (vec![], "prod", "", "/vms/200 VM.Backup"),
+        (vec![], "", "", "/vms VM.Backup"),
+        (vec![100], "", "keep-last=1", "/storage/dev Datastore.Allocate"),
+    ] {
+        let options =
+            api::BackupRequest { storage: "dev".into(), prune_backups: prune.into(), ..Default::default() };
+        let request = api::RunBackupJobRequest {
+            vmids,
+            pool: pool.into(),
+            options: Some(options),
+            ..Default::default()
+        };
+        judge.expect("BackupJobService/RunBackupJob", request, expected).await;
+    }
+}
+
+#[tokio::test]
+async fn overrides_agent_commands_and_files_have_their_own_privileges() {
+    let judge = Judge::new();
+    let start = api::StartRequest { vmid: 100, ..Default::default() };
+    judge.expect("GuestService/Start", start.clone(), "").await;
+    judge
+        .expect("GuestService/Start", api::StartRequest { skip_lock: true, ..start.clone() }, "/ Sys.Modify")
+        .await;
+    judge.expect("GuestService/Start", api::StartRequest { for_ha: true, ..start }, "/ Sys.Modify").await;
+    let migrate =
+        migration::MigrateRequest { vmid: 100, target_storage: "prod".into(), ..Default::default() };
+    judge.expect("MigrationService/Migrate", migrate, "/storage/prod Datastore.AllocateSpace").await;
+    for (command, expected) in
+        [("guest-ping", ""), ("fstrim", ""), ("guest-exec", "/vms/300 VM.GuestAgent.Unrestricted")]
+    {
+        let request = api::CallAgentRequest { vmid: 300, command: command.into(), arguments: String::new() };
+        judge.expect("GuestService/CallAgent", request, expected).await;
+    }
+    for (path, read, write) in [
+        ("nodes/n1/qemu-server/100.conf", "", "/ Administrator"),
+        ("nodes/n1/qemu-server/200.conf.tmp.7", "/vms/200 VM.Audit", "/ Administrator"),
+        ("firewall/100.fw", "", ""),
+        ("firewall/200.fw", "/vms/200 VM.Audit", "/vms/200 VM.Config.Network"),
+        ("firewall/cluster.fw", "/ Sys.Audit", "/ Sys.Modify"),
+        ("nodes/n2/host.fw", "/nodes/n2 Sys.Audit", "/nodes/n2 Sys.Modify"),
+        ("user.cfg", "/access Sys.Audit", "/ Administrator"),
+        ("storage.cfg", "/storage Datastore.Audit", "/storage Datastore.Allocate"),
+        ("ha/resources.cfg", "/ Sys.Audit", "/ Sys.Console"),
+    ] {
+        judge
+            .expect("ConfigService/Get", config::GetRequest { path: path.into(), linearizable: false }, read)
+            .await;
+        judge
+            .expect(
+                "ConfigService/Put",
+                config::PutRequest { path: path.into(), ..Default::default() },
+                write,
+            )
+            .await;
+        let delete = config::transact_operation::Delete { path: path.into(), expected_version: None };
+        let operation = Some(config::transact_operation::Operation::Delete(delete));
+        let operations = vec![config::TransactOperation { operation }];
+        judge
+            .expect(
+                "ConfigService/Transact",
+                config::TransactRequest { operations, ..Default::default() },
+                write,
+            )
+            .await;
+    }
+}
+
+fn filtered<M: Message + Default>(name: &str, response: &M) -> M {
+    M::decode(entry(name).filter(response.encode_to_vec().into(), &pool_user()).unwrap().unwrap()).unwrap()
+}
+
+#[test]
+fn lists_show_the_pool_and_the_names_of_all_nodes() {
+    let guest = |vmid, pool: &str| usage::GuestResource { vmid, pool: pool.into(), ..Default::default() };
+    let node = |usage| usage::NodeResource { name: "n1".into(), usage, ..Default::default() };
+    let storage = |name: &str| usage::StorageResource { name: name.into(), ..Default::default() };
+    let pool = |name: &str| usage::PoolResource { name: name.into(), ..Default::default() };
+    let all = usage::ListResourcesResponse {
+        guests: vec![guest(100, "dev"), guest(200, "prod"), guest(300, "other")],
+        nodes: vec![node(Some(usage::NodeUsage::default()))],
+        storages: vec![storage("dev"), storage("prod")],
+        pools: vec![pool("dev"), pool("prod")],
+        next_page_token: "next".into(),
+    };
+    let expected = usage::ListResourcesResponse {
+        guests: vec![guest(100, "dev"), guest(300, "")],
+        nodes: vec![node(None)],
+        storages: vec![storage("dev")],
+        pools: vec![pool("dev")],
+        next_page_token: "next".into(),
+    };
+    assert_eq!(filtered("UsageService/ListResources", &all), expected);
+
+    let content = |vmid| api::Content { volume_id: "dev:x".into(), vmid, ..Default::default() };
+    let all = api::ListContentResponse { contents: [0, 100, 200].map(content).into(), ..Default::default() };
+    assert_eq!(filtered("ContentService/ListContent", &all).contents, [0, 100].map(content));
+
+    let line = |user: &str| config::LogEntry { user: user.into(), ..Default::default() };
+    let all = config::ReadLogResponse { entries: vec![line("al@pve"), line("root@pam")] };
+    assert_eq!(filtered("StatusService/ReadLog", &all).entries, [line("al@pve")]);
+}

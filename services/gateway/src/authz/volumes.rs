@@ -1,0 +1,87 @@
+//! The needs of calls that name a volume. The daemon validates the ID; here it only has to be attributed to a storage and a guest.
+
+use quorate_formats::{
+    access::Privilege::{
+        self, DatastoreAllocate, DatastoreAllocateSpace, DatastoreAllocateTemplate, DatastoreAudit,
+        SysAccessNetwork, VmAudit, VmBackup, VmClone, VmConfigDisk,
+    },
+    content::{FileId, FileType},
+    guest::{VolumeId, volume},
+};
+use quorate_proto::guest::v1 as api;
+
+use super::needs::{Need, Needs, guest_path, node_path, storage_path};
+
+/// The privileges of which one lets a caller see a storage and use its ISO images and templates.
+pub(super) const USE_STORAGE: &[Privilege] =
+    &[DatastoreAudit, DatastoreAllocateSpace, DatastoreAllocate, DatastoreAllocateTemplate];
+
+/// The ACL path of a volume's storage. That of a host path is `/storage`; daemons accept none from a user.
+fn storage_path_of(volume_id: &str) -> String {
+    volume::storage_of(volume_id).map_or_else(|| "/storage".to_owned(), storage_path)
+}
+
+/// The guest whose archive this is: `STORAGE:backup/vzdump-TYPE-VMID-TIME`.
+pub(super) fn archive_owner(volume_id: &str) -> Option<u32> {
+    let file = volume_id.parse::<FileId>().ok().filter(|file| file.kind() == FileType::Backup)?;
+    file.name().strip_prefix("vzdump-")?.split('-').nth(1)?.parse().ok()
+}
+
+fn disk_owner(volume_id: &str) -> Option<u32> {
+    Some(volume_id.parse::<VolumeId>().ok()?.owner()?.get())
+}
+
+/// What it takes to see a guest's volume or archive on a storage that the caller may use.
+pub(super) fn visibility(volume_id: &str, owner: u32) -> Need {
+    Need::on(guest_path(owner), &[VmAudit, VmBackup, VmConfigDisk])
+        .or(storage_path_of(volume_id), &[DatastoreAllocate])
+}
+
+/// Looking at a volume.
+pub(super) fn inspect(volume_id: &str, needs: &mut Needs) {
+    needs.on(storage_path_of(volume_id), USE_STORAGE);
+    if let Some(owner) = archive_owner(volume_id).or_else(|| disk_owner(volume_id)) {
+        needs.add(visibility(volume_id, owner));
+    }
+}
+
+/// Reading the data of an ISO image, a template, an image for import, or a guest's disk.
+pub(super) fn read(volume_id: &str, needs: &mut Needs) {
+    let storage = storage_path_of(volume_id);
+    let shared = [FileType::Iso, FileType::Template, FileType::Import];
+    match disk_owner(volume_id) {
+        Some(owner) => needs.guest(owner, &[VmClone]),
+        None if volume_id.parse::<FileId>().is_ok_and(|file| shared.contains(&file.kind())) => {
+            needs.on(storage, USE_STORAGE);
+        }
+        None => needs.on(storage, &[DatastoreAllocate]),
+    }
+}
+
+/// Restoring from or deleting an archive. Any other volume is reserved for the storage's administrator.
+pub(super) fn archive(volume_id: &str, needs: &mut Needs) {
+    let storage = storage_path_of(volume_id);
+    let Some(owner) = archive_owner(volume_id) else { return needs.on(storage, &[DatastoreAllocate]) };
+    needs.on(storage.clone(), &[DatastoreAllocateSpace, DatastoreAllocate]);
+    needs.add(Need::on(guest_path(owner), &[VmBackup]).or(storage, &[DatastoreAllocate]));
+}
+
+pub(super) fn delete(request: api::DeleteContentRequest, needs: &mut Needs) {
+    archive(&request.volume_id, needs);
+    if request.force {
+        needs.on(storage_path_of(&request.volume_id), &[DatastoreAllocate]);
+    }
+}
+
+fn new_file(file: Option<api::NewFile>, needs: &mut Needs) {
+    needs.on(storage_path(&file.unwrap_or_default().storage), &[DatastoreAllocateTemplate]);
+}
+
+pub(super) fn upload(request: api::UploadContentRequest, needs: &mut Needs) {
+    new_file(request.file, needs);
+}
+
+pub(super) fn download(request: api::DownloadContentRequest, needs: &mut Needs) {
+    new_file(request.file, needs);
+    needs.on(node_path(&needs.node), &[SysAccessNetwork]);
+}

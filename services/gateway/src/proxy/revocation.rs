@@ -1,0 +1,60 @@
+//! When the credentials and privileges of open calls are checked again.
+
+use std::time::Duration;
+
+use quorate_client::{ConfigStore, Event};
+use quorate_formats::{
+    paths::{DOMAINS_CFG, TFA_CFG, TOKEN_CFG},
+    users::USER_CFG,
+};
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::abort::RECHECK;
+use crate::auth::sessions::SESSIONS;
+
+/// The files that decide who may do what.
+const FILES: [&str; 5] = [USER_CFG, TOKEN_CFG, TFA_CFG, DOMAINS_CFG, SESSIONS];
+/// The shortest time between two checks of one call, which bounds the cost of a burst of changes.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Follows the changes of [`FILES`] until it is dropped.
+pub(super) struct Revocations {
+    changed: watch::Sender<()>,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// The schedule of one call's checks.
+pub(super) struct Rechecks(watch::Receiver<()>);
+
+impl Revocations {
+    pub(super) fn follow(store: &ConfigStore) -> Self {
+        let (changed, mut events) = (watch::Sender::new(()), store.watch(FILES));
+        let sender = changed.clone();
+        let task = tokio::spawn(async move {
+            loop {
+                if let Event::Message(batch) = events.next().await
+                    && (batch.resync || !batch.changes.is_empty())
+                {
+                    sender.send_replace(());
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        });
+        Self { changed, _task: AbortOnDropHandle::new(task) }
+    }
+
+    /// Call it before the first check, so that no change falls between the two.
+    pub(super) fn subscribe(&self) -> Rechecks {
+        Rechecks(self.changed.subscribe())
+    }
+}
+
+impl Rechecks {
+    /// Waits for a change, but at most [`RECHECK`]: credentials also expire, and nodes are removed.
+    pub(super) async fn next(&mut self) {
+        if let Ok(Err(_)) = tokio::time::timeout(RECHECK, self.0.changed()).await {
+            tokio::time::sleep(RECHECK).await;
+        }
+    }
+}
