@@ -8,6 +8,7 @@ mod create;
 mod join;
 mod limits;
 mod newer_data;
+mod privileges;
 mod refusals;
 mod remove;
 mod revocation;
