@@ -12,7 +12,8 @@ use std::{
 use bytes::{Buf as _, BufMut as _};
 use cluster_tests::{Lab, PATIENCE, cli, wait};
 use gatewayd::{
-    auth::{self, Caller, Rule},
+    auth::Caller,
+    authz::{self, Rule},
     proxy::{
         daemons::{CORE_DAEMONS, OPTIONAL_DAEMONS},
         guest_routing,
@@ -108,7 +109,7 @@ fn methods() -> Vec<Method> {
         }
     }
     let method = |(service, name): (String, String)| Method {
-        rule: auth::rule(&service, &name).unwrap(),
+        rule: authz::method(&service, &name).unwrap().rule,
         is_routed_by_guest: guest_routing::applies_to((&service, &name), &Caller::Local { uid: 0 }),
         service,
         name,

@@ -1,6 +1,6 @@
 //! Who gets in, over TLS and through the socket.
 
-use gatewayd::auth::{Rule, rule};
+use gatewayd::authz::{self, Rule};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
@@ -21,7 +21,18 @@ pub(super) async fn call(channel: DaemonChannel, path: &str) -> Status {
 
 /// The same with further headers.
 pub(super) async fn call_with(channel: DaemonChannel, path: &str, headers: http::HeaderMap) -> Status {
-    let message = http_body_util::Full::new(bytes::Bytes::from_static(&[0; 5]));
+    call_with_message(channel, path, headers, &[]).await
+}
+
+/// The same with an encoded message.
+pub(super) async fn call_with_message(
+    channel: DaemonChannel,
+    path: &str,
+    headers: http::HeaderMap,
+    message: &[u8],
+) -> Status {
+    let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+    let message = http_body_util::Full::new(bytes::Bytes::from([&[0][..], &length, message].concat()));
     let mut request = http::Request::post(path)
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -51,7 +62,8 @@ pub(super) fn methods() -> Vec<(String, Rule)> {
         for service in &file.service {
             let name = format!("{}.{}", file.package(), service.name());
             for method in &service.method {
-                methods.push((format!("/{name}/{}", method.name()), rule(&name, method.name()).unwrap()));
+                let rule = authz::method(&name, method.name()).unwrap().rule;
+                methods.push((format!("/{name}/{}", method.name()), rule));
             }
         }
     }
@@ -65,7 +77,8 @@ async fn without_certificate_and_token_every_method_but_logging_in_is_refused_ov
     for (path, rule) in methods() {
         let status = call(channel.clone(), &path).await;
         if rule == Rule::Public {
-            assert_eq!(status.code(), Code::InvalidArgument, "{path}: it says who logs in");
+            let expected = if path.ends_with("/ListRealms") { Code::Ok } else { Code::InvalidArgument };
+            assert_eq!(status.code(), expected, "{path}: it says who logs in");
             continue;
         }
         assert_eq!(

@@ -33,7 +33,7 @@ async fn watch(
     stream
 }
 
-async fn end_of<T>(mut stream: Streaming<T>) -> Status {
+pub(super) async fn end_of<T>(mut stream: Streaming<T>) -> Status {
     let end = async {
         loop {
             match stream.message().await {
@@ -59,7 +59,7 @@ async fn the_streams_of_a_removed_node_end() {
     let mut for_user = Request::new(WatchConfigurationsRequest {});
     for_user
         .metadata_mut()
-        .insert(gatewayd::proxy::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
+        .insert(gatewayd::proxy::remote::BEHALF_HEADER, "auditor root@pam".parse().unwrap());
     let for_user = watch(channel.clone(), for_user).await;
     let health = HealthClient::new(channel.clone()).watch(HealthCheckRequest::default()).await.unwrap();
     let bidirectional =

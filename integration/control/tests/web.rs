@@ -1,6 +1,6 @@
 //! Browsers: logging in, what a session may do, at this node and at others.
 
-use gatewayd::auth::Rule;
+use gatewayd::authz::Rule;
 use http_body_util::BodyExt as _;
 use quorate_daemon::client::DaemonChannel;
 use quorate_proto::{
@@ -175,6 +175,8 @@ async fn an_auditor_is_let_in_where_the_rules_say_so_and_nowhere_else() {
         let open = matches!(rule, Rule::Read | Rule::Session | Rule::AnyAuthenticated | Rule::Public);
         // It needs no credentials, but rejects every browser.
         let open = open && !path.ends_with("/RequestJoinToken");
+        // It only reads, but is for those who may migrate.
+        let open = open && !path.ends_with("/GetMobility");
         assert_eq!(refused, !open, "{path}: {status:?}");
     }
 }
@@ -218,7 +220,7 @@ async fn a_call_for_another_node_is_passed_on_and_judged_there_as_well() {
     let mut request = Request::new(write);
     request
         .metadata_mut()
-        .insert(gatewayd::proxy::remote::BEHALF_HEADER, "auditor alice@pve".parse().unwrap());
+        .insert(gatewayd::proxy::remote::BEHALF_HEADER, "auditor root@pam".parse().unwrap());
     let channel = n2.remote(Some(&n1.identity())).await;
     let refused = ConfigServiceClient::new(channel).put(request).await.unwrap_err();
     assert_eq!(reason(&refused), "PERMISSION_DENIED");

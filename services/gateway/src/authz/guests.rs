@@ -142,8 +142,7 @@ fn restore(new: Subject<'_>, archive: &str, storage: &str, force: bool, needs: &
     }
     volumes::archive(archive, needs);
     // Only guestd reads the archive, which names the original storages.
-    let path = if storage.is_empty() { "/storage".to_owned() } else { storage_path(storage) };
-    needs.on(path, &[Privilege::DatastoreAllocateSpace]);
+    needs.space(if storage.is_empty() { "*" } else { storage });
 }
 
 pub(super) fn restore_vm(request: api::RestoreRequest, needs: &mut Needs) {

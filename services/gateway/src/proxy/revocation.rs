@@ -58,3 +58,27 @@ impl Rechecks {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::fake::FakeStore;
+    use quorate_daemon::Root;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_change_of_each_file_triggers_a_check() {
+        let (directory, store) = (tempfile::tempdir().unwrap(), FakeStore::default());
+        let root = Root::new(directory.path());
+        let _running = store.serve(&root).drop_guard();
+        let revocations = Revocations::follow(&ConfigStore::local(&root));
+        let Rechecks(mut changed) = revocations.subscribe();
+        let mut is_triggered =
+            async || tokio::time::timeout(Duration::from_secs(60), changed.changed()).await.is_ok();
+        assert!(is_triggered().await, "changes before the watch may have been missed");
+        for file in FILES {
+            store.put(file, "x");
+            assert!(is_triggered().await, "{file}");
+        }
+    }
+}
