@@ -79,7 +79,7 @@ impl HaService for Service {
             vec![(only, resources.section(only).ok_or(Error::UnknownResource(only))?)]
         };
         let (all, next_page_token) =
-            page(all, page_size, &page_token, |(sid, _)| format!("{:010}", sid.vmid()));
+            page(all, page_size, &page_token, |(sid, _)| format!("{:010}", sid.vmid()))?;
         let all = all
             .into_iter()
             .map(|(sid, section)| api::Resource { sid: sid.to_string(), settings: settings(section) });

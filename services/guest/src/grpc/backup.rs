@@ -184,7 +184,7 @@ impl BackupService for Service {
         let (archives, next_page_token) =
             quorate_daemon::page::page(archives, request.page_size, &request.page_token, |one| {
                 one.volume_id.clone()
-            });
+            })?;
         Ok(Response::new(api::ListArchivesResponse { archives, next_page_token }))
     }
 }

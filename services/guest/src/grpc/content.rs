@@ -41,7 +41,7 @@ impl ContentService for Service {
         let api::ListContentRequest { storage, content, vmid, page_size, page_token } = request.into_inner();
         let vmid = (vmid != 0).then(|| Vmid::try_from(vmid)).transpose().map_err(Error::from)?;
         let contents = self.guests.list_content(&storage, &content, vmid).await?;
-        let (contents, next_page_token) = page(contents, page_size, &page_token, sort_key);
+        let (contents, next_page_token) = page(contents, page_size, &page_token, sort_key)?;
         Ok(Response::new(api::ListContentResponse { contents, next_page_token }))
     }
 
