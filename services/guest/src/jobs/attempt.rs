@@ -6,6 +6,7 @@ use guest_core::schedule::Ending;
 use quorate_daemon::telemetry::chain;
 use quorate_formats::jobs::BackupOptions;
 use quorate_proto::guest::v1::{BackupMode, BackupRequest, Compression};
+use quorate_task::{ROOT, Spec};
 use quorate_types::Vmid;
 use tracing::Instrument as _;
 
@@ -53,16 +54,24 @@ pub(super) async fn run(guests: Arc<Guests>, request: BackupRequest) -> Ending {
         vzdump::backup(&guests, &mut task, &request).await
     };
     let detail = |error: &Error| chain(error).chars().take(DETAIL_MAX).collect();
-    match backup.instrument(tracing::info_span!("backup.scheduled", vmid = request.vmid)).await {
-        Ok(archive) if archive.volume_id.is_empty() => Ending::Succeeded(archive.path),
-        Ok(archive) => Ending::Succeeded(archive.volume_id),
+    let span = tracing::info_span!("backup.scheduled", vmid = request.vmid);
+    let recorded = guests.recorder.begin(Spec::new("vzdump", request.vmid), ROOT).await;
+    let result = recorded.scope(backup).instrument(span).await;
+    let ending = match &result {
+        Ok(archive) if archive.volume_id.is_empty() => Ending::Succeeded(archive.path.clone()),
+        Ok(archive) => Ending::Succeeded(archive.volume_id.clone()),
         // These come before the guest is locked or touched.
         Err(
             error @ (Error::Locked { .. }
             | Error::TaskRunning(_)
             | Error::OnOtherNode { .. }
             | Error::GuestUnknown(_)),
-        ) => Ending::Blocked(detail(&error)),
-        Err(error) => Ending::Failed(detail(&error)),
+        ) => Ending::Blocked(detail(error)),
+        Err(error) => Ending::Failed(detail(error)),
+    };
+    match result {
+        Ok(_) => recorded.finish(Ok(())).await,
+        Err(error) => drop(recorded.fail(error.into()).await),
     }
+    ending
 }
