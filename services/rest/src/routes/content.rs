@@ -2,18 +2,14 @@
 
 use bytes::BytesMut;
 use quorate_formats::syntax::property;
-use quorate_proto::{
-    guest::v1::{
-        self as api, content_service_client::ContentServiceClient,
-        storage_service_client::StorageServiceClient,
-    },
-    task::ID_HEADER,
+use quorate_proto::guest::v1::{
+    self as api, content_service_client::ContentServiceClient, storage_service_client::StorageServiceClient,
 };
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{Context, Error, MESSAGE_MAX, Param, Result, Route, reply::object};
+use crate::{Context, Error, MESSAGE_MAX, Param, Result, Route, context::upid, reply::object};
 
 /// The path of a storage on a node.
 const STORAGE: &str = "/nodes/{node}/storage/{storage}";
@@ -182,9 +178,7 @@ async fn upload(c: Context) -> Result<Value> {
     let mut client = ContentServiceClient::new(c.channel());
     let call = async move { Ok(client.upload_content(ReceiverStream::new(receiver)).await?) };
     let ((), response) = futures_util::future::try_join(feed, call).await?;
-    let task = response.metadata().get(ID_HEADER).and_then(|id| id.to_str().ok());
-    task.map(Value::from)
-        .ok_or_else(|| Error::failed("the file was stored, but the node reported no task; upgrade it"))
+    upid(response.metadata())
 }
 
 async fn download(c: Context) -> Result<Value> {

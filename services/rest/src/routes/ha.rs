@@ -6,7 +6,6 @@ use quorate_proto::ha::v1::{
     command_request::{Command, Move},
     ha_service_client::HaServiceClient,
 };
-use quorate_types::Reason;
 use serde_json::{Value, json};
 
 use super::section;
@@ -122,17 +121,11 @@ async fn set_resource(c: Context, add: bool) -> Result<Value> {
 }
 
 async fn remove_resource(c: Context) -> Result<Value> {
-    let unmanaged = format!("cannot delete service '{}', not HA managed!", full_sid(&c));
     if is_container(&c) {
-        return Err(Error::failed(unmanaged));
+        return Err(Error::failed(format!("cannot delete service '{}', not HA managed!", full_sid(&c))));
     }
-    match client(&c).remove_resource(api::RemoveResourceRequest { sid: c.text("sid") }).await {
-        Ok(_) => Ok(Value::Null),
-        Err(status) if quorate_daemon::status::has_reason(&status, Reason::HaResourceUnknown) => {
-            Err(Error::failed(unmanaged))
-        }
-        Err(status) => Err(status.into()),
-    }
+    client(&c).remove_resource(api::RemoveResourceRequest { sid: c.text("sid") }).await?;
+    Ok(Value::Null)
 }
 
 async fn command(c: Context, command: fn(Move) -> Command) -> Result<Value> {

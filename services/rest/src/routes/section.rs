@@ -37,10 +37,7 @@ pub(super) fn params(schema: &Schema, is_update: bool) -> Vec<Param> {
 /// The settings of a request, without the parameters `other`. Those in `delete` get an empty value.
 pub(super) fn settings(c: &Context, other: &[&str]) -> Result<Vec<(String, String)>> {
     let is_setting = |key: &str| !other.contains(&key) && !["delete", "digest"].contains(&key);
-    let given = c.given().filter(|(key, _)| is_setting(key)).map(|(key, value)| match key {
-        "vmid" | "exclude" | "nodes" | "content" => (key.to_owned(), c.list(key).join(",")),
-        _ => (key.to_owned(), value),
-    });
+    let given = c.given().filter(|(key, _)| is_setting(key)).map(|(key, value)| (key.to_owned(), value));
     let mut settings: BTreeMap<String, String> = given.collect();
     for key in c.list("delete") {
         if settings.insert(key.clone(), String::new()).is_some_and(|value| !value.is_empty()) {
