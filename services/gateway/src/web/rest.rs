@@ -1,0 +1,71 @@
+//! Mounts the REST API at `/api2`. Its gRPC calls enter the router like those of any client, with the same credentials.
+
+use std::sync::Arc;
+
+use axum::{Router, body::Body as AxumBody, extract::Request, response::Response, routing::any};
+use http::{HeaderMap, header::ORIGIN};
+use quorate_daemon::server::Boxed;
+use quorate_rest::Backend;
+use tonic::{Status, body::Body};
+use tower::ServiceExt as _;
+
+use super::origin::{self, Origin};
+use crate::{
+    auth::Caller,
+    error::Error,
+    proxy::{connections::Connection, router::Proxy},
+};
+
+/// The headers that carry the caller's trace.
+const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
+
+/// The routes below `/api2`. `calls` serves plain gRPC.
+pub fn router(proxy: Proxy, calls: Router) -> Router {
+    let handler =
+        move |request: Request| -> Boxed<Response> { Box::pin(serve(proxy.clone(), calls.clone(), request)) };
+    Router::new().route("/api2/{*path}", any(handler))
+}
+
+async fn serve(proxy: Proxy, calls: Router, request: Request) -> Response {
+    let (parts, body) = request.into_parts();
+    // Uploads need no CSRF token, so another site must not be able to send them with the user's cookie.
+    let is_foreign = parts.headers.contains_key(ORIGIN) && origin::of(&parts) == Origin::CrossOrigin;
+    let extensions = parts.extensions.clone();
+    let trace = TRACE_HEADERS.map(|name| (name, parts.headers.get(name).cloned()));
+    let backend = Backend::new(proxy.node().as_str(), move |mut call| {
+        call.extensions_mut().extend(extensions.clone());
+        for (name, value) in &trace {
+            if let Some(value) = value {
+                call.headers_mut().insert(*name, value.clone());
+            }
+        }
+        let response = calls.clone().oneshot(call.map(AxumBody::new));
+        Box::pin(async move {
+            if is_foreign {
+                return Err(Error::ForeignOrigin.into());
+            }
+            Ok(response.await.unwrap_or_else(|never| match never {}).map(Body::new))
+        })
+    });
+    let extensions = parts.extensions.clone();
+    let authenticate = move |headers: HeaderMap| -> Boxed<Result<bool, Status>> {
+        let (mut call, ()) = http::Request::new(()).into_parts();
+        (call.headers, call.extensions) = (headers, extensions.clone());
+        let proxy = proxy.clone();
+        Box::pin(async move {
+            if is_foreign {
+                return Err(Error::ForeignOrigin.into());
+            }
+            let caller = proxy.identify(&call).await?;
+            if let (Caller::User { name, .. }, Some(connection)) =
+                (&caller, call.extensions.get::<Arc<Connection>>())
+            {
+                // Also a request that makes no gRPC call keeps its connection open.
+                drop(connection.begin_call(name));
+            }
+            Ok(matches!(caller, Caller::User { .. } | Caller::Local { .. }))
+        })
+    };
+    let request = http::Request::from_parts(parts, Body::new(body));
+    quorate_rest::serve(backend, &authenticate, request).await.map(AxumBody::new)
+}

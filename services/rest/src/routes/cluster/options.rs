@@ -1,0 +1,108 @@
+//! `/cluster/options`: the keys of datacenter.cfg.
+
+use quorate_formats::{
+    datacenter,
+    paths::DATACENTER_CFG,
+    settings::DATACENTER,
+    syntax::{
+        key_value::{self, KeyValueFile},
+        property,
+    },
+};
+use quorate_proto::config::v1::{GetRequest, PutRequest, config_service_client::ConfigServiceClient};
+use quorate_types::Reason;
+use serde_json::Value;
+use tonic::Code;
+
+use crate::{Context, Error, Param, Result, Route, routes::section};
+
+/// The keys whose property strings are returned as objects.
+const OBJECTS: [&str; 10] = [
+    "crs",
+    "ha",
+    "migration",
+    "next-id",
+    "notify",
+    "replication",
+    "tag-style",
+    "u2f",
+    "user-tag-access",
+    "webauthn",
+];
+/// Attempts of a change while others write the file.
+const ATTEMPTS: usize = 16;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::get("/cluster/options", "Get the datacenter options.", get),
+        Route::put("/cluster/options", "Change datacenter options.", set)
+            .params(section::params(&DATACENTER, false))
+            .params([Param::list("delete").describe("Options to remove.")]),
+    ]
+}
+
+/// The text of the file and its version, which is 0 if it does not exist.
+async fn read(c: &Context, linearizable: bool) -> Result<(String, u64)> {
+    match ConfigServiceClient::new(c.local())
+        .get(GetRequest { path: DATACENTER_CFG.into(), linearizable })
+        .await
+    {
+        Err(status) if status.code() == Code::NotFound => Ok((String::new(), 0)),
+        file => {
+            let file = file?.into_inner();
+            Ok((String::from_utf8_lossy(&file.content).into_owned(), file.entry.unwrap_or_default().version))
+        }
+    }
+}
+
+async fn get(c: Context) -> Result<Value> {
+    let (text, _) = read(&c, false).await?;
+    let entries = key_value::lines(&text).rev().filter_map(key_value::Line::entry);
+    let entries =
+        entries.filter(|(_, value)| !value.is_empty()).map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let mut options = section::object(&DATACENTER, entries);
+    for key in OBJECTS {
+        let Some(text) = options[key].as_str() else { continue };
+        let parts = property::parts(text)
+            .map(|part| (part.key.unwrap_or("type").to_owned(), Value::from(part.value)));
+        let parts = Value::Object(parts.collect());
+        options[key] = parts;
+    }
+    Ok(options)
+}
+
+async fn set(c: Context) -> Result<Value> {
+    let settings = section::settings(&c, &[])?;
+    let mistake = |(key, value): &(String, String)| {
+        let found = match value.as_str() {
+            _ if !DATACENTER.knows(key) => "no such option".to_owned(),
+            "" => return None,
+            _ if value.contains(char::is_control) => "value must be a single line".to_owned(),
+            _ => datacenter::mistakes(key_value::entry(key, value).as_bytes()).into_iter().next()?,
+        };
+        Some((key.clone(), found))
+    };
+    let mistakes: std::collections::BTreeMap<_, _> = settings.iter().filter_map(mistake).collect();
+    if !mistakes.is_empty() {
+        return Err(Error::params(mistakes));
+    }
+    for _ in 0..ATTEMPTS {
+        let (text, version) = read(&c, true).await?;
+        let mut file = KeyValueFile::parse(&text);
+        for (key, value) in &settings {
+            if value.is_empty() { file.remove(key) } else { file.set(key, value) }
+        }
+        let request = PutRequest {
+            path: DATACENTER_CFG.into(),
+            content: file.to_string().into(),
+            expected_version: Some(version),
+            ..Default::default()
+        };
+        match ConfigServiceClient::new(c.local()).put(request).await.map_err(Error::from) {
+            Err(error) if matches!(error.reason(), Some(Reason::VersionMismatch | Reason::AlreadyExists)) => {
+            }
+            written => return written.map(|_| Value::Null),
+        }
+    }
+    Err(Error::failed("datacenter.cfg keeps changing - got timeout"))
+}
