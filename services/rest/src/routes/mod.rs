@@ -1,6 +1,8 @@
 //! The routes, one module per area.
 
+mod access;
 mod backup;
+mod cluster;
 mod content;
 mod guest;
 mod ha;
@@ -9,6 +11,8 @@ mod resources;
 mod rrddata;
 mod section;
 mod storage;
+mod tasks;
+mod version;
 // modules
 
 use crate::Route;
