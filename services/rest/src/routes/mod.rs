@@ -28,6 +28,10 @@ pub(crate) fn all() -> Vec<Route> {
         resources::routes(),
         rrddata::routes(),
         guest::routes(),
+        access::routes(),
+        cluster::routes(),
+        tasks::routes(),
+        version::routes(),
         // tables
     ];
     tables.into_iter().flatten().collect()
