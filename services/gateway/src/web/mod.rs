@@ -3,3 +3,4 @@
 pub mod assets;
 pub mod grpc_web;
 pub mod origin;
+pub mod rest;
