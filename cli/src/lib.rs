@@ -24,6 +24,7 @@
 //! - `pvecm/`: one module per command; the probe engine of `netcheck` is the crate in `cli/netcheck`
 //! - `qm/`, `pct/`, `pveam.rs`: VMs, containers and their templates
 //! - `pvenode.rs`: tasks
+//! - `pvesh/`: the routes of the REST API
 //! - `pvesm/`: storages, their content, and backup jobs
 //! - `ha/`: `ha-manager`
 //! - `firewall/`: `pve-firewall`
@@ -49,6 +50,7 @@ mod program;
 pub mod pveam;
 pub mod pvecm;
 pub mod pvenode;
+pub mod pvesh;
 pub mod pvesm;
 pub mod qm;
 pub mod time;

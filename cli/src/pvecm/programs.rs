@@ -2,11 +2,22 @@
 
 use clap::CommandFactory as _;
 
-use crate::{archive, firewall, ha, pct, pveam, pvenode, pvesm, qm};
+use crate::{archive, firewall, ha, pct, pveam, pvenode, pvesh, pvesm, qm};
 
 /// The names of all programs, in the order of [`all`].
-pub(super) const NAMES: [&str; 10] =
-    ["pvecm", "qm", "pct", "pveam", "pvenode", "pvesm", "ha-manager", "pve-firewall", "vzdump", "qmrestore"];
+pub(super) const NAMES: [&str; 11] = [
+    "pvecm",
+    "qm",
+    "pct",
+    "pveam",
+    "pvenode",
+    "pvesh",
+    "pvesm",
+    "ha-manager",
+    "pve-firewall",
+    "vzdump",
+    "qmrestore",
+];
 
 /// The argument definitions of all programs.
 pub(super) fn all() -> impl Iterator<Item = clap::Command> {
@@ -16,6 +27,7 @@ pub(super) fn all() -> impl Iterator<Item = clap::Command> {
         pct::Cli::command(),
         pveam::Cli::command(),
         pvenode::Cli::command(),
+        pvesh::Cli::command(),
         pvesm::Cli::command(),
         ha::Cli::command(),
         firewall::Cli::command(),

@@ -35,13 +35,14 @@ const FORBIDDEN_DEPENDENCIES: [&str; 8] =
     ["tokio", "tonic", "nix", "socket2", "rand", "rocksdb", "quorate-daemon", "quorate-proto"];
 
 /// The directories under `services/` that every crate may depend on. Each other directory is one service.
-const SHARED: [&str; 10] = [
+const SHARED: [&str; 11] = [
     "client",
     "config-backup",
     "corosync-conf",
     "daemon",
     "formats",
     "pki",
+    "rest",
     "state",
     "storage",
     "task",
