@@ -43,6 +43,9 @@ pub(super) struct Cli {
     /// Start the VM after the restore
     #[arg(long)]
     start: bool,
+    /// Add the VM to this resource pool
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pool: String,
     /// Read bandwidth limit in KiB/s; 0 means unlimited
     #[arg(long, value_name = "KIB", default_value_t = 0)]
     bwlimit: u64,
@@ -58,7 +61,8 @@ pub(super) async fn restore(cli: Cli, client: &Client, out: &mut Output<'_>) -> 
         force: cli.force,
         start: cli.start,
         bytes_per_second: cli.bwlimit.saturating_mul(1024),
-        ..Default::default()
+        pool: cli.pool,
+        entries: Vec::new(),
     };
     let answers =
         client.archives().restore(Request::new(request)).await.map_err(client.failure())?.into_inner();

@@ -29,6 +29,7 @@ Options besides the configuration keys:
   --storage STORAGE        Storage for volumes that name none (default: local)
   --password [PASSWORD]    Password of root; prompts if it is omitted
   --ssh-public-keys FILE   Public SSH keys of root, one per line
+  --pool POOL              Add the container to this resource pool
   --start                  Start the container after creating it
 
 Examples:
@@ -55,6 +56,7 @@ Options besides the configuration keys:
   --storage STORAGE   Storage for all volumes (default: each volume's original storage, or local)
   --unique            Generate new MAC addresses
   --force             Overwrite an existing stopped container on this node
+  --pool POOL         Add the container to this resource pool
   --start             Start the container after the restore
 
 Examples:
@@ -91,6 +93,9 @@ pub(crate) struct CloneArgs {
     /// Clone this snapshot instead of the current state
     #[arg(long, value_name = "NAME")]
     snapname: Option<String>,
+    /// Add the clone to this resource pool
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pool: String,
     /// 1 copies the volumes; 0 requires a linked clone [default: linked for a template on LVM-thin, ZFS or RBD]
     #[arg(long, value_name = "0|1", num_args = 0..=1, default_missing_value = "1")]
     #[arg(value_parser = crate::qm::clone::parse_full)]
@@ -168,6 +173,7 @@ pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'
         std::fs::read_to_string(&path).map_err(|source| Error::ReadInput { path: path.into(), source })
     };
     let ssh_public_keys = options.take("ssh-public-keys").map(read).transpose()?.unwrap_or_default();
+    let pool = options.take("pool").unwrap_or_default();
     // First, so that an explicit --rootfs overrides it.
     let rootfs =
         options.storage.map(|storage| ConfigEntry { key: ROOTFS.to_owned(), value: format!("{storage}:4") });
@@ -178,7 +184,7 @@ pub(super) async fn create(args: CreateArgs, client: &Client, out: &mut Output<'
         r#type: CONTAINER.into(),
         template: args.template,
         credentials: Some(api::ContainerCredentials { password, ssh_public_keys }),
-        ..Default::default()
+        pool,
     };
     let request = deadline(message, client.timeout_or(UNPACK));
     let response = client.guests().create(request).await.map_err(client.failure())?.into_inner();
@@ -197,10 +203,10 @@ pub(super) async fn restore(args: RestoreArgs, client: &Client, out: &mut Output
         archive: archive(&args.archive)?,
         unique: options.take_flag("unique")?,
         force: options.take_flag("force")?,
+        pool: options.take("pool").unwrap_or_default(),
         storage: options.storage.unwrap_or_default(),
         start: options.start,
         entries: options.entries,
-        ..Default::default()
     };
     let responses =
         client.containers().restore_container(request).await.map_err(client.failure())?.into_inner();
@@ -219,6 +225,7 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         storage: args.storage.unwrap_or_default(),
         snapshot: args.snapname.unwrap_or_default(),
         description: args.description.unwrap_or_default(),
+        pool: args.pool,
         mode: args.full.unwrap_or(api::CloneMode::Auto).into(),
         ..Default::default()
     };

@@ -61,6 +61,9 @@ pub(crate) struct CloneArgs {
     /// Migrate the clone to this node; disks on a local storage arrive as full copies
     #[arg(long, value_name = "NODE")]
     target: Option<String>,
+    /// Add the clone to this resource pool
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pool: String,
     /// Read bandwidth limit in KiB/s; 0 means unlimited
     #[arg(long, value_name = "KIB", default_value_t = 0)]
     bwlimit: u64,
@@ -93,6 +96,7 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         format: args.format.unwrap_or_default(),
         snapshot: args.snapname,
         description: args.description,
+        pool: args.pool,
         ..Default::default()
     };
     let migration = match args.target {
@@ -100,7 +104,9 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
         None => None,
     };
     let has_new_options = request.mode() == CloneMode::Linked
-        || [&request.format, &request.snapshot, &request.description].iter().any(|field| !field.is_empty());
+        || [&request.format, &request.snapshot, &request.description, &request.pool]
+            .iter()
+            .any(|field| !field.is_empty());
     let responses =
         client.archives().clone_guest(Request::new(request)).await.map_err(client.failure())?.into_inner();
     let read = |response: api::CloneGuestResponse| {

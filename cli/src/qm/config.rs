@@ -35,7 +35,7 @@ pub(crate) struct CreateArgs {
     /// VM ID: 100 to 999999999, unique in the cluster. If it is omitted, the VM gets the next free one
     #[arg(allow_hyphen_values = true)]
     vmid: String,
-    /// Configuration options as --KEY VALUE; --start starts the guest after creating it
+    /// Configuration options as --KEY VALUE; --start starts the guest after creating it, --pool POOL adds it to a pool
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     options: Vec<String>,
 }
@@ -130,16 +130,14 @@ pub(crate) async fn make(
         let problem = "--delete, --revert and --digest are valid only with `set`";
         return Err(Error::Parameters(vec![problem.to_owned()]));
     }
-    let entries::Entries { set: entries, start, .. } = read;
-    let message = api::CreateRequest {
-        vmid,
-        entries,
-        start,
-        r#type: kind.into(),
-        template,
-        credentials: None,
-        ..Default::default()
-    };
+    let entries::Entries { set: mut entries, start, .. } = read;
+    let pool = entries
+        .extract_if(.., |entry| entry.key == "pool")
+        .last()
+        .map(|entry| entry.value)
+        .unwrap_or_default();
+    let message =
+        api::CreateRequest { vmid, entries, start, r#type: kind.into(), template, credentials: None, pool };
     let request = deadline(message, client.timeout_or(patience));
     let answer = client.guests().create(request).await.map_err(client.failure())?.into_inner();
     warn(&answer.warnings);

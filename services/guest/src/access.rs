@@ -111,10 +111,11 @@ impl Access {
         }
     }
 
-    /// Checks the source of a restore and the settings that replace those of a container's archive. The resulting
+    /// Checks the source of a restore and the settings that replace those of the archive. The resulting
     /// configuration is checked like that of a clone.
     pub(crate) fn check_restore(
         self,
+        kind: GuestKind,
         vmid: Vmid,
         archive: &str,
         entries: &[ConfigEntry],
@@ -122,7 +123,7 @@ impl Access {
         if archive.starts_with('/') {
             self.require_root("archive", "a login cannot choose a host path, only STORAGE:backup/NAME")?;
         }
-        if self == Self::Full { Ok(()) } else { check_entries(GuestKind::Container, vmid, entries) }
+        if self == Self::Full { Ok(()) } else { check_entries(kind, vmid, entries) }
     }
 
     /// Checks the type of a file that is uploaded or deleted.

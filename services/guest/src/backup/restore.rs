@@ -18,7 +18,7 @@ use guest_core::archive::{
 use quorate_client::Priority;
 use quorate_formats::guest::{
     VmConfig, VolumeId,
-    keys::KeyError,
+    keys::{self, KeyError},
     references::{self, Reference},
 };
 use quorate_proto::guest::v1 as api;
@@ -64,7 +64,15 @@ pub(crate) async fn restore(
     access: Access,
 ) -> Result<(), Error> {
     let vmid = Vmid::try_from(request.vmid)?;
-    access.check_restore(vmid, &request.archive, &[])?;
+    access.check_restore(GuestKind::Vm, vmid, &request.archive, &request.entries)?;
+    for api::ConfigEntry { key, value } in &request.entries {
+        if references::is_volume_key(key) {
+            return Err(
+                KeyError::new(key, "the disks come from the archive; change it after the restore").into()
+            );
+        }
+        keys::check(key, value)?;
+    }
     let path = find(guests, &request.archive).await?;
     let (place, file) = (guests.place_of(&path).await, path.clone());
     let unusable = |source| Error::Archive { path: path.clone(), source };
@@ -303,6 +311,12 @@ async fn finish(
     config::renew_generation(&mut config, rand::random());
     if request.unique {
         config::make_unique(&mut config, guests.mac_prefix().await?.as_deref(), rand::random)?;
+    }
+    for api::ConfigEntry { key, value } in &request.entries {
+        config.set(key, &guests.resolve_value(vmid, key, value, &mut Vec::new()).await?);
+    }
+    if !request.entries.is_empty() {
+        crate::cloud_init::complete(vmid, &mut config, &request.entries)?;
     }
     let mut former = reservation.old.as_ref().map(references::all).unwrap_or_default();
     former.retain(|one| one.volume().is_none_or(|volume| !replaced.contains(&volume.without_base())));

@@ -4,6 +4,7 @@ use quorate_proto::guest::v1::{
     CloneContainerRequest, CloneGuestRequest, CloneMode, ConfigEntry, ContainerCredentials,
     ConvertToTemplateRequest, CreateRequest, DestroyRequest, RestoreContainerRequest, RestoreRequest,
 };
+use quorate_types::Reason;
 use serde_json::Value;
 
 use super::{CONTAINER, Kind, VM, bwlimit, bytes_per_second, guests, keys, refuse, skiplock, task};
@@ -68,9 +69,6 @@ async fn create_vm(c: Context) -> Result<Value> {
         let request = CreateRequest { vmid, entries, start, pool, r#type: VM.proto(), ..Default::default() };
         return task(&c, "GuestService/Create", request).await;
     }
-    if let Some(entry) = entries.first() {
-        return Err(Error::param(&entry.key, "a restore takes no configuration keys; set it afterwards"));
-    }
     let request = RestoreRequest {
         vmid,
         archive: c.text("archive"),
@@ -80,6 +78,7 @@ async fn create_vm(c: Context) -> Result<Value> {
         start,
         bytes_per_second: bytes_per_second(&c).unwrap_or(0),
         pool,
+        entries,
     };
     task(&c, "BackupService/Restore", request).await
 }
@@ -116,7 +115,12 @@ async fn create_container(c: Context) -> Result<Value> {
     let (template, credentials) = (c.text("ostemplate"), Some(credentials));
     let request =
         CreateRequest { vmid, entries, start, r#type: CONTAINER.proto(), template, credentials, pool };
-    task(&c, "GuestService/Create", request).await
+    task(&c, "GuestService/Create", request).await.map_err(|error| match error.reason() {
+        Some(Reason::GuestExists) if c.flag("force") => Error::unsupported(format!(
+            "CT {vmid} already exists, and only a restore can replace it; destroy it first"
+        )),
+        _ => error,
+    })
 }
 
 async fn clone(c: Context, kind: Kind) -> Result<Value> {
