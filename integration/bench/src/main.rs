@@ -16,6 +16,7 @@ mod reads;
 mod recovery;
 mod report;
 mod resources;
+mod rest;
 mod ring;
 mod writes;
 
@@ -133,6 +134,12 @@ enum What {
         #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
         rounds: u32,
     },
+    /// The status of a VM by REST beside its gRPC call. It needs a fresh cluster whose TLS port can be reached.
+    Rest {
+        /// Calls of each kind.
+        #[arg(long, default_value_t = 1000)]
+        count: usize,
+    },
     /// A running guest moves between two nodes: by QEMU alone, through an ssh tunnel, and by Quorate.
     Migration {
         /// Migrations of each kind.
@@ -200,6 +207,7 @@ async fn main() -> anyhow::Result<()> {
         }
         What::Guests { rounds } => guests::run(&playground()?, rounds).await,
         What::Resources { guests, rounds } => resources::run(&playground()?, guests, rounds).await,
+        What::Rest { count } => rest::run(&playground()?, count).await,
         What::Migration { rounds, memory } => {
             migration::run(&playground()?, migration::Load { rounds, memory }).await
         }
