@@ -258,7 +258,7 @@ mod tests {
     proptest! {
         #[test]
         fn pages_list_everything_once(nodes: BTreeSet<u8>, pools: BTreeSet<u8>, size in 1u32..40) {
-            let (mut seen, mut token) = (Vec::new(), String::new());
+            let (mut seen, mut token) = (Vec::<&u8>::new(), String::new());
             loop {
                 let (mut pager, before) = (Pager::new(size, &token).unwrap(), seen.len());
                 for (r#type, items) in [(ResourceType::Node, &nodes), (ResourceType::Pool, &pools)] {
