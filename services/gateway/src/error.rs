@@ -18,6 +18,16 @@ pub enum Error {
     Unauthenticated { method: String, needed: &'static str },
     #[error("{method} requires {needed}; the caller is {caller}")]
     PermissionDenied { method: String, needed: &'static str, caller: String },
+    #[error("{method} requires {privilege} on {path}; the caller is {caller}")]
+    PrivilegeMissing { method: String, path: String, privilege: String, caller: String },
+    #[error("authentication failed: unknown API token or wrong secret; expected USER@REALM!NAME=SECRET")]
+    ApiTokenInvalid,
+    #[error("authentication failed: the ticket is invalid, has expired or was revoked; log in again")]
+    TicketInvalid,
+    #[error(
+        "authentication failed: missing or invalid CSRFPreventionToken; send the one that came with the ticket"
+    )]
+    CsrfTokenInvalid,
     #[error("the session has expired or was revoked")]
     SessionEnded { method: String },
     #[error("this call requires a session")]
@@ -73,8 +83,27 @@ pub enum Error {
     PasswordJoinDisabled,
     #[error("too many wrong passwords; retry in {seconds} s, or use a token from 'pvecm token create'")]
     TooManyJoinAttempts { seconds: u64 },
-    #[error("user '{0}' does not exist; 'pvecm user list' shows all users")]
+    #[error("this account requires a second factor: enter a TOTP code or a recovery key")]
+    SecondFactorRequired,
+    /// Returned only after the password was verified.
+    #[error("authentication failed: {0}")]
+    SecondFactorRejected(&'static str),
+    #[error("no such user ('{0}'): the user does not exist; 'pveum user list' shows all users")]
     UserUnknown(String),
+    #[error("no such token '{name}' for user '{user}'")]
+    ApiTokenUnknown { user: String, name: String },
+    #[error("pool '{0}' does not exist")]
+    PoolUnknown(String),
+    #[error("{kind} '{id}' does not exist")]
+    EntryUnknown { kind: &'static str, id: String },
+    #[error("{kind} '{id}' already exists")]
+    EntryExists { kind: &'static str, id: String },
+    #[error("{0}")]
+    EntryInUse(String),
+    #[error(
+        "priv/tfa.cfg is invalid or has the line format of Proxmox VE before 7.1; repair it, or remove its lines"
+    )]
+    TfaCfgInvalid,
     #[error("{0}")]
     SessionsNewer(quorate_state::Newer),
     #[error("{SESSIONS} contains no signing key")]
@@ -141,8 +170,8 @@ impl Error {
 
     fn to_status(&self) -> Status {
         use Code::{
-            DataLoss, DeadlineExceeded, FailedPrecondition, NotFound, PermissionDenied, ResourceExhausted,
-            Unauthenticated, Unavailable, Unimplemented,
+            AlreadyExists, DataLoss, DeadlineExceeded, FailedPrecondition, NotFound, PermissionDenied,
+            ResourceExhausted, Unauthenticated, Unavailable, Unimplemented,
         };
         let with = |code: Code, reason: Reason, metadata: &[(&str, &dyn std::fmt::Display)]| {
             status::error(code, reason, self.to_string(), metadata.iter().copied())
@@ -154,6 +183,29 @@ impl Error {
             Self::PermissionDenied { method, needed, .. } => {
                 with(PermissionDenied, Reason::PermissionDenied, &[("method", method), ("needed", needed)])
             }
+            Self::PrivilegeMissing { method, path, privilege, .. } => with(
+                PermissionDenied,
+                Reason::PermissionDenied,
+                &[("method", method), ("path", path), ("privilege", privilege)],
+            ),
+            Self::ApiTokenInvalid | Self::TicketInvalid | Self::CsrfTokenInvalid => {
+                with(Unauthenticated, Reason::Unauthenticated, &[])
+            }
+            Self::SecondFactorRequired => with(Unauthenticated, Reason::SecondFactorRequired, &[]),
+            Self::ApiTokenUnknown { user, name } => with(
+                NotFound,
+                Reason::AccessEntryUnknown,
+                &[("kind", &"token"), ("id", &format!("{user}!{name}"))],
+            ),
+            Self::PoolUnknown(pool) => with(NotFound, Reason::PoolUnknown, &[("pool", pool)]),
+            Self::EntryUnknown { kind, id } => {
+                with(NotFound, Reason::AccessEntryUnknown, &[("kind", kind), ("id", id)])
+            }
+            Self::EntryExists { kind, id } => {
+                with(AlreadyExists, Reason::AccessEntryExists, &[("kind", kind), ("id", id)])
+            }
+            Self::EntryInUse(_) => with(FailedPrecondition, Reason::AccessEntryInUse, &[]),
+            Self::TfaCfgInvalid => with(FailedPrecondition, Reason::TfaCfgInvalid, &[]),
             Self::SessionEnded { method } => {
                 with(Unauthenticated, Reason::Unauthenticated, &[("method", method)])
             }
@@ -185,6 +237,7 @@ impl Error {
                 with(FailedPrecondition, Reason::StateFormatNewer, &[("token_id", id)])
             }
             Self::LoginFailed
+            | Self::SecondFactorRejected(_)
             | Self::LoginLinkInvalid
             | Self::RootPasswordRejected
             | Self::PasswordJoinDisabled => with(Unauthenticated, Reason::LoginRefused, &[]),

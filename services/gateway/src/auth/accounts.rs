@@ -1,24 +1,26 @@
-//! Decides whether a user may log in now, and with which role. Logins, every call of a session and the user list share this
-//! decision.
+//! Decides whether a user or API token is accepted now. Logins, every call and the user lists share this decision.
 
-use quorate_client::{ConfigStore, File};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, PoisonError},
+};
+
+use bytes::Bytes;
 use quorate_formats::{
-    paths::{DOMAINS_CFG, TFA_CFG},
-    users::{REALM, USER_CFG, UserConfig, UserLine},
+    access::{AccessControl, Permissions},
+    credentials::shadow,
+    paths::{DOMAINS_CFG, SHADOW_CFG, TFA_CFG, TOKEN_CFG},
+    users::{ROOT, USER_CFG, owner},
 };
+use sha2::{Digest as _, Sha256};
 
-use super::{
-    Role,
-    acl::{Acl, Restriction},
-    factors::Factors,
-};
-use crate::error::Error;
+use super::factors::Factors;
 
-/// Why a user may not log in.
+/// Why a user or API token is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Denial {
-    /// The user has no entry.
-    #[error("the user is not in {USER_CFG}")]
+    /// It has no entry.
+    #[error("it is not in {USER_CFG}")]
     Unknown,
     /// The account is disabled.
     #[error("the account is disabled")]
@@ -26,69 +28,140 @@ pub enum Denial {
     /// The account has expired.
     #[error("the account has expired")]
     Expired,
-    /// The user has no role.
-    #[error("the user has no role; grant one with 'pvecm user role'")]
+    /// The API token has expired.
+    #[error("the API token has expired")]
+    TokenExpired,
+    /// The user has no privilege on any path, so the web UI could show nothing.
+    #[error("the user has no role; grant one with 'pveum acl modify' or 'pvecm user role'")]
     NoRole,
     /// It is restricted in a way that cannot be enforced.
     #[error(transparent)]
     Restricted(#[from] Restriction),
 }
 
-/// The contents of `user.cfg`, `priv/tfa.cfg` and `domains.cfg`; empty if missing.
-pub type Sources = [bytes::Bytes; 3];
+/// A restriction of an account that cannot be enforced.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Restriction {
+    /// The user has second factors, but none that can be verified.
+    #[error(
+        "{0} has a second factor for this user, but no usable TOTP secret or recovery key; 'pveum user tfa add' adds one, and 'pveum user tfa delete' allows the password alone"
+    )]
+    SecondFactor(&'static str),
+    /// The realm requires one.
+    #[error(
+        "domains.cfg requires a second factor for the realm 'pve', and this user has none; add one with 'pveum user tfa add'"
+    )]
+    RealmSecondFactor,
+    /// The file of second factors cannot be parsed.
+    #[error("priv/tfa.cfg is invalid, so this user may have a second factor; repair or remove the file")]
+    UnreadableFactors,
+    /// A line that could restrict it is invalid.
+    #[error(
+        "line {0} of {USER_CFG} is invalid and names this user or one of its groups; repair or remove the line"
+    )]
+    InvalidLine(usize),
+}
 
-/// All accounts.
-#[derive(Debug)]
+/// The files that define the accounts.
+pub const FILES: [&str; 5] = [USER_CFG, SHADOW_CFG, TOKEN_CFG, TFA_CFG, DOMAINS_CFG];
+
+/// The contents of the [`FILES`]; empty if missing.
+pub type Sources = [Bytes; 5];
+
+/// All accounts, as of one version of the [`FILES`]. Never printed.
 pub struct Accounts {
     /// The indexed `user.cfg`.
-    pub acl: Acl,
-    factors: Factors,
+    pub access: AccessControl,
+    /// The second factors.
+    pub factors: Factors,
+    shadow: String,
+    with_password: BTreeSet<String>,
+    /// The SHA-256 of each line of `priv/token.cfg`, so that the time of a lookup reveals nothing about a secret.
+    secrets: BTreeSet<[u8; 32]>,
+    permissions: Mutex<BTreeMap<String, Permissions>>,
+}
+
+/// Whether an expiry time, which is 0 for never, has passed.
+pub(crate) fn is_past(expires: u64, now: u64) -> bool {
+    expires != 0 && expires <= now
 }
 
 impl Accounts {
-    /// Reads the files from this node's replica.
-    ///
-    /// # Errors
-    /// UNAVAILABLE if configd does not respond.
-    pub async fn sources(store: &ConfigStore) -> Result<Sources, Error> {
-        let files = tokio::try_join!(store.get(USER_CFG), store.get(TFA_CFG), store.get(DOMAINS_CFG))?;
-        Ok(<[Option<File>; 3]>::from(files).map(|file| file.map(|file| file.content).unwrap_or_default()))
-    }
-
     /// Parses the files.
     #[must_use]
-    pub fn parse([users, tfa, domains]: &Sources) -> Self {
-        Self { acl: Acl::of(&UserConfig::parse(users)), factors: Factors::parse(tfa, domains) }
+    pub fn parse([users, shadow, tokens, tfa, domains]: &Sources) -> Self {
+        let shadow = String::from_utf8_lossy(shadow).into_owned();
+        Self {
+            access: AccessControl::parse(users),
+            factors: Factors::parse(tfa, domains),
+            with_password: shadow::names(&shadow).into_iter().map(str::to_owned).collect(),
+            shadow,
+            secrets: tokens.split(|byte| *byte == b'\n').map(|line| Sha256::digest(line).into()).collect(),
+            permissions: Mutex::default(),
+        }
     }
 
-    /// The role of a user at `now`, in Unix seconds.
+    /// The password hash of a user.
+    #[must_use]
+    pub fn hash(&self, user: &str) -> Option<&str> {
+        shadow::hash_of(&self.shadow, shadow::name_of(user)?)
+    }
+
+    /// Whether a user has a password.
+    #[must_use]
+    pub fn has_password(&self, user: &str) -> bool {
+        shadow::name_of(user).is_some_and(|name| self.with_password.contains(name))
+    }
+
+    /// Whether this is the secret of an API token.
+    #[must_use]
+    pub fn is_secret(&self, token: &str, secret: &str) -> bool {
+        let digest: [u8; 32] = Sha256::digest(format!("{token} {secret}")).into();
+        !secret.is_empty() && owner(token) != token && self.secrets.contains(&digest)
+    }
+
+    /// The permissions of a user or API token that is accepted at `now`, in Unix seconds. Second factors do not apply to tokens.
     ///
     /// # Errors
     /// [`Denial`].
-    pub fn role(&self, name: &str, now: u64) -> Result<Role, Denial> {
-        let user = self.acl.user(name).ok_or(Denial::Unknown)?;
-        if !user.enabled {
-            return Err(Denial::Disabled);
+    pub fn admit(&self, id: &str, now: u64) -> Result<Permissions, Denial> {
+        let name = owner(id);
+        let user = self.access.users.get(name);
+        match user {
+            None if name != ROOT => return Err(Denial::Unknown),
+            Some(user) if !user.enabled => return Err(Denial::Disabled),
+            Some(user) if is_past(user.expires, now) => return Err(Denial::Expired),
+            _ => {}
         }
-        if user.expires != 0 && user.expires <= now {
-            return Err(Denial::Expired);
+        if let Some(line) = self.access.invalid_line(name) {
+            return Err(Restriction::InvalidLine(line).into());
         }
-        let role = self.acl.role(name)?.ok_or(Denial::NoRole)?;
-        let marked = user.has_keys.then_some(Restriction::SecondFactor(USER_CFG));
-        match self.factors.restriction(name).or(marked) {
-            Some(restriction) => Err(restriction.into()),
-            None => Ok(role),
+        if name == id {
+            self.factors.is_required(name, user.is_some_and(|user| user.has_keys))?;
+        } else if is_past(self.access.tokens.get(id).ok_or(Denial::Unknown)?.expires, now) {
+            return Err(Denial::TokenExpired);
         }
+        let mut known = self.permissions.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(known.entry(id.to_owned()).or_insert_with(|| self.access.permissions(id)).clone())
     }
 
-    /// The restriction that keeps an otherwise active user out. Users of other realms have no password here in any case.
+    /// Like [`Self::admit`], for the web UI.
+    ///
+    /// # Errors
+    /// [`Denial`].
+    pub fn admit_to_web(&self, user: &str, now: u64) -> Result<Permissions, Denial> {
+        Some(self.admit(user, now)?)
+            .filter(|permissions| !permissions.anywhere().is_empty())
+            .ok_or(Denial::NoRole)
+    }
+
+    /// Why an otherwise active user cannot log in; empty if nothing prevents it, or if the user can have no password anyway.
     #[must_use]
-    pub fn restriction(&self, user: &UserLine, now: u64) -> Option<Restriction> {
-        match self.role(&user.name, now) {
-            Err(Denial::Restricted(restriction)) if user.name.rsplit('@').next() == Some(REALM) => {
-                Some(restriction)
-            }
-            _ => None,
+    pub fn restriction(&self, user: &str, now: u64) -> String {
+        let logs_in = shadow::name_of(user).is_some() && (user != ROOT || self.has_password(user));
+        match self.admit(user, now) {
+            Err(Denial::Restricted(restriction)) if logs_in => restriction.to_string(),
+            _ => String::new(),
         }
     }
 }
@@ -96,10 +169,34 @@ impl Accounts {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::auth::Role;
 
     fn role(user_lines: &str) -> Result<Role, Denial> {
         let users = format!("{user_lines}\nacl:1:/:al@pve:Administrator:\n");
-        Accounts::parse(&[users, String::new(), String::new()].map(Into::into)).role("al@pve", 200)
+        let permissions = accounts(&users, "").admit_to_web("al@pve", 200)?;
+        Ok(Role::of(&permissions).unwrap())
+    }
+
+    fn accounts(users: &str, tokens: &str) -> Accounts {
+        Accounts::parse(&[users, "", tokens, "", ""].map(|text| text.to_owned().into()))
+    }
+
+    #[test]
+    fn a_token_needs_its_secret_its_line_and_an_active_user_but_no_second_factor() {
+        let accounts = accounts(
+            "user:al@pve:1:300:::::x:\ntoken:al@pve!a:0:1::\ntoken:al@pve!b:100:1::\ntoken:root@pam!a:0:0::\n",
+            "al@pve!a s\nal@pve!b \nal@pve s\n",
+        );
+        assert!(accounts.is_secret("al@pve!a", "s"));
+        for (token, secret) in [("al@pve!a", "x"), ("al@pve!b", "s"), ("al@pve!b", ""), ("al@pve", "s")] {
+            assert!(!accounts.is_secret(token, secret), "{token}");
+        }
+        let denials =
+            [("al@pve!a", 200), ("root@pam!a", 200), ("al@pve!a", 300), ("al@pve!b", 200), ("al@pve!c", 200)];
+        assert_eq!(
+            denials.map(|(id, now)| accounts.admit(id, now).err()),
+            [None, None, Some(Denial::Expired), Some(Denial::TokenExpired), Some(Denial::Unknown)]
+        );
     }
 
     #[test]

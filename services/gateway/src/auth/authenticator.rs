@@ -1,13 +1,17 @@
-//! Authentication by Unix socket credentials, session cookie, client certificate or join token.
+//! Authentication by Unix socket credentials, session cookie, API token, API ticket, client certificate or join token.
 
 use std::time::SystemTime;
 
 use http::{HeaderMap, header, request::Parts};
 use quorate_client::ConfigStore;
+use quorate_formats::{
+    access::Permissions,
+    users::{ROOT, USER_CFG},
+};
 use quorate_pki::token::{JoinToken, TokenRecord};
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo, UdsConnectInfo};
 
-use super::{Caller, compat, members::Members, sessions::Sessions, ticket::Purpose};
+use super::{Caller, accounts::Denial, members::Members, now, sessions::Sessions, ticket::Purpose};
 use crate::{
     error::Error,
     proxy::remote,
@@ -15,6 +19,17 @@ use crate::{
 };
 
 const ROOT_UID: u32 = 0;
+/// Accompanies an API ticket. The REST API always sends it with a change, empty if its client did not.
+const CSRF_HEADER: &str = "csrfpreventiontoken";
+
+/// The value of an `authorization` header. Never printed.
+#[derive(PartialEq, Eq)]
+enum Credential<'a> {
+    /// `USER!NAME=SECRET`.
+    ApiToken(&'a str),
+    Ticket(&'a str),
+    JoinToken(&'a str),
+}
 
 /// Determines the caller of a request.
 #[derive(Clone)]
@@ -40,28 +55,31 @@ impl Authenticator {
     pub async fn authenticate(&self, call: &Parts) -> Result<Caller, Error> {
         if let Some(socket) = call.extensions.get::<UdsConnectInfo>() {
             let local = self.local(socket)?;
-            return match bearer(&call.headers) {
-                Some(token) => self.token_holder(token).await,
+            return match credential(&call.headers) {
+                Some(credential) => self.holder(credential?, &call.headers).await,
                 None => Ok(local),
             };
         }
-        match origin::of(call) {
-            Origin::NonBrowser => {}
-            Origin::SameOrigin => return self.user(&call.headers).await,
-            Origin::CrossOrigin => return Err(Error::ForeignOrigin),
-        }
-        if let Some(token) = bearer(&call.headers) {
-            return self.token_holder(token).await;
+        match (origin::of(call), credential(&call.headers)) {
+            (Origin::CrossOrigin, _) => return Err(Error::ForeignOrigin),
+            (Origin::SameOrigin, None | Some(Err(_) | Ok(Credential::JoinToken(_)))) => {
+                return self.user(&call.headers).await;
+            }
+            (_, Some(credential)) => return self.holder(credential?, &call.headers).await,
+            (Origin::NonBrowser, None) => {}
         }
         let tls = call.extensions.get::<TlsConnectInfo<TcpConnectInfo>>();
         match tls.and_then(TlsConnectInfo::peer_certs).and_then(|chain| chain.first().cloned()) {
             Some(certificate) => {
                 let name = self.members.verify_certificate(&certificate).await?;
-                let Some(mut user) = remote::on_behalf(&call.headers) else {
+                if !call.headers.contains_key(remote::BEHALF_HEADER) {
                     return Ok(Caller::Node { name });
-                };
-                compat::check_forwarded_user(&self.sessions, &mut user).await?;
-                Ok(user)
+                }
+                let malformed = || Error::invalid_field(remote::BEHALF_HEADER, "expected 'ROLE NAME'");
+                let (name, is_capped) = remote::on_behalf(&call.headers).ok_or_else(malformed)?;
+                let permissions = self.forwarded(&name).await?;
+                let permissions = if is_capped { permissions.capped() } else { permissions };
+                Ok(Caller::User { name, permissions, session: None, forwarded: true })
             }
             None => Ok(Caller::Anonymous),
         }
@@ -81,19 +99,70 @@ impl Authenticator {
     async fn user(&self, headers: &HeaderMap) -> Result<Caller, Error> {
         let Some(text) = origin::ticket(headers) else { return Ok(Caller::Anonymous) };
         let session = self.sessions.verify(text, Purpose::Session).await?;
-        Ok(session.map_or(Caller::Anonymous, |(ticket, role)| Caller::User {
+        Ok(session.map_or(Caller::Anonymous, |(ticket, permissions)| Caller::User {
             name: ticket.user.clone(),
-            role,
+            permissions,
             session: Some(ticket),
+            forwarded: false,
         }))
+    }
+
+    /// The permissions, according to this node, of a user or API token that another node has authenticated.
+    async fn forwarded(&self, name: &str) -> Result<Permissions, Error> {
+        // It may come from a login link.
+        if name == ROOT {
+            return Ok(Permissions::unrestricted());
+        }
+        let mut admitted = self.sessions.accounts().await?.admit(name, now());
+        // This replica may lag behind the one that knows the user.
+        if admitted == Err(Denial::Unknown) && self.store.get_linearizable(USER_CFG).await.is_ok() {
+            admitted = self.sessions.accounts().await?.admit(name, now());
+        }
+        admitted.map_err(|denial| Error::LoginDenied { user: name.to_owned(), denial })
+    }
+
+    async fn holder(&self, credential: Credential<'_>, headers: &HeaderMap) -> Result<Caller, Error> {
+        match credential {
+            Credential::JoinToken(text) => self.token_holder(text).await,
+            Credential::ApiToken(text) => {
+                let (id, secret) = text.rsplit_once('=').ok_or(Error::ApiTokenInvalid)?;
+                let accounts = self.sessions.accounts().await?;
+                if !accounts.is_secret(id, secret) {
+                    return Err(Error::ApiTokenInvalid);
+                }
+                let name = id.to_owned();
+                match accounts.admit(id, now()) {
+                    Ok(permissions) => {
+                        Ok(Caller::User { name, permissions, session: None, forwarded: false })
+                    }
+                    Err(denial) => Err(Error::LoginDenied { user: name, denial }),
+                }
+            }
+            Credential::Ticket(text) => {
+                let (ticket, permissions) =
+                    self.sessions.verify(text, Purpose::Api).await?.ok_or(Error::TicketInvalid)?;
+                if let Some(token) = headers.get(CSRF_HEADER) {
+                    let key = self.sessions.key().await?;
+                    if !key.is_csrf_token(token.to_str().unwrap_or_default(), &ticket.user, now()) {
+                        return Err(Error::CsrfTokenInvalid);
+                    }
+                }
+                Ok(Caller::User {
+                    name: ticket.user.clone(),
+                    permissions,
+                    session: Some(ticket),
+                    forwarded: false,
+                })
+            }
+        }
     }
 
     fn local(&self, socket: &UdsConnectInfo) -> Result<Caller, Error> {
         local_user(socket.peer_cred.map(|peer| peer.uid()), self.socket_owner)
     }
 
-    async fn token_holder(&self, text: Result<&str, Error>) -> Result<Caller, Error> {
-        let token = text?.parse::<JoinToken>().map_err(|error| Error::TokenMalformed(error.to_string()))?;
+    async fn token_holder(&self, text: &str) -> Result<Caller, Error> {
+        let token = text.parse::<JoinToken>().map_err(|error| Error::TokenMalformed(error.to_string()))?;
         let id = token.id;
         let file = self.store.get(&id.path()).await?;
         let record = file.map(|file| TokenRecord::from_json(&file.content)).transpose();
@@ -125,16 +194,27 @@ fn local_user(uid: Option<u32>, owner: u32) -> Result<Caller, Error> {
     }
 }
 
-/// The token in `authorization: Bearer <token>`; `None` if there is no such header.
-fn bearer(headers: &HeaderMap) -> Option<Result<&str, Error>> {
+/// The content of the `authorization` header; `None` if there is no such header.
+fn credential(headers: &HeaderMap) -> Option<Result<Credential<'_>, Error>> {
     let value = headers.get(header::AUTHORIZATION)?;
-    let token = value.to_str().ok().and_then(|text| {
-        let (scheme, token) = text.split_once(' ')?;
-        scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
+    let credential = value.to_str().ok().and_then(|text| {
+        let (scheme, rest) = text.split_once([' ', '='])?;
+        let rest = rest.trim();
+        Some(match scheme.to_ascii_lowercase().as_str() {
+            "pveapitoken" => Credential::ApiToken(rest),
+            "pveauthcookie" => Credential::Ticket(rest),
+            "bearer" if rest.starts_with("PVE:") => Credential::Ticket(rest),
+            "bearer" if rest.contains('!') => Credential::ApiToken(rest.trim_start_matches("PVEAPIToken=")),
+            "bearer" => Credential::JoinToken(rest),
+            _ => return None,
+        })
     });
-    Some(token.ok_or_else(|| {
-        Error::TokenMalformed("invalid authorization header: expected 'Bearer <join token>'".to_owned())
-    }))
+    let expected = "'PVEAPIToken=USER@REALM!NAME=SECRET', 'PVEAuthCookie=<ticket>' or 'Bearer <join token>'";
+    Some(
+        credential.ok_or_else(|| {
+            Error::TokenMalformed(format!("invalid authorization header: expected {expected}"))
+        }),
+    )
 }
 
 #[cfg(test)]
@@ -148,10 +228,20 @@ mod tests {
     }
 
     #[test]
-    fn a_bearer_token_is_found_in_either_case_of_the_scheme() {
-        assert_eq!(bearer(&headers("Bearer abc")).unwrap().unwrap(), "abc");
-        assert_eq!(bearer(&headers("bearer abc")).unwrap().unwrap(), "abc");
-        assert!(bearer(&HeaderMap::new()).is_none());
+    fn every_spelling_of_a_credential_is_found() {
+        for (value, expected) in [
+            ("Bearer abc", Credential::JoinToken("abc")),
+            ("bearer abc", Credential::JoinToken("abc")),
+            ("PVEAPIToken=a@pve!b=c", Credential::ApiToken("a@pve!b=c")),
+            ("PVEAPIToken a@pve!b=c", Credential::ApiToken("a@pve!b=c")),
+            ("Bearer a@pve!b=c", Credential::ApiToken("a@pve!b=c")),
+            ("Bearer PVEAPIToken=a@pve!b=c", Credential::ApiToken("a@pve!b=c")),
+            ("PVEAuthCookie=PVE:a@pve:1::b=", Credential::Ticket("PVE:a@pve:1::b=")),
+            ("Bearer PVE:a@pve:1::b=", Credential::Ticket("PVE:a@pve:1::b=")),
+        ] {
+            assert!(credential(&headers(value)).unwrap().unwrap() == expected, "{value}");
+        }
+        assert!(credential(&HeaderMap::new()).is_none());
     }
 
     #[test]
@@ -166,7 +256,7 @@ mod tests {
     #[test]
     fn another_scheme_is_refused_by_name() {
         for other in ["Basic abc", "Bearer", ""] {
-            let error = bearer(&headers(other)).unwrap().unwrap_err();
+            let error = credential(&headers(other)).unwrap().err().unwrap();
             assert_eq!(error.reason(), Some(Reason::TokenMalformed), "{other}");
         }
     }

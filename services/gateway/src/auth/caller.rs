@@ -1,6 +1,7 @@
 //! The authenticated identity of a call.
 
 use quorate_daemon::caller;
+use quorate_formats::access::{Permissions, Privilege, Privileges};
 use quorate_pki::token::TokenId;
 use quorate_types::NodeName;
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,7 @@ use tonic::transport::server::UdsConnectInfo;
 
 use super::ticket::Ticket;
 
-/// The role of a logged-in user. A higher role includes the lower one.
+/// The upper bound of a session, and the summary of a user's permissions that `pvecm user` and the web UI show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
@@ -16,6 +17,23 @@ pub enum Role {
     Auditor,
     /// Also makes changes.
     Administrator,
+}
+
+impl Role {
+    /// What remains of the permissions in a session with this upper bound.
+    #[must_use]
+    pub fn bound(self, permissions: Permissions) -> Permissions {
+        if self == Self::Auditor { permissions.capped() } else { permissions }
+    }
+
+    /// The highest role that the privileges on `/` include.
+    #[must_use]
+    pub fn of(permissions: &Permissions) -> Option<Self> {
+        match permissions.on("/") {
+            Privileges::ALL => Some(Self::Administrator),
+            some => some.contains_all(Privileges::AUDIT).then_some(Self::Auditor),
+        }
+    }
 }
 
 /// The result of authentication.
@@ -31,14 +49,16 @@ pub enum Caller {
         /// Node name.
         name: NodeName,
     },
-    /// A user who logged in on this node or on the node that forwards the call.
+    /// A user or API token that was authenticated on this node or on the node that forwards the call.
     User {
-        /// Such as `alice@pve`.
+        /// Such as `alice@pve`, or `alice@pve!ci` for an API token.
         name: String,
-        /// The current role.
-        role: Role,
-        /// `None` for a forwarded call.
+        /// The current permissions.
+        permissions: Permissions,
+        /// `None` for an API token or a forwarded call.
         session: Option<Ticket>,
+        /// Whether another node forwarded the call.
+        forwarded: bool,
     },
     /// The holder of a valid join token.
     Token(TokenId),
@@ -61,14 +81,40 @@ impl Caller {
         }
     }
 
+    /// The caller's permissions. The operator and cluster members have all.
+    #[must_use]
+    pub fn permissions(&self) -> Permissions {
+        match self {
+            Self::Local { .. } | Self::Node { .. } => Permissions::unrestricted(),
+            Self::User { permissions, .. } => permissions.clone(),
+            Self::Token(_) | Self::Anonymous => Permissions::none(),
+        }
+    }
+
+    /// Whether the caller has a privilege on a path.
+    #[must_use]
+    pub fn has(&self, path: &str, privilege: Privilege) -> bool {
+        match self {
+            Self::Local { .. } | Self::Node { .. } => true,
+            Self::User { permissions, .. } => permissions.has(path, privilege),
+            Self::Token(_) | Self::Anonymous => false,
+        }
+    }
+
     /// A description for messages and logs; it contains no secrets.
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
             Self::Local { uid } => format!("local user {uid}"),
             Self::Node { name } => format!("node '{name}'"),
-            Self::User { name, role: Role::Administrator, .. } => format!("administrator '{name}'"),
-            Self::User { name, role: Role::Auditor, .. } => format!("auditor '{name}' (read-only)"),
+            Self::User { name, .. } if name.contains('!') => format!("API token '{name}'"),
+            Self::User { name, permissions, .. } => match Role::of(permissions) {
+                Some(Role::Administrator) => format!("administrator '{name}'"),
+                Some(_) if permissions.anywhere() == Privileges::AUDIT => {
+                    format!("auditor '{name}' (read-only)")
+                }
+                _ => format!("user '{name}'"),
+            },
             Self::Token(id) => format!("the holder of join token {id}"),
             Self::Anonymous => "an unauthenticated client".to_owned(),
         }

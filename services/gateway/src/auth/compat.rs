@@ -1,33 +1,11 @@
 //! Sessions in a cluster with nodes of the first release, which ignore restrictions in `user.cfg` and have no allow-list.
 
-use std::time::SystemTime;
-
 use quorate_client::ConfigStore;
 use quorate_daemon::client::DaemonChannel;
-use quorate_formats::users::ROOT;
-use quorate_pki::token::unix_seconds;
 use quorate_types::NodeName;
 
-use super::{Caller, accounts::Denial, sessions::Sessions};
+use super::Caller;
 use crate::{error::Error, proxy::local};
-
-/// Validates the user of a forwarded call and lowers its role to the local one. A user that this replica does not know yet
-/// keeps the role that the other node sent.
-///
-/// # Errors
-/// [`Error::LoginDenied`], or the error from reading the accounts.
-pub async fn check_forwarded_user(sessions: &Sessions, user: &mut Caller) -> Result<(), Error> {
-    let Caller::User { name, role, .. } = user else { return Ok(()) };
-    if name == ROOT {
-        return Ok(());
-    }
-    match sessions.accounts().await?.role(name, unix_seconds(SystemTime::now())) {
-        Ok(own) => *role = own.min(*role),
-        Err(Denial::Unknown) => {}
-        Err(denial) => return Err(Error::LoginDenied { user: name.clone(), denial }),
-    }
-    Ok(())
-}
 
 /// Whether this is a session's call that the serving node has to validate against the allow-list.
 #[must_use]

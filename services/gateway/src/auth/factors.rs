@@ -1,21 +1,24 @@
-//! Users who have or need a second factor, according to `priv/tfa.cfg` and `domains.cfg`. Second factors are not verified
-//! yet, so these users cannot log in.
+//! Users who have or need a second factor, according to `priv/tfa.cfg` and `domains.cfg`.
 
 use std::collections::BTreeSet;
 
 use quorate_formats::{
-    credentials::{domains, tfa},
-    paths::TFA_CFG,
+    credentials::{
+        domains,
+        factors::{FactorFile, UserFactors},
+        tfa,
+    },
+    paths::{TFA_CFG, USER_CFG},
     users::REALM,
 };
 
-use super::acl::Restriction;
+use super::accounts::Restriction;
 
 /// The second-factor settings of both files.
-#[derive(Debug, Default)]
 pub struct Factors {
-    users: BTreeSet<String>,
-    is_unreadable: bool,
+    /// `None` if the file is invalid.
+    users: Option<BTreeSet<String>>,
+    file: FactorFile,
     is_required_by_realm: bool,
 }
 
@@ -23,23 +26,34 @@ impl Factors {
     /// Reads both files; a missing one is empty.
     #[must_use]
     pub fn parse(tfa: &[u8], domains: &[u8]) -> Self {
-        let users = tfa::users_with_factor(tfa);
         Self {
-            is_unreadable: users.is_none(),
-            users: users.unwrap_or_default(),
+            users: tfa::users_with_factor(tfa),
+            file: FactorFile::parse(tfa).unwrap_or_default(),
             is_required_by_realm: domains::requires_factor(domains),
         }
     }
 
-    /// Why a password is not enough for this user.
+    /// The factors of a user.
     #[must_use]
-    pub fn restriction(&self, user: &str) -> Option<Restriction> {
-        if self.users.contains(user) {
-            Some(Restriction::SecondFactor(TFA_CFG))
-        } else if self.is_required_by_realm && user.rsplit('@').next() == Some(REALM) {
-            Some(Restriction::RealmSecondFactor)
-        } else {
-            self.is_unreadable.then_some(Restriction::UnreadableFactors)
+    pub fn of(&self, user: &str) -> UserFactors {
+        self.file.get(user)
+    }
+
+    /// Whether a login of this user needs a second factor. `is_marked`: `user.cfg` says that it has one.
+    ///
+    /// # Errors
+    /// It needs one, but has none that can be verified.
+    pub fn is_required(&self, user: &str, is_marked: bool) -> Result<bool, Restriction> {
+        match &self.users {
+            Some(users) if users.contains(user) => {
+                self.of(user).is_usable().then_some(true).ok_or(Restriction::SecondFactor(TFA_CFG))
+            }
+            _ if self.is_required_by_realm && user.rsplit('@').next() == Some(REALM) => {
+                Err(Restriction::RealmSecondFactor)
+            }
+            None => Err(Restriction::UnreadableFactors),
+            _ if is_marked => Err(Restriction::SecondFactor(USER_CFG)),
+            _ => Ok(false),
         }
     }
 }
@@ -51,11 +65,11 @@ mod tests {
     use super::*;
 
     fn restriction(tfa: &str, domains: &str) -> Option<Restriction> {
-        Factors::parse(tfa.as_bytes(), domains.as_bytes()).restriction("di@pve")
+        Factors::parse(tfa.as_bytes(), domains.as_bytes()).is_required("di@pve", false).err()
     }
 
     #[test]
-    fn every_kind_of_factor_restricts_its_user_alone() {
+    fn a_factor_that_cannot_be_verified_restricts_its_user_alone() {
         let of = |user: &str, record: &str| format!("\u{feff}{{\"users\":{{\"{user}\":{record}}}}}\r\n");
         for record in [
             r#"{"totp":[{"id":"a"}]}"#,

@@ -7,13 +7,8 @@ use std::{
 };
 
 use quorate_daemon::client::deadline;
-use quorate_formats::{
-    credentials::shadow,
-    paths::SHADOW_CFG,
-    users::{REALM, ROOT, full_name},
-};
+use quorate_formats::{access::Permissions, users::ROOT};
 use quorate_pki::fingerprint::Fingerprint;
-use quorate_pki::token::unix_seconds;
 use quorate_proto::gateway::v1::{
     CreateLoginLinkRequest, CreateLoginLinkResponse, CreateTokenRequest, RequestJoinTokenRequest,
     Role as WireRole, Session, cluster_service_client::ClusterServiceClient, log_in_request::Proof,
@@ -22,10 +17,12 @@ use quorate_types::NodeName;
 
 use super::{
     Role,
+    accounts::{Accounts, Denial},
     hashing::HashQueue,
     links::{self, LoginLinks},
     members::Members,
-    passwords, root_password,
+    now, passwords, root_password,
+    second_factor::Failures,
     sessions::Sessions,
     throttle::LoginThrottle,
     ticket::{HANDOVER, Purpose, Ticket},
@@ -39,12 +36,16 @@ const JOIN_TOKEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Logins on this node, by password, link or handover ticket.
 pub struct Logins {
-    pub(super) node: Arc<LocalNode>,
-    pub(super) sessions: Sessions,
-    members: Members,
+    pub(crate) node: Arc<LocalNode>,
+    pub(crate) sessions: Sessions,
+    pub(super) members: Members,
     links: LoginLinks,
     attempts: Mutex<LoginThrottle>,
-    pub(super) hashes: HashQueue,
+    pub(crate) hashes: HashQueue,
+    /// Wrong second factors. Held while one is verified.
+    pub(crate) failures: tokio::sync::Mutex<Failures>,
+    /// Held while the accounts are edited, so that this node's edits do not conflict.
+    pub(crate) editing: tokio::sync::Mutex<()>,
 }
 
 /// A new or renewed session, with its cookie.
@@ -77,7 +78,8 @@ pub fn role(wire: WireRole) -> Option<Role> {
     }
 }
 
-fn timestamp(unix_seconds: u64) -> prost_types::Timestamp {
+/// Converts Unix seconds.
+pub(crate) fn timestamp(unix_seconds: u64) -> prost_types::Timestamp {
     prost_types::Timestamp { seconds: unix_seconds.min(u64::from(u32::MAX) * 2).cast_signed(), nanos: 0 }
 }
 
@@ -86,7 +88,16 @@ impl Logins {
     #[must_use]
     pub fn new(node: Arc<LocalNode>, members: Members, sessions: Sessions) -> Self {
         let hashes = HashQueue::default();
-        Self { node, sessions, members, links: LoginLinks::default(), attempts: Mutex::default(), hashes }
+        Self {
+            node,
+            sessions,
+            members,
+            links: LoginLinks::default(),
+            attempts: Mutex::default(),
+            hashes,
+            failures: Default::default(),
+            editing: Default::default(),
+        }
     }
 
     /// Verifies a proof of identity and issues a session.
@@ -95,19 +106,23 @@ impl Logins {
     /// UNAUTHENTICATED, reason `LOGIN_REFUSED`; RESOURCE_EXHAUSTED, reason `TOO_MANY_ATTEMPTS`; UNAVAILABLE while the config
     /// store cannot be read.
     pub async fn log_in(&self, proof: Option<Proof>, from: Option<IpAddr>) -> Result<IssuedSession, Error> {
-        let (user, role) = match proof {
+        let (user, permissions, bound) = match proof {
             Some(Proof::Password(given)) => {
-                let Ok(user) = full_name(given.user.trim()) else { return Err(Error::LoginFailed) };
-                self.by_password(user, given.password, from).await?
+                let (user, permissions) =
+                    self.by_password(&given.user, given.password, from, Accounts::admit_to_web).await?;
+                if self.needs_second_factor(&user).await? {
+                    self.by_second_factor(&user, &given.second_factor, from).await?;
+                }
+                (user, permissions, Role::Administrator)
             }
             Some(Proof::Link(secret)) => {
                 let role = self.links.redeem(&secret, Instant::now()).ok_or(Error::LoginLinkInvalid)?;
-                (ROOT.to_owned(), role)
+                (ROOT.to_owned(), role.bound(Permissions::unrestricted()), role)
             }
             Some(Proof::Handover(text)) => {
-                let (ticket, role) =
+                let (ticket, permissions) =
                     self.sessions.verify(&text, Purpose::Handover).await?.ok_or(Error::LoginFailed)?;
-                return self.issue(&ticket.renewed(now()), role).await;
+                return self.renew(&ticket, &permissions).await;
             }
             None => {
                 return Err(Error::invalid_field(
@@ -116,44 +131,65 @@ impl Logins {
                 ));
             }
         };
-        // A link fixes the role. For other users the ticket holds only an upper bound; the role is looked up on every call.
-        let max_role = if user == ROOT { role } else { Role::Administrator };
-        let ticket = self.sessions.create(&user, max_role).await?;
-        tracing::info!(user, ?from, "logged in");
-        let from = from.map(|from| format!(" from {from}")).unwrap_or_default();
-        self.node.log(&user, &format!("logged in at {}{from}", self.node.name)).await;
-        self.issue(&ticket, role).await
+        let ticket = self.begin(&user, bound, from).await?;
+        self.issue(&ticket, &permissions).await
     }
 
-    async fn by_password(
+    /// Creates and logs the ticket of a new login. The permissions are looked up on every call, up to `bound`.
+    pub(super) async fn begin(&self, user: &str, bound: Role, from: Option<IpAddr>) -> Result<Ticket, Error> {
+        let ticket = self.sessions.create(user, bound).await?;
+        tracing::info!(user, ?from, "logged in");
+        let from = from.map(|from| format!(" from {from}")).unwrap_or_default();
+        self.node.log(user, &format!("logged in at {}{from}", self.node.name)).await;
+        Ok(ticket)
+    }
+
+    /// Counts an attempt as failed, until [`Self::succeeded`].
+    pub(super) fn attempt(&self, user: &str, from: Option<IpAddr>) -> Result<(), Error> {
+        let begun =
+            self.attempts.lock().unwrap_or_else(PoisonError::into_inner).begin(from, user, Instant::now());
+        begun.map_err(|wait| Error::TooManyAttempts { seconds: wait.as_secs() + 1 })
+    }
+
+    pub(super) fn succeeded(&self, user: &str, from: Option<IpAddr>) {
+        self.attempts.lock().unwrap_or_else(PoisonError::into_inner).succeeded(from, user);
+    }
+
+    pub(super) async fn log_failure(&self, user: &str, from: Option<IpAddr>) {
+        let from = from.map_or_else(|| "somewhere".to_owned(), |from| from.to_string());
+        self.node.log(user, &format!("authentication failure; rhost={from}")).await;
+    }
+
+    /// Verifies a password, and returns the full user name with what `admit` grants.
+    pub(crate) async fn by_password(
         &self,
-        user: String,
+        name: &str,
         password: String,
         from: Option<IpAddr>,
-    ) -> Result<(String, Role), Error> {
-        let attempts = || self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
-        attempts()
-            .begin(from, &user, Instant::now())
-            .map_err(|wait| Error::TooManyAttempts { seconds: wait.as_secs() + 1 })?;
-        let hash = self.node.store.get(SHADOW_CFG).await?.and_then(|shadow| {
-            let name = user.strip_suffix(&format!("@{REALM}"))?;
-            shadow::hash_of(&shadow.text(), name).map(str::to_owned)
-        });
-        let is_valid = self.hashes.run(move || passwords::verify(&password, hash.as_deref()));
-        let is_valid = is_valid.await.unwrap_or(false);
-        let role = match self.sessions.accounts().await?.role(&user, now()) {
-            Ok(role) if is_valid && user != ROOT => role,
+        admit: fn(&Accounts, &str, u64) -> Result<Permissions, Denial>,
+    ) -> Result<(String, Permissions), Error> {
+        let accounts = self.sessions.accounts().await?;
+        let user = accounts.access.resolve(name.trim()).map_err(|_| Error::LoginFailed)?;
+        self.attempt(&user, from)?;
+        let hash = accounts.hash(&user).map(str::to_owned);
+        let verified = hash.clone();
+        let is_valid = self.hashes.run(move || passwords::verify(&password, verified.as_deref())).await;
+        // The password may have changed meanwhile.
+        let accounts = self.sessions.accounts().await?;
+        let is_valid = is_valid.unwrap_or(false) && accounts.hash(&user) == hash.as_deref();
+        match admit(&accounts, &user, now()) {
+            Ok(permissions) if is_valid => {
+                self.succeeded(&user, from);
+                Ok((user, permissions))
+            }
             verdict => {
                 // Without the right password every account looks the same.
                 let denial = verdict.err().filter(|_| is_valid);
                 tracing::warn!(user, ?from, ?denial, "login rejected");
-                let from = from.map_or_else(|| "somewhere".to_owned(), |from| from.to_string());
-                self.node.log(&user, &format!("authentication failure; rhost={from}")).await;
-                return Err(denial.map_or(Error::LoginFailed, |denial| Error::LoginDenied { user, denial }));
+                self.log_failure(&user, from).await;
+                Err(denial.map_or(Error::LoginFailed, |denial| Error::LoginDenied { user, denial }))
             }
-        };
-        attempts().succeeded(from, &user);
-        Ok((user, role))
+        }
     }
 
     /// Verifies the host's root password and has clusterd issue a join token. Failures count like failed logins.
@@ -199,13 +235,13 @@ impl Logins {
     ///
     /// # Errors
     /// UNAVAILABLE while the config store cannot be read.
-    pub async fn issue(&self, ticket: &Ticket, role: Role) -> Result<IssuedSession, Error> {
+    pub async fn issue(&self, ticket: &Ticket, permissions: &Permissions) -> Result<IssuedSession, Error> {
         let key = self.sessions.key().await?;
         let cluster = self.members.conf().await.map(|conf| conf.totem.cluster_name).unwrap_or_default();
         let handover = Ticket { expires: ticket.expires.min(now() + HANDOVER.as_secs()), ..ticket.clone() };
         let session = Session {
             user: ticket.user.clone(),
-            role: wire(Some(role)).into(),
+            role: wire(Role::of(permissions)).into(),
             expires: Some(timestamp(ticket.expires)),
             handover: handover.sign(&key, Purpose::Handover),
             node: self.node.name.to_string(),
@@ -219,29 +255,14 @@ impl Logins {
     ///
     /// # Errors
     /// As [`Self::issue`].
-    pub async fn renew(&self, ticket: &Ticket, role: Role) -> Result<IssuedSession, Error> {
-        self.issue(&ticket.renewed(now()), role).await
+    pub async fn renew(&self, ticket: &Ticket, permissions: &Permissions) -> Result<IssuedSession, Error> {
+        self.issue(&ticket.renewed(now()), permissions).await
     }
 
     /// Revokes a session, and returns whether the revocation was replicated.
     pub async fn log_out(&self, ticket: &Ticket) -> bool {
         self.node.log(&ticket.user, &format!("logged out at {}", self.node.name)).await;
         self.sessions.revoke(ticket).await
-    }
-
-    /// Revokes all sessions of a user, or of all users if `user` is empty. `caller` is logged.
-    ///
-    /// # Errors
-    /// The config store's error, for example without quorum.
-    pub async fn end_sessions(&self, caller: &str, user: &str) -> Result<(), Error> {
-        let user = match user {
-            "" => String::new(),
-            user => full_name(user).map_err(|error| Error::invalid_field("user", error.to_string()))?,
-        };
-        self.sessions.revoke_all(&user).await.map_err(|error| error.context("cannot revoke the sessions"))?;
-        let users = if user.is_empty() { "all users" } else { &user };
-        self.node.log(caller, &format!("revoked all sessions of {users}")).await;
-        Ok(())
     }
 
     /// Creates a single-use link that logs a browser in as `root@pam`.
@@ -276,8 +297,4 @@ impl Logins {
             certificate_fingerprint: certificate.to_string(),
         })
     }
-}
-
-fn now() -> u64 {
-    unix_seconds(SystemTime::now())
 }

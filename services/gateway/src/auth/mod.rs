@@ -1,26 +1,28 @@
-//! Authentication and authorization.
+//! Authentication.
 //!
-//! A logged-in user holds a ticket, signed with a cluster-wide key, in a cookie. Every node can verify it without quorum.
-//! The user's role is looked up on every call.
+//! A logged-in user holds a ticket, signed with a cluster-wide key, and a script an API token. Every node can verify both without
+//! quorum. Permissions are looked up on every call.
 //!
 //! | file | holds |
 //! |---|---|
 //! | `caller.rs`, `authenticator.rs` | the identity of a call, and how it is established |
-//! | `policy.rs` | the rule of every method |
 //! | `members.rs`, `busy_callers.rs` | node certificates, checked against the membership |
-//! | `service.rs`, `login.rs`, `users.rs` | AccessService: logins and user management |
-//! | `ticket.rs`, `sessions.rs` | signed tickets; the key and the revocation list |
+//! | `service.rs`, `login.rs` | AccessService: logins of browsers |
+//! | `api_login.rs` | TicketService: logins of API clients |
+//! | `ticket.rs`, `sessions.rs` | signed tickets; the key, the revocation list and the cache of the accounts |
 //! | `links.rs`, `throttle.rs` | login links; limits on failed logins |
 //! | `passwords.rs`, `hashing.rs` | password hashes; bounded concurrency for them |
+//! | `second_factor.rs`, `codes.rs` | second factors at a login, and their lockout; TOTP codes and recovery keys |
 //! | `root_password.rs` | the host's root password, with which a node joins |
-//! | `accounts.rs`, `acl.rs`, `factors.rs` | a user's role, and restrictions that cannot be enforced |
-//! | `compat.rs` | calls that are forwarded by or to a node of the first release |
+//! | `accounts.rs`, `factors.rs` | who is accepted, and who needs a second factor |
+//! | `compat.rs` | calls that are forwarded to a node of the first release |
 
 pub mod accounts;
-pub mod acl;
+pub mod api_login;
 pub mod authenticator;
 mod busy_callers;
 mod caller;
+pub mod codes;
 pub mod compat;
 pub mod factors;
 pub mod hashing;
@@ -28,13 +30,16 @@ pub mod links;
 pub mod login;
 pub mod members;
 pub mod passwords;
-mod policy;
 mod root_password;
+pub(crate) mod second_factor;
 pub mod service;
 pub mod sessions;
 pub mod throttle;
 pub mod ticket;
-mod users;
 
 pub use caller::{Caller, Role};
-pub use policy::{Rule, check, rule};
+
+/// The time in Unix seconds.
+pub(crate) fn now() -> u64 {
+    quorate_pki::token::unix_seconds(std::time::SystemTime::now())
+}

@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use quorate_formats::access::Permissions;
 use quorate_proto::gateway::v1::{
     CreateLoginLinkRequest, CreateLoginLinkResponse, DeleteUserRequest, DeleteUserResponse,
     EndSessionsRequest, EndSessionsResponse, GetSessionRequest, GetSessionResponse, ListUsersRequest,
@@ -13,8 +14,12 @@ use tonic::{
     transport::server::{TcpConnectInfo, TlsConnectInfo},
 };
 
-use super::{Caller, Role, login::Logins, ticket::Ticket};
-use crate::{error::Error, web::origin};
+use super::{Caller, login::Logins, ticket::Ticket};
+use crate::{
+    access::{Actor, simple},
+    error::Error,
+    web::origin,
+};
 
 /// The implementation of AccessService.
 #[derive(Clone)]
@@ -23,25 +28,24 @@ pub struct Access(Arc<Logins>);
 impl Access {
     /// Serves `logins`.
     #[must_use]
-    pub fn new(logins: Logins) -> Self {
-        Self(Arc::new(logins))
+    pub fn new(logins: Arc<Logins>) -> Self {
+        Self(logins)
     }
 }
 
-fn peer<T>(request: &Request<T>) -> Option<IpAddr> {
+/// The address of a TLS client.
+pub(crate) fn peer<T>(request: &Request<T>) -> Option<IpAddr> {
     let tls = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>()?;
     tls.get_ref().remote_addr().map(|address| address.ip())
 }
 
-fn session_of<T>(request: &Request<T>) -> Result<(Ticket, Role), Error> {
+fn session_of<T>(request: &Request<T>) -> Result<(Ticket, Permissions), Error> {
     match request.extensions().get::<Caller>() {
-        Some(Caller::User { role, session: Some(ticket), .. }) => Ok((ticket.clone(), *role)),
+        Some(Caller::User { permissions, session: Some(ticket), .. }) => {
+            Ok((ticket.clone(), permissions.clone()))
+        }
         _ => Err(Error::SessionRequired),
     }
-}
-
-fn caller_of<T>(request: &Request<T>) -> String {
-    request.extensions().get::<Caller>().map_or_else(String::new, |caller| caller.name(None))
 }
 
 fn with_cookie<T>(response: T, ticket: &str, seconds: u64) -> Result<Response<T>, Status> {
@@ -81,8 +85,8 @@ impl AccessService for Access {
         &self,
         request: Request<GetSessionRequest>,
     ) -> Result<Response<GetSessionResponse>, Status> {
-        let (ticket, role) = session_of(&request)?;
-        let issued = self.0.renew(&ticket, role).await?;
+        let (ticket, permissions) = session_of(&request)?;
+        let issued = self.0.renew(&ticket, &permissions).await?;
         with_cookie(GetSessionResponse { session: Some(issued.session) }, &issued.cookie, issued.max_age)
     }
 
@@ -103,20 +107,22 @@ impl AccessService for Access {
         &self,
         request: Request<EndSessionsRequest>,
     ) -> Result<Response<EndSessionsResponse>, Status> {
-        self.0.end_sessions(&caller_of(&request), &request.get_ref().user).await?;
+        simple::end_sessions(&self.0, &Actor::of(&request, "EndSessions")?, &request.get_ref().user).await?;
         Ok(Response::new(EndSessionsResponse {}))
     }
 
     async fn list_users(
         &self,
-        _request: Request<ListUsersRequest>,
+        request: Request<ListUsersRequest>,
     ) -> Result<Response<ListUsersResponse>, Status> {
-        Ok(Response::new(ListUsersResponse { users: self.0.users().await? }))
+        Ok(Response::new(ListUsersResponse {
+            users: simple::list(&self.0, &Actor::of(&request, "ListUsers")?).await?,
+        }))
     }
 
     async fn set_user(&self, request: Request<SetUserRequest>) -> Result<Response<SetUserResponse>, Status> {
-        let caller = caller_of(&request);
-        let user = self.0.set_user(&caller, request.into_inner()).await?;
+        let actor = Actor::of(&request, "SetUser")?;
+        let user = simple::set(&self.0, &actor, request.into_inner()).await?;
         Ok(Response::new(SetUserResponse { user: Some(user) }))
     }
 
@@ -124,7 +130,7 @@ impl AccessService for Access {
         &self,
         request: Request<DeleteUserRequest>,
     ) -> Result<Response<DeleteUserResponse>, Status> {
-        self.0.delete_user(&caller_of(&request), &request.get_ref().name).await?;
+        simple::delete(&self.0, &Actor::of(&request, "DeleteUser")?, &request.get_ref().name).await?;
         Ok(Response::new(DeleteUserResponse {}))
     }
 }

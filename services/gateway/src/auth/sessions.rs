@@ -10,15 +10,16 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use quorate_client::ConfigStore;
-use quorate_formats::users::ROOT;
+use bytes::Bytes;
+use quorate_client::{ConfigStore, File};
+use quorate_formats::{access::Permissions, users::ROOT};
 use quorate_pki::token::unix_seconds;
 use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Role,
-    accounts::{Accounts, Sources},
+    accounts::{Accounts, FILES, Sources},
     ticket::{Key, LIFETIME_MAX, Purpose, Ticket},
 };
 use crate::error::Error;
@@ -92,12 +93,24 @@ pub struct Sessions {
 /// State kept in memory.
 #[derive(Default)]
 struct Cache {
-    /// The record that was last read.
-    record: Option<Record>,
-    /// The accounts as they were last read, with the files that they were parsed from.
-    accounts: Option<(Sources, Arc<Accounts>)>,
+    /// What was last read.
+    snapshot: Option<Arc<Snapshot>>,
     /// Sessions revoked on this node. They stay revoked here even if the write to the config store fails.
     ended: BTreeMap<String, u64>,
+}
+
+/// The files that authenticate a call, as of one version of the config store.
+struct Snapshot {
+    /// Epoch, version and checksum of the store.
+    stamp: (u64, u64, String),
+    record: Bytes,
+    sources: Sources,
+    accounts: Arc<Accounts>,
+}
+
+/// The content of a file; empty if it is missing.
+pub(crate) fn content(file: Option<File>) -> Bytes {
+    file.map(|file| file.content).unwrap_or_default()
 }
 
 impl Sessions {
@@ -111,61 +124,68 @@ impl Sessions {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn record(&self) -> Result<Option<Record>, Error> {
-        match self.store.get(SESSIONS).await {
-            Ok(file) => {
-                let record = file.map_or(Ok(None), |file| Record::parse(&file.content));
-                self.cache().record = record.as_ref().ok().cloned().flatten();
-                record
-            }
-            Err(error) => self.cache().record.clone().map(Some).ok_or_else(|| error.into()),
-        }
+    /// The current files, or the last ones read while configd is unavailable.
+    async fn snapshot(&self) -> Result<Arc<Snapshot>, Error> {
+        self.refresh().await.or_else(|error| self.cache().snapshot.clone().ok_or(error))
     }
 
-    /// The accounts. The files are read for every call, and parsed again only when they have changed.
+    /// Asks for the store's version. The files are read again only if it has changed, and parsed only if they have.
+    async fn refresh(&self) -> Result<Arc<Snapshot>, Error> {
+        let status = self.store.status().await?;
+        let stamp = (status.epoch, status.version, status.checksum);
+        let known = self.cache().snapshot.clone();
+        if let Some(known) = known.as_ref().filter(|known| known.stamp == stamp) {
+            return Ok(known.clone());
+        }
+        let (record, files) = tokio::try_join!(self.store.get(SESSIONS), self.files())?;
+        let sources = files.map(content);
+        let same = known.filter(|known| known.sources == sources).map(|known| known.accounts.clone());
+        let accounts = same.unwrap_or_else(|| Arc::new(Accounts::parse(&sources)));
+        let snapshot = Arc::new(Snapshot { stamp, record: content(record), sources, accounts });
+        self.cache().snapshot = Some(snapshot.clone());
+        Ok(snapshot)
+    }
+
+    /// Reads the [`FILES`] from this node's replica.
+    pub(crate) async fn files(&self) -> Result<[Option<File>; 5], quorate_client::Error> {
+        let [a, b, c, d, e] = FILES.map(|path| self.store.get(path));
+        Ok(tokio::try_join!(a, b, c, d, e)?.into())
+    }
+
+    async fn record(&self) -> Result<Option<Record>, Error> {
+        Record::parse(&self.snapshot().await?.record)
+    }
+
+    /// The accounts, including every change that this node's replica has applied.
     ///
     /// # Errors
     /// As [`Self::verify`].
     pub async fn accounts(&self) -> Result<Arc<Accounts>, Error> {
-        let read = Accounts::sources(&self.store).await;
-        let known = self.cache().accounts.clone();
-        match (read, known) {
-            (Ok(sources), Some((same, accounts))) if sources == same => Ok(accounts),
-            (Ok(sources), _) => {
-                let accounts = Arc::new(Accounts::parse(&sources));
-                self.cache().accounts = Some((sources, accounts.clone()));
-                Ok(accounts)
-            }
-            (Err(error), known) => known.map(|(_, accounts)| accounts).ok_or(error),
-        }
+        Ok(self.snapshot().await?.accounts.clone())
     }
 
-    /// Verifies a signed ticket and returns it with the user's current role; `None` if it is invalid, expired or revoked.
+    /// Verifies a signed ticket and returns it with the user's current permissions; `None` if it is invalid, expired or revoked,
+    /// or if the user may no longer log in.
     ///
     /// # Errors
     /// UNAVAILABLE if configd has not responded since this daemon started.
-    pub async fn verify(&self, text: &str, purpose: Purpose) -> Result<Option<(Ticket, Role)>, Error> {
-        let Some(record) = self.record().await? else { return Ok(None) };
+    pub async fn verify(&self, text: &str, purpose: Purpose) -> Result<Option<(Ticket, Permissions)>, Error> {
+        let (snapshot, now) = (self.snapshot().await?, unix_seconds(SystemTime::now()));
+        let Some(record) = Record::parse(&snapshot.record)? else { return Ok(None) };
         let ticket = record.key().and_then(|key| Ticket::verify(text, &key, purpose));
-        let Some(ticket) = ticket.filter(|ticket| !ticket.is_expired(unix_seconds(SystemTime::now()))) else {
-            return Ok(None);
-        };
+        let Some(ticket) = ticket.filter(|ticket| !ticket.is_expired(now)) else { return Ok(None) };
         if record.revokes(&ticket) || self.cache().ended.contains_key(&ticket.id) {
             return Ok(None);
         }
-        Ok(self.role_of(&ticket).await?.map(|role| (ticket, role)))
-    }
-
-    /// The current role of a ticket's user; `None` if the user may no longer log in.
-    ///
-    /// # Errors
-    /// As [`Self::verify`].
-    pub async fn role_of(&self, ticket: &Ticket) -> Result<Option<Role>, Error> {
-        if ticket.user == ROOT {
-            return Ok(Some(ticket.role));
-        }
-        let now = unix_seconds(SystemTime::now());
-        Ok(self.accounts().await?.role(&ticket.user, now).ok().map(|role| role.min(ticket.role)))
+        let permissions = match purpose {
+            // A login link must work whatever the files say.
+            Purpose::Session | Purpose::Handover if ticket.user == ROOT => Ok(Permissions::unrestricted()),
+            Purpose::Session | Purpose::Handover => snapshot.accounts.admit_to_web(&ticket.user, now),
+            _ => snapshot.accounts.admit(&ticket.user, now),
+        };
+        let Ok(permissions) = permissions else { return Ok(None) };
+        let permissions = ticket.role.bound(permissions);
+        Ok(Some((ticket, permissions)))
     }
 
     /// Creates a ticket. `role` is an upper bound for the session.
@@ -173,9 +193,9 @@ impl Sessions {
     /// # Errors
     /// As [`Self::key`].
     pub async fn create(&self, user: &str, role: Role) -> Result<Ticket, Error> {
-        // Loads the record into the cache, creating it if necessary.
+        // Creates the record if necessary.
         self.key().await?;
-        let generation = self.cache().record.as_ref().map_or(0, |record| record.generation(user));
+        let generation = self.record().await?.map_or(0, |record| record.generation(user));
         Ok(Ticket::new(user.to_owned(), role, generation, unix_seconds(SystemTime::now())))
     }
 
@@ -237,7 +257,8 @@ impl Sessions {
             attempts += 1;
             match self.store.compare_and_swap(SESSIONS, text, version).await {
                 Ok(_) => {
-                    self.cache().record = Some(updated.clone());
+                    // In case configd is unavailable at the next call.
+                    let _ = self.refresh().await;
                     return Ok(updated);
                 }
                 Err(error) if error.is_version_mismatch() && attempts < ATTEMPTS => {}

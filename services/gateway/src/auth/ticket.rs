@@ -2,10 +2,15 @@
 //!
 //! The text is `body.signature`, both in base64url; the body is JSON and is parsed only after the signature is verified. The
 //! signature covers the purpose, so a handover ticket is not valid as a cookie, nor the reverse.
+//!
+//! An API ticket wraps that text in the shape that Proxmox VE's clients expect: `PVE:USER:HEXTIME::BASE64`.
 
 use std::time::Duration;
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
 use hmac::{Hmac, Mac as _};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
@@ -18,6 +23,8 @@ pub const LIFETIME: Duration = Duration::from_secs(2 * 3600);
 pub const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Lifetime of a handover ticket, with which a session continues on another node.
 pub const HANDOVER: Duration = Duration::from_secs(600);
+/// Time between a password and its second factor.
+pub const CHALLENGE: Duration = Duration::from_secs(120);
 
 /// Longest text that is verified; longer than any ticket issued.
 const TEXT_MAX: usize = 1024;
@@ -33,6 +40,12 @@ pub enum Purpose {
     Session,
     /// Continuing a session on another node.
     Handover,
+    /// Calls of an API client.
+    Api,
+    /// Answering with a second factor, after the password.
+    Challenge,
+    /// A CSRF token.
+    Csrf,
 }
 
 /// The signed content of a session.
@@ -58,6 +71,9 @@ impl Purpose {
         match self {
             Self::Session => b"session:",
             Self::Handover => b"handover:",
+            Self::Api => b"api:",
+            Self::Challenge => b"challenge:",
+            Self::Csrf => b"csrf:",
         }
     }
 }
@@ -73,6 +89,24 @@ impl Key {
     #[must_use]
     pub fn random() -> Self {
         Self(rand::random())
+    }
+
+    /// The CSRF token of a user, `HEXTIME:MAC`.
+    #[must_use]
+    pub fn csrf_token(&self, user: &str, now: u64) -> String {
+        let mac = self.mac(Purpose::Csrf, &format!("{now:08X}:{user}")).finalize().into_bytes();
+        format!("{now:08X}:{}", URL_SAFE_NO_PAD.encode(mac))
+    }
+
+    /// Whether this CSRF token was issued to the user, within the lifetime of a ticket.
+    #[must_use]
+    pub fn is_csrf_token(&self, text: &str, user: &str, now: u64) -> bool {
+        let Some((time, mac)) = text.split_once(':') else { return false };
+        let is_recent =
+            u64::from_str_radix(time, 16).is_ok_and(|time| now.saturating_sub(time) < LIFETIME.as_secs());
+        let is_signed =
+            |mac: Vec<u8>| self.mac(Purpose::Csrf, &format!("{time}:{user}")).verify_slice(&mac).is_ok();
+        is_recent && URL_SAFE_NO_PAD.decode(mac).is_ok_and(is_signed)
     }
 
     fn mac(&self, purpose: Purpose, body: &str) -> Hmac<Sha256> {
@@ -110,12 +144,28 @@ impl Ticket {
         let body = serde_json::to_vec(self).expect("a ticket is plain data");
         let body = URL_SAFE_NO_PAD.encode(body);
         let signature = URL_SAFE_NO_PAD.encode(key.mac(purpose, &body).finalize().into_bytes());
-        format!("{body}.{signature}")
+        let signed = format!("{body}.{signature}");
+        match purpose {
+            Purpose::Api => format!("PVE:{}:{:08X}::{}", self.user, self.began, STANDARD.encode(signed)),
+            Purpose::Challenge => {
+                format!("PVE:!tfa!{}:{:08X}::{}", self.user, self.began, STANDARD.encode(signed))
+            }
+            _ => signed,
+        }
     }
 
     /// Verifies a signed text; `None` if it is invalid. The caller must check the expiry.
     #[must_use]
     pub fn verify(text: &str, key: &Key, purpose: Purpose) -> Option<Self> {
+        if !matches!(purpose, Purpose::Api | Purpose::Challenge) {
+            return Self::verify_plain(text, key, purpose);
+        }
+        let (_, wrapped) = (text.len() <= TEXT_MAX).then(|| text.split_once("::"))??;
+        let ticket = Self::verify_plain(str::from_utf8(&STANDARD.decode(wrapped).ok()?).ok()?, key, purpose)?;
+        (ticket.sign(key, purpose) == text).then_some(ticket)
+    }
+
+    fn verify_plain(text: &str, key: &Key, purpose: Purpose) -> Option<Self> {
         let (body, signature) = (text.len() <= TEXT_MAX).then(|| text.split_once('.'))??;
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         key.mac(purpose, body).verify_slice(&signature).ok()?;
@@ -142,6 +192,18 @@ mod tests {
         assert_eq!(Ticket::verify(&text, &KEY, Purpose::Session).unwrap().user, "alice@pve");
         assert_eq!(Ticket::verify(&text, &KEY, Purpose::Handover), None);
         assert_eq!(Ticket::verify(&text, &Key([8; 32]), Purpose::Session), None);
+    }
+
+    #[test]
+    fn an_api_ticket_and_its_csrf_token_are_bound_to_their_user() {
+        let text = ticket().sign(&KEY, Purpose::Api);
+        assert!(text.starts_with("PVE:alice@pve:6B49D200::"), "{text}");
+        assert!(Ticket::verify(&text, &KEY, Purpose::Api).is_some());
+        assert_eq!(Ticket::verify(&text.replace("alice@", "carol@"), &KEY, Purpose::Api), None);
+        assert_eq!(Ticket::verify(&ticket().sign(&KEY, Purpose::Challenge), &KEY, Purpose::Api), None);
+        let token = KEY.csrf_token("alice@pve", NOW);
+        let checks = [("alice@pve", NOW + 1), ("carol@pve", NOW), ("alice@pve", NOW + LIFETIME.as_secs())];
+        assert_eq!(checks.map(|(user, now)| KEY.is_csrf_token(&token, user, now)), [true, false, false]);
     }
 
     #[test]

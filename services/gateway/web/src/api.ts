@@ -41,6 +41,12 @@ export function said(error: unknown): string {
   return rawMessage;
 }
 
+/** Whether the password was right, but a TOTP code or recovery key is missing. */
+export function needsSecondFactor(error: unknown): boolean {
+  const { details } = ConnectError.from(error);
+  return details.some(({ value }) => value instanceof Uint8Array && new TextDecoder().decode(value).includes("SECOND_FACTOR_REQUIRED"));
+}
+
 /** Whether the session has ended, or there never was one. */
 export function isLoggedOut(error: unknown): boolean {
   return ConnectError.from(error).code === Code.Unauthenticated;

@@ -1,21 +1,24 @@
 // The page for who is not logged in.
 import { useState } from "preact/hooks";
 
-import { said } from "./api.js";
+import { needsSecondFactor, said } from "./api.js";
 import { logIn, reason } from "./session.js";
 import { Mark } from "./mark.js";
 
 /** Asks for user and password, and tells the other way in. */
 export function Login() {
   const [busy, setBusy] = useState(false);
+  const [asksForCode, setAsksForCode] = useState(false);
   const submit = async (event: SubmitEvent) => {
     event.preventDefault();
     const form = new FormData(event.currentTarget as HTMLFormElement);
     const field = (name: string) => String(form.get(name) ?? "");
     setBusy(true);
     try {
-      await logIn({ case: "password", value: { user: field("user"), password: field("password") } });
+      const value = { user: field("user"), password: field("password"), secondFactor: field("code") };
+      await logIn({ case: "password", value });
     } catch (error) {
+      if (needsSecondFactor(error)) setAsksForCode(true);
       reason.value = said(error);
     }
     setBusy(false);
@@ -38,6 +41,12 @@ export function Login() {
           Password
           <input name="password" type="password" autocomplete="current-password" required />
         </label>
+        {asksForCode && (
+          <label>
+            TOTP code or recovery key
+            <input name="code" autocomplete="one-time-code" autocapitalize="off" spellcheck={false} />
+          </label>
+        )}
         <button class="primary" aria-busy={busy} disabled={busy}>
           Log in
         </button>

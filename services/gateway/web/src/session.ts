@@ -43,7 +43,7 @@ addEventListener("hashchange", () => /^#(login|continue)=/.test(location.hash) &
 /** A proof as LogInRequest has it. */
 type Proof =
   | { case: "link" | "handover"; value: string }
-  | { case: "password"; value: { user: string; password: string } };
+  | { case: "password"; value: { user: string; password: string; secondFactor: string } };
 
 /** Begins a session; throws what the node says against it. */
 export async function logIn(proof: Proof): Promise<void> {

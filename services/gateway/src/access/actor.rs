@@ -1,0 +1,166 @@
+//! The caller of a management call, and whom it may see and manage.
+
+use std::net::IpAddr;
+
+use quorate_formats::{
+    access::{AccessControl, Permissions, Privilege, Privileges},
+    users::{ROOT, owner},
+};
+use tonic::Request;
+
+use crate::{
+    auth::{Caller, accounts::Accounts, login::Logins, service::peer},
+    error::Error,
+};
+
+/// The ACL path above all groups.
+pub(super) const GROUPS: &str = "/access/groups";
+
+/// The ACL path of a group.
+pub(super) fn group_path(group: &str) -> String {
+    format!("{GROUPS}/{group}")
+}
+
+/// The caller of one call.
+pub(crate) struct Actor {
+    caller: Caller,
+    pub(super) permissions: Permissions,
+    method: &'static str,
+    from: Option<IpAddr>,
+}
+
+impl Actor {
+    /// The caller that the router has authenticated.
+    pub(crate) fn of<T>(request: &Request<T>, method: &'static str) -> Result<Self, Error> {
+        let caller = request.extensions().get::<Caller>().cloned().ok_or(Error::SessionRequired)?;
+        Ok(Self { permissions: caller.permissions(), caller, method, from: peer(request) })
+    }
+
+    /// The user or API token; `None` for root on a node.
+    pub(super) fn id(&self) -> Option<&str> {
+        match &self.caller {
+            Caller::User { name, .. } => Some(name),
+            _ => None,
+        }
+    }
+
+    /// The name in the cluster log.
+    pub(super) fn log_name(&self) -> String {
+        self.caller.name(None)
+    }
+
+    /// Whether the caller is this user, and neither one of its tokens nor a read-only session.
+    fn is(&self, user: &str) -> bool {
+        self.id() == Some(user) && !self.permissions.is_capped()
+    }
+
+    pub(super) fn denied(&self, needed: &'static str) -> Error {
+        Error::PermissionDenied { method: self.method.to_owned(), needed, caller: self.caller.describe() }
+    }
+
+    pub(super) fn missing(&self, path: &str, privilege: Privilege) -> Error {
+        let (method, caller) = (self.method.to_owned(), self.caller.describe());
+        Error::PrivilegeMissing { method, path: path.to_owned(), privilege: privilege.to_string(), caller }
+    }
+
+    pub(super) fn require(&self, path: &str, privilege: Privilege) -> Result<(), Error> {
+        self.require_any(path, &[privilege])
+    }
+
+    /// The error names the first privilege.
+    pub(super) fn require_any(&self, path: &str, privileges: &[Privilege]) -> Result<(), Error> {
+        if self.has_any(path, privileges) { Ok(()) } else { Err(self.missing(path, privileges[0])) }
+    }
+
+    pub(super) fn has_any(&self, path: &str, privileges: &[Privilege]) -> bool {
+        !(self.permissions.on(path) & Privileges::of(privileges)).is_empty()
+    }
+
+    /// Whether the caller could grant itself any privilege.
+    pub(super) fn grants_anything(&self) -> bool {
+        self.permissions.has("/", Privilege::PermissionsModify)
+    }
+
+    fn has_over(&self, access: &AccessControl, user: &str, privileges: &[Privilege]) -> bool {
+        self.has_any(GROUPS, privileges)
+            || access.groups_of(user).any(|group| self.has_any(&group_path(group), privileges))
+    }
+
+    pub(super) fn sees(&self, access: &AccessControl, user: &str) -> bool {
+        self.id().map(owner) == Some(user)
+            || self.has_over(access, user, &[Privilege::UserModify, Privilege::SysAudit])
+    }
+
+    /// The full name of an existing user that `may` allows. Who is not allowed does not learn whether it exists.
+    fn find(&self, access: &AccessControl, name: &str, may: &dyn Fn(&str) -> bool) -> Result<String, Error> {
+        let user = super::input::user(access, name)?;
+        if !may(&user) {
+            return Err(self.missing(GROUPS, Privilege::UserModify));
+        }
+        if user == ROOT || access.users.contains_key(&user) {
+            Ok(user)
+        } else {
+            Err(Error::UserUnknown(user))
+        }
+    }
+
+    /// A user whom the caller may see.
+    pub(super) fn visible(&self, access: &AccessControl, name: &str) -> Result<String, Error> {
+        self.find(access, name, &|user| self.sees(access, user))
+    }
+
+    /// A user whose account the caller may change.
+    pub(super) fn managed(&self, access: &AccessControl, name: &str) -> Result<String, Error> {
+        self.find(access, name, &|user| self.has_over(access, user, &[Privilege::UserModify]))
+    }
+
+    /// A user whose credentials the caller may change: itself, or a managed one who has no privilege that the caller lacks.
+    pub(super) fn controlled(&self, access: &AccessControl, name: &str) -> Result<String, Error> {
+        let user = self.find(access, name, &|user| {
+            self.is(user) || self.has_over(access, user, &[Privilege::UserModify])
+        })?;
+        if self.is(&user) || self.id().is_none() {
+            return Ok(user);
+        }
+        if user == ROOT {
+            return Err(self.denied("root@pam itself, for the credentials of root@pam"));
+        }
+        self.require_gains(&access.permissions(&user), &Permissions::none())?;
+        Ok(user)
+    }
+
+    /// Requires every privilege that `after` has and `before` has not.
+    pub(super) fn require_gains(&self, after: &Permissions, before: &Permissions) -> Result<(), Error> {
+        let excess = (!self.grants_anything()).then(|| after.excess(before, &self.permissions)).flatten();
+        excess.map_or(Ok(()), |(path, privilege)| {
+            Err(self.missing(&path, privilege).context("cannot pass on a privilege that the caller lacks"))
+        })
+    }
+
+    pub(super) fn require_allocation(&self, user: &str) -> Result<(), Error> {
+        let realm = user.rsplit('@').next().unwrap_or_default();
+        self.require(&format!("/access/realm/{realm}"), Privilege::RealmAllocateUser)
+    }
+
+    pub(super) fn require_no_token(&self) -> Result<(), Error> {
+        match self.id() {
+            Some(id) if owner(id) != id => Err(self.denied("a login, not an API token")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Verifies the caller's own password before it changes how `name` logs in. `root@pam` needs it only for its own account.
+    pub(super) async fn confirm(&self, logins: &Logins, name: &str, password: &str) -> Result<(), Error> {
+        self.require_no_token()?;
+        let user = self.controlled(&logins.sessions.accounts().await?.access, name)?;
+        let Some(own) = self.id().filter(|own| *own != ROOT || user == ROOT) else { return Ok(()) };
+        let wrong = || Error::invalid_field("current_password", "must be the caller's current password");
+        if password.is_empty() {
+            return Err(wrong());
+        }
+        match logins.by_password(own, password.to_owned(), self.from, Accounts::admit).await {
+            Err(Error::LoginFailed) => Err(wrong()),
+            verified => verified.map(drop),
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! One transaction on `user.cfg` and the files of passwords, token secrets and second factors.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_client::Transaction;
+use quorate_formats::{
+    access::AccessControl,
+    credentials::{
+        factors::{FactorFile, UserFactors},
+        shadow, tokens,
+    },
+    users::{UserConfig, owner},
+};
+
+use super::Actor;
+use crate::{
+    auth::{
+        accounts::{Accounts, FILES},
+        login::Logins,
+        sessions::content,
+    },
+    error::Error,
+};
+
+/// Attempts of an edit that conflicts with other writers: other nodes, and guestd for pools.
+const ATTEMPTS: u64 = 20;
+
+/// The files during an edit.
+pub(crate) struct Edit {
+    /// `user.cfg` before the edit.
+    pub(super) access: AccessControl,
+    pub(super) config: UserConfig,
+    shadow: Bytes,
+    pub(super) secrets: Bytes,
+    tfa: Bytes,
+    /// Users, tokens and `@groups` that must gain no privilege that the caller lacks.
+    pub(super) affected: Vec<String>,
+    /// The user whose sessions and tickets end with the edit.
+    pub(super) logged_out: Option<String>,
+}
+
+impl Edit {
+    /// Sets or removes a password, and logs the user out.
+    pub(super) fn set_hash(&mut self, user: &str, hash: Option<&str>) {
+        let before = String::from_utf8_lossy(&self.shadow).into_owned();
+        let after = shadow::name_of(user).map(|name| shadow::with_hash(&before, name, hash));
+        if let Some(after) = after.filter(|after| *after != before) {
+            self.shadow = after.into();
+        }
+        self.logged_out = Some(user.to_owned());
+    }
+
+    pub(crate) fn factors(&self, user: &str) -> Result<UserFactors, Error> {
+        Ok(FactorFile::parse(&self.tfa).ok_or(Error::TfaCfgInvalid)?.get(user))
+    }
+
+    pub(crate) fn set_factors(&mut self, user: &str, factors: UserFactors) -> Result<(), Error> {
+        let before = FactorFile::parse(&self.tfa).ok_or(Error::TfaCfgInvalid)?;
+        let mut after = before.clone();
+        after.set(user, factors);
+        if after != before {
+            self.tfa = after.print().into();
+        }
+        Ok(())
+    }
+
+    /// Removes every trace of a user, and logs it out.
+    pub(super) fn purge(&mut self, user: &str) {
+        self.config.remove(user);
+        self.set_hash(user, None);
+        self.secrets = tokens::without(&self.secrets, |id| owner(id) == user).into();
+        // A file that cannot be edited keeps denying the login.
+        let _ = self.set_factors(user, UserFactors::default());
+    }
+
+    fn check_gains(&self, actor: &Actor) -> Result<(), Error> {
+        if self.affected.is_empty() || actor.grants_anything() {
+            return Ok(());
+        }
+        let members = |subject: &String| match subject.strip_prefix('@') {
+            Some(group) => {
+                self.access.groups.get(group).map(|group| group.members.clone()).unwrap_or_default()
+            }
+            None => vec![subject.clone()],
+        };
+        let (ids, after): (BTreeSet<String>, _) =
+            (self.affected.iter().flat_map(members).collect(), AccessControl::of(&self.config));
+        ids.iter()
+            .try_for_each(|id| actor.require_gains(&after.permissions(id), &self.access.permissions(id)))
+    }
+}
+
+/// Changes the files, and returns the entry for the cluster log.
+type Change<'a> = dyn FnMut(&mut Edit) -> Result<String, Error> + Send + 'a;
+
+/// Applies `change` atomically, retrying after a concurrent write, and returns the accounts afterwards. Requires quorum even if
+/// nothing changes, because the replica may be stale.
+pub(crate) async fn edit(
+    logins: &Logins,
+    actor: Option<&Actor>,
+    change: &mut Change<'_>,
+) -> Result<Arc<Accounts>, Error> {
+    let (store, turn) = (&logins.node.store, logins.editing.lock().await);
+    let mut attempt = 0;
+    let (message, logged_out) = loop {
+        let files = logins.sessions.files().await?;
+        let versions = files.each_ref().map(|file| file.as_ref().map_or(0, |file| file.version));
+        let before = files.map(content);
+        let [users, shadow, secrets, tfa, _] = before.clone();
+        let config = UserConfig::parse(&users);
+        let access = AccessControl::of(&config);
+        let mut edit = Edit { access, config, shadow, secrets, tfa, affected: Vec::new(), logged_out: None };
+        let message = change(&mut edit)?;
+        actor.map_or(Ok(()), |actor| edit.check_gains(actor))?;
+        let mut transaction = Transaction::default();
+        for (index, after) in
+            [edit.config.print().into(), edit.shadow, edit.secrets, edit.tfa].into_iter().enumerate()
+        {
+            if after == before[index] {
+                transaction.check(FILES[index], versions[index]);
+            } else {
+                transaction.put(FILES[index], after, Some(versions[index]));
+            }
+        }
+        store.ensure_dir("priv").await?;
+        attempt += 1;
+        match store.transact(transaction).await {
+            Ok(_) => break (message, edit.logged_out),
+            Err(error) if error.is_conflict() && attempt < ATTEMPTS => {
+                tokio::time::sleep(Duration::from_millis(rand::random_range(0..=10 * attempt))).await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    };
+    drop(turn);
+    if let Some(actor) = actor {
+        logins.node.log(&actor.log_name(), &message).await;
+    }
+    if let Some(user) = logged_out {
+        let revoked = logins.sessions.revoke_all(&user).await;
+        revoked.map_err(|error| error.context(format!("{message}, but its sessions cannot be revoked")))?;
+    }
+    logins.sessions.accounts().await
+}

@@ -1,0 +1,146 @@
+//! Adding, listing and removing second factors.
+
+use quorate_formats::{
+    credentials::{
+        factors::{Factor, UserFactors},
+        totp::Totp,
+    },
+    users::UserChange,
+};
+use quorate_proto::access::v1 as api;
+
+use super::{
+    Actor,
+    edit::{Edit, edit},
+    input,
+};
+use crate::{
+    auth::{codes, login::Logins, now},
+    error::Error,
+};
+
+/// Factors of one user, who needs no privilege to add them.
+const FACTORS_MAX: usize = 16;
+/// Bytes of a TOTP URI.
+const URI_MAX: usize = 512;
+const RECOVERY_KEYS: usize = 10;
+
+/// Writes a user's factors, and their marker in `user.cfg`.
+fn store(edit: &mut Edit, user: &str, factors: UserFactors) -> Result<(), Error> {
+    edit.config
+        .put_user(user, &UserChange { has_keys: Some(!factors.list().is_empty()), ..UserChange::default() });
+    edit.set_factors(user, factors)
+}
+
+pub(super) async fn list(
+    logins: &Logins,
+    actor: &Actor,
+    request: api::ListFactorsRequest,
+) -> Result<api::ListFactorsResponse, Error> {
+    let accounts = logins.sessions.accounts().await?;
+    let factors = accounts.factors.of(&actor.visible(&accounts.access, &request.user)?);
+    let wire = |factor: Factor| api::Factor {
+        id: factor.id,
+        r#type: factor.kind.to_owned(),
+        description: factor.description,
+        created: input::time(factor.created),
+        enabled: factor.enabled,
+        keys_left: factor.keys_left as u32,
+    };
+    Ok(api::ListFactorsResponse {
+        factors: factors.list().into_iter().map(wire).collect(),
+        totp_locked: factors.is_totp_locked(),
+        locked_until: factors.locked_until(now()).and_then(input::time),
+    })
+}
+
+pub(super) async fn add_totp(
+    logins: &Logins,
+    actor: &Actor,
+    request: api::AddTotpRequest,
+) -> Result<api::AddTotpResponse, Error> {
+    actor.confirm(logins, &request.user, &request.current_password).await?;
+    input::text("description", Some(&request.description), input::TEXT_MAX)?;
+    input::text("uri", Some(&request.uri), URI_MAX)?;
+    let totp = Totp::parse(&request.uri).map_err(|expected| Error::invalid_field("uri", expected))?;
+    let wrong = || Error::invalid_field("code", "is not the current code of this secret; check the clocks");
+    let (step, id) = (codes::step_of(&totp, &request.code, now()).ok_or_else(wrong)?, codes::uuid());
+    edit(logins, Some(actor), &mut |edit| {
+        let user = actor.controlled(&edit.access, &request.user)?;
+        let mut factors = edit.factors(&user)?;
+        if factors.list().len() >= FACTORS_MAX {
+            return Err(Error::invalid_field(
+                "user",
+                format!("'{user}' already has {FACTORS_MAX} second factors; delete one"),
+            ));
+        }
+        factors.add_totp(&id, &request.description, now(), request.uri.trim(), step);
+        store(edit, &user, factors)?;
+        Ok(format!("a TOTP secret was added for {user}"))
+    })
+    .await?;
+    Ok(api::AddTotpResponse { id })
+}
+
+pub(super) async fn create_recovery_keys(
+    logins: &Logins,
+    actor: &Actor,
+    request: api::CreateRecoveryKeysRequest,
+) -> Result<api::CreateRecoveryKeysResponse, Error> {
+    actor.confirm(logins, &request.user, &request.current_password).await?;
+    let keys: Vec<String> = (0..RECOVERY_KEYS).map(|_| codes::recovery_key()).collect();
+    let secret = format!("{:016x}", rand::random::<u64>());
+    let hashes: Vec<String> = keys.iter().map(|key| codes::recovery_hash(&secret, key)).collect();
+    edit(logins, Some(actor), &mut |edit| {
+        let user = actor.controlled(&edit.access, &request.user)?;
+        let mut factors = edit.factors(&user)?;
+        factors.set_recovery(&secret, &hashes, now());
+        store(edit, &user, factors)?;
+        Ok(format!("recovery keys were created for {user}"))
+    })
+    .await?;
+    Ok(api::CreateRecoveryKeysResponse { keys })
+}
+
+pub(super) async fn delete(
+    logins: &Logins,
+    actor: &Actor,
+    request: api::DeleteFactorRequest,
+) -> Result<api::DeleteFactorResponse, Error> {
+    actor.confirm(logins, &request.user, &request.current_password).await?;
+    edit(logins, Some(actor), &mut |edit| {
+        let user = actor.controlled(&edit.access, &request.user)?;
+        let mut factors = edit.factors(&user)?;
+        if request.id.is_empty() {
+            store(edit, &user, UserFactors::default())?;
+            return Ok(format!("all second factors of {user} were removed"));
+        }
+        if !factors.remove(&request.id) {
+            return Err(Error::EntryUnknown { kind: "second factor", id: request.id.clone() });
+        }
+        store(edit, &user, factors)?;
+        Ok(format!("a second factor of {user} was removed"))
+    })
+    .await?;
+    Ok(api::DeleteFactorResponse {})
+}
+
+pub(super) async fn unlock(
+    logins: &Logins,
+    actor: &Actor,
+    request: api::UnlockFactorsRequest,
+) -> Result<api::UnlockFactorsResponse, Error> {
+    let (mut user, mut was_locked) = (String::new(), false);
+    edit(logins, Some(actor), &mut |edit| {
+        user = actor.managed(&edit.access, &request.user)?;
+        actor.controlled(&edit.access, &user)?;
+        let mut factors = edit.factors(&user)?;
+        was_locked = factors.is_totp_locked() || factors.locked_until(now()).is_some();
+        factors.unlock();
+        edit.set_factors(&user, factors)?;
+        Ok(format!("the second factors of {user} were unlocked"))
+    })
+    .await?;
+    logins.failures.lock().await.remove(&user);
+    Ok(api::UnlockFactorsResponse { was_locked })
+}

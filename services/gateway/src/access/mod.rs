@@ -1,0 +1,99 @@
+//! UserService and PermissionService: the management of `user.cfg` and of the users' credentials.
+//!
+//! The router only requires a login for these calls. The handlers check privileges themselves, because those depend on the
+//! version of the file that they edit.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `actor.rs` | the caller, and whom it may see and manage |
+//! | `edit.rs` | one transaction on the files, with the check against privilege escalation |
+//! | `input.rs` | validation of names, text and times |
+//! | `users.rs`, `tokens.rs`, `factors.rs`, `groups.rs` | UserService |
+//! | `roles.rs`, `acl.rs`, `pools.rs` | PermissionService |
+//! | `simple.rs` | the users of AccessService, who have one of two roles |
+
+mod acl;
+mod actor;
+mod edit;
+mod factors;
+mod groups;
+mod input;
+mod pools;
+mod roles;
+pub(crate) mod simple;
+mod tokens;
+mod users;
+
+use std::sync::Arc;
+
+pub(crate) use actor::Actor;
+pub(crate) use edit::edit;
+use quorate_proto::access::v1::{
+    self as api,
+    permission_service_server::{PermissionService, PermissionServiceServer},
+    ticket_service_server::TicketServiceServer,
+    user_service_server::{UserService, UserServiceServer},
+};
+use tonic::{Request, Response, Status, service::Routes};
+
+use crate::auth::{api_login::Tickets, login::Logins};
+
+/// Adds the services of `quorate.access.v1`.
+#[must_use]
+pub fn add_services(routes: Routes, logins: &Arc<Logins>) -> Routes {
+    routes
+        .add_service(TicketServiceServer::new(Tickets(logins.clone())))
+        .add_service(UserServiceServer::new(Handlers(logins.clone())))
+        .add_service(PermissionServiceServer::new(Handlers(logins.clone())))
+}
+
+struct Handlers(Arc<Logins>);
+
+macro_rules! serve {
+    ($service:ident: $($method:ident($request:ident) -> $response:ident = $handler:path;)*) => {
+        #[tonic::async_trait]
+        impl $service for Handlers {
+            $(async fn $method(&self, request: Request<api::$request>) -> Result<Response<api::$response>, Status> {
+                let actor = Actor::of(&request, stringify!($request).trim_end_matches("Request"))?;
+                Ok(Response::new($handler(&self.0, &actor, request.into_inner()).await?))
+            })*
+        }
+    };
+}
+
+serve! {
+    UserService:
+    list_users(ListUsersRequest) -> ListUsersResponse = users::list;
+    create_user(CreateUserRequest) -> CreateUserResponse = users::create;
+    update_user(UpdateUserRequest) -> UpdateUserResponse = users::update;
+    delete_user(DeleteUserRequest) -> DeleteUserResponse = users::delete;
+    set_password(SetPasswordRequest) -> SetPasswordResponse = users::set_password;
+    list_tokens(ListTokensRequest) -> ListTokensResponse = tokens::list;
+    create_token(CreateTokenRequest) -> CreateTokenResponse = tokens::create;
+    update_token(UpdateTokenRequest) -> UpdateTokenResponse = tokens::update;
+    delete_token(DeleteTokenRequest) -> DeleteTokenResponse = tokens::delete;
+    list_factors(ListFactorsRequest) -> ListFactorsResponse = factors::list;
+    add_totp(AddTotpRequest) -> AddTotpResponse = factors::add_totp;
+    create_recovery_keys(CreateRecoveryKeysRequest) -> CreateRecoveryKeysResponse = factors::create_recovery_keys;
+    delete_factor(DeleteFactorRequest) -> DeleteFactorResponse = factors::delete;
+    unlock_factors(UnlockFactorsRequest) -> UnlockFactorsResponse = factors::unlock;
+    list_groups(ListGroupsRequest) -> ListGroupsResponse = groups::list;
+    create_group(CreateGroupRequest) -> CreateGroupResponse = groups::create;
+    update_group(UpdateGroupRequest) -> UpdateGroupResponse = groups::update;
+    delete_group(DeleteGroupRequest) -> DeleteGroupResponse = groups::delete;
+}
+
+serve! {
+    PermissionService:
+    list_roles(ListRolesRequest) -> ListRolesResponse = roles::list;
+    create_role(CreateRoleRequest) -> CreateRoleResponse = roles::create;
+    update_role(UpdateRoleRequest) -> UpdateRoleResponse = roles::update;
+    delete_role(DeleteRoleRequest) -> DeleteRoleResponse = roles::delete;
+    list_acl(ListAclRequest) -> ListAclResponse = acl::list;
+    update_acl(UpdateAclRequest) -> UpdateAclResponse = acl::update;
+    get_permissions(GetPermissionsRequest) -> GetPermissionsResponse = acl::permissions;
+    list_pools(ListPoolsRequest) -> ListPoolsResponse = pools::list;
+    create_pool(CreatePoolRequest) -> CreatePoolResponse = pools::create;
+    update_pool(UpdatePoolRequest) -> UpdatePoolResponse = pools::update;
+    delete_pool(DeletePoolRequest) -> DeletePoolResponse = pools::delete;
+}

@@ -1,0 +1,101 @@
+//! The user management of AccessService, behind `pvecm user` and the web UI: a user has a password and one of two roles on `/`.
+
+use quorate_formats::{
+    access::Privilege,
+    users::{ADMINISTRATOR, AUDITOR, REALM, UserLine},
+};
+use quorate_proto::{
+    access::v1::DeleteUserRequest,
+    gateway::v1::{SetUserRequest, User},
+};
+
+use super::{Actor, actor::GROUPS, edit, input, users};
+use crate::{
+    auth::{
+        Role,
+        accounts::{Accounts, is_past},
+        login::{Logins, role, wire},
+        now,
+    },
+    error::Error,
+};
+
+fn user(accounts: &Accounts, line: &UserLine) -> User {
+    User {
+        role: wire(Role::of(&accounts.access.permissions(&line.name))).into(),
+        enabled: line.enabled && !is_past(line.expires, now()),
+        has_password: accounts.has_password(&line.name),
+        comment: line.comment.clone(),
+        name: line.name.clone(),
+        restriction: accounts.restriction(&line.name, now()),
+    }
+}
+
+async fn resolve(logins: &Logins, field: &'static str, name: &str) -> Result<String, Error> {
+    logins
+        .sessions
+        .accounts()
+        .await?
+        .access
+        .resolve(name)
+        .map_err(|error| Error::invalid_field(field, error.to_string()))
+}
+
+/// The users in `user.cfg` that the caller may see.
+pub(crate) async fn list(logins: &Logins, actor: &Actor) -> Result<Vec<User>, Error> {
+    let accounts = logins.sessions.accounts().await?;
+    let visible = accounts.access.users.values().filter(|line| actor.sees(&accounts.access, &line.name));
+    Ok(visible.map(|line| user(&accounts, line)).collect())
+}
+
+/// Adds or updates a user. A new password revokes the user's sessions.
+pub(crate) async fn set(logins: &Logins, actor: &Actor, request: SetUserRequest) -> Result<User, Error> {
+    actor.require("/", Privilege::PermissionsModify)?;
+    actor.require(GROUPS, Privilege::UserModify)?;
+    if !request.password.is_empty() {
+        actor.require_no_token()?;
+    }
+    let name = resolve(logins, "name", &request.name).await?;
+    if name.rsplit('@').next() != Some(REALM) {
+        let message =
+            format!("cannot manage '{name}': only users of the realm '{REALM}' are supported; see 'pveum'");
+        return Err(Error::invalid_field("name", message));
+    }
+    let granted =
+        role(request.role()).map(|role| if role == Role::Administrator { ADMINISTRATOR } else { AUDITOR });
+    let hash = input::hash(logins, request.password).await?;
+    let accounts = edit(logins, Some(actor), &mut |edit| {
+        edit.config.set(&name, granted);
+        if hash.is_some() {
+            edit.set_hash(&name, hash.as_deref());
+        }
+        let label =
+            match Role::of(&quorate_formats::access::AccessControl::of(&edit.config).permissions(&name)) {
+                None => "no role",
+                Some(Role::Auditor) => "auditor",
+                Some(Role::Administrator) => "administrator",
+            };
+        Ok(format!("user {name} was updated: {label}"))
+    })
+    .await
+    .map_err(|error| error.context(format!("cannot update user '{name}'")))?;
+    accounts.access.users.get(&name).map(|line| user(&accounts, line)).ok_or(Error::UserUnknown(name))
+}
+
+/// Removes a user and revokes its sessions.
+pub(crate) async fn delete(logins: &Logins, actor: &Actor, name: &str) -> Result<(), Error> {
+    let user = resolve(logins, "name", name).await?;
+    users::delete(logins, actor, DeleteUserRequest { user }).await.map(drop)
+}
+
+/// Revokes all sessions of a user, or of all users if `name` is empty.
+pub(crate) async fn end_sessions(logins: &Logins, actor: &Actor, name: &str) -> Result<(), Error> {
+    let user = if name.is_empty() { String::new() } else { resolve(logins, "user", name).await? };
+    if actor.managed(&logins.sessions.accounts().await?.access, name).is_err() {
+        actor.require(GROUPS, Privilege::UserModify)?;
+    }
+    logins.sessions.revoke_all(&user).await.map_err(|error| error.context("cannot revoke the sessions"))?;
+    let users = if user.is_empty() { "all users" } else { &user };
+    logins.node.log(&actor.log_name(), &format!("revoked all sessions of {users}")).await;
+    Ok(())
+}

@@ -1,0 +1,204 @@
+//! Users and their passwords.
+
+use std::collections::BTreeSet;
+
+use quorate_formats::{
+    access::Privilege,
+    credentials::shadow,
+    users::{REALM, ROOT, UserChange, UserLine},
+};
+use quorate_proto::access::v1 as api;
+
+use super::{
+    Actor,
+    actor::{GROUPS, group_path},
+    edit::{Edit, edit},
+    input::{self, COMMENT_MAX, TEXT_MAX},
+    tokens,
+};
+use crate::{
+    auth::{login::Logins, now},
+    error::Error,
+};
+
+pub(super) async fn list(
+    logins: &Logins,
+    actor: &Actor,
+    request: api::ListUsersRequest,
+) -> Result<api::ListUsersResponse, Error> {
+    let accounts = logins.sessions.accounts().await?;
+    let access = &accounts.access;
+    let only = if request.id.is_empty() { String::new() } else { actor.visible(access, &request.id)? };
+    let root = UserLine { name: ROOT.to_owned(), enabled: true, ..UserLine::default() };
+    let names: BTreeSet<&String> =
+        access.users.keys().chain([&root.name]).filter(|name| actor.sees(access, name)).collect();
+    let (names, next_page_token) =
+        input::page(names.into_iter(), &only, (request.page_size, &request.page_token));
+    let user = |name: &String| {
+        let line = access.users.get(name).unwrap_or(&root).clone();
+        api::User {
+            id: line.name,
+            enabled: line.enabled,
+            expires: input::time(line.expires),
+            first_name: line.first_name,
+            last_name: line.last_name,
+            email: line.email,
+            comment: line.comment,
+            groups: access.groups_of(name).map(str::to_owned).collect(),
+            tokens: access.tokens_of(name).into_iter().map(tokens::wire).collect(),
+            has_password: accounts.has_password(name),
+            has_second_factor: accounts.factors.of(name).is_usable(),
+            restriction: accounts.restriction(name, now()),
+        }
+    };
+    Ok(api::ListUsersResponse { users: names.into_iter().map(user).collect(), next_page_token })
+}
+
+/// Validates and writes the settings, except for the groups.
+fn put(edit: &mut Edit, user: &str, settings: &api::UserSettings) -> Result<(), Error> {
+    let api::UserSettings { enabled, expires, first_name, last_name, email, comment, .. } = settings.clone();
+    input::text("first_name", first_name.as_deref(), TEXT_MAX)?;
+    input::text("last_name", last_name.as_deref(), TEXT_MAX)?;
+    input::text("email", email.as_deref(), TEXT_MAX)?;
+    input::text("comment", comment.as_deref(), COMMENT_MAX)?;
+    let is_address = |text: &str| {
+        text.split_once('@').is_some_and(|(local, domain)| !local.is_empty() && !domain.is_empty())
+            && text.chars().all(|c| c.is_ascii_graphic() && !matches!(c, ':' | '%'))
+    };
+    if email.as_deref().is_some_and(|email| !email.is_empty() && !is_address(email)) {
+        return Err(Error::invalid_field("email", "expected an address such as alice@example.org"));
+    }
+    let expires = input::expiry(expires)?;
+    edit.config.put_user(
+        user,
+        &UserChange { enabled, expires, first_name, last_name, email, comment, has_keys: None },
+    );
+    Ok(())
+}
+
+fn set_member(edit: &mut Edit, actor: &Actor, group: &str, user: &str, is_member: bool) -> Result<(), Error> {
+    if !actor.has_any(GROUPS, &[Privilege::UserModify]) {
+        actor.require(&group_path(group), Privilege::UserModify)?;
+    }
+    input::existing("group", &edit.access.groups, group)?;
+    edit.config.set_member(group, user, is_member);
+    edit.affected.push(user.to_owned());
+    Ok(())
+}
+
+fn require_password_realm(user: &str) -> Result<(), Error> {
+    let message =
+        format!("only {ROOT} and users of the realm '{REALM}' can have one; give '{user}' an API token");
+    shadow::name_of(user).map(drop).ok_or_else(|| Error::invalid_field("password", message))
+}
+
+pub(super) async fn create(
+    logins: &Logins,
+    actor: &Actor,
+    request: api::CreateUserRequest,
+) -> Result<api::CreateUserResponse, Error> {
+    let settings = request.settings.unwrap_or_default();
+    let groups = settings.groups.clone().unwrap_or_default().names;
+    let user = input::user(&logins.sessions.accounts().await?.access, &request.user)?;
+    actor.require_allocation(&user)?;
+    if groups.is_empty() {
+        actor.require(GROUPS, Privilege::UserModify)?;
+    }
+    if !matches!(user.rsplit('@').next(), Some(REALM | "pam")) {
+        return Err(Error::invalid_field(
+            "user",
+            format!("the realm of '{user}' must be '{REALM}' or 'pam'"),
+        ));
+    }
+    if !request.password.is_empty() {
+        require_password_realm(&user)?;
+    }
+    let hash = input::hash(logins, request.password).await?;
+    edit(logins, Some(actor), &mut |edit| {
+        if user == ROOT || edit.access.users.contains_key(&user) {
+            return Err(Error::EntryExists { kind: "user", id: user.clone() });
+        }
+        // A user of this name may have been removed by hand.
+        edit.purge(&user);
+        edit.set_hash(&user, hash.as_deref());
+        put(edit, &user, &settings)?;
+        groups.iter().try_for_each(|group| set_member(edit, actor, group, &user, true))?;
+        Ok(format!("user {user} was added"))
+    })
+    .await?;
+    Ok(api::CreateUserResponse {})
+}
+
+pub(super) async fn update(
+    logins: &Logins,
+    actor: &Actor,
+    request: api::UpdateUserRequest,
+) -> Result<api::UpdateUserResponse, Error> {
+    let settings = request.settings.unwrap_or_default();
+    edit(logins, Some(actor), &mut |edit| {
+        let user = actor.managed(&edit.access, &request.user)?;
+        put(edit, &user, &settings)?;
+        if let Some(groups) = &settings.groups {
+            let before: BTreeSet<String> = edit.access.groups_of(&user).map(str::to_owned).collect();
+            let after: BTreeSet<String> = groups.names.iter().cloned().collect();
+            for group in before
+                .symmetric_difference(&after)
+                .filter(|group| after.contains(*group) || !request.append_groups)
+            {
+                set_member(edit, actor, group, &user, after.contains(group))?;
+            }
+        }
+        edit.logged_out = (settings.enabled == Some(false)).then(|| user.clone());
+        Ok(format!("user {user} was updated"))
+    })
+    .await?;
+    Ok(api::UpdateUserResponse {})
+}
+
+pub(super) async fn delete(
+    logins: &Logins,
+    actor: &Actor,
+    request: api::DeleteUserRequest,
+) -> Result<api::DeleteUserResponse, Error> {
+    edit(logins, Some(actor), &mut |edit| {
+        let user = actor.managed(&edit.access, &request.user)?;
+        actor.require_allocation(&user)?;
+        if user == ROOT {
+            return Err(Error::invalid_field(
+                "user",
+                format!("{ROOT} is the built-in superuser and cannot be removed"),
+            ));
+        }
+        edit.purge(&user);
+        Ok(format!("user {user} was removed"))
+    })
+    .await?;
+    Ok(api::DeleteUserResponse {})
+}
+
+pub(super) async fn set_password(
+    logins: &Logins,
+    actor: &Actor,
+    request: api::SetPasswordRequest,
+) -> Result<api::SetPasswordResponse, Error> {
+    actor.confirm(logins, &request.user, &request.current_password).await?;
+    match (request.remove, request.password.is_empty()) {
+        (false, true) => return Err(input::password_length()),
+        (true, false) => {
+            return Err(Error::invalid_field("password", "must be empty to remove the password"));
+        }
+        _ => {}
+    }
+    let hash = input::hash(logins, request.password).await?;
+    edit(logins, Some(actor), &mut |edit| {
+        let user = actor.controlled(&edit.access, &request.user)?;
+        if actor.id() != Some(user.as_str()) {
+            actor.require_allocation(&user)?;
+        }
+        require_password_realm(&user)?;
+        edit.set_hash(&user, hash.as_deref());
+        Ok(format!("the password of {user} was {}", if hash.is_some() { "changed" } else { "removed" }))
+    })
+    .await?;
+    Ok(api::SetPasswordResponse {})
+}

@@ -1,0 +1,106 @@
+//! TicketService: logins of API clients, which hold their ticket themselves.
+
+use std::{net::IpAddr, sync::Arc};
+
+use quorate_formats::{access::Permissions, users::REALM};
+use quorate_proto::access::v1::{
+    CreateTicketRequest, CreateTicketResponse, ListRealmsRequest, ListRealmsResponse, Realm,
+    ticket_service_server::TicketService,
+};
+use tonic::{Request, Response, Status};
+
+use super::{
+    Role,
+    accounts::Accounts,
+    login::{Logins, timestamp},
+    now,
+    service::peer,
+    ticket::{CHALLENGE, LIFETIME, Purpose, Ticket},
+};
+use crate::error::Error;
+
+/// The implementation of TicketService.
+#[derive(Clone)]
+pub struct Tickets(pub Arc<Logins>);
+
+impl Tickets {
+    /// A valid ticket of the named user.
+    async fn verify(
+        &self,
+        name: &str,
+        text: &str,
+        purpose: Purpose,
+    ) -> Result<Option<(Ticket, Permissions)>, Error> {
+        let user = self.0.sessions.accounts().await?.access.resolve(name.trim()).unwrap_or_default();
+        Ok(self.0.sessions.verify(text, purpose).await?.filter(|(ticket, _)| ticket.user == user))
+    }
+
+    async fn log_in(
+        &self,
+        request: CreateTicketRequest,
+        from: Option<IpAddr>,
+    ) -> Result<(Ticket, Permissions, Purpose), Error> {
+        let logins = &self.0;
+        let (user, permissions) = if !request.challenge.is_empty() {
+            let challenge = self.verify(&request.user, &request.challenge, Purpose::Challenge).await?;
+            let (Ticket { user, .. }, permissions) = challenge.ok_or(Error::LoginFailed)?;
+            let response =
+                if request.second_factor.is_empty() { &request.password } else { &request.second_factor };
+            logins.by_second_factor(&user, response, from).await?;
+            (user, permissions)
+        } else if let Some((ticket, permissions)) =
+            self.verify(&request.user, &request.password, Purpose::Api).await?
+        {
+            // Unlike a browser's session, it has no maximum lifetime: clients renew it for as long as they run.
+            return Ok((
+                Ticket { began: now(), expires: now() + LIFETIME.as_secs(), ..ticket },
+                permissions,
+                Purpose::Api,
+            ));
+        } else {
+            let (user, permissions) =
+                logins.by_password(&request.user, request.password, from, Accounts::admit).await?;
+            if logins.needs_second_factor(&user).await? {
+                if request.second_factor.is_empty() {
+                    let ticket = logins.sessions.create(&user, Role::Administrator).await?;
+                    let challenge = Ticket { expires: now() + CHALLENGE.as_secs(), ..ticket };
+                    return Ok((challenge, Permissions::none(), Purpose::Challenge));
+                }
+                logins.by_second_factor(&user, &request.second_factor, from).await?;
+            }
+            (user, permissions)
+        };
+        Ok((logins.begin(&user, Role::Administrator, from).await?, permissions, Purpose::Api))
+    }
+}
+
+#[tonic::async_trait]
+impl TicketService for Tickets {
+    async fn create_ticket(
+        &self,
+        request: Request<CreateTicketRequest>,
+    ) -> Result<Response<CreateTicketResponse>, Status> {
+        let from = peer(&request);
+        let (ticket, permissions, purpose) = self.log_in(request.into_inner(), from).await?;
+        let key = self.0.sessions.key().await?;
+        Ok(Response::new(CreateTicketResponse {
+            ticket: ticket.sign(&key, purpose),
+            csrf_token: key.csrf_token(&ticket.user, now()),
+            expires: Some(timestamp(ticket.expires)),
+            needs_second_factor: purpose == Purpose::Challenge,
+            cluster: self.0.members.conf().await.map(|conf| conf.totem.cluster_name).unwrap_or_default(),
+            privileges: permissions.anywhere().names(),
+            user: ticket.user,
+        }))
+    }
+
+    async fn list_realms(
+        &self,
+        _: Request<ListRealmsRequest>,
+    ) -> Result<Response<ListRealmsResponse>, Status> {
+        let realms = [("pam", "root@pam, with the cluster's own password"), (REALM, "Users of this cluster")];
+        let realms =
+            realms.map(|(id, comment)| Realm { id: id.into(), r#type: id.into(), comment: comment.into() });
+        Ok(Response::new(ListRealmsResponse { realms: realms.into() }))
+    }
+}
