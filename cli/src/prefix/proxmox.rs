@@ -34,6 +34,14 @@ pub(super) const SUBCOMMANDS: &[(&str, &str)] = &[
         "pvesm",
         "add alloc apiinfo export extractconfig free help import list path prune-backups remove scan set status",
     ),
+    ("pveum", "acl group help passwd pool realm role ticket user"),
+    ("pveum acl", "delete list modify"),
+    ("pveum group", "add delete list modify"),
+    ("pveum pool", "add delete list modify"),
+    ("pveum role", "add delete list modify"),
+    ("pveum user", "add delete list modify permissions tfa token"),
+    ("pveum user tfa", "delete list unlock"),
+    ("pveum user token", "add delete list modify permissions"),
     ("pve-firewall", "compile help localnet restart simulate start status stop"),
 ];
 
@@ -109,6 +117,25 @@ pub(super) const OPTIONS: &[(&str, &str)] = &[
     ("pvesm alloc", "format"),
     ("pvesm list", "content vmid"),
     ("pvesm status", "content enabled format storage target"),
+    ("pveum acl delete", ACL_KEYS),
+    ("pveum acl modify", ACL_KEYS),
+    ("pveum acldel", ACL_KEYS),
+    ("pveum aclmod", ACL_KEYS),
+    ("pveum pool modify", "allow-move comment delete storage vms"),
+    ("pveum role add", "privs"),
+    ("pveum role modify", "append privs"),
+    ("pveum roleadd", "privs"),
+    ("pveum rolemod", "append privs"),
+    ("pveum user add", USER_KEYS),
+    ("pveum user add", "password"),
+    ("pveum user modify", USER_KEYS),
+    ("pveum user modify", "append"),
+    ("pveum user token add", "comment expire privsep"),
+    ("pveum user token modify", "comment expire privsep"),
+    ("pveum useradd", USER_KEYS),
+    ("pveum useradd", "password"),
+    ("pveum usermod", USER_KEYS),
+    ("pveum usermod", "append"),
     ("qmrestore", "bwlimit force ha-managed live-restore pool start storage unique"),
     (
         "vzdump",
@@ -117,6 +144,10 @@ pub(super) const OPTIONS: &[(&str, &str)] = &[
          remove script stdexcludes stdout stop stopwait storage tmpdir zstd",
     ),
 ];
+
+const ACL_KEYS: &str = "groups propagate roles tokens users";
+
+const USER_KEYS: &str = "comment email enable expire firstname groups keys lastname";
 
 const VM_KEYS: &str = "acpi affinity agent allow-ksm amd-sev arch args audio0 autostart balloon bios boot bootdisk cdrom \
     cicustom cipassword citype ciupgrade ciuser cores cpu cpulimit cpuunits description efidisk0 freeze hookscript hostpci# \

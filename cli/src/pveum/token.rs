@@ -1,0 +1,110 @@
+//! `pveum user token`.
+
+use clap::{Args, Subcommand, builder::BoolishValueParser};
+use quorate_proto::access::v1 as api;
+use serde_json::{Value, json};
+
+use super::{acl, expiry, reply, table, user, users};
+use crate::{
+    client::Client,
+    error::Error,
+    output::{Output, columns, remark},
+};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// List the tokens of a user
+    List(user::Id),
+    /// Create a token and print its secret, which is shown only once
+    Add(Settings),
+    /// Change a token
+    Modify(Settings),
+    /// Revoke a token
+    #[command(visible_alias = "remove")]
+    Delete(TokenId),
+    /// Show the effective privileges of a token
+    Permissions {
+        #[command(flatten)]
+        id: TokenId,
+        /// Show only this path
+        #[arg(long)]
+        path: Option<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct TokenId {
+    /// User name
+    userid: String,
+    /// Name of the token
+    tokenid: String,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Settings {
+    #[command(flatten)]
+    id: TokenId,
+    /// 1 (the default): the token needs ACL entries of its own; 0: it has its user's privileges
+    #[arg(long, value_name = "0|1", value_parser = BoolishValueParser::new(), require_equals = true, num_args = 0..=1, default_missing_value = "1")]
+    privsep: Option<bool>,
+    /// Expiry in Unix seconds; 0 means never
+    #[arg(long, value_name = "SECONDS")]
+    expire: Option<u32>,
+    /// Free text
+    #[arg(long)]
+    comment: Option<String>,
+}
+
+impl Settings {
+    fn split(self) -> (String, String, Option<api::TokenSettings>) {
+        let settings = api::TokenSettings {
+            expires: expiry(self.expire),
+            separate_privileges: self.privsep,
+            comment: self.comment,
+        };
+        (self.id.userid, self.id.tokenid, Some(settings))
+    }
+}
+
+pub(super) fn row(token: &api::Token) -> Value {
+    let (privsep, expire) = (u8::from(token.separate_privileges), table::seconds(token.expires));
+    json!({ "tokenid": token.name, "privsep": privsep, "expire": expire, "comment": token.comment })
+}
+
+pub(super) async fn run(command: Command, client: &Client, out: &mut Output<'_>) -> Result<(), Error> {
+    match command {
+        Command::List(id) => {
+            let request = api::ListTokensRequest { user: id.userid, ..Default::default() };
+            let tokens = reply(client, users(client).list_tokens(client.request(request)).await)?.tokens;
+            table::print(out, "tokenid privsep expire comment", tokens.iter().map(row).collect())
+        }
+        Command::Add(settings) => {
+            let (user, name, settings) = settings.split();
+            let request = client.request(api::CreateTokenRequest { user, name, settings });
+            let created = reply(client, users(client).create_token(request).await)?;
+            let token = created.token.unwrap_or_default();
+            let document = json!({ "full-tokenid": token.id, "info": row(&token), "value": created.secret });
+            let lines =
+                ["full-tokenid", "value"].map(|key| vec![key.to_owned(), table::cell(&document[key])]);
+            out.answer(&document, || columns(&lines))?;
+            if token.separate_privileges && !out.is_json() {
+                let grant = format!("pveum acl modify PATH --tokens '{}' --roles ROLE", token.id);
+                remark("note", &format!("the token has no privileges until you run: {grant}"));
+            }
+            Ok(())
+        }
+        Command::Modify(settings) => {
+            let (user, name, settings) = settings.split();
+            let request = client.request(api::UpdateTokenRequest { user, name, settings });
+            reply(client, users(client).update_token(request).await).map(drop)
+        }
+        Command::Delete(TokenId { userid: user, tokenid: name }) => reply(
+            client,
+            users(client).delete_token(client.request(api::DeleteTokenRequest { user, name })).await,
+        )
+        .map(drop),
+        Command::Permissions { id, path } => {
+            acl::effective(format!("{}!{}", id.userid, id.tokenid), path, client, out).await
+        }
+    }
+}
