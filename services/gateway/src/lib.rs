@@ -20,6 +20,7 @@
 //!
 //! Sources: pvecm(1); gRPC over HTTP/2; gRPC health checking protocol.
 
+pub mod access;
 pub mod auth;
 pub mod authz;
 pub mod error;
