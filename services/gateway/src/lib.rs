@@ -9,6 +9,7 @@
 //! | module | holds |
 //! |---|---|
 //! | [`proxy`] | listeners, connection limits, and the path of a call to a daemon or another node |
+//! | [`access`] | the management of users, API tokens and permissions |
 //! | [`auth`] | authentication, users and sessions |
 //! | [`authz`] | what each method requires of its caller |
 //! | `tasks` | the task service |
