@@ -196,19 +196,20 @@ fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> Proxy {
     let health = NodeHealth::new(node.daemons.clone(), daemon.shutdown.clone());
     let peers = Peers::new(node.clone(), members.clone());
     let tasks = tasks::Tasks::new(daemon, node.clone(), members.clone(), peers.clone());
-    let access = Access::new(Logins::new(node.clone(), members, sessions));
+    let logins = Arc::new(Logins::new(node.clone(), members, sessions));
     Proxy::new(
         authenticator,
         peers,
         node.daemons.clone(),
-        own_services(access, health, tasks),
+        own_services(&logins, health, tasks),
         daemon.metrics.clone(),
     )
 }
 
 /// The services that the gateway serves itself. Reflection describes those of all daemons.
-fn own_services(access: Access, health: NodeHealth, tasks: tasks::Tasks) -> Router {
-    let routes = Routes::new(AccessServiceServer::new(access)).add_service(HealthServer::new(health));
+fn own_services(logins: &Arc<Logins>, health: NodeHealth, tasks: tasks::Tasks) -> Router {
+    let routes = Routes::new(AccessServiceServer::new(Access::new(logins.clone())));
+    let routes = access::add_services(routes, logins).add_service(HealthServer::new(health));
     let routes =
         routes.add_service(quorate_proto::task::v1::task_service_server::TaskServiceServer::new(tasks));
     quorate_daemon::reflection::add(routes, None).prepare().into_axum_router()
