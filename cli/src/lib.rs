@@ -52,6 +52,7 @@ pub mod pvecm;
 pub mod pvenode;
 pub mod pvesh;
 pub mod pvesm;
+pub mod pveum;
 pub mod qm;
 pub mod time;
 mod usage;
