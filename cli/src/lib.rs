@@ -26,6 +26,7 @@
 //! - `pvenode.rs`: tasks
 //! - `pvesh/`: the routes of the REST API
 //! - `pvesm/`: storages, their content, and backup jobs
+//! - `pveum/`: users, API tokens and permissions
 //! - `ha/`: `ha-manager`
 //! - `firewall/`: `pve-firewall`
 //! - `archive/`: `vzdump` and `qmrestore`
