@@ -27,7 +27,7 @@ ENTRYPOINT ["quorate-node", "--foreground-logs"]
 FROM base AS prebuilt
 COPY target/release/quorate-node target/release/membershipd target/release/quorumd target/release/configd target/release/gatewayd \
     target/release/guestd target/release/migrationd target/release/had target/release/quorate-guard target/release/filterd \
-    target/release/pvecm target/release/qm target/release/pct target/release/pveam target/release/pvenode target/release/pvesh target/release/pvesm target/release/ha-manager target/release/pve-firewall \
+    target/release/pvecm target/release/qm target/release/pct target/release/pveam target/release/pvenode target/release/pvesh target/release/pvesm target/release/pveum target/release/ha-manager target/release/pve-firewall \
     target/release/vzdump target/release/qmrestore target/release/clusterd /usr/local/bin/
 # A program that lacks a library fails here and not on the first start.
 RUN for program in /usr/local/bin/*; do "$program" --version || exit 1; done
@@ -44,13 +44,13 @@ COPY cli cli
 COPY integration integration
 RUN make release
 RUN cd target/release && strip --strip-unneeded quorate-node membershipd quorumd configd gatewayd guestd migrationd had \
-    quorate-guard filterd clusterd pvecm qm pct pveam pvenode pvesh pvesm ha-manager pve-firewall vzdump qmrestore
+    quorate-guard filterd clusterd pvecm qm pct pveam pvenode pvesh pvesm pveum ha-manager pve-firewall vzdump qmrestore
 
 # The node with programs compiled here: what is built when no target is named.
 FROM base AS runtime
 COPY --from=build /src/target/release/quorate-node /src/target/release/membershipd /src/target/release/quorumd \
     /src/target/release/configd /src/target/release/gatewayd /src/target/release/guestd /src/target/release/migrationd \
     /src/target/release/had /src/target/release/quorate-guard /src/target/release/filterd /src/target/release/pvecm \
-    /src/target/release/qm /src/target/release/pct /src/target/release/pveam /src/target/release/pvenode /src/target/release/pvesh /src/target/release/pvesm /src/target/release/ha-manager /src/target/release/pve-firewall \
+    /src/target/release/qm /src/target/release/pct /src/target/release/pveam /src/target/release/pvenode /src/target/release/pvesh /src/target/release/pvesm /src/target/release/pveum /src/target/release/ha-manager /src/target/release/pve-firewall \
     /src/target/release/vzdump /src/target/release/qmrestore /src/target/release/clusterd /usr/local/bin/
 RUN for program in /usr/local/bin/*; do "$program" --version || exit 1; done
