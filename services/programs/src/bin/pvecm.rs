@@ -2,7 +2,7 @@
 
 use std::{env, ffi::CString, path::PathBuf, process::ExitCode};
 
-use quorate_cli::{archive, firewall, ha, pct, pveam, pvecm, pvenode, pvesh, pvesm, qm};
+use quorate_cli::{archive, firewall, ha, pct, pveam, pvecm, pvenode, pvesh, pvesm, pveum, qm};
 
 fn main() -> ExitCode {
     let invoked_as = PathBuf::from(env::args_os().next().unwrap_or_default());
@@ -14,6 +14,7 @@ fn main() -> ExitCode {
         "pvenode" => pvenode::main,
         "pvesh" => pvesh::main,
         "pvesm" => pvesm::main,
+        "pveum" => pveum::main,
         "ha-manager" => ha::main,
         "pve-firewall" => firewall::main,
         "vzdump" => archive::vzdump,
