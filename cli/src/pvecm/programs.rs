@@ -2,10 +2,10 @@
 
 use clap::CommandFactory as _;
 
-use crate::{archive, firewall, ha, pct, pveam, pvenode, pvesh, pvesm, qm};
+use crate::{archive, firewall, ha, pct, pveam, pvenode, pvesh, pvesm, pveum, qm};
 
 /// The names of all programs, in the order of [`all`].
-pub(super) const NAMES: [&str; 11] = [
+pub(super) const NAMES: [&str; 12] = [
     "pvecm",
     "qm",
     "pct",
@@ -13,6 +13,7 @@ pub(super) const NAMES: [&str; 11] = [
     "pvenode",
     "pvesh",
     "pvesm",
+    "pveum",
     "ha-manager",
     "pve-firewall",
     "vzdump",
@@ -29,6 +30,7 @@ pub(super) fn all() -> impl Iterator<Item = clap::Command> {
         pvenode::Cli::command(),
         pvesh::Cli::command(),
         pvesm::Cli::command(),
+        pveum::Cli::command(),
         ha::Cli::command(),
         firewall::Cli::command(),
     ]
