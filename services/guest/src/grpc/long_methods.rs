@@ -160,19 +160,11 @@ impl Methods for LongMethods {
             _ => None,
         };
         warnings.iter().flatten().for_each(|warning| task.warn(warning));
-        let line = match method {
-            "GuestService/StartAll" => {
-                decode(&response).map(|response: api::StartAllResponse| response.message)
-            }
-            "GuestService/StopAll" => {
-                decode(&response).map(|response: api::StopAllResponse| response.message)
-            }
-            "GuestService/Shutdown" => decode(&response)
-                .filter(|response: &api::ShutdownResponse| response.forced)
-                .map(|_| "the shutdown timed out; the guest was stopped by force".to_owned()),
-            _ => None,
-        };
-        line.iter().for_each(|line| task.log(line));
+        if method == "GuestService/Shutdown"
+            && decode::<api::ShutdownResponse>(&response).is_some_and(|one| one.forced)
+        {
+            task.log("the shutdown timed out; the guest was stopped by force");
+        }
         Ok(())
     }
 }
