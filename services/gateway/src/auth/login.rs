@@ -105,13 +105,18 @@ impl Logins {
     /// # Errors
     /// UNAUTHENTICATED, reason `LOGIN_REFUSED`; RESOURCE_EXHAUSTED, reason `TOO_MANY_ATTEMPTS`; UNAVAILABLE while the config
     /// store cannot be read.
-    pub async fn log_in(&self, proof: Option<Proof>, from: Option<IpAddr>) -> Result<IssuedSession, Error> {
+    pub async fn log_in(
+        &self,
+        proof: Option<Proof>,
+        second_factor: &str,
+        from: Option<IpAddr>,
+    ) -> Result<IssuedSession, Error> {
         let (user, permissions, bound) = match proof {
             Some(Proof::Password(given)) => {
                 let (user, permissions) =
                     self.by_password(&given.user, given.password, from, Accounts::admit_to_web).await?;
                 if self.needs_second_factor(&user).await? {
-                    self.by_second_factor(&user, &given.second_factor, from).await?;
+                    self.by_second_factor(&user, second_factor, from).await?;
                 }
                 (user, permissions, Role::Administrator)
             }

@@ -21,6 +21,9 @@ use crate::{
     web::origin,
 };
 
+/// Carries the TOTP code or recovery key of `LogIn`.
+const SECOND_FACTOR_HEADER: &str = "quorate-second-factor";
+
 /// The implementation of AccessService.
 #[derive(Clone)]
 pub struct Access(Arc<Logins>);
@@ -61,7 +64,9 @@ fn with_cookie<T>(response: T, ticket: &str, seconds: u64) -> Result<Response<T>
 impl AccessService for Access {
     async fn log_in(&self, request: Request<LogInRequest>) -> Result<Response<LogInResponse>, Status> {
         let from = peer(&request);
-        let issued = self.0.log_in(request.into_inner().proof, from).await?;
+        let (headers, _, message) = request.into_parts();
+        let second_factor = headers.get(SECOND_FACTOR_HEADER).and_then(|value| value.to_str().ok());
+        let issued = self.0.log_in(message.proof, second_factor.unwrap_or_default(), from).await?;
         with_cookie(LogInResponse { session: Some(issued.session) }, &issued.cookie, issued.max_age)
     }
 

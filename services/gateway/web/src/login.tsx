@@ -15,8 +15,7 @@ export function Login() {
     const field = (name: string) => String(form.get(name) ?? "");
     setBusy(true);
     try {
-      const value = { user: field("user"), password: field("password"), secondFactor: field("code") };
-      await logIn({ case: "password", value });
+      await logIn({ case: "password", value: { user: field("user"), password: field("password") } }, field("code"));
     } catch (error) {
       if (needsSecondFactor(error)) setAsksForCode(true);
       reason.value = said(error);

@@ -43,11 +43,12 @@ addEventListener("hashchange", () => /^#(login|continue)=/.test(location.hash) &
 /** A proof as LogInRequest has it. */
 type Proof =
   | { case: "link" | "handover"; value: string }
-  | { case: "password"; value: { user: string; password: string; secondFactor: string } };
+  | { case: "password"; value: { user: string; password: string } };
 
 /** Begins a session; throws what the node says against it. */
-export async function logIn(proof: Proof): Promise<void> {
-  const answer = await access.logIn({ proof }, { timeoutMs: READ });
+export async function logIn(proof: Proof, secondFactor = ""): Promise<void> {
+  const headers = { "quorate-second-factor": secondFactor.replace(/[^!-~]/g, "") };
+  const answer = await access.logIn({ proof }, { timeoutMs: READ, headers });
   reason.value = "";
   session.value = answer.session ?? null;
 }
