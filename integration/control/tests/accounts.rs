@@ -16,7 +16,7 @@ use crate::testing::{TestNode, pair, reason};
 const USERS: &str = "user:di@pve:1:0::::::\ngroup:ops:di@pve::\nacl:1:/:@ops:Administrator:\n";
 const PASSWORD: &str = "correct horse";
 
-async fn put(node: &TestNode, path: &str, content: &str) {
+pub(super) async fn put(node: &TestNode, path: &str, content: &str) {
     let request =
         PutRequest { path: path.into(), content: content.to_owned().into(), ..PutRequest::default() };
     ConfigServiceClient::new(node.local()).put(request).await.unwrap();
@@ -38,8 +38,7 @@ async fn a_restriction_denies_login_and_open_sessions_and_is_shown_only_after_th
             "priv/tfa.cfg has a second factor",
         ),
         ("domains.cfg", "pve: pve\n\ttfa type=oath\n".to_owned(), "domains.cfg requires a second factor"),
-        ("user.cfg", USERS.replace("acl:1", "acl:0"), "does not propagate"),
-        ("user.cfg", format!("{USERS}acl:1:/vms/100:di@pve:NoAccess:\n"), "NoAccess on /vms/100"),
+        ("user.cfg", format!("{USERS}acl:/vms/100:di@pve:NoAccess:\n"), "line 4 of user.cfg is invalid"),
     ] {
         put(&n1, path, &content).await;
         assert_eq!(page.session().await.unwrap_err().code(), Code::Unauthenticated, "{cause}");
@@ -103,13 +102,17 @@ async fn a_restricted_user_is_denied_although_another_node_vouches_for_it() {
     put(&n1, "user.cfg", USERS).await;
     tree.list(forwarded()).await.unwrap();
 
-    put(&n1, "user.cfg", &USERS.replace("acl:1", "acl:0")).await;
+    put(&n1, "user.cfg", &USERS.replace("di@pve:1", "di@pve:0")).await;
 
     let denied = tree.list(forwarded()).await.unwrap_err();
-    assert!(reason(&denied) == "LOGIN_REFUSED" && denied.message().contains("propagate"), "{denied:?}");
+    assert!(reason(&denied) == "LOGIN_REFUSED" && denied.message().contains("disabled"), "{denied:?}");
+
+    put(&n1, "user.cfg", "").await;
+    assert_eq!(reason(&tree.list(forwarded()).await.unwrap_err()), "LOGIN_REFUSED");
 
     put(&n1, "user.cfg", "user:di@pve:1:0::::::\n").await;
-    assert_eq!(reason(&tree.list(forwarded()).await.unwrap_err()), "LOGIN_REFUSED");
+    let write = forwarded().map(|_| PutRequest { path: "notes".into(), ..PutRequest::default() });
+    assert_eq!(tree.put(write).await.unwrap_err().code(), Code::PermissionDenied);
 
     put(&n1, "user.cfg", &USERS.replace("Administrator", "PVEAuditor")).await;
     tree.list(forwarded()).await.unwrap();
