@@ -6,7 +6,7 @@ import time
 import unittest
 from secrets import token_bytes, token_hex
 
-from lab import IMAGE, LAB, PATIENCE_SECONDS, SMALL_VM, by_token, finish, guests, on, remember, secrets
+from lab import LAB, PATIENCE_SECONDS, SMALL_VM, by_token, finish, guests, on, remember, secrets
 from proxmoxer import AuthenticationError, ProxmoxAPI, ResourceException
 from proxmoxer.tools import Tasks
 
@@ -37,7 +37,7 @@ class Proxmoxer(unittest.TestCase):
         node = api.nodes("hp2")
         vm = node.qemu(vmid)
         self.assertEqual({node["node"]: node["status"] for node in api.nodes.get()}, {"hp1": "online", "hp2": "online"})
-        upid = node.qemu.post(vmid=vmid, name="scripted", virtio0=f"local:0,import-from={IMAGE}", **SMALL_VM)
+        upid = node.qemu.post(vmid=vmid, name="scripted", virtio0="local:0.001", **SMALL_VM)
         self.assertEqual(Tasks.blocking_status(api, upid, polling_interval=0.2)["exitstatus"], "OK")
         decoded = Tasks.decode_upid(upid)
         self.assertEqual((decoded["node"], decoded["type"], decoded["id"]), ("hp2", "qmcreate", str(vmid)))

@@ -7,7 +7,7 @@
           community.proxmox.proxmox_vm_info: {vmid: "{{ clone }}"}
           register: info
 
-        # The boot sector ignores the power button, so the shutdown ends in a forced stop.
+        # The VM has no operating system, so the shutdown ends in a forced stop.
         - name: Stop the VM
           community.proxmox.proxmox_kvm: {vmid: "{{ clone }}", state: stopped, force: true, timeout: 2}
           when: info.proxmox_vms | length > 0
