@@ -44,7 +44,10 @@ class StoragesBackupsAndHa(unittest.TestCase):
         cls.tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         cls.pvesh("create /pools --poolid web")
         cls.tokens = {}
-        grants = {"admin": {"/": "Administrator"}, "user": {"/pool/web": "PVEVMUser", "/storage/local": "PVEDatastoreUser"}}
+        grants = {
+            "admin": {"/": "Administrator"},
+            "user": {"/pool/web": "PVEVMUser", "/storage/local": "PVEDatastoreUser"},
+        }
         for name, roles in grants.items():
             cls.pvesh(f"create /access/users --userid {name}@pve")
             for path, role in roles.items():
@@ -63,7 +66,9 @@ class StoragesBackupsAndHa(unittest.TestCase):
     def call(self, line, expected=200, who="admin", body=None, headers=(), **parameters):
         """The `data` of a successful reply, or the whole body of an expected failure."""
         method, path = line.split()
-        connection = http.client.HTTPSConnection(self.cluster.address("hp1"), 8006, context=self.tls, timeout=PATIENCE_SECONDS)
+        connection = http.client.HTTPSConnection(
+            self.cluster.address("hp1"), 8006, context=self.tls, timeout=PATIENCE_SECONDS
+        )
         self.addCleanup(connection.close)
         headers = {"Authorization": self.tokens[who], **dict(headers)}
         connection.request(method, f"/api2/json{path}?{urlencode(parameters)}", body, headers)
@@ -94,7 +99,9 @@ class StoragesBackupsAndHa(unittest.TestCase):
         part = '--cut\r\nContent-Disposition: form-data; name="{}"{}\r\n\r\n'
         head = "".join(f"{part.format(key, '')}{value}\r\n" for key, value in fields.items())
         body = (head + part.format("filename", f'; filename="{name}"')).encode() + data + end.encode()
-        return self.call(f"POST {LOCAL}/upload", body=body, headers={"Content-Type": "multipart/form-data; boundary=cut"}, **options)
+        return self.call(
+            f"POST {LOCAL}/upload", body=body, headers={"Content-Type": "multipart/form-data; boundary=cut"}, **options
+        )
 
     def stored(self, name):
         with open(os.path.join(self.cluster.dir, "hp2/var/lib/vz/template/iso", name), "rb") as file:
@@ -111,7 +118,9 @@ class StoragesBackupsAndHa(unittest.TestCase):
         for path in ("/storage", "/nodes/hp1/storage"):
             self.assertEqual([one["storage"] for one in self.call(f"GET {path}", who="user")], ["local"])
         self.pvesh(f"set /storage/extra --delete nodes --digest {extra['digest']}")
-        state = self.until("hp2 to activate it", lambda: (one := self.call("GET /nodes/hp2/storage/extra/status"))["active"] and one)
+        state = self.until(
+            "hp2 to activate it", lambda: (one := self.call("GET /nodes/hp2/storage/extra/status"))["active"] and one
+        )
         self.assertEqual(state["used"] + state["avail"], state["total"])
         self.pvesh("delete /storage/extra")
         self.fails("storage 'extra' does not exist", "GET /storage/extra")
@@ -146,13 +155,17 @@ class StoragesBackupsAndHa(unittest.TestCase):
         threading.Thread(target=server.serve_forever).start()
         self.addCleanup(server.shutdown)
         url = f"http://someone:hush@127.0.0.1:{server.server_port}/a.iso"
-        self.assertEqual(self.call("GET /nodes/hp2/query-url-metadata", url=url), {"filename": "a.iso", "size": len(IMAGE)})
+        self.assertEqual(
+            self.call("GET /nodes/hp2/query-url-metadata", url=url), {"filename": "a.iso", "size": len(IMAGE)}
+        )
         self.fails("404", "GET /nodes/hp2/query-url-metadata", url=f"{url}x")
         self.fails("Sys.AccessNetwork", "GET /nodes/hp2/query-url-metadata", 403, who="user", url=url)
         download = f"POST {LOCAL}/download-url"
         self.call(download, 403, who="user", url=url, content="iso", filename="down.iso")
         self.call(download, 403, url=url, content="snippets", filename="hook.sh")
-        self.assertNotIn("hush", self.finish(self.call(download, url=url, content="iso", filename="down.iso"), "download"))
+        self.assertNotIn(
+            "hush", self.finish(self.call(download, url=url, content="iso", filename="down.iso"), "download")
+        )
         self.assertEqual(self.stored("down.iso"), IMAGE)
 
     def test_a_backup_of_several_guests_is_one_task(self):
@@ -162,7 +175,9 @@ class StoragesBackupsAndHa(unittest.TestCase):
         vzdump = "POST /nodes/hp2/vzdump"
         for selection in ({"vmid": "100,101"}, {"all": 1}):
             self.fails("VM.Backup", vzdump, 403, who="user", **selection)
-        upid = self.call(vzdump, who="user", pool="web", all=0, **{"notes-template": "{{guestname}}", "notification-mode": "auto"})
+        upid = self.call(
+            vzdump, who="user", pool="web", all=0, **{"notes-template": "{{guestname}}", "notification-mode": "auto"}
+        )
         self.assertIn("'notification-mode' is ignored", self.finish(upid, "vzdump"))
         self.assertIn(":user@pve!t:", upid)
         self.assertEqual([one["notes"] for one in self.call(f"GET {LOCAL}/content", content="backup")], ["vm100"])
@@ -175,7 +190,9 @@ class StoragesBackupsAndHa(unittest.TestCase):
 
     def test_backup_jobs_are_edited(self):
         def uncovered():
-            return [(one["vmid"], one["type"], one["name"]) for one in self.call("GET /cluster/backup-info/not-backed-up")]
+            return [
+                (one["vmid"], one["type"], one["name"]) for one in self.call("GET /cluster/backup-info/not-backed-up")
+            ]
 
         job = {"id": "yearly", "schedule": "2099-01-01 03:00", "storage": "local", "prune-backups": "keep-last=2"}
         self.call("POST /cluster/backup", 403, who="user", pool="web", **job)
@@ -213,7 +230,9 @@ class StoragesBackupsAndHa(unittest.TestCase):
         self.call("PUT /cluster/ha/resources/110", delete="group", digest=digest)
         self.fails("changed", "PUT /cluster/ha/resources/110", comment="late", digest=digest)
         self.until("the manager to adopt it", lambda: service().get("state") == "stopped")
-        self.assertEqual(self.call("POST /cluster/ha/resources/110/relocate", node="hp2"), {"sid": "vm:110", "requested-node": "hp2"})
+        self.assertEqual(
+            self.call("POST /cluster/ha/resources/110/relocate", node="hp2"), {"sid": "vm:110", "requested-node": "hp2"}
+        )
         self.until("it to move", lambda: service()["status"] == "vm:110 (hp2, stopped)")
         manager = self.call("GET /cluster/ha/status/manager_status")["manager_status"]
         self.assertIn(manager["master_node"], ("hp1", "hp2"))

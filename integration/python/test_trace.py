@@ -192,7 +192,9 @@ class TraceOfAMigration(Traced, unittest.TestCase):
 
         (trace,) = self.wait_for("the spans of both nodes, each with its parent", "qm migrate", complete)
         (whole,) = [span for span in trace if span["name"] == "migration"]
-        phases = sorted((span for span in trace if span["name"].startswith("migration.")), key=lambda span: span["start"])
+        phases = sorted(
+            (span for span in trace if span["name"].startswith("migration.")), key=lambda span: span["start"]
+        )
         order = [span["name"].removeprefix("migration.") for span in phases]
         self.assertEqual(order, ["preparing", "precopy", "switching", "committed"])
         for span in phases:
@@ -209,17 +211,26 @@ class TraceOfAMigration(Traced, unittest.TestCase):
         """A cluster with a running HA guest exports nothing while nobody uses it."""
         self.cluster.playground("exec", "hp1", "--", "ha-manager", "add", "vm:100")
         status = ("exec", "hp1", "--", "ha-manager", "status")
-        self.wait_for("HA to adopt the guest", "ha-manager add", lambda: "hp2, started" in self.cluster.playground(*status))
+        self.wait_for(
+            "HA to adopt the guest", "ha-manager add", lambda: "hp2, started" in self.cluster.playground(*status)
+        )
         began = time.time_ns()
         time.sleep(IDLE_SECONDS)
         ended = time.time_ns()
         self.cluster.pvecm("hp1", "cfg", "put", "awake.cfg", stdin="a: b\n")
 
         def applied():
-            return {span["node"] for trace in self.traces("pvecm cfg put") for span in trace if span["name"] == "config.apply"}
+            return {
+                span["node"]
+                for trace in self.traces("pvecm cfg put")
+                for span in trace
+                if span["name"] == "config.apply"
+            }
 
         self.wait_for("the export to resume on both nodes", "pvecm cfg put", lambda: len(applied()) == self.nodes)
-        idle = {(span["node"], span["service"], span["name"]) for span in self.sink.spans() if began < span["start"] < ended}
+        idle = {
+            (span["node"], span["service"], span["name"]) for span in self.sink.spans() if began < span["start"] < ended
+        }
         self.assertEqual(idle, set())
 
 
@@ -231,15 +242,25 @@ class TraceOverMutualTls(unittest.TestCase):
         certificate, key = os.path.join(directory, "cert.pem"), os.path.join(directory, "key.pem")
         request = "openssl req -x509 -nodes -days 1 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=collector"
         extensions = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
-        subprocess.run([*request.split(), *extensions.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
+        subprocess.run(
+            [*request.split(), *extensions.split(), "-out", certificate, "-keyout", key],
+            check=True,
+            capture_output=True,
+        )
         sink = Sink(type(self), certificate, key)
         anonymous = {"OTEL_EXPORTER_OTLP_ENDPOINT": sink.address, "OTEL_EXPORTER_OTLP_CERTIFICATE": certificate}
-        known = {**anonymous, "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE": certificate, "OTEL_EXPORTER_OTLP_CLIENT_KEY": key}
+        known = {
+            **anonymous,
+            "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE": certificate,
+            "OTEL_EXPORTER_OTLP_CLIENT_KEY": key,
+        }
 
         def run(command, variables):
             program, *arguments = command.split()
             line = [os.path.join(BIN, program), "--root", directory, *arguments]
-            subprocess.run(line, env={**os.environ, **variables}, capture_output=True, timeout=PATIENCE_SECONDS, check=False)
+            subprocess.run(
+                line, env={**os.environ, **variables}, capture_output=True, timeout=PATIENCE_SECONDS, check=False
+            )
 
         run("qm list", anonymous)
         self.assertEqual(sink.spans(), [])
