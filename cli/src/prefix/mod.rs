@@ -153,6 +153,7 @@ mod tests {
             qm::Cli::command(),
             pct::Cli::command(),
             pvesm::Cli::command(),
+            crate::pveum::Cli::command(),
             ha::Cli::command(),
             firewall::Cli::command(),
         ];

@@ -1,4 +1,4 @@
-//! Web logins on real nodes, through TLS and a password: an administrator is not root, and imported restrictions deny the login.
+//! Web logins on real nodes, through TLS and a password: an administrator is not root, and imported users have exactly their rights.
 
 #![allow(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 
@@ -12,6 +12,7 @@ use quorate_proto::{
     config::v1::{
         self as config, TransactOperation,
         config_service_client::ConfigServiceClient,
+        status_service_client::StatusServiceClient,
         transact_operation::{Operation, Put},
     },
     gateway::v1::{
@@ -220,28 +221,79 @@ async fn an_administrators_login_manages_the_cluster_and_reaches_no_host() {
     assert_eq!(outside.path().read_dir().unwrap().count(), 0);
 }
 
+/// Runs `pveum`, and returns its output or its error message.
+async fn pveum(node: &Node, line: &str, input: &str) -> Result<String, String> {
+    let said = shell::run_program(node, "pveum", &line.split(' ').collect::<Vec<_>>(), input).await;
+    if said.code == Some(0) { Ok(said.out) } else { Err(said.err) }
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn imported_restrictions_deny_the_login_and_the_commands_say_why() {
+async fn imported_users_have_exactly_their_rights_and_pveum_changes_them() {
     let lab = Lab::cluster(1).await;
     let node = lab.node(1);
-    let users = "user:di@pve:1:0:::::x:\nuser:ed@pve:1:0::::::\nuser:fa@pve:1:0::::::\n\
-                 acl:1:/:di@pve,fa@pve:Administrator:\nacl:0:/:ed@pve:Administrator:\n\
-                 acl:1:/vms/100:fa@pve:NoAccess:\n";
+    let users = "user:di@pve:1:0:::::x:\nuser:fa@pve:1:0::::::\n\
+                 acl:1:/:di@pve,fa@pve:Administrator:\nacl:1:/vms/100:fa@pve:NoAccess:\n";
     cli::put(node, "user.cfg", users).await;
-    cli::put(node, "priv/tfa.cfg", r#"{"users":{"di@pve":{"totp":[{"id":"t1"}]}}}"#).await;
-
-    for (user, cause) in
-        [("di", "second factor"), ("ed", "does not propagate"), ("fa", "NoAccess on /vms/100")]
-    {
-        set_password(node, &["user", "passwd", user]).await;
-        let denied = Session::log_in(node, user).await.map(drop).unwrap_err();
-        assert!(denied.code() == Code::Unauthenticated && denied.message().contains(cause), "{denied:?}");
-        let listed = cli::pvecm(node, &["user", "list"]).await;
-        assert!(listed.err.lines().any(|line| line.contains(user) && line.contains(cause)), "{listed:?}");
+    cli::put(node, "priv/tfa.cfg", r#"{"users":{"di@pve":{"webauthn":[{"id":"w1"}]}}}"#).await;
+    for vmid in [100, 101] {
+        cli::put(node, &format!("nodes/hp1/qemu-server/{vmid}.conf"), "memory: 16\n").await;
     }
-    let doctor = cli::pvecm(node, &["doctor"]).await;
-    assert!(doctor.out.contains("LOGIN_RESTRICTED") && doctor.out.contains("ed@pve"), "{doctor:?}");
+    let ok = async |line: &str| pveum(node, line, PASSWORD).await.unwrap();
+    let visible = async |session: &Session| {
+        let mut client = StatusServiceClient::new(session.channel.clone());
+        let guests = client
+            .list_guests(session.request(config::ListGuestsRequest {}))
+            .await
+            .unwrap()
+            .into_inner()
+            .guests;
+        guests.iter().map(|guest| guest.vmid).collect::<Vec<_>>()
+    };
 
-    cli::done(node, &["user", "role", "ed", "administrator"]).await;
-    Session::log_in(node, "ed").await.unwrap();
+    set_password(node, &["user", "passwd", "di"]).await;
+    let denied = Session::log_in(node, "di").await.map(drop).unwrap_err();
+    assert!(
+        denied.code() == Code::Unauthenticated && denied.message().contains("second factor"),
+        "{denied:?}"
+    );
+    assert!(cli::pvecm(node, &["user", "list"]).await.err.contains("di@pve cannot log in"));
+    let doctor = cli::pvecm(node, &["doctor"]).await;
+    assert!(doctor.out.contains("LOGIN_RESTRICTED") && doctor.out.contains("di@pve"), "{doctor:?}");
+    ok("user tfa delete di --id w1").await;
+    Session::log_in(node, "di").await.unwrap();
+
+    ok("passwd fa").await;
+    assert_eq!(visible(&Session::log_in(node, "fa").await.unwrap()).await, [101]);
+
+    for line in [
+        "groupadd ops",
+        "useradd al@example.org -group ops -password",
+        "role add Look --privs VM.Audit",
+        "pool add dev",
+        "pool add test",
+        "pool modify dev --vms 100 --storage local",
+        "aclmod /pool/dev -group ops -role Look",
+    ] {
+        ok(line).await;
+    }
+    let al = Session::log_in(node, "al@example.org").await.unwrap();
+    assert_eq!(visible(&al).await, [100]);
+    assert!(ok("user token add al@example.org t --privsep 0").await.contains("al@example.org@pve!t"));
+    assert!(
+        ok("user token permissions al@example.org t --path /vms/100").await.contains("/vms/100  VM.Audit")
+    );
+    for (line, reason) in [
+        ("pool modify test --vms 100", "ACCESS_ENTRY_IN_USE"),
+        ("pool delete dev", "ACCESS_ENTRY_IN_USE"),
+        ("pool modify dev --vms 102", "VM 102 does not exist"),
+        ("group add ops", "ACCESS_ENTRY_EXISTS"),
+        ("acl modify / --users nobody --roles Look", "USER_UNKNOWN"),
+        ("acl modify /vm/100 --users fa --roles Look", "invalid ACL path"),
+        ("role modify Look --privs VM.Look", "invalid privilege"),
+    ] {
+        let error = pveum(node, line, "").await.unwrap_err();
+        assert!(error.contains(reason), "{line}: {error}");
+    }
+    ok("pool modify test --vms 100 --allow-move").await;
+    assert_eq!(visible(&al).await, [0; 0]);
 }
