@@ -148,6 +148,7 @@ fn restore(new: Subject<'_>, archive: &str, storage: &str, force: bool, needs: &
 pub(super) fn restore_vm(request: api::RestoreRequest, needs: &mut Needs) {
     let new = Subject { vmid: request.vmid, kind: GuestKind::Vm, pool: &request.pool };
     restore(new, &request.archive, &request.storage, request.force, needs);
+    request.entries.iter().for_each(|entry| new.set(&entry.key, &entry.value, needs));
     if request.start {
         new.require(&[VmPowerMgmt], needs);
     }
@@ -165,7 +166,7 @@ pub(super) fn restore_container(request: api::RestoreContainerRequest, needs: &m
 fn backup_target(options: &api::BackupRequest, needs: &mut Needs) {
     let storage = if options.storage.is_empty() { DEFAULT_STORAGE } else { options.storage.as_str() };
     needs.space(storage);
-    if !options.prune_backups.is_empty() {
+    if !matches!(options.prune_backups.as_str(), "" | "keep-all=1") {
         needs.on(storage_path(storage), &[DatastoreAllocate]);
     }
 }
@@ -184,6 +185,18 @@ pub(super) fn run_backup_job(request: api::RunBackupJobRequest, needs: &mut Need
         needs.guests_of(needs.node.clone(), &request.exclude, &[VmBackup]);
     }
     backup_target(&request.options.unwrap_or_default(), needs);
+}
+
+/// A job writes to its storage and prunes it without a further check.
+pub(super) fn set_backup_job(request: api::SetBackupJobRequest, needs: &mut Needs) {
+    needs.on("/", &[Privilege::SysModify]);
+    let named = request.entries.iter().filter(|entry| entry.key == "storage").map(|entry| entry.value.trim());
+    let mut storages: Vec<&str> =
+        named.map(|name| if name.is_empty() { DEFAULT_STORAGE } else { name }).collect();
+    if storages.is_empty() && request.add {
+        storages.push(DEFAULT_STORAGE);
+    }
+    storages.into_iter().for_each(|storage| needs.on(storage_path(storage), &[DatastoreAllocate]));
 }
 
 pub(super) fn migrate(request: MigrateRequest, needs: &mut Needs) {

@@ -363,7 +363,14 @@ fn guest_services() -> Services {
             "quorate.guest.v1.BackupJobService",
             [
                 each("ListBackupJobs", audit),
-                each("SetBackupJob DeleteBackupJob", || cluster(Manage, &[SysModify])),
+                each("SetBackupJob", || {
+                    by(
+                        Manage,
+                        "`Sys.Modify` on `/`; `Datastore.Allocate` on the storage",
+                        guests::set_backup_job,
+                    )
+                }),
+                each("DeleteBackupJob", || cluster(Manage, &[SysModify])),
                 each("RunBackupJob", || by(Manage, BACKUP, guests::run_backup_job)),
             ],
         ),
