@@ -232,7 +232,9 @@ pub(super) async fn clone(args: CloneArgs, client: &Client, out: &mut Output<'_>
     let responses =
         client.containers().clone_container(request).await.map_err(client.failure())?.into_inner();
     let read = |response: api::CloneContainerResponse| (response.event, (response.vmid != 0).then_some(()));
-    follow(client, vmid, responses, read, out).await?;
+    // Until its first event, the clone may be queued behind another one, which Ctrl-C must not cancel.
+    let has_begun: fn(&api::CloneContainerResponse) -> bool = |_| true;
+    crate::archive::follow_with(client, vmid, responses, Some(has_begun), read, out).await?;
     out.line(&json!({ "event": "cloned", "vmid": new_vmid }), || {
         format!("INFO: cloned container {vmid} to container {new_vmid}")
     })?;
