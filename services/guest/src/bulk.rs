@@ -63,8 +63,10 @@ impl Bulk {
                 progress.log(format!("shutting down guest {vmid}"));
                 (vmid, guests.shut_down(vmid, timeout, request.force_stop, false, false).await)
             };
-            let outcomes = join_all(first.into_iter().map(shut_down).collect::<Vec<_>>()).await;
-            for (vmid, outcome) in outcomes {
+            let all = join_all(first.into_iter().map(shut_down).collect::<Vec<_>>());
+            let outcomes = self.cancelled.run_until_cancelled(all).await;
+            self.check_cancelled()?;
+            for (vmid, outcome) in outcomes.into_iter().flatten() {
                 match outcome {
                     Ok(true) => self.progress.log(format!("guest {vmid} timed out and was stopped forcibly")),
                     Ok(false) => {}
@@ -111,7 +113,7 @@ impl Bulk {
         if !self.cancelled.is_cancelled() {
             return Ok(());
         }
-        let message = "the task was cancelled; the remaining guests are unchanged";
+        let message = "the task was cancelled; no further guest is started or shut down";
         Err(status::error(
             Code::Aborted,
             Reason::TaskCancelled,

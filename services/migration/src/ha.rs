@@ -52,7 +52,8 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
         }
         // A short migration may begin and end between two polls.
         let guests = node.local.store.guests().await?;
-        if guests.iter().any(|guest| guest.vmid == vmid && guest.node == request.target) {
+        let has_moved = guests.iter().any(|guest| guest.vmid == vmid && guest.node == request.target);
+        if has_moved && !node.active.has(vmid) {
             let event = Some(Event::Ended(Ended { moved: true, ..Ended::default() }));
             let ended = MigrateResponse { source: node.name.clone(), event, ..MigrateResponse::default() };
             return Ok(Some(Box::pin(tokio_stream::once(Ok(ended)))));
@@ -64,7 +65,7 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let seconds = BEGIN_TIMEOUT.as_secs();
-    let obstacle = format!("HA has not begun the migration within {seconds} s; see 'ha-manager status'");
+    let obstacle = format!("HA has not migrated the guest within {seconds} s; see 'ha-manager status'");
     Err(Error::Preflight { vmid, obstacles: vec![obstacle] })
 }
 
