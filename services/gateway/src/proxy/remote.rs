@@ -93,10 +93,12 @@ fn behalf(caller: &Caller) -> Option<HeaderValue> {
 }
 
 /// Whether the other gateway rejected the kind of credentials. This one accepted them, so the other has older rules.
+/// The text is that of release 0.1; a service's own rejections have others.
 fn is_rejected_by_rule(response: &Response<Body>) -> bool {
     let reason = Status::from_header_map(response.headers()).and_then(|rejection| status::reason(&rejection));
     reason.is_some_and(|info| {
-        info.reason == Reason::PermissionDenied.as_str() && info.metadata.contains_key("needed")
+        info.reason == Reason::PermissionDenied.as_str()
+            && info.metadata.get("needed").is_some_and(|needed| needed.starts_with("the node's own socket"))
     })
 }
 
@@ -234,6 +236,16 @@ mod tests {
             requested_by(&operator, Rule::Read, "no name!").unwrap_err().code(),
             Code::InvalidArgument
         );
+    }
+
+    #[test]
+    fn only_a_rejection_by_a_rule_means_that_the_other_node_is_outdated() {
+        let response = |error: Error| Status::from(error).into_http::<Body>();
+        let caller = user(Permissions::none());
+        assert!(is_rejected_by_rule(&response(Rule::Local.check(&caller, "m").unwrap_err())));
+        let by_service =
+            Error::PermissionDenied { method: "m".into(), needed: "a login", caller: caller.describe() };
+        assert!(!is_rejected_by_rule(&response(by_service)));
     }
 
     #[test]
