@@ -98,6 +98,12 @@ async fn every_node_lists_the_usage_of_all_guests_through_hangs_migrations_and_f
         &get(second, "/nodes/hp1/qemu").await[0],
         &json!({"vmid": 100, "pid": pid(first, "100").await}),
     );
+    done(first, &["suspend", "100"]).await;
+    let paused = json!({"status": "running", "qmpstatus": "paused", "cpus": 2, "ha": {"managed": 0}});
+    assert_has(&get(second, "/nodes/hp1/qemu/100/status/current").await, &paused);
+    done(first, &["resume", "100"]).await;
+    let other_type = guest_tests::run(second, "pvesh", &["get", "/nodes/hp1/lxc/100/status/current"]).await;
+    assert!(other_type.err.contains("'nodes/hp1/lxc/100.conf' does not exist"), "{other_type:?}");
     let page = Page::of(first).await.expect("the metrics");
     assert_eq!(
         page.sum(&["usage_guest_memory_bytes{", "vmid=\"100\"", "name=\"counter\""]),

@@ -80,7 +80,7 @@ impl UsageService for Service {
         request: Request<api::GetGuestUsageRequest>,
     ) -> Reply<api::GetGuestUsageResponse> {
         let vmid = Vmid::try_from(request.into_inner().vmid).map_err(Error::from)?;
-        Ok(Response::new(api::GetGuestUsageResponse { guest: Some(self.guests.guest_resource(vmid).await?) }))
+        Ok(Response::new(self.guests.guest_usage(vmid).await?))
     }
 
     async fn get_node_status(

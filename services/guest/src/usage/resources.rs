@@ -3,7 +3,11 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
-use quorate_daemon::client::{DEADLINE, deadline};
+use guest_core::command_line::options_of;
+use quorate_daemon::{
+    client::{DEADLINE, deadline},
+    page::page,
+};
 use quorate_formats::{
     access::AccessControl,
     ha::{
@@ -15,49 +19,33 @@ use quorate_formats::{
 use quorate_proto::{
     config::v1::{GetGuestPropertiesRequest, Guest},
     usage::v1::{
-        GuestResource, ListResourcesRequest, ListResourcesResponse, NodeResource, PoolResource, Report,
-        ResourceType, StorageResource, guest_resource, node_resource,
+        GetGuestUsageResponse, GuestResource, ListResourcesRequest, ListResourcesResponse, NodeResource,
+        PoolResource, Report, ResourceType, StorageResource, guest_resource, node_resource,
     },
 };
 use quorate_types::{GuestKind, Vmid};
+use tonic::Status;
 
 use super::configured::{self, describe};
 use crate::{error::Error, guests::Guests};
 
-/// Cuts a page out of the lists of all types. A token is the key of the last resource of the previous page: the number of its
-/// type, a slash, and its sort key. So a resource that exists throughout is listed exactly once.
-struct Pager {
-    after: String,
-    room: usize,
-    last: String,
-    has_more: bool,
+/// A resource before paging. A guest is described only once it is on the page.
+enum Entry {
+    Guest(Guest),
+    Node(NodeResource),
+    Storage(StorageResource),
+    Pool(PoolResource),
 }
 
-impl Pager {
-    fn new(size: u32, token: &str) -> Result<Self, Error> {
-        if !matches!(token.as_bytes(), [] | [b'1'..=b'4', b'/', _, ..]) {
-            let reason = "expected the next_page_token of the previous response".to_owned();
-            return Err(Error::InvalidField { field: "page_token", reason });
+impl Entry {
+    /// Sorts like the fields of the response.
+    fn key(&self) -> String {
+        match self {
+            Self::Guest(guest) => format!("1 {:010}", guest.vmid),
+            Self::Node(node) => format!("2 {}", node.name),
+            Self::Storage(storage) => format!("3 {} {}", storage.node, storage.name),
+            Self::Pool(pool) => format!("4 {}", pool.name),
         }
-        let room = if size == 0 { usize::MAX } else { size as usize };
-        Ok(Self { after: token.to_owned(), room, last: String::new(), has_more: false })
-    }
-
-    /// Keeps the items that are on the page. They must be sorted by `key`.
-    fn take<T>(&mut self, r#type: ResourceType, mut items: Vec<T>, key: impl Fn(&T) -> String) -> Vec<T> {
-        let key = |item: &T| format!("{}/{}", r#type as i32, key(item));
-        let mut items = items.split_off(items.partition_point(|item| key(item) <= self.after));
-        self.has_more |= items.len() > self.room;
-        items.truncate(self.room);
-        self.room -= items.len();
-        if let Some(last) = items.last() {
-            self.last = key(last);
-        }
-        items
-    }
-
-    fn next_token(self) -> String {
-        if self.has_more { self.last } else { String::new() }
     }
 }
 
@@ -72,13 +60,10 @@ impl Guests {
     pub(super) async fn resources(
         &self,
         request: &ListResourcesRequest,
-    ) -> Result<ListResourcesResponse, Error> {
-        let mut pager = Pager::new(request.page_size, &request.page_token)?;
+    ) -> Result<ListResourcesResponse, Status> {
         if let Some(unknown) = request.types.iter().find(|number| !(1..=4).contains(*number)) {
-            return Err(Error::InvalidField {
-                field: "types",
-                reason: format!("unknown resource type {unknown}"),
-            });
+            let reason = format!("unknown resource type {unknown}");
+            return Err(Error::InvalidField { field: "types", reason }.into());
         }
         let wants = |r#type: ResourceType| request.types.is_empty() || request.types.contains(&r#type.into());
         let wants_node = |node: &str| request.node.is_empty() || request.node == node;
@@ -93,62 +78,68 @@ impl Guests {
         let reports: BTreeMap<&str, Report> =
             reports.filter_map(|(node, report)| Some((node.as_str(), report?))).collect();
 
-        let mut response = ListResourcesResponse::default();
+        let mut entries = Vec::new();
         if wants(ResourceType::Guest) {
-            let mut placed = self.store.guests().await?;
-            placed.retain(|guest| wants_node(&guest.node));
-            let placed = pager.take(ResourceType::Guest, placed, |guest| format!("{:010}", guest.vmid));
-            response.guests = self.describe_guests(placed, &reports).await?;
-            let pool_of: BTreeMap<u32, &str> = pools
-                .iter()
-                .flat_map(|(pool, vmids)| vmids.iter().map(|vmid| (*vmid, pool.name.as_str())))
-                .collect();
-            for guest in &mut response.guests {
-                guest.pool = pool_of.get(&guest.vmid).copied().unwrap_or_default().to_owned();
-                guest.ha_state = ha.guests.get(&guest.vmid).copied().unwrap_or_default().to_owned();
-            }
+            let placed = self.store.guests().await.map_err(Error::from)?;
+            entries.extend(placed.into_iter().filter(|guest| wants_node(&guest.node)).map(Entry::Guest));
         }
         if wants(ResourceType::Node) {
-            let nodes = online.iter().map(|(name, is_member)| {
+            entries.extend(online.iter().map(|(name, is_member)| {
                 let mut node =
                     reports.get(name.as_str()).and_then(|report| report.node.clone()).unwrap_or_default();
                 if !is_member {
                     node.set_state(node_resource::State::Offline);
                 }
                 let ha_state = ha.nodes.get(name).map(|state| node_state_word(*state)).unwrap_or_default();
-                NodeResource { name: name.clone(), ha_state: ha_state.to_owned(), ..node }
-            });
-            response.nodes = pager.take(ResourceType::Node, nodes.collect(), |node| node.name.clone());
+                Entry::Node(NodeResource { name: name.clone(), ha_state: ha_state.to_owned(), ..node })
+            }));
         }
         if wants(ResourceType::Storage) {
             let config = self.storage_config().await?;
-            let mut storages = Vec::new();
+            let mut storages: Vec<_> = config.all().iter().collect();
+            storages.sort_by_key(|storage| &storage.name);
             for node in online.keys() {
                 let probed = reports.get(node.as_str()).map_or(&[][..], |report| &report.storages);
-                storages.extend(config.all().iter().filter(|entry| entry.is_for(node)).map(|entry| {
-                    StorageResource {
-                        name: entry.name.clone(),
+                entries.extend(storages.iter().filter(|storage| storage.is_for(node)).map(|storage| {
+                    Entry::Storage(StorageResource {
+                        name: storage.name.clone(),
                         node: node.clone(),
-                        r#type: entry.kind.clone(),
-                        content: entry.content().into_iter().map(str::to_owned).collect(),
-                        shared: entry.is_shared(),
+                        r#type: storage.kind.clone(),
+                        content: storage.content().into_iter().map(str::to_owned).collect(),
+                        shared: storage.is_shared(),
                         ..probed
                             .iter()
-                            .find(|storage| storage.name == entry.name)
+                            .find(|probed| probed.name == storage.name)
                             .cloned()
                             .unwrap_or_default()
-                    }
+                    })
                 }));
             }
-            let key = |storage: &StorageResource| format!("{} {}", storage.node, storage.name);
-            storages.sort_by_cached_key(key);
-            response.storages = pager.take(ResourceType::Storage, storages, key);
         }
         if wants(ResourceType::Pool) && request.node.is_empty() {
-            let pools = pools.into_iter().map(|(pool, _)| pool).collect();
-            response.pools = pager.take(ResourceType::Pool, pools, |pool: &PoolResource| pool.name.clone());
+            entries.extend(pools.iter().map(|(pool, _)| Entry::Pool(pool.clone())));
         }
-        response.next_page_token = pager.next_token();
+
+        let (entries, next_page_token) = page(entries, request.page_size, &request.page_token, Entry::key)?;
+        let mut response = ListResourcesResponse { next_page_token, ..ListResourcesResponse::default() };
+        let mut placed = Vec::new();
+        for entry in entries {
+            match entry {
+                Entry::Guest(guest) => placed.push(guest),
+                Entry::Node(node) => response.nodes.push(node),
+                Entry::Storage(storage) => response.storages.push(storage),
+                Entry::Pool(pool) => response.pools.push(pool),
+            }
+        }
+        response.guests = self.describe_guests(placed, &reports).await?;
+        let pool_of: BTreeMap<u32, &str> = pools
+            .iter()
+            .flat_map(|(pool, vmids)| vmids.iter().map(|vmid| (*vmid, pool.name.as_str())))
+            .collect();
+        for guest in &mut response.guests {
+            guest.pool = pool_of.get(&guest.vmid).copied().unwrap_or_default().to_owned();
+            guest.ha_state = ha.guests.get(&guest.vmid).copied().unwrap_or_default().to_owned();
+        }
         Ok(response)
     }
 
@@ -188,16 +179,21 @@ impl Guests {
     }
 
     /// One guest of this node. Its cost does not depend on the number of guests.
-    pub(super) async fn guest_resource(&self, vmid: Vmid) -> Result<GuestResource, Error> {
+    pub(super) async fn guest_usage(&self, vmid: Vmid) -> Result<GetGuestUsageResponse, Error> {
         let (loaded, ha) = tokio::try_join!(self.load_config(vmid), self.ha_states())?;
         let host_cpus = self.usage.samples.lock().node.usage.cpus;
         let (state, usage) = self.live_usage(vmid).unzip();
-        Ok(GuestResource {
+        let guest = GuestResource {
             node: self.node.clone(),
             state: state.unwrap_or(guest_resource::State::Stopped).into(),
             usage,
             ha_state: ha.guests.get(&vmid.get()).copied().unwrap_or_default().to_owned(),
             ..describe(vmid.get(), loaded.kind, loaded.config.values(), host_cpus)
+        };
+        Ok(GetGuestUsageResponse {
+            qmp_status: self.vm(vmid).filter(|_| usage.is_some()).map(|vm| vm.status()).unwrap_or_default(),
+            agent: options_of(&loaded.config, "agent", "enabled").boolean("enabled", false).unwrap_or(false),
+            guest: Some(guest),
         })
     }
 
@@ -237,40 +233,5 @@ fn node_state_word(state: NodeState) -> &'static str {
         NodeState::Maintenance => "maintenance",
         NodeState::Unknown => "unknown",
         NodeState::Fence => "fence",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use proptest::prelude::*;
-
-    use super::*;
-
-    #[test]
-    fn a_foreign_token_is_rejected() {
-        for token in ["100", "1/", "5/a", "ä"] {
-            assert!(Pager::new(1, token).is_err(), "{token}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn pages_list_everything_once(nodes: BTreeSet<u8>, pools: BTreeSet<u8>, size in 1u32..40) {
-            let (mut seen, mut token) = (Vec::<&u8>::new(), String::new());
-            loop {
-                let (mut pager, before) = (Pager::new(size, &token).unwrap(), seen.len());
-                for (r#type, items) in [(ResourceType::Node, &nodes), (ResourceType::Pool, &pools)] {
-                    seen.extend(pager.take(r#type, items.iter().collect(), |item| format!("{item:03}")));
-                }
-                token = pager.next_token();
-                if token.is_empty() {
-                    break;
-                }
-                prop_assert_eq!(seen.len() - before, size as usize);
-            }
-            prop_assert_eq!(seen, nodes.iter().chain(&pools).collect::<Vec<_>>());
-        }
     }
 }

@@ -1,4 +1,4 @@
-//! `/cluster/resources`, `/nodes`, and a node's lists of guests.
+//! `/cluster/resources`, `/nodes`, a node's lists of guests, and a guest's status.
 
 use quorate_proto::usage::v1::{
     GetGuestUsageRequest, GuestResource, ListResourcesRequest, ListResourcesResponse, NodeResource,
@@ -8,7 +8,7 @@ use quorate_proto::usage::v1::{
 use serde_json::{Value, json};
 
 use crate::{
-    Channel, Context, MESSAGE_MAX, Param, Result, Route,
+    Channel, Context, Error, MESSAGE_MAX, Param, Result, Route,
     reply::{flag, object},
 };
 
@@ -20,6 +20,12 @@ pub(super) fn routes() -> Vec<Route> {
         Route::get("/nodes/{node}/qemu", "List the node's VMs.", |c| guests(c, "qemu"))
             .params([Param::boolean("full").describe("Also return qmpstatus.")]),
         Route::get("/nodes/{node}/lxc", "List the node's containers.", |c| guests(c, "lxc")),
+        Route::get("/nodes/{node}/qemu/{vmid}/status/current", "Get the VM's state and usage.", |c| {
+            guest_status(c, "qemu")
+        }),
+        Route::get("/nodes/{node}/lxc/{vmid}/status/current", "Get the container's state and usage.", |c| {
+            guest_status(c, "lxc")
+        }),
     ]
 }
 
@@ -35,12 +41,23 @@ pub(super) async fn resources(c: &Context) -> Result<Vec<Value>> {
     Ok(entries(&fetch(c.local(), &[], "").await?))
 }
 
-/// The guest of the path, as its node's list has it, with its HA state.
-pub(super) async fn guest_status(c: &Context) -> Result<Value> {
+async fn guest_status(c: Context, r#type: &'static str) -> Result<Value> {
     let response =
         UsageServiceClient::new(c.channel()).get_guest_usage(GetGuestUsageRequest { vmid: c.vmid() }).await?;
-    let guest = response.into_inner().guest.unwrap_or_default();
+    let response = response.into_inner();
+    let guest = response.guest.unwrap_or_default();
+    if guest.r#type != r#type {
+        let directory = if r#type == "lxc" { "lxc" } else { "qemu-server" };
+        let path = format!("nodes/{}/{directory}/{}.conf", c.node(), guest.vmid);
+        return Err(Error::failed(format!("Configuration file '{path}' does not exist")));
+    }
     let mut status = node_guest(&guest);
+    if r#type == "qemu" {
+        status["qmpstatus"] = text(&response.qmp_status).unwrap_or(qmp_status(&guest)).into();
+    }
+    if response.agent {
+        status["agent"] = 1.into();
+    }
     status["ha"] =
         object(json!({ "managed": flag(!guest.ha_state.is_empty()), "state": text(&guest.ha_state) }));
     Ok(status)
@@ -68,8 +85,7 @@ async fn nodes(c: Context) -> Result<Value> {
 async fn guests(c: Context, r#type: &'static str) -> Result<Value> {
     let listed = fetch(c.channel(), &[ResourceType::Guest], c.node()).await?;
     let entry = |guest: &GuestResource| {
-        let detail = if guest.state() == guest_resource::State::Paused { "paused" } else { status(guest) };
-        with(node_guest(guest), "qmpstatus", if c.flag("full") { detail } else { "" })
+        with(node_guest(guest), "qmpstatus", if c.flag("full") { qmp_status(guest) } else { "" })
     };
     Ok(listed.guests.iter().filter(|guest| guest.r#type == r#type).map(entry).collect())
 }
@@ -105,6 +121,10 @@ fn status(guest: &GuestResource) -> &'static str {
         guest_resource::State::Stopped => "stopped",
         guest_resource::State::Running | guest_resource::State::Paused => "running",
     }
+}
+
+fn qmp_status(guest: &GuestResource) -> &'static str {
+    if guest.state() == guest_resource::State::Paused { "paused" } else { status(guest) }
 }
 
 /// The members that both kinds of list have. Clients read the usage of stopped guests too, so it is zero and not absent.
