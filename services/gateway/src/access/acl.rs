@@ -62,7 +62,8 @@ pub(super) async fn list(
     }
     let key = |([path, subject, role], _): &([&String; 3], bool)| format!("{path} {subject} {role}");
     let (entries, next_page_token) =
-        page(all.into_iter().collect(), request.page_size, &request.page_token, key);
+        page(all.into_iter().collect(), request.page_size, &request.page_token, key)
+            .map_err(Error::Upstream)?;
     let entries = entries.into_iter().map(|([path, subject, role], propagate)| {
         let (kind, subject) = match subject.strip_prefix('@') {
             Some(group) => ("group", group),
@@ -180,7 +181,8 @@ pub(super) async fn permissions(
             paths.into_iter().filter(|path| !permissions.on(path).is_empty()).collect()
         }
     };
-    let (paths, next_page_token) = page(paths, request.page_size, &request.page_token, ToString::to_string);
+    let (paths, next_page_token) =
+        page(paths, request.page_size, &request.page_token, ToString::to_string).map_err(Error::Upstream)?;
     let paths = paths.into_iter().map(|path| {
         let (here, below) = (permissions.on(path), permissions.below(path));
         let privileges =

@@ -25,7 +25,7 @@ pub(super) async fn list(
         input::existing("group", all, &request.id)?;
     }
     let visible = all.keys().filter(|id| actor.has_any(&group_path(id), TO_SEE));
-    let (ids, next_page_token) = input::page(visible, &request.id, (request.page_size, &request.page_token));
+    let (ids, next_page_token) = input::page(visible, &request.id, (request.page_size, &request.page_token))?;
     let group = |id: &String| api::Group {
         id: id.clone(),
         members: all[id].members.clone(),

@@ -84,7 +84,7 @@ pub(super) fn page<'a>(
     names: impl Iterator<Item = &'a String>,
     id: &str,
     (size, token): (u32, &str),
-) -> (Vec<&'a String>, String) {
+) -> Result<(Vec<&'a String>, String), Error> {
     let names = names.filter(|name| id.is_empty() || *name == id).collect();
-    quorate_daemon::page::page(names, size, token, |name: &&String| (*name).clone())
+    quorate_daemon::page::page(names, size, token, |name: &&String| (*name).clone()).map_err(Error::Upstream)
 }

@@ -43,7 +43,7 @@ pub(super) async fn list(
         existing(&accounts.access, &request.id)?;
     }
     let visible = all.keys().filter(|id| actor.permissions.has(&path(id), PoolAudit));
-    let (ids, next_page_token) = input::page(visible, &request.id, (request.page_size, &request.page_token));
+    let (ids, next_page_token) = input::page(visible, &request.id, (request.page_size, &request.page_token))?;
     let pools = ids.into_iter().map(|id| &all[id]).map(|pool| api::Pool {
         id: pool.name.clone(),
         comment: pool.comment.clone(),

@@ -49,7 +49,7 @@ pub(super) async fn list(
         input::existing("role", all, &request.id)?;
     }
     let (ids, next_page_token) =
-        input::page(all.keys(), &request.id, (request.page_size, &request.page_token));
+        input::page(all.keys(), &request.id, (request.page_size, &request.page_token))?;
     let role =
         |id: &String| api::Role { id: id.clone(), privileges: all[id].names(), built_in: is_built_in(id) };
     Ok(api::ListRolesResponse { roles: ids.into_iter().map(role).collect(), next_page_token })

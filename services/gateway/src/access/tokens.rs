@@ -48,7 +48,7 @@ pub(super) async fn list(
     let user = actor.visible(access, &request.user)?;
     let only = if request.name.is_empty() { String::new() } else { existing(access, &user, &request.name)? };
     let ids = access.tokens_of(&user).into_iter().map(|token| &token.id);
-    let (ids, next_page_token) = input::page(ids, &only, (request.page_size, &request.page_token));
+    let (ids, next_page_token) = input::page(ids, &only, (request.page_size, &request.page_token))?;
     Ok(api::ListTokensResponse {
         tokens: ids.into_iter().map(|id| wire(&access.tokens[id])).collect(),
         next_page_token,

@@ -33,7 +33,7 @@ pub(super) async fn list(
     let names: BTreeSet<&String> =
         access.users.keys().chain([&root.name]).filter(|name| actor.sees(access, name)).collect();
     let (names, next_page_token) =
-        input::page(names.into_iter(), &only, (request.page_size, &request.page_token));
+        input::page(names.into_iter(), &only, (request.page_size, &request.page_token))?;
     let user = |name: &String| {
         let line = access.users.get(name).unwrap_or(&root).clone();
         api::User {
