@@ -56,7 +56,7 @@ pub(crate) async fn run(playground: &Playground, count: usize) -> anyhow::Result
 
     let (mut grpc, mut rest) = (Latencies::new(), Latencies::new());
     for round in 0..WARM_UP + count {
-        let mut request = tonic::Request::new(GetGuestUsageRequest { vmid: VMID, ..Default::default() });
+        let mut request = tonic::Request::new(GetGuestUsageRequest { vmid: VMID });
         request.metadata_mut().insert("authorization", authorization.parse()?);
         // As REST does, so that neither call looks up the guest's node.
         request.metadata_mut().insert("quorate-node", "hp1".parse()?);
