@@ -64,7 +64,8 @@ pub(super) async fn add_totp(
     input::text("uri", Some(&request.uri), URI_MAX)?;
     let totp = Totp::parse(&request.uri).map_err(|expected| Error::invalid_field("uri", expected))?;
     let wrong = || Error::invalid_field("code", "is not the current code of this secret; check the clocks");
-    let (step, id) = (codes::step_of(&totp, &request.code, now()).ok_or_else(wrong)?, codes::uuid());
+    codes::step_of(&totp, &request.code, now()).ok_or_else(wrong)?;
+    let id = codes::uuid();
     edit(logins, Some(actor), &mut |edit| {
         let user = actor.controlled(&edit.access, &request.user)?;
         let mut factors = edit.factors(&user)?;
@@ -74,7 +75,8 @@ pub(super) async fn add_totp(
                 format!("'{user}' already has {FACTORS_MAX} second factors; delete one"),
             ));
         }
-        factors.add_totp(&id, &request.description, now(), request.uri.trim(), step);
+        // As in Proxmox VE, the confirming code also works for one login.
+        factors.add_totp(&id, &request.description, now(), request.uri.trim(), 0);
         store(edit, &user, factors)?;
         Ok(format!("a TOTP secret was added for {user}"))
     })

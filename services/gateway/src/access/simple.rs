@@ -65,6 +65,10 @@ pub(crate) async fn set(logins: &Logins, actor: &Actor, request: SetUserRequest)
         role(request.role()).map(|role| if role == Role::Administrator { ADMINISTRATOR } else { AUDITOR });
     let hash = input::hash(logins, request.password).await?;
     let accounts = edit(logins, Some(actor), &mut |edit| {
+        if !edit.access.users.contains_key(&name) {
+            // An older release leaves the tokens of a removed user behind.
+            edit.access.tokens_of(&name).iter().for_each(|token| edit.config.remove_token(&token.id));
+        }
         edit.config.set(&name, granted);
         if hash.is_some() {
             edit.set_hash(&name, hash.as_deref());
