@@ -3,7 +3,12 @@
 use quorate_daemon::caller;
 use quorate_formats::{
     content::FileType,
-    guest::{VmConfig, container, keys, session},
+    guest::{
+        VmConfig, container, import,
+        keys::{self, KeyError},
+        references, session,
+    },
+    syntax::property::{self, Properties},
 };
 use quorate_proto::guest::v1::{self as api, ConfigEntry};
 use quorate_types::{GuestKind, Vmid};
@@ -156,7 +161,25 @@ fn check_entries(kind: GuestKind, vmid: Vmid, entries: &[ConfigEntry]) -> Result
             GuestKind::Vm => keys::check(key, value)?,
             GuestKind::Container => container::keys::check(key, value)?,
         }
-        session::check_entry(kind, vmid, key, value).map_err(Error::OperatorOnly)?;
+        let imported = if kind == GuestKind::Vm { without_import(key, value)? } else { None };
+        session::check_entry(kind, vmid, key, imported.as_deref().unwrap_or(value))
+            .map_err(Error::OperatorOnly)?;
     }
     Ok(())
+}
+
+/// For a disk with `import-from`, the same line for an empty new disk. The source must be on a storage: the gateway has checked
+/// that the caller may read it, and the import rejects an image that refers to any other file.
+fn without_import(key: &str, value: &str) -> Result<Option<String>, Error> {
+    if !references::is_disk_key(key) || property::find(value, import::OPTION).is_none() {
+        return Ok(None);
+    }
+    let mut options = Properties::parse(value, Some("file")).map_err(|why| KeyError::new(key, why))?;
+    let source = options.take(import::OPTION).unwrap_or_default().parse::<import::Source>();
+    if let import::Source::Path(_) = source.map_err(|why| KeyError::new(key, why))? {
+        Access::Session.require_root(key, "a login cannot import from a host path, only from a storage")?;
+    }
+    let file = options.take("file").or_else(|| options.take("volume")).unwrap_or_default();
+    let storage = import::target(&file, false).map_err(|why| KeyError::new(key, why))?;
+    Ok(Some(options.print_after(format_args!("{storage}:1"))))
 }
