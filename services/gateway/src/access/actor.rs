@@ -46,7 +46,7 @@ impl Actor {
 
     /// The name in the cluster log.
     pub(super) fn log_name(&self) -> String {
-        self.caller.name(None)
+        if matches!(self.caller, Caller::Local { .. }) { ROOT.to_owned() } else { self.caller.name(None) }
     }
 
     /// Whether the caller is this user, and neither one of its tokens nor a read-only session.
