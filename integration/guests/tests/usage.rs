@@ -88,7 +88,9 @@ async fn every_node_lists_the_usage_of_all_guests_through_hangs_migrations_and_f
     let vm = resource_until(second, "qemu/100", |vm| are_positive(vm, &["cpu", "mem", "diskread", "uptime"]))
         .await;
     assert_has(&vm, &json!({"status": "running", "node": "hp1", "pool": "web", "maxmem": 16 << 20}));
-    let container = resource_until(second, "lxc/101", |one| are_positive(one, &["cpu", "mem", "disk"])).await;
+    let container =
+        resource_until(second, "lxc/101", |one| are_positive(one, &["cpu", "mem", "disk", "diskwrite"]))
+            .await;
     assert!(container["disk"].as_u64() < container["maxdisk"].as_u64(), "{container}");
     assert_has(
         &get(second, "/nodes/hp1/lxc").await[0],

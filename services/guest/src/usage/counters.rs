@@ -2,7 +2,7 @@
 //! `cgroup-v1/`. None of these files waits for a storage.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
 };
@@ -64,7 +64,7 @@ pub(super) fn pressure(path: impl Fn(&str) -> PathBuf) -> Pressure {
 pub(super) struct Counters {
     pub(super) cpu_seconds: f64,
     pub(super) memory_bytes: u64,
-    /// Bytes read and written. Unknown for a VM, whose counters come from QMP.
+    /// Bytes read and written. Unknown for a VM, whose counters come from QMP, and without the `io` controller of cgroup 2.
     pub(super) disk_io: Option<[u64; 2]>,
     pub(super) pressure: Pressure,
 }
@@ -93,6 +93,18 @@ impl Counters {
 /// The first process of a container, which is the only child of its monitor.
 pub(super) fn init_of(monitor: u32) -> Option<u32> {
     read(format!("/proc/{monitor}/task/{monitor}/children")).split_ascii_whitespace().next()?.parse().ok()
+}
+
+/// The bytes read from and written to the loop devices that a process has mounted, since they were created. cgroup 1 counts
+/// block I/O only while it is throttled. Source: Linux, `Documentation/block/stat.rst`.
+pub(super) fn loop_device_io(pid: u32) -> [u64; 2] {
+    let mounts = read(format!("/proc/{pid}/mountinfo"));
+    let devices = mounts.lines().filter_map(|line| line.split(' ').nth(2));
+    let devices: BTreeSet<&str> = devices.filter(|device| device.starts_with("7:")).collect();
+    let stats: Vec<String> =
+        devices.iter().map(|device| read(format!("/sys/dev/block/{device}/stat"))).collect();
+    let sectors = |stat: &str, column: usize| stat.split_ascii_whitespace().nth(column)?.parse::<u64>().ok();
+    [2, 6].map(|column| stats.iter().filter_map(|stat| sectors(stat, column)).sum::<u64>() * 512)
 }
 
 /// `utime` plus `stime` of `/proc/PID/stat`. They follow the program's name, which may contain anything.
@@ -160,10 +172,7 @@ impl Cgroup<'_> {
     }
 
     fn disk_io(&self) -> Option<[u64; 2]> {
-        let (text, keys) = match self.read("", "io.stat") {
-            Some(text) => (text, [" rbytes=", " wbytes="]),
-            None => (self.read("blkio", "blkio.throttle.io_service_bytes_recursive")?, [" Read ", " Write "]),
-        };
+        let (text, keys) = (self.read("", "io.stat")?, [" rbytes=", " wbytes="]);
         let value = |line: &str, key: &str| line.split_once(key)?.1.split(' ').next()?.parse::<u64>().ok();
         Some(keys.map(|key| text.lines().filter_map(|line| value(line, key)).sum()))
     }
@@ -211,15 +220,11 @@ mod tests {
             ("cpuacct/lxc.payload.101/cpuacct.usage", "3000000000\n"),
             ("memory/a/lxc.payload.101/memory.usage_in_bytes", "1000\n"),
             ("memory/a/lxc.payload.101/memory.stat", "active_file 1\ntotal_active_file 400\n"),
-            (
-                "blkio/lxc.payload.101/blkio.throttle.io_service_bytes_recursive",
-                "7:0 Read 4\n7:0 Write 5\nTotal 9\n",
-            ),
         ];
         let cgroups =
             "4:memory:/a/lxc.payload.101\n3:cpu,cpuacct:/lxc.payload.101\n2:blkio:/lxc.payload.101\n0::/\n";
         let found = counters(cgroups, &files).unwrap();
-        assert_eq!((found.cpu_seconds, found.memory_bytes, found.disk_io), (3.0, 600, Some([4, 5])));
+        assert_eq!((found.cpu_seconds, found.memory_bytes, found.disk_io), (3.0, 600, None));
     }
 
     #[test]

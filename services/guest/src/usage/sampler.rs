@@ -73,6 +73,8 @@ struct Tracked {
     values: Vec<f64>,
     disk_io: Probe<[u64; 2]>,
     disk_used: Probe<u64>,
+    /// The counters of a container's loop devices at the first sample. They include earlier users of the devices.
+    loop_io_start: Option<[u64; 2]>,
 }
 
 impl Tracked {
@@ -100,7 +102,11 @@ impl Tracked {
                 drop(std::thread::Builder::new().spawn(move || sender.send(used())));
             };
             usage.disk_used_bytes = self.disk_used.read(query).await;
-            [usage.disk_read_bytes, usage.disk_written_bytes] = counters.disk_io.unwrap_or_default();
+            [usage.disk_read_bytes, usage.disk_written_bytes] = counters.disk_io.unwrap_or_else(|| {
+                let total = counters::loop_device_io(init);
+                let start = *self.loop_io_start.get_or_insert(total);
+                [total[0].saturating_sub(start[0]), total[1].saturating_sub(start[1])]
+            });
             (counters, format!("veth{vmid}i"), guests.containers.get(vmid)?.started())
         };
         [usage.network_in_bytes, usage.network_out_bytes] = counters::guest_traffic(interfaces, &prefix);
@@ -255,6 +261,7 @@ impl Sampler {
             values: Vec::new(),
             disk_io: Probe::default(),
             disk_used: Probe::default(),
+            loop_io_start: None,
         });
         tracked.sample.guest = guest;
     }
