@@ -1,6 +1,10 @@
 //! Tasks outlive their client and their daemon, name their caller, and are listed, followed and cancelled from any node.
 
-use std::{fs, os::unix::fs::symlink, process::Stdio};
+use std::{
+    fs,
+    os::unix::fs::{FileExt as _, symlink},
+    process::Stdio,
+};
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{counted, create, done, ha, has_qemu, run, run_ok, run_refused, status_is};
@@ -111,6 +115,9 @@ async fn tasks_survive_clients_and_daemons_and_are_managed_from_another_node() {
     cli::put(first, "storage.cfg", "dir: local\n\tpath /var/lib/vz\n\tcontent images,backup\n\tshared 1\n")
         .await;
     create(first, "100", &[]).await;
+    // A bandwidth limit applies to data only.
+    let disk = fs::OpenOptions::new().write(true).open(disks(first).join("images/100/vm-100-disk-0.raw"));
+    disk.unwrap().write_all_at(&vec![0xaa; 8 << 20], 1 << 20).unwrap();
 
     // An early error reaches the caller and leaves no task; a start through the other node names its user.
     let mut guests = GuestServiceClient::new(second.gateway());
@@ -139,7 +146,7 @@ async fn tasks_survive_clients_and_daemons_and_are_managed_from_another_node() {
     // A migration that is requested on its target: cancelled, then interrupted.
     let mut migrations = MigrationServiceClient::new(second.gateway());
     for is_killed in [false, true] {
-        let (target, bytes_per_second) = ("hp2".to_owned(), Some(20 << 10));
+        let (target, bytes_per_second) = ("hp2".to_owned(), Some(50 << 10));
         let slow = MigrateRequest { vmid: 100, target, online: true, bytes_per_second, ..Default::default() };
         let migration = upid(migrations.migrate(for_alice(slow)).await);
         log_has(second, &migration, "precopy").await;
