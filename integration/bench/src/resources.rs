@@ -46,13 +46,17 @@ pub(crate) async fn run(playground: &Playground, guests: u32, rounds: u32) -> an
         store.transact(transaction).await?;
     }
     playground.node("hp3")?.kill(None).await?;
+    let mut client = UsageServiceClient::new(asked.gateway()).max_decoding_message_size(usize::MAX);
+    // The first call reads all configurations; later ones only those that changed.
+    let begun = Instant::now();
+    client.list_resources(ListResourcesRequest::default()).await?;
+    let cold = begun.elapsed().as_millis();
 
     let running: Vec<u32> = vmids.iter().copied().filter(|vmid| vmid % 3 == 1).collect();
     let is_as_intended = |listed: &ListResourcesResponse| {
         listed.guests.iter().filter(|guest| guest.state() == State::Running).count() == running.len()
             && listed.nodes.iter().any(|node| node.state() == node_resource::State::Offline)
     };
-    let mut client = UsageServiceClient::new(asked.gateway()).max_decoding_message_size(usize::MAX);
     let (mut calls, mut commands, mut progress) = (Vec::new(), Vec::new(), Instant::now());
     while calls.len() < rounds as usize {
         if progress.elapsed() > PATIENCE {
@@ -76,7 +80,10 @@ pub(crate) async fn run(playground: &Playground, guests: u32, rounds: u32) -> an
     }
     let slowest = calls.iter().copied().fold(0.0, f64::max);
     println!("{guests} guests on three nodes, one of them down; medians of {rounds}");
-    println!("ListResources: {:.0} ms, at most {slowest:.0} ms (wanted: 200)", median(calls));
+    println!(
+        "ListResources: {:.0} ms, at most {slowest:.0} ms, the first call {cold} ms (wanted: 200)",
+        median(calls)
+    );
     println!("pvesh get /cluster/resources: {:.0} ms", median(commands));
     Ok(())
 }

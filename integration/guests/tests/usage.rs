@@ -81,6 +81,8 @@ async fn every_node_lists_the_usage_of_all_guests_through_hangs_migrations_and_f
     let expected =
         json!({"name": "counter", "status": "stopped", "tags": "a;b", "template": 0, "maxcpu": 2, "mem": 0});
     assert_has(&resource(first, "qemu/100").await, &expected);
+    done(first, &["set", "100", "--tags", "c"]).await;
+    assert_eq!(resource(first, "qemu/100").await["tags"], "c");
     containers::create(first, "101", &[]).await;
     cli::put(first, "user.cfg", "pool:web::100::\n").await;
     done(first, &["start", "100"]).await;

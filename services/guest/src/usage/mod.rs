@@ -5,11 +5,13 @@
 //! | `sampler.rs` | the task that takes a sample every 10 s |
 //! | `node.rs`, `counters.rs` | the kernel's counters of the host, and those of a guest's process or cgroup |
 //! | `report.rs` | publishing to the status store, and reading other nodes' reports |
-//! | `resources.rs`, `configured.rs` | the list of resources; the fields that come from a guest's configuration |
+//! | `resources.rs` | the list of resources |
+//! | `configured.rs`, `catalog.rs` | the fields that come from a guest's configuration; their cache |
 //! | `history.rs` | the round-robin files |
 //! | `interfaces.rs` | the node's network interfaces |
 //! | `metrics.rs`, `grpc.rs` | Prometheus metrics; `UsageService` |
 
+mod catalog;
 mod configured;
 mod counters;
 mod grpc;
@@ -36,7 +38,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::grpc::Service;
-use self::{history::History, node::NodeSample};
+use self::{catalog::Catalog, history::History, node::NodeSample};
 use crate::guests::Guests;
 
 /// The last sample of a guest that has a process.
@@ -74,6 +76,7 @@ impl SharedSamples {
 pub(crate) struct Usage {
     samples: SharedSamples,
     history: History,
+    catalog: tokio::sync::Mutex<Catalog>,
     /// Wakes the publisher after a new sample.
     sampled: Notify,
 }
@@ -88,7 +91,12 @@ impl Usage {
             storages: Vec::new(),
         })));
         daemon.metrics.register(|registry| registry.register_collector(Box::new(samples.clone())));
-        Self { samples, history: History::new(daemon.state_dir().join("history")), sampled: Notify::new() }
+        Self {
+            samples,
+            history: History::new(daemon.state_dir().join("history")),
+            catalog: Default::default(),
+            sampled: Notify::new(),
+        }
     }
 
     /// Takes the result of a probe of this node's storages. A change of state is published at once.

@@ -1,13 +1,10 @@
 //! The cluster's resources: the config store's replica joined with the nodes' reports.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::try_join_all;
 use guest_core::command_line::options_of;
-use quorate_daemon::{
-    client::{DEADLINE, deadline},
-    page::page,
-};
+use quorate_daemon::page::page;
 use quorate_formats::{
     access::AccessControl,
     ha::{
@@ -16,22 +13,19 @@ use quorate_formats::{
     },
     paths,
 };
-use quorate_proto::{
-    config::v1::{GetGuestPropertiesRequest, Guest},
-    usage::v1::{
-        GetGuestUsageResponse, GuestResource, ListResourcesRequest, ListResourcesResponse, NodeResource,
-        PoolResource, Report, ResourceType, StorageResource, guest_resource, node_resource,
-    },
+use quorate_proto::usage::v1::{
+    GetGuestUsageResponse, GuestResource, ListResourcesRequest, ListResourcesResponse, NodeResource,
+    PoolResource, Report, ResourceType, StorageResource, guest_resource, node_resource,
 };
-use quorate_types::{GuestKind, Vmid};
+use quorate_types::Vmid;
 use tonic::Status;
 
-use super::configured::{self, describe};
+use super::configured::describe;
 use crate::{error::Error, guests::Guests};
 
-/// A resource before paging. A guest is described only once it is on the page.
+/// A resource before paging. A guest has only its configured fields.
 enum Entry {
-    Guest(Guest),
+    Guest(Arc<GuestResource>),
     Node(NodeResource),
     Storage(StorageResource),
     Pool(PoolResource),
@@ -80,8 +74,9 @@ impl Guests {
 
         let mut entries = Vec::new();
         if wants(ResourceType::Guest) {
-            let placed = self.store.guests().await.map_err(Error::from)?;
-            entries.extend(placed.into_iter().filter(|guest| wants_node(&guest.node)).map(Entry::Guest));
+            let catalog = self.usage.catalog.lock().await.current(&self.store).await?;
+            let wanted = catalog.values().filter(|(_, guest)| wants_node(&guest.node));
+            entries.extend(wanted.map(|(_, guest)| Entry::Guest(guest.clone())));
         }
         if wants(ResourceType::Node) {
             entries.extend(online.iter().map(|(name, is_member)| {
@@ -122,60 +117,31 @@ impl Guests {
 
         let (entries, next_page_token) = page(entries, request.page_size, &request.page_token, Entry::key)?;
         let mut response = ListResourcesResponse { next_page_token, ..ListResourcesResponse::default() };
-        let mut placed = Vec::new();
+        let mut running = BTreeMap::new();
+        for (node, report) in &reports {
+            running.extend(report.guests.iter().map(|guest| ((guest.vmid, *node), guest)));
+        }
+        let pool_of: BTreeMap<u32, &str> = pools
+            .iter()
+            .flat_map(|(pool, vmids)| vmids.iter().map(|vmid| (*vmid, pool.name.as_str())))
+            .collect();
         for entry in entries {
             match entry {
-                Entry::Guest(guest) => placed.push(guest),
+                Entry::Guest(configured) => {
+                    let (vmid, node) = (configured.vmid, configured.node.as_str());
+                    // Only its owner's report counts: another node has a process of it during a migration.
+                    let mut guest =
+                        reported(&configured, reports.get(node), running.get(&(vmid, node)).copied());
+                    guest.pool = pool_of.get(&vmid).copied().unwrap_or_default().to_owned();
+                    guest.ha_state = ha.guests.get(&vmid).copied().unwrap_or_default().to_owned();
+                    response.guests.push(guest);
+                }
                 Entry::Node(node) => response.nodes.push(node),
                 Entry::Storage(storage) => response.storages.push(storage),
                 Entry::Pool(pool) => response.pools.push(pool),
             }
         }
-        response.guests = self.describe_guests(placed, &reports).await?;
-        let pool_of: BTreeMap<u32, &str> = pools
-            .iter()
-            .flat_map(|(pool, vmids)| vmids.iter().map(|vmid| (*vmid, pool.name.as_str())))
-            .collect();
-        for guest in &mut response.guests {
-            guest.pool = pool_of.get(&guest.vmid).copied().unwrap_or_default().to_owned();
-            guest.ha_state = ha.guests.get(&guest.vmid).copied().unwrap_or_default().to_owned();
-        }
         Ok(response)
-    }
-
-    /// Adds to each guest its configuration and what its owner reports. Another node may have a process of it during a migration.
-    async fn describe_guests(
-        &self,
-        placed: Vec<Guest>,
-        reports: &BTreeMap<&str, Report>,
-    ) -> Result<Vec<GuestResource>, Error> {
-        if placed.is_empty() {
-            return Ok(Vec::new());
-        }
-        let request = GetGuestPropertiesRequest { vmid: 0, properties: configured::properties() };
-        let response = self.store.status_client().get_guest_properties(deadline(request, DEADLINE)).await?;
-        let configs = response.into_inner().guests;
-        let mut running = BTreeMap::new();
-        for (node, report) in reports {
-            running.extend(report.guests.iter().map(|guest| ((guest.vmid, *node), guest)));
-        }
-        let guest = |Guest { vmid, node, r#type, .. }: Guest| {
-            let config = configs.binary_search_by_key(&vmid, |config| config.vmid).ok();
-            let entries = config.into_iter().flat_map(|index| &configs[index].properties);
-            let report = reports.get(node.as_str());
-            let host = report.and_then(|report| report.node.as_ref()?.usage.as_ref());
-            let entries = entries.map(|(key, value)| (key.as_str(), value.as_str()));
-            let mut guest =
-                describe(vmid, GuestKind::of_index(&r#type), entries, host.map_or(0, |host| host.cpus));
-            match running.get(&(vmid, node.as_str())) {
-                Some(live) => (guest.state, guest.usage) = (live.state, live.usage),
-                None if report.is_some() => guest.set_state(guest_resource::State::Stopped),
-                None => {}
-            }
-            guest.node.clone_from(&node);
-            guest
-        };
-        Ok(placed.into_iter().map(guest).collect())
     }
 
     /// One guest of this node. Its cost does not depend on the number of guests.
@@ -225,6 +191,24 @@ impl Guests {
         });
         Ok(pools.collect())
     }
+}
+
+/// Adds to a guest the report of its node, and its entry there.
+fn reported(
+    configured: &GuestResource,
+    report: Option<&Report>,
+    live: Option<&GuestResource>,
+) -> GuestResource {
+    let mut guest = configured.clone();
+    let Some(report) = report else { return guest };
+    if guest.cpus == 0 {
+        guest.cpus = report.node.as_ref().and_then(|node| node.usage.as_ref()).map_or(0, |host| host.cpus);
+    }
+    match live {
+        Some(live) => (guest.state, guest.usage) = (live.state, live.usage),
+        None => guest.set_state(guest_resource::State::Stopped),
+    }
+    guest
 }
 
 fn node_state_word(state: NodeState) -> &'static str {
