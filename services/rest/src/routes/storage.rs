@@ -56,7 +56,11 @@ async fn definitions(c: &Context) -> Result<(Vec<Definition>, String)> {
 async fn definition(c: &Context) -> Result<(Definition, String)> {
     let (name, (definitions, digest)) = (c.text("storage"), definitions(c).await?);
     let found = definitions.into_iter().find(|definition| definition.name == name);
-    Ok((found.ok_or_else(|| Error::failed(format!("storage '{name}' does not exist")))?, digest))
+    Ok((found.ok_or_else(|| unknown(c))?, digest))
+}
+
+fn unknown(c: &Context) -> Error {
+    Error::failed(format!("storage '{}' does not exist", c.text("storage")))
 }
 
 fn describe(definition: &Definition, digest: &str) -> Value {
@@ -118,17 +122,6 @@ async fn remove(c: Context) -> Result<Value> {
     Ok(Value::Null)
 }
 
-/// The state of a storage that is not enabled on the node.
-fn disabled(definition: &Definition) -> api::Storage {
-    api::Storage {
-        name: definition.name.clone(),
-        r#type: definition.kind.clone(),
-        content: definition.content().into_iter().map(str::to_owned).collect(),
-        shared: definition.is_shared(),
-        ..Default::default()
-    }
-}
-
 fn describe_state(storage: &api::Storage, is_enabled: bool) -> Value {
     let (total, used) = (storage.total_bytes, storage.total_bytes.saturating_sub(storage.free_bytes));
     object(json!({
@@ -147,28 +140,24 @@ fn describe_state(storage: &api::Storage, is_enabled: bool) -> Value {
 }
 
 async fn states(c: Context) -> Result<Value> {
-    let request = api::ListStoragesRequest::default();
-    let enabled = StorageServiceClient::new(c.channel()).list_storages(request).await?.into_inner().storages;
-    let mut all: Vec<_> = enabled.into_iter().map(|storage| (storage, true)).collect();
-    if !c.flag("enabled") {
-        let (definitions, _) = definitions(&c).await?;
-        all.extend(definitions.iter().filter(|one| !one.is_for(c.node())).map(|one| (disabled(one), false)));
-    }
+    let request = api::GetStorageStatusRequest { all_nodes: false };
+    let mut reply =
+        StorageConfigServiceClient::new(c.channel()).get_storage_status(request).await?.into_inner();
+    let api::NodeStorages { storages, disabled, .. } = reply.nodes.pop().unwrap_or_default();
     let content = c.list("content");
-    all.retain(|(storage, _)| {
+    let wanted = storages.iter().filter(|storage| {
         c.str("storage").is_none_or(|name| name == storage.name)
             && (content.is_empty() || content.iter().any(|kind| storage.content.contains(kind)))
+            && !(c.flag("enabled") && disabled.contains(&storage.name))
     });
-    all.sort_by(|a, b| a.0.name.cmp(&b.0.name));
-    Ok(all.iter().map(|(storage, is_enabled)| describe_state(storage, *is_enabled)).collect())
+    Ok(wanted.map(|storage| describe_state(storage, !disabled.contains(&storage.name))).collect())
 }
 
 async fn state(c: Context) -> Result<Value> {
-    let request = api::ListStoragesRequest { names: vec![c.text("storage")] };
+    let (definition, _) = definition(&c).await?;
+    // Unlike the list, this waits for the storage to respond.
+    let request = api::ListStoragesRequest { names: vec![definition.name.clone()] };
     let listed = StorageServiceClient::new(c.channel()).list_storages(request).await?.into_inner().storages;
-    // Release 0.1.0 ignores `names`.
-    match listed.into_iter().find(|storage| c.str("storage") == Some(storage.name.as_str())) {
-        Some(storage) => Ok(describe_state(&storage, true)),
-        None => Ok(describe_state(&disabled(&definition(&c).await?.0), false)),
-    }
+    let storage = listed.iter().find(|storage| storage.name == definition.name).ok_or_else(|| unknown(&c))?;
+    Ok(describe_state(storage, definition.is_for(c.node())))
 }
