@@ -102,6 +102,7 @@ class Rest(unittest.TestCase):
         dev = self.bearer(self.call("POST /access/users/dev%40pve/token/ci", privsep=0))
         shown = {"enable": 1, "expire": 0, "email": user["email"], "groups": ["devs"]}
         self.assertEqual(self.call("GET /access/users/dev@pve"), shown | {"tokens": {"ci": {"privsep": 0, "expire": 0}}})
+        self.assertEqual(list(self.send("POST /access/users", userid="a b")[1]["errors"]), ["userid"])
         self.assertEqual(self.call("GET /access/groups/devs"), {"members": ["dev@pve"], "comment": "a: b"})
         self.assertEqual(self.call("GET /access/roles/Looker"), {"VM.Audit": 1, "Pool.Audit": 1})
         for vmid in (100, 101):

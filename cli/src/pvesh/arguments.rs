@@ -34,8 +34,8 @@ pub(super) fn split(arguments: impl IntoIterator<Item = OsString>) -> Result<(Ve
         let is_usage = positional.first().is_some_and(|first| first == "usage");
         let is_boolean = |word: &String| property::boolean(word).is_some();
         match (key, param) {
-            ("root" | "output-format", None) => {
-                own.push(format!("--{key}"));
+            ("root" | "output-format" | "o", None) => {
+                own.push(if key == "root" { "--root" } else { "--output-format" }.to_owned());
                 own.extend(inline.or_else(|| words.next()));
             }
             ("noheader" | "noborder" | "verbose", None) if key != "verbose" || is_usage => {

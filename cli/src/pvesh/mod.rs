@@ -44,7 +44,7 @@ pub(crate) struct Cli {
     #[arg(long, global = true, env = "QUORATE_ROOT", default_value = "/", value_name = "DIR")]
     root: PathBuf,
     /// Output format; only text includes the log of a task
-    #[arg(long, global = true, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(short, long, global = true, value_enum, default_value_t, value_name = "FORMAT")]
     output_format: Format,
     /// Omit the header of a table
     #[arg(long, global = true)]

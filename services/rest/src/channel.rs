@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::TryFutureExt as _;
 use http::{HeaderMap, HeaderValue, Request, Response};
-use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER, server::Boxed, telemetry::chain};
+use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER, server::Boxed};
 use tonic::{Status, body::Body};
 use tower::ServiceExt as _;
 
@@ -34,7 +34,8 @@ impl Backend {
     #[must_use]
     pub fn local(node: &str, gateway: DaemonChannel) -> Self {
         let failed = |error: Box<dyn std::error::Error + Send + Sync>| {
-            Status::unavailable(format!("cannot reach the gateway of this node: {}", chain(&*error)))
+            let cause = Status::from_error(error);
+            Status::unavailable(format!("cannot reach gatewayd on this node: {}", cause.message()))
         };
         Self::new(node, move |request| Box::pin(gateway.clone().oneshot(request).map_err(failed)))
     }

@@ -94,6 +94,13 @@ impl Error {
         self.0.metadata.get(key).map(String::as_str)
     }
 
+    /// Files the complaint about the gRPC field `field` under the parameter `name`.
+    pub(crate) fn rename(&mut self, field: &str, name: &str) {
+        if let Some(complaint) = self.0.complaints.remove(field) {
+            self.0.complaints.insert(name.to_owned(), complaint);
+        }
+    }
+
     pub(crate) fn has_headline(&self) -> bool {
         self.0.has_headline
     }

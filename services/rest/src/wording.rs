@@ -4,6 +4,19 @@ use quorate_types::Reason;
 
 use crate::{Context, Error};
 
+/// gRPC fields, and the parameters that they come from.
+const PARAMETERS: [(&str, &str); 9] = [
+    ("user", "userid"),
+    ("user", "username"),
+    ("id", "groupid"),
+    ("id", "poolid"),
+    ("id", "roleid"),
+    ("name", "tokenid"),
+    ("name", "snapname"),
+    ("privileges", "privs"),
+    ("guests", "vms"),
+];
+
 /// The guest that a failed call or task is about.
 pub(crate) struct Subject<'a> {
     pub(crate) node: &'a str,
@@ -44,7 +57,10 @@ pub(crate) fn of_guest(reason: Reason, message: &str, subject: &Subject<'_>) -> 
 }
 
 /// Puts the known text, if there is one, before the error of a call to the route with this path pattern.
-pub(crate) fn apply(error: Error, c: &Context, pattern: &str, is_delete: bool) -> Error {
+pub(crate) fn apply(mut error: Error, c: &Context, pattern: &str, is_delete: bool) -> Error {
+    for (field, name) in PARAMETERS.into_iter().filter(|(field, name)| c.has(name) && !c.has(field)) {
+        error.rename(field, name);
+    }
     let Some(reason) = error.reason().filter(|_| !error.has_headline()) else { return error };
     let named = |key: &str| error.metadata(key).or(c.str(key));
     let is_container = pattern.contains("/lxc");

@@ -1,9 +1,10 @@
 //! Mounts the REST API at `/api2`. Its gRPC calls enter the router like those of any client, with the same credentials.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::{Router, body::Body as AxumBody, extract::Request, response::Response, routing::any};
-use http::{HeaderMap, header::ORIGIN};
+use http::{HeaderMap, Method, header::ORIGIN};
+use http_body::Body as _;
 use quorate_daemon::server::Boxed;
 use quorate_rest::Backend;
 use tonic::{Status, body::Body};
@@ -19,15 +20,36 @@ use crate::{
 /// The headers that carry the caller's trace.
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 
+/// A request extension that hands the caller of a GET request to its first gRPC call, which follows at once. That saves a
+/// second authentication; later calls and the checks for revocation authenticate as usual.
+#[derive(Clone, Default)]
+pub(crate) struct Identified(Arc<Mutex<Option<Caller>>>);
+
+impl Identified {
+    /// The caller, only once.
+    pub(crate) fn take(&self) -> Option<Caller> {
+        self.replace(None)
+    }
+
+    fn replace(&self, caller: Option<Caller>) -> Option<Caller> {
+        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), caller)
+    }
+}
+
 /// The routes below `/api2`. `calls` serves plain gRPC.
 pub fn router(proxy: Proxy, calls: Router) -> Router {
     let handler =
         move |request: Request| -> Boxed<Response> { Box::pin(serve(proxy.clone(), calls.clone(), request)) };
-    Router::new().route("/api2/{*path}", any(handler))
+    ["/api2", "/api2/", "/api2/{*path}"]
+        .into_iter()
+        .fold(Router::new(), |router, path| router.route(path, any(handler.clone())))
 }
 
 async fn serve(proxy: Proxy, calls: Router, request: Request) -> Response {
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
+    if parts.method == Method::GET && body.is_end_stream() {
+        parts.extensions.insert(Identified::default());
+    }
     // Uploads need no CSRF token, so another site must not be able to send them with the user's cookie.
     let is_foreign = parts.headers.contains_key(ORIGIN) && origin::of(&parts) == Origin::CrossOrigin;
     let extensions = parts.extensions.clone();
@@ -63,7 +85,11 @@ async fn serve(proxy: Proxy, calls: Router, request: Request) -> Response {
                 // Also a request that makes no gRPC call keeps its connection open.
                 drop(connection.begin_call(name));
             }
-            Ok(matches!(caller, Caller::User { .. } | Caller::Local { .. }))
+            let is_known = matches!(caller, Caller::User { .. } | Caller::Local { .. });
+            if let Some(identified) = call.extensions.get::<Identified>() {
+                identified.replace(Some(caller));
+            }
+            Ok(is_known)
         })
     };
     let request = http::Request::from_parts(parts, Body::new(body));

@@ -51,7 +51,6 @@ fn client(channel: Channel) -> TaskServiceClient<Channel> {
 fn about_upid(status: Status) -> Error {
     match status.code() {
         Code::NotFound => Error::param("upid", "no such task"),
-        Code::InvalidArgument => Error::param("upid", status.message()),
         _ => status.into(),
     }
 }

@@ -2,7 +2,9 @@
 //!
 //! The credentials, the route and the announced length of a request are checked before its body is read.
 
-use std::time::Duration;
+mod linger;
+
+use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
 use http::{
@@ -31,8 +33,6 @@ const BODY_MAX: usize = 512 * 1024;
 const PUBLIC_BODY_MAX: usize = 4 * 1024;
 /// The time for a body to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much of a rejected body is discarded before the connection closes, and for how long.
-const LINGER: (usize, Duration) = (2 * BODY_MAX, Duration::from_secs(2));
 /// The longest reason phrase, in bytes.
 const PHRASE_MAX: usize = 512;
 
@@ -45,7 +45,8 @@ pub async fn serve(
     authenticate: Authenticate<'_>,
     request: Request<Body>,
 ) -> Response<Body> {
-    let (parts, mut body) = request.into_parts();
+    let (parts, body) = request.into_parts();
+    let (body, has_ended) = linger::wrap(body, parts.headers.contains_key(EXPECT));
     let path = percent_decode_str(parts.uri.path()).decode_utf8_lossy();
     let below = path.trim_start_matches('/').strip_prefix("api2").unwrap_or_default().trim_start_matches('/');
     let (format, path) = below.split_once('/').unwrap_or((below, ""));
@@ -54,16 +55,12 @@ pub async fn serve(
             respond(StatusCode::OK, openapi::DOCUMENT.clone())
         }
         "json" | "extjs" => {
-            render(handle(backend, authenticate, &parts, path, &mut body).await, format == "extjs")
+            render(handle(backend, authenticate, &parts, path, body).await, format == "extjs")
         }
         _ => render(Err(Error::unsupported("unknown API format; use /api2/json")), false),
     };
-    if parts.version < Version::HTTP_2 && !body.is_end_stream() {
+    if parts.version < Version::HTTP_2 && !has_ended.load(Ordering::Relaxed) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        // A client that is still sending would see a reset instead of the response.
-        if !parts.headers.contains_key(EXPECT) {
-            tokio::spawn(tokio::time::timeout(LINGER.1, read(body, LINGER.0, false)));
-        }
     }
     response
 }
@@ -73,7 +70,7 @@ async fn handle(
     authenticate: Authenticate<'_>,
     parts: &Parts,
     path: &str,
-    body: &mut Body,
+    body: Body,
 ) -> Result<Reply> {
     let target = table::find(&parts.method, path);
     let (is_public, is_upload) = match &target {
@@ -102,7 +99,7 @@ async fn handle(
         if !is_upload {
             return Err(Error::new(400, "only uploads take multipart/form-data; send a form or JSON"));
         }
-        multipart::open(content_type, std::mem::take(body)).await?
+        multipart::open(content_type, body).await?
     } else if body.is_end_stream() {
         (Raw::default(), None)
     } else {
@@ -110,7 +107,7 @@ async fn handle(
         if header(CONTENT_LENGTH).parse::<u64>().is_ok_and(|length| length > max as u64) {
             return Err(too_large(max));
         }
-        let bytes = tokio::time::timeout(BODY_TIMEOUT, read(std::mem::take(body), max, true)).await;
+        let bytes = tokio::time::timeout(BODY_TIMEOUT, read(body, max)).await;
         let bytes = bytes.map_err(|_| Error::new(408, "the request body did not arrive in time"))??;
         let is_json = is_type("application/json") && !bytes.trim_ascii().is_empty();
         (if is_json { Raw::json(&bytes)? } else { Raw::form(bytes.trim_ascii_end())? }, None)
@@ -122,19 +119,15 @@ fn too_large(max: usize) -> Error {
     Error::new(413, format!("the request body exceeds {max} bytes"))
 }
 
-/// Reads up to `max` bytes. They are discarded unless `keep` is set.
-async fn read(mut body: Body, max: usize, keep: bool) -> Result<Vec<u8>> {
-    let (mut bytes, mut length) = (Vec::new(), 0);
+async fn read(mut body: Body, max: usize) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|_| Error::new(400, "the request body is incomplete"))?;
         let Some(data) = frame.data_ref() else { continue };
-        length += data.len();
-        if length > max {
+        if bytes.len() + data.len() > max {
             return Err(too_large(max));
         }
-        if keep {
-            bytes.extend_from_slice(data);
-        }
+        bytes.extend_from_slice(data);
     }
     Ok(bytes)
 }

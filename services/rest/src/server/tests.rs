@@ -76,7 +76,8 @@ fn text(body: &str) -> Body {
 #[tokio::test]
 async fn bad_credentials_routes_and_lengths_are_rejected_without_reading_the_body() {
     let check = async |line: &str, headers: &[(&str, &str)], expected: &str| {
-        let found = send(line, headers, Body::new(Untouchable)).await;
+        let found =
+            send(line, &[headers, &[("expect", "100-continue")]].concat(), Body::new(Untouchable)).await;
         assert_eq!(format!("{} {}", found.status, found.phrase), expected);
         assert!(found.calls.is_empty() && found.body["data"].is_null());
     };
@@ -95,6 +96,17 @@ async fn bad_credentials_routes_and_lengths_are_rejected_without_reading_the_bod
 async fn a_body_without_a_length_is_limited_too() {
     let body = text(&"x".repeat(BODY_MAX + 1));
     assert_eq!(send("POST /api2/json/pools", &[TOKEN], body).await.status, 413);
+}
+
+#[tokio::test]
+async fn a_rejected_body_stays_open_until_the_client_has_sent_it() {
+    let (sender, receiver) = tokio::sync::mpsc::channel::<Result<Frame<Bytes>, Status>>(1);
+    let body =
+        Body::new(http_body_util::StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receiver)));
+    assert_eq!(send("POST /api2/json/pools", &[], body).await.status, 401);
+    for _ in 0..3 {
+        sender.send(Ok(Frame::data(Bytes::from_static(b"x")))).await.unwrap();
+    }
 }
 
 #[tokio::test]
