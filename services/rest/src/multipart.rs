@@ -58,6 +58,18 @@ struct Parts {
     head: usize,
 }
 
+impl Drop for Parts {
+    /// Discards the rest of a rejected upload for a while: many clients read the response only after sending all of it. The
+    /// caller is authenticated, and the response does not wait.
+    fn drop(&mut self) {
+        let mut body = std::mem::take(&mut self.body);
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
+            runtime.spawn(async { tokio::time::timeout(STALL, discard).await });
+        }
+    }
+}
+
 fn malformed(cause: &str) -> Error {
     Error::new(400, format!("invalid multipart body: {cause}"))
 }
