@@ -44,7 +44,9 @@ def fill_storage() -> None:
         path.chmod(0o755)
     with tarfile.open(shared / "template/cache/busybox.tar", "w") as archive:
         archive.add(root, ".")
-    on("hp1", f"pvesm add dir shared --path {shared} --shared 1 --content images,rootdir,vztmpl,import,iso,backup")
+    for node in NODES:
+        (LAB / "nodes" / node / "shared").symlink_to(shared)
+    on("hp1", "pvesm add dir shared --path /shared --shared 1 --content images,rootdir,vztmpl,import,iso,backup")
 
 
 def add_user(user: str, role: str) -> None:

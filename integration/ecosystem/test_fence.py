@@ -22,7 +22,8 @@ class Fence(unittest.TestCase):
             command = ["python", f"{AGENTS}/usr/sbin/fence_pve", *options, f"--action={action}", *more]
             return run(*command, status=status, PYTHONPATH=f"{AGENTS}/usr/share/fence")
 
-        self.assertIn("300,fenced", fence("list").splitlines())
+        # `monitor` makes the calls of `list`, which fence_pve 4.12 cannot print because a VMID is a number.
+        fence("monitor")
         self.assertEqual(fence("status", "--plug=101", "--vmtype=lxc"), "Status: ON\n")
         fence("off", "--plug=300", status=1, password=remember("wrong password", token_hex(12)))
         self.assertIn("status: running\n", on("hp2", "qm status 300"))

@@ -36,7 +36,8 @@ class ProxLB(unittest.TestCase):
         seen = guests(admin)
         for vmid, tool in ((400, "qm"), (401, "pct")):
             self.assertEqual((seen[vmid]["node"], seen[vmid]["status"]), ("hp1", "running"), output)
-            (task,) = admin.nodes("hp2").tasks.get(vmid=vmid, userfilter=TOKEN)
-            self.assertEqual((task["type"], task["status"]), ("qmigrate" if tool == "qm" else "vzmigrate", "OK"))
+            kind = "qmigrate" if tool == "qm" else "vzmigrate"
+            (task,) = admin.nodes("hp2").tasks.get(vmid=vmid, typefilter=kind)
+            self.assertEqual((task["user"], task["status"]), (TOKEN, "OK"))
             on("hp1", f"{tool} stop {vmid}")
         self.assertEqual([vmid for vmid, it in seen.items() if (it["node"], it["status"]) == ("hp2", "running")], [])

@@ -7,8 +7,8 @@
     memory: 16
     kvm: false
     vga: none
-    virtio: {virtio0: "{{ storage }}:0.001,format=qcow2"}
-    boot: order=virtio0
+    virtio: {virtio0: "{{ storage }}:0,import-from={{ storage }}:import/counter.raw,format=qcow2"}
+    ide: {ide2: "{{ storage }}:cloudinit"}
     net: {net0: "virtio,bridge=vmbr0"}
     timeout: 60
 
