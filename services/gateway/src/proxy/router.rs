@@ -334,6 +334,9 @@ impl ProxyState {
     }
 
     async fn identify(&self, call: &Parts) -> Result<Caller, Error> {
+        if let Some(caller) = call.extensions.get::<rest::Identified>().and_then(rest::Identified::take) {
+            return Ok(caller);
+        }
         // Checking a session or a token reads from configd.
         let has_credentials = call.headers.contains_key(COOKIE) || call.headers.contains_key(AUTHORIZATION);
         let connection = call.extensions.get::<Arc<Connection>>().filter(|_| has_credentials);
