@@ -16,6 +16,7 @@ use quorate_proto::{
     },
     membership::v1::{WatchConfigurationsRequest, membership_service_client::MembershipServiceClient},
 };
+use quorate_task::{Recorder, Spec};
 use tonic::{Code, Request, Status, Streaming};
 
 use super::{callers::call_with_message, revocation::end_of};
@@ -27,7 +28,7 @@ const SECRET: &str = "5f0c1f0e-7d53-4d0b-9d0a-2f6f3a1b8c11";
 /// `Administrator` is implied except by `nobody`. The lines below it name a service and its methods.
 const EXPECTED: &str = "
 everybody:
-    gateway.Access LogIn RequestJoinToken ListUsers
+    gateway.Access LogIn ListUsers
     gateway.Cluster GetCluster
     access.Ticket CreateTicket ListRealms
     access.User ListUsers ListGroups
@@ -105,7 +106,7 @@ Admin PoolAdmin:
     guest.Content DownloadContent QueryUrl
     task.Task StopTask
 nobody:
-    gateway.Access GetSession LogOut CreateLoginLink
+    gateway.Access RequestJoinToken GetSession LogOut CreateLoginLink
     access.User SetPassword AddTotp CreateRecoveryKeys DeleteFactor
     gateway.Cluster CreateCluster JoinCluster GetPeerFingerprint AdoptRing SeparateNode OverrideVotes UpdateCertificates
     gateway.Cluster VerifyMembership CreateToken AdmitNode CheckNode ProbeLinks ConfirmNode WithdrawNode
@@ -155,7 +156,7 @@ fn expected() -> BTreeMap<String, Vec<&'static str>> {
 }
 
 /// A request that names a guest, a storage, a file or an account wherever it has a field for one.
-fn sample(package: &str, method: &str, request: &DescriptorProto) -> Vec<u8> {
+fn sample(package: &str, method: &str, request: &DescriptorProto, upid: &str) -> Vec<u8> {
     let mut message = Vec::new();
     for field in &request.field {
         let tag = u32::try_from(field.number()).unwrap();
@@ -169,7 +170,7 @@ fn sample(package: &str, method: &str, request: &DescriptorProto) -> Vec<u8> {
             (_, "volume_id", _) => "local:iso/a.iso",
             (_, "archive", Type::String) => "local:backup/vzdump-qemu-100-2026_01_01-00_00_00.vma",
             (_, "command", Type::String) => "guest-ping",
-            (_, "upid", _) => "UPID:n2:00000001:00000001:00000001:qmstart:100:bob@pve:",
+            (_, "upid", _) => upid,
             ("quorate.config.v1", "path" | "from" | "to", _) => "notes",
             ("quorate.gateway.v1", "user" | "name", Type::String) | ("quorate.access.v1", "user", _) => {
                 "bob@pve"
@@ -186,7 +187,7 @@ fn sample(package: &str, method: &str, request: &DescriptorProto) -> Vec<u8> {
 }
 
 /// The path and a sample request of every method.
-fn samples() -> Vec<(String, Vec<u8>)> {
+fn samples(upid: &str) -> Vec<(String, Vec<u8>)> {
     let files = FileDescriptorSet::decode(quorate_proto::DESCRIPTORS).unwrap().file;
     let mut samples = Vec::new();
     for file in &files {
@@ -195,7 +196,7 @@ fn samples() -> Vec<(String, Vec<u8>)> {
                 let name = method.input_type().rsplit('.').next().unwrap();
                 let request = file.message_type.iter().find(|message| message.name() == name).unwrap();
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                samples.push((path, sample(file.package(), method.name(), request)));
+                samples.push((path, sample(file.package(), method.name(), request, upid)));
             }
         }
     }
@@ -227,7 +228,8 @@ fn is_authorized(path: &str, outcome: &Status) -> bool {
     let is_login = path.ends_with("/CreateTicket");
     assert!(is_login || outcome.code() != Code::Unauthenticated, "{path}: {outcome:?}");
     assert_ne!(reason, "NODE_OUTDATED", "{path}: the two nodes disagree");
-    reason != "PERMISSION_DENIED"
+    // Another user's task is hidden.
+    !["PERMISSION_DENIED", "TASK_NOT_FOUND"].contains(&reason.as_str())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -236,13 +238,15 @@ async fn every_method_is_open_to_exactly_its_roles_at_this_node_and_through_anot
     let roles: Vec<&str> = built_in_roles().map(|(role, _)| role).collect();
     let acl: String = roles.iter().map(|role| format!("acl:1:/:{role}@pve:{role}:\n")).collect();
     set_accounts(&world, &roles, &acl);
+    let task = Recorder::new(&n2.root, "n2", "guestd").begin(Spec::new("qmstart", 100), "bob@pve").await;
+    task.finish(Ok(())).await;
     let direct = n2.remote(None).await;
     let forwarded = n1.remote(None).await.at(&"n2".parse().unwrap());
     // As from a node of release 0.1, which has not checked the privileges.
     let vouched = n2.remote(Some(&n1.identity())).await;
     let (mut expected, mut wrong) = (expected(), String::new());
 
-    for (path, request) in samples() {
+    for (path, request) in samples(&task.upid().to_string()) {
         let allowed = expected.remove(&path).unwrap_or_else(|| panic!("{path} is not in the table"));
         let attempt = async |role: &'static str| {
             let token = as_token(role, ()).metadata().clone().into_headers();
