@@ -18,7 +18,8 @@ class Fence(unittest.TestCase):
 
         def fence(action, *more, status=0, password=password):
             # The agent has no option for a CA file.
-            options = ["--ip=hp1", f"--password={password}", "--ssl-insecure", "--shell-timeout=60", "--pve-node-auto"]
+            options = ["--ip=hp1", f"--password={password}", "--ssl-insecure", "--pve-node-auto"]
+            options += ["--shell-timeout=60", "--power-timeout=60"]
             command = ["python", f"{AGENTS}/usr/sbin/fence_pve", *options, f"--action={action}", *more]
             return run(*command, status=status, PYTHONPATH=f"{AGENTS}/usr/share/fence")
 
