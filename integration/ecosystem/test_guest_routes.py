@@ -1,4 +1,4 @@
-"""The routes of single guests that the other clients leave out, and their error texts. They are called at hp1, for hp2."""
+"""The routes of single guests that the other clients leave out, and their errors. They are called at hp1 for hp2."""
 
 import base64
 import json
@@ -86,7 +86,9 @@ class GuestRoutes(unittest.TestCase):
         def clone(vmid):
             api = by_token(node=("hp1", "hp2")[vmid % 2])
             target = {"target": "hp1"} if vmid % 5 == 0 else {}
-            finish(api, api.nodes("hp2").qemu(7000).clone.post(newid=vmid, pool="routes", full=int(vmid > 7020), **target))
+            finish(
+                api, api.nodes("hp2").qemu(7000).clone.post(newid=vmid, pool="routes", full=int(vmid > 7020), **target)
+            )
 
         with ThreadPoolExecutor(50) as threads:
             list(threads.map(clone, range(7001, 7051)))
@@ -153,7 +155,9 @@ class GuestRoutes(unittest.TestCase):
         self.assertEqual(vm.config.get(snapshot="before")["memory"], "16")
         self.fails(500, "snapshot 'other' does not exist", vm.snapshot("other").rollback.post)
         self.wait(vm.snapshot("before").rollback.post(start=1))
-        self.assertEqual([(one["name"], one.get("running")) for one in vm.snapshot.get()], [("before", None), ("current", 1)])
+        self.assertEqual(
+            [(one["name"], one.get("running")) for one in vm.snapshot.get()], [("before", None), ("current", 1)]
+        )
         vm.sendkey.put(key="ctrl-alt-0x2a")
         self.fails(400, "key", vm.sendkey.put, key="nonsense")
         for action, state in (("suspend", "paused"), ("resume", "running"), ("reset", "running")):
@@ -176,7 +180,9 @@ class GuestRoutes(unittest.TestCase):
 
     def test_all_guests_start_and_stop_and_one_failure_spares_the_others(self):
         def running():
-            return [vmid for vmid in (7300, 7301, 7302) if self.node.qemu(vmid).status.current.get()["status"] == "running"]
+            return [
+                vmid for vmid in (7300, 7301, 7302) if self.node.qemu(vmid).status.current.get()["status"] == "running"
+            ]
 
         self.create(7300, onboot=1).config.put(lock="backup")
         self.create(7301, onboot=1)
@@ -249,7 +255,9 @@ class GuestRoutes(unittest.TestCase):
 
     def test_a_container_takes_its_own_configuration_back_and_reports_its_addresses(self):
         net0 = "name=eth0,bridge=vmbr0,ip=192.0.2.76/24"
-        self.wait(self.node.lxc.post(vmid=7600, ostemplate=TEMPLATE, rootfs="0.016", memory=32, net0=net0, pool="routes"))
+        self.wait(
+            self.node.lxc.post(vmid=7600, ostemplate=TEMPLATE, rootfs="0.016", memory=32, net0=net0, pool="routes")
+        )
         container = self.node.lxc(7600)
         config = container.config.get()
         self.assertEqual((config["memory"], config["unprivileged"]), (32, 1))
