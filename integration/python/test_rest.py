@@ -54,7 +54,9 @@ class Rest(unittest.TestCase):
         connection = http.client.HTTPSConnection(address, 8006, context=self.tls, timeout=PATIENCE_SECONDS)
         self.addCleanup(connection.close)
         target = path if path.startswith("/api2") else f"/api2/json{path}"
-        connection.request(method, f"{target}?{urlencode(parameters)}", body, self.token if headers is None else headers)
+        connection.request(
+            method, f"{target}?{urlencode(parameters)}", body, self.token if headers is None else headers
+        )
         response = connection.getresponse()
         return f"{response.status} {response.reason}", json.load(response)
 
@@ -65,18 +67,24 @@ class Rest(unittest.TestCase):
 
     def test_tickets_need_a_csrf_token_and_work_on_every_node(self):
         def log_in(password):
-            return self.send("POST /access/ticket", {}, urlencode({"username": "admin", "realm": "pve", "password": password}))
+            return self.send(
+                "POST /access/ticket", {}, urlencode({"username": "admin", "realm": "pve", "password": password})
+            )
 
         status, body = log_in("wrong password")
         self.assertEqual((status, body["data"]), ("401 authentication failure", None))
         login = log_in(log_in(PASSWORD)[1]["data"]["ticket"])[1]["data"]
-        self.assertEqual((login["username"], login["clustername"], login["cap"]["vms"]["VM.Audit"]), ("admin@pve", "rest", 1))
+        self.assertEqual(
+            (login["username"], login["clustername"], login["cap"]["vms"]["VM.Audit"]), ("admin@pve", "rest", 1)
+        )
         cookie = {"Cookie": f"a=b; PVEAuthCookie={quote(login['ticket'])}"}
         self.assertEqual(self.call("GET /version", cookie, node="hp2")["release"], "9.2")
         for csrf in ({}, {"CSRFPreventionToken": "0:wrong"}):
             self.assertRegex(self.send("POST /access/groups", cookie | csrf, "groupid=csrf")[0], "^401 ")
         csrf = {"CSRFPreventionToken": login["CSRFPreventionToken"]}
-        self.assertRegex(self.send("POST /access/groups", cookie | csrf | {"Origin": "https://other.invalid"})[0], "^403 ")
+        self.assertRegex(
+            self.send("POST /access/groups", cookie | csrf | {"Origin": "https://other.invalid"})[0], "^403 "
+        )
         self.call("POST /access/groups", cookie | csrf, "groupid=csrf")
         self.assertIn("pve", [realm["realm"] for realm in self.call("GET /access/domains", {})])
 
@@ -101,7 +109,9 @@ class Rest(unittest.TestCase):
         self.call("POST /access/users", self.token | {"Content-Type": "application/json"}, json.dumps(user))
         dev = self.bearer(self.call("POST /access/users/dev%40pve/token/ci", privsep=0))
         shown = {"enable": 1, "expire": 0, "email": user["email"], "groups": ["devs"]}
-        self.assertEqual(self.call("GET /access/users/dev@pve"), shown | {"tokens": {"ci": {"privsep": 0, "expire": 0}}})
+        self.assertEqual(
+            self.call("GET /access/users/dev@pve"), shown | {"tokens": {"ci": {"privsep": 0, "expire": 0}}}
+        )
         self.assertEqual(list(self.send("POST /access/users", userid="a b")[1]["errors"]), ["userid"])
         self.assertEqual(self.call("GET /access/groups/devs"), {"members": ["dev@pve"], "comment": "a: b"})
         self.assertEqual(self.call("GET /access/roles/Looker"), {"VM.Audit": 1, "Pool.Audit": 1})
@@ -116,14 +126,25 @@ class Rest(unittest.TestCase):
         members = self.call("GET /pools", dev, poolid="dev")[0]["members"]
         self.assertEqual([member.get("vmid") or member["storage"] for member in members], [101, "local"])
         self.assertEqual(self.call("GET /access/permissions", dev)["/vms/101"]["VM.Audit"], 1)
-        self.assertEqual(self.send("GET /nodes/hp1/qemu/100/config", dev)[0], "403 Permission check failed (/vms/100, VM.Audit)")
+        self.assertEqual(
+            self.send("GET /nodes/hp1/qemu/100/config", dev)[0], "403 Permission check failed (/vms/100, VM.Audit)"
+        )
         self.assertEqual(self.call("GET /cluster/nextid", dev), "102")
-        self.assertEqual(self.send("GET /cluster/nextid", dev, vmid=100)[1]["errors"], {"vmid": "VM 100 already exists"})
-        for line in ("GET /cluster/status", "GET /cluster/options", "PUT /cluster/options", "GET /cluster/config/totem"):
+        self.assertEqual(
+            self.send("GET /cluster/nextid", dev, vmid=100)[1]["errors"], {"vmid": "VM 100 already exists"}
+        )
+        for line in (
+            "GET /cluster/status",
+            "GET /cluster/options",
+            "PUT /cluster/options",
+            "GET /cluster/config/totem",
+        ):
             self.assertRegex(self.send(line, dev)[0], "^403 ", line)
         self.call("DELETE /access/users/dev@pve/token/ci")
         self.assertEqual(self.send("GET /version", dev)[0], "401 Authentication failed!")
-        self.assertEqual(self.send("GET /access/users/dev@pve/token/ci")[0], "500 no such token 'ci' for user 'dev@pve'")
+        self.assertEqual(
+            self.send("GET /access/users/dev@pve/token/ci")[0], "500 no such token 'ci' for user 'dev@pve'"
+        )
         self.assertEqual(self.send("GET /pools/none")[0], "500 pool 'none' does not exist")
 
     def test_a_task_on_another_node(self):
@@ -131,14 +152,20 @@ class Rest(unittest.TestCase):
         task, deadline = f"/nodes/hp2/tasks/{quote(upid)}", time.monotonic() + PATIENCE_SECONDS
         while (status := self.call(f"GET {task}/status"))["status"] == "running" and time.monotonic() < deadline:
             time.sleep(0.05)
-        self.assertEqual([status[key] for key in ("exitstatus", "type", "id", "user")], ["OK", "qmcreate", "200", "admin@pve!t"])
+        self.assertEqual(
+            [status[key] for key in ("exitstatus", "type", "id", "user")], ["OK", "qmcreate", "200", "admin@pve!t"]
+        )
         log = self.send(f"GET {task}/log")[1]
         self.assertEqual(log["data"][-1], {"n": log["total"], "t": "TASK OK"})
-        self.assertEqual([(task["upid"], task["status"]) for task in self.call("GET /nodes/hp2/tasks", vmid=200)], [(upid, "OK")])
+        self.assertEqual(
+            [(task["upid"], task["status"]) for task in self.call("GET /nodes/hp2/tasks", vmid=200)], [(upid, "OK")]
+        )
         for excluding in ({"errors": 1}, {"source": "active"}, {"start": 1}):
             self.assertEqual(self.call("GET /nodes/hp2/tasks", vmid=200, **excluding), [])
         self.assertIn(upid, [task["upid"] for task in self.call("GET /cluster/tasks")])
-        self.assertEqual(self.send(f"GET {task.replace('qmcreate', 'qmstart')}/status")[1]["errors"], {"upid": "no such task"})
+        self.assertEqual(
+            self.send(f"GET {task.replace('qmcreate', 'qmstart')}/status")[1]["errors"], {"upid": "no such task"}
+        )
         taken = self.send("POST /nodes/hp1/qemu", vmid=200)[0]
         self.assertRegex(taken, "^500 .*VM 200 already exists on node 'hp2'$")
 
@@ -155,7 +182,9 @@ class Rest(unittest.TestCase):
         self.assertRegex(self.send("POST /cluster/config", clustername="other")[0], "^403 ")
 
         self.call("PUT /cluster/options", **{"next-id": "lower=500", "migration": "secure"})
-        self.assertEqual(self.call("GET /cluster/options"), {"next-id": {"lower": "500"}, "migration": {"type": "secure"}})
+        self.assertEqual(
+            self.call("GET /cluster/options"), {"next-id": {"lower": "500"}, "migration": {"type": "secure"}}
+        )
         self.assertEqual(self.call("GET /cluster/nextid"), "500")
         errors = self.send("PUT /cluster/options", migration="tls", description="a\nha: b", delete="color")[1]["errors"]
         self.assertEqual(sorted(errors), ["color", "description", "migration"])
@@ -173,9 +202,13 @@ class Rest(unittest.TestCase):
         for line, expected in failures.items():
             done = self.run_pvesh(*line.split())
             self.assertEqual((done.returncode, done.stdout, done.stderr[: len(expected)]), (255, "", expected))
-        self.pvesh("create /nodes/localhost/storage/local/upload --content iso --filename a.iso --tmpfilename", __file__)
+        self.pvesh(
+            "create /nodes/localhost/storage/local/upload --content iso --filename a.iso --tmpfilename", __file__
+        )
         stored = self.pvesh("get /nodes/hp1/storage/local/content --content iso")
-        self.assertEqual([(file["volid"], file["size"]) for file in stored], [("local:iso/a.iso", os.path.getsize(__file__))])
+        self.assertEqual(
+            [(file["volid"], file["size"]) for file in stored], [("local:iso/a.iso", os.path.getsize(__file__))]
+        )
 
     def test_when_a_node_is_down_its_routes_are_a_595(self):
         """Runs last, by its name."""
