@@ -4,7 +4,7 @@ use quorate_daemon::caller;
 use quorate_formats::{
     content::FileType,
     guest::{
-        VmConfig, container, import,
+        VmConfig, VolumeId, container, import,
         keys::{self, KeyError},
         references, session,
     },
@@ -55,6 +55,36 @@ impl Access {
         session::check_new_container(entries).map_err(Error::OperatorOnly)
     }
 
+    /// Checks the VMID of a new guest. A guest owns the volumes with its VMID, so it would gain those that another guest uses.
+    pub(crate) async fn check_vmid(self, guests: &Guests, vmid: Vmid) -> Result<(), Error> {
+        // The guest is looked up last: if it was created meanwhile, the volumes are its own.
+        if self == Self::Full
+            || !guests.volume_users().await?.has_owner(vmid)
+            || guests.placement(vmid).await?.is_some()
+        {
+            return Ok(());
+        }
+        self.require_root(
+            "vmid",
+            &format!("another guest uses a volume that is named for VMID {vmid}; choose another VMID"),
+        )
+    }
+
+    /// Checks the existing volumes that entries attach or import.
+    pub(crate) async fn check_volumes(self, guests: &Guests, entries: &[ConfigEntry]) -> Result<(), Error> {
+        let volumes: Vec<VolumeId> = entries
+            .iter()
+            .filter(|entry| references::is_volume_key(&entry.key))
+            .flat_map(|entry| property::parts(&entry.value))
+            .filter_map(|part| part.value.parse::<VolumeId>().ok().filter(|volume| !volume.is_iso()))
+            .collect();
+        if self == Self::Full || volumes.is_empty() {
+            return Ok(());
+        }
+        let users = guests.volume_users().await?;
+        volumes.iter().try_for_each(|volume| users.check_not_taken_over(volume))
+    }
+
     /// Checks the keys that are set on a guest. The guest need not be locked: no session can make a container privileged meanwhile.
     pub(crate) async fn check_set(
         self,
@@ -74,6 +104,7 @@ impl Access {
             .filter_map(|key| Some(ConfigEntry { value: loaded.config.get(&key)?.to_owned(), key }));
         let entries: Vec<ConfigEntry> = request.entries.iter().cloned().chain(restored).collect();
         check_entries(loaded.kind, vmid, &entries)?;
+        self.check_volumes(guests, &entries).await?;
         let mut entries = entries.iter().filter(|_| loaded.kind == GuestKind::Container);
         entries
             .try_for_each(|entry| session::check_container_key(&loaded.config, &entry.key))

@@ -53,6 +53,7 @@ struct Cloner<'a> {
     task: Option<&'a Task>,
     /// The configuration that is cloned.
     original: &'a VmConfig,
+    access: Access,
 }
 
 /// Clones a VM, and returns the clone's VMID and whether it is full or linked. Calls `on_full` before a full clone's first event.
@@ -128,7 +129,7 @@ async fn clone_linked(
         // A restore, a migration or `qm set` has given the template ordinary volumes.
         original = guests.make_template_holding_lock(vmid).await?;
     }
-    Cloner { guests, request, progress, task: None, original: &original }.run().await.map(Some)
+    Cloner { guests, request, progress, task: None, original: &original, access }.run().await.map(Some)
 }
 
 async fn clone_full(
@@ -145,7 +146,7 @@ async fn clone_full(
     let cloned = async {
         let original = state_to_clone(vmid, &current, &request.snapshot)?;
         access.check_clone(vmid, &original)?;
-        Cloner { guests, request, progress, task: Some(&task), original: &original }.run().await
+        Cloner { guests, request, progress, task: Some(&task), original: &original, access }.run().await
     };
     let cloned = cloned.await;
     task.undo(undo).await;
@@ -212,6 +213,7 @@ impl Cloner<'_> {
         if let Some(placement) = guests.placement(new_vmid).await? {
             return Err(Error::GuestExists { vmid: new_vmid.get(), node: placement.node });
         }
+        self.access.check_vmid(guests, new_vmid).await?;
         let clone_task = Task::begin(guests, new_vmid, ProgressSink::new(|_| ()))?;
         let reserved = reserve(guests, &clone_task, new_vmid, false, &self.request.pool).await?;
         let mut undo = UndoRecord::AbortCreate { volumes: Vec::new(), is_new: true };

@@ -73,6 +73,7 @@ pub(crate) async fn restore(
         }
         keys::check(key, value)?;
     }
+    access.check_vmid(guests, vmid).await?;
     let path = find(guests, &request.archive).await?;
     let (place, file) = (guests.place_of(&path).await, path.clone());
     let unusable = |source| Error::Archive { path: path.clone(), source };

@@ -32,6 +32,7 @@ impl Guests {
         access: Access,
     ) -> Result<(), Error> {
         let (vmid, new_vmid) = (Vmid::try_from(request.vmid)?, Vmid::try_from(request.new_vmid)?);
+        access.check_vmid(self, new_vmid).await?;
         let is_linked = self.prepare_linked_clone(request, access).await?;
         let undo = UndoRecord::Unlock { lock: "clone".to_owned(), file: None };
         let original = self.lock_container_config(task, vmid, &undo).await?;

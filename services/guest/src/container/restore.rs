@@ -58,6 +58,7 @@ impl Guests {
     ) -> Result<(), Error> {
         let vmid = Vmid::try_from(request.vmid)?;
         access.check_restore(GuestKind::Container, vmid, &request.archive, &request.entries)?;
+        access.check_vmid(self, vmid).await?;
         let path = find(self, &request.archive).await?;
         let (place, file) = (self.place_of(&path).await, path.clone());
         let head = place.io(move || Ok(read_head(File::open(&file).map_err(Error::file(file))?))).await?;

@@ -605,6 +605,8 @@ async fn create(
 ) -> Result<(), Error> {
     access.check_create(&request)?;
     let vmid = Vmid::try_from(request.vmid)?;
+    access.check_vmid(guests, vmid).await?;
+    access.check_volumes(guests, &request.entries).await?;
     if request.r#type() == api::GuestType::Container {
         guests.create_container(vmid, &request, abandoned).await
     } else {

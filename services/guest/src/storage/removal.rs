@@ -35,6 +35,8 @@ struct User {
 pub(crate) struct VolumeUsers {
     storages: StorageConfig,
     by_file: BTreeMap<PathBuf, Vec<User>>,
+    /// The VMIDs in the names of all volumes that guests refer to, on any node.
+    owners: BTreeSet<Vmid>,
 }
 
 impl VolumeUsers {
@@ -53,6 +55,7 @@ impl VolumeUsers {
     }
 
     fn add(&mut self, vmid: Vmid, is_on_this_node: bool, reference: &Reference) {
+        self.owners.extend(reference.owner());
         let Some(volume) = reference.volume() else { return };
         // On a storage that is not shared, the same name is another file on each node.
         if !is_on_this_node && !is_shared(&self.storages, reference) {
@@ -69,6 +72,17 @@ impl VolumeUsers {
     /// Rejects a volume that a guest needs. The lines of `except` do not count if that guest is on this node.
     pub(crate) fn check(&self, volume: &VolumeId, except: Option<Vmid>) -> Result<(), Error> {
         self.check_those(volume, |user| !(user.is_on_this_node && Some(user.vmid) == except))
+    }
+
+    /// Whether a guest on any node refers to a volume that is named for this VMID.
+    pub(crate) fn has_owner(&self, vmid: Vmid) -> bool {
+        self.owners.contains(&vmid)
+    }
+
+    /// Rejects a volume that its owner has given up and another guest refers to.
+    pub(crate) fn check_not_taken_over(&self, volume: &VolumeId) -> Result<(), Error> {
+        let is_kept = self.check_those(volume, |user| Some(user.vmid) == volume.owner()).is_err();
+        if is_kept { Ok(()) } else { self.check(volume, None) }
     }
 
     /// Rejects a volume that is the base image of a guest's linked clone.
@@ -94,7 +108,11 @@ impl VolumeUsers {
 impl Guests {
     /// Reads the configuration of every guest in the cluster from this node's replica.
     pub(crate) async fn volume_users(&self) -> Result<VolumeUsers, Error> {
-        let mut users = VolumeUsers { storages: self.storage_config().await?, by_file: BTreeMap::new() };
+        let mut users = VolumeUsers {
+            storages: self.storage_config().await?,
+            by_file: BTreeMap::new(),
+            owners: BTreeSet::new(),
+        };
         for (vmid, listed) in self.placements().await? {
             let mut placement = Some(listed);
             while let Some(here) = placement {
