@@ -29,6 +29,7 @@ fn documented() -> BTreeSet<String> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let text =
         fs::read_to_string(here.join("../../docs/operations/observability.md")).expect("the page is there");
+    let (_, text) = text.split_once("\n## Metrics\n").expect("the section is there");
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
     // The table of alerts has its own test.
     let rows = rows.filter(|cell| !cell.starts_with("Quorate"));
