@@ -12,7 +12,9 @@ import time
 import unittest
 from urllib.parse import urlencode
 
+from google.protobuf.message_factory import GetMessageClass
 from nodes import PATIENCE_SECONDS, Cluster
+from quorate_files import ConfigClient, open_channel
 
 LOCAL = "/nodes/hp2/storage/local"
 IMAGE = os.urandom(3_000_001)
@@ -103,12 +105,26 @@ class StoragesBackupsAndHa(unittest.TestCase):
             f"POST {LOCAL}/upload", body=body, headers={"Content-Type": "multipart/form-data; boundary=cut"}, **options
         )
 
+    def pages(self, name, field, **fields):
+        """The VMIDs on each page of a gRPC list of hp2, with one entry per page."""
+        with open_channel(**self.cluster.credentials("hp2")) as channel:
+            service, method = name.split("/")
+            method = ConfigClient(channel).pool.FindServiceByName(service).methods_by_name[method]
+            request = GetMessageClass(method.input_type)(page_size=1, **fields)
+            call, pages = channel.unary_unary(f"/{name}"), []
+            while len(pages) < 10 and (not pages or request.page_token):
+                reply = call(request.SerializeToString(), timeout=PATIENCE_SECONDS)
+                page = GetMessageClass(method.output_type).FromString(reply)
+                pages.append([one.vmid for one in getattr(page, field)])
+                request.page_token = page.next_page_token
+            return pages
+
     def stored(self, name):
         with open(os.path.join(self.cluster.dir, "hp2/var/lib/vz/template/iso", name), "rb") as file:
             return file.read()
 
     def test_root_defines_a_storage_and_each_node_reports_it(self):
-        self.fails("root", "POST /storage", 403, storage="extra", type="dir", path="/extra")
+        self.fails("own socket", "POST /storage", 403, storage="extra", type="dir", path="/extra")
         self.pvesh("create /storage --storage extra --type dir --path /extra --content iso,backup --nodes hp1")
         extra = self.call("GET /storage/extra")
         self.assertEqual((extra["type"], extra["nodes"], extra["content"]), ("dir", "hp1", "iso,backup"))
@@ -130,7 +146,8 @@ class StoragesBackupsAndHa(unittest.TestCase):
         self.finish(self.upload("up.iso", IMAGE, fields), "imgcopy")
         self.assertIn("checksum", self.upload("up.iso", b"other", fields, expected=500)["message"])
         self.upload("up.iso", b"cut short", {"content": "iso"}, end="", expected=400)
-        self.upload("up.iso", b"other", {"content": "iso"}, who="user", expected=403)
+        # Larger than the sockets' buffers: the client reads the rejection only after it has sent everything.
+        self.upload("up.iso", bytes(32 << 20), {"content": "iso"}, who="user", expected=403)
         self.upload("hook.sh", b"true", {"content": "snippets"}, expected=403)
         self.assertEqual(self.stored("up.iso"), IMAGE)
         listed = self.call(f"GET {LOCAL}/content", content="iso", who="user")
@@ -186,6 +203,11 @@ class StoragesBackupsAndHa(unittest.TestCase):
         self.assertIn("guest 100 failed", self.finish(self.call(vzdump, all=1), "vzdump", "job errors"))
         self.cluster.qm("hp2", "unlock", "100")
         self.assertEqual((archives(), archives(who="user")), ([100, 101], [100]))
+        for method, field, more in (
+            ("ContentService/ListContent", "contents", {"content": "backup"}),
+            ("BackupService/ListArchives", "archives", {}),
+        ):
+            self.assertEqual(self.pages(f"quorate.guest.v1.{method}", field, storage="local", **more), [[100], [101]])
         self.fails("exactly one", vzdump, 400, vmid="100", all=1)
 
     def test_backup_jobs_are_edited(self):
@@ -225,6 +247,7 @@ class StoragesBackupsAndHa(unittest.TestCase):
         self.call("POST /cluster/ha/resources", 501, sid="ct:110")
         self.call("POST /cluster/ha/resources", sid="110", state="stopped", group="both", comment="", max_restart=2)
         read = self.call("GET /cluster/ha/resources/vm:110")
+        self.assertEqual(self.call("GET /cluster/ha/resources"), [{**read, "comment": ""}])
         digest = read.pop("digest")
         self.assertEqual(read, {"sid": "vm:110", "type": "vm", "state": "stopped", "group": "both", "max_restart": 2})
         self.call("PUT /cluster/ha/resources/110", delete="group", digest=digest)

@@ -103,7 +103,12 @@ async fn resources(c: &Context) -> Result<Vec<Value>> {
 }
 
 async fn list_resources(c: Context) -> Result<Value> {
-    resources(&c).await.map(Value::from)
+    let mut resources = resources(&c).await?;
+    // Ansible compares the listed comment with an empty one, and would otherwise report a change on every run.
+    for resource in resources.iter_mut().filter(|resource| resource.get("comment").is_none()) {
+        resource["comment"] = json!("");
+    }
+    Ok(resources.into())
 }
 
 async fn read_resource(c: Context) -> Result<Value> {

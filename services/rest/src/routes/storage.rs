@@ -14,7 +14,7 @@ use crate::{
 };
 
 pub(super) fn routes() -> Vec<Route> {
-    let secrets = || [Param::string("password"), Param::string("keyring")];
+    let secrets = || [Param::string("password")];
     vec![
         Route::get("/storage", "List the storage definitions.", list).params([Param::string("type")]),
         Route::post("/storage", "Define a storage. Reserved for root on a node.", add)
