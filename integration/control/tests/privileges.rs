@@ -78,9 +78,8 @@ Admin Auditor DatastoreAdmin DatastoreUser:
     guest.Backup ListArchives
     guest.Container ListTemplates
     usage.Usage GetStorageHistory
-Admin DatastoreAdmin DatastoreUser:
-    guest.Storage AllocateVolume
 Admin DatastoreAdmin:
+    guest.Storage AllocateVolume
     guest.Content UploadContent DeleteContent
 Admin:
     guest.Backup Backup Restore CloneGuest MoveDisk

@@ -128,26 +128,37 @@ pub(super) fn clone_container(request: api::CloneContainerRequest, needs: &mut N
     clone(request.vmid, new, &request.storage, request.snapshot, needs);
 }
 
-/// `force` may replace a guest, so the pool's privileges do not count for it.
-fn restore(new: Subject<'_>, archive: &str, storage: &str, force: bool, needs: &mut Needs) {
-    let is_own_archive = volumes::archive_owner(archive) == Some(new.vmid);
+/// Returns the guest whose settings and state the request may also change. `force` may replace a guest, so the privileges of the
+/// requested pool do not count for it.
+fn restore<'a>(
+    mut new: Subject<'a>,
+    archive: &str,
+    storage: &str,
+    force: bool,
+    needs: &mut Needs,
+) -> Subject<'a> {
     if force {
+        let is_own_archive = volumes::archive_owner(archive) == Some(new.vmid);
         needs.guest(new.vmid, if is_own_archive { &[VmBackup, VmAllocate] } else { &[VmAllocate] });
-    }
-    if !force || !new.pool.is_empty() {
+        let pool = std::mem::take(&mut new.pool);
+        // This moves an existing guest, out of whichever pool has it.
+        if !pool.is_empty() && !needs.is_member(new.vmid, pool) {
+            needs.guest(new.vmid, &[VmAllocate]);
+            needs.on(pool_path(pool), &[PoolAllocate]);
+            needs.on(pool_path("*"), &[PoolAllocate]);
+        }
+    } else {
         allocate(new, needs);
-    }
-    if force && !new.pool.is_empty() {
-        needs.guest(new.vmid, &[VmAllocate]);
     }
     volumes::archive(archive, needs);
     // Only guestd reads the archive, which names the original storages.
     needs.space(if storage.is_empty() { "*" } else { storage });
+    new
 }
 
 pub(super) fn restore_vm(request: api::RestoreRequest, needs: &mut Needs) {
     let new = Subject { vmid: request.vmid, kind: GuestKind::Vm, pool: &request.pool };
-    restore(new, &request.archive, &request.storage, request.force, needs);
+    let new = restore(new, &request.archive, &request.storage, request.force, needs);
     request.entries.iter().for_each(|entry| new.set(&entry.key, &entry.value, needs));
     if request.start {
         new.require(&[VmPowerMgmt], needs);
@@ -156,10 +167,19 @@ pub(super) fn restore_vm(request: api::RestoreRequest, needs: &mut Needs) {
 
 pub(super) fn restore_container(request: api::RestoreContainerRequest, needs: &mut Needs) {
     let new = Subject { vmid: request.vmid, kind: GuestKind::Container, pool: &request.pool };
-    restore(new, &request.archive, &request.storage, request.force, needs);
+    let new = restore(new, &request.archive, &request.storage, request.force, needs);
     request.entries.iter().for_each(|entry| new.set(&entry.key, &entry.value, needs));
     if request.start {
         new.require(&[VmPowerMgmt], needs);
+    }
+}
+
+pub(super) fn destroy(request: api::DestroyRequest, needs: &mut Needs) {
+    needs.guest(request.vmid, &[VmAllocate]);
+    needs.if_overriding(request.skip_lock);
+    // Anybody who may create a guest can choose its VMID, and with it the volumes that this deletes.
+    if request.unreferenced_disks {
+        needs.space_everywhere();
     }
 }
 
@@ -193,8 +213,9 @@ pub(super) fn set_backup_job(request: api::SetBackupJobRequest, needs: &mut Need
     let named = request.entries.iter().filter(|entry| entry.key == "storage").map(|entry| entry.value.trim());
     let mut storages: Vec<&str> =
         named.map(|name| if name.is_empty() { DEFAULT_STORAGE } else { name }).collect();
-    if storages.is_empty() && request.add {
-        storages.push(DEFAULT_STORAGE);
+    if storages.is_empty() {
+        // An existing job may write to any storage.
+        storages.push(if request.add { DEFAULT_STORAGE } else { "*" });
     }
     storages.into_iter().for_each(|storage| needs.on(storage_path(storage), &[DatastoreAllocate]));
 }

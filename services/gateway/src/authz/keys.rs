@@ -11,7 +11,7 @@ use quorate_formats::{
 use quorate_types::GuestKind;
 
 use super::{
-    needs::{Need, Needs, guest_path, pool_path},
+    needs::{Need, Needs, guest_path, pool_path, storage_path},
     volumes,
 };
 
@@ -73,8 +73,9 @@ impl Subject<'_> {
 fn medium(file: &str, needs: &mut Needs) {
     match (file.parse::<VolumeId>(), volume::storage_of(file)) {
         (Ok(volume), _) if volume.is_iso() => volumes::read(file, needs),
+        (Ok(volume), _) => needs.on(storage_path(volume.storage()), volumes::USE_STORAGE),
         (Err(_), Some(storage)) => needs.space(storage),
-        _ => {}
+        (Err(_), None) => {}
     }
 }
 

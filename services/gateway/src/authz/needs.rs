@@ -7,6 +7,7 @@ use quorate_formats::{
     access::{Permissions, Privilege, Privileges},
     guest::VmConfig,
     paths,
+    storage::StorageConfig,
 };
 use quorate_proto::config::v1::Guest;
 use quorate_types::{GuestKind, Vmid};
@@ -86,6 +87,8 @@ type ConfigLookup = Box<dyn FnOnce(GuestKind, &VmConfig, &mut Needs) + Send + Sy
 enum Lookup {
     /// On the configuration of a guest.
     Config(u32, ConfigLookup),
+    /// Space on every storage that holds guests' volumes.
+    GuestStorages,
     /// One of the privileges on each guest of a node, except the listed ones.
     Guests { node: String, except: Vec<u32>, privileges: &'static [Privilege] },
 }
@@ -156,6 +159,16 @@ impl Needs {
         self.lookups.push(Lookup::Guests { node, except, privileges });
     }
 
+    /// Requires the right to create and delete volumes on every storage that holds those of guests.
+    pub(super) fn space_everywhere(&mut self) {
+        self.lookups.push(Lookup::GuestStorages);
+    }
+
+    /// Whether a guest is in a pool.
+    pub(super) fn is_member(&self, vmid: u32, pool: &str) -> bool {
+        self.permissions.pool_members(pool).contains(&vmid)
+    }
+
     /// Adds the needs that depend on a guest's configuration. An unknown guest is an empty VM; its daemon rejects the call.
     pub(super) fn by_config(
         &mut self,
@@ -175,6 +188,19 @@ impl Needs {
                 Lookup::Config(vmid, add) => {
                     let (kind, config) = config_of(store, vmid).await?;
                     add(kind, &config, self);
+                }
+                Lookup::GuestStorages => {
+                    let file =
+                        store.get(paths::STORAGE_CFG).await?.map(|file| file.content).unwrap_or_default();
+                    let Ok(config) = StorageConfig::parse(&file) else {
+                        self.space("*");
+                        continue;
+                    };
+                    for storage in config.all() {
+                        if storage.content().iter().any(|content| matches!(*content, "images" | "rootdir")) {
+                            self.space(&storage.name);
+                        }
+                    }
                 }
                 Lookup::Guests { node, except, privileges } => {
                     for guest in store.guests().await? {

@@ -3,9 +3,8 @@
 use std::{collections::HashMap, sync::LazyLock};
 
 use quorate_formats::access::Privilege::{
-    DatastoreAllocateSpace, SysAccessNetwork, SysAudit, SysConsole, SysModify, VmAllocate, VmAudit, VmBackup,
-    VmConfigCloudinit, VmConfigDisk, VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot,
-    VmSnapshotRollback,
+    SysAccessNetwork, SysAudit, SysConsole, SysModify, VmAllocate, VmAudit, VmBackup, VmConfigCloudinit,
+    VmConfigDisk, VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot, VmSnapshotRollback,
 };
 use quorate_proto::{
     cluster::v1 as clusterd, config::v1 as config, guest::v1 as api, migration::v1 as migration,
@@ -250,6 +249,8 @@ fn guest_services() -> Services {
     const BACKUP: &str =
         "`VM.Backup` on each guest; `Datastore.AllocateSpace`; `Datastore.Allocate` for `prune_backups`";
     const DISK: &str = "`VM.Config.Disk` on the guest; `Datastore.AllocateSpace`";
+    const DESTROY: &str = "`VM.Allocate` on the guest; for `unreferenced_disks`, `Datastore.AllocateSpace` on every \
+                           storage for guests";
     const POWER: &str = "`VM.PowerMgmt` on the guest";
     const POWER_ALL: &str = "`VM.PowerMgmt` on each guest";
     const AGENT: &str = "the command's `VM.GuestAgent.*` on the guest";
@@ -310,13 +311,7 @@ fn guest_services() -> Services {
                             guests::power_all(&r.vmids, needs)
                         }),
                     ),
-                    (
-                        "Destroy",
-                        by(Manage, "`VM.Allocate` on the guest", |r: api::DestroyRequest, needs| {
-                            needs.guest(r.vmid, &[VmAllocate]);
-                            needs.if_overriding(r.skip_lock);
-                        }),
-                    ),
+                    ("Destroy", by(Manage, DESTROY, guests::destroy)),
                     (
                         "Unlock",
                         by(
@@ -414,6 +409,8 @@ const VOLUMES: &str = "the [volumes](../security.md#volumes) that it may see";
 fn storages() -> Services {
     const STORAGES: &str = "storages with any `Datastore.*` privilege";
     const VOLUME: &str = "[the volume's](../security.md#volumes)";
+    const ALLOCATE: &str =
+        "`Datastore.AllocateSpace` on the storage; `VM.Config.Disk` on the guest, or `Datastore.Allocate`";
     const UPLOAD: &str = "`Datastore.AllocateTemplate` on the storage";
     const DOWNLOAD: &str = "`Datastore.AllocateTemplate` on the storage; `Sys.AccessNetwork` on the node";
     vec![
@@ -429,7 +426,7 @@ fn storages() -> Services {
                             volumes::inspect(&r.volume_id, needs)
                         }),
                     ),
-                    ("AllocateVolume", storage(Manage, &[DatastoreAllocateSpace])),
+                    ("AllocateVolume", by(Manage, ALLOCATE, volumes::allocate)),
                 ],
                 each("FreeVolume ReadVolume WriteVolume", || only(Local)),
             ],

@@ -153,6 +153,10 @@ impl Judge {
             );
             store.put(&format!("nodes/n1/qemu-server/{vmid}.conf"), config);
         };
+        store.put(
+            "storage.cfg",
+            "dir: local\n\tpath /a\n\tcontent iso\n\ndir: prod\n\tpath /b\n\tcontent images\n",
+        );
         vm(100, "dev", "vmbr0");
         vm(102, "prod", "vmbr1");
         vm(200, "prod", "vmbr0");
@@ -195,6 +199,8 @@ async fn a_new_guest_takes_its_privileges_from_its_pool() {
         ("prod", "", "/pool/prod VM.Allocate"),
         ("dev", "scsi0:prod:8", "/storage/prod Datastore.AllocateSpace"),
         ("dev", "efidisk0:file=prod:1", "/storage/prod Datastore.AllocateSpace"),
+        ("dev", "scsi0:dev:101/vm-101-disk-0.raw", ""),
+        ("dev", "scsi0:prod:vm-101-disk-0", "/storage/prod Datastore.Audit"),
         ("dev", "ide0:prod:cloudinit", "/storage/prod Datastore.AllocateSpace"),
         ("dev", "ide2:prod:iso/a.iso,media=cdrom", "/storage/prod Datastore.Audit"),
         ("dev", "scsi0:dev:0,import-from=dev:import/a.raw", ""),
@@ -288,6 +294,8 @@ async fn clones_backups_and_restores_stay_inside_the_pool() {
         (300, 300, "", true, ""),
         (300, 100, "", true, "/vms/300 VM.Allocate"),
         (300, 300, "dev", true, "/vms/300 VM.Allocate"),
+        (100, 100, "dev", true, ""),
+        (100, 100, "prod", true, "/pool/prod Pool.Allocate"),
     ] {
         let archive = format!("dev:backup/vzdump-qemu-{owner}-2026_01_01-00_00_00.vma");
         let (pool, storage) = (pool.into(), "dev".into());
@@ -363,6 +371,31 @@ async fn overrides_agent_commands_and_files_have_their_own_privileges() {
                 write,
             )
             .await;
+    }
+}
+
+#[tokio::test]
+async fn a_vmid_alone_gives_no_access_to_volumes() {
+    let judge = Judge::new();
+    for (unreferenced_disks, expected) in [(false, ""), (true, "/storage/prod Datastore.AllocateSpace")] {
+        let request = api::DestroyRequest { vmid: 100, unreferenced_disks, ..Default::default() };
+        judge.expect("GuestService/Destroy", request, expected).await;
+    }
+    for (vmid, expected) in [(100, ""), (200, "/vms/200 VM.Config.Disk")] {
+        let request = api::AllocateVolumeRequest { vmid, storage: "dev".into(), ..Default::default() };
+        judge.expect("StorageService/AllocateVolume", request, expected).await;
+    }
+}
+
+#[test]
+fn editing_a_backup_job_needs_its_storage_even_if_the_request_does_not_name_it() {
+    let file = b"user:al@pve:1:0::::::\nrole:Jobs:Sys.Modify:\nacl:1:/:al@pve:Jobs:\nacl:1:/storage/dev:al@pve:PVEDatastoreAdmin:\n";
+    let caller = user(AccessControl::parse(file).permissions("al@pve"));
+    for (settings, is_allowed) in [("storage:dev", true), ("storage:prod", false), ("all:1", false)] {
+        let request = api::SetBackupJobRequest { entries: entries(settings), ..Default::default() };
+        let needs =
+            entry("BackupJobService/SetBackupJob").needs(request.encode_to_vec().into(), "n1", &caller);
+        assert_eq!(needs.unwrap().check(&caller, "SetBackupJob").is_ok(), is_allowed, "{settings}");
     }
 }
 

@@ -73,6 +73,12 @@ pub(super) fn delete(request: api::DeleteContentRequest, needs: &mut Needs) {
     }
 }
 
+pub(super) fn allocate(request: api::AllocateVolumeRequest, needs: &mut Needs) {
+    needs.space(&request.storage);
+    let storage = storage_path(&request.storage);
+    needs.add(Need::on(guest_path(request.vmid), &[VmConfigDisk]).or(storage, &[DatastoreAllocate]));
+}
+
 fn new_file(file: Option<api::NewFile>, needs: &mut Needs) {
     needs.on(storage_path(&file.unwrap_or_default().storage), &[DatastoreAllocateTemplate]);
 }
