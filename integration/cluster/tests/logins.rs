@@ -262,6 +262,12 @@ async fn imported_users_have_exactly_their_rights_and_pveum_changes_them() {
     ok("user tfa delete di --id w1").await;
     Session::log_in(node, "di").await.unwrap();
 
+    ok("passwd root@pam").await;
+    let root = Session::log_in(node, "root@pam").await.unwrap();
+    let secret = root.request(config::GetRequest { path: "priv/shadow.cfg".into(), ..Default::default() });
+    assert_eq!(root.tree().get(secret).await.unwrap_err().code(), Code::PermissionDenied);
+    is_reserved(root.put("nodes/hp1/qemu-server/100.conf", "args: -S\n").await);
+
     ok("passwd fa").await;
     assert_eq!(visible(&Session::log_in(node, "fa").await.unwrap()).await, [101]);
 

@@ -178,8 +178,6 @@ async fn root_logs_in_only_with_a_password_that_was_set_on_a_node() {
         request.metadata_mut().insert("csrfpreventiontoken", csrf.parse().unwrap());
         assert_eq!(code(script.permissions().list_roles(request).await), expected);
     }
-    let secret = script.request(GetRequest { path: "priv/shadow.cfg".into(), linearizable: false });
-    assert_eq!(code(ConfigServiceClient::new(script.0.clone()).get(secret).await), Code::PermissionDenied);
 
     assert_eq!(code(script.set_password("root@pam", "wrong horse").await), Code::InvalidArgument);
     script.set_password("root@pam", PASSWORD).await.unwrap();
