@@ -76,6 +76,10 @@ async fn without_certificate_and_token_every_method_but_logging_in_is_refused_ov
     let channel = node.remote(None).await;
     for (path, rule) in methods() {
         let status = call(channel.clone(), &path).await;
+        if path.ends_with("/CreateTicket") {
+            assert_eq!(reason(&status), "LOGIN_REFUSED", "it has checked the empty password");
+            continue;
+        }
         if rule == Rule::Public {
             let expected = if path.ends_with("/ListRealms") { Code::Ok } else { Code::InvalidArgument };
             assert_eq!(status.code(), expected, "{path}: it says who logs in");
