@@ -245,7 +245,8 @@ async fn a_delegate_passes_on_only_its_own_privileges() {
     let (_world, n1, _n2) = pair().await;
     let users = "user:di@pve:1:0::::::\nuser:bo@pve:1:0::::::\nuser:boss@pve:1:0::::::\ngroup:admins:boss@pve::\ngroup:staff:::\n\
                  role:Mine:Sys.Modify:\nacl:1:/:@admins:Administrator:\nacl:1:/access:di@pve:PVEUserAdmin,Mine:\n\
-                 acl:1:/vms/100:di@pve:PVEVMAdmin:\nacl:1:/vms/100:@staff:PVEVMUser:\n";
+                 acl:1:/vms/100:di@pve:PVEVMAdmin:\nacl:1:/vms/100:@staff:PVEVMUser:\n\
+                 acl:1:/vms/102:di@pve:Administrator:\nuser:eye@pve:1:0::::::\nacl:1:/:eye@pve:PVEAuditor:\n";
     put(&n1, "user.cfg", users).await;
     Script::root(&n1).set_password("di", "").await.unwrap();
     let di = Script::logged_in(&n1, "di").await;
@@ -262,10 +263,13 @@ async fn a_delegate_passes_on_only_its_own_privileges() {
         code(di.token("root@pam", "t", true).await),
         code(di.grant("/vms/100", "bo", "Administrator", false).await),
         code(di.grant("/vms/100", "boss", "NoAccess", false).await),
+        code(di.grant("/vms/100", "boss", "PVEVMUser", false).await),
+        code(di.grant("/vms/100", "eye", "PVEVMUser", false).await),
+        code(di.grant("/vms/102", "boss", "PVEVMUser", false).await),
         code(di.grant("/vms/101", "bo", "PVEVMUser", false).await),
         code(di.permissions().update_role(di.request(wider)).await),
     ];
-    assert_eq!(denied, [Code::PermissionDenied; 8]);
+    assert_eq!(denied, [Code::PermissionDenied; 11]);
     assert_eq!(file(&n1, "user.cfg").await, users);
 
     di.join("bo", "staff").await.unwrap();
@@ -287,7 +291,7 @@ async fn a_delegate_passes_on_only_its_own_privileges() {
             .entries
             .is_empty()
     );
-    let mut request = api::ListUsersRequest { page_size: 3, ..Default::default() };
+    let mut request = api::ListUsersRequest { page_size: 4, ..Default::default() };
     request.page_token =
         di.users().list_users(di.request(request.clone())).await.unwrap().into_inner().next_page_token;
     let last = di.users().list_users(di.request(request)).await.unwrap().into_inner();

@@ -4,12 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_daemon::page::page;
 use quorate_formats::{
-    access::{AccessControl, NO_ACCESS, Privilege, is_acl_path},
+    access::{AccessControl, NO_ACCESS, Privilege, Privileges, is_acl_path},
     users::{ROOT, normalized, owner},
 };
 use quorate_proto::access::v1 as api;
 
-use super::{Actor, edit, input, tokens};
+use super::{
+    Actor,
+    edit::{Edit, edit},
+    input, tokens,
+};
 use crate::{auth::login::Logins, error::Error};
 
 const TOP_PATHS: [&str; 8] =
@@ -109,6 +113,27 @@ fn subjects(access: &AccessControl, request: &api::UpdateAclRequest) -> Result<V
     Ok(subjects.into_iter().collect())
 }
 
+/// An entry replaces inherited roles, so even a grant can take privileges away. Only `Permissions.Modify` on `/` may narrow an
+/// administrator, and a caller that `is_limited` may take only what it has itself.
+fn check_losses(edit: &Edit, actor: &Actor, subjects: &[String], is_limited: bool) -> Result<(), Error> {
+    if actor.grants_anything() {
+        return Ok(());
+    }
+    for (before, after) in edit.effects(subjects) {
+        if before.everywhere() == Privileges::ALL && after.everywhere() != Privileges::ALL {
+            return Err(actor
+                .missing("/", Privilege::PermissionsModify)
+                .context("cannot restrict an administrator"));
+        }
+        if is_limited && let Some((path, privilege)) = before.excess(&after, &actor.permissions) {
+            return Err(actor
+                .missing(&path, privilege)
+                .context("cannot take away a privilege that the caller lacks"));
+        }
+    }
+    Ok(())
+}
+
 pub(super) async fn update(
     logins: &Logins,
     actor: &Actor,
@@ -144,6 +169,7 @@ pub(super) async fn update(
         } else {
             edit.config.grant(&path, &subjects, &roles, propagates);
         }
+        check_losses(edit, actor, &subjects, is_limited)?;
         let verb = if request.delete { "withdrawn from" } else { "granted to" };
         let message = format!("{} on {path} was {verb} {}", roles.join(","), subjects.join(","));
         if is_limited {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_client::Transaction;
 use quorate_formats::{
-    access::AccessControl,
+    access::{AccessControl, Permissions},
     credentials::{
         factors::{FactorFile, UserFactors},
         shadow, tokens,
@@ -74,20 +74,24 @@ impl Edit {
         let _ = self.set_factors(user, UserFactors::default());
     }
 
-    fn check_gains(&self, actor: &Actor) -> Result<(), Error> {
-        if self.affected.is_empty() || actor.grants_anything() {
-            return Ok(());
-        }
+    /// The permissions before and after the edit of users, tokens and the members of `@groups`.
+    pub(super) fn effects(&self, subjects: &[String]) -> Vec<(Permissions, Permissions)> {
         let members = |subject: &String| match subject.strip_prefix('@') {
             Some(group) => {
                 self.access.groups.get(group).map(|group| group.members.clone()).unwrap_or_default()
             }
             None => vec![subject.clone()],
         };
-        let (ids, after): (BTreeSet<String>, _) =
-            (self.affected.iter().flat_map(members).collect(), AccessControl::of(&self.config));
-        ids.iter()
-            .try_for_each(|id| actor.require_gains(&after.permissions(id), &self.access.permissions(id)))
+        let ids: BTreeSet<String> = subjects.iter().flat_map(members).collect();
+        let after = AccessControl::of(&self.config);
+        ids.iter().map(|id| (self.access.permissions(id), after.permissions(id))).collect()
+    }
+
+    fn check_gains(&self, actor: &Actor) -> Result<(), Error> {
+        if self.affected.is_empty() || actor.grants_anything() {
+            return Ok(());
+        }
+        self.effects(&self.affected).iter().try_for_each(|(before, after)| actor.require_gains(after, before))
     }
 }
 
