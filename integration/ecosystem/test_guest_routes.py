@@ -261,15 +261,15 @@ class GuestRoutes(unittest.TestCase):
         on("hp2", "qm set 7560 --delete unused0")
         for line in (volume, f"local:0,import-from={volume}"):
             self.fails(500, "also used by guest 7561", vm.config.put, scsi0=line)
-        self.wait(vm.delete(**{"destroy-unreferenced-disks": 0}))
+        self.wait(vm.delete())
         self.fails(403, "another guest uses", self.node.qemu.post, vmid=7560, scsi0=volume)
         self.fails(403, "another guest uses", self.api.nodes("hp1").qemu.post, vmid=7560)
         self.fails(403, "another guest uses", self.create(7562).clone.post, newid=7560)
         on("hp2", "qm create 7560")
-        self.fails(500, "also used by guest 7561", vm.delete, **{"destroy-unreferenced-disks": 1})
+        self.wait(vm.delete(**{"destroy-unreferenced-disks": 1}))
         self.assertEqual(self.volumes(7560), [volume])
         self.wait(self.node.qemu(7561).delete())
-        self.wait(vm.delete(**{"destroy-unreferenced-disks": 1}))
+        on("hp2", f"pvesm free {volume}")
 
     def test_a_container_takes_its_own_configuration_back_and_reports_its_addresses(self):
         net0 = "name=eth0,bridge=vmbr0,ip=192.0.2.76/24"
