@@ -42,6 +42,16 @@ async fn a_new_key_and_cipher_come_into_use_on_all_members_without_a_new_ring() 
     cli::put(node, "corosync.conf", &conf).await;
 
     all_say(&lab, "packets with the old key are rejected").await;
+    // Log lines begin with a timestamp that sorts as text.
+    let times = |words: &'static str| {
+        lab.all().into_iter().map(move |member| {
+            let log = member.root().as_path().join("var/log/quorate/membershipd.log");
+            let log = fs::read_to_string(log).expect("there is a log");
+            log.lines().rfind(|line| line.contains(words)).expect("it was logged").to_owned()
+        })
+    };
+    let (switched, dropped) = (times("sent with the new key").max(), times("old key are rejected").min());
+    assert!(switched < dropped, "a key was dropped while it was in use: {switched:?}, {dropped:?}");
     cli::put(lab.node(3), "after", "the ring works\n").await;
     lab.settled(&lab.all()).await;
     assert_eq!(ring_id(node).await, before);

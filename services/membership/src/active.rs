@@ -54,11 +54,12 @@ pub(crate) struct ActiveRing {
     installed: Option<SystemTime>,
     /// A new key is loaded; until then its use waits for the others to have it, too.
     key_change: Option<Instant>,
-    /// A new key is used without any agreement: the old one is accepted until then.
+    /// The new key is in use, and the old one is accepted until then.
     old_key_until: Option<Instant>,
 }
 
-/// How long the use of a new key waits for members that do not say which configuration they have.
+/// How long the use of a new key waits for members that do not report their configuration, and how long the old key is
+/// accepted afterwards.
 const KEY_CHANGE_WAIT: Duration = Duration::from_secs(5);
 
 impl ActiveRing {
@@ -277,10 +278,14 @@ impl ActiveRing {
                         "another member of the cluster requested that this node leave".into(),
                     ));
                 }
-                Output::CryptoPhase { phase } => {
-                    self.transport.crypto_phase(now, phase);
-                    if phase == 1 {
-                        self.stack.handle_input(now, Input::CryptoReconfig { phase: 2 });
+                Output::CryptoPhase { phase: 1 } => {
+                    self.transport.crypto_phase(now, 1);
+                    self.stack.handle_input(now, Input::CryptoReconfig { phase: 2 });
+                }
+                // Each member switches when its own phase 1 is delivered, which may be later than this node's phase 2.
+                Output::CryptoPhase { .. } => {
+                    if self.key_change.is_none() {
+                        self.old_key_until = Some(now + KEY_CHANGE_WAIT);
                     }
                 }
                 Output::ReloadRequested { by } => {

@@ -286,7 +286,7 @@ impl Knet {
         }
     }
 
-    /// A step of a change of keys came back in the order of the ring: 1 sends with the new ones, 2 refuses the old.
+    /// Performs a phase of a key change: 1 sends with the new key, 2 rejects the old one.
     pub(super) fn crypto_phase(&mut self, now: Instant, phase: u32) {
         match phase {
             1 if self.changing_crypto => match self.links.switch_sending(now) {
