@@ -164,7 +164,10 @@ impl Call {
             let whole = Limited::new(body, REQUEST_MAX).collect().await.map_err(|error| {
                 match error.downcast::<Status>() {
                     Ok(status) => *status,
-                    Err(_) => Status::resource_exhausted("the request is larger than 4 MiB"),
+                    Err(_) => Status::out_of_range(format!(
+                        "the request is too large: the limit is {} bytes",
+                        REQUEST_MAX - PREFIX
+                    )),
                 }
             })?;
             let whole = whole.to_bytes();
