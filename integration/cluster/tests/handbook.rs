@@ -8,7 +8,7 @@
 use std::{fs, path::PathBuf, process::Stdio, time::Duration};
 
 use checklist::{Step, steps};
-use cluster_tests::{Lab, PATIENCE, mount};
+use cluster_tests::{Lab, PATIENCE, mount, replicas};
 use playground::{Node, counter};
 use tokio::{process::Command, time::Instant};
 
@@ -160,6 +160,10 @@ impl<'a> Walk<'a> {
             _ => panic!("'{command}' is nothing that a page may do"),
         };
         done.unwrap_or_else(|error| panic!("{command}: {error}"));
+        if what == "start" {
+            // The node's vote counts a moment before its replica does.
+            replicas::same(&[self.lab.node(1), node]).await;
+        }
     }
 }
 
