@@ -52,9 +52,10 @@ pub(crate) struct Tasks {
 }
 
 /// Where a task is.
+#[expect(clippy::large_enum_variant, reason = "a temporary of one call")]
 enum Place {
     Here(Record),
-    There(Box<Client>),
+    There(Client),
 }
 
 /// Prunes this node's tasks until the daemon stops.
@@ -144,7 +145,7 @@ impl Tasks {
         let originates_here = matches!(caller, Caller::Local { .. } | Caller::User { forwarded: false, .. });
         match upid.node.parse::<NodeName>() {
             Ok(node) if originates_here && node != self.node.name => {
-                Ok(Place::There(Box::new(remote::client(&self.peers, node, caller))))
+                Ok(Place::There(remote::client(&self.peers, node, caller)))
             }
             _ => Err(not_found(&upid)),
         }
