@@ -9,6 +9,8 @@ pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// How often a condition is looked at for which there is no event.
 const EVERY: Duration = Duration::from_millis(50);
+/// The longest pause. A poll that ran into timeouts cost the nodes nothing, and must not use up the deadline.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Looks at something until it is as wanted: `look` returns the wanted, or in words what it saw instead.
 ///
@@ -29,6 +31,6 @@ where
             Err(_) => {}
         }
         // A look at many nodes is work for them: three quarters of the time are theirs.
-        tokio::time::sleep(EVERY.max(3 * begun.elapsed())).await;
+        tokio::time::sleep((3 * begun.elapsed()).clamp(EVERY, PAUSE_MAX)).await;
     }
 }
