@@ -136,10 +136,11 @@ cluster: build deps-test ## Run the tests with whole nodes: crashes, partitions,
 interop: build deps-test ## Of these, only the rings with corosync, as root: make interop INTEROP_ROUNDS=200
 	$(CARGO) test --locked -p interop-tests --test main --no-fail-fast -- --test-threads 2
 
-# Each of these keeps less than one core busy. The longest start first.
+# The longest start first. The kernel VM runs alone: its emulated daemons miss their deadlines without two cores.
 suites: build deps-test
 	$(MAKE) -j3 --output-sync=target --keep-going -o build -o deps-test \
-	    ecosystem kernel test-package bench-short browser python monitoring test-demo test-install
+	    ecosystem test-package bench-short browser python monitoring test-demo test-install
+	$(MAKE) -o build -o deps-test kernel
 
 python: build deps-test ## Test the Python client and the trace sink against real nodes
 	integration/python/run-tests
