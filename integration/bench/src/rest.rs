@@ -1,4 +1,4 @@
-//! What REST adds to a status call.
+//! The overhead of REST over gRPC for a status call.
 //!
 //! Both calls go to the TLS port with the same API token, each on a connection that stays open. They alternate, so that other
 //! load on the host affects both.

@@ -24,7 +24,7 @@ use crate::testing::{World, pair, reason};
 
 const SECRET: &str = "5f0c1f0e-7d53-4d0b-9d0a-2f6f3a1b8c11";
 
-/// Who may call each method, with the role on `/` and an API token. A line with a colon names roles, without their prefix `PVE`;
+/// The roles that may call each method, granted on `/` to an API token. A line with a colon names roles, without their prefix `PVE`;
 /// `Administrator` is implied except by `nobody`. The lines below it name a service and its methods.
 const EXPECTED: &str = "
 everybody:

@@ -1,4 +1,4 @@
-//! Who may do what, according to `user.cfg`.
+//! The access control model of `user.cfg`.
 //!
 //! [`AccessControl`] indexes the file, and derives the [`Permissions`] of a user or API token from it. Source: the Proxmox VE
 //! Administration Guide, "Permission Management".

@@ -124,7 +124,7 @@ impl Pools {
     }
 }
 
-/// What one user or API token may do, as of one version of `user.cfg`. Cheap to clone. Paths must be normalized.
+/// The effective privileges of one user or API token, as of one version of `user.cfg`. Cheap to clone. Paths must be normalized.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Permissions {
     /// Each must allow a privilege: the user's entries, and those of a token with separate privileges.

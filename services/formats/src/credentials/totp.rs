@@ -31,7 +31,7 @@ impl Totp {
     /// Reads a URI.
     ///
     /// # Errors
-    /// What is expected instead. It does not quote the URI.
+    /// A description of the expected format. It does not quote the URI, which holds the secret.
     pub fn parse(uri: &str) -> Result<Self, &'static str> {
         let query = uri.trim().strip_prefix("otpauth://totp/").and_then(|rest| rest.split_once('?'));
         let (_, query) = query.ok_or("expected otpauth://totp/LABEL?secret=BASE32")?;

@@ -20,7 +20,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// What remains of the permissions in a session with this upper bound.
+    /// Limits permissions to those that a session with this role may use.
     #[must_use]
     pub fn bound(self, permissions: Permissions) -> Permissions {
         if self == Self::Auditor { permissions.capped() } else { permissions }

@@ -93,7 +93,7 @@ pub struct Sessions {
 /// State kept in memory.
 #[derive(Default)]
 struct Cache {
-    /// What was last read.
+    /// The most recently read snapshot.
     snapshot: Option<Arc<Snapshot>>,
     /// Sessions revoked on this node. They stay revoked here even if the write to the config store fails.
     ended: BTreeMap<String, u64>,

@@ -13,7 +13,7 @@ use quorate_proto::config::v1::{TransactRequest, transact_operation::Operation};
 
 use super::needs::{Need, Needs, guest_path, node_path};
 
-/// What a path describes.
+/// The object whose ACL applies to a path.
 enum Object<'a> {
     /// A directory that only leads to guests' files.
     Skeleton,
