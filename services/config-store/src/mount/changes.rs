@@ -117,7 +117,7 @@ impl Shared {
             self.arm(ino, file);
         }
         let told = self.facts(&mut table, &self.view.tree(), ino)?;
-        table.inodes.tell(ino, Some(place.key));
+        self.tell(&mut table, &self.view.tree(), ino, place.key);
         Ok(Created::Open(told, (handle, FopenFlags::FOPEN_DIRECT_IO)))
     }
 
@@ -142,7 +142,7 @@ impl Shared {
             let empties = has(flags, OFlag::O_TRUNC);
             let (handle, _) = self.open_known(&mut table, ino, flags, empties, pid)?;
             let told = self.facts(&mut table, &self.view.tree(), ino)?;
-            table.inodes.tell(ino, Some(place.key.clone()));
+            self.tell(&mut table, &self.view.tree(), ino, place.key.clone());
             change.believed(0, Some(ino));
             // The change locks the table when it ends.
             drop(table);
@@ -167,7 +167,7 @@ impl Shared {
             let mut table = self.table();
             let ino = table.inodes.of_entry(applied.inode);
             let told = self.facts(&mut table, &self.view.tree(), ino).map_err(|_| Refused::NotFound)?;
-            table.inodes.tell(ino, Some(place.key.clone()));
+            self.tell(&mut table, &self.view.tree(), ino, place.key.clone());
             change.believed(0, Some(ino));
             drop(table);
             Ok(told)

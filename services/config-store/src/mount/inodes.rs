@@ -139,11 +139,14 @@ impl Inodes {
         self.renumberings += 1;
     }
 
-    /// The kernel is told of an entry and where it is.
-    pub(super) fn tell(&mut self, ino: u64, place: Option<Key>) {
+    /// The kernel is told of an entry and where it is. Returns the entry's previous name if that must be invalidated: the
+    /// notice of the rename is still queued, and will no longer find the entry under that name.
+    pub(super) fn tell(&mut self, ino: u64, place: Option<Key>) -> Option<Key> {
         let known = self.known.entry(ino).or_default();
+        let previous = known.place.clone().filter(|previous| Some(previous) != place.as_ref());
         known.lookups += 1;
         known.move_to(place);
+        previous.filter(|previous| !self.is_busy(previous))
     }
 
     /// The kernel is told the attributes of an entry at this version; 0 if they are none of the tree.

@@ -49,7 +49,7 @@ impl Shared {
         if let Some(entry) = tree.child(key.0, &key.1).filter(|entry| !entry.is_directory()) {
             table.retries.found(pid, told.0, entry.content());
         }
-        table.inodes.tell(ino, Some(key));
+        self.tell(&mut table, &tree, ino, key);
         Ok(Some(told))
     }
 

@@ -23,7 +23,7 @@ use super::{
     fixed::{self, Fixed},
     inodes::{Inodes, Key, ROOT_INO},
     listings::Listings,
-    notices::Jobs,
+    notices::{Job, Jobs},
     retries::Retries,
 };
 use crate::{
@@ -130,6 +130,13 @@ impl Shared {
     /// Where jobs wait that concern a name in this directory of the tree.
     pub(super) fn jobs_in(&self, tree: &Tree, directory: u64) -> &Jobs {
         if Self::holds_locks(tree, directory) { &self.lock_jobs } else { &self.jobs }
+    }
+
+    /// Records that a reply gives the kernel this entry under this name.
+    pub(super) fn tell(&self, table: &mut Table, tree: &Tree, ino: u64, name: Key) {
+        if let Some(previous) = table.inodes.tell(ino, Some(name)) {
+            self.jobs_in(tree, previous.0).push(vec![Job::Entry(previous)]);
+        }
     }
 
     /// The kernel is told nothing more.

@@ -99,6 +99,21 @@ fn text(path: PathBuf) -> String {
     fs::read_to_string(path).expect("readable")
 }
 
+// On a runtime with one thread, notices are handled only while the test awaits.
+#[tokio::test]
+async fn a_renamed_file_loses_its_old_name_although_the_new_one_is_looked_up_before_the_notice() {
+    let Some((mut world, at)) = World::mounted().await else { return };
+    world.perform(&[put("old", "content")]);
+    world.running.shared.jobs.caught_up().await;
+    assert!(at.join("old").exists());
+
+    let (from, to) = ("old".parse().expect("a path"), "new".parse().expect("a path"));
+    world.perform(&[Operation::Rename { from, to, expect: Expect::Any, no_replace: false }]);
+    assert!(at.join("new").exists());
+    world.running.shared.jobs.caught_up().await;
+    assert!(!at.join("old").exists());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_counters_count_can_be_read() {
     let Some((mut world, at)) = World::mounted().await else { return };
