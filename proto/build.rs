@@ -24,6 +24,8 @@ const FILES: &[&str] = &[
     "quorate/firewall/v1/firewall.proto",
     "quorate/guest/v1/backup.proto",
     "quorate/guest/v1/container.proto",
+    "quorate/guest/v1/console.proto",
+    "quorate/access/v1/console_ticket.proto",
     "quorate/guest/v1/storage.proto",
     "quorate/guest/v1/job.proto",
     "quorate/cluster/v1/procedure.proto",
