@@ -204,6 +204,7 @@ reasons! {
         ChecksumMismatch = "CHECKSUM_MISMATCH": "The uploaded or downloaded data does not have the expected checksum; nothing was stored.",
         ConfigMalformed = "CONFIG_MALFORMED": "The guest's configuration is invalid or has a rejected setting.",
         ConsoleInUse = "CONSOLE_IN_USE": "The guest's console is in use.",
+        ConsoleMissing = "CONSOLE_MISSING": "The running guest has no such display, serial port or terminal.",
         CopyFailed = "COPY_FAILED": "A disk copy failed.",
         DigestMismatch = "DIGEST_MISMATCH": "The configuration file changed since it was read.",
         FieldInvalid = "FIELD_INVALID": "A field of the request is invalid.",
