@@ -339,8 +339,17 @@ fn guest_services() -> Services {
                 each("CreateSnapshot DeleteSnapshot", || guest(Manage, &[VmSnapshot])),
                 // A dump has the hash of the password.
                 each("DumpCloudInit UpdateCloudInit", || guest(Manage, &[VmConfigCloudinit])),
-                each("GetCommandLine Monitor Console", || only(Root)),
+                each("Console", || guest(Manage, &[VmConsole])),
+                each("GetCommandLine Monitor", || only(Root)),
             ],
+        ),
+        service(
+            "quorate.guest.v1.ConsoleService",
+            [each("OpenConsole CheckConsole", || guest(Manage, &[VmConsole]))],
+        ),
+        service(
+            "quorate.access.v1.ConsoleTicketService",
+            [each("CreateConsoleTicket VerifyConsoleTicket", || guest(Manage, &[VmConsole]))],
         ),
         service(
             "quorate.guest.v1.BackupService",
