@@ -121,7 +121,7 @@ nobody:
     config.Status Publish AppendLog SetDebug Fetch GetGuestProperties VerifyToken GetGenerated
     config.History Backup GetConflict DropConflict
     config.Replication FetchSnapshot
-    guest.Guest GetCommandLine Monitor Console
+    guest.Guest GetCommandLine Monitor
     guest.Backup ImportDisk
     guest.Container Attach
     guest.MigrationSupport GetHost BeginMigration EndMigration StartIncoming StopIncoming Commit GetOwner Resume
