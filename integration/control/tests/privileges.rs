@@ -67,7 +67,9 @@ Admin Auditor VMAdmin VMUser:
     guest.Guest CallAgent
 Admin VMAdmin VMUser:
     guest.Guest Start Shutdown Stop Reset Reboot SuspendGuest ResumeGuest StartAll StopAll SendKey
-    guest.Guest SetConfig DumpCloudInit UpdateCloudInit
+    guest.Guest SetConfig DumpCloudInit UpdateCloudInit Console
+    guest.Console OpenConsole CheckConsole
+    access.ConsoleTicket CreateConsoleTicket VerifyConsoleTicket
     guest.Backup CancelTask
 Admin VMAdmin:
     guest.Guest Create Destroy ConvertToTemplate ResizeDisk CreateSnapshot DeleteSnapshot RollbackSnapshot GetMobility
