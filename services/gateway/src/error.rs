@@ -24,6 +24,8 @@ pub enum Error {
     ApiTokenInvalid,
     #[error("authentication failed: the ticket is invalid, has expired or was revoked; log in again")]
     TicketInvalid,
+    #[error("the console ticket has expired or is for another user, guest or port; request a new one")]
+    ConsoleTicketInvalid,
     #[error(
         "authentication failed: missing or invalid CSRFPreventionToken; send the one that came with the ticket"
     )]
@@ -188,9 +190,10 @@ impl Error {
                 Reason::PermissionDenied,
                 &[("method", method), ("path", path), ("privilege", privilege)],
             ),
-            Self::ApiTokenInvalid | Self::TicketInvalid | Self::CsrfTokenInvalid => {
-                with(Unauthenticated, Reason::Unauthenticated, &[])
-            }
+            Self::ApiTokenInvalid
+            | Self::TicketInvalid
+            | Self::ConsoleTicketInvalid
+            | Self::CsrfTokenInvalid => with(Unauthenticated, Reason::Unauthenticated, &[]),
             Self::SecondFactorRequired => with(Unauthenticated, Reason::SecondFactorRequired, &[]),
             Self::ApiTokenUnknown { user, name } => with(
                 NotFound,

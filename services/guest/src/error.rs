@@ -458,6 +458,19 @@ pub enum Error {
     /// Another console is attached to the serial port.
     #[error("the serial port of guest {0} is in use by another console")]
     ConsoleInUse(u32),
+    /// The guest has as many open consoles as it may.
+    #[error("guest {0} already has {max} open consoles; close one", max = crate::console::OPEN_MAX)]
+    TooManyConsoles(u32),
+    /// The running guest lacks a console.
+    #[error("guest {vmid} has no {console}; {remedy}")]
+    ConsoleMissing {
+        /// The guest.
+        vmid: u32,
+        /// The name of the console.
+        console: &'static str,
+        /// How to get one.
+        remedy: &'static str,
+    },
     /// I/O on a local file failed.
     #[error("cannot access {}", path.display())]
     File {
@@ -695,7 +708,12 @@ impl Error {
                 (DeadlineExceeded, Reason::ShutdownTimeout, vec![vmid(id)])
             }
             Self::MigrationMismatch { vmid: id, .. } => (Aborted, Reason::MigrationMismatch, vec![vmid(id)]),
-            Self::ConsoleInUse(id) => (ResourceExhausted, Reason::ConsoleInUse, vec![vmid(id)]),
+            Self::ConsoleInUse(id) | Self::TooManyConsoles(id) => {
+                (ResourceExhausted, Reason::ConsoleInUse, vec![vmid(id)])
+            }
+            Self::ConsoleMissing { vmid: id, .. } => {
+                (FailedPrecondition, Reason::ConsoleMissing, vec![vmid(id)])
+            }
             Self::TaskRunning(id) => (FailedPrecondition, Reason::TaskRunning, vec![vmid(id)]),
             Self::TaskUnknown(id) => (NotFound, Reason::TaskUnknown, vec![vmid(id)]),
             Self::Cancelled(id) => (Aborted, Reason::TaskCancelled, vec![vmid(id)]),

@@ -26,6 +26,7 @@
 //! | `storage_config/`, `content/` | `pvesm`: definitions and status of storages; their files, uploads and downloads |
 //! | `usage/` | usage of the node, its guests and storages; the list of all resources |
 //! | `jobs/` | scheduled backups |
+//! | `console.rs` | displays, serial ports and the terminals of containers |
 //! | `hookscript.rs` | the script around a start and a stop |
 //! | `task.rs` | operations that copy disks: progress, cancellation, rollback after a crash |
 //! | `grpc/long_methods.rs` | which calls are recorded as tasks |
@@ -44,6 +45,7 @@ mod clock;
 mod cloud_init;
 mod config_change;
 mod config_view;
+mod console;
 mod container;
 mod content;
 mod error;
@@ -87,8 +89,8 @@ use std::sync::Arc;
 use quorate_daemon::{Daemon, Failure, Server, Tasks};
 use quorate_proto::guest::v1::{
     backup_job_service_server::BackupJobServiceServer, backup_service_server::BackupServiceServer,
-    container_service_server::ContainerServiceServer, content_service_server::ContentServiceServer,
-    guest_service_server::GuestServiceServer,
+    console_service_server::ConsoleServiceServer, container_service_server::ContainerServiceServer,
+    content_service_server::ContentServiceServer, guest_service_server::GuestServiceServer,
     migration_support_service_server::MigrationSupportServiceServer,
     storage_config_service_server::StorageConfigServiceServer, storage_service_server::StorageServiceServer,
 };
@@ -102,10 +104,11 @@ use crate::guests::Guests;
 pub const NAME: &str = "guestd";
 
 /// Its services, by their full names.
-const SERVICES: [&str; 9] = [
+const SERVICES: [&str; 10] = [
     "quorate.usage.v1.UsageService",
     "quorate.guest.v1.BackupJobService",
     "quorate.guest.v1.BackupService",
+    "quorate.guest.v1.ConsoleService",
     "quorate.guest.v1.ContainerService",
     "quorate.guest.v1.ContentService",
     "quorate.guest.v1.GuestService",
@@ -168,7 +171,11 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
             recorder
                 .wrap(methods.clone(), BackupJobServiceServer::new(grpc::jobs::Service::new(guests.clone()))),
         )
-        .service(UsageServiceServer::new(usage::Service::new(guests.clone())))
+        .service(recorder.wrap(
+            methods.clone(),
+            ConsoleServiceServer::new(grpc::console::Service::new(guests.clone(), ended.clone())),
+        ))
+        .service(UsageServiceServer::new(usage::Service::new(guests.clone(), ended.clone())))
         .bind(&daemon.socket())?;
     // No task of guestd is resumable.
     drop(recorder.recover());

@@ -11,6 +11,8 @@ use quorate_daemon::{client::DaemonChannel, rpc::client::NODE_HEADER, server::Bo
 use tonic::{Status, body::Body};
 use tower::ServiceExt as _;
 
+use crate::server::upgrade::Upgrade;
+
 /// The largest gRPC response, in bytes.
 pub(crate) const MESSAGE_MAX: usize = 64 << 20;
 
@@ -22,12 +24,14 @@ pub struct Backend {
     node: Arc<str>,
     send: Arc<dyn Fn(Request<Body>) -> Reply + Send + Sync>,
     credentials: Arc<HeaderMap>,
+    /// Set if the HTTP request asks for a WebSocket.
+    pub(crate) upgrade: Option<Upgrade>,
 }
 
 impl Backend {
     /// A backend that passes each request to `send`; `node` is the name of the node that receives it.
     pub fn new(node: &str, send: impl Fn(Request<Body>) -> Reply + Send + Sync + 'static) -> Self {
-        Self { node: node.into(), send: Arc::new(send), credentials: Arc::default() }
+        Self { node: node.into(), send: Arc::new(send), credentials: Arc::default(), upgrade: None }
     }
 
     /// A backend for the operator, on the Unix socket of the gateway of `node`.

@@ -14,7 +14,7 @@ use tonic::{
 };
 use tonic_prost::ProstDecoder;
 
-use crate::{Backend, Channel, Error, Result, Upload, decode::Arguments, param};
+use crate::{Backend, Channel, Error, Result, Upload, decode::Arguments, param, server::upgrade::Upgrade};
 
 /// One call. Cheap to clone.
 #[derive(Clone)]
@@ -116,6 +116,11 @@ impl Context {
     pub(crate) fn take_upload(&self) -> Result<Upload> {
         let upload = self.0.upload.lock().unwrap_or_else(PoisonError::into_inner).take();
         upload.ok_or_else(|| Error::param("filename", "the request has no file; send multipart/form-data"))
+    }
+
+    /// The request for a WebSocket, if the call is one.
+    pub(crate) fn upgrade(&self) -> Option<&Upgrade> {
+        self.0.backend.upgrade.as_ref()
     }
 
     /// A channel to [`Self::node`].

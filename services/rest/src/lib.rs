@@ -10,9 +10,11 @@
 //! | `param.rs`, `decode.rs`, `multipart.rs` | parameter schemas; forms, JSON and uploads |
 //! | `context.rs`, `channel.rs`, `reply.rs` | what a handler works with |
 //! | `error.rs`, `wording.rs` | HTTP statuses, and the error texts that clients match |
+//! | `console/` | the WebSocket of a display or a terminal |
 //! | `openapi.rs` | the OpenAPI description |
 
 mod channel;
+mod console;
 mod context;
 mod credentials;
 mod decode;
@@ -36,7 +38,7 @@ pub use multipart::Upload;
 pub use param::Param;
 pub use reply::Reply;
 pub use route::Route;
-pub use server::{Authenticate, serve};
+pub use server::{Authenticate, serve, upgrade::Tunnel};
 pub use table::{call, children, routes_at};
 
 /// The version of Proxmox VE whose API is implemented. Clients choose their calls by it.

@@ -30,19 +30,21 @@ pub(crate) use actor::Actor;
 pub(crate) use edit::edit;
 use quorate_proto::access::v1::{
     self as api,
+    console_ticket_service_server::ConsoleTicketServiceServer,
     permission_service_server::{PermissionService, PermissionServiceServer},
     ticket_service_server::TicketServiceServer,
     user_service_server::{UserService, UserServiceServer},
 };
 use tonic::{Request, Response, Status, service::Routes};
 
-use crate::auth::{api_login::Tickets, login::Logins};
+use crate::auth::{api_login::Tickets, console_tickets::ConsoleTickets, login::Logins};
 
 /// Adds the services of `quorate.access.v1`.
 #[must_use]
 pub fn add_services(routes: Routes, logins: &Arc<Logins>) -> Routes {
     routes
         .add_service(TicketServiceServer::new(Tickets(logins.clone())))
+        .add_service(ConsoleTicketServiceServer::new(ConsoleTickets(logins.clone())))
         .add_service(UserServiceServer::new(Handlers(logins.clone())))
         .add_service(PermissionServiceServer::new(Handlers(logins.clone())))
 }

@@ -9,6 +9,7 @@
 //! | `members.rs`, `busy_callers.rs` | node certificates, checked against the membership |
 //! | `service.rs`, `login.rs` | AccessService: logins of browsers |
 //! | `api_login.rs` | TicketService: logins of API clients |
+//! | `console_tickets.rs` | ConsoleTicketService: tickets for the WebSockets of consoles |
 //! | `ticket.rs`, `sessions.rs` | signed tickets; the key, the revocation list and the cache of the accounts |
 //! | `links.rs`, `throttle.rs` | login links; limits on failed logins |
 //! | `passwords.rs`, `hashing.rs` | password hashes; bounded concurrency for them |
@@ -24,6 +25,7 @@ mod busy_callers;
 mod caller;
 pub mod codes;
 pub mod compat;
+pub mod console_tickets;
 pub mod factors;
 pub mod hashing;
 pub mod links;

@@ -46,6 +46,8 @@ pub enum Purpose {
     Challenge,
     /// A CSRF token.
     Csrf,
+    /// Opening the WebSocket of a console.
+    Console,
 }
 
 /// The signed content of a session.
@@ -74,6 +76,7 @@ impl Purpose {
             Self::Api => b"api:",
             Self::Challenge => b"challenge:",
             Self::Csrf => b"csrf:",
+            Self::Console => b"console:",
         }
     }
 }
@@ -107,6 +110,20 @@ impl Key {
         let is_signed =
             |mac: Vec<u8>| self.mac(Purpose::Csrf, &format!("{time}:{user}")).verify_slice(&mac).is_ok();
         is_recent && URL_SAFE_NO_PAD.decode(mac).is_ok_and(is_signed)
+    }
+
+    /// The signature of a console ticket.
+    #[must_use]
+    pub fn console_mac(&self, text: &str) -> String {
+        URL_SAFE_NO_PAD.encode(self.mac(Purpose::Console, text).finalize().into_bytes())
+    }
+
+    /// Whether `mac` is the signature of a console ticket.
+    #[must_use]
+    pub fn is_console_mac(&self, text: &str, mac: &str) -> bool {
+        URL_SAFE_NO_PAD
+            .decode(mac)
+            .is_ok_and(|mac| self.mac(Purpose::Console, text).verify_slice(&mac).is_ok())
     }
 
     fn mac(&self, purpose: Purpose, body: &str) -> Hmac<Sha256> {

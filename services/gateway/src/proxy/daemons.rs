@@ -98,6 +98,7 @@ pub fn daemon_of(service: &str) -> Option<&'static str> {
         "quorate.guest.v1.GuestService"
         | "quorate.guest.v1.BackupService"
         | "quorate.guest.v1.BackupJobService"
+        | "quorate.guest.v1.ConsoleService"
         | "quorate.guest.v1.ContainerService"
         | "quorate.guest.v1.ContentService"
         | "quorate.usage.v1.UsageService"

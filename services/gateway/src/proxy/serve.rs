@@ -13,6 +13,7 @@ use std::{
 
 use axum::{BoxError, Router, body::Body};
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use http::{Request, Response};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
@@ -26,6 +27,7 @@ use quorate_daemon::{
     timeout::{self, GRPC_TIMEOUT},
     transport,
 };
+use quorate_rest::Tunnel;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream, UnixListener},
@@ -111,7 +113,8 @@ pub async fn tls_calls(
                 connection.promote_to_member();
             }
             let settings = if connection.is_member() { member_settings() } else { public_settings() };
-            let requests = Requests { router, connection, tls: Some(stream.connect_info()) };
+            let requests =
+                Requests { router, connection, tls: Some(stream.connect_info()), tunnel: Tunnel::default() };
             serve_connection(Coalesced::new(stream, Writes::Coalesced), settings, requests, shutdown).await;
         })
     };
@@ -121,7 +124,7 @@ pub async fn tls_calls(
 /// Serves `GET /metrics` over plain HTTP until `shutdown`.
 pub async fn metrics(router: Router, listener: TcpListener, limits: Limits, shutdown: CancellationToken) {
     let serve = |stream, connection| -> Boxed<()> {
-        let requests = Requests { router: router.clone(), connection, tls: None };
+        let requests = Requests { router: router.clone(), connection, tls: None, tunnel: Tunnel::default() };
         Box::pin(serve_connection(stream, public_settings(), requests, shutdown.clone()))
     };
     accept(listener, limits, &shutdown, serve).await;
@@ -178,8 +181,27 @@ async fn serve_connection<I>(
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let tunnel = requests.tunnel.clone();
+    serve_requests(io, settings, requests, &shutdown).await;
+    // A WebSocket runs here, so that it keeps the connection's place in its pool and ends with an eviction.
+    if let Some(work) = tunnel.replace(None) {
+        shutdown.run_until_cancelled(work).await;
+    }
+}
+
+/// Returns when the connection is closed or upgraded.
+async fn serve_requests<I>(
+    io: I,
+    settings: Builder<TokioExecutor>,
+    requests: Requests,
+    shutdown: &CancellationToken,
+) where
+    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
     let connection = requests.connection.clone();
-    let served = settings.serve_connection(TokioIo::new(io), TowerToHyperService::new(requests)).into_owned();
+    let served = settings
+        .serve_connection_with_upgrades(TokioIo::new(io), TowerToHyperService::new(requests))
+        .into_owned();
     let mut served = pin!(served);
     tokio::select! {
         ended = &mut served => {
@@ -250,6 +272,8 @@ struct Requests {
     router: Router,
     connection: Arc<Connection>,
     tls: Option<TlsConnectInfo<TcpConnectInfo>>,
+    /// What follows an upgrade of the connection.
+    tunnel: Tunnel,
 }
 
 impl<B> Service<Request<B>> for Requests
@@ -273,7 +297,12 @@ where
         }
         let limit =
             request.headers().get(GRPC_TIMEOUT).and_then(|value| timeout::parse(value.to_str().ok()?));
-        let response = self.router.clone().oneshot(request);
+        let tunnel = self.tunnel.clone();
+        let response = self.router.clone().oneshot(request).inspect_ok(move |response| {
+            if let Some(upgrade) = response.extensions().get::<Tunnel>() {
+                tunnel.replace(upgrade.replace(None));
+            }
+        });
         Box::pin(async move {
             let Some(limit) = limit else { return response.await };
             // The same status as tonic's server returns on the Unix socket.

@@ -1,14 +1,16 @@
 //! A command, shell or console session in a running container, through `lxc-attach` or `lxc-console`.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io,
     os::{fd::OwnedFd, unix::process::ExitStatusExt as _},
     process::Stdio,
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
+use quorate_formats::guest::VmConfig;
 use quorate_proto::guest::v1::{AttachRequest, AttachResponse, TerminalSize};
 use quorate_types::Vmid;
 use rustix::{
@@ -17,7 +19,7 @@ use rustix::{
     termios::{Winsize, tcsetwinsize},
 };
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::unix::pipe,
     process::{Child, Command},
     sync::mpsc,
@@ -25,16 +27,20 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::launch::lxc_path;
-use crate::{error::Error, guests::Guests};
+use super::Container;
+use crate::{
+    access::Access,
+    console::{Reader, Target, Writer},
+    error::Error,
+    guests::Guests,
+};
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// After the command has exited, its output ends with this much silence or this many bytes: a background process may keep the
 /// pipe open.
 const LINGER: (Duration, usize) = (Duration::from_millis(100), 1 << 20);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Reader = Box<dyn AsyncRead + Send + Unpin>;
-type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 type Responses = mpsc::Sender<Result<AttachResponse, Status>>;
 
 /// A running session.
@@ -58,42 +64,134 @@ impl Drop for ProcessGroup {
     }
 }
 
+/// What a session connects to: the values of `cmode`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// The first free terminal, with its login prompt.
+    Tty,
+    /// `/dev/console`.
+    Console,
+    /// A command or root's shell.
+    Shell,
+}
+
+impl Mode {
+    fn of(config: &VmConfig) -> Self {
+        match config.get("cmode") {
+            Some("shell") => Self::Shell,
+            Some("console") => Self::Console,
+            _ => Self::Tty,
+        }
+    }
+}
+
+/// The terminal of a console. Dropping it ends the session.
+pub(crate) struct Terminal {
+    master: OwnedFd,
+    _process: ProcessGroup,
+}
+
+impl Terminal {
+    /// Sets its size.
+    pub(crate) fn resize(&self, size: &TerminalSize) {
+        resize(&self.master, size);
+    }
+}
+
 impl Guests {
     /// Starts the session that the first request describes.
     pub(crate) async fn attach(&self, request: &AttachRequest) -> Result<Session, Error> {
-        let vmid = Vmid::try_from(request.vmid)?;
-        // Not linearizable: a shell must be available without quorum.
-        let config = super::require_container(vmid, self.load_config(vmid).await?)?.config;
-        self.containers.get(vmid).ok_or(Error::NotRunning(vmid.get()))?;
-        let mode = if request.console { config.get("cmode").unwrap_or("tty") } else { "shell" };
-        let mut command = Command::new("sh");
-        // The session must not inherit the umask of guestd.
-        command.args(["-c", r#"umask 022 && exec setsid "$@""#, "sh"]);
-        command.args(request.terminal.map(|_| "--ctty"));
-        command.arg(if mode == "shell" { "lxc-attach" } else { "lxc-console" });
-        command.arg("-n").arg(vmid.to_string()).arg("-P").arg(lxc_path(self)).current_dir("/");
-        if mode == "shell" {
-            command.args(["--clear-env", "--set-var", "HOME=/root"]);
-            if !request.term.is_empty() {
-                command.arg("--set-var").arg(format!("TERM={}", request.term));
-            }
+        let (container, config) = self.running_container(Vmid::try_from(request.vmid)?).await?;
+        let mode = if request.console { Mode::of(&config) } else { Mode::Shell };
+        if mode != Mode::Shell && request.terminal.is_none() {
+            let reason = "the console needs a terminal".to_owned();
+            return Err(Error::InvalidField { field: "terminal", reason });
+        }
+        let mut command = container.session_command(mode, request.terminal.is_some(), &request.term);
+        if mode == Mode::Shell {
             command.arg("--").args(&request.command);
-        } else if request.terminal.is_none() {
-            return Err(Error::InvalidField {
-                field: "terminal",
-                reason: "the console needs a terminal".to_owned(),
-            });
-        } else if mode == "console" {
-            command.args(["-t", "0"]);
         }
         let started = match &request.terminal {
             Some(size) => Session::on_terminal(command, size),
             None => Session::on_pipes(command),
         };
-        started.map_err(|error| Error::Lxc {
-            vmid: vmid.get(),
-            reason: format!("cannot start the session: {error}"),
-        })
+        started.map_err(|error| container.session_error(&error))
+    }
+
+    /// Looks up the console of a container.
+    pub(crate) async fn find_terminal(&self, vmid: Vmid, access: Access) -> Result<Target, Error> {
+        let (container, config) = self.running_container(vmid).await?;
+        if access == Access::Session {
+            // The process decides: the configuration may have changed since the start.
+            let pid = tokio::time::timeout(LOOKUP_TIMEOUT, self.init_pid(vmid)).await;
+            let pid = pid.unwrap_or_else(|_| Err("lxc-info timed out".to_owned()));
+            let pid = pid.map_err(|reason| Error::Lxc { vmid: vmid.get(), reason })?;
+            let is_unprivileged = pid.and_then(|pid| is_unprivileged(pid).ok());
+            if !is_unprivileged.ok_or(Error::NotRunning(vmid.get()))? {
+                // Also a login prompt: root may have left a shell on that terminal.
+                access.require_root("console", "the container is privileged")?;
+            }
+        }
+        let missing = |console, remedy| Err(Error::ConsoleMissing { vmid: vmid.get(), console, remedy });
+        match Mode::of(&config) {
+            Mode::Tty if config.number("tty", 2) == 0 => missing("terminal", "raise 'tty' or change 'cmode'"),
+            Mode::Console if config.get("console").is_some() && !config.flag("console") => {
+                missing("/dev/console", "enable 'console' or change 'cmode'")
+            }
+            mode => Ok(Target::Terminal(container, mode)),
+        }
+    }
+
+    async fn running_container(&self, vmid: Vmid) -> Result<(Arc<Container>, VmConfig), Error> {
+        // Not linearizable: a shell must be available without quorum.
+        let config = super::require_container(vmid, self.load_config(vmid).await?)?.config;
+        Ok((self.containers.get(vmid).ok_or(Error::NotRunning(vmid.get()))?, config))
+    }
+}
+
+/// Whether a process is in a user namespace of its own, to which the host's root is not mapped.
+fn is_unprivileged(pid: u32) -> io::Result<bool> {
+    let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/user"));
+    // Each line is `INSIDE OUTSIDE COUNT`.
+    let map = fs::read_to_string(format!("/proc/{pid}/uid_map"))?;
+    let maps_root = map.lines().any(|range| range.split_whitespace().nth(1) == Some("0"));
+    Ok(!map.is_empty() && !maps_root && namespace(&pid.to_string())? != namespace("self")?)
+}
+
+impl Container {
+    /// Connects a new terminal to the console.
+    pub(crate) fn open_terminal(&self, mode: Mode) -> Result<(Reader, Writer, Terminal), Error> {
+        let mut command = self.session_command(mode, true, "xterm-256color");
+        if mode != Mode::Shell {
+            // No escape key: Ctrl-A belongs to the container's programs.
+            command.args(["-e", "-1"]);
+        }
+        let session = Session::on_terminal(command, &TerminalSize { rows: 24, columns: 80 });
+        let Session { process, stdin, stdout, terminal, .. } =
+            session.map_err(|error| self.session_error(&error))?;
+        Ok((stdout, stdin, Terminal { master: terminal.expect("it is on a terminal"), _process: process }))
+    }
+
+    fn session_command(&self, mode: Mode, has_terminal: bool, term: &str) -> Command {
+        let mut command = Command::new("sh");
+        // The session must not inherit the umask of guestd.
+        command.args(["-c", r#"umask 022 && exec setsid "$@""#, "sh"]);
+        command.args(has_terminal.then_some("--ctty"));
+        command.arg(if mode == Mode::Shell { "lxc-attach" } else { "lxc-console" });
+        command.arg("-n").arg(self.vmid.to_string()).arg("-P").arg(&self.lxc_path).current_dir("/");
+        if mode == Mode::Shell {
+            command.args(["--clear-env", "--set-var", "HOME=/root"]);
+            if !term.is_empty() {
+                command.arg("--set-var").arg(format!("TERM={term}"));
+            }
+        } else if mode == Mode::Console {
+            command.args(["-t", "0"]);
+        }
+        command
+    }
+
+    fn session_error(&self, error: &io::Error) -> Error {
+        Error::Lxc { vmid: self.vmid.get(), reason: format!("cannot start the session: {error}") }
     }
 }
 

@@ -13,6 +13,13 @@ use crate::{error::Error, guests::Guests};
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Guests {
+    /// The PID of a container's init process. It has none while it stops or reboots.
+    pub(super) async fn init_pid(&self, vmid: Vmid) -> Result<Option<u32>, String> {
+        let mut info = Command::new("lxc-info");
+        let pid = output(info.args(["-p", "-H", "-n", &vmid.to_string(), "-P"]).arg(lxc_path(self))).await?;
+        Ok(pid.trim().parse().ok())
+    }
+
     /// `ListInterfaces`.
     pub(crate) async fn container_interfaces(&self, vmid: Vmid) -> Result<Vec<ContainerInterface>, Error> {
         super::require_container(vmid, self.load_config(vmid).await?)?;
@@ -20,11 +27,7 @@ impl Guests {
             return Ok(Vec::new());
         }
         let listed = async {
-            let mut info = Command::new("lxc-info");
-            let pid =
-                output(info.args(["-p", "-H", "-n", &vmid.to_string(), "-P"]).arg(lxc_path(self))).await?;
-            // It has none while it stops or reboots.
-            let Ok(pid) = pid.trim().parse::<u32>() else { return Ok(Vec::new()) };
+            let Some(pid) = self.init_pid(vmid).await? else { return Ok(Vec::new()) };
             let mut list = Command::new("nsenter");
             parse(
                 &output(list.arg(format!("--target={pid}")).args(["--net", "ip", "-json", "address"]))

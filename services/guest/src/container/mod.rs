@@ -7,7 +7,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `launch.rs`, `life_cycle.rs` | starting LXC and reattaching to it; start, reboot, shutdown, stop |
-//! | `stage.rs`, `loop_device.rs` | the private mount namespace; images as block devices |
+//! | `stage.rs`, `staging.rs`, `loop_device.rs` | the private mount namespace; abandoning it; images as block devices |
 //! | `root_fs.rs`, `tar.rs` | confined access to a container's files; archives of them |
 //! | `volumes.rs`, `resize.rs`, `move_volume.rs`, `snapshot.rs` | formatting and copying volumes; growing and moving them; snapshots |
 //! | `native.rs`, `files.rs` | snapshots that the storage takes; copying a subvolume file by file |
@@ -18,7 +18,7 @@
 //! | `backup.rs`, `restore.rs` | backups |
 //! | `restart.rs` | restart-mode migration |
 
-mod attach;
+pub(crate) mod attach;
 pub(crate) mod backup;
 mod clone;
 mod create;
@@ -38,6 +38,7 @@ mod restore;
 mod root_fs;
 mod snapshot;
 mod stage;
+mod staging;
 mod tar;
 mod templates;
 mod volumes;
@@ -64,6 +65,7 @@ pub(crate) use life_cycle::defer_dns_changes;
 
 use crate::{
     clock::now,
+    console::Slots,
     error::Error,
     guests::{Guests, LoadedConfig},
     lease,
@@ -110,7 +112,9 @@ pub(crate) struct Container {
     /// What LXC knows its node by.
     lxc_path: PathBuf,
     /// Cancelled when it is over and all of it is cleared away.
-    cleaned_up: CancellationToken,
+    pub(crate) cleaned_up: CancellationToken,
+    /// Held by the clients of its console.
+    pub(crate) consoles: Slots,
     run_state: Mutex<RunState>,
     exit_expected: AtomicBool,
 }
@@ -143,6 +147,7 @@ impl Container {
             directory: guests.guest_run_dir(vmid),
             lxc_path: launch::lxc_path(guests),
             cleaned_up: CancellationToken::new(),
+            consoles: Slots::default(),
             exit_expected: AtomicBool::new(run_state.shutdown_deadline.is_some()),
             run_state: Mutex::new(run_state),
         }

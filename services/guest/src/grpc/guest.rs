@@ -2,17 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_formats::guest::{VolumeId, cloud_init::pending, runtime::RuntimeFiles};
+use quorate_daemon::status;
+use quorate_formats::guest::{VolumeId, cloud_init::pending};
 use quorate_proto::guest::v1::{self as api, guest_service_server::GuestService, monitor_request::Command};
-use quorate_types::{GuestKind, Vmid};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::UnixStream,
-    sync::{broadcast::error::RecvError, mpsc},
-};
+use quorate_types::{GuestKind, Reason, Vmid};
+use tokio::sync::{broadcast::error::RecvError, mpsc};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{ResponseStream, backup::stream_task, run_to_completion};
 use crate::{
@@ -22,15 +19,13 @@ use crate::{
     error::Error,
     guests::Guests,
     life_cycle::{StartOptions, check_lock},
-    qemu::{agent, monitor, plan, vm::Vm},
+    qemu::{agent, monitor, plan},
 };
 
 /// How long a guest has to switch itself off if the caller says nothing.
 const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Answers that a slow reader may be behind.
 const CHANNEL_CAPACITY: usize = 16;
-/// Bytes of a serial port that are told at a time.
-const CONSOLE_BUFFER_BYTES: usize = 4096;
 
 /// Serves guests.
 pub(crate) struct Service {
@@ -530,28 +525,33 @@ impl GuestService for Service {
         &self,
         request: Request<Streaming<api::ConsoleRequest>>,
     ) -> Result<Response<Self::ConsoleStream>, Status> {
-        let mut input = request.into_inner();
-        let first = input
-            .message()
-            .await?
-            .ok_or_else(|| quorate_daemon::status::invalid_field("vmid", "a VMID is required"))?;
-        let vm = self.guests.running_vm(vmid(first.vmid)?)?;
-        let port = RuntimeFiles(&vm.directory).serial(0);
-        if !port.exists() {
-            let field = quorate_daemon::status::invalid_field(
+        let access = Access::of(&request);
+        let requests = request.into_inner().map(|request| {
+            let api::ConsoleRequest { vmid, data } = request?;
+            Ok::<_, Status>(api::OpenConsoleRequest {
+                vmid,
+                data,
+                console: api::Console::Serial0.into(),
+                size: None,
+            })
+        });
+        let consoles = super::console::Service::new(self.guests.clone(), self.shutdown.clone());
+        let responses = consoles.open(access, Box::pin(requests)).await.map_err(|error| {
+            if !status::has_reason(&error, Reason::ConsoleMissing) {
+                return error;
+            }
+            status::invalid_field(
                 "vmid",
                 "the guest has no serial port; add one with 'qm set ID --serial0 socket'",
-            );
-            return Err(field);
-        }
-        let port = UnixStream::connect(&port).await.map_err(Error::file(port))?;
-        let (responses, stream) = mpsc::channel(CHANNEL_CAPACITY);
-        tokio::spawn(async move {
-            if let Err(status) = relay_console(&vm, port, first, input, &responses).await {
-                let _ = responses.send(Err(status)).await;
-            }
+            )
+        })?;
+        // This stream ends without an error when the VM stops or moves.
+        let responses = responses.filter_map(|response| match response {
+            Ok(api::OpenConsoleResponse { data }) => Some(Ok(api::ConsoleResponse { data })),
+            Err(error) if error.code() == Code::FailedPrecondition => None,
+            Err(error) => Some(Err(error)),
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
@@ -660,38 +660,6 @@ async fn stream_statuses(
             {
                 return Ok(());
             }
-        }
-    }
-}
-
-/// Carries bytes between a caller and a serial port until either ends.
-async fn relay_console(
-    vm: &Vm,
-    port: UnixStream,
-    first: api::ConsoleRequest,
-    mut input: Streaming<api::ConsoleRequest>,
-    responses: &mpsc::Sender<Result<api::ConsoleResponse, Status>>,
-) -> Result<(), Status> {
-    let Ok(_exclusive) = vm.console.try_lock() else {
-        return Err(Error::ConsoleInUse(vm.vmid.get()).into());
-    };
-    let (mut from_guest, mut to_guest) = port.into_split();
-    let broken = |error: std::io::Error| Status::unavailable(format!("serial port disconnected: {error}"));
-    to_guest.write_all(&first.data).await.map_err(broken)?;
-    let mut buffer = vec![0; CONSOLE_BUFFER_BYTES];
-    loop {
-        tokio::select! {
-            read = from_guest.read(&mut buffer) => {
-                let read = read.map_err(broken)?;
-                let data = bytes::Bytes::copy_from_slice(&buffer[..read]);
-                if read == 0 || responses.send(Ok(api::ConsoleResponse { data })).await.is_err() {
-                    return Ok(());
-                }
-            }
-            next = input.next() => match next {
-                Some(next) => to_guest.write_all(&next?.data).await.map_err(broken)?,
-                None => return Ok(()),
-            },
         }
     }
 }

@@ -52,6 +52,7 @@ fn types(method: &str) -> Option<[&'static str; 2]> {
         "BackupService/CloneGuest" => ["qmclone"; 2],
         "BackupService/ImportDisk" => ["qmimport"; 2],
         "BackupService/MoveDisk" => ["qmmove", "move_volume"],
+        "ConsoleService/CheckConsole" => ["vncproxy"; 2],
         "ContainerService/CloneContainer" => ["vzclone"; 2],
         "ContainerService/RestoreContainer" => ["vzrestore"; 2],
         _ => return None,

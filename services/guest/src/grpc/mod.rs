@@ -1,6 +1,7 @@
 //! The services: they check the request, ask, answer. No decision is made here.
 
 pub(crate) mod backup;
+pub(crate) mod console;
 pub(crate) mod container;
 pub(crate) mod content;
 pub(crate) mod guest;

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    console::Slots,
     error::Error,
     process::Process,
     qemu::{
@@ -72,8 +73,8 @@ pub(crate) struct Vm {
     pub(crate) oob: Qmp,
     /// Cancelled after the process has exited and been cleaned up.
     pub(crate) cleaned_up: CancellationToken,
-    /// Held by the console that is attached to the serial port.
-    pub(crate) console: tokio::sync::Mutex<()>,
+    /// Held by the clients of its consoles.
+    pub(crate) consoles: Slots,
     /// Held during a call of the guest agent, whose port serves one client.
     pub(crate) agent: tokio::sync::Mutex<()>,
     hardware: Mutex<Option<Hardware>>,
@@ -109,7 +110,7 @@ impl Vm {
             qmp,
             oob,
             cleaned_up: CancellationToken::new(),
-            console: tokio::sync::Mutex::new(()),
+            consoles: Slots::default(),
             agent: tokio::sync::Mutex::new(()),
             hardware: Mutex::new(Hardware::load(&directory)),
             late_removals: Mutex::default(),

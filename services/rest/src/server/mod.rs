@@ -3,6 +3,7 @@
 //! The credentials, the route and the announced length of a request are checked before its body is read.
 
 mod linger;
+pub(crate) mod upgrade;
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -20,6 +21,7 @@ use quorate_daemon::server::Boxed;
 use serde_json::{Value, json};
 use tonic::{Status, body::Body};
 
+use self::upgrade::Upgrade;
 use crate::{
     Backend, Error, Reply, Result, credentials,
     decode::Raw,
@@ -41,11 +43,13 @@ pub type Authenticate<'a> = &'a (dyn Fn(HeaderMap) -> Boxed<Result<bool, Status>
 
 /// Serves a request for a path below `/api2`.
 pub async fn serve(
-    backend: Backend,
+    mut backend: Backend,
     authenticate: Authenticate<'_>,
     request: Request<Body>,
 ) -> Response<Body> {
     let (parts, body) = request.into_parts();
+    let upgrade = Upgrade::of(&parts);
+    backend.upgrade.clone_from(&upgrade);
     let (body, has_ended) = linger::wrap(body, parts.headers.contains_key(EXPECT));
     let path = percent_decode_str(parts.uri.path()).decode_utf8_lossy();
     let below = path.trim_start_matches('/').strip_prefix("api2").unwrap_or_default().trim_start_matches('/');
@@ -59,6 +63,9 @@ pub async fn serve(
         }
         _ => render(Err(Error::unsupported("unknown API format; use /api2/json")), false),
     };
+    if let Some(switching) = upgrade.and_then(Upgrade::response) {
+        return switching;
+    }
     if parts.version < Version::HTTP_2 && !has_ended.load(Ordering::Relaxed) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }

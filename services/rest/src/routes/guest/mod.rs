@@ -6,9 +6,11 @@
 //! | `life_cycle.rs` | create, restore, clone, template and destroy |
 //! | `power.rs`, `migrate.rs` | start and stop, also of all guests; migration |
 //! | `disks.rs`, `snapshots.rs` | resizing, moving and unlinking disks; snapshots |
+//! | `console.rs` | tickets and WebSockets of consoles |
 //! | `inside.rs` | the guest agent, cloud-init, the keyboard and a container's interfaces |
 
 mod config;
+mod console;
 mod disks;
 mod inside;
 mod keys;
@@ -47,8 +49,9 @@ impl Kind {
 }
 
 pub(super) fn routes() -> Vec<Route> {
-    let areas: [fn(Kind) -> Vec<Route>; 7] = [
+    let areas: [fn(Kind) -> Vec<Route>; 8] = [
         config::routes,
+        console::routes,
         disks::routes,
         inside::routes,
         life_cycle::routes,
