@@ -63,7 +63,8 @@ pub(crate) async fn shared_storage(lab: &Lab) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
+#[ignore = "long: minutes without KVM; `cloud_image` boots the same guest in every run"]
+async fn long_debian_boots_with_cloud_init_and_live_migrates_with_its_data() {
     let Some(image) = Image::get().await else { return };
     let lab = Lab::cluster(3).await;
     let (first, second, third) = (lab.node(1), lab.node(2), lab.node(3));

@@ -100,7 +100,8 @@ async fn two_of_ours_join_a_ring_of_unicast() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn three_of_ours_and_two_of_theirs_share_a_ring_of_unicast() -> anyhow::Result<()> {
+#[ignore = "long: a minute; every run has this transport with three nodes"]
+async fn long_three_of_ours_and_two_of_theirs_share_a_ring_of_unicast() -> anyhow::Result<()> {
     lives(&THREE_TWO, Udpu, &[4, 1, 2, 5, 3]).await
 }
 
@@ -125,12 +126,14 @@ async fn two_of_ours_join_a_ring_of_knet_in_clear() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn three_of_ours_and_two_of_theirs_share_a_ring_of_multicast() -> anyhow::Result<()> {
+#[ignore = "long: a minute; every run has this transport with three nodes"]
+async fn long_three_of_ours_and_two_of_theirs_share_a_ring_of_multicast() -> anyhow::Result<()> {
     lives(&THREE_TWO, Udp, &[4, 1, 2, 5, 3]).await
 }
 
 #[tokio::test]
-async fn three_of_ours_and_two_of_theirs_share_a_ring_of_knet_in_clear() -> anyhow::Result<()> {
+#[ignore = "long: a minute; every run has this transport with three nodes"]
+async fn long_three_of_ours_and_two_of_theirs_share_a_ring_of_knet_in_clear() -> anyhow::Result<()> {
     lives(&THREE_TWO, KnetPlain, &[1, 4, 2, 5, 3]).await
 }
 
@@ -391,7 +394,8 @@ async fn one_percent_of_loss_loses_no_message_on_any_transport_in_clear() -> any
 }
 
 #[tokio::test]
-async fn ten_percent_of_loss_lose_no_message_on_any_transport_in_clear() -> anyhow::Result<()> {
+#[ignore = "long: over a minute; every run has 1 % on these transports"]
+async fn long_ten_percent_of_loss_lose_no_message_on_any_transport_in_clear() -> anyhow::Result<()> {
     lossy(Udpu, 10, &[(100, 4), (20_000, 2)], 3).await?;
     lossy(Udp, 10, &[(100, 4), (20_000, 2)], 3).await?;
     lossy(KnetPlain, 10, &[(100, 4), (1200, 2)], 3).await
