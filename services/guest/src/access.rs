@@ -102,7 +102,12 @@ impl Access {
             .into_iter()
             .filter(|key| request.revert.contains(key))
             .filter_map(|key| Some(ConfigEntry { value: loaded.config.get(&key)?.to_owned(), key }));
-        let entries: Vec<ConfigEntry> = request.entries.iter().cloned().chain(restored).collect();
+        let mut entries: Vec<ConfigEntry> = request.entries.iter().cloned().chain(restored).collect();
+        for ConfigEntry { key, value } in entries.iter_mut().filter(|_| loaded.kind == GuestKind::Container) {
+            if let Some(options) = session::without_kept_volume(vmid, &loaded.config, key, value) {
+                *value = options;
+            }
+        }
         check_entries(loaded.kind, vmid, &entries)?;
         self.check_volumes(guests, &entries).await?;
         let mut entries = entries.iter().filter(|_| loaded.kind == GuestKind::Container);

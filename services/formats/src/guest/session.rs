@@ -112,7 +112,7 @@ const CONTAINER_NIC: Shape = Shape::Options {
     ],
     others: &["ip", "ip6"],
 };
-/// A word is neither a path nor an existing volume.
+/// A word is no path. [`check_entry`] also rejects an existing volume, whose ID is a word on a block storage.
 const MOUNT_POINT: Shape = Shape::Options {
     default: Some("volume"),
     words: &["volume", "backup", "mountoptions", "ro", "size"],
@@ -216,12 +216,34 @@ pub fn check_entry(kind: GuestKind, vmid: Vmid, key: &str, value: &str) -> Resul
             }
         }
     }
+    if Mount::is_key(key) && Mount::parse(key, value).is_ok_and(|mount| mount.volume().is_some()) {
+        return denied(
+            "a web login cannot mount an existing volume, only a new one (STORAGE:GIB)".to_owned(),
+        );
+    }
     match volume_of(key, value).map_err(|reason| Denied::new(key, reason))? {
         Some(volume) if !volume.is_iso() && volume.owner() != Some(vmid) => {
             denied(format!("volume '{volume}' does not belong to guest {vmid}"))
         }
         _ => Ok(()),
     }
+}
+
+/// If an entry only changes the options of a mount point that has one of the container's own volumes: the same entry with a new
+/// volume, for [`check_entry`].
+#[must_use]
+pub fn without_kept_volume(vmid: Vmid, config: &VmConfig, key: &str, value: &str) -> Option<String> {
+    let volume_in = |value: &str| Mount::parse(key, value).ok()?.volume().cloned();
+    let volume = volume_in(value).filter(|volume| Mount::is_key(key) && volume.owner() == Some(vmid))?;
+    let pending = config.pending();
+    [config.get(key), pending.get(key)]
+        .into_iter()
+        .flatten()
+        .filter_map(volume_in)
+        .find(|old| *old == volume)?;
+    let mut options = Properties::parse(value, Some("volume")).ok()?;
+    let id = options.take("volume")?;
+    Some(options.print_after(format_args!("{}:1", id.split_once(':')?.0)))
 }
 
 /// The existing volume that a VM's key refers to. A host path is an error.

@@ -69,6 +69,8 @@ fn what_reaches_the_host_is_denied_in_requests_and_in_every_part_of_a_file() {
         ("mp0", "/x,mp=/mnt"),
         ("mp0", "mp=/mnt,volume=/dev/sda1"),
         ("mp0", "local:100/vm-100-disk-9.raw,mp=/mnt"),
+        ("mp0", "local-lvm:vm-101-disk-0,mp=/mnt"),
+        ("mp0", "tank:subvol-100-disk-0,mp=/mnt"),
         ("features", "fuse=1"),
         ("dev0", "/x"),
         ("features", "mount=nfs"),
@@ -224,4 +226,15 @@ fn a_container_is_cloned_and_rolled_back_only_without_new_access_to_the_host() {
     }
     let confined = parse("lxc.cap.drop: mknod\n");
     assert_eq!(check_container_rollback(vmid(), &confined, &plain).unwrap_err().key, "lxc.*");
+}
+
+#[test]
+fn a_mount_point_keeps_only_the_own_volume_that_it_has() {
+    let config =
+        VmConfig::parse(b"mp0: lvm:vm-100-disk-1,mp=/a\nmp1: lvm:vm-101-disk-0,mp=/b,ro=1\n").unwrap();
+    let kept = |key, value| without_kept_volume(vmid(), &config, key, value);
+    assert_eq!(kept("mp0", "lvm:vm-100-disk-1,mp=/c").as_deref(), Some("lvm:1,mp=/c"));
+    assert_eq!(kept("mp0", "lvm:vm-100-disk-2,mp=/c"), None);
+    assert_eq!(kept("mp1", "lvm:vm-101-disk-0,mp=/b"), None);
+    assert_eq!(kept("mp2", "lvm:vm-100-disk-1,mp=/c"), None);
 }
