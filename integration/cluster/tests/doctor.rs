@@ -49,8 +49,8 @@ async fn faults_of_other_nodes_are_found_from_any_node_and_nothing_where_nothing
     assert!(said.out.contains("ADDRESS_DIFFERS hp2: corosync.conf lists it with 192.0.2.1"), "{said:?}");
 
     third.kill(None).await.expect("the node runs");
-    let found = findings(first).await;
-    assert!(found.contains(&("NODE_UNREACHABLE".to_owned(), "hp3".to_owned())), "{found:?}");
+    lab.settled(&[first, second]).await;
+    assert_eq!(findings(first).await, [("NODE_UNREACHABLE".to_owned(), "hp3".to_owned())]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

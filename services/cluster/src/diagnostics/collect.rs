@@ -27,13 +27,11 @@ pub(super) async fn all(node: &LocalNode, proposed: &str) -> Vec<NodeReport> {
     let local = async {
         let (facts, firewall) =
             tokio::join!(facts::collect(node, proposed), firewall_status(node.daemons.channel("filterd")));
+        let own = members.iter().find(|member| member.name == node.name);
         NodeReport {
             name: node.name.to_string(),
-            addresses: members
-                .iter()
-                .find(|member| member.name == node.name)
-                .map(addresses)
-                .unwrap_or_default(),
+            id: own.map(|member| member.id.get()),
+            addresses: own.map(addresses).unwrap_or_default(),
             answer: Ok(NodeResponse { facts, clock: None, firewall }),
         }
     };
@@ -44,7 +42,12 @@ pub(super) async fn all(node: &LocalNode, proposed: &str) -> Vec<NodeReport> {
             }
             answer => answer,
         };
-        NodeReport { name: member.name.to_string(), addresses: addresses(member), answer }
+        NodeReport {
+            name: member.name.to_string(),
+            id: Some(member.id.get()),
+            addresses: addresses(member),
+            answer,
+        }
     });
     let (local, mut reports) = tokio::join!(local, join_all(remote));
     reports.push(local);

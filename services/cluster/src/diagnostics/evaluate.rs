@@ -32,6 +32,8 @@ const AUTHORITY_LEFT: Duration = Duration::from_secs(90 * 24 * 3600);
 pub(super) struct NodeReport {
     /// Its name in corosync.conf.
     pub(super) name: String,
+    /// Its ID in corosync.conf; `None` for a standalone node.
+    pub(super) id: Option<u32>,
     /// Its link addresses in corosync.conf.
     pub(super) addresses: Vec<String>,
     /// Its response.
@@ -72,9 +74,20 @@ pub(super) struct Clock {
 /// The findings of each node, followed by the differences between nodes.
 pub(super) fn evaluate(reports: &[NodeReport], now: SystemTime) -> Vec<Finding> {
     let mut found = Vec::new();
+    let heard: Vec<&NodeFacts> =
+        reports.iter().filter_map(|node| Some(&node.answer.as_ref().ok()?.facts)).collect();
+    let lost = lost_nodes(reports, &heard);
     for node in reports {
         match &node.answer {
-            Ok(answer) => of_node(node, answer, now, &mut found),
+            Ok(answer) => of_node(node, answer, now, &lost, &mut found),
+            Err(NodeFailure::Unreachable(why)) if node.id.is_some_and(|id| lost.contains(&id)) => {
+                found.push(finding(
+                    Reason::NodeUnreachable,
+                    &node.name,
+                    format!("all its links are down, and its gateway did not respond: {why}"),
+                    "check that the node is running and that its network works; 'pvecm doctor' on it names its own faults",
+                ));
+            }
             Err(NodeFailure::Unreachable(why)) => found.push(finding(
                 Reason::NodeUnreachable,
                 &node.name,
@@ -99,8 +112,6 @@ pub(super) fn evaluate(reports: &[NodeReport], now: SystemTime) -> Vec<Finding> 
             )),
         }
     }
-    let heard: Vec<&NodeFacts> =
-        reports.iter().filter_map(|node| Some(&node.answer.as_ref().ok()?.facts)).collect();
     between(&heard, &mut found);
     let firewalls = reports
         .iter()
@@ -109,13 +120,30 @@ pub(super) fn evaluate(reports: &[NodeReport], now: SystemTime) -> Vec<Finding> 
     found
 }
 
+/// The IDs of the nodes that respond neither at their gateway nor on any link. Their links are no fault of the other nodes.
+fn lost_nodes(reports: &[NodeReport], heard: &[&NodeFacts]) -> Vec<u32> {
+    let is_cut_off = |id: &u32| {
+        let mut links =
+            heard.iter().flat_map(|facts| &facts.links).filter(|link| link.node_id == *id).peekable();
+        links.peek().is_some() && links.all(|link| !link.connected)
+    };
+    let silent = reports.iter().filter(|node| matches!(node.answer, Err(NodeFailure::Unreachable(_))));
+    silent.filter_map(|node| node.id).filter(is_cut_off).collect()
+}
+
 const SEE_LOG: &str = "see its log in the journal or in var/log/quorate";
 
 pub(super) fn finding(id: Reason, node: &str, reason: String, remedy: &str) -> Finding {
     Finding { id: id.into(), node: node.to_owned(), reason, way_out: remedy.to_owned() }
 }
 
-fn of_node(node: &NodeReport, answer: &NodeResponse, now: SystemTime, found: &mut Vec<Finding>) {
+fn of_node(
+    node: &NodeReport,
+    answer: &NodeResponse,
+    now: SystemTime,
+    lost: &[u32],
+    found: &mut Vec<Finding>,
+) {
     let facts = &answer.facts;
     let mut add =
         |id: Reason, reason: String, way_out: &str| found.push(finding(id, &node.name, reason, way_out));
@@ -176,7 +204,7 @@ fn of_node(node: &NodeReport, answer: &NodeResponse, now: SystemTime, found: &mu
         );
     }
     of_host(facts, now, &mut add);
-    of_links(facts, &mut add);
+    of_links(facts, lost, &mut add);
 }
 
 fn of_host(facts: &NodeFacts, now: SystemTime, add: &mut impl FnMut(Reason, String, &str)) {
@@ -229,9 +257,9 @@ fn of_host(facts: &NodeFacts, now: SystemTime, add: &mut impl FnMut(Reason, Stri
     }
 }
 
-fn of_links(facts: &NodeFacts, add: &mut impl FnMut(Reason, String, &str)) {
+fn of_links(facts: &NodeFacts, lost: &[u32], add: &mut impl FnMut(Reason, String, &str)) {
     let mut mtus: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-    for link in &facts.links {
+    for link in facts.links.iter().filter(|link| !lost.contains(&link.node_id)) {
         let to = format!("link {} to node {}", link.link, link.node_id);
         if !link.connected {
             add(
@@ -335,6 +363,7 @@ mod tests {
         let addresses = vec!["10.0.0.1".to_owned()];
         NodeReport {
             name: name.to_owned(),
+            id: name[1..].parse().ok(),
             addresses,
             answer: Ok(NodeResponse { facts, clock: None, firewall: None }),
         }
@@ -393,6 +422,22 @@ mod tests {
         assert_eq!(after(|node| node.facts.daemons = vec![down]), ["DAEMON_NOT_SERVING"]);
         let conf = after(|node| node.facts.local_conf = "bb".into());
         assert_eq!(conf, ["CONF_DIFFERS", "CONF_DIFFERS_BETWEEN_NODES"]);
+    }
+
+    #[test]
+    fn a_lost_node_is_one_finding_and_a_link_to_a_running_node_is_another() {
+        let found = |connected: [bool; 2]| {
+            let mut nodes = [healthy("n1"), healthy("n2"), healthy("n3")];
+            for (node, connected) in nodes.iter_mut().zip(connected) {
+                let link = LinkFacts { node_id: 3, connected, ..LinkFacts::default() };
+                node.answer.as_mut().unwrap().facts.links = vec![link];
+            }
+            nodes[2].answer = Err(NodeFailure::Unreachable("timeout".to_owned()));
+            let found = evaluate(&nodes, now()).into_iter();
+            found.map(|finding| format!("{} {}", finding.id, finding.node)).collect::<Vec<_>>()
+        };
+        assert_eq!(found([false, false]), ["NODE_UNREACHABLE n3"]);
+        assert_eq!(found([true, false]), ["LINK_DOWN n2", "NODE_UNREACHABLE n3"]);
     }
 
     #[test]
