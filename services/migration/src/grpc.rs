@@ -96,8 +96,7 @@ impl MigrationService for Service {
             return peer.check(deadline(request.into_inner(), SLOW_TIMEOUT)).await;
         }
         let id = preflight::new_id(migrate.vmid);
-        let _reservation =
-            self.node.active.reserve(migrate.vmid, &id).ok_or(Error::AlreadyRunning(migrate.vmid))?;
+        let migrate = crate::ha::request_to_check(&self.node, &migrate).await?.unwrap_or(migrate);
         let obstacles = match preflight::run(&self.node, &migrate, id, true).await {
             Ok(_) => Vec::new(),
             Err(Error::Preflight { obstacles, .. }) => obstacles,

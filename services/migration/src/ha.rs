@@ -28,14 +28,9 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The events of the migration; `None` unless the request is for HA and the guest is an HA resource.
 pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Option<EventStream>> {
     let vmid = request.vmid;
-    if !request.hand_to_ha || !is_managed(node, vmid).await? {
-        return Ok(None);
-    }
-    if !request.target_storage.is_empty() {
-        return Err(Error::invalid_field("target_storage", "HA migrates the guest, and keeps its storages"));
-    }
+    let Some(checked) = request_to_check(node, request).await? else { return Ok(None) };
     // HA would only log an obstacle.
-    let (id, checked) = (preflight::new_id(vmid), MigrateRequest { for_ha: true, ..request.clone() });
+    let id = preflight::new_id(vmid);
     let reservation = node.active.reserve(vmid, &id).ok_or(Error::AlreadyRunning(vmid))?;
     preflight::run(node, &checked, id, true).await?;
     drop(reservation);
@@ -67,6 +62,20 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
     let seconds = BEGIN_TIMEOUT.as_secs();
     let obstacle = format!("HA has not migrated the guest within {seconds} s; see 'ha-manager status'");
     Err(Error::Preflight { vmid, obstacles: vec![obstacle] })
+}
+
+/// The request that the preflight checks see; `None` unless it is for HA and the guest is an HA resource.
+pub(crate) async fn request_to_check(
+    node: &Node,
+    request: &MigrateRequest,
+) -> Result<Option<MigrateRequest>> {
+    if !request.hand_to_ha || !is_managed(node, request.vmid).await? {
+        return Ok(None);
+    }
+    if !request.target_storage.is_empty() {
+        return Err(Error::invalid_field("target_storage", "HA migrates the guest, and keeps its storages"));
+    }
+    Ok(Some(MigrateRequest { for_ha: true, ..request.clone() }))
 }
 
 async fn is_managed(node: &Node, vmid: u32) -> Result<bool> {

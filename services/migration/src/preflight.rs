@@ -33,7 +33,7 @@ use crate::{
     error::{Error, Result, has_any_reason},
     local::{READ_TIMEOUT, STORAGE_TIMEOUT, WRITE_TIMEOUT},
     peer_grpc, receive,
-    records::StoredRecord,
+    records::{self, StoredRecord},
 };
 
 /// Source: qm.conf, `migrate_downtime`.
@@ -121,8 +121,8 @@ fn unix_time() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map(|since| since.as_secs()).unwrap_or_default()
 }
 
-/// Creates the record, locks the guest and runs the checks. Record and lock are rolled back on failure, and always for a
-/// `dry_run`.
+/// Creates the record, locks the guest and runs the checks. Record and lock are rolled back on failure. A
+/// `dry_run` creates neither.
 pub(crate) async fn run(
     node: &Node,
     request: &MigrateRequest,
@@ -150,9 +150,16 @@ pub(crate) async fn run(
         started: unix_time(),
         traceparent: trace_context::current().unwrap_or_default(),
     };
+    if dry_run {
+        // Like the creation of a record, this needs quorum.
+        if records::get_linearizable(&node.local.store, vmid).await?.is_some() {
+            return Err(Error::AlreadyRunning(vmid));
+        }
+        return lock_and_check(node, request, StoredRecord::existing(record), id, options, true).await;
+    }
     let stored = StoredRecord::create(&node.local.store, record).await?;
-    let result = lock_and_check(node, request, stored.clone(), id, options).await;
-    if dry_run || result.is_err() {
+    let result = lock_and_check(node, request, stored.clone(), id, options, false).await;
+    if result.is_err() {
         roll_back(node, stored).await;
     }
     result
@@ -193,6 +200,7 @@ async fn lock_and_check(
     mut stored: StoredRecord,
     id: MigrationId,
     Options { kind, network, bwlimit }: Options,
+    check_only: bool,
 ) -> Result<Preflight> {
     let vmid = request.vmid;
     let (migration_id, target) = (id.to_string(), request.target.clone());
@@ -202,6 +210,7 @@ async fn lock_and_check(
         target,
         for_ha: request.for_ha,
         restart: request.restart,
+        check_only,
     };
     let facts = node.local.support().begin_migration(deadline(lock, STORAGE_TIMEOUT)).await?.into_inner();
     let config = VmConfig::parse(&facts.config)

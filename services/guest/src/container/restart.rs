@@ -38,11 +38,14 @@ impl Guests {
         vmid: Vmid,
         id: &str,
         restart: bool,
+        check_only: bool,
         mut loaded: LoadedConfig,
     ) -> Result<BeginMigrationResponse, Error> {
         let (volumes, left_behind) = self.container_volumes(vmid, &loaded.config).await?;
         let is_running = self.containers.get(vmid).is_some();
-        if loaded.config.get(ID) != Some(id) {
+        if check_only {
+            check_lock(vmid, &loaded.config, false)?;
+        } else if loaded.config.get(ID) != Some(id) {
             check_lock(vmid, &loaded.config, false)?;
             loaded.config.set("lock", "migrate");
             loaded.config.set(ID, id);

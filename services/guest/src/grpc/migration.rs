@@ -37,7 +37,8 @@ impl MigrationSupportService for Service {
         let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
             let vmid = Vmid::try_from(request.vmid)?;
-            guests.begin_migration(vmid, &request.migration_id, request.for_ha, request.restart).await
+            let api::BeginMigrationRequest { migration_id, for_ha, restart, check_only, .. } = request;
+            guests.begin_migration(vmid, &migration_id, for_ha, restart, check_only).await
         })
         .await
     }

@@ -32,13 +32,14 @@ impl Guests {
         id: &str,
         for_ha: bool,
         restart: bool,
+        check_only: bool,
     ) -> Result<BeginMigrationResponse, Error> {
         check_id(id)?;
         self.check_ha(vmid, for_ha).await?;
         let _guest_lock = self.lock_guest(vmid).await;
         let mut loaded = self.load_latest_config(vmid).await?;
         if loaded.kind == GuestKind::Container {
-            let mut begun = self.begin_container_migration(vmid, id, restart, loaded).await?;
+            let mut begun = self.begin_container_migration(vmid, id, restart, check_only, loaded).await?;
             let of_others = self.foreign_volume_obstacles(vmid, &begun.volumes).await?;
             begun.obstacles.extend(of_others);
             return Ok(begun);
@@ -48,7 +49,9 @@ impl Guests {
         let mut volumes = self.guest_volumes(&loaded.config).await?;
         let unsupported = self.unsupported_volume_obstacles(&loaded.config).await?;
         // A retry finds its own ID and gets the same response.
-        if loaded.config.get(ID) != Some(id) {
+        if check_only {
+            check_lock(vmid, &loaded.config, false)?;
+        } else if loaded.config.get(ID) != Some(id) {
             check_lock(vmid, &loaded.config, false)?;
             loaded.config.set("lock", "migrate");
             loaded.config.set(ID, id);

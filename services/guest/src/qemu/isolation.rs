@@ -116,7 +116,7 @@ mod tests {
         let restart = StartOptions { was_running: true, paused: true, ..StartOptions::default() };
 
         guests.start(vmid, restart).await.unwrap();
-        let begun = guests.begin_migration(vmid, "m-1", false, false).await;
+        let begun = guests.begin_migration(vmid, "m-1", false, false, false).await;
         guests.stop(vmid, true, false).await.unwrap();
 
         let trace = fs::read_to_string(trace).unwrap();
