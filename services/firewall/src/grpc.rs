@@ -4,10 +4,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use firewall_core::{
     Problem,
-    file::Policy,
+    file::{Policy, decode},
+    keeper::CLUSTER_FILE,
+    macros,
     ruleset::{Packet, Place},
     service::{self, ICMPV6, TCP},
+    validate::validate,
 };
+use quorate_client::ConfigStore;
 use quorate_proto::firewall::v1::{self as api, firewall_service_server::FirewallService, place};
 use tonic::{Request, Response, Status};
 
@@ -22,15 +26,18 @@ const UNRELATED: (Ipv4Addr, Ipv6Addr) =
     (Ipv4Addr::new(203, 0, 113, 1), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
 /// An ephemeral source port.
 const SOURCE_PORT: u16 = 50_000;
+/// The size of the largest file in the config store.
+const CONTENT_MAX: usize = 1 << 20;
 
 /// The service.
 pub(crate) struct Service {
     driver: Handle,
+    store: ConfigStore,
 }
 
 impl Service {
-    pub(crate) fn new(driver: Handle) -> Self {
-        Self { driver }
+    pub(crate) fn new(driver: Handle, store: ConfigStore) -> Self {
+        Self { driver, store }
     }
 }
 
@@ -133,6 +140,30 @@ impl FirewallService for Service {
         let view = self.driver.request(RequestKind::Status).await?;
         let problems = problems(&view.compiled.problems);
         Ok(Response::new(api::CompileResponse { ruleset: view.nft.text, problems }))
+    }
+
+    async fn validate(
+        &self,
+        request: Request<api::ValidateRequest>,
+    ) -> Result<Response<api::ValidateResponse>, Status> {
+        let api::ValidateRequest { path, content } = request.into_inner();
+        if content.len() > CONTENT_MAX {
+            return Err(Error::Field { field: "content", reason: "the limit is 1 MiB".to_owned() }.into());
+        }
+        let facts = self.driver.request(RequestKind::Status).await?.facts.ok_or(Error::Stale)?;
+        let cluster = self.store.get(CLUSTER_FILE).await.map_err(|_| Error::Stale)?;
+        let cluster = cluster.map(|file| decode(&file.content)).unwrap_or_default();
+        let found = tokio::task::spawn_blocking(move || validate(&path, &decode(&content), &cluster, &facts));
+        let found = found.await.map_err(|error| Status::internal(format!("cannot validate: {error}")))?;
+        let found = found.ok_or_else(|| Error::Field {
+            field: "path",
+            reason: "expected firewall/cluster.fw, nodes/NODE/host.fw or firewall/VMID.fw".to_owned(),
+        })?;
+        Ok(Response::new(api::ValidateResponse {
+            problems: problems(&found.problems),
+            macros: macros::names().map(str::to_owned).collect(),
+            cluster_enabled: found.is_enabled,
+        }))
     }
 
     async fn simulate(

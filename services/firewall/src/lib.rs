@@ -56,7 +56,10 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let (driver, handle) = driver::Driver::new(&daemon, health).await;
     // After the driver has restored the last rules: a node whose filterd cannot start is still filtered.
     state::State::new(&daemon).check_format().map_err(Failure::configuration)?;
-    let service = FirewallServiceServer::new(grpc::Service::new(handle));
+    let service = FirewallServiceServer::new(grpc::Service::new(
+        handle,
+        quorate_client::ConfigStore::local(&daemon.root),
+    ));
     let server = server.service(service).bind(&daemon.socket())?;
     let signals = driver.signals();
     let mut tasks = Tasks::new(shutdown.clone());

@@ -14,6 +14,7 @@
 //! | `facts.rs` | [`Facts`]: the cluster's members, networks and guests |
 //! | `compile/` | from files and facts to rules |
 //! | `ruleset/` | [`ruleset::Ruleset`]: the rules, their nft script and the packet simulator |
+//! | `validate.rs` | the problems of a proposed file |
 //! | `keeper.rs`, `guard.rs` | which rules are active; the rollback after a loss of quorum |
 //!
 //! Source: nft(8).
@@ -23,6 +24,7 @@ pub mod facts;
 pub mod guard;
 pub mod keeper;
 pub mod ruleset;
+pub mod validate;
 
 pub use address::Addresses;
 pub use facts::Facts;

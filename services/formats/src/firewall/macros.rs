@@ -128,6 +128,11 @@ pub fn find(name: &str) -> Option<&'static [Service]> {
     MACROS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, services)| *services)
 }
 
+/// The names of all macros.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    MACROS.iter().map(|(name, _)| *name)
+}
+
 /// A macro name within one typo of `name`, as a suggestion.
 #[must_use]
 pub fn similar(name: &str) -> Option<&'static str> {
