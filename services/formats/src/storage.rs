@@ -64,6 +64,19 @@ pub enum Snapshots {
     Native,
 }
 
+/// The settings of an existing storage that a web login may change. Its type, path, server, mount options, nodes and whether it
+/// is shared are facts about the hosts.
+pub const SESSION_KEYS: &[&str] = &[
+    "bwlimit",
+    "comment",
+    "content",
+    "disable",
+    "format",
+    "max-protected-backups",
+    "maxfiles",
+    "prune-backups",
+];
+
 /// All storages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
@@ -104,7 +117,7 @@ pub enum StorageError {
 
 impl Default for StorageConfig {
     fn default() -> Self {
-        let settings = [("path", "/var/lib/vz"), ("content", "images,iso,vztmpl,backup")];
+        let settings = [("path", "/var/lib/vz"), ("content", "images,iso,vztmpl,backup,import")];
         let settings = settings.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
         let local =
             Storage { name: "local".to_owned(), kind: "dir".to_owned(), settings, repeated: Vec::new() };

@@ -7,7 +7,7 @@ use config_store_core::ConfigPath;
 use corosync_conf::{ConfErrors, Entry, Section};
 use quorate_formats::{
     guest::session,
-    storage::{Storage, StorageConfig},
+    storage::{SESSION_KEYS as STORAGE_KEYS, Storage, StorageConfig},
     syntax::{key_value::Line, section, text},
 };
 use quorate_types::GuestKind;
@@ -15,11 +15,6 @@ use quorate_types::GuestKind;
 use super::{denied, paths::Writable};
 use crate::{conf_guard::ConfRefusal, error::Error};
 
-/// Settings of an existing storage. Its type, path, server, mount options, nodes and whether it is shared are facts about the hosts.
-#[rustfmt::skip]
-const STORAGE_KEYS: &[&str] = &[
-    "bwlimit", "comment", "content", "disable", "format", "max-protected-backups", "maxfiles", "prune-backups",
-];
 /// Not among them: `fencing`, `http_proxy`, `u2f`, `webauthn`.
 #[rustfmt::skip]
 const DATACENTER_KEYS: &[&str] = &[

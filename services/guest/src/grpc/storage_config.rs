@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use quorate_formats::{settings::excerpt, storage::SESSION_KEYS};
 use quorate_proto::guest::v1::{self as api, storage_config_service_server::StorageConfigService};
 use tonic::{Request, Response, Status};
 
 use super::run_to_completion;
-use crate::{access::Access, guests::Guests};
+use crate::{access::Access, error::Error, guests::Guests};
 
 /// Serves the definitions and the status of storages.
 pub(crate) struct Service {
@@ -17,11 +18,16 @@ impl Service {
     pub(crate) fn new(guests: Arc<Guests>) -> Self {
         Self { guests }
     }
+}
 
-    /// A definition names host paths, devices and mount options.
-    fn for_root<T>(&self, request: Request<T>) -> Result<(Arc<Guests>, T), Status> {
-        Access::of(&request).require_root("storage.cfg", "a web login cannot define storages")?;
-        Ok((self.guests.clone(), request.into_inner()))
+/// Rejects a web login's change of a setting that is not on the allow-list.
+fn check_update(access: Access, request: &api::UpdateStorageRequest) -> Result<(), Error> {
+    let mut keys = request.entries.iter().map(|entry| &entry.key).chain(&request.delete);
+    match keys.find(|key| !SESSION_KEYS.contains(&key.as_str())) {
+        Some(key) => {
+            access.require_root(&excerpt(key), "a web login cannot change this setting of a storage")
+        }
+        None => Ok(()),
     }
 }
 
@@ -46,7 +52,9 @@ impl StorageConfigService for Service {
         &self,
         request: Request<api::AddStorageRequest>,
     ) -> Result<Response<api::AddStorageResponse>, Status> {
-        let (guests, request) = self.for_root(request)?;
+        // A definition names host paths, devices and mount options.
+        Access::of(&request).require_root("storage.cfg", "a web login cannot define storages")?;
+        let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
             Ok(api::AddStorageResponse {
                 warnings: guests.add_storage(request.storage.unwrap_or_default()).await?,
@@ -59,7 +67,9 @@ impl StorageConfigService for Service {
         &self,
         request: Request<api::UpdateStorageRequest>,
     ) -> Result<Response<api::UpdateStorageResponse>, Status> {
-        let (guests, api::UpdateStorageRequest { name, entries, delete, digest }) = self.for_root(request)?;
+        check_update(Access::of(&request), request.get_ref())?;
+        let guests = self.guests.clone();
+        let api::UpdateStorageRequest { name, entries, delete, digest } = request.into_inner();
         run_to_completion(async move {
             Ok(api::UpdateStorageResponse {
                 warnings: guests.update_storage(&name, entries, delete, &digest).await?,
@@ -72,10 +82,35 @@ impl StorageConfigService for Service {
         &self,
         request: Request<api::RemoveStorageRequest>,
     ) -> Result<Response<api::RemoveStorageResponse>, Status> {
-        let (guests, request) = self.for_root(request)?;
+        let (guests, request) = (self.guests.clone(), request.into_inner());
         run_to_completion(async move {
             Ok(api::RemoveStorageResponse { warnings: guests.remove_storage(&request.name).await? })
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_web_login_sets_and_deletes_only_listed_settings() {
+        let request = |set: &str, delete: &str| api::UpdateStorageRequest {
+            entries: vec![api::ConfigEntry { key: set.to_owned(), value: "1".to_owned() }],
+            delete: vec![delete.to_owned()],
+            ..Default::default()
+        };
+        assert!(check_update(Access::Session, &request("content", "prune-backups")).is_ok());
+        for key in ["path", "shared", "nodes", "options", "password", "is_mountpoint", "Content", "content "]
+        {
+            for request in [request(key, "comment"), request("comment", key)] {
+                assert!(
+                    matches!(check_update(Access::Session, &request), Err(Error::OperatorOnly(_))),
+                    "{key}"
+                );
+                assert!(check_update(Access::Full, &request).is_ok());
+            }
+        }
     }
 }
