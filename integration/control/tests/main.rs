@@ -17,4 +17,5 @@ mod routing;
 mod separate;
 mod testing;
 mod tokens;
+mod ui;
 mod web;

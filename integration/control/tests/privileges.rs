@@ -33,13 +33,13 @@ everybody:
     access.Ticket CreateTicket ListRealms
     access.User ListUsers ListGroups
     access.Permission ListRoles ListAcl GetPermissions ListPools
-    task.Task ListTasks
+    task.Task ListTasks WatchTasks
     config.Config List Watch
     config.Status ReadLog ListGuests GetNextVmid
     guest.Guest List Watch
     guest.Storage ListStorages
     guest.StorageConfig GetStorageStatus GetStorageConfig
-    usage.Usage ListResources
+    usage.Usage ListResources WatchResources ListBridges
     migration.Migration List
     ha.Ha GetStatus ListResources
 Admin Auditor SysAdmin:
@@ -49,7 +49,7 @@ Admin Auditor SysAdmin:
     cluster.Link ListLinks
     quorum.Quorum GetStatus Watch
     membership.Membership GetStatus ListMembers ListLinks ListGroups WatchConfigurations
-    firewall.Firewall GetStatus GetNetwork Compile Simulate
+    firewall.Firewall GetStatus GetNetwork Compile Simulate Validate
     config.Config Get GetStatus
     config.History ListVersions GetVersion ListConflicts
     guest.BackupJob ListBackupJobs
@@ -82,6 +82,7 @@ Admin Auditor DatastoreAdmin DatastoreUser:
     usage.Usage GetStorageHistory
 Admin DatastoreAdmin:
     guest.Storage AllocateVolume
+    guest.StorageConfig UpdateStorage RemoveStorage
     guest.Content UploadContent DeleteContent
 Admin:
     guest.Backup Backup Restore CloneGuest MoveDisk
@@ -129,7 +130,7 @@ nobody:
     guest.MigrationSupport GetHost BeginMigration EndMigration StartIncoming StopIncoming Commit GetOwner Resume
     guest.MigrationSupport ReleaseSource Qmp
     guest.Storage FreeVolume ReadVolume WriteVolume
-    guest.StorageConfig AddStorage UpdateStorage RemoveStorage
+    guest.StorageConfig AddStorage
     migration.MigrationPeer Inspect Receive WriteVolume Discard Resume
 ";
 
@@ -205,7 +206,7 @@ fn samples(upid: &str) -> Vec<(String, Vec<u8>)> {
 }
 
 /// Writes `user.cfg` with these lines, and a user `NAME@pve` with a token `t` for each name.
-fn set_accounts(world: &World, names: &[&str], lines: &str) {
+pub(super) fn set_accounts(world: &World, names: &[&str], lines: &str) {
     let (mut users, mut secrets) = (lines.to_owned(), String::new());
     for name in names {
         writeln!(users, "user:{name}@pve:1:0::::::\ntoken:{name}@pve!t:0:0::").unwrap();
@@ -215,7 +216,7 @@ fn set_accounts(world: &World, names: &[&str], lines: &str) {
     world.cluster_store.put("user.cfg", users);
 }
 
-fn as_token<T>(name: &str, message: T) -> Request<T> {
+pub(super) fn as_token<T>(name: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request
         .metadata_mut()

@@ -173,7 +173,7 @@ async fn an_auditor_is_let_in_where_the_rules_say_so_and_nowhere_else() {
         let refused = status.code() == Code::PermissionDenied
             && quorate_daemon::status::reason(&status).is_some_and(|r| r.reason == "PERMISSION_DENIED");
         let open = matches!(rule, Rule::Read | Rule::Session | Rule::AnyAuthenticated | Rule::Public);
-        // It needs no credentials, but rejects every browser.
+        // It needs no credentials, but rejects every browser except an administrator's.
         let open = open && !path.ends_with("/RequestJoinToken");
         // It only reads, but is for those who may migrate.
         let open = open && !path.ends_with("/GetMobility");

@@ -7,8 +7,12 @@ use nix::{
     unistd::Pid,
 };
 use playground::Node;
+use quorate_proto::migration::v1::{
+    CheckRequest, MigrateRequest, migration_service_client::MigrationServiceClient,
+};
 use quorate_proto::usage::v1::{
-    GetGuestHistoryRequest, ListResourcesRequest, Timeframe, usage_service_client::UsageServiceClient,
+    GetGuestHistoryRequest, ListResourcesRequest, Timeframe, WatchResourcesRequest, WatchResourcesResponse,
+    guest_resource::State, usage_service_client::UsageServiceClient,
 };
 use serde_json::{Value, json};
 
@@ -171,4 +175,43 @@ async fn every_node_lists_the_usage_of_all_guests_through_hangs_migrations_and_f
         &resource(first, "qemu/100").await,
         &json!({"name": "counter", "status": "unknown", "node": "hp2"}),
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_follows_the_guests_of_another_node_and_a_migration_check_changes_nothing() {
+    if !has_qemu() {
+        return;
+    }
+    let lab = Lab::cluster(2).await;
+    let (first, second) = (lab.node(1), lab.node(2));
+    let watch = UsageServiceClient::new(second.gateway()).watch_resources(WatchResourcesRequest {}).await;
+    let mut watch = watch.expect("a watch").into_inner();
+    let mut until = async |what: &str, wanted: fn(&WatchResourcesResponse) -> bool| {
+        let found = async { while !wanted(&watch.message().await.expect("no error").expect("no end")) {} };
+        tokio::time::timeout(std::time::Duration::from_secs(60), found).await.expect(what);
+    };
+    until("the snapshot", |news| news.snapshot_end && news.nodes.len() == 2).await;
+    create(first, "100", &[]).await;
+    create(first, "101", &[]).await;
+    done(first, &["start", "100"]).await;
+    until("the start", |news| news.guests.iter().any(|guest| guest.state() == State::Running)).await;
+    done(first, &["destroy", "101"]).await;
+    until("the removal", |news| news.removed_guests == [101]).await;
+    cli::put(first, "user.cfg", "pool:web::100::\n").await;
+    until("the pool", |news| news.snapshot_start && news.guests[0].pool == "web").await;
+
+    let store = quorate_client::ConfigStore::new(first.gateway());
+    let version =
+        async || store.get("nodes/hp1/qemu-server/100.conf").await.expect("a store").expect("a file").version;
+    let before = version().await;
+    let migrate = Some(MigrateRequest { vmid: 100, target: "hp2".into(), ..Default::default() });
+    let checked = MigrationServiceClient::new(first.gateway()).check(CheckRequest { migrate }).await;
+    assert!(checked.expect("a check").into_inner().obstacles[0].contains("is running"));
+    assert_eq!(version().await, before);
+
+    first.kill(None).await.expect("the node runs");
+    until("the loss", |news| {
+        news.guests.iter().any(|one| one.state() == State::Unspecified && one.name == "counter")
+    })
+    .await;
 }

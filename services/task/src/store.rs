@@ -88,6 +88,12 @@ impl Store {
         Ok(names)
     }
 
+    /// When a task last ended or was pruned; `None` if none has yet.
+    #[must_use]
+    pub fn finished_modified(&self) -> Option<SystemTime> {
+        fs::metadata(self.0.join(FINISHED)).and_then(|metadata| metadata.modified()).ok()
+    }
+
     /// The readable records in `active/`, oldest first.
     #[must_use]
     pub fn active(&self) -> Vec<Record> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_daemon::page::page;
 use quorate_formats::{
-    access::{AccessControl, NO_ACCESS, Privilege, Privileges, is_acl_path},
+    access::{AccessControl, NO_ACCESS, Permissions, Privilege, Privileges, is_acl_path},
     users::{ROOT, normalized, owner},
 };
 use quorate_proto::access::v1 as api;
@@ -204,7 +204,11 @@ pub(super) async fn permissions(
             paths.extend(
                 TOP_PATHS.into_iter().chain(access.acl().flat_map(|line| &line.paths).map(String::as_str)),
             );
-            paths.into_iter().filter(|path| !permissions.on(path).is_empty()).collect()
+            if request.omit_inherited {
+                without_inherited(paths, &permissions)
+            } else {
+                paths.into_iter().filter(|path| !permissions.on(path).is_empty()).collect()
+            }
         }
     };
     let (paths, next_page_token) =
@@ -216,4 +220,40 @@ pub(super) async fn permissions(
         api::PathPermissions { path: path.to_owned(), privileges }
     });
     Ok(api::GetPermissionsResponse { paths: paths.collect(), next_page_token })
+}
+
+/// The paths whose privileges differ from those that their nearest remaining ancestor propagates.
+fn without_inherited<'a>(paths: BTreeSet<&'a str>, permissions: &Permissions) -> Vec<&'a str> {
+    let mut kept: BTreeMap<&str, Privileges> = BTreeMap::new();
+    // An ancestor sorts before its descendants.
+    for path in paths {
+        let mut ancestors = path.rmatch_indices('/').map(|(index, _)| &path[..index.max(1)]);
+        let inherited =
+            ancestors.find_map(|ancestor| kept.get(ancestor).copied()).unwrap_or(Privileges::NONE);
+        let here = permissions.on(path);
+        let below = here & permissions.below(path);
+        if here != inherited || below != inherited {
+            kept.insert(path, below);
+        }
+    }
+    kept.into_keys().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inherited_paths_are_omitted_and_denied_ones_are_listed() {
+        let listed = |lines: &str| {
+            let file = format!("user:al@pve:1:0::::::\npool:dev::100,101::\n{lines}");
+            let permissions = AccessControl::parse(file.as_bytes()).permissions("al@pve");
+            let paths = permissions.paths().into_iter().chain(TOP_PATHS).collect();
+            without_inherited(paths, &permissions).join(" ")
+        };
+        assert_eq!(listed(""), "");
+        assert_eq!(listed("acl:1:/:al@pve:Administrator:\n"), "/");
+        assert_eq!(listed("acl:1:/:al@pve:Administrator:\nacl:1:/vms/101:al@pve:NoAccess:\n"), "/ /vms/101");
+        assert_eq!(listed("acl:1:/pool/dev:al@pve:PVEVMUser:\n"), "/pool/dev /vms/100 /vms/101");
+    }
 }

@@ -11,7 +11,8 @@ use quorate_formats::{access::Permissions, users::ROOT};
 use quorate_pki::fingerprint::Fingerprint;
 use quorate_proto::gateway::v1::{
     CreateLoginLinkRequest, CreateLoginLinkResponse, CreateTokenRequest, RequestJoinTokenRequest,
-    Role as WireRole, Session, cluster_service_client::ClusterServiceClient, log_in_request::Proof,
+    RequestJoinTokenResponse, Role as WireRole, Session, cluster_service_client::ClusterServiceClient,
+    log_in_request::Proof,
 };
 use quorate_types::NodeName;
 
@@ -31,6 +32,8 @@ use crate::{error::Error, node::LocalNode};
 
 /// Lifetime of a join token that was issued for the root password. The joining node uses it at once.
 const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(300);
+/// Lifetime of one that a web session asked for. A person takes it to the joining node.
+const WEB_JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(30 * 60);
 /// Deadline of `CreateToken`, which is a replicated write.
 const JOIN_TOKEN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -198,6 +201,7 @@ impl Logins {
     }
 
     /// Verifies the host's root password and has clusterd issue a join token. Failures count like failed logins.
+    /// `user` is the web session that asks, if any.
     ///
     /// # Errors
     /// UNAUTHENTICATED, reason `LOGIN_REFUSED`; RESOURCE_EXHAUSTED, reason `TOO_MANY_ATTEMPTS`; the error of clusterd.
@@ -205,12 +209,19 @@ impl Logins {
         &self,
         request: RequestJoinTokenRequest,
         from: Option<IpAddr>,
-    ) -> Result<String, Error> {
+        user: Option<&str>,
+    ) -> Result<RequestJoinTokenResponse, Error> {
         if !self.node.password_join {
             return Err(Error::PasswordJoinDisabled);
         }
-        let name = request.node_name.parse::<NodeName>();
-        let name = name.map_err(|error| Error::invalid_field("node_name", error.to_string()))?;
+        let name = if user.is_some() && request.node_name.is_empty() {
+            String::new()
+        } else {
+            let name = request.node_name.parse::<NodeName>();
+            name.map_err(|error| Error::invalid_field("node_name", error.to_string()))?.to_string()
+        };
+        let lifetime = if user.is_some() { WEB_JOIN_TOKEN_LIFETIME } else { JOIN_TOKEN_LIFETIME };
+        let user = user.unwrap_or(ROOT);
         let attempts = || self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
         attempts()
             .begin(from, ROOT, Instant::now())
@@ -220,20 +231,24 @@ impl Logins {
             self.hashes.run(move || root_password::verify(&root, &request.root_password, now())).await;
         let host = from.map_or_else(|| "somewhere".to_owned(), |from| from.to_string());
         if let Err(cause) = verdict.unwrap_or_else(|error| Err(error.to_string())) {
-            tracing::warn!(node = %name, ?from, cause, "join by password rejected");
-            self.node.log(ROOT, &format!("authentication failure for a join; rhost={host}")).await;
+            tracing::warn!(node = %name, user, ?from, cause, "join by password rejected");
+            self.node.log(user, &format!("authentication failure for a join; rhost={host}")).await;
             return Err(Error::RootPasswordRejected);
         }
         attempts().succeeded(from, ROOT);
-        let message =
-            CreateTokenRequest { lifetime: JOIN_TOKEN_LIFETIME.try_into().ok(), node_name: name.to_string() };
+        let holder = if name.is_empty() { "any node".to_owned() } else { format!("'{name}'") };
+        let message = CreateTokenRequest { lifetime: lifetime.try_into().ok(), node_name: name };
         let mut clusterd = ClusterServiceClient::new(self.node.daemons.channel("clusterd"));
         let created = clusterd.create_token(deadline(message, JOIN_TOKEN_TIMEOUT)).await;
-        let token = created.map_err(Error::Upstream)?.into_inner().token;
+        let created = created.map_err(Error::Upstream)?.into_inner();
         self.node
-            .log(ROOT, &format!("join token for '{name}' issued for the root password; rhost={host}"))
+            .log(user, &format!("join token for {holder} issued for the root password; rhost={host}"))
             .await;
-        Ok(token)
+        Ok(RequestJoinTokenResponse {
+            token: created.token,
+            token_id: created.token_id,
+            expires: created.expires,
+        })
     }
 
     /// Signs the cookie and the handover ticket of a session.

@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use quorate_formats::access::Permissions;
+use quorate_formats::access::{Permissions, Privilege};
 use quorate_proto::gateway::v1::{
     CreateLoginLinkRequest, CreateLoginLinkResponse, DeleteUserRequest, DeleteUserResponse,
     EndSessionsRequest, EndSessionsResponse, GetSessionRequest, GetSessionResponse, ListUsersRequest,
@@ -51,6 +51,25 @@ fn session_of<T>(request: &Request<T>) -> Result<(Ticket, Permissions), Error> {
     }
 }
 
+/// The user whose web session asks for a join token; `None` for a joining node. Any other browser or login is rejected before its
+/// password is checked.
+fn inviting_user<T>(request: &Request<T>) -> Result<Option<String>, Error> {
+    let has = |header: &str| request.metadata().contains_key(header);
+    let caller = match request.extensions().get::<Caller>() {
+        // Without that header, a session comes from the cookie of a same-origin call.
+        Some(Caller::User { name, permissions, session: Some(_), .. })
+            if !has("authorization") && permissions.has("/", Privilege::SysModify) =>
+        {
+            return Ok(Some(name.clone()));
+        }
+        Some(user @ Caller::User { .. }) => user.describe(),
+        _ if has("origin") || has("sec-fetch-site") => "a browser without a session".to_owned(),
+        _ => return Ok(None),
+    };
+    let needed = "a joining node, or a web session with Sys.Modify on /";
+    Err(Error::PermissionDenied { method: "RequestJoinToken".to_owned(), needed, caller })
+}
+
 fn with_cookie<T>(response: T, ticket: &str, seconds: u64) -> Result<Response<T>, Status> {
     let mut response = Response::new(response);
     let cookie = origin::set_cookie(ticket, seconds).parse();
@@ -74,16 +93,8 @@ impl AccessService for Access {
         &self,
         request: Request<RequestJoinTokenRequest>,
     ) -> Result<Response<RequestJoinTokenResponse>, Status> {
-        // Not even with the password: a script in the web UI must not be able to obtain a token.
-        let is_browser =
-            ["origin", "sec-fetch-site"].iter().any(|header| request.metadata().contains_key(*header));
-        if is_browser || matches!(request.extensions().get::<Caller>(), Some(Caller::User { .. })) {
-            let (method, caller) = ("RequestJoinToken".to_owned(), "a browser or a web session".to_owned());
-            return Err(Error::PermissionDenied { method, needed: "a joining node", caller }.into());
-        }
-        let from = peer(&request);
-        let token = self.0.join_token(request.into_inner(), from).await?;
-        Ok(Response::new(RequestJoinTokenResponse { token }))
+        let (from, user) = (peer(&request), inviting_user(&request)?);
+        Ok(Response::new(self.0.join_token(request.into_inner(), from, user.as_deref()).await?))
     }
 
     async fn get_session(

@@ -3,7 +3,7 @@
 use quorate_formats::{
     access::{
         Permissions,
-        Privilege::{self, PoolAudit, SysAudit, SysSyslog, VmAudit},
+        Privilege::{self, PoolAudit, SdnAudit, SdnUse, SysAudit, SysSyslog, VmAudit},
         Privileges,
     },
     ha::Sid,
@@ -13,11 +13,13 @@ use quorate_proto::{
     guest::v1 as guest,
     ha::v1 as ha,
     migration::v1 as migration,
+    task::v1 as task,
     usage::v1 as usage,
 };
 
 use super::{
     files,
+    keys::BRIDGES,
     needs::{Need, guest_path, node_path, pool_path, storage_path},
     volumes::{self, USE_STORAGE},
 };
@@ -173,20 +175,115 @@ pub(super) fn ha_resources(response: &mut ha::ListResourcesResponse, viewer: &Vi
     true
 }
 
-/// Every user sees the names and states of all nodes, in order to address them.
-pub(super) fn resources(response: &mut usage::ListResourcesResponse, viewer: &Viewer) -> bool {
-    response.guests.retain(|guest| viewer.guest(guest.vmid));
-    for guest in
-        response.guests.iter_mut().filter(|guest| !guest.pool.is_empty() && !viewer.pool(&guest.pool))
-    {
+pub(super) fn tasks(response: &mut task::WatchTasksResponse, viewer: &Viewer) -> bool {
+    if viewer.permissions.has(&node_path(&response.node), SysAudit) {
+        return true;
+    }
+    let is_own = |upid: &str| upid.parse().is_ok_and(|upid| crate::tasks::is_owner(&viewer.name, &upid));
+    response.tasks.retain(|task| is_own(&task.upid));
+    response.removed_upids.retain(|upid| is_own(upid));
+    response.snapshot
+        || !(response.unreachable.is_empty()
+            && response.tasks.is_empty()
+            && response.removed_upids.is_empty())
+}
+
+/// A bridge is shown if the caller may use it, or one of its VLANs.
+pub(super) fn bridges(response: &mut usage::ListBridgesResponse, viewer: &Viewer) -> bool {
+    let permissions = &viewer.permissions;
+    let paths = permissions.paths();
+    response.bridges.retain(|bridge| {
+        let path = format!("{BRIDGES}/{}", bridge.name);
+        let is_vlan = |other: &&str| other.strip_prefix(&path).is_some_and(|rest| rest.starts_with('/'));
+        let may_use = |path: &str| permissions.has(path, SdnUse) || permissions.has(path, SdnAudit);
+        may_use(&path) || paths.iter().copied().filter(is_vlan).any(may_use)
+    });
+    true
+}
+
+fn guest_resources(guests: &mut Vec<usage::GuestResource>, viewer: &Viewer) {
+    guests.retain(|guest| viewer.guest(guest.vmid));
+    for guest in guests.iter_mut().filter(|guest| !guest.pool.is_empty() && !viewer.pool(&guest.pool)) {
         guest.pool.clear();
     }
-    for node in
-        response.nodes.iter_mut().filter(|node| !viewer.permissions.has(&node_path(&node.name), SysAudit))
-    {
+}
+
+/// Every user sees the names and states of all nodes, in order to address them.
+fn node_resources(nodes: &mut [usage::NodeResource], viewer: &Viewer) {
+    for node in nodes.iter_mut().filter(|node| !viewer.permissions.has(&node_path(&node.name), SysAudit)) {
         node.usage = None;
     }
+}
+
+pub(super) fn resources(response: &mut usage::ListResourcesResponse, viewer: &Viewer) -> bool {
+    guest_resources(&mut response.guests, viewer);
+    node_resources(&mut response.nodes, viewer);
     response.storages.retain(|storage| viewer.storage(&storage.name));
     response.pools.retain(|pool| viewer.pool(&pool.name));
     true
+}
+
+/// A message that is left empty serves as a heartbeat. What a change of permissions hides or reveals is settled by the snapshot
+/// that guestd sends after it.
+pub(super) fn resource_changes(response: &mut usage::WatchResourcesResponse, viewer: &Viewer) -> bool {
+    guest_resources(&mut response.guests, viewer);
+    node_resources(&mut response.nodes, viewer);
+    response.storages.retain(|storage| viewer.storage(&storage.name));
+    response.pools.retain(|pool| viewer.pool(&pool.name));
+    response.removed_guests.retain(|vmid| viewer.guest(*vmid));
+    response.removed_storages.retain(|storage| viewer.storage(&storage.name));
+    response.removed_pools.retain(|pool| viewer.pool(pool));
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_formats::access::AccessControl;
+
+    use super::*;
+
+    fn viewer(lines: &str) -> Viewer {
+        let access = AccessControl::parse(format!("user:al@pve:1:0::::::\n{lines}").as_bytes());
+        Viewer { name: "al@pve".to_owned(), permissions: access.permissions("al@pve") }
+    }
+
+    #[test]
+    fn a_resource_watch_names_nothing_that_the_caller_may_not_audit() {
+        let guest = |vmid, pool: &str| usage::GuestResource { vmid, pool: pool.into(), ..Default::default() };
+        let node = |usage| usage::NodeResource { name: "n1".into(), usage, ..Default::default() };
+        let storage = |name: &str| usage::StorageResource { name: name.into(), ..Default::default() };
+        let mut message = usage::WatchResourcesResponse {
+            guests: vec![guest(100, "dev"), guest(200, "")],
+            nodes: vec![node(Some(Default::default()))],
+            storages: vec![storage("a"), storage("b")],
+            pools: vec![usage::PoolResource { name: "dev".into(), ..Default::default() }],
+            removed_guests: vec![101, 201],
+            removed_storages: vec![storage("b")],
+            removed_pools: vec!["old".into()],
+            ..Default::default()
+        };
+        let viewer =
+            viewer("acl:1:/vms/100,/vms/101:al@pve:PVEVMUser:\nacl:1:/storage/a:al@pve:PVEDatastoreUser:\n");
+        assert!(resource_changes(&mut message, &viewer));
+        let expected = usage::WatchResourcesResponse {
+            guests: vec![guest(100, "")],
+            nodes: vec![node(None)],
+            storages: vec![storage("a")],
+            removed_guests: vec![101],
+            ..Default::default()
+        };
+        assert_eq!(message, expected);
+    }
+
+    #[test]
+    fn a_bridge_is_shown_to_the_users_of_it_or_of_one_of_its_vlans() {
+        let bridge = |name: &str| usage::Bridge { name: name.into(), vlan_aware: false };
+        let mut message =
+            usage::ListBridgesResponse { bridges: ["vmbr0", "vmbr1", "vmbr10"].map(bridge).into() };
+        bridges(
+            &mut message,
+            &viewer(&format!("acl:1:{BRIDGES}/vmbr0,{BRIDGES}/vmbr10/5:al@pve:PVESDNUser:\n")),
+        );
+        assert_eq!(message.bridges, ["vmbr0", "vmbr10"].map(bridge));
+    }
 }

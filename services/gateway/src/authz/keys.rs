@@ -22,7 +22,7 @@ pub(super) const CONFIGURE: &[Privilege] = &[
     VmConfigCloudinit, VmAllocate,
 ];
 /// The ACL path of the bridges.
-const BRIDGES: &str = "/sdn/zones/localnetwork";
+pub(super) const BRIDGES: &str = "/sdn/zones/localnetwork";
 
 /// The guest that a call creates or changes.
 #[derive(Clone, Copy)]

@@ -6,8 +6,10 @@ use quorate_formats::access::Privilege::{
     SysAccessNetwork, SysAudit, SysConsole, SysModify, VmAllocate, VmAudit, VmBackup, VmConfigCloudinit,
     VmConfigDisk, VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot, VmSnapshotRollback,
 };
+use quorate_formats::paths::STORAGE_CFG;
 use quorate_proto::{
-    cluster::v1 as clusterd, config::v1 as config, guest::v1 as api, migration::v1 as migration,
+    cluster::v1 as clusterd, config::v1 as config, firewall::v1 as firewall, guest::v1 as api,
+    migration::v1 as migration,
 };
 
 use super::{
@@ -47,6 +49,7 @@ fn service<const N: usize>(name: &'static str, methods: [Methods; N]) -> (&'stat
 }
 
 const NONE: &str = "no privilege";
+const READ: &str = "[read access](../security.md#files) to the path";
 
 /// The gateway's own services. Those for access control check privileges themselves, against the version of `user.cfg` that
 /// they replace; the task service knows who owns a task.
@@ -88,6 +91,9 @@ fn access() -> Services {
             [
                 each("ListTasks GetTask ReadTaskLog WatchTask", || {
                     open(Read, "its own task, or `Sys.Audit` on the node")
+                }),
+                each("WatchTasks", || {
+                    list("its own tasks, and those of nodes with `Sys.Audit`", filters::tasks)
                 }),
                 each("StopTask", || open(Manage, "its own task, or `Sys.Modify` on the node")),
             ],
@@ -176,6 +182,9 @@ fn membership() -> Services {
             [
                 each("GetStatus GetNetwork", audit_node),
                 each("Compile Simulate", audit),
+                each("Validate", || {
+                    by(Read, READ, |r: firewall::ValidateRequest, needs| files::read(&r.path, needs))
+                }),
                 each("CheckGuest Start Stop", || only(Local)),
             ],
         ),
@@ -183,7 +192,6 @@ fn membership() -> Services {
 }
 
 fn config_store() -> Services {
-    const READ: &str = "[read access](../security.md#files) to the path";
     const WRITE: &str = "[write access](../security.md#files) to each path";
     const VISIBLE: &str = "the [paths](../security.md#files) that it may read";
     vec![
@@ -251,6 +259,7 @@ fn guest_services() -> Services {
     const DISK: &str = "`VM.Config.Disk` on the guest; `Datastore.AllocateSpace`";
     const DESTROY: &str = "`VM.Allocate` on the guest; for `unreferenced_disks`, `Datastore.AllocateSpace` on every \
                            storage for guests";
+    const RESOURCES: &str = "all nodes, and the guests, storages, pools and node usage that it may audit";
     const POWER: &str = "`VM.PowerMgmt` on the guest";
     const POWER_ALL: &str = "`VM.PowerMgmt` on each guest";
     const AGENT: &str = "the command's `VM.GuestAgent.*` on the guest";
@@ -399,11 +408,10 @@ fn guest_services() -> Services {
         service(
             "quorate.usage.v1.UsageService",
             [
-                each("ListResources", || {
-                    list(
-                        "all nodes, and the guests, storages, pools and node usage that it may audit",
-                        filters::resources,
-                    )
+                each("ListResources", || list(RESOURCES, filters::resources)),
+                each("WatchResources", || list(RESOURCES, filters::resource_changes)),
+                each("ListBridges", || {
+                    list("bridges with `SDN.Use` or `SDN.Audit`, also on a VLAN", filters::bridges)
                 }),
                 each("GetGuestUsage GetGuestHistory", audit_guest),
                 each("GetNodeStatus GetNodeHistory ListNetworkInterfaces", audit_node),
@@ -446,7 +454,12 @@ fn storages() -> Services {
                 each("GetStorageStatus", || list(STORAGES, filters::storage_status)),
                 each("GetStorageConfig", || list(STORAGES, filters::storage_config)),
                 // A definition names host paths, devices and mount options.
-                each("AddStorage UpdateStorage RemoveStorage", || only(Root)),
+                each("AddStorage", || only(Root)),
+                each("UpdateStorage RemoveStorage", || {
+                    by(Manage, "`Datastore.Allocate` on `/storage`", |(), needs| {
+                        files::write(STORAGE_CFG, needs)
+                    })
+                }),
             ],
         ),
         service(
@@ -478,7 +491,7 @@ fn placement() -> Services {
             "quorate.migration.v1.MigrationService",
             [vec![
                 ("Migrate", by(Manage, MIGRATE, guests::migrate)),
-                // A check locks the guest while it runs.
+                // A check has the target probe its storages, and may allocate a missing cloud-init volume.
                 (
                     "Check",
                     by(Manage, MIGRATE, |r: migration::CheckRequest, needs| {

@@ -34,7 +34,7 @@ pub(super) struct Cache(Mutex<BTreeMap<String, Arc<Record>>>);
 
 impl Cache {
     /// All readable records with their names, newest first.
-    fn records(&self, store: &Store) -> io::Result<Vec<(String, Arc<Record>)>> {
+    pub(super) fn records(&self, store: &Store) -> io::Result<Vec<(String, Arc<Record>)>> {
         let names = store.names()?;
         let mut finished = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         finished.retain(|name, _| names.contains(name));

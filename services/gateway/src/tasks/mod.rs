@@ -3,10 +3,12 @@
 //! | file | holds |
 //! |---|---|
 //! | `list.rs` | filters and pages; merging the lists of all nodes |
+//! | `watch.rs` | the stream of the changes on all nodes |
 //! | `remote.rs` | a client of another node's service, with the caller's privileges |
 
 mod list;
 mod remote;
+mod watch;
 
 use std::{
     io,
@@ -96,7 +98,12 @@ fn caller<T>(request: &Request<T>) -> Caller {
 /// Whether the task is the caller's, or that of one of the caller's API tokens.
 fn is_own(caller: &Caller, upid: &Upid) -> bool {
     let Caller::User { name, .. } = caller else { return false };
-    upid.user.strip_prefix(name.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('!'))
+    is_owner(name, upid)
+}
+
+/// Whether the task is that of the user or API token `name`, or of one of that user's tokens.
+pub(crate) fn is_owner(name: &str, upid: &Upid) -> bool {
+    upid.user.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('!'))
 }
 
 /// `is_auditor`: the caller has `Sys.Audit` on this node.
@@ -187,6 +194,14 @@ impl Watch {
 #[tonic::async_trait]
 impl TaskService for Tasks {
     type WatchTaskStream = BoxStream<'static, Result<api::WatchTaskResponse, Status>>;
+    type WatchTasksStream = BoxStream<'static, Result<api::WatchTasksResponse, Status>>;
+
+    async fn watch_tasks(
+        &self,
+        request: Request<api::WatchTasksRequest>,
+    ) -> Result<Response<Self::WatchTasksStream>, Status> {
+        Ok(Response::new(self.watch(caller(&request), request.into_inner())))
+    }
 
     async fn list_tasks(
         &self,

@@ -3,10 +3,7 @@
 //! They load nothing from other origins and cannot be framed. The files are public; the data that they show requires a
 //! session.
 
-use std::{
-    io::Write as _,
-    sync::{Arc, LazyLock},
-};
+use std::{io::Write as _, sync::Arc};
 
 use axum::{Router, extract::State, response::IntoResponse as _, routing::get};
 use bytes::Bytes;
@@ -14,58 +11,70 @@ use data_encoding::HEXLOWER;
 use flate2::{Compression, write::GzEncoder};
 use http::{HeaderMap, StatusCode, header};
 use sha2::{Digest as _, Sha256};
+use tokio::sync::OnceCell;
 
-/// The Content Security Policy: same-origin resources and connections only.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+/// The Content Security Policy: same-origin resources and connections only. noVNC draws cursors and JPEG rectangles from `data:`
+/// images.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+                      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// A file, plain and compressed.
+/// The names and contents of the files in `web/dist`.
+const DIST: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/dist.rs"));
+
+/// A file of the bundle.
 struct File {
     kind: &'static str,
-    plain: Bytes,
+    plain: &'static [u8],
+    /// Computed by the first request, so that none waits for files that it does not need.
+    encoded: OnceCell<Encoded>,
+}
+
+struct Encoded {
     compressed: Bytes,
     tag: String,
 }
 
-impl File {
-    fn new(kind: &'static str, content: &'static [u8]) -> Arc<Self> {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+impl Encoded {
+    fn of(content: &[u8]) -> Self {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         let compressed = encoder.write_all(content).and_then(|()| encoder.finish());
         let compressed = compressed.expect("writing to memory does not fail").into();
-        let tag = HEXLOWER.encode(&Sha256::digest(content)[..8]);
-        Arc::new(Self { kind, plain: Bytes::from_static(content), compressed, tag: format!("\"{tag}\"") })
+        Self { compressed, tag: format!("\"{}\"", HEXLOWER.encode(&Sha256::digest(content)[..8])) }
     }
 }
 
-/// The files by URL path.
-static FILES: LazyLock<[(&str, Arc<File>); 5]> = LazyLock::new(|| {
-    [
-        ("/", File::new("text/html; charset=utf-8", include_bytes!("../../web/dist/index.html"))),
-        ("/app.js", File::new("text/javascript; charset=utf-8", include_bytes!("../../web/dist/app.js"))),
-        ("/app.css", File::new("text/css; charset=utf-8", include_bytes!("../../web/dist/app.css"))),
-        // Licenses of the bundled libraries.
-        (
-            "/licences.txt",
-            File::new("text/plain; charset=utf-8", include_bytes!("../../web/dist/licences.txt")),
-        ),
-        ("/icon.svg", File::new("image/svg+xml", include_bytes!("../../web/dist/icon.svg"))),
-    ]
-});
+fn content_type(name: &str) -> Option<&'static str> {
+    Some(match name.rsplit_once('.')?.1 {
+        "html" => "text/html; charset=utf-8",
+        "js" => "text/javascript; charset=utf-8",
+        "css" => "text/css; charset=utf-8",
+        "txt" => "text/plain; charset=utf-8",
+        "svg" => "image/svg+xml",
+        _ => return None,
+    })
+}
 
 /// Serves the files.
 pub fn router() -> Router {
-    FILES
-        .iter()
-        .fold(Router::new(), |router, (path, file)| router.route(path, get(serve).with_state(file.clone())))
+    DIST.iter().fold(Router::new(), |router, &(name, plain)| {
+        let kind = content_type(name).unwrap_or("application/octet-stream");
+        let path = if name == "index.html" { "/".to_owned() } else { format!("/{name}") };
+        router.route(&path, get(serve).with_state(Arc::new(File { kind, plain, encoded: OnceCell::new() })))
+    })
 }
 
 async fn serve(State(file): State<Arc<File>>, headers: HeaderMap) -> axum::response::Response {
+    let plain = file.plain;
+    let encoded = file.encoded.get_or_try_init(|| tokio::task::spawn_blocking(move || Encoded::of(plain)));
+    let Ok(Encoded { compressed, tag }) = encoded.await else {
+        return StatusCode::SERVICE_UNAVAILABLE.into_response();
+    };
     let has_value = |name, word: &str| {
         headers.get_all(name).iter().any(|value| value.to_str().is_ok_and(|value| value.contains(word)))
     };
     let common = [
         (header::CONTENT_TYPE, file.kind),
-        (header::ETAG, file.tag.as_str()),
+        (header::ETAG, tag.as_str()),
         // Revalidated on every load, so an upgrade takes effect immediately.
         (header::CACHE_CONTROL, "no-cache"),
         (header::VARY, "accept-encoding"),
@@ -74,22 +83,52 @@ async fn serve(State(file): State<Arc<File>>, headers: HeaderMap) -> axum::respo
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
     ];
-    if has_value(header::IF_NONE_MATCH, &file.tag) {
+    if has_value(header::IF_NONE_MATCH, tag) {
         return (StatusCode::NOT_MODIFIED, common).into_response();
     }
     if has_value(header::ACCEPT_ENCODING, "gzip") {
-        return (common, [(header::CONTENT_ENCODING, "gzip")], file.compressed.clone()).into_response();
+        return (common, [(header::CONTENT_ENCODING, "gzip")], compressed.clone()).into_response();
     }
-    (common, file.plain.clone()).into_response()
+    (common, plain).into_response()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn content(name: &str) -> &'static [u8] {
+        DIST.iter().find(|(found, _)| *found == name).unwrap_or_else(|| panic!("{name} is missing")).1
+    }
+
+    /// The files that a script names after each of these prefixes.
+    fn imports(name: &str, prefixes: &[&str]) -> Vec<&'static str> {
+        let text = std::str::from_utf8(content(name)).unwrap();
+        let rests = prefixes.iter().flat_map(|prefix| text.split(*prefix).skip(1));
+        rests.filter_map(|rest| rest.split('"').next()).collect()
+    }
+
+    const STATIC: [&str; 2] = ["from\"./", "import\"./"];
+
     #[test]
-    fn the_whole_page_is_smaller_than_a_hundred_kilobytes_on_the_wire() {
-        let size: usize = FILES.iter().map(|(_, file)| file.compressed.len()).sum();
-        assert!(size < 100_000, "{size} bytes");
+    fn the_first_view_loads_less_than_a_hundred_kilobytes() {
+        let (mut loaded, mut next) = (vec!["index.html", "icon.svg", "app.css"], vec!["app.js"]);
+        while let Some(name) = next.pop() {
+            if !loaded.contains(&name) {
+                loaded.push(name);
+                next.extend(imports(name, &STATIC));
+            }
+        }
+        let size: usize = loaded.iter().map(|name| Encoded::of(content(name)).compressed.len()).sum();
+        assert!(size < 100_000, "{size} bytes in {loaded:?}");
+    }
+
+    #[test]
+    fn every_file_has_a_type_and_every_chunk_is_embedded() {
+        for (name, _) in DIST {
+            assert!(content_type(name).is_some(), "{name}");
+            for chunk in imports(name, &[STATIC[0], STATIC[1], "import(\"./"]) {
+                assert!(DIST.iter().any(|(found, _)| *found == chunk), "{name} imports {chunk}");
+            }
+        }
     }
 }

@@ -3,7 +3,11 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::{Router, body::Body as AxumBody, extract::Request, response::Response, routing::any};
-use http::{HeaderMap, Method, header::ORIGIN};
+use http::{
+    HeaderMap, HeaderValue, Method,
+    header::{COOKIE, HOST, ORIGIN},
+    request::Parts,
+};
 use http_body::Body as _;
 use quorate_daemon::server::Boxed;
 use quorate_rest::Backend;
@@ -45,6 +49,25 @@ pub fn router(proxy: Proxy, calls: Router) -> Router {
         .fold(Router::new(), |router, path| router.route(path, any(handler.clone())))
 }
 
+/// The headers that authenticate the web UI's session, if the request is same-origin; otherwise none. gRPC-Web can carry
+/// neither uploads nor consoles. The router checks the origin again, as for any call with the session cookie.
+fn session_headers(request: &Parts) -> HeaderMap {
+    if origin::of(request) != Origin::SameOrigin {
+        return HeaderMap::new();
+    }
+    let mut headers = HeaderMap::new();
+    for name in [COOKIE, HOST, ORIGIN] {
+        for value in request.headers.get_all(&name) {
+            headers.append(&name, value.clone());
+        }
+    }
+    // HTTP/2 has the host in the URI.
+    if let Some(Ok(host)) = request.uri.authority().map(|host| HeaderValue::from_str(host.as_str())) {
+        headers.insert(HOST, host);
+    }
+    headers
+}
+
 async fn serve(proxy: Proxy, calls: Router, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
     if parts.method == Method::GET && body.is_end_stream() {
@@ -52,10 +75,11 @@ async fn serve(proxy: Proxy, calls: Router, request: Request) -> Response {
     }
     // Uploads need no CSRF token, so another site must not be able to send them with the user's cookie.
     let is_foreign = parts.headers.contains_key(ORIGIN) && origin::of(&parts) == Origin::CrossOrigin;
-    let extensions = parts.extensions.clone();
+    let (extensions, session) = (parts.extensions.clone(), session_headers(&parts));
     let trace = TRACE_HEADERS.map(|name| (name, parts.headers.get(name).cloned()));
     let backend = Backend::new(proxy.node().as_str(), move |mut call| {
         call.extensions_mut().extend(extensions.clone());
+        call.headers_mut().extend(session.clone());
         for (name, value) in &trace {
             if let Some(value) = value {
                 call.headers_mut().insert(*name, value.clone());
@@ -69,10 +93,11 @@ async fn serve(proxy: Proxy, calls: Router, request: Request) -> Response {
             Ok(response.await.unwrap_or_else(|never| match never {}).map(Body::new))
         })
     });
-    let extensions = parts.extensions.clone();
+    let (extensions, session) = (parts.extensions.clone(), session_headers(&parts));
     let authenticate = move |headers: HeaderMap| -> Boxed<Result<bool, Status>> {
         let (mut call, ()) = http::Request::new(()).into_parts();
         (call.headers, call.extensions) = (headers, extensions.clone());
+        call.headers.extend(session.clone());
         let proxy = proxy.clone();
         Box::pin(async move {
             if is_foreign {

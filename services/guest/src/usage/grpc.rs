@@ -2,13 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, future::join_all, stream::BoxStream};
 use quorate_daemon::client::{DaemonChannel, daemon_channel, deadline};
 use quorate_proto::usage::v1::{
     self as api, Consolidation, Point, Timeframe, usage_service_client::UsageServiceClient,
     usage_service_server::UsageService,
 };
 use quorate_types::{NodeName, Vmid};
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::{
@@ -26,11 +27,12 @@ type Reply<T> = Result<Response<T>, Status>;
 pub(crate) struct Service {
     guests: Arc<Guests>,
     gateway: DaemonChannel,
+    shutdown: CancellationToken,
 }
 
 impl Service {
-    pub(crate) fn new(guests: Arc<Guests>) -> Self {
-        Self { gateway: daemon_channel(&guests.root, "gatewayd"), guests }
+    pub(crate) fn new(guests: Arc<Guests>, shutdown: CancellationToken) -> Self {
+        Self { gateway: daemon_channel(&guests.root, "gatewayd"), guests, shutdown }
     }
 
     async fn points(
@@ -68,6 +70,15 @@ impl Service {
 
 #[tonic::async_trait]
 impl UsageService for Service {
+    type WatchResourcesStream = BoxStream<'static, Result<api::WatchResourcesResponse, Status>>;
+
+    async fn watch_resources(
+        &self,
+        _: Request<api::WatchResourcesRequest>,
+    ) -> Reply<Self::WatchResourcesStream> {
+        Ok(Response::new(self.guests.usage.feed.watch(self.shutdown.clone()).boxed()))
+    }
+
     async fn list_resources(
         &self,
         request: Request<api::ListResourcesRequest>,
@@ -96,6 +107,12 @@ impl UsageService for Service {
         _: Request<api::ListNetworkInterfacesRequest>,
     ) -> Reply<api::ListNetworkInterfacesResponse> {
         Ok(Response::new(api::ListNetworkInterfacesResponse { interfaces: interfaces::list().await? }))
+    }
+
+    async fn list_bridges(&self, _: Request<api::ListBridgesRequest>) -> Reply<api::ListBridgesResponse> {
+        let bridges = interfaces::list().await?.into_iter().filter(|interface| interface.r#type == "bridge");
+        let bridges = bridges.map(|bridge| api::Bridge { name: bridge.name, vlan_aware: bridge.vlan_aware });
+        Ok(Response::new(api::ListBridgesResponse { bridges: bridges.collect() }))
     }
 
     async fn get_guest_history(

@@ -6,6 +6,7 @@
 //! | `node.rs`, `counters.rs` | the kernel's counters of the host, and those of a guest's process or cgroup |
 //! | `report.rs` | publishing to the status store, and reading other nodes' reports |
 //! | `resources.rs` | the list of resources |
+//! | `watch.rs` | the stream of its changes |
 //! | `configured.rs`, `catalog.rs` | the fields that come from a guest's configuration; their cache |
 //! | `history.rs` | the round-robin files |
 //! | `interfaces.rs` | the node's network interfaces |
@@ -22,6 +23,7 @@ mod node;
 mod report;
 mod resources;
 mod sampler;
+mod watch;
 
 use std::{
     collections::BTreeMap,
@@ -79,6 +81,7 @@ pub(crate) struct Usage {
     catalog: tokio::sync::Mutex<Catalog>,
     /// Wakes the publisher after a new sample.
     sampled: Notify,
+    feed: watch::Feed,
 }
 
 impl Usage {
@@ -96,6 +99,7 @@ impl Usage {
             history: History::new(daemon.state_dir().join("history")),
             catalog: Default::default(),
             sampled: Notify::new(),
+            feed: watch::Feed::default(),
         }
     }
 
@@ -119,7 +123,8 @@ impl Usage {
     }
 }
 
-/// Samples and publishes until `ended`.
+/// Samples, publishes and feeds the watches until `ended`.
 pub(crate) async fn run(guests: Arc<Guests>, ended: CancellationToken) {
-    ended.run_until_cancelled(async { tokio::join!(sampler::run(&guests), report::publish(&guests)) }).await;
+    let all = async { tokio::join!(sampler::run(&guests), report::publish(&guests), watch::follow(&guests)) };
+    ended.run_until_cancelled(all).await;
 }

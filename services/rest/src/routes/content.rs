@@ -47,9 +47,15 @@ pub(super) fn routes() -> Vec<Route> {
             .min(1)
             .max(30)
             .describe("Accepted for compatibility; the reply is always a task.")]),
-        Route::post(format!("{STORAGE}/upload"), "Upload a file, replacing one of the same name.", upload)
+        Route::post(format!("{STORAGE}/upload"), "Upload a file.", upload)
             .upload()
-            .params(new_file()),
+            .params(new_file())
+            .params([
+                Param::integer("size")
+                    .min(0)
+                    .describe("Size of the file in bytes; a lack of space is then reported at once."),
+                Param::boolean("overwrite").describe("Replace a file of the same name. Default: 1."),
+            ]),
         Route::post(format!("{STORAGE}/download-url"), "Have the node download a file.", download)
             .params(new_file())
             .params(source())
@@ -149,11 +155,12 @@ fn new_file(c: &Context, filename: String, overwrite: bool) -> api::NewFile {
 /// Streams the file to the node. The reply comes when it is stored, so its task has already ended.
 async fn upload(c: Context) -> Result<Value> {
     let mut upload = c.take_upload()?;
-    let file = Some(new_file(&c, upload.filename.clone(), true));
+    let file = Some(new_file(&c, upload.filename.clone(), c.bool("overwrite").unwrap_or(true)));
+    let file_bytes = c.uint("size")?;
     let (sender, receiver) = mpsc::channel(2);
     let feed = async move {
         // The first message has no data, so that a rejection does not wait for any.
-        let mut message = api::UploadContentRequest { file, ..Default::default() };
+        let mut message = api::UploadContentRequest { file, file_bytes, ..Default::default() };
         let (mut buffer, mut has_ended) = (BytesMut::new(), false);
         loop {
             let is_last = message.complete;

@@ -37,6 +37,8 @@ const PUBLIC_BODY_MAX: usize = 4 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest reason phrase, in bytes.
 const PHRASE_MAX: usize = 512;
+/// The response header with the reason code of an error.
+const REASON_HEADER: &str = "quorate-reason";
 
 /// Verifies the credentials in this gRPC metadata. The result is false for an anonymous caller.
 pub type Authenticate<'a> = &'a (dyn Fn(HeaderMap) -> Boxed<Result<bool, Status>> + Sync);
@@ -166,6 +168,9 @@ fn render(result: Result<Reply>, is_extjs: bool) -> Response<Body> {
     }
     let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut response = respond(status, encode(&body));
+    if let Some(Ok(reason)) = error.reason().map(|reason| HeaderValue::from_str(reason.as_str())) {
+        response.headers_mut().insert(REASON_HEADER, reason);
+    }
     let first_line = error.message().lines().next().unwrap_or_default().chars().take(PHRASE_MAX);
     let phrase: String = first_line.map(|c| if c.is_ascii_graphic() || c == ' ' { c } else { '?' }).collect();
     if let Ok(phrase) = ReasonPhrase::try_from(phrase) {
