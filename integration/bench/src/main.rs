@@ -4,6 +4,7 @@
 //! machine only.
 
 mod compare;
+mod crowd;
 mod disks;
 mod etcd;
 mod files;
@@ -134,6 +135,22 @@ enum What {
         #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
         rounds: u32,
     },
+    /// The time of a snapshot and of a change in the web UI's stream of resources. It fills a fresh cluster of one node, and
+    /// simulates the other nodes.
+    Crowd {
+        /// Guests in all.
+        #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u32).range(100..=100_000))]
+        guests: u32,
+        /// Nodes in all.
+        #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(2..=100))]
+        nodes: u32,
+        /// How often each is measured.
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+        rounds: u32,
+        /// Then print "ready", and keep simulating until the standard input is closed.
+        #[arg(long)]
+        hold: bool,
+    },
     /// The status of a VM by REST beside its gRPC call. It needs a fresh cluster whose TLS port can be reached.
     Rest {
         /// Calls of each kind.
@@ -207,6 +224,9 @@ async fn main() -> anyhow::Result<()> {
         }
         What::Guests { rounds } => guests::run(&playground()?, rounds).await,
         What::Resources { guests, rounds } => resources::run(&playground()?, guests, rounds).await,
+        What::Crowd { guests, nodes, rounds, hold } => {
+            crowd::run(&playground()?, crowd::Crowd { guests, nodes }, rounds, hold).await
+        }
         What::Rest { count } => rest::run(&playground()?, count).await,
         What::Migration { rounds, memory } => {
             migration::run(&playground()?, migration::Load { rounds, memory }).await

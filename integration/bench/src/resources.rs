@@ -23,7 +23,7 @@ const FIRST: u32 = 1000;
 /// How long the cluster may take to notice that a node is down.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-fn config(vmid: u32) -> String {
+pub(crate) fn config(vmid: u32) -> String {
     format!(
         "agent: 1\nboot: order=scsi0\ncores: 4\nide2: none,media=cdrom\nmemory: 4096\nname: guest-{vmid}\n\
          net0: virtio=BC:24:11:00:00:01,bridge=vmbr0\nostype: l26\nscsi0: local:{vmid}/vm-{vmid}-disk-0.qcow2,size=32G\n\
@@ -88,8 +88,9 @@ pub(crate) async fn run(playground: &Playground, guests: u32, rounds: u32) -> an
     Ok(())
 }
 
-async fn publish(node: &Node, running: &[u32]) -> anyhow::Result<()> {
-    let usage = GuestUsage {
+/// The usage of a busy guest.
+pub(crate) fn usage() -> GuestUsage {
+    GuestUsage {
         cpu: 0.25,
         memory_used_bytes: 3 << 30,
         network_in_bytes: 1 << 36,
@@ -98,11 +99,14 @@ async fn publish(node: &Node, running: &[u32]) -> anyhow::Result<()> {
         disk_written_bytes: 1 << 36,
         uptime_seconds: 1 << 20,
         ..GuestUsage::default()
-    };
+    }
+}
+
+async fn publish(node: &Node, running: &[u32]) -> anyhow::Result<()> {
     let guest = |&vmid: &u32| GuestResource {
         vmid,
         state: State::Running.into(),
-        usage: Some(usage),
+        usage: Some(usage()),
         ..Default::default()
     };
     let page = |vmids: &[u32]| Report { guests: vmids.iter().map(guest).collect(), ..Report::default() };
