@@ -1,0 +1,237 @@
+// Creating and editing a backup job.
+import { useState } from "preact/hooks";
+
+import { type BackupJob, BackupJobService } from "../../gen/quorate/guest/v1/job_pb.js";
+import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
+import { client } from "../api/client.js";
+import { sentence } from "../api/errors.js";
+import { COMPRESSIONS, MODES } from "../guests/backups/options.js";
+import { can } from "../state/permissions.js";
+import { guestKind, guestLabel, guests, nodes, pools, storages } from "../state/resources.js";
+import {
+  Advanced,
+  CheckField,
+  type Column,
+  Empty,
+  FieldGroup,
+  FieldRow,
+  Filter,
+  FormDialog,
+  SelectField,
+  Table,
+  TextField,
+  toast,
+  useForm,
+} from "../ui/index.js";
+import { type JobValues, PERIODS, type Settings, changedEntries, policyOf, settingsOf, valuesOf } from "./settings.js";
+
+const SCHEDULES = ["2:30", "21:00", "mon..fri 21:00", "sun 01:00", "sat *-1..7 15:00", "*/6:00", "hourly", "monthly"];
+const SELECTIONS = [
+  { value: "all", label: "All guests, also future ones" },
+  { value: "vmid", label: "Selected guests" },
+  { value: "pool", label: "The guests of a pool" },
+];
+const RETENTIONS = [
+  { value: "counts", label: "Keep a number of backups per guest" },
+  { value: "storage", label: "Use the storage's policy" },
+  { value: "all", label: "Keep all backups" },
+];
+const NEW_JOB: Settings = {
+  schedule: "2:30",
+  compress: "zstd",
+  "prune-backups": "keep-daily=7,keep-weekly=4",
+  "notes-template": "{{guestname}}",
+};
+const COLUMNS: Column<GuestResource>[] = [
+  { title: "Guest", cell: guestLabel, sort: ({ vmid }) => vmid },
+  { title: "Type", cell: guestKind, sort: guestKind, width: 110, optional: true },
+  { title: "Node", cell: ({ node }) => node, sort: ({ node }) => node, width: 100 },
+];
+
+/** A job's settings by key. */
+export const settingsOfJob = (job: BackupJob): Settings =>
+  Object.fromEntries(job.entries.map(({ key, value }) => [key, value]));
+
+function GuestPicker({
+  label,
+  vmids,
+  onChange,
+}: {
+  label: string;
+  vmids: string[];
+  onChange: (vmids: string[]) => void;
+}) {
+  const [filter, setFilter] = useState("");
+  const rows = guests.value.filter((guest) =>
+    [guestLabel(guest), guest.node, ...guest.tags].join(" ").toLowerCase().includes(filter.toLowerCase()),
+  );
+  // "Select all" concerns only the rows that the filter shows.
+  const shown = new Set(rows.map(({ vmid }) => String(vmid)));
+  const select = (keys: Set<string>) =>
+    onChange([...new Set([...keys, ...(filter ? vmids.filter((vmid) => !shown.has(vmid)) : [])])]);
+  return (
+    <>
+      <div class="toolbar">
+        <span>
+          {label}: {vmids.length}
+        </span>
+        <span class="spacer" />
+        <Filter what="guests" value={filter} onInput={setFilter} />
+      </div>
+      <div class="job-guests">
+        <Table
+          label={label}
+          rows={rows}
+          rowKey={({ vmid }) => String(vmid)}
+          columns={COLUMNS}
+          selection={new Set(vmids)}
+          onSelect={select}
+          empty={<Empty title="No guests" />}
+          fill
+        />
+      </div>
+    </>
+  );
+}
+
+/** Edits `job`, or creates one. */
+export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () => void; close: () => void }) {
+  const usable = storages.value
+    .filter(({ name, content }) => content.includes("backup") && can(`/storage/${name}`, "Datastore.Allocate"))
+    .sort((a, b) => Number(b.shared) - Number(a.shared));
+  const targets = [
+    ...new Map(
+      usable.map(({ name, shared }) => [
+        name,
+        { value: name, label: shared ? `${name} (shared)` : `${name} (on each guest's node)` },
+      ]),
+    ).values(),
+  ];
+  const stored = job ? settingsOfJob(job) : { ...NEW_JOB, storage: targets[0]?.value ?? "" };
+  const initial: JobValues & { id: string } = { ...valuesOf(stored), id: job?.id ?? "" };
+  const form = useForm({
+    initial,
+    draft: job ? undefined : "backup-job",
+    validate: (values) => ({
+      id: !job && !/^[\w-]{0,128}$/.test(values.id) && "Use letters, digits, '-' and '_'.",
+      selection: values.selection === "vmid" && !values.vmids.length && "Select at least one guest below.",
+      retention: values.retention === "counts" && !policyOf(values) && "Enter at least one number.",
+    }),
+    errors: { JOB_EXISTS: "A job with this name already exists." },
+    fields: ({ reason, message }) =>
+      ({ JOB_EXISTS: "id", STORAGE_UNKNOWN: "storage", POOL_UNKNOWN: "pool" })[reason] ??
+      (message.includes("invalid schedule") ? "schedule" : undefined),
+    submit: async (values) => {
+      const entries = job
+        ? changedEntries(stored, values)
+        : Object.entries(settingsOf(values)).flatMap(([key, value]) => (value ? [{ key, value }] : []));
+      const { warnings } = await client(BackupJobService).setBackupJob({ id: values.id, entries, add: !job });
+      for (const warning of warnings) toast(sentence(warning), "warn");
+      saved();
+    },
+  });
+  const { selection, vmids, retention } = form.values;
+  const named = (all: { name: string }[], none: string) => [
+    { value: "", label: none },
+    ...all.map(({ name }) => ({ value: name, label: name })),
+  ];
+  const picker = (
+    <GuestPicker
+      label={selection === "all" ? "Excluded guests" : "Selected guests"}
+      vmids={vmids}
+      onChange={(vmids) => form.set("vmids", vmids)}
+    />
+  );
+  return (
+    <FormDialog
+      title={job ? `Edit backup job ${job.id}` : "Create backup job"}
+      form={form}
+      close={close}
+      action={job ? "Save" : "Create"}
+      wide
+    >
+      <FieldRow>
+        {!job && <TextField form={form} name="id" label="Name" placeholder="Generated if empty" autoFocus />}
+        <TextField
+          form={form}
+          name="schedule"
+          label="Schedule"
+          suggestions={SCHEDULES}
+          hint='Such as "2:30" (daily) or "mon..fri 21:00", in node time'
+          required
+        />
+        <SelectField
+          form={form}
+          name="storage"
+          label="Storage"
+          options={targets}
+          required
+          hint={targets.length ? undefined : "No storage that you manage accepts backups."}
+        />
+      </FieldRow>
+      <FieldGroup title="Guests">
+        <FieldRow>
+          <SelectField form={form} name="selection" label="Back up" options={SELECTIONS} />
+          {selection === "pool" && (
+            <SelectField form={form} name="pool" label="Pool" options={named(pools.value, "Select a pool")} required />
+          )}
+          <SelectField form={form} name="node" label="Only on node" options={named(nodes.value, "Any node")} />
+        </FieldRow>
+        {selection === "vmid" || (selection === "all" && initial.vmids.length > 0 && initial.selection === "all")
+          ? picker
+          : selection === "all" && <Advanced title={`Exclude guests (${vmids.length})`}>{picker}</Advanced>}
+      </FieldGroup>
+      <FieldGroup title="Retention">
+        <SelectField form={form} name="retention" label="After each backup" options={RETENTIONS} />
+        {retention === "counts" && (
+          <div class="job-counts">
+            {PERIODS.map((period) => (
+              <TextField
+                key={period}
+                form={form}
+                name={`keep-${period}`}
+                label={`Keep ${period}`}
+                type="number"
+                min={0}
+                max={100000}
+                step={1}
+              />
+            ))}
+          </div>
+        )}
+      </FieldGroup>
+      <Advanced>
+        <FieldRow>
+          <SelectField form={form} name="mode" label="Mode" options={MODES} />
+          <SelectField form={form} name="compress" label="Compression" options={COMPRESSIONS} />
+          <TextField
+            form={form}
+            name="bwlimit"
+            label="Bandwidth limit"
+            type="number"
+            min={0}
+            max={4294967295}
+            unit="KiB/s"
+            placeholder="None"
+          />
+        </FieldRow>
+        <FieldRow>
+          <TextField
+            form={form}
+            name="notes"
+            label="Notes of the backups"
+            hint="{{guestname}}, {{vmid}}, {{node}} and {{cluster}} are replaced."
+          />
+          <TextField form={form} name="comment" label="Comment" />
+        </FieldRow>
+        <CheckField
+          form={form}
+          name="repeatMissed"
+          label="Make up for a run that was missed while the node was offline"
+        />
+        <CheckField form={form} name="protected" label="Protect the backups from pruning and deletion" />
+      </Advanced>
+      <CheckField form={form} name="enabled" label="Enabled" />
+    </FormDialog>
+  );
+}

@@ -1,0 +1,273 @@
+// The backup jobs of the cluster.
+import {
+  type BackupJob,
+  type BackupJobGuest,
+  BackupJobService,
+  BackupRunState as Run,
+} from "../../gen/quorate/guest/v1/job_pb.js";
+import { client } from "../api/client.js";
+import { sentence } from "../api/errors.js";
+import { can } from "../state/permissions.js";
+import { readOnly } from "../state/quorum.js";
+import { findGuest } from "../state/resources.js";
+import { href, route } from "../state/router.js";
+import {
+  Button,
+  Card,
+  type Column,
+  Empty,
+  GuestLink,
+  Loaded,
+  type MenuItem,
+  NodeLink,
+  Notice,
+  Status,
+  Table,
+  Time,
+  type Tone,
+  confirm,
+  count,
+  millis,
+  openDialog,
+  useQuery,
+  when,
+} from "../ui/index.js";
+import { JobDialog, settingsOfJob } from "./job-dialog.js";
+import "./jobs.css";
+import { runNow } from "./run-now.js";
+import { policyOf, valuesOf } from "./settings.js";
+
+const RUNS: Record<Run, [Tone, string]> = {
+  [Run.UNSPECIFIED]: ["off", "Not run yet"],
+  [Run.QUEUED]: ["busy", "Queued"],
+  [Run.RUNNING]: ["busy", "Running"],
+  [Run.SUCCEEDED]: ["good", "Succeeded"],
+  [Run.FAILED]: ["bad", "Failed"],
+  [Run.MISSED]: ["warn", "Missed"],
+};
+/** Past this many guests, rows are one line high and only the visible ones are rendered. */
+const WRAPPED_MAX = 200;
+
+const stateOf = ({ current, last }: BackupJobGuest) => (current ?? last)?.state ?? Run.UNSPECIFIED;
+
+function LastRun({ job: { guests } }: { job: BackupJob }) {
+  const states = guests.map(stateOf);
+  const state =
+    [Run.RUNNING, Run.QUEUED, Run.FAILED, Run.MISSED, Run.SUCCEEDED].find((state) => states.includes(state)) ??
+    Run.UNSPECIFIED;
+  const share = states.filter((other) => other === state).length;
+  const time = guests.reduce((time, { last }) => Math.max(time, last?.scheduled ? millis(last.scheduled) : 0), 0);
+  return (
+    <>
+      <Status tone={RUNS[state][0]}>
+        {RUNS[state][1]}
+        {share < guests.length && ` (${share} of ${guests.length})`}
+      </Status>
+      {time > 0 && (
+        <div class="muted">
+          <Time ms={time} />
+        </div>
+      )}
+    </>
+  );
+}
+
+function scope(job: BackupJob): string {
+  const { selection, pool, vmids, node } = valuesOf(settingsOfJob(job));
+  const guests =
+    selection === "pool"
+      ? `Pool ${pool}`
+      : selection === "vmid"
+        ? "Selected"
+        : vmids.length
+          ? `All but ${vmids.length}`
+          : "All";
+  return `${guests}${node && ` on ${node}`}: ${count(job.guests.length, "guest")}`;
+}
+
+function retention(job: BackupJob): string {
+  const policy = policyOf(valuesOf(settingsOfJob(job)));
+  return !policy
+    ? "The storage's retention"
+    : policy === "keep-all=1"
+      ? "Keeps all"
+      : `Keeps ${policy.replace(/keep-(\w+)=(\d+)/g, "$2 $1").replaceAll(",", ", ")}`;
+}
+
+const COLUMNS: Column<BackupJob>[] = [
+  {
+    title: "Job",
+    sort: ({ id }) => id,
+    cell: (job) => (
+      <>
+        <a href={href.sub(job.id)}>{job.id}</a>
+        <div class="muted">{settingsOfJob(job).comment}</div>
+      </>
+    ),
+  },
+  { title: "Guests", cell: scope, optional: true },
+  {
+    title: "Storage",
+    optional: true,
+    cell: (job) => (
+      <>
+        {settingsOfJob(job).dumpdir ?? settingsOfJob(job).storage ?? "local"}
+        <div class="muted">{retention(job)}</div>
+      </>
+    ),
+  },
+  {
+    title: "Next run",
+    sort: ({ nextRun }) => (nextRun ? millis(nextRun) : Infinity),
+    cell: (job) => (
+      <>
+        {job.problem ? (
+          <Status tone="bad">Invalid</Status>
+        ) : !job.enabled ? (
+          <Status tone="off">Disabled</Status>
+        ) : job.nextRun ? (
+          when(millis(job.nextRun))
+        ) : (
+          "Never"
+        )}
+        <div class="muted">{job.problem ? sentence(job.problem) : <code>{settingsOfJob(job).schedule}</code>}</div>
+      </>
+    ),
+  },
+  { title: "Last scheduled run", cell: (job) => <LastRun job={job} /> },
+];
+
+const GUEST_COLUMNS: Column<BackupJobGuest>[] = [
+  { title: "Guest", cell: ({ vmid }) => <GuestLink vmid={vmid} />, sort: ({ vmid }) => vmid },
+  { title: "Node", cell: ({ node }) => <NodeLink name={node} />, width: 100, optional: true },
+  {
+    title: "Last scheduled run",
+    sort: stateOf,
+    cell: (guest) => (
+      <>
+        <Status tone={RUNS[stateOf(guest)][0]}>{RUNS[stateOf(guest)][1]}</Status>{" "}
+        {guest.last && stateOf(guest) > Run.SUCCEEDED && sentence(guest.last.detail)}
+      </>
+    ),
+  },
+  {
+    title: "Last success",
+    cell: ({ lastSuccess }) => (lastSuccess ? <Time ms={millis(lastSuccess)} /> : "Never"),
+    sort: ({ lastSuccess }) => lastSuccess?.seconds ?? 0n,
+    optional: true,
+  },
+];
+
+const UNCOVERED_COLUMNS: Column<number>[] = [
+  { title: "Guest", cell: (vmid) => <GuestLink vmid={vmid} /> },
+  { title: "Node", cell: (vmid) => findGuest(vmid)?.node },
+];
+
+/** Lists the jobs, the guests of the selected one, and the guests without any. */
+export function BackupJobs() {
+  const api = client(BackupJobService);
+  const query = useQuery((signal) => api.listBackupJobs({}, { signal }), [], { watch: "jobs.cfg", every: 5000 });
+  const mayEdit = can("/", "Sys.Modify");
+  const edit = (job?: BackupJob) =>
+    void openDialog((close) => <JobDialog job={job} saved={query.reload} close={close} />);
+  const menu = (job: BackupJob): MenuItem[] => {
+    const { id, enabled, problem, guests } = job;
+    const { storage = "local", dumpdir, tmpdir, script } = settingsOfJob(job);
+    const reserved =
+      readOnly.value ||
+      ((dumpdir ?? tmpdir ?? script) !== undefined && "The job names a host path, so only root on a node can do this.");
+    const entries = [
+      { key: "enabled", value: enabled ? "0" : "1" },
+      { key: "storage", value: storage },
+    ];
+    const remove = () =>
+      void confirm({
+        title: `Delete backup job ${id}?`,
+        body: "Its backups stay.",
+        action: "Delete",
+        danger: true,
+        run: () => api.deleteBackupJob({ id }).then(query.reload),
+      });
+    return [
+      {
+        label: "Run now",
+        icon: "play",
+        disabled: reserved || (problem ? "The job is invalid." : !guests.length && "The job selects no guest."),
+        run: () => runNow(job),
+      },
+      { label: "Edit", icon: "edit", disabled: reserved, run: () => edit(job) },
+      {
+        label: enabled ? "Disable" : "Enable",
+        icon: enabled ? "pause" : "check",
+        disabled: reserved,
+        run: () => api.setBackupJob({ id, entries }).then(query.reload),
+      },
+      "-",
+      { label: "Delete", icon: "trash", danger: true, disabled: readOnly.value, run: remove },
+    ];
+  };
+  const empty = (
+    <Empty title="No backup jobs" icon="backup">
+      A job backs up guests on a schedule, and prunes their old backups.
+    </Empty>
+  );
+  return (
+    <Loaded query={query}>
+      {({ jobs, notBackedUp }) => {
+        const shown = jobs.find(({ id }) => id === route.value.rest[0]) ?? jobs[0];
+        return (
+          <div class="stack">
+            <Card
+              title="Backup jobs"
+              flush
+              actions={
+                mayEdit && (
+                  <Button kind="primary" icon="plus" disabled={readOnly.value} onClick={() => edit()}>
+                    Create job
+                  </Button>
+                )
+              }
+            >
+              <Table
+                label="Backup jobs"
+                rows={jobs}
+                rowKey={({ id }) => id}
+                columns={COLUMNS}
+                empty={empty}
+                menu={mayEdit ? menu : undefined}
+                wrap
+              />
+            </Card>
+            {shown && shown.unknownVmids.length > 0 && (
+              <Notice tone="warn">
+                Job {shown.id} lists guests that do not exist: {shown.unknownVmids.join(", ")}.
+              </Notice>
+            )}
+            {shown && (
+              <Card title={`Guests of ${shown.id}`} flush>
+                <Table
+                  label={`Guests of ${shown.id}`}
+                  rows={shown.guests}
+                  rowKey={({ vmid }) => vmid}
+                  columns={GUEST_COLUMNS}
+                  empty={<Empty title="The job selects no guest" />}
+                  wrap={shown.guests.length <= WRAPPED_MAX}
+                />
+              </Card>
+            )}
+            {notBackedUp.length > 0 && (
+              <Card title={`Not covered by a job: ${count(notBackedUp.length, "guest")}`} flush>
+                <Table
+                  label="Guests without a backup job"
+                  rows={notBackedUp}
+                  rowKey={(vmid) => vmid}
+                  columns={UNCOVERED_COLUMNS}
+                />
+              </Card>
+            )}
+          </div>
+        );
+      }}
+    </Loaded>
+  );
+}

@@ -1,0 +1,28 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { type JobValues, type Settings, changedEntries, policyOf, valuesOf } from "./settings.js";
+
+function sent(stored: Settings, edits: Partial<JobValues>): Settings {
+  return Object.fromEntries(
+    changedEntries(stored, { ...valuesOf(stored), ...edits }).map(({ key, value }) => [key, value]),
+  );
+}
+
+test("an edit sends only what changed, and the storage", () => {
+  const stored = { schedule: "daily", vmid: "101 100", storage: "nas", compress: "1", maxfiles: "3", mailto: "root" };
+  assert.deepEqual(sent(stored, { schedule: "2:30" }), { schedule: "2:30", storage: "nas" });
+  assert.deepEqual(sent(stored, { selection: "all" }), { all: "1", exclude: "100,101", vmid: "", storage: "nas" });
+  assert.deepEqual(sent({ schedule: "daily" }, {}), { all: "1", storage: "local" });
+});
+
+test("the older retention keys are read, and removed with a new policy", () => {
+  assert.equal(policyOf(valuesOf({ maxfiles: "3" })), "keep-last=3");
+  assert.equal(policyOf(valuesOf({ maxfiles: "0" })), "keep-all=1");
+  assert.equal(policyOf(valuesOf({ remove: "0", "prune-backups": "keep-last=1" })), "keep-all=1");
+  assert.deepEqual(sent({ all: "1", maxfiles: "3" }, { retention: "storage" }), {
+    "prune-backups": "",
+    maxfiles: "",
+    storage: "local",
+  });
+});

@@ -1,0 +1,108 @@
+// Between the settings of a job in `jobs.cfg` and the fields of its form.
+
+/** The periods of a retention policy, each a field `keep-PERIOD`. */
+export const PERIODS = ["last", "hourly", "daily", "weekly", "monthly", "yearly"] as const;
+type Counts = Record<`keep-${(typeof PERIODS)[number]}`, string>;
+
+/** The fields of a job. */
+export type JobValues = Counts & {
+  schedule: string;
+  enabled: boolean;
+  /** `all` (without `vmids`), `vmid` (only those) or `pool`. */
+  selection: string;
+  vmids: string[];
+  pool: string;
+  node: string;
+  storage: string;
+  mode: string;
+  compress: string;
+  /** `storage` (its policy), `all` (keep everything) or `counts`. */
+  retention: string;
+  notes: string;
+  bwlimit: string;
+  protected: boolean;
+  repeatMissed: boolean;
+  comment: string;
+};
+
+/** A job's settings by key. */
+export type Settings = Record<string, string>;
+
+const flag = (value: string | undefined, fallback = false) => (value ? /^(1|on|yes|true)$/i.test(value) : fallback);
+const items = (value = "") => value.split(/[\s,;]+/).filter(Boolean);
+
+/** The fields of a job, with the defaults and precedences that guestd applies. */
+export function valuesOf(settings: Settings): JobValues {
+  const {
+    schedule = "",
+    pool = "",
+    node = "",
+    storage = "local",
+    mode = "snapshot",
+    compress = "0",
+    bwlimit = "",
+    comment = "",
+    vmid,
+    exclude,
+    maxfiles,
+  } = settings;
+  const policy = flag(settings.remove, true)
+    ? (settings["prune-backups"] ?? (maxfiles && `keep-last=${maxfiles}`))
+    : "keep-all=1";
+  const given = new Map(items(policy).map((item) => [item.split("=")[0], Number(item.split("=")[1])]));
+  const counts = Object.fromEntries(
+    PERIODS.map((period) => [`keep-${period}`, String(given.get(`keep-${period}`) || "")]),
+  ) as Counts;
+  return {
+    ...counts,
+    ...{ schedule, pool, node, storage, mode, bwlimit, comment },
+    compress: compress === "1" ? "lzo" : compress,
+    enabled: flag(settings.enabled, true),
+    selection: pool ? "pool" : vmid ? "vmid" : "all",
+    vmids: items(vmid ?? exclude),
+    retention: !policy ? "storage" : Object.values(counts).some(Boolean) ? "counts" : "all",
+    notes: settings["notes-template"] ?? "",
+    protected: flag(settings.protected),
+    repeatMissed: flag(settings["repeat-missed"]),
+  };
+}
+
+/** The value of `prune-backups`; empty for the storage's policy. */
+export function policyOf(values: JobValues): string {
+  if (values.retention !== "counts") return values.retention === "all" ? "keep-all=1" : "";
+  const periods = PERIODS.filter((period) => Number(values[`keep-${period}`]) > 0);
+  return periods.map((period) => `keep-${period}=${Number(values[`keep-${period}`])}`).join(",");
+}
+
+/** The settings that the fields stand for; an empty one is not set. */
+export function settingsOf(values: JobValues): Settings {
+  const { schedule, selection, node, storage, mode, compress, bwlimit, comment } = values;
+  const vmids = values.vmids
+    .map(Number)
+    .sort((a, b) => a - b)
+    .join(",");
+  return {
+    ...{ schedule: schedule.trim(), node, storage, mode, compress, bwlimit, comment: comment.trim() },
+    enabled: values.enabled ? "1" : "0",
+    all: selection === "all" ? "1" : "",
+    exclude: selection === "all" ? vmids : "",
+    vmid: selection === "vmid" ? vmids : "",
+    pool: selection === "pool" ? values.pool : "",
+    "prune-backups": policyOf(values),
+    "notes-template": values.notes.trim(),
+    protected: values.protected ? "1" : "",
+    "repeat-missed": values.repeatMissed ? "1" : "",
+  };
+}
+
+/** The entries that turn the stored settings into `values`. Settings that the user did not touch stay as they are. */
+export function changedEntries(stored: Settings, values: JobValues): { key: string; value: string }[] {
+  const [before, after] = [settingsOf(valuesOf(stored)), settingsOf(values)];
+  const changed = new Set(Object.keys(after).filter((key) => after[key] !== before[key]));
+  // The form shows defaults for these if an invalid job lacks them.
+  for (const key of ["all", "exclude", "vmid", "pool"]) if (!after[key] !== !stored[key]) changed.add(key);
+  // The older keys would override or replace the new policy.
+  if (changed.has("prune-backups")) for (const key of ["remove", "maxfiles"]) if (key in stored) changed.add(key);
+  // Naming the storage limits the privilege check to it.
+  return [...changed.add("storage")].map((key) => ({ key, value: after[key] ?? "" }));
+}

@@ -1,0 +1,223 @@
+// Putting a VM under HA, and its HA settings.
+import { GuestService } from "../../gen/quorate/guest/v1/guest_pb.js";
+import { type Group, HaService, type Resource, type Service } from "../../gen/quorate/ha/v1/ha_pb.js";
+import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
+import { client } from "../api/client.js";
+import { isMissing, sentence } from "../api/errors.js";
+import type { GuestDialogProps } from "../guests/actions/menu.js";
+import { titleOf } from "../guests/actions/rules.js";
+import { can, canGuest } from "../state/permissions.js";
+import { findGuest, guestLabel, guests, isContainer, isRunning, nodes } from "../state/resources.js";
+import {
+  Advanced,
+  Button,
+  CheckField,
+  Dialog,
+  ErrorState,
+  FieldRow,
+  FormDialog,
+  Loading,
+  Notice,
+  SelectField,
+  Status,
+  TextField,
+  confirm,
+  list,
+  toast,
+  useForm,
+  useQuery,
+} from "../ui/index.js";
+import { changes, describeState, setting, vmidOf } from "./settings.js";
+
+const WANTED = [
+  { value: "started", label: "Started: keep it running" },
+  { value: "stopped", label: "Stopped: keep it off, but move it off a failed node" },
+  { value: "disabled", label: "Disabled: keep it off, on its node" },
+  { value: "ignored", label: "Ignored: HA leaves it alone" },
+];
+const DEFAULTS = { state: "started", group: "", max_restart: "1", max_relocate: "1", failback: "1", comment: "" };
+
+/** The state of a resource, and why it is not where it should be. */
+export function ServiceState({ service: { state, target, reason } }: { service: Service }) {
+  const [tone, text] = describeState(state);
+  return (
+    <>
+      <Status tone={reason && tone === "good" ? "warn" : tone}>{target ? `${text} to ${target}` : text}</Status>
+      {reason && <div class="muted ha-note">{sentence(reason)}</div>}
+      {state === "error" && (
+        <div class="muted ha-note">Fix the cause, set the requested state to Disabled, and then to Started.</div>
+      )}
+    </>
+  );
+}
+
+/** Confirms that a resource leaves HA. */
+export function removeResource(sid: string, removed: () => void): void {
+  const guest = findGuest(vmidOf(sid));
+  const run = async () => {
+    await client(HaService).removeResource({ sid });
+    removed();
+  };
+  confirm({
+    title: `Remove ${guest ? titleOf(guest) : sid} from HA?`,
+    body: "It stays as it is, but is no longer restarted after a failure.",
+    action: "Remove",
+    danger: true,
+    run,
+  });
+}
+
+/** What would keep HA from recovering a VM on another node. */
+function Readiness({ guest }: { guest: GuestResource }) {
+  const { data } = useQuery(
+    (signal) => client(GuestService).getMobility({ vmid: guest.vmid }, { signal }),
+    [guest.vmid],
+    { enabled: canGuest(guest, "VM.Migrate") },
+  );
+  const local = [...(data?.localVolumes.map(({ key }) => key) ?? []), ...(data?.localResources ?? [])];
+  if (!local.length) return null;
+  return (
+    <Notice tone="warn" title="It may not be recoverable on another node">
+      Local to {guest.node}: {list(local)}. Move disks to shared storage, and remove local CDs and devices.
+    </Notice>
+  );
+}
+
+interface Props {
+  /** The VM to add; without it and without `resource`, the dialog asks for one. */
+  guest?: GuestResource;
+  resource?: Resource;
+  service?: Service;
+  groups: Group[];
+  close: () => void;
+}
+
+/** Adds an HA resource, or edits one. */
+export function ResourceDialog({ guest: given, resource, service, groups, close }: Props) {
+  const stored = {
+    ...DEFAULTS,
+    ...Object.fromEntries(
+      Object.keys(DEFAULTS)
+        .map((key) => [key, setting(resource?.settings, key)])
+        .filter(([, value]) => value),
+    ),
+  } as typeof DEFAULTS;
+  if (stored.state === "enabled") stored.state = "started";
+  const candidates =
+    given || resource ? [] : guests.value.filter((guest) => !guest.haState && !guest.template && !isContainer(guest));
+  const form = useForm({
+    initial: {
+      ...stored,
+      failback: stored.failback !== "0",
+      vmid: String(resource ? vmidOf(resource.sid) : (given?.vmid ?? "")),
+    },
+    errors: { HA_RESOURCE_EXISTS: "HA already manages this VM." },
+    fields: { HA_GROUP_UNKNOWN: "group" },
+    submit: async ({ vmid, failback, ...values }) => {
+      const settings = changes(stored, { ...values, failback: failback ? "1" : "0" });
+      await client(HaService).setResource({ sid: resource?.sid ?? `vm:${vmid}`, settings, add: !resource });
+      if (!resource) toast(`HA now manages VM ${vmid}.`);
+    },
+  });
+  const { vmid, state, group } = form.values;
+  const guest = findGuest(Number(vmid));
+  const effect =
+    guest &&
+    (isRunning(guest)
+      ? /stopped|disabled/.test(state) && "HA will shut the VM down."
+      : state === "started" && "HA will start the VM.");
+  const groupNames = [...new Set(["", ...groups.map(({ name }) => name), group])];
+  const title = resource
+    ? `High availability of ${guest ? titleOf(guest) : resource.sid}`
+    : `Add ${given ? titleOf(given) : "a VM"} to HA`;
+  return (
+    <FormDialog title={title} form={form} close={close} action={resource ? "Save" : "Add to HA"}>
+      {resource ? (
+        <div class="toolbar">
+          <div>{service && <ServiceState service={service} />}</div>
+          <span class="spacer" />
+          <Button small onClick={() => removeResource(resource.sid, close)}>
+            Remove from HA
+          </Button>
+        </div>
+      ) : (
+        <p>HA restarts the VM if it crashes, and on another node if its node fails.</p>
+      )}
+      {!given && !resource && (
+        <SelectField
+          form={form}
+          name="vmid"
+          label="VM"
+          required
+          hint="HA does not manage containers or templates."
+          options={[
+            { value: "", label: candidates.length ? "Select a VM" : "No VM is left to add" },
+            ...candidates.map((guest) => ({ value: String(guest.vmid), label: guestLabel(guest) })),
+          ]}
+        />
+      )}
+      {nodes.value.length < 3 && <Notice tone="warn">Failover needs three nodes, or two and a QDevice.</Notice>}
+      {guest && <Readiness key={guest.vmid} guest={guest} />}
+      <SelectField form={form} name="state" label="Requested state" options={WANTED} hint={effect || undefined} />
+      <SelectField
+        form={form}
+        name="group"
+        label="Group"
+        options={groupNames.map((value) => ({ value, label: value || "None: any node" }))}
+      />
+      <TextField form={form} name="comment" label="Comment" />
+      <Advanced>
+        <FieldRow>
+          <TextField
+            form={form}
+            name="max_restart"
+            label="Restarts on one node"
+            type="number"
+            min={0}
+            max={255}
+            hint="After a failed start"
+            required
+          />
+          <TextField
+            form={form}
+            name="max_relocate"
+            label="Other nodes to try"
+            type="number"
+            min={0}
+            max={255}
+            hint="Before HA gives up"
+            required
+          />
+        </FieldRow>
+        <CheckField form={form} name="failback" label="Move back when a preferred node returns" />
+      </Advanced>
+    </FormDialog>
+  );
+}
+
+/** The HA state and settings of one guest. */
+export function GuestHaDialog({ guest, close }: GuestDialogProps) {
+  const load = async (signal: AbortSignal) => {
+    const ha = client(HaService);
+    const own = ha
+      .listResources({ sid: `vm:${guest.vmid}` }, { signal })
+      .catch((error: unknown) => (isMissing(error) ? undefined : Promise.reject(error)));
+    const [listed, groups, status] = await Promise.all([
+      own,
+      can("/", "Sys.Audit") ? ha.listGroups({}, { signal }) : undefined,
+      ha.getStatus({}, { signal }),
+    ]);
+    return {
+      resource: listed?.resources[0],
+      groups: groups?.groups ?? [],
+      service: status.services.find(({ sid }) => vmidOf(sid) === guest.vmid),
+    };
+  };
+  const { data, error, reload } = useQuery(load, [guest.vmid]);
+  if (data) return <ResourceDialog guest={guest} {...data} close={close} />;
+  return (
+    <Dialog title="High availability" close={close}>
+      {error ? <ErrorState error={error} retry={reload} /> : <Loading />}
+    </Dialog>
+  );
+}
