@@ -4,12 +4,19 @@ use std::{fs, path::Path};
 
 use sha2::{Digest as _, Sha256};
 
+/// The files in and below a directory, relative to `web`.
+fn files_in(web: &Path, directory: &str) -> Vec<String> {
+    let entries = fs::read_dir(web.join(directory)).expect("the page has sources");
+    entries
+        .map(|entry| format!("{directory}/{}", entry.expect("an entry").file_name().to_string_lossy()))
+        .flat_map(|name| if web.join(&name).is_dir() { files_in(web, &name) } else { vec![name] })
+        .collect()
+}
+
 #[test]
 fn the_page_was_made_from_the_sources_beside_it() {
     let web = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../services/gateway/web");
-    let sources = fs::read_dir(web.join("src")).expect("the page has sources");
-    let names =
-        sources.map(|entry| format!("src/{}", entry.expect("an entry").file_name().to_string_lossy()));
+    let names = files_in(&web, "src").into_iter().filter(|name| !name.ends_with(".test.ts"));
     let protos = style_tests::sources(".proto").expect("the protos can be read").into_iter();
     let protos =
         protos.filter(|file| file.path.starts_with("proto/")).map(|file| format!("../../../{}", file.path));

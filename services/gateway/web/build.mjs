@@ -1,41 +1,99 @@
-// Makes `dist/`, which is part of gatewayd: one script, one style sheet, the page, its icon, and the licences of what is in them.
+// Builds `dist/`, which gatewayd embeds: the page, its script and lazy chunks, one style sheet, and the bundled licenses.
 //
-// `dist/sources` tells from which sources it was made; a test compares it, so that nobody needs Node.js to see that it is old.
-import { build } from "esbuild";
+// `dist/sources` is a hash of the inputs. A Rust test compares it, so a stale bundle is found without Node.js.
 import { createHash } from "node:crypto";
-import { cpSync, readFileSync, readdirSync, writeFileSync } from "node:fs";
+import { mkdirSync, readdirSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
+import { basename } from "node:path";
+import { fileURLToPath } from "node:url";
+import { build } from "esbuild";
 
-const at = (path) => new URL(path, import.meta.url);
-const common = { absWorkingDir: at(".").pathname, outdir: "dist", minify: true, legalComments: "none" };
+const at = (path) => fileURLToPath(new URL(path, import.meta.url));
+const read = (path) => readFileSync(at(path), "utf8");
 
-const { metafile } = await build({
-  ...common,
+const { metafile, outputFiles } = await build({
+  absWorkingDir: at("."),
   entryPoints: { app: "src/main.tsx" },
+  outdir: "dist",
   bundle: true,
+  splitting: true,
+  chunkNames: "[name]-[hash]",
   format: "esm",
   target: ["es2022"],
-  jsx: "automatic",
-  jsxImportSource: "preact",
+  minify: true,
+  legalComments: "none",
+  // The hashes depend on the paths of the inputs, which must not depend on where node_modules really is.
+  preserveSymlinks: true,
   metafile: true,
+  write: false,
 });
-await build({ ...common, entryPoints: { app: "src/app.css" } });
-for (const file of ["index.html", "icon.svg"]) cpSync(at(`src/${file}`), at(`dist/${file}`));
 
-// Whose code is in the script, and under what conditions: the package's own text, else what its files begin with.
-const files = Object.keys(metafile.inputs).filter((path) => path.startsWith("node_modules/"));
-const folders = [...new Set(files.map((path) => path.match(/^node_modules\/(@[^/]+\/)?[^/]+/)[0]))].sort();
-const licences = folders.map((folder) => {
-  const { name, version, license } = JSON.parse(readFileSync(at(`${folder}/package.json`)));
-  const file = readdirSync(at(folder)).find((file) => /^licen[cs]e/i.test(file));
-  const heads = files.filter((path) => path.startsWith(`${folder}/`)).map((path) => readFileSync(at(path), "utf8").match(/^(\/\/.*\n)*/)[0]);
-  const said = new Set(heads.filter((head) => head.includes("Copyright")).map((head) => head.replace(/^\/\/ ?/gm, "").trim()));
-  if (!file && !said.size) throw new Error(`${name} comes without its licence`);
-  return `${name} ${version} (${license.replace(/^\(|\)$/g, "")})\n\n${file ? readFileSync(at(`${folder}/${file}`), "utf8").trim() : [...said].join("\n\n")}\n`;
-});
-writeFileSync(at("dist/licences.txt"), licences.join(`\n${"-".repeat(80)}\n\n`));
+// app.css has the styles of the lazy chunks too.
+const dist = new Map(
+  outputFiles
+    .map(({ path, contents }) => [basename(path), contents])
+    .filter(([name]) => name === "app.css" || name.endsWith(".js")),
+);
 
-const protos = readdirSync(at("../../../proto/quorate"), { recursive: true }).filter((name) => name.endsWith(".proto"));
-const sources = [...readdirSync(at("src")).map((name) => `src/${name}`), ...protos.map((name) => `../../../proto/quorate/${name}`)];
+/** The scripts that `output` needs before it can run. */
+function staticImports(output, found = new Set()) {
+  for (const { path, kind } of metafile.outputs[output].imports) {
+    if (kind === "import-statement" && !found.has(path)) staticImports(path, found.add(path));
+  }
+  return found;
+}
+
+// The browser fetches them in parallel with app.js instead of after it.
+const preloads = [...staticImports("dist/app.js")]
+  .sort()
+  .map((path) => `  <link rel="modulepreload" href="/${basename(path)}" />\n  `);
+dist.set("index.html", read("src/index.html").replace("</head>", `${preloads.join("")}</head>`));
+dist.set("icon.svg", read("src/icon.svg"));
+
+const inputs = Object.keys(metafile.inputs).filter((path) => path.startsWith("node_modules/"));
+
+/** A package's license files, or else the copyright notices at the top of its bundled files. */
+function license(folder) {
+  const { name, version, license } = JSON.parse(read(`${folder}/package.json`));
+  const named = (directory) =>
+    statSync(at(directory), { throwIfNoEntry: false })
+      ? readdirSync(at(directory))
+          .filter((file) => /^(licen[cs]e|authors)/i.test(file))
+          .sort()
+          .map((file) => read(`${directory}/${file}`).trim())
+      : [];
+  const own = inputs.filter((path) => path.startsWith(`${folder}/`));
+  // noVNC keeps the full texts in docs/, and includes other projects in vendor/.
+  const vendored = new Set(own.flatMap((path) => path.match(/^.*\/vendor\/[^/]+/) ?? []));
+  const files = [folder, `${folder}/docs`, ...[...vendored].sort()].flatMap(named);
+  const heads = own.map((path) => read(path).match(/^(\/\/.*\r?\n)*/)[0]).filter((head) => head.includes("Copyright"));
+  const texts = files.length ? files : [...new Set(heads.map((head) => head.replace(/^\/\/ ?/gm, "").trim()))].sort();
+  if (texts.length === 0) throw new Error(`${name} has no license text`);
+  return `${name} ${version} (${license.replace(/^\(|\)$/g, "")})\nSource: https://www.npmjs.com/package/${name}/v/${version}\n\n${texts.join("\n\n")}\n`;
+}
+
+const folders = new Set(inputs.map((path) => path.match(/^.*node_modules\/(@[^/]+\/)?[^/]+/)[0]));
+dist.set(
+  "licences.txt",
+  [...folders]
+    .sort()
+    .map(license)
+    .join(`\n${"-".repeat(80)}\n\n`),
+);
+
+const filesIn = (directory) =>
+  readdirSync(at(directory), { recursive: true })
+    .map((name) => `${directory}/${name}`)
+    .filter((path) => statSync(at(path)).isFile());
+const sources = [
+  ...filesIn("src").filter((path) => !path.endsWith(".test.ts")),
+  ...filesIn("../../../proto/quorate").filter((path) => path.endsWith(".proto")),
+  "build.mjs",
+  "package-lock.json",
+];
 const hash = createHash("sha256");
-for (const name of [...sources, "build.mjs", "package-lock.json"].sort()) hash.update(`${name}\n`).update(readFileSync(at(name)));
-writeFileSync(at("dist/sources"), `${hash.digest("hex")}\n`);
+for (const name of sources.sort()) hash.update(`${name}\n`).update(readFileSync(at(name)));
+dist.set("sources", `${hash.digest("hex")}\n`);
+
+rmSync(at("dist"), { recursive: true, force: true });
+mkdirSync(at("dist"));
+for (const [name, contents] of dist) writeFileSync(at(`dist/${name}`), contents);

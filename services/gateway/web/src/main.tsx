@@ -1,34 +1,46 @@
-// The page: who is logged in sees the frame with one view in it, everybody else the login.
-import { effect, signal } from "@preact/signals";
+// The entry point. The kit's styles come first, so that those of features can override them.
+import "./ui/base.css";
+import "./ui/parts.css";
+import "./ui/form.css";
+import "./ui/overlay.css";
+import "./ui/table.css";
+import "./state/theme.js";
+
 import { render } from "preact";
 
-import { Frame } from "./frame.js";
-import { start } from "./live.js";
-import { Login } from "./login.js";
-import { Messages } from "./parts.js";
-import { begin, session } from "./session.js";
+import { Frame } from "./shell/frame.js";
+import { watchCluster } from "./state/live.js";
+import { beginSession, lastUser, session, whileLoggedIn } from "./state/session.js";
+import { watchTasks } from "./tasks/store.js";
+import { Dialogs } from "./ui/dialog.js";
+import { Loading, lazy } from "./ui/states.js";
+import { Toasts } from "./ui/toast.js";
 
-const known = signal(false);
+const Login = lazy(() => import("./login/login.js").then((module) => module.Login));
 
-function Page() {
-  if (!known.value) return null;
+/** When a session expires, the app stays mounted behind the login, so that nothing typed is lost. */
+function App() {
+  const current = session.value;
   return (
     <>
-      {session.value ? <Frame /> : <Login />}
-      <Messages />
+      {lastUser.value && (
+        <div class="app" hidden={!current}>
+          <Frame />
+          <Dialogs />
+          <Toasts />
+        </div>
+      )}
+      {current === undefined && <Loading />}
+      {current === null && (
+        <div class="logged-out" data-a11y-dialog-ignore-focus-trap>
+          <Login />
+        </div>
+      )}
     </>
   );
 }
 
-render(<Page />, document.getElementById("page")!);
-
-let stop: (() => void) | undefined;
-effect(() => {
-  const user = session.value?.user;
-  queueMicrotask(() => {
-    if (user && !stop) stop = start();
-    if (!user && stop) stop = void stop();
-  });
-});
-
-void begin().finally(() => (known.value = true));
+whileLoggedIn(watchCluster);
+whileLoggedIn(watchTasks);
+void beginSession();
+render(<App />, document.getElementById("page") ?? document.body);

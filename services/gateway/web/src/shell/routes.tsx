@@ -1,0 +1,194 @@
+// The route table: the tabs of each kind of page. A feature's code is loaded when its tab is first opened.
+import type { ComponentChildren } from "preact";
+
+import { can, canAny, canGuest, canSomewhere } from "../state/permissions.js";
+import { type GuestProps, isContainer, type NodeProps, type PoolProps, type StorageProps } from "../state/resources.js";
+import { TaskList } from "../tasks/list.js";
+import { lazy } from "../ui/states.js";
+import { FirstRun } from "./first-run.js";
+import { GuestList } from "./guest-list.js";
+
+/** A tab of a page whose views take the props `P`. */
+export interface Tab<P> {
+  id: string;
+  label: string;
+  view: (props: P) => ComponentChildren;
+  /** Whether the tab applies to the object, and the user may see it. */
+  show?: (props: P) => boolean;
+  /** Whether the view gets exactly the remaining height, and scrolls by itself. */
+  fill?: boolean;
+}
+
+const audits = () => can("/", "Sys.Audit");
+const auditsNode = ({ node }: NodeProps) => can(`/nodes/${node.name}`, "Sys.Audit");
+const Overview = lazy(() => import("../cluster/overview.js").then((m) => m.Overview));
+const Permissions = lazy(() => import("../access/permissions.js").then((m) => m.Permissions));
+
+/** The tab with the ACL entries on an object's path. `allocate` is the privilege that lets its holder delegate. */
+function permissionsTab<P>(path: (props: P) => string, allocate = "Permissions.Modify"): Tab<P> {
+  return {
+    id: "permissions",
+    label: "Permissions",
+    view: (props) => <Permissions path={path(props)} />,
+    show: (props) => can("/access", "Sys.Audit") || canAny(path(props), "Permissions.Modify", allocate),
+  };
+}
+
+/** The tabs of the cluster. */
+export const CLUSTER_TABS: Tab<object>[] = [
+  {
+    id: "overview",
+    label: "Overview",
+    view: () => (
+      <>
+        <FirstRun />
+        <Overview />
+      </>
+    ),
+  },
+  { id: "guests", label: "Guests", view: () => <GuestList />, fill: true },
+  {
+    id: "nodes",
+    label: "Nodes",
+    view: lazy(() => import("../cluster/nodes.js").then((m) => m.Nodes)),
+    show: () => canSomewhere("/nodes", "Sys.Audit"),
+  },
+  { id: "links", label: "Links", view: lazy(() => import("../cluster/links.js").then((m) => m.Links)), show: audits },
+  {
+    id: "storage",
+    label: "Storage",
+    view: lazy(() => import("../storage/list.js").then((m) => m.Storages)),
+    show: () =>
+      ["Audit", "Allocate", "AllocateSpace", "AllocateTemplate"].some((name) =>
+        canSomewhere("/storage", `Datastore.${name}`),
+      ),
+  },
+  { id: "ha", label: "HA", view: lazy(() => import("../ha/ha.js").then((m) => m.HaPage)), show: audits },
+  {
+    id: "backup",
+    label: "Backup",
+    view: lazy(() => import("../backup-jobs/jobs.js").then((m) => m.BackupJobs)),
+    show: audits,
+  },
+  {
+    id: "firewall",
+    label: "Firewall",
+    view: lazy(() => import("../firewall/firewall.js").then((m) => m.ClusterFirewall)),
+    show: audits,
+  },
+  {
+    id: "access",
+    label: "Access",
+    view: lazy(() => import("../access/access.js").then((m) => m.Access)),
+    show: () =>
+      ["Sys.Audit", "User.Modify", "Group.Allocate"].some((name) => canSomewhere("/access", name)) ||
+      canSomewhere("/", "Permissions.Modify") ||
+      canSomewhere("/pool", "Pool.Allocate"),
+  },
+  {
+    id: "files",
+    label: "Configuration",
+    view: lazy(() => import("../files/files.js").then((m) => m.Files)),
+    show: audits,
+  },
+  { id: "tasks", label: "Tasks", view: () => <TaskList fill />, fill: true },
+  { id: "log", label: "Log", view: lazy(() => import("../cluster/log.js").then((m) => m.ClusterLog)) },
+  {
+    id: "health",
+    label: "Health",
+    view: lazy(() => import("../cluster/health.js").then((m) => m.Health)),
+    show: audits,
+  },
+];
+
+/** A guest's console, which is also a page of its own. */
+export const GuestConsole = lazy(() => import("../console/console.js").then((m) => m.GuestConsole));
+
+/** The tabs of a guest. */
+export const GUEST_TABS: Tab<GuestProps>[] = [
+  {
+    id: "summary",
+    label: "Summary",
+    view: lazy(() => import("../guests/summary/summary.js").then((m) => m.GuestSummary)),
+  },
+  {
+    id: "console",
+    label: "Console",
+    view: GuestConsole,
+    show: ({ guest }) => !guest.template && canGuest(guest, "VM.Console"),
+    fill: true,
+  },
+  {
+    id: "hardware",
+    label: "Hardware",
+    view: lazy(() => import("../guests/config/hardware.js").then((m) => m.GuestHardware)),
+  },
+  {
+    id: "cloud-init",
+    label: "Cloud-init",
+    view: lazy(() => import("../guests/config/cloud-init.js").then((m) => m.GuestCloudInit)),
+    show: ({ guest }) => !isContainer(guest),
+  },
+  {
+    id: "options",
+    label: "Options",
+    view: lazy(() => import("../guests/config/options.js").then((m) => m.GuestOptions)),
+  },
+  {
+    id: "snapshots",
+    label: "Snapshots",
+    view: lazy(() => import("../guests/snapshots/snapshots.js").then((m) => m.GuestSnapshots)),
+    show: ({ guest }) => !guest.template,
+  },
+  {
+    id: "backups",
+    label: "Backups",
+    view: lazy(() => import("../guests/backups/backups.js").then((m) => m.GuestBackups)),
+  },
+  {
+    id: "firewall",
+    label: "Firewall",
+    view: lazy(() => import("../firewall/firewall.js").then((m) => m.GuestFirewall)),
+  },
+  { id: "tasks", label: "Tasks", view: ({ guest }) => <TaskList vmid={guest.vmid} fill />, fill: true },
+  permissionsTab(({ guest }) => `/vms/${guest.vmid}`, "VM.Allocate"),
+];
+
+/** The tabs of a node. */
+export const NODE_TABS: Tab<NodeProps>[] = [
+  {
+    id: "summary",
+    label: "Summary",
+    view: lazy(() => import("../nodes/summary.js").then((m) => m.NodeSummary)),
+    show: auditsNode,
+  },
+  { id: "guests", label: "Guests", view: ({ node }) => <GuestList node={node.name} />, fill: true },
+  {
+    id: "network",
+    label: "Network",
+    view: lazy(() => import("../nodes/network.js").then((m) => m.NodeNetwork)),
+    show: auditsNode,
+  },
+  {
+    id: "firewall",
+    label: "Firewall",
+    view: lazy(() => import("../firewall/firewall.js").then((m) => m.NodeFirewall)),
+    show: auditsNode,
+  },
+  { id: "tasks", label: "Tasks", view: ({ node }) => <TaskList node={node.name} fill />, fill: true },
+  permissionsTab(({ node }) => `/nodes/${node.name}`),
+];
+
+/** The tabs of a storage. */
+export const STORAGE_TABS: Tab<StorageProps>[] = [
+  { id: "summary", label: "Summary", view: lazy(() => import("../storage/summary.js").then((m) => m.StorageSummary)) },
+  { id: "content", label: "Content", view: lazy(() => import("../storage/content.js").then((m) => m.StorageContent)) },
+  permissionsTab(({ storage }) => `/storage/${storage.name}`, "Datastore.Allocate"),
+];
+
+/** The tabs of a pool. */
+export const POOL_TABS: Tab<PoolProps>[] = [
+  { id: "guests", label: "Guests", view: ({ pool }) => <GuestList pool={pool.name} />, fill: true },
+  { id: "members", label: "Members", view: lazy(() => import("../access/pool.js").then((m) => m.PoolMembers)) },
+  permissionsTab(({ pool }) => `/pool/${pool.name}`, "Pool.Allocate"),
+];

@@ -1,0 +1,50 @@
+// The grammar of the UI's URLs: `#/KIND/ID.../TAB/REST...`.
+
+/** How many segments identify an object of each kind. */
+const IDS = { cluster: 0, guest: 1, node: 1, storage: 2, pool: 1, task: 1, console: 1, account: 0, unknown: 0 };
+
+/** A parsed URL. */
+export interface Route {
+  kind: keyof typeof IDS;
+  ids: string[];
+  /** Empty for the first tab. */
+  tab: string;
+  /** The segments after the tab. */
+  rest: string[];
+}
+
+/** The cluster's tabs for the URLs of release 0.1. */
+const LEGACY = new Map([
+  ["", ""],
+  ["machines", "guests"],
+  ["moves", "tasks"],
+  ["tree", "files"],
+  ["log", "log"],
+  ["access", "access"],
+  ["health", "health"],
+]);
+
+function decode(segment: string): string {
+  try {
+    return decodeURIComponent(segment);
+  } catch {
+    return segment;
+  }
+}
+
+/** Parses a URL's fragment. */
+export function parseRoute(hash: string): Route {
+  const [first = "", ...segments] = hash.replace(/^#/, "").split("/").filter(Boolean).map(decode);
+  const legacy = LEGACY.get(first);
+  if (first === "machines" && segments[0]) return { kind: "guest", ids: [segments[0]], tab: "", rest: [] };
+  if (legacy !== undefined) return { kind: "cluster", ids: [], tab: legacy, rest: segments };
+  const kind = Object.hasOwn(IDS, first) ? (first as Route["kind"]) : "unknown";
+  const ids = segments.splice(0, IDS[kind]);
+  return { kind: ids.length < IDS[kind] ? "unknown" : kind, ids, tab: segments[0] ?? "", rest: segments.slice(1) };
+}
+
+/** Prints a fragment, without empty segments. */
+export function printRoute(...segments: (string | number | undefined)[]): string {
+  const present = segments.filter((segment) => segment !== undefined && segment !== "");
+  return `#/${present.map((segment) => encodeURIComponent(String(segment))).join("/")}`;
+}
