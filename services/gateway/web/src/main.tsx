@@ -1,6 +1,7 @@
 // The entry point. The kit's styles come first, so that those of features can override them.
 import "./ui/base.css";
 import "./ui/parts.css";
+import "./ui/controls.css";
 import "./ui/form.css";
 import "./ui/overlay.css";
 import "./ui/table.css";

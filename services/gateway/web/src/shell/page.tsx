@@ -1,4 +1,6 @@
 // The layout of a page: its title, its tabs, and the current view.
+import "./page.css";
+
 import type { ComponentChildren } from "preact";
 import { useEffect, useErrorBoundary } from "preact/hooks";
 

@@ -1,4 +1,6 @@
 // The keyboard search for guests, nodes, storages, pools, pages and commands.
+import "./search.css";
+
 import { useEffect, useMemo, useState } from "preact/hooks";
 
 import { guests, nodes, pools, storages } from "../state/resources.js";

@@ -1,4 +1,6 @@
 // The resource tree. Only its visible rows are rendered, and the focus stays on the tree itself.
+import "./tree.css";
+
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 
 import { preference } from "../state/preferences.js";
@@ -13,7 +15,7 @@ import { describe } from "./describe.js";
 import { guestMenu } from "./guest-menu.js";
 import { branches, flatten, GROUPINGS, type Item, idOf, type Row } from "./tree-model.js";
 
-/** As in shell.css. */
+/** As in tree.css. */
 const ROW_HEIGHT = 28;
 /** With more guests, branches start collapsed. */
 const OPEN_UP_TO = 150;

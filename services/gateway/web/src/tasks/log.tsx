@@ -66,9 +66,7 @@ function useTask(upid: string) {
       ({ lines, task }) => {
         start += lines.length;
         setState((old) => ({ task: task ?? old.task, text: old.text + lines.map(({ text }) => `${text}\n`).join("") }));
-        // A long log of a finished task arrives in several messages.
-        if (task && !isActive(task) && (lines.length === 0 || lines.at(-1)?.text.startsWith("TASK ")))
-          controller.abort();
+        if (task && !isActive(task)) controller.abort();
       },
       (error) => {
         setState((old) => ({ ...old, error }));

@@ -39,11 +39,7 @@ async function launch(call: Call): Promise<string> {
   });
   if (Symbol.asyncIterator in result) for await (const _ of result);
   else await result;
-  try {
-    return decodeURIComponent(upid);
-  } catch {
-    return upid;
-  }
+  return upid;
 }
 
 /** The failure of a finished task, as an error. */
