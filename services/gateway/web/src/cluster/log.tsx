@@ -1,0 +1,91 @@
+// The cluster log: the events of all nodes, newest first.
+import { useState } from "preact/hooks";
+
+import { type LogEntry, StatusService } from "../../gen/quorate/config/v1/status_pb.js";
+import { client } from "../api/client.js";
+import { href } from "../state/router.js";
+import {
+  Card,
+  type Column,
+  Empty,
+  Filter,
+  Loaded,
+  millis,
+  Segmented,
+  Status,
+  Table,
+  useQuery,
+  when,
+} from "../ui/index.js";
+
+/** Syslog's priority of a warning; lower ones are errors. */
+const WARNING = 4;
+
+const COLUMNS: Column<LogEntry>[] = [
+  { title: "Time", width: 130, cell: ({ time }) => <span class="nowrap">{when(millis(time))}</span> },
+  { title: "Node", width: 100, optional: true, cell: ({ node }) => node },
+  { title: "User", width: 150, optional: true, cell: ({ user }) => user },
+  { title: "Program", width: 120, optional: true, cell: ({ tag }) => <span class="muted">{tag}</span> },
+  {
+    title: "Message",
+    cell: ({ priority, message }) =>
+      priority > WARNING ? message : <Status tone={priority < WARNING ? "bad" : "warn"}>{message}</Status>,
+  },
+];
+
+const useLog = (max: number) =>
+  useQuery((signal) => client(StatusService).readLog({ max }, { signal }), [], { every: 3000 });
+const keyOf = ({ node, pid, uid, time }: LogEntry) => `${node} ${pid} ${uid} ${time?.seconds}`;
+
+function Entries({ entries, empty }: { entries: LogEntry[]; empty: string }) {
+  return (
+    <Table
+      label="Cluster log"
+      rows={entries}
+      rowKey={keyOf}
+      columns={COLUMNS}
+      wrap
+      empty={<Empty title={empty} icon="list" />}
+    />
+  );
+}
+
+/** The latest entries, for the overview. */
+export function RecentLog() {
+  return (
+    <Card title="Recent events" flush actions={<a href={href.cluster("log")}>Cluster log</a>}>
+      <Loaded query={useLog(6)}>{({ entries }) => <Entries entries={entries} empty="No events yet" />}</Loaded>
+    </Card>
+  );
+}
+
+/** The view. */
+export function ClusterLog() {
+  const query = useLog(500);
+  const [filter, setFilter] = useState("");
+  const [level, setLevel] = useState("all");
+  const words = filter.toLowerCase().split(/\s+/);
+  const matches = ({ node, user, tag, message, priority }: LogEntry) => {
+    const text = `${node} ${user} ${tag} ${message}`.toLowerCase();
+    return (level === "all" || priority <= WARNING) && words.every((word) => text.includes(word));
+  };
+  const levels = [
+    { value: "all", label: "All" },
+    { value: "problems", label: "Warnings and errors" },
+  ];
+  return (
+    <div class="stack">
+      <div class="toolbar">
+        <Filter what="log entries" value={filter} onInput={setFilter} />
+        <Segmented label="Severity" value={level} options={levels} onChange={setLevel} />
+      </div>
+      <Card flush>
+        <Loaded query={query}>
+          {({ entries }) => (
+            <Entries entries={entries.filter(matches)} empty={entries.length ? "No entries match" : "No events yet"} />
+          )}
+        </Loaded>
+      </Card>
+    </div>
+  );
+}
