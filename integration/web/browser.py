@@ -1,156 +1,171 @@
-"""A real browser, driven by what every browser's driver understands: W3C WebDriver, which is JSON over HTTP."""
+"""What a user does in a browser. Controls are found by their role and accessible name."""
 
 import base64
-import contextlib
-import json
 import os
-import re
-import shutil
-import subprocess
 import time
-import urllib.error
-import urllib.request
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
-PATIENCE_SECONDS = 60
+from webdriver import PATIENCE_SECONDS, Driver, DriverError
+
+HERE = Path(__file__).parent
 ELEMENT = "element-6066-11e4-a52e-4f735466cecf"
-# What Chromium would otherwise look for on the network by itself; nodes are called directly. A container's shared
-# memory is too small for it.
-QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run", "--disable-quic"]
-PLAIN = ["--headless=new", "--no-proxy-server", "--disable-dev-shm-usage"]
-# Width and height of windows, and whether they are touched.
-SIZES = {"phone": (390, 844, True), "tablet": (768, 1024, True), "desktop": (1300, 900, False)}
-
-# Gives what `ask` finds, looking again at each change of the page; `null` if it takes too long.
-WATCH = """
-    const given = [...arguments], done = given.pop(), patience = given.pop();
-    const ask = (...given) => { %s };
-    const look = () => {
-        const found = ask(...given);
-        if (found) (watch.disconnect(), done(found));
-    };
-    const watch = new MutationObserver(look);
-    watch.observe(document, { subtree: true, childList: true, characterData: true, attributes: true });
-    setTimeout(() => (watch.disconnect(), done(null)), patience);
-    look();
-"""
-# Blanks and line breaks aside.
-SEES = "const text = document.body?.innerText.replace(/\\s+/g, ' ') ?? ''; return given.every((words) => text.includes(words));"
-FIND = """
-    const [css, name] = given;
-    const named = (found) => found.getAttribute('aria-label') ?? found.innerText;
-    const is_seen = (found) => found.checkVisibility() && named(found).trim().startsWith(name);
-    return [...document.querySelectorAll(css)].find((found) => !name || is_seen(found));
-"""
-
-
-class Refused(AssertionError):
-    """The driver could not do it: the page is just being replaced, or there is no such thing on it."""
+# The width and height of windows, and whether they have a touch screen.
+SIZES = {"phone": (390, 844, True), "tablet": (768, 1024, True), "desktop": (1300, 860, False)}
+# WebDriver's codes for keys.
+ENTER, ESCAPE, SELECT_ALL, BACKSPACE = "\ue007", "\ue00c", "\ue009a\ue000", "\ue003"
+# The element was replaced or covered between finding and using it.
+TRANSIENT = ("stale element reference", "element click intercepted", "element not interactable")
 
 
 class Browser:
-    """One browser without a window; a context that ends it."""
+    """One window. `within` is a CSS selector that limits a search to a part of the page."""
 
-    def __enter__(self):
-        with contextlib.ExitStack() as undo:
-            command = [shutil.which("chromedriver"), "--port=0"]
-            driver = undo.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
-            undo.callback(driver.terminate)
-            port = next(filter(None, (re.search(r"successfully on port (\d+)", line) for line in driver.stdout)))[1]
-            self.url = f"http://127.0.0.1:{port}/session"
-            # Chromium refuses to run as root with its sandbox; the page is our own.
-            unprotected = ["--no-sandbox"] if os.geteuid() == 0 else []
-            options = {"binary": shutil.which("chromium"), "args": [*PLAIN, *QUIET, *unprotected]}
-            wanted = {
-                "acceptInsecureCerts": True,
-                "timeouts": {"script": (PATIENCE_SECONDS + 5) * 1000},
-                "goog:chromeOptions": options,
-                "goog:loggingPrefs": {"browser": "ALL"},
-            }
-            session = self._call("POST", "", {"capabilities": {"alwaysMatch": wanted}})
-            self.url += f"/{session['sessionId']}"
-            undo.callback(self._call, "DELETE", "")
-            self.resize("desktop")
-            self.undo = undo.pop_all()
-        return self
+    def __init__(self, driver: Driver) -> None:
+        self.driver = driver
+        driver.devtools("Page.addScriptToEvaluateOnNewDocument", source=(HERE / "probe.mjs").read_text())
+        self.resize("desktop")
+        self.prefer("light")
 
-    def __exit__(self, *_):
-        self.undo.close()
+    def open(self, url: str) -> None:
+        """Goes to a URL."""
+        self.driver.call("POST", "/url", {"url": url})
 
-    def _call(self, method, path, body=None):
-        data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(self.url + path, data, {"content-type": "application/json"}, method=method)
-        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        try:
-            with direct.open(request, timeout=PATIENCE_SECONDS + 10) as answer:
-                return json.load(answer)["value"]
-        except urllib.error.HTTPError as error:
-            raise Refused(json.load(error)["value"]["message"]) from None
+    def go(self, path: str) -> None:
+        """Goes to a view of the open page, such as `/guest/100/summary`, and lets the page react."""
+        self.run("location.hash = given[0]", path)
+        self.frame()
 
-    def open(self, url):
-        """Goes to an address, as if it was typed."""
-        self._call("POST", "/url", {"url": url})
+    def frame(self) -> None:
+        """Waits until the page has been drawn again."""
+        self.run("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(() => setTimeout(done))))")
 
-    def reload(self):
-        """Loads the page anew."""
-        self._call("POST", "/refresh", {})
+    def reload(self) -> None:
+        """Reloads the page."""
+        self.driver.call("POST", "/refresh", {})
 
-    def resize(self, size):
+    def resize(self, size: str) -> None:
         """Gives the window one of the SIZES."""
         width, height, mobile = SIZES[size]
-        size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": mobile}
-        self._call("POST", "/goog/cdp/execute", {"cmd": "Emulation.setDeviceMetricsOverride", "params": size})
+        self.driver.devtools(
+            "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=mobile
+        )
 
-    def run(self, script, *arguments):
-        """Runs JavaScript in the page; what it returns."""
-        return self._call("POST", "/execute/sync", {"script": script, "args": list(arguments)})
+    def prefer(self, scheme: str) -> None:
+        """Sets the system's color scheme to `light` or `dark`."""
+        features = {"prefers-color-scheme": scheme, "prefers-reduced-motion": "reduce"}
+        self.driver.devtools(
+            "Emulation.setEmulatedMedia", features=[{"name": name, "value": value} for name, value in features.items()]
+        )
 
-    def text(self):
-        """All that can be read on the page."""
-        return self.run("return document.body.innerText")
+    def run(self, expression: str, *given: object) -> Any:
+        """Evaluates JavaScript, which finds its arguments in `given`, and awaits the result."""
+        script = f"const given = [...arguments]; return ({expression});"
+        return self.driver.call("POST", "/execute/sync", {"script": script, "args": given})
 
-    def wait(self, what, script, *given):
-        """Waits until JavaScript finds something in the page and gives it; says what the page showed instead."""
-        end = time.monotonic() + PATIENCE_SECONDS
-        while (left := end - time.monotonic()) > 0:
-            body = {"script": WATCH % script, "args": [*given, left * 1000]}
-            # Refused: another page has come in place of this one.
-            with contextlib.suppress(Refused):
-                if found := self._call("POST", "/execute/async", body):
+    def text(self, within: str = "body") -> str:
+        """The visible text, with white space collapsed."""
+        return str(self.run("probe.text(given[0])", within))
+
+    def wait(self, what: str, expression: str, *given: object, seconds: float = PATIENCE_SECONDS) -> Any:
+        """Waits until JavaScript has a true result, and returns it."""
+        deadline = time.monotonic() + seconds
+        cause = ""
+        while time.monotonic() < deadline:
+            try:
+                if found := self.run(f"probe.until(() => ({expression}), 2000)", *given):
                     return found
-        raise AssertionError(f"{what} did not come about; the page says:\n{self.text()}")
+            except DriverError as error:
+                # Expected while one page replaces another.
+                cause = f"\nlast error: {error}"
+                time.sleep(0.1)
+        raise AssertionError(f"timed out waiting for {what}; the page says:\n{self.text()}{cause}")
 
-    def sees(self, *words):
-        """Waits until the page says all of this."""
-        self.wait(f"{words}", SEES, *words)
+    def sees(self, *texts: str, within: str = "body", seconds: float = PATIENCE_SECONDS) -> None:
+        """Waits until all these texts are visible."""
+        script = "((shown) => given[1].every((text) => shown.includes(text)))(probe.text(given[0]))"
+        self.wait(str(texts), script, within, texts, seconds=seconds)
 
-    def misses(self, words):
-        """Waits until the page does not say this any more."""
-        self.wait(f"the end of {words!r}", "return document.body && !document.body.innerText.includes(given[0]);", words)
+    def misses(self, text: str, within: str = "body") -> None:
+        """Waits until this text is not visible."""
+        self.wait(f"the end of {text!r}", "!probe.text(given[0]).includes(given[1])", within, text)
 
-    def _find(self, css, name):
-        return f"/element/{self.wait(f'{css} {name!r}', FIND, css, name)[ELEMENT]}"
+    def has(self, name: str, role: str = "button", within: str = "") -> bool:
+        """Whether such a control is there now, and enabled."""
+        return bool(self.run(self._ENABLED, role, name, within))
 
-    def click(self, name, css="button, a, summary"):
-        """Clicks the first thing of this name, once it can be used."""
-        self._call("POST", self._find(f":is({css}):not([aria-disabled=true])", name) + "/click", {})
+    _ENABLED = "((found) => found && !probe.isDisabled(found) && found)(probe.find(...given))"
 
-    def is_off(self, name):
-        """Whether a button is there and does nothing."""
-        return self._call("GET", self._find("button", name) + "/attribute/aria-disabled") == "true"
+    def _use(self, role: str, name: str, within: str, action: Callable[[dict[str, str]], object]) -> None:
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        while True:
+            element = self.wait(f"an enabled {role} {name!r}", self._ENABLED, role, name, within)
+            try:
+                action(element)
+                return
+            except DriverError as error:
+                if error.code not in TRANSIENT or time.monotonic() > deadline:
+                    raise
+                time.sleep(0.1)
 
-    def fill(self, css, text):
-        """Types a text into a field, in place of what is there."""
-        field = self._find(css, "")
-        self._call("POST", field + "/clear", {})
-        self._call("POST", field + "/value", {"text": text})
+    def _send(self, element: dict[str, str], command: str, **body: object) -> None:
+        self.driver.call("POST", f"/element/{element[ELEMENT]}/{command}", body)
 
-    def complaints(self):
-        """What the browser wrote to its console since it was asked last: errors of scripts, and what it refused to load."""
-        return [entry["message"] for entry in self._call("POST", "/se/log", {"type": "browser"})]
+    def click(self, name: str, role: str = "button", within: str = "") -> None:
+        """Clicks a control once it is enabled."""
+        self._use(role, name, within, lambda element: self._send(element, "click"))
 
-    def picture(self, name):
-        """Keeps a picture of the window where QUORATE_PICTURES says, if it says so."""
+    def point(self, selector: str) -> None:
+        """Clicks an element that is no control, such as a display."""
+        self._send(self.wait(selector, "document.querySelector(given[0])", selector), "click")
+
+    def menu(self, name: str, item: str) -> None:
+        """Opens a menu and clicks an item."""
+        self.click(name)
+        self.click(item, "menuitem", within="[role=menu]")
+
+    def fill(self, label: str, text: str) -> None:
+        """Types into a field, in place of its content."""
+        self._use("field", label, "", lambda field: self._send(field, "value", text=SELECT_ALL + BACKSPACE + text))
+
+    def choose(self, label: str, option: str) -> None:
+        """Selects the option whose text starts with `option`."""
+        script = "[...(probe.find('field', given[0])?.options ?? [])].find(({ text }) => text.startsWith(given[1]))"
+        self._send(self.wait(f"the option {option!r} of {label!r}", script, label, option), "click")
+
+    def attach(self, label: str, file: Path) -> None:
+        """Selects a file."""
+        self._use("field", label, "", lambda field: self._send(field, "value", text=str(file)))
+
+    def value(self, label: str) -> str:
+        """The content of a field."""
+        return str(
+            self.run("given[0].value", self.wait(f"the field {label!r}", "probe.find('field', given[0])", label))
+        )
+
+    def error_of(self, label: str) -> str:
+        """Waits until a field is marked as invalid, and returns the text that describes it."""
+        script = "((f) => f?.ariaInvalid && f.ariaDescribedByElements?.[0]?.innerText)(probe.find('field', given[0]))"
+        return str(self.wait(f"an error at {label!r}", script, label))
+
+    def type(self, text: str) -> None:
+        """Types into whatever has the focus."""
+        actions = [{"type": kind, "value": key} for key in text for kind in ("keyDown", "keyUp")]
+        self.driver.call("POST", "/actions", {"actions": [{"type": "key", "id": "keyboard", "actions": actions}]})
+
+    def settle(self) -> None:
+        """Waits until nothing on the page is loading."""
+        busy = "[...document.querySelectorAll('[aria-busy=true], .spinner')].some((one) => one.checkVisibility())"
+        self.wait("the end of loading", f"!{busy}")
+
+    def complaints(self) -> list[str]:
+        """The console's errors and warnings since the last call: exceptions, CSP violations, failed requests."""
+        entries = self.driver.call("POST", "/se/log", {"type": "browser"})
+        return [entry["message"] for entry in entries if entry["level"] in ("SEVERE", "WARNING")]
+
+    def picture(self, name: str) -> None:
+        """Saves a screenshot in the directory QUORATE_PICTURES, if that is set."""
         if directory := os.environ.get("QUORATE_PICTURES"):
-            os.makedirs(directory, exist_ok=True)
-            with open(os.path.join(directory, f"{name}.png"), "wb") as file:
-                file.write(base64.b64decode(self._call("GET", "/screenshot")))
+            Path(directory).mkdir(parents=True, exist_ok=True)
+            Path(directory, f"{name}.png").write_bytes(base64.b64decode(self.driver.call("GET", "/screenshot")))

@@ -1,0 +1,67 @@
+"""Forms the cluster and creates what the tests share: a bridge, a shared storage, a pool and four stopped guests."""
+
+import json
+import shutil
+import tarfile
+from pathlib import Path
+
+from cluster import ECHO_IMAGE, LAB, NODES, on
+
+INIT = """\
+#!/bin/busybox sh
+while :; do /bin/busybox setsid -c /bin/busybox sh <>/dev/console >&0 2>&0; /bin/busybox sleep 1; done
+"""
+
+
+def form_cluster() -> None:
+    # A browser takes all processors at times. A node that waits for its turn must not count as lost.
+    on("hp1", "pvecm create lab --token-coefficient 4000")
+    address = json.loads((LAB / "nodes/playground.json").read_text())["nodes"][0]["address"]
+    for node in NODES[1:]:
+        token = json.loads(on("hp1", "pvecm token create -o json"))["token"]
+        on(node, f"pvecm add {address} --token {token}")
+    for node in NODES:
+        on(node, "ip -batch -", stdin="link add vmbr0 type bridge\nlink set vmbr0 up\n")
+        # The users of unprivileged containers must reach the node's /run, as on a real host.
+        for directory in (LAB, LAB / "nodes", LAB / "nodes" / node, LAB / "nodes" / node / "run"):
+            directory.chmod(0o711)
+
+
+def fill_storage() -> None:
+    shared, root = LAB / "shared", LAB / "rootfs"
+    for directory in ("import", "template/cache"):
+        (shared / directory).mkdir(parents=True)
+    ECHO_IMAGE.write_bytes((Path(__file__).parent / "../guests/data/echo.bin").read_bytes().ljust(1 << 20, b"\0"))
+    shutil.copy(ECHO_IMAGE, shared / "import/base.raw")
+
+    for directory in ("bin", "sbin", "dev", "etc", "proc", "root", "sys", "tmp"):
+        (root / directory).mkdir(parents=True)
+    shutil.copy(str(shutil.which("busybox")), root / "bin/busybox")
+    (root / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\n")
+    (root / "etc/shadow").write_text("root::0:0:99999:7:::\n")
+    (root / "etc/os-release").write_text("ID=alpine\nVERSION_ID=3.12.0\n")
+    (root / "sbin/init").write_text(INIT)
+    for path in (root, *root.iterdir(), root / "sbin/init"):
+        path.chmod(0o755)
+    with tarfile.open(shared / "template/cache/busybox.tar", "w") as archive:
+        archive.add(root, ".")
+    for node in NODES:
+        (LAB / "nodes" / node / "shared").symlink_to(shared)
+    on("hp1", "pvesm add dir shared --path /shared --shared 1 --content images,rootdir,vztmpl,import,iso,backup")
+
+
+def create_guests() -> None:
+    on("hp1", "pveum pool add dev")
+    vm = "--memory 32 --kvm 0 --net0 virtio,bridge=vmbr0 --virtio0 shared:0,import-from=shared:import/base.raw"
+    on("hp1", f"qm create 100 --name shop --tags prod;web {vm}")
+    on("hp2", f"qm create 101 --name ci-runner --pool dev --tags test {vm}")
+    on("hp3", f"qm create 102 --name base-image {vm}")
+    on("hp3", "qm template 102")
+    container = "shared:vztmpl/busybox.tar --rootfs shared:0.016 --memory 32 --cmode console"
+    on("hp2", f"pct create 103 {container} --hostname resolver --tags prod")
+
+
+if __name__ == "__main__":
+    form_cluster()
+    fill_storage()
+    create_guests()
