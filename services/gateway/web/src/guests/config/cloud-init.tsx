@@ -5,7 +5,7 @@ import { canGuest } from "../../state/permissions.js";
 import { type GuestProps, isRunning } from "../../state/resources.js";
 import { Button, Card, count, ErrorState, Notice, toast, useQuery } from "../../ui/index.js";
 import { checkKeys, keyLines } from "./checks.js";
-import { addCloudInitDrive, mayAddCloudInitDrive } from "./disks.js";
+import { addCloudInitDrive, mayAddCloudInitDrive } from "./new-disks.js";
 import { DNS } from "./general.js";
 import { choices } from "./inputs.js";
 import { type Config, cloudInitDrive, decodeKeys, encodeKeys, keysOf, propertiesOf } from "./model.js";

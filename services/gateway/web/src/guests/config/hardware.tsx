@@ -1,11 +1,13 @@
 /** The Hardware tab of a VM or a container. */
 import { type GuestProps, isContainer } from "../../state/resources.js";
 import { Button, Card, Menu, type MenuItem } from "../../ui/index.js";
-import { addDriveItems, addMountPoint, volumes } from "./disks.js";
+import { volumes } from "./disks.js";
+import { addDriveItems, addMountPoint } from "./new-disks.js";
 import { addNic, nics } from "./nics.js";
+import { addDeviceItems, otherDevices } from "./peripherals.js";
 import { ConfigPage, SettingList } from "./settings.js";
 import { blocked, CHANGE_ERRORS, mayChange, type Subject } from "./store.js";
-import { addDeviceItems, CONTAINER_SYSTEM, otherDevices, VM_SYSTEM } from "./system.js";
+import { CONTAINER_SYSTEM, VM_SYSTEM } from "./system.js";
 
 function Hardware({ subject }: { subject: Subject }) {
   const { guest } = subject;

@@ -9,9 +9,10 @@ import { DNS, OS_TYPES, TAGS } from "./general.js";
 import { choices, type Input } from "./inputs.js";
 import { type Config, keysOf, propertiesOf } from "./model.js";
 import { isNic } from "./nics.js";
+import { isOtherDevice } from "./peripherals.js";
 import { ConfigPage, flags, joined, others, reserved, type Setting, SettingList, simple } from "./settings.js";
 import type { Subject } from "./store.js";
-import { CONTAINER_SYSTEM, isOtherDevice, VM_SYSTEM } from "./system.js";
+import { CONTAINER_SYSTEM, VM_SYSTEM } from "./system.js";
 
 const flag = (key: string, label: string, hint: string, fallback = "0") =>
   simple({ key, label, type: "flag", hint, fallback });
