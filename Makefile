@@ -69,6 +69,7 @@ test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, th
 	integration/compat/build-release
 	$(CARGO) test $(FLAGS) --exclude kernel-tests --tests -- --ignored --test-threads 1 --skip soak:: long_
 	CARGO=$(CARGO) integration/kernel/run-tests --long
+	integration/web/run-tests --linux
 	$(MAKE) release
 	QUORATE_BIN_DIR="$(abspath $(RELEASE))" $(CARGO) test --locked -p cluster-tests --test main -- --ignored soak::
 	integration/systemd/run-tests "$$(scripts/package)"
