@@ -149,7 +149,7 @@ python: build deps-test ## Test the Python client and the trace sink against rea
 ecosystem: build deps-test ## Test proxmoxer, Ansible and other clients of Proxmox VE against real nodes, as root
 	integration/ecosystem/run-tests
 
-browser: build deps-test ## Test the web UI in a real browser against real nodes
+browser: build deps-test ## Test the web UI in a real browser against real nodes, as root
 	integration/web/run-tests
 
 monitoring: build deps-test ## Test alerts and dashboards with a real Prometheus
