@@ -179,7 +179,9 @@ pub(super) fn tasks(response: &mut task::WatchTasksResponse, viewer: &Viewer) ->
     if viewer.permissions.has(&node_path(&response.node), SysAudit) {
         return true;
     }
-    let is_own = |upid: &str| upid.parse().is_ok_and(|upid| crate::tasks::is_owner(&viewer.name, &upid));
+    let is_own = |upid: &str| {
+        upid.parse::<quorate_task::Upid>().is_ok_and(|upid| crate::tasks::is_owner(&viewer.name, &upid))
+    };
     response.tasks.retain(|task| is_own(&task.upid));
     response.removed_upids.retain(|upid| is_own(upid));
     response.snapshot

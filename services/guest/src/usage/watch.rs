@@ -245,7 +245,8 @@ async fn read(guests: &Guests, last: Option<Reading>) -> Result<Reading, Status>
             (State { access, ..State::default() }, vec![String::new()], Instant::now())
         }
     };
-    let mut types = vec![ResourceType::Guest.into(), ResourceType::Node.into(), ResourceType::Pool.into()];
+    let mut types: Vec<i32> =
+        vec![ResourceType::Guest.into(), ResourceType::Node.into(), ResourceType::Pool.into()];
     // An invalid storage.cfg defines no storages. The rest stays visible, so that the file can be repaired.
     types.extend(guests.storage_config().await.is_ok().then_some(i32::from(ResourceType::Storage)));
     for node in nodes {
