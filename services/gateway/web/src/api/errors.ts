@@ -76,7 +76,11 @@ export function isSilent(error: unknown): boolean {
   return isTransport && /fetch|network ?error|load failed|input stream|missing trailer|premature/i.test(message);
 }
 
+const OUTDATED = "The node runs an older release, which cannot do this. Upgrade it first.";
+
 const TEXTS: ErrorTexts = {
+  UNKNOWN_METHOD: OUTDATED,
+  UNIMPLEMENTED: OUTDATED,
   NOT_QUORATE: "The cluster has no quorum, so nothing can be changed. Bring enough nodes back, then retry.",
   OUTCOME_UNKNOWN: "The cluster did not confirm the change. Check whether it took effect before you retry.",
   UNAUTHENTICATED: "Your session had ended. Retry after you have logged in.",

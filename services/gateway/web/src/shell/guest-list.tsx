@@ -170,6 +170,7 @@ export function GuestList({ node, pool }: { node?: string; pool?: string }) {
           rowKey={(guest) => guest.vmid}
           columns={columns}
           sort="ID"
+          filter={`${view} ${query}`}
           empty={empty}
           selection={selection}
           onSelect={select}

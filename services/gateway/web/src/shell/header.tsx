@@ -65,22 +65,18 @@ export function Header({ treeOpen, toggleTree }: { treeOpen: boolean; toggleTree
       {narrow.value ? (
         <Button kind="ghost" icon="search" label="Search" onClick={openSearch} />
       ) : (
-        <button
-          type="button"
-          class="search-button"
-          aria-label="Search"
-          aria-keyshortcuts="Control+K /"
-          onClick={openSearch}
-        >
+        <button type="button" class="search-button" aria-keyshortcuts="Control+K /" onClick={openSearch}>
           <Icon name="search" />
           <span class="spacer">Search</span>
-          <kbd>Ctrl K</kbd>
+          <span aria-hidden="true">
+            <kbd>Ctrl K</kbd>
+          </span>
         </button>
       )}
       <span class="spacer" />
       <Quorum />
       <span class="muted served-by">via {session.value?.node}</span>
-      <Menu kind="primary" icon="plus" label="Create" iconOnly={narrow.value} items={createItems()} />
+      <Menu icon="plus" label="Create" iconOnly={narrow.value} items={createItems()} />
       <UserMenu />
     </header>
   );

@@ -42,7 +42,8 @@ export interface Row {
   level: number;
   position: number;
   siblings: number;
-  children: number;
+  /** The number of its children. */
+  size: number;
   /** Undefined for a leaf. */
   expanded?: boolean;
 }
@@ -119,15 +120,15 @@ export function branches(
 /** The visible rows: the cluster, its branches, and the children of those that are open. */
 export function flatten(cluster: string, all: Branch[], isOpen: (id: string) => boolean): Row[] {
   const rows: Row[] = [
-    { item: { $typeName: "cluster", name: cluster }, level: 1, position: 1, siblings: 1, children: 0, expanded: true },
+    { item: { $typeName: "cluster", name: cluster }, level: 1, position: 1, siblings: 1, size: 0, expanded: true },
   ];
   for (const [index, { item, children }] of all.entries()) {
     const expanded = children.length ? isOpen(idOf(item)) : undefined;
-    rows.push({ item, level: 2, position: index + 1, siblings: all.length, children: children.length, expanded });
+    rows.push({ item, level: 2, position: index + 1, siblings: all.length, size: children.length, expanded });
     if (!expanded) continue;
     let position = 0;
     for (const child of children)
-      rows.push({ item: child, parent: item, level: 3, position: ++position, siblings: children.length, children: 0 });
+      rows.push({ item: child, parent: item, level: 3, position: ++position, siblings: children.length, size: 0 });
   }
   return rows;
 }

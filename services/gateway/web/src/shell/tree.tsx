@@ -7,13 +7,13 @@ import { preference } from "../state/preferences.js";
 import { guests, loaded, nodes, pools, storages } from "../state/resources.js";
 import { navigate, route } from "../state/router.js";
 import { session } from "../state/session.js";
-import { Icon, type MenuItem, Segmented, Tag } from "../ui/index.js";
+import { type MenuItem, Segmented } from "../ui/index.js";
 import { useContextMenu } from "../ui/menu.js";
 import { useWindow } from "../ui/virtual.js";
 import { createItems } from "./create.js";
-import { describe } from "./describe.js";
 import { guestMenu } from "./guest-menu.js";
 import { branches, flatten, GROUPINGS, type Item, idOf, type Row } from "./tree-model.js";
+import { present, TreeRow } from "./tree-row.js";
 
 /** As in tree.css. */
 const ROW_HEIGHT = 28;
@@ -26,68 +26,11 @@ const OPTIONS = GROUPINGS.map((value) => ({ value, label: value.charAt(0).toUppe
 
 const keyOf = ({ item, parent }: Row) => (parent ? `${idOf(parent)} ${idOf(item)}` : idOf(item));
 
-/** Moving between objects of one kind keeps the tab. */
-const present = (item: Item) =>
-  describe(item, idOf(item).startsWith(`${route.value.kind}/`) ? route.value.tab : undefined);
-
 function menuOf(item: Item): MenuItem[] {
   if (item.$typeName === "quorate.usage.v1.GuestResource") return guestMenu.value(item);
   if (item.$typeName === "quorate.usage.v1.NodeResource") return createItems({ node: item.name });
   if (item.$typeName === "quorate.usage.v1.PoolResource") return createItems({ pool: item.name });
   return item.$typeName === "cluster" ? createItems({}) : [];
-}
-
-function TreeRow({
-  row,
-  index,
-  isCurrent,
-  isActive,
-}: {
-  row: Row;
-  index: number;
-  isCurrent: boolean;
-  isActive: boolean;
-}) {
-  const { item, level, expanded } = row;
-  const { icon, label, href, status, tags = [] } = present(item);
-  const isStorage = item.$typeName === "quorate.usage.v1.StorageResource";
-  const text = isStorage && row.parent?.name !== item.node ? `${label} (${item.node})` : label;
-  // A healthy node or storage needs no mark, and neither does a stopped guest.
-  const dot = status && status.tone !== "off" && (status.tone !== "good" || "vmid" in item) && status.tone;
-  const classes = ["tree-row", `level-${level}`, isActive && "active", status?.tone === "off" && "idle"];
-  const aria = {
-    role: "treeitem" as const,
-    "aria-level": level,
-    "aria-posinset": row.position,
-    "aria-setsize": row.siblings,
-    "aria-expanded": expanded,
-    "aria-selected": isCurrent,
-  };
-  return (
-    <a
-      id={`tree-${index}`}
-      class={classes.filter(Boolean).join(" ")}
-      href={href}
-      tabIndex={-1}
-      data-index={index}
-      title={status && `${text}: ${status.text}`}
-      {...aria}
-    >
-      {level === 2 && <span class="twisty">{expanded !== undefined && <Icon name="chevron-right" />}</span>}
-      <span class="tree-icon">
-        <Icon name={icon} />
-        {dot && <span class={`dot ${dot}`} />}
-      </span>
-      <span class="tree-label">{text}</span>
-      {status && <span class="sr-only">, {status.text}</span>}
-      <span class="tree-tags">
-        {tags.slice(0, 3).map((tag) => (
-          <Tag key={tag} name={tag} />
-        ))}
-      </span>
-      {expanded === false && <span class="tree-count">{row.children}</span>}
-    </a>
-  );
 }
 
 /** The tree and the choice of its grouping. */
@@ -221,10 +164,11 @@ export function Tree() {
         onContextMenu={showMenu}
       >
         <div style={{ paddingTop: `${before}px`, paddingBottom: `${after}px` }}>
-          {rows.slice(start, end).map((row, offset) => (
+          {rows.slice(start, end).map(({ parent, ...row }, offset) => (
             <TreeRow
-              key={keyOf(row)}
-              row={row}
+              key={keyOf({ parent, ...row })}
+              {...row}
+              branch={parent?.name}
               index={start + offset}
               isCurrent={idOf(row.item) === current}
               isActive={start + offset === active}

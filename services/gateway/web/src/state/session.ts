@@ -21,9 +21,10 @@ const loggedIn = computed(() => Boolean(session.value));
 
 function accept(next: Session | undefined): void {
   if (!next) return;
+  // Nothing that one user saw or typed may reach the next.
+  if (sessionStorage.getItem("user") !== next.user) sessionStorage.clear();
+  sessionStorage.setItem("user", next.user);
   if (lastUser.value && lastUser.value !== next.user) {
-    // Nothing that one user saw or typed may reach the next.
-    sessionStorage.clear();
     location.reload();
     return;
   }
@@ -90,7 +91,8 @@ const SECRET = /^#(login|continue)=([\w.-]+)(\/.*)?$/;
 /** Logs in with the secret in the URL, which it removes from the history, or finds the session of the cookie. */
 export async function beginSession(): Promise<void> {
   whenUnauthenticated(() => void (session.peek() && renew()));
-  const renewIfVisible = () => session.value && !document.hidden && renew();
+  // This also resumes an expired page after a login in another tab.
+  const renewIfVisible = () => lastUser.value && !document.hidden && renew();
   setInterval(renewIfVisible, RENEWAL);
   document.addEventListener("visibilitychange", renewIfVisible);
   // Opening a login link in an open page only changes the fragment.

@@ -5,6 +5,7 @@ import { preference } from "../state/preferences.js";
 import { href } from "../state/router.js";
 import { Badge, ErrorState, Icon, Loading, millis, Status, when } from "../ui/index.js";
 import { taskStatus, taskTitle } from "./describe.js";
+import { showTask } from "./log.js";
 import { activeTasks, isActive, tasks, tasksError, tasksLoaded } from "./store.js";
 import { TaskTable } from "./table.js";
 
@@ -15,12 +16,12 @@ function Latest() {
   if (!task) return null;
   const { tone, text } = taskStatus(task);
   return (
-    <span class="task-latest muted">
+    <button type="button" class="task-latest muted" onClick={() => showTask(task.upid)}>
       <Status tone={tone}>
         {taskTitle(task)}: {text}
       </Status>
       <span class="wide-only">{when(millis(task.endTime ?? task.startTime))}</span>
-    </span>
+    </button>
   );
 }
 
@@ -40,17 +41,12 @@ export function TaskPanel() {
   return (
     <section class={isOpen ? "task-panel open" : "task-panel"} aria-label="Task panel">
       <div class="task-bar">
-        <button
-          type="button"
-          aria-expanded={isOpen}
-          aria-label={running ? `Tasks, ${running} running` : "Tasks"}
-          onClick={toggle}
-        >
+        <button type="button" aria-expanded={isOpen} onClick={toggle}>
           <Icon name="chevron-down" />
           <strong>Tasks</strong>
           {running > 0 && <Badge tone="busy">{running} running</Badge>}
-          {!isOpen && <Latest />}
         </button>
+        <span class="spacer">{!isOpen && <Latest />}</span>
         <a href={href.cluster("tasks")}>History</a>
       </div>
       {isOpen && <Recent />}

@@ -1,12 +1,13 @@
 // A sortable table with selection. Long tables render only their visible rows.
 import type { ComponentChildren } from "preact";
-import { useMemo, useRef, useState } from "preact/hooks";
+import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 
 import { narrow } from "../state/preferences.js";
 import { compareText } from "./format.js";
 import { Icon } from "./icon.js";
-import { Menu, type MenuItem, useContextMenu } from "./menu.js";
+import { type MenuItem, useContextMenu } from "./menu.js";
 import { Empty } from "./states.js";
+import { type RowEvents, TableRow } from "./table-row.js";
 import { useWindow } from "./virtual.js";
 
 /** A column. Its title also identifies it. */
@@ -37,6 +38,8 @@ interface Props<T, K> {
   /** A shortcut for the mouse; the row also needs a link, a button or a menu item that does the same. */
   onOpen?: (row: T) => void;
   menu?: (row: T) => MenuItem[];
+  /** The table scrolls to its top when this changes. */
+  filter?: string;
   /** Take the remaining height of the page. */
   fill?: boolean;
   /** Allow rows of any height, and render all of them. */
@@ -47,7 +50,7 @@ interface Props<T, K> {
 const ROW_HEIGHT = 36;
 /** Shorter tables are rendered whole, with columns that fit their content. */
 const VIRTUAL_FROM = 100;
-const FLEXIBLE_WIDTH = 130;
+const FLEXIBLE_WIDTH = 100;
 
 function sorted<T>(rows: readonly T[], key: Column<T>["sort"], descending: boolean): readonly T[] {
   if (!key) return rows;
@@ -72,6 +75,11 @@ export function Table<T, K extends string | number>(props: Props<T, K>) {
   const scroller = useRef<HTMLDivElement>(null);
   const lastToggled = useRef<K>();
   const context = useContextMenu();
+  const events = useRef<RowEvents<T, K>>({});
+  const stableColumns = useMemo(() => all, [all.length, ...all]);
+  useLayoutEffect(() => {
+    if (scroller.current?.scrollTop) scroller.current.scrollTop = 0;
+  }, [order, props.filter]);
   const isVirtual = !props.wrap && (Boolean(props.fill) || rows.length > VIRTUAL_FROM);
   const { start, end, before, after } = useWindow(scroller, rows.length, ROW_HEIGHT, isVirtual && rows.length > 0);
   const selected = useMemo(
@@ -85,7 +93,8 @@ export function Table<T, K extends string | number>(props: Props<T, K>) {
   }
 
   /** Toggles a row, or with Shift all rows since the one toggled last. */
-  const toggle = (index: number, key: K, isRange: boolean) => {
+  const toggle = (key: K, isRange: boolean) => {
+    const index = rows.findIndex((row) => rowKey(row) === key);
     const next = new Set(selection);
     const from = isRange ? rows.findIndex((row) => rowKey(row) === lastToggled.current) : -1;
     for (const row of rows.slice(from < 0 ? index : Math.min(from, index), Math.max(from, index) + 1)) {
@@ -113,42 +122,22 @@ export function Table<T, K extends string | number>(props: Props<T, K>) {
     );
   };
 
+  events.current.toggle = toggle;
+  events.current.open = onOpen;
+  events.current.contextMenu = context.open;
   const line = (row: T, offset: number) => {
     const key = rowKey(row);
-    const isPlain = (event: Event) =>
-      !(event.target as Element).closest("a, button, input, select, label, [popover], .dialog-layer, .control");
-    const pointer = {
-      onClick: onOpen && ((event: MouseEvent) => isPlain(event) && !getSelection()?.toString() && onOpen(row)),
-      onContextMenu: menu && ((event: MouseEvent) => isPlain(event) && context.open(event, menu(row))),
-    };
     return (
-      <tr
+      <TableRow
         key={key}
-        class={selection?.has(key) ? "selected" : undefined}
-        aria-rowindex={isVirtual ? start + offset + 2 : undefined}
-        {...pointer}
-      >
-        {onSelect && (
-          <td class="control">
-            <input
-              type="checkbox"
-              aria-label={`Select ${key}`}
-              checked={selection?.has(key)}
-              onClick={(event) => toggle(start + offset, key, event.shiftKey)}
-            />
-          </td>
-        )}
-        {columns.map((column) => (
-          <td key={column.title} class={column.align}>
-            {column.cell(row)}
-          </td>
-        ))}
-        {menu && (
-          <td class="control">
-            <Menu label={`Actions for ${key}`} iconOnly small kind="ghost" items={menu(row)} />
-          </td>
-        )}
-      </tr>
+        id={key}
+        row={row}
+        index={isVirtual ? start + offset : undefined}
+        selected={onSelect && Boolean(selection?.has(key))}
+        columns={isVirtual ? stableColumns : all}
+        menu={menu}
+        events={events.current}
+      />
     );
   };
 

@@ -3,7 +3,7 @@ import type { RefObject } from "preact";
 import { useLayoutEffect, useState } from "preact/hooks";
 
 /** The window moves in steps of this many rows, and has at least as many to spare on both sides. */
-const STEP = 6;
+const STEP = 4;
 
 /** The rows to render in a scrolling element, and the height of those before and after them. */
 export function useWindow(scroller: RefObject<HTMLElement>, total: number, rowHeight: number, enabled = true) {
@@ -13,13 +13,13 @@ export function useWindow(scroller: RefObject<HTMLElement>, total: number, rowHe
     const element = scroller.current;
     if (!element || !enabled) return;
     const scrolled = () => setStep(Math.floor(element.scrollTop / rowHeight / STEP));
-    const resized = () => setVisible(Math.ceil(innerHeight / rowHeight));
+    const observer = new ResizeObserver(() => setVisible(Math.ceil(element.clientHeight / rowHeight)));
     setStep(0);
     element.addEventListener("scroll", scrolled, { passive: true });
-    addEventListener("resize", resized);
+    observer.observe(element);
     return () => {
       element.removeEventListener("scroll", scrolled);
-      removeEventListener("resize", resized);
+      observer.disconnect();
     };
   }, [enabled, rowHeight]);
   if (!enabled) return { start: 0, end: total, before: 0, after: 0 };

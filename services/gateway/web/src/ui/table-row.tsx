@@ -1,0 +1,71 @@
+// One row of a table.
+import { narrow } from "../state/preferences.js";
+import { Menu, type MenuItem } from "./menu.js";
+import type { Column } from "./table.js";
+
+/** The table's handlers. The object is the same for every render. */
+export interface RowEvents<T, K> {
+  toggle?: (key: K, isRange: boolean) => void;
+  open?: (row: T) => void;
+  contextMenu?: (event: MouseEvent, items: MenuItem[]) => void;
+}
+
+interface Props<T, K> {
+  id: K;
+  row: T;
+  /** Its position, if not all rows are rendered. */
+  index?: number;
+  /** Undefined if rows cannot be selected. */
+  selected?: boolean;
+  columns: Column<T>[];
+  menu?: (row: T) => MenuItem[];
+  events: RowEvents<T, K>;
+}
+
+const isOnControl = (event: Event) =>
+  (event.target as Element).closest("a, button, input, select, label, [popover], .dialog-layer, .control");
+
+/** As it reads a signal, Preact renders it again only if that or one of its props changes. This keeps scrolling cheap. */
+export function TableRow<T, K extends string | number>({
+  id,
+  row,
+  index,
+  selected,
+  columns,
+  menu,
+  events,
+}: Props<T, K>) {
+  const shown = narrow.value ? columns.filter(({ optional }) => !optional) : columns;
+  const pointer = {
+    onClick: (event: MouseEvent) => isOnControl(event) || getSelection()?.toString() || events.open?.(row),
+    onContextMenu: menu && ((event: MouseEvent) => isOnControl(event) || events.contextMenu?.(event, menu(row))),
+  };
+  return (
+    <tr
+      class={selected ? "selected" : undefined}
+      aria-rowindex={index === undefined ? undefined : index + 2}
+      {...pointer}
+    >
+      {selected !== undefined && (
+        <td class="control">
+          <input
+            type="checkbox"
+            aria-label={`Select ${id}`}
+            checked={selected}
+            onClick={(event) => events.toggle?.(id, event.shiftKey)}
+          />
+        </td>
+      )}
+      {shown.map((column) => (
+        <td key={column.title} class={column.align}>
+          {column.cell(row)}
+        </td>
+      ))}
+      {menu && (
+        <td class="control">
+          <Menu label={`Actions for ${id}`} iconOnly small kind="ghost" items={menu(row)} />
+        </td>
+      )}
+    </tr>
+  );
+}
