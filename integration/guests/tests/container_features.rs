@@ -17,6 +17,8 @@ use tokio::{
     process::Command,
 };
 
+use crate::consoles::Terminal;
+
 const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f $(id)";
 /// Resolves every name to 192.0.2.77.
 const DNS_SERVER: &str = "
@@ -122,6 +124,13 @@ async fn a_container_gets_its_name_address_dns_and_credentials() {
     let login =
         [("q> to exit", "\n"), ("login: ", "root\n"), ("Password: ", "not:a-$ecret\n"), ("# ", "\x01q")];
     converse(node, "console 101", &login).await;
+    // A web session gets the same terminal, on which root is still logged in. Ctrl-A is no escape key there.
+    let mut terminal = Terminal::open(node, 101).await.unwrap();
+    terminal.exchange("\n", "# ").await;
+    terminal.resize(40, 120).await;
+    terminal.exchange("until stty size | grep -q 120; do sleep 1; done; stty size\n", "40 120").await;
+    terminal.exchange("echo reading$?; head -1 | od -An -tx1\n", "reading0").await;
+    terminal.exchange("\x01q\n", "01 71 0a").await;
     let data: Vec<u8> = (0..3_000_000_u32).map(|number| (number % 251) as u8).collect();
     fs::write(&file, &data).unwrap();
     pct(node, &["push", "101", &file, "/tmp/a $b", "--user", "web", "--perms", "640"]).await;
@@ -142,6 +151,7 @@ async fn a_container_gets_its_name_address_dns_and_credentials() {
         refused(node, &["reboot", "101"], "LXC_FAILED").await.contains("net1: bridge 'vmbr9' does not exist")
     );
     pct(node, &words("stop 101")).await;
+    assert_eq!(terminal.end().await.as_deref(), Some("GUEST_STOPPED"));
     pct(node, &words("set 101 --delete net1 --mp0 local:0.008,mp=/link/etc")).await;
     assert!(
         refused(node, &["start", "101"], "LXC_FAILED")
@@ -260,6 +270,13 @@ async fn mount_points_follow_a_container_through_snapshot_clone_backup_and_migra
         fs::metadata(format!("/proc/{}/root/data/file", first_process(node, "102").await)).unwrap().uid(),
         33
     );
+    // A privileged container has no console for a web session, whatever its configuration says by now.
+    let path = "nodes/hp1/lxc/102.conf";
+    let original = cli::done(node, &["cfg", "get", path]).await;
+    for content in [format!("unprivileged: 1\n{}", original.replace("unprivileged: 0\n", "")), original] {
+        cli::put(node, path, &content).await;
+        assert_eq!(Terminal::open(node, 102).await.unwrap_err(), "OPERATOR_ONLY");
+    }
     pct(node, &words("stop 102")).await;
 
     // Multiple mount protection makes a resize wait, so the other container migrates meanwhile.

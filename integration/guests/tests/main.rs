@@ -5,6 +5,7 @@ mod backup_jobs;
 mod cloud_image;
 mod cloud_init;
 mod commands;
+mod consoles;
 mod container_features;
 mod containers;
 mod evacuate;
