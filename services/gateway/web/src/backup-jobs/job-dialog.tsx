@@ -117,7 +117,10 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
       selection: values.selection === "vmid" && !values.vmids.length && "Select at least one guest below.",
       retention: values.retention === "counts" && !policyOf(values) && "Enter at least one number.",
     }),
-    errors: { JOB_EXISTS: "A job with this name already exists." },
+    errors: {
+      JOB_EXISTS: "A job with this name already exists.",
+      JOB_INVALID: ({ message }) => sentence(message.replace(/^.*? is invalid: (invalid schedule '.*?': )?/, "")),
+    },
     fields: ({ reason, message }) =>
       ({ JOB_EXISTS: "id", STORAGE_UNKNOWN: "storage", POOL_UNKNOWN: "pool" })[reason] ??
       (message.includes("invalid schedule") ? "schedule" : undefined),

@@ -65,7 +65,7 @@ function OtherProblems({ firewall: { file, problems }, shown }: { firewall: Fire
   const hasErrors = problems.some(({ warning }) => !warning);
   if (!hasErrors && !others.length) return null;
   return (
-    <Notice tone={hasErrors ? "bad" : "warn"} title={hasErrors ? "The firewall rejects some lines" : "Warnings"}>
+    <Notice tone={hasErrors ? "bad" : "warn"} title={hasErrors ? "The firewall rejects some lines." : "Warnings:"}>
       {hasErrors &&
         "Until they are corrected, changes may have no effect: the last valid rules stay active. Without such rules, the lines are skipped."}
       {others.map(({ line, text }) => (

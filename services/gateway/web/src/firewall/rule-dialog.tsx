@@ -150,7 +150,7 @@ function FieldsDialog({ firewall, section, entry, rule, close }: Props & { rule:
               name="dport"
               label="Destination port"
               placeholder="Any"
-              hint="22, 80,443 or 8000:8100"
+              hint="Such as 80,443 or 8000:8100"
             />
             {(/icmp|^(1|58)$/i.test(p) || form.values["icmp-type"]) && (
               <TextField

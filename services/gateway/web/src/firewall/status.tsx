@@ -52,8 +52,8 @@ function EnableClusterDialog({ firewall, close }: { firewall: Firewall; close: (
   });
   return (
     <FormDialog title="Enable the cluster's firewall?" form={form} close={close} action="Enable">
-      <p>All nodes start to filter at once. Traffic between the nodes is never blocked.</p>
-      <Notice tone="warn" title="Do not lock yourself out">
+      <p>All nodes start to filter at once. The cluster's own traffic is never blocked.</p>
+      <Notice tone="warn" title="Do not lock yourself out.">
         Unless a rule or the policy admits more, this web UI and SSH are then reachable only from the cluster's network
         {network && ` (${network})`} and from the IP set "management" ({admitted.join(", ") || "empty"}).
       </Notice>
@@ -146,7 +146,7 @@ export function Switch({ firewall, unfiltered }: { firewall: Firewall; unfiltere
     </>
   );
   return (
-    <Notice tone={tone} title={title} actions={actions}>
+    <Notice tone={tone} title={`${title}.`} actions={actions}>
       {text}
     </Notice>
   );
@@ -182,7 +182,7 @@ export function NodeFaults({ nodes }: { nodes: string[] }) {
   return (
     <>
       {data.map(({ fault, nodes }) => (
-        <Notice key={fault} tone="bad" title={`On ${list(nodes)}`}>
+        <Notice key={fault} tone="bad" title={`On ${list(nodes)}:`}>
           {fault}
         </Notice>
       ))}

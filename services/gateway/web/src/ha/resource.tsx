@@ -77,7 +77,7 @@ function Readiness({ guest }: { guest: GuestResource }) {
   const local = [...(data?.localVolumes.map(({ key }) => key) ?? []), ...(data?.localResources ?? [])];
   if (!local.length) return null;
   return (
-    <Notice tone="warn" title="It may not be recoverable on another node">
+    <Notice tone="warn" title="It may not be recoverable on another node.">
       Local to {guest.node}: {list(local)}. Move disks to shared storage, and remove local CDs and devices.
     </Notice>
   );

@@ -3,6 +3,7 @@ import type { GuestResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { canGuest } from "../../state/permissions.js";
 import { readOnly } from "../../state/quorum.js";
 import { Button, type IconName, openDialog } from "../../ui/index.js";
+import "./actions.css";
 
 /** The bulk actions. */
 export const BULK = {
@@ -27,7 +28,8 @@ export function BulkActions({ guests, clear }: { guests: GuestResource[]; clear:
     openDialog((close) => <BulkDialog kind={kind} guests={guests} onStart={clear} close={close} />);
   };
   return (
-    <div class="row">
+    <div class="row bulk-bar" role="group" aria-label="Actions for the selected guests">
+      <strong>{guests.length} selected</strong>
       {kinds.map((kind) => (
         <Button
           key={kind}
@@ -39,6 +41,10 @@ export function BulkActions({ guests, clear }: { guests: GuestResource[]; clear:
           {BULK[kind].label}
         </Button>
       ))}
+      <span class="spacer" />
+      <Button small kind="ghost" onClick={clear}>
+        Clear selection
+      </Button>
     </div>
   );
 }

@@ -10,8 +10,11 @@ import { bytes } from "../../ui/format.js";
 
 /** The storages of a node on which the user may create this type of content, shared ones first. */
 export function writableStorages(node: string, content: string): StorageResource[] {
+  // guestd also puts container volumes on a storage for images.
+  const accepts = (storage: StorageResource) =>
+    storage.content.some((type) => type === content || (content === "rootdir" && type === "images"));
   const fits = (storage: StorageResource) =>
-    storage.node === node && storage.content.includes(content) && storage.state === StorageResource_State.AVAILABLE;
+    storage.node === node && accepts(storage) && storage.state === StorageResource_State.AVAILABLE;
   return storages.value
     .filter((storage) => fits(storage) && can(`/storage/${storage.name}`, "Datastore.AllocateSpace"))
     .sort((a, b) => Number(b.shared) - Number(a.shared));
@@ -26,6 +29,14 @@ export function storageOption({ name, shared, totalBytes, usedBytes }: StorageRe
 export function poolOptions() {
   const allowed = pools.value.filter(({ name }) => canAny(`/pool/${name}`, "VM.Allocate", "Pool.Allocate"));
   return [{ value: "", label: "None" }, ...allowed.map(({ name }) => ({ value: name, label: name }))];
+}
+
+/** The pool to propose: the preferred one if it is allowed, or any one for a user who may create guests only in pools. */
+export function defaultPool(preferred = ""): string {
+  const allowed = poolOptions()
+    .map(({ value }) => value)
+    .filter(Boolean);
+  return allowed.includes(preferred) ? preferred : can("/vms", "VM.Allocate") ? "" : (allowed[0] ?? "");
 }
 
 /** Why a text is no VMID for a new guest; `false` if it is. */

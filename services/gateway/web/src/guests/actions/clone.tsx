@@ -6,7 +6,15 @@ import { client } from "../../api/client.js";
 import { isContainer, onlineNodes } from "../../state/resources.js";
 import { startTask } from "../../tasks/start.js";
 import { FieldRow, FormDialog, SelectField, TextField, useForm, useQuery } from "../../ui/index.js";
-import { nameProblem, poolOptions, storageOption, useNextVmid, vmidProblem, writableStorages } from "./choices.js";
+import {
+  defaultPool,
+  nameProblem,
+  poolOptions,
+  storageOption,
+  useNextVmid,
+  vmidProblem,
+  writableStorages,
+} from "./choices.js";
 import type { GuestDialogProps } from "./menu.js";
 import { GUEST_ERRORS, idOf, titleOf } from "./rules.js";
 
@@ -37,7 +45,7 @@ export function CloneDialog({ guest, close }: GuestDialogProps) {
       target: guest.node,
       storage: "",
       snapshot: "",
-      pool: pools.some(({ value }) => value === guest.pool) ? guest.pool : "",
+      pool: defaultPool(guest.pool),
     },
     validate: ({ vmid, name }) => ({ vmid: vmidProblem(vmid), name: nameProblem(name) }),
     errors: GUEST_ERRORS,

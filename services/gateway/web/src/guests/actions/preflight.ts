@@ -39,7 +39,7 @@ async function check(guest: GuestResource, target: string, storage: string): Pro
       { migrate: migration(guest, target, storage) },
       { timeoutMs: 60_000 },
     );
-    return obstacles.map(sentence);
+    return obstacles.map((obstacle) => sentence(obstacle.replace(/^it /, "the guest ")));
   } catch (error) {
     return [errorText(error, GUEST_ERRORS)];
   }

@@ -9,8 +9,8 @@ export type BackupValues = { storage: string; mode: string; compress: string; no
 
 /** The values of `mode`. */
 export const MODES = [
-  { value: "snapshot", label: "Snapshot: the guest keeps running" },
-  { value: "stop", label: "Stop: shut down and restart" },
+  { value: "snapshot", label: "Snapshot (no downtime)" },
+  { value: "stop", label: "Stop and restart" },
 ];
 /** The values of `compress`, as in `jobs.cfg`. */
 export const COMPRESSIONS = [

@@ -10,6 +10,7 @@ import { findGuest, findStorage, isContainer, isRunning, onlineNodes } from "../
 import { startTask } from "../../tasks/start.js";
 import { CheckField, FieldRow, FormDialog, Notice, SelectField, TextField, useForm } from "../../ui/index.js";
 import {
+  defaultPool,
   nameProblem,
   poolOptions,
   storageOption,
@@ -51,7 +52,7 @@ export function RestoreDialog({ node, volumeId, close }: { node: string; volumeI
       name: "",
       node,
       storage: defaultStorage(node),
-      pool: "",
+      pool: defaultPool(original?.pool),
       unique: original !== undefined,
       start: false,
       typed: "",
