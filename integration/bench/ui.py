@@ -25,7 +25,7 @@ CLOCK = """
         observer.observe(document, { subtree: true, childList: true, characterData: true });
     });
     // Both views have a table, which needs the list of all resources.
-    globalThis.usable = shown(() => document.querySelector("main tbody tr") && document.querySelector("[role=treeitem]"));
+    globalThis.usable = shown(() => ["main tbody tr", "[role=treeitem]"].every((one) => document.querySelector(one)));
 """
 SCROLL = """(async () => {
     const list = document.querySelector(given[0]), times = [];

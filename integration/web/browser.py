@@ -140,9 +140,8 @@ class Browser:
 
     def value(self, label: str) -> str:
         """The content of a field."""
-        return str(
-            self.run("given[0].value", self.wait(f"the field {label!r}", "probe.find('field', given[0])", label))
-        )
+        field = self.wait(f"the field {label!r}", "probe.find('field', given[0])", label)
+        return str(self.run("given[0].value", field))
 
     def error_of(self, label: str) -> str:
         """Waits until a field is marked as invalid, and returns the text that describes it."""

@@ -51,7 +51,7 @@ def start_node(node: str) -> None:
 
     def writes() -> bool:
         try:
-            on(node, "pvecm cfg put notes/started", stdin=node)
+            on(node, "pvecm cfg put --parents notes/started", stdin=node)
         except AssertionError:
             return False
         return True

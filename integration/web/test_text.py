@@ -14,7 +14,7 @@ class Text(Case):
         config = f"#{MARKUP}\nmemory: 32\nname: <mark-up>name\nscsi0: shared:400/<mark-up>.raw\n"
         on("hp1", "pvecm cfg put nodes/hp1/qemu-server/400.conf", stdin=config)
         self.addCleanup(on, "hp1", "pvecm cfg rm nodes/hp1/qemu-server/400.conf")
-        on("hp1", "pvecm cfg put notes/<mark-up>", stdin=MARKUP)
+        on("hp1", "pvecm cfg put --parents notes/<mark-up>", stdin=MARKUP)
         on("hp1", "pveum user add mallory@pve --comment", MARKUP)
         on("hp1", "pveum pool add marked --comment", MARKUP)
         on("hp1", "qm snapshot 100 marked --description", MARKUP)

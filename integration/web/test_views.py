@@ -6,13 +6,7 @@ from case import Case, url_of
 from cluster import on
 
 # One page of each kind. Their tabs, and the tabs within those, are found by following links.
-PAGES = [
-    "/cluster/overview",
-    "/guest/100/summary",
-    "/node/hp2/summary",
-    "/storage/hp1/shared/summary",
-    "/pool/dev/guests",
-]
+PAGES = ["/cluster/overview", "/guest/100", "/node/hp2", "/storage/hp1/shared", "/pool/dev"]
 # Views that no tab leads to, and those that differ for a container or a template.
 OTHERS = [
     "/account",
@@ -25,6 +19,7 @@ OTHERS = [
     "/guest/999",
 ]
 TABS = "[...document.querySelectorAll('main nav.tabs a:not([aria-current])')].map((link) => link.hash.slice(1))"
+CURRENT = "[...document.querySelectorAll('main nav.tabs a[aria-current]')].at(-1)?.hash.slice(1)"
 ERRORS = "[...document.querySelectorAll('main .notice.bad')].map((notice) => notice.innerText)"
 # A view, and the buttons and menu items that open a dialog in it.
 DIALOGS = [
@@ -51,12 +46,13 @@ class Views(Case):
         page.click("Tasks*", within="[aria-label='Task panel']")
         faults = audit(page, "frame")
         page.click("Tasks*", within="[aria-label='Task panel']")
-        paths = PAGES + OTHERS
+        paths, visited = PAGES + OTHERS, []
         for path in paths:
             page.go(path)
             page.settle()
+            visited.append(page.run(CURRENT))
             if path not in OTHERS:
-                paths += [tab for tab in page.run(TABS) if tab not in paths]
+                paths += [tab for tab in page.run(TABS) if tab not in paths + visited]
             faults += [f"{path}: {error}" for error in page.run(ERRORS)]
             # The title and the tabs are the same throughout a page.
             faults += audit(page, path[1:].replace("/", "-"), "main" if path in PAGES + OTHERS else "main .view")
