@@ -79,6 +79,7 @@ const COLUMNS: Column<GuestResource>[] = [
       usage ? (
         <Meter
           compact
+          neutral
           label="Memory"
           value={Number(usage.memoryUsedBytes) / Number(memoryBytes)}
           text={bytes(usage.memoryUsedBytes)}

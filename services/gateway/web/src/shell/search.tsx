@@ -146,11 +146,12 @@ export const openSearch = (): void => openDialog((close) => <Search close={close
 export function searchShortcut(event: KeyboardEvent): void {
   const target = event.target as Element;
   if (event.defaultPrevented || event.altKey || document.querySelector(".dialog-layer, .logged-out")) return;
+  if (target.closest(".console-viewer")) return;
   const withModifier = event.ctrlKey || event.metaKey;
   if (
     withModifier
       ? event.key !== "k"
-      : event.key !== "/" || target.closest("input:not([type=checkbox]), textarea, select, canvas")
+      : event.key !== "/" || target.closest("input:not([type=checkbox]), textarea, select")
   )
     return;
   event.preventDefault();

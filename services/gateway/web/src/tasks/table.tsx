@@ -36,7 +36,7 @@ const COLUMNS: Column<Task>[] = [
 const CANCEL: Column<Task> = {
   title: "Cancel",
   hideTitle: true,
-  width: 112,
+  width: 128,
   align: "right",
   optional: true,
   cell: (task) => <CancelTask task={task} />,

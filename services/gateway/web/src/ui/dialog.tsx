@@ -40,7 +40,18 @@ export function Dialog({ title, close, wide, footer, onSubmit, children }: Dialo
         element.querySelector<HTMLElement>(FIRST_FIELD) ?? element.querySelector<HTMLElement>("footer .primary")
       )?.focus();
     }
-    return () => void dialog.off("hide", askOwner).destroy();
+    // The focus falls to the body when its element goes away, such as the login form after an expired session.
+    const recoverFocus = (event: KeyboardEvent) => {
+      const isOnTop = [...document.querySelectorAll(".dialog")].at(-1) === element && element.offsetParent;
+      if (event.target !== document.body || !isOnTop) return;
+      if (event.key === "Escape") askOwner(event);
+      else element.focus();
+    };
+    addEventListener("keydown", recoverFocus);
+    return () => {
+      removeEventListener("keydown", recoverFocus);
+      dialog.off("hide", askOwner).destroy();
+    };
   }, []);
 
   const content = (

@@ -11,13 +11,19 @@ export const span = (length: Duration | undefined): number =>
 
 const two = (number: number) => String(number).padStart(2, "0");
 
+/** A local date, as `2026-12-31`. */
+export function day(ms: number): string {
+  const date = new Date(ms);
+  return `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())}`;
+}
+
 /** A local time, with its date unless that is today. */
 export function when(ms: number): string {
   if (!ms) return "never";
   const date = new Date(ms);
   const time = `${two(date.getHours())}:${two(date.getMinutes())}:${two(date.getSeconds())}`;
   if (date.toDateString() === new Date().toDateString()) return time;
-  return `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())} ${time}`;
+  return `${day(ms)} ${time}`;
 }
 
 /** A length of time, with at most two units. */

@@ -51,10 +51,17 @@ export function Tag({ name }: { name: string }) {
   return <span class={`tag tag-${hash % 8}`}>{name}</span>;
 }
 
-/** A share from 0 to 1 as a bar. It turns amber and red as it fills, unless it shows `progress`. */
-export function Meter(props: { label: string; value: number; text?: string; compact?: boolean; progress?: boolean }) {
+/** A share from 0 to 1 as a bar. It turns amber and red as it fills, unless it is `neutral` or shows `progress`. */
+export function Meter(props: {
+  label: string;
+  value: number;
+  text?: string;
+  compact?: boolean;
+  progress?: boolean;
+  neutral?: boolean;
+}) {
   const share = Math.min(1, Math.max(0, props.value || 0));
-  const tone = props.progress || share < 0.8 ? "" : share < 0.92 ? "warn" : "bad";
+  const tone = props.progress || props.neutral || share < 0.8 ? "" : share < 0.92 ? "warn" : "bad";
   const text = props.text ?? percent(share);
   const aria = {
     role: props.progress ? ("progressbar" as const) : ("meter" as const),

@@ -22,8 +22,11 @@ interface Props<T, K> {
   events: RowEvents<T, K>;
 }
 
+const CONTROLS = "a, button, input, select, label, [popover], .dialog-layer, .control";
+
+/** By the event's path, as a control may have replaced the clicked element by now. */
 const isOnControl = (event: Event) =>
-  (event.target as Element).closest("a, button, input, select, label, [popover], .dialog-layer, .control");
+  event.composedPath().some((node) => node instanceof Element && node.matches(CONTROLS));
 
 /** As it reads a signal, Preact renders it again only if that or one of its props changes. This keeps scrolling cheap. */
 export function TableRow<T, K extends string | number>({
