@@ -21,7 +21,6 @@ import {
 } from "../state/resources.js";
 import { href, route } from "../state/router.js";
 import { lastUser, session } from "../state/session.js";
-import { TaskPage } from "../tasks/page.js";
 import { Badge, count, ErrorState, Loading, lazy, NodeLink, Status, Tag } from "../ui/index.js";
 import { guestIcon } from "./guest-menu.js";
 import { NotFound, Page, TabbedPage, useTitle } from "./page.js";
@@ -29,6 +28,7 @@ import { CLUSTER_TABS, GUEST_TABS, GuestConsole, NODE_TABS, POOL_TABS, STORAGE_T
 
 const GuestActions = lazy(() => import("../guests/actions/actions.js").then((m) => m.GuestActions), true);
 const NodeActions = lazy(() => import("../nodes/actions.js").then((m) => m.NodeActions), true);
+const TaskPage = lazy(() => import("../tasks/page.js").then((m) => m.TaskPage));
 const Account = lazy(() => import("../access/account.js").then((m) => m.Account));
 
 const State = ({ tone, text }: StatusText) => <Status tone={tone}>{text}</Status>;

@@ -3,7 +3,6 @@ import type { ComponentChildren } from "preact";
 
 import { can, canAny, canGuest, canSomewhere } from "../state/permissions.js";
 import { type GuestProps, isContainer, type NodeProps, type PoolProps, type StorageProps } from "../state/resources.js";
-import { TaskList } from "../tasks/list.js";
 import { lazy } from "../ui/states.js";
 import { FirstRun } from "./first-run.js";
 import { GuestList } from "./guest-list.js";
@@ -21,6 +20,7 @@ export interface Tab<P> {
 
 const audits = () => can("/", "Sys.Audit");
 const auditsNode = ({ node }: NodeProps) => can(`/nodes/${node.name}`, "Sys.Audit");
+const TaskList = lazy(() => import("../tasks/list.js").then((m) => m.TaskList));
 const Overview = lazy(() => import("../cluster/overview.js").then((m) => m.Overview));
 const Permissions = lazy(() => import("../access/permissions.js").then((m) => m.Permissions));
 

@@ -1,7 +1,7 @@
 // The cluster's votes and configured nodes, and their arithmetic in words.
 import { computed, effect, signal } from "@preact/signals";
 
-import { ClusterService, type GetClusterResponse } from "../../gen/quorate/gateway/v1/gateway_pb.js";
+import type { GetClusterResponse } from "../../gen/quorate/gateway/v1/gateway_pb.js";
 import {
   type QuorumNode,
   QuorumService,
@@ -33,8 +33,8 @@ const mayAudit = computed(() => can("/", "Sys.Audit"));
 export function watchQuorum(stop: AbortSignal): void {
   const readNodes = async () => {
     // After a failure, the known addresses are the way to the other nodes.
-    const cluster = await client(ClusterService)
-      .getCluster({}, { signal: stop })
+    const cluster = await import("../../gen/quorate/gateway/v1/gateway_pb.js")
+      .then(({ ClusterService }) => client(ClusterService).getCluster({}, { signal: stop }))
       .catch(() => undefined);
     if (cluster) configured.value = cluster;
   };

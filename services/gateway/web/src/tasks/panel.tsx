@@ -3,12 +3,11 @@ import "./tasks.css";
 
 import { preference } from "../state/preferences.js";
 import { href } from "../state/router.js";
-import { Badge, ErrorState, Icon, Loading, millis, Status, when } from "../ui/index.js";
+import { Badge, ErrorState, Icon, Loading, lazy, millis, Status, when } from "../ui/index.js";
 import { taskStatus, taskTitle } from "./describe.js";
-import { showTask } from "./log.js";
 import { activeTasks, isActive, tasks, tasksError, tasksLoaded } from "./store.js";
-import { TaskTable } from "./table.js";
 
+const TaskTable = lazy(() => import("./table.js").then((m) => m.TaskTable));
 const panel = preference("tasks", ["closed", "open"]);
 
 function Latest() {
@@ -16,12 +15,12 @@ function Latest() {
   if (!task) return null;
   const { tone, text } = taskStatus(task);
   return (
-    <button type="button" class="task-latest muted" onClick={() => showTask(task.upid)}>
+    <a class="task-latest muted" href={href.task(task.upid)}>
       <Status tone={tone}>
         {taskTitle(task)}: {text}
       </Status>
       <span class="wide-only">{when(millis(task.endTime ?? task.startTime))}</span>
-    </button>
+    </a>
   );
 }
 
