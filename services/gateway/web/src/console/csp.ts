@@ -1,12 +1,18 @@
 // xterm.js writes <style> elements and style attributes, which the Content Security Policy blocks. The same rules are allowed
-// through the CSS object model, so the terminal gets a document whose elements redirect them there.
+// through the CSS object model, so they are redirected there. Its `documentOverride` option does not reach all of them.
 
-/** A document for xterm.js. `open` runs `Terminal.open`; `dispose` removes the style sheets. */
-export function cspDocument(): { document: Document; open(run: () => void): void; dispose(): void } {
+// A cell with a color outside the palette is a span with a style attribute.
+HTMLSpanElement.prototype.setAttribute = function (name, value) {
+  if (name === "style") this.style.cssText = value;
+  else Element.prototype.setAttribute.call(this, name, value);
+};
+
+/** Runs `open`, whose <style> elements become constructed style sheets. Returns the function that removes them. */
+export function withStyleSheets(open: () => void): () => void {
   const sheets: CSSStyleSheet[] = [];
   const create = document.createElement.bind(document);
-
-  const styleElement = () => {
+  const createElement = (tag: string) => {
+    if (tag !== "style") return create(tag);
     const sheet = new CSSStyleSheet();
     sheets.push(sheet);
     document.adoptedStyleSheets = [...document.adoptedStyleSheets, sheet];
@@ -14,30 +20,13 @@ export function cspDocument(): { document: Document; open(run: () => void): void
       set: (rules: string) => sheet.replaceSync(rules),
     });
   };
-  function setAttribute(this: HTMLElement, name: string, value: string) {
-    if (name === "style") this.style.cssText = value;
-    else Element.prototype.setAttribute.call(this, name, value);
+  Object.assign(document, { createElement });
+  try {
+    open();
+  } finally {
+    Reflect.deleteProperty(document, "createElement");
   }
-  const createElement = (tag: string) =>
-    tag === "style" ? styleElement() : Object.assign(create(tag), { setAttribute });
-
-  const get = (target: Document, name: string | symbol): unknown => {
-    const value: unknown = name === "createElement" ? createElement : Reflect.get(target, name);
-    return typeof value === "function" ? value.bind(target) : value;
-  };
-  return {
-    document: new Proxy(document, { get }),
-    open(run) {
-      // The scrollbar ignores `documentOverride`.
-      Object.assign(document, { createElement });
-      try {
-        run();
-      } finally {
-        Reflect.deleteProperty(document, "createElement");
-      }
-    },
-    dispose() {
-      document.adoptedStyleSheets = document.adoptedStyleSheets.filter((sheet) => !sheets.includes(sheet));
-    },
+  return () => {
+    document.adoptedStyleSheets = document.adoptedStyleSheets.filter((sheet) => !sheets.includes(sheet));
   };
 }

@@ -3,7 +3,7 @@ import { FitAddon } from "@xterm/addon-fit";
 import { Terminal } from "@xterm/xterm";
 import "@xterm/xterm/css/xterm.css";
 
-import { cspDocument } from "./csp.js";
+import { withStyleSheets } from "./csp.js";
 import type { CreateViewer } from "./viewer.js";
 
 /** Bytes of input in one frame; the gateway limits the size of a message. */
@@ -26,10 +26,8 @@ const encode = (text: string) => new TextEncoder().encode(text);
 
 /** Creates the viewer of a terminal. */
 export const createTerminal: CreateViewer = (element, label) => {
-  const csp = cspDocument();
   const style = getComputedStyle(element);
   const terminal = new Terminal({
-    documentOverride: csp.document,
     fontFamily: style.getPropertyValue("--mono"),
     fontSize: 14,
     scrollback: 5000,
@@ -38,19 +36,22 @@ export const createTerminal: CreateViewer = (element, label) => {
   });
   const fit = new FitAddon();
   terminal.loadAddon(fit);
-  csp.open(() => terminal.open(element));
+  const removeStyles = withStyleSheets(() => terminal.open(element));
   terminal.textarea?.setAttribute("aria-label", label);
   const observer = new ResizeObserver(() => fit.fit());
   observer.observe(element);
 
   let socket: WebSocket | undefined;
+  const sendFrame = (frame: Uint8Array<ArrayBuffer> | string) => {
+    if (socket?.readyState === WebSocket.OPEN) socket.send(frame);
+  };
   const send = (bytes: Uint8Array) => {
     for (let start = 0; start < bytes.length; start += FRAME_BYTES) {
       const part = bytes.subarray(start, start + FRAME_BYTES);
-      socket?.send(new Uint8Array([...encode(`0:${part.length}:`), ...part]));
+      sendFrame(new Uint8Array([...encode(`0:${part.length}:`), ...part]));
     }
   };
-  const sendSize = () => socket?.send(`1:${terminal.cols}:${terminal.rows}:`);
+  const sendSize = () => sendFrame(`1:${terminal.cols}:${terminal.rows}:`);
   terminal.onData((text) => send(encode(text)));
   terminal.onBinary((text) => send(Uint8Array.from(text, (character) => character.charCodeAt(0))));
   terminal.onResize(sendSize);
@@ -105,7 +106,7 @@ export const createTerminal: CreateViewer = (element, label) => {
     dispose() {
       observer.disconnect();
       terminal.dispose();
-      csp.dispose();
+      removeStyles();
     },
   };
 };
