@@ -143,7 +143,9 @@ function kindOf(subject: Subject, key: string): Pick<Setting, "label"> & Partial
       subject,
       key,
       what,
-      "Its data stays as an unused disk. If the guest is running, unmount it first.",
+      isContainer(subject.guest)
+        ? "Its data stays as an unused disk, which only root on a node can attach again."
+        : "Its data stays as an unused disk. If the VM is running, unmount it first.",
       "Detach",
     );
   const [resize, move] = [resizeItem(subject, key), moveItem(subject, key)];

@@ -159,7 +159,7 @@ export function PendingNotice({ subject, children }: { subject: Subject; childre
       actions={children ?? revertAll}
     >
       {isRunning(guest)
-        ? "Pending changes apply at the next start, or when you reboot the guest from here; a reboot from inside it is not enough."
+        ? "Reboot the guest from here, not from inside it, to apply pending changes."
         : "Pending changes apply at the next start."}
     </Notice>
   );

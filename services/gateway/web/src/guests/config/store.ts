@@ -66,7 +66,8 @@ export async function guarded<T>(subject: Subject, keys: string[], call: (state:
     if (keys.some((key) => fresh.next.get(key) !== state.next.get(key))) throw new Conflict(fresh);
     return await call(fresh);
   } finally {
-    reload();
+    // The next edit must start from the new values.
+    await reload();
   }
 }
 

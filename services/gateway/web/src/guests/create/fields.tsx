@@ -218,7 +218,13 @@ export function Access<V extends Common>({ form, unset }: Props<V> & { unset?: s
             label="IPv4 address"
             placeholder={unset ?? "DHCP, or such as 192.0.2.5/24"}
           />
-          <TextField form={form} name="gateway" label="Gateway" disabled={["", "dhcp"].includes(address.trim())} />
+          <TextField
+            form={form}
+            name="gateway"
+            label="Gateway"
+            placeholder={unset}
+            disabled={["", "dhcp"].includes(address.trim())}
+          />
         </FieldRow>
       )}
     </>

@@ -31,6 +31,10 @@ test("Windows 11 gets Secure Boot, a TPM and devices that its installer knows", 
 
 test("a clone keeps the template's cloud-init values unless they are filled in", () => {
   assert.deepEqual(Object.values(cloudInitOf(VM)), ["", "", "", ""]);
+  const ipconfig = (address: string) =>
+    cloudInitOf({ ...VM, address }, "ip=192.0.2.5/24,gw=192.0.2.1,ip6=auto").ipconfig0;
+  assert.equal(ipconfig("192.0.2.6/24"), "ip=192.0.2.6/24,gw=192.0.2.1,ip6=auto");
+  assert.equal(ipconfig("dhcp"), "ip=dhcp,ip6=auto");
 });
 
 test("a container is unprivileged, and a comma cannot add a property", () => {

@@ -113,13 +113,17 @@ export const optionsOf = (values: Common): Change => ({
   onboot: values.onboot ? "1" : "",
 });
 
-/** The cloud-init keys that the user has filled in. */
-export const cloudInitOf = (values: Vm): Change => ({
-  ciuser: values.user.trim(),
-  cipassword: values.password,
-  sshkeys: encodeKeys(values.keys),
-  ipconfig0: values.address.trim() && withChanges("ipconfig0", "", addressOf(values)),
-});
+/** The cloud-init keys that the user has filled in. A new address keeps the rest of a template's `ipconfig0`. */
+export function cloudInitOf(values: Vm, inherited = ""): Change {
+  const { ip, gw } = addressOf(values);
+  return {
+    ciuser: values.user.trim(),
+    cipassword: values.password,
+    sshkeys: encodeKeys(values.keys),
+    ipconfig0:
+      values.address.trim() && withChanges("ipconfig0", inherited, gw || !isStatic(values) ? { ip, gw } : { ip }),
+  };
+}
 
 /** The key of a new VM's disk. */
 export const diskOf = (values: Vm) => `${values.bus}0`;

@@ -10,7 +10,7 @@ import { findGuest, guests } from "../../state/resources.js";
 import { href } from "../../state/router.js";
 import { runTask, startTask } from "../../tasks/start.js";
 import { toast } from "../../ui/index.js";
-import { isDrive, propertiesOf, sizeBytes } from "../config/model.js";
+import { type Config, isDrive, propertiesOf, sizeBytes } from "../config/model.js";
 import { formatOn } from "../config/sources.js";
 import { entriesOf, loadConfig } from "../config/store.js";
 import {
@@ -119,8 +119,8 @@ async function grow(vmid: number, disk: string, gib: number) {
   await client(GuestService).resizeDisk({ vmid, disk, digest, size: `${mib}M` });
 }
 
-/** Creates a VM and returns its VMID. `hasCloudInit`: the form showed the cloud-init fields. */
-export async function createVm(values: Vm, hasCloudInit: boolean): Promise<number> {
+/** Creates a VM and returns its VMID. `inherited` is the configuration of a template that uses cloud-init. */
+export async function createVm(values: Vm, inherited?: Config): Promise<number> {
   const { node, pool, source } = values;
   const vmid = Number(values.vmid) || (await nextVmid());
   const label = `VM ${vmid}`;
@@ -142,7 +142,10 @@ export async function createVm(values: Vm, hasCloudInit: boolean): Promise<numbe
         options,
       ),
     );
-    const entries = entriesOf({ ...optionsOf(values), ...(hasCloudInit && cloudInitOf(values)) });
+    const entries = entriesOf({
+      ...optionsOf(values),
+      ...(inherited && cloudInitOf(values, inherited.get("ipconfig0"))),
+    });
     steps.push(
       entries.length > 0 && {
         failure: "it still has the template's settings, and was not started",

@@ -115,7 +115,7 @@ export function CreateVm(props: CreateProps) {
     initial: { ...VM, node: props.node ?? "", pool: props.pool ?? "" },
     draft: draftOf("vm", props),
     validate: (values) => problemsOf(values, hasCloudInit),
-    submit: (values) => finish(createVm(values, hasCloudInit)),
+    submit: (values) => finish(createVm(values, hasCloudInit ? template.data?.next : undefined)),
     errors: CREATE_ERRORS,
     fields: fieldOf,
   });

@@ -8,7 +8,7 @@ import { isOn } from "../../api/properties.js";
 import { canAny } from "../../state/permissions.js";
 import { isContainer } from "../../state/resources.js";
 import { href } from "../../state/router.js";
-import { Card, KeyValues, Loading, useQuery } from "../../ui/index.js";
+import { Card, KeyValues, useQuery } from "../../ui/index.js";
 import { keysOf, propertiesOf } from "../config/model.js";
 import { isNic, showAddresses, showNic } from "../config/nics.js";
 import { joined } from "../config/settings.js";
@@ -30,7 +30,7 @@ function Reported({ guest }: Subject) {
   };
   const { data, error } = useQuery(load, [vmid, guest.node], { every: 15_000 });
   if (error !== undefined) return <p class="muted">{errorText(error, { AGENT_FAILED: NO_AGENT })}</p>;
-  if (!data) return <Loading />;
+  if (!data) return <p class="muted">Reading the addresses…</p>;
   if (data.length === 0) return <p class="muted">The guest has no address yet.</p>;
   const lines = (addresses: string[]) =>
     addresses.map((address) => (

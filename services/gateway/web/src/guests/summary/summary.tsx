@@ -100,8 +100,14 @@ function UsageCard({ guest }: GuestProps) {
       </Card>
     );
   }
+  // A VM's figure is the memory that QEMU holds on the node, which is usually all of it and no cause for alarm.
   const meter = (label: string, used: bigint, total: bigint) => (
-    <Meter label={label} value={Number(used) / Number(total)} text={`${bytes(used)} of ${bytes(total)}`} />
+    <Meter
+      neutral={!isContainer(guest)}
+      label={label}
+      value={Number(used) / Number(total)}
+      text={`${bytes(used)} of ${bytes(total)}`}
+    />
   );
   return (
     <Card title="Resources">
