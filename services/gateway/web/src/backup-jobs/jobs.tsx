@@ -130,7 +130,7 @@ const COLUMNS: Column<BackupJob>[] = [
         ) : (
           "Never"
         )}
-        <div class="muted">{job.problem ? sentence(job.problem) : <code>{settingsOfJob(job).schedule}</code>}</div>
+        <div class="muted">{job.problem ? sentence(job.problem) : `Schedule: ${settingsOfJob(job).schedule}`}</div>
       </>
     ),
   },

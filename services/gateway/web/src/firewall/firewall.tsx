@@ -5,7 +5,7 @@ import { isOn, parseProperties } from "../api/properties.js";
 import { can, canGuest } from "../state/permissions.js";
 import { type GuestProps, type NodeProps, guestFile, onlineNodes } from "../state/resources.js";
 import { href, route } from "../state/router.js";
-import { Card, Empty, Loaded, Notice, Tabs, useQuery } from "../ui/index.js";
+import { Button, Card, Empty, Loaded, Notice, Tabs, useQuery } from "../ui/index.js";
 import { type Edit, getOption } from "./file.js";
 import "./firewall.css";
 import { Aliases, NamedSections } from "./names.js";
@@ -57,7 +57,15 @@ function Rules({ firewall }: { firewall: Firewall }) {
 }
 
 /** The findings that the table on the current tab does not show. */
-function OtherProblems({ firewall: { file, problems }, shown }: { firewall: Firewall; shown: string }) {
+function OtherProblems({
+  firewall: { file, problems, mayEdit },
+  path,
+  shown,
+}: {
+  firewall: Firewall;
+  path: string;
+  shown: string;
+}) {
   const inTable = new Set(
     file.entries.filter(({ section }) => section.split(" ")[0] === shown).map(({ index }) => index + 1),
   );
@@ -65,7 +73,14 @@ function OtherProblems({ firewall: { file, problems }, shown }: { firewall: Fire
   const hasErrors = problems.some(({ warning }) => !warning);
   if (!hasErrors && !others.length) return null;
   return (
-    <Notice tone={hasErrors ? "bad" : "warn"} title={hasErrors ? "The firewall rejects some lines." : "Warnings:"}>
+    <Notice
+      tone={hasErrors ? "bad" : "warn"}
+      title={hasErrors ? "The firewall rejects some lines." : "Warnings:"}
+      actions={
+        mayEdit &&
+        can("/", "Sys.Audit") && <Button href={href.cluster("files", ...path.split("/"))}>Open the file</Button>
+      }
+    >
       {hasErrors &&
         "Until they are corrected, changes may have no effect: the last valid rules stay active. Without such rules, the lines are skipped."}
       {others.map(({ line, text }) => (
@@ -114,6 +129,7 @@ function View({ kind, path, mayEdit, nodes, nics = [] }: ViewProps) {
             />
             {data.clusterEnabled && <NodeFaults nodes={nodes.filter((node) => onlineNodes.value.includes(node))} />}
             <OtherProblems
+              path={path}
               firewall={firewall}
               shown={{ rules: "rules", options: "none", aliases: "aliases", ipsets: "ipset", groups: "group" }[tab]}
             />

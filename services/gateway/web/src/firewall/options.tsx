@@ -123,9 +123,7 @@ export function Options({ firewall }: { firewall: Firewall }) {
   );
   return (
     <Card title="Options" actions={edit}>
-      <div class="firewall-options">
-        <KeyValues items={OPTIONS[firewall.kind].map(item)} />
-      </div>
+      <KeyValues items={OPTIONS[firewall.kind].map(item)} />
     </Card>
   );
 }

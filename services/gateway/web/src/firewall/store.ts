@@ -70,7 +70,7 @@ export class Rejected extends Error {
     /** The line that it is about. */
     readonly line: string,
   ) {
-    super(`Not saved: the firewall would reject "${line}": ${problem}.`);
+    super(`Not saved: the firewall would reject "${line}": ${problem.replace(/; add it to .*/, "")}.`);
   }
 }
 

@@ -46,7 +46,8 @@ function Agents({ status: { nodes, services, master } }: { status: GetStatusResp
     { title: "Agent", cell: ({ state }) => <Status tone={describeState(state)[0]}>{describeState(state)[1]}</Status> },
     {
       title: "Seen by the manager as",
-      cell: ({ managerState }) => (managerState === "fence" ? "being fenced" : managerState),
+      cell: ({ managerState }) =>
+        managerState === "fence" ? "Being fenced" : managerState.replace(/^./, (first) => first.toUpperCase()),
       optional: true,
     },
     { title: "Last report", cell: ({ time }) => time && <Time ms={millis(time)} />, optional: true },

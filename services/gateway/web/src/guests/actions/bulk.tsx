@@ -28,7 +28,7 @@ export function BulkActions({ guests, clear }: { guests: GuestResource[]; clear:
     openDialog((close) => <BulkDialog kind={kind} guests={guests} onStart={clear} close={close} />);
   };
   return (
-    <div class="row bulk-bar" role="group" aria-label="Actions for the selected guests">
+    <section class="row bulk-bar" aria-label="Actions for the selected guests">
       <strong>{guests.length} selected</strong>
       {kinds.map((kind) => (
         <Button
@@ -45,6 +45,6 @@ export function BulkActions({ guests, clear }: { guests: GuestResource[]; clear:
       <Button small kind="ghost" onClick={clear}>
         Clear selection
       </Button>
-    </div>
+    </section>
   );
 }
