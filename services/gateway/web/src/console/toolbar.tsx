@@ -4,7 +4,7 @@ import { useEffect, useState } from "preact/hooks";
 
 import { Console } from "../../gen/quorate/guest/v1/console_pb.js";
 import { GuestResource_State } from "../../gen/quorate/usage/v1/usage_pb.js";
-import type { GuestProps } from "../state/resources.js";
+import { type GuestProps, guestLabel } from "../state/resources.js";
 import { href, navigate, route } from "../state/router.js";
 import { Button, Menu, type MenuItem, openDialog, Segmented, Status } from "../ui/index.js";
 import type { Choice } from "./choices.js";
@@ -97,6 +97,7 @@ export function Toolbar({ guest, choice, choices, fullScreen, link, viewer }: To
 
   return (
     <div class="console-bar">
+      {(isWindow || fullScreen.isOn) && <strong>{guestLabel(guest)}</strong>}
       {choices.length > 1 && (
         <Segmented label="Console type" value={choice.value} options={choices} onChange={choose} />
       )}
