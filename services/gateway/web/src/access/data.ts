@@ -10,7 +10,7 @@ import { client } from "../api/client.js";
 import { failure, sentence } from "../api/errors.js";
 import { can } from "../state/permissions.js";
 import { session } from "../state/session.js";
-import { FieldError, millis, useQuery } from "../ui/index.js";
+import { day, FieldError, millis, useQuery } from "../ui/index.js";
 
 /** The built-in superuser. */
 export const ROOT = "root@pam";
@@ -55,8 +55,7 @@ export const needsOwnPassword = (user: string) => session.value?.user !== ROOT |
 
 /** An expiry time as the value of a date input; empty for never. */
 export function dateOf(expires: Timestamp | undefined): string {
-  const time = millis(expires);
-  return time ? new Date(time - new Date(time).getTimezoneOffset() * 60_000).toISOString().slice(0, 10) : "";
+  return millis(expires) ? day(millis(expires)) : "";
 }
 
 /** The start of that local day, or the epoch for never; `undefined` if the date is still `initial`. */

@@ -6,7 +6,7 @@ import { type Column, Empty, Loaded, Table } from "../ui/index.js";
 import { permissionApi, useAccess } from "./data.js";
 
 /** Privileges by the first part of their names, such as `VM`. */
-export function byArea(privileges: string[]): [area: string, privileges: string[]][] {
+function byArea(privileges: string[]): [area: string, privileges: string[]][] {
   const areaOf = (privilege: string) => privilege.split(".")[0] ?? "";
   const sorted = [...privileges].sort();
   return [...new Set(sorted.map(areaOf))].map((area) => [

@@ -162,7 +162,7 @@ export function Factors({ user }: { user: string }) {
   );
   const empty = (
     <Empty title="No second factor" icon="shield">
-      With an authenticator app, a stolen password is not enough to log in.
+      With an authenticator app, a stolen password is not enough.
     </Empty>
   );
   return (

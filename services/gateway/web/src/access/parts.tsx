@@ -11,9 +11,22 @@ import { change, needsOwnPassword } from "./data.js";
 type Render = (close: () => void) => ComponentChildren;
 
 /** The button that opens the dialog for a new entry. */
-export function AddButton({ dialog, children }: { dialog: Render; children: ComponentChildren }) {
+export function AddButton({
+  dialog,
+  secondary,
+  children,
+}: {
+  dialog: Render;
+  secondary?: boolean;
+  children: ComponentChildren;
+}) {
   return (
-    <Button kind="primary" icon="plus" disabled={readOnly.value} onClick={() => openDialog(dialog)}>
+    <Button
+      kind={secondary ? undefined : "primary"}
+      icon="plus"
+      disabled={readOnly.value}
+      onClick={() => openDialog(dialog)}
+    >
       {children}
     </Button>
   );

@@ -103,7 +103,9 @@ function AddMembers({ pool, close }: { pool: Pool; close: () => void }) {
       wide
       disabled={selection.size === 0 && "Select guests or storages."}
     >
-      <Filter what="guests and storages" value={filter} onInput={setFilter} />
+      <div class="toolbar">
+        <Filter what="guests and storages" value={filter} onInput={setFilter} />
+      </div>
       <Table
         label="Guests and storages"
         rows={rows}

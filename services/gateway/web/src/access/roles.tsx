@@ -16,7 +16,7 @@ import {
   useForm,
 } from "../ui/index.js";
 import { change, permissionApi, useAccess } from "./data.js";
-import { byArea, Privileges } from "./effective.js";
+import { Privileges } from "./effective.js";
 import { AddButton, deleteItem, editItem } from "./parts.js";
 
 const COLUMNS: Column<Role>[] = [
@@ -30,6 +30,8 @@ const COLUMNS: Column<Role>[] = [
   },
   { title: "Privileges", cell: ({ privileges }) => <Privileges privileges={privileges} /> },
 ];
+
+const SECTIONS = { Guests: /^VM\./, Storages: /^Datastore\./, "Cluster and access": /^(?!VM\.|Datastore\.)/ };
 
 /** Edits the role `id`, or creates one if that is empty. */
 function RoleDialog({
@@ -55,8 +57,14 @@ function RoleDialog({
     <FormDialog title={id ? `Edit role ${id}` : "Add role"} form={form} close={close} action={id ? "Save" : "Add"} wide>
       {!id && <TextField form={form} name="id" label="Name" required />}
       <div class="access-areas">
-        {byArea(all).map(([area, own]) => (
-          <ChecksField key={area} form={form} name="privileges" label={area} options={own} />
+        {Object.entries(SECTIONS).map(([area, pattern]) => (
+          <ChecksField
+            key={area}
+            form={form}
+            name="privileges"
+            label={area}
+            options={all.filter((name) => pattern.test(name)).sort()}
+          />
         ))}
       </div>
     </FormDialog>

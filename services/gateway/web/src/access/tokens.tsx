@@ -150,7 +150,11 @@ export function Tokens({ user = "" }: { user?: string }) {
     <Card
       title="API tokens"
       flush
-      actions={<AddButton dialog={(close) => <TokenDialog owners={owners} close={close} />}>Add token</AddButton>}
+      actions={
+        <AddButton secondary={Boolean(user)} dialog={(close) => <TokenDialog owners={owners} close={close} />}>
+          Add token
+        </AddButton>
+      }
     >
       <Loaded query={query}>
         {() => (

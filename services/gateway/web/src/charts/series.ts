@@ -21,7 +21,7 @@ export interface ChartSpec {
 /** Times in seconds, then the values of each series; `null` is a gap. */
 export type Columns = [number[], ...(number | null)[][]];
 
-const SHARE: Unit = { format: (value) => `${Number((value * 100).toFixed(1))} %`, floor: 0.05 };
+const SHARE: Unit = { format: (value) => `${Number((value * 100).toFixed(1))}%`, floor: 0.05 };
 const SIZE: Unit = { format: bytes, floor: 1 << 20, binary: true };
 const RATE: Unit = { format: (value) => `${bytes(value)}/s`, floor: 1 << 10, binary: true };
 const NUMBER: Unit = { format: (value) => String(Number(value.toFixed(2))), floor: 1 };

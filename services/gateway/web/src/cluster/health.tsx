@@ -12,7 +12,9 @@ import {
   Card,
   type Column,
   count,
+  day,
   ErrorState,
+  Icon,
   Loading,
   latency,
   millis,
@@ -42,7 +44,12 @@ function useHealth() {
     [membership],
     { every: 30_000 },
   );
-  return { query, findings: foldFindings(query.data?.findings ?? [], lost, status?.quorate ?? true) };
+  const nameOf = (text: string, id: string) => status?.nodes.find(({ nodeId }) => nodeId === Number(id))?.name || text;
+  const findings = foldFindings(query.data?.findings ?? [], lost, status?.quorate ?? true);
+  return {
+    query,
+    findings: findings.map((one) => ({ ...one, reason: one.reason.replace(/(?<=to )node (\d+)/, nameOf) })),
+  };
 }
 
 function Headline({ finding, tone }: { finding: Finding; tone: Tone }) {
@@ -100,6 +107,18 @@ function FindingList({
   );
 }
 
+/** What the absence of findings means. */
+const CHECKS = [
+  "All nodes respond",
+  "Daemons are serving",
+  "Links are up",
+  "Configuration agrees",
+  "Clocks and versions agree",
+  "Storages are online",
+  "Disks have space",
+  "Certificates are valid",
+];
+
 function Verdict({ query, findings }: ReturnType<typeof useHealth>) {
   if (query.error) return <ErrorState error={query.error} retry={query.reload} />;
   if (findings.length > 0) return null;
@@ -109,10 +128,13 @@ function Verdict({ query, findings }: ReturnType<typeof useHealth>) {
       <p class="cluster-verdict">
         <Status tone="good">No problems found</Status>
       </p>
-      <p class="muted">
-        All nodes respond and agree on configuration, versions and time. Their daemons, links, disks, storages and
-        certificates are healthy.
-      </p>
+      <ul class="cluster-checks">
+        {CHECKS.map((check) => (
+          <li key={check}>
+            <Icon name="check" /> {check}
+          </li>
+        ))}
+      </ul>
     </>
   );
 }
@@ -169,7 +191,7 @@ const FACTS: Column<NodeFacts>[] = [
   {
     title: "Certificate expires",
     optional: true,
-    cell: ({ certificateEnds: end }) => (end ? new Date(millis(end)).toLocaleDateString() : "–"),
+    cell: ({ certificateEnds: end }) => (end ? day(millis(end)) : "–"),
   },
 ];
 

@@ -1,9 +1,12 @@
 // The cluster log: the events of all nodes, newest first.
+import "./cluster.css";
+
 import { useState } from "preact/hooks";
 
 import { type LogEntry, StatusService } from "../../gen/quorate/config/v1/status_pb.js";
 import { client } from "../api/client.js";
 import { href } from "../state/router.js";
+import { upidTitle } from "../tasks/log.js";
 import {
   Card,
   type Column,
@@ -21,15 +24,34 @@ import {
 /** Syslog's priority of a warning; lower ones are errors. */
 const WARNING = 4;
 
+const TASK = /^(starting|end) task (UPID:\S+:)(?: (.*))?$/s;
+
+/** The text of an entry. A task's UPID becomes a link with its title. */
+function Message({ text }: { text: string }) {
+  const [, verb, upid, outcome] = TASK.exec(text) ?? [];
+  if (!upid) return <span class="cluster-message">{text}</span>;
+  return (
+    <span class="cluster-message">
+      <a href={href.task(upid)}>{upidTitle(upid)}</a>: {verb === "end" ? outcome : "started"}
+    </span>
+  );
+}
+
 const COLUMNS: Column<LogEntry>[] = [
-  { title: "Time", width: 130, cell: ({ time }) => <span class="nowrap">{when(millis(time))}</span> },
+  { title: "Time", width: 100, cell: ({ time }) => <span class="nowrap">{when(millis(time))}</span> },
   { title: "Node", width: 100, optional: true, cell: ({ node }) => node },
   { title: "User", width: 150, optional: true, cell: ({ user }) => user },
   { title: "Program", width: 120, optional: true, cell: ({ tag }) => <span class="muted">{tag}</span> },
   {
     title: "Message",
     cell: ({ priority, message }) =>
-      priority > WARNING ? message : <Status tone={priority < WARNING ? "bad" : "warn"}>{message}</Status>,
+      priority > WARNING ? (
+        <Message text={message} />
+      ) : (
+        <Status tone={priority < WARNING ? "bad" : "warn"}>
+          <Message text={message} />
+        </Status>
+      ),
   },
 ];
 
@@ -54,7 +76,14 @@ function Entries({ entries, empty }: { entries: LogEntry[]; empty: string }) {
 export function RecentLog() {
   return (
     <Card title="Recent events" flush actions={<a href={href.cluster("log")}>Cluster log</a>}>
-      <Loaded query={useLog(6)}>{({ entries }) => <Entries entries={entries} empty="No events yet" />}</Loaded>
+      <Loaded query={useLog(40)}>
+        {({ entries }) => (
+          <Entries
+            entries={entries.filter(({ message }) => !message.startsWith("starting task ")).slice(0, 6)}
+            empty="No events yet"
+          />
+        )}
+      </Loaded>
     </Card>
   );
 }
@@ -66,7 +95,8 @@ export function ClusterLog() {
   const [level, setLevel] = useState("all");
   const words = filter.toLowerCase().split(/\s+/);
   const matches = ({ node, user, tag, message, priority }: LogEntry) => {
-    const text = `${node} ${user} ${tag} ${message}`.toLowerCase();
+    const upid = TASK.exec(message)?.[2];
+    const text = `${node} ${user} ${tag} ${message} ${upid ? upidTitle(upid) : ""}`.toLowerCase();
     return (level === "all" || priority <= WARNING) && words.every((word) => text.includes(word));
   };
   const levels = [

@@ -22,7 +22,7 @@ export function NodeTable({ detailed }: { detailed?: boolean }) {
   const columns: Column<NodeResource>[] = [
     { title: "Node", sort: ({ name }) => name, cell: ({ name }) => <NodeLink name={name} /> },
     {
-      title: "Status",
+      title: "State",
       sort: (node) => nodeStatus(node).text,
       cell: (node) => <Status tone={nodeStatus(node).tone}>{nodeStatus(node).text}</Status>,
     },

@@ -56,7 +56,7 @@ function GuestCounts() {
   return (
     <div class="stats">
       <Stat
-        label="Guests"
+        label="VMs and containers"
         value={real.length}
         hint={`${count(real.length - containers, "VM")}, ${count(containers, "container")}`}
         href={all}
@@ -66,7 +66,7 @@ function GuestCounts() {
       <Stat
         label="Under HA"
         value={managed.length}
-        hint={troubled ? `${troubled} failed or recovering` : "restarted after a node failure"}
+        hint={troubled ? `${troubled} failed or recovering` : "protected from node failure"}
         tone={troubled ? "bad" : undefined}
         href={can("/", "Sys.Audit") ? href.cluster("ha") : all}
       />
@@ -83,7 +83,7 @@ export function Overview() {
   return (
     <div class="stack">
       {isStandalone && (
-        <Notice title={`${session.value?.node} is not in a cluster`}>
+        <Notice title={`${session.value?.node} is not in a cluster.`}>
           Create one with <code>pvecm create NAME</code> on this node, or join one with <code>pvecm add ADDRESS</code>.
         </Notice>
       )}

@@ -60,7 +60,7 @@ function rowOf({ event }: EvacuationEvent, rows: Map<number, Row>): Row | undefi
         vmid,
         target,
         tone: "busy",
-        text: `Migrating: ${event.value.state}${event.value.percent ? `, ${event.value.percent} %` : ""}`,
+        text: `Migrating: ${event.value.state}${event.value.percent ? `, ${event.value.percent}%` : ""}`,
       };
     case "migrated": {
       const { downtimeMs, problems } = event.value;

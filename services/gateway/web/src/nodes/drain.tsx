@@ -1,6 +1,4 @@
 // Draining a node: the plan with each guest's target and obstacles.
-import "./nodes.css";
-
 import { useEffect, useState } from "preact/hooks";
 
 import {
@@ -108,9 +106,7 @@ export function DrainDialog({ node, close }: { node: string; close: () => void }
       <ChecksField form={form} name="targets" label="Targets" options={others} />
       {total === 0 && <Empty title={`${node} has no guests`} icon="check" />}
       {rows.length > 0 && (
-        <div class="node-plan">
-          <Table label="Planned migrations" rows={rows} rowKey={({ vmid }) => vmid} columns={COLUMNS} wrap />
-        </div>
+        <Table label="Planned migrations" rows={rows} rowKey={({ vmid }) => vmid} columns={COLUMNS} wrap />
       )}
       {error ? (
         <Notice tone="bad">{errorText(error)}</Notice>

@@ -93,7 +93,7 @@ export function RemoveDialog({ node, close }: { node: string; close: () => void 
         <Loading />
       )}
       {plan.data && plan.data.guests.length > 0 && (
-        <Notice tone="warn" title="Its guests disappear from the cluster">
+        <Notice tone="warn" title="Its guests disappear from the cluster.">
           The configurations of {list(plan.data.guests)} are archived with the node.
         </Notice>
       )}

@@ -15,6 +15,7 @@ import {
   bytes,
   Card,
   count,
+  day,
   duration,
   Empty,
   KeyValues,
@@ -83,11 +84,8 @@ function System({ node }: NodeProps) {
               ],
               !!entry && ["Membership", `Node ID ${entry.nodeId}, ${count(entry.votes, "vote")}`],
               !!entry?.gatewayAddress && ["API address", entry.gatewayAddress],
-              !!entry?.certificateExpires && [
-                "Certificate expires",
-                new Date(millis(entry.certificateExpires)).toLocaleDateString(),
-              ],
-              ["HA", node.haState || "Not in use"],
+              !!entry?.certificateExpires && ["Certificate expires", day(millis(entry.certificateExpires))],
+              ["HA", node.haState.replace(/^./, (first) => first.toUpperCase()) || "Not in use"],
             ]}
           />
         );
@@ -129,7 +127,7 @@ export function NodeSummary({ node }: NodeProps) {
   return (
     <div class="stack">
       {node.haState === "maintenance" && (
-        <Notice tone="warn" title="In maintenance" actions={end}>
+        <Notice tone="warn" title="In maintenance." actions={end}>
           HA keeps its guests off this node.
         </Notice>
       )}

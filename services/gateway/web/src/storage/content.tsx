@@ -35,7 +35,8 @@ import {
 import { CONTENT } from "./space.js";
 import { Unavailable } from "./summary.js";
 import { transfers } from "./transfers.js";
-import { TransferMeter, UploadDialog } from "./upload.js";
+import { UploadDialog } from "./upload.js";
+import { TransferMeter } from "./upload-parts.js";
 
 const RestoreDialog = lazy(() => import("../guests/backups/restore.js").then((module) => module.RestoreDialog), true);
 

@@ -29,5 +29,6 @@ export const CONTENT: Record<string, string> = {
 
 /** Content types by their names. */
 export function contentText(content: string[]): string {
-  return content.map((type) => CONTENT[type] ?? type).join(", ") || "None";
+  const names = Object.entries(CONTENT).flatMap(([type, name]) => (content.includes(type) ? [name] : []));
+  return names.join(", ") || "None";
 }

@@ -22,12 +22,13 @@ export function StorageTable({ rows, where, menu }: Props) {
     },
     where && { title: "Node", sort: where, cell: where },
     {
-      title: "Status",
+      title: "State",
       sort: ({ state }) => state,
       cell: (storage) => <Status tone={storageStatus(storage).tone}>{storageStatus(storage).text}</Status>,
     },
     {
       title: "Type",
+      width: 110,
       optional: true,
       sort: ({ type }) => type,
       cell: ({ type, shared }) => (shared ? `${type}, shared` : type),
@@ -41,6 +42,7 @@ export function StorageTable({ rows, where, menu }: Props) {
     },
     {
       title: "Size",
+      width: 100,
       optional: true,
       align: "right",
       sort: ({ totalBytes }) => totalBytes,
@@ -49,11 +51,7 @@ export function StorageTable({ rows, where, menu }: Props) {
     {
       title: "Content",
       optional: true,
-      cell: ({ content }) => (
-        <span class="muted" title={contentText(content)}>
-          {content.join(", ")}
-        </span>
-      ),
+      cell: ({ content }) => <span class="muted">{contentText(content)}</span>,
     },
   ];
   return (
@@ -63,6 +61,7 @@ export function StorageTable({ rows, where, menu }: Props) {
       rowKey={({ node, name }) => `${name} on ${node}`}
       columns={columns}
       sort="Storage"
+      wrap
       menu={menu}
       empty="No storages match"
     />

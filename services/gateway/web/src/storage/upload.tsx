@@ -1,6 +1,5 @@
 // Adds an ISO image or a cloud image to a storage, from this computer or from a URL.
-import "./storage.css";
-
+import type { CallOptions } from "@connectrpc/connect";
 import { useEffect, useRef, useState } from "preact/hooks";
 
 import { ContentService } from "../../gen/quorate/guest/v1/storage_pb.js";
@@ -10,18 +9,15 @@ import { type ErrorTexts, errorText, isMissing, ReasonError } from "../api/error
 import { can } from "../state/permissions.js";
 import { storages } from "../state/resources.js";
 import { TaskLog } from "../tasks/log.js";
-import { startTask } from "../tasks/start.js";
+import { runTask } from "../tasks/start.js";
 import {
   Advanced,
   Button,
   bytes,
   CheckField,
   Dialog,
-  duration,
   Field,
   FormDialog,
-  Icon,
-  Meter,
   Notice,
   Segmented,
   SelectField,
@@ -29,16 +25,9 @@ import {
   toast,
   useForm,
 } from "../ui/index.js";
-import {
-  EXTENSIONS,
-  nameInUrl,
-  nameProblem,
-  parseChecksum,
-  safeName,
-  splitCompression,
-  type Uploadable,
-} from "./filenames.js";
+import { nameInUrl, nameProblem, parseChecksum, safeName, splitCompression, type Uploadable } from "./filenames.js";
 import { type Destination, type Transfer, upload } from "./transfers.js";
+import { FilePicker, TransferMeter } from "./upload-parts.js";
 
 const NOUNS = { iso: "ISO image", import: "cloud image" };
 const SOURCES = [
@@ -49,54 +38,6 @@ const ERRORS: ErrorTexts = {
   VOLUME_EXISTS: "A file of this name exists. Choose another name, or replace it under Advanced.",
   CHECKSUM_MISMATCH: "The data does not match the checksum, so it was discarded.",
 };
-
-/** The progress of an upload. */
-export function TransferMeter({ transfer: { filename, sentBytes, totalBytes, started } }: { transfer: Transfer }) {
-  const sent = sentBytes.value;
-  const elapsed = Date.now() - started;
-  const pace =
-    sent > 0 && elapsed > 1000
-      ? `, ${bytes((sent * 1000) / elapsed)}/s, ${duration(((totalBytes - sent) * elapsed) / sent)} left`
-      : "";
-  return (
-    <Meter
-      progress
-      label={filename}
-      value={sent / totalBytes}
-      text={sent < totalBytes ? `${bytes(sent)} of ${bytes(totalBytes)}${pace}` : "Verifying…"}
-    />
-  );
-}
-
-/** A file input that also takes a dropped file: the transparent input covers the whole area. */
-function FilePicker(props: {
-  content: Uploadable;
-  file: File | undefined;
-  error: string | undefined;
-  pick: (file: File) => void;
-}) {
-  const { file, content } = props;
-  const extensions = EXTENSIONS[content].map((extension) => `.${extension}`);
-  const change = ({ files }: HTMLInputElement) => files?.[0] && props.pick(files[0]);
-  return (
-    <Field label="File" error={props.error}>
-      {(attributes) => (
-        <div class="storage-drop">
-          <input
-            {...attributes}
-            type="file"
-            name="file"
-            accept={extensions.join()}
-            onChange={(event) => change(event.currentTarget)}
-          />
-          <Icon name={file ? "file" : "upload"} />
-          <strong>{file?.name ?? "Choose a file, or drop it here"}</strong>
-          <span class="muted">{file ? bytes(file.size) : extensions.join(", ")}</span>
-        </div>
-      )}
-    </Field>
-  );
-}
 
 interface Props {
   node: string;
@@ -137,13 +78,17 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
   };
   const download = async (destination: Destination, url: string, insecure: boolean) => {
     const request = { file: destination, url, insecure, compression: splitCompression(nameInUrl(url))[1] };
-    const { upid, done } = await startTask(
-      `Download ${destination.filename}`,
-      (options) => client(ContentService, node).downloadContent(request, options),
-      { errors: ERRORS },
-    );
-    setRunning(upid);
-    return done;
+    const start = (options: CallOptions) =>
+      client(ContentService, node).downloadContent(request, {
+        ...options,
+        onHeader(headers) {
+          options.onHeader?.(headers);
+          setRunning(decodeURIComponent(headers.get("quorate-task-id") ?? ""));
+        },
+      });
+    await runTask(`Download ${destination.filename}`, start).finally(() => setRunning(undefined));
+    toast(`${destination.filename} was downloaded to ${destination.storage}.`);
+    return true;
   };
 
   const form = useForm({
@@ -179,7 +124,7 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
       };
     },
     errors: ERRORS,
-    fields: { VOLUME_EXISTS: "filename", CHECKSUM_MISMATCH: "checksum" },
+    fields: { VOLUME_EXISTS: "filename", CHECKSUM_MISMATCH: "checksum", TRANSFER_FAILED: "url" },
     async submit({ storage, filename, overwrite, ...values }) {
       const { checksum = "", algorithm = "" } = parseChecksum(values.checksum) ?? {};
       const destination = { storage, content, filename, overwrite, checksum, checksumAlgorithm: algorithm };
@@ -210,8 +155,8 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
     const footer = (
       <>
         {typeof running !== "string" && <Button onClick={running.cancel}>Cancel upload</Button>}
-        <Button kind="primary" onClick={form.busy ? onClose : () => setRunning(undefined)}>
-          {form.busy ? "Continue in background" : "Back"}
+        <Button kind="primary" onClick={onClose}>
+          Continue in background
         </Button>
       </>
     );
