@@ -39,7 +39,6 @@ const RETENTIONS = [
 const NEW_JOB: Settings = {
   schedule: "2:30",
   compress: "zstd",
-  "prune-backups": "keep-daily=7,keep-weekly=4",
   "notes-template": "{{guestname}}",
 };
 const COLUMNS: Column<GuestResource>[] = [
@@ -133,7 +132,8 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
       saved();
     },
   });
-  const { selection, vmids, retention } = form.values;
+  const { selection, excluded, retention } = form.values;
+  const picked = selection === "all" ? "excluded" : "vmids";
   const named = (all: { name: string }[], none: string) => [
     { value: "", label: none },
     ...all.map(({ name }) => ({ value: name, label: name })),
@@ -141,8 +141,8 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
   const picker = (
     <GuestPicker
       label={selection === "all" ? "Excluded guests" : "Selected guests"}
-      vmids={vmids}
-      onChange={(vmids) => form.set("vmids", vmids)}
+      vmids={form.values[picked]}
+      onChange={(vmids) => form.set(picked, vmids)}
     />
   );
   return (
@@ -180,12 +180,22 @@ export function JobDialog({ job, saved, close }: { job?: BackupJob; saved: () =>
           )}
           <SelectField form={form} name="node" label="Only on node" options={named(nodes.value, "Any node")} />
         </FieldRow>
-        {selection === "vmid" || (selection === "all" && initial.vmids.length > 0 && initial.selection === "all")
+        {selection === "vmid" || (selection === "all" && initial.excluded.length > 0)
           ? picker
-          : selection === "all" && <Advanced title={`Exclude guests (${vmids.length})`}>{picker}</Advanced>}
+          : selection === "all" && <Advanced title={`Exclude guests (${excluded.length})`}>{picker}</Advanced>}
       </FieldGroup>
       <FieldGroup title="Retention">
-        <SelectField form={form} name="retention" label="After each backup" options={RETENTIONS} />
+        <SelectField
+          form={form}
+          name="retention"
+          label="After each backup"
+          options={RETENTIONS}
+          hint={
+            retention === "counts"
+              ? "Each run deletes the guest's other unprotected backups on this storage, manual ones too."
+              : undefined
+          }
+        />
         {retention === "counts" && (
           <div class="job-counts">
             {PERIODS.map((period) => (

@@ -12,8 +12,18 @@ function sent(stored: Settings, edits: Partial<JobValues>): Settings {
 test("an edit sends only what changed, and the storage", () => {
   const stored = { schedule: "daily", vmid: "101 100", storage: "nas", compress: "1", maxfiles: "3", mailto: "root" };
   assert.deepEqual(sent(stored, { schedule: "2:30" }), { schedule: "2:30", storage: "nas" });
-  assert.deepEqual(sent(stored, { selection: "all" }), { all: "1", exclude: "100,101", vmid: "", storage: "nas" });
   assert.deepEqual(sent({ schedule: "daily" }, {}), { all: "1", storage: "local" });
+});
+
+test("selected guests never become excluded ones, nor the reverse", () => {
+  assert.deepEqual(sent({ vmid: "101 100" }, { selection: "all" }), { all: "1", vmid: "", storage: "local" });
+  assert.deepEqual(sent({ all: "1", exclude: "100" }, { selection: "vmid", vmids: ["102"] }), {
+    all: "",
+    exclude: "",
+    vmid: "102",
+    storage: "local",
+  });
+  assert.deepEqual(valuesOf({ all: "1", exclude: "100" }).vmids, []);
 });
 
 test("the older retention keys are read, and removed with a new policy", () => {

@@ -8,9 +8,10 @@ type Counts = Record<`keep-${(typeof PERIODS)[number]}`, string>;
 export type JobValues = Counts & {
   schedule: string;
   enabled: boolean;
-  /** `all` (without `vmids`), `vmid` (only those) or `pool`. */
+  /** `all` (but `excluded`), `vmid` (only `vmids`) or `pool`. */
   selection: string;
   vmids: string[];
+  excluded: string[];
   pool: string;
   node: string;
   storage: string;
@@ -59,7 +60,8 @@ export function valuesOf(settings: Settings): JobValues {
     compress: compress === "1" ? "lzo" : compress,
     enabled: flag(settings.enabled, true),
     selection: pool ? "pool" : vmid ? "vmid" : "all",
-    vmids: items(vmid ?? exclude),
+    vmids: items(vmid),
+    excluded: items(exclude),
     retention: !policy ? "storage" : Object.values(counts).some(Boolean) ? "counts" : "all",
     notes: settings["notes-template"] ?? "",
     protected: flag(settings.protected),
@@ -77,16 +79,17 @@ export function policyOf(values: JobValues): string {
 /** The settings that the fields stand for; an empty one is not set. */
 export function settingsOf(values: JobValues): Settings {
   const { schedule, selection, node, storage, mode, compress, bwlimit, comment } = values;
-  const vmids = values.vmids
-    .map(Number)
-    .sort((a, b) => a - b)
-    .join(",");
+  const list = (vmids: string[]) =>
+    vmids
+      .map(Number)
+      .sort((a, b) => a - b)
+      .join(",");
   return {
     ...{ schedule: schedule.trim(), node, storage, mode, compress, bwlimit, comment: comment.trim() },
     enabled: values.enabled ? "1" : "0",
     all: selection === "all" ? "1" : "",
-    exclude: selection === "all" ? vmids : "",
-    vmid: selection === "vmid" ? vmids : "",
+    exclude: selection === "all" ? list(values.excluded) : "",
+    vmid: selection === "vmid" ? list(values.vmids) : "",
     pool: selection === "pool" ? values.pool : "",
     "prune-backups": policyOf(values),
     "notes-template": values.notes.trim(),
