@@ -49,7 +49,7 @@ export function Form<V>(props: FormProps<V>) {
   );
 }
 
-/** A form in a dialog, which closes when the submission succeeds. */
+/** A form in a dialog, which closes when the submission succeeds. Cancel discards its draft; Escape keeps it. */
 export function FormDialog<V>(props: FormProps<V> & { title: string; close: () => void; wide?: boolean }) {
   const { form, close } = props;
   const cancel = () => {
@@ -65,7 +65,7 @@ export function FormDialog<V>(props: FormProps<V> & { title: string; close: () =
     </>
   );
   return (
-    <Dialog title={props.title} close={cancel} wide={props.wide} footer={footer} onSubmit={submitter(props, close)}>
+    <Dialog title={props.title} close={close} wide={props.wide} footer={footer} onSubmit={submitter(props, close)}>
       {props.children}
     </Dialog>
   );
