@@ -82,7 +82,10 @@ function FindingList({
         <li key={first.id + first.node}>
           <Headline finding={first} tone={tone} />
           {brief ? (
-            similar.length > 0 && <p class="muted">And {count(similar.length, "similar finding")}.</p>
+            <p class="muted">
+              {similar.length > 0 && `And ${count(similar.length, "similar finding")}. `}
+              {first.wayOut}
+            </p>
           ) : (
             <>
               {similar.length > 0 && (
