@@ -152,7 +152,7 @@ export async function editStorage(name: string): Promise<void> {
 function removeStorage(name: string): void {
   confirm({
     title: `Remove storage ${name}?`,
-    body: "Its data stays, but guests and backup jobs can no longer use it on any node. Only root on a node can add it again.",
+    body: "Its data stays, but guests and backup jobs can no longer use it on any node. Its stored password or keyring is deleted, and only root on a node can add it again.",
     action: "Remove storage",
     danger: true,
     typed: name,
