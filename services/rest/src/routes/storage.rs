@@ -22,14 +22,14 @@ pub(super) fn routes() -> Vec<Route> {
             .params(section::params(&STORAGE.keys, false))
             .params(secrets()),
         Route::get("/storage/{storage}", "Read a storage definition.", read),
-        Route::put("/storage/{storage}", "Change a storage definition. Reserved for root on a node.", update)
-            .params(section::params(&STORAGE.keys, true))
-            .params(secrets()),
-        Route::delete(
+        Route::put(
             "/storage/{storage}",
-            "Remove a storage definition. Reserved for root on a node.",
-            remove,
-        ),
+            "Change a storage definition. Most settings are reserved for root on a node.",
+            update,
+        )
+        .params(section::params(&STORAGE.keys, true))
+        .params(secrets()),
+        Route::delete("/storage/{storage}", "Remove a storage definition and its secrets.", remove),
         Route::get("/nodes/{node}/storage", "List the state of the node's storages.", states).params([
             Param::list("content").describe("Only storages that allow one of these content types."),
             Param::boolean("enabled").describe("Only storages that are enabled on the node."),
