@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cluster_tests::{Lab, cli};
+use cluster_tests::{Lab, cli, wait};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -50,7 +50,16 @@ async fn faults_of_other_nodes_are_found_from_any_node_and_nothing_where_nothing
 
     third.kill(None).await.expect("the node runs");
     lab.settled(&[first, second]).await;
-    assert_eq!(findings(first).await, [("NODE_UNREACHABLE".to_owned(), "hp3".to_owned())]);
+    // The two others may see their links fail at different times.
+    wait::until("one finding for the lost node", async || {
+        let found = findings(first).await;
+        if found == [("NODE_UNREACHABLE".to_owned(), "hp3".to_owned())] {
+            Ok(())
+        } else {
+            Err(format!("{found:?}"))
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
