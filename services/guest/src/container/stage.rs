@@ -37,6 +37,7 @@ use quorate_types::Vmid;
 use super::{
     loop_device::{self, LoopDevice},
     root_fs::Directory,
+    staging::Staging,
 };
 use crate::{error::Error, guests::Guests};
 
@@ -149,6 +150,7 @@ pub(super) async fn check_writable(guests: &Guests, vmid: Vmid, located: &[Locat
 }
 
 /// Runs `work` with these file systems mounted. They stay mounted for as long as a process that it has started runs.
+/// Dropping the future before all are mounted releases those that respond, and `work` does not run.
 ///
 /// `work` must not use tokio's blocking pool: a new thread of the pool would inherit the namespace.
 pub(super) async fn enter<T: Send + 'static>(
@@ -161,10 +163,12 @@ pub(super) async fn enter<T: Send + 'static>(
     let mounts = located.iter().map(|one| one.mount.clone()).collect();
     let (stage, located) = (Stage { vmid, directory: directory(guests), ids, mounts }, located.to_vec());
     let (runtime, span) = (tokio::runtime::Handle::current(), tracing::Span::current());
+    let (staging, _caller) = Staging::new(vmid, stage.root());
     let (done, result) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("mounts-{vmid}")).spawn(move || {
         let _entered = (runtime.enter(), span.enter());
-        let _ = done.send(stage.mount_all(&located).and_then(|()| work(&stage)));
+        let mounted = stage.mount_all(&located, &staging).and(staging.finish());
+        let _ = done.send(mounted.and_then(|()| work(&stage)));
     });
     let failed = Error::container(vmid, ROOTFS);
     thread.map_err(|error| failed(format!("cannot start a thread: {error}")))?;
@@ -188,27 +192,30 @@ impl Stage {
         Directory::open(&path, &self.ids).map_err(Error::container(self.vmid, ROOTFS))
     }
 
-    fn mount_all(&self, located: &[Located]) -> Result<(), Error> {
+    fn mount_all(&self, located: &[Located], staging: &Staging) -> Result<(), Error> {
         // Before the namespace exists: the kernel then keeps reporting each image under its path on the host.
-        let attach = |one: &Located| match one.mount.is_of_host()
-            || one.is_subvolume()
-            || loop_device::is_device(&one.path)
-        {
-            true => Ok(None),
-            false => LoopDevice::attach(&one.path, one.mount.is_read_only)
-                .map(Some)
-                .map_err(Error::container(self.vmid, &one.mount.key)),
-        };
-        let devices: Vec<Option<LoopDevice>> = located.iter().map(attach).collect::<Result<_, _>>()?;
-        self.create_namespace().map_err(Error::file(&self.directory))?;
-        for (one, device) in located.iter().zip(&devices) {
-            let source = device.as_ref().map_or(one.path.as_path(), LoopDevice::path);
-            self.mount_one(&one.mount, source).map_err(Error::container(self.vmid, &one.mount.key))?;
+        for one in located {
+            if !one.mount.is_of_host() && !one.is_subvolume() && !loop_device::is_device(&one.path) {
+                let device = LoopDevice::attach(&one.path, one.mount.is_read_only)
+                    .map_err(Error::container(self.vmid, &one.mount.key))?;
+                staging.update(|held| held.devices.insert(one.mount.key.clone(), device))?;
+            }
+        }
+        let namespace = self.create_namespace().map_err(Error::file(&self.directory))?;
+        staging.update(|held| held.namespace = Some(namespace))?;
+        for Located { mount, path } in located {
+            let alone = volume_directory(&self.directory, &mount.key);
+            let device = staging.update(|held| held.devices.remove(&mount.key))?;
+            mount_alone(mount, device.as_ref().map_or(path.as_path(), LoopDevice::path), &alone)
+                .map_err(Error::container(self.vmid, &mount.key))?;
+            drop(device);
+            staging.update(|held| held.mount_points.push(alone.clone()))?;
+            self.add_to_tree(mount, &alone).map_err(Error::container(self.vmid, &mount.key))?;
         }
         Ok(())
     }
 
-    fn create_namespace(&self) -> std::io::Result<()> {
+    fn create_namespace(&self) -> std::io::Result<fs::File> {
         // This also gives the thread a umask of its own. A container's init must not inherit that of guestd.
         unshare(CloneFlags::CLONE_NEWNS)?;
         umask(Mode::from_bits_truncate(0o022));
@@ -216,28 +223,31 @@ impl Stage {
         fs::create_dir_all(&self.directory)?;
         mount(Some("tmpfs"), &self.directory, Some("tmpfs"), MsFlags::empty(), Some("mode=0711,size=16m"))?;
         DirBuilder::new().mode(0o700).create(self.directory.join("volumes"))?;
-        fs::create_dir(self.root())
+        fs::create_dir(self.root())?;
+        fs::File::open("/proc/thread-self/ns/mnt")
     }
 
-    fn mount_one(&self, wanted: &Mount, source: &Path) -> Result<(), String> {
-        let alone = volume_directory(&self.directory, &wanted.key);
-        fs::create_dir(&alone).map_err(|error| format!("cannot create {}: {error}", alone.display()))?;
-        let options = wanted.mount_options();
-        match wanted.source {
-            Source::Device(_) => mount_device(source, "auto", &options, &alone)?,
-            Source::Volume(_) | Source::New { .. } if !is_subvolume(wanted) => {
-                mount_device(source, "ext4", &options, &alone)?;
-            }
-            _ => {
-                let directory = open_host_directory(source)?;
-                bind(&descriptor_path(&directory), &alone)
-                    .and_then(|()| restrict(&alone, &options))
-                    .map_err(|errno| format!("cannot mount {}: {}", source.display(), errno.desc()))?;
-            }
-        }
+    fn add_to_tree(&self, wanted: &Mount, alone: &Path) -> Result<(), String> {
         let target = Directory::open(&self.root(), &self.ids)?.mount_point(&wanted.target)?;
-        bind(&alone, &descriptor_path(&target))
+        bind(alone, &descriptor_path(&target))
             .map_err(|errno| format!("cannot mount it at /{}: {}", wanted.target, errno.desc()))
+    }
+}
+
+fn mount_alone(wanted: &Mount, source: &Path, alone: &Path) -> Result<(), String> {
+    fs::create_dir(alone).map_err(|error| format!("cannot create {}: {error}", alone.display()))?;
+    let options = wanted.mount_options();
+    match wanted.source {
+        Source::Device(_) => mount_device(source, "auto", &options, alone),
+        Source::Volume(_) | Source::New { .. } if !is_subvolume(wanted) => {
+            mount_device(source, "ext4", &options, alone)
+        }
+        _ => {
+            let directory = open_host_directory(source)?;
+            bind(&descriptor_path(&directory), alone)
+                .and_then(|()| restrict(alone, &options))
+                .map_err(|errno| format!("cannot mount {}: {}", source.display(), errno.desc()))
+        }
     }
 }
 
