@@ -62,8 +62,11 @@ impl Cluster {
 
     /// Runs a command on a node.
     pub(crate) fn try_on(&self, node: u8, command: &str) -> Result<String, String> {
-        // Under emulation, the storages' tools take longer than the default deadlines allow.
-        let patient = command.strip_prefix("qm ").map(|arguments| format!("qm --timeout 10m {arguments}"));
+        // Under emulation, the daemons and the storages' tools take longer than the default deadlines allow.
+        let patient = command
+            .split_once(' ')
+            .filter(|(program, _)| ["qm", "pct", "pvesm", "pvecm", "ha-manager"].contains(program))
+            .map(|(program, arguments)| format!("{program} --timeout 10m {arguments}"));
         self.playground(&format!("exec hp{node} -- {}", patient.as_deref().unwrap_or(command)))
     }
 
