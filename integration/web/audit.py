@@ -9,7 +9,7 @@ VIOLATIONS = """axe.run(given[0], { resultTypes: ["violations"], preload: false,
         .flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html.slice(0, 200)}: ${node.failureSummary}`)))
 """
 # A theme changes only colors, so the other rules need not run twice.
-OPTIONS = {"light": {}, "dark": {"runOnly": ["cat.color"]}}
+OPTIONS = {"light": {}, "dark": {"runOnly": ["color-contrast", "link-in-text-block"]}}
 # Tables and code may scroll sideways, but not the page or a view.
 OVERFLOW = """Math.max(...[...document.querySelectorAll("html, main, .view, .dialog")].map((one) =>
     one.scrollWidth - one.clientWidth))

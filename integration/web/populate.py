@@ -52,12 +52,13 @@ def fill_storage() -> None:
 
 def create_guests() -> None:
     on("hp1", "pveum pool add dev")
-    vm = "--memory 32 --kvm 0 --net0 virtio,bridge=vmbr0 --virtio0 shared:0,import-from=shared:import/base.raw"
+    disk = "shared:0,import-from=shared:import/base.raw,format=qcow2"
+    vm = f"--memory 32 --kvm 0 --net0 virtio,bridge=vmbr0 --virtio0 {disk}"
     on("hp1", f"qm create 100 --name shop --tags prod;web {vm}")
     on("hp2", f"qm create 101 --name ci-runner --pool dev --tags test {vm}")
     on("hp3", f"qm create 102 --name base-image {vm}")
     on("hp3", "qm template 102")
-    container = "shared:vztmpl/busybox.tar --rootfs shared:0.016 --memory 32 --cmode console"
+    container = "shared:vztmpl/busybox.tar --rootfs shared:0.016 --memory 32 --unprivileged 1 --cmode console"
     on("hp2", f"pct create 103 {container} --hostname resolver --tags prod")
 
 

@@ -11,7 +11,7 @@ class Navigation(Case):
         page = self.page
         self.as_root()
         page.type("/")
-        page.sees("Search", within="[role=dialog]")
+        page.sees("Create VM", within="[role=listbox]")
         page.type("runner")
         page.sees("ci-runner", within="[role=listbox]")
         page.type(ENTER)

@@ -46,5 +46,8 @@ class Permissions(Case):
         page.wait("the Start button", "probe.find('button', 'Start')")
         self.assertFalse(page.has("Migrate"))
 
-        on("hp1", "pveum acl delete /pool/dev --users dana@pve --roles PVEVMUser,PVEPoolUser")
-        page.sees("Guest 101 was not found")
+        page.go("/guest/100")
+        on("hp1", "pveum pool modify dev --vms 100")
+        page.sees("100 (shop)", within="h1")
+        on("hp1", "pveum pool modify dev --vms 100 --delete 1")
+        page.sees("Guest 100 was not found")

@@ -37,7 +37,7 @@ class Text(Case):
         with self.subTest("an error and a task log"):
             page.go("/guest/400/tasks")
             page.click("Start")
-            page.sees("<mark-up>.raw", within=".toasts")
-            page.click("Show log", "link")
+            page.sees("<mark-up>.raw", within="main table")
+            page.click("Start VM 400*", "link")
             page.sees("<mark-up>.raw", within="[role=log]")
             self.assertEqual(page.run(INJECTED), 0)

@@ -35,8 +35,6 @@ DIALOGS = [
 
 
 class Views(Case):
-    maxDiff = None
-
     def test_every_view_is_accessible_and_fits_small_screens(self):
         page = self.page
         on("hp1", "qm start 100")
@@ -56,7 +54,7 @@ class Views(Case):
             faults += [f"{path}: {error}" for error in page.run(ERRORS)]
             # The title and the tabs are the same throughout a page.
             faults += audit(page, path[1:].replace("/", "-"), "main" if path in PAGES + OTHERS else "main .view")
-        self.assertEqual(faults, [])
+        self.assertFalse(faults)
         self.assertLessEqual({"/cluster/ha", "/cluster/access/tokens", "/guest/100/console"}, set(paths))
 
     def test_the_login_and_the_dialogs_are_accessible(self):
@@ -73,7 +71,7 @@ class Views(Case):
             faults += audit(page, "dialog-" + names[-1].lower().replace(" ", "-"), "[role=dialog]")
             page.type(ESCAPE)
             page.wait("the dialog to close", "!document.querySelector('[role=dialog]')")
-        self.assertEqual(faults, [])
+        self.assertFalse(faults)
 
     def test_the_checks_notice_faults(self):
         page = self.page

@@ -49,6 +49,8 @@ class Vm(Case):
             self.assertIn(expected, config)
 
     def use(self, page):
+        # Chromium's advice about the test's own reading of pixels.
+        self.tolerated.append("willReadFrequently")
         # hp1 serves the page, so it relays the consoles.
         page.click("Console", "link")
         GUEST.boot(page)
