@@ -55,13 +55,16 @@ FILTER = """(async () => {
 
 def pvecm(*arguments: str, stdin: str = "") -> str:
     command = ["playground", "exec", "hp1", "--", "pvecm", *arguments]
-    return subprocess.run(command, input=stdin, stdout=subprocess.PIPE, text=True, check=True).stdout
+    done = subprocess.run(command, input=stdin, capture_output=True, text=True)
+    if done.returncode != 0:
+        sys.exit(done.stderr)
+    return done.stdout
 
 
 def report(what: str, times: list[float]) -> None:
     times = sorted(times)
     middle, high = statistics.median_low(times), times[len(times) * 95 // 100]
-    print(f"{what}: p50 {middle:.0f} ms, p95 {high:.0f} ms, max {times[-1]:.0f} ms ({len(times)} times)")
+    print(f"{what}: p50 {middle:.0f} ms, p95 {high:.0f} ms, max {times[-1]:.0f} ms (n = {len(times)})")
 
 
 def load(page: Browser, url: str) -> float:
