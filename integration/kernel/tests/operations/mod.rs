@@ -270,11 +270,15 @@ fn long_linux_is_cloned_on_local_lvm_snapshotted_backed_up_and_live_migrated_to_
     let cluster = cluster(2);
     thin_pool("pve", 2048);
     cluster.put("storage.cfg", &format!("{DEFAULT_STORAGES}{}", nfs_section("nas")));
-    // Under two levels of emulation, systemd runs into its own timeouts. A shell takes its place.
+    // Under two levels of emulation, GRUB and systemd take too long, so QEMU loads the kernel and a shell is its init.
+    // A clock that counts instructions keeps the timer interrupts from taking all of its time.
     let image = "/run/linux.raw";
+    let boot = "-icount shift=4 -kernel /run/vmlinuz -initrd /run/initrd \
+        -append \"console=ttyS0 loglevel=5 no_timer_check tsc=reliable mitigations=off cryptomgr.notests\"";
     sh(&format!(
         r"qemu-img convert -O raw $QUORATE_LINUX_GUEST {image}
-          printf 'cd /usr/sbin\nrm init\nsymlink init /usr/bin/dash\n' | debugfs -w -f - '{image}?offset=1048576'"
+          printf '%s\n' 'dump /boot/vmlinuz /run/vmlinuz' 'dump /boot/initrd /run/initrd' \
+              'cd /usr/sbin' 'rm init' 'symlink init /usr/bin/dash' | debugfs -w -f - '{image}?offset=1048576'"
     ));
     let console = |node: u8| {
         let log = fs::read(format!("/run/nodes/hp{node}/run/quorate/guests/100/serial.log"));
@@ -306,7 +310,7 @@ fn long_linux_is_cloned_on_local_lvm_snapshotted_backed_up_and_live_migrated_to_
         &format!(
             "qm create 9000 --memory 256 --kvm 0 --ostype l26 --scsihw virtio-scsi-single --boot order=scsi0 \
              --scsi0 local-lvm:0,import-from={image},discard=on --ide2 local-lvm:cloudinit \
-             --args '-chardev socket,id=t,path=t.sock,server=on,wait=off,logfile=serial.log -serial chardev:t'"
+             --args '{boot} -chardev socket,id=t,path=t.sock,server=on,wait=off,logfile=serial.log -serial chardev:t'"
         ),
     );
     cluster.on(1, "qm template 9000");
