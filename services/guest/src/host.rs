@@ -1,76 +1,37 @@
 //! What this node can run.
 
-use std::{
-    fs,
-    os::unix::fs::MetadataExt as _,
-    path::Path,
-    process::Stdio,
-    time::{Duration, Instant},
-};
+mod program;
+
+use std::{fs, path::Path, process::Stdio, time::Duration};
 
 use quorate_formats::version::{is_earlier_release, too_old};
 use quorate_proto::guest::v1::GetHostResponse;
 use quorate_types::Vmid;
-use tokio::{io::AsyncWriteExt as _, process::Command, sync::Mutex};
+use tokio::{io::AsyncWriteExt as _, process::Command};
 
+use self::program::Program;
 use crate::{
     container,
     guests::Guests,
     qemu::launch::{QEMU, START_TIMEOUT},
 };
 
-/// How long the program may take to name its version.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a version counts: the package may be upgraded.
-const CACHE_TTL: Duration = Duration::from_secs(60);
 /// How long QEMU may take to test a CPU model.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The oldest QEMU that is known to work.
 const OLDEST_QEMU: &str = "7.2";
 
-/// The versions of what is installed, asked for now and then.
-#[derive(Debug, Default)]
-pub(crate) struct Host {
-    qemu: CachedVersion,
-    lxc: CachedVersion,
-}
+static QEMU_PROGRAM: Program = Program::new(QEMU, parse_qemu_version);
+static LXC_PROGRAM: Program = Program::new("lxc-start", container::version);
 
-/// A version, and when it was asked for.
-#[derive(Debug, Default)]
-struct CachedVersion(Mutex<Option<(Instant, String)>>);
-
-impl Host {
-    pub(crate) async fn describe(&self, guests: &Guests, cpu: &str) -> GetHostResponse {
-        GetHostResponse {
-            qemu_version: self.qemu.version(QEMU, parse_qemu_version).await,
-            kvm: kvm_flag().is_some(),
-            processes: guests.running_vmids().into_iter().map(Vmid::get).collect(),
-            lxc_version: self.lxc.version("lxc-start", container::version).await,
-            cpu_problem: if cpu.is_empty() {
-                String::new()
-            } else {
-                probe_cpu(cpu).await.unwrap_or_default()
-            },
-        }
-    }
-}
-
-impl CachedVersion {
-    /// The version that a program names, in the words that `find` understands; empty if it is not there.
-    async fn version(&self, program: &str, find: fn(&str) -> Option<String>) -> String {
-        let mut cached = self.0.lock().await;
-        if let Some((_, version)) = cached.as_ref().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
-            return version.clone();
-        }
-        let mut command = Command::new(program);
-        command.arg("--version").stdin(Stdio::null()).kill_on_drop(true);
-        let output = match tokio::time::timeout(VERSION_TIMEOUT, command.output()).await {
-            Ok(Ok(output)) => find(&String::from_utf8_lossy(&output.stdout)),
-            _ => None,
-        };
-        // What is missing may be installed at any moment.
-        *cached = output.clone().map(|version| (Instant::now(), version));
-        output.unwrap_or_default()
+/// What is installed and running, and why QEMU rejects this value of `-cpu`, unless it is empty.
+pub(crate) async fn describe(guests: &Guests, cpu: &str) -> GetHostResponse {
+    GetHostResponse {
+        qemu_version: qemu_version().await.unwrap_or_default(),
+        kvm: kvm_flag().is_some(),
+        processes: guests.running_vmids().into_iter().map(Vmid::get).collect(),
+        lxc_version: LXC_PROGRAM.version().await.unwrap_or_default(),
+        cpu_problem: if cpu.is_empty() { String::new() } else { probe_cpu(cpu).await.unwrap_or_default() },
     }
 }
 
@@ -88,21 +49,9 @@ pub(crate) fn has_vhost() -> bool {
     Path::new("/dev/vhost-net").exists()
 }
 
-/// The version of the installed QEMU. Every start needs it, so it is cached until the program is replaced.
+/// The version of the installed QEMU.
 pub(crate) async fn qemu_version() -> Option<String> {
-    static CACHED: Mutex<Option<((u64, i64), String)>> = Mutex::const_new(None);
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let program =
-        std::env::split_paths(&path).find_map(|directory| fs::metadata(directory.join(QEMU)).ok())?;
-    let identity = (program.ino(), program.ctime());
-    let mut cached = CACHED.lock().await;
-    if cached.as_ref().is_none_or(|(known, _)| *known != identity) {
-        let mut command = Command::new(QEMU);
-        command.arg("--version").stdin(Stdio::null()).kill_on_drop(true);
-        let output = tokio::time::timeout(START_TIMEOUT, command.output()).await.ok()?.ok()?;
-        *cached = Some((identity, parse_qemu_version(&String::from_utf8_lossy(&output.stdout))?));
-    }
-    cached.as_ref().map(|(_, version)| version.clone())
+    QEMU_PROGRAM.version().await
 }
 
 /// Why QEMU rejects a value of `-cpu` on this node. `None` if it accepts it, or does not finish; the start then decides.
@@ -152,10 +101,7 @@ pub(crate) async fn run(
 
 /// Why the QEMU that is installed now is too old, at all or for this machine type; `None`: it is not, or nobody knows.
 pub(crate) async fn check_qemu_version(machine_type: &str) -> Option<String> {
-    let version = CachedVersion::default().version(QEMU, parse_qemu_version).await;
-    if version.is_empty() {
-        return None;
-    }
+    let version = qemu_version().await?;
     let at_all = is_earlier_release(&version, OLDEST_QEMU)
         .then(|| format!("has QEMU {version}, Quorate needs {OLDEST_QEMU} or later"));
     let why = at_all.or_else(|| too_old(&version, machine_type))?;

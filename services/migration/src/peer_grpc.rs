@@ -176,7 +176,7 @@ impl MigrationPeerService for Service {
                 obstacles.push(format!("node '{name}' cannot use {volume_id}: {}", status.message()));
             }
         }
-        let query = deadline(GetHostRequest { cpu: request.cpu_model.clone() }, WRITE_TIMEOUT);
+        let query = deadline(GetHostRequest { cpu: request.cpu_model.clone() }, STORAGE_TIMEOUT);
         let host = self.node.local.support().get_host(query).await?;
         obstacles.extend(check_runtime(&self.node.name, &request, &host.into_inner()));
         obstacles.extend(check_hardware(&self.node.name, &request));

@@ -395,7 +395,7 @@ async fn has_kvm(node: &Node) -> Result<bool> {
     Ok(node
         .local
         .support()
-        .get_host(deadline(GetHostRequest::default(), READ_TIMEOUT))
+        .get_host(deadline(GetHostRequest::default(), STORAGE_TIMEOUT))
         .await?
         .into_inner()
         .kvm)

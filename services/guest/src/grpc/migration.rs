@@ -7,17 +7,16 @@ use quorate_types::Vmid;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{ResponseStream, qmp_stream, run_to_completion};
-use crate::{guests::Guests, host::Host};
+use crate::{guests::Guests, host};
 
 /// Serves migrationd.
 pub(crate) struct Service {
     guests: Arc<Guests>,
-    host: Host,
 }
 
 impl Service {
     pub(crate) fn new(guests: Arc<Guests>) -> Self {
-        Self { guests, host: Host::default() }
+        Self { guests }
     }
 }
 
@@ -27,7 +26,7 @@ impl MigrationSupportService for Service {
         &self,
         request: Request<api::GetHostRequest>,
     ) -> Result<Response<api::GetHostResponse>, Status> {
-        Ok(Response::new(self.host.describe(&self.guests, &request.get_ref().cpu).await))
+        Ok(Response::new(host::describe(&self.guests, &request.get_ref().cpu).await))
     }
 
     async fn begin_migration(
