@@ -1,8 +1,10 @@
 """The life of a VM without a shell: from the upload of its image to its return after the loss of its node."""
 
+import re
+
 from audit import violations
 from case import Case
-from cluster import on, playground, start_node
+from cluster import on, playground, start_node, until
 from consoles import GUEST, connected, shows
 
 HEAD = ".page-head"
@@ -82,6 +84,9 @@ class Vm(Case):
         page.menu("More", "High availability")
         page.click("Add to HA")
         page.sees("HA: started", within=HEAD)
+        # HA recovers only what the node's lease covers, which takes its next renewal.
+        lease = "pvecm cfg get nodes/hp3/lrm_status"
+        until("hp3 to guard the VM", lambda: re.search(r'"guarded":\s*\[[^]]*200', on("hp1", lease)))
         shows(page, "blue")
 
     def recover(self, page):
