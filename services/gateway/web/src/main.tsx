@@ -10,7 +10,9 @@ import "./state/theme.js";
 import { render } from "preact";
 
 import { Frame } from "./shell/frame.js";
+import { Overview } from "./shell/routes.js";
 import { watchCluster } from "./state/live.js";
+import { route } from "./state/router.js";
 import { beginSession, lastUser, session, whileLoggedIn } from "./state/session.js";
 import { watchTasks } from "./tasks/store.js";
 import { Dialogs } from "./ui/dialog.js";
@@ -44,4 +46,6 @@ function App() {
 whileLoggedIn(watchCluster);
 whileLoggedIn(watchTasks);
 void beginSession();
+// Its code downloads while the session and the resources are read, instead of after them.
+if (route.value.kind === "cluster" && ["", "overview"].includes(route.value.tab)) Overview.preload();
 render(<App />, document.getElementById("page") ?? document.body);

@@ -21,7 +21,8 @@ export interface Tab<P> {
 const audits = () => can("/", "Sys.Audit");
 const auditsNode = ({ node }: NodeProps) => can(`/nodes/${node.name}`, "Sys.Audit");
 const TaskList = lazy(() => import("../tasks/list.js").then((m) => m.TaskList));
-const Overview = lazy(() => import("../cluster/overview.js").then((m) => m.Overview));
+/** The cluster's first tab. */
+export const Overview = lazy(() => import("../cluster/overview.js").then((m) => m.Overview));
 const Permissions = lazy(() => import("../access/permissions.js").then((m) => m.Permissions));
 
 /** The tab with the ACL entries on an object's path. `allocate` is the privilege that lets its holder delegate. */

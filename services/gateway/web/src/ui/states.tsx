@@ -59,13 +59,23 @@ export function Loaded<T>({ query, children }: { query: Query<T>; children: (dat
   );
 }
 
-/** A component whose code is loaded on first use. A `quiet` one shows nothing in the meantime. */
+/** A component whose code is loaded on first use, or by `preload`. A `quiet` one shows nothing in the meantime. */
 export function lazy<P extends object>(
   load: () => Promise<ComponentType<P>>,
   quiet = false,
-): (props: P) => ComponentChildren {
+): ((props: P) => ComponentChildren) & { preload: () => void } {
   let component: ComponentType<P> | undefined;
-  return function Lazy(props) {
+  // The first use reports a failed download.
+  Lazy.preload = () =>
+    void load().then(
+      (result) => {
+        component = result;
+      },
+      () => {},
+    );
+  return Lazy;
+
+  function Lazy(props: P) {
     const [state, setState] = useState<"loading" | "ready" | "failed">("loading");
     useEffect(() => {
       if (component && state !== "loading") return;
@@ -91,5 +101,5 @@ export function lazy<P extends object>(
         This view could not be loaded. The node is not responding, or has been upgraded.
       </Notice>
     );
-  };
+  }
 }

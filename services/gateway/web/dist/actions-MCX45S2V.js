@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-R2LYSS6X.js";import"./chunk-NH42CGAI.js";import"./chunk-ICGACJJY.js";import"./chunk-E4YVXWPJ.js";import"./chunk-O5CBODMO.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,a as confirmMaintenance,b as nodeMenu};

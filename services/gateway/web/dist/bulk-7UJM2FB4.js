@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-JUZ33BTK.js";import"./chunk-HCNMQARZ.js";import"./chunk-ICGACJJY.js";import"./chunk-E4YVXWPJ.js";import"./chunk-O5CBODMO.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

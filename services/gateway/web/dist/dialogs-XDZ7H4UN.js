@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-Z2QNDSQQ.js";import"./chunk-TRTR3BNK.js";import"./chunk-FRRAUYXK.js";import"./chunk-ICGACJJY.js";import"./chunk-2WZEBOZE.js";import"./chunk-VWYMKJD7.js";import"./chunk-E4YVXWPJ.js";import"./chunk-O5CBODMO.js";import"./chunk-EGYI3FZI.js";export{b as RollbackDialog,a as SnapshotDialog};

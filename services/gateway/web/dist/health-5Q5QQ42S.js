@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-HVIMQJQU.js";import"./chunk-LFWYUNFX.js";import"./chunk-76G53LUQ.js";import"./chunk-ICGACJJY.js";import"./chunk-E4YVXWPJ.js";import"./chunk-O5CBODMO.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-D5ZRIDQ4.js";import"./chunk-LFWYUNFX.js";import"./chunk-65K24AAQ.js";import"./chunk-OBTZ675A.js";import"./chunk-HZZILK6L.js";import"./chunk-2WZEBOZE.js";import"./chunk-VWYMKJD7.js";import"./chunk-E4YVXWPJ.js";import"./chunk-O5CBODMO.js";import"./chunk-EGYI3FZI.js";export{b as ClusterLog,a as RecentLog};

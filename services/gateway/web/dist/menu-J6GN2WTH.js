@@ -1,1 +1,0 @@
-import{a,b,c,d,e}from"./chunk-B4HBTCIO.js";import"./chunk-HFWE4JZI.js";import"./chunk-TRTR3BNK.js";import"./chunk-FRRAUYXK.js";import"./chunk-ICGACJJY.js";import"./chunk-2WZEBOZE.js";import"./chunk-VWYMKJD7.js";import"./chunk-E4YVXWPJ.js";import"./chunk-O5CBODMO.js";import"./chunk-EGYI3FZI.js";export{e as guestMenu,d as moreItems,a as open,b as powerActions,c as powerItem};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-PDXDKN4A.js";import"./chunk-R2LYSS6X.js";import"./chunk-NH42CGAI.js";import"./chunk-76G53LUQ.js";import"./chunk-ICGACJJY.js";import"./chunk-E4YVXWPJ.js";import"./chunk-O5CBODMO.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

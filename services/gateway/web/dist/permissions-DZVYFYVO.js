@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-UHNDUAA7.js";import"./chunk-P6RNWY7S.js";import"./chunk-ICGACJJY.js";import"./chunk-E4YVXWPJ.js";import"./chunk-O5CBODMO.js";import"./chunk-EGYI3FZI.js";export{b as Permissions,a as mayGrant};

@@ -1,1 +1,0 @@
-import{f as a,g as b,h as c,i as d}from"./chunk-SUEZBZRG.js";import"./chunk-NH42CGAI.js";import"./chunk-TRTR3BNK.js";import"./chunk-FRRAUYXK.js";import"./chunk-ICGACJJY.js";import"./chunk-E4YVXWPJ.js";import"./chunk-O5CBODMO.js";import"./chunk-EGYI3FZI.js";export{d as GuestHaDialog,c as ResourceDialog,a as ServiceState,b as removeResource};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-TAIRLYLN.js";import"./chunk-QYJZY34K.js";import"./chunk-KWFVFFZC.js";import"./chunk-YE3C2O2K.js";import"./chunk-O6U2PBXK.js";import"./chunk-NN6NWWIO.js";import"./chunk-FRRAUYXK.js";import"./chunk-ICGACJJY.js";import"./chunk-E4YVXWPJ.js";import"./chunk-O5CBODMO.js";import"./chunk-EGYI3FZI.js";export{b as StorageSummary,a as Unavailable};
