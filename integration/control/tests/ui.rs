@@ -1,4 +1,4 @@
-//! What the web UI needs beyond ordinary calls: join tokens, uploads with the session cookie, and the watch of all tasks.
+//! API features for the web UI: join tokens, uploads with the session cookie, and the cluster-wide task watch.
 
 use std::{fs, time::Duration};
 

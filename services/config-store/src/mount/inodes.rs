@@ -139,7 +139,7 @@ impl Inodes {
         self.renumberings += 1;
     }
 
-    /// The kernel is told of an entry and where it is. Returns the entry's previous name if that must be invalidated: the
+    /// Records a lookup reply for an entry and its name. Returns the entry's previous name if that must be invalidated: the
     /// notice of the rename is still queued, and will no longer find the entry under that name.
     pub(super) fn tell(&mut self, ino: u64, place: Option<Key>) -> Option<Key> {
         let known = self.known.entry(ino).or_default();

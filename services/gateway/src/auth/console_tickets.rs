@@ -21,7 +21,7 @@ const PASSWORD_LENGTH: usize = 8;
 /// The implementation of ConsoleTicketService.
 pub struct ConsoleTickets(pub Arc<Logins>);
 
-/// What a ticket is valid for.
+/// The scope of a ticket.
 #[derive(Debug)]
 struct Scope {
     user: String,

@@ -272,7 +272,7 @@ struct Requests {
     router: Router,
     connection: Arc<Connection>,
     tls: Option<TlsConnectInfo<TcpConnectInfo>>,
-    /// What follows an upgrade of the connection.
+    /// The handler of an upgraded connection.
     tunnel: Tunnel,
 }
 

@@ -36,7 +36,7 @@ const TIMESTAMP_STEP: Duration = Duration::from_secs(1);
 
 type Sender = mpsc::Sender<Result<WatchTasksResponse, Status>>;
 
-/// What one watch knows of this node's tasks.
+/// The state of one watch of this node's tasks.
 struct Known {
     caller: Caller,
     /// The running tasks as they were last sent, by name.

@@ -64,7 +64,7 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// What a session connects to: the values of `cmode`.
+/// The console mode of a session: the values of `cmode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// The first free terminal, with its login prompt.

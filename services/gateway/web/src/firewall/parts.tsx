@@ -9,7 +9,7 @@ import type { Firewall } from "./store.js";
 /** The log levels, after the one that logs nothing. */
 export const LOG_LEVELS = ["nolog", "emerg", "alert", "crit", "err", "warning", "notice", "info", "debug"];
 
-/** Why a text is no name of an alias, an IP set or a security group; `false` if it is. */
+/** The validation error for the name of an alias, IP set or security group; `false` if it is valid. */
 export const nameProblem = (name: string) =>
   !/^[a-z][\w-]{0,63}$/i.test(name) && "Start with a letter, and use up to 64 letters, digits, '-' and '_'.";
 

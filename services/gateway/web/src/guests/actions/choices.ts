@@ -45,7 +45,7 @@ export function vmidProblem(text: string): string | false {
   return findGuest(Number(text)) !== undefined && `Guest ${text} already exists.`;
 }
 
-/** Why a text is no name for a guest; `false` if it is, or if it is empty. */
+/** The validation error for a guest's name; `false` if it is valid or empty. */
 export function nameProblem(text: string): string | false {
   const isValid = !text || text.split(".").every((label) => /^[a-z\d]([a-z\d-]*[a-z\d])?$/i.test(label));
   return !isValid && "Use letters, digits and hyphens, as in a host name.";
