@@ -74,7 +74,9 @@ async fn the_ring_keeps_its_key_while_a_member_is_off_and_gets_a_new_one_when_it
     assert!(!world.paths().iter().any(|path| path == RING_KEY_PATH));
     assert!(!rekey::catch_up(&n1.node).await.unwrap(), "it is still off");
     lock(&world.ring).insert("n5".to_owned());
-    assert!(rekey::catch_up(&n1.node).await.unwrap());
+    // The members race for the rotation, and the loser must see that it is done.
+    let (first, second) = tokio::join!(rekey::catch_up(&n1.node), rekey::catch_up(&n4.node));
+    assert_eq!((first.unwrap(), second.unwrap()), (true, true));
     let key = RingKey::parse(&text_of(&world, RING_KEY_PATH)).unwrap();
     assert_eq!(key.config_version, world.conf().totem.config_version);
     assert!(rekey::catch_up(&n1.node).await.unwrap(), "once is enough");

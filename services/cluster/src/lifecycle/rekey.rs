@@ -119,15 +119,26 @@ pub async fn newer(store: &ConfigStore, local_version: u64, version: u64) -> Res
 /// An error of configd or quorumd.
 pub async fn catch_up(node: &LocalNode) -> Result<bool> {
     let what = "cannot rotate the ring key";
+    // Every member attempts the rotation, so a conflict usually means that another one has just performed it.
+    for _ in 0..corosync::TRIES {
+        if let Some(is_done) = try_catch_up(node, what).await? {
+            return Ok(is_done);
+        }
+    }
+    Err(corosync::contended(what))
+}
+
+/// One attempt of [`catch_up`]. Returns `None` on a conflict.
+async fn try_catch_up(node: &LocalNode, what: &str) -> Result<Option<bool>> {
     let due: Vec<_> =
         record::all(&node.store).await?.into_iter().filter(|(_, _, removed)| removed.key_due).collect();
     if due.is_empty() {
-        return Ok(true);
+        return Ok(Some(true));
     }
     let votes = node.require_quorum(what).await?;
     let mut current = corosync::read(node, what).await?;
     if is_possible(&current.conf, &votes, None).is_err() {
-        return Ok(false);
+        return Ok(Some(false));
     }
     // The ring cannot tell a replaced node's two installations apart, so the new one rotates the key, which proves it is online.
     let replaced = due.iter().map(|(_, _, record)| record).filter(|record| record.is_replacement());
@@ -137,7 +148,7 @@ pub async fn catch_up(node: &LocalNode) -> Result<bool> {
         .and_then(listed)
         .is_some_and(|it| it.name != node.name)
     {
-        return Ok(false);
+        return Ok(Some(false));
     }
     // A member with a newer local file would not take the key.
     crate::copies::require_same(&node.store, &node.root, what, None).await?;
@@ -150,7 +161,7 @@ pub async fn catch_up(node: &LocalNode) -> Result<bool> {
     if let Some(written) = &written {
         tracing::info!(config_version = written.config_version, "ring key rotated");
     }
-    Ok(written.is_some())
+    Ok(written.map(|_| true))
 }
 
 #[cfg(test)]
