@@ -1,12 +1,13 @@
 //! Before the host reboots or is switched off: its guests are shut down, in the reverse order of their `startup`.
 //!
 //! A daemon that is stopped alone leaves them running. Whoever does not switch itself off in time is ended: the power would be cut
-//! a moment later anyhow.
+//! a moment later anyhow. This is a `stopall` task, which cannot be cancelled.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_daemon::{HostPower, ServiceManager, host_power};
 use quorate_formats::guest::startup::{self, Startup};
+use quorate_task::{ROOT, Spec, Task};
 use quorate_types::Vmid;
 use tokio::task::JoinSet;
 
@@ -27,6 +28,13 @@ pub(crate) async fn run(guests: &Arc<Guests>, manager: &ServiceManager) {
         "the host is shutting down: shutting down its guests"
     );
     onboot::remove_marker(guests);
+    if guests.running_vmids().is_empty() {
+        return;
+    }
+    manager.needs_time(MARGIN);
+    // The guests are shut down even if the task cannot be recorded.
+    let spec = Spec { summary: "the host is shutting down".to_owned(), ..Spec::new("stopall", "") };
+    let task = guests.recorder.begin(spec, ROOT).await;
     let mut requested = BTreeSet::new();
     loop {
         let first = startup::first_down(&running(guests, &requested).await);
@@ -36,11 +44,12 @@ pub(crate) async fn run(guests: &Arc<Guests>, manager: &ServiceManager) {
         manager.status(&format!("shutting down {} guests", first.len()));
         let mut together = JoinSet::new();
         for (vmid, timeout) in first {
-            let guests = guests.clone();
-            together.spawn(async move { shut_down(&guests, vmid, timeout).await });
+            let (guests, task) = (guests.clone(), task.clone());
+            together.spawn(async move { shut_down(&guests, &task, vmid, timeout).await });
         }
         together.join_all().await;
     }
+    task.finish(Ok(())).await;
 }
 
 /// Guests that run and were not yet told.
@@ -58,19 +67,25 @@ async fn running(guests: &Guests, requested: &BTreeSet<Vmid>) -> Vec<(Vmid, Star
     running
 }
 
-async fn shut_down(guests: &Guests, vmid: Vmid, timeout: Duration) {
+async fn shut_down(guests: &Guests, task: &Task, vmid: Vmid, timeout: Duration) {
+    task.log(&format!("shutting down guest {vmid}"));
     let ended = tokio::time::timeout(timeout + MARGIN, power_down(guests, vmid, timeout)).await;
     let vmid = vmid.get();
     match ended {
         Ok(Ok(false)) => tracing::info!(vmid, "guest shut down"),
         Ok(Ok(true)) => {
-            tracing::warn!(vmid, within = ?timeout, "guest shutdown timed out; stopped it by force")
+            tracing::warn!(vmid, within = ?timeout, "guest shutdown timed out; stopped it by force");
+            task.warn(&format!("guest {vmid} timed out and was stopped forcibly"));
         }
         Ok(Err(error)) => {
             let error = quorate_daemon::telemetry::chain(&error);
             tracing::error!(vmid, error, "cannot shut down the guest");
+            task.warn(&format!("guest {vmid} failed: {error}"));
         }
-        Err(_) => tracing::error!(vmid, "cannot stop the guest; it will be killed with the host"),
+        Err(_) => {
+            tracing::error!(vmid, "cannot stop the guest; it will be killed with the host");
+            task.warn(&format!("guest {vmid} cannot be stopped; it will be killed with the host"));
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Starts guests with `onboot: 1` after a boot, in `startup` order, once the node has quorum.
+//! Starts guests with `onboot: 1` after a boot, in `startup` order, once the node has quorum. This is a `startall` task.
 //!
 //! A marker in `run/`, which a boot empties, records completion, so a restart of guestd does not start guests that were
 //! stopped since.
@@ -10,6 +10,7 @@ use std::{
 
 use quorate_client::Priority;
 use quorate_formats::guest::startup::{self, Startup};
+use quorate_task::{ROOT, Spec};
 use quorate_types::Vmid;
 use tokio_util::sync::CancellationToken;
 
@@ -75,9 +76,31 @@ async fn start_all(guests: &Arc<Guests>) {
         tokio::time::sleep(RETRY_INTERVAL).await;
     };
     tracing::info!(guests = selected.len(), "starting onboot guests");
+    if selected.is_empty() {
+        return;
+    }
+    // The guests start even if the task cannot be recorded.
+    let spec = Spec { summary: "the host has booted".to_owned(), ..Spec::new("startall", "") };
+    let task = guests.recorder.begin(spec, ROOT).await;
+    let result = task.scope(start_in_order(guests, selected, task.cancellation())).await;
+    task.finish(result.as_ref().copied()).await;
+}
+
+/// A guest that fails to start is a warning of the task. Cancellation skips the remaining guests.
+async fn start_in_order(
+    guests: &Arc<Guests>,
+    selected: Vec<(Vmid, Startup)>,
+    cancellation: CancellationToken,
+) -> Result<(), tonic::Status> {
+    let mut delay = Duration::ZERO;
     for step in startup::plan(selected) {
+        cancellation.run_until_cancelled(tokio::time::sleep(std::mem::take(&mut delay))).await;
+        if cancellation.is_cancelled() {
+            return Err(quorate_task::cancelled());
+        }
+        quorate_task::log(format!("starting guest {}", step.vmid));
         match start(guests, step.vmid).await {
-            Ok(()) => tokio::time::sleep(step.then_wait).await,
+            Ok(()) => delay = step.then_wait,
             Err(Error::Running(_)) => {}
             Err(error) => {
                 let error = quorate_daemon::telemetry::chain(&error);
@@ -91,6 +114,7 @@ async fn start_all(guests: &Arc<Guests>) {
             }
         }
     }
+    Ok(())
 }
 
 /// Starts a guest. If a power failure interrupted its migration or backup, waits until that is rolled back and the lock
