@@ -210,6 +210,18 @@ class StoragesBackupsAndHa(unittest.TestCase):
             self.assertEqual(self.pages(f"quorate.guest.v1.{method}", field, storage="local", **more), [[100], [101]])
         self.fails("exactly one", vzdump, 400, vmid="100", all=1)
 
+    def test_a_restore_needs_the_bridges_in_its_archive(self):
+        self.pvesh("create /nodes/hp2/qemu --vmid 110 --memory 16 --pool web --net0 virtio,bridge=vmbr1,tag=5")
+        self.addCleanup(self.pvesh, "delete /nodes/hp2/qemu/110")
+        self.finish(self.call("POST /nodes/hp2/vzdump", vmid=110), "vzdump")
+        (archive,) = self.call(f"GET {LOCAL}/content", content="backup", vmid=110)
+        self.addCleanup(self.pvesh, f"delete {LOCAL}/content/{archive['volid']}")
+        restore = {"who": "user", "vmid": 110, "archive": archive["volid"], "storage": "local", "force": 1}
+        vlan = "/sdn/zones/localnetwork/vmbr1/5"
+        self.fails(f"({vlan}, SDN.Use)", "POST /nodes/hp2/qemu", 403, **restore)
+        self.pvesh(f"set /access/acl --path {vlan} --roles PVESDNUser --users user@pve")
+        self.finish(self.call("POST /nodes/hp2/qemu", **restore), "qmrestore")
+
     def test_backup_jobs_are_edited(self):
         def uncovered():
             return [

@@ -40,6 +40,7 @@
 mod access;
 mod backup;
 mod block;
+mod bridges;
 mod bulk;
 mod clock;
 mod cloud_init;

@@ -88,7 +88,9 @@ pub(crate) async fn restore(
         },
     })?;
     if access != Access::Full {
-        access.check_clone(vmid, &preview(vmid, &archived)?)?;
+        let config = preview(vmid, &archived)?;
+        access.check_clone(vmid, &config)?;
+        crate::bridges::check_archived(guests, access, &config, &request.entries).await?;
     }
     archived.remarks.iter().for_each(|remark| task.progress.log(remark.replace("VMID", &vmid.to_string())));
     for device in &reader.header.devices {

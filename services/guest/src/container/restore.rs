@@ -66,6 +66,7 @@ impl Guests {
             head.map_err(|error| Error::Archive { path: path.clone(), source: CopyError::Archive(error) })?;
         let (mut config, remarks) =
             copy::from_archive(&text).map_err(|source| Error::ConfigSyntax { vmid: vmid.get(), source })?;
+        crate::bridges::check_archived(self, access, &config, &request.entries).await?;
         remarks.into_iter().for_each(|remark| task.progress.log(remark));
         if request.unique {
             self.renew_mac_addresses(vmid, &mut config).await?;
