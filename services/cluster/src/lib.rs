@@ -51,6 +51,7 @@ use quorate_proto::gateway::v1::{
     cluster_service_server::{self, ClusterServiceServer},
     diagnostics_service_server::{self, DiagnosticsServiceServer},
 };
+use quorate_task::Recorder;
 
 pub use crate::node::{LocalNode, Settings, Timeouts};
 
@@ -74,6 +75,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
 pub struct Clusterd {
     node: Arc<LocalNode>,
     procedures: ProcedureServices,
+    recorder: Recorder,
     server: BoundServer,
     health: Health,
 }
@@ -86,8 +88,15 @@ impl Clusterd {
     pub async fn build(daemon: &Daemon, settings: Settings) -> Result<Self, Failure> {
         let node = Arc::new(LocalNode::open(daemon, settings).await?);
         let procedures = ProcedureServices::open(&node)?;
-        let server = procedures.add_to(services(daemon, &node));
-        Ok(Self { node, procedures, health: server.health(), server: server.bind(&daemon.socket())? })
+        let recorder = Recorder::new(&node.root, node.name.as_str(), NAME);
+        let server = procedures.add_to(services(daemon, &node, &recorder));
+        Ok(Self {
+            node,
+            procedures,
+            recorder,
+            health: server.health(),
+            server: server.bind(&daemon.socket())?,
+        })
     }
 
     /// The context of the daemon's operations.
@@ -101,8 +110,10 @@ impl Clusterd {
     /// # Errors
     /// The task that failed.
     pub async fn run(self) -> Result<(), TaskError> {
-        let Self { node, procedures, server, health } = self;
-        procedures.runner.record_tasks(quorate_task::Recorder::new(&node.root, node.name.as_str(), NAME));
+        let Self { node, procedures, recorder, server, health } = self;
+        let (of_life_cycle, of_procedures): (Vec<_>, Vec<_>) =
+            recorder.recover().into_iter().partition(lifecycle::tasks::is_journaled);
+        procedures.runner.record_tasks(recorder.clone(), of_procedures);
         // Before serving, so that a client cannot cancel a procedure that has no task yet to roll it back.
         procedures.resume();
         let mut tasks = Tasks::new(node.shutdown.clone());
@@ -118,7 +129,7 @@ impl Clusterd {
         tasks.spawn("maintenance", {
             let node = node.clone();
             async move {
-                resume(&node).await;
+                lifecycle::tasks::resume(&node, &recorder, of_life_cycle).await;
                 lifecycle::maintenance::run(&node).await;
             }
         });
@@ -140,9 +151,10 @@ impl Clusterd {
 }
 
 /// Registers the gRPC services.
-fn services(daemon: &Daemon, node: &Arc<LocalNode>) -> Server {
+fn services(daemon: &Daemon, node: &Arc<LocalNode>, recorder: &Recorder) -> Server {
+    let cluster = ClusterServiceServer::new(lifecycle::Service::new(node.clone()));
     Server::new(daemon)
-        .service(ClusterServiceServer::new(lifecycle::Service::new(node.clone())))
+        .service(recorder.wrap(Arc::new(lifecycle::tasks::LongMethods), cluster))
         .service(DiagnosticsServiceServer::new(diagnostics::Service::new(node.clone())))
 }
 
@@ -209,10 +221,4 @@ fn service_names() -> BTreeSet<&'static str> {
     procedures
         .chain([cluster_service_server::SERVICE_NAME, diagnostics_service_server::SERVICE_NAME])
         .collect()
-}
-
-/// Resumes what the previous run left unfinished.
-async fn resume(node: &Arc<LocalNode>) {
-    lifecycle::separate::journal::resume(node, node.shutdown.clone()).await;
-    lifecycle::join::journal::resume(node, node.shutdown.clone()).await;
 }

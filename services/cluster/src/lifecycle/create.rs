@@ -97,6 +97,7 @@ pub async fn create(node: &LocalNode, request: CreateClusterRequest) -> Result<C
             })
         }
         Err(error) => {
+            quorate_task::log("rolling back");
             let outcome = roll_back(node, undo_log, &directories, had_key).await;
             tracing::error!(reason = error.message(), outcome, "creating the cluster failed");
             Err(error.outcome(&outcome))
@@ -301,6 +302,7 @@ pub(super) async fn check_standalone(node: &LocalNode, what: &str, checks: &mut 
 
 async fn bootstrap(node: &LocalNode, what: &str, plan: &Plan, undo_log: &mut Vec<UndoEntry>) -> Result<()> {
     let now = SystemTime::now();
+    quorate_task::log("issuing this node's certificate");
     cleanup::remove_stale_secrets(&node.store).await.context(what)?;
     let ca = load_or_create_ca(node, plan, now, undo_log).await.context(what)?;
     let certificate = certify(node, &ca, &plan.cluster.links, now).context(what)?;
@@ -311,10 +313,12 @@ async fn bootstrap(node: &LocalNode, what: &str, plan: &Plan, undo_log: &mut Vec
     if plan.cluster.is_protected() {
         make_authkey(node).context(what)?;
     }
+    quorate_task::log("writing corosync.conf");
     let conf = plan.cluster.print();
     put(node, COROSYNC_CONF.to_owned(), conf.clone().into(), undo_log).await.context(what)?;
     node.identity.install(&certificate, ca.certificate_pem()).context(what)?;
     node.write_conf(&conf).context(what)?;
+    quorate_task::log("starting the ring and waiting for quorum");
     node.reload_config(false).await.context(what)?;
     node.reload_ring().await.context(what)?;
     readiness::wait(&node.daemons, &node.timeouts, None).await.context(what)

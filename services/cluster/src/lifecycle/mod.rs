@@ -2,7 +2,7 @@
 //!
 //! | module | holds |
 //! |---|---|
-//! | `service` | the gRPC edge |
+//! | `service`, `tasks` | the gRPC edge; the methods that are tasks |
 //! | `create`, `adopt` | a new cluster; a cluster from a manually configured ring |
 //! | `join` | the joining node's side of a join |
 //! | `tokens`, `candidate`, `admit`, `promote`, `withdraw` | the member's side: validate, add without votes, promote, or roll back |
@@ -46,6 +46,7 @@ pub mod removed;
 mod replace;
 pub mod separate;
 mod service;
+pub(crate) mod tasks;
 pub mod tokens;
 mod voting;
 pub mod withdraw;

@@ -51,7 +51,7 @@ impl Service {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        Ok(Response::new(self.node.detach(work(self.node.clone())).await?))
+        Ok(Response::new(self.node.detach(quorate_task::inherit(work(self.node.clone()))).await?))
     }
 }
 

@@ -73,9 +73,9 @@ impl Runner {
         Ok(Self(Arc::new(Shared { journal, cluster, procedures, newer, recorder, shutdown })))
     }
 
-    /// Records procedures as tasks from now on. Call it once, before [`Self::resume`].
-    pub fn record_tasks(&self, recorder: Recorder) {
-        super::tasks::recover(self, self.0.recorder.get_or_init(|| recorder));
+    /// Records procedures as tasks from now on, and continues the `recovered` ones. Call it once, before [`Self::resume`].
+    pub fn record_tasks(&self, recorder: Recorder, recovered: Vec<quorate_task::Task>) {
+        super::tasks::recover(self, self.0.recorder.get_or_init(|| recorder), recovered);
     }
 
     /// Journals a procedure and runs it in the background. Returns its ID.

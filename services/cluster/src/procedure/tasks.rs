@@ -22,8 +22,8 @@ pub(super) async fn begin(runner: &Runner, recorder: &Recorder, context: &Contex
 }
 
 /// Continues the tasks of the procedures that the previous run left unfinished.
-pub(super) fn recover(runner: &Runner, recorder: &Recorder) {
-    for task in recorder.recover() {
+pub(super) fn recover(runner: &Runner, recorder: &Recorder, recovered: Vec<Task>) {
+    for task in recovered {
         if let Ok(context) = runner.find(&task.resume_key()) {
             let logged = context.record().events.back().map_or(0, |event| event.sequence);
             tokio::spawn(mirror(runner.clone(), context, task, logged));

@@ -122,7 +122,10 @@ pub async fn resume(node: &LocalNode, shutdown: CancellationToken) {
                 crate::lifecycle::share_ssh_keys(node, "root@pam").await;
                 return;
             }
-            Err(error) => tracing::warn!(reason = error.message(), ?pause, "retrying the join"),
+            Err(error) => {
+                tracing::warn!(reason = error.message(), ?pause, "retrying the join");
+                quorate_task::log(format!("{}; retrying", error.message()));
+            }
         }
         drop(_busy);
         tokio::select! {

@@ -76,6 +76,7 @@ pub async fn resume(node: &LocalNode, shutdown: CancellationToken) {
             Ok(()) => return,
             Err(error) => {
                 tracing::warn!(reason = error.message(), ?pause, "the separation is incomplete; retrying");
+                quorate_task::log(format!("{}; retrying", error.message()));
             }
         }
         tokio::select! {

@@ -175,8 +175,7 @@ async fn create(c: Context) -> Result<Value> {
         link_priorities,
         ..Default::default()
     };
-    ClusterServiceClient::new(c.local()).create_cluster(request).await?;
-    Ok(Value::Null)
+    c.task(c.local(), "quorate.gateway.v1.ClusterService/CreateCluster", &request).await
 }
 
 async fn join(c: Context) -> Result<Value> {
@@ -197,13 +196,7 @@ async fn join(c: Context) -> Result<Value> {
         token if token.parse::<JoinToken>().is_ok() => request.token = token,
         password => request.root_password = password,
     }
-    let mut steps = ClusterServiceClient::new(c.local()).join_cluster(request).await?.into_inner();
-    while let Some(step) = steps.message().await? {
-        if step.done {
-            return Ok(Value::Null);
-        }
-    }
-    Err(Error::failed("the join did not complete; check 'pvecm status'"))
+    c.task(c.local(), "quorate.gateway.v1.ClusterService/JoinCluster", &request).await
 }
 
 async fn remove(c: Context) -> Result<Value> {
