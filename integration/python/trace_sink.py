@@ -49,6 +49,8 @@ def line(resource, span):
         "error": span.status.code == span.status.STATUS_CODE_ERROR,
         "message": span.status.message,
         "links": [link.trace_id.hex() for link in span.links],
+        # The whole span, with its attributes and events, for searches.
+        "encoded": span.SerializeToString().decode("latin-1"),
     }
 
 
