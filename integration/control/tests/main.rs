@@ -6,6 +6,7 @@ mod access;
 mod accounts;
 mod callers;
 mod create;
+mod elevation;
 mod join;
 mod limits;
 mod newer_data;

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::testing::{TestNode, World, pair, reason};
 
-async fn logged_in(node: &TestNode, role: Role) -> Page {
+pub(super) async fn logged_in(node: &TestNode, role: Role) -> Page {
     let mut page = Page::open(node).await;
     page.log_in(link(node, role).await).await.unwrap();
     page

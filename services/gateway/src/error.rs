@@ -75,16 +75,20 @@ pub enum Error {
     TooManyAttempts { seconds: u64 },
     #[error(
         "authentication failed: wrong root password, or root cannot log in with one (the member's gatewayd log has the \
-         cause); a token from 'pvecm token create' works without it"
+         cause); {instead} works without it"
     )]
-    RootPasswordRejected,
+    RootPasswordRejected { instead: &'static str },
+    #[error(
+        "this node accepts no root password ('password_join' in its node.toml); use the command line on a node"
+    )]
+    RootPasswordDisabled,
     #[error(
         "this member accepts no root password ('password_join' in its node.toml); use --use_ssh, or a token from \
          'pvecm token create'"
     )]
     PasswordJoinDisabled,
-    #[error("too many wrong passwords; retry in {seconds} s, or use a token from 'pvecm token create'")]
-    TooManyJoinAttempts { seconds: u64 },
+    #[error("too many wrong passwords; retry in {seconds} s, or use {instead}")]
+    TooManyRootPasswords { seconds: u64, instead: &'static str },
     #[error("this account requires a second factor: enter a TOTP code or a recovery key")]
     SecondFactorRequired,
     /// Returned only after the password was verified.
@@ -242,10 +246,11 @@ impl Error {
             Self::LoginFailed
             | Self::SecondFactorRejected(_)
             | Self::LoginLinkInvalid
-            | Self::RootPasswordRejected
+            | Self::RootPasswordRejected { .. }
+            | Self::RootPasswordDisabled
             | Self::PasswordJoinDisabled => with(Unauthenticated, Reason::LoginRefused, &[]),
             Self::LoginDenied { user, .. } => with(Unauthenticated, Reason::LoginRefused, &[("user", user)]),
-            Self::TooManyAttempts { seconds } | Self::TooManyJoinAttempts { seconds } => {
+            Self::TooManyAttempts { seconds } | Self::TooManyRootPasswords { seconds, .. } => {
                 with(ResourceExhausted, Reason::TooManyAttempts, &[("seconds", seconds)])
             }
             Self::UserUnknown(user) => with(NotFound, Reason::UserUnknown, &[("user", user)]),

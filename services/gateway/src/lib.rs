@@ -199,6 +199,7 @@ fn proxy(daemon: &Daemon, node: &Arc<LocalNode>) -> Proxy {
     let logins = Arc::new(Logins::new(node.clone(), members, sessions));
     Proxy::new(
         authenticator,
+        logins.clone(),
         peers,
         node.daemons.clone(),
         own_services(&logins, health, tasks),

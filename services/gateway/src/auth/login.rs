@@ -86,6 +86,11 @@ pub(crate) fn timestamp(unix_seconds: u64) -> prost_types::Timestamp {
     prost_types::Timestamp { seconds: unix_seconds.min(u64::from(u32::MAX) * 2).cast_signed(), nanos: 0 }
 }
 
+/// A client's address for the cluster log.
+fn rhost(from: Option<IpAddr>) -> String {
+    from.map_or_else(|| "somewhere".to_owned(), |from| from.to_string())
+}
+
 impl Logins {
     /// Logins at this node.
     #[must_use]
@@ -164,8 +169,7 @@ impl Logins {
     }
 
     pub(super) async fn log_failure(&self, user: &str, from: Option<IpAddr>) {
-        let from = from.map_or_else(|| "somewhere".to_owned(), |from| from.to_string());
-        self.node.log(user, &format!("authentication failure; rhost={from}")).await;
+        self.node.log(user, &format!("authentication failure; rhost={}", rhost(from))).await;
     }
 
     /// Verifies a password, and returns the full user name with what `admit` grants.
@@ -200,6 +204,50 @@ impl Logins {
         }
     }
 
+    /// Verifies the host's root password, which `user` gives for `purpose`. Failures count like failed logins of root, and their
+    /// messages name what works `instead`.
+    async fn by_root_password(
+        &self,
+        password: String,
+        from: Option<IpAddr>,
+        user: &str,
+        purpose: &str,
+        instead: &'static str,
+    ) -> Result<(), Error> {
+        let begun =
+            self.attempts.lock().unwrap_or_else(PoisonError::into_inner).begin(from, ROOT, Instant::now());
+        begun.map_err(|wait| Error::TooManyRootPasswords { seconds: wait.as_secs() + 1, instead })?;
+        let root = self.node.daemons.root().clone();
+        let verdict = self.hashes.run(move || root_password::verify(&root, &password, now())).await;
+        if let Err(cause) = verdict.unwrap_or_else(|error| Err(error.to_string())) {
+            tracing::warn!(purpose, user, ?from, cause, "root password rejected");
+            let host = rhost(from);
+            self.node.log(user, &format!("authentication failure for {purpose}; rhost={host}")).await;
+            return Err(Error::RootPasswordRejected { instead });
+        }
+        self.succeeded(ROOT, from);
+        Ok(())
+    }
+
+    /// Verifies and logs the host's root password, with which the web session of `user` calls `method`.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, reason `LOGIN_REFUSED`; RESOURCE_EXHAUSTED, reason `TOO_MANY_ATTEMPTS`.
+    pub async fn elevate(
+        &self,
+        password: String,
+        from: Option<IpAddr>,
+        user: &str,
+        method: &str,
+    ) -> Result<(), Error> {
+        if !self.node.password_join {
+            return Err(Error::RootPasswordDisabled);
+        }
+        self.by_root_password(password, from, user, method, "the command line on a node").await?;
+        self.node.log(user, &format!("root password accepted for {method}; rhost={}", rhost(from))).await;
+        Ok(())
+    }
+
     /// Verifies the host's root password and has clusterd issue a join token. Failures count like failed logins.
     /// `user` is the web session that asks, if any.
     ///
@@ -222,20 +270,9 @@ impl Logins {
         };
         let lifetime = if user.is_some() { WEB_JOIN_TOKEN_LIFETIME } else { JOIN_TOKEN_LIFETIME };
         let user = user.unwrap_or(ROOT);
-        let attempts = || self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
-        attempts()
-            .begin(from, ROOT, Instant::now())
-            .map_err(|wait| Error::TooManyJoinAttempts { seconds: wait.as_secs() + 1 })?;
-        let root = self.node.daemons.root().clone();
-        let verdict =
-            self.hashes.run(move || root_password::verify(&root, &request.root_password, now())).await;
-        let host = from.map_or_else(|| "somewhere".to_owned(), |from| from.to_string());
-        if let Err(cause) = verdict.unwrap_or_else(|error| Err(error.to_string())) {
-            tracing::warn!(node = %name, user, ?from, cause, "join by password rejected");
-            self.node.log(user, &format!("authentication failure for a join; rhost={host}")).await;
-            return Err(Error::RootPasswordRejected);
-        }
-        attempts().succeeded(from, ROOT);
+        let instead = "a token from 'pvecm token create'";
+        self.by_root_password(request.root_password, from, user, "a join", instead).await?;
+        let host = rhost(from);
         let holder = if name.is_empty() { "any node".to_owned() } else { format!("'{name}'") };
         let message = CreateTokenRequest { lifetime: lifetime.try_into().ok(), node_name: name };
         let mut clusterd = ClusterServiceClient::new(self.node.daemons.channel("clusterd"));

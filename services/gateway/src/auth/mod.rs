@@ -15,6 +15,7 @@
 //! | `passwords.rs`, `hashing.rs` | password hashes; bounded concurrency for them |
 //! | `second_factor.rs`, `codes.rs` | second factors at a login, and their lockout; TOTP codes and recovery keys |
 //! | `root_password.rs` | the host's root password, with which a node joins |
+//! | `elevation.rs` | single calls of a web session that this password gives the rights of root |
 //! | `accounts.rs`, `factors.rs` | who is accepted, and who needs a second factor |
 //! | `compat.rs` | calls that are forwarded to a node of the first release |
 
@@ -26,6 +27,7 @@ mod caller;
 pub mod codes;
 pub mod compat;
 pub mod console_tickets;
+pub mod elevation;
 pub mod factors;
 pub mod hashing;
 pub mod links;

@@ -20,6 +20,8 @@ pub struct Method {
     pub rule: Rule,
     /// What a user or API token needs, in Markdown; empty if the rule admits none.
     pub requirement: String,
+    /// Whether a web session may call it with the rights of root, for the host's root password (`auth/elevation.rs`).
+    pub takes_root_password: bool,
     reads_request: bool,
     check: Option<Check>,
     filter: Option<Filter>,
@@ -51,7 +53,14 @@ pub(super) fn only(rule: Rule) -> Method {
 
 /// A method for which the router requires no privilege.
 pub(super) fn open(rule: Rule, requirement: &str) -> Method {
-    Method { rule, requirement: requirement.to_owned(), reads_request: false, check: None, filter: None }
+    Method {
+        rule,
+        requirement: requirement.to_owned(),
+        takes_root_password: false,
+        reads_request: false,
+        check: None,
+        filter: None,
+    }
 }
 
 /// A method that needs one of `privileges` on `/`.
@@ -102,6 +111,11 @@ pub(super) fn list<M: Message + Default + 'static>(shown: &str, keep: fn(&mut M,
 }
 
 impl Method {
+    /// Also admits a web session that gives the root password, whatever the rule. It still needs the method's privileges.
+    pub(super) fn or_root_password(self) -> Self {
+        Self { takes_root_password: true, ..self }
+    }
+
     /// Filters each response message: `keep` removes what the caller may not see, and returns false to drop the message.
     pub(super) fn showing<M: Message + Default + 'static>(
         mut self,

@@ -430,6 +430,8 @@ fn storages() -> Services {
         "`Datastore.AllocateSpace` on the storage; `VM.Config.Disk` on the guest, or `Datastore.Allocate`";
     const UPLOAD: &str = "`Datastore.AllocateTemplate` on the storage";
     const DOWNLOAD: &str = "`Datastore.AllocateTemplate` on the storage; `Sys.AccessNetwork` on the node";
+    let define =
+        |rule| by(rule, "`Datastore.Allocate` on `/storage`", |(), needs| files::write(STORAGE_CFG, needs));
     vec![
         service(
             "quorate.guest.v1.StorageService",
@@ -454,12 +456,9 @@ fn storages() -> Services {
                 each("GetStorageStatus", || list(STORAGES, filters::storage_status)),
                 each("GetStorageConfig", || list(STORAGES, filters::storage_config)),
                 // A definition names host paths, devices and mount options.
-                each("AddStorage", || only(Root)),
-                each("UpdateStorage RemoveStorage", || {
-                    by(Manage, "`Datastore.Allocate` on `/storage`", |(), needs| {
-                        files::write(STORAGE_CFG, needs)
-                    })
-                }),
+                each("AddStorage", || define(Root).or_root_password()),
+                each("UpdateStorage", || define(Manage).or_root_password()),
+                each("RemoveStorage", || define(Manage)),
             ],
         ),
         service(
@@ -472,11 +471,11 @@ fn storages() -> Services {
                         volumes::inspect(&r.volume_id, needs)
                     }),
                 ),
-                ("UploadContent", by(Manage, UPLOAD, volumes::upload)),
+                ("UploadContent", by(Manage, UPLOAD, volumes::upload).or_root_password()),
                 // The node reaches networks that the caller may not.
-                ("DownloadContent", by(Manage, DOWNLOAD, volumes::download)),
+                ("DownloadContent", by(Manage, DOWNLOAD, volumes::download).or_root_password()),
                 ("QueryUrl", node(Manage, &[SysAccessNetwork])),
-                ("DeleteContent", by(Manage, VOLUME, volumes::delete)),
+                ("DeleteContent", by(Manage, VOLUME, volumes::delete).or_root_password()),
             ]],
         ),
     ]

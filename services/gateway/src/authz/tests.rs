@@ -102,15 +102,20 @@ fn reference_page() -> String {
                 let entry = method(&name, described.name()).unwrap();
                 let requirement = match entry.rule {
                     Rule::Local => "root on this node only",
-                    Rule::LocalOrNodeCertificate => "root only",
+                    Rule::LocalOrNodeCertificate if !entry.takes_root_password => "root only",
                     Rule::NodeCertificate => "cluster nodes only",
                     Rule::JoinToken => "a join token",
                     Rule::Session => "a web session",
                     Rule::Public => "no credentials",
                     _ => entry.requirement.as_str(),
                 };
+                let password = match (entry.takes_root_password, entry.rule) {
+                    (false, _) => "",
+                    (true, Rule::Manage) => "; takes [the root password](../security.md#the-root-password)",
+                    (true, _) => "; needs [the root password](../security.md#the-root-password)",
+                };
                 let summary = summary(file, service_index, index);
-                writeln!(page, "| `{}` | {summary} | {requirement} |", described.name()).unwrap();
+                writeln!(page, "| `{}` | {summary} | {requirement}{password} |", described.name()).unwrap();
             }
         }
     }

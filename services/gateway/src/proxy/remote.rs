@@ -19,7 +19,7 @@ use tower::ServiceExt as _;
 
 use super::local;
 use crate::{
-    auth::{Caller, compat, members::Members},
+    auth::{Caller, compat, elevation::Elevated, members::Members},
     authz::Rule,
     error::Error,
     node::LocalNode,
@@ -27,6 +27,9 @@ use crate::{
 
 /// The header that names the user or API token of a forwarded call: `user alice@pve`.
 pub const BEHALF_HEADER: &str = "quorate-behalf";
+/// The first word of that header for a user who gave the root password. Every release replaces the header, so that a client
+/// cannot have a gateway send this word, and one that does not know the word takes the user for an auditor.
+const ELEVATED: &str = "elevated";
 
 /// How long a channel is reused before the address and certificate are looked up again.
 const CHANNEL_TTL: Duration = Duration::from_secs(30);
@@ -77,15 +80,22 @@ pub fn requested_node(
 pub fn on_behalf(headers: &HeaderMap) -> Option<(String, bool)> {
     let (word, name) = headers.get(BEHALF_HEADER)?.to_str().ok()?.split_once(' ')?;
     // An unknown word gets the least privilege.
-    Some((name.to_owned(), !matches!(word, "administrator" | "user")))
+    Some((name.to_owned(), !matches!(word, "administrator" | "user" | ELEVATED)))
+}
+
+/// Whether these headers say that another gateway has verified the user's root password.
+pub(crate) fn is_elevated(headers: &HeaderMap) -> bool {
+    let behalf = headers.get(BEHALF_HEADER).and_then(|value| value.to_str().ok()?.split_once(' '));
+    behalf.is_some_and(|(word, _)| word == ELEVATED)
 }
 
 /// A node of release 0.1 takes every word but `administrator` for an auditor. This gateway has already checked the call, and
 /// filters the response.
-fn behalf(caller: &Caller) -> Option<HeaderValue> {
+fn behalf(caller: &Caller, is_elevated: bool) -> Option<HeaderValue> {
     let Caller::User { name, permissions, .. } = caller else { return None };
     let word = match (permissions.is_capped(), permissions.everywhere() == Privileges::ALL) {
         (true, _) => "auditor",
+        (false, _) if is_elevated => ELEVATED,
         (false, true) => "administrator",
         (false, false) => "user",
     };
@@ -141,6 +151,7 @@ impl Peers {
         request: Request<Body>,
         caller: &Caller,
     ) -> Result<Response<Body>, Error> {
+        let is_elevated = request.extensions().get::<Elevated>().is_some();
         let mut request = local::prepare(request, "");
         let headers = request.headers_mut();
         // The other gateway must see a call from a member, not from a browser.
@@ -149,7 +160,7 @@ impl Peers {
         }
         if matches!(caller, Caller::User { .. }) {
             // Without the header the other gateway would grant the call this node's own, higher privileges.
-            let behalf = behalf(caller)
+            let behalf = behalf(caller, is_elevated)
                 .ok_or_else(|| Error::Internal("the user name is not a valid header value".into()))?;
             headers.insert(BEHALF_HEADER, behalf);
         }
@@ -260,7 +271,7 @@ mod tests {
             (Permissions::unrestricted().capped(), "auditor alice@pve", true),
             (Permissions::none(), "user alice@pve", false),
         ] {
-            assert_eq!(behalf(&user(permissions)).unwrap(), header);
+            assert_eq!(behalf(&user(permissions), false).unwrap(), header);
             assert_eq!(parse(header), alice(is_capped));
         }
         assert_eq!(parse("emperor alice@pve"), alice(true), "an unknown word is read-only");

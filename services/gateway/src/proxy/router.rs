@@ -44,7 +44,12 @@ use super::{
     revocation::{Rechecks, Revocations},
 };
 use crate::{
-    auth::{Caller, authenticator::Authenticator},
+    auth::{
+        Caller,
+        authenticator::Authenticator,
+        elevation::{self, Claim, Elevated},
+        login::Logins,
+    },
     authz::{self, Method, Needs, Rule},
     error::{self, Error},
     metrics::scrape,
@@ -64,6 +69,7 @@ pub struct Proxy {
 
 struct ProxyState {
     authenticator: Authenticator,
+    logins: Arc<Logins>,
     peers: Peers,
     daemons: Daemons,
     store: ConfigStore,
@@ -80,6 +86,7 @@ impl Proxy {
     #[must_use]
     pub fn new(
         authenticator: Authenticator,
+        logins: Arc<Logins>,
         peers: Peers,
         daemons: Daemons,
         own: Router,
@@ -88,7 +95,16 @@ impl Proxy {
         let store = daemons.store();
         let revocations = Revocations::follow(&store);
         Self {
-            state: Arc::new(ProxyState { authenticator, peers, daemons, store, revocations, own, metrics }),
+            state: Arc::new(ProxyState {
+                authenticator,
+                logins,
+                peers,
+                daemons,
+                store,
+                revocations,
+                own,
+                metrics,
+            }),
         }
     }
 
@@ -144,6 +160,8 @@ fn rejection(status: &Status) -> HttpResponse {
 struct OpenCall {
     parts: Parts,
     method: &'static Method,
+    /// The method's rule, or that of a call with the root password.
+    rule: Rule,
     /// What a user needs for it; set once its request has been read.
     needs: OnceLock<Needs>,
     began: Instant,
@@ -173,16 +191,22 @@ impl ProxyState {
         let target = local::split(&path).ok_or_else(unknown)?;
         let method = authz::method(target.0, target.1).ok_or_else(unknown)?;
         let rechecks = self.revocations.subscribe();
-        let caller = self.authorize(&parts, method.rule, target.1).await?;
+        let claim = Claim::take(&mut parts);
+        let rule = if claim.is_some() && method.takes_root_password { Rule::Manage } else { method.rule };
+        let caller = self.authorize(&parts, rule, target.1).await?;
+        if let Some(claim) = claim {
+            let verified = claim.verify(&self.logins, &parts, (target.1, method), &caller).await;
+            parts.extensions.insert(verified.inspect_err(|error| log_rejection(target.1, error))?);
+        }
         let name = caller.name(parts.extensions.get::<UdsConnectInfo>());
         parts.extensions.insert(caller.clone());
         if !matches!(caller, Caller::Local { .. } | Caller::Node { .. }) {
             parts.headers.remove(USER_HEADER);
         }
-        let named = remote::requested_node(&parts.headers, self.peers.own(), method.rule, &caller)?;
+        let named = remote::requested_node(&parts.headers, self.peers.own(), rule, &caller)?;
         let connection = parts.extensions.get::<Arc<Connection>>().cloned();
         // Also for a caller that has credentials: the cost of a password hash grows with the password.
-        if method.rule == Rule::Public {
+        if rule == Rule::Public {
             let _admitted = connection.as_deref().map(Connection::begin_anonymous_call).transpose()?;
             let request = Request::from_parts(parts, anonymous::read(body).await?);
             return Ok(self.dispatch(request, target, named, &caller, &name).await);
@@ -191,7 +215,13 @@ impl ProxyState {
         let abort = Abort::default();
         let is_revocable = !matches!(caller, Caller::Local { .. });
         let open = is_revocable.then(|| {
-            Arc::new(OpenCall { parts: parts.clone(), method, needs: OnceLock::new(), began: Instant::now() })
+            Arc::new(OpenCall {
+                parts: parts.clone(),
+                method,
+                rule,
+                needs: OnceLock::new(),
+                began: Instant::now(),
+            })
         });
         let watchdog = open.clone().map(|open| abort.watch(self.clone().revoked(open, rechecks)));
         // A unary call is watched only until its request is complete: it may revoke its own credentials, as AdmitNode does.
@@ -279,7 +309,8 @@ impl ProxyState {
                 self.peers.forward(&node, request.map(Body::new), caller).await.map(AxumBody::new)
             }
             (None, Some(daemon)) => {
-                let public = matches!(caller, Caller::User { .. });
+                let public =
+                    matches!(caller, Caller::User { .. }) && request.extensions().get::<Elevated>().is_none();
                 let response = local::forward(&self.daemons, daemon, request.map(Body::new), name, public);
                 response.await.map(AxumBody::new)
             }
@@ -293,7 +324,10 @@ impl ProxyState {
         if matches!(caller, Caller::Anonymous) {
             return Err(Error::SessionEnded { method: call.name().to_owned() });
         }
-        call.method.rule.check(&caller, call.name())?;
+        call.rule.check(&caller, call.name())?;
+        if call.parts.extensions.get::<Elevated>().is_some() {
+            elevation::check_privilege(&caller, call.name())?;
+        }
         if let Some(needs) = call.needs.get() {
             needs.check(&caller, call.name())?;
         }

@@ -16,13 +16,13 @@ use tower::ServiceExt as _;
 
 use super::origin::{self, Origin};
 use crate::{
-    auth::Caller,
+    auth::{Caller, elevation::PASSWORD_HEADER},
     error::Error,
     proxy::{connections::Connection, router::Proxy},
 };
 
-/// The headers that carry the caller's trace.
-const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
+/// The headers that a request hands to its gRPC calls: the caller's trace, and the root password of an upload.
+const RELAYED_HEADERS: [&str; 3] = ["traceparent", "tracestate", PASSWORD_HEADER];
 
 /// A request extension that hands the caller of a GET request to its first gRPC call, which follows at once. That saves a
 /// second authentication; later calls and the checks for revocation authenticate as usual.
@@ -76,11 +76,11 @@ async fn serve(proxy: Proxy, calls: Router, request: Request) -> Response {
     // Uploads need no CSRF token, so another site must not be able to send them with the user's cookie.
     let is_foreign = parts.headers.contains_key(ORIGIN) && origin::of(&parts) == Origin::CrossOrigin;
     let (extensions, session) = (parts.extensions.clone(), session_headers(&parts));
-    let trace = TRACE_HEADERS.map(|name| (name, parts.headers.get(name).cloned()));
+    let relayed = RELAYED_HEADERS.map(|name| (name, parts.headers.get(name).cloned()));
     let backend = Backend::new(proxy.node().as_str(), move |mut call| {
         call.extensions_mut().extend(extensions.clone());
         call.headers_mut().extend(session.clone());
-        for (name, value) in &trace {
+        for (name, value) in &relayed {
             if let Some(value) = value {
                 call.headers_mut().insert(*name, value.clone());
             }
