@@ -54,9 +54,12 @@ fn cluster(nodes: u8) -> Cluster {
 fn walk_all(cluster: &Cluster, section: &str, used: &dyn Fn() -> u64) {
     cluster.put("storage.cfg", &format!("{LOCAL}{section}"));
     let kind = section.split(':').next().expect("a type");
-    let rows = std::env::var("QUORATE_TABLE_ROWS").unwrap_or_default();
-    let is_wanted = |row: &str| rows.split(',').any(|part| row.contains(part));
     walk(cluster, &Subject { kind, has_files: matches!(kind, "dir" | "nfs" | "cifs"), used }, is_wanted);
+}
+
+/// Whether `QUORATE_TABLE_ROWS` selects this operation.
+fn is_wanted(operation: &str) -> bool {
+    std::env::var("QUORATE_TABLE_ROWS").unwrap_or_default().split(',').any(|part| operation.contains(part))
 }
 
 fn disk_usage(directories: &str) -> u64 {
@@ -187,7 +190,8 @@ fn long_a_disk_moves_and_migrates_between_any_two_of_dir_lvm_lvmthin_and_zfs() {
     // From `local`, it takes each ordered pair once. Its first steps round the size up twice.
     let tour = ["zfs", "thin", "lvm", "zfs", "local", "thin", "zfs", "lvm", "thin", "local", "lvm", "local"];
 
-    for (vmid, way) in [(100, "live"), (101, "offline"), (102, "move")] {
+    let ways = [(100, "live"), (101, "offline"), (102, "move")];
+    for (vmid, way) in ways.into_iter().filter(|(_, way)| is_wanted(way)) {
         cluster.create_counter(vmid, "local:0,format=qcow2");
         cluster.on(1, &format!("qm set {vmid} --ide2 local:cloudinit"));
         cluster.on(1, &format!("qm start {vmid}"));
