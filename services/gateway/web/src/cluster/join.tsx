@@ -6,6 +6,7 @@ import { AccessService } from "../../gen/quorate/gateway/v1/access_pb.js";
 import { ClusterService, type Token } from "../../gen/quorate/gateway/v1/gateway_pb.js";
 import { QuorumNode_State as State } from "../../gen/quorate/quorum/v1/quorum_pb.js";
 import { client } from "../api/client.js";
+import { ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
 import { now } from "../state/connection.js";
 import { can } from "../state/permissions.js";
 import { configured, readOnly, votes } from "../state/quorum.js";
@@ -86,7 +87,6 @@ function JoinCommand({ issued, close }: { issued: Issued; close: () => void }) {
 
 function AddNode({ close }: { close: () => void }) {
   const [issued, setIssued] = useState<Issued>();
-  const here = session.value?.node;
   const members = votes.value?.nodes.map(({ name }) => name) ?? [];
   const form = useForm({
     initial: { nodeName: "", rootPassword: "" },
@@ -95,14 +95,8 @@ function AddNode({ close }: { close: () => void }) {
         !/^([a-z\d]([a-z\d-]{0,61}[a-z\d])?)?$/i.test(nodeName.trim()) &&
         "Enter a host name without a domain: letters, digits and inner hyphens.",
     }),
-    errors: {
-      LOGIN_REFUSED: ({ message }) =>
-        message.includes("password_join")
-          ? `${here} does not accept its root password for joins. Create a token in a shell on a node.`
-          : `The password is wrong, or root cannot log in to ${here} with a password.`,
-      TOO_MANY_ATTEMPTS: ({ metadata }) => `Too many wrong passwords. Retry in ${metadata.seconds} s.`,
-    },
-    fields: { LOGIN_REFUSED: "rootPassword", TOO_MANY_ATTEMPTS: "rootPassword" },
+    errors: ROOT_ERRORS,
+    fields: ROOT_FIELDS,
     async submit({ rootPassword, ...values }) {
       const nodeName = values.nodeName.trim();
       const { token, expires } = await client(AccessService).requestJoinToken({ rootPassword, nodeName });
@@ -115,17 +109,7 @@ function AddNode({ close }: { close: () => void }) {
   if (issued) return <JoinCommand issued={issued} close={close} />;
   return (
     <FormDialog title="Add node" form={form} close={close} action="Create join token">
-      <p>A new node receives the cluster's keys, so adding one takes more than your login.</p>
-      <TextField
-        form={form}
-        name="rootPassword"
-        label={`Root password of ${here}`}
-        hint="The password of the host's system account."
-        type="password"
-        autoComplete="off"
-        required
-        autoFocus
-      />
+      <RootPassword form={form} why="A new node receives the cluster's keys." />
       <TextField
         form={form}
         name="nodeName"

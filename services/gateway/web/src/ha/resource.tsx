@@ -6,6 +6,7 @@ import { client } from "../api/client.js";
 import { isMissing, sentence } from "../api/errors.js";
 import type { GuestDialogProps } from "../guests/actions/menu.js";
 import { titleOf } from "../guests/actions/rules.js";
+import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { can, canGuest } from "../state/permissions.js";
 import { findGuest, guestLabel, guests, isContainer, isRunning, nodes } from "../state/resources.js";
 import {
@@ -77,8 +78,13 @@ function Readiness({ guest }: { guest: GuestResource }) {
   const local = [...(data?.localVolumes.map(({ key }) => key) ?? []), ...(data?.localResources ?? [])];
   if (!local.length) return null;
   return (
-    <Notice tone="warn" title="It may not be recoverable on another node.">
-      Local to {guest.node}: {list(local)}. Move disks to shared storage, and remove local CDs and devices.
+    <Notice
+      tone="warn"
+      title="It may not be recoverable on another node."
+      actions={!hasSharedDisks() && <AddStorageButton small />}
+    >
+      Local to {guest.node}: {list(local)}. In its Hardware tab, move disks to shared storage, and remove local CDs and
+      devices.
     </Notice>
   );
 }

@@ -6,6 +6,7 @@ import { client } from "../api/client.js";
 import { open } from "../guests/actions/menu.js";
 import { immobile } from "../guests/actions/rules.js";
 import { can, canGuest } from "../state/permissions.js";
+import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { readOnly } from "../state/quorum.js";
 import { findGuest, onlineNodes } from "../state/resources.js";
 import {
@@ -133,7 +134,7 @@ export function Resources({
   const empty = filter ? (
     <Empty title="No resource matches" />
   ) : (
-    <Empty title="HA manages no VM" icon="heart">
+    <Empty title="HA manages no VM" icon="heart" action={!hasSharedDisks() && <AddStorageButton />}>
       HA restarts a VM on another node when its node fails. It needs the VM's disks on shared storage.
     </Empty>
   );

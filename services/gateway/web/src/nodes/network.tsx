@@ -11,6 +11,26 @@ import { Card, type Column, Empty, Loaded, Status, Table, useQuery } from "../ui
 
 const TYPES: Record<string, string> = { eth: "NIC", bridge: "Bridge", bond: "Bond", vlan: "VLAN" };
 
+/** How to create a bridge, with the name and the address of the node's first configured NIC. */
+function BridgeHelp({ node, interfaces }: { node: string; interfaces: NetworkInterface[] }) {
+  const nic = interfaces.find(({ type, addresses }) => ["eth", "bond"].includes(type) && addresses.length > 0);
+  const address = nic?.addresses.find((one) => !one.includes(":")) ?? "ADDRESS/PREFIX";
+  const port = nic?.name ?? "NIC";
+  return (
+    <Card title={`${node} has no bridge`}>
+      <div class="stack">
+        <p>
+          VMs can connect out through NAT, but guests need a bridge to be reached. Create one of the same name on every
+          node. On Debian, install <code>bridge-utils</code>, replace the section of {port} in{" "}
+          <code>/etc/network/interfaces</code> with the following, and reboot. Then select the bridge for each NIC in
+          its guest's Hardware tab.
+        </p>
+        <pre class="code">{`auto vmbr0\niface vmbr0 inet static\n    address ${address}\n    gateway GATEWAY\n    bridge_ports ${port}`}</pre>
+      </div>
+    </Card>
+  );
+}
+
 /** The view. */
 export function NodeNetwork({ node }: NodeProps) {
   const enabled = node.state !== State.OFFLINE;
@@ -57,6 +77,9 @@ export function NodeNetwork({ node }: NodeProps) {
           )}
         </Loaded>
       </Card>
+      {query.data?.interfaces.every(({ type }) => type !== "bridge") && (
+        <BridgeHelp node={node.name} interfaces={query.data.interfaces} />
+      )}
       <p class="muted">Interfaces and bridges are configured on the host, with its own network tools.</p>
     </div>
   );

@@ -1,9 +1,9 @@
-// The commands that create guests.
-import { canSomewhere } from "../state/permissions.js";
+// The commands that create guests and storages.
+import { can, canSomewhere, mayActAsRoot } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
-import { findGuest } from "../state/resources.js";
+import { findGuest, storages } from "../state/resources.js";
 import { route } from "../state/router.js";
-import { openDialog, toast } from "../ui/index.js";
+import { Button, openDialog, toast } from "../ui/index.js";
 
 /** Whether the user may create a guest anywhere. */
 export const mayCreate = (): boolean => canSomewhere("/vms", "VM.Allocate") || canSomewhere("/pool", "VM.Allocate");
@@ -30,6 +30,28 @@ export function createContainer(where = place()): Promise<void> {
   return import("../guests/create/container.js").then(
     ({ CreateContainer }) => openDialog((close) => <CreateContainer {...where} close={close} />),
     notLoaded,
+  );
+}
+
+/** Whether the user may add a storage. */
+export const mayAddStorage = (): boolean => mayActAsRoot() && can("/storage", "Datastore.Allocate");
+
+/** Whether any storage takes VM disks that all nodes can reach. */
+export const hasSharedDisks = (): boolean =>
+  storages.value.some(({ shared, content }) => shared && content.includes("images"));
+
+/** Opens the form for a new storage, above any open dialog. It is absent if the user cannot add one. */
+export function AddStorageButton(props: { kind?: "primary"; small?: boolean }) {
+  if (!mayAddStorage()) return null;
+  const open = () =>
+    import("../storage/add.js").then(
+      ({ AddStorage }) => openDialog((close) => <AddStorage close={close} />),
+      notLoaded,
+    );
+  return (
+    <Button {...props} icon="plus" disabled={readOnly.value} onClick={open}>
+      Add storage
+    </Button>
   );
 }
 

@@ -6,7 +6,7 @@ import { readOnly } from "../state/quorum.js";
 import { guests, loaded, nodes, storages } from "../state/resources.js";
 import { href } from "../state/router.js";
 import { Button, Card, Icon } from "../ui/index.js";
-import { createContainer, createVm, mayCreate } from "./create.js";
+import { AddStorageButton, createContainer, createVm, hasSharedDisks, mayAddStorage, mayCreate } from "./create.js";
 
 function Step(props: { title: string; text: string; done?: boolean; children?: ComponentChildren }) {
   return (
@@ -44,6 +44,15 @@ export function FirstRun() {
             <Button href={href.cluster("nodes")} icon="node">
               Show nodes
             </Button>
+          </Step>
+        )}
+        {mayAddStorage() && (
+          <Step
+            title="Add shared storage"
+            done={hasSharedDisks()}
+            text="With disks on NFS, SMB or Ceph, HA can restart a VM on another node. Without, each node uses its own."
+          >
+            <AddStorageButton />
           </Step>
         )}
         {target && (

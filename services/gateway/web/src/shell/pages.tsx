@@ -21,12 +21,13 @@ import {
 } from "../state/resources.js";
 import { href, route } from "../state/router.js";
 import { lastUser, session } from "../state/session.js";
-import { Badge, count, ErrorState, Loading, lazy, NodeLink, Status, Tag } from "../ui/index.js";
+import { count, ErrorState, Loading, lazy, NodeLink, Status, Tag } from "../ui/index.js";
 import { guestIcon } from "./guest-menu.js";
 import { NotFound, Page, TabbedPage, useTitle } from "./page.js";
 import { CLUSTER_TABS, GUEST_TABS, GuestConsole, NODE_TABS, POOL_TABS, STORAGE_TABS } from "./routes.js";
 
 const GuestActions = lazy(() => import("../guests/actions/actions.js").then((m) => m.GuestActions), true);
+const HaBadge = lazy(() => import("../ha/badge.js").then((m) => m.HaBadge), true);
 const NodeActions = lazy(() => import("../nodes/actions.js").then((m) => m.NodeActions), true);
 const TaskPage = lazy(() => import("../tasks/page.js").then((m) => m.TaskPage));
 const Account = lazy(() => import("../access/account.js").then((m) => m.Account));
@@ -64,9 +65,7 @@ function GuestPage({ id }: { id: string }) {
         {guest.pool && ", pool "}
         {guest.pool && <a href={href.pool(guest.pool)}>{guest.pool}</a>}
       </span>
-      {guest.haState && (
-        <Badge tone={guest.haState === "error" ? "bad" : "busy"}>HA: {guest.haState.replaceAll("_", " ")}</Badge>
-      )}
+      {guest.haState && <HaBadge guest={guest} />}
       {guest.tags.map((tag) => (
         <a key={tag} class="tag-link" href={href.cluster("guests", `tag:${tag}`)}>
           <Tag name={tag} />

@@ -38,5 +38,8 @@ export const canAny = (path: string, ...privileges: string[]): boolean => privil
 export const canSomewhere = (prefix: string, privilege: string): boolean =>
   allowsSomewhere(grants.value ?? NONE, prefix, privilege);
 
+/** Whether the user may confirm an action with the host's root password. */
+export const mayActAsRoot = (): boolean => can("/", "Sys.Modify");
+
 /** Whether the user has a privilege on a guest, directly or through its pool. */
 export const canGuest = (guest: { vmid: number }, privilege: string): boolean => can(`/vms/${guest.vmid}`, privilege);

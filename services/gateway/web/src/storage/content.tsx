@@ -6,7 +6,9 @@ import { useEffect, useState } from "preact/hooks";
 import { type Content, ContentService } from "../../gen/quorate/guest/v1/storage_pb.js";
 import { StorageResource_State as State } from "../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../api/client.js";
-import { can, canSomewhere } from "../state/permissions.js";
+import { rootHeaders } from "../api/root-password.js";
+import { deleteAsRoot } from "../login/root-password.js";
+import { can, canSomewhere, mayActAsRoot } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
 import { findGuest, type StorageProps } from "../state/resources.js";
 import { href, route } from "../state/router.js";
@@ -45,7 +47,7 @@ const HINTS: Record<string, string> = {
   import: "Upload a cloud image or another disk image, then create a VM from it.",
   images: "Disks appear here when a VM is created on this storage.",
   rootdir: "Volumes appear here when a container is created on this storage.",
-  vztmpl: "A template can run code as root, so it is added on a node, with pvesm upload.",
+  vztmpl: "Upload a template or download it from a URL, then create a container from it.",
   backup: "Back up a guest from its Backups tab, or schedule a backup job.",
   snippets: "A snippet can run code as root, so it is added on a node, with pvesm upload.",
 };
@@ -124,22 +126,24 @@ function Volumes({ storage, type }: StorageProps & { type: string }) {
     .join();
   useEffect(() => void query.reload(), [lastEnded]);
 
+  const needsRoot = type === "vztmpl" || type === "snippets";
   const remove = (file: Content) => {
     const { volumeId, vmid } = file;
     const isVolume = type === "images" || type === "rootdir";
     // Only its guest's node knows whether a volume on a shared storage is being written.
     const owner = (isVolume && storage.shared && findGuest(vmid)?.node) || node;
-    confirm({
-      title: `Delete ${nameOf(file)}?`,
-      body: `Its ${bytes(file.sizeBytes)} are deleted from ${name}. This cannot be undone.`,
-      action: "Delete",
-      danger: true,
-      typed: isVolume ? nameOf(file) : undefined,
-      run: () =>
-        runTask(`Delete ${nameOf(file)}`, (options) =>
-          client(ContentService, owner).deleteContent({ volumeId }, options),
-        ).then(query.reload),
-    });
+    const title = `Delete ${nameOf(file)}?`;
+    const body = `Its ${bytes(file.sizeBytes)} are deleted from ${name}. This cannot be undone.`;
+    const run = (credentials: Record<string, string> = {}) =>
+      runTask(`Delete ${nameOf(file)}`, (options) =>
+        client(ContentService, owner).deleteContent(
+          { volumeId },
+          { ...options, headers: [...new Headers(options.headers), ...Object.entries(credentials)] },
+        ),
+      ).then(query.reload);
+    const why = "Templates and snippets may run as root.";
+    if (needsRoot) deleteAsRoot({ title, body, why, run: (password) => run(rootHeaders(password)) });
+    else confirm({ title, body, action: "Delete", danger: true, typed: isVolume ? nameOf(file) : undefined, run });
   };
   const menu = (file: Content): MenuItem[] => {
     const ownsBackup =
@@ -158,8 +162,7 @@ function Volumes({ storage, type }: StorageProps & { type: string }) {
       },
       { label: "Copy volume ID", icon: "copy", run: () => navigator.clipboard.writeText(file.volumeId) },
       mayManage &&
-        type !== "vztmpl" &&
-        type !== "snippets" && {
+        (!needsRoot || mayActAsRoot()) && {
           label: "Delete",
           icon: "trash",
           danger: true,
@@ -169,7 +172,8 @@ function Volumes({ storage, type }: StorageProps & { type: string }) {
     ];
   };
 
-  const content = (type === "iso" || type === "import") && can(path, "Datastore.AllocateTemplate") ? type : undefined;
+  const isUploadable = type === "iso" || type === "import" || (type === "vztmpl" && mayActAsRoot());
+  const content = isUploadable && can(path, "Datastore.AllocateTemplate") ? type : undefined;
   const add = (source: "file" | "url") =>
     content &&
     openDialog((close) => (

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { nameInUrl, nameProblem, parseChecksum, safeName, splitCompression } from "./filenames.js";
+import { downloadOf, nameInUrl, nameProblem, parseChecksum, safeName, splitCompression } from "./filenames.js";
 
 test("every name becomes one that a storage accepts", () => {
   const letters = [...'aZ09.-_+ /\\,"%\nä😀'];
@@ -25,6 +25,8 @@ test("a name needs an extension of its content type", () => {
 
 test("a URL gives the name and the compression", () => {
   assert.deepEqual(splitCompression(nameInUrl("https://example.org/a/b%2Bc.qcow2.XZ?d=e.gz")), ["b+c.qcow2", "xz"]);
+  assert.deepEqual(downloadOf("https://example.org/a.tar.zst", "vztmpl"), ["a.tar.zst", ""]);
+  assert.deepEqual(downloadOf("https://example.org/a.raw.zst", "import"), ["a.raw", "zst"]);
   assert.deepEqual(splitCompression("a.iso"), ["a.iso", ""]);
   assert.deepEqual(["a.iso", "https://example.org/%"].map(nameInUrl), ["", ""]);
 });

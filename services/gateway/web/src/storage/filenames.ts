@@ -1,12 +1,13 @@
 // Names and checksums of new files.
 
-/** The content types that a login may upload. */
-export type Uploadable = "iso" | "import";
+/** The content types that the UI uploads. */
+export type Uploadable = "iso" | "import" | "vztmpl";
 
 /** The extensions that each accepts. */
 export const EXTENSIONS: Record<Uploadable, string[]> = {
   iso: ["iso", "img"],
   import: ["qcow2", "raw", "vmdk", "vdi", "vhd", "vhdx", "img"],
+  vztmpl: ["tar", "tar.gz", "tar.xz", "tar.zst", "tar.bz2"],
 };
 
 const NAME_MAX = 200;
@@ -45,6 +46,12 @@ export function nameProblem(name: string, content: Uploadable): string {
 export function splitCompression(name: string): [name: string, compression: string] {
   const [, plain, compression] = /^(.+)\.(gz|zst|xz|bz2|lzo)$/i.exec(name) ?? [];
   return plain && compression ? [plain, compression.toLowerCase()] : [name, ""];
+}
+
+/** The file name and the compression of a download. A container template stays compressed. */
+export function downloadOf(url: string, content: Uploadable): [name: string, compression: string] {
+  const name = nameInUrl(url);
+  return content === "vztmpl" && fits(name, content) ? [name, ""] : splitCompression(name);
 }
 
 /** The last segment of a URL's path; empty if the URL is invalid. */

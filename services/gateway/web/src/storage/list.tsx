@@ -3,6 +3,7 @@ import { useState } from "preact/hooks";
 
 import type { StorageDefinition } from "../../gen/quorate/guest/v1/storage_pb.js";
 import { type StorageResource, StorageResource_State as State } from "../../gen/quorate/usage/v1/usage_pb.js";
+import { AddStorageButton } from "../shell/create.js";
 import { storages } from "../state/resources.js";
 import { Card, type Column, count, Empty, ErrorState, Filter, Table } from "../ui/index.js";
 import { mayConfigure, settingsMenu, useStorageConfig } from "./settings.js";
@@ -31,10 +32,16 @@ export function Storages() {
   );
   const unused = config.data?.storages.filter(({ name }) => !all.some((storage) => storage.name === name)) ?? [];
   const menu = mayConfigure() ? ({ name }: { name: string }) => settingsMenu(name) : undefined;
+  const actions = (
+    <>
+      <Filter what="storages" value={filter} onInput={setFilter} />
+      <AddStorageButton kind="primary" />
+    </>
+  );
   return (
     <div class="stack">
       {config.error !== undefined && <ErrorState error={config.error} retry={config.reload} />}
-      <Card title="Storages" flush actions={<Filter what="storages" value={filter} onInput={setFilter} />}>
+      <Card title="Storages" flush actions={actions}>
         {all.length > 0 ? (
           <StorageTable rows={rows} where={where} menu={menu} />
         ) : (
@@ -47,12 +54,6 @@ export function Storages() {
         <Card title="Disabled storages" flush>
           <Table label="Disabled storages" rows={unused} rowKey={({ name }) => name} columns={UNUSED} menu={menu} />
         </Card>
-      )}
-      {mayConfigure() && (
-        <p class="muted">
-          A storage names paths and devices of the hosts, so only root can add one: run <code>pvesm add</code> on a
-          node.
-        </p>
       )}
     </div>
   );

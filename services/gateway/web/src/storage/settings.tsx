@@ -1,15 +1,16 @@
-// The settings of a storage that a login may change, and its removal.
+// The settings of a storage and its removal.
 import { StorageConfigService, type StorageDefinition } from "../../gen/quorate/guest/v1/storage_pb.js";
 import { client } from "../api/client.js";
-import { sentence } from "../api/errors.js";
 import { isOn, parseProperties, withProperties } from "../api/properties.js";
-import { can } from "../state/permissions.js";
+import { rootHeaders } from "../api/root-password.js";
+import { ROOT_ERRORS, RootPassword } from "../login/root-password.js";
+import { can, mayActAsRoot } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
 import { storages } from "../state/resources.js";
 import { href, navigate } from "../state/router.js";
 import {
+  Advanced,
   CheckField,
-  ChecksField,
   confirm,
   FieldGroup,
   FieldRow,
@@ -18,14 +19,13 @@ import {
   openDialog,
   SelectField,
   TextField,
-  toast,
   useForm,
   useQuery,
 } from "../ui/index.js";
+import { ContentField, HostFields, NodesField, report, WHY_ROOT } from "./fields.js";
 import { CONTENT } from "./space.js";
+import { BLANK, FIXED, type HostValues, hasFiles, printed, settingIn, TYPES } from "./types.js";
 
-/** The storage types that hold only guests' volumes, and no files. */
-const BLOCK_TYPES = ["lvm", "lvmthin", "zfspool", "rbd"];
 const PERIODS = ["last", "hourly", "daily", "weekly", "monthly", "yearly"] as const;
 type Retention = Record<(typeof PERIODS)[number], string>;
 
@@ -39,16 +39,29 @@ export const useStorageConfig = () =>
 /** The settings of a definition, by key. */
 export const settingsOf = ({ entries }: StorageDefinition) => new Map(entries.map(({ key, value }) => [key, value]));
 
-function report(done: string, warnings: string[]): void {
-  toast([done, ...warnings.map(sentence)].join(" "), warnings.length ? "warn" : "good");
+/** The settings as the values of their fields. A flag may have no value, and `is_mountpoint` a path. */
+function hostValues(settings: Map<string, string>): HostValues {
+  const stored = Object.entries(BLANK).map(([key, blank]) => {
+    const value = settings.get(key);
+    return [key, value === undefined ? blank : blank === "" ? value : value.startsWith("/") || isOn(value || "1")];
+  });
+  return Object.fromEntries(stored);
 }
 
 function Settings({ definition, close }: { definition: StorageDefinition; close: () => void }) {
   const { name, type } = definition;
   const settings = settingsOf(definition);
-  const hasFiles = !BLOCK_TYPES.includes(type);
+  const inputs = (TYPES[type]?.inputs ?? []).filter(({ key }) => !FIXED.includes(key));
   const kept = parseProperties(settings.get("prune-backups") ?? "");
   const initial = {
+    ...hostValues(settings),
+    nodes:
+      settings
+        .get("nodes")
+        ?.split(/[,;\s]+/)
+        .filter(Boolean)
+        .sort() ?? [],
+    rootPassword: "",
     enabled: !settings.has("disable") || !isOn(settings.get("disable") || "1"),
     content:
       settings
@@ -62,8 +75,19 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
     limit: parseProperties(settings.get("bwlimit") ?? "").get("migration") ?? "",
     ...(Object.fromEntries(PERIODS.map((period) => [period, kept.get(`keep-${period}`) ?? ""])) as Retention),
   };
+  /** The changes that need the root password. */
+  const reserved = (values: typeof initial): Record<string, string> => ({
+    ...Object.fromEntries(
+      inputs.filter(({ key }) => values[key] !== initial[key]).map(({ key }) => [key, printed(key, values)]),
+    ),
+    ...(String([...values.nodes].sort()) !== String(initial.nodes) && { nodes: values.nodes.join(",") }),
+  });
+  const needsRoot = (values: typeof initial) => Object.keys(reserved(values)).length > 0;
   const form = useForm({
     initial,
+    errors: ROOT_ERRORS,
+    fields: ({ reason, message }) =>
+      reason in ROOT_ERRORS ? "rootPassword" : reason === "STORAGE_INVALID" ? settingIn(message, inputs) : undefined,
     validate: ({ content }) => ({ content: content.length === 0 && "Select at least one content type." }),
     async submit(values) {
       // Only what the user changed is sent, so concurrent changes of other keys survive.
@@ -73,6 +97,7 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
         (period) => `keep-${period}=${Number(values[period])}`,
       );
       const wanted = {
+        ...reserved(values),
         disable: changed("enabled") && (values.enabled ? "" : "1"),
         content: changed("content") && values.content.join(","),
         comment: changed("comment") && values.comment.trim(),
@@ -87,25 +112,24 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
         value === "" && settings.has(key) ? [key] : [],
       );
       if (entries.length + removed.length === 0) return;
-      report(
-        `Storage ${name} was saved.`,
-        (await client(StorageConfigService).updateStorage({ name, entries, delete: removed })).warnings,
+      const headers = needsRoot(values) ? rootHeaders(values.rootPassword) : {};
+      const { warnings } = await client(StorageConfigService).updateStorage(
+        { name, entries, delete: removed },
+        { headers },
       );
+      report(`Storage ${name} was saved.`, warnings);
       if (initial.enabled && !values.enabled) navigate(href.cluster("storage"));
     },
   });
-  const contents = Object.entries(CONTENT).flatMap(([value, label]) =>
-    hasFiles || value === "images" || value === "rootdir" ? [{ value, label }] : [],
-  );
   const keep = (period: keyof Retention) => (
     <TextField key={period} form={form} name={period} label={`Keep ${period}`} type="number" min={0} />
   );
   return (
     <FormDialog title={`Edit storage ${name}`} form={form} close={close} action="Save" wide>
-      <ChecksField form={form} name="content" label="Content" options={contents} />
+      <ContentField form={form} type={type} />
       <TextField form={form} name="comment" label="Comment" />
       <FieldRow>
-        {hasFiles && (
+        {hasFiles(type) && (
           <SelectField
             form={form}
             name="format"
@@ -136,6 +160,13 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
         label="Enabled"
         hint="Guests cannot start with disks on a disabled storage."
       />
+      {mayActAsRoot() && (
+        <Advanced title="Nodes and connection">
+          <HostFields form={form} inputs={inputs} exists />
+          <NodesField form={form} listed={initial.nodes} />
+        </Advanced>
+      )}
+      {needsRoot(form.values) && <RootPassword form={form} why={WHY_ROOT} />}
     </FormDialog>
   );
 }
@@ -152,7 +183,7 @@ export async function editStorage(name: string): Promise<void> {
 function removeStorage(name: string): void {
   confirm({
     title: `Remove storage ${name}?`,
-    body: "Its data stays, but guests and backup jobs can no longer use it on any node. Its stored password or keyring is deleted, and only root on a node can add it again.",
+    body: "Its data stays, but guests and backup jobs can no longer use it on any node. Its stored password or keyring is deleted, and adding it again takes a host's root password.",
     action: "Remove storage",
     danger: true,
     typed: name,

@@ -37,15 +37,15 @@ function rejection(request: XMLHttpRequest): ReasonError {
     Object.values(errors ?? {}).join("; ") ||
     message?.trim().split("\n").at(-1) ||
     `the upload failed with HTTP status ${request.status}`;
-  if (request.status === 401) void renew();
-  return new ReasonError(
-    text,
-    request.status === 401 ? "UNAUTHENTICATED" : (request.getResponseHeader("quorate-reason") ?? ""),
-  );
+  const reason = request.getResponseHeader("quorate-reason") ?? "";
+  // A wrong root password has the same status as an expired session.
+  if (request.status !== 401 || reason === "LOGIN_REFUSED") return new ReasonError(text, reason);
+  void renew();
+  return new ReasonError(text, "UNAUTHENTICATED");
 }
 
 /** Starts an upload. It uses the REST API, as gRPC-Web has no client streams. */
-export function upload(node: string, destination: Destination, file: File): Transfer {
+export function upload(node: string, destination: Destination, file: File, headers: Record<string, string>): Transfer {
   const { storage, content, filename, overwrite, checksum, checksumAlgorithm } = destination;
   const body = new FormData();
   const fields = {
@@ -79,6 +79,7 @@ export function upload(node: string, destination: Destination, file: File): Tran
   request.onloadend = () => (transfers.value = transfers.value.filter((other) => other !== transfer));
   request.responseType = "json";
   request.open("POST", `/api2/json/nodes/${encodeURIComponent(node)}/storage/${encodeURIComponent(storage)}/upload`);
+  for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
   request.send(body);
   transfers.value = [...transfers.value, transfer];
   return transfer;

@@ -41,7 +41,8 @@ export function FilePicker(props: {
             {...attributes}
             type="file"
             name="file"
-            accept={extensions.join()}
+            // Some file choosers match only the last extension.
+            accept={extensions.map((extension) => extension.replace(/^\.tar\./, ".")).join()}
             onChange={(event) => change(event.currentTarget)}
           />
           <Icon name={file ? "file" : "upload"} />

@@ -1,4 +1,4 @@
-// Adds an ISO image or a cloud image to a storage, from this computer or from a URL.
+// Adds an ISO image, a cloud image or a container template to a storage, from this computer or from a URL.
 import type { CallOptions } from "@connectrpc/connect";
 import { useEffect, useRef, useState } from "preact/hooks";
 
@@ -6,6 +6,8 @@ import { ContentService } from "../../gen/quorate/guest/v1/storage_pb.js";
 import { StorageResource_State as State } from "../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../api/client.js";
 import { type ErrorTexts, errorText, isMissing, ReasonError } from "../api/errors.js";
+import { rootHeaders } from "../api/root-password.js";
+import { ROOT_ERRORS, ROOT_FIELDS, RootPassword } from "../login/root-password.js";
 import { can } from "../state/permissions.js";
 import { storages } from "../state/resources.js";
 import { TaskLog } from "../tasks/log.js";
@@ -25,16 +27,17 @@ import {
   toast,
   useForm,
 } from "../ui/index.js";
-import { nameInUrl, nameProblem, parseChecksum, safeName, splitCompression, type Uploadable } from "./filenames.js";
+import { downloadOf, nameProblem, parseChecksum, safeName, type Uploadable } from "./filenames.js";
 import { type Destination, type Transfer, upload } from "./transfers.js";
 import { FilePicker, TransferMeter } from "./upload-parts.js";
 
-const NOUNS = { iso: "ISO image", import: "cloud image" };
+const NOUNS = { iso: "ISO image", import: "cloud image", vztmpl: "container template" };
 const SOURCES = [
   { value: "file", label: "From this computer" },
   { value: "url", label: "From a URL" },
 ] as const;
 const ERRORS: ErrorTexts = {
+  ...ROOT_ERRORS,
   VOLUME_EXISTS: "A file of this name exists. Choose another name, or replace it under Advanced.",
   CHECKSUM_MISMATCH: "The data does not match the checksum, so it was discarded.",
 };
@@ -69,18 +72,25 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
     [],
   );
 
-  const send = async (destination: Destination, data: File) => {
-    const transfer = upload(node, destination, data);
+  const needsRoot = content === "vztmpl";
+  const send = async (destination: Destination, data: File, credentials: Record<string, string>) => {
+    const transfer = upload(node, destination, data, credentials);
     setRunning(transfer);
     const isStored = await transfer.done.finally(() => setRunning(undefined));
     if (isStored) toast(`${destination.filename} was uploaded to ${destination.storage}.`);
     return isStored;
   };
-  const download = async (destination: Destination, url: string, insecure: boolean) => {
-    const request = { file: destination, url, insecure, compression: splitCompression(nameInUrl(url))[1] };
+  const download = async (
+    destination: Destination,
+    url: string,
+    insecure: boolean,
+    credentials: Record<string, string>,
+  ) => {
+    const request = { file: destination, url, insecure, compression: downloadOf(url, content)[1] };
     const start = (options: CallOptions) =>
       client(ContentService, node).downloadContent(request, {
         ...options,
+        headers: [...new Headers(options.headers), ...Object.entries(credentials)],
         onHeader(headers) {
           options.onHeader?.(headers);
           setRunning(decodeURIComponent(headers.get("quorate-task-id") ?? ""));
@@ -101,6 +111,7 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
       checksum: "",
       overwrite: false,
       verify: true,
+      rootPassword: "",
     },
     validate(values) {
       const target = targets.find(({ name }) => name === values.storage);
@@ -124,11 +135,12 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
       };
     },
     errors: ERRORS,
-    fields: { VOLUME_EXISTS: "filename", CHECKSUM_MISMATCH: "checksum", TRANSFER_FAILED: "url" },
+    fields: { ...ROOT_FIELDS, VOLUME_EXISTS: "filename", CHECKSUM_MISMATCH: "checksum", TRANSFER_FAILED: "url" },
     async submit({ storage, filename, overwrite, ...values }) {
       const { checksum = "", algorithm = "" } = parseChecksum(values.checksum) ?? {};
       const destination = { storage, content, filename, overwrite, checksum, checksumAlgorithm: algorithm };
       const volumeId = `${storage}:${content}/${filename}`;
+      const credentials = needsRoot ? rootHeaders(values.rootPassword) : {};
       try {
         // A browser may send the whole file before it reads a rejection.
         const exists =
@@ -138,8 +150,8 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
             .catch((error: unknown) => (isMissing(error) ? undefined : Promise.reject(error))));
         if (exists) throw new ReasonError("", "VOLUME_EXISTS");
         const isStored = await (values.source === "file" && file
-          ? send(destination, file)
-          : download(destination, values.url.trim(), !values.verify));
+          ? send(destination, file, credentials)
+          : download(destination, values.url.trim(), !values.verify, credentials));
         if (isStored) onDone?.(volumeId);
         return isStored;
       } catch (error) {
@@ -172,7 +184,7 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
     setFile(picked);
     form.patch({ file: picked.name, filename: safeName(picked.name) });
   };
-  const nameFor = (url: string) => safeName(splitCompression(nameInUrl(url))[0]);
+  const nameFor = (url: string) => safeName(downloadOf(url, content)[0]);
   // The name follows the URL until the user edits it.
   const setUrl = (url: string) =>
     form.patch(form.values.filename === nameFor(form.values.url) ? { url, filename: nameFor(url) } : { url });
@@ -202,7 +214,7 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
       {isUrl ? (
         <Field
           label="URL"
-          hint={`${node} fetches it, and unpacks .gz, .xz, .zst, .bz2 and .lzo.`}
+          hint={needsRoot ? `${node} fetches it.` : `${node} fetches it, and unpacks .gz, .xz, .zst, .bz2 and .lzo.`}
           error={form.errors.url}
         >
           {(attributes) => (
@@ -232,6 +244,7 @@ export function UploadDialog({ node, storage, content, source = "file", onDone, 
         <CheckField form={form} name="overwrite" label="Replace a file of the same name" />
         {isUrl && <CheckField form={form} name="verify" label="Verify the server's TLS certificate" />}
       </Advanced>
+      {needsRoot && <RootPassword form={form} why="A template may later run as root, in a privileged container." />}
     </FormDialog>
   );
 }

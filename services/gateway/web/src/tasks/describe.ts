@@ -47,6 +47,10 @@ const TITLES = new Map(
     hamigrate: "HA request: migrate $",
     haconfig: "HA request: configure $",
     hamaintenance: "HA request: maintenance of $",
+    clustercreate: "Create cluster $",
+    clusterjoin: "Join a cluster",
+    clusterdelnode: "Remove node $",
+    clusterseparate: "Leave the cluster",
     evacuation: "Drain a node",
   }),
 );

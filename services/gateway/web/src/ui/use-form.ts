@@ -44,7 +44,7 @@ export interface FormState<V> {
   submit(element?: HTMLFormElement): Promise<boolean>;
 }
 
-const SECRET = /pass|secret|token|code/i;
+const SECRET = /pass|secret|token|code|keyring/i;
 
 function saveDraft(key: string | undefined, values?: object): void {
   if (!key) return;

@@ -3,7 +3,7 @@ import { ContentService } from "../../../gen/quorate/guest/v1/storage_pb.js";
 import { type StorageResource, StorageResource_State, UsageService } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../../api/client.js";
 import { errorText } from "../../api/errors.js";
-import { can } from "../../state/permissions.js";
+import { can, mayActAsRoot } from "../../state/permissions.js";
 import { storages } from "../../state/resources.js";
 import { bytes, useQuery } from "../../ui/index.js";
 import type { Choice } from "./inputs.js";
@@ -108,6 +108,7 @@ export const imageChoice = ({ volume, size }: Image, place = storageOf(volume)):
 
 /** Whether the user can upload a content type to a storage of a node. */
 export const mayUpload = (node: string, content: string) =>
+  (content !== "vztmpl" || mayActAsRoot()) &&
   storagesWith(content).some((one) => one.node === node && can(`/storage/${one.name}`, "Datastore.AllocateTemplate"));
 
 /** Whether the user may create a NIC without a bridge, which reaches whatever the node reaches. */

@@ -1,14 +1,13 @@
 /** The form that creates a container. */
 import { readOnly } from "../../state/quorum.js";
 import { Advanced, CheckField, FieldRow, FormDialog, Notice, TextField, useForm } from "../../ui/index.js";
-import { useImages } from "../config/sources.js";
+import { mayUpload, useImages } from "../config/sources.js";
 import { MEMORY } from "../config/system.js";
+import { UploadButton } from "../config/upload.js";
 import { Access, Extras, Identity, ImageSelect, Placement, Resources, StartCheck } from "./fields.js";
 import { type CreateProps, draftOf, RUNNING, useOutcome } from "./outcome.js";
 import { CONTAINER, problemsOf } from "./plan.js";
 import { CREATE_ERRORS, createContainer, fieldOf } from "./submit.js";
-
-const NO_TEMPLATE = "There is no container template on your storages. Only root on a node can add one, with pvesm.";
 
 /** One form for an unprivileged container from a template. */
 export function CreateContainer(props: CreateProps) {
@@ -24,17 +23,24 @@ export function CreateContainer(props: CreateProps) {
     errors: CREATE_ERRORS,
     fields: fieldOf,
   });
-  const { images, failures } = useImages(["vztmpl"]).data ?? {};
+  const { node } = form.values;
+  const found = useImages(["vztmpl"]);
+  const { images, failures } = found.data ?? {};
+  const uploaded = (volume: string) => found.reload().then(() => form.set("image", volume));
+  const noTemplate = `There is no container template on your storages yet. ${mayUpload(node, "vztmpl") ? "Upload one; this form keeps your input." : "Ask an administrator to upload one."}`;
   const hosts = images?.find((image) => image.volume === form.values.image)?.nodes;
   return (
     <FormDialog title="Create container" form={form} close={props.close} action="Create" wide disabled={readOnly.value}>
       <Identity form={form} label="Host name" />
-      <ImageSelect
-        form={form}
-        label="Template"
-        images={images}
-        hint={failures?.[0] ?? (images?.length === 0 ? NO_TEMPLATE : undefined)}
-      />
+      <div class="config-with-button">
+        <ImageSelect
+          form={form}
+          label="Template"
+          images={images}
+          hint={failures?.[0] ?? (images?.length === 0 ? noTemplate : undefined)}
+        />
+        <UploadButton node={node} content="vztmpl" uploaded={uploaded} />
+      </div>
       <Placement form={form} only={hosts} why="does not have the template" />
       <Resources form={form} container />
       <TextField

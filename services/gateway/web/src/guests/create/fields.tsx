@@ -169,7 +169,10 @@ export function Resources<V extends Common>({
           { value: NO_NIC, label: "No network" },
         ];
   const noStorage = `You cannot allocate ${container ? "container" : "VM"} disks on any storage of ${node}.`;
-  const noBridge = bridges.data?.length === 0 ? `${node} has no bridge that you can use.` : undefined;
+  const noBridge =
+    bridges.data?.length === 0
+      ? `${node} has no bridge that you can use. ${form.values.bridge === NAT ? "With NAT and DHCP, the VM can connect out, but cannot be reached. " : ""}The node's Network tab shows how to add one.`
+      : undefined;
   return (
     <>
       <FieldRow>

@@ -2,6 +2,7 @@
 import { useLayoutEffect, useRef } from "preact/hooks";
 
 import { errorText } from "../../api/errors.js";
+import { AddStorageButton, hasSharedDisks } from "../../shell/create.js";
 import { canGuest } from "../../state/permissions.js";
 import { readOnly } from "../../state/quorum.js";
 import { findGuest, findStorage, guestLabel, guests, isContainer, onlineNodes } from "../../state/resources.js";
@@ -197,6 +198,11 @@ export function CreateVm(props: CreateProps) {
           />
         )}
       </FieldRow>
+      {form.values.ha && !hasSharedDisks() && (
+        <Notice tone="warn" actions={<AddStorageButton small />}>
+          There is no shared storage for disks yet. This form keeps your input while one is added.
+        </Notice>
+      )}
       <Advanced>
         {!isClone && <HardwareFields form={form} />}
         <Extras form={form} hasNic={!isClone} />

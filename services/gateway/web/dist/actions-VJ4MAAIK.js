@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-47FU6LWL.js";import"./chunk-NH42CGAI.js";import"./chunk-K2MASI5S.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,a as confirmMaintenance,b as nodeMenu};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-I6H3R5ER.js";import"./chunk-HCNMQARZ.js";import"./chunk-K2MASI5S.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-2A4YZGL7.js";import"./chunk-H6GKNWBR.js";import"./chunk-FRRAUYXK.js";import"./chunk-K2MASI5S.js";import"./chunk-6GYB5D6F.js";import"./chunk-YBI5C64W.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{b as RollbackDialog,a as SnapshotDialog};

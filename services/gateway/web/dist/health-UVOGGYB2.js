@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-UP4K75RG.js";import"./chunk-LFWYUNFX.js";import"./chunk-76G53LUQ.js";import"./chunk-K2MASI5S.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-KYFPUPM3.js";import"./chunk-LFWYUNFX.js";import"./chunk-7XQAR3Q5.js";import"./chunk-DCWYTH2D.js";import"./chunk-HZZILK6L.js";import"./chunk-6GYB5D6F.js";import"./chunk-YBI5C64W.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{b as ClusterLog,a as RecentLog};

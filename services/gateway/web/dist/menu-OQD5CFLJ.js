@@ -1,1 +1,0 @@
-import{a,b,c,d,e}from"./chunk-SDKJQDBD.js";import"./chunk-ZQHUC5UN.js";import"./chunk-H6GKNWBR.js";import"./chunk-FRRAUYXK.js";import"./chunk-K2MASI5S.js";import"./chunk-6GYB5D6F.js";import"./chunk-YBI5C64W.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{e as guestMenu,d as moreItems,a as open,b as powerActions,c as powerItem};

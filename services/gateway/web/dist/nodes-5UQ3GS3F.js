@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-44IKAGWL.js";import"./chunk-47FU6LWL.js";import"./chunk-NH42CGAI.js";import"./chunk-76G53LUQ.js";import"./chunk-K2MASI5S.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-5UM76WFY.js";import"./chunk-2JMCLYOD.js";import"./chunk-V4K3XH7V.js";import"./chunk-K2MASI5S.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{a as PoolMembers,b as Pools};

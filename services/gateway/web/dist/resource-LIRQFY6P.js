@@ -1,1 +1,0 @@
-import{f as a,g as b,h as c,i as d}from"./chunk-V3MZK4I4.js";import"./chunk-NH42CGAI.js";import"./chunk-H6GKNWBR.js";import"./chunk-FRRAUYXK.js";import"./chunk-K2MASI5S.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{d as GuestHaDialog,c as ResourceDialog,a as ServiceState,b as removeResource};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-PZ5NVGFF.js";import"./chunk-2E52UFM2.js";import"./chunk-LHHD4YMQ.js";import"./chunk-YE3C2O2K.js";import"./chunk-O6U2PBXK.js";import"./chunk-NN6NWWIO.js";import"./chunk-FRRAUYXK.js";import"./chunk-K2MASI5S.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{b as StorageSummary,a as Unavailable};

@@ -1,1 +1,0 @@
-import{c as a}from"./chunk-MVEJFJFY.js";import"./chunk-NN6NWWIO.js";import"./chunk-7XQAR3Q5.js";import"./chunk-DCWYTH2D.js";import"./chunk-FRRAUYXK.js";import"./chunk-6GYB5D6F.js";import"./chunk-YBI5C64W.js";import"./chunk-Y6ZW2FYW.js";import"./chunk-7LYPVMBN.js";import"./chunk-EGYI3FZI.js";export{a as UploadDialog};

@@ -1,0 +1,45 @@
+// A guest's HA state in the head of its page.
+import { useState } from "preact/hooks";
+
+import { ConfigService } from "../../gen/quorate/config/v1/config_pb.js";
+import { client } from "../api/client.js";
+import { isMissing } from "../api/errors.js";
+import { can } from "../state/permissions.js";
+import type { GuestProps } from "../state/resources.js";
+import { Badge, useQuery } from "../ui/index.js";
+
+/** Whether the lease in a node's status file covers a VM. HA recovers only such VMs. */
+async function isGuarded(path: string, vmid: number, signal: AbortSignal): Promise<boolean> {
+  try {
+    const { content } = await client(ConfigService).get({ path }, { signal });
+    const { guarded }: { guarded?: unknown } = JSON.parse(new TextDecoder().decode(content));
+    return Array.isArray(guarded) && guarded.includes(`vm:${vmid}`);
+  } catch (error) {
+    if (isMissing(error)) return false;
+    throw error;
+  }
+}
+
+function Started({ guest: { vmid, node } }: GuestProps) {
+  const path = `nodes/${node}/lrm_status`;
+  // Every renewal rewrites the file, so it is watched only until it lists the VM.
+  const [isProtected, setProtected] = useState(false);
+  const { data, error } = useQuery(
+    async (signal) => {
+      const found = await isGuarded(path, vmid, signal);
+      setProtected(found);
+      return found;
+    },
+    [path, vmid],
+    { watch: isProtected ? undefined : path },
+  );
+  if (data === false) return <Badge tone="warn">HA: not protected yet</Badge>;
+  return <Badge tone="busy">{data || error !== undefined ? "HA: started" : "HA"}</Badge>;
+}
+
+/** The badge. A user who may not read the node's lease sees only the manager's state. */
+export function HaBadge({ guest }: GuestProps) {
+  const { haState, node } = guest;
+  if (haState === "started" && can(`/nodes/${node}`, "Sys.Audit")) return <Started guest={guest} />;
+  return <Badge tone={haState === "error" ? "bad" : "busy"}>HA: {haState.replaceAll("_", " ")}</Badge>;
+}
