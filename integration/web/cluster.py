@@ -12,6 +12,8 @@ from webdriver import PATIENCE_SECONDS
 LAB = Path(os.environ["LAB"])
 NODES = ("hp1", "hp2", "hp3")
 PASSWORD = "correct horse"
+# That of the system account on hp1.
+ROOT_PASSWORD = "host secret"
 # The boot sector that echoes its input, as a disk image on this computer.
 ECHO_IMAGE = LAB / "echo.raw"
 
@@ -43,6 +45,14 @@ def add_user(user: str, role: str, path: str = "/") -> None:
     """Creates a user with PASSWORD and a role."""
     on("hp1", f"pveum user add {user}@pve --password", PASSWORD)
     on("hp1", f"pveum acl modify {path} --users {user}@pve --roles {role}")
+
+
+def shared_directory(name: str) -> Path:
+    """Creates a directory that every node has as `/NAME`."""
+    (LAB / name).mkdir()
+    for node in NODES:
+        (LAB / "nodes" / node / name).symlink_to(LAB / name)
+    return LAB / name
 
 
 def start_node(node: str) -> None:

@@ -42,6 +42,8 @@ class Echo:
     image = ECHO_IMAGE
     memory = "32"
     disk_gib = "0.01"
+    # What the summary says about its addresses.
+    network = "The guest agent does not respond"
 
     def boot(self, page: Browser) -> None:
         """Waits on the serial console until the guest responds there, and returns to the display."""
@@ -68,6 +70,8 @@ class Linux(Echo):
 
     memory = "256"
     disk_gib = "1"
+    # Only the agent knows the name of the interface.
+    network = "eth0 192.0.2.5/24"
 
     def __init__(self, image: str) -> None:
         self.image = Path(image)

@@ -5,17 +5,20 @@ import shutil
 import tarfile
 from pathlib import Path
 
-from cluster import ECHO_IMAGE, LAB, NODES, on
+from cluster import ECHO_IMAGE, LAB, NODES, on, shared_directory
 
 INIT = """\
 #!/bin/busybox sh
 while :; do /bin/busybox setsid -c /bin/busybox sh <>/dev/console >&0 2>&0; /bin/busybox sleep 1; done
 """
+# openssl passwd -6 -salt quorate ROOT_PASSWORD
+ROOT_HASH = "$6$quorate$K1/M9P2ZDo3V6V4X2Urie8bep.7cUUbGeAFVVvgRhghvjd8lh3eGeQ/m1CoFo8GM0Fax02.JzrQyXBgraeu021"
 
 
 def form_cluster() -> None:
     # A browser takes all processors at times. A node that waits for its turn must not count as lost.
     on("hp1", "pvecm create lab --token-coefficient 4000")
+    (LAB / "nodes/hp1/etc/shadow").write_text(f"root:{ROOT_HASH}:1:0:99999:7:::\n")
     address = json.loads((LAB / "nodes/playground.json").read_text())["nodes"][0]["address"]
     for node in NODES[1:]:
         token = json.loads(on("hp1", "pvecm token create -o json"))["token"]
@@ -28,7 +31,7 @@ def form_cluster() -> None:
 
 
 def fill_storage() -> None:
-    shared, root = LAB / "shared", LAB / "rootfs"
+    shared, root = shared_directory("shared"), LAB / "rootfs"
     for directory in ("import", "template/cache"):
         (shared / directory).mkdir(parents=True)
     ECHO_IMAGE.write_bytes((Path(__file__).parent / "../guests/data/echo.bin").read_bytes().ljust(1 << 20, b"\0"))
@@ -45,8 +48,6 @@ def fill_storage() -> None:
         path.chmod(0o755)
     with tarfile.open(shared / "template/cache/busybox.tar", "w") as archive:
         archive.add(root, ".")
-    for node in NODES:
-        (LAB / "nodes" / node / "shared").symlink_to(shared)
     on("hp1", "pvesm add dir shared --path /shared --shared 1 --content images,rootdir,vztmpl,import,iso,backup")
 
 

@@ -1,10 +1,8 @@
-"""The life of a VM without a shell: from the upload of its image to its return after the loss of its node."""
-
-import re
+"""The life of a VM without a shell: from adding its storage to its return after the loss of its node."""
 
 from audit import violations
 from case import Case
-from cluster import on, playground, start_node, until
+from cluster import ROOT_PASSWORD, on, playground, shared_directory, start_node
 from consoles import GUEST, connected, shows
 
 HEAD = ".page-head"
@@ -15,7 +13,8 @@ class Vm(Case):
         page = self.page
         # Each step starts where the previous one ended, so the first failure ends the test.
         with self.subTest("a VM is started and migrated, and survives its node"):
-            for step in (self.create, self.use, self.migrate, self.back_up, self.protect, self.recover, self.delete):
+            beginning = (self.add_storage, self.create, self.use, self.migrate, self.back_up, self.protect)
+            for step in (*beginning, self.recover, self.addresses, self.delete):
                 try:
                     step(page)
                 finally:
@@ -26,20 +25,34 @@ class Vm(Case):
         GUEST.paint(self.page, color)
         shows(self.page, color)
 
+    def add_storage(self, page):
+        shared_directory("san")
+        self.as_root("/cluster/storage")
+        page.click("Add storage")
+        page.fill("Name", "san")
+        page.picture("vm-add-storage-form")
+        page.choose("Type", "Directory")
+        page.fill("Path", "/san")
+        page.click("Shared", "checkbox")
+        page.fill("Root password of hp1", ROOT_PASSWORD)
+        page.click("Add")
+        page.sees("Storage san was added")
+        self.addCleanup(on, "hp1", "pvesm remove san")
+        page.sees("san", within="main table")
+
     def create(self, page):
-        self.as_root()
         page.menu("Create", "Create VM")
         page.fill("Name", "web1")
         page.fill("VMID", "200")
         page.click("Cloud image")
         page.click("Upload…")
         page.attach("File*", GUEST.image)
-        page.choose("Storage", "shared")
+        page.choose("Storage", "san")
         page.click("Upload")
-        page.sees(f"{GUEST.image.name} was uploaded to shared", seconds=300)
+        page.sees(f"{GUEST.image.name} was uploaded to san", seconds=300)
         page.wait("the new image", "probe.find('field', 'Image')?.value.endsWith(given[0])", GUEST.image.name)
         page.choose("Node", "hp2")
-        page.choose("Storage", "shared")
+        page.choose("Storage", "san")
         page.fill("Cores", "1")
         page.fill("Memory", GUEST.memory)
         page.fill("Disk size", GUEST.disk_gib)
@@ -47,7 +60,7 @@ class Vm(Case):
         page.click("Create")
         page.sees("200 (web1)", "Running", "on hp2", within=HEAD, seconds=300)
         config = on("hp2", "qm config 200")
-        for expected in ("scsi0: shared:200/", "bridge=vmbr0", "ip=192.0.2.5/24", f"memory: {GUEST.memory}\n"):
+        for expected in ("scsi0: san:200/", "bridge=vmbr0", "ip=192.0.2.5/24", f"memory: {GUEST.memory}\n"):
             self.assertIn(expected, config)
 
     def use(self, page):
@@ -75,18 +88,17 @@ class Vm(Case):
 
     def back_up(self, page):
         page.menu("More", "Back up now")
-        page.choose("Storage", "shared")
+        page.choose("Storage", "san")
         page.click("Back up")
         page.sees("Back up VM 200 (web1): done", seconds=600)
-        self.assertIn("vzdump-qemu-200-", on("hp1", "pvesm list shared --content backup"))
+        self.assertIn("vzdump-qemu-200-", on("hp1", "pvesm list san --content backup"))
 
     def protect(self, page):
         page.menu("More", "High availability")
         page.click("Add to HA")
         page.sees("HA: started", within=HEAD)
-        # HA recovers only what the node's lease covers, which takes its next renewal.
-        lease = "pvecm cfg get nodes/hp3/lrm_status"
-        until("hp3 to guard the VM", lambda: re.search(r'"guarded":\s*\[[^]]*200', on("hp1", lease)))
+        # HA recovers only what the node's lease covers, so the UI must not say this earlier.
+        self.assertRegex(on("hp1", "pvecm cfg get nodes/hp3/lrm_status"), r'"guarded":\s*\[[^]]*200')
         shows(page, "blue")
 
     def recover(self, page):
@@ -103,14 +115,18 @@ class Vm(Case):
         GUEST.boot(page)
         self.paint("red")
 
+    def addresses(self, page):
+        page.click("Summary", "link")
+        page.sees(GUEST.network, seconds=180)
+
     def delete(self, page):
         page.click("Backups", "link")
-        page.sees("shared", within="main table")
+        page.sees("san", within="main table")
         page.menu("More", "Delete")
         page.click("Delete")
         self.assertIn("Type 200", page.error_of("Type 200 to confirm"))
         page.fill("Type 200 to confirm", "200")
         page.click("Delete")
         page.misses("web1", within="[aria-label=Resources]")
-        self.assertNotIn("vm-200-", on("hp1", "pvesm list shared"))
+        self.assertNotIn("vm-200-", on("hp1", "pvesm list san"))
         self.assertNotIn("vm:200", on("hp1", "ha-manager config"))

@@ -1,0 +1,105 @@
+"""What a fresh cluster lacks: shared storage and a container template, which take the root password, and a bridge."""
+
+import base64
+
+from audit import audit
+from case import Case
+from cluster import LAB, ROOT_PASSWORD, on, shared_directory
+
+PASSWORD_FIELD = "Root password of hp1"
+
+
+class Storage(Case):
+    def test_a_storage_is_added_from_the_ha_view_and_restricted_to_nodes(self):
+        page = self.page
+        shared_directory("nas")
+        on("hp1", "pvesm set shared --disable 1")
+        self.addCleanup(on, "hp1", "pvesm set shared --delete disable")
+        self.as_root("/cluster/ha")
+        page.click("Add storage")
+        page.fill("Name", "local")
+        page.fill("Export", "srv")
+        page.click("Add")
+        self.assertIn("required", page.error_of("Server"))
+        self.assertIn("starts with /", page.error_of("Export"))
+
+        page.choose("Type", "Directory")
+        page.fill("Path", "/missing")
+        page.click("Shared", "checkbox")
+        page.fill(PASSWORD_FIELD, "guessed")
+        page.click("Add")
+        self.assertIn("password is wrong", page.error_of(PASSWORD_FIELD))
+        page.fill(PASSWORD_FIELD, ROOT_PASSWORD)
+        page.click("Add")
+        self.assertIn("exists", page.error_of("Name"))
+        page.fill("Name", "nas")
+        page.click("Add")
+        self.assertIn("does not work on hp1", page.error_of("Path"))
+        self.assertEqual(audit(page, "dialog-add-storage-rejected", "[role=dialog]"), [])
+        self.assertNotIn(ROOT_PASSWORD, page.run("JSON.stringify([sessionStorage, localStorage])"))
+        page.fill("Path", "/nas")
+        page.click("Add")
+        page.sees("Storage nas was added")
+        self.addCleanup(on, "hp1", "pvesm remove nas")
+        page.misses("Add storage", within="main")
+
+        page.go("/storage/hp1/nas/summary")
+        page.click("Edit")
+        page.click("Nodes and connection")
+        self.assertFalse(page.has(PASSWORD_FIELD, "field"))
+        page.click("hp1", "checkbox")
+        page.fill(PASSWORD_FIELD, ROOT_PASSWORD)
+        page.picture("dialog-edit-storage")
+        page.click("Save")
+        page.sees("Storage nas was saved", "Restricted to hp1")
+        self.assertRegex(
+            on("hp2", "pvecm cfg get storage.cfg"), r"dir: nas\n(?=(\t.*\n)*\tshared 1)(\t.*\n)*\tnodes hp1"
+        )
+        self.assertIn("root password accepted for AddStorage", on("hp1", "pvecm log"))
+
+    def test_a_container_template_is_uploaded_to_another_node_and_deleted(self):
+        page = self.page
+        # The reply to the wrong password.
+        self.tolerated.append("401")
+        self.as_root("/storage/hp2/local/content/vztmpl")
+        page.click("Upload")
+        page.attach("File*", LAB / "shared/template/cache/busybox.tar")
+        page.fill(PASSWORD_FIELD, "guessed")
+        page.click("Upload")
+        self.assertIn("password is wrong", page.error_of(PASSWORD_FIELD))
+        page.picture("dialog-upload-template")
+        page.fill(PASSWORD_FIELD, ROOT_PASSWORD)
+        page.click("Upload")
+        page.sees("busybox.tar was uploaded to local")
+        self.assertIn("local:vztmpl/busybox.tar", on("hp2", "pvesm list local"))
+
+        page.menu("Actions*", "Delete")
+        page.fill(PASSWORD_FIELD, ROOT_PASSWORD)
+        page.click("Delete")
+        page.sees("No container templates")
+        logs = [*LAB.glob("nodes/hp?/var/log/quorate/*"), *LAB.glob("nodes/hp?/var/lib/quorate/tasks/**/*")]
+        written = b"".join(log.read_bytes() for log in logs if log.is_file())
+        secret = ROOT_PASSWORD.encode()
+        found = [text in written for text in (b"root password rejected", secret, base64.b64encode(secret).rstrip(b"="))]
+        self.assertEqual(found, [True, False, False])
+
+    def test_a_vm_runs_on_a_node_without_a_bridge(self):
+        page = self.page
+        on("hp3", "ip link delete vmbr0")
+        self.addCleanup(on, "hp3", "ip -batch -", stdin="link add vmbr0 type bridge\nlink set vmbr0 up\n")
+        self.as_root("/node/hp3/network")
+        page.sees("hp3 has no bridge", "bridge_ports")
+        self.assertEqual(audit(page, "node-without-bridge", "main .view"), [])
+        page.menu("Create", "Create VM")
+        page.fill("Name", "lonely")
+        page.fill("VMID", "210")
+        page.click("No media")
+        page.fill("Cores", "1")
+        page.fill("Memory", "32")
+        page.fill("Disk size", "0.01")
+        page.sees("hp3 has no bridge that you can use. With NAT")
+        page.picture("dialog-create-vm-without-bridge")
+        page.click("Create")
+        page.sees("210 (lonely)", "Running", "on hp3", within=".page-head")
+        on("hp3", "qm stop 210")
+        on("hp3", "qm destroy 210")
