@@ -89,16 +89,17 @@ function AddNode({ close }: { close: () => void }) {
   const [issued, setIssued] = useState<Issued>();
   const members = votes.value?.nodes.map(({ name }) => name) ?? [];
   const form = useForm({
-    initial: { nodeName: "", rootPassword: "" },
-    validate: ({ nodeName }) => ({
-      nodeName:
-        !/^([a-z\d]([a-z\d-]{0,61}[a-z\d])?)?$/i.test(nodeName.trim()) &&
+    // A field called `nodeName` would hide that property of its form element.
+    initial: { host: "", rootPassword: "" },
+    validate: ({ host }) => ({
+      host:
+        !/^([a-z\d]([a-z\d-]{0,61}[a-z\d])?)?$/i.test(host.trim()) &&
         "Enter a host name without a domain: letters, digits and inner hyphens.",
     }),
     errors: ROOT_ERRORS,
     fields: ROOT_FIELDS,
     async submit({ rootPassword, ...values }) {
-      const nodeName = values.nodeName.trim();
+      const nodeName = values.host.trim();
       const { token, expires } = await client(AccessService).requestJoinToken({ rootPassword, nodeName });
       issuedCount.value += 1;
       setIssued({ token, expires: millis(expires), nodeName, known: members });
@@ -112,7 +113,7 @@ function AddNode({ close }: { close: () => void }) {
       <RootPassword form={form} why="A new node receives the cluster's keys." />
       <TextField
         form={form}
-        name="nodeName"
+        name="host"
         label="Name of the new node"
         hint="Optional. Only a node of this name can then use the token."
       />
