@@ -83,7 +83,11 @@ export function AddStorage({ close }: { close: () => void }) {
       STORAGE_EXISTS: "A storage of this name exists.",
       STORAGE_INVALID: ({ message }) => sentence(message.replace(/^storage '[^']*': /, "")),
       STORAGE_UNUSABLE: ({ message }) =>
-        sentence(message.replace(/^.*?on this node:/, `the storage does not work on ${tester(form.values)}:`)),
+        sentence(
+          message
+            .replace(/^.*?on this node:/, `the storage does not work on ${tester(form.values)}:`)
+            .replace(/; to add it all the same.*$/, ""),
+        ),
     },
     fields: (failure) => fieldOf(failure, form.values.type),
   });

@@ -88,7 +88,10 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
     errors: ROOT_ERRORS,
     fields: ({ reason, message }) =>
       reason in ROOT_ERRORS ? "rootPassword" : reason === "STORAGE_INVALID" ? settingIn(message, inputs) : undefined,
-    validate: ({ content }) => ({ content: content.length === 0 && "Select at least one content type." }),
+    validate: ({ content, username, password }) => ({
+      content: content.length === 0 && "Select at least one content type.",
+      username: type === "cifs" && password && !username.trim() && "A password needs a user name.",
+    }),
     async submit(values) {
       // Only what the user changed is sent, so concurrent changes of other keys survive.
       const changed = (...fields: (keyof typeof initial)[]) =>
@@ -111,6 +114,8 @@ function Settings({ definition, close }: { definition: StorageDefinition; close:
       const removed = Object.entries(wanted).flatMap(([key, value]) =>
         value === "" && settings.has(key) ? [key] : [],
       );
+      // Guest access has no password, and the mount rejects one without a user name.
+      if (type === "cifs" && removed.includes("username")) removed.push("password");
       if (entries.length + removed.length === 0) return;
       const headers = needsRoot(values) ? rootHeaders(values.rootPassword) : {};
       const { warnings } = await client(StorageConfigService).updateStorage(
