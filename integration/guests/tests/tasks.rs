@@ -200,7 +200,7 @@ async fn tasks_survive_clients_and_daemons_and_are_managed_from_another_node() {
     }
     let all = list(second, "--source all").await;
     assert_eq!(paged, all.iter().map(|task| task["upid"].as_str().unwrap()).collect::<Vec<_>>());
-    assert!(paged.last().unwrap().contains(":qmcreate:100:root@pam:"), "{paged:?}");
+    assert!(paged.last().unwrap().contains(":clustercreate:lab:root@pam:"), "{paged:?}");
 
     first.stop().await.unwrap();
     let said = run(second, "pvenode", &["task", "list", "--all-nodes"]).await;
