@@ -2,14 +2,7 @@
 //!
 //! A running container is archived from temporary snapshots or copies of its volumes, or is shut down for the duration in stop mode.
 
-use std::{
-    fs::{self, File},
-    io::Write as _,
-    os::fd::AsRawFd as _,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io::Write as _, path::Path, sync::Arc, time::Duration};
 
 use guest_core::{
     archive::name::Compression,
@@ -31,6 +24,7 @@ use crate::{
         vma_writer::{CopyError, Throttle},
         vzdump::create_partial,
     },
+    content::scratch::ScratchFile,
     error::Error,
     guests::Guests,
     life_cycle::StartOptions,
@@ -86,8 +80,12 @@ impl Guests {
                 return stage::with_mounted(self, vmid, &located, ids, write).await;
             }
             if request.mode() != BackupMode::Stop {
-                let _copies = self.switch_to_copies(task, vmid, &mut located, archive.path).await?;
-                return stage::with_mounted(self, vmid, &located, ids, write).await;
+                let copies = self.switch_to_copies(task, vmid, &mut located, archive.path).await?;
+                let written = stage::with_mounted(self, vmid, &located, ids, write).await;
+                for copy in copies {
+                    copy.delete().await;
+                }
+                return written;
             }
             self.check_container_start(vmid, config).await?;
             task.progress.log("shutting down the guest (stop mode)");
@@ -106,26 +104,22 @@ impl Guests {
         relay::run(produce, store).await
     }
 
-    /// Replaces each volume with a snapshot, or else with a point-in-time copy beside its file or the `archive`. The copies have no
-    /// names, and last as long as the returned files.
+    /// Replaces each volume with a snapshot, or else with a point-in-time copy beside its file or the `archive`. Returns the copies.
     async fn switch_to_copies(
-        &self,
+        self: &Arc<Self>,
         task: &Task,
         vmid: Vmid,
         located: &mut [Located],
         archive: &Path,
-    ) -> Result<Vec<Held<File>>, Error> {
+    ) -> Result<Vec<ScratchFile>, Error> {
         let (mut files, mut copies) = (Vec::new(), Vec::new());
         let began = std::time::Instant::now();
         let snapshotted = self.switch_to_temporary(vmid, located).await?;
         for one in located.iter_mut().filter(|one| !snapshotted.contains(&one.mount.key)) {
             let place =
                 if one.mount.volume().is_some_and(VolumeId::is_file) { one.path.as_path() } else { archive };
-            let name = place.with_extension(format!("{:08x}.vzdump", rand::random::<u32>()));
-            let place = self.place_of(&name).await;
-            let file =
-                place.io(move || create_unnamed(&name).map(Held::new).map_err(Error::file(name))).await?;
-            let copy = PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()));
+            let file = ScratchFile::beside(self, place).await?;
+            let copy = file.path().to_owned();
             copies.push((one.clone(), Destination { path: copy.clone(), is_zeroed: true }));
             files.push(file);
             one.path = copy;
@@ -147,12 +141,4 @@ fn compress(chunks: &mut Chunks, mut compressor: Compressor) -> std::io::Result<
         }
     }
     compressor.finish()
-}
-
-/// Creates an empty file and deletes its name. Its writers reopen it through `/proc`: see
-/// [`write_cache`](quorate_storage::write_cache).
-fn create_unnamed(name: &Path) -> std::io::Result<File> {
-    File::create_new(name)?;
-    let file = File::open(name);
-    fs::remove_file(name).and(file)
 }

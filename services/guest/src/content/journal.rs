@@ -33,6 +33,7 @@ pub(crate) struct Transfers {
 /// The content of a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Partial {
+    /// Empty for a directory of the host.
     storage: String,
     path: PathBuf,
 }
@@ -109,6 +110,11 @@ impl Entry {
 
     async fn try_discard(&self, guests: &Guests) -> Result<(), Error> {
         let path = self.partial.path.clone();
+        if self.partial.storage.is_empty() {
+            guests.place_of(&path).await.io(move || Ok(remove_if_present(&path)?)).await?;
+            self.forget();
+            return Ok(());
+        }
         match guests.storage(&self.partial.storage).await {
             Ok(storage) => storage.call(move |_| remove_if_present(&path)).await?,
             // A replica that is not in sync may lack the storage.

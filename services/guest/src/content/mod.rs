@@ -6,6 +6,7 @@
 //! | `delete.rs` | deleting |
 //! | `incoming.rs` | a new file: validation, writing, publishing |
 //! | `journal.rs` | the records of partial files, and their removal after a crash |
+//! | `scratch.rs` | temporary files, which that journal covers too |
 //! | `upload.rs`, `download.rs` | the two sources of a new file |
 //! | `query.rs` | the name and size of the file at a URL |
 //! | `curl.rs` | the process that fetches a URL |
@@ -16,6 +17,7 @@ pub(crate) mod download;
 mod incoming;
 pub(crate) mod journal;
 pub(crate) mod query;
+pub(crate) mod scratch;
 pub(crate) mod upload;
 
 use std::collections::BTreeSet;

@@ -5,6 +5,7 @@ use std::{
 };
 
 use futures_util::future::select_all;
+use quorate_formats::storage::Storage;
 
 use super::{gate::Gate, online::location};
 use crate::{error::Error, guests::Guests};
@@ -60,16 +61,20 @@ impl<T: Send + 'static> Drop for Held<T> {
 }
 
 impl Guests {
-    /// The place of the files in a directory. Does not touch the file system.
-    pub(crate) async fn place(&self, directory: &Path) -> Place {
+    /// The innermost storage that contains a path. Does not touch the file system.
+    pub(crate) async fn storage_holding(&self, inner: &Path) -> Option<Storage> {
         let config = self.storage_config().await.unwrap_or_default();
         let holding = config.all().iter().filter(|entry| entry.is_for(&self.node)).filter_map(|entry| {
             let path = self.root.as_path().join(location(entry)?.path);
-            directory.starts_with(&path).then(|| (path.components().count(), entry))
+            inner.starts_with(&path).then(|| (path.components().count(), entry))
         });
-        let innermost = holding.max_by_key(|(depth, _)| *depth).map(|(_, entry)| entry);
-        if let Some(entry) = innermost
-            && let Ok(gate) = self.gate(entry).await
+        holding.max_by_key(|(depth, _)| *depth).map(|(_, entry)| entry.clone())
+    }
+
+    /// The place of the files in a directory. Does not touch the file system.
+    pub(crate) async fn place(&self, directory: &Path) -> Place {
+        if let Some(entry) = self.storage_holding(directory).await
+            && let Ok(gate) = self.gate(&entry).await
         {
             return Place(gate);
         }
