@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use nix::sys::statfs::{FsType, statfs};
 use quorate_types::Vmid;
 
 use super::stage::run;
@@ -18,6 +19,8 @@ use crate::{error::Error, guests::Guests, storage::blocking};
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// After this time, log why an exited container still counts as running.
 const WARN_AFTER: Duration = Duration::from_secs(10);
+/// `CIFS_MAGIC_NUMBER` and `SMB2_MAGIC_NUMBER`. Source: statfs(2).
+const CIFS_MAGICS: [nix::libc::__fsword_t; 2] = [0xff53_4d42, 0xfe53_4d42];
 
 /// A loop device that the kernel detaches once this is dropped and nothing has it mounted.
 pub(super) struct LoopDevice {
@@ -30,7 +33,9 @@ impl LoopDevice {
     pub(super) fn attach(image: &Path, read_only: bool) -> Result<Self, String> {
         let read_only = read_only || fs::OpenOptions::new().write(true).open(image).is_err();
         let mut command = Command::new("losetup");
-        command.args(["--find", "--show"]).args(read_only.then_some("--read-only")).arg(image);
+        command.args(["--find", "--show"]).args(read_only.then_some("--read-only"));
+        // CIFS loses the writes that are still cached when the device is detached, and then fails the next access.
+        command.args(is_on_cifs(image).then_some("--direct-io=on")).arg(image);
         let path = PathBuf::from(run(&mut command)?);
         let open = fs::File::open(&path);
         // While the device is open, this only marks it for detaching.
@@ -43,6 +48,10 @@ impl LoopDevice {
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
+}
+
+fn is_on_cifs(image: &Path) -> bool {
+    statfs(image).is_ok_and(|found| CIFS_MAGICS.map(FsType).contains(&found.filesystem_type()))
 }
 
 /// Whether a volume's path is a block device.
