@@ -1,5 +1,5 @@
 // Loads data for a view, and keeps it current.
-import { useEffect, useMemo, useRef, useState } from "preact/hooks";
+import { useCallback, useEffect, useMemo, useRef, useState } from "preact/hooks";
 
 import { onConfigChange } from "../state/config.js";
 import { reconnects, silentSince, sleep } from "../state/connection.js";
@@ -62,6 +62,16 @@ export function useQuery<T>(
     return { result, controller };
   }, [enabled, ...deps]);
 
+  // A dialog keeps this function while `deps` change, so it follows the current query.
+  const current = useRef(state);
+  current.current = state;
+  const reload = useCallback(async () => {
+    for (let loaded: typeof state | undefined; loaded !== current.current; ) {
+      loaded = current.current;
+      await loaded.result.reload();
+    }
+  }, []);
+
   useEffect(() => {
     const unsubscribe = reconnects.subscribe(() => void state.result.reload());
     return () => {
@@ -86,5 +96,5 @@ export function useQuery<T>(
     return () => polling.abort();
   }, [state, every]);
 
-  return { ...state.result };
+  return { ...state.result, reload };
 }

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-L2EUOZHI.js";import"./chunk-NH42CGAI.js";import"./chunk-FGPOS7Z6.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,a as confirmMaintenance,b as nodeMenu};

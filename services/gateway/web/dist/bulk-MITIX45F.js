@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-6WKQ6QME.js";import"./chunk-HCNMQARZ.js";import"./chunk-FGPOS7Z6.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

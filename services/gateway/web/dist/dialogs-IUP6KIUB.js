@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-CYWOLIOQ.js";import"./chunk-PZG44GNC.js";import"./chunk-FRRAUYXK.js";import"./chunk-FGPOS7Z6.js";import"./chunk-CJEMG7NM.js";import"./chunk-P2VLZNTE.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{b as RollbackDialog,a as SnapshotDialog};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-MI2DZHHA.js";import"./chunk-LFWYUNFX.js";import"./chunk-76G53LUQ.js";import"./chunk-FGPOS7Z6.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-LIBFI57E.js";import"./chunk-LFWYUNFX.js";import"./chunk-Y3CJEHH3.js";import"./chunk-RXZSQFKR.js";import"./chunk-HZZILK6L.js";import"./chunk-CJEMG7NM.js";import"./chunk-P2VLZNTE.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{b as ClusterLog,a as RecentLog};

@@ -1,1 +1,0 @@
-import{a,b,c,d,e}from"./chunk-QUZJAP35.js";import"./chunk-55DQJSDY.js";import"./chunk-PZG44GNC.js";import"./chunk-FRRAUYXK.js";import"./chunk-FGPOS7Z6.js";import"./chunk-CJEMG7NM.js";import"./chunk-P2VLZNTE.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{e as guestMenu,d as moreItems,a as open,b as powerActions,c as powerItem};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-LEP4ALB6.js";import"./chunk-L2EUOZHI.js";import"./chunk-WN7CF7RK.js";import"./chunk-NH42CGAI.js";import"./chunk-76G53LUQ.js";import"./chunk-FGPOS7Z6.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

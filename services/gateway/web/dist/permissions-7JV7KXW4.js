@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-4BFCDBKN.js";import"./chunk-GCDGTD6B.js";import"./chunk-FGPOS7Z6.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{b as Permissions,a as mayGrant};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-C5M7ZODI.js";import"./chunk-4BFCDBKN.js";import"./chunk-GCDGTD6B.js";import"./chunk-FGPOS7Z6.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{a as PoolMembers,b as Pools};

@@ -1,1 +1,0 @@
-import{f as a,g as b,h as c,i as d}from"./chunk-NKUZXVNN.js";import"./chunk-NH42CGAI.js";import"./chunk-R6VYKPFB.js";import"./chunk-PZG44GNC.js";import"./chunk-FRRAUYXK.js";import"./chunk-FGPOS7Z6.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{d as GuestHaDialog,c as ResourceDialog,a as ServiceState,b as removeResource};

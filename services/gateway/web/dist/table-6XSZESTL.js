@@ -1,1 +1,0 @@
-import{a}from"./chunk-E7LYPEI4.js";import"./chunk-Y3CJEHH3.js";import"./chunk-RXZSQFKR.js";import"./chunk-CJEMG7NM.js";import"./chunk-P2VLZNTE.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{a as TaskTable};

@@ -1,1 +1,0 @@
-import{c as a}from"./chunk-R4PV76JC.js";import"./chunk-DS3USEPV.js";import"./chunk-WN7CF7RK.js";import"./chunk-NN6NWWIO.js";import"./chunk-Y3CJEHH3.js";import"./chunk-RXZSQFKR.js";import"./chunk-FRRAUYXK.js";import"./chunk-CJEMG7NM.js";import"./chunk-P2VLZNTE.js";import"./chunk-RSSCJUAW.js";import"./chunk-BKTP4FYV.js";import"./chunk-EGYI3FZI.js";export{a as UploadDialog};
