@@ -44,6 +44,7 @@ pub(crate) struct Load {
 
 pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<()> {
     let [first, _, .., last] = playground.nodes() else { anyhow::bail!("three nodes are needed") };
+    let nodes = playground.nodes().len();
     let Load { files, size, rounds } = load;
     let mut client = Client::new(first.gateway());
     let limits = format!("total: {}M\nentries: {}\n", ((files * size) >> 20) + 128, files + 262_144);
@@ -66,7 +67,7 @@ pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<(
             if wiped {
                 fs::remove_dir_all(last.root().state_dir("configd"))?;
             }
-            seen.iter_mut().zip(catch_up(last, first).await?).for_each(|(all, one)| all.push(one));
+            seen.iter_mut().zip(catch_up(last, first, nodes).await?).for_each(|(all, one)| all.push(one));
         }
         let [started, joined, received] = seen.map(median);
         println!(
@@ -79,7 +80,7 @@ pub(crate) async fn run(playground: &Playground, load: Load) -> anyhow::Result<(
         let mut pauses = Vec::new();
         for _ in 0..rounds {
             pauses.push(pause(victim, other).await?);
-            catch_up(victim, other).await?;
+            catch_up(victim, other, nodes).await?;
         }
         println!("writes go on {:.0} ms after {} is killed", median(pauses), victim.name());
     }
@@ -127,13 +128,12 @@ async fn latencies(client: &mut Client, tree: &str, rounds: usize) -> anyhow::Re
 
 /// Starts a node. Milliseconds until it has on its disk what `other` has, from its start and from the moment at which `other`
 /// saw it in the group; and the MiB that came over its network.
-async fn catch_up(node: &Node, other: &Node) -> anyhow::Result<[f64; 3]> {
+async fn catch_up(node: &Node, other: &Node, nodes: usize) -> anyhow::Result<[f64; 3]> {
     let [mut own, mut others] = [node, other].map(|node| Client::new(daemon_channel(node.root(), "configd")));
-    let wanted = until(&mut others, |_| true).await?;
+    // Writes go on before the group has dropped the stopped node.
+    let wanted = until(&mut others, |seen| seen.members.len() < nodes).await?;
     let begun = Instant::now();
-    let met = async {
-        until(&mut others, |seen| seen.members.len() > wanted.members.len()).await.map(|_| Instant::now())
-    };
+    let met = async { until(&mut others, |seen| seen.members.len() == nodes).await.map(|_| Instant::now()) };
     let complete = async {
         let has_all = |seen: &GetStatusResponse| {
             seen.state() == State::Synchronised && seen.durable_version >= wanted.version
