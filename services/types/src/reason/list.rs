@@ -306,6 +306,10 @@ reasons! {
         HaNoLease = "HA_NO_LEASE": "The node holds no HA lease: it has no quorum, or `had` is not running.",
         HaResourceExists = "HA_RESOURCE_EXISTS": "The HA resource already exists.",
         HaResourceUnknown = "HA_RESOURCE_UNKNOWN": "There is no such HA resource.",
+        HaMoveRejected = "HA_MOVE_REJECTED": "The HA resource is busy, or the target node cannot take it.",
+        HaRuleConflict = "HA_RULE_CONFLICT": "The HA rule would contradict another rule.",
+        HaRuleExists = "HA_RULE_EXISTS": "An HA rule with this name already exists.",
+        HaRuleUnknown = "HA_RULE_UNKNOWN": "There is no such HA rule.",
         HaSettingInvalid = "HA_SETTING_INVALID": "An HA setting is invalid.",
         SidInvalid = "SID_INVALID": "The HA resource ID is malformed.",
     }
