@@ -528,7 +528,7 @@ fn placement() -> Services {
                 each("GetStatus", || list(RESOURCES, filters::ha_status)),
                 each("ListResources", || list(RESOURCES, filters::ha_resources)),
                 each("ListGroups ListRules", audit),
-                each("SetResource RemoveResource SetGroup RemoveGroup Command", || {
+                each("SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule Command", || {
                     cluster(Manage, &[SysConsole])
                 }),
             ],
