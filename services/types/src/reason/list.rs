@@ -336,6 +336,8 @@ reasons! {
         FirewallFileInvalid = "FIREWALL_FILE_INVALID": "A firewall file has an error.",
         FirewallStopped = "FIREWALL_STOPPED": "The firewall was stopped on a node.",
         FirewallWarning = "FIREWALL_WARNING": "A firewall option or file has no effect or is questionable.",
+        FloatingAddressNoStandby = "FLOATING_ADDRESS_NO_STANDBY": "A node cannot take over the floating address.",
+        FloatingAddressUnheld = "FLOATING_ADDRESS_UNHELD": "No node holds the floating address.",
         HaConfigNotInForce = "HA_CONFIG_NOT_IN_FORCE": "An HA file has a syntax error or unsupported entries.",
         LatencyHigh = "LATENCY_HIGH": "A link has a high round-trip time.",
         LinkDown = "LINK_DOWN": "A link is down.",
