@@ -57,7 +57,7 @@ Admin Auditor SysAdmin:
     ha.Ha ListGroups ListRules
     task.Task GetTask ReadTaskLog WatchTask
 Admin SysAdmin:
-    ha.Ha SetResource RemoveResource SetGroup RemoveGroup Command
+    ha.Ha SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule Command
 Admin Auditor VMAdmin VMUser TemplateUser:
     guest.Guest GetConfig GetStatus ListSnapshots ListCloudInitKeys
     guest.Container ListInterfaces
