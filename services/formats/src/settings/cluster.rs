@@ -114,7 +114,7 @@ pub static DATACENTER: Schema = lenient(&[
     implemented("description", Any, "stored"),
     implemented("fencing", OneOf("watchdog"), "a node fences itself"),
     ignored("fencing", Other, "a node fences itself; fence devices are not used"),
-    ignored("crs", Any, "HA does not place guests by load"),
+    options("crs", None, &CRS),
     implemented(
         "mac_prefix",
         Form("one to three hex pairs", crate::guest::network::is_mac_prefix),
