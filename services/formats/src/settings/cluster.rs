@@ -142,17 +142,19 @@ static NEXT_ID: Schema = lenient(&[implemented(
     "the range of VMIDs for a create or clone without one; upper is not part of it",
 )]);
 
-static HA: Schema = lenient(&[
+static HA: Schema = lenient(&[implemented(
+    "shutdown_policy",
+    OneOf("conditional freeze failover migrate"),
+    "HA guests of a node that shuts down",
+)]);
+
+static CRS: Schema = lenient(&[
     implemented(
-        "shutdown_policy",
-        OneOf("conditional freeze failover"),
-        "HA guests of a node that shuts down",
+        "ha",
+        OneOf("basic static dynamic"),
+        "HA compares nodes by their number of HA guests, by configured CPU and memory, or by measured usage",
     ),
-    ignored(
-        "shutdown_policy",
-        OneOf("migrate"),
-        "it acts as failover; run 'pvecm evacuate' before a shutdown",
-    ),
+    implemented("ha-rebalance-on-start", Boolean, "a stopped HA guest starts on the best node"),
 ]);
 
 /// `ha/resources.cfg`.
