@@ -192,16 +192,23 @@ pub static HA_GROUPS: SectionSchema = SectionSchema {
 /// `ha/rules.cfg`.
 pub static HA_RULES: SectionSchema = SectionSchema {
     path: "ha/rules.cfg",
-    disabled_by: Some(("disable", True)),
+    disabled_by: Some(("disable", Any)),
     types: &[
-        rejected(
-            "node-affinity",
-            Any,
-            "HA places guests without regard to node affinity (use a group in ha/groups.cfg)",
-        ),
-        rejected("resource-affinity", Any, "HA places guests without regard to resource affinity"),
+        implemented("node-affinity", Any, "the nodes on which resources run"),
+        implemented("resource-affinity", Any, "resources that run together or apart"),
     ],
-    keys: lenient(&[]),
+    keys: lenient(&[
+        implemented("resources", Any, "the HA resources to which the rule applies"),
+        implemented("nodes", Any, "node affinity: nodes with priorities"),
+        implemented("strict", Boolean, "node affinity: its resources run on no other node"),
+        implemented(
+            "affinity",
+            OneOf("positive negative"),
+            "resource affinity: on one node, or on different nodes",
+        ),
+        implemented("disable", Boolean, "the rule is not in force if the key is present, whatever its value"),
+        implemented("comment", Any, "stored and shown"),
+    ]),
 };
 
 /// `limits.cfg`. A file with a rejected line cannot be written.
