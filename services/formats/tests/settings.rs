@@ -116,8 +116,9 @@ fn sections_are_checked_by_type_and_key() {
         lines(&HA_RESOURCES.check("ct", "100", [("state", "started")])),
         ["rejected ct:100: not supported: HA does not start or recover containers"]
     );
-    assert!(HA_RULES.check("node-affinity", "a", [("strict", "1")])[0].is_rejected());
-    assert_eq!(HA_RULES.check("node-affinity", "a", [("disable", "1")]), []);
+    assert_eq!(HA_RULES.check("node-affinity", "a", [("strict", "1")]), []);
+    assert!(HA_RULES.check("colocation", "a", [("strict", "1")])[0].is_rejected());
+    assert_eq!(HA_RULES.check("colocation", "a", [("disable", "1")]), []);
     assert_eq!(JOBS.check("vzdump", "daily", [("enabled", "0")]), []);
     assert!(STORAGE.check("floppy", "a", [])[0].is_rejected());
     assert_eq!(
