@@ -11,7 +11,7 @@ use quorate_proto::config::v1::{Entry, EntryKind};
 use crate::{error::Result, lifecycle::guests};
 
 /// Section configs whose `nodes n1,n2:3` lists are edited.
-const LISTING: [&str; 2] = ["storage.cfg", "ha/groups.cfg"];
+const LISTING: [&str; 3] = ["storage.cfg", "ha/groups.cfg", "ha/rules.cfg"];
 /// Files that are only searched, because the operator must decide: an empty node list means all nodes.
 const NAMING: [&str; 7] =
     ["storage.cfg", "replication.cfg", "jobs.cfg", "datacenter.cfg", "vzdump.cron", "ha/", "sdn/"];
