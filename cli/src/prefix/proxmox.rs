@@ -30,6 +30,7 @@ pub(super) const SUBCOMMANDS: &[(&str, &str)] = &[
     ),
     ("ha-manager crm-command", "migrate node-maintenance relocate stop"),
     ("ha-manager crm-command node-maintenance", "disable enable"),
+    ("ha-manager rules", "add config list remove set"),
     (
         "pvesm",
         "add alloc apiinfo export extractconfig free help import list path prune-backups remove scan set status",
