@@ -93,6 +93,9 @@ pub struct Service {
     /// The target of a migration or relocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
+    /// The node that it left for maintenance or a shutdown, and returns to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance_node: Option<String>,
     /// Nodes on which it could not be started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed_nodes: Vec<String>,
@@ -196,6 +199,10 @@ pub struct AgentStatus {
     /// The operating mode.
     #[serde(default)]
     pub mode: Mode,
+    /// The host is shutting down under `shutdown_policy=migrate`, which the manager treats as maintenance. This is not a
+    /// [`Mode`], because older managers reject the whole file for an unknown one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub leaving: bool,
     /// When it was written, in Unix seconds by the node's clock. Informational.
     #[serde(default)]
     pub timestamp: u64,
