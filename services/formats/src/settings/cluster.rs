@@ -161,10 +161,7 @@ static CRS: Schema = lenient(&[
 pub static HA_RESOURCES: SectionSchema = SectionSchema {
     path: "ha/resources.cfg",
     disabled_by: None,
-    types: &[
-        implemented("vm", Any, "a VM under HA"),
-        rejected("ct", Any, "HA does not start or recover containers"),
-    ],
+    types: &[implemented("vm", Any, "a VM under HA"), implemented("ct", Any, "a container under HA")],
     keys: lenient(&[
         implemented("state", OneOf("started enabled stopped disabled ignored"), "the requested state"),
         rejected("state", Other, "HA does not manage a VM with an invalid state"),
