@@ -112,10 +112,7 @@ fn sections_are_checked_by_type_and_key() {
         lines(&HA_RESOURCES.check("vm", "100", [("state", "started"), ("state", "stopped")])),
         ["ignored vm:100: 'state' is repeated: only the first line applies"]
     );
-    assert_eq!(
-        lines(&HA_RESOURCES.check("ct", "100", [("state", "started")])),
-        ["rejected ct:100: not supported: HA does not start or recover containers"]
-    );
+    assert_eq!(HA_RESOURCES.check("ct", "100", [("state", "started")]), []);
     assert_eq!(HA_RULES.check("node-affinity", "a", [("strict", "1")]), []);
     assert!(HA_RULES.check("colocation", "a", [("strict", "1")])[0].is_rejected());
     assert_eq!(HA_RULES.check("colocation", "a", [("disable", "1")]), []);

@@ -9,6 +9,7 @@ use ha_core::{Edit, File, Sid};
 use quorate_client::{ConfigStore, ErrorKind, Priority, Timeouts, Transaction};
 use quorate_daemon::Root;
 use quorate_proto::config::v1::EntryKind;
+use quorate_types::GuestKind;
 
 use crate::error::Result;
 
@@ -70,10 +71,13 @@ impl Store {
         Ok(changed.map_or(response.version, |entry| entry.version))
     }
 
-    /// Whether the VM exists on any node.
-    pub(crate) async fn has_vm(&self, sid: Sid) -> Result<bool> {
+    /// The kind of a guest; `None` if it exists on no node.
+    pub(crate) async fn guest_kind(&self, sid: Sid) -> Result<Option<GuestKind>> {
         let guests = self.client.guests().await?;
-        Ok(guests.iter().any(|guest| guest.vmid == sid.vmid() && guest.r#type == "qemu"))
+        Ok(guests
+            .iter()
+            .find(|guest| guest.vmid == sid.vmid())
+            .map(|guest| GuestKind::of_index(&guest.r#type)))
     }
 
     /// Appends to the cluster log, best effort.

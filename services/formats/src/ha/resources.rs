@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
+use quorate_types::GuestKind;
+
 use super::Sid;
 use crate::{
     paths,
@@ -139,17 +141,28 @@ impl Resources {
         self.0.iter().rfind(|section| sid_of(section) == Some(sid))
     }
 
-    /// The sections of all VM resources, by VMID.
+    /// The ID under which a guest is listed, with its kind.
+    #[must_use]
+    pub fn listed(&self, sid: Sid) -> Option<Sid> {
+        self.section(sid).and_then(sid_of)
+    }
+
+    /// The sections of all resources, by VMID.
     #[must_use]
     pub fn sections(&self) -> BTreeMap<Sid, &Section> {
-        self.0.iter().filter_map(|section| Some((sid_of(section)?, section))).collect()
+        let mut sections = BTreeMap::new();
+        // Backwards, because an insertion keeps the existing key, and with it the kind.
+        for (sid, section) in self.0.iter().rev().filter_map(|section| Some((sid_of(section)?, section))) {
+            sections.entry(sid).or_insert(section);
+        }
+        sections
     }
 
     /// The section of a resource, for editing. It is created if it is missing.
     pub fn section_mut(&mut self, sid: Sid) -> &mut Section {
         self.0.find_or_insert(
             |section| sid_of(section) == Some(sid),
-            Section::new("vm", &sid.vmid().to_string()),
+            Section::new(sid.prefix(), &sid.vmid().to_string()),
         )
     }
 
@@ -158,15 +171,20 @@ impl Resources {
         self.0.remove_matching(|section| sid_of(section) == Some(sid))
     }
 
-    /// All VM resources, by VMID. Sections of other types are skipped.
+    /// All resources, by VMID. Sections of other types are skipped.
     #[must_use]
     pub fn all(&self) -> BTreeMap<Sid, Resource> {
-        self.0.iter().filter_map(|section| Some((sid_of(section)?, resource(section)))).collect()
+        self.sections().into_iter().map(|(sid, section)| (sid, resource(section))).collect()
     }
 }
 
 fn sid_of(section: &Section) -> Option<Sid> {
-    if crate::settings::HA_RESOURCES.implements(&section.kind) { section.name.parse().ok() } else { None }
+    let kind = match section.kind.as_str() {
+        "vm" => GuestKind::Vm,
+        "ct" => GuestKind::Container,
+        _ => return None,
+    };
+    Sid::parse_as(&section.name, kind).ok()
 }
 
 fn resource(section: &Section) -> Resource {
@@ -192,7 +210,7 @@ mod tests {
         let resources =
             Resources::parse("vm: 100\n\nct: 101\n\nvm: 102\n\tstate enabled\n\tfailback 0\n").unwrap();
         let all = resources.all();
-        assert_eq!(all.len(), 2, "containers are not managed");
+        assert_eq!(all.keys().map(Sid::to_string).collect::<Vec<_>>(), ["vm:100", "ct:101", "vm:102"]);
         let first = &all[&"100".parse().unwrap()];
         assert_eq!(
             (first.wanted, first.max_restart, first.max_relocate, first.failback),
@@ -219,6 +237,15 @@ mod tests {
         let sid = "vm:100".parse().unwrap();
         resources.section_mut(sid).set("state", "stopped");
         assert_eq!(resources.all()[&sid].wanted, RequestedState::Stopped);
+    }
+
+    #[test]
+    fn the_last_section_of_a_vmid_decides_its_kind() {
+        let mut resources = Resources::parse("vm: 100\n\nct: 100\n").unwrap();
+        assert!(resources.all().keys().all(|sid| sid.is_container()));
+        assert!(resources.listed("100".parse().unwrap()).unwrap().is_container());
+        resources.section_mut("ct:101".parse().unwrap());
+        assert!(resources.print().ends_with("ct: 101\n"));
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! `ha/manager_status` and `nodes/NODE/lrm_status`: JSON with the keys of Proxmox VE and some of Quorate's own. Unknown keys
 //! survive a rewrite.
+//!
+//! A file that names a container has format 2, because the first release would read it as empty. All others have format 1.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
 use super::Sid;
@@ -218,6 +220,9 @@ pub struct AgentStatus {
     /// Why commands are being retried, by their IDs. Informational.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub waiting: BTreeMap<String, String>,
+    /// The agent reads format 2. Written only while a container is an HA resource.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub containers: bool,
     /// Unknown keys.
     #[serde(flatten)]
     pub other: Map<String, Value>,
@@ -231,18 +236,60 @@ impl AgentStatus {
     }
 }
 
-/// The JSON of a file.
+/// One of the two status files.
+pub trait StatusFile: Serialize + DeserializeOwned {
+    /// Whether the file needs format 2.
+    fn names_container(&self) -> bool;
+    /// The unknown keys.
+    fn other_mut(&mut self) -> &mut Map<String, Value>;
+}
+
+impl StatusFile for ManagerStatus {
+    fn names_container(&self) -> bool {
+        self.service_status.keys().any(|sid| sid.is_container())
+    }
+
+    fn other_mut(&mut self) -> &mut Map<String, Value> {
+        &mut self.other
+    }
+}
+
+impl StatusFile for AgentStatus {
+    fn names_container(&self) -> bool {
+        self.guarded
+            .iter()
+            .chain(self.results.values().map(|result| &result.sid))
+            .any(|sid| sid.is_container())
+    }
+
+    fn other_mut(&mut self) -> &mut Map<String, Value> {
+        &mut self.other
+    }
+}
+
+/// The JSON of a file, in the oldest format that can hold it.
 ///
 /// # Panics
 /// Never: strings and numbers are JSON.
-pub fn print(status: &impl Serialize) -> String {
-    serde_json::to_string(status).expect("strings and numbers are JSON")
+pub fn print(status: &impl StatusFile) -> String {
+    #[derive(Serialize)]
+    struct Versioned<'a, T> {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        format_version: Option<u64>,
+        #[serde(flatten)]
+        status: &'a T,
+    }
+
+    let format_version = status.names_container().then_some(2);
+    serde_json::to_string(&Versioned { format_version, status }).expect("strings and numbers are JSON")
 }
 
 /// Reads a file; `None` if it is invalid.
 #[must_use]
-pub fn parse<T: for<'a> Deserialize<'a>>(text: &str) -> Option<T> {
-    serde_json::from_str(text).ok()
+pub fn parse<T: StatusFile>(text: &str) -> Option<T> {
+    let mut status: T = serde_json::from_str(text).ok()?;
+    status.other_mut().remove("format_version");
+    Some(status)
 }
 
 #[cfg(test)]

@@ -325,6 +325,7 @@ impl Agent {
             guarded,
             results: self.results.clone(),
             waiting: self.waiting.clone(),
+            containers: files.resources().keys().any(|sid| sid.is_container()),
             other,
         };
         let is_due = self.last.as_ref().is_none_or(|last| {

@@ -23,7 +23,7 @@ use crate::{
     manager::COMMANDS,
     resources::{self, Resource, Resources},
     sid::Sid,
-    status::{self, AgentStatus, ManagerStatus},
+    status::{self, AgentStatus, ManagerStatus, StatusFile as _},
 };
 
 /// A file.
@@ -98,14 +98,14 @@ struct GuestFiles {
 /// The path of a guest's configuration.
 #[must_use]
 pub fn config_path(node: &str, sid: Sid) -> String {
-    paths::guest_config(node, GuestKind::Vm, sid.guest())
+    paths::guest_config(node, sid.kind(), sid.guest())
 }
 
-/// The guest whose VM config is at this path, and the node that owns it.
+/// The guest whose config is at this path, and the node that owns it.
 #[must_use]
 pub fn config_of(path: &str) -> Option<(Sid, &str)> {
-    let config = GuestPath::parse(path).filter(|config| config.kind == GuestKind::Vm)?;
-    Some((config.vmid.into(), config.node))
+    let config = GuestPath::parse(path)?;
+    Some((Sid::new(config.kind, config.vmid), config.node))
 }
 
 /// The guest whose lease is at this path.
@@ -162,7 +162,7 @@ impl Files {
     }
 
     fn parse_status(&mut self, path: &str, text: &str) {
-        match Format::V1.check(path, text.as_bytes()) {
+        match Format::V2.check(path, text.as_bytes()) {
             Ok(()) => self.newer.remove(path),
             Err(newer) => self.newer.insert(path.to_owned(), newer),
         };
@@ -273,6 +273,26 @@ impl Files {
         (*found == sid).then_some(node.as_str())
     }
 
+    /// The kind of a guest, according to its config.
+    #[must_use]
+    pub fn kind(&self, sid: Sid) -> Option<GuestKind> {
+        let (found, _) = self.guests.owners.range((sid, String::new())..).next()?;
+        (*found == sid).then_some(found.kind())
+    }
+
+    /// A member that keeps containers out of the manager's status, because its agent may be unable to read such a file. It would
+    /// stop renewing its lease, which kills its VMs.
+    #[must_use]
+    pub fn blocks_containers<'a>(&self, members: &'a BTreeSet<String>) -> Option<&'a str> {
+        if self.manager.names_container() || !self.resources.keys().any(|sid| sid.is_container()) {
+            return None;
+        }
+        members
+            .iter()
+            .map(String::as_str)
+            .find(|node| !self.agent(node).is_some_and(|(agent, _)| agent.containers))
+    }
+
     /// The holder of a guest's lease: the node on which it may have a process. An invalid lease counts as held.
     #[must_use]
     pub fn lease_holder(&self, sid: Sid) -> Option<&str> {
@@ -283,8 +303,14 @@ impl Files {
 impl GuestFiles {
     fn set(&mut self, path: &str, file: Option<File>) {
         match (config_of(path), lease_of(path), &file) {
-            (Some((sid, node)), _, Some(_)) => _ = self.owners.insert((sid, node.to_owned())),
-            (Some((sid, node)), _, None) => _ = self.owners.remove(&(sid, node.to_owned())),
+            (Some((sid, node)), _, Some(_)) => _ = self.owners.replace((sid, node.to_owned())),
+            (Some((sid, node)), _, None) => {
+                // A guest of the other kind may have taken the VMID already.
+                let owner = (sid, node.to_owned());
+                if self.owners.get(&owner).is_some_and(|(known, _)| known.kind() == sid.kind()) {
+                    self.owners.remove(&owner);
+                }
+            }
             (_, Some(sid), Some(file)) => {
                 let holder = Lease::parse(file.text.as_bytes());
                 self.holders.insert(sid, holder.map_or_else(|_| "?".to_owned(), |lease| lease.node));
@@ -350,7 +376,7 @@ mod tests {
         assert_eq!((files.agent("hp1").unwrap().1, files.timestamp(status::MANAGER)), (3, 14));
         for (path, text) in [
             ("nodes/hp1/lrm_status", r#"{"state":"fenced","timestamp":11}"#),
-            ("nodes/hp1/lrm_status", r#"{"state":"active","timestamp":11,"format_version":2}"#),
+            ("nodes/hp1/lrm_status", r#"{"state":"active","timestamp":11,"format_version":3}"#),
             ("nodes/hp2/lrm_status", "{}"),
             (status::MANAGER, r#"{"master_node":"hp2","timestamp":14}"#),
             (resources::PATH, "vm: 100\n"),
