@@ -300,6 +300,7 @@ reasons! {
         VolumeForeign = "VOLUME_FOREIGN": "The volume does not belong to the migration.",
     }
     "High availability" {
+        FailoverCapacityRequired = "FAILOVER_CAPACITY_REQUIRED": "The start would leave an HA guest without a place if a node failed, which datacenter.cfg forbids.",
         HaConfigMalformed = "HA_CONFIG_MALFORMED": "An HA configuration file is invalid.",
         HaGroupExists = "HA_GROUP_EXISTS": "An HA group with this name already exists.",
         HaGroupInUse = "HA_GROUP_IN_USE": "Resources still use the HA group.",
