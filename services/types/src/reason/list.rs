@@ -315,6 +315,7 @@ reasons! {
         HaRuleExists = "HA_RULE_EXISTS": "An HA rule with this name already exists.",
         HaRuleUnknown = "HA_RULE_UNKNOWN": "There is no such HA rule.",
         HaSettingInvalid = "HA_SETTING_INVALID": "An HA setting is invalid.",
+        PlacementUnavailable = "PLACEMENT_UNAVAILABLE": "`had` is not running or has not read the config store yet; retry.",
         SidInvalid = "SID_INVALID": "The HA resource ID is malformed.",
     }
     "Firewall" {
