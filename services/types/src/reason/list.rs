@@ -319,6 +319,7 @@ reasons! {
         SidInvalid = "SID_INVALID": "The HA resource ID is malformed.",
     }
     "Firewall" {
+        FailoverCapacityLow = "FAILOVER_CAPACITY_LOW": "If the node failed, an HA guest would fit on no other node.",
         FirewallFailed = "FIREWALL_FAILED": "The firewall rules cannot be installed.",
         FirewallNotInstalled = "FIREWALL_NOT_INSTALLED": "The guest's firewall rules are not in the kernel yet.",
         FirewallStale = "FIREWALL_STALE": "`filterd` cannot read the firewall files from the config store.",
