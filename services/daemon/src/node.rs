@@ -8,6 +8,7 @@
 //! metrics_listen = "127.0.0.1:9100"  # default: no TCP port for metrics
 //! mount = false                      # default: true, configd mounts the tree at etc/pve
 //! password_join = false              # default: true, a node may join with this host's root password
+//! guest_memory_mib = 245760          # default: the RAM minus a reserve for the host
 //! watchdog = "/dev/watchdog"         # default: none, had resets no node
 //! ```
 //!
@@ -48,6 +49,8 @@ pub struct NodeConfig {
     pub mount: bool,
     /// Whether the gateway issues a join token for the host's root password. Default: yes.
     pub password_join: bool,
+    /// The memory that plans may assign to guests of this node, in MiB. Default: the RAM minus a reserve for the host.
+    pub guest_memory_mib: Option<u32>,
     /// The hardware watchdog, or softdog's, by which the node is reset if its guests under high availability cannot be ended otherwise.
     /// Default: none. Who opens it must go on, or the machine is reset.
     pub watchdog: Option<PathBuf>,
@@ -164,6 +167,7 @@ impl NodeConfig {
             real_time: true,
             mount: true,
             password_join: true,
+            guest_memory_mib: None,
             watchdog: None,
         }
     }
@@ -240,6 +244,10 @@ impl NodeConfig {
                 raw.take(key, |value| value.as_bool().ok_or_else(|| "expected true or false".to_owned()));
             value.unwrap_or(true)
         });
+        let guest_memory_mib = raw.take("guest_memory_mib", |value| {
+            let mib = value.as_integer().and_then(|mib| u32::try_from(mib).ok());
+            mib.ok_or_else(|| "expected a whole number of MiB, without a unit".to_owned())
+        });
         let watchdog = raw.take("watchdog", |value| match value {
             toml::Value::String(device) if device.starts_with('/') => Ok(PathBuf::from(device)),
             _ => Err("expected an absolute device path in quotes".to_owned()),
@@ -260,6 +268,7 @@ impl NodeConfig {
             real_time,
             mount,
             password_join,
+            guest_memory_mib,
             watchdog,
         })
     }
@@ -284,7 +293,7 @@ impl RawConfig {
     fn finish(mut self, path: &Path) -> Result<(), NodeConfigError> {
         for (key, value) in std::mem::take(&mut self.table) {
             let known = "unknown key; valid keys are name, address, further_addresses, gateway_port, metrics_listen, \
-                         real_time, mount, password_join, watchdog";
+                         real_time, mount, password_join, guest_memory_mib, watchdog";
             self.refuse(&key, &value, known.to_owned());
         }
         if self.mistakes.is_empty() {
