@@ -58,6 +58,21 @@ impl DatacenterConfig {
         bound("lower").unwrap_or(0).max(Vmid::MIN)..upper
     }
 
+    /// `placement: memory-overcommit=`, in percent of a node's capacity; `None` for `auto`. An invalid value counts as `auto`.
+    #[must_use]
+    pub fn memory_overcommit(&self) -> Option<u32> {
+        let percent = property::find(self.get("placement")?, "memory-overcommit")?.parse().ok()?;
+        (100..=1000).contains(&percent).then_some(percent)
+    }
+
+    /// `placement: require-failover-capacity=`. An invalid value counts as off.
+    #[must_use]
+    pub fn requires_failover_capacity(&self) -> bool {
+        let value =
+            self.get("placement").and_then(|value| property::find(value, "require-failover-capacity"));
+        value.and_then(property::boolean) == Some(true)
+    }
+
     /// `ha: shutdown_policy=`. An invalid value counts as the default; `pvecm doctor` reports it.
     #[must_use]
     pub fn shutdown_policy(&self) -> ShutdownPolicy {
@@ -312,6 +327,25 @@ mod tests {
         assert_eq!(kind("migration_unsecure: 1\n"), MigrationType::Insecure);
         assert_eq!(kind("migration_unsecure: Yes\n"), MigrationType::Insecure);
         assert_eq!(kind("migration_unsecure: 1\nmigration: secure\n"), MigrationType::Secure);
+    }
+
+    #[test]
+    fn an_invalid_placement_option_is_reported_and_counts_as_the_default() {
+        for (value, percent, is_required, is_valid) in [
+            ("memory-overcommit=150,require-failover-capacity=1", Some(150), true, true),
+            ("memory-overcommit=auto,require-failover-capacity=0", None, false, true),
+            ("memory-overcommit=99", None, false, false),
+            ("memory-overcommit=1.5,require-failover-capacity=yes", None, true, false),
+            ("require-failover-capacity=always", None, false, false),
+        ] {
+            let file = format!("placement: {value}\n");
+            let config = DatacenterConfig::parse(&file);
+            assert_eq!(
+                (config.memory_overcommit(), config.requires_failover_capacity()),
+                (percent, is_required)
+            );
+            assert_eq!(mistakes(file.as_bytes()).is_empty(), is_valid, "{value}");
+        }
     }
 
     #[test]
