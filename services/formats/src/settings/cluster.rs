@@ -111,6 +111,7 @@ pub static DATACENTER: Schema = lenient(&[
     implemented("migration_unsecure", Boolean, "the older form of 'migration: insecure'"),
     options("bwlimit", None, &BWLIMIT),
     options("ha", None, &HA),
+    options("placement", None, &PLACEMENT),
     implemented("description", Any, "stored"),
     implemented("fencing", OneOf("watchdog"), "a node fences itself"),
     ignored("fencing", Other, "a node fences itself; fence devices are not used"),
@@ -134,6 +135,21 @@ pub static DATACENTER: Schema = lenient(&[
 static MIGRATION: Schema = strict(&[
     implemented("type", OneOf("secure insecure"), "whether memory is encrypted in transit"),
     implemented("network", Any, "the network that carries migrations"),
+]);
+
+static PLACEMENT: Schema = lenient(&[
+    implemented(
+        "memory-overcommit",
+        Form("auto, or a percentage from 100 to 1000", |text| {
+            text == "auto" || text.parse().is_ok_and(|percent: u32| (100..=1000).contains(&percent))
+        }),
+        "how much of a node's memory plans assign to guests; auto also counts memory that guests do not use",
+    ),
+    implemented(
+        "require-failover-capacity",
+        Boolean,
+        "a start is rejected if an HA guest would then have no place after a node failure",
+    ),
 ]);
 
 static NEXT_ID: Schema = lenient(&[implemented(
