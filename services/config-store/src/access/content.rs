@@ -19,8 +19,8 @@ use crate::{conf_guard::ConfRefusal, error::Error};
 #[rustfmt::skip]
 const DATACENTER_KEYS: &[&str] = &[
     "bwlimit", "consent-text", "console", "crs", "description", "email_from", "ha", "keyboard", "language", "location",
-    "mac_prefix", "max_workers", "migration", "migration_unsecure", "next-id", "notify", "registered-tags", "replication",
-    "tag-style", "user-tag-access",
+    "mac_prefix", "max_workers", "migration", "migration_unsecure", "next-id", "notify", "placement", "registered-tags",
+    "replication", "tag-style", "user-tag-access",
 ];
 /// Timers, link preferences and voting options, by section. Not among them: keys, ciphers, transport, members, addresses, log files,
 /// expected votes and the quorum device.
