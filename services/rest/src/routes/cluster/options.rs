@@ -17,12 +17,13 @@ use tonic::Code;
 use crate::{Context, Error, Param, Result, Route, routes::section};
 
 /// The keys whose property strings are returned as objects.
-const OBJECTS: [&str; 10] = [
+const OBJECTS: [&str; 11] = [
     "crs",
     "ha",
     "migration",
     "next-id",
     "notify",
+    "placement",
     "replication",
     "tag-style",
     "u2f",
