@@ -21,6 +21,7 @@ const FILES: &[&str] = &[
     "quorate/gateway/v1/access.proto",
     "quorate/guest/v1/guest.proto",
     "quorate/ha/v1/ha.proto",
+    "quorate/ha/v1/maintenance.proto",
     "quorate/ha/v1/placement.proto",
     "quorate/firewall/v1/firewall.proto",
     "quorate/guest/v1/backup.proto",
