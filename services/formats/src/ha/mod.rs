@@ -10,6 +10,7 @@
 
 pub mod groups;
 pub mod local_lease;
+pub mod maintenance;
 pub mod resources;
 pub mod sid;
 pub mod status;
