@@ -5,6 +5,7 @@
 //! | [`resources`] | `ha/resources.cfg` |
 //! | [`groups`] | `ha/groups.cfg` |
 //! | [`status`] | `ha/manager_status`, `nodes/NODE/lrm_status` |
+//! | [`maintenance`] | `ha/maintenance.json` |
 //! | [`local_lease`] | `/run/quorate/ha-lease` |
 //! | [`watchdog`] | the socket `/run/quorate/ha-watchdog` |
 
