@@ -315,6 +315,9 @@ reasons! {
         HaRuleExists = "HA_RULE_EXISTS": "An HA rule with this name already exists.",
         HaRuleUnknown = "HA_RULE_UNKNOWN": "There is no such HA rule.",
         HaSettingInvalid = "HA_SETTING_INVALID": "An HA setting is invalid.",
+        MovesBlocked = "MOVES_BLOCKED": "Guests could not be moved for a maintenance or rebalancing; its status names the causes.",
+        PlanInfeasible = "PLAN_INFEASIBLE": "A guest fits on no node that the request allows; nothing was changed.",
+        RebalanceUnavailable = "REBALANCE_UNAVAILABLE": "A node is offline or in maintenance, or another rebalancing is running.",
         PlacementUnavailable = "PLACEMENT_UNAVAILABLE": "`had` is not running or has not read the config store yet; retry.",
         SidInvalid = "SID_INVALID": "The HA resource ID is malformed.",
     }
