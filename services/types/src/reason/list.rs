@@ -348,6 +348,8 @@ reasons! {
         LatencyHigh = "LATENCY_HIGH": "A link has a high round-trip time.",
         LinkDown = "LINK_DOWN": "A link is down.",
         LoginRestricted = "LOGIN_RESTRICTED": "Users cannot log in because a second factor or ACL cannot be enforced.",
+        MaintenanceBlocked = "MAINTENANCE_BLOCKED": "Guests cannot leave a node in maintenance or return to it, or the maintenance file is unreadable.",
+        MaintenanceEnabled = "MAINTENANCE_ENABLED": "A node is in maintenance, or its guests are returning.",
         MtuDiffers = "MTU_DIFFERS": "The nodes have different MTUs on a link.",
         NameDiffers = "NAME_DIFFERS": "A node's name does not match corosync.conf.",
         SettingsNotChecked = "SETTINGS_NOT_CHECKED": "The settings check failed or timed out; run it again.",
