@@ -35,6 +35,7 @@ pub mod agent;
 pub mod files;
 mod heartbeat;
 pub mod manager;
+pub mod shutdown;
 pub mod times;
 
 pub use agent::Agent;
