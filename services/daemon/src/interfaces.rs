@@ -8,6 +8,11 @@ use nix::{
     sys::socket::SockaddrStorage,
 };
 
+/// The label that marks the cluster's floating IPv4 address.
+pub const FLOATING_LABEL: &str = "quorate:float";
+/// The flags that, with prefix length 128, mark the floating IPv6 address: `IFA_F_NODAD` and `IFA_F_DEPRECATED`.
+const FLOATING_FLAGS: u32 = 0x02 | 0x20;
+
 /// An address that an interface has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Configured {
@@ -37,6 +42,18 @@ impl Configured {
         })
     }
 
+    fn is_floating(&self) -> bool {
+        match self.address {
+            IpAddr::V4(_) => self.interface == FLOATING_LABEL,
+            IpAddr::V6(v6) => {
+                self.prefix == u128::BITS
+                    && !v6.is_loopback()
+                    && std::fs::read_to_string("/proc/thread-self/net/if_inet6")
+                        .is_ok_and(|table| has_floating_flags(&table, self.address))
+            }
+        }
+    }
+
     /// Whether another address is in the network of this one.
     #[must_use]
     pub fn has_in_its_network(&self, other: IpAddr) -> bool {
@@ -46,12 +63,28 @@ impl Configured {
     }
 }
 
-/// Every address of every interface.
+/// Every address of every interface, except the cluster's floating address, which is never the node's own.
 ///
 /// # Errors
 /// What the operating system says.
 pub fn configured() -> io::Result<Vec<Configured>> {
-    Ok(getifaddrs()?.filter_map(|interface| Configured::of(&interface)).collect())
+    let all = getifaddrs()?.filter_map(|interface| Configured::of(&interface));
+    Ok(all.filter(|configured| !configured.is_floating()).collect())
+}
+
+/// Whether this machine currently holds `address` as the cluster's floating address.
+#[must_use]
+pub fn is_floating(address: IpAddr) -> bool {
+    let mut all = getifaddrs().into_iter().flatten().filter_map(|interface| Configured::of(&interface));
+    all.any(|configured| configured.address == address && configured.is_floating())
+}
+
+/// Whether a table in the format of `/proc/net/if_inet6` shows `address` with the flags of the floating address.
+fn has_floating_flags(table: &str, address: IpAddr) -> bool {
+    let hex = format!("{:032x}", bits(address));
+    let flags = |line: &str| u32::from_str_radix(line.split_whitespace().nth(4)?, 16).ok();
+    let mut found = table.lines().filter(|line| line.starts_with(&hex)).filter_map(flags);
+    found.any(|flags| flags & FLOATING_FLAGS == FLOATING_FLAGS)
 }
 
 /// This machine's address in the network that an address belongs to; the address itself if this machine has it. This is how corosync
@@ -104,6 +137,15 @@ mod tests {
         assert!(at("10.10.10.1", 0).has_in_its_network(ip("192.0.2.1")));
         assert!(at("fd00::1", 64).has_in_its_network(ip("fd00::")));
         assert!(!at("fd00::1", 64).has_in_its_network(ip("10.10.10.0")));
+    }
+
+    #[test]
+    fn the_floating_ipv6_address_is_recognized_by_its_flags() {
+        let table = "fd000000000000000000000000000009 02 80 00 22     eth0\n\
+                     fd000000000000000000000000000001 02 80 00 82     eth0\n";
+        assert!(has_floating_flags(table, ip("fd00::9")));
+        assert!(!has_floating_flags(table, ip("fd00::1")));
+        assert!(!has_floating_flags(table, ip("fd00::2")));
     }
 
     #[test]
