@@ -171,6 +171,36 @@ static CRS: Schema = lenient(&[
         "HA compares nodes by their number of HA guests, by configured CPU and memory, or by measured usage",
     ),
     implemented("ha-rebalance-on-start", Boolean, "a stopped HA guest starts on the best node"),
+    implemented(
+        "ha-auto-rebalance",
+        Boolean,
+        "HA VMs are migrated when the load is uneven; needs ha=static or ha=dynamic",
+    ),
+    implemented(
+        "ha-auto-rebalance-threshold",
+        Range(0, 100),
+        "the imbalance in percent above which a VM is migrated; the default is 30",
+    ),
+    implemented(
+        "ha-auto-rebalance-margin",
+        Range(0, 100),
+        "the percentage by which a migration must lower the imbalance; the default is 10",
+    ),
+    implemented(
+        "ha-auto-rebalance-hold-duration",
+        Range(0, 8640),
+        "how long the threshold must be exceeded, in rounds of 10 s; the default is 3",
+    ),
+    implemented(
+        "ha-auto-rebalance-method",
+        OneOf("bruteforce"),
+        "the migration that lowers the imbalance most is chosen",
+    ),
+    ignored(
+        "ha-auto-rebalance-method",
+        OneOf("topsis"),
+        "the migration that lowers the imbalance most is chosen",
+    ),
 ]);
 
 /// `ha/resources.cfg`.
