@@ -146,6 +146,11 @@ static PLACEMENT: Schema = lenient(&[
         "how much of a node's memory plans assign to guests; auto also counts memory that guests do not use",
     ),
     implemented(
+        "rebalance",
+        OneOf("ha all"),
+        "the VMs that continuous rebalancing migrates; the default is ha",
+    ),
+    implemented(
         "require-failover-capacity",
         Boolean,
         "a start is rejected if an HA guest would then have no place after a node failure",
