@@ -73,6 +73,25 @@ impl DatacenterConfig {
         value.and_then(property::boolean) == Some(true)
     }
 
+    /// `crs: ha-auto-rebalance=` and its options; `None` if it is off, or if `ha=` does not compare loads. An invalid value
+    /// counts as the default.
+    #[must_use]
+    pub fn auto_rebalance(&self) -> Option<AutoRebalance> {
+        let option = |key: &str| property::find(self.get("crs")?, key);
+        let number = |key: &str, max: u32, default: u32| {
+            let value = option(&format!("ha-auto-rebalance-{key}")).and_then(|value| value.parse().ok());
+            value.filter(|value| *value <= max).unwrap_or(default)
+        };
+        let is_on = option("ha-auto-rebalance").and_then(property::boolean) == Some(true);
+        (is_on && matches!(option("ha"), Some("static" | "dynamic"))).then(|| AutoRebalance {
+            threshold: number("threshold", 100, 30),
+            margin: number("margin", 100, 10),
+            hold: std::time::Duration::from_secs(10) * number("hold-duration", 8640, 3),
+            all_guests: self.get("placement").and_then(|value| property::find(value, "rebalance"))
+                == Some("all"),
+        })
+    }
+
     /// `ha: shutdown_policy=`. An invalid value counts as the default; `pvecm doctor` reports it.
     #[must_use]
     pub fn shutdown_policy(&self) -> ShutdownPolicy {
