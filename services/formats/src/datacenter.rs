@@ -162,6 +162,19 @@ impl fmt::Display for DatacenterConfig {
     }
 }
 
+/// The settings of continuous rebalancing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AutoRebalance {
+    /// The imbalance above which a guest is moved, in percent.
+    pub threshold: u32,
+    /// By how much a move must lower the imbalance, in percent of it.
+    pub margin: u32,
+    /// How long the threshold must be exceeded.
+    pub hold: std::time::Duration,
+    /// Whether guests that HA does not manage are moved too.
+    pub all_guests: bool,
+}
+
 /// What happens to the HA resources of a node that shuts down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ShutdownPolicy {
