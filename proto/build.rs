@@ -37,6 +37,7 @@ const FILES: &[&str] = &[
     "quorate/cluster/v1/ssh_key.proto",
     "quorate/cluster/v1/restore.proto",
     "quorate/cluster/v1/evacuation.proto",
+    "quorate/cluster/v1/update.proto",
     "quorate/cluster/v1/floating_address.proto",
     "quorate/config/v1/replication.proto",
     "quorate/task/v1/task.proto",
