@@ -198,6 +198,11 @@ reasons! {
         TokenRecordDamaged = "TOKEN_RECORD_DAMAGED": "The stored record of the join token is corrupt.",
         TokenUnknown = "TOKEN_UNKNOWN": "The token does not exist or was revoked.",
         TokenUsed = "TOKEN_USED": "The join token was already used.",
+        UpdateFailed = "UPDATE_FAILED": "A rolling update has stopped at a failure; resume or cancel it.",
+        UpdateNotReady = "UPDATE_NOT_READY": "A rolling update cannot start because of the listed obstacles; nothing was changed.",
+        UpdateNotRunning = "UPDATE_NOT_RUNNING": "There is no rolling update, or its state does not allow the request.",
+        UpdateRunning = "UPDATE_RUNNING": "The last rolling update is unfinished; resume it, cancel it or wait for it.",
+        UpdateStateDamaged = "UPDATE_STATE_DAMAGED": "The stored state of the rolling update is corrupt.",
         VersionIncompatible = "VERSION_INCOMPATIBLE": "The node and the cluster have no protocol version in common.",
         VotesInvalid = "VOTES_INVALID": "The first node needs at least one vote.",
     }
