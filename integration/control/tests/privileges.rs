@@ -47,6 +47,7 @@ Admin Auditor SysAdmin:
     gateway.Diagnostics ExamineNode ExamineCluster
     cluster.Procedure ListProcedures GetProcedure WatchProcedure
     cluster.Link ListLinks
+    cluster.Update GetRollingUpdate
     quorum.Quorum GetStatus Watch
     membership.Membership GetStatus ListMembers ListLinks ListGroups WatchConfigurations
     firewall.Firewall GetStatus GetNetwork Compile Simulate Validate
@@ -56,6 +57,8 @@ Admin Auditor SysAdmin:
     usage.Usage GetNodeStatus GetNodeHistory ListNetworkInterfaces
     ha.Ha ListGroups ListRules
     task.Task GetTask ReadTaskLog WatchTask
+Admin Auditor:
+    cluster.Update PlanRollingUpdate
 Admin SysAdmin:
     ha.Ha SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule Command
 Admin Auditor VMAdmin VMUser TemplateUser:
@@ -102,6 +105,7 @@ Admin PoolAdmin:
     gateway.Cluster RevokeToken RemoveNode
     access.Permission CreateRole UpdateRole DeleteRole UpdateAcl
     cluster.Procedure CancelProcedure
+    cluster.Update StartRollingUpdate PauseRollingUpdate ResumeRollingUpdate CancelRollingUpdate
     config.Config Put Mkdir Rename Delete Touch Transact
     guest.Guest Unlock
     guest.BackupJob SetBackupJob DeleteBackupJob
@@ -116,6 +120,7 @@ nobody:
     cluster.Node RenameNode ChangeAddress GetConf InstallConf
     cluster.Qdevice CreateQdeviceCsr SetUpQdevice RemoveQdevice
     cluster.SshKey UpdateSshKeys
+    cluster.Update GetUpdateReadiness
     cluster.Restore PlanRestore ApplyRestore
     quorum.Quorum SetExpected Reload
     membership.Membership Group AttachService Reload Leave CheckConfiguration

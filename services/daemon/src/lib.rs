@@ -76,6 +76,7 @@ pub mod metrics;
 pub mod multicast;
 pub mod node;
 pub mod node_edit;
+pub mod node_update;
 pub mod ownership;
 pub mod page;
 pub mod paths;

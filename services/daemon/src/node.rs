@@ -10,6 +10,7 @@
 //! password_join = false              # default: true, a node may join with this host's root password
 //! guest_memory_mib = 245760          # default: the RAM minus a reserve for the host
 //! watchdog = "/dev/watchdog"         # default: none, had resets no node
+//! update_command = "apt-get -y upgrade" # default: none; see `UpdateConfig` for related keys
 //! ```
 //!
 //! A missing file means all defaults. Every mistake is reported at once, with file, key and value.
@@ -22,7 +23,7 @@ use std::{
 
 use quorate_types::NodeName;
 
-use crate::paths::Root;
+use crate::{node_update::UpdateConfig, paths::Root};
 
 /// Port of the gateway unless `gateway_port` says otherwise: where Proxmox VE's clients look for it.
 pub const GATEWAY_PORT: u16 = 8006;
@@ -54,6 +55,8 @@ pub struct NodeConfig {
     /// The hardware watchdog, or softdog's, by which the node is reset if its guests under high availability cannot be ended otherwise.
     /// Default: none. Who opens it must go on, or the machine is reset.
     pub watchdog: Option<PathBuf>,
+    /// How a rolling update treats this node.
+    pub update: UpdateConfig,
 }
 
 /// Why node.toml could not be used.
@@ -169,6 +172,7 @@ impl NodeConfig {
             password_join: true,
             guest_memory_mib: None,
             watchdog: None,
+            update: UpdateConfig::default(),
         }
     }
 
@@ -252,6 +256,7 @@ impl NodeConfig {
             toml::Value::String(device) if device.starts_with('/') => Ok(PathBuf::from(device)),
             _ => Err("expected an absolute device path in quotes".to_owned()),
         });
+        let update = UpdateConfig::take(&mut raw);
         raw.finish(path)?;
         let name = match name {
             Some(name) => name,
@@ -270,18 +275,23 @@ impl NodeConfig {
             password_join,
             guest_memory_mib,
             watchdog,
+            update,
         })
     }
 }
 
 /// The table as read, and what was found wrong so far.
-struct RawConfig {
+pub(crate) struct RawConfig {
     table: toml::Table,
     mistakes: Vec<Mistake>,
 }
 
 impl RawConfig {
-    fn take<T>(&mut self, key: &str, check: impl FnOnce(&toml::Value) -> Result<T, String>) -> Option<T> {
+    pub(crate) fn take<T>(
+        &mut self,
+        key: &str,
+        check: impl FnOnce(&toml::Value) -> Result<T, String>,
+    ) -> Option<T> {
         let value = self.table.remove(key)?;
         check(&value).map_err(|reason| self.refuse(key, &value, reason)).ok()
     }
@@ -293,7 +303,8 @@ impl RawConfig {
     fn finish(mut self, path: &Path) -> Result<(), NodeConfigError> {
         for (key, value) in std::mem::take(&mut self.table) {
             let known = "unknown key; valid keys are name, address, further_addresses, gateway_port, metrics_listen, \
-                         real_time, mount, password_join, guest_memory_mib, watchdog";
+                         real_time, mount, password_join, guest_memory_mib, watchdog, update_command, \
+                         update_timeout, update_reboot, reboot_command";
             self.refuse(&key, &value, known.to_owned());
         }
         if self.mistakes.is_empty() {
@@ -364,6 +375,22 @@ mod tests {
         assert!(lines[2].ends_with(": expected each element to be an IP address in quotes"), "{text}");
         assert_eq!(lines[3], "node.toml: gateway_port = 70000: expected a port from 1 to 65535");
         assert!(lines[4].starts_with("node.toml: name = \"a b\": 'a b' may hold letters"), "{text}");
+    }
+
+    #[test]
+    fn the_keys_of_rolling_updates_are_read_and_validated() {
+        let text =
+            "update_command = 'a b'\nupdate_timeout = 5\nupdate_reboot = 'never'\nreboot_command = 'c'\n";
+        let expected = UpdateConfig {
+            command: Some("a b".into()),
+            timeout: std::time::Duration::from_secs(5),
+            reboot: crate::node_update::UpdateReboot::Never,
+            reboot_command: Some("c".into()),
+        };
+        assert_eq!(parse(text).unwrap().update, expected);
+        let wrong =
+            "update_command = ' '\nupdate_timeout = 0\nupdate_reboot = true\nreboot_command = ['c']\n";
+        assert_eq!(parse(wrong).unwrap_err().to_string().matches(": expected ").count(), 4);
     }
 
     #[test]

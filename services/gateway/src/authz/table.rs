@@ -3,8 +3,9 @@
 use std::{collections::HashMap, sync::LazyLock};
 
 use quorate_formats::access::Privilege::{
-    SysAccessNetwork, SysAudit, SysConsole, SysModify, VmAllocate, VmAudit, VmBackup, VmConfigCloudinit,
-    VmConfigDisk, VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot, VmSnapshotRollback,
+    SysAccessNetwork, SysAudit, SysConsole, SysModify, SysPowerMgmt, VmAllocate, VmAudit, VmBackup,
+    VmConfigCloudinit, VmConfigDisk, VmConfigOptions, VmConsole, VmMigrate, VmPowerMgmt, VmSnapshot,
+    VmSnapshotRollback,
 };
 use quorate_formats::paths::STORAGE_CFG;
 use quorate_proto::{
@@ -162,6 +163,17 @@ fn membership() -> Services {
         service(
             "quorate.cluster.v1.QdeviceService",
             [each("CreateQdeviceCsr SetUpQdevice RemoveQdevice", || only(Root))],
+        ),
+        service(
+            "quorate.cluster.v1.UpdateService",
+            [
+                each("GetRollingUpdate", audit),
+                each("PlanRollingUpdate", || cluster(Read, &[SysAudit, VmAudit])),
+                each("StartRollingUpdate PauseRollingUpdate ResumeRollingUpdate CancelRollingUpdate", || {
+                    cluster(Manage, &[SysModify, SysPowerMgmt])
+                }),
+                each("GetUpdateReadiness", || only(NodeCertificate)),
+            ],
         ),
         service("quorate.cluster.v1.SshKeyService", [each("UpdateSshKeys", || only(Local))]),
         service("quorate.cluster.v1.RestoreService", [each("PlanRestore ApplyRestore", || only(Root))]),
