@@ -32,7 +32,7 @@
 //! | `grpc/long_methods.rs` | which calls are recorded as tasks |
 //! | `lease.rs`, `ha.rs` | guest leases; HA guards |
 //! | `onboot.rs`, `host_shutdown.rs` | guests at the host's boot and shutdown |
-//! | `settings.rs`, `firewall.rs`, `access.rs` | checks of settings, firewall rules and web sessions |
+//! | `settings.rs`, `firewall.rs`, `access.rs`, `capacity.rs` | checks of settings, firewall rules, web sessions and the failover capacity |
 //! | `host.rs`, `process.rs`, `run_dir.rs`, `clock.rs` | host capabilities, pidfds, run directories, time |
 //! | `guest_index.rs`, `vmid.rs`, `members.rs` | the node and type of each guest; the next free VMID; the nodes |
 //! | `grpc/`, `error.rs`, `metrics.rs` | the services, their errors and metrics |
@@ -42,6 +42,7 @@ mod backup;
 mod block;
 mod bridges;
 mod bulk;
+mod capacity;
 mod clock;
 mod cloud_init;
 mod config_change;
