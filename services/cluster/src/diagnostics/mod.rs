@@ -5,6 +5,7 @@
 //! | `facts` | what this node determines about itself |
 //! | `collect` | querying all nodes, and measuring their clocks |
 //! | `evaluate` | findings from the facts, without I/O |
+//! | `capacity` | HA guests that would have no place after a node failure |
 //! | `logins` | users who are denied login |
 //! | `overrides` | a local corosync.conf that has overridden the quorum |
 //! | `policies` | firewall and HA configuration that is not in effect |
@@ -13,6 +14,7 @@
 //! | `settings` | ignored and unsupported settings |
 //! | `storages` | storages that are offline |
 
+mod capacity;
 mod collect;
 mod evaluate;
 pub(crate) mod facts;
@@ -88,6 +90,7 @@ impl DiagnosticsService for Service {
         reports.sort_by(|a, b| a.name.cmp(&b.name));
         let mut findings = evaluate::evaluate(&reports, SystemTime::now());
         findings.extend(of_ha);
+        findings.extend(capacity::findings(self.node.daemons.channel("had")).await);
         let (of_logins, not_checked) = logins::findings(&self.node).await;
         findings.extend(of_logins);
         settings.add_firewalls(&reports);
