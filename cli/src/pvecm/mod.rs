@@ -6,6 +6,7 @@ mod add;
 mod adopt;
 mod apiver;
 mod ask;
+mod capacity;
 pub(crate) mod cfg;
 mod completion;
 mod create;
@@ -13,6 +14,7 @@ mod delnode;
 mod doctor;
 mod evacuate;
 mod expected;
+mod explain;
 mod groups;
 mod guests;
 mod help;
@@ -78,6 +80,7 @@ Exit status:
   1    status, nodes, expected: a daemon is unreachable or rejects the request
   2    status: the node is not quorate
   2    netcheck: the network exceeds the limits; doctor: problems were found
+  2    capacity, explain: a guest has no place
   255  any other failure, including usage errors
 
 Options may also be written with one dash (-votes 1) and with '-' or '_' between their words.";
@@ -96,6 +99,8 @@ pub(crate) enum Command {
     Rename(rename::Args),
     Readdress(readdress::Args),
     Evacuate(evacuate::Args),
+    Explain(explain::Args),
+    Capacity(capacity::Args),
     Doctor(doctor::Args),
     Qdevice(qdevice::Args),
     Link(link::Args),
