@@ -9,9 +9,9 @@ use std::{
 use clap::{CommandFactory as _, Parser as _};
 
 use super::{
-    Cli, Command, add, adopt, apiver, cfg, completion, create, delnode, doctor, evacuate, expected, groups,
-    guests, help, keygen, link, log, man, netcheck, nodes, procedure, qdevice, readdress, rename, separate,
-    status, token, updatecerts, user, web,
+    Cli, Command, add, adopt, apiver, capacity, cfg, completion, create, delnode, doctor, evacuate, expected,
+    explain, groups, guests, help, keygen, link, log, man, netcheck, nodes, procedure, qdevice, readdress,
+    rename, separate, status, token, updatecerts, user, web,
 };
 use crate::{
     client::{self, Client},
@@ -108,6 +108,8 @@ const fn name(command: &Command) -> &'static str {
         Command::Rename(_) => "pvecm rename",
         Command::Readdress(_) => "pvecm readdress",
         Command::Evacuate(_) => "pvecm evacuate",
+        Command::Explain(_) => "pvecm explain",
+        Command::Capacity(_) => "pvecm capacity",
         Command::Doctor(_) => "pvecm doctor",
         Command::Token(args) => args.name(),
         Command::Web(_) => "pvecm web",
@@ -140,6 +142,8 @@ async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result
         Command::Rename(args) => rename::run(args, client, out).await,
         Command::Readdress(args) => readdress::run(args, client, out).await,
         Command::Evacuate(args) => evacuate::run(args, client, out).await,
+        Command::Explain(args) => explain::run(&args, client, out).await,
+        Command::Capacity(args) => capacity::run(args, client, out).await,
         Command::Doctor(args) => doctor::run(&args, client, out).await,
         Command::Token(args) => token::run(args, client, out).await,
         Command::Web(args) => web::run(&args, client, out).await,
