@@ -535,6 +535,28 @@ fn placement() -> Services {
             ],
         ),
         service(
+            "quorate.ha.v1.PlacementService",
+            [
+                each("ExplainGuest CheckStart", || {
+                    by(
+                        Read,
+                        "`Sys.Audit` on `/`; `VM.Audit` on the guest",
+                        |r: quorate_proto::ha::v1::CheckStartRequest, needs| {
+                            // Both requests begin with the VMID.
+                            needs.on("/", &[SysAudit]);
+                            needs.guest(r.vmid, &[VmAudit]);
+                        },
+                    )
+                }),
+                each("PlanDrain GetCapacity", || {
+                    by(Read, "`Sys.Audit` and `VM.Audit` on `/`", |(): (), needs| {
+                        needs.on("/", &[SysAudit]);
+                        needs.on("/", &[VmAudit]);
+                    })
+                }),
+            ],
+        ),
+        service(
             "quorate.ha.v1.HaService",
             [
                 each("GetStatus", || list(RESOURCES, filters::ha_status)),
