@@ -61,6 +61,8 @@ Admin Auditor:
     cluster.Update PlanRollingUpdate
 Admin SysAdmin:
     ha.Ha SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule Command
+Admin Auditor:
+    ha.Placement ExplainGuest CheckStart PlanDrain GetCapacity
 Admin Auditor VMAdmin VMUser TemplateUser:
     guest.Guest GetConfig GetStatus ListSnapshots ListCloudInitKeys
     guest.Container ListInterfaces
