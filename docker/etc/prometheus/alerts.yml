@@ -246,6 +246,15 @@ groups:
           summary: "{{ $value }} HA resource(s) in state '{{ $labels.state }}'"
           description: "`ha-manager status` lists them with the cause. See docs/operations/ha.md."
 
+      # The delay covers the reboot of a node.
+      - alert: QuorateFailoverCapacityLow
+        expr: max by (cluster, failed_node) (ha_failover_unplaced_guests) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "If {{ $labels.failed_node }} fails, {{ $value }} HA guest(s) fit on no other node"
+          description: "`pvecm capacity` lists them with the cause. See docs/operations/placement.md."
+
   - name: usage
     rules:
       - alert: QuorateNodeCpuHigh
