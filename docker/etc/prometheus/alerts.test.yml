@@ -413,6 +413,22 @@ tests:
               summary: "1 HA resource(s) in state 'error'"
               description: "`ha-manager status` lists them with the cause. See docs/operations/ha.md."
 
+  - name: a lasting lack of failover capacity, and one during a reboot
+    interval: 1m
+    input_series:
+      - {series: 'ha_failover_unplaced_guests{cluster="lab", node="hp1", failed_node="hp1"}', values: "0x4 2x30"}
+      - {series: 'ha_failover_unplaced_guests{cluster="lab", node="hp2", failed_node="hp1"}', values: "0x4 2x30"}
+      - {series: 'ha_failover_unplaced_guests{cluster="lab", node="hp1", failed_node="hp2"}', values: "0x14 1x9 0x10"}
+    alert_rule_test:
+      - {eval_time: 18m, alertname: QuorateFailoverCapacityLow, exp_alerts: []}
+      - eval_time: 22m
+        alertname: QuorateFailoverCapacityLow
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab, failed_node: hp1}
+            exp_annotations:
+              summary: "If hp1 fails, 2 HA guest(s) fit on no other node"
+              description: "`pvecm capacity` lists them with the cause. See docs/operations/placement.md."
+
   - name: a node that runs out of everything, beside one that does not
     interval: 1m
     input_series:
