@@ -13,6 +13,7 @@ pub mod groups;
 pub mod local_lease;
 pub mod maintenance;
 pub mod resources;
+pub mod rules;
 pub mod sid;
 pub mod status;
 pub mod watchdog;
