@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`resources`] | `ha/resources.cfg` |
 //! | [`groups`] | `ha/groups.cfg` |
+//! | [`rules`] | `ha/rules.cfg` |
 //! | [`status`] | `ha/manager_status`, `nodes/NODE/lrm_status` |
 //! | [`maintenance`] | `ha/maintenance.json` |
 //! | [`local_lease`] | `/run/quorate/ha-lease` |
