@@ -1,0 +1,110 @@
+//! The block devices of a container's own ext4 volumes. The kernel writes their caches back after the last process has died, so
+//! a container is fenced only once they are released.
+
+use std::{fs, io, path::Path};
+
+use crate::{ContainerFiles, Processes};
+
+/// Block devices, each by its name and its sequence number, which changes when a loop device gets another file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Volumes(Vec<(String, String)>);
+
+impl Volumes {
+    /// Records the devices of a container's volumes, given their mount points in the monitor's namespace. Keeps an existing record.
+    ///
+    /// # Errors
+    /// The monitor is not running, or the record cannot be written.
+    pub fn record(directory: &Path, mount_points: &[impl AsRef<Path>]) -> io::Result<()> {
+        let path = ContainerFiles(directory).volumes();
+        if path.exists() {
+            return Ok(());
+        }
+        let mounts = Processes::open(directory).map(|processes| processes.mounts()).unwrap_or_default();
+        if mounts.is_empty() {
+            return Err(io::Error::other("the container is not running"));
+        }
+        let mut lines = Vec::new();
+        for number in mount_points.iter().filter_map(|point| ext4_device(&mounts, point.as_ref())) {
+            let device = fs::read_link(format!("/sys/dev/block/{number}"))?;
+            let name = device.file_name().unwrap_or_default().to_string_lossy();
+            lines.push(format!("{name} {}\n", sequence_number(Path::new("/sys"), &name)));
+        }
+        let partial = path.with_extension("new");
+        fs::write(&partial, lines.concat())?;
+        fs::rename(partial, path)
+    }
+
+    /// The record in a run directory; `None` if the container was never guarded.
+    #[must_use]
+    pub fn load(directory: &Path) -> Option<Self> {
+        let text = fs::read_to_string(ContainerFiles(directory).volumes()).ok()?;
+        let devices = text.lines().filter_map(|line| line.split_once(' '));
+        Some(Self(devices.map(|(name, sequence)| (name.to_owned(), sequence.to_owned())).collect()))
+    }
+
+    /// Whether any of them is still mounted or attached.
+    #[must_use]
+    pub fn is_in_use(&self) -> bool {
+        self.is_in_use_according_to(Path::new("/sys"))
+    }
+
+    fn is_in_use_according_to(&self, sys: &Path) -> bool {
+        self.0.iter().any(|(name, sequence)| {
+            let is_busy = sys.join("fs/ext4").join(name).exists()
+                || sys.join("class/block").join(name).join("loop").exists();
+            is_busy && sequence_number(sys, name) == *sequence
+        })
+    }
+}
+
+/// Empty before Linux 5.15. Source: `Documentation/ABI/stable/sysfs-block` of Linux.
+fn sequence_number(sys: &Path, name: &str) -> String {
+    let text = fs::read_to_string(sys.join("class/block").join(name).join("diskseq"));
+    text.unwrap_or_default().trim().to_owned()
+}
+
+/// The `MAJOR:MINOR` of the ext4 file system that is mounted at `point`. Source: `proc_pid_mountinfo(5)`.
+fn ext4_device<'a>(mounts: &'a str, point: &Path) -> Option<&'a str> {
+    // Its last components suffice: the rest may be escaped or a link, and one namespace holds one container.
+    let mut tail: Vec<_> = point.iter().rev().take(3).collect();
+    tail.reverse();
+    let tail: std::path::PathBuf = tail.into_iter().collect();
+    mounts.lines().find_map(|line| {
+        let (fields, file_system) = line.split_once(" - ")?;
+        let fields: Vec<&str> = fields.split(' ').collect();
+        let is_it = file_system.starts_with("ext4 ") && Path::new(fields.get(4)?).ends_with(&tail);
+        is_it.then(|| fields[2])
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_ext4_file_system_at_the_mount_point_counts() {
+        let mounts = "20 1 254:0 / / rw - ext4 /dev/vda rw\n\
+            90 80 7:3 / /a\\040b/run/stage/volumes/rootfs rw shared:1 - ext4 /dev/loop3 rw\n\
+            91 80 0:50 / /a\\040b/run/stage/volumes/mp0 rw - zfs tank/subvol rw\n";
+        let device = |key| ext4_device(mounts, &Path::new("/a b/run/stage/volumes").join(key));
+        assert_eq!(["rootfs", "mp0", "mp1"].map(device), [Some("7:3"), None, None]);
+    }
+
+    #[test]
+    fn a_loop_device_that_was_reused_is_released() {
+        let sys = tempfile::tempdir().unwrap();
+        let (device, mounted) = (sys.path().join("class/block/loop3"), sys.path().join("fs/ext4/loop3"));
+        let volumes = Volumes(vec![("loop3".to_owned(), "7".to_owned())]);
+        fs::create_dir_all(&device).unwrap();
+        fs::write(device.join("diskseq"), "7\n").unwrap();
+        assert!(!volumes.is_in_use_according_to(sys.path()));
+        for sign in [mounted, device.join("loop")] {
+            fs::create_dir_all(&sign).unwrap();
+            assert!(volumes.is_in_use_according_to(sys.path()));
+            fs::remove_dir(&sign).unwrap();
+        }
+        fs::create_dir(device.join("loop")).unwrap();
+        fs::write(device.join("diskseq"), "9\n").unwrap();
+        assert!(!volumes.is_in_use_according_to(sys.path()));
+    }
+}
