@@ -35,12 +35,13 @@ const FORBIDDEN_DEPENDENCIES: [&str; 8] =
     ["tokio", "tonic", "nix", "socket2", "rand", "rocksdb", "quorate-daemon", "quorate-proto"];
 
 /// The directories under `services/` that every crate may depend on. Each other directory is one service.
-const SHARED: [&str; 11] = [
+const SHARED: [&str; 12] = [
     "client",
     "config-backup",
     "corosync-conf",
     "daemon",
     "formats",
+    "lxc",
     "pki",
     "rest",
     "state",
