@@ -30,6 +30,7 @@ pub mod content;
 pub mod credentials;
 pub mod datacenter;
 pub mod firewall;
+pub mod floating_address;
 pub mod guest;
 pub mod ha;
 pub mod jobs;
