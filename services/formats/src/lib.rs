@@ -20,6 +20,7 @@
 //! | [`limits`] | `limits.cfg` |
 //! | [`firewall`] | `firewall/*.fw`, `nodes/NODE/host.fw` |
 //! | [`ha`] | `ha/*`, `lrm_status`, the node's HA lease |
+//! | [`floating_address`] | `floating-address.json` |
 //! | [`migration`] | `migrations/VMID.json` |
 //! | [`settings`] | which keys of these files are implemented, ignored or rejected |
 //! | [`cidr`], [`version`] | networks; versions of Quorate, QEMU and machine types |
