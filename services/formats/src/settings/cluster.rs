@@ -2,7 +2,7 @@
 
 use super::schema::{
     DataFile, Schema, SectionSchema, Support, UnreadFile,
-    Values::{Any, Boolean, Decimal, False, Form, Integer, OneOf, Other, True},
+    Values::{Any, Boolean, Decimal, False, Form, Integer, OneOf, Other, Range, True},
     ignored, implemented, lenient, options, rejected, strict,
 };
 use crate::storage::{block_bytes, is_lvm_name};
