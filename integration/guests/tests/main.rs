@@ -13,6 +13,7 @@ mod firewall;
 mod firmware;
 mod gray;
 mod ha;
+mod ha_containers;
 mod ha_files;
 mod ha_lease;
 mod hardware;
