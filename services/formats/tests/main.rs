@@ -2,6 +2,7 @@
 
 mod credentials;
 mod files;
+mod ha_status;
 mod schemas;
 mod settings;
 mod syntax;
