@@ -9,6 +9,9 @@ use quorate_formats::{
 
 use crate::GroupUse;
 
+/// The most guests that may be kept together. A decision for one of them looks at all.
+const TOGETHER_MAX: usize = 128;
+
 /// Guests that overlapping positive rules join.
 pub(crate) struct PositiveSet<'a> {
     pub(crate) guests: BTreeSet<u32>,
@@ -78,6 +81,12 @@ pub(crate) fn find(
     let mut set_of = BTreeMap::new();
     for (index, set) in sets.iter().enumerate() {
         set_of.extend(set.guests.iter().map(|vmid| (*vmid, index)));
+        if set.guests.len() > TOGETHER_MAX {
+            let cause = format!(
+                "it keeps more than {TOGETHER_MAX} guests together, with the rules that overlap it; split it"
+            );
+            found.add(set.rules.iter().copied(), &cause);
+        }
         let touched = lists_of(&set.guests);
         if let [one, other, ..] = touched[..] {
             let cause = format!(

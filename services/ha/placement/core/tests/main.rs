@@ -1,0 +1,6 @@
+//! The planner through its public API.
+
+mod build;
+mod decisions;
+mod properties;
+mod rules;
