@@ -12,6 +12,7 @@ mod guests;
 mod idle;
 mod migration;
 mod multicast;
+mod placement;
 mod qemu;
 mod reads;
 mod recovery;
@@ -135,6 +136,18 @@ enum What {
         #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
         rounds: u32,
     },
+    /// The placement engine's plans for a large cluster.
+    Placement {
+        /// Nodes in all.
+        #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(6..=1000))]
+        nodes: u32,
+        /// Guests in all.
+        #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        guests: u32,
+        /// How often each is measured.
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+        rounds: u32,
+    },
     /// The time of a snapshot and of a change in the web UI's stream of resources. It fills a fresh cluster of one node, and
     /// simulates the other nodes.
     Crowd {
@@ -227,6 +240,7 @@ async fn main() -> anyhow::Result<()> {
         What::Crowd { guests, nodes, rounds, hold } => {
             crowd::run(&playground()?, crowd::Crowd { guests, nodes }, rounds, hold).await
         }
+        What::Placement { nodes, guests, rounds } => placement::run(nodes, guests, rounds),
         What::Rest { count } => rest::run(&playground()?, count).await,
         What::Migration { rounds, memory } => {
             migration::run(&playground()?, migration::Load { rounds, memory }).await
