@@ -31,6 +31,7 @@ mod programs;
 mod qdevice;
 mod readdress;
 mod rename;
+mod rolling_update;
 mod run;
 mod separate;
 mod status;
@@ -101,6 +102,7 @@ pub(crate) enum Command {
     Evacuate(evacuate::Args),
     Explain(explain::Args),
     Capacity(capacity::Args),
+    RollingUpdate(rolling_update::Args),
     Doctor(doctor::Args),
     Qdevice(qdevice::Args),
     Link(link::Args),

@@ -11,7 +11,7 @@ use clap::{CommandFactory as _, Parser as _};
 use super::{
     Cli, Command, add, adopt, apiver, capacity, cfg, completion, create, delnode, doctor, evacuate, expected,
     explain, groups, guests, help, keygen, link, log, man, netcheck, nodes, procedure, qdevice, readdress,
-    rename, separate, status, token, updatecerts, user, web,
+    rename, rolling_update, separate, status, token, updatecerts, user, web,
 };
 use crate::{
     client::{self, Client},
@@ -72,6 +72,7 @@ const fn may_change(command: &Command) -> bool {
         Command::Qdevice(args) => args.may_change(),
         Command::Link(args) => args.may_change(),
         Command::Procedure(args) => args.may_change(),
+        Command::RollingUpdate(args) => args.may_change(),
         Command::Cfg(args) => args.may_change(),
         _ => false,
     }
@@ -117,6 +118,7 @@ const fn name(command: &Command) -> &'static str {
         Command::Qdevice(args) => args.name(),
         Command::Link(args) => args.name(),
         Command::Procedure(args) => args.name(),
+        Command::RollingUpdate(args) => args.name(),
         Command::Cfg(args) => args.name(),
         Command::Groups(_) => "pvecm groups",
         Command::Guests(_) => "pvecm guests",
@@ -151,6 +153,7 @@ async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result
         Command::Qdevice(args) => qdevice::run(args, client, out).await,
         Command::Link(args) => link::run(args, client, out).await,
         Command::Procedure(args) => procedure::run(args, client, out).await,
+        Command::RollingUpdate(args) => rolling_update::run(args, client, out).await,
         Command::Cfg(args) => cfg::run(args, client, out).await,
         Command::Groups(args) => groups::run(&args, client, out).await,
         Command::Guests(args) => guests::run(&args, client, out).await,

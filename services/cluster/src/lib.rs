@@ -11,6 +11,7 @@
 //! | `links/`, `qdevice/`, `ssh_keys/` | `LinkService`, `QdeviceService`, `SshKeyService` |
 //! | `nodes/` | `NodeService`: renames a node, or changes its addresses |
 //! | `restore/`, `evacuate/` | `RestoreService`, `EvacuationService` |
+//! | `update/` | `UpdateService`: the rolling update |
 //! | `name_probe/` | detection of another cluster with the same name |
 //! | `corosync.rs`, `copies.rs` | compare-and-swap updates of corosync.conf; the check that its copies agree |
 //! | `node.rs`, `daemons.rs`, `files.rs` | [`LocalNode`], the context of every operation |
@@ -37,6 +38,7 @@ pub mod procedure;
 pub mod qdevice;
 pub mod restore;
 pub mod ssh_keys;
+pub mod update;
 
 use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
 
@@ -45,7 +47,7 @@ use quorate_proto::cluster::v1::{
     evacuation_service_server::EvacuationServiceServer, link_service_server::LinkServiceServer,
     node_service_server::NodeServiceServer, procedure_service_server::ProcedureServiceServer,
     qdevice_service_server::QdeviceServiceServer, restore_service_server::RestoreServiceServer,
-    ssh_key_service_server::SshKeyServiceServer,
+    ssh_key_service_server::SshKeyServiceServer, update_service_server::UpdateServiceServer,
 };
 use quorate_proto::gateway::v1::{
     cluster_service_server::{self, ClusterServiceServer},
@@ -60,7 +62,7 @@ pub const NAME: &str = "clusterd";
 
 /// Entry point of the `clusterd` program.
 pub fn main() -> ExitCode {
-    quorate_daemon::daemon_main(NAME, run)
+    update::job::main().unwrap_or_else(|| quorate_daemon::daemon_main(NAME, run))
 }
 
 /// Runs the daemon until its shutdown.
@@ -76,6 +78,7 @@ pub struct Clusterd {
     node: Arc<LocalNode>,
     procedures: ProcedureServices,
     recorder: Recorder,
+    updates: update::Updates,
     server: BoundServer,
     health: Health,
 }
@@ -90,8 +93,11 @@ impl Clusterd {
         let procedures = ProcedureServices::open(&node)?;
         let recorder = Recorder::new(&node.root, node.name.as_str(), NAME);
         let server = procedures.add_to(services(daemon, &node, &recorder));
+        let updates = update::Updates::new(daemon, node.clone(), recorder.clone());
+        let server = server.service(UpdateServiceServer::new(updates.clone()));
         Ok(Self {
             node,
+            updates,
             procedures,
             recorder,
             health: server.health(),
@@ -110,9 +116,9 @@ impl Clusterd {
     /// # Errors
     /// The task that failed.
     pub async fn run(self) -> Result<(), TaskError> {
-        let Self { node, procedures, recorder, server, health } = self;
+        let Self { node, procedures, recorder, updates, server, health } = self;
         let (of_life_cycle, of_procedures): (Vec<_>, Vec<_>) =
-            recorder.recover().into_iter().partition(lifecycle::tasks::is_journaled);
+            updates.recover(recorder.recover()).into_iter().partition(lifecycle::tasks::is_journaled);
         procedures.runner.record_tasks(recorder.clone(), of_procedures);
         // Before serving, so that a client cannot cancel a procedure that has no task yet to roll it back.
         procedures.resume();
@@ -125,6 +131,7 @@ impl Clusterd {
         if !node.timeouts.probe.is_zero() {
             tasks.spawn("name-probe", name_probe::respond(node.clone(), node.shutdown.clone()));
         }
+        tasks.spawn("update", updates.run());
         tasks.spawn("catch-up", nodes::catch_up::run(node.clone()));
         tasks.spawn("maintenance", {
             let node = node.clone();

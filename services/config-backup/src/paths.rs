@@ -8,6 +8,8 @@ const SYMLINKS: [&str; 4] = ["local", "qemu-server", "lxc", "openvz"];
 const LOCK_DIRECTORIES: [&str; 2] = ["priv/lock/", "priv/lease/"];
 /// The state of the backup jobs. An old one would repeat runs, or report them as missed.
 const JOB_STATE: &str = "priv/quorate/jobs";
+/// The state of the rolling update. An old one would update and reboot nodes.
+const UPDATE_STATE: &str = "priv/quorate/update.json";
 /// The HA manager's state and command queue.
 const HA_STATE: [&str; 2] = ["ha/manager_status", "ha/crm_commands"];
 
@@ -17,6 +19,7 @@ pub fn is_runtime_state(path: &str) -> bool {
     let in_node = path.strip_prefix("nodes/").and_then(|rest| rest.split_once('/'));
     LOCK_DIRECTORIES.iter().any(|directory| path.starts_with(directory))
         || is_below(path, JOB_STATE)
+        || path == UPDATE_STATE
         || HA_STATE.contains(&path)
         || SYMLINKS.iter().chain(&GENERATED).any(|name| is_below(path, name))
         || matches!(in_node, Some((_, "lrm_status" | "joining")))

@@ -32,4 +32,5 @@ pub use origin::{Origin, ROOT};
 pub use record::Record;
 pub use recorder::{ENDED, Recorder, STARTING, Spec, Task, cancelled};
 pub use store::{Limits, Store};
+pub use text::line as log_line;
 pub use upid::{InvalidUpid, Upid};

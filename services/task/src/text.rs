@@ -4,7 +4,8 @@
 const LINE_MAX: usize = 4000;
 
 /// The text as one line that is safe to store and print.
-pub(crate) fn line(text: &str) -> String {
+#[must_use]
+pub fn line(text: &str) -> String {
     let text: String = text.trim_end().chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     text.split(' ').map(redact).collect::<Vec<_>>().join(" ").chars().take(LINE_MAX).collect()
 }

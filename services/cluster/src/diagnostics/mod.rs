@@ -13,6 +13,7 @@
 //! | `rollbacks` | the last rollback of corosync.conf |
 //! | `settings` | ignored and unsupported settings |
 //! | `storages` | storages that are offline |
+//! | `updates` | a failed or unfinished rolling update |
 
 mod capacity;
 mod collect;
@@ -25,6 +26,7 @@ mod renames;
 mod rollbacks;
 mod settings;
 mod storages;
+mod updates;
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -99,6 +101,9 @@ impl DiagnosticsService for Service {
         findings.extend(unsupported);
         findings.extend(split);
         warnings.extend(overridden);
+        let (failed, unfinished) = updates::examine(&self.node).await;
+        findings.extend(failed);
+        warnings.extend(unfinished);
         findings.extend(renames::findings(&self.node.store).await);
         let nodes: Vec<_> =
             reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();

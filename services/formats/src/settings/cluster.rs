@@ -294,6 +294,7 @@ pub static DATA: &[DataFile] = &[
         "copied for a new rbd storage without monhost, username and keyring",
     ),
     data("priv/quorate/jobs", "state of the backup jobs"),
+    data("priv/quorate/update.json", "state of the rolling update"),
     data("ha/manager_status ha/crm_commands nodes/NODE/lrm_status", "state of HA"),
     data("priv/lease priv/lock migrations/VMID.json migrations/left", "leases, locks and migration records"),
 ];

@@ -86,6 +86,7 @@ impl Updater {
     }
 
     /// The result of [`Action::Drain`] or [`Action::Return`]. A failed call is repeated until the step times out.
+    /// Also the error of an [`Action::Launch`] that could not even record its failure, which fails the update.
     pub fn called(&mut self, result: Result<(), String>) {
         self.memory.call = Some(result);
     }
@@ -109,9 +110,11 @@ impl Updater {
             Next::Wait(wait, what) => {
                 self.wait(now, &mut next, wait, &what, node.name == self.name);
                 // A failed call is retried while its timeout runs.
-                if matches!(self.memory.call, Some(Err(_))) {
-                    action = Some(if node.step == Step::Drain { Action::Drain } else { Action::Return });
-                }
+                action = match (node.step, &self.memory.call) {
+                    (Step::Drain, Some(Err(_))) => Some(Action::Drain),
+                    (Step::Return, Some(Err(_))) => Some(Action::Return),
+                    _ => None,
+                };
             }
             Next::Act(act) => action = Some(act),
             Next::Nothing => {
@@ -150,7 +153,13 @@ impl Updater {
         match node.step {
             Step::Check => check(next, node, facts),
             Step::Drain => self.drain(next, facts),
-            Step::Command | Step::Reboot => job(next, node, facts),
+            Step::Command | Step::Reboot => match &self.memory.call {
+                Some(Err(error)) => {
+                    next.fail(error);
+                    Next::Nothing
+                }
+                _ => job(next, node, facts),
+            },
             Step::Wait => {
                 let problems = facts.problems_of(&node.name);
                 if !problems.is_empty() {

@@ -385,8 +385,8 @@ impl Record {
             _ => "retry this step",
         };
         self.failure = format!(
-            "{}. Now {}. Remove the cause and run 'pvecm rolling-update resume' to {retry}, or \
-             'pvecm rolling-update cancel' to leave it so",
+            "{}; {}; fix the cause and run 'pvecm rolling-update resume' to {retry}, or \
+             'pvecm rolling-update cancel' to leave the node as it is",
             clean(cause),
             self.node_state()
         );

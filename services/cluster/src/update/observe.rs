@@ -1,0 +1,219 @@
+//! Collects the facts on which a rolling update decides.
+
+use std::{collections::BTreeMap, fs, time::Duration};
+
+use futures_util::future::join_all;
+use quorate_client::unavailable;
+use quorate_daemon::{NodeConfig, Root, client::deadline, last_error, node_update::UpdateReboot};
+use quorate_proto::{
+    cluster::v1::{
+        GetUpdateReadinessRequest, GetUpdateReadinessResponse as Readiness, RebootPolicy,
+        update_service_client::UpdateServiceClient,
+    },
+    ha::v1::{
+        GetMaintenanceStatusRequest, NodeMaintenance, Plan, PlanDrainRequest, guest_progress,
+        maintenance_service_client::MaintenanceServiceClient, node_maintenance::Phase,
+        placement_service_client::PlacementServiceClient,
+    },
+    quorum::v1::{QuorumNode, QuorumStatus, quorum_device::Vote, quorum_node::State},
+};
+use quorate_types::Reason;
+use tonic::{Code, Status};
+use tonic_health::pb::health_check_response::ServingStatus;
+use update_core::{Facts, Local, Maintenance, Member, Report};
+
+use super::{Updates, convert, job};
+use crate::{
+    error::{Error, Result},
+    lifecycle::overview,
+};
+
+/// Deadline of a query.
+const QUERY: Duration = Duration::from_secs(15);
+/// Guests that one message names.
+const NAMED_MAX: usize = 10;
+
+/// The members' responses, or why there is none.
+pub(super) type Responses = BTreeMap<String, Result<Readiness, String>>;
+
+/// Identifies this boot. A container shares the kernel but has its own init process, and nodes below a `--root` have their own supervisor.
+pub(super) fn boot(root: &Root) -> String {
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let (kernel, init) = (read("/proc/sys/kernel/random/boot_id"), read("/proc/1/stat"));
+    // Field 22, `starttime`; the third follows the name. Source: proc_pid_stat(5).
+    let init = init.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(19)).unwrap_or_default();
+    let supervisor = fs::metadata(root.run_dir().join("quorate-node.pid")).and_then(|file| file.modified());
+    let supervisor = supervisor.ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+    format!("{}/{init}/{}", kernel.trim(), supervisor.unwrap_or_default().as_nanos())
+}
+
+/// The facts about the members, without the local ones.
+pub(super) fn facts(votes: &QuorumStatus, responses: &Responses) -> Facts {
+    let report = |readiness: &Readiness| Report {
+        problems: readiness.problems.clone(),
+        has_command: !readiness.command.is_empty(),
+        reboot: convert::reboot(readiness.reboot()).unwrap_or_default(),
+        can_reboot: readiness.can_reboot,
+        is_busy: readiness.busy,
+        device_votes: readiness.device_votes,
+    };
+    let members = votes.nodes.iter().filter_map(|node| {
+        let report = responses.get(&node.name)?.as_ref().map(report).map_err(String::clone);
+        Some((node.name.clone(), Member { votes: node.votes, report }))
+    });
+    Facts { members: members.collect(), quorum: votes.quorum, local: Local::default() }
+}
+
+/// The guests that a plan cannot place, as obstacles.
+pub(super) fn unplaced(node: &str, plan: &Plan) -> Vec<String> {
+    let named = plan.unplaced.iter().take(NAMED_MAX).map(|one| {
+        let vmid = one.guest.as_ref().map_or(0, |guest| guest.vmid);
+        format!("guest {vmid} cannot leave node '{node}': {}", one.reason)
+    });
+    let more = plan.unplaced.len().saturating_sub(NAMED_MAX);
+    named.chain((more > 0).then(|| format!("{more} more guests cannot leave node '{node}'"))).collect()
+}
+
+impl Updates {
+    /// This node's view of itself. node.toml is read each time, so its keys for updates need no restart.
+    pub(super) async fn readiness(&self) -> Readiness {
+        let node = &self.node;
+        // A node may do without the firewall.
+        let firewall = node.root.socket("filterd");
+        let firewall = (firewall.exists() || last_error::read(&firewall).is_some()).then_some("filterd");
+        let others = ["gatewayd", "guestd", "migrationd", "had"].into_iter().chain(firewall);
+        let others = join_all(others.map(|daemon| async move {
+            match node.daemons.health(daemon).await {
+                Ok(ServingStatus::Serving) => None,
+                Ok(_) => Some(format!("{daemon} is not ready")),
+                Err(_) => Some(format!("{daemon} is not responding")),
+            }
+        }));
+        let (core, others, votes, store) = tokio::join!(
+            overview::node(node),
+            others,
+            node.daemons.quorum_status(),
+            node.daemons.store_status()
+        );
+        let unhealthy = core.daemons.iter().filter(|daemon| !daemon.serving);
+        let mut problems: Vec<String> =
+            unhealthy.map(|daemon| format!("{}: {}", daemon.name, daemon.reason)).collect();
+        let votes = votes.unwrap_or_default();
+        // One cause is enough: the later checks fail with the earlier ones.
+        if problems.is_empty() && !votes.quorate {
+            problems.push("it has no quorum".to_owned());
+        }
+        if problems.is_empty() && !store.is_ok_and(|store| quorate_client::is_writable(&store)) {
+            problems.push("its config store is not in sync".to_owned());
+        }
+        if problems.is_empty() {
+            problems.extend(others.into_iter().flatten());
+        }
+        let config = NodeConfig::load(&node.root).map_err(|error| problems.push(job::invalid_config(&error)));
+        let config = config.map(|config| config.update).unwrap_or_default();
+        let reboot = match config.reboot {
+            UpdateReboot::IfNeeded => RebootPolicy::IfNeeded,
+            UpdateReboot::Always => RebootPolicy::Always,
+            UpdateReboot::Never => RebootPolicy::Never,
+        };
+        Readiness {
+            problems,
+            can_reboot: job::reboot_command(&node.root, &config).is_some(),
+            command: config.command.unwrap_or_default(),
+            reboot: reboot.into(),
+            busy: self.jobs.is_busy(),
+            device_votes: votes
+                .device
+                .filter(|device| device.vote() == Vote::Granted)
+                .map_or(0, |device| device.votes),
+        }
+    }
+
+    /// Queries the configured nodes: all, or `only` one.
+    pub(super) async fn query(&self, votes: &QuorumStatus, only: Option<&str>) -> Responses {
+        let configured = votes.nodes.iter().filter(|member| !member.name.is_empty());
+        let responses = configured.map(|member| async move {
+            let is_wanted = only.is_none_or(|only| only == member.name);
+            let response =
+                if is_wanted { self.query_one(member).await } else { Err("was not queried".to_owned()) };
+            (member.name.clone(), response)
+        });
+        join_all(responses).await.into_iter().collect()
+    }
+
+    async fn query_one(&self, member: &QuorumNode) -> Result<Readiness, String> {
+        if member.name == self.node.name.as_str() {
+            return Ok(self.readiness().await);
+        }
+        if member.state() != State::Member {
+            return Err("is offline".to_owned());
+        }
+        let response = async {
+            let mut client = UpdateServiceClient::new(self.node.peer(&member.name).await?);
+            Ok(client.get_update_readiness(deadline(GetUpdateReadinessRequest {}, QUERY)).await?.into_inner())
+        };
+        response.await.map_err(|error: Error| match error.code() {
+            Code::Unimplemented => {
+                "runs an older release without rolling updates; upgrade it by hand".to_owned()
+            }
+            _ if error.is(Reason::NodeUnreachable) => {
+                "is a member, but its gateway cannot be reached".to_owned()
+            }
+            _ => format!("does not respond: {error}"),
+        })
+    }
+
+    /// The message of a failed call to had.
+    pub(super) fn had_failed(&self, what: &str, status: Status) -> String {
+        format!("cannot {what}: {}", unavailable::explained(&self.node.root, "had", status).message())
+    }
+
+    /// Where the running guests of a node would go.
+    pub(super) async fn drain_plan(&self, node: &str) -> Result<Plan, String> {
+        let request =
+            PlanDrainRequest { node: node.to_owned(), only_active: true, ..PlanDrainRequest::default() };
+        let mut client = PlacementServiceClient::new(self.node.daemons.channel("had"));
+        match client.plan_drain(deadline(request, QUERY)).await {
+            Ok(response) => Ok(response.into_inner().plan.unwrap_or_default()),
+            Err(status) => Err(self.had_failed(&format!("plan the drain of node '{node}'"), status)),
+        }
+    }
+
+    /// The nodes that are in maintenance, or whose guests are not back yet.
+    pub(super) async fn maintenances(&self) -> Result<Vec<NodeMaintenance>, String> {
+        let mut client = MaintenanceServiceClient::new(self.node.daemons.channel("had"));
+        let response =
+            client.get_maintenance_status(deadline(GetMaintenanceStatusRequest::default(), QUERY)).await;
+        match response.map(tonic::Response::into_inner) {
+            Ok(response) if response.quorate => Ok(response.nodes),
+            Ok(_) => Err("cannot query the maintenance mode: had has no quorum".to_owned()),
+            Err(status) => Err(self.had_failed("query the maintenance mode", status)),
+        }
+    }
+
+    /// The maintenance mode of this node.
+    pub(super) async fn maintenance(&self) -> Maintenance {
+        match self.maintenances().await {
+            Ok(nodes) => {
+                nodes.iter().find(|it| it.node == self.node.name.as_str()).map_or(Maintenance::Off, mode)
+            }
+            Err(why) => Maintenance::Unknown(why),
+        }
+    }
+}
+
+fn mode(node: &NodeMaintenance) -> Maintenance {
+    use guest_progress::State::{Blocked, Left, Moved, ShutDown};
+    // A guest that was left on the node would not survive its reboot.
+    let stuck = node.guests.iter().filter(|guest| matches!(guest.state(), Blocked | Left));
+    let stuck: Vec<_> =
+        stuck.take(NAMED_MAX).map(|guest| format!("guest {}: {}", guest.vmid, guest.cause)).collect();
+    let left = node.guests.iter().filter(|guest| !matches!(guest.state(), Moved | ShutDown)).count();
+    match (node.enabled, node.phase()) {
+        (true, Phase::Drained) if stuck.is_empty() => Maintenance::Drained,
+        (true, Phase::Drained | Phase::Blocked) => Maintenance::DrainFailed(stuck.join("; ")),
+        (true, _) => Maintenance::Draining(left),
+        (false, Phase::Blocked) => Maintenance::ReturnFailed(stuck.join("; ")),
+        (false, _) => Maintenance::Returning(node.guests.len()),
+    }
+}
