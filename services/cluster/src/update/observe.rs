@@ -85,6 +85,8 @@ impl Updates {
         let others = join_all(others.map(|daemon| async move {
             match node.daemons.health(daemon).await {
                 Ok(ServingStatus::Serving) => None,
+                // It does not report the health of its services.
+                Ok(_) if daemon == "migrationd" => None,
                 Ok(_) => Some(format!("{daemon} is not ready")),
                 Err(_) => Some(format!("{daemon} is not responding")),
             }
