@@ -46,7 +46,7 @@ pub struct Node {
     pub ha_only: bool,
     /// The guests that the user chose to leave running.
     pub leave: BTreeSet<u32>,
-    /// The guests that the user chose to have shut down, until that has begun.
+    /// The guests that the user chose to have shut down, until they have stopped.
     pub shut_down: BTreeSet<u32>,
     /// The guests that are started when the maintenance ends.
     pub restart: BTreeSet<u32>,
@@ -93,7 +93,7 @@ impl Phase {
 pub struct Progress {
     /// Its state.
     pub state: State,
-    /// The node to which it moves or has moved.
+    /// The node to which it moves, has moved, or was last to move.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub target: String,
     /// Why it waits, is blocked or was left, or why the last attempt failed.
@@ -105,6 +105,9 @@ pub struct Progress {
     /// When the last attempt failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_at: Option<u64>,
+    /// Since when something has kept it from being moved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stuck_since: Option<u64>,
 }
 
 /// The state of one guest.
@@ -199,7 +202,7 @@ impl Maintenance {
     /// The text of the file.
     #[must_use]
     pub fn print(&self) -> String {
-        super::status::print(&Format::V1.marked(self))
+        serde_json::to_string(&Format::V1.marked(self)).expect("strings and numbers are JSON")
     }
 
     /// The nodes that are in maintenance.
