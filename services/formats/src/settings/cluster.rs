@@ -189,7 +189,7 @@ static CRS: Schema = lenient(&[
     implemented(
         "ha-auto-rebalance-margin",
         Range(0, 100),
-        "the percentage by which a migration must lower the imbalance; the default is 10",
+        "the percentage by which the planned migrations must lower the imbalance; the default is 10",
     ),
     implemented(
         "ha-auto-rebalance-hold-duration",
