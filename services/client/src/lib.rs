@@ -13,6 +13,7 @@
 mod direct;
 mod error;
 pub mod fake;
+mod follow;
 mod store;
 #[cfg(test)]
 mod tests;
