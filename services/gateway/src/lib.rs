@@ -156,6 +156,7 @@ impl Gateway {
         self.daemon.manager.ready();
         let (daemon, router, tls) = (self.daemon.clone(), self.router.clone(), self.tls.clone());
         let (ports, metrics, limits) = (self.ports, self.metrics, self.limits);
+        let store = self.node.store.clone();
         tasks.spawn("tcp-ports", async move {
             let Some(ports) = Ports::wait(&daemon, ports).await else { return };
             let metrics = async {
@@ -163,7 +164,10 @@ impl Gateway {
                     serve::metrics(metrics, port, limits.for_metrics(), daemon.shutdown.clone()).await;
                 }
             };
-            tokio::join!(serve::tls_calls(router, ports.tls, tls, limits, daemon.shutdown.clone()), metrics);
+            let (connections, accepted) = tokio::sync::mpsc::channel(1);
+            let floating = proxy::floating::listen(&store, daemon.node.gateway_port, connections);
+            let calls = serve::tls_calls(router, ports.tls, accepted, tls, limits, daemon.shutdown.clone());
+            tokio::join!(calls, metrics, daemon.shutdown.run_until_cancelled(floating));
         });
         let local = serve::local_calls(self.router, self.socket, shutdown.clone());
         tasks.spawn("socket-calls", local);

@@ -14,7 +14,7 @@ use rcgen::{
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Validity of the CA, as in Proxmox VE.
@@ -209,6 +209,20 @@ impl ClusterCa {
     /// [`CaError::Request`] for an invalid request, [`CaError::Ending`] if the CA expires too soon,
     /// [`CaError::Make`] else.
     pub fn sign(&self, request_pem: &str, subject: &Subject, now: SystemTime) -> Result<String, CaError> {
+        self.sign_with_names(request_pem, subject, &[], now)
+    }
+
+    /// [`ClusterCa::sign`] with further DNS names.
+    ///
+    /// # Errors
+    /// As [`ClusterCa::sign`].
+    pub fn sign_with_names(
+        &self,
+        request_pem: &str,
+        subject: &Subject,
+        names: &[String],
+        now: SystemTime,
+    ) -> Result<String, CaError> {
         let ca = CertificateFacts::from_pem(&self.certificate_pem)?;
         let remaining = ca.not_after.duration_since(now).unwrap_or_default();
         if remaining < CA_REMAINING_MIN {
@@ -218,6 +232,10 @@ impl ClusterCa {
         let what = "node's certificate";
         let end = (now + NODE_LIFETIME).min(ca.not_after - CA_MARGIN);
         request.params = leaf(subject, now, end).map_err(|source| CaError::Make { what, source })?;
+        for name in names {
+            let name = name.as_str().try_into().map_err(|source| CaError::Make { what, source })?;
+            request.params.subject_alt_names.push(SanType::DnsName(name));
+        }
         request.params.use_authority_key_identifier_extension = true;
         let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key)
             .map_err(|source| CaError::Make { what, source })?;
@@ -269,6 +287,8 @@ pub struct CertificateFacts {
     pub not_after: SystemTime,
     /// Whether subject and issuer are the same.
     pub self_issued: bool,
+    /// The DNS names and IP addresses for which it is valid, as text.
+    pub alternative_names: Vec<String>,
     /// The public key's bits.
     public_key: Vec<u8>,
 }
@@ -294,7 +314,10 @@ impl CertificateFacts {
             .and_then(|name| name.as_str().ok())
             .unwrap_or_default();
         let not_after = certificate.validity().not_after.timestamp();
+        let names = certificate.subject_alternative_name().ok().flatten();
+        let names = names.iter().flat_map(|extension| &extension.value.general_names);
         Ok(Self {
+            alternative_names: names.filter_map(name_text).collect(),
             common_name: common_name.to_owned(),
             not_after: SystemTime::UNIX_EPOCH
                 + Duration::from_secs(u64::try_from(not_after).unwrap_or_default()),
@@ -309,6 +332,17 @@ impl CertificateFacts {
     /// [`CaError::Unreadable`].
     pub fn from_pem(pem: &str) -> Result<Self, CaError> {
         Self::from_der(&certificates(pem)?[0])
+    }
+}
+
+fn name_text(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(octets) => {
+            let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok().map(|ip| ip.to_string())
+        }
+        _ => None,
     }
 }
 

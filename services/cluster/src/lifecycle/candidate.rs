@@ -86,6 +86,13 @@ pub(super) async fn validate(
     if let Some(known) = replace::target(&current.conf, &candidate, &view) {
         replace::check_gone(node, known, &candidate, &view, &mut checks).await;
     }
+    let floating = crate::floating::stored(node).await.context(what)?.map(|it| it.ips()).unwrap_or_default();
+    for address in
+        floating.iter().filter(|ip| candidate.addresses.contains(ip) || candidate.gateway.ip() == **ip)
+    {
+        let why = format!("address {address} is the cluster's floating address; give this node another one");
+        checks.fail(Reason::AddressTaken, address, why);
+    }
     let marker = node.store.get(&paths::renaming(candidate.name.as_str())).await?;
     if let Some(old) = marker.and_then(|marker| current.conf.node_named(marker.text().trim())) {
         let why = format!("the member '{}' is being renamed to '{}'", old.name, candidate.name);

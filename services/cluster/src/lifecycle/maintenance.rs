@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use quorate_formats::floating_address::FloatingAddress;
 use quorate_pki::{
     ca::{self, ClusterCa},
     paths::{self, CA_CERTIFICATE, CA_KEY},
@@ -145,6 +146,21 @@ fn is_same(path: &str, current: &str, content: &str) -> bool {
 /// # Errors
 /// FAILED_PRECONDITION if that CA is missing or is not the one that this node already trusts; a config store error.
 pub async fn renew(node: &LocalNode) -> Result<String> {
+    renew_for(node, crate::floating::stored(node).await?.as_ref()).await
+}
+
+/// Renews the certificate for a changed floating address. The change of the identity makes [`run`] publish it.
+pub(crate) async fn renew_now(node: &LocalNode, floating: Option<&FloatingAddress>) -> Result<()> {
+    let busy = |why| Err(Error::without_reason(Code::Unavailable, why));
+    let Some(_busy) = node.begin_pass() else { return busy("another cluster operation is in progress") };
+    if node.daemons.store_status().await?.state() != State::Synchronised {
+        return busy("the config store is not in sync");
+    }
+    may_publish(node).await?;
+    renew_for(node, floating).await.map(drop)
+}
+
+async fn renew_for(node: &LocalNode, floating: Option<&FloatingAddress>) -> Result<String> {
     let failed = |message| Err(Error::without_reason(Code::FailedPrecondition, message));
     let (certificate, key) = (node.store.get(CA_CERTIFICATE).await?, node.store.get(CA_KEY).await?);
     let (Some(certificate), Some(key)) = (certificate, key) else {
@@ -160,7 +176,22 @@ pub async fn renew(node: &LocalNode) -> Result<String> {
     }
     let ca = ClusterCa::from_pem(&certificate.text(), &key.text())?;
     let request = node.identity.current().key.request(&node.name)?;
-    let renewed = ca.sign(&request, &node.subject(), SystemTime::now())?;
+    // As at a join, the certificate also covers the node's link addresses.
+    let conf = node.cluster_conf().await;
+    let links = conf
+        .iter()
+        .filter_map(|conf| conf.node_named(node.name.as_str()))
+        .flat_map(|own| own.addresses.values());
+    let mut subject = node.subject();
+    for address in
+        links.filter_map(|link| link.parse().ok()).chain(floating.into_iter().flat_map(FloatingAddress::ips))
+    {
+        if !subject.addresses.contains(&address) {
+            subject.addresses.push(address);
+        }
+    }
+    let names = floating.map(|floating| &floating.dns_names[..]).unwrap_or_default();
+    let renewed = ca.sign_with_names(&request, &subject, names, SystemTime::now())?;
     node.identity.install(&renewed, ca.certificate_pem())?;
     tracing::info!("this node's certificate was renewed");
     Ok(renewed)

@@ -31,6 +31,7 @@ use quorate_rest::Tunnel;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream, UnixListener},
+    sync::mpsc,
     task::JoinSet,
 };
 use tokio_rustls::TlsAcceptor;
@@ -43,6 +44,7 @@ use tower::{Service, ServiceExt as _};
 
 use super::{
     connections::{Connection, Connections},
+    floating::Accepted,
     limits::{HANDSHAKE_TIMEOUT, Limits},
 };
 use crate::pki::server_tls::ServerTls;
@@ -89,10 +91,11 @@ pub async fn local_calls(
     }
 }
 
-/// Serves the TLS port until `shutdown`; then lets running calls end for a few seconds.
+/// Serves the TLS port, and the connections to the `floating` address, until `shutdown`; then lets running calls end for a few seconds.
 pub async fn tls_calls(
     router: Router,
     listener: TcpListener,
+    floating: mpsc::Receiver<Accepted>,
     config: Arc<ServerTls>,
     limits: Limits,
     shutdown: CancellationToken,
@@ -118,7 +121,7 @@ pub async fn tls_calls(
             serve_connection(Coalesced::new(stream, Writes::Coalesced), settings, requests, shutdown).await;
         })
     };
-    accept(listener, limits, &shutdown, serve).await;
+    accept(listener, floating, limits, &shutdown, serve).await;
 }
 
 /// Serves `GET /metrics` over plain HTTP until `shutdown`.
@@ -127,12 +130,13 @@ pub async fn metrics(router: Router, listener: TcpListener, limits: Limits, shut
         let requests = Requests { router: router.clone(), connection, tls: None, tunnel: Tunnel::default() };
         Box::pin(serve_connection(stream, public_settings(), requests, shutdown.clone()))
     };
-    accept(listener, limits, &shutdown, serve).await;
+    accept(listener, mpsc::channel(1).1, limits, &shutdown, serve).await;
 }
 
-/// Runs `serve` for each connection, until it returns or the connection is evicted.
+/// Runs `serve` for each connection of `listener` and of `others`, until it returns or the connection is evicted.
 async fn accept(
     listener: TcpListener,
+    mut others: mpsc::Receiver<Accepted>,
     limits: Limits,
     shutdown: &CancellationToken,
     serve: impl Fn(TcpStream, Arc<Connection>) -> Boxed<()>,
@@ -144,6 +148,7 @@ async fn accept(
             () = shutdown.cancelled() => break,
             Some(_) = tasks.join_next() => continue,
             accepted = listener.accept() => accepted,
+            Some(accepted) = others.recv() => accepted,
         };
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,

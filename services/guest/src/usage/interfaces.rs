@@ -29,6 +29,12 @@ fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
+/// The cluster's floating address is not part of the node's configuration.
+fn is_floating(address: &Value) -> bool {
+    address["label"] == quorate_daemon::interfaces::FLOATING_LABEL
+        || address["prefixlen"] == 128 && address["nodad"] == true && address["deprecated"] == true
+}
+
 fn parse(links: &[Value]) -> Vec<NetworkInterface> {
     let named = links.iter().filter_map(|link| Some((link["ifname"].as_str()?, link)));
     let mut links: Vec<_> = named.filter(|(name, _)| *name != "lo" && !is_of_guest(name)).collect();
@@ -39,7 +45,9 @@ fn parse(links: &[Value]) -> Vec<NetworkInterface> {
             _ if is_physical(name) => "eth",
             _ => "unknown",
         };
-        let addresses = items(&link["addr_info"]).iter().filter(|address| address["scope"] != "link");
+        let addresses = items(&link["addr_info"])
+            .iter()
+            .filter(|address| address["scope"] != "link" && !is_floating(address));
         let cidr = |address: &Value| Some(format!("{}/{}", address["local"].as_str()?, address["prefixlen"]));
         let ports = links.iter().filter(|(_, port)| port["master"] == name);
         NetworkInterface {

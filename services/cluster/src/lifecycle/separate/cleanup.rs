@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use corosync_conf::{ClusterConf, DEVICE_CREDENTIALS_PATH, RING_KEY_PATH};
 use quorate_client::{ConfigStore, Transaction};
 use quorate_formats::{
+    floating_address,
     guest::lease,
     paths::GuestPath,
     ssh_keys::{self, KEY_FILES},
@@ -28,7 +29,8 @@ const HIGH_AVAILABILITY: &str = "ha";
 /// Secrets that the old cluster knows and a new one would use: the ring key, the QDevice credentials and join tokens.
 const SECRETS: [&str; 4] = [RING_KEY_PATH, DEVICE_CREDENTIALS_PATH, "priv/qdevice.key", "priv/quorate"];
 /// Other cluster-wide files. All nodes know Proxmox VE's ticket keys; it regenerates them.
-const SHARED: [&str; 11] = [
+const SHARED: [&str; 12] = [
+    floating_address::PATH,
     CA_CERTIFICATE,
     CA_KEY,
     "priv/pve-root-ca.srl",
@@ -102,15 +104,19 @@ pub(super) async fn remove(store: &ConfigStore, own: &str) -> Result<()> {
     Err(corosync::contended("cannot delete the cluster's data from the config store"))
 }
 
-/// Deletes the secrets and the HA state of a previous cluster, which a manually separated node may still have.
+/// Deletes the secrets, the HA state and the floating address of a previous cluster, which a manually separated node may still have.
 ///
 /// # Errors
 /// As [`remove`].
 pub(in crate::lifecycle) async fn remove_stale_secrets(store: &ConfigStore) -> Result<()> {
     let entries = store.list_recursive("").await?;
     let mut changes = Transaction::default();
-    let is_danger =
-        |path: &str| SECRETS.iter().chain([&HIGH_AVAILABILITY]).any(|danger| is_below(path, danger));
+    let is_danger = |path: &str| {
+        SECRETS
+            .iter()
+            .chain(&[HIGH_AVAILABILITY, floating_address::PATH])
+            .any(|danger| is_below(path, danger))
+    };
     descending(entries.iter().map(|entry| entry.path.as_str()).filter(|path| is_danger(path)))
         .for_each(|path| changes.delete(path, None));
     let authority = store.get(CA_CERTIFICATE).await?;

@@ -1,0 +1,151 @@
+//! Determines continuously whether this node can serve the floating address.
+
+use std::{
+    convert::Infallible,
+    io::ErrorKind,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use floating_core::Fitness;
+use quorate_client::{Event, Watch};
+use quorate_formats::{
+    floating_address::FloatingAddress,
+    ha::maintenance::{self, Maintenance},
+};
+use quorate_proto::gateway::v1::access_service_server::SERVICE_NAME;
+use socket2::{Domain, Socket, Type};
+use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+
+use super::{
+    Floating, Setting, certificate,
+    host::{self, Placement},
+    neighbours,
+};
+
+/// Interval of the checks that have no notification.
+const INTERVAL: Duration = Duration::from_millis(400);
+
+/// The result of the checks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Assessment {
+    pub(super) fitness: Fitness,
+    /// Why the node is not fit.
+    pub(super) reason: String,
+    /// Empty if it is unfit.
+    pub(super) placements: Vec<Placement>,
+}
+
+/// What the other daemons report.
+#[derive(Debug, Clone, Copy, Default)]
+struct Reported {
+    gateway_is_up: bool,
+    /// `None` until the file was read.
+    in_maintenance: Option<bool>,
+}
+
+/// Keeps `result` up to date. While the address `is_vacant`, the checks include that no other host answers for it.
+pub(super) async fn assess(
+    floating: &Floating,
+    settings: watch::Receiver<Setting>,
+    is_vacant: watch::Receiver<bool>,
+    result: &watch::Sender<Assessment>,
+) -> Infallible {
+    let node = &floating.node;
+    let (reported, mut reports) = watch::channel(Reported::default());
+    let maintenance = node.store.follow(maintenance::PATH, |file| {
+        let state = Maintenance::parse(&file.map(|file| file.text()).unwrap_or_default());
+        let is_enabled = state.is_ok_and(|state| state.enabled().any(|name| name == node.name.as_str()));
+        reported.send_if_modified(|it| it.in_maintenance.replace(is_enabled) != Some(is_enabled));
+    });
+    // The stream reports an orderly stop at once, and fails within 3 s if the gateway hangs.
+    let client = HealthClient::new(node.daemons.channel("gatewayd"));
+    let mut gateway = Watch::new(move || {
+        let mut client = client.clone();
+        async move { client.watch(HealthCheckRequest { service: SERVICE_NAME.to_owned() }).await }
+    });
+    let gateway = async {
+        loop {
+            let is_up =
+                matches!(gateway.next().await, Event::Message(it) if it.status() == ServingStatus::Serving);
+            reported.send_modify(|it| it.gateway_is_up = is_up);
+        }
+    };
+    let checks = async {
+        loop {
+            let (setting, reported) = (settings.borrow().clone(), *reports.borrow_and_update());
+            if let (Some(setting), Some(in_maintenance)) = (setting, reported.in_maintenance) {
+                let (floating, is_vacant) = (floating.clone(), is_vacant.clone());
+                let checked = spawn_blocking(move || check(&floating, &setting, reported, &is_vacant)).await;
+                let (fitness, reason, placements) =
+                    match checked.unwrap_or_else(|error| Err(error.to_string())) {
+                        Ok(found) if in_maintenance => {
+                            (Fitness::LastResort, "it is in maintenance".to_owned(), found)
+                        }
+                        Ok(found) => (Fitness::Fit, String::new(), found),
+                        Err(reason) => (Fitness::Unfit, reason, Vec::new()),
+                    };
+                result.send_replace(Assessment { fitness, reason, placements });
+            }
+            tokio::select! {
+                () = sleep(INTERVAL) => {}
+                _ = reports.changed() => {}
+            }
+        }
+    };
+    tokio::select! {
+        never = maintenance => never,
+        never = gateway => never,
+        never = checks => never,
+    }
+}
+
+fn check(
+    floating: &Floating,
+    setting: &FloatingAddress,
+    reported: Reported,
+    is_vacant: &watch::Receiver<bool>,
+) -> Result<Vec<Placement>, String> {
+    let node = &floating.node;
+    if !reported.gateway_is_up {
+        return Err("its gatewayd does not respond".to_owned());
+    }
+    let placements = host::place(node, setting)?;
+    if !certificate::covers(&node.identity.current(), setting) {
+        let error = floating.renewal_error.borrow();
+        let cause = if error.is_empty() { String::new() } else { format!(": {}", *error) };
+        return Err(format!("its certificate does not cover the address yet{cause}"));
+    }
+    if let Some(at) =
+        placements.iter().map(|it| SocketAddr::new(it.ip, node.gateway_port)).find(|at| !is_listening(*at))
+    {
+        return Err(format!("its gatewayd does not listen on {at}"));
+    }
+    if !*is_vacant.borrow() {
+        return Ok(placements);
+    }
+    // In parallel, so that a former holder's answer is forgotten before its lease ends.
+    let answer = std::thread::scope(|scope| {
+        let probes: Vec<_> = placements.iter().map(|it| scope.spawn(|| neighbours::probe(it, 1))).collect();
+        probes.into_iter().find_map(|probe| probe.join().ok()?.ok()?)
+    });
+    // The answer may be that of a member which has just taken the address.
+    answer.filter(|_| *is_vacant.borrow()).map_or(Ok(placements), Err)
+}
+
+/// With `SO_REUSEADDR`, a bind conflicts only with a listener. This works without having the address, and disturbs nobody.
+fn is_listening(at: SocketAddr) -> bool {
+    let bind = || {
+        let socket = Socket::new(Domain::for_address(at), Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        match at.ip() {
+            IpAddr::V4(_) => socket.set_freebind_v4(true)?,
+            IpAddr::V6(_) => socket.set_freebind_v6(true)?,
+        }
+        socket.bind(&at.into())
+    };
+    bind().is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+}

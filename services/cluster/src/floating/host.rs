@@ -1,0 +1,216 @@
+//! The host's side: which interface gets an address, and the netlink requests that add and remove it.
+//!
+//! The address is added as a host address (/32, /128) without a route, and as deprecated, so the kernel never selects it as a
+//! source. Sources: rtnetlink(7); RFC 6724, rule 3.
+
+use std::{
+    fs,
+    io::{self, Read as _},
+    net::IpAddr,
+    time::Duration,
+};
+
+use nix::{
+    ifaddrs::getifaddrs,
+    libc,
+    net::if_::InterfaceFlags,
+    sys::socket::{LinkAddr, SockaddrStorage},
+};
+use quorate_daemon::interfaces::{self, Configured, FLOATING_LABEL};
+use quorate_formats::floating_address::{Address, FloatingAddress, is_edge};
+use socket2::{Domain, Socket, Type};
+
+use crate::LocalNode;
+
+/// `CAP_NET_ADMIN` and `CAP_NET_RAW`.
+const CAPABILITIES: u64 = (1 << 12) | (1 << 13);
+/// Prefixes of the bridge ports that lead to guests.
+const GUEST_PORTS: [&str; 3] = ["tap", "veth", "fwpr"];
+
+/// An address and the interface for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Placement {
+    pub(super) ip: IpAddr,
+    pub(super) interface: String,
+    pub(super) link: LinkAddr,
+}
+
+impl Placement {
+    pub(super) fn index(&self) -> u32 {
+        self.link.ifindex() as u32
+    }
+}
+
+/// The interfaces for all addresses of the setting.
+///
+/// # Errors
+/// Why this node cannot hold them.
+pub(super) fn place(node: &LocalNode, setting: &FloatingAddress) -> Result<Vec<Placement>, String> {
+    if node.address.is_loopback() {
+        return Err(
+            "its address is a loopback address, so it shares the host's network with other nodes".to_owned()
+        );
+    }
+    if !has_capabilities() {
+        return Err("clusterd lacks the capabilities CAP_NET_ADMIN and CAP_NET_RAW".to_owned());
+    }
+    let failed = |error: io::Error| format!("its interfaces cannot be listed: {error}");
+    let own = interfaces::configured().map_err(failed)?;
+    let links: Vec<_> = getifaddrs()
+        .map_err(|errno| failed(errno.into()))?
+        .filter_map(|it| Some((*it.address.as_ref().and_then(SockaddrStorage::as_link_addr)?, it)))
+        .collect();
+    let link = |name: &str| links.iter().find(|(_, it)| it.interface_name == name);
+    let is_running =
+        |name: &str| link(name).is_some_and(|(_, it)| it.flags.contains(InterfaceFlags::IFF_RUNNING));
+    // Its guests keep a bridge running without an uplink.
+    let has_carrier = |name: &str| {
+        let uplinks = uplinks(name);
+        is_running(name) && (uplinks.is_empty() || uplinks.iter().any(|port| is_running(port)))
+    };
+    let place = |address: &Address| {
+        if let Some(name) = setting.interface.as_deref().filter(|name| link(name).is_none()) {
+            return Err(format!("it has no interface {name}"));
+        }
+        let matching = matching(&own, *address, setting.interface.as_deref())?;
+        let name = matching.iter().find(|name| has_carrier(name));
+        let name = name.ok_or_else(|| format!("{} has no carrier", matching.join(", ")))?;
+        match link(name).filter(|(link, _)| link.hatype() == libc::ARPHRD_ETHER) {
+            Some((link, _)) => Ok(Placement { ip: address.ip(), interface: (*name).to_owned(), link: *link }),
+            None => Err(format!("{name} is not an Ethernet interface")),
+        }
+    };
+    setting.addresses.iter().map(place).collect()
+}
+
+/// The interfaces that qualify, at least one. Each has an address of its own, which the node's traffic keeps using.
+fn matching<'a>(
+    own: &'a [Configured],
+    address: Address,
+    named: Option<&str>,
+) -> Result<Vec<&'a str>, String> {
+    let ip = address.ip();
+    for it in own {
+        if it.address == ip {
+            return Err(format!("{ip} is its own address on {}", it.interface));
+        }
+        if it.has_in_its_network(ip) && is_edge(ip, it.prefix as u8) {
+            return Err(format!("{ip} is the network or broadcast address of {}", it.interface));
+        }
+    }
+    // An IPv4 alias has a label such as `eth0:1`.
+    let name = |it: &'a Configured| it.interface.split(':').next().unwrap_or_default();
+    let is_link_local = |it: &Configured| matches!(it.address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    let qualifies = |it: &&'a Configured| match named {
+        Some(named) => name(it) == named && it.address.is_ipv4() == ip.is_ipv4() && !is_link_local(it),
+        None => it.has_in_its_network(ip) && address.has_in_subnet(it.address),
+    };
+    let mut names: Vec<&str> = own.iter().filter(qualifies).map(name).collect();
+    names.dedup();
+    match named {
+        _ if !names.is_empty() => Ok(names),
+        Some(named) => Err(format!("{named} has no {} address", if ip.is_ipv4() { "IPv4" } else { "IPv6" })),
+        None => Err(format!("it has no interface in {}", address.subnet())),
+    }
+}
+
+/// The ports of a bridge that do not lead to guests; none for any other interface.
+fn uplinks(interface: &str) -> Vec<String> {
+    let ports = fs::read_dir(format!("/sys/class/net/{interface}/brif")).into_iter().flatten().flatten();
+    let names = ports.map(|port| port.file_name().to_string_lossy().into_owned());
+    names.filter(|name| !GUEST_PORTS.iter().any(|prefix| name.starts_with(prefix))).collect()
+}
+
+fn has_capabilities() -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    effective
+        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
+        .is_some_and(|set| set & CAPABILITIES == CAPABILITIES)
+}
+
+/// Adds the address, or resets its lifetime.
+pub(super) fn add(placement: &Placement, lifetime: Duration) -> io::Result<()> {
+    let flags = libc::IFA_F_NOPREFIXROUTE | if placement.ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 };
+    // `struct ifa_cacheinfo`: the preferred and the valid lifetime, and two timestamps.
+    let lifetimes = [0, lifetime.as_secs() as u32, 0, 0].map(u32::to_ne_bytes).concat();
+    let attributes = [(libc::IFA_CACHEINFO, &lifetimes[..]), (libc::IFA_FLAGS, &flags.to_ne_bytes()[..])];
+    request(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_REPLACE, placement, &attributes)
+}
+
+/// Removes the address, if it is still there.
+pub(super) fn remove(placement: &Placement) -> io::Result<()> {
+    match request(libc::RTM_DELADDR, 0, placement, &[]) {
+        Err(error)
+            if matches!(error.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ENODEV | libc::ENXIO)) =>
+        {
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+fn request(kind: u16, flags: i32, placement: &Placement, attributes: &[(u16, &[u8])]) -> io::Result<()> {
+    let (family, octets) = match placement.ip {
+        IpAddr::V4(ip) => (libc::AF_INET, ip.octets().to_vec()),
+        IpAddr::V6(ip) => (libc::AF_INET6, ip.octets().to_vec()),
+    };
+    let label = format!("{FLOATING_LABEL}\0");
+    let label = placement.ip.is_ipv4().then_some((libc::IFA_LABEL, label.as_bytes()));
+    // `struct ifaddrmsg`: family, prefix length, flags, scope and interface.
+    let mut body = [[family as u8, octets.len() as u8 * 8, 0, 0], placement.index().to_ne_bytes()].concat();
+    let address = [(libc::IFA_LOCAL, &octets[..]), (libc::IFA_ADDRESS, &octets[..])];
+    for (kind, value) in address.iter().chain(&label).chain(attributes) {
+        body.extend([(4 + value.len() as u16).to_ne_bytes(), kind.to_ne_bytes()].concat());
+        body.extend(*value);
+        body.resize(body.len().next_multiple_of(4), 0);
+    }
+    let flags = (flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16;
+    let length = 16 + body.len() as u32;
+    let message =
+        [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], &body].concat();
+    // The kernel has queued its acknowledgement when `send` returns: a header, then the negated error number.
+    let mut socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), None)?;
+    socket.send(&message)?;
+    let mut response = [0; 20];
+    socket.read_exact(&mut response)?;
+    match i32::from_ne_bytes([response[16], response[17], response[18], response[19]]) {
+        0 => Ok(()),
+        error => Err(io::Error::from_raw_os_error(-error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_formats::floating_address::Fields;
+
+    use super::*;
+
+    #[test]
+    fn the_interface_is_selected_by_subnet_or_by_name() {
+        let own = [("eno1:1", "10.0.0.1", 24), ("vmbr0", "192.0.2.1", 24), ("vmbr0", "fe80::1", 64)].map(
+            |(name, address, prefix)| Configured {
+                interface: name.into(),
+                address: address.parse().unwrap(),
+                prefix,
+                is_up: true,
+            },
+        );
+        let select = |text: &str, named| {
+            let (ipv4, ipv6) = if text.contains(':') { ("", text) } else { (text, "") };
+            let fields = Fields { ipv4: ipv4.into(), ipv6: ipv6.into(), ..Fields::default() };
+            let address = FloatingAddress::new(&fields).unwrap().addresses[0];
+            matching(&own, address, named).map_or_else(|why| why, |names| names.join(","))
+        };
+        assert_eq!(select("10.0.0.9/24", None), "eno1");
+        assert_eq!(select("192.0.2.9/24", None), "vmbr0");
+        assert_eq!(select("198.51.100.9/32", Some("vmbr0")), "vmbr0");
+        assert_eq!(select("10.0.1.9/16", None), "it has no interface in 10.0.0.0/16");
+        assert_eq!(select("10.0.0.1/24", None), "10.0.0.1 is its own address on eno1:1");
+        assert_eq!(
+            select("192.0.2.255/16", None),
+            "192.0.2.255 is the network or broadcast address of vmbr0"
+        );
+        assert_eq!(select("2001:db8::9/64", Some("vmbr0")), "vmbr0 has no IPv6 address");
+    }
+}

@@ -1,0 +1,156 @@
+//! The status of the floating address, and the findings of `pvecm doctor` about it.
+
+use std::time::Duration;
+
+use floating_core::{Fitness, Offer, RENEWAL, WAIT};
+use quorate_formats::floating_address::{Fields, FloatingAddress, PATH};
+use quorate_proto::{
+    cluster::v1::{
+        self as api, FloatingAddressNode, GetFloatingAddressResponse, floating_address_node::State,
+    },
+    gateway::v1::Finding,
+    quorum::v1::{QuorumNode, QuorumStatus, quorum_node},
+};
+use quorate_types::Reason;
+
+use super::Floating;
+use crate::{
+    LocalNode,
+    error::{Context as _, Result},
+};
+
+const OFFLINE: &str = "it is offline";
+
+pub(super) fn message(setting: &FloatingAddress) -> api::FloatingAddress {
+    let Fields { ipv4, ipv6, interface, dns_names } = setting.fields();
+    api::FloatingAddress { ipv4, ipv6, interface, dns_names }
+}
+
+/// All votes, including those of absent nodes and of the QDevice, and regardless of an override.
+pub(super) fn total_votes(status: &QuorumStatus) -> u32 {
+    let votes =
+        status.nodes.iter().map(|node| node.votes).chain(status.device.iter().map(|device| device.votes));
+    votes.fold(0, u32::saturating_add).max(status.expected_votes)
+}
+
+pub(super) async fn status(floating: &Floating) -> Result<GetFloatingAddressResponse> {
+    let (node, what) = (&floating.node, "cannot show the floating address");
+    let mut response = GetFloatingAddressResponse::default();
+    let Some(file) = node.store.get(PATH).await.context(what)? else { return Ok(response) };
+    match FloatingAddress::parse(&file.content) {
+        Ok(setting) => response.address = Some(message(&setting)),
+        Err(error) => response.problem = error.to_string(),
+    }
+    let votes = node.daemons.quorum_status().await.context(what)?;
+    let offers = floating.offers.borrow().clone();
+    for member in votes.nodes.iter().filter(|member| !member.name.is_empty()) {
+        let offer = offers.get(&member.node_id);
+        let described = describe(member, offer, votes.quorate);
+        if described.state() == State::Holder {
+            response.holder.clone_from(&member.name);
+            let seconds = offer.and_then(|offer| offer.held_since?.try_into().ok());
+            response.held_since = seconds.map(|seconds| prost_types::Timestamp { seconds, nanos: 0 });
+        }
+        response.nodes.push(described);
+    }
+    response.nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    if response.holder.is_empty() && response.problem.is_empty() {
+        let problem = if !votes.quorate {
+            "this node has no quorum; a quorate partition may hold the address"
+        } else if response.nodes.iter().all(|node| node.state() == State::Ineligible) {
+            "no node can take the address"
+        } else {
+            "the nodes are waiting until any earlier lease has expired"
+        };
+        problem.clone_into(&mut response.problem);
+    }
+    response.failover_time = failover_time(node, &votes).await.and_then(|time| time.try_into().ok());
+    Ok(response)
+}
+
+fn describe(member: &QuorumNode, offer: Option<&Offer>, quorate: bool) -> FloatingAddressNode {
+    let (state, reason) = match offer {
+        _ if member.state() != quorum_node::State::Member => (State::Ineligible, OFFLINE),
+        None => (State::Ineligible, "its clusterd does not respond, or is from an older release"),
+        Some(offer) if offer.held_since.is_some() => (State::Holder, &*offer.reason),
+        Some(_) if !quorate => (State::Ineligible, "it has no quorum"),
+        Some(offer) => match offer.fitness {
+            Fitness::Fit => (State::Candidate, "it is quorate and healthy"),
+            Fitness::LastResort => (State::LastResort, &*offer.reason),
+            Fitness::Unfit => (State::Ineligible, &*offer.reason),
+        },
+    };
+    let interfaces = offer.map(|offer| offer.interfaces.clone()).unwrap_or_default();
+    FloatingAddressNode {
+        name: member.name.clone(),
+        state: state.into(),
+        reason: reason.to_owned(),
+        interfaces,
+    }
+}
+
+/// `None` if the cluster does not survive the loss of its node with the most votes.
+async fn failover_time(node: &LocalNode, votes: &QuorumStatus) -> Option<Duration> {
+    let detection: Duration = node.daemons.ring_status().await.ok()?.detection_worst_case?.try_into().ok()?;
+    let present = votes
+        .nodes
+        .iter()
+        .filter(|it| it.state() == quorum_node::State::Member)
+        .map(|it| u64::from(it.votes));
+    let left = present.clone().sum::<u64>() - present.max()?;
+    let arbiter = u64::from(votes.device.as_ref().map_or(0, |device| device.votes));
+    let wait = if left * 2 > total_votes(votes).into() {
+        WAIT.max(detection)
+    } else if left >= votes.quorum.into() {
+        detection + WAIT
+    } else if left + arbiter >= votes.quorum.into() {
+        // The QNetd server drops a silent node after 1.2 times the timeout.
+        let timeout = node.cluster_conf().await?.quorum.device?.timeout;
+        detection + Duration::from_millis(timeout.into()) * 6 / 5 + WAIT
+    } else {
+        return None;
+    };
+    Some(wait + RENEWAL)
+}
+
+/// The findings and the warnings. An unreadable store, a missing quorum and an offline node have findings of their own.
+pub(crate) async fn examine(node: &LocalNode) -> (Vec<Finding>, Vec<Finding>) {
+    let mut client = api::floating_address_service_client::FloatingAddressServiceClient::new(
+        node.daemons.channel(crate::NAME),
+    );
+    let request = quorate_daemon::client::deadline(api::GetFloatingAddressRequest {}, crate::daemons::READ);
+    let Ok(status) = client.get_floating_address(request).await.map(tonic::Response::into_inner) else {
+        return Default::default();
+    };
+    let finding = |id: Reason, node: &str, reason: String, remedy: &str| Finding {
+        id: id.into(),
+        node: node.to_owned(),
+        reason,
+        way_out: remedy.to_owned(),
+    };
+    let problem = Some(&status.problem).filter(|problem| !problem.is_empty()).map(|problem| {
+        if status.address.is_none() {
+            let remedy =
+                "restore the file with 'pvecm cfg rollback', or replace it with 'pvecm floating-address set'";
+            return finding(Reason::FloatingAddressInvalid, "", problem.clone(), remedy);
+        }
+        let reason = format!("no node holds the floating address: {problem}");
+        finding(
+            Reason::FloatingAddressUnheld,
+            "",
+            reason,
+            "'pvecm floating-address show' has the cause for each node",
+        )
+    });
+    let ineligible = status.nodes.iter().filter(|it| it.state() == State::Ineligible && it.reason != OFFLINE);
+    let warnings = ineligible.filter(|_| status.address.is_some()).map(|it| {
+        let reason = format!("it cannot take the floating address: {}", it.reason);
+        finding(
+            Reason::FloatingAddressNoStandby,
+            &it.name,
+            reason,
+            "correct that; see docs/operations/floating-address.md",
+        )
+    });
+    (problem.into_iter().collect(), warnings.collect())
+}
