@@ -29,6 +29,7 @@ pub mod diagnostics;
 pub mod error;
 pub mod evacuate;
 pub mod files;
+pub mod floating;
 pub mod lifecycle;
 pub mod links;
 pub mod name_probe;
