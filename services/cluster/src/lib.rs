@@ -12,6 +12,7 @@
 //! | `nodes/` | `NodeService`: renames a node, or changes its addresses |
 //! | `restore/`, `evacuate/` | `RestoreService`, `EvacuationService` |
 //! | `update/` | `UpdateService`: the rolling update |
+//! | `floating/` | `FloatingAddressService`, and the lease on the address |
 //! | `name_probe/` | detection of another cluster with the same name |
 //! | `corosync.rs`, `copies.rs` | compare-and-swap updates of corosync.conf; the check that its copies agree |
 //! | `node.rs`, `daemons.rs`, `files.rs` | [`LocalNode`], the context of every operation |
