@@ -81,6 +81,7 @@ pub struct Clusterd {
     procedures: ProcedureServices,
     recorder: Recorder,
     updates: update::Updates,
+    floating: floating::Floating,
     server: BoundServer,
     health: Health,
 }
