@@ -98,9 +98,12 @@ impl Clusterd {
         let server = procedures.add_to(services(daemon, &node, &recorder));
         let updates = update::Updates::new(daemon, node.clone(), recorder.clone());
         let server = server.service(UpdateServiceServer::new(updates.clone()));
+        let floating = floating::Floating::new(node.clone(), &daemon.metrics);
+        let server = server.service(FloatingAddressServiceServer::new(floating.clone()));
         Ok(Self {
             node,
             updates,
+            floating,
             procedures,
             recorder,
             health: server.health(),
