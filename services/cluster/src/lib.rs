@@ -122,7 +122,7 @@ impl Clusterd {
     /// # Errors
     /// The task that failed.
     pub async fn run(self) -> Result<(), TaskError> {
-        let Self { node, procedures, recorder, updates, server, health } = self;
+        let Self { node, procedures, recorder, updates, floating, server, health } = self;
         let (of_life_cycle, of_procedures): (Vec<_>, Vec<_>) =
             updates.recover(recorder.recover()).into_iter().partition(lifecycle::tasks::is_journaled);
         procedures.runner.record_tasks(recorder.clone(), of_procedures);
