@@ -138,6 +138,7 @@ impl Clusterd {
             tasks.spawn("name-probe", name_probe::respond(node.clone(), node.shutdown.clone()));
         }
         tasks.spawn("update", updates.run());
+        tasks.spawn("floating-address", floating.run());
         tasks.spawn("catch-up", nodes::catch_up::run(node.clone()));
         tasks.spawn("maintenance", {
             let node = node.clone();
