@@ -46,7 +46,8 @@ use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
 
 use quorate_daemon::{BoundServer, Daemon, Failure, Health, Server, Tasks, tasks::TaskError};
 use quorate_proto::cluster::v1::{
-    evacuation_service_server::EvacuationServiceServer, link_service_server::LinkServiceServer,
+    evacuation_service_server::EvacuationServiceServer,
+    floating_address_service_server::FloatingAddressServiceServer, link_service_server::LinkServiceServer,
     node_service_server::NodeServiceServer, procedure_service_server::ProcedureServiceServer,
     qdevice_service_server::QdeviceServiceServer, restore_service_server::RestoreServiceServer,
     ssh_key_service_server::SshKeyServiceServer, update_service_server::UpdateServiceServer,
