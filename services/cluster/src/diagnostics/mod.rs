@@ -104,6 +104,9 @@ impl DiagnosticsService for Service {
         let (failed, unfinished) = updates::examine(&self.node).await;
         findings.extend(failed);
         warnings.extend(unfinished);
+        let (unheld, no_standby) = crate::floating::examine(&self.node).await;
+        findings.extend(unheld);
+        warnings.extend(no_standby);
         findings.extend(renames::findings(&self.node.store).await);
         let nodes: Vec<_> =
             reports.into_iter().filter_map(|report| Some(report.answer.ok()?.facts)).collect();
