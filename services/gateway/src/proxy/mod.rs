@@ -15,6 +15,7 @@ pub mod abort;
 pub mod anonymous;
 pub mod connections;
 pub mod daemons;
+pub mod floating;
 pub mod framing;
 pub mod guest_routing;
 pub mod health;
