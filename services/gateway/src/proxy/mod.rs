@@ -3,6 +3,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `listen.rs`, `ports.rs`, `serve.rs` | binding the ports, with retries; TLS handshakes and HTTP connections |
+//! | `floating.rs` | listeners on the floating address |
 //! | `limits.rs`, `connections.rs`, `anonymous.rs` | limits of the ports; connection pools; requests before login |
 //! | `router.rs` | authorization and dispatch |
 //! | `local.rs`, `daemons.rs` | forwarding to this node's daemons |
