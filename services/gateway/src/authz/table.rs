@@ -175,6 +175,14 @@ fn membership() -> Services {
                 each("GetUpdateReadiness", || only(NodeCertificate)),
             ],
         ),
+        service(
+            "quorate.cluster.v1.FloatingAddressService",
+            [
+                each("GetFloatingAddress", audit),
+                each("SetFloatingAddress RemoveFloatingAddress", || cluster(Manage, &[SysModify])),
+                each("CheckFloatingAddress", || only(Root)),
+            ],
+        ),
         service("quorate.cluster.v1.SshKeyService", [each("UpdateSshKeys", || only(Local))]),
         service("quorate.cluster.v1.RestoreService", [each("PlanRestore ApplyRestore", || only(Root))]),
         service(
