@@ -47,6 +47,7 @@ Admin Auditor SysAdmin:
     gateway.Diagnostics ExamineNode ExamineCluster
     cluster.Procedure ListProcedures GetProcedure WatchProcedure
     cluster.Link ListLinks
+    cluster.FloatingAddress GetFloatingAddress
     cluster.Update GetRollingUpdate
     quorum.Quorum GetStatus Watch
     membership.Membership GetStatus ListMembers ListLinks ListGroups WatchConfigurations
