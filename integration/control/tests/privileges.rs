@@ -108,6 +108,7 @@ Admin PoolAdmin:
     gateway.Cluster RevokeToken RemoveNode
     access.Permission CreateRole UpdateRole DeleteRole UpdateAcl
     cluster.Procedure CancelProcedure
+    cluster.FloatingAddress SetFloatingAddress RemoveFloatingAddress
     cluster.Update StartRollingUpdate PauseRollingUpdate ResumeRollingUpdate CancelRollingUpdate
     config.Config Put Mkdir Rename Delete Touch Transact
     guest.Guest Unlock
