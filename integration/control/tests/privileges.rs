@@ -124,6 +124,7 @@ nobody:
     cluster.Node RenameNode ChangeAddress GetConf InstallConf
     cluster.Qdevice CreateQdeviceCsr SetUpQdevice RemoveQdevice
     cluster.SshKey UpdateSshKeys
+    cluster.FloatingAddress CheckFloatingAddress
     cluster.Update GetUpdateReadiness
     cluster.Restore PlanRestore ApplyRestore
     quorum.Quorum SetExpected Reload
