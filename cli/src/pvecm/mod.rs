@@ -15,6 +15,7 @@ mod doctor;
 mod evacuate;
 mod expected;
 mod explain;
+mod floating_address;
 mod groups;
 mod guests;
 mod help;
