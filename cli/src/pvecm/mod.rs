@@ -107,6 +107,7 @@ pub(crate) enum Command {
     Doctor(doctor::Args),
     Qdevice(qdevice::Args),
     Link(link::Args),
+    FloatingAddress(floating_address::Args),
     Procedure(procedure::Args),
     Groups(groups::Args),
     Netcheck(netcheck::Args),
