@@ -71,6 +71,7 @@ const fn may_change(command: &Command) -> bool {
         Command::Evacuate(args) => args.may_change(),
         Command::Qdevice(args) => args.may_change(),
         Command::Link(args) => args.may_change(),
+        Command::FloatingAddress(args) => args.may_change(),
         Command::Procedure(args) => args.may_change(),
         Command::RollingUpdate(args) => args.may_change(),
         Command::Cfg(args) => args.may_change(),
