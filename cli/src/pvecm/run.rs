@@ -118,6 +118,7 @@ const fn name(command: &Command) -> &'static str {
         Command::User(args) => args.name(),
         Command::Qdevice(args) => args.name(),
         Command::Link(args) => args.name(),
+        Command::FloatingAddress(args) => args.name(),
         Command::Procedure(args) => args.name(),
         Command::RollingUpdate(args) => args.name(),
         Command::Cfg(args) => args.name(),
