@@ -154,6 +154,7 @@ async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result
         Command::User(args) => user::run(args, client, out).await,
         Command::Qdevice(args) => qdevice::run(args, client, out).await,
         Command::Link(args) => link::run(args, client, out).await,
+        Command::FloatingAddress(args) => floating_address::run(args, client, out).await,
         Command::Procedure(args) => procedure::run(args, client, out).await,
         Command::RollingUpdate(args) => rolling_update::run(args, client, out).await,
         Command::Cfg(args) => cfg::run(args, client, out).await,
