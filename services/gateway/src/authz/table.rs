@@ -565,6 +565,24 @@ fn placement() -> Services {
             ],
         ),
         service(
+            "quorate.ha.v1.MaintenanceService",
+            [
+                each("GetMaintenanceStatus", || {
+                    by(Read, "`Sys.Audit` and `VM.Audit` on `/`", |(): (), needs| {
+                        needs.on("/", &[SysAudit]);
+                        needs.on("/", &[VmAudit]);
+                    })
+                }),
+                each("EnableMaintenance DisableMaintenance Rebalance CancelRebalance", || {
+                    by(Manage, "`Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`", |(): (), needs| {
+                        needs.on("/", &[SysConsole]);
+                        needs.on("/", &[VmAudit]);
+                        needs.on("/", &[VmMigrate]);
+                    })
+                }),
+            ],
+        ),
+        service(
             "quorate.ha.v1.HaService",
             [
                 each("GetStatus", || list(RESOURCES, filters::ha_status)),
