@@ -9,6 +9,7 @@ use quorate_formats::{
     access::AccessControl,
     ha::{
         Resources,
+        maintenance::{self, Maintenance},
         status::{self, ManagerStatus, NodeState},
     },
     paths,
@@ -79,11 +80,16 @@ impl Guests {
             entries.extend(wanted.map(|(_, guest)| Entry::Guest(guest.clone())));
         }
         if wants(ResourceType::Node) {
+            let maintenance = self.maintenance().await?;
             entries.extend(online.iter().map(|(name, is_member)| {
                 let mut node =
                     reports.get(name.as_str()).and_then(|report| report.node.clone()).unwrap_or_default();
                 if !is_member {
                     node.set_state(node_resource::State::Offline);
+                }
+                if let Some(record) = maintenance.nodes.get(name) {
+                    node.maintenance = record.enabled;
+                    record.phase.word().clone_into(&mut node.maintenance_phase);
                 }
                 let ha_state = ha.nodes.get(name).map(|state| node_state_word(*state)).unwrap_or_default();
                 Entry::Node(NodeResource { name: name.clone(), ha_state: ha_state.to_owned(), ..node })
@@ -180,6 +186,12 @@ impl Guests {
                 .collect();
         }
         Ok(HaStates { guests, nodes: manager.node_status })
+    }
+
+    /// The maintenance of all nodes. A file that cannot be parsed counts as empty; had reports it.
+    pub(crate) async fn maintenance(&self) -> Result<Maintenance, Error> {
+        let file = self.store.get(maintenance::PATH).await?;
+        Ok(file.and_then(|file| Maintenance::parse(&file.text()).ok()).unwrap_or_default())
     }
 
     /// The pools, sorted by name.
