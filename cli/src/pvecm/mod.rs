@@ -106,6 +106,8 @@ pub(crate) enum Command {
     Explain(explain::Args),
     Capacity(capacity::Args),
     RollingUpdate(rolling_update::Args),
+    Maintenance(maintenance::Args),
+    Rebalance(rebalance::Args),
     Doctor(doctor::Args),
     Qdevice(qdevice::Args),
     Link(link::Args),
