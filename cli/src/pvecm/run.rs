@@ -10,8 +10,9 @@ use clap::{CommandFactory as _, Parser as _};
 
 use super::{
     Cli, Command, add, adopt, apiver, capacity, cfg, completion, create, delnode, doctor, evacuate, expected,
-    explain, floating_address, groups, guests, help, keygen, link, log, man, netcheck, nodes, procedure,
-    qdevice, readdress, rename, rolling_update, separate, status, token, updatecerts, user, web,
+    explain, floating_address, groups, guests, help, keygen, link, log, maintenance, man, netcheck, nodes,
+    procedure, qdevice, readdress, rebalance, rename, rolling_update, separate, status, token, updatecerts,
+    user, web,
 };
 use crate::{
     client::{self, Client},
