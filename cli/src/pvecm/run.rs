@@ -70,6 +70,8 @@ const fn may_change(command: &Command) -> bool {
         Command::Separate(args) => args.may_change(),
         Command::User(args) => args.may_change(),
         Command::Evacuate(args) => args.may_change(),
+        Command::Maintenance(args) => args.may_change(),
+        Command::Rebalance(args) => args.may_change(),
         Command::Qdevice(args) => args.may_change(),
         Command::Link(args) => args.may_change(),
         Command::FloatingAddress(args) => args.may_change(),
