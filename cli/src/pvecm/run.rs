@@ -115,6 +115,8 @@ const fn name(command: &Command) -> &'static str {
         Command::Evacuate(_) => "pvecm evacuate",
         Command::Explain(_) => "pvecm explain",
         Command::Capacity(_) => "pvecm capacity",
+        Command::Maintenance(args) => args.name(),
+        Command::Rebalance(_) => "pvecm rebalance",
         Command::Doctor(_) => "pvecm doctor",
         Command::Token(args) => args.name(),
         Command::Web(_) => "pvecm web",
