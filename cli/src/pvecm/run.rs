@@ -153,6 +153,8 @@ async fn call(command: Command, client: &Client, out: &mut Output<'_>) -> Result
         Command::Evacuate(args) => evacuate::run(args, client, out).await,
         Command::Explain(args) => explain::run(&args, client, out).await,
         Command::Capacity(args) => capacity::run(args, client, out).await,
+        Command::Maintenance(args) => maintenance::run(args, client, out).await,
+        Command::Rebalance(args) => rebalance::run(&args, client, out).await,
         Command::Doctor(args) => doctor::run(&args, client, out).await,
         Command::Token(args) => token::run(args, client, out).await,
         Command::Web(args) => web::run(&args, client, out).await,
