@@ -20,6 +20,7 @@ mod collect;
 mod evaluate;
 pub(crate) mod facts;
 mod logins;
+mod maintenance;
 mod overrides;
 mod policies;
 mod renames;
