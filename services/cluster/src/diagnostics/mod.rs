@@ -101,6 +101,9 @@ impl DiagnosticsService for Service {
         warnings.extend(not_checked);
         findings.extend(unsupported);
         findings.extend(split);
+        let (blocked, in_maintenance) = maintenance::examine(&self.node.store).await;
+        findings.extend(blocked);
+        warnings.extend(in_maintenance);
         warnings.extend(overridden);
         let (failed, unfinished) = updates::examine(&self.node).await;
         findings.extend(failed);
