@@ -11,7 +11,7 @@ const JOB_STATE: &str = "priv/quorate/jobs";
 /// The state of the rolling update. An old one would update and reboot nodes.
 const UPDATE_STATE: &str = "priv/quorate/update.json";
 /// The HA manager's state and command queue.
-const HA_STATE: [&str; 2] = ["ha/manager_status", "ha/crm_commands"];
+const HA_STATE: [&str; 3] = ["ha/manager_status", "ha/crm_commands", "ha/maintenance.json"];
 
 /// Whether a path holds runtime state, which is neither restored nor exported.
 #[must_use]
