@@ -113,6 +113,8 @@ pub(crate) async fn named_in(store: &ConfigStore, name: &str) -> Result<Vec<Stri
         |path: &str| NAMING.iter().any(|one| path == *one || one.ends_with('/') && path.starts_with(one));
     let files = store.list_recursive("").await?.into_iter();
     let files = files.filter(|entry| entry.kind() == EntryKind::File && is_naming(&entry.path));
+    // had ends the maintenance of a node that is no longer in the cluster.
+    let files = files.filter(|entry| entry.path != quorate_formats::ha::maintenance::PATH);
     let mut found = Vec::new();
     for entry in files.take(NAMING_MAX) {
         let file = store.get(&entry.path).await?;
