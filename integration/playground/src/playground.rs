@@ -161,6 +161,27 @@ impl Playground {
         all(self.nodes.iter().map(Node::start)).await
     }
 
+    /// In netns mode: plugs a host without daemons into the first network, as `eth0` with `address` (with prefix length). In a
+    /// partition it is with the first group.
+    ///
+    /// # Errors
+    /// [`Error::Program`], [`Error::Command`].
+    pub fn add_client(&self, address: &str) -> Result<(), Error> {
+        network::netns::add_client(&self.plan, address)
+    }
+
+    /// A command that runs on the host of [`Playground::add_client`].
+    #[must_use]
+    pub fn client_command(&self, program: &str) -> std::process::Command {
+        network::netns::client_command(&self.plan, program)
+    }
+
+    /// In netns mode: the file of each node's network namespace.
+    #[must_use]
+    pub fn namespaces(&self) -> Vec<PathBuf> {
+        self.plan.nodes.iter().map(|node| network::netns::namespace_file(&self.plan, node)).collect()
+    }
+
     /// Keeps groups of nodes apart in all networks. An earlier partition is replaced.
     ///
     /// # Errors

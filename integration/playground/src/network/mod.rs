@@ -1,7 +1,7 @@
 //! How nodes reach each other, and how they are kept from it.
 
 mod loopback;
-mod netns;
+pub(crate) mod netns;
 
 use std::{
     io::Write as _,

@@ -42,6 +42,31 @@ fn namespace(plan: &Plan, node: &NodePlan) -> String {
     format!("quorate-{:08x}-{}", plan.id, node.name)
 }
 
+/// A node's name cannot contain the dot.
+fn client(plan: &Plan) -> String {
+    format!("quorate-{:08x}.client", plan.id)
+}
+
+pub(crate) fn namespace_file(plan: &Plan, node: &NodePlan) -> PathBuf {
+    Path::new("/run/netns").join(namespace(plan, node))
+}
+
+pub(crate) fn add_client(plan: &Plan, address: &str) -> Result<(), Error> {
+    let (client, switch) = (client(plan), switch(plan));
+    ip(&format!("netns add {client}"))?;
+    let lines = format!(
+        "link add eth0 type veth peer name client netns {switch}\naddr add {address} dev eth0\nlink set eth0 up\n"
+    );
+    ip_batch(&client, &lines)?;
+    ip(&format!("-n {switch} link set client master {} up", bridge(0, 0)))
+}
+
+pub(crate) fn client_command(plan: &Plan, program: &str) -> Command {
+    let mut command = Command::new("ip");
+    command.args(["netns", "exec", &client(plan), program]);
+    command
+}
+
 /// Files that a node's programs find in `/etc`.
 fn files(plan: &Plan, node: &NodePlan) -> PathBuf {
     PathBuf::from("/etc/netns").join(namespace(plan, node))
@@ -111,7 +136,7 @@ fn add_bridge(switch: &str, network: u8, group: usize) -> Result<(), Error> {
 }
 
 pub(super) fn remove(plan: &Plan) -> Result<(), Error> {
-    let namespaces = plan.nodes.iter().map(|node| namespace(plan, node)).chain([switch(plan)]);
+    let namespaces = plan.nodes.iter().map(|node| namespace(plan, node)).chain([client(plan), switch(plan)]);
     for namespace in namespaces {
         match ip(&format!("netns delete {namespace}")) {
             Err(Error::Command { output, .. }) if output.contains("No such file") => {}

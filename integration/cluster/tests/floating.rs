@@ -1,0 +1,195 @@
+//! The floating address on nodes in network namespaces, as a client on another host sees it.
+
+#![allow(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
+
+use std::time::{Duration, Instant};
+
+use cluster_tests::{
+    Lab, cli,
+    floating::{self, Client, Monitor, NAME, output},
+    networks, wait,
+};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use playground::Node;
+use serde_json::Value;
+
+/// The ways in which a holder loses the address.
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Stop,
+    Maintenance,
+    Kill,
+    Partition,
+    HungDaemon,
+}
+
+const FAULTS: [Fault; 5] =
+    [Fault::Stop, Fault::Maintenance, Fault::Kill, Fault::Partition, Fault::HungDaemon];
+
+impl Fault {
+    async fn strike(self, lab: &Lab, node: &Node) {
+        match self {
+            Self::Stop => node.stop().await.unwrap(),
+            Self::Maintenance => drop(cli::done(node, &["maintenance", "enable", node.name()]).await),
+            Self::Kill => node.kill(None).await.unwrap(),
+            Self::Partition => {
+                let others: Vec<&str> =
+                    lab.all().into_iter().map(Node::name).filter(|name| *name != node.name()).collect();
+                lab.playground()
+                    .partition(&format!("{}/{}", others.join(","), node.name()).parse().unwrap())
+                    .unwrap();
+            }
+            Self::HungDaemon => kill(Pid::from_raw(node.pid("clusterd").unwrap()), Signal::SIGSTOP).unwrap(),
+        }
+    }
+
+    async fn repair(self, lab: &Lab, node: &Node) {
+        match self {
+            Self::Stop | Self::Kill => node.start().await.unwrap(),
+            Self::Maintenance => drop(cli::done(node, &["maintenance", "disable", node.name()]).await),
+            Self::Partition => lab.playground().heal().unwrap(),
+            // The supervisor may have replaced it.
+            Self::HungDaemon => _ = node.pid("clusterd").map(|pid| kill(Pid::from_raw(pid), Signal::SIGCONT)),
+        }
+        all_are_fit(lab).await;
+    }
+}
+
+async fn show(node: &Node) -> Value {
+    serde_json::from_str(&cli::pvecm(node, &["floating-address", "show", "-o", "json"]).await.out)
+        .unwrap_or_default()
+}
+
+/// Waits until `at` shows the node `name` with this state, and with a reason that contains `reason`.
+async fn shows(at: &Node, name: &str, state: &str, reason: &str) {
+    wait::until(&format!("{name} as {state}"), async || {
+        let shown = show(at).await;
+        let row = shown["nodes"].as_array().into_iter().flatten().find(|row| row["name"] == name);
+        let fits =
+            row.is_some_and(|row| row["state"] == state && row["reason"].as_str().unwrap().contains(reason));
+        if fits { Ok(()) } else { Err(shown) }
+    })
+    .await;
+}
+
+async fn all_are_fit(lab: &Lab) {
+    wait::until("a holder and two candidates", async || {
+        let shown = show(lab.node(1)).await;
+        let count = |state: &str| {
+            shown["nodes"].as_array().into_iter().flatten().filter(|row| row["state"] == state).count()
+        };
+        if (count("holder"), count("candidate")) == (1, 2) { Ok(()) } else { Err(shown) }
+    })
+    .await;
+}
+
+async fn rejected(node: &Node, arguments: &[&str], reason: &str, cause: &str) {
+    let said = cli::pvecm(node, arguments).await;
+    assert!(
+        said.code == Some(255) && said.err.contains(reason) && said.err.contains(cause),
+        "{arguments:?}: {said:?}"
+    );
+}
+
+#[tokio::test]
+async fn one_login_follows_the_address_through_every_fault_and_two_nodes_never_have_it() {
+    if !networks::possible() {
+        return;
+    }
+    let lab = Lab::nodes_apart(3).await;
+    let (first, playground) = (lab.node(1), lab.playground());
+    floating::connect(playground);
+    let monitor = Monitor::start(playground);
+    rejected(first, &["floating-address", "set", "192.168.30.100/24"], "NOT_IN_CLUSTER", "").await;
+    cli::done(first, &["create", "lab"]).await;
+    lab.join(lab.node(2)).await;
+    for (address, reason, cause) in [
+        ("192.168.30.0/24", "INVALID", "network or broadcast"),
+        ("192.168.30.2/24", "IN_USE", "node 'hp2'"),
+        ("fd00::1/64", "IN_USE", "node 'hp1'"),
+        ("192.168.30.200/24", "IN_USE", "another host"),
+        ("fd00::c8/64", "IN_USE", "another host"),
+        ("192.0.2.100/24", "NO_INTERFACE", "hp2: it has no interface in 192.0.2.0/24"),
+    ] {
+        rejected(first, &["floating-address", "set", address], &format!("FLOATING_ADDRESS_{reason}"), cause)
+            .await;
+    }
+    let client = Client::set_up(playground).await;
+    // This node gets the address into its certificate after its join.
+    lab.join(lab.node(3)).await;
+    all_are_fit(&lab).await;
+    for node in lab.all() {
+        let resolve = format!("{NAME}:8006:{}", node.address());
+        let host = format!("{NAME}:8006");
+        wait::until("an answer by name", async || {
+            client.call_host(&host, "version", &["--resolve", &resolve]).await
+        })
+        .await;
+    }
+
+    let holder = client.holder(None).await;
+    for (peer, floating) in floating::host(playground, 200).into_iter().zip(client.addresses) {
+        let route = output(holder.command("ip").args(["route", "get", &peer.to_string()]));
+        assert!(route.contains(" src ") && !route.contains(&format!("src {floating} ")), "{route}");
+    }
+    rejected(holder, &["readdress", "--link0", "192.168.30.100", "--dry-run"], "ADDRESS_NOT_LOCAL", "").await;
+
+    for fault in FAULTS {
+        let old = client.holder(None).await;
+        fault.strike(&lab, old).await;
+        let new = client.holder(Some(old)).await;
+        match fault {
+            Fault::Maintenance => shows(new, old.name(), "last-resort", "maintenance").await,
+            Fault::HungDaemon => {}
+            _ => shows(new, old.name(), "ineligible", "offline").await,
+        }
+        // A change needs the login's CSRF token.
+        let comment = ["-X", "PUT", "-d", &format!("comment={fault:?}")];
+        wait::until("a write", async || {
+            client.call(client.addresses[1], "access/users/floating@pve", &comment).await
+        })
+        .await;
+        fault.repair(&lab, old).await;
+    }
+
+    // No node can serve an interface without an IPv6 address, and doctor says so.
+    cli::put(first, "floating-address.json", r#"{"ipv6": "fd00::64/64", "interface": "eth1"}"#).await;
+    shows(first, "hp2", "ineligible", "eth1 has no IPv6 address").await;
+    assert!(cli::pvecm(first, &["doctor"]).await.out.contains("no node holds the floating address"));
+    cli::done(first, &["floating-address", "remove"]).await;
+    assert_eq!(show(first).await["addresses"], Value::Array(Vec::new()));
+    wait::until("no holder", async || if monitor.holders().is_empty() { Ok(()) } else { Err("a holder") })
+        .await;
+    monitor.assert_never_two();
+}
+
+/// Prints the figures of docs/operations/floating-address.md.
+#[tokio::test]
+#[ignore = "a measurement of several minutes"]
+async fn long_time_until_the_address_has_moved() {
+    assert!(networks::possible());
+    let lab = Lab::cluster_apart(3).await;
+    floating::connect(lab.playground());
+    let monitor = Monitor::start(lab.playground());
+    let client = Client::set_up(lab.playground()).await;
+    for fault in FAULTS {
+        for _ in 0..5 {
+            // A node that has just joined waits before it takes the address.
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            let (old, start) = (client.holder(None).await, Instant::now());
+            let (_, answered) = tokio::join!(fault.strike(&lab, old), async {
+                client.holder(Some(old)).await;
+                start.elapsed()
+            });
+            fault.repair(&lab, old).await;
+            println!(
+                "{fault:?}: answered after {answered:.2?}; holders {:.2?}",
+                monitor.changes_since(start)
+            );
+        }
+    }
+    monitor.assert_never_two();
+}
