@@ -18,6 +18,7 @@
 //! A function here panics when what it promises does not hold: it is the assertion of a test.
 
 pub mod cli;
+pub mod floating;
 mod lab;
 pub mod metrics;
 pub mod mount;
