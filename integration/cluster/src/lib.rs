@@ -12,6 +12,7 @@
 //! | `replicas.rs` | what the replicas of the tree say of themselves |
 //! | `writer.rs` | a stream of `pvecm cfg put`, and what became of each |
 //! | `metrics.rs` | the page of metrics of a node |
+//! | `floating.rs` | a client of the floating address, and a monitor of its holders |
 //! | `mount.rs` | the tree as files |
 //! | `networks.rs` | what the ring runs over |
 //!
