@@ -8,6 +8,7 @@ mod conf_change;
 mod copies;
 mod doctor;
 mod firewall;
+mod floating;
 mod handbook;
 mod heals;
 mod joins;
