@@ -34,6 +34,7 @@ mod metrics;
 mod mirror;
 mod planner;
 mod processes;
+mod rules;
 mod shutdown;
 mod status;
 mod store;
