@@ -16,6 +16,7 @@ mod ha;
 mod ha_containers;
 mod ha_files;
 mod ha_lease;
+mod ha_rules;
 mod hardware;
 mod hot_plug;
 mod image_locks;
