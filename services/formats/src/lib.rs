@@ -28,6 +28,7 @@
 pub mod access;
 pub mod cidr;
 pub mod content;
+pub mod cpu;
 pub mod credentials;
 pub mod datacenter;
 pub mod firewall;
