@@ -14,7 +14,7 @@
 //! | `planner.rs`, `disks.rs` | runs the manager; which nodes can access a guest's disks |
 //! | `mirror.rs`, `cluster.rs`, `processes.rs` | their inputs: files; quorum, members and timeouts; local guest processes |
 //! | `store.rs` | reads files from the config store and commits edits |
-//! | `validation.rs`, `unsupported.rs` | invalid files; entries that are not applied (containers, affinity rules) |
+//! | `validation.rs`, `unsupported.rs` | invalid files; entries and rules that are not in force |
 //! | `executor.rs` | starts, stops and migrates guests |
 //! | `lease_file.rs`, `watchdog.rs` | self-fencing: the file that the guards read; the watchdog as the last resort |
 //! | `shutdown.rs` | the shutdown policy |
