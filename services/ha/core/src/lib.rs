@@ -26,6 +26,7 @@
 //! | `agent.rs` | [`Agent`]: lease renewal and command execution |
 //! | `files.rs` | a snapshot of the config store, and edits to it |
 //! | `heartbeat.rs` | recognizes and writes a status file in which only the timestamp changes |
+//! | `shutdown.rs` | the shutdown policy |
 //! | `times.rs` | all timeouts and their relations |
 //!
 //! The file formats are in `quorate_formats::ha`. States, files and commands follow Proxmox VE's `ha-manager`; leases and
