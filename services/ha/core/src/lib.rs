@@ -25,6 +25,7 @@
 //! | `manager/` | [`Manager`]: node health, fencing, the service state machine, placement |
 //! | `agent.rs` | [`Agent`]: lease renewal and command execution |
 //! | `files.rs` | a snapshot of the config store, and edits to it |
+//! | `model/` | the placement engine's view of the cluster, from files and the nodes' reports |
 //! | `heartbeat.rs` | recognizes and writes a status file in which only the timestamp changes |
 //! | `shutdown.rs` | the shutdown policy |
 //! | `times.rs` | all timeouts and their relations |
@@ -36,6 +37,7 @@ pub mod agent;
 pub mod files;
 mod heartbeat;
 pub mod manager;
+pub mod model;
 pub mod shutdown;
 pub mod times;
 
