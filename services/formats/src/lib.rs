@@ -17,6 +17,7 @@
 //! | [`credentials`] | `priv/shadow.cfg`, `priv/tfa.cfg`, `priv/token.cfg`, `domains.cfg` |
 //! | [`ssh_keys`] | `priv/authorized_keys`, `priv/known_hosts` |
 //! | [`resolv_conf`] | the host's `/etc/resolv.conf` |
+//! | [`cpu`] | the host's `/proc/cpuinfo` |
 //! | [`limits`] | `limits.cfg` |
 //! | [`firewall`] | `firewall/*.fw`, `nodes/NODE/host.fw` |
 //! | [`ha`] | `ha/*`, `lrm_status`, the node's HA lease |
