@@ -11,7 +11,8 @@
 //! | file | contents |
 //! |---|---|
 //! | `driver.rs` | runs the agent, which renews the lease, on its own thread |
-//! | `planner.rs`, `disks.rs` | runs the manager; which nodes can access a guest's disks |
+//! | `planner.rs` | runs the manager |
+//! | `model.rs`, `placement/` | the inputs of the placement engine; explanations, plans and the failover capacity |
 //! | `mirror.rs`, `cluster.rs`, `processes.rs` | their inputs: files; quorum, members and timeouts; local guest processes |
 //! | `store.rs` | reads files from the config store and commits edits |
 //! | `validation.rs`, `unsupported.rs` | invalid files; entries and rules that are not in force |
@@ -23,7 +24,6 @@
 //! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
 
 mod cluster;
-mod disks;
 mod driver;
 mod edit;
 mod error;
@@ -32,6 +32,8 @@ mod grpc;
 mod lease_file;
 mod metrics;
 mod mirror;
+mod model;
+mod placement;
 mod planner;
 mod processes;
 mod rules;
@@ -47,6 +49,7 @@ use std::sync::Arc;
 
 use quorate_daemon::{Daemon, Failure, Server, Tasks};
 use quorate_proto::ha::v1::ha_service_server::HaServiceServer;
+use quorate_proto::ha::v1::placement_service_server::PlacementServiceServer;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -73,15 +76,25 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let (cluster_sender, clusters) = watch::channel(cluster::Cluster::default());
     let (process_sender, processes) = watch::channel(None);
     let (view_sender, views) = watch::channel(status::StatusView::default());
-    let server = Server::new(&daemon);
+    let (mirrored_sender, mirrored) = watch::channel(0);
+    let models = model::Models::new(
+        daemon.node.name.to_string(),
+        store.clone(),
+        snapshots.clone(),
+        mirrored,
+        clusters.clone(),
+    );
+    let placement = placement::Service::new(&daemon.root, models.clone());
+    let server = Server::new(&daemon).service(PlacementServiceServer::new(placement.clone()));
     let health = server.health();
-    let service = grpc::Service::new(store.clone(), views);
+    let service = grpc::Service::new(store.clone(), views, models.clone());
     let recorder = quorate_task::Recorder::new(&daemon.root, daemon.node.name.as_str(), NAME);
     let service = recorder.wrap(Arc::new(tasks::LongMethods), HaServiceServer::new(service));
     let server = server.service(service).bind(&daemon.socket())?;
     // No task of had is resumable.
     drop(recorder.recover());
     health.set(SERVICE, true).await;
+    health.set("quorate.ha.v1.PlacementService", true).await;
     let watchdog = watchdog::Watchdog::attach(&daemon).await?;
     let (root, name) = (daemon.root.clone(), daemon.node.name.to_string());
     let metrics = daemon.metrics.register(metrics::HaMetrics::register);
@@ -91,6 +104,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         metrics: metrics.clone(),
         snapshots: snapshots.clone(),
         clusters: clusters.clone(),
+        facts: models.facts.clone(),
         views: view_sender,
     };
     let fence_delay = watchdog.fence_delay();
@@ -100,7 +114,10 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("grpc", server.serve(drained.clone()));
     tasks.spawn("watchdog", watchdog.run(drained.clone()));
     tasks.spawn("cluster", cluster::run(root.clone(), store.client.clone(), cluster_sender, drained.clone()));
-    tasks.spawn("mirror", mirror::run(store, snapshot_sender, drained.clone()));
+    tasks.spawn("mirror", mirror::run(store, snapshot_sender, mirrored_sender, drained.clone()));
+    tasks.spawn("facts", models.clone().run(drained.clone()));
+    let capacity = daemon.metrics.register(placement::CapacityMetrics::register);
+    tasks.spawn("capacity", capacity.run(placement, drained.clone()));
     tasks.spawn("processes", processes::run(root, process_sender, drained.clone()));
     tasks.spawn("planner", planner.run(drained.clone()));
     tasks.spawn("driver", driver::run(inputs, daemon.shutdown.clone(), drained));
