@@ -1,4 +1,4 @@
-//! A mirror of the files that HA reads, fed by a watch on the config store.
+//! A mirror of the files that HA and the placement engine read, fed by a watch on the config store.
 //!
 //! Only the files that a change names are fetched. The store is listed at the start, after a gap in the watch, and when the
 //! set of resources may have changed.
@@ -14,9 +14,10 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use ha_core::{
     File, Files, Sid,
     files::{agent_of, config_of, lease_of},
+    model::{Inventory, MIGRATIONS},
 };
 use quorate_client::{Changes, Event};
-use quorate_formats::paths::{HA_RESOURCES, HA_RULES, LEASES, STORAGE_CFG};
+use quorate_formats::paths::{DATACENTER_CFG, HA_RESOURCES, HA_RULES, LEASES, STORAGE_CFG};
 use quorate_proto::config::v1::change::Kind;
 use tokio::{
     sync::watch,
@@ -30,6 +31,9 @@ use crate::{
     unsupported,
     validation::{self, ConfigErrors},
 };
+
+/// What the mirror watches.
+pub(crate) const PREFIXES: [&str; 6] = ["ha", "nodes", LEASES, MIGRATIONS, STORAGE_CFG, DATACENTER_CFG];
 
 /// A mirror that needs longer than this to catch up is not current.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
@@ -51,13 +55,20 @@ pub(crate) struct Snapshot {
     /// missing.
     pub(crate) is_current: bool,
     pub(crate) files: Files,
+    /// All guests, HA-managed or not.
+    pub(crate) inventory: Inventory,
     pub(crate) config_errors: ConfigErrors,
 }
 
 struct Mirror {
     store: Store,
     snapshots: watch::Sender<Arc<Snapshot>>,
+    /// The store version up to which the published snapshot has all changes.
+    mirrored: watch::Sender<u64>,
     files: Files,
+    inventory: Inventory,
+    /// The versions of the inventory's files, by path.
+    inventoried: BTreeMap<String, u64>,
     config_errors: ConfigErrors,
     is_connected: bool,
     needs_listing: bool,
@@ -71,11 +82,19 @@ struct Mirror {
 }
 
 /// Publishes a snapshot after each change, until shutdown.
-pub(crate) async fn run(store: Store, snapshots: watch::Sender<Arc<Snapshot>>, shutdown: CancellationToken) {
+pub(crate) async fn run(
+    store: Store,
+    snapshots: watch::Sender<Arc<Snapshot>>,
+    mirrored: watch::Sender<u64>,
+    shutdown: CancellationToken,
+) {
     let mirror = Mirror {
         store,
         snapshots,
+        mirrored,
         files: Files::default(),
+        inventory: Inventory::default(),
+        inventoried: BTreeMap::new(),
         config_errors: ConfigErrors::new(),
         is_connected: false,
         needs_listing: false,
@@ -88,7 +107,7 @@ pub(crate) async fn run(store: Store, snapshots: watch::Sender<Arc<Snapshot>>, s
 
 impl Mirror {
     async fn run(mut self) {
-        let mut changes = self.store.client.watch(["ha", "nodes", LEASES, STORAGE_CFG]);
+        let mut changes = self.store.client.watch(PREFIXES);
         // When the files are published even if they are partial, or a failed read is retried.
         let mut deadline: Option<Instant> = None;
         loop {
@@ -108,6 +127,7 @@ impl Mirror {
             }
             let is_idle = self.changed.is_empty() && !self.needs_listing && deadline.is_none();
             if is_idle && (self.snapshots.borrow().is_current || self.watched == 0) {
+                self.mirrored.send_replace(self.watched);
                 continue;
             }
             if let Err(error) = self.catch_up().await {
@@ -122,6 +142,7 @@ impl Mirror {
             } else {
                 (deadline, self.consistent_at) = (None, 0);
                 self.publish(true);
+                self.mirrored.send_replace(self.watched);
             }
         }
     }
@@ -151,15 +172,16 @@ impl Mirror {
 
     fn note_change(&mut self, path: String, exists: bool) {
         self.needs_listing |= path == HA_RESOURCES;
-        if self.is_needed(&path) {
+        if self.is_needed(&path) || Inventory::wants(&path) {
             self.changed.insert(path, exists);
         }
     }
 
+    /// Whether a file belongs in [`Files`].
     fn is_needed(&self, path: &str) -> bool {
         match guest_of(path) {
             Some(sid) => self.files.resources().contains_key(&sid),
-            None => path.starts_with("ha/") || path == STORAGE_CFG || agent_of(path).is_some(),
+            None => path.starts_with("ha/") || agent_of(path).is_some(),
         }
     }
 
@@ -186,23 +208,34 @@ impl Mirror {
     /// Compares the mirror with a listing of the store.
     async fn read_all(&mut self) -> Result<()> {
         self.fetch(BTreeMap::from([(HA_RESOURCES.to_owned(), false)])).await?;
-        let mut listed = BTreeMap::from([(STORAGE_CFG.to_owned(), 0)]);
-        for directory in ["ha", "nodes", LEASES] {
+        let mut listed = BTreeMap::from([(STORAGE_CFG.to_owned(), 0), (DATACENTER_CFG.to_owned(), 0)]);
+        for directory in ["ha", "nodes", LEASES, MIGRATIONS] {
             listed.extend(self.store.versions(directory).await?);
         }
-        listed.retain(|path, _| self.is_needed(path));
-        let gone: BTreeSet<String> =
-            self.files.paths().filter(|path| !listed.contains_key(*path)).map(str::to_owned).collect();
+        listed.retain(|path, _| self.is_needed(path) || Inventory::wants(path));
+        let gone: Vec<String> =
+            self.inventoried.keys().filter(|path| !listed.contains_key(*path)).cloned().collect();
+        for path in gone {
+            self.take_stock(&path, None);
+        }
+        let is_gone = |path: &&str| !listed.contains_key(*path) || !self.is_needed(path);
+        let gone: BTreeSet<String> = self.files.paths().filter(is_gone).map(str::to_owned).collect();
         for path in gone {
             self.update(&path, None).await?;
         }
         // The few other files are always read: a store that was replaced may have other content at the same version.
-        listed.retain(|path, version| guest_of(path).is_none() || self.files.version(path) != *version);
+        listed.retain(|path, version| {
+            guest_of(path).is_none()
+                || self.inventoried.get(path) != Some(&*version)
+                || (self.is_needed(path) && self.files.version(path) != *version)
+        });
         listed.remove(HA_RESOURCES);
+        let can_wait =
+            |path: &str| config_of(path).is_some() || (lease_of(path).is_some() && !self.is_needed(path));
         let (configs, others) = listed
             .into_iter()
             .map(|(path, version)| (path, version > 0))
-            .partition(|(path, _)| config_of(path).is_some());
+            .partition(|(path, _)| can_wait(path));
         self.fetch(others).await?;
         // After a crash, the lease must not wait for thousands of configs.
         if !self.snapshots.borrow().is_loaded {
@@ -223,9 +256,23 @@ impl Mirror {
             let deleted_at = if exists { self.watched + 1 } else { 0 };
             self.consistent_at =
                 self.consistent_at.max(file.as_ref().map_or(deleted_at, |file| file.version));
-            self.update(&path, file).await?;
+            self.take_stock(&path, file.as_ref());
+            if self.is_needed(&path) {
+                self.update(&path, file).await?;
+            }
         }
         Ok(())
+    }
+
+    /// Passes a file to the inventory, if it belongs there.
+    fn take_stock(&mut self, path: &str, file: Option<&File>) {
+        if Inventory::wants(path) {
+            self.inventory.set(path, file);
+            match file {
+                Some(file) => self.inventoried.insert(path.to_owned(), file.version),
+                None => self.inventoried.remove(path),
+            };
+        }
     }
 
     /// Validates a file and stores it.
@@ -251,7 +298,14 @@ impl Mirror {
 
     fn publish(&self, is_current: bool) {
         let (files, config_errors) = (self.files.clone(), self.config_errors.clone());
-        self.snapshots.send_replace(Arc::new(Snapshot { is_loaded: true, is_current, files, config_errors }));
+        let inventory = self.inventory.clone();
+        self.snapshots.send_replace(Arc::new(Snapshot {
+            is_loaded: true,
+            is_current,
+            files,
+            inventory,
+            config_errors,
+        }));
     }
 }
 

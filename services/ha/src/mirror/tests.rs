@@ -32,7 +32,7 @@ impl Lab {
         }
         let (sender, snapshots) = watch::channel(Arc::default());
         let stop = CancellationToken::new();
-        tokio::spawn(run(Store::new(&root), sender, stop.clone()));
+        tokio::spawn(run(Store::new(&root), sender, watch::channel(0).0, stop.clone()));
         let mut lab = Self { fake, snapshots, server, _mirror: stop.drop_guard(), _directory: directory };
         lab.has(&[HA_RESOURCES, AGENT, CONFIG]).await;
         lab
@@ -69,6 +69,30 @@ async fn it_has_the_files_of_the_current_resources() {
 
     lab.fake.remove(HA_RESOURCES);
     lab.has(&[]).await;
+}
+
+#[tokio::test]
+async fn its_inventory_has_all_guests_also_after_a_gap_in_the_watch() {
+    let mut lab = Lab::new().await;
+    let has = |expected: &'static [(u32, &'static str, bool)]| {
+        move |snapshot: &Snapshot| {
+            let guests = snapshot.inventory.guests().map(|(vmid, guest)| (vmid, guest.node, guest.running));
+            guests.collect::<Vec<_>>() == expected
+        }
+    };
+
+    lab.fake.put("priv/lease/102", "node: hp1\nsince: 1\n");
+    lab.until(has(&[(100, "hp2", false), (101, "hp1", false), (102, "hp1", true)])).await;
+
+    lab.fake.disconnect_watchers();
+    lab.fake.rename("nodes/hp1/qemu-server/101.conf", "nodes/hp2/qemu-server/101.conf");
+    lab.fake.remove("nodes/hp1/lxc/102.conf");
+    lab.fake.compact();
+    lab.until(has(&[(100, "hp2", false), (101, "hp2", false)])).await;
+
+    lab.fake.remove(HA_RESOURCES);
+    lab.has(&[AGENT]).await;
+    assert_eq!(lab.snapshots.borrow().inventory.guests().count(), 2);
 }
 
 #[tokio::test]

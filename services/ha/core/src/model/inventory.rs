@@ -1,0 +1,181 @@
+//! What the config store says about all guests, HA-managed or not.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use placement_core::Needs;
+use quorate_formats::{
+    datacenter::DatacenterConfig,
+    guest::{Lease, VmConfig},
+    migration::{Record, State},
+    paths::{DATACENTER_CFG, GuestPath, STORAGE_CFG},
+    storage::StorageConfig,
+};
+use quorate_types::GuestKind;
+
+use crate::{File, files::lease_of};
+
+/// The directory of the migration records.
+pub const MIGRATIONS: &str = "migrations";
+
+/// Guest configs, leases, migration records, `storage.cfg` and `datacenter.cfg`. A file is parsed once, when it is inserted.
+/// Clones share their data until a change that matters, so comparing them is cheap.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Inventory {
+    configs: Arc<BTreeMap<u32, Arc<Config>>>,
+    /// The holders of the leases.
+    leases: Arc<BTreeMap<u32, Arc<str>>>,
+    migrations: Arc<BTreeMap<u32, Migration>>,
+    /// The last valid version.
+    pub(super) storages: Option<Arc<StorageConfig>>,
+    datacenter: Arc<DatacenterConfig>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Config {
+    node: String,
+    kind: GuestKind,
+    lock: Option<String>,
+    is_template: bool,
+    needs: Arc<Needs>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Migration {
+    target: String,
+    is_live: bool,
+}
+
+/// A guest as the files show it.
+#[derive(Debug, Clone, Copy)]
+pub struct GuestState<'a> {
+    /// The node that has its config.
+    pub node: &'a str,
+    /// VM or container.
+    pub kind: GuestKind,
+    /// That node holds its lease.
+    pub running: bool,
+    /// The lock in its config.
+    pub lock: Option<&'a str>,
+    /// It is a template.
+    pub is_template: bool,
+    /// The target of its migration; its own node once that is committed.
+    pub migrating_to: Option<&'a str>,
+    pub(super) is_migrating_live: bool,
+    pub(super) needs: &'a Arc<Needs>,
+}
+
+impl Default for Inventory {
+    fn default() -> Self {
+        let (configs, leases, migrations, datacenter) = Default::default();
+        Self {
+            configs,
+            leases,
+            migrations,
+            storages: StorageConfig::parse(b"").ok().map(Arc::new),
+            datacenter,
+        }
+    }
+}
+
+/// The guest whose migration record is at this path.
+fn migration_of(path: &str) -> Option<u32> {
+    path.strip_prefix(MIGRATIONS)?.strip_prefix('/')?.strip_suffix(".json")?.parse().ok()
+}
+
+/// Sets or removes an entry. The map is copied only if that changes it.
+fn put<T: Clone + PartialEq>(map: &mut Arc<BTreeMap<u32, T>>, vmid: u32, value: Option<T>) {
+    if map.get(&vmid) != value.as_ref() {
+        match value {
+            Some(value) => Arc::make_mut(map).insert(vmid, value),
+            None => Arc::make_mut(map).remove(&vmid),
+        };
+    }
+}
+
+impl Inventory {
+    /// Whether the file at this path belongs here.
+    #[must_use]
+    pub fn wants(path: &str) -> bool {
+        GuestPath::parse(path).is_some()
+            || lease_of(path).is_some()
+            || migration_of(path).is_some()
+            || path == STORAGE_CFG
+            || path == DATACENTER_CFG
+    }
+
+    /// Adds or replaces a file, or removes it. Other files than the [wanted](Self::wants) ones are ignored.
+    pub fn set(&mut self, path: &str, file: Option<&File>) {
+        let text = file.map(|file| &*file.text);
+        if let Some(path) = GuestPath::parse(path) {
+            self.set_config(path, text);
+        } else if let Some(sid) = lease_of(path) {
+            let lease = text.and_then(|text| Lease::parse(text.as_bytes()).ok());
+            put(&mut self.leases, sid.vmid(), lease.map(|lease| lease.node.into()));
+        } else if let Some(vmid) = migration_of(path) {
+            let record = text.and_then(|text| Record::parse(text.as_bytes()).ok());
+            let record = record.filter(|record| record.state != State::Aborting);
+            put(
+                &mut self.migrations,
+                vmid,
+                record.map(|it| Migration { target: it.target, is_live: it.online }),
+            );
+        } else if path == STORAGE_CFG {
+            if let Ok(storages) = StorageConfig::parse(text.unwrap_or_default().as_bytes()) {
+                self.storages = Some(Arc::new(storages));
+            }
+        } else if path == DATACENTER_CFG {
+            self.datacenter = Arc::new(DatacenterConfig::parse(text.unwrap_or_default()));
+        }
+    }
+
+    fn set_config(&mut self, GuestPath { node, kind, vmid }: GuestPath<'_>, text: Option<&str>) {
+        // After a move, the new path may be reported before the old one.
+        let is_elsewhere = |known: &Arc<Config>| known.node != node || known.kind != kind;
+        if text.is_none() && self.configs.get(&vmid.get()).is_some_and(is_elsewhere) {
+            return;
+        }
+        let config = text.map(|text| {
+            let config = VmConfig::parse(text.as_bytes()).unwrap_or_default();
+            let (lock, is_template) = (config.lock().map(str::to_owned), config.flag("template"));
+            Arc::new(Config {
+                node: node.to_owned(),
+                kind,
+                lock,
+                is_template,
+                needs: Needs::of(kind, text).into(),
+            })
+        });
+        put(&mut self.configs, vmid.get(), config);
+    }
+
+    /// `datacenter.cfg`.
+    #[must_use]
+    pub fn datacenter(&self) -> &DatacenterConfig {
+        &self.datacenter
+    }
+
+    /// One guest.
+    #[must_use]
+    pub fn guest(&self, vmid: u32) -> Option<GuestState<'_>> {
+        Some(self.state(vmid, self.configs.get(&vmid)?))
+    }
+
+    /// All guests, by VMID.
+    pub fn guests(&self) -> impl Iterator<Item = (u32, GuestState<'_>)> {
+        self.configs.iter().map(|(vmid, config)| (*vmid, self.state(*vmid, config)))
+    }
+
+    fn state<'a>(&'a self, vmid: u32, config: &'a Config) -> GuestState<'a> {
+        let migration = self.migrations.get(&vmid);
+        GuestState {
+            node: &config.node,
+            kind: config.kind,
+            running: self.leases.get(&vmid).is_some_and(|holder| **holder == *config.node),
+            lock: config.lock.as_deref(),
+            is_template: config.is_template,
+            migrating_to: migration.map(|migration| migration.target.as_str()),
+            is_migrating_live: migration.is_some_and(|migration| migration.is_live),
+            needs: &config.needs,
+        }
+    }
+}

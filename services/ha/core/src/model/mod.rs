@@ -1,0 +1,172 @@
+//! Assembles the placement engine's [`Cluster`] from the config store's files and from what the nodes report.
+
+mod inventory;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use placement_core::{Affinity, Cluster, GroupUse, Guest, Memory, Node, NodeState, Scheduler, Usage};
+use quorate_formats::{
+    ha::maintenance::{self, Maintenance},
+    storage::Storage,
+    syntax::property,
+};
+use quorate_types::{GuestKind, Vmid};
+
+pub use self::inventory::{GuestState, Inventory, MIGRATIONS};
+use crate::{Files, Sid, resources::RequestedState, status::State};
+
+/// What the nodes report about themselves. The default knows nothing.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Facts {
+    /// By name. A node without a recent report is missing.
+    pub nodes: BTreeMap<String, NodeFacts>,
+}
+
+/// The report of one node.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct NodeFacts {
+    /// Its equipment and load. The state and the storages are not read from here.
+    pub node: Node,
+    /// The storages that do not respond on it.
+    pub offline_storages: BTreeSet<String>,
+    /// The guests that run on it, by VMID.
+    pub guests: BTreeMap<u32, GuestFacts>,
+}
+
+/// The report on a running guest.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct GuestFacts {
+    /// Its measured load.
+    pub usage: Usage,
+    /// It has run for so long that the node's measured free memory reflects it.
+    pub is_settled: bool,
+}
+
+/// The inputs of the model besides the HA [`Files`]. Cheap to clone, and to compare with a clone.
+#[derive(Debug, Clone, Default)]
+pub struct Inputs {
+    /// All guests and the cluster-wide settings.
+    pub inventory: Inventory,
+    /// The nodes' reports.
+    pub facts: Arc<Facts>,
+}
+
+impl PartialEq for Inputs {
+    fn eq(&self, other: &Self) -> bool {
+        self.inventory == other.inventory
+            && (Arc::ptr_eq(&self.facts, &other.facts) || self.facts == other.facts)
+    }
+}
+
+/// The rules and groups in force in a cluster with these nodes.
+#[must_use]
+pub fn affinity(files: &Files, nodes: &BTreeSet<String>) -> Affinity {
+    let mut members: BTreeMap<&str, BTreeSet<u32>> = BTreeMap::new();
+    for (sid, resource) in files.resources() {
+        if let Some(group) = &resource.group {
+            members.entry(group).or_default().insert(sid.vmid());
+        }
+    }
+    let group = |(name, guests): (&str, BTreeSet<u32>)| {
+        Some(GroupUse { name: name.to_owned(), group: files.groups().get(name)?, guests })
+    };
+    let groups: Vec<GroupUse> = members.into_iter().filter_map(group).collect();
+    Affinity::new(files.rules(), &groups, nodes)
+}
+
+impl Inputs {
+    /// The cluster with these `nodes`, of which `members` are online. Linear in the number of guests.
+    #[must_use]
+    pub fn model(&self, files: &Files, nodes: &BTreeSet<String>, members: &BTreeSet<String>) -> Cluster {
+        let maintenance = Maintenance::parse(files.text(maintenance::PATH)).unwrap_or_default();
+        let state = |name: &String| {
+            if !members.contains(name) {
+                NodeState::Offline
+            } else if files.manager().maintenance.contains(name)
+                || maintenance.enabled().any(|node| node == name)
+            {
+                NodeState::Maintenance
+            } else {
+                NodeState::Available
+            }
+        };
+        let reserved: BTreeMap<u32, &str> = maintenance.reservations().collect();
+        let sticky = files.groups().sections().map(|section| section.name.as_str());
+        let sticky: BTreeSet<&str> =
+            sticky.filter(|name| files.groups().get(name).is_some_and(|group| group.no_failback)).collect();
+        let guest =
+            |(vmid, stored)| (vmid, self.guest(files, vmid, stored, reserved.get(&vmid).copied(), &sticky));
+        let crs = self.inventory.datacenter().get("crs").and_then(|value| property::find(value, "ha"));
+        Cluster {
+            nodes: nodes.union(members).map(|name| (name.clone(), self.node(name, state(name)))).collect(),
+            guests: self.inventory.guests().map(guest).collect(),
+            shared_storages: self.storages().filter(|it| it.is_shared()).map(|it| it.name.clone()).collect(),
+            affinity: Arc::new(affinity(files, nodes)),
+            scheduler: match crs {
+                Some("static") => Scheduler::Static,
+                Some("dynamic") => Scheduler::Dynamic,
+                _ => Scheduler::Basic,
+            },
+        }
+    }
+
+    fn storages(&self) -> impl Iterator<Item = &Storage> {
+        self.inventory.storages.iter().flat_map(|storages| storages.all())
+    }
+
+    fn node(&self, name: &str, state: NodeState) -> Node {
+        let facts = self.facts.nodes.get(name);
+        let node = facts.map(|facts| facts.node.clone()).unwrap_or_default();
+        let is_offline =
+            |storage: &Storage| facts.is_some_and(|facts| facts.offline_storages.contains(&storage.name));
+        let storages = self.storages().filter(|storage| storage.is_for(name) && !is_offline(storage));
+        let memory = node.memory.map(|memory| match self.inventory.datacenter().memory_overcommit() {
+            Some(percent) => {
+                Memory { capacity: memory.capacity.saturating_mul(percent.into()) / 100, measured_free: None }
+            }
+            None => memory,
+        });
+        Node { state, memory, storages: Some(storages.map(|storage| storage.name.clone()).collect()), ..node }
+    }
+
+    /// `reserved` is the target that maintenance or a rebalancing has chosen; `sticky` are the groups with `nofailback`.
+    fn guest(
+        &self,
+        files: &Files,
+        vmid: u32,
+        stored: GuestState<'_>,
+        reserved: Option<&str>,
+        sticky: &BTreeSet<&str>,
+    ) -> Guest {
+        let sid = Vmid::new(vmid).ok().map(Sid::from);
+        let resource = sid.and_then(|sid| files.resources().get(&sid));
+        let resource = resource.filter(|resource| resource.wanted != RequestedState::Ignored);
+        let service = resource.and(sid).and_then(|sid| files.manager().service_status.get(&sid));
+        let is_wanted = resource.is_some_and(|resource| resource.wanted == RequestedState::Started)
+            && service.is_none_or(|service| service.state != State::Error);
+        // A container has no lease between its shutdown on the source and its start on the target.
+        let is_in_transit = reserved.is_some()
+            || stored.is_migrating_live
+            || (stored.migrating_to.is_some() && stored.kind == GuestKind::Container);
+        let targets = [stored.migrating_to, service.and_then(|service| service.target.as_deref()), reserved];
+        let facts = self.facts.nodes.get(stored.node).and_then(|node| node.guests.get(&vmid));
+        let facts = facts.filter(|_| stored.running);
+        Guest {
+            node: stored.node.to_owned(),
+            target: targets.into_iter().flatten().find(|target| *target != stored.node).map(str::to_owned),
+            is_active: !stored.is_template && (stored.running || is_wanted || is_in_transit),
+            is_settled: facts.is_some_and(|facts| facts.is_settled),
+            is_ha: resource.is_some(),
+            no_failback: resource.is_some_and(|it| {
+                !it.failback || it.group.as_deref().is_some_and(|group| sticky.contains(group))
+            }),
+            needs: stored.needs.clone(),
+            usage: facts.map(|facts| facts.usage),
+        }
+    }
+}

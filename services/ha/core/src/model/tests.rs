@@ -1,0 +1,117 @@
+//! From files and reports to decisions.
+
+use placement_core::{Mode, Planner};
+
+use super::*;
+use crate::File;
+
+const MIB: u64 = 1 << 20;
+
+/// Three nodes, of which `hp1` and `hp2` have the shared storage `san`.
+struct Lab {
+    files: Files,
+    inputs: Inputs,
+}
+
+impl Lab {
+    fn new() -> Self {
+        let mut lab = Self { files: Files::default(), inputs: Inputs::default() };
+        lab.write("storage.cfg", "nfs: san\n\tpath /san\n\tnodes hp1,hp2\n\ndir: local\n\tpath /x\n");
+        lab
+    }
+
+    fn write(&mut self, path: &str, text: &str) {
+        self.files.write(path, text);
+        self.inputs.inventory.set(path, Some(&File { text: text.into(), version: 1 }));
+    }
+
+    fn report(&mut self, node: &str) -> &mut NodeFacts {
+        Arc::make_mut(&mut self.inputs.facts).nodes.entry(node.to_owned()).or_default()
+    }
+
+    fn model(&self) -> Cluster {
+        let nodes = BTreeSet::from(["hp1", "hp2", "hp3"].map(str::to_owned));
+        self.inputs.model(&self.files, &nodes, &nodes)
+    }
+
+    /// The nodes on which guest 100 of `hp1` could be recovered.
+    fn survivors(&self) -> Vec<&'static str> {
+        let model = self.model();
+        let planner = Planner::new(&model);
+        ["hp2", "hp3"].into_iter().filter(|node| planner.check(100, node, Mode::Recover).is_empty()).collect()
+    }
+
+    fn free_mib(&self, node: &str) -> Option<u64> {
+        Planner::new(&self.model()).free_memory(node).map(|bytes| bytes / MIB)
+    }
+}
+
+#[test]
+fn a_guest_is_recovered_only_where_its_disks_are() {
+    let mut lab = Lab::new();
+    lab.write("ha/resources.cfg", "vm: 100\n");
+    for (config, expected) in [
+        ("cores: 1", &["hp2", "hp3"][..]),
+        ("scsi0: local:100/vm-100-disk-0.raw", &[]),
+        ("tpmstate0: local:100/a.raw", &[]),
+        ("hostpci0: 01:00", &[]),
+        ("scsi0: /dev/sdz", &[]),
+        ("scsi0: /dev/sdz,shared=1", &["hp2", "hp3"]),
+        ("ide2: local:100/vm-100-cloudinit.qcow2,media=cdrom", &["hp2", "hp3"]),
+        ("scsi0: size=32G,file=san:100/vm-100-disk-0.raw", &["hp2"]),
+    ] {
+        lab.write("nodes/hp1/qemu-server/100.conf", config);
+        assert_eq!(lab.survivors(), expected, "{config}");
+    }
+    lab.write("storage.cfg", "nfs: san\n\tpath /san\n");
+    lab.write("storage.cfg", "nfs: san\n\tpath /san\n\nnfs: san\n\tpath /twice\n");
+    assert_eq!(lab.survivors(), ["hp2", "hp3"], "the last valid file applies");
+    lab.report("hp2").offline_storages.insert("san".to_owned());
+    assert_eq!(lab.survivors(), ["hp3"]);
+}
+
+#[test]
+fn running_wanted_and_arriving_guests_take_memory() {
+    let mut lab = Lab::new();
+    for node in ["hp1", "hp2"] {
+        lab.report(node).node.memory = Some(Memory { capacity: 1000 * MIB, measured_free: None });
+    }
+    lab.write("nodes/hp1/qemu-server/100.conf", "memory: 100\n");
+    lab.write("nodes/hp1/lxc/101.conf", "memory: 200\n");
+    assert_eq!((lab.free_mib("hp1"), lab.free_mib("hp3")), (Some(1000), None));
+    lab.write("priv/lease/100", "node: hp1\nsince: 1\n");
+    lab.write("ha/resources.cfg", "ct: 101\n");
+    assert_eq!(lab.free_mib("hp1"), Some(700));
+
+    let record =
+        r#"{"id":"m","vmid":100,"source":"hp1","target":"hp2","state":"precopy","online":true,"started":1}"#;
+    lab.write("migrations/100.json", record);
+    assert_eq!((lab.free_mib("hp1"), lab.free_mib("hp2")), (Some(700), Some(900)));
+    lab.write("nodes/hp2/qemu-server/100.conf", "memory: 100\n");
+    lab.inputs.inventory.set("nodes/hp1/qemu-server/100.conf", None);
+    assert_eq!((lab.free_mib("hp1"), lab.free_mib("hp2")), (Some(800), Some(900)));
+}
+
+#[test]
+fn measured_memory_counts_unless_a_percentage_is_set() {
+    let mut lab = Lab::new();
+    lab.report("hp1").node.memory = Some(Memory { capacity: 1000 * MIB, measured_free: Some(950 * MIB) });
+    lab.write("nodes/hp1/qemu-server/100.conf", "memory: 900\n");
+    lab.write("priv/lease/100", "node: hp1\nsince: 1\n");
+    assert_eq!(lab.free_mib("hp1"), Some(100), "it may not have touched its memory yet");
+    lab.report("hp1").guests.insert(100, GuestFacts { is_settled: true, ..GuestFacts::default() });
+    assert_eq!(lab.free_mib("hp1"), Some(950));
+    lab.write("datacenter.cfg", "placement: memory-overcommit=150\n");
+    assert_eq!(lab.free_mib("hp1"), Some(600));
+}
+
+#[test]
+fn an_edit_without_effect_on_placement_changes_nothing() {
+    let mut lab = Lab::new();
+    lab.write("nodes/hp1/qemu-server/100.conf", "memory: 64\n");
+    let before = lab.inputs.clone();
+    lab.write("nodes/hp1/qemu-server/100.conf", "memory: 64\nname: web\n");
+    assert_eq!(lab.inputs, before);
+    lab.write("nodes/hp1/qemu-server/100.conf", "memory: 65\n");
+    assert_ne!(lab.inputs, before);
+}

@@ -1,0 +1,95 @@
+//! The engine's plans and explanations as API messages.
+
+use placement_core::{Cluster, Explanation, NodeState, Obstacle, Outcome, Plan};
+use quorate_proto::ha::v1::{self as api, node_verdict};
+
+/// The unplaced guests of one response that come with their verdicts.
+pub(super) const EXPLAINED_MAX: usize = 100;
+
+/// A guest of the model.
+pub(crate) fn guest(model: &Cluster, vmid: u32) -> Option<api::PlacementGuest> {
+    let guest = model.guests.get(&vmid)?;
+    Some(api::PlacementGuest {
+        vmid,
+        r#type: if guest.needs.is_container { "lxc" } else { "qemu" }.to_owned(),
+        node: guest.node.clone(),
+        memory_bytes: guest.needs.memory,
+        active: guest.is_active,
+        ha: guest.is_ha,
+    })
+}
+
+/// A plan that is the only one in its response.
+pub(crate) fn plan(model: &Cluster, plan: &Plan) -> api::Plan {
+    plan_explaining(model, plan, EXPLAINED_MAX)
+}
+
+/// A plan in which the first `explained` unplaced guests have their verdicts.
+pub(super) fn plan_explaining(model: &Cluster, plan: &Plan, explained: usize) -> api::Plan {
+    let moves = plan.moves.iter().map(|planned| api::PlannedMove {
+        guest: guest(model, planned.vmid),
+        target: planned.to.clone(),
+        reason: planned
+            .explanation
+            .nodes
+            .first()
+            .map(|verdict| verdict.outcome.to_string())
+            .unwrap_or_default(),
+    });
+    let unplaced = plan.unplaced.iter().enumerate().map(|(index, explanation)| api::UnplacedGuest {
+        guest: guest(model, explanation.vmid),
+        reason: why_nowhere(model, explanation),
+        pinned: explanation.is_pinned(),
+        nodes: if index < explained { verdicts(model, explanation) } else { Vec::new() },
+    });
+    api::Plan { moves: moves.collect(), unplaced: unplaced.collect() }
+}
+
+/// The first obstacle of a few of the other nodes.
+fn why_nowhere(model: &Cluster, explanation: &Explanation) -> String {
+    let own = model.guests.get(&explanation.vmid).map(|guest| &guest.node);
+    let nodes = explanation.nodes.iter().filter(|verdict| Some(&verdict.node) != own).cloned().collect();
+    let text = Explanation { vmid: explanation.vmid, chosen: None, nodes }.to_string();
+    text.split_once(": ").map_or("there is no other node", |(_, obstacles)| obstacles).to_owned()
+}
+
+/// The verdict on each node.
+pub(super) fn verdicts(model: &Cluster, explanation: &Explanation) -> Vec<api::NodeVerdict> {
+    let is_ha = model.guests.get(&explanation.vmid).is_some_and(|guest| guest.is_ha);
+    let verdicts = explanation.nodes.iter().map(|verdict| {
+        let (outcome, obstacles) = match &verdict.outcome {
+            Outcome::Chosen(_) => (node_verdict::Outcome::Chosen, &[][..]),
+            Outcome::Outranked(_) => (node_verdict::Outcome::Possible, &[][..]),
+            Outcome::Rejected(obstacles) => (node_verdict::Outcome::Excluded, &obstacles[..]),
+        };
+        api::NodeVerdict {
+            node: verdict.node.clone(),
+            outcome: outcome.into(),
+            summary: verdict.outcome.to_string(),
+            objections: obstacles.iter().map(|obstacle| objection(obstacle, is_ha)).collect(),
+        }
+    });
+    verdicts.collect()
+}
+
+/// migrationd checks a node's equipment; only the HA manager also checks rules, memory and maintenance.
+fn objection(obstacle: &Obstacle, is_ha: bool) -> api::Objection {
+    let (code, blocks_migration) = match obstacle {
+        Obstacle::State(NodeState::Offline) | Obstacle::Unknown => ("offline", true),
+        Obstacle::State(NodeState::Maintenance) => ("maintenance", is_ha),
+        Obstacle::State(NodeState::NotReady | NodeState::Available) => ("not-ready", is_ha),
+        Obstacle::Excluded => ("not-a-target", false),
+        Obstacle::NotListed(_) => ("node-affinity", is_ha),
+        Obstacle::Apart { .. } | Obstacle::Together { .. } | Obstacle::Partner(..) => {
+            ("resource-affinity", is_ha)
+        }
+        Obstacle::Storage(_) => ("storage", is_ha),
+        Obstacle::LocalDisk { .. } => ("local-disk", is_ha),
+        Obstacle::HostDevice(_) => ("host-device", true),
+        Obstacle::Bridge(_) => ("bridge", true),
+        Obstacle::Cpu(_) => ("cpu", true),
+        Obstacle::Program(_) => ("program", true),
+        Obstacle::Memory { .. } => ("memory", is_ha),
+    };
+    api::Objection { code: code.to_owned(), message: obstacle.to_string(), blocks_migration }
+}

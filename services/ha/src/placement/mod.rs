@@ -1,0 +1,224 @@
+//! `PlacementService`: explanations, plans and the failover capacity. It changes nothing.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `answers.rs` | the answers for a given model, without I/O |
+//! | `convert.rs` | the engine's plans and explanations as API messages |
+//! | `monitor.rs` | the failover capacity as metrics |
+
+mod answers;
+pub(crate) mod convert;
+mod monitor;
+
+use std::{sync::Arc, time::Duration};
+
+use ha_core::{File, Sid};
+use quorate_daemon::{
+    Root,
+    client::{DEADLINE, DaemonChannel, daemon_channel, deadline},
+    status,
+};
+use quorate_formats::{
+    datacenter::DatacenterConfig,
+    ha::{maintenance, resources, rules},
+    paths::DATACENTER_CFG,
+};
+use quorate_proto::{
+    ha::v1::{self as api, placement_service_server::PlacementService},
+    quorum::v1::{self as quorum, quorum_node::State, quorum_service_client::QuorumServiceClient},
+};
+use quorate_types::Reason;
+use tokio::{
+    sync::{Mutex, MutexGuard, Semaphore},
+    time::Instant,
+};
+use tonic::{Code, Request, Response, Status};
+
+pub(crate) use self::monitor::CapacityMetrics;
+use crate::{
+    error::Result,
+    model::{Models, View},
+    store::Store,
+};
+
+/// How old a summary may be if only measurements have changed since.
+const SUMMARY_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// Limits the plans that are computed at a time, so that requests cannot starve the lease's renewal.
+static PLANNING: Semaphore = Semaphore::const_new(2);
+
+/// Implements `PlacementService`; cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Service {
+    models: Models,
+    quorumd: DaemonChannel,
+    summary: Arc<Mutex<Option<Summary>>>,
+}
+
+/// The last capacity without plans, and its inputs.
+struct Summary {
+    view: View,
+    time: Instant,
+    response: api::GetCapacityResponse,
+}
+
+/// Runs a computation off the async threads.
+async fn compute<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let permit = PLANNING.acquire().await;
+    let work = move || {
+        let _permit = permit;
+        work()
+    };
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| Status::internal(format!("the planner failed: {error}")))?
+}
+
+/// Whether two views differ in measurements at most.
+fn is_same(old: &View, new: &View) -> bool {
+    let (before, after) = (&old.snapshot.files, &new.snapshot.files);
+    let equipment = |view: &View| -> Vec<_> {
+        let nodes = view.inputs.facts.nodes.iter();
+        let nodes = nodes.map(|(name, facts)| (name.clone(), &facts.node, facts.offline_storages.clone()));
+        nodes
+            .map(|(name, node, offline)| {
+                (name, node.memory.map(|it| it.capacity), node.bridges.clone(), offline)
+            })
+            .collect()
+    };
+    old.cluster == new.cluster
+        && old.inputs.inventory == new.inputs.inventory
+        && after.is_unchanged_since(before)
+        && [rules::PATH, maintenance::PATH].iter().all(|path| before.version(path) == after.version(path))
+        && equipment(old) == equipment(new)
+}
+
+impl Service {
+    pub(crate) fn new(root: &Root, models: Models) -> Self {
+        Self { models, quorumd: daemon_channel(root, "quorumd"), summary: Arc::default() }
+    }
+
+    /// The capacity of all nodes without the plans. It is computed again only after a change or at this age.
+    async fn summary(&self, view: View, age_max: Duration) -> Result<api::GetCapacityResponse> {
+        let mut last = self.summary.lock().await;
+        if let Some(last) =
+            last.as_ref().filter(|last| last.time.elapsed() < age_max && is_same(&last.view, &view))
+        {
+            return Ok(last.response.clone());
+        }
+        let (inputs, request) =
+            (view.clone(), api::GetCapacityRequest { summary_only: true, ..Default::default() });
+        let response = compute(move || answers::capacity(&inputs.model(), &request)).await?;
+        *last = Some(Summary { view, time: Instant::now(), response: response.clone() });
+        Ok(response)
+    }
+
+    /// A warning if the failure of a node with HA guests would cost the quorum, without which nothing is recovered.
+    async fn quorum_warning(&self, nodes: &[api::NodeCapacity]) -> Option<String> {
+        let request = deadline(quorum::GetStatusRequest {}, DEADLINE);
+        let response = QuorumServiceClient::new(self.quorumd.clone()).get_status(request).await;
+        let status = response.ok()?.into_inner().status?;
+        let is_needed = |member: &&quorum::QuorumNode| {
+            member.state() == State::Member
+                && status.total_votes.saturating_sub(member.votes) < status.quorum
+                && nodes.iter().any(|node| node.node == member.name && node.ha_guests > 0)
+        };
+        let needed: Vec<&str> =
+            status.nodes.iter().filter(is_needed).map(|node| node.name.as_str()).collect();
+        (!needed.is_empty()).then(|| {
+            format!(
+                "without {}, the other nodes have no quorum and recover no guest; add a node or a QDevice",
+                needed.join(" or ")
+            )
+        })
+    }
+}
+
+/// Rejects a change of `ha/resources.cfg` that starts a guest against `require-failover-capacity`. The caller holds the
+/// returned lock until it has written the file, so that the next check counts this start.
+pub(crate) async fn check_resource(
+    models: &Models,
+    store: &Store,
+    sid: Sid,
+    edit: impl FnOnce(&str) -> Result<String> + Send,
+) -> Result<Option<MutexGuard<'static, ()>>> {
+    static STARTING: Mutex<()> = Mutex::const_new(());
+    if !DatacenterConfig::parse(&store.text(DATACENTER_CFG).await?).requires_failover_capacity() {
+        return Ok(None);
+    }
+    let lock = STARTING.lock().await;
+    let view = models.fresh().await?;
+    let text = edit(&store.text(resources::PATH).await?)?;
+    let vmid = sid.vmid();
+    let loss = compute(move || {
+        let is_active =
+            |model: &placement_core::Cluster| model.guests.get(&vmid).is_some_and(|guest| guest.is_active);
+        let mut files = view.snapshot.files.clone();
+        files.set(resources::PATH, Some(File { text: text.into(), version: 0 }));
+        let after = view.inputs.model(&files, &view.cluster.nodes, &view.cluster.members);
+        if is_active(&after) && !is_active(&view.model()) {
+            answers::loss_by_start(&after, vmid)
+        } else {
+            Ok(None)
+        }
+    });
+    let Some(loss) = loss.await? else { return Ok(Some(lock)) };
+    let message = format!(
+        "guest {vmid} was not started, because datacenter.cfg requires failover capacity: {loss}; stop or migrate other \
+         guests; see 'pvecm capacity'"
+    );
+    let metadata = [("vmid", vmid.to_string())];
+    Err(status::error(Code::FailedPrecondition, Reason::FailoverCapacityRequired, message, metadata).into())
+}
+
+#[tonic::async_trait]
+impl PlacementService for Service {
+    async fn explain_guest(
+        &self,
+        request: Request<api::ExplainGuestRequest>,
+    ) -> Result<Response<api::ExplainGuestResponse>, Status> {
+        let request = request.into_inner();
+        if api::explain_guest_request::Scenario::try_from(request.scenario).is_err() {
+            return Err(status::invalid_field("scenario", format!("unknown value {}", request.scenario)));
+        }
+        let view = self.models.fresh().await?;
+        Ok(Response::new(compute(move || answers::explain(&view.model(), request)).await?))
+    }
+
+    async fn plan_drain(
+        &self,
+        request: Request<api::PlanDrainRequest>,
+    ) -> Result<Response<api::PlanDrainResponse>, Status> {
+        let (request, view) = (request.into_inner(), self.models.fresh().await?);
+        let plan = compute(move || answers::drain(&view.model(), &request)).await?;
+        Ok(Response::new(api::PlanDrainResponse { plan: Some(plan) }))
+    }
+
+    async fn get_capacity(
+        &self,
+        request: Request<api::GetCapacityRequest>,
+    ) -> Result<Response<api::GetCapacityResponse>, Status> {
+        let (request, view) = (request.into_inner(), self.models.fresh().await?);
+        let required = view.inputs.inventory.datacenter().requires_failover_capacity();
+        let mut response = if request.summary_only && request.node.is_empty() {
+            self.summary(view, SUMMARY_AGE_MAX).await?
+        } else {
+            compute(move || answers::capacity(&view.model(), &request)).await?
+        };
+        if response.nodes.iter().any(|node| node.ha_guests > 0) {
+            response.warnings.extend(self.quorum_warning(&response.nodes).await);
+        }
+        Ok(Response::new(api::GetCapacityResponse { required, ..response }))
+    }
+
+    async fn check_start(
+        &self,
+        request: Request<api::CheckStartRequest>,
+    ) -> Result<Response<api::CheckStartResponse>, Status> {
+        let (vmid, view) = (request.into_inner().vmid, self.models.fresh().await?);
+        let required = view.inputs.inventory.datacenter().requires_failover_capacity();
+        let loss = compute(move || answers::loss_by_start(&view.model(), vmid)).await?;
+        let (keeps_capacity, reason) = (loss.is_none(), loss.unwrap_or_default());
+        Ok(Response::new(api::CheckStartResponse { keeps_capacity, reason, required }))
+    }
+}
