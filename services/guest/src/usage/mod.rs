@@ -9,6 +9,7 @@
 //! | `watch.rs` | the stream of its changes |
 //! | `configured.rs`, `catalog.rs` | the fields that come from a guest's configuration; their cache |
 //! | `history.rs` | the round-robin files |
+//! | `host.rs` | what the node offers to guests |
 //! | `interfaces.rs` | the node's network interfaces |
 //! | `metrics.rs`, `grpc.rs` | Prometheus metrics; `UsageService` |
 
@@ -17,6 +18,7 @@ mod configured;
 mod counters;
 mod grpc;
 mod history;
+mod host;
 mod interfaces;
 mod metrics;
 mod node;
@@ -82,6 +84,8 @@ pub(crate) struct Usage {
     /// Wakes the publisher after a new sample.
     sampled: Notify,
     feed: watch::Feed,
+    /// `guest_memory_mib` of node.toml.
+    guest_memory_mib: Option<u32>,
 }
 
 impl Usage {
@@ -100,6 +104,7 @@ impl Usage {
             catalog: Default::default(),
             sampled: Notify::new(),
             feed: watch::Feed::default(),
+            guest_memory_mib: daemon.node.guest_memory_mib,
         }
     }
 

@@ -13,6 +13,7 @@ use quorate_proto::{
 use quorate_types::Vmid;
 use tonic::{Code, Status};
 
+use super::host::Host;
 use crate::{clock::now, error::Error, guests::Guests};
 
 /// Guests in one value, which holds at most 32 KiB.
@@ -45,8 +46,10 @@ impl Guests {
     fn own_report(&self) -> Report {
         let guest = |vmid: Vmid| {
             let (state, usage) = self.live_usage(vmid)?;
+            let cpus = self.usage.samples.lock().guests.get(&vmid).map_or(0, |sample| sample.guest.cpus);
             Some(GuestResource {
                 vmid: vmid.get(),
+                cpus,
                 state: state.into(),
                 usage: Some(usage),
                 ..Default::default()
@@ -61,7 +64,14 @@ impl Guests {
             ..NodeResource::default()
         };
         let time = Some(Timestamp { seconds: now() as i64, nanos: 0 });
-        Report { time, guest_pages: 0, node: Some(node), storages: samples.storages.clone(), guests }
+        Report {
+            time,
+            guest_pages: 0,
+            node: Some(node),
+            storages: samples.storages.clone(),
+            guests,
+            host: None,
+        }
     }
 
     /// A node's report, in one piece, from this node's memory; `None` if it has none or it has expired.
@@ -123,6 +133,7 @@ pub(super) async fn publish(guests: &Arc<Guests>) {
     let mut changes = guests.changes.subscribe();
     let mut configd = guests.store.watch(["corosync.conf"]);
     let (mut pages, mut published) = (Pages::default(), None);
+    let mut host = Host::new(guests.usage.guest_memory_mib);
     loop {
         let is_due = tokio::select! {
             () = guests.usage.sampled.notified() => true,
@@ -131,9 +142,11 @@ pub(super) async fn publish(guests: &Arc<Guests>) {
         };
         // One report covers all changes so far.
         changes = changes.resubscribe();
-        let report = guests.own_report();
+        let mut report = guests.own_report();
         let states = Some(report.guests.iter().map(|guest| (guest.vmid, guest.state)).collect::<Vec<_>>());
         if is_due || states != published {
+            let usage = guests.usage.samples.lock().node.usage.clone();
+            report.host = Some(host.facts(&usage).await);
             let sent = send(guests, pages.split(report)).await;
             if let Err(status) = &sent {
                 tracing::debug!(reason = status.message(), "cannot publish the usage");
