@@ -27,7 +27,7 @@ use crate::{
     metrics::HaMetrics,
     mirror::Snapshot,
     processes::Processes,
-    shutdown,
+    shutdown::Shutdown,
     status::unix_time,
     store::Store,
 };
@@ -127,12 +127,18 @@ impl Driver {
 
     async fn run(mut self, stop: CancellationToken) {
         let mut stop_deadline: Option<Moment> = None;
-        // Renewals continue while the policy is looked up.
-        let (snapshots, store) = (self.inputs.snapshots.clone(), self.main.store.clone());
+        // Renewals and commands continue while the policy is looked up, and while the guests migrate.
+        let (leaving_sender, mut leaving) = watch::channel(false);
+        let shutdown = Shutdown {
+            node: self.inputs.name.clone(),
+            store: self.main.store.clone(),
+            snapshots: self.inputs.snapshots.clone(),
+            clusters: self.inputs.clusters.clone(),
+            leaving: leaving_sender,
+        };
         let mut policy = self.main.runtime.spawn(async move {
             stop.cancelled().await;
-            let files = snapshots.borrow().files.clone();
-            shutdown::plan(&files, &store).await
+            shutdown.prepare().await
         });
         loop {
             if let Some(deadline) =
@@ -154,6 +160,7 @@ impl Driver {
                 () = files_changed(&mut self.inputs.snapshots, &self.files) => {}
                 Ok(()) = self.inputs.clusters.changed() => {}
                 Ok(()) = self.inputs.processes.changed() => {}
+                Ok(()) = leaving.changed() => self.agent.set_leaving(true),
                 () = tokio::time::sleep(deadline.saturating_sub(since_boot())) => {}
                 policy = &mut policy, if stop_deadline.is_none() => {
                     let Ok((mode, timeout)) = policy else { return };

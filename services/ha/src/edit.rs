@@ -2,7 +2,10 @@
 
 use ha_core::{Edit, manager};
 use quorate_formats::{
-    ha::{Groups, Resources, Sid, groups, resources},
+    ha::{
+        Groups, Resources, Sid, groups, resources,
+        rules::{self, Rules},
+    },
     syntax::section::SectionError,
 };
 use quorate_proto::ha::v1::Setting;
@@ -33,6 +36,30 @@ pub(crate) async fn update(store: &Store, path: &str, change: impl Fn(&str) -> R
     }
 }
 
+/// Removes a resource, and unless `keep_in_rules` takes it out of the rules in the same transaction.
+pub(crate) async fn remove_resource(store: &Store, sid: Sid, keep_in_rules: bool) -> Result<()> {
+    let mut attempt = 0;
+    loop {
+        attempt += 1;
+        let put = |path: &str, text, expected| Edit::Put { path: path.to_owned(), text, expected };
+        let file = store.read(resources::PATH).await?.ok_or(Error::UnknownResource(sid))?;
+        let mut edits = vec![put(resources::PATH, without_resource(&file.text, sid)?, file.version)];
+        if !keep_in_rules && let Some(file) = store.read(rules::PATH).await? {
+            let mut rules = Rules::parse(&file.text).unwrap_or_else(|error| {
+                quorate_task::warn(format!("{}, {error}; {sid} was not removed from the rules", rules::PATH));
+                Rules::default()
+            });
+            if rules.remove_guest(sid.vmid()) {
+                edits.push(put(rules::PATH, rules.print(), file.version));
+            }
+        }
+        match store.transact(&edits).await {
+            Err(error) if attempt < ATTEMPTS && error.is_conflict() => {}
+            result => return result.map(drop),
+        }
+    }
+}
+
 /// The digest of a file's text.
 pub(crate) fn digest(text: &str) -> String {
     format!("{:x}", Sha1::digest(text))
@@ -58,7 +85,7 @@ pub(crate) fn malformed(path: &'static str) -> impl Fn(SectionError) -> Error {
     move |error| Error::MalformedConfig { path, error }
 }
 
-fn invalid(message: impl ToString) -> Error {
+pub(crate) fn invalid(message: impl ToString) -> Error {
     Error::InvalidSetting(message.to_string())
 }
 
@@ -84,7 +111,7 @@ pub(crate) fn set_resource(text: &str, sid: Sid, settings: &[Setting], add: bool
 }
 
 /// Removes a resource from the text of `ha/resources.cfg`.
-pub(crate) fn remove_resource(text: &str, sid: Sid) -> Result<String> {
+fn without_resource(text: &str, sid: Sid) -> Result<String> {
     let mut resources = Resources::parse(text).map_err(malformed(resources::PATH))?;
     if resources.remove(sid) { Ok(resources.print()) } else { Err(Error::UnknownResource(sid)) }
 }

@@ -32,13 +32,21 @@ pub(crate) enum Error {
     UnknownGroup(String),
     #[error("HA group '{0}' already exists; change it with 'ha-manager groupset {0}'")]
     GroupExists(String),
+    #[error("HA rule '{0}' does not exist; 'ha-manager rules list' lists the rules")]
+    UnknownRule(String),
+    #[error("HA rule '{0}' already exists; change it with 'ha-manager rules set'")]
+    RuleExists(String),
+    #[error("HA rule '{rule}' could not be applied: {cause}")]
+    RuleConflict { rule: String, cause: String },
+    #[error("cannot move {sid} to node '{node}': {cause}")]
+    MoveRejected { sid: Sid, node: String, cause: ha_core::manager::Rejection },
     #[error("{0} was changed by someone else; read it again, then retry")]
     Changed(&'static str),
     #[error("HA group '{group}' is used by {sid}; run 'ha-manager set {sid} --delete group' first")]
     GroupInUse { group: String, sid: Sid },
     #[error("node '{0}' is not in this cluster; 'pvecm nodes' lists the nodes")]
     UnknownNode(String),
-    #[error("VM {0} does not exist; 'pvecm guests' lists all guests of the cluster")]
+    #[error("guest {0} does not exist; 'pvecm guests' lists all guests of the cluster")]
     UnknownVm(u32),
     #[error("HA needs a cluster, but this node is standalone; create one with 'pvecm create'")]
     NotInCluster,
@@ -87,6 +95,14 @@ impl From<Error> for Status {
             }
             Error::UnknownGroup(group) => (NotFound, Reason::HaGroupUnknown, vec![("group", group)]),
             Error::GroupExists(group) => (AlreadyExists, Reason::HaGroupExists, vec![("group", group)]),
+            Error::UnknownRule(rule) => (NotFound, Reason::HaRuleUnknown, vec![("rule", rule)]),
+            Error::RuleExists(rule) => (AlreadyExists, Reason::HaRuleExists, vec![("rule", rule)]),
+            Error::RuleConflict { rule, .. } => {
+                (FailedPrecondition, Reason::HaRuleConflict, vec![("rule", rule)])
+            }
+            Error::MoveRejected { sid, node, .. } => {
+                (FailedPrecondition, Reason::HaMoveRejected, vec![("sid", sid.to_string()), ("node", node)])
+            }
             Error::Changed(path) => (Aborted, Reason::DigestMismatch, vec![("path", path.to_owned())]),
             Error::GroupInUse { group, sid } => {
                 (FailedPrecondition, Reason::HaGroupInUse, vec![("group", group), ("sid", sid.to_string())])

@@ -1,31 +1,48 @@
 //! `HaService`, the API behind `ha-manager`: serves this node's view and writes changes to the config store.
 
-use ha_core::manager;
+use std::time::Duration;
+
+use ha_core::{
+    Files,
+    manager::{self, ClusterView, MoveRequest},
+};
 use quorate_daemon::page::page;
 use quorate_formats::{
     ha::{Groups, Resources, Sid, groups, resources},
     paths::HA_RULES,
     syntax::section::{self, Section},
 };
-use quorate_proto::ha::v1::{self as api, command_request::Command, ha_service_server::HaService};
-use tokio::sync::watch;
+use quorate_proto::ha::v1::{
+    self as api,
+    command_request::{Command, Move},
+    ha_service_server::HaService,
+};
+use tokio::{sync::watch, time::Instant};
 use tonic::{Request, Response, Status};
 
 use crate::{
     edit,
     error::{Error, Result},
+    model::Models,
+    rules,
     status::StatusView,
     store::Store,
 };
 
+/// How long a move waits for a resource that was just added, or for a target that has just returned.
+const MOVE_WAIT: Duration = Duration::from_secs(3);
+/// Interval between its checks.
+const MOVE_POLL: Duration = Duration::from_millis(200);
+
 pub(crate) struct Service {
     store: Store,
     views: watch::Receiver<StatusView>,
+    models: Models,
 }
 
 impl Service {
-    pub(crate) fn new(store: Store, views: watch::Receiver<StatusView>) -> Self {
-        Self { store, views }
+    pub(crate) fn new(store: Store, views: watch::Receiver<StatusView>, models: Models) -> Self {
+        Self { store, views, models }
     }
 
     /// The HA resources; the last valid version if the file is invalid.
@@ -36,6 +53,70 @@ impl Service {
     fn resources_in(&self, text: &str) -> Resources {
         let last_valid = |_| Resources::parse(self.views.borrow().snapshot.files.text(resources::PATH));
         Resources::parse(text).or_else(last_valid).unwrap_or_default()
+    }
+
+    /// The ID of the resource that `text` names, with the kind under which it is listed, or else with the kind of its guest.
+    async fn resolve(&self, text: &str) -> Result<Sid> {
+        let named = sid(text)?;
+        let kind = match self.resources().await?.listed(named) {
+            Some(listed) => Some(listed.kind()),
+            None => self.store.guest_kind(named).await?,
+        };
+        Sid::parse_as(text, kind.unwrap_or(named.kind()))
+            .map_err(|error| Error::InvalidSid { text: text.to_owned(), error })
+    }
+
+    /// The current resources and groups, or their last valid versions, and the nodes.
+    async fn rule_context(&self) -> Result<rules::Context> {
+        let (known, mut nodes) = {
+            let view = self.views.borrow();
+            (view.snapshot.clone(), view.cluster.nodes.clone())
+        };
+        if nodes.is_empty() {
+            nodes.insert(self.views.borrow().node.clone());
+        }
+        let mut files = Files::default();
+        for path in [resources::PATH, groups::PATH] {
+            let file = self.store.read(path).await?;
+            let is_valid = file.as_ref().is_none_or(|file| section::parse(&file.text).is_ok());
+            files.set(path, if is_valid { file } else { known.files.get(path).cloned() });
+        }
+        Ok(rules::Context { files, nodes })
+    }
+
+    /// Queues a move that the manager would accept now, and returns the resources that come along.
+    async fn request_move(&self, to: Move, is_live: bool) -> Result<Vec<Sid>> {
+        let (sid, node) = (self.resolve(&to.sid).await?, to.node);
+        if self.resources().await?.section(sid).is_none() {
+            return Err(Error::UnknownResource(sid));
+        }
+        self.check_node(&node)?;
+        let request = MoveRequest { sid, node: node.clone(), is_live };
+        let limit = Instant::now() + MOVE_WAIT;
+        // Without quorum, the write reports that.
+        let along = loop {
+            if !self.views.borrow().cluster.quorate {
+                break Vec::new();
+            }
+            let current = self.models.fresh().await?;
+            let (members, nodes) = (current.cluster.members.clone(), current.cluster.nodes.clone());
+            let view = ClusterView { members, nodes, inputs: current.inputs.clone(), clock: 0 };
+            let health = self.views.borrow().health.clone();
+            match request.check(&current.snapshot.files, &view, &health) {
+                Ok(along) => break along,
+                Err(cause) if !cause.is_transient() || Instant::now() >= limit => {
+                    return Err(Error::MoveRejected { sid, node, cause });
+                }
+                Err(_) => tokio::time::sleep(MOVE_POLL).await,
+            }
+        };
+        let command = if is_live {
+            manager::Command::Migrate(sid, node)
+        } else {
+            manager::Command::Relocate(sid, node)
+        };
+        edit::update(&self.store, manager::COMMANDS, |text| Ok(edit::add_command(text, &command))).await?;
+        Ok(along)
     }
 
     /// Rejects a node that is not in the cluster.
@@ -49,7 +130,7 @@ fn sid(text: &str) -> Result<Sid> {
     text.parse().map_err(|error| Error::InvalidSid { text: text.to_owned(), error })
 }
 
-fn settings(section: &Section) -> Vec<api::Setting> {
+pub(crate) fn settings(section: &Section) -> Vec<api::Setting> {
     section
         .entries()
         .map(|(key, value)| api::Setting { key: key.to_owned(), value: value.to_owned() })
@@ -75,7 +156,7 @@ impl HaService for Service {
         let all = if only.is_empty() {
             resources.sections().into_iter().collect()
         } else {
-            let only = sid(&only)?;
+            let only = self.resolve(&only).await?;
             vec![(only, resources.section(only).ok_or(Error::UnknownResource(only))?)]
         };
         let (all, next_page_token) =
@@ -95,14 +176,24 @@ impl HaService for Service {
         request: Request<api::SetResourceRequest>,
     ) -> Result<Response<api::SetResourceResponse>, Status> {
         let api::SetResourceRequest { sid: name, settings, add, digest } = request.into_inner();
-        let sid = sid(&name)?;
+        let sid = self.resolve(&name).await?;
         if add && !self.views.borrow().cluster.in_cluster {
             return Err(Error::NotInCluster.into());
         }
-        if add && !self.store.has_vm(sid).await? {
+        if add && self.store.guest_kind(sid).await?.is_none() {
             return Err(Error::UnknownVm(sid.vmid()).into());
         }
         edit::check_group(&self.store.text(groups::PATH).await?, &settings)?;
+        let change = |text: &str| edit::set_resource(text, sid, &settings, add);
+        let may_start = add
+            || settings.iter().any(|setting| {
+                setting.key == "state" && !matches!(&*setting.value, "stopped" | "disabled" | "ignored")
+            });
+        let _starting = if may_start {
+            crate::placement::check_resource(&self.models, &self.store, sid, change).await?
+        } else {
+            None
+        };
         edit::update(&self.store, resources::PATH, |text| {
             edit::check_digest(resources::PATH, text, &digest)?;
             edit::set_resource(text, sid, &settings, add)
@@ -115,8 +206,8 @@ impl HaService for Service {
         &self,
         request: Request<api::RemoveResourceRequest>,
     ) -> Result<Response<api::RemoveResourceResponse>, Status> {
-        let sid = sid(&request.into_inner().sid)?;
-        edit::update(&self.store, resources::PATH, |text| edit::remove_resource(text, sid)).await?;
+        let api::RemoveResourceRequest { sid, keep_in_rules } = request.into_inner();
+        edit::remove_resource(&self.store, self.resolve(&sid).await?, keep_in_rules).await?;
         Ok(Response::new(api::RemoveResourceResponse {}))
     }
 
@@ -165,13 +256,26 @@ impl HaService for Service {
         _: Request<api::ListRulesRequest>,
     ) -> Result<Response<api::ListRulesResponse>, Status> {
         let text = self.store.text(HA_RULES).await?;
-        let file = section::parse(&text).map_err(edit::malformed(HA_RULES))?;
-        let rules = file.iter().map(|rule| api::Rule {
-            name: rule.name.clone(),
-            r#type: rule.kind.clone(),
-            settings: settings(rule),
-        });
-        Ok(Response::new(api::ListRulesResponse { rules: rules.collect(), digest: edit::digest(&text) }))
+        let rules = self.rule_context().await?.list(&text)?;
+        Ok(Response::new(api::ListRulesResponse { rules, digest: edit::digest(&text) }))
+    }
+
+    async fn set_rule(
+        &self,
+        request: Request<api::SetRuleRequest>,
+    ) -> Result<Response<api::SetRuleResponse>, Status> {
+        let (request, context) = (request.into_inner(), self.rule_context().await?);
+        edit::update(&self.store, HA_RULES, |text| context.set(text, &request)).await?;
+        Ok(Response::new(api::SetRuleResponse {}))
+    }
+
+    async fn remove_rule(
+        &self,
+        request: Request<api::RemoveRuleRequest>,
+    ) -> Result<Response<api::RemoveRuleResponse>, Status> {
+        let api::RemoveRuleRequest { name, digest } = request.into_inner();
+        edit::update(&self.store, HA_RULES, |text| rules::remove(text, &name, &digest)).await?;
+        Ok(Response::new(api::RemoveRuleResponse {}))
     }
 
     async fn command(
@@ -181,25 +285,18 @@ impl HaService for Service {
         let Some(command) = request.into_inner().command else {
             return Err(Error::MissingCommand.into());
         };
-        let command = match command {
-            Command::Migrate(to) => manager::Command::Migrate(sid(&to.sid)?, to.node),
-            Command::Relocate(to) => manager::Command::Relocate(sid(&to.sid)?, to.node),
-            Command::Maintenance(of) if of.enable => manager::Command::EnableMaintenance(of.node),
-            Command::Maintenance(of) => manager::Command::DisableMaintenance(of.node),
-        };
-        match &command {
-            manager::Command::Migrate(sid, node) | manager::Command::Relocate(sid, node) => {
-                let resources = self.resources().await?;
-                if resources.section(*sid).is_none() {
-                    return Err(Error::UnknownResource(*sid).into());
+        let along = match command {
+            Command::Migrate(to) => self.request_move(to, true).await?,
+            Command::Relocate(to) => self.request_move(to, false).await?,
+            Command::Maintenance(of) => {
+                // Disabling is allowed for a node that has since been removed.
+                if of.enable {
+                    self.check_node(&of.node)?;
                 }
-                self.check_node(node)?;
+                crate::maintenance::command(&self.models, &self.store, &of.node, of.enable).await?;
+                Vec::new()
             }
-            manager::Command::EnableMaintenance(node) => self.check_node(node)?,
-            // Allowed for a node that has since been removed.
-            manager::Command::DisableMaintenance(_) => {}
-        }
-        edit::update(&self.store, manager::COMMANDS, |text| Ok(edit::add_command(text, &command))).await?;
-        Ok(Response::new(api::CommandResponse {}))
+        };
+        Ok(Response::new(api::CommandResponse { comigrated: along.iter().map(Sid::to_string).collect() }))
     }
 }

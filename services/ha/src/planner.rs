@@ -2,7 +2,12 @@
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
-use ha_core::{Edit, File, Files, Manager, Moment, manager::ClusterView, status::MANAGER};
+use ha_core::{
+    Edit, File, Files, Manager, Moment,
+    manager::ClusterView,
+    model::{Facts, Inputs},
+    status::MANAGER,
+};
 use quorate_client::Transaction;
 use quorate_daemon::clock::since_boot;
 use tokio::sync::watch;
@@ -10,11 +15,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     cluster::Cluster,
-    disks::DiskAccess,
     metrics::HaMetrics,
     mirror::Snapshot,
     status::{self, StatusView, unix_time},
     store::Store,
+    unsupported::RuleErrors,
 };
 
 const _: () = assert!(ha_core::manager::EDITS_MAX <= Transaction::MAX_OPERATIONS);
@@ -31,6 +36,7 @@ pub(crate) struct Planner {
     pub(crate) metrics: HaMetrics,
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
     pub(crate) clusters: watch::Receiver<Cluster>,
+    pub(crate) facts: watch::Receiver<Arc<Facts>>,
     pub(crate) views: watch::Sender<StatusView>,
 }
 
@@ -38,16 +44,33 @@ impl Planner {
     /// Runs until shutdown.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
         let mut manager = Manager::new(&self.name);
-        let mut disks = DiskAccess::default();
+        let mut rule_errors = RuleErrors::default();
         let mut commit: Option<Pin<Box<dyn Future<Output = ()> + Send>>> = None;
         loop {
             let snapshot = self.snapshots.borrow_and_update().clone();
             let cluster = self.clusters.borrow_and_update().clone();
             let files = &snapshot.files;
-            let usable = disks.update(files, &cluster.nodes);
+            let inputs = Inputs {
+                inventory: snapshot.inventory.clone(),
+                facts: self.facts.borrow_and_update().clone(),
+            };
+            let new_errors = rule_errors.update(files, &cluster.nodes);
+            if !new_errors.is_empty() && files.manager().master_node == self.name {
+                let store = self.store.clone();
+                tokio::spawn(async move {
+                    for line in new_errors {
+                        store.log(line).await;
+                    }
+                });
+            }
             // Sampled after the files were read: see `Manager::round`.
             let now = since_boot();
-            let view = ClusterView { members: cluster.members.clone(), usable, clock: unix_time() };
+            let view = ClusterView {
+                members: cluster.members.clone(),
+                nodes: cluster.nodes.clone(),
+                inputs,
+                clock: unix_time(),
+            };
             if !(snapshot.is_current && cluster.writable && cluster.quorate && cluster.in_cluster) {
                 manager.store_not_writable();
             } else if commit.is_none() {
@@ -61,11 +84,13 @@ impl Planner {
             if !std::ptr::eq(files.manager(), self.views.borrow().snapshot.files.manager()) {
                 self.metrics.services(files.manager());
             }
-            self.views.send_replace(StatusView { node: self.name.clone(), snapshot, cluster, health });
+            let (node, rule_errors) = (self.name.clone(), rule_errors.messages.clone());
+            self.views.send_replace(StatusView { node, snapshot, cluster, health, rule_errors });
             tokio::select! {
                 Some(()) = futures_util::future::OptionFuture::from(commit.as_mut()) => commit = None,
                 Ok(()) = self.snapshots.changed() => {}
                 Ok(()) = self.clusters.changed() => {}
+                Ok(()) = self.facts.changed() => {}
                 () = sleep_until(deadline) => {}
                 () = shutdown.cancelled() => return,
             }

@@ -1,65 +1,84 @@
 //! The shutdown policy: what happens to this node's HA guests when the daemon stops.
 //!
-//! If only the daemon stops, as in an upgrade, the guests keep running under an extended lease. If the host shuts down, they are
-//! stopped first, and `ha: shutdown_policy=` in datacenter.cfg decides whether they are recovered elsewhere.
+//! If only the daemon stops, as in an upgrade, the guests keep running under an extended lease. If the host shuts down,
+//! `ha: shutdown_policy=` in datacenter.cfg decides whether they migrate, or stop and are recovered elsewhere or wait.
 //! Source: datacenter.cfg(5).
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use ha_core::{Files, status::Mode};
+use ha_core::{
+    shutdown::{self, EVACUATION_TIMEOUT, Evacuation, NOTICE_TIMEOUT},
+    status::Mode,
+};
 use quorate_daemon::{HostPower, host_power};
 use quorate_formats::{
     datacenter::{DatacenterConfig, ShutdownPolicy},
     paths,
 };
+use tokio::{sync::watch, time::timeout};
 
-use crate::store::Store;
+use crate::{cluster::Cluster, mirror::Snapshot, store::Store};
 
 /// Time to publish the new mode.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time for the guests to shut down.
 const GUEST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// The agent's mode while the daemon stops, and how long stopping may take.
-pub(crate) async fn plan(files: &Files, store: &Store) -> (Mode, Duration) {
-    let power = host_power::planned().await;
-    if power == HostPower::Stays || files.resources().is_empty() {
-        return (Mode::Restart, ANNOUNCE_TIMEOUT);
-    }
-    let datacenter_cfg = store.text(paths::DATACENTER_CFG).await.unwrap_or_default();
-    (mode(power, &datacenter_cfg), GUEST_SHUTDOWN_TIMEOUT)
+/// The inputs of the policy.
+pub(crate) struct Shutdown {
+    pub(crate) node: String,
+    pub(crate) store: Store,
+    pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
+    pub(crate) clusters: watch::Receiver<Cluster>,
+    /// Makes the agent publish `leaving`.
+    pub(crate) leaving: watch::Sender<bool>,
 }
 
-fn mode(power: HostPower, datacenter_cfg: &str) -> Mode {
-    match (DatacenterConfig::parse(datacenter_cfg).shutdown_policy(), power) {
-        (_, HostPower::Stays) => Mode::Restart,
-        (ShutdownPolicy::Freeze, _) => Mode::Reboot,
-        (ShutdownPolicy::Failover | ShutdownPolicy::Migrate, _) => Mode::Shutdown,
-        (ShutdownPolicy::Conditional, HostPower::Reboots) => Mode::Reboot,
-        (ShutdownPolicy::Conditional, HostPower::GoesOff) => Mode::Shutdown,
+impl Shutdown {
+    /// The agent's mode while the daemon stops, and how long stopping may take. Waits for the guests to migrate first if the
+    /// policy requires it.
+    pub(crate) async fn prepare(mut self) -> (Mode, Duration) {
+        let power = host_power::planned().await;
+        if power == HostPower::Stays || self.snapshots.borrow().files.resources().is_empty() {
+            return (Mode::Restart, ANNOUNCE_TIMEOUT);
+        }
+        let datacenter_cfg = self.store.text(paths::DATACENTER_CFG).await.unwrap_or_default();
+        let policy = DatacenterConfig::parse(&datacenter_cfg).shutdown_policy();
+        if policy == ShutdownPolicy::Migrate {
+            self.leaving.send_replace(true);
+            tracing::info!("waiting for the HA guests to migrate");
+            if let Err(cause) = self.evacuate().await {
+                tracing::warn!("{cause}; the remaining HA guests are stopped");
+            }
+        }
+        (shutdown::mode(policy, power == HostPower::Reboots), GUEST_SHUTDOWN_TIMEOUT)
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn by_default_guests_wait_for_a_reboot_and_fail_over_on_power_off() {
-        assert_eq!(mode(HostPower::Reboots, "keyboard: de\n"), Mode::Reboot);
-        assert_eq!(mode(HostPower::GoesOff, "keyboard: de\n"), Mode::Shutdown);
-    }
-
-    #[test]
-    fn the_shutdown_policy_overrides_the_default_however_it_is_typed() {
-        assert_eq!(mode(HostPower::Reboots, "ha: shutdown_policy=failover\n"), Mode::Shutdown);
-        for text in [
-            "ha: shutdown_policy=freeze",
-            "\u{feff}ha: shutdown_policy=freeze\r\n",
-            " ha: shutdown_policy=freeze\n",
-            "ha: shutdown_policy=failover\nha: shutdown_policy=freeze\n",
-        ] {
-            assert_eq!(mode(HostPower::GoesOff, text), Mode::Reboot, "{text}");
+    async fn evacuate(&mut self) -> Result<(), &'static str> {
+        let Self { node, snapshots, clusters, .. } = self;
+        let progress = |snapshot: &Arc<Snapshot>| shutdown::evacuation(&snapshot.files, node);
+        let moves = async {
+            let noticed =
+                async { snapshots.wait_for(|now| progress(now) != Evacuation::Unnoticed).await.is_ok() };
+            timeout(NOTICE_TIMEOUT, noticed)
+                .await
+                .map_err(|_| "no HA manager has reacted to the shutdown")?;
+            let finished =
+                async { snapshots.wait_for(|now| progress(now) == Evacuation::Finished).await.is_ok() };
+            timeout(EVACUATION_TIMEOUT, finished).await.map(drop).map_err(|_| "the migrations have timed out")
+        };
+        // A short loss of quorum, as after another node's death, does not end the migrations.
+        let quorum_is_lost = async {
+            while clusters.wait_for(|cluster| !cluster.quorate).await.is_ok() {
+                let regained = async { clusters.wait_for(|cluster| cluster.quorate).await.is_ok() };
+                if timeout(NOTICE_TIMEOUT, regained).await.is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            result = moves => result,
+            () = quorum_is_lost => Err("the node has no quorum"),
         }
     }
 }

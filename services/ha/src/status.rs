@@ -19,6 +19,8 @@ pub(crate) struct StatusView {
     pub(crate) snapshot: Arc<Snapshot>,
     pub(crate) cluster: Cluster,
     pub(crate) health: BTreeMap<String, Health>,
+    /// The rules that are not in force.
+    pub(crate) rule_errors: Arc<Vec<String>>,
 }
 
 /// The time for the timestamps of status files.
@@ -42,7 +44,7 @@ fn agent_state(agent: &AgentStatus, health: Health, in_maintenance: bool) -> &'s
         (_, Mode::Restart) => "restarting",
         (_, Mode::Reboot | Mode::Shutdown) => "shutting down",
         (Health::Unresponsive | Health::GracePeriod, _) => "old timestamp - dead?",
-        _ if in_maintenance => "maintenance mode",
+        _ if in_maintenance || agent.leaving => "maintenance mode",
         _ if agent.state == AgentState::Active => "active",
         _ => "idle",
     }
@@ -89,7 +91,12 @@ impl StatusView {
                 .config_errors
                 .values()
                 .cloned()
+                .chain(self.rule_errors.iter().cloned())
                 .chain(snapshot.files.newer().map(|newer| newer.to_string()))
+                .chain(snapshot.files.lacks_containers(&cluster.members).map(|node| {
+                    let effect = if manager.has_containers() { "a node cannot run HA containers" } else { "containers are not protected yet" };
+                    format!("{effect}: the HA agent of node '{node}' has not confirmed that it supports them; start its had, or upgrade that node")
+                }))
                 .chain(cluster.timeout_warning().filter(|_| !snapshot.files.resources().is_empty()))
                 .collect(),
         }
@@ -137,7 +144,8 @@ pub(crate) fn changes(before: &ManagerStatus, after: &ManagerStatus) -> Vec<Stri
             let (from, to) = (old.state.word(), service.state.word());
             let reason =
                 if service.reason.is_empty() { String::new() } else { format!(": {}", service.reason) };
-            lines.push(format!("{sid}: {from} -> {to} (node '{}'){reason}", service.node));
+            let target = service.target.as_ref().map(|target| format!(" to '{target}'")).unwrap_or_default();
+            lines.push(format!("{sid}: {from} -> {to} (node '{}'){target}{reason}", service.node));
         }
     }
     lines

@@ -1,6 +1,6 @@
-//! Entries of the HA files that the support table does not implement. Each is named, so that nobody relies on it.
+//! Entries of the HA files that are not in force. Each is named, so that nobody relies on it.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use ha_core::Files;
 use quorate_formats::{
@@ -19,33 +19,57 @@ const NAMED_MAX: usize = 100;
 /// Characters of one name.
 const NAME_MAX: usize = 80;
 
-/// Updates the message of each file with such entries, and logs it if it has changed.
+/// Updates the message about such entries of `resources.cfg`, and logs it if it has changed.
 pub(crate) fn report(files: &Files, config_errors: &mut ConfigErrors) {
-    for (key, message) in
-        [(RESOURCES, of_resources(files.text(resources::PATH))), (HA_RULES, of_rules(files.text(HA_RULES)))]
-    {
-        let known = config_errors.remove(key);
-        let Some(message) = message else { continue };
-        if known.as_ref() != Some(&message) {
+    let known = config_errors.remove(RESOURCES);
+    let Some(message) = of_resources(files.text(resources::PATH)) else { return };
+    if known.as_ref() != Some(&message) {
+        tracing::warn!("{message}");
+    }
+    config_errors.insert(RESOURCES, message);
+}
+
+/// The rules that are invalid or contradict others.
+#[derive(Default)]
+pub(crate) struct RuleErrors {
+    files: Files,
+    nodes: BTreeSet<String>,
+    /// One message for each rule.
+    pub(crate) messages: Arc<Vec<String>>,
+}
+
+impl RuleErrors {
+    /// Updates the messages, and logs and returns the new ones. Cheap if the inputs are unchanged.
+    pub(crate) fn update(&mut self, files: &Files, nodes: &BTreeSet<String>) -> Vec<String> {
+        // Without nodes, corosync.conf has not been read yet.
+        if nodes.is_empty() || (files.has_same_rules(&self.files) && *nodes == self.nodes) {
+            return Vec::new();
+        }
+        (self.files, self.nodes) = (files.clone(), nodes.clone());
+        let affinity = ha_core::model::affinity(files, nodes);
+        let errors = affinity.errors();
+        let mut messages: Vec<String> =
+            errors.iter().take(NAMED_MAX).map(|error| format!("{HA_RULES}: {error}")).collect();
+        if let more @ 1.. = errors.len().saturating_sub(NAMED_MAX) {
+            messages.push(format!(
+                "{HA_RULES}: {more} more rules are disabled; 'ha-manager rules list' names them"
+            ));
+        }
+        let new: Vec<String> =
+            messages.iter().filter(|message| !self.messages.contains(message)).cloned().collect();
+        for message in &new {
             tracing::warn!("{message}");
         }
-        config_errors.insert(key, message);
+        self.messages = Arc::new(messages);
+        new
     }
 }
 
 fn of_resources(text: &str) -> Option<String> {
-    let invalid_id =
-        |section: &Section| section.name.parse::<Sid>().is_err().then_some("expected 'vm: VMID'");
+    let invalid_id = |section: &Section| {
+        section.name.parse::<Sid>().is_err().then_some("expected 'vm: VMID' or 'ct: VMID'")
+    };
     message(&settings::HA_RESOURCES, &section::parse(text).ok()?, invalid_id)
-}
-
-fn of_rules(text: &str) -> Option<String> {
-    match section::parse(text) {
-        Ok(sections) => message(&settings::HA_RULES, &sections, |_| None),
-        Err(error) => {
-            Some(format!("{HA_RULES}: not applied: the whole file (line {} is invalid)", error.line))
-        }
-    }
 }
 
 /// Names the sections whose type is not implemented or that are `invalid`, followed by each distinct cause.
@@ -85,33 +109,26 @@ mod tests {
     #[test]
     fn every_resource_that_is_not_managed_is_named() {
         assert_eq!(of_resources("vm: 100\n\tstate started\n"), None);
-        let message = of_resources("ct: 100\n\tstate started\n\nvm: 101\n\nvm: web\n\nVM: 102\n").unwrap();
-        assert!(message.starts_with("ha/resources.cfg: not applied: ct:100, vm:web, VM:102. "), "{message}");
-        assert!(of_resources(&"ct: 100\n".repeat(50_000)).unwrap().contains("ct:100, and 49900 more. "));
+        let message = of_resources("ct: db\n\tstate started\n\nct: 101\n\nvm: web\n\nVM: 102\n").unwrap();
+        assert!(message.starts_with("ha/resources.cfg: not applied: ct:db, vm:web, VM:102. "), "{message}");
+        assert!(of_resources(&"fa: 100\n".repeat(50_000)).unwrap().contains("fa:100, and 49900 more. "));
     }
 
     #[test]
-    fn the_cause_is_the_note_of_the_support_table() {
-        let expected =
-            "ha/resources.cfg: not applied: ct:100, ct:101. HA does not start or recover containers";
-        assert_eq!(of_resources("ct: 100\n\tdisable 1\n\nct: 101\n").unwrap(), expected);
-        for row in settings::HA_RULES.types {
-            assert!(of_rules(&format!("{}: a\n", row.names)).unwrap().ends_with(row.note));
-        }
-    }
-
-    #[test]
-    fn every_enabled_rule_is_named() {
-        for text in ["", "# none\n", "node-affinity: off\n\tdisable\n", "node-affinity: off\n\tdisable 1\n"] {
-            assert_eq!(of_rules(text), None, "{text}");
-        }
-        let message =
-            of_rules("\u{feff}node-affinity: there\r\n\tdisable 0\r\n\r\nresource-affinity: apart\r\n")
-                .unwrap();
+    fn a_rule_that_is_not_in_force_is_logged_once_and_named_until_it_is_corrected() {
+        let rules =
+            "resource-affinity: apart\n\tresources vm:100,vm:101\n\taffinity negative\n\ncolocation: x\n";
+        let files =
+            Files::from_iter([(HA_RULES.to_owned(), ha_core::File { text: rules.into(), version: 1 })]);
+        let nodes = |count| (1..=count).map(|number| format!("hp{number}")).collect();
+        let mut errors = RuleErrors::default();
+        assert_eq!([0, 1, 1].map(|count| errors.update(&files, &nodes(count)).len()), [0, 2, 0]);
         assert!(
-            message.starts_with("ha/rules.cfg: not applied: node-affinity:there, resource-affinity:apart. "),
-            "{message}"
+            errors.messages[1].starts_with("ha/rules.cfg: rule 'apart' is disabled: "),
+            "{:?}",
+            errors.messages
         );
-        assert!(of_rules("nonsense\n").unwrap().contains("the whole file (line 1 is invalid)"));
+        assert!(errors.update(&files, &nodes(2)).is_empty());
+        assert!(matches!(&errors.messages[..], [only] if only.contains("unknown type 'colocation'")));
     }
 }

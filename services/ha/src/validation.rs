@@ -11,7 +11,7 @@ use quorate_proto::config::v1::{FileVersion, file_version::Kind};
 
 use crate::error::Result;
 
-pub(crate) const USER_EDITED: [&str; 2] = [paths::HA_RESOURCES, paths::HA_GROUPS];
+pub(crate) const USER_EDITED: [&str; 3] = [paths::HA_RESOURCES, paths::HA_GROUPS, paths::HA_RULES];
 /// Earlier versions that are searched for a valid one.
 const HISTORY_DEPTH: u32 = 20;
 

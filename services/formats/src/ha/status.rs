@@ -1,14 +1,17 @@
 //! `ha/manager_status` and `nodes/NODE/lrm_status`: JSON with the keys of Proxmox VE and some of Quorate's own. Unknown keys
 //! survive a rewrite.
 //!
-//! A file that names a container has format 2, because the first release would read it as empty. All others have format 1.
+//! Release 0.1.0 knows no format versions, and reads a file with `ct:100` in a known key as empty. So the manager's file has its
+//! containers under a key of their own, which that release preserves. An agent's file has them as bare VMIDs in the usual keys,
+//! which that release replaces: after a downgrade, no stale claim that a container is guarded may remain.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, Serializer, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
 use super::Sid;
@@ -98,6 +101,9 @@ pub struct Service {
     /// The node that it left for maintenance or a shutdown, and returns to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maintenance_node: Option<String>,
+    /// Nodes to which a container is not moved again, because it stopped for the move and then failed to start.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub avoided_nodes: Vec<String>,
     /// Nodes on which it could not be started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed_nodes: Vec<String>,
@@ -184,6 +190,7 @@ pub enum Mode {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
     /// The guest.
+    #[serde(serialize_with = "serialize_sid")]
     pub sid: Sid,
     /// 0 on success.
     pub exit_code: u8,
@@ -212,7 +219,7 @@ pub struct AgentStatus {
     #[serde(default)]
     pub lifetime_ms: u64,
     /// Guests that are killed when the lease expires, or are not running.
-    #[serde(default)]
+    #[serde(default, serialize_with = "serialize_sids")]
     pub guarded: BTreeSet<Sid>,
     /// The results of commands, by their IDs.
     #[serde(default)]
@@ -220,7 +227,7 @@ pub struct AgentStatus {
     /// Why commands are being retried, by their IDs. Informational.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub waiting: BTreeMap<String, String>,
-    /// The agent reads format 2. Written only while a container is an HA resource.
+    /// The agent manages containers. Written only while a container is an HA resource.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub containers: bool,
     /// Unknown keys.
@@ -236,60 +243,80 @@ impl AgentStatus {
     }
 }
 
+/// The key of the manager's file that holds the containers of [`ManagerStatus::service_status`].
+const CONTAINER_STATUS: &str = "container_status";
+
 /// One of the two status files.
-pub trait StatusFile: Serialize + DeserializeOwned {
-    /// Whether the file needs format 2.
-    fn names_container(&self) -> bool;
-    /// The unknown keys.
-    fn other_mut(&mut self) -> &mut Map<String, Value>;
+pub trait StatusFile: Clone + Serialize + DeserializeOwned {
+    /// The form in which it is stored.
+    fn to_stored(&self) -> Cow<'_, Self> {
+        Cow::Borrowed(self)
+    }
+
+    /// Reverses [`Self::to_stored`]; `None` if the file is invalid.
+    fn from_stored(stored: Self) -> Option<Self> {
+        Some(stored)
+    }
+}
+
+impl ManagerStatus {
+    /// Whether it has the record of a container.
+    #[must_use]
+    pub fn has_containers(&self) -> bool {
+        self.service_status.keys().any(|sid| sid.is_container())
+    }
 }
 
 impl StatusFile for ManagerStatus {
-    fn names_container(&self) -> bool {
-        self.service_status.keys().any(|sid| sid.is_container())
+    fn to_stored(&self) -> Cow<'_, Self> {
+        if !self.has_containers() {
+            return Cow::Borrowed(self);
+        }
+        let mut stored = self.clone();
+        let (containers, vms): (BTreeMap<_, _>, _) =
+            std::mem::take(&mut stored.service_status).into_iter().partition(|(sid, _)| sid.is_container());
+        stored.service_status = vms;
+        stored.other.insert(CONTAINER_STATUS.to_owned(), serde_json::json!(containers));
+        Cow::Owned(stored)
     }
 
-    fn other_mut(&mut self) -> &mut Map<String, Value> {
-        &mut self.other
+    fn from_stored(mut stored: Self) -> Option<Self> {
+        let Some(containers) = stored.other.remove(CONTAINER_STATUS) else { return Some(stored) };
+        for (sid, service) in serde_json::from_value::<BTreeMap<Sid, Service>>(containers).ok()? {
+            stored.service_status.entry(sid).or_insert(service);
+        }
+        Some(stored)
     }
 }
 
-impl StatusFile for AgentStatus {
-    fn names_container(&self) -> bool {
-        self.guarded
-            .iter()
-            .chain(self.results.values().map(|result| &result.sid))
-            .any(|sid| sid.is_container())
-    }
+impl StatusFile for AgentStatus {}
 
-    fn other_mut(&mut self) -> &mut Map<String, Value> {
-        &mut self.other
-    }
+/// An ID as an agent's file has it: that of a container is its bare VMID.
+fn in_agent_file(sid: Sid) -> String {
+    if sid.is_container() { sid.vmid().to_string() } else { sid.to_string() }
 }
 
-/// The JSON of a file, in the oldest format that can hold it.
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn serialize_sid<S: Serializer>(sid: &Sid, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&in_agent_file(*sid))
+}
+
+fn serialize_sids<S: Serializer>(sids: &BTreeSet<Sid>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(sids.iter().copied().map(in_agent_file))
+}
+
+/// The JSON of a file.
 ///
 /// # Panics
 /// Never: strings and numbers are JSON.
 pub fn print(status: &impl StatusFile) -> String {
-    #[derive(Serialize)]
-    struct Versioned<'a, T> {
-        #[serde(skip_serializing_if = "Option::is_none")]
-        format_version: Option<u64>,
-        #[serde(flatten)]
-        status: &'a T,
-    }
-
-    let format_version = status.names_container().then_some(2);
-    serde_json::to_string(&Versioned { format_version, status }).expect("strings and numbers are JSON")
+    serde_json::to_string(&*status.to_stored()).expect("strings and numbers are JSON")
 }
 
 /// Reads a file; `None` if it is invalid.
 #[must_use]
 pub fn parse<T: StatusFile>(text: &str) -> Option<T> {
-    let mut status: T = serde_json::from_str(text).ok()?;
-    status.other_mut().remove("format_version");
-    Some(status)
+    T::from_stored(serde_json::from_str(text).ok()?)
 }
 
 #[cfg(test)]

@@ -85,6 +85,8 @@ pub struct Agent {
     /// The time that a watchdog needs after the lease's expiry to reset the node.
     fence_delay: Duration,
     mode: Mode,
+    /// The guests are to migrate before the host shuts down.
+    leaving: bool,
     /// The lease as published to the guards.
     lease: LocalLease,
     /// The last renewal that was acknowledged.
@@ -112,6 +114,7 @@ impl Agent {
             lifetime,
             fence_delay: Duration::ZERO,
             mode: Mode::Active,
+            leaving: false,
             lease,
             last: None,
             version: 0,
@@ -133,6 +136,11 @@ impl Agent {
     /// Sets the mode, which the next renewal announces to the manager.
     pub fn set_mode(&mut self, mode: Mode) {
         self.mode = mode;
+    }
+
+    /// Asks the manager to move this node's guests away: see [`crate::shutdown`]. The next renewal announces it.
+    pub fn set_leaving(&mut self, leaving: bool) {
+        self.leaving = leaving;
     }
 
     /// Sets the time that a watchdog needs after the lease's expiry to reset the node. It is added to the published lifetime,
@@ -320,6 +328,7 @@ impl Agent {
         let status = AgentStatus {
             state,
             mode: self.mode,
+            leaving: self.leaving,
             timestamp: clock,
             lifetime_ms: published.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX),
             guarded,

@@ -12,6 +12,10 @@ use std::{
 
 use quorate_formats::{
     guest::{Lease, lease},
+    ha::{
+        maintenance,
+        rules::{self, Rules},
+    },
     paths::{self, GuestPath},
 };
 use quorate_state::{Format, Newer};
@@ -23,7 +27,7 @@ use crate::{
     manager::COMMANDS,
     resources::{self, Resource, Resources},
     sid::Sid,
-    status::{self, AgentStatus, ManagerStatus, StatusFile as _},
+    status::{self, AgentStatus, ManagerStatus},
 };
 
 /// A file.
@@ -79,6 +83,7 @@ pub struct Files {
     guests: Arc<GuestFiles>,
     resources: Arc<BTreeMap<Sid, Resource>>,
     groups: Arc<Groups>,
+    rules: Arc<Rules>,
     manager: Arc<ManagerStatus>,
     /// By node. The status is `None` if the file is invalid.
     agents: BTreeMap<String, (Option<Arc<AgentStatus>>, u64)>,
@@ -149,6 +154,8 @@ impl Files {
             self.resources = Arc::new(Resources::parse(text).unwrap_or_default().all());
         } else if path == groups::PATH {
             self.groups = Arc::new(Groups::parse(text).unwrap_or_default());
+        } else if path == rules::PATH {
+            self.rules = Arc::new(Rules::parse(text).unwrap_or_default());
         } else if path == status::MANAGER || agent_of(path).is_some() {
             if !old.is_some_and(|old| heartbeat::only_timestamp_differs(&old.text, text)) {
                 self.parse_status(path, text);
@@ -162,7 +169,7 @@ impl Files {
     }
 
     fn parse_status(&mut self, path: &str, text: &str) {
-        match Format::V2.check(path, text.as_bytes()) {
+        match Format::V1.check(path, text.as_bytes()) {
             Ok(()) => self.newer.remove(path),
             Err(newer) => self.newer.insert(path.to_owned(), newer),
         };
@@ -206,6 +213,8 @@ impl Files {
         let mut agents = self.agents.iter().zip(&earlier.agents);
         self.has_same_guests(earlier)
             && self.groups == earlier.groups
+            && self.rules == earlier.rules
+            && self.version(maintenance::PATH) == earlier.version(maintenance::PATH)
             && self.manager == earlier.manager
             && self.newer == earlier.newer
             && self.version(COMMANDS) == earlier.version(COMMANDS)
@@ -229,6 +238,18 @@ impl Files {
     #[must_use]
     pub fn groups(&self) -> &Groups {
         &self.groups
+    }
+
+    /// The affinity rules, valid or not.
+    #[must_use]
+    pub fn rules(&self) -> &Rules {
+        &self.rules
+    }
+
+    /// Whether the rules, groups and resources are unchanged since `earlier`, a clone of this snapshot.
+    #[must_use]
+    pub fn has_same_rules(&self, earlier: &Self) -> bool {
+        self.rules == earlier.rules && self.groups == earlier.groups && self.resources == earlier.resources
     }
 
     /// The manager's file, without its [timestamp](Self::timestamp).
@@ -280,17 +301,23 @@ impl Files {
         (*found == sid).then_some(found.kind())
     }
 
-    /// A member that keeps containers out of the manager's status, because its agent may be unable to read such a file. It would
-    /// stop renewing its lease, which kills its VMs.
+    /// Whether a node's agent has confirmed that it manages containers. It does so only while one is a resource.
+    #[must_use]
+    pub fn manages_containers(&self, node: &str) -> bool {
+        self.agent(node).is_some_and(|(agent, _)| agent.containers)
+    }
+
+    /// A member whose agent has not confirmed that, if a container is a resource.
+    #[must_use]
+    pub fn lacks_containers<'a>(&self, members: &'a BTreeSet<String>) -> Option<&'a str> {
+        let node = members.iter().find(|node| !self.manages_containers(node))?;
+        self.resources.keys().any(|sid| sid.is_container()).then_some(node)
+    }
+
+    /// Such a member, if it keeps the manager from taking on its first container.
     #[must_use]
     pub fn blocks_containers<'a>(&self, members: &'a BTreeSet<String>) -> Option<&'a str> {
-        if self.manager.names_container() || !self.resources.keys().any(|sid| sid.is_container()) {
-            return None;
-        }
-        members
-            .iter()
-            .map(String::as_str)
-            .find(|node| !self.agent(node).is_some_and(|(agent, _)| agent.containers))
+        self.lacks_containers(members).filter(|_| !self.manager.has_containers())
     }
 
     /// The holder of a guest's lease: the node on which it may have a process. An invalid lease counts as held.
@@ -376,11 +403,13 @@ mod tests {
         assert_eq!((files.agent("hp1").unwrap().1, files.timestamp(status::MANAGER)), (3, 14));
         for (path, text) in [
             ("nodes/hp1/lrm_status", r#"{"state":"fenced","timestamp":11}"#),
-            ("nodes/hp1/lrm_status", r#"{"state":"active","timestamp":11,"format_version":3}"#),
+            ("nodes/hp1/lrm_status", r#"{"state":"active","timestamp":11,"format_version":2}"#),
             ("nodes/hp2/lrm_status", "{}"),
             (status::MANAGER, r#"{"master_node":"hp2","timestamp":14}"#),
             (resources::PATH, "vm: 100\n"),
             (groups::PATH, "group: web\n"),
+            (rules::PATH, "node-affinity: web\n"),
+            (maintenance::PATH, "{}"),
             (COMMANDS, ""),
             ("priv/lease/100", ""),
             ("nodes/hp1/qemu-server/100.conf", ""),

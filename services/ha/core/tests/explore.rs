@@ -16,17 +16,26 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-#[test]
-fn no_guest_runs_twice_and_all_come_back_when_a_majority_lives() {
+fn explore(world: impl Fn(u64) -> World) {
     let seeds = match number("HA_SEED") {
         Some(seed) => seed..=seed,
         None => 1..=number("HA_SEEDS").unwrap_or(SEEDS),
     };
     for seed in seeds {
-        if let Err(problem) = World::new(seed, None).run() {
+        if let Err(problem) = world(seed).run() {
             panic!("HA_SEED={seed}: {problem}");
         }
     }
+}
+
+#[test]
+fn no_guest_runs_twice_and_all_come_back_when_a_majority_lives() {
+    explore(|seed| World::new(seed, None));
+}
+
+#[test]
+fn a_strict_rule_always_holds_and_the_others_hold_again_after_the_faults() {
+    explore(World::with_rules);
 }
 
 #[test]

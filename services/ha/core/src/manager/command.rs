@@ -4,8 +4,8 @@ use std::{fmt, str::FromStr};
 
 use quorate_formats::syntax::text;
 
-use super::Round;
-use crate::{files::Edit, sid::Sid, status::State};
+use super::{MoveRequest, Round};
+use crate::{files::Edit, sid::Sid};
 
 /// The file's path in the config store.
 pub const PATH: &str = "ha/crm_commands";
@@ -57,14 +57,14 @@ impl FromStr for Command {
 }
 
 impl Round<'_> {
-    /// Applies the queued commands and deletes the file. Invalid and inapplicable commands are dropped.
+    /// Takes the queued commands and deletes the file. Invalid lines are dropped.
     pub(super) fn apply_commands(&mut self) {
         let Some(file) = self.files.get(PATH) else { return };
         self.edits.push(Edit::Delete { path: PATH.to_owned(), expected: file.version });
         for command in text::lines(&file.text).filter_map(|line| line.parse().ok()) {
             match command {
-                Command::Migrate(sid, node) => self.request_move(sid, node, State::Migrate),
-                Command::Relocate(sid, node) => self.request_move(sid, node, State::Relocate),
+                Command::Migrate(sid, node) => self.requests.push(MoveRequest { sid, node, is_live: true }),
+                Command::Relocate(sid, node) => self.requests.push(MoveRequest { sid, node, is_live: false }),
                 Command::EnableMaintenance(node) => {
                     self.new.maintenance.insert(node);
                 }
@@ -73,25 +73,6 @@ impl Round<'_> {
                 }
             }
         }
-    }
-
-    fn request_move(&mut self, sid: Sid, node: String, state: State) {
-        let Some(resource) = self.files.resources().get(&sid) else { return };
-        let Some(mut service) = self.new.service_status.get(&sid).cloned() else { return };
-        let state = match service.state {
-            State::Started => state,
-            // A stopped guest cannot be live-migrated.
-            State::Stopped => State::Relocate,
-            _ => return,
-        };
-        if service.node != node && self.is_eligible(&node, sid, &self.group(resource)) {
-            self.issue_command(&mut service, state, Some(node));
-        } else if service.node != node {
-            service.reason = format!(
-                "node '{node}' is not eligible: it is unresponsive, in maintenance, lacks the guest's disks or is outside its group"
-            );
-        }
-        self.new.service_status.insert(sid, service);
     }
 }
 

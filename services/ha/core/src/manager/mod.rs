@@ -8,21 +8,25 @@
 
 mod command;
 mod health;
+mod model;
 mod placement;
+mod request;
 mod service;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
 pub use command::{Command, PATH as COMMANDS};
 pub use health::Health;
+use placement::Need;
+pub use request::{MoveRequest, Rejection};
 
 use crate::{
     files::{Edit, Files},
     heartbeat,
+    model::Inputs,
     sid::Sid,
     status::{self, AgentState, AgentStatus, ManagerStatus, NodeState, Service, State},
     times::{GRACE, IDLE_TIMEOUT, MANAGER_HEARTBEAT, MANAGER_TIMEOUT, Moment, RESTART, takeover},
@@ -38,8 +42,10 @@ pub const EDITS_MAX: usize = 256;
 pub struct ClusterView {
     /// The current cluster members.
     pub members: BTreeSet<String>,
-    /// The nodes that can access a guest's disks. No entry means all nodes.
-    pub usable: Arc<BTreeMap<Sid, BTreeSet<String>>>,
+    /// All configured nodes. Empty means the members and the nodes that have an agent.
+    pub nodes: BTreeSet<String>,
+    /// The guests' needs and the nodes' equipment, for the placement engine.
+    pub inputs: Inputs,
     /// Unix time, for display only.
     pub clock: u64,
 }
@@ -76,7 +82,8 @@ impl PlanInputs {
     fn is_unchanged_since(&self, earlier: &Self) -> bool {
         self.files.is_unchanged_since(&earlier.files)
             && self.cluster.members == earlier.cluster.members
-            && self.cluster.usable == earlier.cluster.usable
+            && self.cluster.nodes == earlier.cluster.nodes
+            && self.cluster.inputs == earlier.cluster.inputs
             && self.health == earlier.health
     }
 }
@@ -89,8 +96,10 @@ struct Round<'a> {
     cluster: &'a ClusterView,
     /// The health of the members and of all nodes that have an agent.
     health: &'a BTreeMap<String, Health>,
-    /// The number of active services on each node or moving to it.
-    loads: BTreeMap<String, usize>,
+    /// The services that wait for a choice of node.
+    needs: BTreeMap<Sid, Need>,
+    /// The moves that users have requested.
+    requests: Vec<MoveRequest>,
     /// The next content of `ha/manager_status`.
     new: ManagerStatus,
     edits: Vec<Edit>,
@@ -162,7 +171,9 @@ impl Manager {
             // Agents are idle without resources, so they get a grace period when the first one appears.
             self.writable_since = None;
         }
-        if !has_work || !self.is_acting_master(now, old, cluster) {
+        if !has_work
+            || !(self.is_acting_master(now, old, cluster) || self.replaces_old_release(files, cluster))
+        {
             return Vec::new();
         }
         let put =
@@ -189,12 +200,23 @@ impl Manager {
         if !is_settled || self.failed_migrations.len() < in_backoff {
             let PlanInputs { files, cluster, health } = &inputs;
             let new = ManagerStatus { master_node: self.name.clone(), ..files.manager().clone() };
-            let (loads, edits) = (BTreeMap::new(), Vec::new());
-            let mut round =
-                Round { manager: self, now, files, cluster, health, loads, new, edits, config_bytes: 0 };
+            let (needs, requests, edits) = (BTreeMap::new(), Vec::new(), Vec::new());
+            let mut round = Round {
+                manager: self,
+                now,
+                files,
+                cluster,
+                health,
+                needs,
+                requests,
+                new,
+                edits,
+                config_bytes: 0,
+            };
             round.apply_commands();
             round.update_nodes();
             round.update_services(files.resources());
+            round.place();
             if round.new != *files.manager() || !round.edits.is_empty() {
                 return Some((round.new, round.edits));
             }
@@ -217,6 +239,14 @@ impl Manager {
         if self.master.version != version || self.master.since.is_zero() {
             self.master = Observation { version, since: now };
         }
+    }
+
+    /// Whether this node takes over from a master that would leave the containers unmanaged.
+    fn replaces_old_release(&self, files: &Files, cluster: &ClusterView) -> bool {
+        !files.manages_containers(&files.manager().master_node)
+            && cluster.members.iter().find(|node| files.manages_containers(node)) == Some(&self.name)
+            && files.manager().has_containers()
+            && files.resources().keys().any(|sid| sid.is_container())
     }
 
     /// Whether this node acts as master: it already is, or the master has left or is unresponsive. Two masters are safe.
@@ -246,6 +276,7 @@ impl Round<'_> {
             }
             let state = match health {
                 _ if self.new.maintenance.contains(&node) => NodeState::Maintenance,
+                Health::Online if self.is_in_maintenance(&node) => NodeState::Maintenance,
                 Health::Online | Health::Frozen => NodeState::Online,
                 Health::Unresponsive | Health::GracePeriod => NodeState::Unknown,
                 Health::Expired | Health::Fenced => NodeState::Fence,
@@ -266,11 +297,11 @@ impl Round<'_> {
 
     /// Updates all services.
     fn update_services(&mut self, resources: &BTreeMap<Sid, crate::resources::Resource>) {
-        self.new.service_status.retain(|sid, _| resources.contains_key(sid));
-        for node in self.new.service_status.values().filter_map(placement::loaded_node) {
-            *self.loads.entry(node.to_owned()).or_default() += 1;
-        }
-        for (sid, resource) in resources {
+        let is_listed =
+            |sid: &Sid| resources.get_key_value(sid).is_some_and(|(id, _)| id.kind() == sid.kind());
+        self.new.service_status.retain(|sid, _| is_listed(sid));
+        let admits_containers = self.files.blocks_containers(&self.cluster.members).is_none();
+        for (sid, resource) in resources.iter().filter(|(sid, _)| admits_containers || !sid.is_container()) {
             let known = self.new.service_status.get(sid).cloned();
             let mut service = known.unwrap_or_else(|| Service {
                 node: self.files.owner(*sid).unwrap_or_default().to_owned(),
@@ -278,10 +309,17 @@ impl Round<'_> {
                 ..Service::default()
             });
             self.update_service(*sid, resource, &mut service);
-            service.has_run &=
-                !matches!(service.state, State::RequestStop | State::Stopped | State::Ignored | State::Error);
-            self.set_service(*sid, service);
+            if matches!(service.state, State::RequestStop | State::Stopped | State::Ignored | State::Error) {
+                (service.has_run, service.maintenance_node) = (false, None);
+                service.avoided_nodes.clear();
+            }
+            service.maintenance_node.take_if(|home| *home == service.node && service.target.is_none());
+            self.new.service_status.insert(*sid, service);
         }
+    }
+
+    fn is_in_maintenance(&self, node: &str) -> bool {
+        model::is_in_maintenance(self.files, &self.new, node)
     }
 
     /// Issues a new command to the service's agent.

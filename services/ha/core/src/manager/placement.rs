@@ -1,71 +1,293 @@
-//! Node selection by group priority, storage access, health and load.
+//! Chooses nodes with the placement engine, after the state machine has advanced every service.
+//!
+//! Decisions are made in the order of their urgency, and each one reserves its node: recoveries, user requests, starts,
+//! maintenance, and last the rules of running guests.
 
-use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Health, Round};
+use placement_core::{Mode, Obstacle, Planner, Request};
+use quorate_formats::{ha::maintenance, syntax::property};
+
+use super::{Round, model};
 use crate::{
-    groups::Group,
-    resources::Resource,
+    files::Edit,
     sid::Sid,
-    status::{Mode, Service, State},
+    status::{Service, State},
 };
 
+/// Begins each reason that holds only as long as the engine repeats it.
+pub(super) const CANNOT: &str = "cannot ";
+
+/// The decision that a service waits for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Need {
+    /// It is stopped for certain, and its node is down.
+    Recover,
+    /// It is to start, and its node is online.
+    Start,
+    /// Its start failed with this message.
+    Retry(String),
+    /// It runs, and may have a reason to move.
+    Review,
+}
+
 impl Round<'_> {
-    /// Whether a node can take the guest now.
-    pub(super) fn is_eligible(&self, node: &str, sid: Sid, group: &Group) -> bool {
-        let has_disks = self.cluster.usable.get(&sid).is_none_or(|nodes| nodes.contains(node));
-        let is_active = self.files.agent(node).is_some_and(|(agent, _)| agent.mode == Mode::Active);
-        has_disks
-            && is_active
-            && self.health(node) == Health::Online
-            && !self.new.maintenance.contains(node)
-            && (!group.restricted || group.nodes.contains_key(node))
-    }
-
-    /// The resource's group; a missing group imposes no constraints.
-    pub(super) fn group(&self, resource: &Resource) -> Group {
-        let group = resource.group.as_deref().and_then(|name| self.files.groups().get(name));
-        group.unwrap_or_default()
-    }
-
-    /// Among the eligible nodes with the highest priority, the one with the fewest guests.
-    pub(super) fn select_node(&self, sid: Sid, resource: &Resource, excluded: &[String]) -> Option<String> {
-        let group = self.group(resource);
-        let nodes = self.cluster.members.iter().filter(|node| !excluded.contains(node));
-        let eligible = nodes.filter(|node| self.is_eligible(node, sid, &group));
-        // Nodes outside the group rank below all its members.
-        let priority = |node: &String| group.nodes.get(node).map(|priority| priority + 1).unwrap_or_default();
-        eligible.min_by_key(|node| (Reverse(priority(node)), self.load(node), (*node).clone())).cloned()
-    }
-
-    /// A node with a higher priority than the current one, if failback is enabled.
-    pub(super) fn failback_node(&self, sid: Sid, resource: &Resource, current: &str) -> Option<String> {
-        let group = self.group(resource);
-        if !resource.failback || group.no_failback || group.nodes.is_empty() {
-            return None;
+    /// Makes all decisions that the round has collected.
+    pub(super) fn place(&mut self) {
+        let (mut needs, requests) = (std::mem::take(&mut self.needs), std::mem::take(&mut self.requests));
+        if needs.is_empty() && requests.is_empty() {
+            return;
         }
-        let best = self.select_node(sid, resource, &[])?;
-        (group.nodes.get(&best) > group.nodes.get(current)).then_some(best)
+        let cluster = model::build(self.files, self.cluster, self.health, &self.new);
+        let mut planner = Planner::new(&cluster);
+        let with = |needs: &BTreeMap<Sid, Need>, need: Need| -> Vec<Sid> {
+            needs.iter().filter(|(_, found)| **found == need).map(|(sid, _)| *sid).collect()
+        };
+        self.recover_all(&mut planner, &with(&needs, Need::Recover));
+        let last_recovery = self.new.last_uid;
+        for request in &requests {
+            for sid in self.request_move(&mut planner, request) {
+                needs.remove(&sid);
+            }
+        }
+        for (sid, need) in &needs {
+            match need {
+                Need::Start => self.start(&mut planner, *sid),
+                Need::Retry(message) => self.retry(&mut planner, *sid, message),
+                Need::Recover | Need::Review => {}
+            }
+        }
+        self.review_all(&mut planner, &cluster, with(&needs, Need::Review));
+        if self.new.last_uid > last_recovery {
+            // The mover reserves room in that file, and checks the manager's file in turn.
+            let expected = self.files.version(maintenance::PATH);
+            self.edits.push(Edit::Check { path: maintenance::PATH.to_owned(), expected });
+        }
     }
 
-    fn load(&self, node: &str) -> usize {
-        self.loads.get(node).copied().unwrap_or(0)
+    /// Changes a service.
+    pub(super) fn change(&mut self, sid: Sid, change: impl FnOnce(&mut Self, &mut Service)) {
+        if let Some((sid, mut service)) = self.new.service_status.remove_entry(&sid) {
+            change(self, &mut service);
+            self.new.service_status.insert(sid, service);
+        }
     }
 
-    /// Stores a service's next state, and updates the loads.
-    pub(super) fn set_service(&mut self, sid: Sid, service: Service) {
-        if let Some(node) = loaded_node(&service) {
-            *self.loads.entry(node.to_owned()).or_default() += 1;
+    fn set_reason(&mut self, sid: Sid, reason: String) {
+        self.change(sid, |_, service| service.reason = reason);
+    }
+
+    /// Orders a migration or a relocation. A container, which has no live migration, is always relocated.
+    pub(super) fn order_move(&mut self, planner: &mut Planner<'_>, sid: Sid, state: State, target: &str) {
+        planner.reserve(sid.vmid(), target);
+        self.change(sid, |round, service| {
+            round.remember_home(service);
+            let is_live = state == State::Migrate && !sid.is_container() && service.state == State::Started;
+            let state = if is_live { State::Migrate } else { State::Relocate };
+            round.issue_command(service, state, Some(target.to_owned()));
+        });
+    }
+
+    /// A guest that leaves a node in maintenance returns to the first such node.
+    fn remember_home(&self, service: &mut Service) {
+        if service.maintenance_node.is_none() && self.is_in_maintenance(&service.node) {
+            service.maintenance_node = Some(service.node.clone());
         }
-        let old = self.new.service_status.insert(sid, service);
-        if let Some(load) = old.as_ref().and_then(loaded_node).and_then(|node| self.loads.get_mut(node)) {
-            *load -= 1;
+    }
+
+    /// One plan for all guests, as in the capacity report: placed one by one, small guests could take the room of large ones.
+    fn recover_all(&mut self, planner: &mut Planner<'_>, sids: &[Sid]) {
+        if sids.is_empty() {
+            return;
         }
+        let plan = planner.place(&vmids(sids), Mode::Recover, &[]);
+        for planned in plan.moves {
+            let Some(sid) = model::sid_of(&self.new, planned.vmid) else { continue };
+            planner.reserve(planned.vmid, &planned.to);
+            let Some(resource) = self.files.resources().get(&sid) else { continue };
+            self.change(sid, |round, service| {
+                round.remember_home(service);
+                round.reassign(sid, resource, service, planned.to);
+            });
+        }
+        for explanation in plan.unplaced {
+            let Some(sid) = model::sid_of(&self.new, explanation.vmid) else { continue };
+            self.set_reason(sid, format!("no recovery node: {explanation}"));
+        }
+    }
+
+    /// Starts a guest on its node, or relocates it first. Only a rule keeps it from starting at all.
+    fn start(&mut self, planner: &mut Planner<'_>, sid: Sid) {
+        let (vmid, service) = (sid.vmid(), &self.new.service_status[&sid]);
+        let (node, is_requested) = (service.node.clone(), service.state == State::Stopped);
+        let obstacles = self.own_obstacles(planner, sid, Mode::Start);
+        let is_forbidden = obstacles.iter().any(is_of_rule);
+        let rebalances = is_requested && self.rebalances_on_start();
+        let prefers_any = !self.has_group(sid) && self.files.resources()[&sid].failback;
+        // A guest that resumes after its node's reboot had its room there. A relocation would remove the lock of a config.
+        let chooses = is_forbidden
+            || self.is_in_maintenance(&node)
+            || (is_requested && (rebalances || prefers_any || !obstacles.is_empty()));
+        let is_locked = self.cluster.inputs.inventory.guest(vmid).is_some_and(|guest| guest.lock.is_some());
+        let request = Request { ignores_current: rebalances, ..Request::new(vmid, Mode::Start) };
+        let chosen = if chooses && !is_locked { planner.select(&request) } else { None };
+        match chosen.filter(|chosen| *chosen != node) {
+            Some(target) => {
+                self.change(sid, |_, service| service.state = State::Stopped);
+                self.order_move(planner, sid, State::Relocate, target);
+                planner.set_guest(vmid, target, None, true);
+            }
+            None if is_forbidden => {
+                let cause = if is_locked {
+                    format!("on '{node}': {}; it is moved when its lock is released", obstacles[0])
+                } else {
+                    format!("anywhere: {}", planner.explain(&request))
+                };
+                planner.set_guest(vmid, &node, None, false);
+                self.change(sid, |_, service| {
+                    (service.state, service.reason) = (State::Stopped, format!("{CANNOT}start {cause}"));
+                });
+            }
+            None => {
+                planner.activate(vmid);
+                self.change(sid, |round, service| round.issue_command(service, State::Started, None));
+            }
+        }
+    }
+
+    /// Relocates a guest that failed to start, up to `max_relocate` times.
+    fn retry(&mut self, planner: &mut Planner<'_>, sid: Sid, message: &str) {
+        let max_relocate = self.files.resources()[&sid].max_relocate as usize;
+        self.change(sid, |round, service| {
+            service.failed_nodes.push(service.node.clone());
+            let request =
+                Request { excluded: &service.failed_nodes, ..Request::new(sid.vmid(), Mode::Start) };
+            let target = planner.select(&request).filter(|_| service.failed_nodes.len() <= max_relocate);
+            planner.set_guest(sid.vmid(), target.unwrap_or(&service.node), None, target.is_some());
+            match target {
+                Some(target) => round.issue_command(service, State::Relocate, Some(target.to_owned())),
+                None => round.issue_command(service, State::Error, None),
+            }
+            message.clone_into(&mut service.reason);
+        });
+    }
+
+    /// Moves running guests out of maintenance, back again, and to where their rules want them.
+    fn review_all(
+        &mut self,
+        planner: &mut Planner<'_>,
+        cluster: &placement_core::Cluster,
+        running: Vec<Sid>,
+    ) {
+        let (leaving, staying): (Vec<Sid>, Vec<Sid>) = running.into_iter().partition(|sid| {
+            let service = &self.new.service_status[sid];
+            let can_return = |home: &String| planner.check(sid.vmid(), home, Mode::Run).is_empty();
+            self.is_in_maintenance(&service.node)
+                && !service.maintenance_node.as_ref().is_some_and(can_return)
+        });
+        if !leaving.is_empty() {
+            let plan = planner.place(&vmids(&leaving), Mode::Run, &[]);
+            for planned in plan.moves {
+                let Some(sid) = model::sid_of(&self.new, planned.vmid) else { continue };
+                self.order_move(planner, sid, State::Migrate, &planned.to);
+            }
+            for explanation in plan.unplaced {
+                let Some(sid) = model::sid_of(&self.new, explanation.vmid) else { continue };
+                self.set_reason(
+                    sid,
+                    format!("{CANNOT}leave its node, which is in maintenance: {explanation}"),
+                );
+            }
+        }
+        // A rebalancing may have chosen a target already.
+        let mut idle: BTreeSet<Sid> =
+            staying.iter().copied().filter(|sid| cluster.guests[&sid.vmid()].target.is_none()).collect();
+        for sid in staying {
+            let partners = model::managed_partners(planner, cluster, &self.new, sid);
+            // A positive set moves as a whole, once none of its guests is busy.
+            if !idle.contains(&sid) || !partners.iter().all(|partner| idle.contains(partner)) {
+                continue;
+            }
+            let Some(target) = self.review(planner, cluster, sid) else { continue };
+            for guest in partners.into_iter().chain([sid]) {
+                if self.new.service_status[&guest].node != target {
+                    idle.remove(&guest);
+                    self.order_move(planner, guest, State::Migrate, target);
+                }
+            }
+        }
+    }
+
+    /// The node on which a running guest belongs. Updates its reason, and forgets a home to which it will not return.
+    fn review<'m>(
+        &mut self,
+        planner: &Planner<'m>,
+        cluster: &placement_core::Cluster,
+        sid: Sid,
+    ) -> Option<&'m str> {
+        let (vmid, service) = (sid.vmid(), &self.new.service_status[&sid]);
+        let home = service.maintenance_node.as_deref();
+        let request = Request { excluded: &service.avoided_nodes, home, ..Request::new(vmid, Mode::Run) };
+        let mut chosen = planner.select(&request);
+        let mut reason = None;
+        if chosen != Some(service.node.as_str()) {
+            let is_misplaced = !self.own_obstacles(planner, sid, Mode::Run).is_empty();
+            let resource = &self.files.resources()[&sid];
+            let group = resource.group.as_deref().and_then(|name| self.files.groups().get(name));
+            // Without failback, even a restricted group leaves a running guest alone.
+            let is_kept = group.is_some_and(|group| group.no_failback || !resource.failback);
+            chosen = chosen.filter(|chosen| is_misplaced || !is_kept || Some(*chosen) == home);
+            reason = (is_misplaced && chosen.is_none())
+                .then(|| format!("{CANNOT}obey its rules: {}", planner.explain(&request)));
+        }
+        let mut forgets_home = false;
+        if let Some(home) = home.filter(|home| chosen != Some(*home)) {
+            let obstacles = planner.check(vmid, home, Mode::Run);
+            forgets_home =
+                obstacles.is_empty() || obstacles.iter().any(is_of_rule) || !cluster.nodes.contains_key(home);
+            let obstacle = obstacles.first().filter(|it| !forgets_home && !matches!(it, Obstacle::State(_)));
+            reason =
+                reason.or_else(|| obstacle.map(|obstacle| format!("{CANNOT}return to '{home}': {obstacle}")));
+        }
+        if let (None, Some(node)) = (&reason, service.avoided_nodes.first()) {
+            let better =
+                planner.select(&Request::new(vmid, Mode::Run)).filter(|better| Some(*better) != chosen);
+            let node = better.unwrap_or(node);
+            reason = better
+                .map(|_| format!("{CANNOT}move to '{node}', where its start failed; relocate it to retry"));
+        }
+        self.change(sid, |_, service| {
+            service.maintenance_node.take_if(|_| forgets_home);
+            if reason.is_some() || service.reason.starts_with(CANNOT) {
+                service.reason = reason.unwrap_or_default();
+            }
+        });
+        chosen
+    }
+
+    /// What speaks against a guest's own node. Its group does not: that only decides where the guest goes when it moves.
+    fn own_obstacles(&self, planner: &Planner<'_>, sid: Sid, mode: Mode) -> Vec<Obstacle> {
+        let mut obstacles = planner.check(sid.vmid(), &self.new.service_status[&sid].node, mode);
+        obstacles.retain(|obstacle| !(matches!(obstacle, Obstacle::NotListed(_)) && self.has_group(sid)));
+        obstacles
+    }
+
+    fn has_group(&self, sid: Sid) -> bool {
+        let name = self.files.resources()[&sid].group.as_deref();
+        name.is_some_and(|name| self.files.groups().get(name).is_some())
+    }
+
+    /// `crs: ha-rebalance-on-start=` in datacenter.cfg.
+    fn rebalances_on_start(&self) -> bool {
+        let crs = self.cluster.inputs.inventory.datacenter().get("crs").unwrap_or_default();
+        property::find(crs, "ha-rebalance-on-start").and_then(property::boolean) == Some(true)
     }
 }
 
-/// The node whose load an active service adds to: the one it is on or moving to.
-pub(super) fn loaded_node(service: &Service) -> Option<&str> {
-    let is_active = !matches!(service.state, State::Stopped | State::Ignored | State::Error);
-    is_active.then(|| service.target.as_deref().unwrap_or(&service.node))
+fn vmids(sids: &[Sid]) -> Vec<u32> {
+    sids.iter().map(|sid| sid.vmid()).collect()
+}
+
+fn is_of_rule(obstacle: &Obstacle) -> bool {
+    matches!(obstacle, Obstacle::NotListed(_) | Obstacle::Apart { .. } | Obstacle::Together { .. })
 }

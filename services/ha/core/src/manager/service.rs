@@ -2,7 +2,7 @@
 
 use quorate_formats::guest::{config::without_lock, lease};
 
-use super::{EDITS_MAX, Health, Round};
+use super::{EDITS_MAX, Health, Need, Round, placement::CANNOT};
 use crate::{
     files::{Edit, config_path},
     resources::{RequestedState, Resource},
@@ -20,6 +20,12 @@ impl Round<'_> {
             "the guest's config does not exist on any node".clone_into(&mut service.reason);
             return;
         };
+        if let Some(kind) = self.files.kind(sid).filter(|kind| *kind != sid.kind()) {
+            let right = Sid::new(kind, sid.guest());
+            service.reason =
+                format!("the guest is a {kind}, so it is not managed; remove {sid} and add {right}");
+            return;
+        }
         if owner != service.node {
             self.follow_config(resource, service, owner);
         }
@@ -33,11 +39,13 @@ impl Round<'_> {
         }
         let stops = matches!(resource.wanted, RequestedState::Stopped | RequestedState::Disabled);
         match service.state {
+            State::Ignored if !stops && health == Health::Online => self.request_start(sid, service),
             State::Ignored => self.issue_command(service, State::Started, None),
+            State::Stopped if stops && service.reason.starts_with(CANNOT) => service.reason.clear(),
             State::Stopped if stops => {}
             State::Stopped if health == Health::Online => {
                 service.failed_nodes.clear();
-                self.issue_command(service, State::Started, None);
+                self.request_start(sid, service);
             }
             // The node is down and the guest was stopped, so another node can start it.
             State::Stopped => self.issue_command(service, State::Fence, None),
@@ -48,10 +56,14 @@ impl Round<'_> {
             State::Error => {}
             State::Freeze if health == Health::Frozen => {}
             State::Fence | State::Recovery | State::Freeze if health == Health::Online => {
-                self.issue_command(service, if stops { State::RequestStop } else { State::Started }, None);
+                if stops {
+                    self.issue_command(service, State::RequestStop, None);
+                } else {
+                    self.request_start(sid, service);
+                }
             }
             State::Fence | State::Recovery if stops && resource.wanted == RequestedState::Disabled => {}
-            State::Fence | State::Freeze | State::Recovery => self.recover(sid, resource, service),
+            State::Fence | State::Freeze | State::Recovery => self.recover(sid, service),
             State::Started | State::RequestStop | State::Migrate | State::Relocate => match health {
                 Health::Online => self.update_online_service(sid, resource, service, stops),
                 Health::Frozen => self.issue_command(service, State::Freeze, None),
@@ -60,6 +72,15 @@ impl Round<'_> {
                     self.issue_command(service, State::Fence, None)
                 }
             },
+        }
+    }
+
+    /// Starts a guest whose node is online. One that already runs stays there for now.
+    fn request_start(&mut self, sid: Sid, service: &mut Service) {
+        if self.files.lease_holder(sid).is_some() {
+            self.issue_command(service, State::Started, None);
+        } else {
+            self.needs.insert(sid, Need::Start);
         }
     }
 
@@ -87,7 +108,15 @@ impl Round<'_> {
             State::RequestStop => {}
             State::Relocate if is_off && result.is_some() => {
                 let target = service.target.clone().unwrap_or_default();
-                self.reassign(sid, resource, service, target);
+                match self.health(&target) {
+                    Health::Online => self.reassign(sid, resource, service, target),
+                    Health::GracePeriod => {}
+                    _ => {
+                        self.issue_command(service, State::Stopped, None);
+                        service.reason =
+                            format!("relocation to '{target}' failed: that node is unresponsive");
+                    }
+                }
             }
             State::Relocate => {}
             _ if stops => self.issue_command(service, State::RequestStop, None),
@@ -104,12 +133,19 @@ impl Round<'_> {
             }
             State::Started => match result {
                 Some(result) if result.exit_code != 0 => {
-                    self.handle_start_failure(sid, resource, service, result.message)
+                    self.needs.insert(sid, Need::Retry(result.message));
                 }
                 Some(_) => {
                     service.has_run = true;
-                    service.failed_nodes.clear();
-                    self.rebalance(sid, resource, service);
+                    let failed = std::mem::take(&mut service.failed_nodes);
+                    // Failback would otherwise restart it for ever. A VM survives a failed migration.
+                    service.avoided_nodes.extend(failed.into_iter().filter(|_| sid.is_container()));
+                    service.avoided_nodes.retain(|node| *node != service.node);
+                    if self.may_have_to_move(resource, service)
+                        && !self.manager.failed_migrations.contains_key(&sid)
+                    {
+                        self.needs.insert(sid, Need::Review);
+                    }
                 }
                 None => {}
             },
@@ -117,42 +153,17 @@ impl Round<'_> {
         }
     }
 
-    /// Migrates a running guest for maintenance or failback.
-    fn rebalance(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
-        let in_backoff = self.manager.failed_migrations.contains_key(&sid);
-        let in_maintenance = self.new.maintenance.contains(&service.node);
-        if in_backoff {
-            return;
-        }
-        let target = if in_maintenance {
-            let excluded = [service.node.clone()];
-            self.select_node(sid, resource, &excluded)
-        } else {
-            self.failback_node(sid, resource, &service.node)
-        };
-        match target {
-            Some(target) => self.issue_command(service, State::Migrate, Some(target)),
-            None if in_maintenance => {
-                "the node is in maintenance, but no other node is eligible".clone_into(&mut service.reason)
-            }
-            None => {}
-        }
-    }
-
-    /// Relocates a guest that failed to start, up to `max_relocate` times.
-    fn handle_start_failure(&mut self, sid: Sid, resource: &Resource, service: &mut Service, reason: String) {
-        service.failed_nodes.push(service.node.clone());
-        let may_relocate = service.failed_nodes.len() <= resource.max_relocate as usize;
-        let target = if may_relocate { self.select_node(sid, resource, &service.failed_nodes) } else { None };
-        match target {
-            Some(target) => self.issue_command(service, State::Relocate, Some(target)),
-            None => self.issue_command(service, State::Error, None),
-        }
-        service.reason = reason;
+    /// Whether a running guest needs the engine's review. Without one, a round builds no model.
+    fn may_have_to_move(&self, resource: &Resource, service: &Service) -> bool {
+        resource.group.is_some()
+            || !self.files.rules().sections().is_empty()
+            || self.is_in_maintenance(&service.node)
+            || service.maintenance_node.is_some()
+            || service.reason.starts_with(CANNOT)
     }
 
     /// Recovers a guest from an unresponsive node, as soon as it provably no longer runs there.
-    fn recover(&mut self, sid: Sid, resource: &Resource, service: &mut Service) {
+    fn recover(&mut self, sid: Sid, service: &mut Service) {
         let node = service.node.clone();
         if self.stopped_preconditions(sid).is_none() {
             if service.state == State::Freeze {
@@ -173,13 +184,7 @@ impl Round<'_> {
             return;
         }
         service.state = State::Recovery;
-        match self.select_node(sid, resource, std::slice::from_ref(&node)) {
-            Some(target) => self.reassign(sid, resource, service, target),
-            None => {
-                "no recovery node: every online node is outside the guest's group, lacks its disks or is in maintenance"
-                    .clone_into(&mut service.reason);
-            }
-        }
+        self.needs.insert(sid, Need::Recover);
     }
 
     /// Edits that fail the transaction unless the guest is provably stopped: its lease was released, or the holder is fenced
@@ -200,13 +205,13 @@ impl Round<'_> {
 
     /// Moves a stopped guest's config to another node and removes any stale lock. If the transaction is full, a later round
     /// does it.
-    fn reassign(&mut self, sid: Sid, resource: &Resource, service: &mut Service, target: String) {
+    pub(super) fn reassign(&mut self, sid: Sid, resource: &Resource, service: &mut Service, target: String) {
         let Some(preconditions) = self.stopped_preconditions(sid) else { return };
         let (from, to) = (config_path(&service.node, sid), config_path(&target, sid));
         let text = without_lock(self.files.text(&from));
         let expected = self.files.version(&from);
-        // Besides the preconditions: the put and the rename below, and the manager's status.
-        let is_full = self.edits.len() + preconditions.len() + 3 > EDITS_MAX
+        // Besides the preconditions: the put and the rename below, the manager's status, and the check of the maintenance file.
+        let is_full = self.edits.len() + preconditions.len() + 4 > EDITS_MAX
             || (self.config_bytes > 0 && self.config_bytes + text.len() > CONFIG_BYTES_MAX);
         if is_full {
             "waiting for other guests to be moved first".clone_into(&mut service.reason);

@@ -1,9 +1,12 @@
 //! A cluster as it is, one round, and what the manager makes of it.
 
-use std::collections::BTreeSet;
+mod rules;
+
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::*;
 use crate::{
+    model::Inventory,
     status::{Mode, Outcome},
     times::{LEASE, MARGIN},
 };
@@ -18,6 +21,8 @@ fn sid() -> Sid {
 struct Lab {
     manager: Manager,
     files: Files,
+    /// The files as the inventory has them.
+    mirrored: Files,
     cluster: ClusterView,
     now: Moment,
 }
@@ -26,7 +31,13 @@ impl Lab {
     fn new(resource: &str) -> Self {
         let members = BTreeSet::from(["hp1", "hp2", "hp3"].map(str::to_owned));
         let cluster = ClusterView { members, ..ClusterView::default() };
-        let mut lab = Self { manager: Manager::new("hp1"), files: Files::default(), cluster, now: 100 * S };
+        let mut lab = Self {
+            manager: Manager::new("hp1"),
+            files: Files::default(),
+            mirrored: Files::default(),
+            cluster,
+            now: 100 * S,
+        };
         lab.write("ha/resources.cfg", resource);
         lab.write("nodes/hp2/qemu-server/100.conf", "cores: 1\nlock: backup\n");
         lab.agents_renew();
@@ -63,8 +74,19 @@ impl Lab {
         self.agent(&service.node, |status| status.results = [(service.uid, outcome)].into());
     }
 
+    /// Updates the inventory, as the daemon's mirror does.
+    fn mirror(&mut self) {
+        for path in self.files.paths().chain(self.mirrored.paths()) {
+            if Inventory::wants(path) && self.files.get(path) != self.mirrored.get(path) {
+                self.cluster.inputs.inventory.set(path, self.files.get(path));
+            }
+        }
+        self.mirrored = self.files.clone();
+    }
+
     /// One round, carried out.
     fn round(&mut self) {
+        self.mirror();
         let edits = self.manager.round(self.now, &self.files, &self.cluster);
         let bytes = |edit: &Edit| if let Edit::Put { text, .. } = edit { text.len() } else { 0 };
         assert!(edits.len() <= 256, "the config store rejects {} operations", edits.len());
@@ -225,14 +247,14 @@ fn a_guest_for_which_nobody_vouched_stays_until_an_operator_says_so() {
 fn a_guest_whose_disks_are_nowhere_else_waits_for_its_node() {
     let mut lab = Lab::new("vm: 100\n");
     lab.round();
-    Arc::make_mut(&mut lab.cluster.usable).insert(sid(), ["hp2".to_owned()].into());
+    lab.write("nodes/hp2/qemu-server/100.conf", "scsi0: local:100/vm-100-disk-0.raw\n");
     lab.cluster.members.remove("hp2");
     lab.now += 20 * S;
     lab.agents_renew();
     lab.round();
     lab.round();
     assert_eq!(lab.is(), on(State::Recovery, "hp2"));
-    assert!(lab.service().reason.contains("its disks"), "{}", lab.service().reason);
+    assert!(lab.service().reason.contains("local storage 'local'"), "{}", lab.service().reason);
     lab.cluster.members.insert("hp2".to_owned());
     lab.agents_renew();
     lab.round();

@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, time::Duration};
 use ha_core::{
     Edit, LocalLease, Sid,
     agent::{Output, WriteResult},
-    manager::ClusterView,
+    manager::{COMMANDS, ClusterView},
     status::Mode,
     times,
 };
@@ -30,6 +30,10 @@ const STORM: u32 = 1000;
 const CALM: u32 = 600;
 /// Nodes.
 const NODES: usize = 3;
+/// 100 never runs on hp3, nor beside 101 and 102, which run together.
+const RULES: &str = "node-affinity: only\n\tresources vm:100\n\tnodes hp1,hp2\n\tstrict 1\n\n\
+                     resource-affinity: apart\n\tresources vm:100,vm:101\n\taffinity negative\n\n\
+                     resource-affinity: together\n\tresources vm:101,vm:102\n\taffinity positive\n";
 
 /// A mistake in the protocol, or in what it relies on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +73,8 @@ pub(crate) struct World {
     store: Store,
     nodes: Vec<Node>,
     is_loud: bool,
+    /// [`RULES`] are in force, and nodes enter and leave maintenance.
+    has_rules: bool,
 }
 
 fn sid(vmid: u32) -> Sid {
@@ -89,7 +95,38 @@ impl World {
         let mut nodes: Vec<Node> = (1..=NODES).map(|number| Node::new(number, &mut rng)).collect();
         nodes[0].processes.insert(sid(103), Qemu::new(None));
         let is_loud = std::env::var_os("HA_SEED").is_some();
-        Self { rng, injected_bug, now: Duration::from_secs(100), store, nodes, is_loud }
+        Self { rng, injected_bug, now: Duration::from_secs(100), store, nodes, is_loud, has_rules: false }
+    }
+
+    /// The same cluster under [`RULES`].
+    pub(crate) fn with_rules(seed: u64) -> Self {
+        let mut world = Self { has_rules: true, ..Self::new(seed, None) };
+        world.store.write("ha/rules.cfg", RULES);
+        world
+    }
+
+    /// Queues a command for the manager.
+    fn command(&mut self, line: &str) {
+        self.send_input(|| line.to_owned());
+        let text = format!("{}{line}\n", self.store.files().text(COMMANDS));
+        self.store.write(COMMANDS, &text);
+    }
+
+    /// Ends all maintenance, waits out the backoff of failed migrations, and checks the rules.
+    fn check_rules(&mut self) -> Result<(), String> {
+        for number in 1..=NODES {
+            self.command(&format!("disable-node-maintenance hp{number}"));
+        }
+        self.pass(Duration::from_secs(90))?;
+        let [first, second, third] = [100, 101, 102].map(|vmid| self.runs(sid(vmid)));
+        let services = &self.store.files().manager().service_status;
+        if first != second
+            && second == third
+            && services.values().all(|service| service.maintenance_node.is_none())
+        {
+            return Ok(());
+        }
+        Err(format!("the guests are not where they belong: {services:?}"))
     }
 
     fn send_input(&self, what: impl FnOnce() -> String) {
@@ -111,6 +148,9 @@ impl World {
         self.send_input(|| "calm".to_owned());
         for _ in 0..CALM {
             self.step(false)?;
+        }
+        if self.has_rules {
+            self.check_rules()?;
         }
         for sid in self.store.files().resources().keys().copied() {
             let where_it_runs = self.runs(sid);
@@ -155,6 +195,12 @@ impl World {
 
     /// Now and then something breaks, or heals.
     fn strike(&mut self) {
+        if self.has_rules && self.rng.one_in(60) {
+            let verbs =
+                ["enable-node-maintenance", "disable-node-maintenance", "migrate vm:100", "relocate vm:101"];
+            let line = format!("{} hp{}", verbs[self.rng.below(verbs.len())], 1 + self.rng.below(NODES));
+            self.command(&line);
+        }
         if !self.rng.one_in(40) {
             return;
         }
@@ -218,6 +264,9 @@ impl World {
             if self.nodes[index].agent_sleeps_until <= self.now && self.rng.one_in(3) {
                 self.round(index);
             }
+        }
+        if self.has_rules && self.runs(sid(100)).contains(&"hp3") {
+            return Err(format!("at {:.1} vm:100 is outside its strict rule", self.now.as_secs_f64()));
         }
         for vmid in 100..=103 {
             let found = self.runs(sid(vmid));
