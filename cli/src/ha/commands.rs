@@ -10,10 +10,10 @@ use tonic::Status;
 
 use crate::{client::Client, error::Error, exit::Exit, output};
 
-/// Request moving an HA guest to a node: `migrate` moves it live, `relocate` stops and restarts it.
+/// Request moving an HA guest to a node: `migrate` moves a VM live; `relocate`, and any move of a container, restarts it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct MoveArgs {
-    /// Resource ID, such as vm:100 or 100
+    /// Resource ID, such as vm:100, ct:101 or 100
     sid: String,
     /// Target node
     node: String,
@@ -33,7 +33,7 @@ enum Crm {
     NodeMaintenance(MaintenanceArgs),
 }
 
-/// Enable or disable maintenance mode, which moves HA guests off a node and keeps them off.
+/// Enable or disable maintenance mode, which moves the guests off a node and brings them back afterwards.
 #[derive(Debug, clap::Args)]
 struct MaintenanceArgs {
     /// Whether to enable or disable maintenance mode
@@ -45,7 +45,10 @@ struct MaintenanceArgs {
 
 async fn ask(command: Command, client: &Client) -> Result<Exit, Error> {
     let request = client.request(CommandRequest { command: Some(command) });
-    client.ha().command(request).await.map_err(client.failure())?;
+    let along = client.ha().command(request).await.map_err(client.failure())?.into_inner().comigrated;
+    if !along.is_empty() {
+        output::remark("note", &format!("a positive affinity rule also moves {}", along.join(", ")));
+    }
     Ok(Exit::Success)
 }
 
@@ -78,7 +81,7 @@ pub(crate) async fn want_for_qm(vmid: u32, state: &str, client: &Client) -> Resu
     let request = SetResourceRequest { sid: vmid.to_string(), settings, add: false, ..Default::default() };
     client.ha().set_resource(client.request(request)).await.map_err(client.failure())?;
     let text = format!(
-        "vm:{vmid} is managed by HA; requested state '{state}', see 'ha-manager status' for progress"
+        "guest {vmid} is managed by HA; requested state '{state}', see 'ha-manager status' for progress"
     );
     output::remark("note", &text);
     Ok(Exit::Success)
@@ -88,7 +91,7 @@ pub(crate) async fn want_for_qm(vmid: u32, state: &str, client: &Client) -> Resu
 pub(crate) async fn migrate_for_qm(vmid: u32, target: &str, client: &Client) -> Result<Exit, Error> {
     let exit = migrate(MoveArgs { sid: vmid.to_string(), node: target.to_owned() }, client).await?;
     let text = format!(
-        "vm:{vmid} is managed by HA; requested migration to '{target}', see 'qm migrations' and 'ha-manager status' for progress"
+        "guest {vmid} is managed by HA; requested migration to '{target}', see 'ha-manager status' for progress"
     );
     output::remark("note", &text);
     Ok(exit)

@@ -5,12 +5,14 @@
 //! | `status.rs` | `status` |
 //! | `resources.rs` | `add`, `set`, `remove`, `config` |
 //! | `groups.rs` | `groupadd`, `groupset`, `groupremove`, `groupconfig` |
+//! | `rules.rs` | `rules` |
 //! | `commands.rs` | `migrate`, `relocate`, `crm-command`; and what `qm` asks for |
 //! | `run.rs` | which command does what |
 
 mod commands;
 mod groups;
 mod resources;
+mod rules;
 mod run;
 mod status;
 
@@ -44,6 +46,7 @@ Examples:
   ha-manager status
   ha-manager set vm:100 --state stopped
   ha-manager migrate vm:100 hp2
+  ha-manager rules add resource-affinity apart --resources vm:100,ct:101 --affinity negative
   ha-manager crm-command node-maintenance enable hp1
 
 Exit status: 0 success, 255 any failure."
@@ -67,6 +70,7 @@ pub(crate) enum Command {
     Groupadd(groups::SetArgs),
     Groupset(groups::SetArgs),
     Groupremove(groups::RemoveArgs),
+    Rules(rules::RulesArgs),
     Migrate(commands::MoveArgs),
     Relocate(commands::MoveArgs),
     #[command(name = "crm-command")]

@@ -53,7 +53,7 @@ impl Settings {
 /// Add a guest as an HA resource. It is started unless --state specifies otherwise.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AddArgs {
-    /// Resource ID, such as vm:100 or 100
+    /// Resource ID, such as vm:100, ct:101 or 100
     sid: String,
     #[command(flatten)]
     settings: Settings,
@@ -62,7 +62,7 @@ pub(crate) struct AddArgs {
 /// Update the settings of an HA resource.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SetArgs {
-    /// Resource ID, such as vm:100 or 100
+    /// Resource ID, such as vm:100, ct:101 or 100
     sid: String,
     #[command(flatten)]
     settings: Settings,
@@ -74,8 +74,12 @@ pub(crate) struct SetArgs {
 /// Remove an HA resource. The guest itself is not changed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
-    /// Resource ID, such as vm:100 or 100
+    /// Resource ID, such as vm:100, ct:101 or 100
     sid: String,
+    /// 1: also remove it from the rules, and delete a rule that names no other resource
+    #[arg(long, value_name = "0|1", num_args = 0..=1, default_value = "1", default_missing_value = "1")]
+    #[arg(action = clap::ArgAction::Set, value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    purge: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -125,7 +129,7 @@ pub(super) async fn set(args: SetArgs, client: &Client) -> Result<Exit, Error> {
 }
 
 pub(super) async fn remove(args: RemoveArgs, client: &Client) -> Result<Exit, Error> {
-    let request = client.request(RemoveResourceRequest { sid: args.sid });
+    let request = client.request(RemoveResourceRequest { sid: args.sid, keep_in_rules: !args.purge });
     client.ha().remove_resource(request).await.map_err(client.failure())?;
     Ok(Exit::Success)
 }

@@ -1,6 +1,6 @@
 //! Which command does what.
 
-use super::{Cli, Command, commands, groups, resources, status};
+use super::{Cli, Command, commands, groups, resources, rules, status};
 use crate::{client::Client, error::Error, exit::Exit, global::Global, output::Output, program::Program};
 
 impl Program for Cli {
@@ -9,7 +9,11 @@ impl Program for Cli {
     }
 
     fn may_change(&self) -> bool {
-        !matches!(self.command, Command::Status(_) | Command::Config(_) | Command::Groupconfig(_))
+        match &self.command {
+            Command::Status(_) | Command::Config(_) | Command::Groupconfig(_) => false,
+            Command::Rules(args) => args.may_change(),
+            _ => true,
+        }
     }
 
     async fn call(self, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
@@ -22,6 +26,7 @@ impl Program for Cli {
             Command::Groupconfig(args) => groups::config(&args, client, out).await,
             Command::Groupadd(args) | Command::Groupset(args) => groups::set(args, client).await,
             Command::Groupremove(args) => groups::remove(args, client).await,
+            Command::Rules(args) => rules::run(args, client, out).await,
             Command::Migrate(args) => commands::migrate(args, client).await,
             Command::Relocate(args) => commands::relocate(args, client).await,
             Command::Crm(args) => commands::crm(args, client).await,
@@ -46,6 +51,10 @@ mod tests {
             "ha-manager add vm:100 --state started --group web --max_restart 2 --max_relocate 1",
             "ha-manager set 100 --delete group,comment",
             "ha-manager groupadd web --nodes hp1:2,hp2 --restricted 1",
+            "ha-manager rules add node-affinity home --resources vm:100,ct:101 --nodes hp1:2 --strict 1",
+            "ha-manager rules set resource-affinity apart --affinity negative --delete comment --disable",
+            "ha-manager rules config --type node-affinity --resource vm:100",
+            "ha-manager remove vm:100 --purge 0",
             "ha-manager crm-command migrate vm:100 hp2",
             "ha-manager crm-command node-maintenance enable hp1",
         ] {

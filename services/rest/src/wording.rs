@@ -70,6 +70,7 @@ pub(crate) fn apply(mut error: Error, c: &Context, pattern: &str, is_delete: boo
         }
         Reason::StorageUnknown => named("storage").map(|name| format!("storage '{name}' does not exist")),
         Reason::HaGroupUnknown => named("group").map(|name| format!("no such ha group '{name}'")),
+        Reason::HaRuleUnknown => named("rule").map(|name| format!("no such ha rule '{name}'")),
         Reason::HaResourceUnknown => named("sid").map(|sid| {
             let sid = if sid.contains(':') { sid.to_owned() } else { format!("vm:{sid}") };
             if is_delete {

@@ -1,6 +1,9 @@
 //! `/cluster/ha`: resources, groups, rules and the status of high availability.
 
-use quorate_formats::settings::{HA_GROUPS, HA_RESOURCES, excerpt};
+use quorate_formats::{
+    settings::{HA_GROUPS, HA_RESOURCES, HA_RULES, excerpt},
+    syntax::text,
+};
 use quorate_proto::ha::v1::{
     self as api,
     command_request::{Command, Move},
@@ -14,20 +17,23 @@ use crate::{
     reply::{flag, object},
 };
 
+const RULE_TYPES: [&str; 2] = ["node-affinity", "resource-affinity"];
+
 pub(super) fn routes() -> Vec<Route> {
     let (resource, group) = ("/cluster/ha/resources/{sid}", "/cluster/ha/groups/{group}");
+    let rule = "/cluster/ha/rules/{rule}";
     let node = || [Param::string("node").required().describe("The target node.")];
     vec![
         Route::get("/cluster/ha/resources", "List the HA resources.", list_resources)
             .params([Param::choice("type", &["vm", "ct"])]),
-        Route::post("/cluster/ha/resources", "Have HA manage a VM.", |c| set_resource(c, true))
+        Route::post("/cluster/ha/resources", "Have HA manage a guest.", |c| set_resource(c, true))
             .params([Param::string("sid").required(), Param::choice("type", &["vm", "ct"])])
             .params(section::params(&HA_RESOURCES.keys, false)),
         Route::get(resource, "Read an HA resource.", read_resource),
         Route::put(resource, "Change an HA resource.", |c| set_resource(c, false))
             .params(section::params(&HA_RESOURCES.keys, true)),
-        Route::delete(resource, "Stop managing a VM; its run state does not change.", remove_resource)
-            .params([Param::boolean("purge").describe("No effect, as rules are not applied.")]),
+        Route::delete(resource, "Stop managing a guest; its run state does not change.", remove_resource)
+            .params([Param::boolean("purge").describe("Also remove it from the rules. Default: 1.")]),
         Route::post(format!("{resource}/migrate"), "Request a live migration.", |c| {
             command(c, Command::Migrate)
         })
@@ -44,12 +50,16 @@ pub(super) fn routes() -> Vec<Route> {
         Route::put(group, "Change an HA group.", |c| set_group(c, false))
             .params(section::params(&HA_GROUPS.keys, true)),
         Route::delete(group, "Delete an HA group.", remove_group),
-        Route::get("/cluster/ha/rules", "List the HA rules. The HA manager does not apply them.", list_rules)
-            .params([
-                Param::choice("type", &["node-affinity", "resource-affinity"]),
-                Param::string("resource"),
-            ]),
-        Route::get("/cluster/ha/rules/{rule}", "Read an HA rule.", read_rule),
+        Route::get("/cluster/ha/rules", "List the HA rules.", list_rules)
+            .params([Param::choice("type", &RULE_TYPES), Param::string("resource")]),
+        Route::post("/cluster/ha/rules", "Create an HA rule.", |c| set_rule(c, true))
+            .params([Param::string("rule").required(), Param::choice("type", &RULE_TYPES).required()])
+            .params(section::params(&HA_RULES.keys, false)),
+        Route::get(rule, "Read an HA rule.", read_rule),
+        Route::put(rule, "Change an HA rule.", |c| set_rule(c, false))
+            .params([Param::choice("type", &RULE_TYPES)])
+            .params(section::params(&HA_RULES.keys, true)),
+        Route::delete(rule, "Delete an HA rule.", remove_rule),
         Route::get("/cluster/ha/status/current", "Read the HA status as a list.", current),
         Route::get("/cluster/ha/status/manager_status", "Read the status of the HA manager.", manager_status),
     ]
@@ -82,24 +92,15 @@ fn describe(id: (&str, String), kind: &str, settings: Vec<api::Setting>, digest:
     described
 }
 
-fn is_container(c: &Context) -> bool {
-    c.text("sid").starts_with("ct:") || c.str("type") == Some("ct")
-}
-
-/// The resource in the path as `vm:100` or `ct:100`.
-fn full_sid(c: &Context) -> String {
-    let sid = excerpt(&c.text("sid"));
-    if sid.contains(':') { sid } else { format!("vm:{sid}") }
-}
-
 async fn resources(c: &Context) -> Result<Vec<Value>> {
-    if is_container(c) {
-        return Ok(Vec::new());
-    }
     let request = api::ListResourcesRequest { sid: c.text("sid"), ..Default::default() };
     let api::ListResourcesResponse { resources, digest, .. } =
         client(c).list_resources(request).await?.into_inner();
-    Ok(resources.into_iter().map(|one| describe(("sid", one.sid), "vm", one.settings, &digest)).collect())
+    let described = resources.into_iter().filter_map(|api::Resource { sid, settings }| {
+        let kind = if sid.starts_with("ct:") { "ct" } else { "vm" };
+        c.str("type").is_none_or(|only| only == kind).then(|| describe(("sid", sid), kind, settings, &digest))
+    });
+    Ok(described.collect())
 }
 
 async fn list_resources(c: Context) -> Result<Value> {
@@ -112,31 +113,38 @@ async fn list_resources(c: Context) -> Result<Value> {
 }
 
 async fn read_resource(c: Context) -> Result<Value> {
-    resources(&c).await?.pop().ok_or_else(|| Error::failed(format!("no such resource '{}'", full_sid(&c))))
+    let unknown = || Error::failed(format!("no such resource '{}'", excerpt(&c.text("sid"))));
+    resources(&c).await?.pop().ok_or_else(unknown)
 }
 
 async fn set_resource(c: Context, add: bool) -> Result<Value> {
-    if is_container(&c) {
-        return Err(Error::unsupported("HA does not manage containers"));
-    }
+    let sid = match (c.text("sid"), c.str("type")) {
+        (sid, Some(kind)) if !sid.contains(':') => format!("{kind}:{sid}"),
+        (sid, Some(kind)) if !sid.starts_with(kind) => {
+            return Err(Error::param("type", format!("does not match the resource '{}'", excerpt(&sid))));
+        }
+        (sid, _) => sid,
+    };
     let settings = settings(&c, &["sid", "type"])?;
-    let request = api::SetResourceRequest { sid: c.text("sid"), settings, add, digest: c.text("digest") };
+    let request = api::SetResourceRequest { sid, settings, add, digest: c.text("digest") };
     client(&c).set_resource(request).await?;
     Ok(Value::Null)
 }
 
 async fn remove_resource(c: Context) -> Result<Value> {
-    if is_container(&c) {
-        return Err(Error::failed(format!("cannot delete service '{}', not HA managed!", full_sid(&c))));
-    }
-    client(&c).remove_resource(api::RemoveResourceRequest { sid: c.text("sid") }).await?;
+    let keep_in_rules = c.bool("purge") == Some(false);
+    client(&c).remove_resource(api::RemoveResourceRequest { sid: c.text("sid"), keep_in_rules }).await?;
     Ok(Value::Null)
 }
 
 async fn command(c: Context, command: fn(Move) -> Command) -> Result<Value> {
+    let resource = resources(&c).await?.pop().unwrap_or_default();
     let command = Some(command(Move { sid: c.text("sid"), node: c.text("node") }));
-    client(&c).command(api::CommandRequest { command }).await?;
-    Ok(json!({"sid": full_sid(&c), "requested-node": c.text("node")}))
+    let along = client(&c).command(api::CommandRequest { command }).await?.into_inner().comigrated;
+    Ok(object(json!({
+        "sid": resource["sid"], "requested-node": c.text("node"),
+        "comigrated-resources": (!along.is_empty()).then_some(along),
+    })))
 }
 
 async fn groups(c: &Context) -> Result<Vec<Value>> {
@@ -179,7 +187,12 @@ async fn rules(c: &Context) -> Result<Vec<Value>> {
         client(c).list_rules(api::ListRulesRequest {}).await?.into_inner();
     let described = rules.into_iter().map(|rule| {
         let mut described = describe(("rule", rule.name), &rule.r#type, rule.settings, &digest);
-        described["errors"] = json!({"rule": "not applied: HA rules are not supported; use HA groups"});
+        if rule.disabled {
+            described["disable"] = json!(1);
+        }
+        if !rule.errors.is_empty() {
+            described["errors"] = json!({"resources": rule.errors.join("; ")});
+        }
         described
     });
     Ok(described.collect())
@@ -188,9 +201,10 @@ async fn rules(c: &Context) -> Result<Vec<Value>> {
 async fn list_rules(c: Context) -> Result<Value> {
     let mut rules = rules(&c).await?;
     rules.retain(|rule| {
-        let mut resources = rule["resources"].as_str().unwrap_or_default().split(',');
+        let mut resources = text::list(rule["resources"].as_str().unwrap_or_default());
         c.str("type").is_none_or(|kind| rule["type"] == kind)
-            && c.str("resource").is_none_or(|sid| resources.any(|one| one.trim() == sid))
+            && c.str("resource")
+                .is_none_or(|sid| resources.any(|one| one.rsplit(':').next() == sid.rsplit(':').next()))
     });
     Ok(rules.into())
 }
@@ -198,6 +212,18 @@ async fn list_rules(c: Context) -> Result<Value> {
 async fn read_rule(c: Context) -> Result<Value> {
     let rules = rules(&c).await?;
     find(&c, "rule", rules)
+}
+
+async fn set_rule(c: Context, add: bool) -> Result<Value> {
+    let settings = settings(&c, &["rule", "type"])?;
+    let (name, r#type, digest) = (c.text("rule"), c.text("type"), c.text("digest"));
+    client(&c).set_rule(api::SetRuleRequest { name, r#type, settings, add, digest }).await?;
+    Ok(Value::Null)
+}
+
+async fn remove_rule(c: Context) -> Result<Value> {
+    client(&c).remove_rule(api::RemoveRuleRequest { name: c.text("rule"), ..Default::default() }).await?;
+    Ok(Value::Null)
 }
 
 async fn status(c: &Context) -> Result<api::GetStatusResponse> {
