@@ -22,8 +22,8 @@ use crate::{Settings, files, probe::Probe, restart::Restarts};
 const GRACE: Duration = Duration::from_secs(15);
 /// The same when the host goes down, and guests are shut down before: the service manager has patience for half an hour.
 const GRACE_OF_GUESTS: Duration = Duration::from_secs(1800);
-/// The same for had, which gives its guests 100 s. Source: `TimeoutStopSec` of quorate-had.service.
-const GRACE_OF_HA: Duration = Duration::from_secs(120);
+/// The same for had, which gives its guests 15 minutes to migrate and 100 s to stop. Source: `TimeoutStopSec` of quorate-had.service.
+const GRACE_OF_HA: Duration = Duration::from_secs(1080);
 
 /// How often corosync.conf is read while a daemon waits for its restart.
 const CONF_POLL_INTERVAL: Duration = Duration::from_millis(500);
