@@ -4,18 +4,20 @@ use cluster_tests::{Lab, cli, wait};
 use guest_tests::run;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn containers_and_affinity_rules_are_reported_as_not_in_force() {
+async fn invalid_resources_and_rules_are_reported_as_not_in_force() {
     let lab = Lab::cluster(1).await;
     let node = lab.node(1);
-    cli::put(node, "ha/resources.cfg", "ct: 100\n\tstate started\n").await;
+    cli::put(node, "ha/resources.cfg", "ct: web\n\tstate started\n").await;
     cli::put(
         node,
         "ha/rules.cfg",
-        "node-affinity: only-there\n\tresources vm:101\n\tnodes hp2\n\tstrict 1\n",
+        "node-affinity: only-there\n\tresources vm:101\n\tnodes hp2\n\tstirct 1\n",
     )
     .await;
-    let expected =
-        ["ha/resources.cfg: not applied: ct:100.", "ha/rules.cfg: not applied: node-affinity:only-there."];
+    let expected = [
+        "ha/resources.cfg: not applied: ct:web.",
+        "ha/rules.cfg: rule 'only-there' is disabled: unknown option 'stirct'",
+    ];
     let names_both = |text: &str| expected.iter().all(|message| text.contains(message));
 
     wait::until("ha-manager status names both", async || {
