@@ -122,7 +122,7 @@ struct Disable {
     /// Node in maintenance
     #[arg(value_name = "NODE")]
     node: String,
-    /// Leave the guests that HA does not manage where they are now
+    /// Leave the guests where they are now
     #[arg(long)]
     no_return: bool,
     /// Return as soon as the request is stored
