@@ -573,7 +573,7 @@ fn placement() -> Services {
                         needs.on("/", &[VmAudit]);
                     })
                 }),
-                each("EnableMaintenance DisableMaintenance Rebalance CancelRebalance", || {
+                each("DisableMaintenance CancelRebalance EnableMaintenance Rebalance", || {
                     by(Manage, "`Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`", |(): (), needs| {
                         needs.on("/", &[SysConsole]);
                         needs.on("/", &[VmAudit]);
