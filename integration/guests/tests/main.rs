@@ -26,6 +26,7 @@ mod migration;
 mod moves;
 mod networks;
 mod ownership;
+mod placement;
 mod provisioning;
 mod pvesm;
 mod rbd;
