@@ -76,7 +76,7 @@ async fn its_inventory_has_all_guests_also_after_a_gap_in_the_watch() {
     let mut lab = Lab::new().await;
     let has = |expected: &'static [(u32, &'static str, bool)]| {
         move |snapshot: &Snapshot| {
-            let guests = snapshot.inventory.guests().map(|(vmid, guest)| (vmid, guest.node, guest.running));
+            let guests = snapshot.inventory.guests().map(|guest| (guest.vmid, guest.node, guest.is_running));
             guests.collect::<Vec<_>>() == expected
         }
     };

@@ -18,11 +18,7 @@ use quorate_daemon::{
     client::{DEADLINE, DaemonChannel, daemon_channel, deadline},
     status,
 };
-use quorate_formats::{
-    datacenter::DatacenterConfig,
-    ha::{maintenance, resources, rules},
-    paths::DATACENTER_CFG,
-};
+use quorate_formats::{datacenter::DatacenterConfig, ha::resources, paths::DATACENTER_CFG};
 use quorate_proto::{
     ha::v1::{self as api, placement_service_server::PlacementService},
     quorum::v1::{self as quorum, quorum_node::State, quorum_service_client::QuorumServiceClient},
@@ -89,7 +85,6 @@ fn is_same(old: &View, new: &View) -> bool {
     old.cluster == new.cluster
         && old.inputs.inventory == new.inputs.inventory
         && after.is_unchanged_since(before)
-        && [rules::PATH, maintenance::PATH].iter().all(|path| before.version(path) == after.version(path))
         && equipment(old) == equipment(new)
 }
 

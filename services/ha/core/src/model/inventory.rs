@@ -48,12 +48,14 @@ struct Migration {
 /// A guest as the files show it.
 #[derive(Debug, Clone, Copy)]
 pub struct GuestState<'a> {
+    /// Its VMID.
+    pub vmid: u32,
     /// The node that has its config.
     pub node: &'a str,
     /// VM or container.
     pub kind: GuestKind,
     /// That node holds its lease.
-    pub running: bool,
+    pub is_running: bool,
     /// The lock in its config.
     pub lock: Option<&'a str>,
     /// It is a template.
@@ -161,16 +163,17 @@ impl Inventory {
     }
 
     /// All guests, by VMID.
-    pub fn guests(&self) -> impl Iterator<Item = (u32, GuestState<'_>)> {
-        self.configs.iter().map(|(vmid, config)| (*vmid, self.state(*vmid, config)))
+    pub fn guests(&self) -> impl Iterator<Item = GuestState<'_>> {
+        self.configs.iter().map(|(vmid, config)| self.state(*vmid, config))
     }
 
     fn state<'a>(&'a self, vmid: u32, config: &'a Config) -> GuestState<'a> {
         let migration = self.migrations.get(&vmid);
         GuestState {
+            vmid,
             node: &config.node,
             kind: config.kind,
-            running: self.leases.get(&vmid).is_some_and(|holder| **holder == *config.node),
+            is_running: self.leases.get(&vmid).is_some_and(|holder| **holder == *config.node),
             lock: config.lock.as_deref(),
             is_template: config.is_template,
             migrating_to: migration.map(|migration| migration.target.as_str()),

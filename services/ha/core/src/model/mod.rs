@@ -100,7 +100,7 @@ impl Inputs {
         let sticky: BTreeSet<&str> =
             sticky.filter(|name| files.groups().get(name).is_some_and(|group| group.no_failback)).collect();
         let guest =
-            |(vmid, stored)| (vmid, self.guest(files, vmid, stored, reserved.get(&vmid).copied(), &sticky));
+            |it: GuestState<'_>| (it.vmid, self.guest(files, it, reserved.get(&it.vmid).copied(), &sticky));
         let crs = self.inventory.datacenter().get("crs").and_then(|value| property::find(value, "ha"));
         Cluster {
             nodes: nodes.union(members).map(|name| (name.clone(), self.node(name, state(name)))).collect(),
@@ -138,12 +138,11 @@ impl Inputs {
     fn guest(
         &self,
         files: &Files,
-        vmid: u32,
         stored: GuestState<'_>,
         reserved: Option<&str>,
         sticky: &BTreeSet<&str>,
     ) -> Guest {
-        let sid = Vmid::new(vmid).ok().map(Sid::from);
+        let sid = Vmid::new(stored.vmid).ok().map(Sid::from);
         let resource = sid.and_then(|sid| files.resources().get(&sid));
         let resource = resource.filter(|resource| resource.wanted != RequestedState::Ignored);
         let service = resource.and(sid).and_then(|sid| files.manager().service_status.get(&sid));
@@ -154,12 +153,12 @@ impl Inputs {
             || stored.is_migrating_live
             || (stored.migrating_to.is_some() && stored.kind == GuestKind::Container);
         let targets = [stored.migrating_to, service.and_then(|service| service.target.as_deref()), reserved];
-        let facts = self.facts.nodes.get(stored.node).and_then(|node| node.guests.get(&vmid));
-        let facts = facts.filter(|_| stored.running);
+        let facts = self.facts.nodes.get(stored.node).and_then(|node| node.guests.get(&stored.vmid));
+        let facts = facts.filter(|_| stored.is_running);
         Guest {
             node: stored.node.to_owned(),
             target: targets.into_iter().flatten().find(|target| *target != stored.node).map(str::to_owned),
-            is_active: !stored.is_template && (stored.running || is_wanted || is_in_transit),
+            is_active: !stored.is_template && (stored.is_running || is_wanted || is_in_transit),
             is_settled: facts.is_some_and(|facts| facts.is_settled),
             is_ha: resource.is_some(),
             no_failback: resource.is_some_and(|it| {
