@@ -28,8 +28,9 @@ const CANCEL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Migrate all guests off a node, so that it can be serviced or removed.
 ///
-/// Running VMs are migrated live, containers are restarted, and local disks are copied. Each guest goes to the node with the
-/// least memory assigned to guests, or to the next one if that node rejects it. Ctrl-C aborts the migrations in progress and
+/// Running VMs are migrated live, containers are restarted, and local disks are copied. Each guest goes to the best node that
+/// has room for it, or to the next one if that node rejects it. If memory or HA rules leave a guest without a target, nothing
+/// is migrated. Ctrl-C aborts the migrations in progress and
 /// starts no more; migrated guests stay on their targets. If the command is killed or loses its terminal, the evacuation
 /// continues. Repeat the same command to follow it, or to retry the remaining guests.
 #[derive(Debug, clap::Args)]
@@ -56,6 +57,9 @@ pub(crate) struct Args {
     /// Bandwidth limit per guest in KiB/s; 0 is unlimited [default: from datacenter.cfg and storage.cfg]
     #[arg(long, value_name = "KIB")]
     bwlimit: Option<u64>,
+    /// Migrate the other guests even if memory or HA rules leave one without a target
+    #[arg(long)]
+    partial: bool,
     /// Show each guest's target and any obstacles, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -74,6 +78,7 @@ impl Args {
             max_parallel: self.max_parallel.into(),
             migration_network: self.migration_network.clone(),
             bytes_per_second: self.bwlimit.map(|kib| kib.saturating_mul(1024)),
+            partial: self.partial,
         }
     }
 }
@@ -82,7 +87,7 @@ impl Args {
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 enum Line<'a> {
-    Would { vmid: u32, target: &'a str, obstacles: &'a [String] },
+    Would { vmid: u32, target: &'a str, obstacles: &'a [String], reason: &'a str, blocks_all: bool },
     Going { vmid: u32, target: &'a str },
     Progress { vmid: u32, state: &'a str, percent: u64 },
     Moved { vmid: u32, target: &'a str, downtime_ms: Option<u64>, duration_ms: u64, problems: &'a [String] },
@@ -234,16 +239,25 @@ async fn dry_run(args: &Args, client: &Client, out: &mut Output<'_>) -> Result<E
         Ok(response.map_err(client.failure())?.into_inner())
     })
     .await?;
-    let (mut is_empty, mut exit) = (true, Exit::Success);
+    let (mut is_empty, mut is_blocked, mut exit) = (true, false, Exit::Success);
     while let Some(guest) = plan.message().await.map_err(client.failure())? {
-        let PlanEvacuationResponse { vmid, target, obstacles } = guest;
-        is_empty = false;
-        let mut text = format!("{vmid}: would migrate to {target}");
+        let PlanEvacuationResponse { vmid, target, obstacles, reason, blocks_all } = guest;
+        (is_empty, is_blocked) = (false, is_blocked || blocks_all);
+        let mut text = match target.as_str() {
+            "" => format!("{vmid}: would stay"),
+            _ => format!("{vmid}: would migrate to {target}"),
+        };
         if !obstacles.is_empty() {
             exit = Exit::Failed;
             text = format!("{text}; blocked: {}", obstacles.join("; "));
+        } else if !reason.is_empty() {
+            text = format!("{text} ({reason})");
         }
-        out.line(&Line::Would { vmid, target: &target, obstacles: &obstacles }, || text)?;
+        let line = Line::Would { vmid, target: &target, obstacles: &obstacles, reason: &reason, blocks_all };
+        out.line(&line, || text)?;
+    }
+    if is_blocked {
+        remark("note", "no guest would be migrated; add --partial to migrate those that have a target");
     }
     if is_empty {
         out.line(&Line::Ended { moved: 0, left: 0 }, || format!("node '{}' has no guests", args.node))?;

@@ -1,6 +1,6 @@
 //! Calls to the daemons of this node, in the name and with the rights of the caller.
 
-use std::{collections::HashMap, time::Duration};
+use std::time::Duration;
 
 use quorate_client::ConfigStore;
 use quorate_daemon::{
@@ -8,23 +8,18 @@ use quorate_daemon::{
     caller::{self, ACCESS_HEADER, CALLER_HEADER, PUBLIC},
     client::{DaemonChannel, daemon_channel, deadline},
 };
-use quorate_formats::guest::keys::memory_text;
 use quorate_proto::{
-    config::v1::GetGuestPropertiesRequest,
-    ha::v1::ha_service_client::HaServiceClient,
+    ha::v1::{ha_service_client::HaServiceClient, placement_service_client::PlacementServiceClient},
     migration::v1::migration_service_client::MigrationServiceClient,
     quorum::v1::{GetStatusRequest, QuorumNode, quorum_service_client::QuorumServiceClient},
 };
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Status, metadata::MetadataValue};
 
-use super::placement::Guest;
 use crate::error::{Error, Result};
 
 /// Deadline of unary calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Memory of a guest whose configuration sets none, in MiB. Source: qm.conf(5).
-const DEFAULT_MEMORY: u64 = 512;
 
 /// The caller on whose behalf an evacuation runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +82,10 @@ impl Clients {
         HaServiceClient::new(self.had.clone())
     }
 
+    pub(super) fn planner(&self) -> PlacementServiceClient<DaemonChannel> {
+        PlacementServiceClient::new(self.had.clone())
+    }
+
     /// Replaces a connection error with one that names the daemon.
     pub(super) fn explain(&self, daemon: &str, status: Status) -> Error {
         quorate_client::unavailable::explained(&self.root, daemon, status).into()
@@ -98,23 +97,5 @@ impl Clients {
         let response = quorum.get_status(deadline(GetStatusRequest {}, CALL_TIMEOUT)).await;
         let status = response.map_err(|status| self.explain("quorumd", status))?.into_inner().status;
         Ok(status.unwrap_or_default().nodes)
-    }
-
-    /// All guests of the cluster, with their memory.
-    pub(super) async fn guests(&self) -> Result<Vec<Guest>> {
-        let guests = self.store.guests().await?;
-        let request = GetGuestPropertiesRequest { vmid: 0, properties: vec!["memory".to_owned()] };
-        let response =
-            self.store.status_client().get_guest_properties(deadline(request, CALL_TIMEOUT)).await?;
-        let memory: HashMap<u32, u64> = (response.into_inner().guests.into_iter())
-            .filter_map(|guest| {
-                Some((guest.vmid, memory_text(guest.properties.get("memory")?).parse().ok()?))
-            })
-            .collect();
-        let memory = |vmid| memory.get(&vmid).copied().unwrap_or(DEFAULT_MEMORY);
-        Ok(guests
-            .into_iter()
-            .map(|guest| Guest { memory: memory(guest.vmid), vmid: guest.vmid, node: guest.node })
-            .collect())
     }
 }

@@ -3,7 +3,7 @@
 //! The journal holds the queue and the outcomes, but not the migrations in progress. migrationd records those in the config
 //! store, so after a restart each queued guest is first looked up there.
 
-use std::{collections::HashSet, time::Duration};
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use prost_types::Any;
@@ -22,7 +22,7 @@ use super::{
     clients::{Clients, Principal},
     events,
     options::Options,
-    placement::{self, Guest, Placement},
+    placement::{self, Placement},
     worker::{Outcome, Worker},
 };
 use crate::{
@@ -45,6 +45,9 @@ pub(super) struct Evacuation {
     rounds: u32,
     /// Guests of the current round that have no outcome yet, in the order in which they start.
     queue: Vec<Placement>,
+    /// Guests that their planned targets have rejected. Once the queue is empty, they try the other nodes one at a time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    rejected: Vec<Placement>,
     migrated: Vec<u32>,
     /// Guests that could not be migrated, with the reasons.
     remaining: Vec<(u32, Vec<String>)>,
@@ -54,18 +57,57 @@ pub(super) struct Evacuation {
 
 impl Evacuation {
     pub(super) fn new(options: Options, principal: Principal) -> Self {
-        let (queue, migrated, remaining) = Default::default();
-        Self { options, principal, rounds: 0, queue, migrated, remaining, is_stale: false }
+        let (queue, rejected, migrated, remaining) = Default::default();
+        Self { options, principal, rounds: 0, queue, rejected, migrated, remaining, is_stale: false }
     }
 
-    /// Places the node's guests that have no outcome yet.
-    pub(super) async fn place(&self, clients: &Clients) -> Result<Vec<Placement>> {
-        let all = clients.guests().await?;
+    /// Starts a round: queues the node's guests that have no outcome yet. Returns whether there were any.
+    async fn start_round(&mut self, clients: &Clients, context: &Context) -> Result<bool> {
         let remaining = self.remaining.iter().map(|(vmid, _)| vmid);
-        let tried: HashSet<&u32> = self.migrated.iter().chain(remaining).collect();
-        let is_new = |guest: &&Guest| guest.node == self.options.node && !tried.contains(&guest.vmid);
-        let leaving: Vec<Guest> = all.iter().filter(is_new).cloned().collect();
-        Ok(placement::place(&leaving, &all, &self.options.targets))
+        let staying = self.migrated.iter().chain(remaining).copied().collect();
+        let plan = placement::plan(clients, &self.options, staying).await?;
+        let blockers = plan.unplaced.iter().filter(|guest| !guest.pinned).map(placement::obstacle);
+        let blockers: Vec<String> = blockers.map(|(vmid, reason)| format!("{vmid}: {reason}")).collect();
+        if self.rounds == 0 && !self.options.partial && !blockers.is_empty() {
+            let (node, count) = (&self.options.node, blockers.len());
+            let message = format!("{count} guest(s) of node '{node}' have no target; no guest was migrated");
+            let next =
+                "free memory or change the HA rules; to migrate the other guests, add --partial".to_owned();
+            return Err(Error::with_lines(
+                Code::FailedPrecondition,
+                Reason::GuestsLeft,
+                message,
+                blockers,
+                Some(next),
+            ));
+        }
+        self.rounds += 1;
+        for (vmid, reason) in plan.unplaced.iter().map(placement::obstacle) {
+            self.leave(context, vmid, vec![reason]);
+        }
+        self.queue = plan.moves.into_iter().map(Placement::from).collect();
+        Ok(!self.queue.is_empty())
+    }
+
+    /// Queues a rejected guest for the nodes that can still take it, or gives it up.
+    async fn fall_back(&mut self, worker: &Worker, mut rejected: Placement) {
+        let targets = if worker.is_stopping() {
+            Ok(Vec::new())
+        } else {
+            placement::fallbacks(&worker.clients, &self.options, &rejected).await
+        };
+        match targets {
+            Ok(targets) if !targets.is_empty() => return self.queue.push(Placement { targets, ..rejected }),
+            Ok(_) => {}
+            Err(error) => rejected.rejections.push(format!("no other target was tried: {}", error.message())),
+        }
+        self.leave(&worker.context, rejected.vmid, rejected.rejections);
+    }
+
+    /// Records that a guest remains on the node.
+    fn leave(&mut self, context: &Context, vmid: u32, reasons: Vec<String>) {
+        self.remaining.push((vmid, reasons.clone()));
+        events::publish(context, &self.options.node, Event::Remaining(Remaining { vmid, reasons }));
     }
 
     /// Waits until the daemons can migrate again, which after a reboot takes until the node has quorum.
@@ -100,17 +142,14 @@ impl Evacuation {
             let Ok(next) = tokio::time::timeout(HEARTBEAT_INTERVAL, outcomes.next()).await else { continue };
             let Some((vmid, outcome)) = next else { return Ok(()) };
             self.queue.retain(|placement| placement.vmid != vmid);
-            let event = match outcome {
+            match outcome {
                 Outcome::Migrated(migrated) => {
                     self.migrated.push(vmid);
-                    Event::Migrated(migrated)
+                    events::publish(&context, &self.options.node, Event::Migrated(migrated));
                 }
-                Outcome::Remaining(reasons) => {
-                    self.remaining.push((vmid, reasons.clone()));
-                    Event::Remaining(Remaining { vmid, reasons })
-                }
-            };
-            events::publish(&context, &self.options.node, event);
+                Outcome::Rejected(placement) => self.rejected.push(placement),
+                Outcome::Remaining(reasons) => self.leave(&context, vmid, reasons),
+            }
         }
     }
 
@@ -155,18 +194,17 @@ impl Procedure for Evacuation {
             is_stale: self.is_stale,
         };
         loop {
-            if self.queue.is_empty() {
+            if !self.queue.is_empty() {
+                self.drain_queue(worker.clone()).await?;
+            } else if let Some(rejected) = self.rejected.pop() {
+                self.fall_back(&worker, rejected).await;
+            } else {
                 // The first round always runs, so that the outcome lists the guests that remain.
-                if self.rounds >= ROUNDS || (self.rounds > 0 && worker.is_stopping()) {
-                    break;
-                }
-                self.queue = self.place(&clients).await?;
-                self.rounds += 1;
-                if self.queue.is_empty() {
+                let is_over = self.rounds >= ROUNDS || (self.rounds > 0 && worker.is_stopping());
+                if is_over || !self.start_round(&clients, &context).await? {
                     break;
                 }
             }
-            self.drain_queue(worker.clone()).await?;
         }
         self.finish(&context)
     }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_proto::ha::v1::GetStatusResponse;
+use quorate_proto::ha::v1::{GetStatusResponse, Service};
 
 use super::worker::Failure;
 
@@ -19,7 +19,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// One request to the HA manager. Times are measured from the request.
 #[derive(Debug)]
 pub(super) struct HaMove<'a> {
-    sid: &'a str,
+    vmid: &'a str,
     target: &'a str,
     is_picked_up: bool,
     /// When the request was picked up, or a migration was last seen running.
@@ -38,16 +38,27 @@ pub(super) enum Next {
 }
 
 impl<'a> HaMove<'a> {
-    pub(super) const fn new(sid: &'a str, target: &'a str) -> Self {
-        Self { sid, target, is_picked_up: false, last_active: Duration::ZERO }
+    pub(super) const fn new(vmid: &'a str, target: &'a str) -> Self {
+        Self { vmid, target, is_picked_up: false, last_active: Duration::ZERO }
     }
 
     pub(super) const fn saw_migration(&mut self, now: Duration) {
         self.last_active = now;
     }
 
+    /// The guest's entry, be it a VM or a container.
+    fn service<'s>(&self, status: &'s GetStatusResponse) -> Option<&'s Service> {
+        status.services.iter().find(|service| service.sid.rsplit(':').next() == Some(self.vmid))
+    }
+
+    /// Whether the guest is on the target or moving there.
+    pub(super) fn is_under_way(&self, status: &GetStatusResponse) -> bool {
+        self.service(status)
+            .is_some_and(|service| service.node == self.target || service.target == self.target)
+    }
+
     pub(super) fn observe(&mut self, status: &GetStatusResponse, now: Duration) -> Result<Next, Failure> {
-        let Some(service) = status.services.iter().find(|service| service.sid == self.sid) else {
+        let Some(service) = self.service(status) else {
             return Err(Failure::Final("the guest is no longer managed by HA".to_owned()));
         };
         if service.node == self.target {
@@ -90,8 +101,6 @@ fn stalled(symptom: &str, status: &GetStatusResponse) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::ha::v1::Service;
-
     use super::*;
 
     fn status(node: &str, target: &str, master_active: bool) -> GetStatusResponse {
@@ -105,7 +114,7 @@ mod tests {
         status_at: impl Fn(u64) -> GetStatusResponse,
         is_migrating_at: impl Fn(u64) -> bool,
     ) -> (u64, Result<(), Failure>) {
-        let mut ha_move = HaMove::new("vm:100", "b");
+        let mut ha_move = HaMove::new("100", "b");
         for second in 1..10_000 {
             let now = Duration::from_secs(second);
             match ha_move.observe(&status_at(second), now) {

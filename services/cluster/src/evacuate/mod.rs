@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `service.rs` | [`Service`]: the gRPC service |
 //! | `options.rs` | validation of a request |
-//! | `placement.rs` | the choice of targets, without I/O |
+//! | `placement.rs` | the targets, from had's planner |
 //! | `evacuation.rs` | the procedure: schedules the guests and journals their outcomes |
 //! | `worker.rs` | the migration of one guest |
 //! | `ha_move.rs` | how long to wait for the HA manager, without I/O |

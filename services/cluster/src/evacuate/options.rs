@@ -21,12 +21,16 @@ pub(super) struct Options {
     pub(super) migration_network: String,
     /// Limit per guest; 0 is unlimited, `None` uses `datacenter.cfg` and `storage.cfg`.
     pub(super) bytes_per_second: Option<u64>,
+    /// A guest without room does not keep the others from being migrated.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) partial: bool,
 }
 
 impl Options {
     /// Checks a request against the cluster's nodes. The error has one sentence per problem.
     pub(super) fn validate(request: EvacuationOptions, nodes: &[QuorumNode]) -> Result<Self, Vec<String>> {
-        let EvacuationOptions { node, targets, max_parallel, migration_network, bytes_per_second } = request;
+        let EvacuationOptions { node, targets, max_parallel, migration_network, bytes_per_second, partial } =
+            request;
         let known: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
         let is_online =
             |name: &str| nodes.iter().any(|node| node.name == name && node.state() == State::Member);
@@ -61,7 +65,7 @@ impl Options {
             return Err(problems);
         }
         let max_parallel = if max_parallel == 0 { DEFAULT_PARALLEL } else { max_parallel } as usize;
-        Ok(Self { node, targets, max_parallel, migration_network, bytes_per_second })
+        Ok(Self { node, targets, max_parallel, migration_network, bytes_per_second, partial })
     }
 
     /// The request to migrationd: VMs are migrated live, containers are restarted, and local disks are copied.

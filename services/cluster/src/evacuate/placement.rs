@@ -1,69 +1,96 @@
-//! Chooses targets: the largest guest first, each to the node with the least memory assigned to guests. No I/O.
+//! The targets of an evacuation, which had's planner chooses.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::time::{Duration, Instant};
 
+use quorate_daemon::client::deadline;
+use quorate_proto::ha::v1::{
+    ExplainGuestRequest, Plan, PlanDrainRequest, PlannedMove, UnplacedGuest, explain_guest_request::Scenario,
+    node_verdict::Outcome,
+};
 use serde::{Deserialize, Serialize};
+use tonic::{Code, Response, Status};
 
-/// A guest of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Guest {
-    pub(super) vmid: u32,
-    pub(super) node: String,
-    /// Configured memory in MiB.
-    pub(super) memory: u64,
-}
+use super::{clients::Clients, options::Options};
+use crate::error::Result;
 
-/// A guest to migrate, with its candidate targets in order of preference.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// Deadline of a call to the planner.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long calls are retried while had restarts.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A guest to migrate, with its targets in order of preference.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Placement {
     pub(super) vmid: u32,
     pub(super) targets: Vec<String>,
+    /// The HA manager moves it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_ha: bool,
+    /// Why its planned target has rejected it; empty before that.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) rejections: Vec<String>,
 }
 
-/// Places the `leaving` guests on `nodes`. `all` lists the guests of the whole cluster.
-pub(super) fn place(leaving: &[Guest], all: &[Guest], nodes: &[String]) -> Vec<Placement> {
-    let assigned = |node: &String| {
-        all.iter().filter(|guest| guest.node == *node).map(|guest| guest.memory).fold(0, u64::saturating_add)
+impl From<PlannedMove> for Placement {
+    fn from(planned: PlannedMove) -> Self {
+        let guest = planned.guest.unwrap_or_default();
+        Self { vmid: guest.vmid, targets: vec![planned.target], is_ha: guest.ha, rejections: Vec::new() }
+    }
+}
+
+/// The VMID of a guest without a target, and why it has none.
+pub(super) fn obstacle(unplaced: &UnplacedGuest) -> (u32, String) {
+    let vmid = unplaced.guest.as_ref().map_or(0, |guest| guest.vmid);
+    (vmid, format!("it fits on no other node: {}", unplaced.reason))
+}
+
+/// Plans the migration of all guests of the node but those that are `staying`.
+pub(super) async fn plan(clients: &Clients, options: &Options, staying: Vec<u32>) -> Result<Plan> {
+    let (node, targets) = (options.node.clone(), options.targets.clone());
+    let request = PlanDrainRequest { node, targets, staying, only_active: false };
+    let call = || {
+        let (mut planner, request) = (clients.planner(), deadline(request.clone(), PLAN_TIMEOUT));
+        async move { planner.plan_drain(request).await }
     };
-    let mut load: BTreeMap<&String, u64> = nodes.iter().map(|node| (node, assigned(node))).collect();
-    let mut leaving: Vec<&Guest> = leaving.iter().collect();
-    leaving.sort_by_key(|guest| (Reverse(guest.memory), guest.vmid));
-    let mut placed = Vec::new();
-    for guest in leaving {
-        let mut targets: Vec<(u64, &String)> = load.iter().map(|(node, load)| (*load, *node)).collect();
-        targets.sort_unstable();
-        if let Some((_, first)) = targets.first() {
-            load.entry(first).and_modify(|load| *load = load.saturating_add(guest.memory));
-        }
-        let targets = targets.into_iter().map(|(_, node)| node.clone()).collect();
-        placed.push(Placement { vmid: guest.vmid, targets });
-    }
-    placed
+    Ok(with_retries(clients, call).await?.plan.unwrap_or_default())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn guest(vmid: u32, node: &str, memory: u64) -> Guest {
-        Guest { vmid, node: node.to_owned(), memory }
+/// The nodes that can take a rejected guest now, best first. No other migration of the evacuation may be pending, or it could
+/// lose its room.
+pub(super) async fn fallbacks(
+    clients: &Clients,
+    options: &Options,
+    rejected: &Placement,
+) -> Result<Vec<String>> {
+    let is_untried = |node: &String| options.targets.contains(node) && !rejected.targets.contains(node);
+    if !options.targets.iter().any(is_untried) {
+        return Ok(Vec::new());
     }
+    let request =
+        ExplainGuestRequest { vmid: rejected.vmid, scenario: Scenario::Drain.into(), as_it_is: true };
+    let call = || {
+        let mut planner = clients.planner();
+        async move { planner.explain_guest(deadline(request, PLAN_TIMEOUT)).await }
+    };
+    let verdicts = with_retries(clients, call).await?.nodes.into_iter();
+    let possible =
+        verdicts.filter(|verdict| matches!(verdict.outcome(), Outcome::Chosen | Outcome::Possible));
+    Ok(possible.map(|verdict| verdict.node).filter(is_untried).collect())
+}
 
-    #[test]
-    fn guests_go_to_the_node_with_the_least_memory_in_use_the_largest_first() {
-        let leaving = [guest(100, "hp4", 512), guest(101, "hp4", 4096), guest(102, "hp4", 2048)];
-        let all = [&leaving[..], &[guest(200, "hp1", 1024), guest(201, "hp3", 8192)]].concat();
-        let nodes = ["hp1", "hp2", "hp3"].map(str::to_owned);
-
-        let placed = place(&leaving, &all, &nodes);
-
-        let first: Vec<(u32, &str)> = placed.iter().map(|it| (it.vmid, it.targets[0].as_str())).collect();
-        assert_eq!(first, [(101, "hp2"), (102, "hp1"), (100, "hp1")]);
-        assert_eq!(placed[0].targets, ["hp2", "hp1", "hp3"], "the other nodes are fallbacks");
-    }
-
-    #[test]
-    fn without_a_node_there_is_no_place() {
-        assert_eq!(place(&[guest(100, "hp4", 1)], &[], &[])[0].targets, [""; 0]);
+async fn with_retries<T, F>(clients: &Clients, call: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = Result<Response<T>, Status>>,
+{
+    let started = Instant::now();
+    loop {
+        match call().await {
+            Err(status) if status.code() == Code::Unavailable && started.elapsed() < RETRY_TIMEOUT => {}
+            result => {
+                return result.map(Response::into_inner).map_err(|status| clients.explain("had", status));
+            }
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

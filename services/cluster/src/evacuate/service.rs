@@ -19,6 +19,7 @@ use super::{
     clients::{Clients, Principal},
     evacuation::Evacuation,
     options::Options,
+    placement,
 };
 use crate::{
     error::{Error, Result},
@@ -63,13 +64,18 @@ impl EvacuationService for Service {
     ) -> Result<Response<Self::PlanEvacuationStream>, Status> {
         let principal = Principal::of(&request);
         let options = self.validate(request.into_inner().options).await?;
-        let placements = Evacuation::new(options.clone(), principal.clone()).place(&self.clients).await?;
-        let clients = self.clients.clone();
-        let checks = stream::iter(placements).then(move |placement| {
-            let migrate = options.migrate_request(placement.vmid, &placement.targets[0]);
-            check(clients.clone(), principal.clone(), migrate)
+        let plan = placement::plan(&self.clients, &options, Vec::new()).await?;
+        let is_partial = options.partial;
+        let unplaced = stream::iter(plan.unplaced).map(move |guest| {
+            let ((vmid, obstacle), blocks_all) = (placement::obstacle(&guest), !guest.pinned && !is_partial);
+            PlanEvacuationResponse { vmid, obstacles: vec![obstacle], blocks_all, ..Default::default() }
         });
-        Ok(Response::new(Box::pin(checks.map(Ok))))
+        let clients = self.clients.clone();
+        let checks = stream::iter(plan.moves).then(move |planned| {
+            let migrate = options.migrate_request(planned.guest.unwrap_or_default().vmid, &planned.target);
+            check(clients.clone(), principal.clone(), migrate, planned.reason)
+        });
+        Ok(Response::new(Box::pin(checks.chain(unplaced).map(Ok))))
     }
 
     async fn evacuate_node(
@@ -92,7 +98,12 @@ impl EvacuationService for Service {
 }
 
 /// Runs migrationd's preflight checks for one guest.
-async fn check(clients: Clients, principal: Principal, migrate: MigrateRequest) -> PlanEvacuationResponse {
+async fn check(
+    clients: Clients,
+    principal: Principal,
+    migrate: MigrateRequest,
+    reason: String,
+) -> PlanEvacuationResponse {
     let (vmid, target) = (migrate.vmid, migrate.target.clone());
     let mut request = principal.request(CheckRequest { migrate: Some(migrate) });
     request.set_timeout(CHECK_TIMEOUT);
@@ -103,5 +114,5 @@ async fn check(clients: Clients, principal: Principal, migrate: MigrateRequest) 
         Err(error) if error.is(Reason::HaManaged) => Vec::new(),
         Err(error) => vec![error.message().to_owned()],
     };
-    PlanEvacuationResponse { vmid, target, obstacles }
+    PlanEvacuationResponse { vmid, target, obstacles, reason, blocks_all: false }
 }

@@ -43,6 +43,8 @@ const CONNECTION_LOST: &str =
 #[derive(Debug)]
 pub(super) enum Outcome {
     Migrated(Migrated),
+    /// Its planned target has rejected the guest; another node may accept it.
+    Rejected(Placement),
     /// The guest is not known to have left; one sentence per reason.
     Remaining(Vec<String>),
 }
@@ -82,14 +84,21 @@ impl Worker {
                 Err(reason) => return Outcome::Remaining(vec![reason]),
             }
         }
-        let mut reasons = Vec::new();
+        let (mut reasons, mut may_fall_back) =
+            (placement.rejections.clone(), placement.rejections.is_empty());
         for target in placement.targets.iter().take_while(|_| !self.is_stopping()) {
             self.publish(Event::Migrating(Migrating { vmid, target: target.clone() }));
-            match self.attempt(vmid, target).await {
+            let attempt = if placement.is_ha {
+                self.migrate_with_ha(vmid, target).await
+            } else {
+                self.attempt(vmid, target).await
+            };
+            match attempt {
                 Ok(migrated) => return Outcome::Migrated(migrated),
                 Err(Failure::Rejected(reason)) => reasons.push(reason),
                 Err(Failure::Final(reason)) => {
                     reasons.push(reason);
+                    may_fall_back = false;
                     break;
                 }
             }
@@ -98,6 +107,8 @@ impl Worker {
         reasons.dedup();
         if reasons.is_empty() {
             reasons.push("the migration was not started".to_owned());
+        } else if may_fall_back {
+            return Outcome::Rejected(Placement { rejections: reasons, ..placement.clone() });
         }
         Outcome::Remaining(reasons)
     }
@@ -221,12 +232,18 @@ impl Worker {
         if !self.options.migration_network.is_empty() || self.options.bytes_per_second.is_some() {
             self.context.warn(format!("{vmid}: {HA_IGNORES_OPTIONS}"));
         }
-        let (started, sid) = (Instant::now(), format!("vm:{vmid}"));
+        let (started, sid) = (Instant::now(), vmid.to_string());
         let describe = |status| one_line(&self.clients.explain("had", status));
         let command = Some(Command::Migrate(Move { sid: sid.clone(), node: target.to_owned() }));
         let response = self.clients.ha().command(self.principal.request(CommandRequest { command })).await;
-        response.map_err(|status| Failure::Rejected(describe(status)))?;
         let mut ha_move = HaMove::new(&sid, target);
+        if let Err(rejection) = response {
+            // An affinity rule may have taken it along with another guest.
+            let status = self.clients.ha().get_status(self.principal.unary(GetStatusRequest {})).await;
+            if !status.is_ok_and(|status| ha_move.is_under_way(status.get_ref())) {
+                return Err(Failure::Rejected(describe(rejection)));
+            }
+        }
         while !self.context.is_cancelled() {
             tokio::time::sleep(POLL_INTERVAL).await;
             let status = self.clients.ha().get_status(self.principal.unary(GetStatusRequest {})).await;
