@@ -48,6 +48,8 @@ pub(crate) struct StartOptions {
     pub(crate) for_ha: bool,
     /// It was stopped only for a backup or a migration, so rejected settings do not keep it down.
     pub(crate) was_running: bool,
+    /// It ran before a reboot, of the guest or of the node, or before a rollback, so it takes no further capacity.
+    pub(crate) is_restart: bool,
     /// The hardware of the saved memory that the caller is about to load.
     pub(crate) resumed: Option<Running>,
 }
@@ -122,11 +124,12 @@ impl Guests {
         // Release 0.1.0 ignored the script, and its VMs keep their settings until a cold start.
         let has_hooks = !options.resumed.as_ref().is_some_and(Running::is_legacy);
         let launch_options =
-            LaunchOptions { vmid, config, resumed: options.resumed, incoming: None, guard_epoch };
+            LaunchOptions { vmid, config, resumed: options.resumed.clone(), incoming: None, guard_epoch };
         let paused = options.paused || config.flag("freeze");
         // The wait holds the guest's lease, so that the HA manager does not take the guest for stopped meanwhile.
         let limit = if options.for_ha { HA_OPEN_TIMEOUT } else { START_TIMEOUT };
         let launched = async {
+            self.check_failover_capacity(vmid, &options).await?;
             if has_hooks {
                 self.run_hook(vmid, config, Phase::PreStart).await?;
             }
@@ -235,22 +238,28 @@ impl Guests {
         let config = self.load_latest_vm_config(vmid).await?.config;
         check_lock(vmid, &config, false)?;
         self.running_vm(vmid)?;
-        let is_managed = self.ha(vmid).await?.is_managed;
-        // HA does not start a resource that is ignored or in the error state, and its lease does not list those.
-        if is_managed && !self.ha_lease().guarded.contains(&vmid.into()) {
-            return Err(Error::HaNoLease(vmid.get()));
-        }
+        let is_managed = self.check_reboot(vmid).await?;
         settings::check(vmid, GuestKind::Vm, &config)?;
         plan::check_restart(self, vmid, &config).await?;
         self.power_down(vmid, guest_lock, timeout, false).await?;
         if is_managed {
             return self.wait_for_ha_start(vmid).await;
         }
-        self.start(vmid, StartOptions::default()).await
+        self.start(vmid, StartOptions { is_restart: true, ..StartOptions::default() }).await
     }
 
-    /// Waits for the HA agent, which alone may start its VMs, and does so as soon as one has stopped.
-    async fn wait_for_ha_start(&self, vmid: Vmid) -> Result<(), Error> {
+    /// Returns whether it is HA that starts the guest again, and rejects a reboot after which it would not.
+    pub(crate) async fn check_reboot(&self, vmid: Vmid) -> Result<bool, Error> {
+        let is_managed = self.ha(vmid).await?.is_managed;
+        // HA does not start a resource that is ignored or in the error state, and its lease does not list those.
+        if is_managed && !self.ha_lease().guarded.contains(&vmid.into()) {
+            return Err(Error::HaNoLease(vmid.get()));
+        }
+        Ok(is_managed)
+    }
+
+    /// Waits for the HA agent, which alone may start its guests, and does so as soon as one has stopped.
+    pub(crate) async fn wait_for_ha_start(&self, vmid: Vmid) -> Result<(), Error> {
         let mut changes = self.changes.subscribe();
         let started = async {
             loop {

@@ -124,7 +124,7 @@ async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
     loop {
         // Checked before the start: the rollback may finish right after the start is rejected.
         let is_being_undone = guests.tasks.is_busy(vmid);
-        match guests.start(vmid, StartOptions::default()).await {
+        match guests.start(vmid, StartOptions { is_restart: true, ..StartOptions::default() }).await {
             Err(Error::Locked { lock, .. })
                 if (is_being_undone || lock == "migrate") && Instant::now() < until =>
             {
@@ -149,7 +149,12 @@ async fn start(guests: &Arc<Guests>, vmid: Vmid) -> Result<(), Error> {
 /// The local guests to start, with their `startup` settings.
 async fn onboot_guests(guests: &Guests) -> Result<Vec<(Vmid, Startup)>, Error> {
     let mut selected = Vec::new();
+    let maintenance = guests.maintenance().await?.nodes.remove(&guests.node).unwrap_or_default();
     for vmid in guests.own_vmids().await? {
+        if maintenance.enabled && maintenance.restart.contains(&vmid.get()) {
+            tracing::info!(vmid = vmid.get(), "the guest starts when the node's maintenance ends");
+            continue;
+        }
         if guests.ha(vmid).await?.is_managed {
             // HA starts it, possibly on another node.
             continue;

@@ -379,6 +379,7 @@ impl Guests {
         if start || has_memory {
             plan::check_rollback(self, vmid, &loaded.config, &next, resumed.clone()).await?;
         }
+        let is_restart = self.is_running(vmid);
         if let Some(vm) = self.vm(vmid) {
             vm.terminate().await?;
         }
@@ -404,7 +405,7 @@ impl Guests {
         }
         self.start_holding_lock(
             vmid,
-            StartOptions { paused: has_memory, resumed, ..StartOptions::default() },
+            StartOptions { paused: has_memory, is_restart, resumed, ..StartOptions::default() },
         )
         .await?;
         if !has_memory {

@@ -38,9 +38,6 @@ impl Guests {
         ha: HaState,
     ) -> Result<u32, Error> {
         let reject = |field, reason: &str| Err(Error::InvalidField { field, reason: reason.to_owned() });
-        if ha.is_managed {
-            return reject("vmid", "HA does not support containers; run 'ha-manager remove' first");
-        }
         if options.paused {
             return reject("paused", "a container cannot be started paused");
         }
@@ -51,7 +48,11 @@ impl Guests {
         let is_changed = apply_pending(&mut loaded.config) | loaded.config.remove(restart::RESTART).is_some();
         let changed = is_changed.then(|| loaded.config.to_string());
         lease::acquire(self, vmid, &loaded, changed, &options.node_is_off, ha).await?;
-        match launch(self, vmid, &loaded.config).await {
+        if let Err(error) = self.check_failover_capacity(vmid, options).await {
+            lease::release(self, vmid).await;
+            return Err(error);
+        }
+        match launch(self, vmid, &loaded.config, ha.guard_epoch()).await {
             Ok(container) => Ok(container.process.pid()),
             Err(error) => {
                 lease::release(self, vmid).await;
@@ -78,10 +79,14 @@ impl Guests {
         let config = self.load_container_config(vmid).await?.config;
         check_lock(vmid, &config, false)?;
         self.containers.get(vmid).ok_or(Error::NotRunning(vmid.get()))?;
+        let is_managed = self.check_reboot(vmid).await?;
         settings::check(vmid, GuestKind::Container, &config)?;
         self.check_container_start(vmid, &config).await?;
         self.power_down(vmid, guest_lock, timeout, false).await?;
-        self.start(vmid, StartOptions::default()).await
+        if is_managed {
+            return self.wait_for_ha_start(vmid).await;
+        }
+        self.start(vmid, StartOptions { is_restart: true, ..StartOptions::default() }).await
     }
 
     /// Sets the config lock that `undo` names, unless the container is locked. Returns the configuration without the lock.
@@ -176,7 +181,7 @@ impl Container {
         };
         if tokio::time::timeout(STOP_TIMEOUT, killed).await.is_err() {
             tracing::warn!(vmid = self.vmid.get(), "lxc-stop timed out; killing the container's monitor");
-            // The kernel ends the container's first process with it, and all others with that one.
+            self.fence();
             self.process.kill().map_err(Error::file(format!("/proc/{}", self.process.pid())))?;
         }
         self.cleaned_up.cancelled().await;

@@ -170,6 +170,7 @@ impl Guests {
                 kept.remove(&mount.key);
             }
         }
+        let options = StartOptions { is_restart: self.is_running(vmid), ..StartOptions::default() };
         let mut allocated = Vec::new();
         let switched = async {
             self.duplicate_volumes(vmid, &mut snapshot, &reverted, &mut allocated).await?;
@@ -194,7 +195,7 @@ impl Guests {
         let switched = switched.await;
         self.discard_new(if switched.is_ok() { &replaced } else { &allocated }).await;
         switched?;
-        if start { self.start_holding_lock(vmid, StartOptions::default()).await } else { Ok(()) }
+        if start { self.start_holding_lock(vmid, options).await } else { Ok(()) }
     }
 
     /// Replaces each covered volume in `config`, other than the `native` ones, with a copy on the same storage, which is added to `allocated`.
