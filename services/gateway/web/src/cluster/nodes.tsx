@@ -1,5 +1,6 @@
-// The nodes of the cluster, and the tokens with which others can join.
+// The nodes of the cluster, its floating address, and the tokens with which others can join.
 import type { NodeResource } from "../../gen/quorate/usage/v1/usage_pb.js";
+import { FloatingAddressCard } from "../address/address.js";
 import { nodeMenu } from "../nodes/actions.js";
 import { can } from "../state/permissions.js";
 import { configured } from "../state/quorum.js";
@@ -99,6 +100,7 @@ export function Nodes() {
       <Card title="Nodes" flush actions={isCluster && can("/", "Sys.Modify") && <AddNodeButton />}>
         <NodeTable detailed />
       </Card>
+      {isCluster && can("/", "Sys.Audit") && <FloatingAddressCard />}
       {isCluster && can("/", "Sys.Audit") && <JoinTokens />}
     </div>
   );

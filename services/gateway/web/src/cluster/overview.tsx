@@ -2,6 +2,7 @@
 import "./cluster.css";
 
 import { GuestResource_State as GuestState } from "../../gen/quorate/usage/v1/usage_pb.js";
+import { CapacityWarning } from "../placement/capacity.js";
 import { can } from "../state/permissions.js";
 import { votes } from "../state/quorum.js";
 import { guests, isContainer, isRunning, nodes, storages } from "../state/resources.js";
@@ -87,6 +88,7 @@ export function Overview() {
           Create one with <code>pvecm create NAME</code> on this node, or join one with <code>pvecm add ADDRESS</code>.
         </Notice>
       )}
+      <CapacityWarning />
       {isAuditor && (
         <div class="cluster-pair">
           {status && !isStandalone && <QuorumCard status={status} />}

@@ -7,30 +7,33 @@ import { isMissing } from "../api/errors.js";
 import { can } from "../state/permissions.js";
 import type { GuestProps } from "../state/resources.js";
 import { Badge, useQuery } from "../ui/index.js";
+import { sidOf } from "./settings.js";
 
-/** Whether the lease in a node's status file covers a VM. HA recovers only such VMs. */
-async function isGuarded(path: string, vmid: number, signal: AbortSignal): Promise<boolean> {
+/** Whether the lease in a node's status file covers a resource. HA recovers only such resources. */
+async function isGuarded(path: string, sid: string, signal: AbortSignal): Promise<boolean> {
   try {
     const { content } = await client(ConfigService).get({ path }, { signal });
     const { guarded }: { guarded?: unknown } = JSON.parse(new TextDecoder().decode(content));
-    return Array.isArray(guarded) && guarded.includes(`vm:${vmid}`);
+    // The file lists a container by its bare VMID.
+    return Array.isArray(guarded) && guarded.includes(sid.replace("ct:", ""));
   } catch (error) {
     if (isMissing(error)) return false;
     throw error;
   }
 }
 
-function Started({ guest: { vmid, node } }: GuestProps) {
-  const path = `nodes/${node}/lrm_status`;
-  // Every renewal rewrites the file, so it is watched only until it lists the VM.
+function Started({ guest }: GuestProps) {
+  const path = `nodes/${guest.node}/lrm_status`;
+  const sid = sidOf(guest);
+  // Every renewal rewrites the file, so it is watched only until it lists the guest.
   const [isProtected, setProtected] = useState(false);
   const { data, error } = useQuery(
     async (signal) => {
-      const found = await isGuarded(path, vmid, signal);
+      const found = await isGuarded(path, sid, signal);
       setProtected(found);
       return found;
     },
-    [path, vmid],
+    [path, sid],
     { watch: isProtected ? undefined : path },
   );
   if (data === false) return <Badge tone="warn">HA: not protected yet</Badge>;

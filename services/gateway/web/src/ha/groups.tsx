@@ -4,13 +4,11 @@ import { client } from "../api/client.js";
 import { isOn } from "../api/properties.js";
 import { can } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
-import { nodes } from "../state/resources.js";
 import {
   Badge,
   Button,
   Card,
   CheckField,
-  ChecksField,
   type Column,
   Empty,
   FormDialog,
@@ -21,26 +19,21 @@ import {
   openDialog,
   useForm,
 } from "../ui/index.js";
-import { changes, groupNodes, setting } from "./settings.js";
+import { describeNodes, NodeFields, nodeValues, printNodes } from "./node-fields.js";
+import { changes, setting } from "./settings.js";
 
 function GroupDialog({ group, saved, close }: { group?: Group; saved: () => void; close: () => void }) {
   const stored = Object.fromEntries(
     ["nodes", "restricted", "nofailback", "comment"].map((key) => [key, setting(group?.settings, key)]),
   );
-  const members = new Map(groupNodes(stored.nodes ?? ""));
-  const names = [...new Set([...nodes.value.map(({ name }) => name), ...members.keys()])];
-  const priorities: Record<`priority ${string}`, string> = Object.fromEntries(
-    names.map((name) => [`priority ${name}`, String(members.get(name) ?? 0)]),
-  );
   const base = {
     name: group?.name ?? "",
-    nodes: [...members.keys()],
     restricted: isOn(stored.restricted),
     failback: !isOn(stored.nofailback),
     comment: stored.comment ?? "",
   };
   const form = useForm({
-    initial: Object.assign(base, priorities),
+    initial: Object.assign(base, nodeValues(stored.nodes ?? "")),
     validate: ({ name, nodes }) => ({
       name: !/^[\w-]+$/.test(name) && "Use letters, digits, '-' and '_'.",
       nodes: !nodes.length && "Select at least one node.",
@@ -48,10 +41,8 @@ function GroupDialog({ group, saved, close }: { group?: Group; saved: () => void
     errors: { HA_GROUP_EXISTS: "A group with this name already exists." },
     fields: { HA_GROUP_EXISTS: "name", NODE_UNKNOWN: "nodes" },
     submit: async (values) => {
-      const priority = (node: string) => Math.trunc(Number(values[`priority ${node}`]));
-      const nodes = values.nodes.map((node) => (priority(node) ? `${node}:${priority(node)}` : node)).join(",");
       const settings = changes(stored, {
-        nodes,
+        nodes: printNodes(values),
         restricted: values.restricted ? "1" : "",
         nofailback: values.failback ? "" : "1",
         comment: values.comment,
@@ -68,32 +59,14 @@ function GroupDialog({ group, saved, close }: { group?: Group; saved: () => void
       action={group ? "Save" : "Create"}
     >
       {!group && <TextField form={form} name="name" label="Name" required autoFocus />}
-      <ChecksField form={form} name="nodes" label="Preferred nodes" options={names} />
-      {form.values.nodes.length > 1 && (
-        <div class="ha-priorities">
-          {names
-            .filter((name) => form.values.nodes.includes(name))
-            .map((name) => (
-              <TextField
-                key={name}
-                form={form}
-                name={`priority ${name}`}
-                label={`Priority of ${name}`}
-                type="number"
-                min={0}
-                max={4294967295}
-              />
-            ))}
-          <p class="muted">The online node with the highest priority is preferred.</p>
-        </div>
-      )}
+      <NodeFields form={form} />
       <CheckField
         form={form}
         name="restricted"
         label="Run only on these nodes"
-        hint="If none of them is online, the VMs stay off."
+        hint="If none of them is online, the guests stay off."
       />
-      <CheckField form={form} name="failback" label="Move VMs back when a preferred node returns" />
+      <CheckField form={form} name="failback" label="Move guests back when a preferred node returns" />
       <TextField form={form} name="comment" label="Comment" />
     </FormDialog>
   );
@@ -118,7 +91,7 @@ export function Groups({ groups, resources, reload }: { groups: Group[]; resourc
       label: "Delete",
       icon: "trash",
       danger: true,
-      disabled: readOnly.value || (users(group) > 0 && "Move its VMs to another group first."),
+      disabled: readOnly.value || (users(group) > 0 && "Move its guests to another group first."),
       run: () => remove(group),
     },
   ];
@@ -126,10 +99,7 @@ export function Groups({ groups, resources, reload }: { groups: Group[]; resourc
     { title: "Name", cell: ({ name }) => name, sort: ({ name }) => name },
     {
       title: "Nodes (priority)",
-      cell: ({ settings }) =>
-        groupNodes(setting(settings, "nodes"))
-          .map(([node, priority]) => (priority ? `${node} (${priority})` : node))
-          .join(", "),
+      cell: ({ settings }) => describeNodes(setting(settings, "nodes")),
     },
     {
       title: "Placement",
@@ -141,13 +111,11 @@ export function Groups({ groups, resources, reload }: { groups: Group[]; resourc
         </>
       ),
     },
-    { title: "VMs", cell: users, width: 70, align: "right" },
+    { title: "Guests", cell: users, width: 70, align: "right" },
     { title: "Comment", cell: ({ settings }) => setting(settings, "comment"), optional: true },
   ];
   const empty = (
-    <Empty title="No groups">
-      Without a group, a VM is recovered on the node with the fewest guests. A group makes it prefer certain nodes.
-    </Empty>
+    <Empty title="No groups">A group makes its guests prefer certain nodes, like a node affinity rule.</Empty>
   );
   return (
     <Card

@@ -5,16 +5,15 @@ import {
   HaService,
   type Node,
   type Resource,
-  type Rule,
 } from "../../gen/quorate/ha/v1/ha_pb.js";
 import { client } from "../api/client.js";
 import { sentence } from "../api/errors.js";
+import { CapacityWarning } from "../placement/capacity.js";
 import { can } from "../state/permissions.js";
 import {
   Badge,
   Card,
   type Column,
-  ErrorState,
   Loaded,
   NodeLink,
   Notice,
@@ -30,6 +29,7 @@ import {
 import { Groups } from "./groups.js";
 import "./ha.css";
 import { Resources } from "./resources.js";
+import { Rules } from "./rules.js";
 import { describeState } from "./settings.js";
 
 function Agents({ status: { nodes, services, master } }: { status: GetStatusResponse }) {
@@ -52,7 +52,7 @@ function Agents({ status: { nodes, services, master } }: { status: GetStatusResp
     },
     { title: "Last report", cell: ({ time }) => time && <Time ms={millis(time)} />, optional: true },
     {
-      title: "VMs",
+      title: "Guests",
       cell: ({ name }) => services.filter(({ node }) => node === name).length,
       width: 70,
       align: "right",
@@ -61,30 +61,6 @@ function Agents({ status: { nodes, services, master } }: { status: GetStatusResp
   return (
     <Card title="Nodes" flush>
       <Table label="HA agents" rows={nodes} rowKey={({ name }) => name} columns={columns} wrap />
-    </Card>
-  );
-}
-
-/** Rules exist only in clusters that were imported, so the card is left out without any. */
-function Rules() {
-  const { data, error, reload } = useQuery((signal) => client(HaService).listRules({}, { signal }), [], {
-    watch: "ha/rules.cfg",
-  });
-  if (error)
-    return (
-      <Card title="Rules">
-        <ErrorState error={error} retry={reload} />
-      </Card>
-    );
-  if (!data?.rules.length) return null;
-  const columns: Column<Rule>[] = [
-    { title: "Name", cell: ({ name }) => name },
-    { title: "Type", cell: ({ type }) => type },
-    { title: "Settings", cell: ({ settings }) => settings.map(({ key, value }) => `${key}: ${value}`).join("; ") },
-  ];
-  return (
-    <Card title="Affinity rules" flush actions={<Badge tone="warn">Not applied: use groups</Badge>}>
-      <Table label="HA rules" rows={data.rules} rowKey={({ name }) => name} columns={columns} wrap />
     </Card>
   );
 }
@@ -148,11 +124,12 @@ export function HaPage() {
           {sentence(text)}
         </Notice>
       ))}
+      <CapacityWarning />
       <Summary status={status} />
       <Resources services={status.services} resources={resources} groups={groups} reload={reload} />
+      {mayAudit && <Rules resources={resources} />}
       {status.nodes.length > 0 && <Agents status={status} />}
       {mayAudit && <Groups groups={groups} resources={resources} reload={reload} />}
-      {mayAudit && <Rules />}
     </div>
   );
   return (

@@ -1,4 +1,4 @@
-// Putting a VM under HA, and its HA settings.
+// Putting a guest under HA, and its HA settings.
 import { GuestService } from "../../gen/quorate/guest/v1/guest_pb.js";
 import { type Group, HaService, type Resource, type Service } from "../../gen/quorate/ha/v1/ha_pb.js";
 import type { GuestResource } from "../../gen/quorate/usage/v1/usage_pb.js";
@@ -8,7 +8,7 @@ import type { GuestDialogProps } from "../guests/actions/menu.js";
 import { titleOf } from "../guests/actions/rules.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { can, canGuest } from "../state/permissions.js";
-import { findGuest, guestLabel, guests, isContainer, isRunning, nodes } from "../state/resources.js";
+import { findGuest, guestLabel, guests, isRunning, nodes } from "../state/resources.js";
 import {
   Advanced,
   Button,
@@ -28,7 +28,7 @@ import {
   useForm,
   useQuery,
 } from "../ui/index.js";
-import { changes, describeState, setting, vmidOf } from "./settings.js";
+import { changes, describeState, setting, sidOf, vmidOf } from "./settings.js";
 
 const WANTED = [
   { value: "started", label: "Started: keep it running" },
@@ -61,14 +61,14 @@ export function removeResource(sid: string, removed: () => void): void {
   };
   confirm({
     title: `Remove ${guest ? titleOf(guest) : sid} from HA?`,
-    body: "It stays as it is, but is no longer restarted after a failure.",
+    body: "It stays as it is, but is no longer restarted after a failure, and leaves its affinity rules.",
     action: "Remove",
     danger: true,
     run,
   });
 }
 
-/** What would keep HA from recovering a VM on another node. */
+/** What would keep HA from recovering a guest on another node. */
 function Readiness({ guest }: { guest: GuestResource }) {
   const { data } = useQuery(
     (signal) => client(GuestService).getMobility({ vmid: guest.vmid }, { signal }),
@@ -90,7 +90,7 @@ function Readiness({ guest }: { guest: GuestResource }) {
 }
 
 interface Props {
-  /** The VM to add; without it and without `resource`, the dialog asks for one. */
+  /** The guest to add; without it and without `resource`, the dialog asks for one. */
   guest?: GuestResource;
   resource?: Resource;
   service?: Service;
@@ -109,20 +109,24 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
     ),
   } as typeof DEFAULTS;
   if (stored.state === "enabled") stored.state = "started";
-  const candidates =
-    given || resource ? [] : guests.value.filter((guest) => !guest.haState && !guest.template && !isContainer(guest));
+  const candidates = given || resource ? [] : guests.value.filter((guest) => !guest.haState && !guest.template);
   const form = useForm({
     initial: {
       ...stored,
       failback: stored.failback !== "0",
       vmid: String(resource ? vmidOf(resource.sid) : (given?.vmid ?? "")),
     },
-    errors: { HA_RESOURCE_EXISTS: "HA already manages this VM." },
+    errors: { HA_RESOURCE_EXISTS: "HA already manages this guest." },
     fields: { HA_GROUP_UNKNOWN: "group" },
     submit: async ({ vmid, failback, ...values }) => {
       const settings = changes(stored, { ...values, failback: failback ? "1" : "0" });
-      await client(HaService).setResource({ sid: resource?.sid ?? `vm:${vmid}`, settings, add: !resource });
-      if (!resource) toast(`HA now manages VM ${vmid}.`);
+      const added = findGuest(Number(vmid));
+      await client(HaService).setResource({
+        sid: resource?.sid ?? (added ? sidOf(added) : vmid),
+        settings,
+        add: !resource,
+      });
+      if (!resource) toast(`HA now manages ${added ? titleOf(added) : vmid}.`);
     },
   });
   const { vmid, state, group } = form.values;
@@ -130,12 +134,12 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
   const effect =
     guest &&
     (isRunning(guest)
-      ? /stopped|disabled/.test(state) && "HA will shut the VM down."
-      : state === "started" && "HA will start the VM.");
+      ? /stopped|disabled/.test(state) && "HA will shut the guest down."
+      : state === "started" && "HA will start the guest.");
   const groupNames = [...new Set(["", ...groups.map(({ name }) => name), group])];
   const title = resource
     ? `High availability of ${guest ? titleOf(guest) : resource.sid}`
-    : `Add ${given ? titleOf(given) : "a VM"} to HA`;
+    : `Add ${given ? titleOf(given) : "a guest"} to HA`;
   return (
     <FormDialog title={title} form={form} close={close} action={resource ? "Save" : "Add to HA"}>
       {resource ? (
@@ -147,17 +151,16 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
           </Button>
         </div>
       ) : (
-        <p>HA restarts the VM if it crashes, and on another node if its node fails.</p>
+        <p>HA restarts the guest if it crashes, and on another node if its node fails.</p>
       )}
       {!given && !resource && (
         <SelectField
           form={form}
           name="vmid"
-          label="VM"
+          label="Guest"
           required
-          hint="HA does not manage containers or templates."
           options={[
-            { value: "", label: candidates.length ? "Select a VM" : "No VM is left to add" },
+            { value: "", label: candidates.length ? "Select a guest" : "No guest is left to add" },
             ...candidates.map((guest) => ({ value: String(guest.vmid), label: guestLabel(guest) })),
           ]}
         />
@@ -165,12 +168,14 @@ export function ResourceDialog({ guest: given, resource, service, groups, close 
       {nodes.value.length < 3 && <Notice tone="warn">Failover needs three nodes, or two and a QDevice.</Notice>}
       {guest && <Readiness key={guest.vmid} guest={guest} />}
       <SelectField form={form} name="state" label="Requested state" options={WANTED} hint={effect || undefined} />
-      <SelectField
-        form={form}
-        name="group"
-        label="Group"
-        options={groupNames.map((value) => ({ value, label: value || "None: any node" }))}
-      />
+      {groupNames.length > 1 && (
+        <SelectField
+          form={form}
+          name="group"
+          label="Group"
+          options={groupNames.map((value) => ({ value, label: value || "None" }))}
+        />
+      )}
       <TextField form={form} name="comment" label="Comment" />
       <Advanced>
         <FieldRow>
@@ -206,7 +211,7 @@ export function GuestHaDialog({ guest, close }: GuestDialogProps) {
   const load = async (signal: AbortSignal) => {
     const ha = client(HaService);
     const own = ha
-      .listResources({ sid: `vm:${guest.vmid}` }, { signal })
+      .listResources({ sid: sidOf(guest) }, { signal })
       .catch((error: unknown) => (isMissing(error) ? undefined : Promise.reject(error)));
     const [listed, groups, status] = await Promise.all([
       own,

@@ -4,7 +4,7 @@ import { useState } from "preact/hooks";
 import { type Group, HaService, type Resource, type Service } from "../../gen/quorate/ha/v1/ha_pb.js";
 import { client } from "../api/client.js";
 import { open } from "../guests/actions/menu.js";
-import { immobile } from "../guests/actions/rules.js";
+import { immobile, titleOf } from "../guests/actions/rules.js";
 import { can, canGuest } from "../state/permissions.js";
 import { AddStorageButton, hasSharedDisks } from "../shell/create.js";
 import { readOnly } from "../state/quorum.js";
@@ -33,16 +33,18 @@ const WRAPPED_MAX = 200;
 
 function RelocateDialog({ service: { sid, node }, close }: { service: Service; close: () => void }) {
   const targets = onlineNodes.value.filter((name) => name !== node);
+  const guest = findGuest(vmidOf(sid));
+  const title = guest ? titleOf(guest) : sid;
   const form = useForm({
     initial: { node: targets[0] ?? "" },
     submit: async ({ node }) => {
       await client(HaService).command({ command: { case: "relocate", value: { sid, node } } });
-      toast(`HA was asked to relocate VM ${vmidOf(sid)} to ${node}.`);
+      toast(`HA was asked to relocate ${title} to ${node}.`);
     },
   });
   return (
-    <FormDialog title={`Relocate VM ${vmidOf(sid)}`} form={form} close={close} action="Relocate">
-      <p>HA shuts the VM down on {node} and starts it on the target. Migrate it instead to keep it running.</p>
+    <FormDialog title={`Relocate ${title}`} form={form} close={close} action="Relocate">
+      <p>HA shuts the guest down on {node} and starts it on the target. To keep a VM running, migrate it instead.</p>
       <SelectField form={form} name="node" label="Target node" options={targets} required />
     </FormDialog>
   );
@@ -97,7 +99,7 @@ export function Resources({
     ];
   };
   const columns: Column<Service>[] = [
-    { title: "VM", cell: ({ sid }) => <GuestLink vmid={vmidOf(sid)} />, sort: ({ sid }) => vmidOf(sid) },
+    { title: "Guest", cell: ({ sid }) => <GuestLink vmid={vmidOf(sid)} />, sort: ({ sid }) => vmidOf(sid) },
     { title: "State", cell: (service) => <ServiceState service={service} />, sort: ({ state }) => state },
     {
       title: "Requested",
@@ -126,7 +128,7 @@ export function Resources({
       {(filter || services.length > 10) && <Filter what="resources" value={filter} onInput={setFilter} />}
       {mayEdit && (
         <Button kind="primary" icon="plus" disabled={readOnly.value} onClick={() => edit()}>
-          Add VM
+          Add guest
         </Button>
       )}
     </>
@@ -134,8 +136,8 @@ export function Resources({
   const empty = filter ? (
     <Empty title="No resource matches" />
   ) : (
-    <Empty title="HA manages no VM" icon="heart" action={!hasSharedDisks() && <AddStorageButton />}>
-      HA restarts a VM on another node when its node fails. It needs the VM's disks on shared storage.
+    <Empty title="HA manages no guest" icon="heart" action={!hasSharedDisks() && <AddStorageButton />}>
+      HA restarts a VM or container on another node when its node fails. It needs the guest's disks on shared storage.
     </Empty>
   );
   return (

@@ -1,4 +1,4 @@
-// Settings and states of HA resources and groups.
+// Settings and states of HA resources, groups and rules.
 import type { Setting } from "../../gen/quorate/ha/v1/ha_pb.js";
 import type { Tone } from "../ui/index.js";
 
@@ -9,6 +9,12 @@ export const setting = (settings: Setting[] | undefined, key: string) =>
 /** The VMID in a resource ID. */
 export const vmidOf = (sid: string) => Number(sid.replace(/^\w+:/, ""));
 
+/** The resource ID of a guest. */
+export const sidOf = ({ type, vmid }: { type: string; vmid: number }) => `${type === "lxc" ? "ct" : "vm"}:${vmid}`;
+
+/** The items of a list in a setting. */
+export const items = (text: string) => text.split(/[\s,;]+/).filter(Boolean);
+
 /** The settings that differ, so that a save keeps what someone else changed meanwhile. */
 export function changes(before: Record<string, string>, after: Record<string, string>) {
   return Object.entries(after)
@@ -16,12 +22,10 @@ export function changes(before: Record<string, string>, after: Record<string, st
     .map(([key, value]) => ({ key, value }));
 }
 
-/** The nodes of a group with their priorities, the preferred ones first. */
+/** The nodes of a group or rule with their priorities, the preferred ones first. */
 export function groupNodes(text: string): [node: string, priority: number][] {
   const parse = (item: string): [string, number] => [item.split(":")[0] ?? "", Number(item.split(":")[1]) || 0];
-  return text
-    .split(/[\s,;]+/)
-    .filter(Boolean)
+  return items(text)
     .map(parse)
     .sort((a, b) => b[1] - a[1]);
 }

@@ -1,16 +1,18 @@
 // What can be done to a node: drain, maintenance mode and removal.
-import { HaService } from "../../gen/quorate/ha/v1/ha_pb.js";
 import { type NodeResource, NodeResource_State as State } from "../../gen/quorate/usage/v1/usage_pb.js";
-import { client } from "../api/client.js";
 import { can } from "../state/permissions.js";
 import { readOnly } from "../state/quorum.js";
-import { type NodeProps, nodes, onlineNodes } from "../state/resources.js";
-import { Button, confirm, lazy, Menu, type MenuItem, openDialog, toast } from "../ui/index.js";
+import { inMaintenance, type NodeProps, nodes, onlineNodes } from "../state/resources.js";
+import { Button, lazy, Menu, type MenuItem, openDialog } from "../ui/index.js";
+import { mayMoveGuests } from "./may.js";
 
 const DrainDialog = lazy(() => import("./drain.js").then((module) => module.DrainDialog), true);
+const StartMaintenance = lazy(() => import("./maintenance.js").then((module) => module.StartMaintenance), true);
+const EndMaintenance = lazy(() => import("./maintenance.js").then((module) => module.EndMaintenance), true);
 const RemoveDialog = lazy(() => import("./remove.js").then((module) => module.RemoveDialog), true);
 
 const mayDrain = () => can("/", "Sys.Console") && can("/vms", "VM.Migrate") && nodes.value.length > 1;
+const mayMaintain = () => mayMoveGuests() && nodes.value.length > 1;
 const drain = (node: string) => void openDialog((close) => <DrainDialog node={node} close={close} />);
 
 /** Why a node cannot be drained now; empty if it can. */
@@ -19,30 +21,25 @@ function drainObstacle({ name, state }: NodeResource): string {
   return readOnly.value || (onlineNodes.value.some((other) => other !== name) ? "" : "No other node is online.");
 }
 
-/** Asks whether to turn maintenance mode on or off. */
-export function confirmMaintenance(node: string, enable: boolean): void {
-  void confirm({
-    title: `${enable ? "Start" : "End"} maintenance of ${node}?`,
-    body: enable
-      ? "HA migrates its guests to other nodes, and places none here until maintenance ends. Other guests stay; drain the node to move them too."
-      : "HA may place guests on this node again.",
-    action: enable ? "Start maintenance" : "End maintenance",
-    async run() {
-      await client(HaService).command({ command: { case: "maintenance", value: { node, enable } } });
-      toast(`HA was asked to ${enable ? "start" : "end"} maintenance of ${node}.`);
-    },
-  });
-}
+/** Opens the plan of a node's maintenance. */
+export const startMaintenance = (node: string): void =>
+  openDialog((close) => <StartMaintenance node={node} close={close} />);
 
-function moreItems({ name, state, haState }: NodeResource): MenuItem[] {
-  const inMaintenance = haState === "maintenance";
+/** Asks whether to end a node's maintenance. */
+export const endMaintenance = (node: string): void =>
+  openDialog((close) => <EndMaintenance node={node} close={close} />);
+
+const maintenanceOf = (node: NodeResource) => ({
+  label: inMaintenance(node) ? "End maintenance" : "Start maintenance",
+  icon: "wrench" as const,
+  disabled: readOnly.value,
+  run: () => (inMaintenance(node) ? endMaintenance : startMaintenance)(node.name),
+});
+
+function moreItems(node: NodeResource): MenuItem[] {
+  const { name, state } = node;
   return [
-    can("/", "Sys.Console") && {
-      label: inMaintenance ? "End maintenance" : "Start maintenance",
-      icon: "wrench",
-      disabled: readOnly.value || (!haState && "Maintenance mode applies to HA guests, and HA is not in use."),
-      run: () => confirmMaintenance(name, !inMaintenance),
-    },
+    mayDrain() && { label: "Drain", icon: "migrate", disabled: drainObstacle(node), run: () => drain(name) },
     can("/", "Sys.Modify") && {
       label: "Remove from cluster",
       icon: "trash",
@@ -55,20 +52,18 @@ function moreItems({ name, state, haState }: NodeResource): MenuItem[] {
 
 /** The actions of a node, for its row in a table. */
 export function nodeMenu(node: NodeResource): MenuItem[] {
-  return [
-    mayDrain() && { label: "Drain", icon: "migrate", disabled: drainObstacle(node), run: () => drain(node.name) },
-    ...moreItems(node),
-  ];
+  return [mayMaintain() && maintenanceOf(node), ...moreItems(node)];
 }
 
 /** The actions in a node's header. */
 export function NodeActions({ node }: NodeProps) {
   const more = moreItems(node);
+  const { label, icon, disabled, run } = maintenanceOf(node);
   return (
     <>
-      {mayDrain() && (
-        <Button icon="migrate" disabled={drainObstacle(node)} onClick={() => drain(node.name)}>
-          Drain
+      {mayMaintain() && (
+        <Button icon={icon} disabled={disabled} onClick={run}>
+          {label}
         </Button>
       )}
       {more.some(Boolean) && <Menu label="More" items={more} />}

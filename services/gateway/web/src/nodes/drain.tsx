@@ -7,10 +7,12 @@ import {
 } from "../../gen/quorate/cluster/v1/evacuation_pb.js";
 import { client } from "../api/client.js";
 import { errorText, sentence } from "../api/errors.js";
-import { findGuest, guestLabel, guests, isContainer, isRunning, nodes, onlineNodes } from "../state/resources.js";
+import { nameOf } from "../placement/plan.js";
+import { findGuest, guests, inMaintenance, isContainer, isRunning, nodes, onlineNodes } from "../state/resources.js";
 import { href, navigate } from "../state/router.js";
 import {
   Advanced,
+  CheckField,
   ChecksField,
   type Column,
   count,
@@ -32,19 +34,15 @@ function method(vmid: number): string {
 }
 
 const COLUMNS: Column<Placement>[] = [
-  {
-    title: "Guest",
-    width: 180,
-    cell({ vmid }) {
-      const guest = findGuest(vmid);
-      return guest ? guestLabel(guest) : vmid;
-    },
-  },
-  { title: "Target", width: 100, cell: ({ target }) => target },
+  { title: "Guest", width: 180, cell: ({ vmid }) => nameOf(vmid) },
+  { title: "Target", width: 100, cell: ({ target }) => target || "Nowhere" },
   {
     title: "Check",
-    cell: ({ vmid, obstacles }) => (
-      <Status tone={obstacles.length ? "bad" : "good"}>{obstacles.map(sentence).join(" ") || method(vmid)}</Status>
+    cell: ({ vmid, obstacles, reason }) => (
+      <>
+        <Status tone={obstacles.length ? "bad" : "good"}>{obstacles.map(sentence).join(" ") || method(vmid)}</Status>
+        {obstacles.length === 0 && reason && <div class="muted">{sentence(reason)}</div>}
+      </>
     ),
   },
 ];
@@ -80,15 +78,15 @@ function usePlan(node: string, targets: string[]) {
 /** The dialog. The drained node coordinates, so that every browser finds the procedure there. */
 export function DrainDialog({ node, close }: { node: string; close: () => void }) {
   const others = onlineNodes.value.filter((name) => name !== node);
-  const inMaintenance = nodes.value.filter(({ haState }) => haState === "maintenance").map(({ name }) => name);
+  const excluded = nodes.value.filter(inMaintenance).map(({ name }) => name);
   const form = useForm({
-    initial: { targets: others.filter((name) => !inMaintenance.includes(name)), parallel: "2", limit: "" },
+    initial: { targets: others.filter((name) => !excluded.includes(name)), parallel: "2", limit: "", partial: false },
     validate: ({ targets }) => ({ targets: targets.length === 0 && "Select at least one node." }),
     errors: { PROCEDURE_RUNNING: `${node} is already being drained. Its summary shows the progress.` },
-    async submit({ targets, parallel, limit }) {
+    async submit({ targets, parallel, limit, partial }) {
       const bytesPerSecond = limit ? BigInt(Math.round(Number(limit) * 2 ** 20)) : undefined;
       await client(EvacuationService, node).evacuateNode({
-        options: { node, targets, maxParallel: Number(parallel), bytesPerSecond },
+        options: { node, targets, maxParallel: Number(parallel), bytesPerSecond, partial },
       });
       drainsStarted.value += 1;
       navigate(href.node(node, "summary"));
@@ -97,11 +95,19 @@ export function DrainDialog({ node, close }: { node: string; close: () => void }
   const { rows, done, error } = usePlan(node, form.values.targets);
   const total = guests.value.filter((guest) => guest.node === node).length;
   const blocked = rows.filter(({ obstacles }) => obstacles.length > 0).length;
+  const lacksRoom = rows.some(({ blocksAll }) => blocksAll);
+  const isStuck = lacksRoom && !form.values.partial;
+  const disabled = total === 0 || (isStuck && "Some guests fit nowhere. Allow a partial drain, or make room first.");
+  const outlook = isStuck
+    ? "Memory or HA rules leave some guests without a target, so nothing would be migrated."
+    : blocked
+      ? `${count(blocked, "guest")} will stay unless another target qualifies.`
+      : "All guests can be migrated.";
   return (
-    <FormDialog title={`Drain ${node}`} form={form} close={close} action="Drain" wide disabled={total === 0}>
+    <FormDialog title={`Drain ${node}`} form={form} close={close} action="Drain" wide disabled={disabled}>
       <p>
-        Migrates all guests off {node}, the largest first, each to the target with the least assigned memory. Local
-        disks are copied.
+        Migrates all guests off {node} for good, stopped ones too, to targets that meet their needs and rules. Local
+        disks are copied. To get them back afterwards, use maintenance instead.
       </p>
       <ChecksField form={form} name="targets" label="Targets" options={others} />
       {total === 0 && <Empty title={`${node} has no guests`} icon="check" />}
@@ -115,14 +121,13 @@ export function DrainDialog({ node, close }: { node: string; close: () => void }
         form.values.targets.length > 0 && (
           <p role="status">
             <Status tone={done ? (blocked ? "warn" : "good") : "busy"}>
-              {!done
-                ? `Checked ${rows.length} of ${count(total, "guest")}…`
-                : blocked
-                  ? `${count(blocked, "guest")} will stay unless another target qualifies.`
-                  : "All guests can be migrated."}
+              {!done ? `Checked ${rows.length} of ${count(total, "guest")}…` : outlook}
             </Status>
           </p>
         )
+      )}
+      {(lacksRoom || form.values.partial) && (
+        <CheckField form={form} name="partial" label="Migrate the guests that fit, and leave the others" />
       )}
       <Advanced>
         <FieldRow>

@@ -6,7 +6,7 @@ import { type NodeUsage, NodeResource_State as State, UsageService } from "../..
 import { client } from "../api/client.js";
 import { NodeCharts } from "../charts/history.js";
 import { can } from "../state/permissions.js";
-import { configured, readOnly, votes } from "../state/quorum.js";
+import { configured, votes } from "../state/quorum.js";
 import { guests, type NodeProps, storages } from "../state/resources.js";
 import { href } from "../state/router.js";
 import { StorageTable } from "../storage/table.js";
@@ -22,14 +22,13 @@ import {
   Loaded,
   Meter,
   millis,
-  Notice,
   percent,
   Status,
   useQuery,
   when,
 } from "../ui/index.js";
-import { confirmMaintenance } from "./actions.js";
 import { DrainProgress } from "./drain-progress.js";
+import { MaintenanceProgress } from "./maintenance-progress.js";
 
 function Usage({ usage }: { usage: NodeUsage }) {
   const space = (label: string, used: bigint, total: bigint) =>
@@ -117,20 +116,18 @@ function Offline({ name }: { name: string }) {
 /** The view. */
 export function NodeSummary({ node }: NodeProps) {
   const { name, usage } = node;
-  if (node.state === State.OFFLINE) return <Offline name={name} />;
+  if (node.state === State.OFFLINE) {
+    return (
+      <div class="stack">
+        <MaintenanceProgress node={node} />
+        <Offline name={name} />
+      </div>
+    );
+  }
   const own = storages.value.filter((storage) => storage.node === name);
-  const end = can("/", "Sys.Console") && (
-    <Button small disabled={readOnly.value} onClick={() => confirmMaintenance(name, false)}>
-      End maintenance
-    </Button>
-  );
   return (
     <div class="stack">
-      {node.haState === "maintenance" && (
-        <Notice tone="warn" title="In maintenance." actions={end}>
-          HA keeps its guests off this node.
-        </Notice>
-      )}
+      <MaintenanceProgress node={node} />
       {can("/", "Sys.Audit") && <DrainProgress node={name} />}
       <div class="grid">
         <Card title="Usage">

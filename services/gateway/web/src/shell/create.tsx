@@ -36,9 +36,9 @@ export function createContainer(where = place()): Promise<void> {
 /** Whether the user may add a storage. */
 export const mayAddStorage = (): boolean => mayActAsRoot() && can("/storage", "Datastore.Allocate");
 
-/** Whether any storage takes VM disks that all nodes can reach. */
+/** Whether any storage takes guest disks that all nodes can reach. */
 export const hasSharedDisks = (): boolean =>
-  storages.value.some(({ shared, content }) => shared && content.includes("images"));
+  storages.value.some(({ shared, content }) => shared && (content.includes("images") || content.includes("rootdir")));
 
 /** Opens the form for a new storage, above any open dialog. It is absent if the user cannot add one. */
 export function AddStorageButton(props: { kind?: "primary"; small?: boolean }) {

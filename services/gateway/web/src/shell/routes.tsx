@@ -54,6 +54,7 @@ export const CLUSTER_TABS: Tab<object>[] = [
     view: lazy(() => import("../cluster/nodes.js").then((m) => m.Nodes)),
     show: () => canSomewhere("/nodes", "Sys.Audit"),
   },
+  { id: "update", label: "Update", view: lazy(() => import("../update/page.js").then((m) => m.Update)), show: audits },
   { id: "links", label: "Links", view: lazy(() => import("../cluster/links.js").then((m) => m.Links)), show: audits },
   {
     id: "storage",
@@ -65,6 +66,12 @@ export const CLUSTER_TABS: Tab<object>[] = [
       ),
   },
   { id: "ha", label: "HA", view: lazy(() => import("../ha/ha.js").then((m) => m.HaPage)), show: audits },
+  {
+    id: "placement",
+    label: "Placement",
+    view: lazy(() => import("../placement/page.js").then((m) => m.Placement)),
+    show: () => audits() && can("/", "VM.Audit"),
+  },
   {
     id: "backup",
     label: "Backup",
@@ -150,6 +157,12 @@ export const GUEST_TABS: Tab<GuestProps>[] = [
     id: "firewall",
     label: "Firewall",
     view: lazy(() => import("../firewall/firewall.js").then((m) => m.GuestFirewall)),
+  },
+  {
+    id: "placement",
+    label: "Placement",
+    view: lazy(() => import("../placement/explain.js").then((m) => m.GuestPlacement)),
+    show: ({ guest }) => !guest.template && audits(),
   },
   { id: "tasks", label: "Tasks", view: ({ guest }) => <TaskList vmid={guest.vmid} fill />, fill: true },
   permissionsTab(({ guest }) => `/vms/${guest.vmid}`, "VM.Allocate"),

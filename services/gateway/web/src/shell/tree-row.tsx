@@ -1,6 +1,7 @@
 // One row of the resource tree.
+import { inMaintenance } from "../state/resources.js";
 import { route } from "../state/router.js";
-import { Icon, Tag } from "../ui/index.js";
+import { Badge, Icon, Tag } from "../ui/index.js";
 import { describe } from "./describe.js";
 import { type Item, idOf, type Row } from "./tree-model.js";
 
@@ -45,6 +46,9 @@ export function TreeRow(
       <span class="tree-label">{text}</span>
       {status && <span class="sr-only">, {status.text}</span>}
       <span class="tree-tags">
+        {item.$typeName === "quorate.usage.v1.NodeResource" && inMaintenance(item) && (
+          <Badge tone="warn">Maintenance</Badge>
+        )}
         {tags.slice(0, 3).map((tag) => (
           <Tag key={tag} name={tag} />
         ))}

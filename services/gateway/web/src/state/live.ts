@@ -9,6 +9,7 @@ import { follow, reconnects, silentSince } from "./connection.js";
 import { permissionsError, refreshPermissions } from "./permissions.js";
 import { watchQuorum } from "./quorum.js";
 import { applyResources, loaded } from "./resources.js";
+import { renew } from "./session.js";
 
 /** Why the resources cannot be watched although the node responds; empty if they can. */
 export const trouble = signal("");
@@ -57,7 +58,11 @@ export function watchCluster(stop: AbortSignal): void {
     resources,
     (message) => {
       // A new snapshot follows every change of the permissions.
-      if (message.snapshotEnd && loaded.value) void refreshPermissions();
+      if (message.snapshotEnd && loaded.value) {
+        void refreshPermissions();
+        // It also follows a reconnect, and behind a floating address another node may serve the page now.
+        void renew();
+      }
       applyResources(message);
       responded("");
     },

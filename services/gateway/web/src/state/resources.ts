@@ -135,11 +135,21 @@ export function guestStatus({ state, lock, template, haState }: GuestResource): 
   return state === GuestState.RUNNING ? { tone: "good", text: "Running" } : { tone: "off", text: "Stopped" };
 }
 
+/** Whether a node is in maintenance. An earlier release has that mode only in HA. */
+export const inMaintenance = (node: NodeResource): boolean => node.maintenance || node.haState === "maintenance";
+
 /** The state of a node. */
-export function nodeStatus({ state, haState }: NodeResource): StatusText {
+export function nodeStatus(node: NodeResource): StatusText {
+  const { state, maintenancePhase: phase } = node;
   if (state === NodeState.OFFLINE) return { tone: "bad", text: "Offline" };
   if (state === NodeState.UNSPECIFIED) return { tone: "warn", text: "Not reporting" };
-  return haState === "maintenance" ? { tone: "warn", text: "Maintenance" } : { tone: "good", text: "Online" };
+  if (inMaintenance(node))
+    return {
+      tone: "warn",
+      text: phase === "draining" || phase === "blocked" ? `Maintenance (${phase})` : "Maintenance",
+    };
+  if (phase === "blocked") return { tone: "warn", text: "Online (guests cannot return)" };
+  return phase ? { tone: "busy", text: "Online (guests returning)" } : { tone: "good", text: "Online" };
 }
 
 /** The state of a storage. */

@@ -51,6 +51,7 @@ const TITLES = new Map(
     clusterjoin: "Join a cluster",
     clusterdelnode: "Remove node $",
     clusterseparate: "Leave the cluster",
+    clusterupdate: "Rolling update",
     evacuation: "Drain a node",
   }),
 );

@@ -92,7 +92,6 @@ function grouped(...groups: MenuItem[][]): MenuItem[] {
 export function moreItems(guest: GuestResource): MenuItem[] {
   const may = (privilege: string) => canGuest(guest, privilege);
   const disabled = unchangeable(guest);
-  const noHa = isContainer(guest) && !guest.haState ? "HA manages only VMs, not containers." : readOnly.value;
   return grouped(
     [
       may("VM.Snapshot") &&
@@ -107,7 +106,12 @@ export function moreItems(guest: GuestResource): MenuItem[] {
           run: () => convert(guest),
         },
       can("/", "Sys.Console") &&
-        !guest.template && { label: "High availability", icon: "heart", disabled: noHa, run: () => open.ha(guest) },
+        !guest.template && {
+          label: "High availability",
+          icon: "heart",
+          disabled: readOnly.value,
+          run: () => open.ha(guest),
+        },
     ],
     [
       guest.lock !== "" &&

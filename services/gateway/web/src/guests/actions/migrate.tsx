@@ -1,15 +1,19 @@
 // Migrating one guest: the choice of a target, then the progress.
-import { useEffect, useState } from "preact/hooks";
+import { useEffect, useRef, useState } from "preact/hooks";
 
 import { GuestService } from "../../../gen/quorate/guest/v1/guest_pb.js";
 import { MigrationService } from "../../../gen/quorate/migration/v1/migration_pb.js";
+import { PlacementService, ExplainGuestRequest_Scenario as Scenario } from "../../../gen/quorate/ha/v1/placement_pb.js";
 import type { GuestResource, NodeResource } from "../../../gen/quorate/usage/v1/usage_pb.js";
 import { client } from "../../api/client.js";
-import { findGuest, isContainer, isRunning, nodes, onlineNodes } from "../../state/resources.js";
+import { sentence } from "../../api/errors.js";
+import { can } from "../../state/permissions.js";
+import { findGuest, inMaintenance, isContainer, isRunning, nodes, onlineNodes } from "../../state/resources.js";
 import { TaskLog } from "../../tasks/log.js";
 import { startTask } from "../../tasks/start.js";
 import { tasks } from "../../tasks/store.js";
 import {
+  Badge,
   Button,
   Dialog,
   FormDialog,
@@ -63,8 +67,7 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
   // Ranked once, so that the rows do not move while the user chooses.
   const [ranked] = useState(() =>
     [...nodes.value].sort(
-      (a, b) =>
-        Number(a.haState === "maintenance") - Number(b.haState === "maintenance") || freeMemory(b) - freeMemory(a),
+      (a, b) => Number(inMaintenance(a)) - Number(inMaintenance(b)) || freeMemory(b) - freeMemory(a),
     ),
   );
   const others = ranked.filter(({ name }) => name !== guest.node);
@@ -87,6 +90,17 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
     },
   });
   const { target, storage } = form.values;
+  // The dialog also works without the planner's verdicts.
+  const { data: advice, reload: askAgain } = useQuery(
+    (signal) => client(PlacementService).explainGuest({ vmid: guest.vmid, scenario: Scenario.DRAIN }, { signal }),
+    [guest.vmid, guest.node],
+    { enabled: can("/", "Sys.Audit") && !started },
+  );
+  const hasChosen = useRef(false);
+  useEffect(() => {
+    if (advice && targets.includes(advice.chosen) && !hasChosen.current && !form.busy)
+      form.patch({ target: advice.chosen, storage: "" });
+  }, [advice]);
   const preflight = usePreflight(guest, targets, target, storage, !form.busy && !started);
   useEffect(() => {
     let isOpen = true;
@@ -97,11 +111,31 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
   }, [started]);
   if (started) return <Progress guest={guest} upid={started.upid} close={close} />;
 
+  const adviceOn = (name: string) => advice?.nodes.find(({ node }) => node === name);
+  // The planner judges a stopped guest as if it were to run.
+  const obstaclesOn = (name: string) => {
+    const found = preflight.obstacles(name);
+    const objections = (isRunning(guest) && found?.length === 0 && adviceOn(name)?.objections) || [];
+    return found?.concat(
+      objections.flatMap(({ blocksMigration, message }) => (blocksMigration ? sentence(message) : [])),
+    );
+  };
+  const remark = (name: string) => {
+    const found = targets.includes(name) && adviceOn(name);
+    return (
+      found && <p class={found.objections.length ? "migrate-objection" : "migrate-remark"}>{sentence(found.summary)}</p>
+    );
+  };
   const verdict = (name: string) => {
-    const obstacles = preflight.obstacles(name);
+    const obstacles = obstaclesOn(name);
     if (!targets.includes(name)) return <Status tone="off">Offline</Status>;
+    if (obstacles?.length) return <Status tone="bad">Not possible</Status>;
     if (obstacles)
-      return obstacles.length ? <Status tone="bad">Not possible</Status> : <Status tone="good">Ready</Status>;
+      return adviceOn(name)?.objections.length ? (
+        <Status tone="warn">Not advised</Status>
+      ) : (
+        <Status tone="good">Ready</Status>
+      );
     return preflight.isQueued(name) ? (
       <Status tone="busy">Checking</Status>
     ) : (
@@ -110,7 +144,7 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
   };
   const blocked = !targets.includes(target)
     ? "Select an online node."
-    : preflight.obstacles(target)?.length
+    : obstaclesOn(target)?.length
       ? "The preflight checks failed for this node."
       : false;
   const storages = writableStorages(target, isContainer(guest) ? "rootdir" : "images").map(storageOption);
@@ -129,25 +163,37 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
                 value={node.name}
                 checked={node.name === target}
                 disabled={!targets.includes(node.name)}
+                onClick={() => {
+                  hasChosen.current = true;
+                }}
                 onChange={() => form.patch({ target: node.name, storage: "" })}
               />
               <strong>{node.name}</strong>
+              {node.name === advice?.chosen && <Badge tone="good">Recommended</Badge>}
               <span class="muted">
-                {node.haState === "maintenance"
+                {inMaintenance(node)
                   ? "In maintenance"
                   : node.usage && `${bytes(freeMemory(node))} free, CPU ${percent(node.usage.cpu)}`}
               </span>
               <span aria-live="polite">{verdict(node.name)}</span>
             </label>
-            {preflight.obstacles(node.name)?.map((obstacle) => (
+            {obstaclesOn(node.name)?.map((obstacle) => (
               <p key={obstacle}>{obstacle}</p>
             ))}
+            {!obstaclesOn(node.name)?.length && remark(node.name)}
           </div>
         ))}
       </fieldset>
-      {targets.some((name) => preflight.obstacles(name)?.length) && (
+      {targets.some((name) => obstaclesOn(name)?.length) && (
         <div>
-          <Button small icon="refresh" onClick={preflight.repeat}>
+          <Button
+            small
+            icon="refresh"
+            onClick={() => {
+              preflight.repeat();
+              void askAgain();
+            }}
+          >
             Check again
           </Button>
         </div>
@@ -161,7 +207,7 @@ export function MigrateDialog({ guest: opened, close }: GuestDialogProps) {
           hint={`Local disks are copied: ${diskList}.`}
         />
       )}
-      {disks.length > 0 && guest.haState && isRunning(guest) && (
+      {disks.length > 0 && guest.haState && isRunning(guest) && !isContainer(guest) && (
         <Notice tone="warn">
           HA migrates a running VM only if its disks are on shared storage. Move {diskList} there, or remove the VM from
           HA.

@@ -4,7 +4,7 @@ import { Advanced, CheckField, FieldRow, FormDialog, Notice, TextField, useForm 
 import { mayUpload, useImages } from "../config/sources.js";
 import { MEMORY } from "../config/system.js";
 import { UploadButton } from "../config/upload.js";
-import { Access, Extras, Identity, ImageSelect, Placement, Resources, StartCheck } from "./fields.js";
+import { Access, Extras, Identity, ImageSelect, Launch, Placement, Resources } from "./fields.js";
 import { type CreateProps, draftOf, RUNNING, useOutcome } from "./outcome.js";
 import { CONTAINER, problemsOf } from "./plan.js";
 import { CREATE_ERRORS, createContainer, fieldOf } from "./submit.js";
@@ -52,7 +52,7 @@ export function CreateContainer(props: CreateProps) {
         hint="Without a password, root can log in only with an SSH key."
       />
       <Access form={form} />
-      <StartCheck form={form} />
+      <Launch form={form} storage={form.values.storage} />
       <Advanced>
         <FieldRow>
           <TextField form={form} name="swap" label="Swap" {...MEMORY} min={0} required />

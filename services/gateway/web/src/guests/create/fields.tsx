@@ -4,13 +4,15 @@ import { useLayoutEffect } from "preact/hooks";
 import { PermissionService } from "../../../gen/quorate/access/v1/permission_pb.js";
 import { client } from "../../api/client.js";
 import { errorText } from "../../api/errors.js";
+import { AddStorageButton, hasSharedDisks } from "../../shell/create.js";
 import { can, canAny } from "../../state/permissions.js";
-import { findNode, guests, isRunning, onlineNodes, pools } from "../../state/resources.js";
+import { findNode, findStorage, guests, inMaintenance, isRunning, onlineNodes, pools } from "../../state/resources.js";
 import {
   bytes,
   CheckField,
   FieldRow,
   type FormState,
+  Notice,
   SelectField,
   TextArea,
   TextField,
@@ -22,7 +24,7 @@ import { diskStorages, type Image, imageChoice, mayUseNat, useBridges } from "..
 import { MEMORY } from "../config/system.js";
 import { DISK_SIZE, GIB } from "../config/volumes.js";
 import { type Common, NAT, NO_NIC } from "./plan.js";
-import { mayOnNew, nextVmid } from "./submit.js";
+import { mayOnNew, mayUseHa, nextVmid } from "./submit.js";
 
 interface Props<V> {
   form: FormState<V>;
@@ -87,7 +89,7 @@ function nodesByLoad(): { name: string; label: string }[] {
     .map((name) => {
       const node = findNode(name);
       const { memoryBytes = 0n, memoryUsedBytes = 0n } = node?.usage ?? {};
-      const isDrained = node?.haState === "maintenance";
+      const isDrained = node !== undefined && inMaintenance(node);
       const load =
         2 * Number(isDrained) +
         (memoryBytes ? Math.round((20 * Number(memoryUsedBytes)) / Number(memoryBytes)) / 20 : 1);
@@ -258,6 +260,28 @@ export function Extras<V extends Common>({ form, hasNic = true }: Props<V> & { h
   );
 }
 
-/** The choice to start the guest, if the user may. */
-export const StartCheck = <V extends Common>({ form }: Props<V>) =>
-  mayOnNew(form.values, "VM.PowerMgmt") ? <CheckField form={form} name="start" label="Start after creation" /> : null;
+/** Whether the new guest is started and protected by HA. `storage` will hold its disks, if that is known. */
+export function Launch<V extends Common>({ form, storage }: Props<V> & { storage: string }) {
+  const { ha, node } = form.values;
+  const isPinned = findStorage(node, storage)?.shared === false;
+  return (
+    <>
+      <FieldRow>
+        {mayOnNew(form.values, "VM.PowerMgmt") && <CheckField form={form} name="start" label="Start after creation" />}
+        {mayUseHa() && (
+          <CheckField
+            form={form}
+            name="ha"
+            label="Protect with HA"
+            hint={ha && isPinned && `${storage} is not shared, so HA cannot recover the guest on another node.`}
+          />
+        )}
+      </FieldRow>
+      {ha && !hasSharedDisks() && (
+        <Notice tone="warn" actions={<AddStorageButton small />}>
+          There is no shared storage for disks yet. This form keeps your input while one is added.
+        </Notice>
+      )}
+    </>
+  );
+}

@@ -27,6 +27,7 @@ export const COMMON = {
   tags: "",
   onboot: false,
   start: true,
+  ha: false,
 };
 
 /** The values that both forms have. */
@@ -76,7 +77,6 @@ export const VM = {
   template: "",
   copy: "",
   user: "",
-  ha: false,
 };
 
 /** The values of the VM form. */

@@ -104,12 +104,20 @@ async function complete(vmid: number, label: string, steps: (Step | false)[]): P
   return vmid;
 }
 
-const starts = (values: Common) => values.start && mayOnNew(values, "VM.PowerMgmt");
-
-const startStep = (vmid: number, label: string): Step => ({
-  failure: "it did not start",
-  run: () => startTask(`Start ${label}`, (options) => client(GuestService).start({ vmid }, options), { quiet: true }),
-});
+/** The last step: HA takes the guest and starts it, or it is started directly. */
+function launch(values: Common, type: "vm" | "ct", vmid: number): Step | false {
+  const starts = values.start && mayOnNew(values, "VM.PowerMgmt");
+  if (values.ha && mayUseHa()) {
+    const settings = [{ key: "state", value: starts ? "started" : "stopped" }];
+    return {
+      failure: "HA does not manage it, and it was not started",
+      run: () => client(HaService).setResource({ sid: `${type}:${vmid}`, add: true, settings }),
+    };
+  }
+  const title = `Start ${type === "vm" ? "VM" : "container"} ${vmid}`;
+  const run = () => startTask(title, (options) => client(GuestService).start({ vmid }, options), { quiet: true });
+  return starts && { failure: "it did not start", run };
+}
 
 /** Grows an imported disk to the requested size. A larger image keeps its own. */
 async function grow(vmid: number, disk: string, gib: number) {
@@ -162,16 +170,7 @@ export async function createVm(values: Vm, inherited?: Config): Promise<number> 
       },
     );
   }
-  if (values.ha && mayUseHa()) {
-    const settings = [{ key: "state", value: starts(values) ? "started" : "stopped" }];
-    steps.push({
-      failure: "HA does not manage it, and it was not started",
-      run: () => client(HaService).setResource({ sid: `vm:${vmid}`, add: true, settings }),
-    });
-  } else {
-    steps.push(starts(values) && startStep(vmid, label));
-  }
-  return complete(vmid, label, steps);
+  return complete(vmid, label, [...steps, launch(values, "vm", vmid)]);
 }
 
 /** Creates a container and returns its VMID. */
@@ -186,5 +185,5 @@ export async function createContainer(values: typeof CONTAINER): Promise<number>
     credentials: { password: values.password, sshPublicKeys: values.keys.trim() },
   };
   await runTask(`Create container ${vmid}`, (options) => client(GuestService, values.node).create(request, options));
-  return complete(vmid, `Container ${vmid}`, [starts(values) && startStep(vmid, `container ${vmid}`)]);
+  return complete(vmid, `Container ${vmid}`, [launch(values, "ct", vmid)]);
 }

@@ -2,7 +2,6 @@
 import { useLayoutEffect, useRef } from "preact/hooks";
 
 import { errorText } from "../../api/errors.js";
-import { AddStorageButton, hasSharedDisks } from "../../shell/create.js";
 import { canGuest } from "../../state/permissions.js";
 import { readOnly } from "../../state/quorum.js";
 import { findGuest, findStorage, guestLabel, guests, isContainer, onlineNodes } from "../../state/resources.js";
@@ -27,10 +26,10 @@ import { diskStorages, isDiskImage, mayUpload, useImages } from "../config/sourc
 import { loadConfig } from "../config/store.js";
 import { CPU_TYPES, FIRMWARES, MACHINES } from "../config/system.js";
 import { UploadButton } from "../config/upload.js";
-import { Access, AutoSelect, Extras, Identity, ImageSelect, Placement, Resources, StartCheck } from "./fields.js";
+import { Access, AutoSelect, Extras, Identity, ImageSelect, Launch, Placement, Resources } from "./fields.js";
 import { type CreateProps, draftOf, RUNNING, useOutcome } from "./outcome.js";
 import { presetOf, problemsOf, type Source, VM, type Vm } from "./plan.js";
-import { CREATE_ERRORS, createVm, fieldOf, mayUseHa } from "./submit.js";
+import { CREATE_ERRORS, createVm, fieldOf } from "./submit.js";
 
 const SOURCES: { value: Source; label: string }[] = [
   { value: "iso", label: "ISO image" },
@@ -139,7 +138,6 @@ export function CreateVm(props: CreateProps) {
     ? original && template.data && cloneTargets(original.node, template.data.next, form.values.copy)
     : images?.find((one) => source !== "empty" && one.volume === image)?.nodes;
   const unset = isClone ? "As the template" : undefined;
-  const isPinned = !isClone && findStorage(node, storage)?.shared === false;
 
   return (
     <FormDialog
@@ -185,24 +183,7 @@ export function CreateVm(props: CreateProps) {
           <Access form={form} unset={unset} />
         </>
       )}
-      <FieldRow>
-        <StartCheck form={form} />
-        {mayUseHa() && (
-          <CheckField
-            form={form}
-            name="ha"
-            label="Protect with HA"
-            hint={
-              form.values.ha && isPinned && `${storage} is not shared, so HA cannot recover the VM on another node.`
-            }
-          />
-        )}
-      </FieldRow>
-      {form.values.ha && !hasSharedDisks() && (
-        <Notice tone="warn" actions={<AddStorageButton small />}>
-          There is no shared storage for disks yet. This form keeps your input while one is added.
-        </Notice>
-      )}
+      <Launch form={form} storage={isClone ? "" : storage} />
       <Advanced>
         {!isClone && <HardwareFields form={form} />}
         <Extras form={form} hasNic={!isClone} />

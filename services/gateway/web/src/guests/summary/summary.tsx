@@ -60,17 +60,16 @@ function StatusCard({ guest, subject }: GuestProps & { subject?: Subject }) {
           ],
           ["Node", <NodeLink key="node" name={guest.node} />],
           usage && ["Uptime", duration(Number(usage.uptimeSeconds) * 1000)],
-          !guest.template &&
-            !isContainer(guest) && [
-              "High availability",
-              haState && can("/", "Sys.Audit") ? (
-                <a key="ha" href={href.cluster("ha")}>
-                  {ha}
-                </a>
-              ) : (
-                ha
-              ),
-            ],
+          !guest.template && [
+            "High availability",
+            haState && can("/", "Sys.Audit") ? (
+              <a key="ha" href={href.cluster("ha")}>
+                {ha}
+              </a>
+            ) : (
+              ha
+            ),
+          ],
           guest.lock && ["Lock", guest.lock],
           pool && [
             "Pool",
