@@ -573,11 +573,17 @@ fn placement() -> Services {
                         needs.on("/", &[VmAudit]);
                     })
                 }),
-                each("DisableMaintenance CancelRebalance EnableMaintenance Rebalance", || {
-                    by(Manage, "`Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`", |(): (), needs| {
-                        needs.on("/", &[SysConsole]);
-                        needs.on("/", &[VmAudit]);
-                        needs.on("/", &[VmMigrate]);
+                each("DisableMaintenance CancelRebalance", || {
+                    by(Manage, MOVE, |(): (), needs| move_guests(true, needs))
+                }),
+                each("EnableMaintenance", || {
+                    by(Manage, MOVE_OR_PLAN, |r: quorate_proto::ha::v1::EnableMaintenanceRequest, needs| {
+                        move_guests(!r.dry_run, needs)
+                    })
+                }),
+                each("Rebalance", || {
+                    by(Manage, MOVE_OR_PLAN, |r: quorate_proto::ha::v1::RebalanceRequest, needs| {
+                        move_guests(r.apply, needs)
                     })
                 }),
             ],
