@@ -501,7 +501,21 @@ fn storages() -> Services {
     ]
 }
 
+/// What maintenance and rebalancing need, to change something or only to plan.
+fn move_guests(changes: bool, needs: &mut super::Needs) {
+    needs.on("/", &[VmAudit]);
+    if changes {
+        needs.on("/", &[SysConsole]);
+        needs.on("/", &[VmMigrate]);
+    } else {
+        needs.on("/", &[SysAudit]);
+    }
+}
+
 fn placement() -> Services {
+    const MOVE: &str = "`Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`";
+    const MOVE_OR_PLAN: &str =
+        "`Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`; only to plan, `Sys.Audit` and `VM.Audit` on `/`";
     const MIGRATE: &str = "`VM.Migrate` on the guest; `Datastore.AllocateSpace` on `target_storage`";
     const EVACUATE: &str = "`Sys.Console` on `/`; `VM.Migrate` on `/vms` and on each guest of the node";
     const RESOURCES: &str = "guests with `VM.Audit`, or everything with `Sys.Audit` on `/`";
