@@ -96,7 +96,7 @@ Admin:
     guest.BackupJob RunBackupJob
     guest.Container CloneContainer RestoreContainer
     cluster.Evacuation PlanEvacuation EvacuateNode
-    ha.Maintenance EnableMaintenance DisableMaintenance Rebalance CancelRebalance
+    ha.Maintenance EnableMaintenance DisableMaintenance CancelRebalance
 Admin Auditor SysAdmin UserAdmin:
     access.User ListTokens ListFactors
 Admin UserAdmin:
