@@ -63,7 +63,7 @@ Admin Auditor:
 Admin SysAdmin:
     ha.Ha SetResource RemoveResource SetGroup RemoveGroup SetRule RemoveRule Command
 Admin Auditor:
-    ha.Maintenance GetMaintenanceStatus
+    ha.Maintenance GetMaintenanceStatus Rebalance
     ha.Placement ExplainGuest CheckStart PlanDrain GetCapacity
 Admin Auditor VMAdmin VMUser TemplateUser:
     guest.Guest GetConfig GetStatus ListSnapshots ListCloudInitKeys
