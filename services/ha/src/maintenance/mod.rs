@@ -1,0 +1,139 @@
+//! Maintenance and rebalancing. `ha_core::mover` decides; this module stores its requests and makes its calls.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `driver.rs` | runs the mover, and exports its metrics |
+//! | `calls.rs` | migrates, shuts down and starts guests on any node |
+//! | `grpc.rs`, `status.rs` | `MaintenanceService` and its tasks; the file as API messages |
+
+mod calls;
+mod driver;
+mod grpc;
+mod status;
+
+use std::time::Duration;
+
+pub(crate) use driver::{Driver, Metrics};
+pub(crate) use grpc::{LongMethods, Service};
+use ha_core::{
+    Edit, manager,
+    mover::{self, Enable, Rejection, Unplaced},
+};
+use quorate_formats::ha::maintenance::PATH;
+use quorate_types::Reason;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use crate::{
+    edit,
+    error::{Error, Result},
+    model::{Models, View},
+    status::unix_time,
+    store::Store,
+};
+
+/// How long a request is retried while it conflicts with other writes, or the mirror lags.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+/// The delay between those attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+fn core_view(view: &View) -> mover::View<'_> {
+    let (nodes, members) = (&view.cluster.nodes, &view.cluster.members);
+    mover::View { files: &view.snapshot.files, inputs: &view.inputs, nodes, members, clock: unix_time() }
+}
+
+/// Runs a decision on another thread, since it may plan for thousands of guests.
+async fn decide<T: Send + 'static>(
+    view: View,
+    decision: impl FnOnce(&mover::View<'_>) -> T + Send + 'static,
+) -> Result<T, Status> {
+    let result = tokio::task::spawn_blocking(move || decision(&core_view(&view))).await;
+    result.map_err(|error| Status::internal(format!("the planner failed: {error}")))
+}
+
+fn rejected(rejection: Rejection) -> Status {
+    let message = rejection.to_string();
+    let (reason, path) = match rejection {
+        Rejection::UnknownNode(node) => return Error::UnknownNode(node).into(),
+        Rejection::Newer(newer) => (Reason::StateFormatNewer, Some(newer.file)),
+        Rejection::Damaged(_) => (Reason::HaConfigMalformed, Some(PATH.to_owned())),
+        Rejection::Infeasible(_) => (Reason::PlanInfeasible, None),
+        Rejection::Unavailable(_) => (Reason::RebalanceUnavailable, None),
+    };
+    quorate_daemon::status::error(Code::FailedPrecondition, reason, message, path.map(|path| ("path", path)))
+}
+
+/// Commits the transaction of a request, which sees every request that was acknowledged before.
+async fn commit<T: Send + 'static>(
+    models: &Models,
+    store: &Store,
+    request: impl Fn(&mover::View<'_>) -> Result<(Vec<Edit>, T), Rejection> + Clone + Send + 'static,
+) -> Result<T> {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    loop {
+        let version = store.client.get_linearizable(PATH).await?.map_or(0, |file| file.version);
+        let view = models.fresh().await?;
+        if !view.cluster.in_cluster {
+            return Err(Error::NotInCluster);
+        }
+        if view.snapshot.is_current && view.cluster.quorate && view.snapshot.files.version(PATH) == version {
+            let (edits, result) = decide(view, request.clone()).await?.map_err(rejected)?;
+            let written = if edits.is_empty() { Ok(0) } else { store.transact(&edits).await };
+            match written {
+                Err(error) if error.is_conflict() && Instant::now() < deadline => {}
+                written => return written.map(|_| result),
+            }
+        } else if Instant::now() >= deadline {
+            let message = "had has not caught up with the config store; nothing was changed, so retry";
+            return Err(quorate_daemon::status::plain(
+                Code::Unavailable,
+                Reason::PlacementUnavailable,
+                message,
+            )
+            .into());
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// `HaService.Command` for maintenance, which is accepted whether or not the guests fit elsewhere.
+pub(crate) async fn command(models: &Models, store: &Store, node: &str, enable: bool) -> Result<()> {
+    let (name, user) = (node.to_owned(), quorate_task::user());
+    let request = move |view: &mover::View<'_>| {
+        let edits = if enable {
+            mover::enable(view, &Enable { node: &name, user: &user, via: "", unplaced: Unplaced::Unchecked })?
+                .edits
+        } else if view.nodes.contains(&name) {
+            mover::disable(view, &name, &user, "", false)?
+        } else {
+            // The maintenance of a removed node ends by itself.
+            Vec::new()
+        };
+        Ok((edits, ()))
+    };
+    let is_unavailable = |error: &Status| {
+        let reason = quorate_daemon::status::reason_of(error);
+        matches!(
+            reason,
+            Some(
+                Reason::NotInCluster
+                    | Reason::HaConfigMalformed
+                    | Reason::StateFormatNewer
+                    | Reason::PlacementUnavailable
+            )
+        )
+    };
+    match commit(models, store, request).await.map_err(Status::from) {
+        // The manager still moves the HA guests, and the mover adopts the request when it can.
+        Err(error) if is_unavailable(&error) => {
+            let command = if enable {
+                manager::Command::EnableMaintenance
+            } else {
+                manager::Command::DisableMaintenance
+            };
+            let command = command(node.to_owned());
+            edit::update(store, manager::COMMANDS, |text| Ok(edit::add_command(text, &command))).await
+        }
+        result => Ok(result?),
+    }
+}
