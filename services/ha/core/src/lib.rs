@@ -38,6 +38,7 @@ pub mod files;
 mod heartbeat;
 pub mod manager;
 pub mod model;
+pub mod mover;
 pub mod shutdown;
 pub mod times;
 
