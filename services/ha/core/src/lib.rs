@@ -23,6 +23,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `manager/` | [`Manager`]: node health, fencing, the service state machine, placement |
+//! | `mover/` | [`mover::Mover`]: maintenance of nodes and rebalancing, for all guests |
 //! | `agent.rs` | [`Agent`]: lease renewal and command execution |
 //! | `files.rs` | a snapshot of the config store, and edits to it |
 //! | `model/` | the placement engine's view of the cluster, from files and the nodes' reports |
