@@ -30,6 +30,7 @@ mod error;
 mod executor;
 mod grpc;
 mod lease_file;
+mod maintenance;
 mod metrics;
 mod mirror;
 mod model;
