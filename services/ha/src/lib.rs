@@ -20,6 +20,7 @@
 //! | `lease_file.rs`, `watchdog.rs` | self-fencing: the file that the guards read; the watchdog as the last resort |
 //! | `shutdown.rs` | the shutdown policy |
 //! | `grpc.rs`, `edit.rs`, `status.rs` | the API: configuration changes and status |
+//! | `maintenance/` | maintenance and rebalancing: runs the mover, and serves its API |
 //! | `tasks.rs` | requests as tasks; the user behind an action |
 //! | `error.rs`, `metrics.rs` | the error type and its gRPC mapping; metrics |
 
