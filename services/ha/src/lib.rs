@@ -92,7 +92,13 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     let service = grpc::Service::new(store.clone(), views, models.clone());
     let recorder = quorate_task::Recorder::new(&daemon.root, daemon.node.name.as_str(), NAME);
     let service = recorder.wrap(Arc::new(tasks::LongMethods), HaServiceServer::new(service));
-    let server = server.service(service).bind(&daemon.socket())?;
+    let mover = maintenance::Service {
+        name: daemon.node.name.to_string(),
+        store: store.clone(),
+        models: models.clone(),
+    };
+    let mover = recorder.wrap(Arc::new(maintenance::LongMethods), MaintenanceServiceServer::new(mover));
+    let server = server.service(mover).service(service).bind(&daemon.socket())?;
     // No task of had is resumable.
     drop(recorder.recover());
     health.set(SERVICE, true).await;
