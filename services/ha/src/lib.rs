@@ -51,6 +51,7 @@ use std::sync::Arc;
 
 use quorate_daemon::{Daemon, Failure, Server, Tasks};
 use quorate_proto::ha::v1::ha_service_server::HaServiceServer;
+use quorate_proto::ha::v1::maintenance_service_server::MaintenanceServiceServer;
 use quorate_proto::ha::v1::placement_service_server::PlacementServiceServer;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
