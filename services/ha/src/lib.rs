@@ -103,6 +103,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     // No task of had is resumable.
     drop(recorder.recover());
     health.set(SERVICE, true).await;
+    health.set("quorate.ha.v1.MaintenanceService", true).await;
     health.set("quorate.ha.v1.PlacementService", true).await;
     let watchdog = watchdog::Watchdog::attach(&daemon).await?;
     let (root, name) = (daemon.root.clone(), daemon.node.name.to_string());
