@@ -117,6 +117,14 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
         facts: models.facts.clone(),
         views: view_sender,
     };
+    let mover = maintenance::Driver {
+        root: root.clone(),
+        name: name.clone(),
+        store: store.clone(),
+        models: models.clone(),
+        metrics: daemon.metrics.register(maintenance::Metrics::register),
+        snapshots: snapshots.clone(),
+    };
     let fence_delay = watchdog.fence_delay();
     let inputs =
         driver::Inputs { root: root.clone(), name, fence_delay, metrics, snapshots, clusters, processes };
