@@ -138,6 +138,7 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("capacity", capacity.run(placement, drained.clone()));
     tasks.spawn("processes", processes::run(root, process_sender, drained.clone()));
     tasks.spawn("planner", planner.run(drained.clone()));
+    tasks.spawn("mover", mover.run(drained.clone()));
     tasks.spawn("driver", driver::run(inputs, daemon.shutdown.clone(), drained));
     Ok(tasks.run().await?)
 }
