@@ -237,6 +237,7 @@ impl Monitor {
                     seen.changes.push((Instant::now(), holders));
                 }
                 drop(seen);
+                #[expect(clippy::disallowed_methods, reason = "the interval of a sampler")]
                 thread::sleep(Duration::from_millis(10));
             }
         });

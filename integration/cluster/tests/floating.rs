@@ -135,7 +135,7 @@ async fn one_login_follows_the_address_through_every_fault_and_two_nodes_never_h
         let route = output(holder.command("ip").args(["route", "get", &peer.to_string()]));
         assert!(route.contains(" src ") && !route.contains(&format!("src {floating} ")), "{route}");
     }
-    rejected(holder, &["readdress", "--link0", "192.168.30.100", "--dry-run"], "ADDRESS_NOT_LOCAL", "").await;
+    rejected(holder, &["readdress", "192.168.30.100", "--dry-run"], "ADDRESS_NOT_LOCAL", "").await;
 
     for fault in FAULTS {
         let old = client.holder(None).await;
