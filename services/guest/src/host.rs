@@ -24,7 +24,7 @@ const OLDEST_QEMU: &str = "7.2";
 static QEMU_PROGRAM: Program = Program::new(QEMU, parse_qemu_version);
 static LXC_PROGRAM: Program = Program::new("lxc-start", container::version);
 
-/// What is installed and running, and why QEMU rejects this value of `-cpu`, unless it is empty.
+/// The host's software and guests. If `cpu` is not empty, also QEMU's error for that value of `-cpu`.
 pub(crate) async fn describe(guests: &Guests, cpu: &str) -> GetHostResponse {
     GetHostResponse {
         qemu_version: qemu_version().await.unwrap_or_default(),
