@@ -180,6 +180,23 @@ dpkg --install /quorate.deb || fail "dpkg --install, again"
 until_true systemctl is-active quorate-clusterd
 until_true pvecm status
 
+step "a rolling update installs the package from outside the sandbox of clusterd, and outlasts its restart"
+# A second node with two votes keeps the cluster quorate.
+ip address add 192.0.2.12/32 dev lo
+mkdir -p /tmp/hp2/etc/quorate
+printf 'name = "hp2"\naddress = "192.0.2.12"\ngateway_port = 8007\nmount = false\n' >/tmp/hp2/etc/quorate/node.toml
+systemd-run --quiet --unit hp2 quorate-node --root /tmp/hp2
+until_true test -S /tmp/hp2/run/quorate/gatewayd.sock
+pvecm --root /tmp/hp2 add 192.0.2.11 --votes 2 --token "$(pvecm token create)" || fail "pvecm add"
+echo 'update_command = "dpkg --install /quorate.deb"' >>/etc/quorate/node.toml
+until_true pvecm rolling-update start --nodes hp1 --dry-run
+before="$(systemctl show --property MainPID --value quorate-clusterd)"
+log="$(timeout 120 pvecm rolling-update start --nodes hp1 --reboot never 2>&1)" || fail "the rolling update: $log"
+has "$log" 'hp1> Setting up quorate'
+has "$log" '1 of 1 nodes updated'
+[ "$(systemctl show --property MainPID --value quorate-clusterd)" != "$before" ] || fail "the same process"
+systemctl stop hp2
+
 step "removed, it keeps what the node knows; purged, nothing stays"
 touch /etc/corosync/qdevice.pem /etc/corosync/authkey.prepared
 dpkg --remove quorate

@@ -21,6 +21,21 @@ tests:
       - {eval_time: 9m, alertname: QuorateVotesMissing, exp_alerts: []}
       - {eval_time: 9m, alertname: QuorateRingNotSynchronised, exp_alerts: []}
 
+  - name: a failed rolling update is one alert, until it is resumed
+    interval: 1m
+    input_series:
+      - {series: 'quorate_rolling_update_failed{cluster="lab", node="hp1"}', values: "0x2 1x5 0x5"}
+      - {series: 'quorate_rolling_update_failed{cluster="lab", node="hp2"}', values: "0x2 1x5 0x5"}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: QuorateRollingUpdateFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: lab}
+            exp_annotations:
+              summary: "The rolling update of lab has stopped at a failure"
+              description: "`pvecm rolling-update status` shows the cause. See docs/operations/update.md."
+      - {eval_time: 11m, alertname: QuorateRollingUpdateFailed, exp_alerts: []}
+
   - name: one node cut off is a warning about that node, not a cluster without quorum
     interval: 15s
     input_series:

@@ -314,6 +314,14 @@ groups:
         annotations:
           summary: "{{ $labels.removed }} was removed from the cluster but still sends ring packets to {{ $labels.node }} with its old configuration"
 
+      - alert: QuorateRollingUpdateFailed
+        expr: max by (cluster) (quorate_rolling_update_failed) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The rolling update of {{ $labels.cluster }} has stopped at a failure"
+          description: "`pvecm rolling-update status` shows the cause. See docs/operations/update.md."
+
       - alert: QuorateCertificateEnds
         expr: gateway_certificate_expiry_seconds - time() < 14 * 86400
         for: 1h

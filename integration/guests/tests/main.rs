@@ -31,6 +31,7 @@ mod provisioning;
 mod pvesm;
 mod rbd;
 mod refused_moves;
+mod rolling_update;
 mod sessions;
 mod settings;
 mod tasks;

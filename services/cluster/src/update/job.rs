@@ -302,6 +302,7 @@ pub(super) fn invalid_config(error: &quorate_daemon::node::NodeConfigError) -> S
 }
 
 /// Calls `attempt` until it returns a value or the time is over.
+#[expect(clippy::disallowed_methods, reason = "the process of a job has no runtime; the wait is bounded")]
 fn poll<T>(limit: Duration, mut attempt: impl FnMut() -> io::Result<Option<T>>) -> io::Result<Option<T>> {
     let start = Instant::now();
     loop {

@@ -233,7 +233,8 @@ fn no_node_reboots_while_another_is_down() {
 
 #[test]
 fn an_obstacle_stops_the_update_before_anything_moves() {
-    let cases: [(fn(&mut Cluster), &str); 3] = [
+    type Spoil = fn(&mut Cluster);
+    let cases: [(Spoil, &str); 3] = [
         (|it| it.host("a").report.has_command = false, "has no update command"),
         (|it| it.host("c").report.problems.push("had is not responding".into()), "node 'c': had is not"),
         (|it| it.host("a").local.drain_obstacles.push("guest 100 cannot leave".into()), "guest 100"),
