@@ -16,25 +16,31 @@ async fn json_of(node: &Node, line: &str) -> (Option<i32>, Value) {
 /// Each node's first objection, or else its outcome, in the order of the names.
 async fn verdicts(node: &Node, line: &str) -> Vec<String> {
     let (_, explanation) = json_of(node, line).await;
-    let mut nodes = explanation["nodes"].as_array().unwrap().clone();
+    let mut nodes = explanation["nodes"].as_array().expect("a list").clone();
     nodes.sort_by_key(|verdict| verdict["node"].to_string());
-    let word =
-        |it: &Value| it["objections"][0]["code"].as_str().or(it["outcome"].as_str()).unwrap().to_owned();
+    let word = |it: &Value| {
+        it["objections"][0]["code"].as_str().or(it["outcome"].as_str()).expect("a string").to_owned()
+    };
     nodes.iter().map(word).collect()
 }
 
 /// The nodes of the guests, in the order of the VMIDs.
 async fn owners(node: &Node) -> Vec<String> {
     let (_, guests) = json_of(node, "guests").await;
-    guests.as_array().unwrap().iter().map(|guest| guest["node"].as_str().unwrap().to_owned()).collect()
+    guests
+        .as_array()
+        .expect("a list")
+        .iter()
+        .map(|guest| guest["node"].as_str().expect("a string").to_owned())
+        .collect()
 }
 
 async fn small_cluster() -> Lab {
     let lab = Lab::cluster(3).await;
     for node in lab.all() {
-        let settings = fs::read_to_string(node.root().node_toml()).unwrap();
-        fs::write(node.root().node_toml(), format!("guest_memory_mib = 100\n{settings}")).unwrap();
-        node.kill(Some("guestd")).await.unwrap();
+        let settings = fs::read_to_string(node.root().node_toml()).expect("node.toml");
+        fs::write(node.root().node_toml(), format!("guest_memory_mib = 100\n{settings}")).expect("node.toml");
+        node.kill(Some("guestd")).await.expect("it runs");
     }
     for node in lab.all() {
         wait::until("all nodes report their capacity", async || {

@@ -142,7 +142,7 @@ impl Inputs {
         reserved: Option<&str>,
         sticky: &BTreeSet<&str>,
     ) -> Guest {
-        let sid = Vmid::new(stored.vmid).ok().map(Sid::from);
+        let sid = Vmid::try_from(stored.vmid).ok().map(Sid::from);
         let resource = sid.and_then(|sid| files.resources().get(&sid));
         let resource = resource.filter(|resource| resource.wanted != RequestedState::Ignored);
         let service = resource.and(sid).and_then(|sid| files.manager().service_status.get(&sid));
