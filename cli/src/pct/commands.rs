@@ -13,6 +13,7 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
+    ha,
     output::Output,
     qm::{config, list, migrate},
 };
@@ -260,6 +261,9 @@ pub(super) async fn start(args: StartArgs, client: &Client, out: &mut Output<'_>
         ..api::StartRequest::default()
     };
     let answer = client.guests().start(deadline(message, client.timeout_or(START))).await;
+    if answer.as_ref().is_err_and(ha::is_managed) {
+        return ha::want_for_qm(vmid, "started", client).await;
+    }
     let api::StartResponse { status, warnings } = answer.map_err(client.failure())?.into_inner();
     config::warn(&warnings);
     out.answer(
@@ -284,6 +288,9 @@ pub(super) async fn shutdown(
         ..api::ShutdownRequest::default()
     };
     let answer = client.guests().shutdown(deadline(message, within + ANSWER)).await;
+    if answer.as_ref().is_err_and(ha::is_managed) {
+        return ha::want_for_qm(args.vmid, "stopped", client).await;
+    }
     let forced = answer.map_err(client.failure())?.into_inner().forced;
     out.answer(&json!({ "forced": forced }), String::new)?;
     Ok(Exit::Success)
@@ -294,6 +301,9 @@ pub(super) async fn stop(args: &StopArgs, client: &Client, out: &mut Output<'_>)
     let message =
         api::StopRequest { vmid, skip_lock, for_ha: false, r#type: CONTAINER.into(), ..Default::default() };
     let answer = client.guests().stop(deadline(message, client.timeout_or(STOP))).await;
+    if answer.as_ref().is_err_and(ha::is_managed) {
+        return ha::want_for_qm(vmid, "stopped", client).await;
+    }
     let was_running = answer.map_err(client.failure())?.into_inner().was_running;
     out.answer(&json!({ "was_running": was_running }), String::new)?;
     Ok(Exit::Success)

@@ -86,8 +86,8 @@ pub enum Error {
     },
     /// Only the HA agent may do this to the guest.
     #[error(
-        "guest {0} is managed by HA, which controls its state and node: use 'ha-manager set vm:{0} --state \
-         ...' or 'ha-manager migrate vm:{0} NODE'"
+        "guest {0} is managed by HA, which controls its state and node: use 'ha-manager set {0} --state \
+         ...' or 'ha-manager migrate {0} NODE'"
     )]
     HaManaged(u32),
     /// This node holds no valid HA lease.
@@ -335,6 +335,14 @@ pub enum Error {
     /// The file system of a container that has ended is still in use.
     #[error("the file system of guest {0} is still mounted by another process of this node")]
     StillMounted(u32),
+    /// Multiple mount protection has rejected a volume.
+    #[error("guest {vmid} cannot start until its disk is released: another node has {key} mounted")]
+    MountedElsewhere {
+        /// The guest.
+        vmid: u32,
+        /// The volume's key.
+        key: String,
+    },
     /// A configuration has an invalid or rejected setting.
     #[error("the configuration of guest {vmid} cannot be used: {key}: {reason}")]
     InvalidSetting {
@@ -671,7 +679,9 @@ impl Error {
                 Reason::VolumeUnsupported,
                 vec![("key", key.clone()), ("volume", volume.clone())],
             ),
-            Self::ImageLocked { vmid: id, .. } => (FailedPrecondition, Reason::ImageLocked, vec![vmid(id)]),
+            Self::ImageLocked { vmid: id, .. } | Self::MountedElsewhere { vmid: id, .. } => {
+                (FailedPrecondition, Reason::ImageLocked, vec![vmid(id)])
+            }
             Self::ImageUnsafe { volume, .. } => {
                 (FailedPrecondition, Reason::ImageUnsafe, vec![("volume", volume.clone())])
             }

@@ -1,8 +1,8 @@
-//! HA-managed VMs: their guards, and the rule that only the HA agent starts and stops them.
+//! HA-managed guests: their guards, and the rule that only the HA agent starts and stops them.
 //!
-//! Such a VM may run only while its node holds the HA lease, which had renews. A separate process, `quorate-guard`, is armed
-//! before the VM's first instruction and kills QEMU when the lease expires. This module starts guards and replaces dead or
-//! stopped ones. As a second line of defense, it also kills VMs whose lease has expired.
+//! Such a guest may run only while its node holds the HA lease, which had renews. A separate process, `quorate-guard`, is armed
+//! before the guest's first instruction and kills it when the lease expires. This module starts guards and replaces dead or
+//! stopped ones. As a second line of defense, it also kills guests whose lease has expired.
 
 use std::{
     fs,
@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{error::Error, guests::Guests, process::Process, qemu::vm::Vm};
+use crate::{container::Container, error::Error, guests::Guests, process::Process, qemu::vm::Vm};
 
 /// The program.
 const GUARD: &str = "quorate-guard";
@@ -100,24 +100,35 @@ fn program() -> PathBuf {
 /// # Errors
 /// [`Error::HaNoLease`]; [`Error::GuardFailed`].
 pub(crate) async fn start_guard(guests: &Guests, vm: &Vm, epoch: u64) -> Result<(), Error> {
-    let vmid = vm.vmid.get();
-    if guests.ha_lease().left_in(epoch, since_boot()) < MIN_LEASE_LEFT {
-        return Err(Error::HaNoLease(vmid));
-    }
+    arm(guests, vm.vmid, &vm.directory, epoch).await?;
+    vm.set_guard(find_guard(&vm.directory));
+    Ok(())
+}
+
+/// Rejects a start unless the lease of this epoch lasts long enough to arm a guard.
+pub(crate) fn check_lease(guests: &Guests, vmid: Vmid, epoch: u64) -> Result<(), Error> {
+    let is_short = guests.ha_lease().left_in(epoch, since_boot()) < MIN_LEASE_LEFT;
+    if is_short { Err(Error::HaNoLease(vmid.get())) } else { Ok(()) }
+}
+
+/// [`start_guard`] for the guest of either kind that has this run directory.
+pub(crate) async fn arm(guests: &Guests, vmid: Vmid, directory: &Path, epoch: u64) -> Result<(), Error> {
+    check_lease(guests, vmid, epoch)?;
+    let vmid = vmid.get();
     let failed = |reason: String| Error::GuardFailed { vmid, reason };
-    let log_path = vm.directory.join("guard.log");
+    let log_path = directory.join("guard.log");
     let log = fs::OpenOptions::new().create(true).append(true).open(&log_path);
     let log = log.map_err(Error::file(&log_path))?;
     // Before the guard checks the lease, so that the watchdog's feeder knows every guest that passes that check.
-    let path = RuntimeFiles(&vm.directory).guard_epoch();
+    let path = RuntimeFiles(directory).guard_epoch();
     fs::write(&path, epoch.to_string()).map_err(Error::file(&path))?;
     let mut command = Command::new(program());
-    command.arg("--root").arg(guests.root.as_path()).arg(&vm.directory).arg(epoch.to_string());
+    command.arg("--root").arg(guests.root.as_path()).arg(directory).arg(epoch.to_string());
     // It outlives this daemon.
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).process_group(0);
     let mut child = command.spawn().map_err(|error| failed(format!("cannot run {GUARD}: {error}")))?;
     let pid = child.id().unwrap_or_default();
-    let path = vm.directory.join("guard.pid");
+    let path = directory.join("guard.pid");
     fs::write(&path, pid.to_string()).map_err(Error::file(&path))?;
     let mut line = String::new();
     let output = child.stdout.take().expect("it is piped");
@@ -127,14 +138,56 @@ pub(crate) async fn start_guard(guests: &Guests, vm: &Vm, epoch: u64) -> Result<
         let output = fs::read_to_string(&log_path).unwrap_or_default();
         return Err(failed(output.lines().last().unwrap_or("not armed within 10 s").to_owned()));
     }
-    vm.set_guard(find_guard(&vm.directory));
     tracing::info!(vmid, pid, "HA guard armed");
     Ok(())
 }
 
-/// The VM's guard process, which an earlier guestd may have started.
+/// The guest's guard process, which an earlier guestd may have started.
 pub(crate) fn find_guard(directory: &Path) -> Option<Process> {
     Process::from_pid_file(&directory.join("guard.pid"), &directory.to_string_lossy())
+}
+
+/// A running guest of either kind.
+enum Guest {
+    Vm(Arc<Vm>),
+    Container(Arc<Container>),
+}
+
+impl Guest {
+    fn vmid(&self) -> Vmid {
+        match self {
+            Self::Vm(vm) => vm.vmid,
+            Self::Container(container) => container.vmid,
+        }
+    }
+
+    fn kill(&self) {
+        match self {
+            Self::Vm(vm) => _ = vm.process.kill(),
+            Self::Container(container) => container.fence(),
+        }
+    }
+
+    fn is_guarded(&self) -> bool {
+        match self {
+            Self::Vm(vm) => vm.is_guarded(),
+            Self::Container(container) => container.is_guarded(),
+        }
+    }
+
+    async fn start_guard(&self, guests: &Guests, epoch: u64) -> Result<(), Error> {
+        match self {
+            Self::Vm(vm) => start_guard(guests, vm, epoch).await,
+            Self::Container(container) => container.start_guard(guests, epoch).await,
+        }
+    }
+
+    fn stop_guard(&self) {
+        match self {
+            Self::Vm(vm) => vm.stop_guard(),
+            Self::Container(container) => container.stop_guard(),
+        }
+    }
 }
 
 /// Checks all guards periodically, until shutdown.
@@ -142,8 +195,9 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
     // The file as last parsed, and its resources. Parsing thousands of them takes far longer than reading the file.
     let mut parsed = (None, Some(Vec::new()));
     while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
-        let vms = guests.vms();
-        if vms.is_empty() {
+        let containers = guests.containers.all().into_iter().map(Guest::Container);
+        let running: Vec<Guest> = guests.vms().into_iter().map(Guest::Vm).chain(containers).collect();
+        if running.is_empty() {
             continue;
         }
         let mut lease = guests.ha_lease();
@@ -157,42 +211,42 @@ pub(crate) async fn supervise_guards(guests: Arc<Guests>, shutdown: Cancellation
             parsed = (file, resources);
         }
         let managed = parsed.1.as_deref().filter(|_| is_read);
-        for vm in vms {
+        for guest in running {
             // The calls since the lease was read may have taken seconds. An outdated copy must not kill a guest.
             if lease.left(since_boot()) < MIN_LEASE_LEFT {
                 lease = guests.ha_lease();
             }
-            check_guard(&guests, &vm, &lease, managed).await;
+            check_guard(&guests, &guest, &lease, managed).await;
         }
     }
 }
 
-async fn check_guard(guests: &Guests, vm: &Vm, lease: &LocalLease, managed: Option<&[Sid]>) {
-    let sid = Sid::from(vm.vmid);
-    let vmid = vm.vmid.get();
-    let epoch_file = RuntimeFiles(&vm.directory).guard_epoch();
+async fn check_guard(guests: &Guests, guest: &Guest, lease: &LocalLease, managed: Option<&[Sid]>) {
+    let sid = Sid::from(guest.vmid());
+    let vmid = guest.vmid().get();
+    let epoch_file = RuntimeFiles(&guests.guest_run_dir(guest.vmid())).guard_epoch();
     let epoch = fs::read_to_string(&epoch_file).ok().and_then(|text| text.parse::<u64>().ok());
     let left = lease.left_in(epoch.unwrap_or(lease.epoch), since_boot());
     if left.is_zero() && epoch.is_some() {
-        tracing::error!(vmid, "this node's HA lease has expired; killing the VM");
-        let _ = vm.process.kill();
+        tracing::error!(vmid, "this node's HA lease has expired; killing the guest");
+        guest.kill();
         return;
     }
     let is_needed = lease.guarded.contains(&sid) || managed.is_some_and(|managed| managed.contains(&sid));
-    if is_needed && !vm.is_guarded() && left >= MIN_LEASE_LEFT {
-        // A stopped (SIGSTOP) guard would kill the VM too late.
-        vm.stop_guard();
-        if let Err(error) = start_guard(guests, vm, epoch.unwrap_or(lease.epoch)).await {
+    if is_needed && !guest.is_guarded() && left >= MIN_LEASE_LEFT {
+        // A stopped (SIGSTOP) guard would kill the guest too late.
+        guest.stop_guard();
+        if let Err(error) = guest.start_guard(guests, epoch.unwrap_or(lease.epoch)).await {
             tracing::error!(
                 vmid,
                 error = quorate_daemon::telemetry::chain(&error),
                 "cannot start the HA guard"
             );
         }
-        guests.notify_changed(vm.vmid);
+        guests.notify_changed(guest.vmid());
     } else if !is_needed && managed.is_some() && epoch.is_some() {
         let _ = fs::remove_file(&epoch_file);
-        vm.stop_guard();
-        guests.notify_changed(vm.vmid);
+        guest.stop_guard();
+        guests.notify_changed(guest.vmid());
     }
 }

@@ -22,6 +22,11 @@ impl Guests {
                 Ok(self.container_status(vmid, &loaded.config))
             }
             Ok(loaded) => Ok(self.vm_status(vmid, &loaded.config)),
+            // HA has recovered it elsewhere, or its configuration is unreadable. The agent must know of its process.
+            Err(error) if !error.is_retryable() && self.containers.get(vmid).is_some() => Ok(GuestStatus {
+                failure: quorate_daemon::telemetry::chain(&error),
+                ..self.container_status(vmid, &VmConfig::default())
+            }),
             // A guest that is to come has a process here and its configuration elsewhere.
             Err(error) => match self.vm(vmid) {
                 Some(_) => Ok(self.vm_status(vmid, &VmConfig::default())),
@@ -85,6 +90,7 @@ impl Guests {
             lock: config.lock().unwrap_or_default().to_owned(),
             failure: if running.is_some() { String::new() } else { self.failure(vmid) },
             migration_id: config.get(migration::ID).unwrap_or_default().to_owned(),
+            guarded: running.as_ref().is_some_and(|container| container.is_guarded()),
             ..GuestStatus::default()
         }
     }

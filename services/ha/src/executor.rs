@@ -43,7 +43,7 @@ const OUTAGE_GAP: Duration = Duration::from_secs(90);
 /// Deadline of the query for the other nodes' storages.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Transient failures, which do not count towards `max_restart`.
-const RETRYABLE_REASONS: [Reason; 11] = [
+const RETRYABLE_REASONS: [Reason; 12] = [
     Reason::NotQuorate,
     Reason::Synchronising,
     Reason::OutcomeUnknown,
@@ -56,6 +56,8 @@ const RETRYABLE_REASONS: [Reason; 11] = [
     Reason::GuestLocked,
     // An NFS server keeps the locks of a failed node for longer than its HA lease. No other node could start the guest either.
     Reason::ImageLocked,
+    // A container's volume that the kernel is still unmounting, or that a backup has mounted.
+    Reason::RootMounted,
     // An outage of a file server must not leave all of its guests in the error state.
     Reason::StorageNotResponding,
 ];

@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 use ha_core::{Sid, agent::Process};
 use quorate_client::{Event, Watch};
 use quorate_daemon::{Root, client::daemon_channel};
-use quorate_proto::guest::v1::{GuestStatus, WatchRequest, guest_service_client::GuestServiceClient};
+use quorate_proto::guest::v1::{
+    GuestStatus, GuestType, WatchRequest, guest_service_client::GuestServiceClient,
+};
+use quorate_types::GuestKind;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -45,7 +48,9 @@ pub(crate) async fn run(root: Root, processes: watch::Sender<Processes>, shutdow
 
 /// Returns whether anything has changed.
 fn update(processes: &mut BTreeMap<Sid, Process>, status: &GuestStatus) -> bool {
-    let Ok(sid) = status.vmid.to_string().parse::<Sid>() else { return false };
+    let Ok(vmid) = status.vmid.try_into() else { return false };
+    let kind = if status.r#type() == GuestType::Container { GuestKind::Container } else { GuestKind::Vm };
+    let sid = Sid::new(kind, vmid);
     let process = Process { guarded: status.guarded };
     if status.pid == 0 {
         processes.remove(&sid).is_some()

@@ -74,6 +74,8 @@ impl Methods for LongMethods {
 /// The user whose recent request caused this command of the agent; root if HA acts by itself.
 pub(crate) async fn requester(store: &ConfigStore, node: &str, output: &Output) -> String {
     let (sid, requests, action) = match output {
+        Output::Start(sid) if sid.is_container() => (sid, ["hastart", "hamigrate"], "vzstart"),
+        Output::Stop(sid) if sid.is_container() => (sid, ["hastop", "hamigrate"], "vzshutdown"),
         Output::Start(sid) => (sid, ["hastart", "hamigrate"], "qmstart"),
         Output::Stop(sid) => (sid, ["hastop", "hamigrate"], "qmshutdown"),
         Output::Migrate(sid, _) => (sid, ["hamaintenance", "hamigrate"], "qmigrate"),

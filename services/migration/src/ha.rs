@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use quorate_daemon::client::deadline;
-use quorate_formats::ha::{Sid, resources};
+use quorate_formats::ha::{
+    Sid, resources,
+    status::{self, ManagerStatus, State},
+};
 use quorate_proto::{
     ha::v1::{
         CommandRequest,
@@ -41,7 +44,10 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
         .await?;
     quorate_task::log(format!("guest {vmid} is managed by HA, which migrates it with its own options"));
     let limit = Instant::now() + BEGIN_TIMEOUT;
-    while Instant::now() < limit {
+    // A container is relocated without a migration, and its shutdown may take longer.
+    let mut is_expected = true;
+    while is_expected {
+        is_expected = Instant::now() < limit || is_relocating(node, vmid).await?;
         if let Some(events) = node.active.subscribe(vmid, "") {
             return Ok(Some(events));
         }
@@ -69,17 +75,31 @@ pub(crate) async fn request_to_check(
     node: &Node,
     request: &MigrateRequest,
 ) -> Result<Option<MigrateRequest>> {
-    if !request.hand_to_ha || !is_managed(node, request.vmid).await? {
+    if !request.hand_to_ha {
         return Ok(None);
     }
+    let Some(sid) = resource(node, request.vmid).await? else { return Ok(None) };
     if !request.target_storage.is_empty() {
         return Err(Error::invalid_field("target_storage", "HA migrates the guest, and keeps its storages"));
     }
-    Ok(Some(MigrateRequest { for_ha: true, ..request.clone() }))
+    Ok(Some(MigrateRequest {
+        for_ha: true,
+        restart: request.restart || sid.is_container(),
+        ..request.clone()
+    }))
 }
 
-async fn is_managed(node: &Node, vmid: u32) -> Result<bool> {
+async fn resource(node: &Node, vmid: u32) -> Result<Option<Sid>> {
     let file = node.local.store.get(resources::PATH).await?;
     let all = file.and_then(|file| resources::Resources::parse(&file.text()).ok());
-    Ok(all.zip(vmid.to_string().parse::<Sid>().ok()).is_some_and(|(all, sid)| all.section(sid).is_some()))
+    Ok(all.zip(vmid.to_string().parse::<Sid>().ok()).and_then(|(all, sid)| all.listed(sid)))
+}
+
+async fn is_relocating(node: &Node, vmid: u32) -> Result<bool> {
+    let file = node.local.store.get(status::MANAGER).await?;
+    let manager: ManagerStatus = file.and_then(|file| status::parse(&file.text())).unwrap_or_default();
+    Ok(manager
+        .service_status
+        .iter()
+        .any(|(sid, service)| sid.vmid() == vmid && service.state == State::Relocate))
 }

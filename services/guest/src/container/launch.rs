@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use guest_core::container::{self, Host, IdMap, log, setup};
@@ -19,11 +19,12 @@ use nix::{
 };
 use quorate_client::Priority;
 use quorate_formats::guest::{VmConfig, container::Mount};
+use quorate_lxc::ContainerFiles;
 use quorate_types::{GuestKind, Vmid};
 use tokio::process::Command;
 
 use super::{
-    Container, RunState, load_run_state, lock, network, save_run_state,
+    Container, RunState, guard, load_run_state, lock, network, save_run_state,
     stage::{self, Located, Stage},
     supervise,
 };
@@ -31,6 +32,7 @@ use crate::{
     clock::now,
     error::Error,
     guests::Guests,
+    ha,
     process::{self, Process},
     run_dir,
 };
@@ -39,10 +41,6 @@ use crate::{
 const LXC_START: &str = "lxc-start";
 /// What LXC says, in a container's directory.
 pub(super) const LOG: &str = "lxc.log";
-/// What LXC is told, there.
-pub(super) const SETTINGS: &str = "lxc.conf";
-/// The file with the monitor's process id, there.
-const PID: &str = "lxc.pid";
 /// How long it may take until the container's first process runs.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// LXC's default seccomp policy, a deny list.
@@ -96,7 +94,7 @@ fn available_cpus(has_cgroup1: bool) -> Vec<usize> {
     (0..CpuSet::count()).filter(|cpu| own.is_some_and(|own| own.is_set(*cpu) == Ok(true))).collect()
 }
 
-/// Starts a container.
+/// Starts a container, under a guard if it has the epoch of an HA lease.
 ///
 /// # Errors
 /// [`Error`]; nothing is left of it then.
@@ -104,7 +102,9 @@ pub(super) async fn launch(
     guests: &Arc<Guests>,
     vmid: Vmid,
     config: &VmConfig,
+    guard_epoch: Option<u64>,
 ) -> Result<Arc<Container>, Error> {
+    guard_epoch.map_or(Ok(()), |epoch| ha::check_lease(guests, vmid, epoch))?;
     let (located, host) = plan(guests, vmid, config).await?;
     stage::check_unused(guests, vmid, &located).await?;
     stage::check_writable(guests, vmid, &located).await?;
@@ -119,20 +119,26 @@ pub(super) async fn launch(
     };
     let directory = host.directory.clone();
     run_dir::create(&directory)?;
-    let claim = Claim::default();
+    let (claim, began) = (Claim::default(), Instant::now());
     let starting = async {
         save_run_state(&directory, &run_state)?;
         network::prepare(vmid, config, &directory).await?;
         let (config, node, lxc_path) = (config.clone(), guests.node_defaults(), lxc_path(guests));
-        let claim = claim.clone();
+        let (claim, daemon) = (claim.clone(), guests.clone());
         let work = move |stage: &Stage| {
             // The start has been given up, and nothing would supervise this container.
             if !claim.take() {
                 return Err(Error::Cancelled(vmid.get()));
             }
-            boot(stage, &config, &node, host, &lxc_path)
+            // The mounts may have taken longer than a lease lasts.
+            guard_epoch.map_or(Ok(()), |epoch| ha::check_lease(&daemon, vmid, epoch))?;
+            boot(stage, &config, &node, host, &lxc_path, guard_epoch.is_some())
         };
-        stage::enter(guests, vmid, &located, ids, work).await
+        let entered = stage::enter(guests, vmid, &located, ids, work);
+        match guard_epoch {
+            Some(epoch) => guard::start_guarded(guests, vmid, &run_state, epoch, entered).await,
+            None => entered.await,
+        }
     };
     let started = {
         let mut starting = std::pin::pin!(starting);
@@ -158,12 +164,20 @@ pub(super) async fn launch(
             Ok(container)
         }
         Err(error) => {
-            if let Some(process) = find(vmid, &lxc_path(guests), &directory) {
+            if let Some(process) = find(&directory) {
                 let _ = process.kill();
                 process.exited().await;
             }
-            run_state.wait_until_unmounted(vmid).await;
+            run_state.wait_until_unmounted(vmid, &directory).await;
+            guard::retire(&directory).await;
             run_dir::clean(&directory);
+            // HA waits for such a volume: no other node could mount it either.
+            if guard_epoch.is_some()
+                && began.elapsed() > guard::MMP_WAIT
+                && let Some(key) = guard::mounted_elsewhere(guests, &run_state).await
+            {
+                return Err(Error::MountedElsewhere { vmid: vmid.get(), key });
+            }
             Err(network::failure(vmid, config, &directory).unwrap_or(error))
         }
     }
@@ -177,19 +191,22 @@ fn boot(
     node: &setup::NodeDefaults,
     mut host: Host,
     lxc_path: &Path,
+    is_guarded: bool,
 ) -> Result<(Process, Vec<String>), Error> {
     let outcome = setup::at_start(&mut stage.root_volume_files()?, stage.vmid, config, node);
     host.has_network_files = outcome.has_network_files;
-    let write = |name: &str, text: String| {
-        let path = host.directory.join(name);
-        fs::write(&path, text).map_err(Error::file(path))
-    };
+    let write = |path: PathBuf, text: String| fs::write(&path, text).map_err(Error::file(path));
     if container::denies_keyctl(config) {
         let policy = fs::read_to_string(SECCOMP).map_err(Error::file(SECCOMP))?;
         // ENOSYS, which programs take for a kernel without keyrings.
-        write("seccomp", format!("{}\n[all]\nkeyctl errno 38\n", policy.trim_end()))?;
+        write(host.directory.join("seccomp"), format!("{}\n[all]\nkeyctl errno 38\n", policy.trim_end()))?;
     }
-    write(SETTINGS, container::settings(stage.vmid, config, &host).map_err(Error::setting(stage.vmid))?)?;
+    let mut settings = container::settings(stage.vmid, config, &host).map_err(Error::setting(stage.vmid))?;
+    if is_guarded {
+        // Last, so that no `lxc.*` line clears it.
+        settings += &guard::install_hook(&host.directory)?;
+    }
+    write(ContainerFiles(&host.directory).settings(), settings)?;
     let process = tokio::runtime::Handle::current().block_on(start(stage.vmid, lxc_path, &host.directory))?;
     Ok((process, outcome.problems))
 }
@@ -200,7 +217,8 @@ async fn start(vmid: Vmid, lxc_path: &Path, directory: &Path) -> Result<Process,
     let stderr = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
     let stderr = stderr.map_err(Error::file(&path))?;
     let mut command = lxc(LXC_START, vmid, lxc_path);
-    command.arg("-f").arg(directory.join(SETTINGS)).arg("-p").arg(directory.join(PID));
+    let files = ContainerFiles(directory);
+    command.arg("-f").arg(files.settings()).arg("-p").arg(files.pid());
     // At this level, and no higher one, it says how the container's first process ended.
     command.arg("-o").arg(directory.join(LOG)).args(["-l", "DEBUG", "-d"]);
     command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).kill_on_drop(true);
@@ -226,8 +244,7 @@ async fn start(vmid: Vmid, lxc_path: &Path, directory: &Path) -> Result<Process,
             cause.contains("apparmor_parser not available").then_some("; install the package apparmor");
         return Err(failed(cause + remedy.unwrap_or_default()));
     }
-    find(vmid, lxc_path, directory)
-        .ok_or_else(|| failed(format!("the container exited immediately: {}", output())))
+    find(directory).ok_or_else(|| failed(format!("the container exited immediately: {}", output())))
 }
 
 /// The directory by which LXC tells this node's containers from those of another node on the same machine: `/run`. Nothing of them
@@ -243,20 +260,17 @@ pub(super) fn lxc(program: &str, vmid: Vmid, lxc_path: &Path) -> Command {
     command
 }
 
-/// The monitor: it gives itself a title, and keeps its command line if it may not.
-fn find(vmid: Vmid, lxc_path: &Path, directory: &Path) -> Option<Process> {
-    let title = format!("[lxc monitor] {} {vmid}", lxc_path.display());
-    let (pid, settings) = (directory.join(PID), directory.join(SETTINGS));
-    Process::from_pid_file(&pid, &title).or_else(|| Process::from_pid_file(&pid, &settings.to_string_lossy()))
+/// The monitor of the container with this run directory.
+pub(super) fn find(directory: &Path) -> Option<Process> {
+    let files = ContainerFiles(directory);
+    files.monitor_marks().iter().find_map(|mark| Process::from_pid_file(&files.pid(), mark))
 }
 
 /// Waits for a container that was being started when the daemon before this one died: soon its monitor has written down its number.
-async fn wait_for_pid_file(vmid: Vmid, lxc_path: &Path, directory: &Path) {
-    let settings = directory.join(SETTINGS);
+async fn wait_for_pid_file(vmid: Vmid, directory: &Path) {
+    let settings = ContainerFiles(directory).settings();
     let written = async {
-        while find(vmid, lxc_path, directory).is_none()
-            && process::any_has_argument(&settings.to_string_lossy())
-        {
+        while find(directory).is_none() && process::any_has_argument(&settings.to_string_lossy()) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -274,8 +288,8 @@ pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
         let vmid = entry.file_name().to_str().and_then(|name| name.parse::<Vmid>().ok());
         let directory = entry.path();
         let Some((vmid, run_state)) = vmid.zip(load_run_state(&directory)) else { continue };
-        wait_for_pid_file(vmid, &lxc_path(guests), &directory).await;
-        if let Some(process) = find(vmid, &lxc_path(guests), &directory) {
+        wait_for_pid_file(vmid, &directory).await;
+        if let Some(process) = find(&directory) {
             tracing::info!(vmid = vmid.get(), pid = process.pid(), "reattached to running container");
             supervise(guests, Container::new(guests, vmid, process, run_state));
             continue;
@@ -283,7 +297,8 @@ pub(crate) async fn reattach_all(guests: &Arc<Guests>) {
         // It has ended while nobody looked. Until nothing is left of it nothing may be started, and its lease is not given back.
         let guest_lock = guests.lock_guest(vmid).await;
         tokio::spawn(async move {
-            run_state.wait_until_unmounted(vmid).await;
+            run_state.wait_until_unmounted(vmid, &directory).await;
+            guard::retire(&directory).await;
             run_dir::clean(&directory);
             drop(guest_lock);
         });

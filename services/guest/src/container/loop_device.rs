@@ -89,11 +89,16 @@ fn find_device(image: &Path) -> Option<PathBuf> {
 
 /// Waits until no loop device uses the image.
 pub(super) async fn wait_until_detached(vmid: Vmid, image: &Path) {
-    let since = Instant::now();
-    let mut is_logged = false;
     let path = image.to_owned();
     let resolved = blocking(move || resolve(path)).await;
-    while find_device(&resolved).is_some() {
+    wait_while(vmid, image, || find_device(&resolved).is_some()).await;
+}
+
+/// Waits for as long as an image is in use.
+pub(super) async fn wait_while(vmid: Vmid, image: &Path, is_in_use: impl Fn() -> bool) {
+    let since = Instant::now();
+    let mut is_logged = false;
+    while is_in_use() {
         if since.elapsed() > WARN_AFTER && !std::mem::replace(&mut is_logged, true) {
             let image = image.display();
             tracing::error!(vmid = vmid.get(), %image, "the container has exited, but its file system is still mounted");

@@ -16,6 +16,7 @@
 //! | `reservation.rs` | the VMID and volumes of a new container |
 //! | `create.rs`, `templates.rs`, `clone.rs`, `link.rs` | new containers |
 //! | `backup.rs`, `restore.rs` | backups |
+//! | `guard.rs` | the HA guard, and fencing |
 //! | `restart.rs` | restart-mode migration |
 
 pub(crate) mod attach;
@@ -23,6 +24,7 @@ pub(crate) mod backup;
 mod clone;
 mod create;
 pub(crate) mod files;
+mod guard;
 mod interfaces;
 mod launch;
 mod life_cycle;
@@ -55,6 +57,7 @@ use std::{
 
 use guest_core::container::log;
 use quorate_daemon::atomic_file::AtomicWrite;
+use quorate_lxc::Volumes;
 use quorate_state::Format;
 use quorate_types::{GuestKind, Vmid};
 use serde::{Deserialize, Serialize};
@@ -93,7 +96,11 @@ struct RunState {
 
 impl RunState {
     /// Waits until its images are no longer mounted.
-    async fn wait_until_unmounted(&self, vmid: Vmid) {
+    async fn wait_until_unmounted(&self, vmid: Vmid, directory: &Path) {
+        // HA may have started it elsewhere, and nodes that share a host also share its loop devices.
+        if let Some(volumes) = Volumes::load(directory) {
+            return loop_device::wait_while(vmid, &self.image, || volumes.is_in_use()).await;
+        }
         for image in std::iter::once(&self.image).chain(self.volumes.values()) {
             loop_device::wait_until_detached(vmid, image).await;
         }
@@ -225,7 +232,8 @@ fn supervise(guests: &Arc<Guests>, container: Container) -> Arc<Container> {
 async fn watch_monitor(guests: Arc<Guests>, container: Arc<Container>) {
     let (vmid, run_state) = (container.vmid, lock(&container.run_state).clone());
     container.process.exited().await;
-    run_state.wait_until_unmounted(vmid).await;
+    run_state.wait_until_unmounted(vmid, &container.directory).await;
+    guard::retire(&container.directory).await;
     let was_expected = container.exit_expected.load(Ordering::Relaxed);
     let output = fs::read(container.directory.join(launch::LOG)).unwrap_or_default();
     let failure = log::failure(&String::from_utf8_lossy(&output)).filter(|_| !was_expected);

@@ -18,7 +18,6 @@ use tokio::{
 };
 
 use super::{
-    launch,
     stage::{self, Located},
     volumes,
 };
@@ -66,7 +65,10 @@ impl Guests {
                 .await
                 .map_err(Error::about_key(&mount.key))?;
         }
-        for mut helper in frozen.into_iter().chain(paused) {
+        if let Some(freezer) = frozen {
+            volumes::thaw(vmid, freezer).await?;
+        }
+        if let Some(mut helper) = paused {
             // This closes its input.
             let _ = helper.wait().await;
         }
@@ -85,7 +87,7 @@ impl Guests {
             .arg("-P")
             .arg(&container.lxc_path);
         // Unlike LXC's other tools, these two fail without the container's configuration.
-        command.arg("--rcfile").arg(container.directory.join(launch::SETTINGS));
+        command.arg("--rcfile").arg(quorate_lxc::ContainerFiles(&container.directory).settings());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         let mut helper = command.spawn().map_err(|error| failed(format!("cannot run sh: {error}")))?;
         if helper.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {

@@ -18,7 +18,7 @@ use quorate_formats::guest::{
 };
 use quorate_types::{GuestKind, Vmid};
 use tokio::{
-    io::AsyncReadExt as _,
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     process::{Child, Command},
 };
 
@@ -33,10 +33,12 @@ use crate::{
     storage::blocking,
 };
 
-/// Freezes the file systems in its arguments, and thaws them when its input ends, which also happens if guestd dies.
+/// Freezes the file systems in its arguments, and thaws them when its input ends, which also happens if guestd dies. `$0` is
+/// its PID file, by which an HA guard makes it thaw them early.
 const FREEZE_SCRIPT: &str = r#"
 trap 'for directory; do fsfreeze --unfreeze "$directory" 2>/dev/null; done' EXIT
-trap exit HUP INT PIPE TERM
+trap 'exit 1' HUP INT PIPE TERM
+echo $$ >"$0"
 for directory; do fsfreeze --freeze "$directory" || exit; done
 echo
 read -r line
@@ -187,9 +189,8 @@ impl Guests {
             let copied = source.watch(target.watch(copy_image(&from.path, to))).await??;
             copied.map_err(|reason| volume_failed(&from.mount, reason))?;
         }
-        if let Some(mut freezer) = freezer {
-            // This closes its input.
-            let _ = freezer.wait().await;
+        if let Some(freezer) = freezer {
+            thaw(vmid, freezer).await?;
         }
         for (_, Destination { path: to, .. }) in copies {
             clear_mount_mark(to).await;
@@ -213,7 +214,12 @@ impl Guests {
             |why: String| Error::container(vmid, ROOTFS)(format!("cannot freeze the file systems: {why}"));
         // Within the namespace, the helper keeps the mounts reachable even if the container exits.
         let mut command = Command::new("nsenter");
-        command.args(container.nsenter_arguments()).args(["sh", "-c", FREEZE_SCRIPT, "sh"]).args(directories);
+        let pid_file = container.freezer_pid();
+        command
+            .args(container.nsenter_arguments())
+            .args(["sh", "-c", FREEZE_SCRIPT])
+            .arg(pid_file)
+            .args(directories);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         let mut freezer = command.spawn().map_err(|error| failed(format!("cannot run nsenter: {error}")))?;
         if freezer.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {
@@ -222,6 +228,16 @@ impl Guests {
         let stderr = freezer.wait_with_output().await.map(|output| output.stderr).unwrap_or_default();
         Err(failed(String::from_utf8_lossy(&stderr).trim().to_owned()))
     }
+}
+
+/// Ends a freeze. Fails if it has ended already, because a copy that was made meanwhile is inconsistent.
+pub(super) async fn thaw(vmid: Vmid, mut freezer: Child) -> Result<(), Error> {
+    let asked = freezer.stdin.as_mut().expect("it is piped").write_all(b"\n").await;
+    if freezer.wait().await.is_ok_and(|status| status.success()) && asked.is_ok() {
+        return Ok(());
+    }
+    let reason = "its file systems were thawed during the copy, as happens when an HA lease expires; retry";
+    Err(Error::container(vmid, ROOTFS)(reason.to_owned()))
 }
 
 async fn copy_image(from: &Path, to: &Destination) -> Result<(), String> {

@@ -1,4 +1,4 @@
-//! `quorate-guard`: kills the QEMU of one HA guest when the node's lease expires.
+//! `quorate-guard`: kills one HA guest, a QEMU or a container, when the node's lease expires.
 //!
 //! It depends on no daemon, socket or network. Once a second, and at the known expiry, it reads the lease file that had
 //! writes ([`LocalLease`]). A stale, missing or invalid file counts as expired, so the guest is killed in time whichever
@@ -13,6 +13,7 @@
 //! in which the guest was started. Prints `armed` when ready. Exit codes: 0 the guest has exited, 1 setup failed, 3 there is
 //! no lease.
 
+mod container;
 mod watchdog;
 
 use std::{
@@ -37,12 +38,15 @@ use quorate_formats::{
     guest::runtime::RuntimeFiles,
     ha::local_lease::{LocalLease, Moment},
 };
+use quorate_lxc::ContainerFiles;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use thread_priority::{
     RealtimeThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy, set_thread_priority_and_policy,
     thread_native_id,
 };
 use tokio::io::{Interest, unix::AsyncFd};
+
+use crate::container::Container;
 
 /// Interval between reads of the lease file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -115,8 +119,45 @@ fn register<T: AsRawFd>(fd: T) -> io::Result<AsyncFd<T>> {
     AsyncFd::with_interest(fd, Interest::READABLE)
 }
 
+/// What a guard kills.
+enum Guest {
+    Vm(AsyncFd<OwnedFd>),
+    Container(Container),
+}
+
+impl Guest {
+    fn open(directory: &Path) -> io::Result<Self> {
+        if ContainerFiles(directory).settings().exists() {
+            Container::open(directory).map(Self::Container)
+        } else {
+            register(open_pidfd(directory)?).map(Self::Vm)
+        }
+    }
+
+    fn kill(&mut self) {
+        match self {
+            Self::Vm(process) => _ = pidfd_send_signal(process.get_ref(), Signal::KILL),
+            Self::Container(container) => container.kill(),
+        }
+    }
+
+    /// Waits for the exit of a VM. A container is only checked once, so this must be called again after each interval.
+    async fn exited(&mut self) {
+        let has_exited = match self {
+            Self::Vm(process) => {
+                let _ = process.readable().await;
+                true
+            }
+            Self::Container(container) => !container.poll(),
+        };
+        if !has_exited {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
 async fn guard(root: &Path, directory: &Path, epoch: u64) -> io::Result<ExitCode> {
-    let guest = register(open_pidfd(directory)?)?;
+    let mut guest = Guest::open(directory)?;
     let run_dir = root.join("run/quorate");
     let lease = || read_lease(&run_dir);
     let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
@@ -132,14 +173,15 @@ async fn guard(root: &Path, directory: &Path, epoch: u64) -> io::Result<ExitCode
         let now = now()?;
         let left = lease().left_in(epoch, now);
         if left.is_zero() {
-            let _ = pidfd_send_signal(guest.get_ref(), Signal::KILL);
+            guest.kill();
             log(&format!("at {} ms the lease of this node has expired; killing the guest", now.as_millis()));
         }
         let next = now + if left.is_zero() { POLL_INTERVAL } else { left.min(POLL_INTERVAL) };
         let next = Expiration::OneShot(TimeSpec::from(next));
         timer.get_ref().0.set(next, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
         tokio::select! {
-            _ = guest.readable() => return Ok(ExitCode::SUCCESS),
+            biased;
+            () = guest.exited() => return Ok(ExitCode::SUCCESS),
             woken = timer.readable() => {
                 timer.get_ref().0.wait()?;
                 woken?.clear_ready();

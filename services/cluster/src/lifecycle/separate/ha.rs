@@ -4,7 +4,7 @@ use quorate_formats::{
     ha::resources::{PATH, Resources},
     paths::guest_config,
 };
-use quorate_types::{GuestKind, Reason};
+use quorate_types::Reason;
 
 use crate::{LocalNode, checks::Checks, error::Result};
 
@@ -41,7 +41,7 @@ pub(crate) async fn guests(node: &LocalNode, checks: &mut Checks) -> Result<Vec<
     };
     let mut found = Vec::new();
     for sid in resources.into_keys() {
-        if node.store.get(&guest_config(node.name.as_str(), GuestKind::Vm, sid.guest())).await?.is_some() {
+        if node.store.get(&guest_config(node.name.as_str(), sid.kind(), sid.guest())).await?.is_some() {
             found.push(sid.to_string());
         }
     }

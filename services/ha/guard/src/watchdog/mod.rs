@@ -90,7 +90,7 @@ impl Feeder {
         // Opening the device would postpone the reset that a previous feeder left pending.
         if let Some(guest) = survivors.find(&read_lease(run_dir), now) {
             return Err(io::Error::other(format!(
-                "guest {guest} is still running although its lease has ended; kill its QEMU or reboot"
+                "guest {guest} is still running although its lease has ended; kill it or reboot"
             )));
         }
         // Only one process can open the device, so an existing socket is stale.

@@ -34,7 +34,8 @@ impl Survivors {
             let directory = entry.path();
             let files = RuntimeFiles(&directory);
             let has_ended = |epoch| lease.left_in(epoch, now).is_zero();
-            number(&files.guard_epoch()).is_some_and(has_ended) && is_alive(&files)
+            number(&files.guard_epoch()).is_some_and(has_ended)
+                && (is_alive(&files) || crate::container::may_write(&directory))
         });
         self.clean_epoch = survivor.is_none().then_some(lease.epoch);
         survivor.map(|entry| entry.file_name().to_string_lossy().into_owned())

@@ -115,6 +115,32 @@ fn it_is_fed_except_while_a_guarded_guest_outlives_its_lease() {
 }
 
 #[test]
+fn it_is_not_fed_while_a_container_outlives_its_lease() {
+    let host = Host::softdog();
+    let mut feeder = host.start(at(1)).unwrap();
+    let _had = host.connect(&mut feeder);
+    host.lease(1, at(20));
+    let directory = host.path("guests/100");
+    fs::create_dir_all(&directory).unwrap();
+    let files = quorate_lxc::ContainerFiles(&directory);
+    let mut command = Command::new("sh");
+    command
+        .args(["-c", "echo; read line"])
+        .arg(files.settings())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
+    let mut monitor = command.spawn().unwrap();
+    monitor.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+    fs::write(files.pid(), monitor.id().to_string()).unwrap();
+    fs::write(RuntimeFiles(&directory).guard_epoch(), "1").unwrap();
+
+    assert!(host.feeds(&mut feeder, at(19)));
+    assert!(!host.feeds(&mut feeder, at(20)));
+    kill(monitor);
+    assert!(host.feeds(&mut feeder, at(21)));
+}
+
+#[test]
 fn a_reused_pid_is_not_a_guest() {
     let host = Host::softdog();
     kill(host.guest(100, Some(1)));
