@@ -22,6 +22,7 @@ mod hot_plug;
 mod image_locks;
 mod life_cycle;
 mod linux;
+mod maintenance;
 mod migration;
 mod moves;
 mod networks;
