@@ -322,6 +322,13 @@ groups:
           summary: "The rolling update of {{ $labels.cluster }} has stopped at a failure"
           description: "`pvecm rolling-update status` shows the cause. See docs/operations/update.md."
 
+      - alert: QuorateFloatingAddressUnheld
+        expr: max by (cluster) (quorate_floating_address_configured) == 1 and max by (cluster) (quorate_floating_address_held) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of {{ $labels.cluster }} holds the floating address; see `pvecm floating-address show`"
+
       - alert: QuorateCertificateEnds
         expr: gateway_certificate_expiry_seconds - time() < 14 * 86400
         for: 1h
