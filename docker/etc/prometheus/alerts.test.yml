@@ -509,3 +509,19 @@ tests:
               summary: "The root file system of container 101 is 96% full"
               description: "Grow it with `pct resize`."
       - {eval_time: 40m, alertname: QuorateVersionsDiffer, exp_alerts: []}
+
+  - name: only a floating address without a holder raises an alert
+    interval: 15s
+    input_series:
+      - {series: 'quorate_floating_address_configured{cluster="lab", node="hp1"}', values: "0x20 1x40"}
+      - {series: 'quorate_floating_address_held{cluster="lab", node="hp1"}', values: "0x60"}
+      - {series: 'quorate_floating_address_held{cluster="lab", node="hp2"}', values: "0x20 1x20 0x20"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: QuorateFloatingAddressUnheld, exp_alerts: []}
+      - {eval_time: 9m, alertname: QuorateFloatingAddressUnheld, exp_alerts: []}
+      - eval_time: 14m
+        alertname: QuorateFloatingAddressUnheld
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: lab}
+            exp_annotations:
+              summary: "No node of lab holds the floating address; see `pvecm floating-address show`"
