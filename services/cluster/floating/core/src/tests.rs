@@ -365,3 +365,17 @@ fn a_holder_in_maintenance_hands_over_at_once_unless_it_is_the_last_node() {
         world.stays_with(holder);
     }
 }
+
+#[test]
+fn a_hold_counts_only_in_the_ring_that_was_quorate() {
+    for (ring, is_granted) in [((1, 4), true), ((1, 8), false)] {
+        let mut lease = Lease::new(1);
+        lease.handle(Duration::ZERO, Input::Members([1].into()));
+        lease.handle(WAIT, offer(Fitness::Fit));
+        let quorum =
+            Quorum { quorate: true, ring: (1, 4), epoch: 0, votes: [(1, 1), (2, 1)].into(), total: 3 };
+        lease.handle(WAIT, Input::Quorum { attempt: 2, quorum });
+        lease.handle(WAIT, Input::Delivered { sender: 1, ring, message: Message::Hold { attempt: 2 } });
+        assert_eq!(lease.is_holder(), is_granted);
+    }
+}
