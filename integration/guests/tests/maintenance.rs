@@ -1,5 +1,7 @@
 //! `pvecm maintenance` and `pvecm rebalance`, with running guests on three nodes.
 
+use std::time::Duration;
+
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
     containers, counted, create, done, ha, has_qemu, qm_line, run_ok, run_refused, status, status_is,
@@ -113,7 +115,7 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes"]
+#[ignore = "takes minutes; run-tests --long"]
 async fn long_ha_guests_and_containers_leave_return_and_are_rebalanced() {
     if !has_qemu() || !containers::has_lxc() {
         return;
@@ -145,15 +147,19 @@ async fn long_ha_guests_and_containers_leave_return_and_are_rebalanced() {
     assert_eq!(status(first, "102").await, "running");
     containers::counted(first, "200", 3).await;
 
-    // Continuous rebalancing waits a minute after the last move.
     cli::put(
         first,
         "datacenter.cfg",
         "crs: ha=static,ha-auto-rebalance=1,ha-auto-rebalance-hold-duration=0\n",
     )
     .await;
-    tokio::time::sleep(std::time::Duration::from_secs(55)).await;
-    shows(second, "last rebalancing (started automatically").await;
+    // It waits a minute after the last move, which is all the patience that `shows` has.
+    let begins = async {
+        while !pvecm(second, "maintenance status").await.contains("rebalancing (started automatically") {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(180), begins).await.expect("a rebalancing begins");
     shows(second, ": moved to hp").await;
     assert_eq!(node_of(&lab, "200").await.name(), "hp1");
 }

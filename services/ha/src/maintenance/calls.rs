@@ -7,6 +7,10 @@ use quorate_daemon::{
     Root,
     client::{DaemonChannel, daemon_channel, deadline},
 };
+use quorate_formats::{
+    guest::{VmConfig, startup::Startup},
+    paths::guest_config,
+};
 use quorate_proto::{
     guest::v1::{ShutdownRequest, StartRequest, guest_service_client::GuestServiceClient},
     migration::v1::{
@@ -14,15 +18,19 @@ use quorate_proto::{
     },
 };
 use quorate_task::{ROOT, as_user, on_behalf};
+use quorate_types::GuestKind;
 use tonic::{Request, Status};
 
-/// A guest that has not shut down after this long is stopped.
-const SHUTDOWN_TIMEOUT_MS: u64 = 180_000;
-/// Deadline of a shutdown or start.
+use crate::store::Store;
+
+/// A guest that has not shut down after this long is stopped, unless its `startup` option has `down`.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(180);
+/// Deadline of a start, and the margin that a shutdown gets on top of the guest's timeout.
 const POWER_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone)]
 pub(super) struct Caller {
+    store: Store,
     guests: GuestServiceClient<DaemonChannel>,
     migrations: MigrationServiceClient<DaemonChannel>,
 }
@@ -30,6 +38,7 @@ pub(super) struct Caller {
 impl Caller {
     pub(super) fn new(root: &Root) -> Self {
         Self {
+            store: Store::new(root),
             guests: GuestServiceClient::new(daemon_channel(root, "gatewayd")),
             migrations: MigrationServiceClient::new(daemon_channel(root, "migrationd")),
         }
@@ -42,10 +51,18 @@ impl Caller {
             match action {
                 Action::Migrate(target) => return self.migrate(vmid, target, hand_to_ha).await,
                 Action::Shutdown => {
-                    let (timeout_ms, force_stop) = (SHUTDOWN_TIMEOUT_MS, true);
-                    let request =
-                        ShutdownRequest { vmid, timeout_ms, force_stop, hand_to_ha, ..Default::default() };
-                    self.guests.shutdown(on_behalf(deadline(request, POWER_TIMEOUT))).await.map(drop)
+                    let timeout = self.shutdown_timeout(vmid).await.unwrap_or(SHUTDOWN_TIMEOUT);
+                    // 0 would select guestd's default.
+                    let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);
+                    let request = ShutdownRequest {
+                        vmid,
+                        timeout_ms,
+                        force_stop: true,
+                        hand_to_ha,
+                        ..Default::default()
+                    };
+                    let request = deadline(request, timeout.saturating_add(POWER_TIMEOUT));
+                    self.guests.shutdown(on_behalf(request)).await.map(drop)
                 }
                 Action::Start => {
                     let request = StartRequest { vmid, hand_to_ha, ..Default::default() };
@@ -55,6 +72,13 @@ impl Caller {
             .map_err(text)
         };
         as_user(if user.is_empty() { ROOT.to_owned() } else { user }, work).await
+    }
+
+    async fn shutdown_timeout(&self, vmid: u32) -> Option<Duration> {
+        let guest = self.store.client.guests().await.ok()?.into_iter().find(|guest| guest.vmid == vmid)?;
+        let kind = if guest.r#type == "lxc" { GuestKind::Container } else { GuestKind::Vm };
+        let text = self.store.text(&guest_config(&guest.node, kind, vmid.try_into().ok()?)).await.ok()?;
+        Startup::parse(VmConfig::parse(text.as_bytes()).ok()?.get("startup")?).ok()?.down
     }
 
     /// Problems after the guest has moved count as an error, so that they are reported.
