@@ -189,7 +189,8 @@ impl Jobs {
             command.arg(format!("--unit=quorate-update-{id}")).arg("--").arg(program);
         }
         command.args([FLAG, word(kind), id]).arg(std::path::absolute(self.root.as_path())?);
-        command.env_remove(SUPERVISED).stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
+        command.env_remove(SUPERVISED).env_remove("NOTIFY_SOCKET");
+        command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
         let mut child = command.spawn()?;
         loop {
             let status = child.try_wait()?;
