@@ -1,6 +1,10 @@
 //! The inputs of the placement engine: the mirror, the members, and the reports of the nodes in the status store.
 
-use std::{collections::{BTreeMap, BTreeSet}, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use ha_core::model::{Facts, GuestFacts, Inputs, NodeFacts};
@@ -102,13 +106,21 @@ impl Models {
     pub(crate) async fn fresh(&self) -> Result<View> {
         let ready = async {
             let mut clusters = self.shared.clusters.clone();
-            let _ = clusters.wait_for(|cluster| !cluster.nodes.is_empty() || (cluster.writable && !cluster.in_cluster)).await;
+            let _ = clusters
+                .wait_for(|cluster| !cluster.nodes.is_empty() || (cluster.writable && !cluster.in_cluster))
+                .await;
             self.wait_for_mirror().await;
         };
         if timeout(MIRROR_WAIT, ready).await.is_err() {
             let message = "had has not read the config store and the members yet; retry in a moment";
             let node = [("node", self.shared.name.as_str())];
-            return Err(quorate_daemon::status::error(Code::Unavailable, Reason::PlacementUnavailable, message, node).into());
+            return Err(quorate_daemon::status::error(
+                Code::Unavailable,
+                Reason::PlacementUnavailable,
+                message,
+                node,
+            )
+            .into());
         }
         self.fetch_facts().await;
         Ok(self.view())
@@ -140,7 +152,10 @@ impl Models {
                     return;
                 }
                 // The store's log no longer reaches back to the last change that concerned the mirror.
-                Event::Message(_) | Event::Disconnected(_) => return _ = timeout(BLIND_WAIT, mirrored.changed()).await,
+                Event::Message(_) | Event::Disconnected(_) => {
+                    let _ = timeout(BLIND_WAIT, mirrored.changed()).await;
+                    return;
+                }
             }
         }
     }
@@ -154,7 +169,8 @@ impl Models {
         }
         let (began, members) = (Instant::now(), self.cluster().members);
         let reports = join_all(members.iter().map(|node| self.report(node)).collect::<Vec<_>>()).await;
-        let known = members.into_iter().zip(reports).filter_map(|(node, report)| Some((node, node_facts(report?)?)));
+        let known =
+            members.into_iter().zip(reports).filter_map(|(node, report)| Some((node, node_facts(report?)?)));
         let facts = Arc::new(Facts { nodes: known.collect() });
         self.shared.facts.send_if_modified(|old| std::mem::replace(old, facts.clone()) != facts);
         *fetched = Some(began);
@@ -219,15 +235,20 @@ fn node_facts(report: Report) -> Option<NodeFacts> {
         unusable_models: host.unusable_cpu_models.into_iter().collect(),
     };
     let node = Node {
-        memory: Some(Memory { capacity: host.memory_capacity_bytes, measured_free: host.memory_available_bytes }),
+        memory: Some(Memory {
+            capacity: host.memory_capacity_bytes,
+            measured_free: host.memory_available_bytes,
+        }),
         cpus: usage.cpus,
         host_usage,
-        bridges: Some(host.interfaces.into_iter().collect()).filter(|names: &BTreeSet<String>| !names.is_empty()),
+        bridges: Some(host.interfaces.into_iter().collect())
+            .filter(|names: &BTreeSet<String>| !names.is_empty()),
         cpu: host.kvm.then_some(cpu),
         lacks_qemu: !host.qemu,
         lacks_lxc: !host.lxc,
         ..Node::default()
     };
-    let offline = report.storages.into_iter().filter(|one| one.state() == storage_resource::State::Unavailable);
+    let offline =
+        report.storages.into_iter().filter(|one| one.state() == storage_resource::State::Unavailable);
     Some(NodeFacts { node, offline_storages: offline.map(|storage| storage.name).collect(), guests })
 }
