@@ -61,10 +61,8 @@ async fn check(floating: &Floating, setting: FloatingAddress) -> Result<String> 
     let check = move || {
         let own = interfaces::configured().unwrap_or_default();
         if let Some(it) = own.iter().find(|it| setting.ips().contains(&it.address)) {
-            return Err(in_use(&format!(
-                "{} is the address of node '{}' on {}",
-                it.address, node.name, it.interface
-            )));
+            let why = format!("{} is the address of node '{}' on {}", it.address, node.name, it.interface);
+            return Err(in_use(&why).with("node", &node.name));
         }
         let placements = match host::place(&node, &setting) {
             Ok(placements) => placements,
@@ -106,7 +104,7 @@ async fn set(floating: &Floating, caller: &Caller, setting: &FloatingAddress) ->
         let links = join_all(member.addresses.values().map(|link| address::of_name(link))).await.concat();
         let mut own = links.into_iter().chain(gateway.map(|gateway| gateway.ip()));
         if let Some(ip) = own.find(|ip: &IpAddr| setting.ips().contains(ip)) {
-            return Err(in_use(&format!("{ip} is the address of node '{name}'")));
+            return Err(in_use(&format!("{ip} is the address of node '{name}'")).with("node", name));
         }
         let obstacle = match is_online(name).then(|| check_at(floating, name, setting)) {
             None => "it is offline, and was not checked".to_owned(),
@@ -121,7 +119,10 @@ async fn set(floating: &Floating, caller: &Caller, setting: &FloatingAddress) ->
         };
         Ok((name, obstacle, gateway.map(|gateway| gateway.port())))
     });
-    let checked = join_all(checks).await.into_iter().collect::<Result<Vec<_>>>()?;
+    let mut checked = join_all(checks).await;
+    // The other nodes' probes find a node's address too, but cannot name its owner.
+    checked.sort_by_key(|result| !result.as_ref().is_err_and(|error| error.metadata("node").is_some()));
+    let checked = checked.into_iter().collect::<Result<Vec<_>>>()?;
     let hindered = checked.iter().filter(|(_, obstacle, _)| !obstacle.is_empty());
     if hindered.clone().count() == checked.len() {
         let causes: Vec<String> = hindered.map(|(name, obstacle, _)| format!("{name}: {obstacle}")).collect();
