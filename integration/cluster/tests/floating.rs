@@ -155,6 +155,12 @@ async fn one_login_follows_the_address_through_every_fault_and_two_nodes_never_h
         fault.repair(&lab, old).await;
     }
 
+    // A damaged file changes nothing, and can be replaced with the address that is held.
+    cli::put(first, "floating-address.json", "{").await;
+    assert!(show(first).await["problem"].as_str().unwrap().contains("floating-address.json is invalid"));
+    client.holder(None).await;
+    cli::done(first, &["floating-address", "set", "192.168.30.100/24", "fd00::64/64"]).await;
+
     // No node can serve an interface without an IPv6 address, and doctor says so.
     cli::put(first, "floating-address.json", r#"{"ipv6": "fd00::64/64", "interface": "eth1"}"#).await;
     shows(first, "hp2", "ineligible", "eth1 has no IPv6 address").await;

@@ -24,13 +24,9 @@ pub(super) fn covers(identity: &Identity, setting: &FloatingAddress) -> bool {
 }
 
 /// Passes each setting on once the certificate covers it, so that a new name does not make the holder unfit.
-pub(super) async fn maintain(
-    floating: &Floating,
-    mut stored: watch::Receiver<Setting>,
-    certified: &watch::Sender<Setting>,
-) -> Infallible {
+pub(super) async fn maintain(floating: &Floating, certified: &watch::Sender<Setting>) -> Infallible {
     let node = &floating.node;
-    let mut identities = node.identity.subscribe();
+    let (mut stored, mut identities) = (floating.setting.subscribe(), node.identity.subscribe());
     // The names of the settings since the last renewal.
     let mut seen = BTreeSet::new();
     let mut failures = 0;

@@ -35,6 +35,8 @@ type Setting = Option<FloatingAddress>;
 #[derive(Clone)]
 pub struct Floating {
     node: Arc<LocalNode>,
+    /// The last valid setting.
+    setting: watch::Sender<Setting>,
     /// What each responding node says about itself, by node ID.
     offers: watch::Sender<BTreeMap<u32, Offer>>,
     /// Why this node's certificate could not be renewed.
@@ -48,8 +50,8 @@ impl Floating {
     /// Registers the metrics.
     #[must_use]
     pub fn new(node: Arc<LocalNode>, metrics: &Metrics) -> Self {
-        let (offers, renewal_error, configured, held, takeovers) = Default::default();
-        let this = Self { node, offers, renewal_error, configured, held, takeovers };
+        let (setting, offers, renewal_error, configured, held, takeovers) = Default::default();
+        let this = Self { node, setting, offers, renewal_error, configured, held, takeovers };
         metrics.register(|registry| {
             let registry = registry.sub_registry_with_prefix("quorate_floating_address");
             registry.register(
@@ -69,17 +71,17 @@ impl Floating {
 
     /// Runs until the shutdown, at which it releases the address. Without a setting it only watches the file.
     pub async fn run(self) {
-        let (stored, certified) = (watch::Sender::<Setting>::default(), watch::Sender::<Setting>::default());
+        let certified = watch::Sender::<Setting>::default();
         let follow = self.node.store.follow(PATH, |file| {
             self.configured.set(file.is_some().into());
             match file.map(|file| FloatingAddress::parse(&file.content)).transpose() {
-                Ok(setting) => _ = stored.send_replace(setting),
+                Ok(setting) => _ = self.setting.send_replace(setting),
                 Err(error) => tracing::error!(%error, "keeping the previous floating address"),
             }
         });
         tokio::select! {
             never = follow => match never {},
-            never = certificate::maintain(&self, stored.subscribe(), &certified) => match never {},
+            never = certificate::maintain(&self, &certified) => match never {},
             () = session::run_all(&self, certified.subscribe()) => {}
         }
     }

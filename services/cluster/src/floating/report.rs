@@ -144,7 +144,7 @@ pub(crate) async fn examine(node: &LocalNode) -> (Vec<Finding>, Vec<Finding>) {
     });
     let ineligible = status.nodes.iter().filter(|it| it.state() == State::Ineligible && it.reason != OFFLINE);
     let warnings = ineligible.filter(|_| status.address.is_some()).map(|it| {
-        let reason = format!("it cannot take the floating address: {}", it.reason);
+        let reason = format!("{} cannot take the floating address: {}", it.name, it.reason);
         finding(
             Reason::FloatingAddressNoStandby,
             &it.name,

@@ -57,7 +57,7 @@ async fn replaceable_version(node: &LocalNode, what: &str) -> Result<u64> {
 async fn check(floating: &Floating, setting: FloatingAddress) -> Result<String> {
     let node = floating.node.clone();
     // The holder answers for these.
-    let current = super::stored(&node).await.context(SET)?.map(|current| current.ips()).unwrap_or_default();
+    let current = floating.setting.borrow().as_ref().map(FloatingAddress::ips).unwrap_or_default();
     let check = move || {
         let own = interfaces::configured().unwrap_or_default();
         if let Some(it) = own.iter().find(|it| setting.ips().contains(&it.address)) {
