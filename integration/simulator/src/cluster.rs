@@ -5,6 +5,7 @@
 //! Nothing else changes anything, so a run is determined by its [`Setup`].
 
 mod callers;
+mod clients;
 mod connections;
 mod daemons;
 mod effects;

@@ -27,6 +27,7 @@
 //! |---|---|
 //! | `simulation.rs` | one run: the two phases, the report |
 //! | `gray.rs` | runs in which only a minority is sick, and the others must not stall |
+//! | `services/` | HA, maintenance, the rolling update and the floating address, on top of the three daemons |
 //! | `calm.rs` | hours without faults, to see that nothing raises a false alarm |
 //! | `scale.rs`, `scale/` | how times grow with the number of nodes; the picture of it |
 //! | `setup.rs` | what a seed stands for: nodes, parameters, options |
@@ -60,6 +61,7 @@ pub mod process;
 pub mod rng;
 pub mod scale;
 pub mod scenario;
+pub mod services;
 pub mod setup;
 pub mod simulation;
 pub mod trace;

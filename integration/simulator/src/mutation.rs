@@ -92,11 +92,27 @@ pub enum Mutation {
     WaitForStragglers,
     /// The ring keeps a member however badly it passes the token.
     NoQuarantine,
+    /// Guards and guestd let HA guests outlive the node's lease.
+    NoGuards,
+    /// had does not see `ha/rules.cfg`.
+    IgnoreRules,
+    /// had does not know the memory of any node.
+    IgnoreMemory,
+    /// The update takes a node that is still draining for drained.
+    AssumeDrained,
+    /// The update takes offline nodes for healthy.
+    AssumeHealthy,
+    /// The update goes on without ending a node's maintenance.
+    SkipReturn,
+    /// A node forgets an update command that a crash has interrupted.
+    ForgetJob,
+    /// The floating address has no kernel lifetime.
+    KeepAddress,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 42] = [
+    pub const ALL: [Self; 50] = [
         Self::DropDelivery,
         Self::SwapDeliveries,
         Self::DuplicateDelivery,
@@ -139,5 +155,13 @@ impl Mutation {
         Self::HintOfAll,
         Self::WaitForStragglers,
         Self::NoQuarantine,
+        Self::NoGuards,
+        Self::IgnoreRules,
+        Self::IgnoreMemory,
+        Self::AssumeDrained,
+        Self::AssumeHealthy,
+        Self::SkipReturn,
+        Self::ForgetJob,
+        Self::KeepAddress,
     ];
 }

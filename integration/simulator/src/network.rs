@@ -201,6 +201,12 @@ impl Network {
         self.stats
     }
 
+    /// Whether neither direction between two nodes is blocked.
+    #[must_use]
+    pub fn connects(&self, one: NodeId, other: NodeId) -> bool {
+        !self.blocked.contains_key(&(one, other)) && !self.blocked.contains_key(&(other, one))
+    }
+
     /// Decides the fate of one datagram of so many bytes sent now.
     pub fn carry(&mut self, now: SimTime, from: NodeId, to: NodeId, bytes: usize) -> Arrivals {
         self.stats.sent += 1;

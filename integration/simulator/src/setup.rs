@@ -96,6 +96,8 @@ pub struct Setup {
     pub joining: BTreeSet<NodeId>,
     /// Whether learners can call their peers; if not, as without certificates, they fetch through the ring.
     pub direct_fetch: bool,
+    /// Whether other daemons read and write the config store: see [`crate::services`].
+    pub store_clients: bool,
     /// How long callers at healthy nodes may wait, if faults strike only a minority.
     pub stall_limit: Option<StallLimit>,
     /// A deliberate bug.
@@ -145,6 +147,7 @@ impl Setup {
             safety_length: Duration::ZERO,
             joining: BTreeSet::new(),
             direct_fetch: true,
+            store_clients: false,
             stall_limit: None,
             mutation: None,
         }
@@ -212,6 +215,7 @@ impl Setup {
             safety_length: end,
             joining: BTreeSet::new(),
             direct_fetch: !seed.is_multiple_of(4),
+            store_clients: false,
             stall_limit: None,
             seed: rng.next_u64(),
             mutation: None,

@@ -12,6 +12,7 @@ use crate::{
     gray,
     history::Probe,
     mutation::Mutation,
+    services,
     setup::Setup,
     trace::Lines,
     workload::{Action, Change},
@@ -26,6 +27,8 @@ pub struct Options {
     pub nodes: Option<u32>,
     /// Whether faults strike only a minority, and the others must not stall.
     pub gray: bool,
+    /// Whether the nodes also run HA, the rolling update and the floating address: see [`services`].
+    pub services: bool,
     /// What becomes of the trace.
     pub lines: Lines,
     /// A deliberate bug.
@@ -36,7 +39,7 @@ impl Options {
     /// A silent run of a seed.
     #[must_use]
     pub fn of(seed: u64) -> Self {
-        Self { seed, nodes: None, gray: false, lines: Lines::Off, mutation: None }
+        Self { seed, nodes: None, gray: false, services: false, lines: Lines::Off, mutation: None }
     }
 
     /// The cluster that these options stand for.
@@ -48,7 +51,7 @@ impl Options {
 }
 
 /// How a run ended.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
@@ -66,6 +69,8 @@ pub struct Report {
     pub violation: Option<(SimTime, Violation)>,
     /// How much happened, to see that a run was worth it.
     pub tally: Tally,
+    /// The same for [`services`].
+    pub services: services::Tally,
     /// The last lines of the trace, if they were asked for.
     pub tail: Vec<String>,
     /// What the daemons say of themselves at the end.
@@ -84,50 +89,51 @@ const BACKLOG_BOUND: Duration = Duration::from_secs(300);
 /// How long the cluster is watched after the last check.
 const QUIET: Duration = Duration::from_secs(5);
 
+impl Report {
+    /// The report on a run that has ended.
+    pub(crate) fn of(seed: u64, cluster: &Cluster, healed_after: Option<Duration>) -> Self {
+        Self {
+            seed,
+            nodes: cluster.setup().votes.len(),
+            hash: cluster.trace().hash(),
+            events: cluster.trace().events(),
+            simulated: cluster.now(),
+            healed_after,
+            violation: cluster.violation().cloned(),
+            tally: cluster.tally(),
+            services: services::Tally::default(),
+            tail: cluster.trace().tail().map(str::to_owned).collect(),
+            at_end: cluster.describe(),
+        }
+    }
+}
+
 /// Runs a seed.
 #[must_use]
 pub fn run(options: Options) -> Report {
-    let setup = options.setup();
-    let nodes = setup.votes.len();
-    let mut cluster = Cluster::new(setup, options.lines);
+    if options.services {
+        return services::run(options);
+    }
+    let mut cluster = Cluster::new(options.setup(), options.lines);
     let length = cluster.setup().safety_length;
     cluster.run_for(length);
     let healed_after = if cluster.violation().is_none() { heal(&mut cluster) } else { None };
-    Report {
-        seed: options.seed,
-        nodes,
-        hash: cluster.trace().hash(),
-        events: cluster.trace().events(),
-        simulated: cluster.now(),
-        healed_after,
-        violation: cluster.violation().cloned(),
-        tally: cluster.tally(),
-        tail: cluster.trace().tail().map(str::to_owned).collect(),
-        at_end: cluster.describe(),
-    }
+    Report::of(options.seed, &cluster, healed_after)
 }
 
 /// Runs a seed; a core that panics is a violation like any other.
 #[must_use]
 pub fn run_caught(options: Options) -> Report {
-    let outcome = panic::catch_unwind(|| run(options));
-    outcome.unwrap_or_else(|cause| {
+    caught(options.seed, || run(options))
+}
+
+pub(crate) fn caught(seed: u64, run: impl FnOnce() -> Report + panic::UnwindSafe) -> Report {
+    panic::catch_unwind(run).unwrap_or_else(|cause| {
         let text = cause.downcast_ref::<String>().cloned();
         let what = text.or_else(|| cause.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         let what = what.unwrap_or_else(|| "without a message".to_owned());
         let violation = Violation { checker: "progress", property: "no core panics", what };
-        Report {
-            seed: options.seed,
-            nodes: 0,
-            hash: 0,
-            events: 0,
-            simulated: SimTime::ZERO,
-            healed_after: None,
-            violation: Some((SimTime::ZERO, violation)),
-            tally: Tally::default(),
-            tail: Vec::new(),
-            at_end: Vec::new(),
-        }
+        Report { seed, violation: Some((SimTime::ZERO, violation)), ..Report::default() }
     })
 }
 

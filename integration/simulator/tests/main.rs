@@ -8,6 +8,7 @@ mod order;
 mod quorum;
 mod replay;
 mod scale;
+mod services;
 mod speed;
 mod store;
 mod token;

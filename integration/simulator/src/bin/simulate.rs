@@ -4,7 +4,8 @@
 //! runs many, with a line of progress now and then and a summary, and ends with exit code 1 at the first that
 //! fails. `simulate --calm-hours 24 --nodes 8` lets a cluster as `pvecm create` makes it run for so long, with one
 //! packet in a hundred lost and nothing else wrong, and counts the false alarms. With `--gray`, a seed stands for a
-//! sick minority, and the summary has the longest stall of the others for each ailment.
+//! sick minority, and the summary has the longest stall of the others for each ailment. With `--services`, the nodes also run
+//! HA, the rolling update and the floating address; `simulate --sweep quick` crashes them at every step of those.
 
 use std::{
     collections::BTreeMap,
@@ -25,6 +26,7 @@ use simulator::{
     cluster::Tally,
     gray::Ailment,
     mutation::Mutation,
+    services::{self, sweep::Story},
     setup::Setup,
     simulation::{Options, Report, run_caught},
     trace::Lines,
@@ -51,6 +53,15 @@ struct Arguments {
     /// Faults strike only a minority (slow disks, nodes and links, and more), and the others must not stall.
     #[arg(long, conflicts_with_all = ["changing_quorum", "calm_hours"])]
     gray: bool,
+    /// The nodes also run HA, maintenance, the rolling update and the floating address.
+    #[arg(long, conflicts_with_all = ["changing_quorum", "calm_hours", "gray"])]
+    services: bool,
+    /// Inject a fault at every step of a rolling update, an HA recovery and a migration.
+    #[arg(long, conflicts_with_all = ["seed", "seeds", "nodes", "calm_hours", "gray", "services", "jobs"])]
+    sweep: Option<Sweep>,
+    /// With --sweep: run only the case with this number.
+    #[arg(long, requires = "sweep")]
+    case: Option<usize>,
     /// How many seeds run at a time.
     #[arg(long, default_value_t = 1)]
     jobs: usize,
@@ -73,8 +84,23 @@ struct Arguments {
 
 impl Arguments {
     fn options(&self, seed: u64, lines: Lines) -> Options {
-        Options { seed, nodes: self.nodes, gray: self.gray, lines, mutation: self.mutation }
+        Options {
+            seed,
+            nodes: self.nodes,
+            gray: self.gray,
+            services: self.services,
+            lines,
+            mutation: self.mutation,
+        }
     }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Sweep {
+    /// Crashes; of the update, one node's steps.
+    Quick,
+    /// Crashes, kills, pauses and partitions at all steps.
+    Full,
 }
 
 #[derive(Debug, Clone)]
@@ -107,6 +133,8 @@ struct Totals {
     /// Visits with an accelerated token and with a wider window: in how many seeds, and how many.
     visits: [[AtomicU64; 2]; 2],
     healed_ms_max: AtomicU64,
+    /// The fields of [`services::Tally`].
+    services: [AtomicU64; 5],
 }
 
 impl Totals {
@@ -131,6 +159,10 @@ impl Totals {
         for ([seeds, all], count) in self.visits.iter().zip([visits.accelerated, visits.widened]) {
             seeds.fetch_add(u64::from(count > 0), Ordering::Relaxed);
             all.fetch_add(count, Ordering::Relaxed);
+        }
+        let services::Tally { faults, fences, moves, updated, takeovers } = report.services;
+        for (counter, count) in self.services.iter().zip([faults, fences, moves, updated, takeovers]) {
+            counter.fetch_add(count, Ordering::Relaxed);
         }
         let healed = report.healed_after.map_or(0, millis);
         self.healed_ms_max.fetch_max(healed, Ordering::Relaxed);
@@ -164,6 +196,11 @@ impl Totals {
             read(&self.acknowledged),
             read(&self.healed_ms_max) as f64 / 1000.0,
         );
+        if let [faults, fences, moves, updated, takeovers @ (1..)] = self.services.each_ref().map(read) {
+            return println!(
+                "{faults} faults, {fences} nodes fenced, {moves} guests moved, {updated} nodes updated, {takeovers} takeovers of the address"
+            );
+        }
         println!("{} snapshots adopted by learners", read(&self.snapshots));
         for (ailment, (stall, seed)) in &*self.stalls.lock().expect("all threads have ended") {
             println!("{ailment:?}: longest stall {:.2} s, in seed {seed}", stall.as_secs_f64());
@@ -182,8 +219,13 @@ impl Totals {
     }
 }
 
+/// A value as it is written on the command line.
+fn value_name(value: &impl clap::ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
 fn print_failure(report: &Report, arguments: &Arguments) {
-    let Arguments { nodes, mutation, gray, .. } = *arguments;
+    let Arguments { nodes, mutation, gray, services, .. } = *arguments;
     for line in report.tail.iter().chain(&report.at_end) {
         println!("{line}");
     }
@@ -192,15 +234,17 @@ fn print_failure(report: &Report, arguments: &Arguments) {
     }
     println!("{} nodes, trace hash {:016x} after {} events", report.nodes, report.hash, report.events);
     let nodes = nodes.map(|nodes| format!(" --nodes {nodes}")).unwrap_or_default();
-    let mutation = mutation.map(|mutation| format!(" --mutation {mutation:?}")).unwrap_or_default();
+    let mutation =
+        mutation.map(|mutation| format!(" --mutation {}", value_name(&mutation))).unwrap_or_default();
     let gray = if gray { " --gray" } else { "" };
-    println!("replay: simulate --seed {}{gray}{nodes}{mutation} --verbose", report.seed);
+    let services = if services { " --services" } else { "" };
+    println!("replay: simulate --seed {}{gray}{services}{nodes}{mutation} --verbose", report.seed);
 }
 
 fn run_one(arguments: &Arguments, seed: u64) -> ExitCode {
     let lines = if arguments.verbose { Lines::Print } else { Lines::Off };
     let options = arguments.options(seed, lines);
-    if arguments.verbose {
+    if arguments.verbose && !arguments.services {
         let setup = options.setup();
         if let Some(limit) = &setup.stall_limit {
             println!("{:?} {limit:?}", Ailment::of(seed));
@@ -276,6 +320,48 @@ fn run_many(arguments: &Arguments, seeds: &Range<u64>) -> ExitCode {
     ExitCode::FAILURE
 }
 
+fn run_sweep(arguments: &Arguments, sweep: Sweep) -> ExitCode {
+    let Arguments { mutation, keep_going, case: only, .. } = *arguments;
+    let (begin, totals, mut cases) = (Instant::now(), Totals::default(), Vec::new());
+    let lines = if arguments.verbose { Lines::Print } else { Lines::Off };
+    for story in Story::ALL {
+        let (report, steps) = story.rehearse(if only.is_none() { lines } else { Lines::Off }, mutation);
+        if let Some((at, violation)) = report.violation {
+            println!("FAILED {story:?} without a fault: after {:.6} s: {violation}", at.as_secs_f64());
+            return ExitCode::FAILURE;
+        }
+        let own = story.cases(&steps, sweep == Sweep::Full);
+        println!(
+            "{story:?}: {} cases at {} steps",
+            own.len(),
+            own.chunk_by(|one, other| one.step == other.step).count()
+        );
+        cases.extend(own);
+    }
+    if only.is_some_and(|only| only >= cases.len()) {
+        eprintln!("--case must be below {}", cases.len());
+        return ExitCode::FAILURE;
+    }
+    let mut code = ExitCode::SUCCESS;
+    for (number, case) in
+        cases.iter().enumerate().filter(|(number, _)| only.is_none_or(|only| only == *number))
+    {
+        let report = case.run(lines, mutation);
+        totals.add(&report);
+        let Some((at, violation)) = report.violation else { continue };
+        println!("FAILED case {number}, {case}: after {:.6} s: {violation}", at.as_secs_f64());
+        let mutation =
+            mutation.map(|mutation| format!(" --mutation {}", value_name(&mutation))).unwrap_or_default();
+        println!("replay: simulate --sweep {} --case {number}{mutation} --verbose", value_name(&sweep));
+        code = ExitCode::FAILURE;
+        if !keep_going {
+            break;
+        }
+    }
+    totals.print_summary(begin.elapsed());
+    code
+}
+
 fn run_calm(arguments: &Arguments, hours: u32) -> ExitCode {
     let (nodes, seed) = (arguments.nodes.unwrap_or(3), arguments.seed.unwrap_or(1));
     let begin = Instant::now();
@@ -290,9 +376,12 @@ fn run_calm(arguments: &Arguments, hours: u32) -> ExitCode {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    if arguments.gray && arguments.nodes.is_some_and(|nodes| nodes < 3) {
-        eprintln!("--gray needs a minority: use --nodes 3 or more");
+    if (arguments.gray || arguments.services) && arguments.nodes.is_some_and(|nodes| nodes < 3) {
+        eprintln!("--gray and --services need a minority: use --nodes 3 or more");
         return ExitCode::FAILURE;
+    }
+    if let Some(sweep) = arguments.sweep {
+        return run_sweep(&arguments, sweep);
     }
     if let Some(hours) = arguments.calm_hours {
         return run_calm(&arguments, hours);

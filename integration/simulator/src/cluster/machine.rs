@@ -84,7 +84,10 @@ impl Machine {
                 // A node without ring features also has the first release of the store.
                 let level = if setup.level(node).is_some() { Level::OURS } else { Level::BASE };
                 let settings = Settings { level, ..Settings::new(node, u64::from(life)) };
-                let daemon = ConfigDaemon::start(settings, self.load()?, mutation, rng);
+                let mut daemon = ConfigDaemon::start(settings, self.load()?, mutation, rng);
+                if setup.store_clients {
+                    daemon.keep_view();
+                }
                 let started = Event::StoreStarted(position(daemon.replica()));
                 (Core::Config(Box::new(daemon)), started)
             }

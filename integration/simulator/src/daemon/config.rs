@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use config_store_core::{
     Epoch, Expect, Extensions, Image, Input, Operation, OperationRequest, Output, Replica, Reply,
-    RequestError, RequestId, Settings, Signed, State, Transaction,
+    RequestError, RequestId, Settings, Signed, State, Transaction, Tree,
 };
 use membership_core::{
     cpg::GroupName,
@@ -42,6 +42,7 @@ const STRIKE: u32 = MILLION / 50;
 enum Waiting {
     Write { write: WriteId, attempt: u32 },
     Read { read: u64 },
+    Client { id: u64 },
 }
 
 /// configd.
@@ -51,6 +52,10 @@ pub struct ConfigDaemon {
     membership: Option<ConnectionId>,
     quorum: Option<ConnectionId>,
     waiting: BTreeMap<u64, Waiting>,
+    /// The committed tree, which readers see. Kept only if other daemons use the store.
+    view: Option<Tree>,
+    /// Replies that other daemons have not taken yet.
+    replies: BTreeMap<u64, Reply>,
     next_handle: u64,
     position: Position,
     mutation: Option<Mutation>,
@@ -85,6 +90,8 @@ impl ConfigDaemon {
             membership: None,
             quorum: None,
             waiting: BTreeMap::new(),
+            view: None,
+            replies: BTreeMap::new(),
             next_handle: 1,
             mutation,
             rng,
@@ -131,6 +138,7 @@ impl ConfigDaemon {
                 self.input(now, Input::Fetched { transfer, response })
             }
             DaemonInput::Act(action) => self.act(now, action),
+            DaemonInput::Client { id, operation, timeout } => self.submit(now, id, operation, timeout),
             _ => {}
         }
         self.look();
@@ -151,6 +159,32 @@ impl ConfigDaemon {
     #[must_use]
     pub fn replica(&self) -> &Replica {
         &self.replica
+    }
+
+    /// Keeps a view for readers. Call it before the first input.
+    pub(crate) fn keep_view(&mut self) {
+        self.view = Some(self.replica.tree().clone());
+    }
+
+    pub(crate) fn view(&self) -> Option<&Tree> {
+        self.view.as_ref()
+    }
+
+    pub(crate) fn take_reply(&mut self, id: u64) -> Option<Reply> {
+        self.replies.remove(&id)
+    }
+
+    fn submit(&mut self, now: Instant, id: u64, operation: Option<Operation>, timeout: Duration) {
+        let (handle, deadline) = (self.next_handle, now + timeout);
+        self.next_handle += 1;
+        self.waiting.insert(handle, Waiting::Client { id });
+        let id = request_id(3, id);
+        let Some(operation) = operation else {
+            return self.input(now, Input::Barrier { handle, id, deadline });
+        };
+        let request =
+            OperationRequest { id, mtime: 0, trace: None, extensions: Extensions::default(), operation };
+        self.input(now, Input::Request { handle, request, deadline });
     }
 
     /// Test writes whose effect the tree holds, ascending; and those of several files of which it holds some only.
@@ -354,7 +388,14 @@ impl ConfigDaemon {
                     self.observe(Event::Performed(write));
                 }
             }
-            Output::Performed { .. } | Output::Adopted { .. } | Output::Certain(_) => {}
+            Output::Certain(steps) => {
+                if let Some(view) = &mut self.view {
+                    for step in steps {
+                        view.follow(step);
+                    }
+                }
+            }
+            Output::Performed { .. } | Output::Adopted { .. } => {}
         }
     }
 
@@ -391,6 +432,7 @@ impl ConfigDaemon {
                 }
                 self.observe(Event::Replied { write, attempt, outcome });
             }
+            Waiting::Client { id } => _ = self.replies.insert(id, reply),
             Waiting::Read { read } => {
                 let version = reply.ok().map(|applied| applied.version);
                 self.look();

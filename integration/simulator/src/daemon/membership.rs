@@ -59,6 +59,8 @@ pub struct MembershipDaemon {
     flow_open: bool,
     /// What the present input has delivered to configd.
     batch: Vec<GroupEvent>,
+    /// The events that clusterd has not taken yet, for each of its connections.
+    inboxes: BTreeMap<ClientId, Vec<GroupEvent>>,
     /// Clients that were refused: as in the real daemon, their stream ends.
     lost: Vec<ConnectionId>,
     pub(super) effects: VecDeque<Effect>,
@@ -111,6 +113,7 @@ impl MembershipDaemon {
             pending: VecDeque::new(),
             flow_open: true,
             batch: Vec::new(),
+            inboxes: BTreeMap::new(),
             lost: Vec::new(),
             effects: VecDeque::new(),
         };
@@ -137,6 +140,12 @@ impl MembershipDaemon {
             DaemonInput::Message(connection, message) => self.message(now, connection, message),
             DaemonInput::Act(Action::Multicast { probe, message, size }) => {
                 self.probe(now, probe, message, size);
+            }
+            DaemonInput::Group(input) => {
+                if let Input::GroupJoin { client, .. } = *input {
+                    self.inboxes.insert(client, Vec::new());
+                }
+                self.input(now, *input);
             }
             DaemonInput::Leave => self.input(now, Input::Leave),
             DaemonInput::Reconfigure(params) => {
@@ -174,6 +183,11 @@ impl MembershipDaemon {
     #[must_use]
     pub fn status(&self) -> StackStatus {
         self.stack.status()
+    }
+
+    /// Takes the events for a connection of clusterd; `None` if it has ended.
+    pub(crate) fn take_events(&mut self, client: ClientId) -> Option<Vec<GroupEvent>> {
+        self.inboxes.get_mut(&client).map(std::mem::take)
     }
 
     fn probe(&mut self, now: Instant, probe: Probe, message: MessageId, size: usize) {
@@ -282,6 +296,10 @@ impl MembershipDaemon {
             Output::GroupRefused { client, reason } if PROBE_CLIENTS.contains(&client) => {
                 self.note(format!("refused: {reason}"));
             }
+            Output::GroupRefused { client, reason } if self.inboxes.contains_key(&client) => {
+                self.note(format!("refused to clusterd: {reason}"));
+                self.inboxes.remove(&client);
+            }
             Output::GroupRefused { client, reason } => {
                 self.note(format!("refused to configd: {reason}"));
                 self.lost.push(client);
@@ -341,6 +359,9 @@ impl MembershipDaemon {
     }
 
     fn group_event(&mut self, client: ClientId, event: GroupEvent) {
+        if let Some(inbox) = self.inboxes.get_mut(&client) {
+            return inbox.push(event);
+        }
         let Some(probe) = Probe::ALL.into_iter().find(|probe| probe_client(*probe) == client) else {
             return self.batch.push(event);
         };

@@ -9,16 +9,19 @@ mod membership;
 mod quorum;
 mod wire;
 
-use std::{collections::VecDeque, time::Instant};
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 pub use config::{ConfigDaemon, position};
-use config_store_core::{Batch, BatchId, QuorumView};
+use config_store_core::{Batch, BatchId, Operation, QuorumView};
 pub use membership::MembershipDaemon;
 use membership_core::{
     cpg::GroupName,
     srp::{Destination, Params},
-    stack::{GroupEvent, ServiceEvent},
+    stack::{self, GroupEvent, ServiceEvent},
 };
 use quorate_types::{NodeId, RingId};
 pub use quorum::QuorumDaemon;
@@ -100,6 +103,17 @@ pub enum DaemonInput {
     Message(ConnectionId, Message),
     /// A user does something.
     Act(Action),
+    /// configd: a request of another daemon on the node.
+    Client {
+        /// Unique in the run.
+        id: u64,
+        /// `None` for a read barrier.
+        operation: Option<Operation>,
+        /// How long the caller waits.
+        timeout: Duration,
+    },
+    /// membershipd: a request of clusterd to its process group.
+    Group(Box<stack::Input>),
     /// quorumd: the configuration was read again.
     Configure(Box<QuorumConfig>),
     /// quorumd: the operator overrides the expected votes.

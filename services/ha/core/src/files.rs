@@ -225,7 +225,11 @@ impl Files {
     /// Whether the resources, guest configs and guest leases are unchanged since `earlier`, a clone of this snapshot.
     #[must_use]
     pub fn has_same_guests(&self, earlier: &Self) -> bool {
-        Arc::ptr_eq(&self.guests, &earlier.guests) && self.resources == earlier.resources
+        // IDs are equal whatever their kinds.
+        let mut ids = self.resources.keys().zip(earlier.resources.keys());
+        Arc::ptr_eq(&self.guests, &earlier.guests)
+            && (Arc::ptr_eq(&self.resources, &earlier.resources)
+                || self.resources == earlier.resources && ids.all(|(new, old)| new.kind() == old.kind()))
     }
 
     /// The HA resources. An invalid file has none, which leaves running guests untouched.

@@ -59,7 +59,7 @@ function GuestChecks<V extends { guests: string[] }>({ form, sids }: { form: For
         name="guests"
         label="Guests"
         options={all.filter((option) => listed.has(option) || chosen.has(option.value))}
-        hint={matching.length > LISTED_MAX ? "Use the filter to find the others." : "Rules apply to HA guests only."}
+        hint={matching.length > LISTED_MAX ? "Use the filter to find the others." : "Only HA guests can be added."}
       />
     </>
   );

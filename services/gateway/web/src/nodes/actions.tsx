@@ -26,8 +26,7 @@ export const startMaintenance = (node: string): void =>
   openDialog((close) => <StartMaintenance node={node} close={close} />);
 
 /** Asks whether to end a node's maintenance. */
-export const endMaintenance = (node: string): void =>
-  openDialog((close) => <EndMaintenance node={node} close={close} />);
+const endMaintenance = (node: string): void => openDialog((close) => <EndMaintenance node={node} close={close} />);
 
 const maintenanceOf = (node: NodeResource) => ({
   label: inMaintenance(node) ? "End maintenance" : "Start maintenance",

@@ -11,7 +11,7 @@ import { MoveProgress, useMoves } from "../placement/progress.js";
 import { readOnly } from "../state/quorum.js";
 import { inMaintenance, type NodeProps } from "../state/resources.js";
 import { Button, Card, count, ErrorState, millis, Notice, Status, type Tone, when } from "../ui/index.js";
-import { endMaintenance, startMaintenance } from "./actions.js";
+import { startMaintenance } from "./actions.js";
 import { mayMoveGuests } from "./may.js";
 
 function headline({ node, enabled, phase, guests }: NodeMaintenance): [Tone, string] {
@@ -23,17 +23,10 @@ function headline({ node, enabled, phase, guests }: NodeMaintenance): [Tone, str
   return ["good", `${node} is drained: no guest runs on it.`];
 }
 
-const EndButton = ({ name }: { name: string }) =>
-  mayMoveGuests() ? (
-    <Button small disabled={readOnly.value} onClick={() => endMaintenance(name)}>
-      End maintenance
-    </Button>
-  ) : null;
-
 /** For a user who may not see the guests, and for the maintenance mode of an earlier release. */
 const Plain = ({ node }: NodeProps) =>
   inMaintenance(node) ? (
-    <Notice tone="warn" title="In maintenance." actions={<EndButton name={node.name} />}>
+    <Notice tone="warn" title="In maintenance.">
       No guest is placed on this node.
     </Notice>
   ) : null;
@@ -54,24 +47,21 @@ function Progress({ node }: NodeProps) {
   const [tone, text] = headline(entry);
   const disable = (noReturn: boolean) =>
     client(MaintenanceService).disableMaintenance({ node: name, noReturn }).then(reload);
-  const actions = mayMoveGuests() && (
+  const actions = mayMoveGuests() && phase === Phase.BLOCKED && (
     <>
-      {phase === Phase.BLOCKED && (
-        <Button
-          small
-          icon="refresh"
-          disabled={readOnly.value}
-          onClick={() => (enabled ? startMaintenance(name) : disable(false))}
-        >
-          Retry
-        </Button>
-      )}
-      {phase === Phase.BLOCKED && !enabled && (
+      <Button
+        small
+        icon="refresh"
+        disabled={readOnly.value}
+        onClick={() => (enabled ? startMaintenance(name) : disable(false))}
+      >
+        Retry
+      </Button>
+      {!enabled && (
         <Button small disabled={readOnly.value} onClick={() => disable(true)}>
           Leave them where they are
         </Button>
       )}
-      {enabled && <EndButton name={name} />}
     </>
   );
   return (

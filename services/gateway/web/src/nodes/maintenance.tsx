@@ -77,7 +77,7 @@ export function EndMaintenance({ node, close }: Props) {
   return (
     <FormDialog title={`End maintenance of ${node}?`} form={form} close={close} action="End maintenance">
       <p>{node} takes guests again. Those that were shut down for the maintenance are started.</p>
-      <CheckField form={form} name="back" label="Bring its guests back" hint="HA guests return in any case." />
+      <CheckField form={form} name="back" label="Bring its guests back" />
     </FormDialog>
   );
 }

@@ -73,8 +73,9 @@ function PlanDialog({ node, close }: { node: string; close: () => void }) {
 
 function Outlook({ node: { haGuests, unplacedGuests } }: { node: NodeCapacity }) {
   if (haGuests === 0) return <Status tone="off">No HA guest is affected</Status>;
-  if (unplacedGuests === 0) return <Status tone="good">{`${count(haGuests, "HA guest")} recovered`}</Status>;
-  return <Status tone="bad">{`${unplacedGuests} of ${count(haGuests, "HA guest")} not recovered`}</Status>;
+  if (unplacedGuests === 0)
+    return <Status tone="good">{count(haGuests, "HA guest finds a place", "HA guests find a place")}</Status>;
+  return <Status tone="bad">{`No place for ${unplacedGuests} of ${count(haGuests, "HA guest")}`}</Status>;
 }
 
 const COLUMNS: Column<NodeCapacity>[] = [

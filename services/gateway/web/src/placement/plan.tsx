@@ -29,7 +29,8 @@ function Reason({ row, brief }: { row: Row; brief: boolean }) {
   return (
     <>
       {text}
-      {!brief && row.nodes.length > 0 && (
+      {/* The reason names only the first nodes. */}
+      {!brief && row.nodes.length > 2 && (
         <details class="placement-verdicts">
           <summary>Each node</summary>
           {row.nodes.map(({ node, summary }) => (

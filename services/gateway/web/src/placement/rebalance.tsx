@@ -8,6 +8,7 @@ import {
   GuestProgress_State as State,
 } from "../../gen/quorate/ha/v1/maintenance_pb.js";
 import { client } from "../api/client.js";
+import { reasonOf } from "../api/errors.js";
 import { mayMoveGuests } from "../nodes/may.js";
 import { readOnly } from "../state/quorum.js";
 import { onlineNodes } from "../state/resources.js";
@@ -51,6 +52,8 @@ function Proposal({ applied }: { applied: () => unknown }) {
     [containers, onlineNodes.value],
   );
   const { data } = query;
+  // The session of a read-only link may not call the method, even for a proposal.
+  if (!mayMoveGuests() && query.error && reasonOf(query.error) === "PERMISSION_DENIED") return null;
   const actions = (
     <>
       <label class="check">

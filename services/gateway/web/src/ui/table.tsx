@@ -15,7 +15,7 @@ export interface Column<T> {
   title: string;
   cell: (row: T) => ComponentChildren;
   sort?: (row: T) => string | number | bigint;
-  /** In pixels. */
+  /** In pixels. On phones, a table that wraps gives the room to its text instead. */
   width?: number;
   align?: "right";
   /** Hidden on phones. */
@@ -109,7 +109,13 @@ export function Table<T, K extends string | number>(props: Props<T, K>) {
     const direction = order.title === title && sort ? (order.descending ? "descending" : "ascending") : undefined;
     const text = <span class={hideTitle || !title ? "sr-only" : undefined}>{title || "Actions"}</span>;
     return (
-      <th key={title} scope="col" class={align} aria-sort={direction} style={{ width: width && `${width}px` }}>
+      <th
+        key={title}
+        scope="col"
+        class={align}
+        aria-sort={direction}
+        style={{ width: width && !(props.wrap && narrow.value) ? `${width}px` : undefined }}
+      >
         {sort ? (
           <button type="button" onClick={() => setOrder({ title, descending: direction === "ascending" })}>
             {text}

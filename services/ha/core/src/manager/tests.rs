@@ -1,5 +1,6 @@
 //! A cluster as it is, one round, and what the manager makes of it.
 
+mod containers;
 mod rules;
 
 use std::{collections::BTreeSet, sync::Arc};

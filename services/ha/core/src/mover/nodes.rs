@@ -386,6 +386,14 @@ impl<'a> Pass<'a> {
             self.file.nodes.remove(&name);
             return;
         }
+        for (vmid, operation) in &self.file.operations {
+            let is_interrupted = !self.view.members.contains(&operation.from);
+            if let Some(progress) =
+                node.guests.get_mut(vmid).filter(|progress| is_interrupted && progress.state.is_pending())
+            {
+                stuck(progress, &format!("node '{}' went offline", operation.from), self.view.clock, 0);
+            }
+        }
         let states = || node.guests.values().map(|progress| progress.state);
         let phase = match (states().any(State::is_pending), node.enabled) {
             (true, true) => Phase::Draining,

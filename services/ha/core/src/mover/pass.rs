@@ -168,6 +168,10 @@ impl<'a> Pass<'a> {
             let has_waited = |since: Moment, wait| now.saturating_sub(since) >= wait;
             let error = match call {
                 _ if !self.view.members.contains(&operation.from) => {
+                    if guest.is_migrating && !is_done {
+                        // The source may come back and complete it.
+                        continue;
+                    }
                     (!is_done).then(|| format!("node '{}' went offline", operation.from))
                 }
                 CallState::Running | CallState::Ended(None, _) => continue,

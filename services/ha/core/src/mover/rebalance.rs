@@ -144,6 +144,9 @@ impl Pass<'_> {
             self.file.operations.get(&vmid).filter(|operation| operation.purpose == Purpose::Rebalance)
         {
             show(progress, operation);
+            if !self.view.members.contains(&operation.from) {
+                stuck(progress, &format!("node '{}' went offline", operation.from), clock, 0);
+            }
         } else if guest.node == target {
             progress.state = State::Moved;
         } else if !progress.failed.is_empty() {

@@ -33,7 +33,7 @@ const NODES: usize = 3;
 /// 100 never runs on hp3, nor beside 101 and 102, which run together.
 const RULES: &str = "node-affinity: only\n\tresources vm:100\n\tnodes hp1,hp2\n\tstrict 1\n\n\
                      resource-affinity: apart\n\tresources vm:100,vm:101\n\taffinity negative\n\n\
-                     resource-affinity: together\n\tresources vm:101,vm:102\n\taffinity positive\n";
+                     resource-affinity: together\n\tresources vm:101,ct:102\n\taffinity positive\n";
 
 /// A mistake in the protocol, or in what it relies on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,14 +82,15 @@ fn sid(vmid: u32) -> Sid {
 }
 
 impl World {
-    /// A quiet cluster with three guests under high availability, and one that runs without.
+    /// A quiet cluster with two VMs and a container under high availability, and a VM that runs without.
     pub(crate) fn new(seed: u64, injected_bug: Option<InjectedBug>) -> Self {
         let mut rng = Rng::new(seed);
         let mut store = Store::default();
-        store.write("ha/resources.cfg", "vm: 100\n\nvm: 101\n\tmax_relocate 9\n\nvm: 102\n\tgroup g\n");
+        store.write("ha/resources.cfg", "vm: 100\n\nvm: 101\n\tmax_relocate 9\n\nct: 102\n\tgroup g\n");
         store.write("ha/groups.cfg", "group: g\n\tnodes hp2:1\n");
         for (vmid, node) in [(100, "hp1"), (101, "hp2"), (102, "hp3"), (103, "hp1")] {
-            store.write(&format!("nodes/{node}/qemu-server/{vmid}.conf"), "cores: 1\n");
+            let folder = if vmid == 102 { "lxc" } else { "qemu-server" };
+            store.write(&format!("nodes/{node}/{folder}/{vmid}.conf"), "cores: 1\n");
         }
         store.write("priv/lease/103", "node: hp1\nsince: 1\n");
         let mut nodes: Vec<Node> = (1..=NODES).map(|number| Node::new(number, &mut rng)).collect();
