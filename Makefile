@@ -9,6 +9,9 @@ PREFIX ?= /usr/local
 SEEDS ?= 1..50
 # Its runs with a sick minority: each ailment once.
 GRAY_SEEDS ?= 1..30
+# Its runs with HA and rolling updates, and its sweep of faults at their steps: quick, full, or empty for none.
+SERVICE_SEEDS ?= 1..7
+SWEEP ?= quick
 # Tests with whole nodes mostly wait, so more of them run at a time than there are cores.
 NODE_THREADS ?= 5
 
