@@ -131,6 +131,8 @@ licences: deps ## Check licences, sources and banned crates; with cargo-deny, to
 simulate: build ## Run seeds of the simulator: make simulate SEEDS=1..1000
 	$(BIN)/simulate --seeds $(SEEDS)
 	$(BIN)/simulate --gray --seeds $(GRAY_SEEDS)
+	$(BIN)/simulate --services --seeds $(SERVICE_SEEDS)
+	$(if $(SWEEP),$(BIN)/simulate --sweep $(SWEEP))
 
 cluster: build deps-test ## Run the tests with whole nodes: crashes, partitions, guests, corosync, old data
 	$(if $(HAS_NEXTEST), \
