@@ -49,7 +49,7 @@ package: release ## Build the Debian package into the target directory
 	scripts/package
 
 check: ## The quick check: format, lints, unit tests, a few seeds
-	$(MAKE) -j1 format lint quick-unit simulate SEEDS=1..10 GRAY_SEEDS=1..4
+	$(MAKE) -j1 format lint quick-unit simulate SEEDS=1..10 GRAY_SEEDS=1..4 SERVICE_SEEDS=1..3 SWEEP=
 
 test: deps-test ## Everything that a change must pass
 	$(MAKE) -j1 format build test-build
