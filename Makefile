@@ -67,7 +67,7 @@ background:
 	    $(if $(HAS_NEXTEST),unit UNIT='$$(PURE)')
 
 test-long: build deps-test ## Long seeds and chaos runs, the rolling upgrade, the release build, benchmarks
-	$(MAKE) -j1 docs simulate SEEDS=1..5000 GRAY_SEEDS=1..581
+	$(MAKE) -j1 docs simulate SEEDS=1..5000 GRAY_SEEDS=1..581 SERVICE_SEEDS=1..1001 SWEEP=full
 	$(MAKE) interop INTEROP_ROUNDS=100
 	integration/compat/build-release
 	$(CARGO) test $(FLAGS) --exclude kernel-tests --tests -- --ignored --test-threads 1 --skip soak:: long_
