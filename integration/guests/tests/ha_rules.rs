@@ -86,6 +86,9 @@ async fn guests_follow_their_rules_and_leave_a_node_that_shuts_down() {
     lab.node(3).start().await.expect("the node starts");
     run_on(&lab, [3, 3]).await;
 
+    let log = fs::read_to_string(lab.node(3).log("migrationd")).expect("migrationd has a log");
+    assert!(!log.contains("interrupted migration"), "the shutdown waited for their end: {log}");
+
     ha(node, &words("remove vm:100")).await;
     let rules = ha(node, &words("rules config")).await;
     assert!(!rules.contains("only-there") && !rules.contains("vm:100"), "{rules}");

@@ -34,6 +34,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Delay after a retryable failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Retries of a migration while the source of the guest's previous one is still cleaning up.
+const CLEANUP_RETRIES: u32 = 15;
 /// The delay doubles up to this while an image is locked, since each attempt runs QEMU and writes to the config store.
 const LOCKED_DELAY_MAX: Duration = Duration::from_secs(5);
 /// After waiting this long for a storage that another node reaches, a start counts as failed, so that the guest is relocated.
@@ -228,9 +230,19 @@ impl Executor {
             for_ha: true,
             ..MigrateRequest::default()
         };
-        let request = on_behalf(tonic::Request::new(request));
         let text = |status: Status| status.message().to_owned();
-        let mut events = self.migrations.migrate(request).await.map_err(text)?.into_inner();
+        let mut retries = 0..CLEANUP_RETRIES;
+        let mut events = loop {
+            match self.migrations.migrate(on_behalf(tonic::Request::new(request.clone()))).await {
+                Err(status)
+                    if quorate_daemon::status::has_reason(&status, Reason::MigrationRunning)
+                        && retries.next().is_some() =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                response => break response.map_err(text)?.into_inner(),
+            }
+        };
         while let Some(response) = events.message().await.map_err(text)? {
             if let Some(Event::Ended(ended)) = response.event {
                 return if ended.moved { Ok(()) } else { Err(ended.message) };
