@@ -327,6 +327,14 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// What keeps a guest from returning. If its temporary node has shut it down, that node starts it first.
+    fn return_obstacle(&mut self, vmid: u32, from: &str, home: &str) -> Option<String> {
+        if self.file.nodes.get(from).is_some_and(|node| node.restart.contains(&vmid)) {
+            return Some(format!("it is shut down for the maintenance of node '{from}'"));
+        }
+        self.obstacle(vmid, home)
+    }
+
     fn bring_back(&mut self, name: &str, node: &mut Node) {
         let clock = self.view.clock;
         let mut old = std::mem::take(&mut node.guests);
@@ -344,7 +352,7 @@ impl<'a> Pass<'a> {
                 Some(_) => unstick(&mut progress),
                 None if !is_ready(&mut progress, &guest, self) => {}
                 None => {
-                    let obstacle = if is_start { None } else { self.obstacle(vmid, name) };
+                    let obstacle = if is_start { None } else { self.return_obstacle(vmid, guest.node, name) };
                     if let Some(obstacle) = obstacle {
                         stuck(&mut progress, &obstacle, clock, PATIENCE);
                     } else {

@@ -167,13 +167,7 @@ impl<'a> Pass<'a> {
             };
             let has_waited = |since: Moment, wait| now.saturating_sub(since) >= wait;
             let error = match call {
-                _ if !self.view.members.contains(&operation.from) => {
-                    if guest.is_migrating && !is_done {
-                        // The source may come back and complete it.
-                        continue;
-                    }
-                    (!is_done).then(|| format!("node '{}' went offline", operation.from))
-                }
+                _ if is_done && !self.view.members.contains(&operation.from) => None,
                 CallState::Running | CallState::Ended(None, _) => continue,
                 CallState::Ended(_, result) if is_done => result.clone().err(),
                 CallState::Inherited(_) if is_done => None,

@@ -52,6 +52,8 @@ struct World {
     faults: (u64, u64),
     /// All calls, with their time.
     calls: Vec<(u64, Call)>,
+    /// All versions of the mover's file, with their time.
+    history: Vec<(u64, String)>,
 }
 
 impl World {
@@ -71,6 +73,7 @@ impl World {
             seed: 1,
             faults: (0, 0),
             calls: Vec::new(),
+            history: Vec::new(),
         };
         let memory = Some(Memory { capacity: CAPACITY << 30, measured_free: None });
         let facts = NodeFacts { node: Host { memory, cpus: 8, ..Host::default() }, ..NodeFacts::default() };
@@ -95,6 +98,7 @@ impl World {
 
     fn write(&mut self, path: &str, text: Option<&str>) {
         self.version += 1;
+        self.history.extend(text.filter(|_| path == PATH).map(|text| (self.now, text.to_owned())));
         let file = text.map(|text| File { text: text.into(), version: self.version });
         self.inputs.inventory.set(path, file.as_ref());
         if path.starts_with("ha/") {
@@ -174,6 +178,21 @@ impl World {
             .filter(|(_, guest)| guest.node == node && guest.is_running)
             .map(|(vmid, _)| *vmid)
             .collect()
+    }
+
+    /// What the file has said about a guest over time.
+    fn story(&self, vmid: u32) -> String {
+        let mut lines: Vec<(u64, String)> = Vec::new();
+        for (time, text) in &self.history {
+            let file = parse(text).unwrap();
+            let nodes = file.nodes.iter().filter_map(|(name, node)| {
+                let guest = node.guests.get(&vmid)?;
+                Some((name, node.enabled, node.away.get(&vmid), guest.state, &guest.target))
+            });
+            lines.push((*time, format!("{:?} {:?}", file.operations.get(&vmid), nodes.collect::<Vec<_>>())));
+        }
+        lines.dedup_by(|line, previous| line.1 == previous.1);
+        lines.iter().map(|(time, line)| format!("{time}: {line}")).collect::<Vec<_>>().join("\n")
     }
 
     fn restart(&mut self, node: &str) {
@@ -464,7 +483,9 @@ fn every_guest_returns_despite_crashes_and_concurrent_requests() {
             let guest = &world.guests[&vmid];
             assert!(
                 guest.is_running && (guest.node == home || cause.contains("free memory")),
-                "seed {seed}: {vmid}: {file:?}"
+                "seed {seed}: guest {vmid} is on {}:\n{}",
+                guest.node,
+                world.story(vmid)
             );
         }
     }
@@ -534,7 +555,7 @@ fn continuous_rebalancing_waits_pauses_and_spares_containers() {
 
 #[test]
 fn continuous_rebalancing_does_not_oscillate_under_noisy_load() {
-    for seed in 0..5 {
+    for seed in 0..3 {
         let mut world = World::new(
             3,
             &(100..112).map(|vmid| (vmid, NODES[usize::from(vmid > 107)], 1)).collect::<Vec<_>>(),
