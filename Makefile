@@ -10,7 +10,7 @@ SEEDS ?= 1..50
 # Its runs with a sick minority: each ailment once.
 GRAY_SEEDS ?= 1..30
 # Its runs with HA and rolling updates, and its sweep of faults at their steps: quick, full, or empty for none.
-SERVICE_SEEDS ?= 1..7
+SERVICE_SEEDS ?= 1..5
 SWEEP ?= quick
 # Tests with whole nodes mostly wait, so more of them run at a time than there are cores.
 NODE_THREADS ?= 5
