@@ -36,6 +36,11 @@ pub(crate) fn remove_marker(guests: &Guests) {
     }
 }
 
+/// Whether the onboot guests of this boot have yet to be started.
+pub(crate) fn is_pending(guests: &Guests) -> bool {
+    !guests.run_dir().join(MARKER_FILE).exists()
+}
+
 /// Runs until shutdown.
 pub(crate) async fn run(guests: Arc<Guests>, shutdown: CancellationToken) {
     let marker = guests.run_dir().join(MARKER_FILE);
@@ -46,6 +51,7 @@ pub(crate) async fn run(guests: Arc<Guests>, shutdown: CancellationToken) {
             if let Err(error) = marked {
                 tracing::warn!(%error, path = %marker.display(), "cannot write the onboot marker; a restart of guestd will start onboot guests again");
             }
+            guests.usage.publish_now();
         };
         if shutdown.run_until_cancelled(work).await.is_none() {
             return;

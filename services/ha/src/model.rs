@@ -250,5 +250,10 @@ fn node_facts(report: Report) -> Option<NodeFacts> {
     };
     let offline =
         report.storages.into_iter().filter(|one| one.state() == storage_resource::State::Unavailable);
-    Some(NodeFacts { node, offline_storages: offline.map(|storage| storage.name).collect(), guests })
+    Some(NodeFacts {
+        node,
+        offline_storages: offline.map(|storage| storage.name).collect(),
+        guests,
+        is_booting: host.booting,
+    })
 }

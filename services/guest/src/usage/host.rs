@@ -47,7 +47,7 @@ impl Host {
     }
 
     /// The facts as of this sample.
-    pub(super) async fn facts(&mut self, usage: &NodeUsage) -> HostFacts {
+    pub(super) async fn facts(&mut self, usage: &NodeUsage, booting: bool) -> HostFacts {
         if let Some(probe) = self.probe.take_if(|probe| probe.is_finished()) {
             self.unusable_models = probe.await.ok().flatten().unwrap_or_default();
         }
@@ -64,6 +64,7 @@ impl Host {
             kvm: self.has_kvm,
             qemu: is_installed(QEMU),
             lxc: is_installed("lxc-start"),
+            booting,
         }
     }
 }

@@ -108,6 +108,11 @@ impl Usage {
         }
     }
 
+    /// Publishes a report without waiting for the next sample.
+    pub(crate) fn publish_now(&self) {
+        self.sampled.notify_one();
+    }
+
     /// Takes the result of a probe of this node's storages. A change of state is published at once.
     pub(crate) fn set_storages(&self, storages: &[Storage]) {
         use storage_resource::State;

@@ -14,7 +14,7 @@ use quorate_types::Vmid;
 use tonic::{Code, Status};
 
 use super::host::Host;
-use crate::{clock::now, error::Error, guests::Guests};
+use crate::{clock::now, error::Error, guests::Guests, onboot};
 
 /// Guests in one value, which holds at most 32 KiB.
 const PAGE_GUESTS: usize = 256;
@@ -146,7 +146,7 @@ pub(super) async fn publish(guests: &Arc<Guests>) {
         let states = Some(report.guests.iter().map(|guest| (guest.vmid, guest.state)).collect::<Vec<_>>());
         if is_due || states != published {
             let usage = guests.usage.samples.lock().node.usage.clone();
-            report.host = Some(host.facts(&usage).await);
+            report.host = Some(host.facts(&usage, onboot::is_pending(guests)).await);
             let sent = send(guests, pages.split(report)).await;
             if let Err(status) = &sent {
                 tracing::debug!(reason = status.message(), "cannot publish the usage");

@@ -36,6 +36,7 @@ struct Config {
     kind: GuestKind,
     lock: Option<String>,
     is_template: bool,
+    starts_on_boot: bool,
     needs: Arc<Needs>,
 }
 
@@ -62,6 +63,7 @@ pub struct GuestState<'a> {
     pub is_template: bool,
     /// The target of its migration; its own node once that is committed.
     pub migrating_to: Option<&'a str>,
+    pub(super) starts_on_boot: bool,
     pub(super) is_migrating_live: bool,
     pub(super) needs: &'a Arc<Needs>,
 }
@@ -144,6 +146,7 @@ impl Inventory {
                 kind,
                 lock,
                 is_template,
+                starts_on_boot: config.flag("onboot"),
                 needs: Needs::of(kind, text).into(),
             })
         });
@@ -177,6 +180,7 @@ impl Inventory {
             lock: config.lock.as_deref(),
             is_template: config.is_template,
             migrating_to: migration.map(|migration| migration.target.as_str()),
+            starts_on_boot: config.starts_on_boot,
             is_migrating_live: migration.is_some_and(|migration| migration.is_live),
             needs: &config.needs,
         }

@@ -36,6 +36,8 @@ pub struct NodeFacts {
     pub offline_storages: BTreeSet<String>,
     /// The guests that run on it, by VMID.
     pub guests: BTreeMap<u32, GuestFacts>,
+    /// It is not done starting its `onboot` guests.
+    pub is_booting: bool,
 }
 
 /// The report on a running guest.
@@ -153,12 +155,15 @@ impl Inputs {
             || stored.is_migrating_live
             || (stored.migrating_to.is_some() && stored.kind == GuestKind::Container);
         let targets = [stored.migrating_to, service.and_then(|service| service.target.as_deref()), reserved];
-        let facts = self.facts.nodes.get(stored.node).and_then(|node| node.guests.get(&stored.vmid));
+        let node = self.facts.nodes.get(stored.node);
+        let is_booting =
+            resource.is_none() && stored.starts_on_boot && node.is_some_and(|node| node.is_booting);
+        let facts = node.and_then(|node| node.guests.get(&stored.vmid));
         let facts = facts.filter(|_| stored.is_running);
         Guest {
             node: stored.node.to_owned(),
             target: targets.into_iter().flatten().find(|target| *target != stored.node).map(str::to_owned),
-            is_active: !stored.is_template && (stored.is_running || is_wanted || is_in_transit),
+            is_active: !stored.is_template && (stored.is_running || is_wanted || is_booting || is_in_transit),
             is_settled: facts.is_some_and(|facts| facts.is_settled),
             is_ha: resource.is_some(),
             no_failback: resource.is_some_and(|it| {

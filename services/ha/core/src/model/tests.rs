@@ -93,6 +93,17 @@ fn running_wanted_and_arriving_guests_take_memory() {
 }
 
 #[test]
+fn a_booting_node_keeps_room_for_its_onboot_guests() {
+    let mut lab = Lab::new();
+    lab.report("hp1").node.memory = Some(Memory { capacity: 1000 * MIB, measured_free: None });
+    lab.write("nodes/hp1/qemu-server/100.conf", "memory: 100\nonboot: 1\n");
+    lab.write("nodes/hp1/qemu-server/101.conf", "memory: 200\n");
+    assert_eq!(lab.free_mib("hp1"), Some(1000));
+    lab.report("hp1").is_booting = true;
+    assert_eq!(lab.free_mib("hp1"), Some(900));
+}
+
+#[test]
 fn measured_memory_counts_unless_a_percentage_is_set() {
     let mut lab = Lab::new();
     lab.report("hp1").node.memory = Some(Memory { capacity: 1000 * MIB, measured_free: Some(950 * MIB) });
