@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn long_output_keeps_its_start_and_its_end() {
+    fn lengthy_output_keeps_its_start_and_its_end() {
         let (_, lines) = run("update_command = 'seq 100000'", JobKind::Update);
         assert_eq!(lines.len(), BATCH_LINES + 1 + TAIL_LINES);
         assert_eq!((&*lines[0], &*lines[lines.len() - 1]), ("1", "100000"));

@@ -10,6 +10,7 @@ use quorate_proto::{
         GetUpdateReadinessRequest, GetUpdateReadinessResponse as Readiness, RebootPolicy,
         update_service_client::UpdateServiceClient,
     },
+    guest::v1::{GuestState, ListRequest, guest_service_client::GuestServiceClient},
     ha::v1::{
         GetMaintenanceStatusRequest, NodeMaintenance, Plan, PlanDrainRequest, guest_progress,
         maintenance_service_client::MaintenanceServiceClient, node_maintenance::Phase,
@@ -30,6 +31,8 @@ use crate::{
 
 /// Deadline of a query.
 const QUERY: Duration = Duration::from_secs(15);
+/// The file in the run directory that guestd creates once it has started the `onboot` guests.
+const ONBOOT_DONE: &str = "guests/started";
 /// Guests that one message names.
 const NAMED_MAX: usize = 10;
 
@@ -195,11 +198,32 @@ impl Updates {
 
     /// The maintenance mode of this node.
     pub(super) async fn maintenance(&self) -> Maintenance {
-        match self.maintenances().await {
-            Ok(nodes) => {
-                nodes.iter().find(|it| it.node == self.node.name.as_str()).map_or(Maintenance::Off, mode)
-            }
+        let own = |it: &&NodeMaintenance| it.node == self.node.name.as_str();
+        match self.maintenances().await.map(|nodes| nodes.iter().find(own).map_or(Maintenance::Off, mode)) {
+            Ok(Maintenance::Drained) => self.confirm_drained().await,
+            Ok(mode) => mode,
             Err(why) => Maintenance::Unknown(why),
+        }
+    }
+
+    /// The stored phase lags behind a start, and a node that has just booted only looks empty.
+    async fn confirm_drained(&self) -> Maintenance {
+        let node = &self.node;
+        if !node.root.run_dir().join(ONBOOT_DONE).exists() {
+            return Maintenance::Unknown(format!("node '{}' is still starting its onboot guests", node.name));
+        }
+        let mut client = GuestServiceClient::new(node.daemons.channel("guestd"));
+        match client.list(deadline(ListRequest {}, QUERY)).await {
+            Ok(list) => {
+                match list.get_ref().guests.iter().filter(|it| it.state() != GuestState::Stopped).count() {
+                    0 => Maintenance::Drained,
+                    running => Maintenance::Draining(running),
+                }
+            }
+            Err(status) => {
+                let status = unavailable::explained(&node.root, "guestd", status);
+                Maintenance::Unknown(format!("cannot list the guests: {}", status.message()))
+            }
         }
     }
 }
