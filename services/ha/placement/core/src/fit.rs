@@ -109,10 +109,10 @@ impl Planner<'_> {
         let copies_disks = mode != Mode::Recover && !spot.guest.is_ha;
         for disk in &needs.disks {
             let is_local = !disk.is_everywhere && !self.cluster.shared_storages.contains(&disk.storage);
-            let is_copied = is_local && !is_own && copies_disks && disk.is_copyable;
-            let obstacle = if !disk.is_attached && !is_copied {
+            let is_elsewhere = is_local && !is_own;
+            let obstacle = if !(disk.is_attached || (is_elsewhere && copies_disks)) {
                 continue;
-            } else if is_local && !is_own && !is_copied {
+            } else if is_elsewhere && !copies_disks {
                 Obstacle::LocalDisk { key: disk.key.clone(), storage: disk.storage.clone() }
             } else if node.storages.as_ref().is_some_and(|storages| !storages.contains(&disk.storage)) {
                 Obstacle::Storage(disk.storage.clone())

@@ -47,8 +47,6 @@ pub struct Disk {
     pub is_everywhere: bool,
     /// A start needs it. Unused volumes and those of snapshots matter only to a migration that copies them.
     pub is_attached: bool,
-    /// A migration copies it from a local storage. It does not copy an ISO image.
-    pub is_copyable: bool,
 }
 
 /// The CPU that a guest needs.
@@ -96,14 +94,13 @@ impl Needs {
     fn add_volume(&mut self, reference: &Reference, is_uefi: bool) {
         // SeaBIOS does not open the UEFI variables.
         let is_attached = reference.is_attached() && (is_uefi || reference.key != "efidisk0");
-        let is_copyable = reference.target != Target::Iso;
         match reference.storage() {
-            Some(storage) if is_attached || is_copyable => self.disks.push(Disk {
+            // A migration does not copy ISO images. It checks that the target has the attached ones.
+            Some(storage) if is_attached || reference.target != Target::Iso => self.disks.push(Disk {
                 key: reference.label(),
                 storage: storage.to_owned(),
                 is_everywhere: reference.is_shared || reference.is_cloudinit(),
                 is_attached,
-                is_copyable,
             }),
             None if is_attached && !reference.is_shared => self.host_devices.push(reference.key.clone()),
             _ => {}

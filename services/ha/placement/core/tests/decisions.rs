@@ -51,7 +51,7 @@ fn disks_and_devices_decide_between_recovery_and_migration() {
         ("efidisk0: local:100/a.raw", true, true),
         ("efidisk0: local:100/a.raw\nbios: ovmf", false, true),
         ("unused0: elsewhere:100/a.raw", true, false),
-        ("ide2: local:iso/a.iso,media=cdrom", false, false),
+        ("ide2: local:iso/a.iso,media=cdrom", false, true),
         ("ide2: none,media=cdrom", true, true),
         ("ide2: local:100/vm-100-cloudinit.qcow2,media=cdrom", true, true),
         ("scsi0: /dev/sdz", false, false),
