@@ -24,12 +24,17 @@ enum Fault {
     Kill,
     Partition,
     HungDaemon,
+    HungStore,
 }
 
-const FAULTS: [Fault; 5] =
-    [Fault::Stop, Fault::Maintenance, Fault::Kill, Fault::Partition, Fault::HungDaemon];
+const FAULTS: [Fault; 6] =
+    [Fault::Stop, Fault::Maintenance, Fault::Kill, Fault::Partition, Fault::HungDaemon, Fault::HungStore];
 
 impl Fault {
+    fn daemon(self) -> &'static str {
+        if matches!(self, Self::HungStore) { "configd" } else { "clusterd" }
+    }
+
     async fn strike(self, lab: &Lab, node: &Node) {
         match self {
             Self::Stop => node.stop().await.unwrap(),
@@ -42,7 +47,9 @@ impl Fault {
                     .partition(&format!("{}/{}", others.join(","), node.name()).parse().unwrap())
                     .unwrap();
             }
-            Self::HungDaemon => kill(Pid::from_raw(node.pid("clusterd").unwrap()), Signal::SIGSTOP).unwrap(),
+            Self::HungDaemon | Self::HungStore => {
+                kill(Pid::from_raw(node.pid(self.daemon()).unwrap()), Signal::SIGSTOP).unwrap()
+            }
         }
     }
 
@@ -52,7 +59,9 @@ impl Fault {
             Self::Maintenance => drop(cli::done(node, &["maintenance", "disable", node.name()]).await),
             Self::Partition => lab.playground().heal().unwrap(),
             // The supervisor may have replaced it.
-            Self::HungDaemon => _ = node.pid("clusterd").map(|pid| kill(Pid::from_raw(pid), Signal::SIGCONT)),
+            Self::HungDaemon | Self::HungStore => {
+                _ = node.pid(self.daemon()).map(|pid| kill(Pid::from_raw(pid), Signal::SIGCONT))
+            }
         }
         all_are_fit(lab).await;
     }
@@ -143,7 +152,7 @@ async fn one_login_follows_the_address_through_every_fault_and_two_nodes_never_h
         let new = client.holder(Some(old)).await;
         match fault {
             Fault::Maintenance => shows(new, old.name(), "last-resort", "maintenance").await,
-            Fault::HungDaemon => {}
+            Fault::HungDaemon | Fault::HungStore => {}
             _ => shows(new, old.name(), "ineligible", "offline").await,
         }
         // A change needs the login's CSRF token.

@@ -4,7 +4,7 @@ use std::{
     convert::Infallible,
     io::ErrorKind,
     net::{IpAddr, SocketAddr},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use floating_core::Fitness;
@@ -15,7 +15,11 @@ use quorate_formats::{
 };
 use quorate_proto::gateway::v1::access_service_server::SERVICE_NAME;
 use socket2::{Domain, Socket, Type};
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
@@ -28,6 +32,10 @@ use super::{
 
 /// Interval of the checks that have no notification.
 const INTERVAL: Duration = Duration::from_millis(400);
+/// Interval and timeout of the queries to configd.
+const STORE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the config store may be unwritable, as it is after each membership change, before the node yields.
+const STORE_GRACE: Duration = Duration::from_secs(3);
 
 /// The result of the checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,6 +51,7 @@ pub(super) struct Assessment {
 #[derive(Debug, Clone, Copy, Default)]
 struct Reported {
     gateway_is_up: bool,
+    store_is_up: bool,
     /// `None` until the file was read.
     in_maintenance: Option<bool>,
 }
@@ -74,6 +83,17 @@ pub(super) async fn assess(
             reported.send_modify(|it| it.gateway_is_up = is_up);
         }
     };
+    let store = async {
+        let mut last_writable = None;
+        loop {
+            if timeout(STORE_INTERVAL, node.store.is_writable()).await.unwrap_or(false) {
+                last_writable = Some(Instant::now());
+            }
+            let is_up = last_writable.is_some_and(|at| at.elapsed() < STORE_GRACE);
+            reported.send_if_modified(|it| std::mem::replace(&mut it.store_is_up, is_up) != is_up);
+            sleep(STORE_INTERVAL).await;
+        }
+    };
     let checks = async {
         loop {
             let (setting, reported) = (settings.borrow().clone(), *reports.borrow_and_update());
@@ -84,6 +104,9 @@ pub(super) async fn assess(
                     match checked.unwrap_or_else(|error| Err(error.to_string())) {
                         Ok(found) if in_maintenance => {
                             (Fitness::LastResort, "it is in maintenance".to_owned(), found)
+                        }
+                        Ok(found) if !reported.store_is_up => {
+                            (Fitness::LastResort, "its config store is not in sync".to_owned(), found)
                         }
                         Ok(found) => (Fitness::Fit, String::new(), found),
                         Err(reason) => (Fitness::Unfit, reason, Vec::new()),
@@ -99,6 +122,7 @@ pub(super) async fn assess(
     tokio::select! {
         never = maintenance => never,
         never = gateway => never,
+        never = store => never,
         never = checks => never,
     }
 }
