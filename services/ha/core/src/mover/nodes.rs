@@ -22,6 +22,8 @@ const LONG_PATIENCE: u64 = 600;
 const HA_PATIENCE: u64 = 90;
 /// Seconds for which a stopped guest keeps its failures: a failed migration restarts a container.
 const RESTART_WAIT: u64 = 15;
+/// Seconds for which a shutdown whose call has failed may still take effect.
+const SHUTDOWN_WAIT: u64 = 200;
 /// Guests of a node whose cause is stored, which bounds the file's size.
 const CAUSES_MAX: usize = 50;
 
@@ -56,7 +58,10 @@ fn is_ready(progress: &mut Progress, guest: &Guest<'_>, pass: &Pass<'_>) -> bool
 fn follow_manager(progress: &mut Progress, guest: &Guest<'_>, is_manager_busy: bool, clock: u64) {
     let reason = guest.service.map_or("", |service| &service.reason);
     if let Some(target) = guest.ha_target() {
-        progress.state = State::Moving;
+        // The manager retries without limit, so another attempt does not count as progress.
+        if progress.state != State::Blocked {
+            progress.state = State::Moving;
+        }
         target.clone_into(&mut progress.target);
     } else if !reason.is_empty() {
         stuck(progress, reason, clock, HA_PATIENCE);
@@ -148,10 +153,13 @@ impl<'a> Pass<'a> {
             view.guest(*vmid)
                 .is_some_and(|guest| operations.contains_key(vmid) || (guest.node == at && at != name))
         });
+        let may_still_stop =
+            |vmid| self.file.moved_at.get(&vmid).is_some_and(|at| view.clock.abs_diff(*at) < SHUTDOWN_WAIT);
         for vmid in node.restart.clone().into_iter().filter(|vmid| !operations.contains_key(vmid)) {
             match view.guest(vmid).filter(|guest| guest.node == name || guest.is_ha()) {
                 Some(guest) if !guest.is_running => _ = node.shut_down.remove(&vmid),
                 Some(guest) if !guest.is_up() || node.shut_down.contains(&vmid) => {}
+                Some(_) if !node.enabled && may_still_stop(vmid) => {}
                 Some(_) | None => {
                     node.restart.remove(&vmid);
                     node.leave.extend(node.enabled.then_some(vmid));
@@ -197,7 +205,7 @@ impl<'a> Pass<'a> {
     /// The guests that have yet to start leaving a node in maintenance.
     pub(super) fn waiting_guests(&self, name: &str, node: &Node) -> Vec<u32> {
         let waiting = self.view.guests_on(name).into_iter().filter(|(vmid, guest)| {
-            guest.is_running
+            guest.is_active()
                 && guest.ha_target().is_none()
                 && (guest.is_ha() || !node.ha_only)
                 && !self.file.operations.contains_key(vmid)
@@ -232,11 +240,11 @@ impl<'a> Pass<'a> {
                 |state, cause: &str| Progress { state, cause: cause.to_owned(), ..Progress::default() };
             if let Some(operation) = self.file.operations.get(&vmid) {
                 show(&mut progress, operation);
-            } else if !guest.is_running && node.restart.contains(&vmid) {
+            } else if !guest.is_active() && node.restart.contains(&vmid) {
                 progress = only(State::ShutDown, "");
             } else if guest.ha_target().is_some() {
                 follow_manager(&mut progress, &guest, true, clock);
-            } else if !guest.is_running {
+            } else if !guest.is_active() {
                 if progress.failed_at.is_none_or(|at| clock.abs_diff(at) >= RESTART_WAIT) {
                     continue;
                 }
@@ -350,6 +358,9 @@ impl<'a> Pass<'a> {
             match self.file.operations.get(&vmid) {
                 Some(operation) if operation.to == name => show(&mut progress, operation),
                 Some(_) => unstick(&mut progress),
+                None if is_start && guest.is_up() => {
+                    stuck(&mut progress, "its shutdown may still be in progress", clock, u64::MAX)
+                }
                 None if !is_ready(&mut progress, &guest, self) => {}
                 None => {
                     let obstacle = if is_start { None } else { self.return_obstacle(vmid, guest.node, name) };

@@ -43,6 +43,12 @@ impl<'a> Guest<'a> {
         self.is_running && self.wanted.is_none_or(|wanted| wanted == RequestedState::Started)
     }
 
+    /// Whether it runs, or HA is about to start it, as after a crash of its node.
+    pub(super) fn is_active(&self) -> bool {
+        let has_failed = self.service.is_some_and(|service| service.state == crate::status::State::Error);
+        self.is_running || (self.wanted == Some(RequestedState::Started) && !has_failed)
+    }
+
     /// The node to which the HA manager is moving it.
     pub(super) fn ha_target(&self) -> Option<&'a str> {
         self.service?.target.as_deref().filter(|target| *target != self.node)
@@ -189,8 +195,10 @@ impl<'a> Pass<'a> {
         let (Operation { purpose, from, to }, clock) = (operation, self.view.clock);
         let error = error.map(|error| error.split_whitespace().collect::<Vec<_>>().join(" "));
         self.file.operations.remove(&vmid);
-        if from != to {
+        if from != to || (*purpose == Purpose::Stop && !is_done) {
             self.file.moved_at.insert(vmid, clock);
+        } else {
+            self.file.moved_at.remove(&vmid);
         }
         if let Some(error) = &error {
             let what = match purpose {

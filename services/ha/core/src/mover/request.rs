@@ -158,7 +158,7 @@ pub fn enable(view: &View<'_>, request: &Enable<'_>) -> Result<Enabled, Rejectio
             set_cause(progress, &why.to_string());
         }
     }
-    let stopped = view.guests_on(name).into_iter().filter(|(_, guest)| !guest.is_running);
+    let stopped = view.guests_on(name).into_iter().filter(|(_, guest)| !guest.is_active());
     Ok(Enabled {
         edits: pass.into_edits(),
         plan,

@@ -381,6 +381,19 @@ fn a_second_drain_respects_the_first_and_a_visitor_keeps_its_home() {
 }
 
 #[test]
+fn a_node_is_not_drained_while_ha_is_about_to_start_a_guest_there() {
+    let mut world = World::new(2, &[(100, "n1", 1)]);
+    world.change(100, |guest| guest.is_running = false);
+    world.write("ha/resources.cfg", Some("vm: 100\n\tstate started\n"));
+    world.enable("n1", Unplaced::Reject).unwrap();
+    world.run(10);
+    assert_eq!((world.node("n1").phase, world.calls.len()), (Phase::Draining, 0));
+    world.write("ha/resources.cfg", Some("vm: 100\n\tstate stopped\n"));
+    world.run(5);
+    assert_eq!(world.node("n1").phase, Phase::Drained);
+}
+
+#[test]
 fn older_releases_share_the_mode() {
     let mut world = World::new(3, &[(100, "n1", 1)]);
     world.write(
