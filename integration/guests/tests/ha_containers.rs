@@ -173,10 +173,11 @@ async fn a_container_survives_the_loss_of_its_node_with_its_data() {
     assert_eq!(shut_down(node).await, 2);
 }
 
-/// Waits until the cluster's HA status contains a text.
+/// Waits until the cluster's HA status or its notes contain a text.
 async fn status_contains(node: &Node, text: &str) {
     wait::until(text, async || {
-        let status = ha(node, &["status", "--verbose"]).await;
+        let said = run(node, "ha-manager", &["status"]).await;
+        let status = said.out + &said.err;
         if status.contains(text) { Ok(()) } else { Err(status) }
     })
     .await;

@@ -50,8 +50,12 @@ impl Volumes {
 
     fn is_in_use_according_to(&self, sys: &Path) -> bool {
         self.0.iter().any(|(name, sequence)| {
-            let is_busy = sys.join("fs/ext4").join(name).exists()
-                || sys.join("class/block").join(name).join("loop").exists();
+            let device = sys.join("class/block").join(name);
+            // An unmount leaves `fs/ext4` before its last writes.
+            let in_flight = fs::read_to_string(device.join("inflight")).unwrap_or_default();
+            let is_writing = in_flight.split_whitespace().nth(1).is_some_and(|writes| writes != "0");
+            let is_busy =
+                sys.join("fs/ext4").join(name).exists() || device.join("loop").exists() || is_writing;
             is_busy && sequence_number(sys, name) == *sequence
         })
     }
@@ -102,6 +106,10 @@ mod tests {
             fs::create_dir_all(&sign).unwrap();
             assert!(volumes.is_in_use_according_to(sys.path()));
             fs::remove_dir(&sign).unwrap();
+        }
+        for (in_flight, is_in_use) in [("       0        2\n", true), ("       3        0\n", false)] {
+            fs::write(device.join("inflight"), in_flight).unwrap();
+            assert_eq!(volumes.is_in_use_according_to(sys.path()), is_in_use);
         }
         fs::create_dir(device.join("loop")).unwrap();
         fs::write(device.join("diskseq"), "9\n").unwrap();

@@ -27,6 +27,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long HA may take to begin the migration.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long HA may take to shut a container down for a move.
+const RELOCATION_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The events of the migration; `None` unless the request is for HA and the guest is an HA resource.
 pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Option<EventStream>> {
@@ -43,11 +45,13 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
         .command(quorate_task::on_behalf(deadline(CommandRequest { command }, WRITE_TIMEOUT)))
         .await?;
     quorate_task::log(format!("guest {vmid} is managed by HA, which migrates it with its own options"));
-    let limit = Instant::now() + BEGIN_TIMEOUT;
+    let began = Instant::now();
     // A container is relocated without a migration, and its shutdown may take longer.
     let mut is_expected = true;
     while is_expected {
-        is_expected = Instant::now() < limit || is_relocating(node, vmid).await?;
+        let waited = began.elapsed();
+        is_expected =
+            waited < BEGIN_TIMEOUT || waited < RELOCATION_TIMEOUT && is_relocating(node, vmid).await?;
         if let Some(events) = node.active.subscribe(vmid, "") {
             return Ok(Some(events));
         }
@@ -55,7 +59,8 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
         let guests = node.local.store.guests().await?;
         let has_moved = guests.iter().any(|guest| guest.vmid == vmid && guest.node == request.target);
         if has_moved && !node.active.has(vmid) {
-            let event = Some(Event::Ended(Ended { moved: true, ..Ended::default() }));
+            let duration_ms = began.elapsed().as_millis().try_into().unwrap_or(u64::MAX);
+            let event = Some(Event::Ended(Ended { moved: true, duration_ms, ..Ended::default() }));
             let ended = MigrateResponse { source: node.name.clone(), event, ..MigrateResponse::default() };
             return Ok(Some(Box::pin(tokio_stream::once(Ok(ended)))));
         }
@@ -65,7 +70,7 @@ pub(crate) async fn migrate(node: &Node, request: &MigrateRequest) -> Result<Opt
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let seconds = BEGIN_TIMEOUT.as_secs();
+    let seconds = began.elapsed().as_secs();
     let obstacle = format!("HA has not migrated the guest within {seconds} s; see 'ha-manager status'");
     Err(Error::Preflight { vmid, obstacles: vec![obstacle] })
 }

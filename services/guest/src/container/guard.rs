@@ -99,6 +99,14 @@ pub(super) async fn retire(directory: &Path) {
     }
 }
 
+/// Kills all processes of the container with this run directory.
+pub(super) fn fence(directory: &Path) {
+    if let Some(mut processes) = Processes::open(directory) {
+        processes.kill();
+        processes.thaw_file_systems();
+    }
+}
+
 impl Container {
     /// Whether its HA guard is alive and not stopped.
     pub(crate) fn is_guarded(&self) -> bool {
@@ -123,10 +131,7 @@ impl Container {
 
     /// Kills all its processes at once, without LXC's help.
     pub(crate) fn fence(&self) {
-        if let Some(mut processes) = Processes::open(&self.directory) {
-            processes.kill();
-            processes.thaw_file_systems();
-        }
+        fence(&self.directory);
     }
 
     /// The file in which the helper that freezes its file systems is recorded.

@@ -165,6 +165,7 @@ pub(super) async fn launch(
         }
         Err(error) => {
             if let Some(process) = find(&directory) {
+                guard::fence(&directory);
                 let _ = process.kill();
                 process.exited().await;
             }

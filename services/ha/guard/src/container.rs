@@ -12,6 +12,11 @@ pub(crate) struct Container {
 
 impl Container {
     pub(crate) fn open(directory: &Path) -> io::Result<Self> {
+        if !Path::new("/proc/thread-self/children").exists() {
+            return Err(io::Error::other(
+                "cannot find the container's init: the kernel lacks CONFIG_PROC_CHILDREN",
+            ));
+        }
         let missing = || io::Error::new(io::ErrorKind::NotFound, "the container is not running");
         Ok(Self {
             processes: Processes::open(directory).ok_or_else(missing)?,
