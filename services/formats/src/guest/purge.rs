@@ -3,6 +3,7 @@
 use quorate_types::Vmid;
 
 use crate::{
+    ha::rules::Rules,
     paths::{HA_RESOURCES, HA_RULES, JOBS_CFG as JOBS},
     syntax::{
         section::{self, Section, SectionError},
@@ -15,17 +16,20 @@ const REPLICATION: &str = "replication.cfg";
 /// The files, relative to `/etc/pve`.
 pub const FILES: [&str; 4] = [HA_RESOURCES, HA_RULES, JOBS, REPLICATION];
 
-/// One of the [`FILES`] without a guest; `None` if it does not name the guest. A job or rule for that guest alone is removed.
+/// One of the [`FILES`] without a guest; `None` if it does not name the guest. A job or rule that is left with too few guests is removed.
 ///
 /// # Errors
 /// [`SectionError`].
 pub fn without_guest(path: &str, content: &str, vmid: Vmid) -> Result<Option<String>, SectionError> {
+    if path == HA_RULES {
+        let mut rules = Rules::parse(content)?;
+        return Ok(rules.remove_guest(vmid.get()).then(|| rules.print()));
+    }
     let mut config = section::parse(content)?;
     let (before, id) = (config.clone(), vmid.to_string());
     // `100`, `vm:100` or `ct:100`.
     let is_guest = |item: &str| item.rsplit(':').next() == Some(id.as_str());
     let (members, lists): (&str, &[&str]) = match path {
-        HA_RULES => ("resources", &["resources"]),
         JOBS => ("vmid", &["vmid", "exclude"]),
         _ => ("", &[]),
     };
@@ -63,7 +67,7 @@ mod tests {
             (REPLICATION, "local: 100-0\n\nlocal: 1000-0\n", "local: 1000-0\n"),
             (
                 HA_RULES,
-                "node-affinity: a\n\tresources vm:100,ct:101\n",
+                "node-affinity: a\n\tresources vm:100,ct:101\n\nresource-affinity: b\n\tresources vm:100,ct:101\n",
                 "node-affinity: a\n\tresources ct:101\n",
             ),
             (
