@@ -77,6 +77,12 @@ impl StatusView {
                 lease: if agent.lifetime_ms > 0 { duration(agent.lifetime()) } else { None },
             });
         }
+        // Without HA resources, no agent writes a file.
+        for name in manager.maintenance.iter().filter(|name| snapshot.files.agent(name).is_none()) {
+            let (state, manager_state) = ("maintenance mode".to_owned(), "maintenance".to_owned());
+            nodes.push(Node { name: name.clone(), state, manager_state, time: None, lease: None });
+        }
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
         GetStatusResponse {
             node: self.node.clone(),
             quorate: cluster.quorate,

@@ -27,6 +27,7 @@ use crate::{
     files::{Edit, Files},
     heartbeat,
     model::Inputs,
+    resources::RequestedState,
     sid::Sid,
     status::{self, AgentState, AgentStatus, ManagerStatus, NodeState, Service, State},
     times::{GRACE, IDLE_TIMEOUT, MANAGER_HEARTBEAT, MANAGER_TIMEOUT, Moment, RESTART, takeover},
@@ -310,10 +311,17 @@ impl Round<'_> {
             });
             self.update_service(*sid, resource, &mut service);
             if matches!(service.state, State::RequestStop | State::Stopped | State::Ignored | State::Error) {
-                (service.has_run, service.maintenance_node) = (false, None);
-                service.avoided_nodes.clear();
+                service.has_run = false;
+                // After an aborted relocation, the guest is stopped only until its next start.
+                if service.state != State::Stopped || resource.wanted != RequestedState::Started {
+                    service.maintenance_node = None;
+                    service.avoided_nodes.clear();
+                }
             }
-            service.maintenance_node.take_if(|home| *home == service.node && service.target.is_none());
+            // A migration that was given up may still commit, so the home stays while it is in maintenance.
+            service.maintenance_node.take_if(|home| {
+                *home == service.node && service.target.is_none() && !self.is_in_maintenance(home)
+            });
             self.new.service_status.insert(*sid, service);
         }
     }

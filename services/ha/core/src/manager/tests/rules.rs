@@ -232,6 +232,18 @@ fn guests_return_after_maintenance_unless_they_were_moved() {
 }
 
 #[test]
+fn a_container_returns_although_its_home_failed_during_the_first_attempt() {
+    let mut site = Site::new(&[("ct:100", "hp2")], "", "");
+    site.settle();
+    site.after(COMMANDS, "enable-node-maintenance hp2\n");
+    site.lab.write(COMMANDS, "disable-node-maintenance hp2\n");
+    site.lab.round();
+    assert_eq!(site.after_the_death_of("hp2"), "stop 100, start 100 hp1");
+    site.lab.cluster.members.insert("hp2".to_owned());
+    assert_eq!(site.settle(), "stop 100, start 100 hp2");
+}
+
+#[test]
 fn a_node_that_shuts_down_waits_for_the_guests_that_can_move() {
     let mut site = Site::pair(["hp2", "hp2"], &only(101, "hp2"));
     site.leaving.insert("hp2".to_owned());
