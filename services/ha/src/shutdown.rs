@@ -56,7 +56,10 @@ impl Shutdown {
 
     async fn evacuate(&mut self) -> Result<(), &'static str> {
         let Self { node, snapshots, clusters, .. } = self;
-        let progress = |snapshot: &Arc<Snapshot>| shutdown::evacuation(&snapshot.files, node);
+        let progress = |snapshot: &Arc<Snapshot>| match shutdown::evacuation(&snapshot.files, node) {
+            Evacuation::Finished if is_cleaning_up(snapshot, node) => Evacuation::Moving,
+            progress => progress,
+        };
         let moves = async {
             let noticed =
                 async { snapshots.wait_for(|now| progress(now) != Evacuation::Unnoticed).await.is_ok() };
@@ -81,4 +84,16 @@ impl Shutdown {
             () = quorum_is_lost => Err("the node has no quorum"),
         }
     }
+}
+
+/// Whether a guest runs on its target while its migration has not ended. Without the source, the migration's record would stay
+/// and block the next one.
+fn is_cleaning_up(snapshot: &Snapshot, node: &str) -> bool {
+    snapshot.files.manager().service_status.iter().any(|(sid, service)| {
+        service.maintenance_node.as_deref() == Some(node)
+            && snapshot
+                .inventory
+                .guest(sid.vmid())
+                .is_some_and(|guest| guest.migrating_to == Some(guest.node))
+    })
 }

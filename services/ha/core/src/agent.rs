@@ -251,10 +251,6 @@ impl Agent {
     /// Whether the daemon may exit: the guests are stopped or hold the extended lease, and the manager has been notified.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        // A guest runs on its target before its migration has ended. Without this node, the record would stay and block the next.
-        if self.leaving && !self.in_flight.is_empty() {
-            return false;
-        }
         if self.last.is_none() && self.pending_renewal.is_none() && self.lease.guarded.is_empty() {
             return true;
         }
