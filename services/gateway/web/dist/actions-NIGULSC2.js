@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-7MG6C7RI.js";import"./chunk-NH42CGAI.js";import"./chunk-KO7XQV2U.js";import"./chunk-N2YGLNW7.js";import"./chunk-AR4JQFEF.js";import"./chunk-EGYI3FZI.js";export{c as NodeActions,a as confirmMaintenance,b as nodeMenu};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-RTKFESBS.js";import"./chunk-HCNMQARZ.js";import"./chunk-KO7XQV2U.js";import"./chunk-N2YGLNW7.js";import"./chunk-AR4JQFEF.js";import"./chunk-EGYI3FZI.js";export{a as BULK,b as BulkActions};

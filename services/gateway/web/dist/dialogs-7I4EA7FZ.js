@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-JHE2YLTG.js";import"./chunk-MKINPCTU.js";import"./chunk-FRRAUYXK.js";import"./chunk-KO7XQV2U.js";import"./chunk-IEN6KPSN.js";import"./chunk-LRLVE6OD.js";import"./chunk-N2YGLNW7.js";import"./chunk-AR4JQFEF.js";import"./chunk-EGYI3FZI.js";export{b as RollbackDialog,a as SnapshotDialog};

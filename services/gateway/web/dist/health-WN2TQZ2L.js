@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-GDBF5H3Q.js";import"./chunk-LFWYUNFX.js";import"./chunk-76G53LUQ.js";import"./chunk-KO7XQV2U.js";import"./chunk-N2YGLNW7.js";import"./chunk-AR4JQFEF.js";import"./chunk-EGYI3FZI.js";export{b as Health,a as HealthCard};

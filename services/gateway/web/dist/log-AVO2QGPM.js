@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-O5NW67XU.js";import"./chunk-LFWYUNFX.js";import"./chunk-EDYRQNJK.js";import"./chunk-H3CT6MEJ.js";import"./chunk-HZZILK6L.js";import"./chunk-IEN6KPSN.js";import"./chunk-LRLVE6OD.js";import"./chunk-N2YGLNW7.js";import"./chunk-AR4JQFEF.js";import"./chunk-EGYI3FZI.js";export{b as ClusterLog,a as RecentLog};

@@ -1,1 +1,0 @@
-import{a,b,c,d,e}from"./chunk-736QFS3J.js";import"./chunk-ZHRDBKID.js";import"./chunk-MKINPCTU.js";import"./chunk-FRRAUYXK.js";import"./chunk-KO7XQV2U.js";import"./chunk-IEN6KPSN.js";import"./chunk-LRLVE6OD.js";import"./chunk-N2YGLNW7.js";import"./chunk-AR4JQFEF.js";import"./chunk-EGYI3FZI.js";export{e as guestMenu,d as moreItems,a as open,b as powerActions,c as powerItem};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-UBU7YUBK.js";import"./chunk-7MG6C7RI.js";import"./chunk-45O43NFK.js";import"./chunk-NH42CGAI.js";import"./chunk-76G53LUQ.js";import"./chunk-KO7XQV2U.js";import"./chunk-N2YGLNW7.js";import"./chunk-AR4JQFEF.js";import"./chunk-EGYI3FZI.js";export{a as NodeTable,b as Nodes};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-TLBXRFKT.js";import"./chunk-FDBIUP7W.js";import"./chunk-KO7XQV2U.js";import"./chunk-N2YGLNW7.js";import"./chunk-AR4JQFEF.js";import"./chunk-EGYI3FZI.js";export{b as Permissions,a as mayGrant};

@@ -1,1 +1,0 @@
-import{f as a,g as b,h as c,i as d}from"./chunk-ULW6ER2A.js";import"./chunk-NH42CGAI.js";import"./chunk-WYGNSKUJ.js";import"./chunk-MKINPCTU.js";import"./chunk-FRRAUYXK.js";import"./chunk-KO7XQV2U.js";import"./chunk-N2YGLNW7.js";import"./chunk-AR4JQFEF.js";import"./chunk-EGYI3FZI.js";export{d as GuestHaDialog,c as ResourceDialog,a as ServiceState,b as removeResource};

@@ -1,1 +1,0 @@
-import{c as a}from"./chunk-T4LNYEAM.js";import"./chunk-DS3USEPV.js";import"./chunk-45O43NFK.js";import"./chunk-NN6NWWIO.js";import"./chunk-EDYRQNJK.js";import"./chunk-H3CT6MEJ.js";import"./chunk-FRRAUYXK.js";import"./chunk-IEN6KPSN.js";import"./chunk-LRLVE6OD.js";import"./chunk-N2YGLNW7.js";import"./chunk-AR4JQFEF.js";import"./chunk-EGYI3FZI.js";export{a as UploadDialog};
