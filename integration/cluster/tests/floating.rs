@@ -2,7 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 
-use std::time::{Duration, Instant};
+use std::{
+    process::Stdio,
+    time::{Duration, Instant},
+};
 
 use cluster_tests::{
     Lab, cli,
@@ -190,6 +193,20 @@ async fn long_time_until_the_address_has_moved() {
     floating::connect(lab.playground());
     let monitor = Monitor::start(lab.playground());
     let client = Client::set_up(lab.playground()).await;
+    // An orderly move resets idle connections. This needs a kernel with `CONFIG_INET_DIAG_DESTROY`.
+    let old = client.holder(None).await;
+    let idle = client.addresses.map(|address| {
+        let mut bash = tokio::process::Command::from(lab.playground().client_command("bash"));
+        bash.args(["-c", &format!("exec 3<>/dev/tcp/{address}/8006; read -r -t 30 <&3")]);
+        bash.stderr(Stdio::piped()).spawn().unwrap()
+    });
+    client.holder(None).await;
+    Fault::Maintenance.strike(&lab, old).await;
+    for bash in idle {
+        let said = String::from_utf8(bash.wait_with_output().await.unwrap().stderr).unwrap();
+        assert!(said.contains("reset"), "{said}");
+    }
+    Fault::Maintenance.repair(&lab, old).await;
     for fault in FAULTS {
         for _ in 0..5 {
             // A node that has just joined waits before it takes the address.

@@ -244,7 +244,16 @@ impl Session<'_> {
 
     async fn withdraw(&mut self) -> io::Result<()> {
         let installed = std::mem::take(&mut self.installed);
-        spawn_blocking(move || installed.iter().try_for_each(host::remove)).await?
+        // After a late renewal the address usually returns to this node, and its connections survive.
+        let is_leaving = self.assessments.borrow().fitness != Fitness::Fit
+            || self.veto.as_ref().is_some_and(|(_, until)| since_boot() < *until);
+        let remove = move |placement: &Placement| {
+            if is_leaving && let Err(error) = host::reset_connections(placement) {
+                tracing::debug!(%error, "cannot reset the connections to the floating address");
+            }
+            host::remove(placement)
+        };
+        spawn_blocking(move || installed.iter().try_for_each(remove)).await?
     }
 
     /// Records a takeover or a loss; returns whether there was one.
