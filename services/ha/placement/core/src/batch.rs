@@ -108,11 +108,14 @@ impl Planner<'_> {
         if choices.contains(&None) {
             choices = packing::improve(self, &items, choices);
         }
+        if mode == Mode::Recover && choices.contains(&None) {
+            self.clone().place_as_last_resort(&mut items, &mut choices);
+        }
 
         let (mut planner, mut plan) = (self.clone(), Plan::default());
         // The guests without a place come last, so that their explanation counts all moves.
         let mut decided: Vec<(&Item, Option<usize>)> = items.iter().zip(choices).collect();
-        decided.sort_by_key(|(_, choice)| choice.is_none());
+        decided.sort_by_key(|(item, choice)| (choice.is_none(), item.unit.is_last_resort));
         for (Item { unit, .. }, choice) in decided {
             let explanation = planner.judge(unit, Wishes::default(), &|host| is_excluded(unit, host), choice);
             for spot in
@@ -145,6 +148,17 @@ impl Planner<'_> {
             Some(host)
         };
         items.iter().map(&mut choose).collect()
+    }
+
+    /// Gives the items without a place another try, with less memory.
+    fn place_as_last_resort(&mut self, items: &mut [Item], choices: &mut [Option<usize>]) {
+        for (item, host) in items.iter().zip(&*choices).filter_map(|(item, host)| Some((item, (*host)?))) {
+            self.send(&item.unit, host);
+        }
+        for (item, choice) in items.iter_mut().zip(choices).filter(|(_, choice)| choice.is_none()) {
+            item.unit.is_last_resort = true;
+            *choice = self.spread(std::slice::from_ref(item))[0];
+        }
     }
 
     /// Reserves a node for a unit.

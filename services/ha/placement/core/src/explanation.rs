@@ -48,6 +48,8 @@ pub enum Preference {
     Home,
     /// The guest is there.
     Current,
+    /// A VM with `cpu: host` can migrate back from it.
+    SameCpu,
     /// The number of active HA guests.
     FewestGuests,
     /// The load of memory and CPUs.
@@ -94,6 +96,8 @@ pub enum Obstacle {
         /// The storage.
         storage: String,
     },
+    /// The running guest has snapshots on this local storage, which a migration does not copy.
+    Snapshots(String),
     /// This key names a device or path of the guest's node.
     HostDevice(String),
     /// The node lacks this bridge.
@@ -119,6 +123,7 @@ impl Obstacle {
             self,
             Self::Storage(_)
                 | Self::LocalDisk { .. }
+                | Self::Snapshots(_)
                 | Self::HostDevice(_)
                 | Self::Bridge(_)
                 | Self::Cpu(_)
@@ -180,7 +185,9 @@ impl fmt::Display for Explanation {
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        use Preference::{Current, FewestGuests, Home, Load, Name, OnlyFit, Partners, Plan, Priority};
+        use Preference::{
+            Current, FewestGuests, Home, Load, Name, OnlyFit, Partners, Plan, Priority, SameCpu,
+        };
         match self {
             Self::Chosen(OnlyFit) | Self::Outranked(OnlyFit) => {
                 f.write_str("it is the only node where the guest fits")
@@ -195,6 +202,10 @@ impl fmt::Display for Outcome {
             }
             Self::Chosen(Current) => f.write_str("the guest is there and has no reason to move"),
             Self::Outranked(Current) => f.write_str("the guest fits, but has no reason to move"),
+            Self::Chosen(SameCpu) => f.write_str("it has the same CPU features, so the VM can migrate back"),
+            Self::Outranked(SameCpu) => {
+                f.write_str("it has a newer CPU, from which the VM could not migrate back")
+            }
             Self::Chosen(FewestGuests) => f.write_str("it runs the fewest HA guests"),
             Self::Outranked(FewestGuests) => f.write_str("it runs more HA guests"),
             Self::Chosen(Load) => f.write_str("it has the lowest load"),
@@ -232,6 +243,7 @@ impl fmt::Display for Obstacle {
             Self::Partner(vmid, obstacle) => write!(f, "guest {vmid} must come along, but {obstacle}"),
             Self::Storage(storage) => write!(f, "storage '{storage}' is not available there"),
             Self::LocalDisk { key, storage } => write!(f, "{key} is on the local storage '{storage}'"),
+            Self::Snapshots(storage) => write!(f, "the guest has snapshots on the local storage '{storage}'"),
             Self::HostDevice(key) => write!(f, "{key} is a device or path of the guest's own node"),
             Self::Bridge(bridge) => write!(f, "it has no bridge '{bridge}'"),
             Self::Cpu(cause) => write!(f, "its CPU {cause}"),

@@ -20,6 +20,8 @@ pub(crate) struct Unit {
     pub(crate) is_active: bool,
     /// The only permitted node, if guests that do not move along run there.
     pub(crate) anchor: Option<usize>,
+    /// It would otherwise stay down, so it does without its spare memory on nodes whose free memory is measured.
+    pub(crate) is_last_resort: bool,
 }
 
 impl Planner<'_> {
@@ -50,6 +52,18 @@ impl Planner<'_> {
     /// Whether the other guests leave room for a unit on a node.
     pub(crate) fn has_room(&self, unit: &Unit, host: usize) -> bool {
         self.memory_obstacle(unit, host).is_none() && self.negative_partner(unit, host).is_none()
+    }
+
+    /// Whether a VM with `cpu: host` could not migrate back from a node, because that has a newer CPU.
+    pub(crate) fn is_one_way(&self, unit: &Unit, host: usize) -> bool {
+        let cpu = |host: usize| self.hosts[host].node.cpu.as_ref();
+        let mut spots = unit.guests.iter().map(|guest| &self.spots[*guest]);
+        unit.mode == Mode::Run
+            && spots.any(|spot| {
+                spot.is_active
+                    && spot.guest.needs.cpu == Cpu::Host
+                    && cpu(spot.node).is_some_and(|own| cpu_mismatch(&Cpu::Host, own, cpu(host)).is_some())
+            })
     }
 
     /// Whether the first guest of a unit is already running on a node, and so needs nothing new of it.
@@ -114,6 +128,8 @@ impl Planner<'_> {
                 continue;
             } else if is_elsewhere && !copies_disks {
                 Obstacle::LocalDisk { key: disk.key.clone(), storage: disk.storage.clone() }
+            } else if is_elsewhere && disk.has_snapshots && spot.is_active {
+                Obstacle::Snapshots(disk.storage.clone())
             } else if node.storages.as_ref().is_some_and(|storages| !storages.contains(&disk.storage)) {
                 Obstacle::Storage(disk.storage.clone())
             } else {
@@ -146,7 +162,10 @@ impl Planner<'_> {
         let free = self.hosts[host].free_memory().filter(|_| unit.is_active)?;
         let is_counted = |spot: &Spot<'_>| spot.is_active && (spot.node == host || spot.target == Some(host));
         let arriving = unit.guests.iter().map(|guest| &self.spots[*guest]).filter(|spot| !is_counted(spot));
-        let needed: i64 = arriving.map(Spot::memory).sum();
+        let is_measured = self.hosts[host].node.memory.is_some_and(|memory| memory.measured_free.is_some());
+        let needed: i64 = arriving
+            .map(if unit.is_last_resort && is_measured { Spot::least_memory } else { Spot::memory })
+            .sum();
         (needed > free).then(|| Obstacle::Memory { needed: needed.unsigned_abs(), free: free.unsigned_abs() })
     }
 

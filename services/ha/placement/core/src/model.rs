@@ -72,7 +72,7 @@ pub enum NodeState {
 }
 
 /// The memory of a node. Its free memory is the larger of two figures: `capacity` less the configured memory of its active
-/// guests, and `measured_free` less that of its active guests that are not [settled](Guest::is_settled).
+/// guests, and `measured_free` less what its active guests that are not [settled](Guest::is_settled) have yet to use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
     /// What the configured memory of its active guests may add up to.

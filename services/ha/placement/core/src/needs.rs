@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_formats::{
     guest::{
         VmConfig, keys, network,
-        references::{self, Reference, Target},
+        references::{self, Reference, Section, Target},
     },
     syntax::property::{self, Properties},
 };
@@ -24,6 +24,8 @@ pub struct Needs {
     pub is_container: bool,
     /// Its configured memory in bytes.
     pub memory: u64,
+    /// The part of `memory` that it can do without: what its balloon gives back, or three quarters of a container's limit.
+    pub spare_memory: u64,
     /// Its vCPUs.
     pub cpus: u32,
     /// Its volumes.
@@ -47,6 +49,8 @@ pub struct Disk {
     pub is_everywhere: bool,
     /// A start needs it. Unused volumes and those of snapshots matter only to a migration that copies them.
     pub is_attached: bool,
+    /// A snapshot of the guest includes it.
+    pub has_snapshots: bool,
 }
 
 /// The CPU that a guest needs.
@@ -77,6 +81,11 @@ impl Needs {
             cpu: if is_container { Cpu::Any } else { cpu(&config) },
             ..Self::default()
         };
+        needs.spare_memory = match config.number("balloon", 0).min(MEMORY_MAX) << 20 {
+            _ if is_container => needs.memory / 4 * 3,
+            0 => 0,
+            least => needs.memory.saturating_sub(least),
+        };
         for (key, value) in config.values() {
             let is_device = key.strip_prefix("dev").is_some_and(|number| number.parse::<u32>().is_ok());
             if keys::needs_host_device(key, value) || (is_container && is_device) {
@@ -85,13 +94,16 @@ impl Needs {
                 needs.bridges.extend(property::find(value, "bridge").map(str::to_owned));
             }
         }
+        let snapshots: BTreeSet<&str> = config.snapshots().map(|(name, _)| name).collect();
         for reference in references::all(&config) {
-            needs.add_volume(&reference, config.get("bios") == Some("ovmf"));
+            let has_snapshots =
+                matches!(&reference.section, Section::Named(name) if snapshots.contains(name.as_str()));
+            needs.add_volume(&reference, config.get("bios") == Some("ovmf"), has_snapshots);
         }
         needs
     }
 
-    fn add_volume(&mut self, reference: &Reference, is_uefi: bool) {
+    fn add_volume(&mut self, reference: &Reference, is_uefi: bool, has_snapshots: bool) {
         // SeaBIOS does not open the UEFI variables.
         let is_attached = reference.is_attached() && (is_uefi || reference.key != "efidisk0");
         match reference.storage() {
@@ -101,6 +113,7 @@ impl Needs {
                 storage: storage.to_owned(),
                 is_everywhere: reference.is_shared || reference.is_cloudinit(),
                 is_attached,
+                has_snapshots,
             }),
             None if is_attached && !reference.is_shared => self.host_devices.push(reference.key.clone()),
             _ => {}

@@ -84,6 +84,12 @@ impl Spot<'_> {
     pub(crate) fn memory(&self) -> i64 {
         signed(self.guest.needs.memory)
     }
+
+    /// Its memory without the part that it can spare. A container cannot spare what it uses.
+    pub(crate) fn least_memory(&self) -> i64 {
+        let used = self.guest.usage.filter(|_| self.guest.needs.is_container).map_or(0, |usage| usage.memory);
+        (self.memory() - signed(self.guest.needs.spare_memory)).max(signed(used)).min(self.memory())
+    }
 }
 
 impl Host<'_> {
@@ -281,7 +287,9 @@ impl<'a> Planner<'a> {
         for host in std::iter::once(spot.node).chain(spot.target) {
             self.hosts[host].committed += memory;
             if host != spot.node || !spot.is_settled {
-                self.hosts[host].unsettled += memory;
+                let is_measured = spot.guest.is_active && self.hosts[host].name == spot.guest.node;
+                let used = spot.guest.usage.filter(|_| is_measured).map_or(0, |usage| signed(usage.memory));
+                self.hosts[host].unsettled += sign * (spot.memory() - used).max(0);
             }
             if let Some(bundle) = spot.bundle {
                 let presence = self.presence.entry(bundle).or_default().entry(host).or_default();

@@ -14,6 +14,7 @@ pub(crate) struct Rank {
     partners: Reverse<i64>,
     is_not_home: bool,
     is_not_current: bool,
+    is_one_way: bool,
     ha_guests: i64,
     /// In billionths.
     load: i64,
@@ -50,6 +51,7 @@ impl Planner<'_> {
             partners: Reverse(partners),
             is_not_home: !is_home || is_split,
             is_not_current: !is_current || is_split,
+            is_one_way: self.is_one_way(unit, host),
             ha_guests: if counts_guests { node.ha_guests + arriving().count() as i64 } else { 0 },
             load: (load * 1e9) as i64,
             host,
@@ -77,6 +79,8 @@ impl Planner<'_> {
             Preference::Home
         } else if chosen.is_not_current != other.is_not_current {
             Preference::Current
+        } else if chosen.is_one_way != other.is_one_way {
+            Preference::SameCpu
         } else if chosen.ha_guests != other.ha_guests {
             Preference::FewestGuests
         } else if chosen.load != other.load {

@@ -6,10 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Explanation, Mode, Move, NodeState, Planner, batch::Item, rank::Wishes};
+use crate::{Disk, Explanation, Mode, Move, NodeState, Planner, batch::Item, rank::Wishes};
 
 /// Once a step has a move, it looks at the guests of further, less loaded nodes only up to this many candidates.
 const SCAN: usize = 4096;
+/// A cluster whose busiest node has less load than this is left alone, however uneven it is.
+const LOAD_MIN: f64 = 0.1;
 /// A smaller gain is rounding error.
 const GAIN_MIN: f64 = 1e-9;
 
@@ -26,6 +28,8 @@ pub struct RebalancingOptions {
     pub includes_non_ha: bool,
     /// Containers may move, which restarts them.
     pub includes_containers: bool,
+    /// Guests with local disks may move, which copies those.
+    pub includes_local_disks: bool,
     /// Guests that must stay.
     pub fixed: BTreeSet<u32>,
 }
@@ -38,6 +42,7 @@ impl Default for RebalancingOptions {
             moves_max: 1000,
             includes_non_ha: true,
             includes_containers: false,
+            includes_local_disks: true,
             fixed: BTreeSet::new(),
         }
     }
@@ -91,7 +96,7 @@ impl Planner<'_> {
     pub fn rebalance(&self, options: &RebalancingOptions) -> Rebalancing {
         let before = self.imbalance();
         let unchanged = Rebalancing { before, after: before, moves: Vec::new() };
-        if before <= options.threshold {
+        if before <= options.threshold || self.available().all(|host| self.hosts[host].load() < LOAD_MIN) {
             return unchanged;
         }
         let (mut planner, mut movable, mut moves) = (self.clone(), self.movable(options), Vec::new());
@@ -124,6 +129,8 @@ impl Planner<'_> {
     /// The units that may move, by node.
     fn movable(&self, options: &RebalancingOptions) -> Vec<Vec<Movable>> {
         let mut movable: Vec<Vec<Movable>> = self.hosts.iter().map(|_| Vec::new()).collect();
+        let is_local =
+            |disk: &Disk| !disk.is_everywhere && !self.cluster.shared_storages.contains(&disk.storage);
         let mut is_seen = vec![false; self.spots.len()];
         for (guest, first) in self.spots.iter().enumerate().filter(|(_, spot)| spot.is_active) {
             if is_seen[guest] {
@@ -137,6 +144,7 @@ impl Planner<'_> {
                     && spot.target.is_none()
                     && (spot.guest.is_ha || options.includes_non_ha)
                     && (!spot.guest.needs.is_container || options.includes_containers)
+                    && (options.includes_local_disks || !spot.guest.needs.disks.iter().any(is_local))
                     && !options.fixed.contains(&spot.vmid)
             });
             if !may_move {
@@ -145,6 +153,7 @@ impl Planner<'_> {
             let is_candidate = |host: &usize| {
                 *host != first.node
                     && self.priority(guest, *host) >= self.priority(guest, first.node)
+                    && !self.is_one_way(&unit, *host)
                     && self.is_candidate(&unit, *host)
             };
             let candidates: Vec<usize> = self.available().filter(is_candidate).collect();

@@ -93,7 +93,7 @@ impl<'a> Planner<'a> {
     /// A guest with the partners that `can_follow`, or that have to leave their node anyway.
     pub(crate) fn unit_with(&self, guest: usize, mode: Mode, can_follow: impl Fn(usize) -> bool) -> Unit {
         let is_active = self.spots[guest].is_active || mode == Mode::Start;
-        let mut unit = Unit { guests: vec![guest], mode, is_active, anchor: None };
+        let mut unit = Unit { guests: vec![guest], mode, is_active, anchor: None, is_last_resort: false };
         if !is_active {
             return unit;
         }

@@ -56,6 +56,8 @@ fn disks_and_devices_decide_between_recovery_and_migration() {
         ("ide2: local:100/vm-100-cloudinit.qcow2,media=cdrom", true, true),
         ("scsi0: /dev/sdz", false, false),
         ("scsi0: /dev/sdz,shared=1", true, true),
+        ("scsi0: local:vm-100-disk-0\n\n[before]\nscsi0: local:vm-100-disk-0\nsnaptime: 1", false, false),
+        ("scsi0: san:vm-100-disk-0\n\n[before]\nscsi0: san:vm-100-disk-0\nsnaptime: 1", true, true),
         ("hostpci0: 01:00", false, false),
         ("usb0: spice", true, true),
     ] {
@@ -119,6 +121,56 @@ fn measured_memory_counts_until_new_guests_have_used_it_up() {
     let expected = "guest 102 fits nowhere: n2: it has 1024 MiB of free memory, and 4096 MiB are needed; n1: it is offline";
     assert_eq!(plan.unplaced[0].to_string(), expected);
     assert!(!plan.unplaced[0].is_pinned());
+}
+
+#[test]
+fn a_guest_that_would_stay_down_does_without_its_spare_memory() {
+    let mut cluster = cluster(&[128, 16]);
+    vm(&mut cluster, 200, "n2", 20, "").is_settled = true;
+    vm(&mut cluster, 100, "n1", 32, "balloon: 8192");
+    vm(&mut cluster, 101, "n1", 32, "");
+    for (measured_free, recovered) in
+        [(None, vec![]), (Some(7 * GIB), vec![]), (Some(8 * GIB), vec![(100, "n2")])]
+    {
+        node(&mut cluster, "n2").memory = Some(Memory { capacity: 16 * GIB, measured_free });
+        let planner = Planner::new(&cluster);
+        assert_eq!(targets(&planner.failover("n1")), recovered);
+        assert!(planner.drain("n1", &[], false).moves.is_empty());
+    }
+    assert_eq!(Needs::of(GuestKind::Container, "memory: 4096").spare_memory, 3 * GIB);
+}
+
+#[test]
+fn a_new_guest_does_not_count_twice_in_the_measured_memory() {
+    let mut cluster = cluster(&[16]);
+    node(&mut cluster, "n1").memory = Some(Memory { capacity: 16 * GIB, measured_free: Some(9 * GIB) });
+    vm(&mut cluster, 200, "n1", 32, "").is_settled = true;
+    vm(&mut cluster, 100, "n1", 4, "").usage = Some(Usage { cpus: 0.0, memory: 3 * GIB });
+    assert_eq!(Planner::new(&cluster).free_memory("n1"), Some(8 * GIB));
+}
+
+#[test]
+fn a_vm_with_the_host_cpu_goes_where_it_can_come_back_from() {
+    let mut cluster = cluster(&[8, 8, 8]);
+    for (name, flags) in [("n1", "avx"), ("n2", "avx avx2"), ("n3", "avx")] {
+        node(&mut cluster, name).cpu =
+            Some(HostCpu { vendor: "GenuineIntel".into(), flags: names(flags), ..HostCpu::default() });
+    }
+    vm(&mut cluster, 100, "n1", 1, "cpu: host");
+    vm(&mut cluster, 200, "n3", 4, "");
+    assert_eq!(targets(&Planner::new(&cluster).drain("n1", &[], false)), [(100, "n3")]);
+}
+
+#[test]
+fn rebalancing_leaves_an_idle_cluster_and_on_request_local_disks_alone() {
+    for (gib, includes_local_disks, moves) in [(8, true, 1), (8, false, 0), (1, true, 0)] {
+        let mut cluster = cluster(&[32, 32]);
+        for vmid in [100, 101] {
+            vm(&mut cluster, vmid, "n1", gib, "scsi0: local:vm-100-disk-0").is_ha = false;
+        }
+        let options = RebalancingOptions { includes_local_disks, ..RebalancingOptions::default() };
+        assert_eq!(Planner::new(&cluster).rebalance(&options).moves.len(), moves);
+    }
 }
 
 #[test]
