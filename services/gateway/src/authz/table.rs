@@ -168,9 +168,17 @@ fn membership() -> Services {
             "quorate.cluster.v1.UpdateService",
             [
                 each("GetRollingUpdate", audit),
-                each("PlanRollingUpdate", || cluster(Read, &[SysAudit, VmAudit])),
+                each("PlanRollingUpdate", || {
+                    by(Read, "`Sys.Audit` and `VM.Audit` on `/`", |(): (), needs| move_guests(false, needs))
+                }),
                 each("StartRollingUpdate PauseRollingUpdate ResumeRollingUpdate CancelRollingUpdate", || {
-                    cluster(Manage, &[SysModify, SysPowerMgmt])
+                    const UPDATE: &str =
+                        "`Sys.Modify`, `Sys.PowerMgmt`, `Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`";
+                    by(Manage, UPDATE, |(): (), needs| {
+                        needs.on("/", &[SysModify]);
+                        needs.on("/", &[SysPowerMgmt]);
+                        move_guests(true, needs);
+                    })
                 }),
                 each("GetUpdateReadiness", || only(NodeCertificate)),
             ],
