@@ -42,6 +42,8 @@ const REPORT_LIFETIME: u64 = 120;
 const PAGES_MAX: u32 = 256;
 /// After this many seconds, a guest is taken to use the memory that it is going to use.
 const SETTLED_AFTER: u64 = 300;
+/// After this many seconds, the host has been sampled with the guest on it.
+const MEASURED_AFTER: u64 = 12;
 /// How long a request waits for the mirror.
 const MIRROR_WAIT: Duration = Duration::from_secs(5);
 /// How long it waits if it cannot tell whether the mirror is behind.
@@ -218,7 +220,14 @@ impl Models {
 fn guest_facts(guest: &GuestResource) -> Option<(u32, GuestFacts)> {
     let measured = guest.usage.filter(|usage| usage.memory_used_bytes > 0)?;
     let usage = Usage { cpus: measured.cpu * f64::from(guest.cpus), memory: measured.memory_used_bytes };
-    Some((guest.vmid, GuestFacts { usage, is_settled: measured.uptime_seconds >= SETTLED_AFTER }))
+    Some((
+        guest.vmid,
+        GuestFacts {
+            usage,
+            is_settled: measured.uptime_seconds >= SETTLED_AFTER,
+            is_measured: measured.uptime_seconds >= MEASURED_AFTER,
+        },
+    ))
 }
 
 fn node_facts(report: Report) -> Option<NodeFacts> {

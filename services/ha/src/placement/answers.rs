@@ -95,7 +95,7 @@ pub(super) fn capacity(
     for (name, node) in &model.nodes {
         if has_ha_guests && node.state == NodeState::Available && node.memory.is_none() {
             response.warnings.push(format!(
-                "node '{name}' does not report its resources, so any guest is assumed to fit there"
+                "node '{name}' does not report its resources, or its clock is behind, so any guest is assumed to fit there"
             ));
         }
         if !request.node.is_empty() && *name != request.node {
@@ -117,6 +117,23 @@ pub(super) fn capacity(
         explained = explained.saturating_sub(plan.unplaced.len());
     }
     Ok(response)
+}
+
+/// Records that none of a node's HA guests is recovered, because the other nodes would have no quorum.
+pub(super) fn lose_quorum(response: &mut api::GetCapacityResponse, name: &str) {
+    let Some(node) = response.nodes.iter_mut().find(|node| node.node == name && node.ha_guests > 0) else {
+        return;
+    };
+    (response.sufficient, node.unplaced_guests) = (false, node.ha_guests);
+    if let Some(plan) = &mut node.plan {
+        let reason = "the other nodes would have no quorum; add a node or a QDevice";
+        let unplaced = |planned: api::PlannedMove| api::UnplacedGuest {
+            guest: planned.guest,
+            reason: reason.to_owned(),
+            ..Default::default()
+        };
+        plan.unplaced.extend(plan.moves.drain(..).map(unplaced));
+    }
 }
 
 /// How the start of a guest reduces the failover capacity; `None` if it does not. A cluster that is already short may start
@@ -173,6 +190,18 @@ mod tests {
         let short = model(&[&[(100, "a", 101, true)], &stopped[..]].concat());
         assert_eq!(loss_by_start(&short, 201).unwrap(), None);
         assert!(matches!(loss_by_start(&short, 999), Err(Error::UnknownVm(999))));
+    }
+
+    #[test]
+    fn without_quorum_no_guest_has_a_place() {
+        let mut answer =
+            capacity(&model(&[(100, "a", 60, true)]), &api::GetCapacityRequest::default()).unwrap();
+        lose_quorum(&mut answer, "b");
+        assert!(answer.sufficient, "b has no HA guest");
+        lose_quorum(&mut answer, "a");
+        let plan = answer.nodes[0].plan.as_ref().unwrap();
+        assert_eq!((answer.sufficient, answer.nodes[0].unplaced_guests, plan.moves.len()), (false, 1, 0));
+        assert!(plan.unplaced[0].reason.contains("no quorum"));
     }
 
     #[test]

@@ -85,6 +85,7 @@ fn objection(obstacle: &Obstacle, is_ha: bool) -> api::Objection {
         }
         Obstacle::Storage(_) => ("storage", is_ha),
         Obstacle::LocalDisk { .. } => ("local-disk", is_ha),
+        Obstacle::Snapshots(_) => ("local-disk", true),
         Obstacle::HostDevice(_) => ("host-device", true),
         Obstacle::Bridge(_) => ("bridge", true),
         Obstacle::Cpu(_) => ("cpu", true),

@@ -12,7 +12,7 @@ mod monitor;
 
 use std::{sync::Arc, time::Duration};
 
-use ha_core::{File, Sid};
+use ha_core::{File, Sid, model::awaits_restart};
 use quorate_daemon::{
     Root,
     client::{DEADLINE, DaemonChannel, daemon_channel, deadline},
@@ -103,30 +103,38 @@ impl Service {
         }
         let (inputs, request) =
             (view.clone(), api::GetCapacityRequest { summary_only: true, ..Default::default() });
-        let response = compute(move || answers::capacity(&inputs.model(), &request)).await?;
+        let response = compute(move || answers::capacity(&failover_model(&inputs), &request)).await?;
         *last = Some(Summary { view, time: Instant::now(), response: response.clone() });
         Ok(response)
     }
 
-    /// A warning if the failure of a node with HA guests would cost the quorum, without which nothing is recovered.
-    async fn quorum_warning(&self, nodes: &[api::NodeCapacity]) -> Option<String> {
+    /// Corrects the answer for each node whose failure would cost the quorum, without which nothing is recovered.
+    async fn count_quorum(&self, response: &mut api::GetCapacityResponse) {
+        if response.nodes.iter().all(|node| node.ha_guests == 0) {
+            return;
+        }
         let request = deadline(quorum::GetStatusRequest {}, DEADLINE);
-        let response = QuorumServiceClient::new(self.quorumd.clone()).get_status(request).await;
-        let status = response.ok()?.into_inner().status?;
-        let is_needed = |member: &&quorum::QuorumNode| {
-            member.state() == State::Member
-                && status.total_votes.saturating_sub(member.votes) < status.quorum
-                && nodes.iter().any(|node| node.node == member.name && node.ha_guests > 0)
+        let answer = QuorumServiceClient::new(self.quorumd.clone()).get_status(request).await;
+        let Some(status) = answer.ok().and_then(|answer| answer.into_inner().status) else {
+            return response
+                .warnings
+                .push("quorumd does not respond, so the quorum was not considered".to_owned());
         };
-        let needed: Vec<&str> =
-            status.nodes.iter().filter(is_needed).map(|node| node.name.as_str()).collect();
-        (!needed.is_empty()).then(|| {
-            format!(
-                "without {}, the other nodes have no quorum and recover no guest; add a node or a QDevice",
-                needed.join(" or ")
-            )
-        })
+        for member in status.nodes.iter().filter(|node| node.state() == State::Member) {
+            if status.total_votes.saturating_sub(member.votes) < status.quorum {
+                answers::lose_quorum(response, &member.name);
+            }
+        }
     }
+}
+
+/// The model for the failover capacity. HA recovers a container only on a node whose agent manages containers.
+fn failover_model(view: &View) -> placement_core::Cluster {
+    let mut model = view.model();
+    for (name, node) in &mut model.nodes {
+        node.lacks_lxc |= !view.snapshot.files.manages_containers(name);
+    }
+    model
 }
 
 /// Rejects a change of `ha/resources.cfg` that starts a guest against `require-failover-capacity`. The caller holds the
@@ -145,6 +153,9 @@ pub(crate) async fn check_resource(
     let view = models.fresh().await?;
     let text = edit(&store.text(resources::PATH).await?)?;
     let vmid = sid.vmid();
+    if awaits_restart(&view.snapshot.files, vmid) {
+        return Ok(None);
+    }
     let loss = compute(move || {
         let is_active =
             |model: &placement_core::Cluster| model.guests.get(&vmid).is_some_and(|guest| guest.is_active);
@@ -198,11 +209,9 @@ impl PlacementService for Service {
         let mut response = if request.summary_only && request.node.is_empty() {
             self.summary(view, SUMMARY_AGE_MAX).await?
         } else {
-            compute(move || answers::capacity(&view.model(), &request)).await?
+            compute(move || answers::capacity(&failover_model(&view), &request)).await?
         };
-        if response.nodes.iter().any(|node| node.ha_guests > 0) {
-            response.warnings.extend(self.quorum_warning(&response.nodes).await);
-        }
+        self.count_quorum(&mut response).await;
         Ok(Response::new(api::GetCapacityResponse { required, ..response }))
     }
 
@@ -212,7 +221,8 @@ impl PlacementService for Service {
     ) -> Result<Response<api::CheckStartResponse>, Status> {
         let (vmid, view) = (request.into_inner().vmid, self.models.fresh().await?);
         let required = view.inputs.inventory.datacenter().requires_failover_capacity();
-        let loss = compute(move || answers::loss_by_start(&view.model(), vmid)).await?;
+        let is_exempt = awaits_restart(&view.snapshot.files, vmid);
+        let loss = compute(move || answers::loss_by_start(&view.model(), vmid)).await?.filter(|_| !is_exempt);
         let (keeps_capacity, reason) = (loss.is_none(), loss.unwrap_or_default());
         Ok(Response::new(api::CheckStartResponse { keeps_capacity, reason, required }))
     }

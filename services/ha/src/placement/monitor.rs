@@ -51,8 +51,9 @@ impl CapacityMetrics {
             let counts: Vec<(String, u32)> = if !has_resources || !is_quorate {
                 view.cluster.nodes.into_iter().map(|node| (node, 0)).collect()
             } else if view.snapshot.is_current
-                && let Ok(summary) = service.summary(view, AGE_MAX).await
+                && let Ok(mut summary) = service.summary(view, AGE_MAX).await
             {
+                service.count_quorum(&mut summary).await;
                 summary.nodes.into_iter().map(|node| (node.node, node.unplaced_guests)).collect()
             } else {
                 continue;

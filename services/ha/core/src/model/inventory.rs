@@ -25,6 +25,8 @@ pub struct Inventory {
     /// The holders of the leases.
     leases: Arc<BTreeMap<u32, Arc<str>>>,
     migrations: Arc<BTreeMap<u32, Migration>>,
+    /// The guests whose lease was last seen to move in a live migration.
+    arrivals: Arc<BTreeMap<u32, ()>>,
     /// The last valid version.
     pub(super) storages: Option<Arc<StorageConfig>>,
     datacenter: Arc<DatacenterConfig>,
@@ -64,17 +66,19 @@ pub struct GuestState<'a> {
     /// The target of its migration; its own node once that is committed.
     pub migrating_to: Option<&'a str>,
     pub(super) starts_on_boot: bool,
+    pub(super) has_arrived_live: bool,
     pub(super) is_migrating_live: bool,
     pub(super) needs: &'a Arc<Needs>,
 }
 
 impl Default for Inventory {
     fn default() -> Self {
-        let (configs, leases, migrations, datacenter) = Default::default();
+        let (configs, leases, migrations, arrivals, datacenter) = Default::default();
         Self {
             configs,
             leases,
             migrations,
+            arrivals,
             storages: StorageConfig::parse(b"").ok().map(Arc::new),
             datacenter,
         }
@@ -114,6 +118,10 @@ impl Inventory {
             self.set_config(path, text);
         } else if let Some(sid) = lease_of(path) {
             let lease = text.and_then(|text| Lease::parse(text.as_bytes()).ok());
+            let migration = self.migrations.get(&sid.vmid()).filter(|migration| migration.is_live);
+            let has_arrived =
+                migration.zip(lease.as_ref()).is_some_and(|(to, lease)| to.target == lease.node);
+            put(&mut self.arrivals, sid.vmid(), has_arrived.then_some(()));
             put(&mut self.leases, sid.vmid(), lease.map(|lease| lease.node.into()));
         } else if let Some(vmid) = migration_of(path) {
             let record = text.and_then(|text| Record::parse(text.as_bytes()).ok());
@@ -181,6 +189,7 @@ impl Inventory {
             is_template: config.is_template,
             migrating_to: migration.map(|migration| migration.target.as_str()),
             starts_on_boot: config.starts_on_boot,
+            has_arrived_live: self.arrivals.contains_key(&vmid),
             is_migrating_live: migration.is_some_and(|migration| migration.is_live),
             needs: &config.needs,
         }

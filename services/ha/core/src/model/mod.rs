@@ -18,7 +18,11 @@ use quorate_formats::{
 use quorate_types::{GuestKind, Vmid};
 
 pub use self::inventory::{GuestState, Inventory, MIGRATIONS};
-use crate::{Files, Sid, resources::RequestedState, status::State};
+use crate::{
+    Files, Sid,
+    resources::RequestedState,
+    status::{Mode, State},
+};
 
 /// What the nodes report about themselves. The default knows nothing.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -47,6 +51,8 @@ pub struct GuestFacts {
     pub usage: Usage,
     /// It has run for so long that the node's measured free memory reflects it.
     pub is_settled: bool,
+    /// The node's memory was measured after its process began. That settles a guest that arrived with its memory.
+    pub is_measured: bool,
 }
 
 /// The inputs of the model besides the HA [`Files`]. Cheap to clone, and to compare with a clone.
@@ -81,6 +87,19 @@ pub fn affinity(files: &Files, nodes: &BTreeSet<String>) -> Affinity {
     Affinity::new(files.rules(), &groups, nodes)
 }
 
+/// Whether a node's agent has announced a shutdown. Without resources, agents do not update their files.
+fn is_going_down(files: &Files, node: &str) -> bool {
+    let agent = files.agent(node).filter(|_| !files.resources().is_empty());
+    agent.is_some_and(|(agent, _)| agent.leaving || matches!(agent.mode, Mode::Reboot | Mode::Shutdown))
+}
+
+/// Whether maintenance has shut a guest down and is to start it again.
+#[must_use]
+pub fn awaits_restart(files: &Files, vmid: u32) -> bool {
+    let maintenance = Maintenance::parse(files.text(maintenance::PATH)).unwrap_or_default();
+    maintenance.nodes.values().any(|node| node.restart.contains(&vmid))
+}
+
 impl Inputs {
     /// The cluster with these `nodes`, of which `members` are online. Linear in the number of guests.
     #[must_use]
@@ -93,6 +112,8 @@ impl Inputs {
                 || maintenance.enabled().any(|node| node == name)
             {
                 NodeState::Maintenance
+            } else if is_going_down(files, name) {
+                NodeState::NotReady
             } else {
                 NodeState::Available
             }
@@ -164,7 +185,8 @@ impl Inputs {
             node: stored.node.to_owned(),
             target: targets.into_iter().flatten().find(|target| *target != stored.node).map(str::to_owned),
             is_active: !stored.is_template && (stored.is_running || is_wanted || is_booting || is_in_transit),
-            is_settled: facts.is_some_and(|facts| facts.is_settled),
+            is_settled: facts
+                .is_some_and(|facts| facts.is_settled || (facts.is_measured && stored.has_arrived_live)),
             is_ha: resource.is_some(),
             no_failback: resource.is_some_and(|it| {
                 !it.failback || it.group.as_deref().is_some_and(|group| sticky.contains(group))

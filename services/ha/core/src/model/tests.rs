@@ -104,6 +104,38 @@ fn a_booting_node_keeps_room_for_its_onboot_guests() {
 }
 
 #[test]
+fn a_guest_that_arrived_live_counts_by_its_measured_memory() {
+    let mut lab = Lab::new();
+    lab.report("hp2").node.memory = Some(Memory { capacity: 1000 * MIB, measured_free: Some(950 * MIB) });
+    lab.report("hp2").guests.insert(100, GuestFacts { is_measured: true, ..GuestFacts::default() });
+    let record = r#"{"id":"m","vmid":100,"source":"hp1","target":"hp2","state":"switching","online":true,"started":1}"#;
+    lab.write("migrations/100.json", record);
+    lab.write("nodes/hp2/qemu-server/100.conf", "memory: 900\n");
+    lab.write("priv/lease/100", "node: hp2\nsince: 1\n");
+    lab.inputs.inventory.set("migrations/100.json", None);
+    assert_eq!(lab.free_mib("hp2"), Some(950));
+    lab.write("priv/lease/100", "node: hp2\nsince: 2\n");
+    assert_eq!(lab.free_mib("hp2"), Some(100), "it was started anew");
+}
+
+#[test]
+fn a_node_that_shuts_down_takes_no_guests() {
+    let mut lab = Lab::new();
+    lab.write("nodes/hp1/qemu-server/100.conf", "");
+    lab.write("nodes/hp2/lrm_status", r#"{"mode":"reboot"}"#);
+    assert_eq!(lab.survivors(), ["hp2", "hp3"], "without resources, the file is stale");
+    lab.write("ha/resources.cfg", "vm: 100\n");
+    assert_eq!(lab.survivors(), ["hp3"]);
+}
+
+#[test]
+fn only_a_guest_that_maintenance_has_stopped_awaits_a_restart() {
+    let mut lab = Lab::new();
+    lab.write(maintenance::PATH, r#"{"format_version":1,"nodes":{"hp1":{"restart":[100],"leave":[101]}}}"#);
+    assert_eq!([100, 101].map(|vmid| awaits_restart(&lab.files, vmid)), [true, false]);
+}
+
+#[test]
 fn measured_memory_counts_unless_a_percentage_is_set() {
     let mut lab = Lab::new();
     lab.report("hp1").node.memory = Some(Memory { capacity: 1000 * MIB, measured_free: Some(950 * MIB) });

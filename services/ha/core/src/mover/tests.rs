@@ -583,7 +583,7 @@ fn continuous_rebalancing_does_not_oscillate_under_noisy_load() {
                 let cpus = if vmid == burst { 6.0 } else { world.below(100) as f64 / 100.0 };
                 let usage = Usage { cpus, memory: (512 + world.below(512)) << 20 };
                 let facts = Arc::make_mut(&mut world.inputs.facts).nodes.get_mut(&guest.node).unwrap();
-                facts.guests.insert(vmid, GuestFacts { usage, is_settled: true });
+                facts.guests.insert(vmid, GuestFacts { usage, is_settled: true, is_measured: true });
             }
             world.run(10);
         }
