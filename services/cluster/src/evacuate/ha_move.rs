@@ -13,6 +13,8 @@ const PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which HA may show a guest as migrating while no migration runs. It covers the target's lease, the preflight
 /// checks and a restart of the daemons.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same for a container, which HA relocates without a migration. It covers a slow shutdown.
+const RELOCATION_TIMEOUT: Duration = Duration::from_secs(1800);
 /// How long the sight of a running migration makes it unnecessary to ask migrationd again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -79,8 +81,9 @@ impl<'a> HaMove<'a> {
             (self.is_picked_up, self.last_active) = (true, now);
         }
         let idle = now.saturating_sub(self.last_active);
-        if idle > STALL_TIMEOUT {
-            let (target, seconds) = (&service.target, STALL_TIMEOUT.as_secs());
+        let limit = if service.sid.starts_with("ct:") { RELOCATION_TIMEOUT } else { STALL_TIMEOUT };
+        if idle > limit {
+            let (target, seconds) = (&service.target, limit.as_secs());
             let symptom = format!(
                 "HA shows the guest as moving to '{target}', but no migration has run for {seconds} s"
             );
@@ -141,6 +144,16 @@ mod tests {
             let is_migrating_at = |second| second > 100 && !(600..660).contains(&second);
             assert_eq!(run(status_at, is_migrating_at), (7200, Ok(())));
         }
+    }
+
+    #[test]
+    fn a_container_may_take_long_to_shut_down() {
+        let status_at = |second| {
+            let mut status = status(if second < 600 { "a" } else { "b" }, "b", true);
+            status.services[0].sid = "ct:100".to_owned();
+            status
+        };
+        assert_eq!(run(status_at, |_| false), (600, Ok(())));
     }
 
     #[test]
