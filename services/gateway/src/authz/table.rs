@@ -600,7 +600,13 @@ fn placement() -> Services {
                 }),
                 each("EnableMaintenance", || {
                     by(Manage, MOVE_OR_PLAN, |r: quorate_proto::ha::v1::EnableMaintenanceRequest, needs| {
-                        move_guests(!r.dry_run, needs)
+                        move_guests(!r.dry_run, needs);
+                        if !r.dry_run {
+                            if r.unplaced() == quorate_proto::ha::v1::UnplacedPolicy::Shutdown {
+                                needs.guests_of(r.node.clone(), &[], &[VmPowerMgmt]);
+                            }
+                            needs.guests_of(r.node, &[], &[VmMigrate]);
+                        }
                     })
                 }),
                 each("Rebalance", || {
