@@ -611,7 +611,9 @@ fn placement() -> Services {
                 }),
                 each("Rebalance", || {
                     by(Manage, MOVE_OR_PLAN, |r: quorate_proto::ha::v1::RebalanceRequest, needs| {
-                        move_guests(r.apply, needs)
+                        move_guests(r.apply, needs);
+                        // had rejects more than 100.
+                        r.moves.iter().take(100).for_each(|given| needs.guest(given.vmid, &[VmMigrate]));
                     })
                 }),
             ],
