@@ -522,8 +522,7 @@ fn move_guests(changes: bool, needs: &mut super::Needs) {
 
 fn placement() -> Services {
     const MOVE: &str = "`Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`";
-    const MOVE_OR_PLAN: &str =
-        "`Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`; only to plan, `Sys.Audit` and `VM.Audit` on `/`";
+    const MOVE_OR_PLAN: &str = "`Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`; `VM.Migrate` on each guest of the node or in `moves`, and `VM.PowerMgmt` to shut them down; only to plan, `Sys.Audit` and `VM.Audit` on `/`";
     const MIGRATE: &str = "`VM.Migrate` on the guest; `Datastore.AllocateSpace` on `target_storage`";
     const EVACUATE: &str = "`Sys.Console` on `/`; `VM.Migrate` on `/vms` and on each guest of the node";
     const RESOURCES: &str = "guests with `VM.Audit`, or everything with `Sys.Audit` on `/`";
