@@ -137,9 +137,7 @@ impl<'a> Pass<'a> {
             }
         }
         for (from, vmid, to) in arrivals {
-            // A guest that was only visiting keeps its first home.
-            let home = self.file.nodes.iter().find(|(_, node)| node.away.get(&vmid) == Some(&from));
-            let home = home.map_or(from, |(home, _)| home.clone());
+            let home = self.home(vmid, &from);
             if let Some(node) = self.file.nodes.get_mut(&home) {
                 node.away.insert(vmid, to.to_owned());
             }
@@ -156,13 +154,16 @@ impl<'a> Pass<'a> {
         let may_still_stop =
             |vmid| self.file.moved_at.get(&vmid).is_some_and(|at| view.clock.abs_diff(*at) < SHUTDOWN_WAIT);
         for vmid in node.restart.clone().into_iter().filter(|vmid| !operations.contains_key(vmid)) {
-            match view.guest(vmid).filter(|guest| guest.node == name || guest.is_ha()) {
+            let state = node.guests.get(&vmid).map(|progress| progress.state);
+            let is_away = node.away.contains_key(&vmid);
+            match view.guest(vmid).filter(|guest| guest.node == name || guest.is_ha() || is_away) {
                 Some(guest) if !guest.is_running => _ = node.shut_down.remove(&vmid),
                 Some(guest) if !guest.is_up() || node.shut_down.contains(&vmid) => {}
-                Some(_) if !node.enabled && may_still_stop(vmid) => {}
+                Some(_)
+                    if !node.enabled && !is_away && state != Some(State::Moving) && may_still_stop(vmid) => {}
                 Some(_) | None => {
                     node.restart.remove(&vmid);
-                    node.leave.extend(node.enabled.then_some(vmid));
+                    node.leave.extend((state == Some(State::ShutDown) && node.enabled).then_some(vmid));
                 }
             }
         }
@@ -296,6 +297,10 @@ impl<'a> Pass<'a> {
                 old.remove(&vmid).filter(|progress| progress.state == State::Moved && progress.target == at);
             node.guests.entry(vmid).or_insert_with(|| known.unwrap_or_else(|| moved(at)));
         }
+        for (vmid, at) in node.away.iter().filter(|(vmid, _)| node.restart.contains(vmid)) {
+            let cause = format!("it has moved to '{at}', but has not started there; see 'pvecm log'");
+            node.guests.insert(*vmid, Progress { state: State::Blocked, cause, ..Progress::default() });
+        }
         for (vmid, operation) in &self.file.operations {
             if operation.to == name || (operation.from == name && old.contains_key(vmid)) {
                 let progress =
@@ -348,10 +353,11 @@ impl<'a> Pass<'a> {
         let mut old = std::mem::take(&mut node.guests);
         old.retain(|_, progress| progress.state != State::Moved);
         // The guests that were shut down come first: they are out of service, and need the room that they had.
-        for vmid in node.restart.iter().chain(node.away.keys()).copied() {
+        let starts = node.restart.iter().filter(|vmid| !node.away.contains_key(vmid));
+        for vmid in starts.chain(node.away.keys()).copied().collect::<Vec<_>>() {
             let Some(guest) = self.view.guest(vmid) else { continue };
             let (mut progress, is_start) =
-                (old.remove(&vmid).unwrap_or_default(), node.restart.contains(&vmid));
+                (old.remove(&vmid).unwrap_or_default(), !node.away.contains_key(&vmid));
             if is_start {
                 self.planner().activate(vmid);
             }
@@ -372,6 +378,10 @@ impl<'a> Pass<'a> {
                             if is_start { (Purpose::Start, name) } else { (Purpose::Return, guest.node) };
                         if self.has_slot(name) {
                             self.launch(vmid, &mut progress, purpose, from, name);
+                            // If the migration leaves it stopped, it is started.
+                            node.restart.extend(
+                                (progress.state == State::Moving && guest.is_running).then_some(vmid),
+                            );
                         }
                     }
                 }

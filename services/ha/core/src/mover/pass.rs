@@ -211,6 +211,11 @@ impl<'a> Pass<'a> {
                 if is_done { "reported" } else { "failed" }
             ));
         }
+        let is_down = self.view.guest(vmid).is_some_and(|guest| !guest.is_active());
+        if *purpose == Purpose::Drain && is_done && is_down && error.is_some() {
+            let home = self.home(vmid, from);
+            self.file.nodes.get_mut(&home).into_iter().for_each(|node| _ = node.restart.insert(vmid));
+        }
         let progress = match purpose {
             Purpose::Rebalance => {
                 let mut guests = self.file.rebalancing.iter_mut().flat_map(|run| &mut run.guests);
@@ -231,6 +236,12 @@ impl<'a> Pass<'a> {
         if error.is_some() || is_done {
             set_cause(progress, &error.unwrap_or_default());
         }
+    }
+
+    /// The node to which a guest that leaves `from` returns. One that was only visiting keeps its first home.
+    pub(super) fn home(&self, vmid: u32, from: &str) -> String {
+        let home = self.file.nodes.iter().find(|(_, node)| node.away.get(&vmid).is_some_and(|at| at == from));
+        home.map_or(from, |(home, _)| home).to_owned()
     }
 
     /// The transaction that stores the result.

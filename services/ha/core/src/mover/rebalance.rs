@@ -57,6 +57,7 @@ impl Trigger {
             moves_max: LOOKAHEAD,
             includes_non_ha: settings.all_guests,
             includes_containers: false,
+            includes_local_disks: false,
             fixed: cooling.chain(pass.locked()).collect(),
         };
         let is_quiet = pass.model().guests.values().all(|guest| guest.target.is_none());
@@ -183,11 +184,15 @@ pub fn propose_rebalancing(
 ) -> Result<Proposal, Rejection> {
     let model = OnceCell::new();
     let mut pass = begin(view, &model, "")?;
+    // Otherwise a guest that cannot migrate would end every attempt.
+    let last = pass.file.rebalancing.iter().filter(|run| view.clock.abs_diff(run.since) < COOLDOWN);
+    let failed = last.flat_map(|run| &run.guests).filter(|(_, guest)| !guest.failed.is_empty());
+    let fixed = failed.map(|(vmid, _)| *vmid).chain(pass.locked()).collect();
     let options = RebalancingOptions {
         threshold: GOAL,
         moves_max,
         includes_containers: containers,
-        fixed: pass.locked(),
+        fixed,
         ..RebalancingOptions::default()
     };
     Ok(pass.planner().rebalance(&options))

@@ -8,6 +8,7 @@ use quorate_state::Newer;
 
 use super::{
     View,
+    nodes::ATTEMPTS,
     pass::{Pass, set_cause},
 };
 use crate::{Edit, Files, status::MANAGER};
@@ -122,6 +123,10 @@ pub fn enable(view: &View<'_>, request: &Enable<'_>) -> Result<Enabled, Rejectio
     let mut pass = begin(view, &model, request.via)?;
     let before = pass.file.clone();
     let was_enabled = before.enabled().any(|node| node == name);
+    // The policy also covers the guests whose migration has failed for good.
+    let guests = before.nodes.get(name).filter(|node| node.enabled).into_iter().flat_map(|node| &node.guests);
+    let given_up: Vec<u32> =
+        guests.filter(|(_, guest)| guest.failed.len() >= ATTEMPTS).map(|(vmid, _)| *vmid).collect();
     let node = pass.set_mode(name, true, request.user);
     node.ha_only = false;
     // A repeated request without a policy keeps the earlier choice.
@@ -135,7 +140,7 @@ pub fn enable(view: &View<'_>, request: &Enable<'_>) -> Result<Enabled, Rejectio
         let anyway: BTreeSet<u32> = anyway.iter().map(|why| why.vmid).collect();
         displaced.retain(|why| !anyway.contains(&why.vmid));
     }
-    let unplaced = plan.unplaced.iter().map(|why| why.vmid);
+    let unplaced = plan.unplaced.iter().map(|why| why.vmid).chain(given_up);
     let node = pass.file.nodes.entry(name.to_owned()).or_default();
     match request.unplaced {
         Unplaced::Unchecked => {}

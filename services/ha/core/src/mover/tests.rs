@@ -354,10 +354,37 @@ fn retries_try_other_targets_and_end() {
     assert_eq!((node.phase, &*node.guests[&100].cause), (Phase::Blocked, "no route to host"));
     assert_eq!(node.guests[&100].failed, ["n2", "n3", "n2", "n2"]);
     assert!(world.calls.len() == nodes::ATTEMPTS && world.calls[3].0 - world.calls[2].0 > 20);
-    world.faults.1 = 0;
     world.enable("n1", Unplaced::Reject).unwrap();
-    world.run(20);
+    world.run(1000);
+    assert_eq!(world.calls.len(), 2 * nodes::ATTEMPTS);
+    world.enable("n1", Unplaced::Leave).unwrap();
     assert_eq!(world.node("n1").phase, Phase::Drained);
+}
+
+#[test]
+fn a_guest_that_a_migration_leaves_stopped_blocks_the_drain_and_is_started_at_home() {
+    let mut world = World::new(2, &[(100, "n1", 1)]);
+    let die = |world: &mut World, to: &str| {
+        world.run(2);
+        let Job { caller, .. } = world.jobs.pop().unwrap();
+        world.change(100, |guest| {
+            (guest.node, guest.is_running, guest.config) = (to.into(), false, String::new())
+        });
+        world.answer(caller.as_ref(), 100, Err("it did not start"));
+        world.run(60);
+    };
+    world.enable("n1", Unplaced::Reject).unwrap();
+    die(&mut world, "n2");
+    assert_eq!(world.node("n1").phase, Phase::Blocked);
+    world.disable("n1");
+    world.run(60);
+    assert_eq!((world.on("n1"), world.file().nodes.len()), (vec![100], 0));
+
+    world.enable("n1", Unplaced::Reject).unwrap();
+    world.run(60);
+    world.disable("n1");
+    die(&mut world, "n1");
+    assert_eq!((world.on("n1"), world.file().nodes.len()), (vec![100], 0));
 }
 
 #[test]
@@ -521,6 +548,8 @@ fn a_rebalancing_runs_one_move_at_a_time_and_stops_at_a_failure() {
     assert!(world.calls.len() == 1 && !world.file().rebalancing.unwrap().is_running());
 
     let given: Vec<_> = proposal.moves.iter().map(|planned| (planned.vmid, planned.to.clone())).collect();
+    let next = propose_rebalancing(&world.view(), false, 10).unwrap();
+    assert!(next.moves.iter().all(|planned| planned.vmid != given[0].0));
     assert!(check_rebalancing(&world.view(), false, &given).unwrap().after < 0.01);
     assert!(check_rebalancing(&world.view(), false, &[(100, "n9".into())]).is_err());
     world.faults.1 = 0;
