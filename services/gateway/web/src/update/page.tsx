@@ -1,7 +1,8 @@
 // The cluster's Update tab. It is one chunk, so it keeps working when the update replaces the UI's files.
-import { useState } from "preact/hooks";
+import { useRef, useState } from "preact/hooks";
 
 import {
+  type GetRollingUpdateResponse,
   type RollingUpdate,
   RollingUpdateState as State,
   UpdateStep as Step,
@@ -138,15 +139,31 @@ function Summary({ update }: { update: RollingUpdate }) {
   );
 }
 
+/** The most log lines that the page keeps; the task's log has all. */
+const LINES_MAX = 1000;
+
+/** The update and its log, of which only the lines after those in `known` are transferred. */
+async function fetchUpdate(
+  known: GetRollingUpdateResponse | undefined,
+  signal: AbortSignal,
+): Promise<GetRollingUpdateResponse> {
+  const logAfter = known?.log[known.log.length - 1]?.sequence;
+  // A node that reboots may never answer.
+  const response = await client(UpdateService).getRollingUpdate({ logAfter }, { signal, timeoutMs: 10_000 });
+  if (!known) return response;
+  if (response.update?.id !== known.update?.id) return fetchUpdate(undefined, signal);
+  return { ...response, log: [...known.log, ...response.log].slice(-LINES_MAX) };
+}
+
 /** The current or last update, and the button that starts one. */
 export function Update() {
   const [every, setEvery] = useState(5000);
+  const last = useRef<GetRollingUpdateResponse | undefined>(undefined);
   const { data, error, reload } = useQuery(
     async (signal) => {
-      // A node that reboots may never answer.
-      const response = await client(UpdateService).getRollingUpdate({}, { signal, timeoutMs: 10_000 });
-      setEvery(isOpen(response.update) ? 1000 : 5000);
-      return response;
+      last.current = await fetchUpdate(last.current, signal);
+      setEvery(isOpen(last.current.update) ? 1000 : 5000);
+      return last.current;
     },
     [],
     { every },

@@ -64,8 +64,8 @@ const COLUMNS: Column<NodeUpdatePlan>[] = [
   {
     title: "Check",
     cell: ({ obstacles, hasCommand }) => (
-      <Status tone={obstacles.length ? "bad" : "good"}>
-        {obstacles.map(sentence).join(" ") || (hasCommand ? "Ready" : "Ready, without an update command")}
+      <Status tone={obstacles.length || !hasCommand ? "bad" : "good"}>
+        {obstacles.map(sentence).join(" ") || (hasCommand ? "Ready" : "Unknown")}
       </Status>
     ),
   },
