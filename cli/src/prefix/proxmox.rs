@@ -112,7 +112,7 @@ pub(super) const OPTIONS: &[(&str, &str)] = &[
     ("ha-manager groupset", "comment delete digest nodes nofailback restricted"),
     ("ha-manager remove", "purge"),
     ("ha-manager rules add", "affinity comment disable nodes resources strict"),
-    ("ha-manager rules config", "output-format resource type"),
+    ("ha-manager rules config", "resource type"),
     ("ha-manager rules set", "affinity comment delete digest disable nodes resources strict"),
     ("ha-manager set", "comment delete digest failback group max_relocate max_restart state"),
     ("ha-manager status", "verbose"),
