@@ -62,7 +62,6 @@ fn the_sweep_covers_every_step_of_a_recovery() {
         "vm:100 moved from hp2 to hp3",
         "vm:100 lease acquired on hp3",
         "vm:100 started on hp3",
-        "ct:101 started on hp3",
     ];
     sweeps(Story::Recovery, "", &steps);
 }

@@ -343,9 +343,14 @@ fn run_sweep(arguments: &Arguments, sweep: Sweep) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let mut code = ExitCode::SUCCESS;
-    for (number, case) in
-        cases.iter().enumerate().filter(|(number, _)| only.is_none_or(|only| only == *number))
-    {
+    let mut chosen: Vec<_> =
+        cases.iter().enumerate().filter(|(number, _)| only.is_none_or(|only| only == *number)).collect();
+    // So that the first minutes of a long sweep sample all stories, steps and faults.
+    chosen.sort_by_key(|(number, _)| number % 23);
+    for (done, (number, case)) in chosen.into_iter().enumerate() {
+        if done > 0 && done.is_multiple_of(100) {
+            println!("{done} of {} cases in {:.0} s", cases.len(), begin.elapsed().as_secs_f64());
+        }
         let report = case.run(lines, mutation);
         totals.add(&report);
         let Some((at, violation)) = report.violation else { continue };

@@ -15,13 +15,18 @@ use crate::mutation::Mutation;
 
 /// How long a stopping node waits for its release to be delivered.
 const FAREWELL: Duration = Duration::from_millis(200);
+/// How long the config store may be unwritable before the node yields.
+const STORE_GRACE: Duration = Duration::from_secs(3);
 
 pub(super) async fn drive(node: Node) {
     let mut lease = Lease::new(node.host(|host| host.id.get()));
     let (mut inputs, name) = (VecDeque::new(), node.name());
     loop {
         let is_stopping = node.is_stopping(Program::Clusterd);
-        let fitness = match node.mirror().maintenance.enabled().any(|other| other == name) {
+        let is_absent = node.with(|world| {
+            world.hosts[node.index].absent_since.is_some_and(|since| world.now() > since + STORE_GRACE)
+        });
+        let fitness = match is_absent || node.mirror().maintenance.enabled().any(|other| other == name) {
             _ if is_stopping => Fitness::Unfit,
             true => Fitness::LastResort,
             false => Fitness::Fit,

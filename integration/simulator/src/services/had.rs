@@ -21,6 +21,7 @@ use super::{
     task::{Node, Pending, Result, index, name},
     world::World,
 };
+use crate::mutation::Mutation;
 
 /// The deadline of a call to guestd or migrationd.
 const CALL_TIMEOUT: Duration = Duration::from_secs(80);
@@ -63,7 +64,7 @@ impl Snapshot {
 fn fingerprint(world: &World, node: usize) -> impl PartialEq + use<> {
     let host = &world.hosts[node];
     let ring = world.cluster.quorum(host.id).map(|status| status.ring);
-    (host.mirror.version, ring, world.is_writable(node), world.layout.capacities[0])
+    (host.mirror.version, ring, world.is_writable(node), world.reported.clone())
 }
 
 /// The result of a task that the agent's driver has started.
@@ -169,6 +170,9 @@ async fn execute(node: Node, output: Output) -> Completion {
             Output::Start(sid) => node.start(guest(sid)).await,
             Output::Stop(sid) => node.shut_down(guest(sid)).await,
             Output::Migrate(sid, target) => node.migrate(guest(sid), index(&target)).await,
+            Output::Kill(_) if node.with(|world| world.mutates(Mutation::NoGuards)) => {
+                Err("it survives".to_owned())
+            }
             Output::Kill(sid) => {
                 node.destroy(guest(sid));
                 Ok(())

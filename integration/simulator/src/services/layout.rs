@@ -1,14 +1,9 @@
 //! The nodes, guests and rules of a run.
 
-use std::{fmt::Write as _, sync::Arc};
+use std::fmt::Write as _;
 
 use config_store_core::Operation;
-use ha_core::{
-    Edit, Sid,
-    model::{Facts, NodeFacts},
-    resources,
-};
-use placement_core::{Memory, Node};
+use ha_core::{Edit, Sid, resources};
 use quorate_formats::{ha::rules, paths};
 use quorate_types::{GuestKind, Vmid};
 
@@ -35,7 +30,11 @@ impl Guest {
     pub(super) fn config(&self) -> String {
         let disk = if self.sid.is_container() { "rootfs" } else { "scsi0" };
         let vmid = self.sid.vmid();
-        format!("cores: 1\nmemory: {}\n{disk}: nas:{vmid}/vm-{vmid}-disk-0.raw\n", self.memory * 1024)
+        let onboot = u8::from(!self.is_ha);
+        format!(
+            "cores: 1\nonboot: {onboot}\nmemory: {}\n{disk}: nas:{vmid}/vm-{vmid}-disk-0.raw\n",
+            self.memory * 1024
+        )
     }
 }
 
@@ -112,18 +111,6 @@ impl Layout {
 
     pub(super) fn guest(&self, vmid: u32) -> Guest {
         self.guests[vmid as usize - 100]
-    }
-
-    /// What the nodes report. Only configured memory counts.
-    pub(super) fn facts(&self) -> Arc<Facts> {
-        let facts = |(index, capacity): (usize, &u64)| {
-            let memory = Some(Memory { capacity: capacity << 30, measured_free: None });
-            (
-                name(index),
-                NodeFacts { node: Node { memory, cpus: 8, ..Node::default() }, ..NodeFacts::default() },
-            )
-        };
-        Arc::new(Facts { nodes: self.capacities.iter().enumerate().map(facts).collect() })
     }
 
     /// The operations that fill an empty config store.

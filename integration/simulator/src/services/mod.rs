@@ -104,6 +104,7 @@ fn play<F: Future<Output = ()>>(world: World, story: impl FnOnce(Node) -> F + 's
         first.with(|world| {
             world.cluster.run_for(TICK);
             world.refresh();
+            world.report_facts();
             world.observe_tick();
             if world.now() > RUN_MAX {
                 world.fail("progress", "a run ends", format!("{:?}", world.lacks()));

@@ -93,10 +93,7 @@ impl Node {
     /// Failovers may leave the guests so distributed that a drain or a return has no room.
     fn add_memory(&self) {
         self.note("the operator adds memory to all nodes");
-        self.with(|world| {
-            world.layout.capacities.iter_mut().for_each(|capacity| *capacity += 4);
-            world.facts = world.layout.facts();
-        });
+        self.with(|world| world.layout.capacities.iter_mut().for_each(|capacity| *capacity += 4));
     }
 
     /// Replaces the update's record through this node's clusterd.

@@ -46,12 +46,12 @@ impl Story {
     fn layout(self) -> Layout {
         let mut layout = Layout::new(vec![8; if self == Self::Recovery { 5 } else { 3 }]);
         let (vm, container) = (layout.add(1, Vm, true, 2), layout.add(1, Container, true, 1));
-        let other = layout.add(0, Vm, true, 2);
+        layout.add(0, Vm, true, 2);
         match self {
             Self::Update => {
                 layout.add(1, Vm, false, 2);
                 layout.add(0, Container, false, 1);
-                layout.rules.push(Rule::Apart([vm, other]));
+                layout.rules.push(Rule::Together([vm, container]));
             }
             // hp3 is the target, and hp4 takes its place if it fails.
             Self::Recovery => {
@@ -118,14 +118,14 @@ impl Story {
         self.run(None, lines, mutation)
     }
 
-    /// The cases for these steps: each of the first three nodes crashes at each. A quick sweep alternates between short and long
-    /// outages, and of the update it takes hp2's own steps. The full one adds kills, pauses and partitions.
+    /// The cases for these steps: each of the first three nodes crashes at each. A quick sweep makes every third outage long, and
+    /// takes of the update only hp2's own steps, and of the recovery only the VM's. The full one adds kills, pauses and partitions.
     #[must_use]
     pub fn cases(self, steps: &[String], is_full: bool) -> Vec<Case> {
-        let is_quick = |step: &&String| {
-            self != Self::Update
-                || step.starts_with("update of hp2")
-                || step.starts_with("maintenance of hp2")
+        let is_quick = |step: &&String| match self {
+            Self::Update => step.starts_with("update of hp2") || step.starts_with("maintenance of hp2"),
+            Self::Recovery => !step.starts_with("ct:"),
+            Self::Migration => true,
         };
         let mut cases = Vec::new();
         for (number, step) in steps.iter().filter(|step| is_full || is_quick(step)).enumerate() {
@@ -138,7 +138,7 @@ impl Story {
                     );
                     strikes.extend([Strike::PauseAll(LONG), Strike::Partition(0, LONG)]);
                 } else {
-                    strikes.remove((number + node) % 2);
+                    strikes.remove(usize::from(!(number + node).is_multiple_of(3)));
                 }
                 cases.extend(strikes.into_iter().map(|strike| Case {
                     story: self,

@@ -117,6 +117,13 @@ fn local(node: &Node, record: &Record) -> Local {
             {
                 Maintenance::Off
             }
+            // The stored phase lags behind a start, and a node that has just booted only looks empty.
+            Maintenance::Drained if world.is_booting(node.index) || !host.responds(Program::Guestd) => {
+                Maintenance::Unknown("guestd is not ready".to_owned())
+            }
+            Maintenance::Drained if !host.boot.guests.is_empty() => {
+                Maintenance::Draining(host.boot.guests.len())
+            }
             mode => mode,
         };
         Local {

@@ -7,8 +7,12 @@ use std::{
     time::Duration,
 };
 
-use ha_core::{LocalLease, Sid, model::Facts};
+use ha_core::{
+    LocalLease, Sid,
+    model::{Facts, NodeFacts},
+};
 use membership_core::stack::ClientId;
+use placement_core::{Memory, Node};
 use quorate_types::NodeId;
 use quorum_core::NodeState;
 use update_core::Job;
@@ -79,6 +83,8 @@ pub(super) struct World {
     pub(super) layout: Layout,
     /// What the nodes report to the placement engine.
     pub(super) facts: Arc<Facts>,
+    /// The source of `facts`: each node's capacity, and whether it is booting.
+    pub(super) reported: Vec<(u64, bool)>,
     pub(super) hosts: Vec<Host>,
     /// The latest committed state of the config store.
     pub(super) latest: Rc<Mirror>,
@@ -114,11 +120,8 @@ impl World {
         };
         Self {
             hosts: cluster.setup().nodes().into_iter().map(host).collect(),
-            facts: if cluster.setup().mutation == Some(Mutation::IgnoreMemory) {
-                Arc::default()
-            } else {
-                layout.facts()
-            },
+            facts: Arc::default(),
+            reported: Vec::new(),
             cluster,
             rng,
             layout,
@@ -199,6 +202,27 @@ impl World {
             let fault = Strike::draw(&mut self.rng, self.hosts.len());
             self.strikes.push(fault);
         }
+    }
+
+    /// Whether a node has yet to start `onboot` guests.
+    pub(super) fn is_booting(&self, node: usize) -> bool {
+        self.hosts[node].boot.onboot_done.len() < self.layout.guests.len()
+    }
+
+    /// Publishes the nodes' reports. Only configured memory counts.
+    pub(super) fn report_facts(&mut self) {
+        let reports: Vec<_> =
+            (0..self.hosts.len()).map(|node| (self.layout.capacities[node], self.is_booting(node))).collect();
+        if reports == self.reported || self.mutates(Mutation::IgnoreMemory) {
+            return;
+        }
+        let facts = |(index, &(capacity, is_booting)): (usize, &(u64, bool))| {
+            let memory = Some(Memory { capacity: capacity << 30, measured_free: None });
+            let node = Node { memory, cpus: 8, ..Node::default() };
+            (name(index), NodeFacts { node, is_booting, ..NodeFacts::default() })
+        };
+        self.facts = Arc::new(Facts { nodes: reports.iter().enumerate().map(facts).collect() });
+        self.reported = reports;
     }
 
     /// Brings the mirrors up to date with the replicas, and shows the checkers what has been committed.
