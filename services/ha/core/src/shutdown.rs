@@ -9,6 +9,7 @@ use quorate_formats::datacenter::ShutdownPolicy;
 
 use crate::{
     files::Files,
+    manager::CANNOT_LEAVE,
     status::{Mode, NodeState, State},
     times::MANAGER_TIMEOUT,
 };
@@ -50,8 +51,10 @@ pub fn evacuation(files: &Files, node: &str) -> Evacuation {
     let is_noticed = manager.node_status.get(node) == Some(&NodeState::Maintenance);
     let is_moving = local.any(|(sid, service)| match service.state {
         State::Migrate | State::Relocate => true,
-        // The manager gives a reason for every guest that it cannot move.
-        State::Started => files.lease_holder(*sid).is_some() && (!is_noticed || service.reason.is_empty()),
+        // A failed migration is retried; only a guest that fits nowhere is given up.
+        State::Started => {
+            files.lease_holder(*sid).is_some() && (!is_noticed || !service.reason.starts_with(CANNOT_LEAVE))
+        }
         _ => false,
     });
     match (is_moving, is_noticed) {

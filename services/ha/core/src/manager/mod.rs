@@ -20,6 +20,7 @@ use std::{
 
 pub use command::{Command, PATH as COMMANDS};
 pub use health::Health;
+pub(crate) use placement::CANNOT_LEAVE;
 use placement::Need;
 pub use request::{MoveRequest, Rejection};
 
@@ -49,6 +50,13 @@ pub struct ClusterView {
     pub inputs: Inputs,
     /// Unix time, for display only.
     pub clock: u64,
+}
+
+impl ClusterView {
+    /// The lock in a container's config; `None` for a VM, whose migration checks its lock.
+    fn container_lock(&self, sid: Sid) -> Option<&str> {
+        self.inputs.inventory.guest(sid.vmid())?.lock.filter(|_| sid.is_container())
+    }
 }
 
 /// When a file version was first observed.

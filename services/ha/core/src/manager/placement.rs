@@ -5,8 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use placement_core::{Mode, Obstacle, Planner, Request};
-use quorate_formats::{ha::maintenance, syntax::property};
+use placement_core::{Mode, NodeState, Obstacle, Planner, Request};
+use quorate_formats::{
+    ha::maintenance::{self, Maintenance},
+    syntax::property,
+};
 
 use super::{Round, model};
 use crate::{
@@ -17,6 +20,11 @@ use crate::{
 
 /// Begins each reason that holds only as long as the engine repeats it.
 pub(super) const CANNOT: &str = "cannot ";
+
+/// Begins the reason of a guest that a shutdown need not wait for.
+pub(crate) const CANNOT_LEAVE: &str = "cannot leave its node, which is in maintenance";
+/// Concurrent moves from one node that the manager begins on its own. More would share one link, and might never converge.
+const MOVES_MAX: usize = 4;
 
 /// The decision that a service waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -120,13 +128,21 @@ impl Round<'_> {
     fn start(&mut self, planner: &mut Planner<'_>, sid: Sid) {
         let (vmid, service) = (sid.vmid(), &self.new.service_status[&sid]);
         let (node, is_requested) = (service.node.clone(), service.state == State::Stopped);
+        // Maintenance would hide the other obstacles.
+        let is_in_maintenance = self.is_in_maintenance(&node);
+        if is_in_maintenance {
+            planner.set_state(&node, NodeState::Available);
+        }
         let obstacles = self.own_obstacles(planner, sid, Mode::Start);
+        if is_in_maintenance {
+            planner.set_state(&node, NodeState::Maintenance);
+        }
         let is_forbidden = obstacles.iter().any(is_of_rule);
         let rebalances = is_requested && self.rebalances_on_start();
         let prefers_any = !self.has_group(sid) && self.files.resources()[&sid].failback;
         // A guest that resumes after its node's reboot had its room there. A relocation would remove the lock of a config.
         let chooses = is_forbidden
-            || self.is_in_maintenance(&node)
+            || is_in_maintenance
             || (is_requested && (rebalances || prefers_any || !obstacles.is_empty()));
         let is_locked = self.cluster.inputs.inventory.guest(vmid).is_some_and(|guest| guest.lock.is_some());
         let request = Request { ignores_current: rebalances, ..Request::new(vmid, Mode::Start) };
@@ -185,20 +201,11 @@ impl Round<'_> {
             self.is_in_maintenance(&service.node)
                 && !service.maintenance_node.as_ref().is_some_and(can_return)
         });
-        if !leaving.is_empty() {
-            let plan = planner.place(&vmids(&leaving), Mode::Run, &[]);
-            for planned in plan.moves {
-                let Some(sid) = model::sid_of(&self.new, planned.vmid) else { continue };
-                self.order_move(planner, sid, State::Migrate, &planned.to);
-            }
-            for explanation in plan.unplaced {
-                let Some(sid) = model::sid_of(&self.new, explanation.vmid) else { continue };
-                self.set_reason(
-                    sid,
-                    format!("{CANNOT}leave its node, which is in maintenance: {explanation}"),
-                );
-            }
+        let mut moving: BTreeMap<String, usize> = BTreeMap::new();
+        for service in self.new.service_status.values().filter(|service| service.target.is_some()) {
+            *moving.entry(service.node.clone()).or_default() += 1;
         }
+        self.drain(planner, cluster, &leaving, &mut moving);
         // A rebalancing may have chosen a target already.
         let mut idle: BTreeSet<Sid> =
             staying.iter().copied().filter(|sid| cluster.guests[&sid.vmid()].target.is_none()).collect();
@@ -209,12 +216,60 @@ impl Round<'_> {
                 continue;
             }
             let Some(target) = self.review(planner, cluster, sid) else { continue };
+            if moving.get(&self.new.service_status[&sid].node).is_some_and(|count| *count >= MOVES_MAX) {
+                continue;
+            }
             for guest in partners.into_iter().chain([sid]) {
-                if self.new.service_status[&guest].node != target {
+                let node = &self.new.service_status[&guest].node;
+                if node != target {
+                    *moving.entry(node.clone()).or_default() += 1;
                     idle.remove(&guest);
                     self.order_move(planner, guest, State::Migrate, target);
                 }
             }
+        }
+    }
+
+    /// Moves guests off nodes in maintenance. `moving` counts the moves from each node.
+    ///
+    /// The plan includes the guests that the mover has yet to move, as the plan that was accepted for the maintenance did.
+    /// Otherwise a small HA guest could take the only room for a large one.
+    fn drain(
+        &mut self,
+        planner: &mut Planner<'_>,
+        cluster: &placement_core::Cluster,
+        leaving: &[Sid],
+        moving: &mut BTreeMap<String, usize>,
+    ) {
+        if leaving.is_empty() {
+            return;
+        }
+        let file = Maintenance::parse(self.files.text(maintenance::PATH)).unwrap_or_default();
+        let others = cluster.guests.iter().filter(|(vmid, guest)| {
+            let is_to_move = file.nodes.get(&guest.node).is_some_and(|node| {
+                node.enabled
+                    && !node.ha_only
+                    && ![&node.leave, &node.shut_down, &node.restart].iter().any(|set| set.contains(*vmid))
+            });
+            is_to_move && guest.is_active && !guest.is_ha && guest.target.is_none()
+        });
+        let all: Vec<u32> = others.map(|(vmid, _)| *vmid).chain(vmids(leaving)).collect();
+        let plan = planner.place(&all, Mode::Run, &[]);
+        let own: BTreeMap<u32, Sid> = leaving.iter().map(|sid| (sid.vmid(), *sid)).collect();
+        for planned in plan.moves {
+            planner.reserve(planned.vmid, &planned.to);
+            let Some(sid) = own.get(&planned.vmid) else { continue };
+            let count = moving.entry(planned.from).or_default();
+            if *count < MOVES_MAX {
+                *count += 1;
+                self.order_move(planner, *sid, State::Migrate, &planned.to);
+            } else if self.new.service_status[sid].reason.starts_with(CANNOT) {
+                self.set_reason(*sid, String::new());
+            }
+        }
+        for explanation in plan.unplaced {
+            let Some(sid) = own.get(&explanation.vmid) else { continue };
+            self.set_reason(*sid, format!("{CANNOT_LEAVE}: {explanation}"));
         }
     }
 

@@ -32,6 +32,9 @@ pub enum Rejection {
     /// The resource, or one that has to come along, is neither started nor stopped.
     #[error("{0} is in the state '{state}'", state = .1.word())]
     Busy(Sid, State),
+    /// A container that has to move is locked, as by a backup.
+    #[error("{0} is locked ({1})")]
+    Locked(Sid, String),
     /// The target cannot take the guest.
     #[error("{}", .0.iter().map(Obstacle::to_string).collect::<Vec<_>>().join(", and "))]
     Target(Vec<Obstacle>),
@@ -43,7 +46,7 @@ impl Rejection {
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Queued | Self::Busy(_, State::Freeze) => true,
-            Self::Busy(..) => false,
+            Self::Busy(..) | Self::Locked(..) => false,
             Self::Target(obstacles) => {
                 matches!(obstacles[..], [Obstacle::State(NodeState::NotReady | NodeState::Offline)])
             }
@@ -63,7 +66,7 @@ impl MoveRequest {
         health: &BTreeMap<String, Health>,
     ) -> Result<Vec<Sid>, Rejection> {
         let cluster = model::build(files, view, health, files.manager());
-        let mut movers = self.movers(&Planner::new(&cluster), files, files.manager())?;
+        let mut movers = self.movers(&Planner::new(&cluster), files, view, files.manager())?;
         movers.retain(|sid| *sid != self.sid);
         Ok(movers)
     }
@@ -73,6 +76,7 @@ impl MoveRequest {
         &self,
         planner: &Planner<'_>,
         files: &Files,
+        view: &ClusterView,
         status: &ManagerStatus,
     ) -> Result<Vec<Sid>, Rejection> {
         let has_to_move = |sid: &Sid| {
@@ -97,6 +101,9 @@ impl MoveRequest {
             if !matches!(state, State::Started | State::Stopped) {
                 return Err(Rejection::Busy(*sid, state));
             }
+            if let Some(lock) = view.container_lock(*sid) {
+                return Err(Rejection::Locked(*sid, lock.to_owned()));
+            }
         }
         let is_wanted =
             files.resources().get(&sid).is_some_and(|resource| resource.wanted == RequestedState::Started);
@@ -114,11 +121,12 @@ impl MoveRequest {
 impl Round<'_> {
     /// Orders the moves of a request and returns their guests, or records why it is rejected.
     pub(super) fn request_move(&mut self, planner: &mut Planner<'_>, request: &MoveRequest) -> Vec<Sid> {
-        let movers = request.movers(planner, self.files, &self.new).unwrap_or_else(|rejection| {
-            let reason = format!("the move to '{}' was rejected: {rejection}", request.node);
-            self.change(request.sid, |_, service| service.reason = reason);
-            Vec::new()
-        });
+        let movers =
+            request.movers(planner, self.files, self.cluster, &self.new).unwrap_or_else(|rejection| {
+                let reason = format!("the move to '{}' was rejected: {rejection}", request.node);
+                self.change(request.sid, |_, service| service.reason = reason);
+                Vec::new()
+            });
         for sid in &movers {
             let state = if request.is_live { State::Migrate } else { State::Relocate };
             self.order_move(planner, *sid, state, &request.node);

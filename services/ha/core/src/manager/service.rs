@@ -144,12 +144,23 @@ impl Round<'_> {
                     if self.may_have_to_move(resource, service)
                         && !self.manager.failed_migrations.contains_key(&sid)
                     {
-                        self.needs.insert(sid, Need::Review);
+                        self.request_review(sid, service);
                     }
                 }
                 None => {}
             },
             _ => {}
+        }
+    }
+
+    /// A locked container stays: its relocation would interrupt the task, such as a backup, and remove the lock.
+    fn request_review(&mut self, sid: Sid, service: &mut Service) {
+        match self.cluster.container_lock(sid) {
+            Some(lock) if self.is_in_maintenance(&service.node) => {
+                service.reason = format!("{CANNOT}move while it is locked ({lock})");
+            }
+            Some(_) => {}
+            None => _ = self.needs.insert(sid, Need::Review),
         }
     }
 

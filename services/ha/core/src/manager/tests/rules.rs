@@ -1,6 +1,7 @@
 //! Placement: rules, groups, memory and maintenance, with agents that execute every command at once.
 
 use placement_core::Memory;
+use quorate_formats::ha::maintenance;
 
 use super::*;
 use crate::{
@@ -241,6 +242,60 @@ fn a_container_returns_although_its_home_failed_during_the_first_attempt() {
     assert_eq!(site.after_the_death_of("hp2"), "stop 100, start 100 hp1");
     site.lab.cluster.members.insert("hp2".to_owned());
     assert_eq!(site.settle(), "stop 100, start 100 hp2");
+}
+
+#[test]
+fn a_locked_container_is_not_moved() {
+    let mut site = Site::new(&[("ct:100", "hp2")], "", "");
+    site.settle();
+    site.after("nodes/hp2/lxc/100.conf", "lock: backup\n");
+    assert_eq!(site.check("hp1").unwrap_err(), "ct:100 is locked (backup)");
+    assert_eq!(site.after(COMMANDS, "enable-node-maintenance hp2\n"), "");
+    site.assert_reason(100, "locked (backup)");
+    assert_eq!(site.after("nodes/hp2/lxc/100.conf", ""), "stop 100, start 100 hp1");
+}
+
+#[test]
+fn a_drain_leaves_room_for_the_guests_without_ha() {
+    let mut site = Site::new(&[("vm:100", "hp2")], "", "");
+    site.set_memory([4, 8, 1]);
+    site.lab.write("nodes/hp2/qemu-server/200.conf", "memory: 4096\n");
+    site.after("priv/lease/200", "node: hp2\nsince: 1\n");
+    let mut file = maintenance::Maintenance::default();
+    file.nodes.entry("hp2".to_owned()).or_default().enabled = true;
+    site.lab.write(maintenance::PATH, &file.print());
+    assert_eq!(site.after(COMMANDS, "enable-node-maintenance hp2\n"), "migrate 100 hp3");
+}
+
+#[test]
+fn four_guests_leave_a_node_at_a_time() {
+    let guests = ["vm:100", "vm:101", "vm:102", "vm:103", "vm:104", "vm:105"].map(|sid| (sid, "hp2"));
+    let mut site = Site::new(&guests, "", "");
+    site.settle();
+    site.lab.write(COMMANDS, "enable-node-maintenance hp2\n");
+    site.lab.round();
+    site.lab.round();
+    assert_eq!((100..106).filter(|vmid| site.service(*vmid).state == State::Migrate).count(), 4);
+    assert_eq!(site.settle().matches("migrate").count(), 6);
+}
+
+#[test]
+fn maintenance_does_not_let_a_guest_start_against_its_rule() {
+    let mut site = Site::new(&[("vm:100", "hp1")], "", &only(100, "gone"));
+    assert_eq!(site.after(COMMANDS, "enable-node-maintenance hp1\n"), "");
+    site.assert_reason(100, "cannot start");
+}
+
+#[test]
+fn a_shutdown_waits_for_the_retry_of_a_failed_migration() {
+    let mut site = Site::new(&[("vm:100", "hp2")], "", "");
+    site.settle();
+    site.lab.write(COMMANDS, "enable-node-maintenance hp2\n");
+    site.lab.round();
+    site.lab.result(1);
+    site.lab.round();
+    site.assert_reason(100, "failed");
+    assert_eq!(evacuation(&site.lab.files, "hp2"), Evacuation::Moving);
 }
 
 #[test]
