@@ -329,6 +329,13 @@ groups:
         annotations:
           summary: "No node of {{ $labels.cluster }} holds the floating address; see `pvecm floating-address show`"
 
+      - alert: QuorateFloatingAddressDuplicate
+        expr: sum by (cluster) (quorate_floating_address_held) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Several nodes of {{ $labels.cluster }} hold the floating address: more than one partition is quorate"
+
       - alert: QuorateCertificateEnds
         expr: gateway_certificate_expiry_seconds - time() < 14 * 86400
         for: 1h
