@@ -63,11 +63,7 @@ pub(super) fn place(node: &LocalNode, setting: &FloatingAddress) -> Result<Vec<P
     let link = |name: &str| links.iter().find(|(_, it)| it.interface_name == name);
     let is_running =
         |name: &str| link(name).is_some_and(|(_, it)| it.flags.contains(InterfaceFlags::IFF_RUNNING));
-    // Its guests keep a bridge running without an uplink.
-    let has_carrier = |name: &str| {
-        let uplinks = uplinks(name);
-        is_running(name) && (uplinks.is_empty() || uplinks.iter().any(|port| is_running(port)))
-    };
+    let has_carrier = |name: &str| has_carrier(name, &is_running);
     let place = |address: &Address| {
         if let Some(name) = setting.interface.as_deref().filter(|name| link(name).is_none()) {
             return Err(format!("it has no interface {name}"));
@@ -114,11 +110,14 @@ fn matching<'a>(
     }
 }
 
-/// The ports of a bridge that do not lead to guests; none for any other interface.
-fn uplinks(interface: &str) -> Vec<String> {
-    let ports = fs::read_dir(format!("/sys/class/net/{interface}/brif")).into_iter().flatten().flatten();
-    let names = ports.map(|port| port.file_name().to_string_lossy().into_owned());
-    names.filter(|name| !GUEST_PORTS.iter().any(|prefix| name.starts_with(prefix))).collect()
+/// Guests keep a bridge and its VLANs running without an uplink, so this follows the lower interfaces that do not lead to guests.
+fn has_carrier(interface: &str, is_running: &dyn Fn(&str) -> bool) -> bool {
+    let entries = fs::read_dir(format!("/sys/class/net/{interface}")).into_iter().flatten().flatten();
+    let lower =
+        entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_prefix("lower_")?.to_owned()));
+    let uplinks: Vec<String> =
+        lower.filter(|name| !GUEST_PORTS.iter().any(|prefix| name.starts_with(prefix))).collect();
+    is_running(interface) && (uplinks.is_empty() || uplinks.iter().any(|name| has_carrier(name, is_running)))
 }
 
 fn has_capabilities() -> bool {

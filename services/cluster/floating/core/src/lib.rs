@@ -87,6 +87,8 @@ pub enum Message {
     Hold {
         /// Number of the sender's attempt.
         attempt: u64,
+        /// Whether the sender has a valid lease.
+        renews: bool,
     },
     /// The sender does not have the address, and its earlier `Hold`s are void.
     Release {},
@@ -294,14 +296,20 @@ impl Lease {
             self.last_activity = now;
         }
         match message {
-            Message::Hold { attempt } if sender == self.node => {
+            Message::Hold { attempt, .. } if sender == self.node => {
                 let Some(attempt) = self.attempt.take_if(|own| own.number == attempt) else { return };
                 if attempt.ring == Some(ring) && self.may_hold(attempt.began) {
                     self.valid_until = Some(attempt.began + LEASE).filter(|end| now < *end);
                 }
             }
             _ if sender == self.node => {}
-            Message::Hold { .. } => _ = self.holds.insert(sender, now + WAIT),
+            Message::Hold { renews, .. } => {
+                self.holds.insert(sender, now + WAIT);
+                // Two quorate partitions have merged, or a clock has stood still. Both holders may yield; a new claim decides.
+                if renews && self.valid_until.take().is_some() {
+                    self.attempt = None;
+                }
+            }
             Message::Release {} => {
                 self.holds.remove(&sender);
                 self.next_attempt = now;
@@ -324,7 +332,8 @@ impl Lease {
         if self.quorum.quorate && self.wants(now) && self.may_hold(attempt.began) {
             self.claimed = true;
             self.attempt = Some(Attempt { ring: Some(self.quorum.ring), ..attempt });
-            self.outputs.push_back(Output::Multicast(Message::Hold { attempt: number }));
+            let renews = self.valid_until.is_some();
+            self.outputs.push_back(Output::Multicast(Message::Hold { attempt: number, renews }));
         }
     }
 

@@ -66,6 +66,8 @@ struct World {
     detection: [Duration; 2],
     /// Each thing that can happen in a step does so once in this many steps.
     slowness: usize,
+    /// Every ring is quorate, as with `two_node`, so there can be two holders.
+    is_overridden: bool,
 }
 
 fn ids(hosts: &[usize]) -> BTreeSet<u32> {
@@ -83,7 +85,17 @@ impl World {
             (0..count).map(|_| Host { rate: [980, 1000, 1020][dice.below(3)], ..Host::default() }).collect();
         let rings = vec![RingLog { members: (0..count).collect(), ..RingLog::default() }];
         let (now, device) = (Duration::ZERO, has_device.then_some((0, 0)));
-        let mut world = Self { seed, dice, now, hosts, rings, device, detection: [now; 2], slowness: 2 };
+        let mut world = Self {
+            seed,
+            dice,
+            now,
+            hosts,
+            rings,
+            device,
+            detection: [now; 2],
+            slowness: 2,
+            is_overridden: false,
+        };
         (0..count).for_each(|host| world.start(host));
         world
     }
@@ -161,7 +173,13 @@ impl World {
         let total = self.hosts.len() + usize::from(self.device.is_some());
         let present = votes.len() + usize::from(self.device.is_some_and(|(granted, _)| granted == ring));
         let epoch = self.device.map_or(0, |(_, moves)| moves);
-        Quorum { quorate: present * 2 > total, ring: (0, ring as u64), epoch, votes, total: total as u32 }
+        Quorum {
+            quorate: self.is_overridden || present * 2 > total,
+            ring: (0, ring as u64),
+            epoch,
+            votes,
+            total: total as u32,
+        }
     }
 
     fn happens(&mut self) -> bool {
@@ -232,7 +250,13 @@ impl World {
                     Output::Withdraw => host.address_until = Duration::ZERO,
                 }
             }
-            assert!(self.holders().len() <= 1, "seed {}: {:?} at {:?}", self.seed, self.holders(), self.now);
+            assert!(
+                self.is_overridden || self.holders().len() <= 1,
+                "seed {}: {:?} at {:?}",
+                self.seed,
+                self.holders(),
+                self.now
+            );
         }
     }
 
@@ -375,7 +399,26 @@ fn a_hold_counts_only_in_the_ring_that_was_quorate() {
         let quorum =
             Quorum { quorate: true, ring: (1, 4), epoch: 0, votes: [(1, 1), (2, 1)].into(), total: 3 };
         lease.handle(WAIT, Input::Quorum { attempt: 2, quorum });
-        lease.handle(WAIT, Input::Delivered { sender: 1, ring, message: Message::Hold { attempt: 2 } });
+        lease.handle(
+            WAIT,
+            Input::Delivered { sender: 1, ring, message: Message::Hold { attempt: 2, renews: false } },
+        );
         assert_eq!(lease.is_holder(), is_granted);
+    }
+}
+
+#[test]
+fn one_holder_remains_when_two_quorate_partitions_merge() {
+    for seed in 0..20 {
+        let mut world = World::new(seed, 2, false);
+        world.is_overridden = true;
+        world.partition(|host| host, 400);
+        world.run(Duration::from_millis(10_000 + 37 * seed));
+        assert_eq!(world.holders(), [0, 1]);
+        world.partition(|_| 0, 1);
+        world.run(Duration::from_millis(1500));
+        world.is_overridden = false;
+        let holder = world.next_holder(None, 5000);
+        world.stays_with(holder);
     }
 }
