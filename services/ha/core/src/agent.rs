@@ -230,7 +230,8 @@ impl Agent {
         }
         if self.pending_renewal.is_none() {
             let is_needed = !resources.is_empty() || !self.lease.guarded.is_empty() || has_guards;
-            if is_needed {
+            // A claim to manage containers is withdrawn, because an agent of release 0.1.0 would keep it after a downgrade.
+            if is_needed || files.manages_containers(&self.name) {
                 self.renew(now, files, guardable, has_guests, clock, &mut outputs);
             }
         }

@@ -203,3 +203,17 @@ fn guests_are_switched_off_before_the_machine_is() {
     }
     assert!(agent.is_drained(), "{:?}", files.agent("hp1"));
 }
+
+#[test]
+fn an_idle_agent_withdraws_its_claim_to_manage_containers() {
+    let (mut files, path) = (Files::default(), status::agent_path("hp1"));
+    files.write(&path, &status::print(&AgentStatus { containers: true, ..AgentStatus::default() }));
+    let round = |files: &Files| {
+        let mut agent = Agent::new("hp1", RENEW, LocalLease::default());
+        agent.round(RENEW, files, &BTreeMap::new(), 0)
+    };
+    let outputs = round(&files);
+    let [Output::Write(Edit::Put { text, .. })] = &outputs[..] else { panic!("{outputs:?}") };
+    files.write(&path, text);
+    assert!(!files.manages_containers("hp1") && round(&files).is_empty());
+}
