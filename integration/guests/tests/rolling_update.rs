@@ -74,7 +74,12 @@ async fn state_is(node: &Node, state: &str) -> Value {
 }
 
 /// Reboots the nodes that ask for it, until `is_done` holds for the status on `viewer`. Returns their names.
-async fn serve_reboots(lab: &Lab, viewer: &Node, is_done: impl Fn(&Value) -> bool) -> Vec<String> {
+async fn serve_reboots(
+    lab: &Lab,
+    client: &Client,
+    viewer: &Node,
+    is_done: impl Fn(&Value) -> bool,
+) -> Vec<String> {
     let (mut rebooted, mut last, mut changed) = (Vec::new(), Value::Null, Instant::now());
     let mut interval = tokio::time::interval(Duration::from_millis(300));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -87,6 +92,7 @@ async fn serve_reboots(lab: &Lab, viewer: &Node, is_done: impl Fn(&Value) -> boo
             assert!(
                 lab.all().iter().all(|other| other.name() == node.name() || !file(other, "reboot").exists())
             );
+            client.holder(Some(node)).await;
             remove(node, "reboot");
             remove(node, "run/reboot-required");
             node.start().await.expect("the node starts");
@@ -174,7 +180,8 @@ async fn update_under_load(kill_coordinator: bool) {
     if kill_coordinator {
         touch(first, "hold");
         update(first, &format!("{start} --detach"), 0).await;
-        rebooted = serve_reboots(&lab, viewer, |_| file(first, "run/reboot-required").exists()).await;
+        rebooted =
+            serve_reboots(&lab, &client, viewer, |_| file(first, "run/reboot-required").exists()).await;
         first.kill(None).await.expect("the node runs");
         remove(first, "hold");
         client.holder(Some(first)).await;
@@ -188,13 +195,16 @@ async fn update_under_load(kill_coordinator: bool) {
         let (is_ok, log) = task_log(viewer, &failed).await;
         assert!(!is_ok && log.contains("hp2> upgrading hp2") && log.contains("was interrupted"), "{log}");
         update(lab.node(2), "resume --detach", 0).await;
+        for node in [first, viewer] {
+            state_is(node, "running").await;
+        }
     }
     // The command outlasts the restart of its own node.
     let line = if kill_coordinator { "status --follow" } else { start };
     let arguments: Vec<&str> = ["rolling-update"].into_iter().chain(line.split(' ')).collect();
     let (printed, rest) = tokio::join!(
         run_ok(first, "pvecm", &arguments),
-        serve_reboots(&lab, viewer, |it| it["state"] == "succeeded")
+        serve_reboots(&lab, &client, viewer, |it| it["state"] == "succeeded")
     );
     rebooted.extend(rest);
     let (took, calls) = (began.elapsed(), calling.finish().await);

@@ -119,7 +119,7 @@ impl Driver {
                 needs_all = local.job == Job::NotStarted;
             }
             // After the job, which may create the file.
-            local.reboot_required = updates.node.root.as_path().join("run/reboot-required").exists();
+            local.reboot_required = observe::needs_reboot(&updates.node.root);
             local.boot.clone_from(&self.boot);
             local.maintenance = updates.maintenance().await;
         }

@@ -186,6 +186,11 @@ impl Jobs {
             tokio::process::Command::new(if self.has_systemd { Path::new("systemd-run") } else { program });
         if self.has_systemd {
             command.args(["--quiet", "--collect", "--description=Quorate: rolling update"]);
+            if kind == JobKind::Update {
+                // A package upgrade that fails halfway leaves clusterd stopped, and nothing would report the failure.
+                command
+                    .arg("--property=ExecStopPost=-/bin/systemctl start --no-block quorate-clusterd.service");
+            }
             command.arg(format!("--unit=quorate-update-{id}")).arg("--").arg(program);
         }
         command.args([FLAG, word(kind), id]).arg(std::path::absolute(self.root.as_path())?);

@@ -1,6 +1,6 @@
 //! Collects the facts on which a rolling update decides.
 
-use std::{collections::BTreeMap, fs, time::Duration};
+use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_client::unavailable;
@@ -48,6 +48,18 @@ pub(super) fn boot(root: &Root) -> String {
     let supervisor = fs::metadata(root.run_dir().join("quorate-node.pid")).and_then(|file| file.modified());
     let supervisor = supervisor.ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
     format!("{}/{init}/{}", kernel.trim(), supervisor.unwrap_or_default().as_nanos())
+}
+
+/// Whether the system asks for a reboot, or a kernel was installed since the boot, which Debian does not flag by itself.
+pub(super) fn needs_reboot(root: &Root) -> bool {
+    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+    let booted = stat.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok()).unwrap_or(i64::MAX);
+    let mut files = fs::read_dir(root.as_path().join("boot")).into_iter().flatten().flatten();
+    root.as_path().join("run/reboot-required").exists()
+        || files.any(|file| {
+            file.file_name().as_encoded_bytes().starts_with(b"vmlinuz-")
+                && file.metadata().is_ok_and(|file| file.ctime() > booted)
+        })
 }
 
 /// The facts about the members, without the local ones.
@@ -151,7 +163,7 @@ impl Updates {
             return Ok(self.readiness().await);
         }
         if member.state() != State::Member {
-            return Err("is offline".to_owned());
+            return Err(update_core::OFFLINE.to_owned());
         }
         let response = async {
             let mut client = UpdateServiceClient::new(self.node.peer(&member.name).await?);
@@ -215,9 +227,13 @@ impl Updates {
         let mut client = GuestServiceClient::new(node.daemons.channel("guestd"));
         match client.list(deadline(ListRequest {}, QUERY)).await {
             Ok(list) => {
-                match list.get_ref().guests.iter().filter(|it| it.state() != GuestState::Stopped).count() {
-                    0 => Maintenance::Drained,
-                    running => Maintenance::Draining(running),
+                let guests = &list.get_ref().guests;
+                let running = guests.iter().filter(|it| it.state() != GuestState::Stopped).count();
+                // A restart would interrupt the restore, clone or backup of a stopped guest.
+                match guests.iter().find(|it| !["", "suspended"].contains(&it.lock.as_str())) {
+                    _ if running > 0 => Maintenance::Draining(running),
+                    Some(it) => Maintenance::Unknown(format!("guest {} is locked ({})", it.vmid, it.lock)),
+                    None => Maintenance::Drained,
                 }
             }
             Err(status) => {
@@ -241,5 +257,21 @@ fn mode(node: &NodeMaintenance) -> Maintenance {
         (true, _) => Maintenance::Draining(left),
         (false, Phase::Blocked) => Maintenance::ReturnFailed(stuck.join("; ")),
         (false, _) => Maintenance::Returning(node.guests.len()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_flag_file_or_a_new_kernel_asks_for_a_reboot() {
+        for (file, expected) in
+            [("run/reboot-required", true), ("boot/vmlinuz-6.1", true), ("boot/grub.cfg", false)]
+        {
+            let directory = tempfile::tempdir().unwrap();
+            crate::files::replace(&directory.path().join(file), b"", 0o644).unwrap();
+            assert_eq!(needs_reboot(&Root::new(directory.path())), expected, "{file}");
+        }
     }
 }

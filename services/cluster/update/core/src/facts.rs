@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::Reboot;
 
+/// The [`Member::report`] of a node that is not in the ring.
+pub const OFFLINE: &str = "is offline";
+
 /// What a node observes after it has read the record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Facts {

@@ -20,6 +20,6 @@ mod facts;
 mod record;
 mod updater;
 
-pub use facts::{Facts, Job, Local, Maintenance, Member, Output, Report};
+pub use facts::{Facts, Job, Local, Maintenance, Member, OFFLINE, Output, Report};
 pub use record::{Line, LineKind, Node, Options, PATH, Reboot, Record, Rejected, Request, State, Step};
 pub use updater::{Action, JobKind, Updater};

@@ -172,6 +172,9 @@ pub struct Record {
     pub run: u64,
     /// The operator has resumed after a failure, so a command that failed may run again.
     pub retry: bool,
+    /// The operator has cancelled it. This outlasts a failure, so that a resume only completes the cancellation.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cancelled: bool,
     /// The boot of the current node in which it decided to reboot.
     pub boot: String,
     /// How much of the current job's output is in the log, in the driver's unit.
@@ -222,6 +225,7 @@ impl Record {
             round: 0,
             run: 0,
             retry: false,
+            cancelled: false,
             boot: String::new(),
             output_offset: 0,
             waiting_for: String::new(),
@@ -297,13 +301,13 @@ impl Record {
             (Request::Resume, State::Pausing | State::Paused | State::Failed) => {
                 next.info(&format!("resumed by {user}"));
                 next.retry |= self.state == State::Failed;
-                next.state = State::Running;
+                next.state = if self.cancelled { State::Cancelling } else { State::Running };
                 next.round += 1;
                 next.failure.clear();
             }
             (Request::Cancel, State::Running | State::Pausing | State::Paused | State::Failed) => {
                 next.info(&format!("{user} requested cancellation"));
-                next.state = State::Cancelling;
+                (next.state, next.cancelled) = (State::Cancelling, true);
                 next.round += 1;
                 next.failure.clear();
                 if is_idle {
@@ -380,6 +384,7 @@ impl Record {
 
     pub(crate) fn fail(&mut self, cause: &str) {
         let retry = match self.current().map(|node| node.step) {
+            _ if self.cancelled => "bring its guests back and complete the cancellation",
             Some(Step::Command) => "run the update command, again if it did not succeed",
             Some(Step::Reboot) => "reboot the node, unless it has rebooted by then",
             _ => "retry this step",

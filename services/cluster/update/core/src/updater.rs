@@ -8,6 +8,8 @@ use crate::{Facts, Job, LineKind, Maintenance, Node, Reboot, Record, State, Step
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a drain or return may go without a guest arriving.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+/// Added to the node timeout while a ring member runs its update command, which may stop its daemons for that long.
+const COMMAND_GRACE: Duration = Duration::from_secs(3600);
 /// A wait is recorded once it has lasted this long, and changes to it at most this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -63,6 +65,7 @@ enum Wait {
     Check,
     Node,
     Boot,
+    Command,
     Guests(usize),
 }
 
@@ -134,6 +137,7 @@ impl Updater {
         let timeout = match wait {
             Wait::Check => node_timeout.min(CHECK_TIMEOUT),
             Wait::Node | Wait::Boot => node_timeout,
+            Wait::Command => node_timeout.saturating_add(COMMAND_GRACE),
             Wait::Guests(_) => node_timeout.max(MOVE_TIMEOUT),
         };
         let (waited, what) = (now.saturating_sub(since), clean(what));
@@ -255,7 +259,12 @@ fn watch(next: &mut Record, node: &Node, facts: &Facts) -> Next {
     if problems.is_empty() {
         return Next::Nothing;
     }
-    Next::Wait(if node.step == Step::Check { Wait::Check } else { Wait::Node }, problems.join("; "))
+    let wait = match node.step {
+        Step::Check => Wait::Check,
+        Step::Command if facts.report(&node.name) != Err(crate::OFFLINE) => Wait::Command,
+        _ => Wait::Node,
+    };
+    Next::Wait(wait, problems.join("; "))
 }
 
 fn check(next: &mut Record, node: &Node, facts: &Facts) -> Next {
@@ -302,10 +311,10 @@ fn job(next: &mut Record, node: &Node, facts: &Facts) -> Next {
         Job::NotStarted => return launch(next, node, facts),
         Job::Succeeded if !is_reboot => return after_command(next, node, facts),
         Job::Running if !is_reboot => {}
-        Job::Succeeded | Job::Failed(_) | Job::Interrupted
-            if may_retry && next.state != State::Cancelling =>
-        {
-            next.note(LineKind::Info, &format!("running the {name} command again"));
+        Job::Succeeded | Job::Failed(_) | Job::Interrupted if may_retry => {
+            if next.state != State::Cancelling {
+                next.note(LineKind::Info, &format!("running the {name} command again"));
+            }
             next.new_run();
         }
         Job::Failed(why) => next.fail(&format!("the {name} command of node '{}' {why}", node.name)),

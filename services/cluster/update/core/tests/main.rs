@@ -268,6 +268,31 @@ fn a_pause_lets_the_command_finish_and_a_cancellation_brings_the_guests_back() {
 }
 
 #[test]
+fn a_cancellation_outlasts_a_failure() {
+    let mut cluster = Cluster::new();
+    cluster.host("a").result = Job::Failed("exited with status 1".into());
+    cluster.until(|it| it.hosts["a"].running.is_some());
+    cluster.request(Request::Cancel);
+    cluster.fails_with("complete the cancellation");
+    cluster.request(Request::Resume);
+    assert_eq!((cluster.settle(), cluster.runs()), (State::Cancelled, vec![1, 0, 0]));
+    assert_eq!(cluster.hosts["a"].local.maintenance, Maintenance::Off);
+}
+
+#[test]
+fn a_ring_member_whose_command_has_stopped_its_daemon_gets_an_hour_more() {
+    let mut cluster = Cluster::new();
+    cluster.reach("a", Step::Command);
+    let (mut facts, mut watcher) = (cluster.facts("b"), Updater::new("b"));
+    facts.members.insert("a".into(), Member { votes: 1, report: Err("does not respond".into()) });
+    let fails = [0, 3600, 3660].map(|seconds| {
+        let action = watcher.step(Duration::from_secs(seconds), &cluster.record, &facts);
+        matches!(action, Some(Action::Write(record)) if record.state == State::Failed)
+    });
+    assert_eq!(fails, [false, false, true]);
+}
+
+#[test]
 fn a_node_that_left_the_cluster_is_skipped() {
     let mut cluster = Cluster::new();
     cluster.record = Record::new("u2", "root@pam", &["gone".to_owned(), "a".to_owned()], OPTIONS);
