@@ -85,8 +85,10 @@ fn facts(world: &World, node: usize, local: Local) -> Option<Facts> {
         {
             return if world.mutates(Mutation::AssumeHealthy) {
                 Ok(healthy)
+            } else if members.contains(&name(other)) {
+                Err("does not respond".to_owned())
             } else {
-                Err("is offline".to_owned())
+                Err(update_core::OFFLINE.to_owned())
             };
         }
         let down = Program::DAEMONS.into_iter().filter(|program| !host.responds(*program));
