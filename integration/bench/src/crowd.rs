@@ -93,6 +93,7 @@ impl Crowd {
             ..Default::default()
         };
         usage::Report {
+            host: None,
             time: Some(SystemTime::now().into()),
             guest_pages: pages.len() as u32,
             node: Some(usage::NodeResource { state, usage: Some(host), ..Default::default() }),
