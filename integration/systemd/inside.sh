@@ -188,7 +188,8 @@ printf 'name = "hp2"\naddress = "192.0.2.12"\ngateway_port = 8007\nmount = false
 systemd-run --quiet --unit hp2 quorate-node --root /tmp/hp2
 until_true test -S /tmp/hp2/run/quorate/gatewayd.sock
 pvecm --root /tmp/hp2 add 192.0.2.11 --votes 2 --token "$(pvecm token create)" || fail "pvecm add"
-echo 'update_command = "dpkg --install /quorate.deb"' >>/etc/quorate/node.toml
+# It leaves clusterd stopped, as an upgrade does that fails halfway.
+echo 'update_command = "dpkg --install /quorate.deb && systemctl stop quorate-clusterd"' >>/etc/quorate/node.toml
 until_true pvecm rolling-update start --nodes hp1 --dry-run
 before="$(systemctl show --property MainPID --value quorate-clusterd)"
 log="$(timeout 120 pvecm rolling-update start --nodes hp1 --reboot never 2>&1)" || fail "the rolling update: $log"
