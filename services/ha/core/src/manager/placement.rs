@@ -215,7 +215,14 @@ impl Round<'_> {
             if !idle.contains(&sid) || !partners.iter().all(|partner| idle.contains(partner)) {
                 continue;
             }
-            let Some(target) = self.review(planner, cluster, sid) else { continue };
+            // A set that is half-way home continues there.
+            let set = || partners.iter().chain([&sid]).map(|guest| &self.new.service_status[guest]);
+            let home = set().filter_map(|service| service.maintenance_node.as_ref()).find(|home| {
+                set().any(|service| service.node == **home)
+                    && planner.check(sid.vmid(), home, Mode::Run).is_empty()
+            });
+            let home = home.and_then(|home| cluster.nodes.get_key_value(home)).map(|(name, _)| name.as_str());
+            let Some(target) = home.or_else(|| self.review(planner, cluster, sid)) else { continue };
             if moving.get(&self.new.service_status[&sid].node).is_some_and(|count| *count >= MOVES_MAX) {
                 continue;
             }

@@ -245,6 +245,19 @@ fn a_container_returns_although_its_home_failed_during_the_first_attempt() {
 }
 
 #[test]
+fn a_positive_set_continues_home_after_one_of_its_migrations_failed() {
+    let mut site = Site::pair(["hp2", "hp2"], TOGETHER);
+    site.after(COMMANDS, "enable-node-maintenance hp2\n");
+    site.lab.write(COMMANDS, "disable-node-maintenance hp2\n");
+    site.lab.round();
+    site.lab.result(1);
+    site.lab.round();
+    assert_eq!(site.settle(), "migrate 101 hp2");
+    site.lab.now += MIGRATION_BACKOFF;
+    assert_eq!(site.settle(), "migrate 100 hp2");
+}
+
+#[test]
 fn a_locked_container_is_not_moved() {
     let mut site = Site::new(&[("ct:100", "hp2")], "", "");
     site.settle();
