@@ -114,7 +114,7 @@ struct Start {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Reboot {
-    /// If /run/reboot-required exists after the update command
+    /// If /run/reboot-required exists after the update command, or a kernel was installed
     IfNeeded,
     /// After every update command
     Always,

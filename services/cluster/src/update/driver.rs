@@ -129,6 +129,7 @@ impl Driver {
                 Ok(plan) => observe::unplaced(name, &plan),
                 Err(why) => vec![why],
             };
+            local.drain_obstacles.extend(updates.failed_guests().await);
         }
         let votes = updates.node.require_quorum("cannot continue the rolling update").await?;
         let responses = updates.query(&votes, (!needs_all).then_some(name)).await;

@@ -12,7 +12,8 @@ use quorate_proto::{
     },
     guest::v1::{GuestState, ListRequest, guest_service_client::GuestServiceClient},
     ha::v1::{
-        GetMaintenanceStatusRequest, NodeMaintenance, Plan, PlanDrainRequest, guest_progress,
+        GetMaintenanceStatusRequest, GetStatusRequest, NodeMaintenance, Plan, PlanDrainRequest,
+        guest_progress, ha_service_client::HaServiceClient,
         maintenance_service_client::MaintenanceServiceClient, node_maintenance::Phase,
         placement_service_client::PlacementServiceClient,
     },
@@ -194,6 +195,19 @@ impl Updates {
             Ok(response) => Ok(response.into_inner().plan.unwrap_or_default()),
             Err(status) => Err(self.had_failed(&format!("plan the drain of node '{node}'"), status)),
         }
+    }
+
+    /// An obstacle for each HA guest that no start has succeeded for. The drain of an earlier node may be the cause.
+    pub(super) async fn failed_guests(&self) -> Vec<String> {
+        let mut client = HaServiceClient::new(self.node.daemons.channel("had"));
+        let services = match client.get_status(deadline(GetStatusRequest {}, QUERY)).await {
+            Ok(response) => response.into_inner().services,
+            Err(status) => return vec![self.had_failed("query the HA status", status)],
+        };
+        let failed = services.iter().filter(|service| service.state == "error").map(|service| &service.sid);
+        failed
+            .map(|sid| format!("HA resource {sid} is in the state 'error'; repair it, or run 'ha-manager set {sid} --state disabled'"))
+            .collect()
     }
 
     /// The nodes that are in maintenance, or whose guests are not back yet.

@@ -72,6 +72,7 @@ impl Updates {
         let (responses, maintenances) = tokio::join!(self.query(&votes, None), self.maintenances());
         let facts = observe::facts(&votes, &responses);
         let mut obstacles = facts.health_obstacles();
+        obstacles.extend(self.failed_guests().await);
         let maintenances = maintenances.map_err(|why| obstacles.push(why)).unwrap_or_default();
         let vmid = |guest: Option<&PlacementGuest>| guest.map_or(0, |guest| guest.vmid);
         let mut nodes = Vec::new();

@@ -172,11 +172,11 @@ fn membership() -> Services {
                     by(Read, "`Sys.Audit` and `VM.Audit` on `/`", |(): (), needs| move_guests(false, needs))
                 }),
                 each("StartRollingUpdate PauseRollingUpdate ResumeRollingUpdate CancelRollingUpdate", || {
-                    const UPDATE: &str =
-                        "`Sys.Modify`, `Sys.PowerMgmt`, `Sys.Console`, `VM.Audit` and `VM.Migrate` on `/`";
+                    const UPDATE: &str = "`Sys.Modify`, `Sys.PowerMgmt`, `Sys.Console`, `VM.Audit`, `VM.Migrate` and `VM.PowerMgmt` on `/`";
                     by(Manage, UPDATE, |(): (), needs| {
                         needs.on("/", &[SysModify]);
                         needs.on("/", &[SysPowerMgmt]);
+                        needs.on("/", &[VmPowerMgmt]);
                         move_guests(true, needs);
                     })
                 }),

@@ -31,7 +31,10 @@ import {
 } from "../ui/index.js";
 
 /** Whether the user may start, pause, resume and cancel an update. */
-export const mayUpdate = (): boolean => can("/", "Sys.Modify") && can("/", "Sys.PowerMgmt");
+export const mayUpdate = (): boolean =>
+  (["Sys.Modify", "Sys.PowerMgmt", "Sys.Console", "VM.Audit", "VM.Migrate", "VM.PowerMgmt"] as const).every(
+    (privilege) => can("/", privilege),
+  );
 
 const REBOOTS: Record<RebootPolicy, string> = {
   [RebootPolicy.UNSPECIFIED]: "As configured on each node",
