@@ -296,6 +296,8 @@ pub static DATA: &[DataFile] = &[
     data("priv/quorate/jobs", "state of the backup jobs"),
     data("priv/quorate/update.json", "state of the rolling update"),
     data("ha/manager_status ha/crm_commands nodes/NODE/lrm_status", "state of HA"),
+    data("ha/maintenance.json", "state of maintenance and rebalancing"),
+    data("floating-address.json", "the floating address"),
     data("priv/lease priv/lock migrations/VMID.json migrations/left", "leases, locks and migration records"),
 ];
 
