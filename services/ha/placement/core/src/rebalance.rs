@@ -6,11 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Disk, Explanation, Mode, Move, NodeState, Planner, batch::Item, rank::Wishes};
+use crate::{Disk, Explanation, Mode, Move, NodeState, Planner, Scheduler, batch::Item, rank::Wishes};
 
 /// Once a step has a move, it looks at the guests of further, less loaded nodes only up to this many candidates.
 const SCAN: usize = 4096;
-/// A cluster whose busiest node has less load than this is left alone, however uneven it is.
+/// A cluster whose busiest node has a lower measured load than this is left alone: its imbalance is noise.
 const LOAD_MIN: f64 = 0.1;
 /// A smaller gain is rounding error.
 const GAIN_MIN: f64 = 1e-9;
@@ -96,7 +96,9 @@ impl Planner<'_> {
     pub fn rebalance(&self, options: &RebalancingOptions) -> Rebalancing {
         let before = self.imbalance();
         let unchanged = Rebalancing { before, after: before, moves: Vec::new() };
-        if before <= options.threshold || self.available().all(|host| self.hosts[host].load() < LOAD_MIN) {
+        let is_idle = self.cluster.scheduler == Scheduler::Dynamic
+            && self.available().all(|host| self.hosts[host].load() < LOAD_MIN);
+        if before <= options.threshold || is_idle {
             return unchanged;
         }
         let (mut planner, mut movable, mut moves) = (self.clone(), self.movable(options), Vec::new());

@@ -165,6 +165,7 @@ fn a_vm_with_the_host_cpu_goes_where_it_can_come_back_from() {
 fn rebalancing_leaves_an_idle_cluster_and_on_request_local_disks_alone() {
     for (gib, includes_local_disks, moves) in [(8, true, 1), (8, false, 0), (1, true, 0)] {
         let mut cluster = cluster(&[32, 32]);
+        cluster.scheduler = Scheduler::Dynamic;
         for vmid in [100, 101] {
             vm(&mut cluster, vmid, "n1", gib, "scsi0: local:vm-100-disk-0").is_ha = false;
         }
