@@ -66,7 +66,7 @@ class Update(Case):
         self.addCleanup(on, "hp1", "pvecm maintenance disable hp2")
         page.sees("hp2 Failed at: Update")
         page.click("Cancel update")
-        page.click("Cancel update")
+        page.click("Cancel update", within=DIALOG)
         page.sees("Cancelled.", "hp1 Skipped")
         self.assertEqual(faults, [])
 
@@ -89,7 +89,8 @@ class Update(Case):
 
         page.click(f"Continue on {address}", "link")
         page.wait("the floating address", "location.hostname === given[0]", address)
-        holder = page.wait("the holder", r"/Held by (hp\d)/.exec(probe.text('main'))?.[1]")
+        held = r"/Held by (hp\d)/.exec(probe.text('main'))?.[1]"
+        holder = page.wait("the holder", f"((h) => h && probe.text('header').includes('via ' + h) && h)({held})")
         page.sees(f"via {holder}", "root@pam", within="header")
         # The address leaves a node in maintenance without closing the page's connection.
         page.run("window.sameDocument = true")

@@ -25,7 +25,7 @@ use crate::{cli, wait};
 pub const NAME: &str = "pve.lab.test";
 const PASSWORD: &str = "correct horse";
 /// curl's exit statuses for a connection that could not be made, timed out or broke.
-const NO_ANSWER: [i32; 8] = [7, 16, 18, 28, 35, 52, 55, 56];
+const NO_ANSWER: [i32; 9] = [7, 16, 18, 28, 35, 52, 55, 56, 92];
 
 /// Host `number` in the nodes' first network.
 #[must_use]

@@ -118,6 +118,7 @@ async fn one_login_follows_the_address_through_every_fault_and_two_nodes_never_h
     rejected(first, &["floating-address", "set", "192.168.30.100/24"], "NOT_IN_CLUSTER", "").await;
     cli::done(first, &["create", "lab"]).await;
     lab.join(lab.node(2)).await;
+    lab.settled(&[first, lab.node(2)]).await;
     for (address, reason, cause) in [
         ("192.168.30.0/24", "INVALID", "network or broadcast"),
         ("192.168.30.2/24", "IN_USE", "node 'hp2'"),
@@ -176,7 +177,11 @@ async fn one_login_follows_the_address_through_every_fault_and_two_nodes_never_h
     // No node can serve an interface without an IPv6 address, and doctor says so.
     cli::put(first, "floating-address.json", r#"{"ipv6": "fd00::64/64", "interface": "eth1"}"#).await;
     shows(first, "hp2", "ineligible", "eth1 has no IPv6 address").await;
-    assert!(cli::pvecm(first, &["doctor"]).await.out.contains("no node holds the floating address"));
+    wait::until("doctor to report it", async || {
+        let out = cli::pvecm(first, &["doctor"]).await.out;
+        if out.contains("no node holds the floating address") { Ok(()) } else { Err(out) }
+    })
+    .await;
     cli::done(first, &["floating-address", "remove"]).await;
     assert_eq!(show(first).await["addresses"], Value::Array(Vec::new()));
     wait::until("no holder", async || if monitor.holders().is_empty() { Ok(()) } else { Err("a holder") })

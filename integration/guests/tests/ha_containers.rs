@@ -120,7 +120,7 @@ async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
     }
     pct(first, &["migrate", ID, node.name()]).await;
     init = protected(node, init).await;
-    assert!(ha(first, &["status"]).await.contains("service ct:131 (hp2, started)"));
+    status_contains(first, "service ct:131 (hp2, started)").await;
 
     // The guard follows a reboot from inside.
     let guard = pid_in(node, "guard.pid");
@@ -151,7 +151,7 @@ async fn a_container_is_restarted_relocated_and_fenced_by_its_guard_alone() {
         if status.contains("lrm hp2 (idle") { Ok(()) } else { Err(status) }
     })
     .await;
-    assert_eq!(pid_in(node, "lxc.pid"), None);
+    wait::until("guestd has cleaned up", async || pid_in(node, "lxc.pid").map_or(Ok(()), Err)).await;
     assert_eq!(shut_down(other).await, 6);
 }
 

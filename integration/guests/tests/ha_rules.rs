@@ -81,6 +81,7 @@ async fn guests_follow_their_rules_and_leave_a_node_that_shuts_down() {
     lab.node(3).stop().await.expect("the node runs");
     let log = fs::read_to_string(lab.node(3).log("had")).expect("had has a log");
     assert!(log.contains("Migrate(") && !log.contains("Stop("), "{log}");
+    lab.settled(&[node, lab.node(2)]).await;
     let status = ha(node, &["status"]).await;
     assert!(!status.contains("(hp3, "), "{status}");
     lab.node(3).start().await.expect("the node starts");

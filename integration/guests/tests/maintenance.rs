@@ -99,6 +99,7 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
     // The released command ends the same mode.
     ha(third, &["crm-command", "node-maintenance", "disable", "hp1"]).await;
     assert!(pvecm(first, "maintenance disable hp1").await.starts_with("node 'hp1' is not in maintenance\n"));
+    lab.settled(&lab.all()).await;
     assert_eq!((node_of(&lab, "100").await.name(), &*status(first, "102").await), ("hp1", "running"));
     counted(first, "100", 3).await;
 
