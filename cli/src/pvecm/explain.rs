@@ -1,4 +1,4 @@
-//! `pvecm explain`: where a guest would go, and why not to the other nodes.
+//! `pvecm explain`: shows the node that placement would choose for a guest, and the verdict on each node.
 
 use quorate_proto::ha::v1::{
     ExplainGuestRequest, ExplainGuestResponse, NodeVerdict, PlacementGuest, explain_guest_request::Scenario,
@@ -15,7 +15,7 @@ use crate::{
 
 /// Show the best node for a guest, and why each other node is worse or cannot take it.
 ///
-/// A stopped guest is judged as if it were to run. Changes nothing, and works without quorum. Exits with 2 if the guest fits
+/// A stopped guest is evaluated as if it were started. Changes nothing, and works without quorum. Exits with 2 if the guest fits
 /// nowhere.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -27,7 +27,7 @@ pub(crate) struct Args {
     /// The guest: 100, vm:100 or ct:100
     #[arg(value_name = "VMID", value_parser = vmid)]
     vmid: u32,
-    /// What happens to the guest's node [default: nothing, the guest may stay]
+    /// Event to simulate on the guest's node [default: none, the guest may stay]
     #[arg(long = "if", value_name = "EVENT")]
     event: Option<Event>,
 }

@@ -1,4 +1,6 @@
-//! `pvecm maintenance`: drains a node, and brings its guests back. had does the work; this command follows its status.
+//! `pvecm maintenance`: drains a node, and brings its guests back. had moves the guests; this command polls its status.
+
+mod report;
 
 use std::{
     collections::BTreeMap,
@@ -8,10 +10,9 @@ use std::{
 use clap::{Subcommand, ValueEnum};
 use quorate_daemon::status;
 use quorate_proto::ha::v1::{
-    DisableMaintenanceRequest, EnableMaintenanceRequest, EnableMaintenanceResponse,
-    GetMaintenanceStatusRequest, GetMaintenanceStatusResponse, GuestProgress, NodeMaintenance, PlannedMove,
-    UnplacedPolicy, guest_progress::State, maintenance_service_client::MaintenanceServiceClient,
-    node_maintenance::Phase,
+    DisableMaintenanceRequest, EnableMaintenanceRequest, GetMaintenanceStatusRequest,
+    GetMaintenanceStatusResponse, GuestProgress, UnplacedPolicy, guest_progress::State,
+    maintenance_service_client::MaintenanceServiceClient, node_maintenance::Phase,
 };
 use quorate_types::Reason;
 use serde::Serialize;
@@ -23,8 +24,10 @@ use crate::{
     error::Error,
     exit::Exit,
     output::{Output, remark},
-    time::{local, timestamp},
 };
+use report::{Guest, print_plan, print_status};
+
+pub(super) use report::Move;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a waiting command tolerates restarting daemons or a lack of quorum.
@@ -46,7 +49,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The command as the user knows it.
+    /// The full command name.
     pub(super) const fn name(&self) -> &'static str {
         match self.action {
             Action::Enable(_) => "pvecm maintenance enable",
@@ -55,7 +58,7 @@ impl Args {
         }
     }
 
-    /// Whether it may change something.
+    /// Whether the command may modify the cluster.
     pub(super) const fn may_change(&self) -> bool {
         matches!(self.action, Action::Enable(Enable { dry_run: false, .. }) | Action::Disable(_))
     }
@@ -112,7 +115,7 @@ enum Unplaced {
 
 /// End a node's maintenance, and wait until its guests are back.
 ///
-/// Guests that somebody has moved in the meantime stay where they are. Repeat the command to retry failed migrations.
+/// Guests that were moved elsewhere in the meantime stay where they are. Repeat the command to retry failed migrations.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -128,86 +131,6 @@ struct Disable {
     /// Return as soon as the request is stored
     #[arg(long)]
     no_wait: bool,
-}
-
-/// The progress of a guest, as `-o json` prints it.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub(super) struct Guest {
-    vmid: u32,
-    state: &'static str,
-    target: String,
-    cause: String,
-    failures: u32,
-}
-
-impl From<&GuestProgress> for Guest {
-    fn from(guest: &GuestProgress) -> Self {
-        let state = match guest.state() {
-            State::Unspecified => "unknown",
-            State::Waiting => "waiting",
-            State::Moving => "moving",
-            State::Stopping => "stopping",
-            State::Starting => "starting",
-            State::Blocked => "blocked",
-            State::Left => "left",
-            State::ShutDown => "shut_down",
-            State::Moved => "moved",
-        };
-        let (target, cause) = (guest.target.clone(), guest.cause.clone());
-        Self { vmid: guest.vmid, state, target, cause, failures: guest.failures }
-    }
-}
-
-impl Guest {
-    fn text(&self) -> String {
-        let mut text = match self.state {
-            "moving" | "moved" => format!("{}: {} to {}", self.vmid, self.state, self.target),
-            "left" => format!("{}: left running", self.vmid),
-            state => format!("{}: {}", self.vmid, state.replace('_', " ")),
-        };
-        if self.failures > 0 {
-            text += &format!(" after {} failed attempt(s)", self.failures);
-        }
-        if !self.cause.is_empty() {
-            text += &format!(": {}", self.cause);
-        }
-        text
-    }
-}
-
-/// A planned migration, as `-o json` prints it.
-#[derive(Debug, Serialize)]
-pub(super) struct Move {
-    vmid: u32,
-    r#type: String,
-    source: String,
-    target: String,
-    reason: String,
-}
-
-impl From<&PlannedMove> for Move {
-    fn from(planned: &PlannedMove) -> Self {
-        let guest = planned.guest.clone().unwrap_or_default();
-        let (target, reason) = (planned.target.clone(), planned.reason.clone());
-        Self { vmid: guest.vmid, r#type: guest.r#type, source: guest.node, target, reason }
-    }
-}
-
-impl Move {
-    pub(super) fn text(&self) -> String {
-        let how = if self.r#type == "lxc" { "restart" } else { "live" };
-        format!("{}: {} -> {} ({how})\n", self.vmid, self.source, self.target)
-    }
-}
-
-fn phase_word(phase: Phase) -> &'static str {
-    match phase {
-        Phase::Unspecified => "unknown",
-        Phase::Draining => "draining",
-        Phase::Drained => "drained",
-        Phase::Returning => "returning",
-        Phase::Blocked => "blocked",
-    }
 }
 
 pub(super) async fn run(args: Args, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
@@ -236,46 +159,6 @@ async fn enable(args: &Enable, client: &Client, out: &mut Output<'_>) -> Result<
     follow(&args.node, true, client, out).await
 }
 
-/// Returns whether the request can be carried out.
-fn print_plan(
-    args: &Enable,
-    response: EnableMaintenanceResponse,
-    out: &mut Output<'_>,
-) -> Result<bool, Error> {
-    let EnableMaintenanceResponse { plan, already_enabled, stopped } = response;
-    let plan = plan.unwrap_or_default();
-    let moves: Vec<Move> = plan.moves.iter().map(Move::from).collect();
-    let mut text: String = moves.iter().map(Move::text).collect();
-    let fate = match args.unplaced {
-        None => "fits nowhere",
-        Some(Unplaced::Leave) => "to be left running",
-        Some(Unplaced::Shutdown) => "to be shut down",
-    };
-    let mut unplaced = Vec::new();
-    for guest in &plan.unplaced {
-        let vmid = guest.guest.as_ref().map_or(0, |guest| guest.vmid);
-        text += &format!("{vmid}: {fate}: {}\n", guest.reason);
-        unplaced.push(json!({ "vmid": vmid, "reason": guest.reason }));
-    }
-    if !stopped.is_empty() {
-        let vmids: Vec<String> = stopped.iter().map(u32::to_string).collect();
-        text += &format!("stopped guests stay on the node: {}\n", vmids.join(", "));
-    }
-    let is_feasible = unplaced.is_empty() || args.unplaced.is_some();
-    let state = match (args.dry_run, already_enabled) {
-        (true, _) if is_feasible => "can be drained; nothing was changed",
-        (true, _) => "cannot be drained without --unplaced; nothing was changed",
-        (false, true) => "is already in maintenance",
-        (false, false) => "is now in maintenance",
-    };
-    let document = json!({
-        "event": "plan", "node": args.node, "already_enabled": already_enabled,
-        "moves": moves, "unplaced": unplaced, "stopped": stopped,
-    });
-    out.line(&document, || format!("{text}node '{}' {state}", args.node))?;
-    Ok(is_feasible)
-}
-
 async fn disable(args: &Disable, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let request =
         DisableMaintenanceRequest { node: args.node.clone(), no_return: args.no_return, wait: false };
@@ -300,7 +183,7 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// The next status of a quorate node.
+    /// Returns the next status with quorum. Retries transient errors for [`OUTAGE_MAX`].
     pub(super) async fn poll(node: &str, client: &Client) -> Result<GetMaintenanceStatusResponse, Error> {
         let began = Instant::now();
         loop {
@@ -339,7 +222,7 @@ impl Follower {
     }
 }
 
-/// The error of a command whose moves have not all succeeded.
+/// The `MovesBlocked` error, for a command with unfinished moves.
 pub(super) fn blocked(message: String) -> Error {
     status::plain(Code::FailedPrecondition, Reason::MovesBlocked, message).into()
 }
@@ -374,45 +257,8 @@ async fn follow(node: &str, enable: bool, client: &Client, out: &mut Output<'_>)
     Ok(Exit::Success)
 }
 
-fn heading(user: &str, since: Option<&prost_types::Timestamp>, nobody: &str) -> String {
-    let who = if user.is_empty() { nobody.to_owned() } else { format!("by {user}") };
-    format!("{who}, {}", timestamp(since).map_or_else(|| "-".to_owned(), local))
-}
-
 async fn show(node: String, client: &Client, out: &mut Output<'_>) -> Result<Exit, Error> {
     let status = get(&node, client).await.map_err(client.failure())?;
-    let guests = |guests: &[GuestProgress]| guests.iter().map(Guest::from).collect::<Vec<_>>();
-    let lines = |all: &[GuestProgress]| {
-        guests(all).iter().map(|guest| format!("  {}\n", guest.text())).collect::<Vec<_>>().concat()
-    };
-    let time = |since: Option<&prost_types::Timestamp>| timestamp(since).map(|time| time.to_string());
-    let (mut text, mut nodes) = (String::new(), Vec::new());
-    for one in &status.nodes {
-        let NodeMaintenance { node, enabled, user, since, .. } = one;
-        let (phase, change) = (phase_word(one.phase()), if *enabled { "enabled" } else { "disabled" });
-        let who = heading(user, since.as_ref(), "through an older release");
-        text += &format!("{node}: {phase} ({change} {who})\n{}", lines(&one.guests));
-        nodes.push(json!({
-            "node": node, "enabled": enabled, "phase": phase, "user": user,
-            "since": time(since.as_ref()), "guests": guests(&one.guests),
-        }));
-    }
-    if nodes.is_empty() {
-        text = if node.is_empty() {
-            "no node is in maintenance\n".to_owned()
-        } else {
-            format!("node '{node}' is not in maintenance\n")
-        };
-    }
-    let rebalancing = status.rebalancing.as_ref().filter(|_| node.is_empty()).map(|run| {
-        let state = if run.running { "rebalancing" } else { "last rebalancing" };
-        let who = heading(&run.user, run.since.as_ref(), "automatically");
-        text += &format!("{state} (started {who})\n{}", lines(&run.guests));
-        json!({ "running": run.running, "user": run.user, "since": time(run.since.as_ref()), "guests": guests(&run.guests) })
-    });
-    out.answer(&json!({ "quorate": status.quorate, "nodes": nodes, "rebalancing": rebalancing }), || text)?;
-    if !status.quorate && !out.is_json() {
-        remark("warning", "this node has no quorum, so the status may be out of date");
-    }
+    print_status(&node, &status, out)?;
     Ok(Exit::Success)
 }

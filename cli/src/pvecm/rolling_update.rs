@@ -1,17 +1,18 @@
 //! `pvecm rolling-update`: updates the nodes one at a time. clusterd runs the update; this command prints its log.
 
-use std::{fmt::Write as _, time::Duration};
+mod report;
+
+use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use quorate_daemon::status;
 use quorate_proto::cluster::v1::{
-    CancelRollingUpdateRequest, GetRollingUpdateRequest, GetRollingUpdateResponse, NodeUpdatePlan,
-    PauseRollingUpdateRequest, PlanRollingUpdateRequest, PlanRollingUpdateResponse, RebootPolicy,
-    ResumeRollingUpdateRequest, RollingUpdate, RollingUpdateLogLine, RollingUpdateOptions,
-    RollingUpdateState as State, StartRollingUpdateRequest, update_service_client::UpdateServiceClient,
+    CancelRollingUpdateRequest, GetRollingUpdateRequest, GetRollingUpdateResponse, PauseRollingUpdateRequest,
+    PlanRollingUpdateRequest, RebootPolicy, ResumeRollingUpdateRequest, RollingUpdate, RollingUpdateLogLine,
+    RollingUpdateOptions, RollingUpdateState as State, StartRollingUpdateRequest,
+    update_service_client::UpdateServiceClient,
 };
 use quorate_types::Reason;
-use serde::Serialize;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep},
@@ -22,9 +23,10 @@ use crate::{
     client::Client,
     error::Error,
     exit::Exit,
-    output::{Output, columns, printable, remark},
-    time::{local, parse_duration, timestamp},
+    output::{Output, remark},
+    time::parse_duration,
 };
+use report::{Event, Plan, Update, plan_text, status_text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to keep reconnecting while this node's daemons restart, unless `--timeout` is given.
@@ -118,12 +120,12 @@ enum Reboot {
     IfNeeded,
     /// After every update command
     Always,
-    /// Not even if the system asks for it
+    /// Not even if a reboot is required
     Never,
 }
 
 impl Args {
-    /// The command as the user knows it.
+    /// The full command name.
     pub(super) const fn name(&self) -> &'static str {
         match self.action {
             Action::Start(_) => "pvecm rolling-update start",
@@ -134,7 +136,7 @@ impl Args {
         }
     }
 
-    /// Whether it may change something.
+    /// Whether the command may modify the cluster.
     pub(super) const fn may_change(&self) -> bool {
         !matches!(self.action, Action::Status { .. } | Action::Start(Start { dry_run: true, .. }))
     }
@@ -157,101 +159,6 @@ impl Start {
                 .map(|it| prost_types::Duration { seconds: seconds(it), nanos: 0 }),
             shutdown_unplaced: self.shutdown_unplaced,
         }
-    }
-}
-
-/// An update, as `-o json` prints it.
-#[derive(Debug, Serialize)]
-struct Update {
-    id: String,
-    state: String,
-    user: String,
-    started: Option<String>,
-    upid: String,
-    nodes: Vec<Node>,
-    waiting_for: String,
-    failure: String,
-}
-
-#[derive(Debug, Serialize)]
-struct Node {
-    name: String,
-    step: String,
-    rebooted: bool,
-}
-
-/// A line of the log, or the state at which following it ended: one document per line.
-#[derive(Debug, Serialize)]
-#[serde(tag = "event", rename_all = "snake_case")]
-enum Event<'a> {
-    Log { sequence: u64, text: &'a str, output: bool, warning: bool },
-    Ended { update: Update },
-}
-
-/// A plan, as `-o json` prints it.
-#[derive(Debug, Serialize)]
-struct Plan {
-    ready: bool,
-    nodes: Vec<NodePlan>,
-    obstacles: Vec<String>,
-}
-
-#[derive(Debug, Serialize)]
-struct NodePlan {
-    node: String,
-    command: Option<String>,
-    reboot: Option<String>,
-    in_maintenance: bool,
-    moves: Vec<Move>,
-    shutdowns: Vec<u32>,
-    obstacles: Vec<String>,
-}
-
-#[derive(Debug, Serialize)]
-struct Move {
-    vmid: u32,
-    target: String,
-}
-
-/// `if-needed` for `REBOOT_POLICY_IF_NEEDED`.
-fn word(name: &str, prefix: &str) -> String {
-    name.trim_start_matches(prefix).to_lowercase().replace('_', "-")
-}
-
-impl From<&RollingUpdate> for Update {
-    fn from(update: &RollingUpdate) -> Self {
-        let nodes = update.nodes.iter().map(|node| Node {
-            name: node.name.clone(),
-            step: word(node.step().as_str_name(), "UPDATE_STEP_"),
-            rebooted: node.rebooted,
-        });
-        Self {
-            id: update.id.clone(),
-            state: word(update.state().as_str_name(), "ROLLING_UPDATE_STATE_"),
-            user: update.user.clone(),
-            started: timestamp(update.start_time.as_ref()).map(|time| time.to_string()),
-            upid: update.upid.clone(),
-            nodes: nodes.collect(),
-            waiting_for: update.waiting_for.clone(),
-            failure: update.failure.clone(),
-        }
-    }
-}
-
-impl From<PlanRollingUpdateResponse> for Plan {
-    fn from(PlanRollingUpdateResponse { nodes, obstacles }: PlanRollingUpdateResponse) -> Self {
-        let ready = obstacles.is_empty() && nodes.iter().all(|node| node.obstacles.is_empty());
-        let node = |plan: NodeUpdatePlan| NodePlan {
-            reboot: (plan.reboot() != RebootPolicy::Unspecified)
-                .then(|| word(plan.reboot().as_str_name(), "REBOOT_POLICY_")),
-            node: plan.node,
-            command: plan.has_command.then_some(plan.command),
-            in_maintenance: plan.in_maintenance,
-            moves: plan.moves.into_iter().map(|one| Move { vmid: one.vmid, target: one.target }).collect(),
-            shutdowns: plan.shutdowns,
-            obstacles: plan.obstacles,
-        };
-        Self { ready, nodes: nodes.into_iter().map(node).collect(), obstacles }
     }
 }
 
@@ -335,7 +242,7 @@ async fn get(client: &Client, log_after: u64) -> Result<GetRollingUpdateResponse
     Ok(response.map_err(client.failure())?.into_inner())
 }
 
-/// Prints the log until the nodes no longer work on the update. Outlasts a restart of this node's daemons.
+/// Prints the log until the update ends, fails or pauses. Reconnects if this node's daemons restart.
 async fn follow(
     client: &Client,
     id: &str,
@@ -378,57 +285,4 @@ async fn follow(
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-fn status_text(update: &RollingUpdate) -> String {
-    let started = timestamp(update.start_time.as_ref()).map(local).unwrap_or_default();
-    let Update { state, user, upid, nodes, waiting_for, failure, .. } = update.into();
-    let facts = [
-        ("State:", state),
-        ("Started:", format!("{started} by {user}")),
-        ("Task:", upid),
-        ("Waiting:", waiting_for),
-        ("Failure:", failure),
-    ];
-    let mut text = String::new();
-    for (name, value) in facts.iter().filter(|(_, value)| !value.is_empty()) {
-        let _ = writeln!(text, "{name:<9}{value}");
-    }
-    let row = |node: Node| vec![node.name, node.step, if node.rebooted { "yes" } else { "no" }.to_owned()];
-    let header = ["NODE", "STEP", "REBOOTED"].map(str::to_owned).to_vec();
-    format!(
-        "{text}\n{}",
-        columns(&std::iter::once(header).chain(nodes.into_iter().map(row)).collect::<Vec<_>>())
-    )
-}
-
-fn plan_text(plan: &Plan) -> String {
-    let mut text = String::new();
-    for (number, node) in (1..).zip(&plan.nodes) {
-        let _ = writeln!(
-            text,
-            "{number}. {}{}",
-            node.node,
-            if node.in_maintenance { " (stays in maintenance)" } else { "" }
-        );
-        let mut line = |name: &str, value: &str| {
-            let _ = writeln!(text, "   {name:<10}{value}");
-        };
-        line("command:", &printable(node.command.as_deref().unwrap_or("-")));
-        line("reboot:", node.reboot.as_deref().unwrap_or("-"));
-        for Move { vmid, target } in &node.moves {
-            line("move:", &format!("guest {vmid} to {target}"));
-        }
-        for vmid in &node.shutdowns {
-            line("stop:", &format!("guest {vmid}, which fits on no other node"));
-        }
-        for obstacle in &node.obstacles {
-            line("obstacle:", obstacle);
-        }
-    }
-    for obstacle in &plan.obstacles {
-        let _ = writeln!(text, "obstacle: {obstacle}");
-    }
-    let verdict = if plan.ready { "The update can start." } else { "The update cannot start." };
-    format!("{text}\n{verdict} Nothing was changed.\n")
 }
