@@ -1,5 +1,7 @@
 //! A seeded exploration on a model of the ring, the quorum and the kernel: two kernels never have the address.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
 use super::*;
 
 const STEP: Duration = Duration::from_millis(10);
