@@ -8,25 +8,23 @@
 //! | `lock` | locked while a job runs |
 //! | `ID.log` | the output; created durably before the command starts, so that it starts at most once |
 //! | `ID.json` | the result |
+//!
+//! This module launches jobs and reports their state. `runner` is the separate process, and `output` reads the log.
+
+mod output;
+mod runner;
 
 use std::{
     env,
     fs::{self, File, OpenOptions, TryLockError},
-    io::{self, Read as _, Seek as _, SeekFrom},
-    os::unix::{fs::OpenOptionsExt as _, process::CommandExt as _},
+    io,
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitCode, ExitStatus, Stdio},
-    thread,
-    time::{Duration, Instant},
+    process::{ExitCode, Stdio},
+    time::Duration,
 };
 
-use nix::{
-    sys::signal::{Signal, killpg},
-    unistd::Pid,
-};
-use quorate_daemon::{
-    NodeConfig, Root, atomic_file, node_update::UpdateConfig, shutdown::SUPERVISED, telemetry::chain,
-};
+use quorate_daemon::{Root, atomic_file, node_update::UpdateConfig, shutdown::SUPERVISED, telemetry::chain};
 use quorate_state::Format;
 use serde::{Deserialize, Serialize};
 use update_core::{Job, JobKind, Output};
@@ -34,25 +32,13 @@ use update_core::{Job, JobKind, Output};
 /// The first argument of the process that runs a job.
 const FLAG: &str = "--run-update-job";
 const POLL: Duration = Duration::from_millis(50);
-/// How long a job waits for the lock, which clusterd takes briefly to test it.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the process of a job may take to start.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time between SIGTERM and SIGKILL for a command that has timed out.
-const KILL_DELAY: Duration = Duration::from_secs(10);
-/// Jobs whose files are kept.
-const KEPT: usize = 20;
-/// Of a job's output, the update's log gets this many bytes as they are written, in batches of [`BATCH_LINES`].
-const HEAD_BYTES: u64 = 24 << 10;
-const BATCH_LINES: usize = 500;
-/// It also gets the last lines, within [`TAIL_BYTES`].
-const TAIL_LINES: usize = 40;
-const TAIL_BYTES: u64 = 4 << 10;
 
 /// The content of `ID.json`.
 #[derive(Serialize, Deserialize)]
 struct Outcome {
-    /// Why it failed; absent if it succeeded.
+    /// The cause of a failure; absent on success.
     failure: Option<String>,
 }
 
@@ -114,7 +100,7 @@ impl Jobs {
 
     /// The state of a job, and its output from `offset` on.
     pub(super) fn observe(&self, id: &str, offset: u64) -> (Job, Output) {
-        // In this order, a job that starts or ends meanwhile is never taken for an interrupted one.
+        // In this order, a job that starts or ends meanwhile is never reported as interrupted.
         let (has_started, is_busy) = (self.file(id, "log").exists(), self.is_busy());
         let path = self.file(id, "json");
         let job = match fs::read(&path).map(|content| Format::V1.parse(path.display(), &content)) {
@@ -128,43 +114,10 @@ impl Jobs {
         (job, output.unwrap_or(Output { lines: Vec::new(), offset }))
     }
 
-    fn output(&self, id: &str, mut offset: u64, has_ended: bool) -> io::Result<Output> {
-        let path = self.file(id, "log");
-        let mut file = File::open(&path)?;
-        let size = file.metadata()?.len();
-        let mut read = |from: u64, to: u64| {
-            let mut bytes = Vec::new();
-            file.seek(SeekFrom::Start(from))?;
-            file.by_ref().take(to.saturating_sub(from)).read_to_end(&mut bytes).map(|_| bytes)
-        };
-        let mut lines = Vec::new();
-        let head = read(offset, size.min(HEAD_BYTES))?;
-        for line in
-            head.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n")).take(BATCH_LINES)
-        {
-            offset += line.len() as u64;
-            lines.push(printable(line));
-        }
-        if has_ended && offset < size {
-            let start = offset.max(size.saturating_sub(TAIL_BYTES));
-            let tail = read(start, size)?;
-            // A line that was cut could end in a secret that is no longer recognized as one.
-            let tail: Vec<_> =
-                tail.split_inclusive(|byte| *byte == b'\n').skip(usize::from(start > offset)).collect();
-            let omitted = tail.len().saturating_sub(TAIL_LINES);
-            if start > offset || omitted > 0 {
-                lines.push(format!("(lines omitted; {} has the whole output)", path.display()));
-            }
-            lines.extend(tail.into_iter().skip(omitted).map(printable));
-            offset = size;
-        }
-        Ok(Output { lines, offset })
-    }
-
     /// Starts the process of a job, and waits until it has claimed the job. If it does not, the job has failed.
     ///
     /// # Errors
-    /// If not even that failure can be recorded.
+    /// If that failure cannot be recorded.
     pub(super) async fn launch(&self, id: &str, kind: JobKind) -> io::Result<()> {
         let cause = match tokio::time::timeout(LAUNCH_TIMEOUT, self.spawn(id, kind)).await {
             Ok(Ok(())) => return Ok(()),
@@ -232,69 +185,9 @@ impl Jobs {
             serde_json::to_vec(&Format::V1.marked(&Outcome { failure }))?,
         )
     }
-
-    /// The whole life of a job's process.
-    fn run(&self, id: &str, kind: JobKind) -> io::Result<()> {
-        fs::create_dir_all(&self.directory)?;
-        let lock = File::create(self.directory.join("lock"))?;
-        let is_locked = poll(LOCK_TIMEOUT, || Ok(lock.try_lock().ok()))?.is_some();
-        let Some(log) = self.claim(id)? else { return Ok(()) };
-        if !is_locked {
-            return self
-                .finish(id, Some("could not be started: an earlier command is still running".to_owned()));
-        }
-        self.prune(id);
-        let failure = match self.execute(kind, log) {
-            Ok(status) if status.success() => None,
-            Ok(status) => match status.code() {
-                Some(code) => Some(format!("exited with status {code}")),
-                // The shutdown that it has begun may kill it.
-                None if kind == JobKind::Reboot => return Ok(()),
-                None => Some(format!("was killed ({status})")),
-            },
-            Err(failure) => Some(failure),
-        };
-        self.finish(id, failure)
-    }
-
-    fn execute(&self, kind: JobKind, log: File) -> Result<ExitStatus, String> {
-        let not_started = |cause: String| format!("could not be started: {cause}");
-        let config = NodeConfig::load(&self.root).map_err(|error| not_started(invalid_config(&error)))?;
-        let text = match kind {
-            JobKind::Update => config.update.command.clone(),
-            JobKind::Reboot => reboot_command(&self.root, &config.update),
-        };
-        let text =
-            text.ok_or_else(|| format!("is missing: its node.toml has no '{}_command'", word(kind)))?;
-        let mut command = Command::new("/bin/sh");
-        command.arg("-c").arg(text).current_dir(self.root.as_path()).process_group(0);
-        command.env("QUORATE_ROOT", self.root.as_path()).env("QUORATE_NODE", config.name.as_str());
-        let child = log
-            .try_clone()
-            .and_then(|errors| command.stdin(Stdio::null()).stdout(log).stderr(errors).spawn());
-        let mut child = child.map_err(|error| not_started(error.to_string()))?;
-        let timeout = config.update.timeout;
-        let status = poll(timeout, || child.try_wait()).map_err(|error| format!("was lost: {error}"))?;
-        status.ok_or_else(|| {
-            terminate(&mut child);
-            format!("was killed after {} s, the node's 'update_timeout'", timeout.as_secs())
-        })
-    }
-
-    /// Deletes the files of old jobs.
-    fn prune(&self, current: &str) {
-        let paths = fs::read_dir(&self.directory).into_iter().flatten().flatten().map(|entry| entry.path());
-        let mut logs: Vec<_> = paths.filter(|path| path.extension().is_some_and(|it| it == "log")).collect();
-        logs.retain(|path| *path != self.file(current, "log"));
-        logs.sort_by_cached_key(|path| fs::metadata(path).and_then(|file| file.modified()).ok());
-        for log in logs.iter().rev().skip(KEPT - 1) {
-            let _ = fs::remove_file(log.with_extension("json"));
-            let _ = fs::remove_file(log);
-        }
-    }
 }
 
-/// Why node.toml cannot be used, without the values in it, which only root may see.
+/// Describes an error in node.toml without its values, which only root may read.
 pub(super) fn invalid_config(error: &quorate_daemon::node::NodeConfigError) -> String {
     use quorate_daemon::node::NodeConfigError::{Mistakes, Syntax};
     match error {
@@ -307,39 +200,14 @@ pub(super) fn invalid_config(error: &quorate_daemon::node::NodeConfigError) -> S
     }
 }
 
-/// Calls `attempt` until it returns a value or the time is over.
-#[expect(clippy::disallowed_methods, reason = "the process of a job has no runtime; the wait is bounded")]
-fn poll<T>(limit: Duration, mut attempt: impl FnMut() -> io::Result<Option<T>>) -> io::Result<Option<T>> {
-    let start = Instant::now();
-    loop {
-        let value = attempt()?;
-        if value.is_some() || start.elapsed() >= limit {
-            return Ok(value);
-        }
-        thread::sleep(POLL);
-    }
-}
-
-/// Ends the process group that `child` leads.
-fn terminate(child: &mut Child) {
-    let Ok(group) = i32::try_from(child.id()).map(Pid::from_raw) else { return };
-    let _ = killpg(group, Signal::SIGTERM);
-    let is_gone = poll(KILL_DELAY, || Ok(child.try_wait()?.filter(|_| killpg(group, None).is_err())));
-    if !matches!(is_gone, Ok(Some(_))) {
-        let _ = killpg(group, Signal::SIGKILL);
-    }
-}
-
-/// The final state of a line that a progress meter has overwritten, without credentials in URLs.
-fn printable(line: &[u8]) -> String {
-    quorate_task::log_line(String::from_utf8_lossy(line).trim_end().rsplit('\r').next().unwrap_or_default())
-}
-
 #[cfg(test)]
 mod tests {
     use tempfile::TempDir;
 
-    use super::*;
+    use super::{
+        output::{BATCH_LINES, TAIL_LINES},
+        *,
+    };
 
     fn node(settings: &str) -> (TempDir, Jobs) {
         let directory = tempfile::tempdir().unwrap();

@@ -1,0 +1,111 @@
+//! The process of a job: runs the command with a timeout, and records its result.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::process::CommandExt as _,
+    process::{Child, Command, ExitStatus, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use nix::{
+    sys::signal::{Signal, killpg},
+    unistd::Pid,
+};
+use quorate_daemon::NodeConfig;
+use update_core::JobKind;
+
+use super::{Jobs, POLL, invalid_config, reboot_command, word};
+
+/// How long a job waits for the lock, which clusterd takes briefly to test it.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between SIGTERM and SIGKILL for a command that has timed out.
+const KILL_DELAY: Duration = Duration::from_secs(10);
+/// Number of jobs whose files are kept.
+const KEPT: usize = 20;
+
+impl Jobs {
+    /// Takes the lock, claims the job, runs its command and records the result.
+    pub(super) fn run(&self, id: &str, kind: JobKind) -> io::Result<()> {
+        fs::create_dir_all(&self.directory)?;
+        let lock = File::create(self.directory.join("lock"))?;
+        let is_locked = poll(LOCK_TIMEOUT, || Ok(lock.try_lock().ok()))?.is_some();
+        let Some(log) = self.claim(id)? else { return Ok(()) };
+        if !is_locked {
+            return self
+                .finish(id, Some("could not be started: an earlier command is still running".to_owned()));
+        }
+        self.prune(id);
+        let failure = match self.execute(kind, log) {
+            Ok(status) if status.success() => None,
+            Ok(status) => match status.code() {
+                Some(code) => Some(format!("exited with status {code}")),
+                // A reboot command may be killed by the shutdown that it initiates.
+                None if kind == JobKind::Reboot => return Ok(()),
+                None => Some(format!("was killed ({status})")),
+            },
+            Err(failure) => Some(failure),
+        };
+        self.finish(id, failure)
+    }
+
+    fn execute(&self, kind: JobKind, log: File) -> Result<ExitStatus, String> {
+        let not_started = |cause: String| format!("could not be started: {cause}");
+        let config = NodeConfig::load(&self.root).map_err(|error| not_started(invalid_config(&error)))?;
+        let text = match kind {
+            JobKind::Update => config.update.command.clone(),
+            JobKind::Reboot => reboot_command(&self.root, &config.update),
+        };
+        let text =
+            text.ok_or_else(|| format!("is missing: its node.toml has no '{}_command'", word(kind)))?;
+        let mut command = Command::new("/bin/sh");
+        command.arg("-c").arg(text).current_dir(self.root.as_path()).process_group(0);
+        command.env("QUORATE_ROOT", self.root.as_path()).env("QUORATE_NODE", config.name.as_str());
+        let child = log
+            .try_clone()
+            .and_then(|errors| command.stdin(Stdio::null()).stdout(log).stderr(errors).spawn());
+        let mut child = child.map_err(|error| not_started(error.to_string()))?;
+        let timeout = config.update.timeout;
+        let status = poll(timeout, || child.try_wait()).map_err(|error| format!("was lost: {error}"))?;
+        status.ok_or_else(|| {
+            terminate(&mut child);
+            format!("was killed after {} s, the node's 'update_timeout'", timeout.as_secs())
+        })
+    }
+
+    /// Deletes the files of old jobs.
+    fn prune(&self, current: &str) {
+        let paths = fs::read_dir(&self.directory).into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut logs: Vec<_> = paths.filter(|path| path.extension().is_some_and(|it| it == "log")).collect();
+        logs.retain(|path| *path != self.file(current, "log"));
+        logs.sort_by_cached_key(|path| fs::metadata(path).and_then(|file| file.modified()).ok());
+        for log in logs.iter().rev().skip(KEPT - 1) {
+            let _ = fs::remove_file(log.with_extension("json"));
+            let _ = fs::remove_file(log);
+        }
+    }
+}
+
+/// Calls `attempt` until it returns a value or `limit` has elapsed.
+#[expect(clippy::disallowed_methods, reason = "the process of a job has no runtime; the wait is bounded")]
+fn poll<T>(limit: Duration, mut attempt: impl FnMut() -> io::Result<Option<T>>) -> io::Result<Option<T>> {
+    let start = Instant::now();
+    loop {
+        let value = attempt()?;
+        if value.is_some() || start.elapsed() >= limit {
+            return Ok(value);
+        }
+        thread::sleep(POLL);
+    }
+}
+
+/// Terminates the process group that `child` leads.
+fn terminate(child: &mut Child) {
+    let Ok(group) = i32::try_from(child.id()).map(Pid::from_raw) else { return };
+    let _ = killpg(group, Signal::SIGTERM);
+    let is_gone = poll(KILL_DELAY, || Ok(child.try_wait()?.filter(|_| killpg(group, None).is_err())));
+    if !matches!(is_gone, Ok(Some(_))) {
+        let _ = killpg(group, Signal::SIGKILL);
+    }
+}
