@@ -1,6 +1,6 @@
-//! The properties P13 to P17 of `docs/protocols/correctness.md`, and the steps that show in the config store.
+//! Checks the properties P13 to P17 of `docs/protocols/correctness.md`, and records the steps that commits to the config store show.
 //!
-//! They are judged by the modelled hosts and the committed files. No check asks the placement engine or any other core.
+//! The checks read only the modelled hosts and the committed files. None calls the placement engine or any other core.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,14 +24,14 @@ use crate::{checker::Violation, event::SimTime};
 /// The longest time without a writable node that an orderly stop of one node may cause.
 const HANDOVER_MAX: Duration = Duration::from_secs(3);
 
-/// What the checks remember.
+/// The history that the checks need.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// Where each guest last ran.
+    /// The node on which each guest last ran.
     ran_on: BTreeMap<Sid, usize>,
-    /// The guests that need not end on their first node, because of a failover or a user's request.
+    /// The guests that need not return to their original node, because of a failover or a user's request.
     pub(super) displaced: BTreeSet<Sid>,
-    /// The nodes whose update command has run, without a resumption after a failure since.
+    /// The nodes whose update command has run. Resuming a failed update removes its current node.
     has_run: BTreeSet<usize>,
     /// The nodes whose update command has succeeded.
     pub(super) updated: BTreeSet<usize>,
@@ -57,7 +57,7 @@ impl World {
         let breaks = |rule: &&Rule| match rule {
             Rule::Only(only, nodes) => *only == sid && !nodes.contains(&node),
             Rule::Apart(pair) => pair.contains(&sid) && pair.iter().all(|one| host.executes(*one)),
-            // The two cannot move in the same instant, so this is checked at the end.
+            // The pair cannot move atomically, so this is checked at the end.
             Rule::Together(_) => false,
         };
         if let Some(rule) = self.layout.rules.iter().find(breaks) {
@@ -95,7 +95,7 @@ impl World {
         }
     }
 
-    /// The update starts a command, based on what it has observed since `observed`.
+    /// The update starts a command, based on facts collected since `observed`.
     pub(super) fn observe_launch(&mut self, node: usize, kind: JobKind, observed: SimTime) {
         let (here, count) = (name(node), self.hosts.len());
         let what = |problem: String| format!("the {kind:?} command of {here} starts although {problem}");
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// Time has passed.
+    /// Checks that a fault-free update leaves a writable node.
     pub(super) fn observe_tick(&mut self) {
         let is_lost = self
             .hosts
@@ -243,7 +243,7 @@ impl World {
         }
     }
 
-    /// The first thing that keeps the cluster from being at rest, and its property.
+    /// The first unmet condition of convergence: its property, and a description.
     pub(super) fn lacks(&self) -> Option<(&'static str, String)> {
         let latest = &self.latest;
         if let Some(node) =

@@ -1,4 +1,4 @@
-//! The life of a node: power, the supervisor, orderly shutdowns, and the faults that strike it.
+//! The life cycle of a node: power, the supervisor, orderly shutdowns, and fault injection.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::{
 /// How long an orderly stop waits for one daemon.
 const STOP_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// What runs on a node.
+/// A program on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Program {
     /// membershipd.
@@ -35,12 +35,12 @@ pub enum Program {
     Had,
     /// clusterd.
     Clusterd,
-    /// What only a power loss ends: the supervisor, the guards and the update command.
+    /// The processes that only a power loss terminates: the supervisor, the guards and the update command.
     System,
 }
 
 impl Program {
-    /// In the order in which they depend on each other.
+    /// In dependency order.
     pub(super) const DAEMONS: [Self; 6] =
         [Self::Membershipd, Self::Quorumd, Self::Configd, Self::Guestd, Self::Had, Self::Clusterd];
 
@@ -52,17 +52,17 @@ impl Program {
 /// The process of a program.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Process {
-    /// Raised by every exit.
+    /// Incarnation number; incremented on every exit.
     pub(super) life: u32,
     pub(super) is_running: bool,
     pub(super) is_paused: bool,
-    /// It is asked to exit.
+    /// A graceful shutdown was requested.
     pub(super) is_stopping: bool,
     /// The supervisor does not start it before this time.
     held_until: Duration,
 }
 
-/// Why the daemons are stopped.
+/// The reason for an orderly stop of the daemons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stop {
     Upgrade,
@@ -82,7 +82,7 @@ pub enum Strike {
     Pause(Program, u64),
     /// All daemons are paused; guests and guards continue.
     PauseAll(u64),
-    /// The node, and as many of the following ones as the first number says, are cut off from the rest.
+    /// The node and the next N nodes are partitioned from the rest; the first field is N.
     Partition(usize, u64),
 }
 
@@ -140,7 +140,7 @@ impl World {
 }
 
 impl Node {
-    /// The fault begins now, and ends by itself.
+    /// Injects a fault, which heals after its duration.
     pub(super) fn strike(&self, strike: Strike) {
         let (node, span) = (self.clone(), strike.span());
         self.note(&format!("FAULT {strike:?}"));
@@ -205,7 +205,7 @@ impl Node {
         });
     }
 
-    /// Starts the daemons that do not run, in any order.
+    /// Starts stopped daemons, in random order.
     async fn supervise(self) {
         loop {
             self.work(100, 400).await;
@@ -238,7 +238,7 @@ impl Node {
         }
     }
 
-    /// Whether the program is asked to exit.
+    /// Whether a graceful shutdown of the program was requested.
     pub(super) fn is_stopping(&self, program: Program) -> bool {
         self.host(|host| host.programs[program as usize].is_stopping)
     }

@@ -10,7 +10,7 @@ use quorate_types::{GuestKind, Vmid};
 use super::{store, task::name};
 use crate::rng::{MILLION, Rng};
 
-/// A guest. All are on shared storage and meant to run; those without HA have `onboot`.
+/// A guest. All are on shared storage and expected to run; those without HA have `onboot`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Guest {
     pub(super) sid: Sid,
@@ -46,7 +46,7 @@ pub(super) enum Rule {
     Together([Sid; 2]),
 }
 
-/// What the cluster is to run.
+/// The initial configuration of the cluster.
 #[derive(Debug, Clone)]
 pub(super) struct Layout {
     /// Each node's memory for guests, in GiB.
@@ -69,14 +69,14 @@ impl Layout {
         }
     }
 
-    /// Adds a guest; VMIDs count from 100.
+    /// Adds a guest; VMIDs start at 100.
     pub(super) fn add(&mut self, node: usize, kind: GuestKind, is_ha: bool, memory: u64) -> Sid {
         let sid = Sid::new(kind, Vmid::try_from(100 + self.guests.len() as u32).expect("a valid VMID"));
         self.guests.push(Guest { sid, is_ha, memory, node });
         sid
     }
 
-    /// One node is nearly full, although it has few guests. Any node's guests fit on the others, with little to spare.
+    /// One node is nearly full, although it has few guests. Any node's guests fit on the others, with little spare memory.
     pub(super) fn generate(rng: &mut Rng, count: usize) -> Self {
         let mut layout = Self::new(Vec::new());
         let mut order: Vec<usize> = (0..count).collect();
@@ -113,7 +113,7 @@ impl Layout {
         self.guests[vmid as usize - 100]
     }
 
-    /// The operations that fill an empty config store.
+    /// The operations that populate an empty config store.
     pub(super) fn operations(&self) -> Vec<Operation> {
         let mut directories =
             ["ha", "migrations", "nodes", "priv", "priv/quorate", paths::LEASES].map(str::to_owned).to_vec();
