@@ -16,9 +16,9 @@ pub mod linux;
 pub mod moves;
 pub mod wire;
 
-use std::process::Stdio;
+use std::{fs, os::unix::fs::symlink, process::Stdio};
 
-use cluster_tests::wait;
+use cluster_tests::{Lab, cli, wait};
 pub use playground::counter::{counts_in, printed};
 use playground::{
     Node,
@@ -35,6 +35,19 @@ pub struct Said {
     pub err: String,
     /// It ended with 0.
     pub ok: bool,
+}
+
+/// Starts three nodes that share `/var/lib/vz`, and writes `storage` to storage.cfg.
+pub async fn cluster_with_shared_storage(storage: &str) -> Lab {
+    let lab = Lab::cluster(3).await;
+    let disks = |number| lab.node(number).root().as_path().join("var/lib/vz");
+    fs::create_dir_all(disks(3)).expect("a directory");
+    for number in [1, 2] {
+        let _ = fs::remove_dir(disks(number));
+        symlink(disks(3), disks(number)).expect("no disks yet");
+    }
+    cli::put(lab.node(3), "storage.cfg", storage).await;
+    lab
 }
 
 /// Runs `qm` on a node.

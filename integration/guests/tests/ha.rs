@@ -6,12 +6,14 @@
 
 use std::{
     fs,
-    os::unix::fs::{FileExt as _, symlink},
+    os::unix::fs::FileExt as _,
     time::{Duration, Instant},
 };
 
 use cluster_tests::{Lab, cli, mount, wait};
-use guest_tests::{counted, create, done, ha, has_qemu, pid, printed, qm, run, status_is};
+use guest_tests::{
+    cluster_with_shared_storage, counted, create, done, ha, has_qemu, pid, printed, qm, run, status_is,
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::{Pid, geteuid},
@@ -26,15 +28,8 @@ const STORAGE: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent images\n\tshare
 
 /// A cluster whose nodes have their disks in one place, with a guest under high availability that runs on the third.
 async fn cluster() -> Lab {
-    let lab = Lab::cluster(3).await;
-    let disks = |number| lab.node(number).root().as_path().join("var/lib/vz");
-    fs::create_dir_all(disks(3)).expect("a directory");
-    for number in [1, 2] {
-        let _ = fs::remove_dir(disks(number));
-        symlink(disks(3), disks(number)).expect("no disks yet");
-    }
+    let lab = cluster_with_shared_storage(STORAGE).await;
     let node = lab.node(3);
-    cli::put(node, "storage.cfg", STORAGE).await;
     create(node, "100", &["--startup", "down=1"]).await;
     lab
 }

@@ -5,7 +5,6 @@
 
 use std::{
     fs,
-    os::unix::fs::symlink,
     path::Path,
     process::{Command, Stdio},
     time::Instant,
@@ -13,6 +12,7 @@ use std::{
 
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{
+    cluster_with_shared_storage,
     containers::{counted, create, first_process, has_lxc, image, lives, pct, refused, status_is},
     ha, run, run_refused,
 };
@@ -27,14 +27,7 @@ const STORAGE: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent rootdir,vztmpl,
 
 /// A cluster with a shared storage, and a stopped container on the third node.
 async fn cluster() -> Lab {
-    let lab = Lab::cluster(3).await;
-    let disks = |number| lab.node(number).root().as_path().join("var/lib/vz");
-    fs::create_dir_all(disks(3)).expect("a directory");
-    for number in [1, 2] {
-        let _ = fs::remove_dir(disks(number));
-        symlink(disks(3), disks(number)).expect("no disks yet");
-    }
-    cli::put(lab.node(3), "storage.cfg", STORAGE).await;
+    let lab = cluster_with_shared_storage(STORAGE).await;
     create(lab.node(3), ID, &[]).await;
     lab
 }

@@ -116,7 +116,7 @@ async fn a_node_is_drained_across_crashes_and_gets_its_guests_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes; run-tests --long"]
+#[ignore = "takes minutes; make test-long"]
 async fn long_ha_guests_and_containers_leave_return_and_are_rebalanced() {
     if !has_qemu() || !containers::has_lxc() {
         return;
