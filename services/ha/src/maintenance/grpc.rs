@@ -82,11 +82,12 @@ impl Service {
     /// Waits for a rebalancing. Cancelling the task cancels it.
     async fn follow_rebalancing(&self, id: u64) -> Result<(), Status> {
         let followed = self.follow(|file| match file.rebalancing.filter(|run| run.id == id) {
-            Some(run) if run.is_running() => (run.guests, None),
+            Some(run) if run.is_running() => (mover::migrations_of(&run), None),
             Some(run) => {
-                let is_complete = run.guests.iter().all(|(_, guest)| guest.state == State::Moved);
-                let result = if is_complete { Ok(()) } else { Err(blocked(&run.guests)) };
-                (run.guests, Some(result))
+                let guests = mover::migrations_of(&run);
+                let is_complete = guests.iter().all(|(_, guest)| guest.state == State::Moved);
+                let result = if is_complete { Ok(()) } else { Err(blocked(&guests)) };
+                (guests, Some(result))
             }
             None => (
                 Vec::new(),

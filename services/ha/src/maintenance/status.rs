@@ -1,5 +1,6 @@
 //! The mover's file as API messages.
 
+use ha_core::mover::migrations_of;
 use prost_types::Timestamp;
 use quorate_formats::ha::maintenance::{Node, Phase, Progress, Rebalancing, State};
 use quorate_proto::ha::v1::{self as api, guest_progress, node_maintenance};
@@ -31,7 +32,7 @@ pub(super) fn rebalancing(run: &Rebalancing) -> api::Rebalancing {
         user: run.user.clone(),
         since: time(run.since),
         running: run.is_running(),
-        guests: run.guests.iter().map(|(vmid, progress)| guest(*vmid, progress)).collect(),
+        guests: migrations_of(run).iter().map(|(vmid, progress)| guest(*vmid, progress)).collect(),
     }
 }
 

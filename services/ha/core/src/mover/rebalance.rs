@@ -105,12 +105,25 @@ impl Pass<'_> {
         guests.filter(|guest| guest.lock.is_some()).map(|guest| guest.vmid).collect()
     }
 
+    /// The guests that a rebalancing has failed to migrate within the [`COOLDOWN`], as entries for the next run.
+    fn recent_failures(&self) -> Vec<(u32, Progress)> {
+        let guests = self.file.rebalancing.iter().flat_map(|run| &run.guests);
+        let recent = guests.filter_map(|(vmid, guest)| {
+            let at = guest.failed_at.filter(|at| self.view.clock.abs_diff(*at) < COOLDOWN)?;
+            Some((*vmid, Progress { state: State::Left, failed_at: Some(at), ..Progress::default() }))
+        });
+        recent.collect()
+    }
+
     fn queue(&mut self, user: &str, moves: &[(u32, String)]) -> u64 {
         let id = self.file.rebalancing.as_ref().map_or(0, |run| run.id) + 1;
         let waiting = |(vmid, target): &(u32, String)| {
             (*vmid, Progress { target: target.clone(), ..Progress::default() })
         };
-        let guests = moves.iter().map(waiting).collect();
+        // The new run replaces the last one, so it carries the recent failures along, in the state `Left`.
+        let failures = self.recent_failures().into_iter();
+        let carried = failures.filter(|(vmid, _)| moves.iter().all(|(other, _)| other != vmid));
+        let guests = moves.iter().map(waiting).chain(carried).collect();
         self.file.rebalancing =
             Some(Rebalancing { id, user: user.to_owned(), since: self.view.clock, guests });
         id
@@ -173,6 +186,12 @@ impl Pass<'_> {
     }
 }
 
+/// The migrations of a run, without the entries that only record the failures of earlier runs.
+#[must_use]
+pub fn migrations_of(run: &Rebalancing) -> Vec<(u32, Progress)> {
+    run.guests.iter().filter(|(_, guest)| guest.state != State::Left).cloned().collect()
+}
+
 /// Proposes at most `moves_max` migrations.
 ///
 /// # Errors
@@ -185,9 +204,7 @@ pub fn propose_rebalancing(
     let model = OnceCell::new();
     let mut pass = begin(view, &model, "")?;
     // Otherwise a guest that cannot migrate would end every attempt.
-    let last = pass.file.rebalancing.iter().filter(|run| view.clock.abs_diff(run.since) < COOLDOWN);
-    let failed = last.flat_map(|run| &run.guests).filter(|(_, guest)| !guest.failed.is_empty());
-    let fixed = failed.map(|(vmid, _)| *vmid).chain(pass.locked()).collect();
+    let fixed = pass.recent_failures().into_iter().map(|(vmid, _)| vmid).chain(pass.locked()).collect();
     let options = RebalancingOptions {
         threshold: GOAL,
         moves_max,

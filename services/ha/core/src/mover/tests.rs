@@ -569,6 +569,25 @@ fn a_rebalancing_runs_one_move_at_a_time_and_stops_at_a_failure() {
 }
 
 #[test]
+fn repeated_rebalancings_try_each_failing_guest_once_per_cooldown() {
+    let mut world = World::new(3, &(100..106).map(|vmid| (vmid, "n1", 1)).collect::<Vec<_>>());
+    world.faults.1 = 100;
+    let propose = |world: &World| propose_rebalancing(&world.view(), false, 10).unwrap().moves;
+    for _ in 0..6 {
+        let moves = propose(&world);
+        let (edits, _) = apply_rebalancing(&world.view(), &moves, "alice@pve", "n2").unwrap();
+        world.transact(edits);
+        world.run(100);
+        let reported = migrations_of(&world.file().rebalancing.unwrap());
+        assert_eq!((reported.len(), &*reported[0].1.cause), (moves.len(), "no route to host"));
+    }
+    let tried: BTreeSet<u32> = world.calls.iter().map(|(_, call)| call.vmid).collect();
+    assert_eq!((world.calls.len(), tried.len(), propose(&world).len()), (6, 6, 0));
+    world.run(rebalance::COOLDOWN);
+    assert_eq!(propose(&world).len(), 4);
+}
+
+#[test]
 fn continuous_rebalancing_waits_pauses_and_spares_containers() {
     let mut world = World::new(3, &(100..104).map(|vmid| (vmid, "n1", 1)).collect::<Vec<_>>());
     (101..104).for_each(|vmid| world.change(vmid, |guest| guest.kind = "lxc"));
