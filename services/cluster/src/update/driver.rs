@@ -130,6 +130,7 @@ impl Driver {
                 Err(why) => vec![why],
             };
             local.drain_obstacles.extend(updates.failed_guests().await);
+            local.drain_obstacles.extend(updates.stale_locks(name).await);
         }
         let votes = updates.node.require_quorum("cannot continue the rolling update").await?;
         let responses = updates.query(&votes, (!needs_all).then_some(name)).await;

@@ -5,6 +5,7 @@
 //! | `service` | `UpdateService`: plans, and the operator's requests |
 //! | `driver` | the loop that runs on every node, and the metrics |
 //! | `observe` | the facts: health of the nodes, maintenance, the boot |
+//! | `locks` | config locks that no task holds |
 //! | `job` | update and reboot commands, in a process that outlives clusterd |
 //! | `task` | the task, which mirrors the stored log |
 //! | `convert` | the record as gRPC messages |
@@ -12,6 +13,7 @@
 mod convert;
 mod driver;
 pub mod job;
+mod locks;
 mod observe;
 mod service;
 mod task;

@@ -24,18 +24,18 @@ use tonic::{Code, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use update_core::{Facts, Local, Maintenance, Member, Report};
 
-use super::{Updates, convert, job};
+use super::{Updates, convert, job, locks};
 use crate::{
     error::{Error, Result},
     lifecycle::overview,
 };
 
 /// Deadline of a query.
-const QUERY: Duration = Duration::from_secs(15);
+pub(super) const QUERY: Duration = Duration::from_secs(15);
 /// The file in the run directory that guestd creates once it has started the `onboot` guests.
 const ONBOOT_DONE: &str = "guests/started";
 /// Guests that one message names.
-const NAMED_MAX: usize = 10;
+pub(super) const NAMED_MAX: usize = 10;
 
 /// The members' responses, or why there is none.
 pub(super) type Responses = BTreeMap<String, Result<Readiness, String>>;
@@ -244,7 +244,7 @@ impl Updates {
                 let guests = &list.get_ref().guests;
                 let running = guests.iter().filter(|it| it.state() != GuestState::Stopped).count();
                 // A restart would interrupt the restore, clone or backup of a stopped guest.
-                match guests.iter().find(|it| !["", "suspended"].contains(&it.lock.as_str())) {
+                match guests.iter().find(|it| locks::is_locked(it)) {
                     _ if running > 0 => Maintenance::Draining(running),
                     Some(it) => Maintenance::Unknown(format!("guest {} is locked ({})", it.vmid, it.lock)),
                     None => Maintenance::Drained,

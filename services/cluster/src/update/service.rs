@@ -94,6 +94,9 @@ impl Updates {
             } else {
                 node.obstacles.extend(observe::unplaced(&name, &plan));
             }
+            if readiness.is_some() {
+                node.obstacles.extend(self.stale_locks(&name).await);
+            }
             let moves =
                 plan.moves.into_iter().map(|one| Move { vmid: vmid(one.guest.as_ref()), target: one.target });
             nodes.push(NodeUpdatePlan { node: name, moves: moves.collect(), ..node });
