@@ -1,7 +1,7 @@
-//! What those who help need: findings, configuration and logs of one node, in a tar archive. No keys, no tokens.
+//! What those who help need: findings, configuration and logs of one node, in a tar archive. No keys, tokens or commands.
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::{self, File, OpenOptions},
     io::{self, Read as _, Seek as _, SeekFrom},
     os::unix::fs::OpenOptionsExt as _,
     path::Path,
@@ -20,6 +20,21 @@ const DAEMONS: [&str; 9] =
     ["membershipd", "quorumd", "configd", "clusterd", "gatewayd", "guestd", "migrationd", "had", "filterd"];
 /// Lines of the journal that are read for each: more than [`LOG_MAX`] has, as a rule.
 const JOURNAL_LINES: &str = "10000";
+/// The keys of node.toml whose values hold no secret. A command may, and an unknown key may be a misspelled command.
+const PUBLIC_KEYS: [&str; 12] = [
+    "name",
+    "address",
+    "further_addresses",
+    "gateway_port",
+    "metrics_listen",
+    "real_time",
+    "mount",
+    "password_join",
+    "guest_memory_mib",
+    "watchdog",
+    "update_timeout",
+    "update_reboot",
+];
 
 /// Writes the archive; it is readable for its owner only. What is not there is left out.
 ///
@@ -39,14 +54,29 @@ pub(super) async fn write(path: &Path, client: &Client, findings: &impl Serializ
         format!("{:#?}\n", votes.map(tonic::Response::into_inner)).into_bytes(),
     ));
     let root = client.root();
-    for (name, file) in [("corosync.conf", root.corosync_conf()), ("node.toml", root.node_toml())] {
-        files.extend(end_of(&file).ok().map(|content| (name.to_owned(), content)));
-    }
+    files.extend(end_of(&root.corosync_conf()).ok().map(|content| ("corosync.conf".to_owned(), content)));
+    let settings = fs::read(root.node_toml()).ok().map(|content| redacted(&content).into_bytes());
+    files.extend(settings.map(|content| ("node.toml".to_owned(), content)));
     for daemon in DAEMONS {
         let content = end_of(&root.log(daemon)).ok().or_else(|| journal(daemon));
         files.extend(content.map(|content| (format!("log/{daemon}.log"), content)));
     }
     Ok(archive(path, &files)?)
+}
+
+/// node.toml with only the values of [`PUBLIC_KEYS`], and without its comments, which may hold a disabled command.
+fn redacted(content: &[u8]) -> String {
+    let Ok(table) = String::from_utf8_lossy(content).parse::<toml::Table>() else {
+        return "# omitted: the file is not valid TOML\n".to_owned();
+    };
+    let lines = table.iter().map(|(key, value)| {
+        if PUBLIC_KEYS.contains(&key.as_str()) {
+            format!("{key} = {value}\n")
+        } else {
+            format!("{key} = \"(omitted)\"\n")
+        }
+    });
+    lines.collect()
 }
 
 fn end_of(path: &Path) -> io::Result<Vec<u8>> {
@@ -85,4 +115,25 @@ fn archive(path: &Path, files: &[(String, Vec<u8>)]) -> io::Result<()> {
         archive.append_data(&mut header, name, content.as_slice())?;
     }
     archive.into_inner()?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_command_of_node_toml_is_included() {
+        for setting in [
+            "update_command = 'curl -u secret'",
+            "'reboot_command' = \"\"\"\nname = 'secret'\n\"\"\"",
+            "update_comand = 'secret'",
+            "#update_command = 'secret'",
+            "[update]\nname = 'secret'",
+        ] {
+            let text = redacted(format!("gateway_port = 8007\n{setting}\n").as_bytes());
+            assert!(text.contains("gateway_port = 8007\n") && !text.contains("secret"), "{text}");
+        }
+        assert_eq!(redacted(b"update_command = 'secret'"), "update_command = \"(omitted)\"\n");
+        assert_eq!(redacted(b"update_command = 'secret"), "# omitted: the file is not valid TOML\n");
+    }
 }
