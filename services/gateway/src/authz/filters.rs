@@ -73,6 +73,15 @@ impl Viewer {
     fn ha_resource(&self, sid: &str) -> bool {
         self.cluster() || sid.parse::<Sid>().is_ok_and(|sid| self.guest(sid.vmid()))
     }
+
+    /// Whether the caller may audit every guest that a message names, as in `guest 100` or `vm:100`.
+    fn named_guests(&self, message: &str) -> bool {
+        ["guest ", "VM ", "vm:", "ct:"]
+            .into_iter()
+            .flat_map(|prefix| message.split(prefix).skip(1))
+            .filter_map(|rest| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse::<u32>().ok())
+            .all(|vmid| self.guest(vmid))
+    }
 }
 
 pub(super) fn entries(response: &mut config::ListResponse, viewer: &Viewer) -> bool {
@@ -161,10 +170,17 @@ pub(super) fn migrations(response: &mut migration::ListResponse, viewer: &Viewer
     true
 }
 
+/// A reason may name the guests that share a rule with its resource. `Sys.Audit` on `/` shows all resources and rules anyway.
 pub(super) fn ha_status(response: &mut ha::GetStatusResponse, viewer: &Viewer) -> bool {
     response.services.retain(|service| viewer.ha_resource(&service.sid));
     if !viewer.cluster() {
-        let services = std::mem::take(&mut response.services);
+        const HIDDEN: &str = "the cause involves a guest that you may not audit";
+        let mut services = std::mem::take(&mut response.services);
+        for service in services.iter_mut().filter(|service| !viewer.named_guests(&service.reason)) {
+            let summary = service.reason.split_once(": ").filter(|(summary, _)| viewer.named_guests(summary));
+            service.reason =
+                summary.map_or_else(|| HIDDEN.to_owned(), |(summary, _)| format!("{summary}: {HIDDEN}"));
+        }
         *response = ha::GetStatusResponse { services, quorate: response.quorate, ..Default::default() };
     }
     true
@@ -287,5 +303,31 @@ mod tests {
             &viewer(&format!("acl:1:{BRIDGES}/vmbr0,{BRIDGES}/vmbr10/5:al@pve:PVESDNUser:\n")),
         );
         assert_eq!(message.bridges, ["vmbr0", "vmbr10"].map(bridge));
+    }
+
+    #[test]
+    fn an_ha_reason_names_no_guest_that_the_caller_may_not_audit() {
+        let seen = |reason: &str, acl: &str| {
+            let service = ha::Service { sid: "vm:100".into(), reason: reason.into(), ..Default::default() };
+            let mut message = ha::GetStatusResponse { services: vec![service], ..Default::default() };
+            ha_status(&mut message, &viewer(&format!("acl:1:{acl}:al@pve:PVEAuditor:\n")));
+            message.services.remove(0).reason
+        };
+        for (summary, cause) in [
+            (
+                "no recovery node: ",
+                "guest 100 fits nowhere: n2: it runs guest 200, which rule 'r' keeps apart",
+            ),
+            ("cannot return to 'n1': ", "guest 200 must come along, but it has no bridge 'vmbr1'"),
+            ("the move to 'n2' was rejected: ", "ct:200 is locked (backup)"),
+            ("", "vm:200: failed"),
+        ] {
+            let reason = format!("{summary}{cause}");
+            let hidden = format!("{summary}the cause involves a guest that you may not audit");
+            assert_eq!(seen(&reason, "/vms/100"), hidden);
+            assert_eq!(seen(&reason, "/vms/100,/vms/200"), reason);
+        }
+        let own = "no recovery node: guest 100 fits nowhere: n2: it has 200 MiB of free memory";
+        assert_eq!(seen(own, "/vms/100"), own);
     }
 }

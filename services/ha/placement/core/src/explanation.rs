@@ -223,6 +223,7 @@ impl fmt::Display for Outcome {
     }
 }
 
+/// Other guests are named as `guest VMID`, by which the gateway hides them from users who may not audit them.
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
