@@ -40,9 +40,14 @@ class NodeTasks(unittest.TestCase):
         line = f"pvesh get /nodes/{node}/tasks --typefilter {kind} --source {source} --output-format json"
         return json.loads(self.on(node, line))
 
-    def log(self, node, kind):
-        """Waits for a finished task of a type, and returns the newest one's log."""
-        task = self.until(f"a {kind} task", lambda: self.tasks(node, kind))[0]
+    def log(self, node, kind, count=1):
+        """Waits until at least `count` tasks of a type exist and the newest has finished, and returns its log."""
+
+        def newest():
+            tasks = self.tasks(node, kind, "all")
+            return tasks[0] if len(tasks) >= count and tasks[0].get("endtime") else None
+
+        task = self.until(f"the end of the newest {kind} task", newest)
         self.assertEqual(task["user"], "root@pam")
         return self.on(node, f"pvenode task log {task['upid']}")
 
@@ -62,7 +67,7 @@ class NodeTasks(unittest.TestCase):
         self.assertRegex(created, r"(?s)writing corosync.conf\n.*\nUPID:hp1:\S*:clustercreate:lab:root@pam:\n$")
         self.assertIn(created.split()[-1], self.on("hp1", "pvenode task list"))
         self.assertRaisesRegex(AssertionError, "ALREADY_IN_CLUSTER", self.on, "hp1", "pvecm create other")
-        self.assertRegex(self.log("hp1", "clustercreate"), "TASK ERROR: cannot create cluster 'other'")
+        self.assertRegex(self.log("hp1", "clustercreate", 2), "TASK ERROR: cannot create cluster 'other'")
 
         # clusterd dies once the join is journaled, which is before corosync.conf is written.
         root = Path(self.cluster.dir, "hp2")
