@@ -3,6 +3,18 @@
 use cluster_tests::{Lab, cli, wait};
 use guest_tests::{counted, create, done, has_qemu, pid, qm, refused, status, status_is};
 use playground::Node;
+use quorate_daemon::client::{DEADLINE, daemon_channel, deadline};
+use tonic::Code;
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+
+/// What guestd's health service reports for a name.
+async fn health(node: &Node, name: &str) -> Result<ServingStatus, Code> {
+    let mut client = HealthClient::new(daemon_channel(node.root(), "guestd"));
+    let response = client.check(deadline(HealthCheckRequest { service: name.to_owned() }, DEADLINE)).await;
+    response.map(|response| response.into_inner().status()).map_err(|status| status.code())
+}
 
 /// All nodes lose their power at once.
 async fn power_failure(lab: &Lab) {
@@ -44,6 +56,8 @@ async fn after_a_cold_start_guests_wait_for_quorum_and_then_start_in_their_order
     .await;
     refused(first, &["start", "102"], "NOT_QUORATE").await;
     assert_eq!((pid(first, "100").await, pid(first, "101").await), (0, 0));
+    assert_eq!(health(first, "onboot").await, Err(Code::NotFound));
+    assert_eq!(health(first, "").await, Ok(ServingStatus::Serving));
 
     second.start().await.expect("the node starts");
     status_is(first, "101", "running").await;
@@ -76,6 +90,11 @@ async fn after_a_cold_start_guests_wait_for_quorum_and_then_start_in_their_order
     done(first, &["stop", "100"]).await;
     first.kill(Some("guestd")).await.expect("guestd runs");
     status_is(first, "101", "running").await;
+    wait::until("guestd reports that the onboot guests were started", async || {
+        let found = health(first, "onboot").await;
+        if found == Ok(ServingStatus::Serving) { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
     assert_eq!(status(first, "100").await, "stopped");
 }
 

@@ -88,7 +88,7 @@ mod vmid;
 
 use std::sync::Arc;
 
-use quorate_daemon::{Daemon, Failure, Server, Tasks};
+use quorate_daemon::{Daemon, Failure, Health, Server, Tasks};
 use quorate_proto::guest::v1::{
     backup_job_service_server::BackupJobServiceServer, backup_service_server::BackupServiceServer,
     console_service_server::ConsoleServiceServer, container_service_server::ContainerServiceServer,
@@ -198,14 +198,19 @@ pub async fn run(daemon: Daemon) -> Result<(), Failure> {
     tasks.spawn("volumes", storage::activation::close_idle(guests.clone(), ended.clone()));
     tasks.spawn("clear-up", task::recover_interrupted(guests.clone(), ended.clone()));
     tasks.spawn("jobs", jobs::run(guests.clone(), daemon.shutdown.clone(), ended.clone()));
-    tasks.spawn("host", from_boot_to_shutdown(daemon, guests, ended));
+    tasks.spawn("host", from_boot_to_shutdown(daemon, guests, health, ended));
     Ok(tasks.run().await?)
 }
 
 /// Starts guests after a boot and, when this daemon is to stop, shuts them down if the host is; then cancels `ended`.
-async fn from_boot_to_shutdown(daemon: Daemon, guests: Arc<Guests>, ended: CancellationToken) {
+async fn from_boot_to_shutdown(
+    daemon: Daemon,
+    guests: Arc<Guests>,
+    health: Health,
+    ended: CancellationToken,
+) {
     let life = async {
-        onboot::run(guests.clone(), daemon.shutdown.clone()).await;
+        onboot::run(guests.clone(), &health, daemon.shutdown.clone()).await;
         host_shutdown::run(&guests, &daemon.manager).await;
     };
     ended.run_until_cancelled(life).await;

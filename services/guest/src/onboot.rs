@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_client::Priority;
+use quorate_daemon::Health;
 use quorate_formats::guest::startup::{self, Startup};
 use quorate_task::{ROOT, Spec};
 use quorate_types::Vmid;
@@ -25,6 +26,9 @@ const RETRIES: u32 = 10;
 
 /// The marker's name in the run directory.
 const MARKER_FILE: &str = "started";
+/// The name under which the health service reports completion, for the rolling update. It is unknown until then: a name that
+/// is not serving would make the whole daemon unhealthy.
+const HEALTH_NAME: &str = "onboot";
 
 /// Removes the marker at host shutdown: `systemctl soft-reboot` does not empty `run/`.
 pub(crate) fn remove_marker(guests: &Guests) {
@@ -42,7 +46,7 @@ pub(crate) fn is_pending(guests: &Guests) -> bool {
 }
 
 /// Runs until shutdown.
-pub(crate) async fn run(guests: Arc<Guests>, shutdown: CancellationToken) {
+pub(crate) async fn run(guests: Arc<Guests>, health: &Health, shutdown: CancellationToken) {
     let marker = guests.run_dir().join(MARKER_FILE);
     if !marker.exists() {
         let work = async {
@@ -57,6 +61,7 @@ pub(crate) async fn run(guests: Arc<Guests>, shutdown: CancellationToken) {
             return;
         }
     }
+    health.set(HEALTH_NAME, true).await;
     shutdown.cancelled().await;
 }
 

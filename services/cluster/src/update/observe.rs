@@ -21,7 +21,9 @@ use quorate_proto::{
 };
 use quorate_types::Reason;
 use tonic::{Code, Status};
-use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
 use update_core::{Facts, Local, Maintenance, Member, Report};
 
 use super::{Updates, convert, job, locks};
@@ -32,8 +34,8 @@ use crate::{
 
 /// Deadline of a query.
 pub(super) const QUERY: Duration = Duration::from_secs(15);
-/// The file in the run directory that guestd creates once it has started the `onboot` guests.
-const ONBOOT_DONE: &str = "guests/started";
+/// The name that guestd's health service knows once it has started the `onboot` guests.
+const ONBOOT_DONE: &str = "onboot";
 /// Guests that one message names.
 pub(super) const NAMED_MAX: usize = 10;
 
@@ -235,8 +237,21 @@ impl Updates {
     /// The stored phase lags behind a start, and a node that has just booted only looks empty.
     async fn confirm_drained(&self) -> Maintenance {
         let node = &self.node;
-        if !node.root.run_dir().join(ONBOOT_DONE).exists() {
-            return Maintenance::Unknown(format!("node '{}' is still starting its onboot guests", node.name));
+        let mut health = HealthClient::new(node.daemons.channel("guestd"));
+        let request = deadline(HealthCheckRequest { service: ONBOOT_DONE.to_owned() }, QUERY);
+        match health.check(request).await.map(|response| response.into_inner().status()) {
+            Ok(ServingStatus::Serving) => {}
+            Ok(_) => return Maintenance::Unknown(format!("guestd of node '{}' is stopping", node.name)),
+            Err(status) if status.code() == Code::NotFound => {
+                return Maintenance::Unknown(format!(
+                    "node '{}' is still starting its onboot guests",
+                    node.name
+                ));
+            }
+            Err(status) => {
+                let status = unavailable::explained(&node.root, "guestd", status);
+                return Maintenance::Unknown(format!("cannot query guestd: {}", status.message()));
+            }
         }
         let mut client = GuestServiceClient::new(node.daemons.channel("guestd"));
         match client.list(deadline(ListRequest {}, QUERY)).await {
