@@ -26,7 +26,9 @@ use std::{
 };
 
 use quorate_formats::ha::maintenance::{Maintenance, Operation, PATH, Purpose};
-pub use rebalance::{apply_rebalancing, cancel_rebalancing, check_rebalancing, migrations_of, propose_rebalancing};
+pub use rebalance::{
+    apply_rebalancing, cancel_rebalancing, check_rebalancing, migrations_of, propose_rebalancing,
+};
 pub use request::{Enable, Enabled, Rejection, Unplaced, disable, enable, parse, read};
 
 use crate::{
